@@ -25,6 +25,8 @@ use crate::view::View;
 
 /// The interval between two status requests.
 const POLL: Duration = Duration::from_millis(25);
+/// The same under simulated time, where waiting is free and requests are not.
+const SIMULATED_POLL: Duration = Duration::from_millis(200);
 const STATUS_TIMEOUT: Duration = Duration::from_millis(700);
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 const LOG_LINES: usize = 40;
@@ -370,7 +372,7 @@ impl Cluster {
             if Instant::now() >= deadline {
                 bail!("timed out after {} s waiting for {what}; status of the nodes:\n{view}", timeout.as_secs());
             }
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(if self.control.is_some() { SIMULATED_POLL } else { POLL }).await;
         }
     }
 

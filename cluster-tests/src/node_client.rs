@@ -61,7 +61,7 @@ impl NodeClient {
     /// `to` is empty for the best standby.
     pub async fn switchover(&self, to: &str) -> Result<v1::SwitchoverResponse, Status> {
         let mut cluster = self.cluster.clone();
-        let request = v1::SwitchoverRequest { to: to.to_owned() };
+        let request = v1::SwitchoverRequest { to: to.to_owned(), from_timeline: 0 };
         self.bounded(request, async |request| cluster.switchover(request).await).await
     }
 

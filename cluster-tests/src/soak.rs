@@ -33,10 +33,11 @@ use tokio::time::Instant;
 use self::disks::Disks;
 use self::fault::Kind;
 use self::round::Round;
-use crate::cluster;
+use crate::cluster::{self, Cluster};
 use crate::network::Network;
 use crate::node_client::random_request_id;
-use crate::scenario::Scenario;
+use crate::scenario::{SOME, Scenario};
+use crate::workload::Load;
 
 /// With default settings, writes must resume within this time.
 const BOUND: Duration = Duration::from_secs(10);
@@ -68,6 +69,9 @@ pub struct Options {
     /// Kinds of faults to use
     #[arg(long, value_enum, value_delimiter = ',', default_values_t = Kind::value_variants().to_vec())]
     pub faults: Vec<Kind>,
+    /// Pause of each client between two operations; a longer one leaves processor time for other work
+    #[arg(long, value_name = "MS", default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=200))]
+    pub pause_ms: u64,
     /// Server binary [default: UNDERSTUDY_BIN, or the binary next to this program]
     #[arg(long, value_name = "FILE")]
     pub server: Option<PathBuf>,
@@ -132,8 +136,8 @@ impl fmt::Display for Report {
 }
 
 impl Plan {
-    /// The seed determines whether the round has three or five nodes, whether another one joins them or one is a witness, and the
-    /// settings.
+    /// The seed determines whether the round has three or five nodes, whether another one joins them, whether one is a witness
+    /// or a cascading standby, and the settings.
     pub fn new(options: &Options, seed: u64) -> Plan {
         let nodes = options.nodes.unwrap_or(if seed.is_multiple_of(2) { 3 } else { 5 });
         let mut names: Vec<String> = (1..=nodes).map(|number| format!("n{number}")).collect();
@@ -142,7 +146,7 @@ impl Plan {
         names.extend(joining.iter().cloned());
         let servers =
             cluster::Options { names, joining, binary: options.server.clone(), ..cluster::Options::default() };
-        let (servers, bound, settings) = if (seed / 2).is_multiple_of(2) {
+        let (mut servers, bound, mut settings) = if (seed / 2).is_multiple_of(2) || nodes == 1 {
             // Two nodes with data cannot require a standby: one of them may fail.
             match nodes == 3 && servers.joining.is_empty() && (seed / 5).is_multiple_of(2) {
                 true => (servers.node("n3", &["--witness"]), BOUND, "n3 is a witness".to_owned()),
@@ -155,9 +159,14 @@ impl Plan {
             let settings = format!("sync_mode = required, {rule}, primary_timeout = {} s", timeout.as_secs());
             (servers, timeout + BOUND_BEYOND_TIMEOUT, settings)
         };
+        if nodes >= 5 && (seed / 4).is_multiple_of(2) {
+            servers = servers.node("n5", &["--upstream", "n4"]);
+            settings += ", n5 streams from n4";
+        }
+        let kinds = options.faults.iter().copied().filter(|kind| nodes > 1 || kind.stops_nodes()).collect();
         let more = if servers.joining.is_empty() { "" } else { ", later one more" };
         let text = format!("{nodes} nodes{more}, {settings}");
-        Plan { seed, options: servers, bound, kinds: options.faults.clone(), text, time: SystemTime::now }
+        Plan { seed, options: servers, bound, kinds, text, time: SystemTime::now }
     }
 }
 
@@ -189,7 +198,8 @@ async fn rounds(options: &Options) -> Result<Option<Report>> {
         let names: Vec<&str> = plan.options.names.iter().map(String::as_str).collect();
         let Some(network) = Network::for_test(&names)? else { return Ok(None) };
         network.mark_traffic()?;
-        if let Err(violation) = round(plan, &network, end, &mut report).await {
+        let load = Load { pause: Duration::from_millis(options.pause_ms), ..Load::default() };
+        if let Err(violation) = round(plan, load, &network, end, &mut report).await {
             let (violation, again) = (format!("seed {seed}: {violation:#}"), options.repeat_command(seed));
             println!("{violation}");
             // The remaining lines, with the status of the nodes, have just been printed.
@@ -205,7 +215,7 @@ async fn rounds(options: &Options) -> Result<Option<Report>> {
 }
 
 /// Runs one round until `end`. Keeps the data and logs if the round fails.
-async fn round(mut plan: Plan, network: &Arc<Network>, end: Instant, report: &mut Report) -> Result<()> {
+async fn round(mut plan: Plan, load: Load, network: &Arc<Network>, end: Instant, report: &mut Report) -> Result<()> {
     let dir = tempfile::Builder::new().prefix("understudy-soak-").tempdir().context("cannot create a directory")?;
     let mut disks = Disks::new();
     if plan.kinds.iter().any(|kind| kind.needs_disk()) {
@@ -214,7 +224,7 @@ async fn round(mut plan: Plan, network: &Arc<Network>, end: Instant, report: &mu
     }
     plan.options = cluster::Options { dir: Some(dir.path().to_owned()), ..plan.options }.network(network);
     let played = async {
-        let scenario = Scenario::start_with(&plan.options).await?;
+        let scenario = Scenario::with_load(Cluster::start(&plan.options).await?, load, SOME).await?;
         network.ensure_traffic_is_marked()?;
         Round::new(&plan, report, &disks, scenario).run(end).await
     };
@@ -234,7 +244,8 @@ async fn round(mut plan: Plan, network: &Arc<Network>, end: Instant, report: &mu
 impl Options {
     /// The command that starts a run with this seed.
     fn repeat_command(&self, seed: u64) -> String {
-        let mut command = format!("cargo xtask soak --minutes {} --seed {seed}", self.minutes);
+        let mut command =
+            format!("cargo xtask soak --minutes {} --pause-ms {} --seed {seed}", self.minutes, self.pause_ms);
         if let Some(nodes) = self.nodes {
             command.push_str(&format!(" --nodes {nodes}"));
         }

@@ -50,9 +50,9 @@ impl View {
 
     /// Returns the name of the primary if the cluster of these nodes is settled:
     /// - all nodes answer and agree on the cluster state;
-    /// - the primary accepts writes, and the Raft leader is another node;
+    /// - the primary accepts writes, and the Raft leader is another node if there is one;
     /// - nobody is joining, every standby is streaming, according to itself and to the primary, and every witness votes;
-    /// - at least `listed` standbys (`None`: all) are in the sync list.
+    /// - at least `listed` standbys (`None`: all that have no upstream) are in the sync list.
     pub fn settled(&self, names: &[String], listed: Option<usize>) -> Option<String> {
         let primary = self.primary()?;
         let agree = |name: &String| {
@@ -63,13 +63,15 @@ impl View {
             })
         };
         let leader = &primary.raft.as_ref()?.leader;
-        let off_the_primary = !leader.is_empty() && *leader != primary.primary;
+        let off_the_primary = !leader.is_empty() && (*leader != primary.primary || primary.members.len() == 1);
         let is_witness =
             |name: &String| member(primary, name).is_some_and(|member| member.role() == MemberRole::Witness);
         let votes = |name: &String| member(primary, name).is_some_and(|member| member.voter);
         let standbys: Vec<&String> =
             names.iter().filter(|name| **name != primary.primary && !is_witness(name)).collect();
         let on_the_list = standbys.iter().filter(|name| is_listed(primary, name)).count();
+        let direct =
+            standbys.iter().filter(|name| member(primary, name).is_none_or(|member| member.upstream.is_empty()));
         let settled = primary.writable
             && primary.election.is_none()
             && off_the_primary
@@ -77,7 +79,7 @@ impl View {
             && !primary.members.iter().any(|member| member.joining)
             && names.iter().all(|name| !is_witness(name) || votes(name))
             && standbys.iter().all(|name| self.both_report_streaming(primary, name))
-            && on_the_list >= listed.unwrap_or(standbys.len());
+            && on_the_list >= listed.unwrap_or(direct.count());
         settled.then(|| primary.primary.clone())
     }
 

@@ -342,7 +342,8 @@ impl Session {
             self.tried = (self.tried + 1) % self.nodes.len();
             self.tried
         });
-        tokio::time::sleep(RETRY_PAUSE).await;
+        // A light load stays light while no node answers.
+        tokio::time::sleep(if self.followed { RETRY_PAUSE } else { RETRY_PAUSE.max(self.pause / 2) }).await;
     }
 }
 

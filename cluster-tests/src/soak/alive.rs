@@ -27,6 +27,7 @@ pub fn must_accept_writes(names: &[String], latest: &StatusResponse, broken: &Br
     let is_listed = |name: &str| {
         sync.members.iter().any(|listed| listed == name) && member(latest, name).is_some_and(|member| !member.damaged)
     };
+    let may_be_listed = |name: &str| member(latest, name).is_some_and(|member| !member.no_sync);
     let can_write = |group: &[&String]| {
         let works = |one: &&String| {
             let reaches = |other: &&String| !broken.links.contains(&((*one).clone(), (*other).clone()));
@@ -38,7 +39,7 @@ pub fn must_accept_writes(names: &[String], latest: &StatusResponse, broken: &Br
         2 * group.len() > names.len()
             && group.iter().all(works)
             && has_everything
-            && (sync.mode() != SyncMode::Required || group.len() > acks)
+            && (sync.mode() != SyncMode::Required || group.iter().filter(|name| may_be_listed(name)).count() > acks)
     };
     // Tries every set of nodes; the bits of `set` select its members.
     (0_usize..1 << names.len()).any(|set| {

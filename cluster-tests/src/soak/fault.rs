@@ -44,6 +44,11 @@ impl Kind {
         self.to_possible_value().map_or_else(String::new, |value| value.get_name().to_owned())
     }
 
+    /// Whether it stops nodes from working. The other kinds affect the network between them.
+    pub fn stops_nodes(self) -> bool {
+        matches!(self, Self::Kill | Self::Freeze | Self::FullDisk | Self::HungDisk)
+    }
+
     /// Whether this kind of fault needs [`Disks`].
     pub fn needs_disk(self) -> bool {
         matches!(self, Self::FullDisk | Self::HungDisk)
@@ -102,7 +107,7 @@ impl Fault {
             names.iter().map(String::as_str).filter(|name| hit.iter().all(|target| target.name != *name)).collect()
         };
         let (node, others) = (targets[0].name.as_str(), others_than(&targets[..1]));
-        let other = targets.get(1).map_or(others[0], |target| target.name.as_str());
+        let other = targets.get(1).map(|target| target.name.as_str()).or(others.first().copied()).unwrap_or(node);
         let all: Vec<&str> = targets.iter().map(|target| target.name.as_str()).collect();
         let (one, several) = (&targets[..1], &targets[..count]);
 
@@ -196,7 +201,7 @@ impl Fault {
 
     /// Adds the nodes and links that the fault breaks.
     pub fn add_to(&self, broken: &mut Broken) {
-        if matches!(self.kind, Kind::Kill | Kind::Freeze | Kind::FullDisk | Kind::HungDisk) {
+        if self.kind.stops_nodes() {
             broken.nodes.extend(self.nodes.iter().cloned());
         }
         for rule in &self.network.rules {

@@ -64,7 +64,7 @@ async fn set(
     // The cluster must be able to write without one node, or without two of five.
     let value = match (name, value) {
         ("synchronous_standby_names", value) => value.min(if nodes > 3 { "ANY 2 (*)" } else { "ANY 1 (*)" }),
-        ("sync_mode", _) if has_witness => "preferred",
+        ("sync_mode", _) if has_witness || nodes == 1 => "preferred",
         (_, value) => value,
     };
     client.set_settings(&[(name, value)]).await.map(|_| format!("{name} = {value}"))

@@ -5,6 +5,7 @@
 mod archive;
 mod backups;
 mod bad_input;
+mod cascade;
 mod comeback;
 mod compose;
 mod damage;

@@ -7,6 +7,7 @@ use cluster_tests::cluster::{Cluster, Options, WAIT_MAX};
 use cluster_tests::ports;
 use cluster_tests::scenario::{SOME, Scenario};
 use cluster_tests::view::{View, member};
+use understudy_types::Lsn;
 
 use crate::bad_input::set;
 use crate::recovery::understudy;
@@ -16,6 +17,13 @@ use crate::seeding;
 pub async fn at(cluster: &Cluster, arguments: &[&str]) -> Result<String> {
     let endpoints = cluster.endpoints().join(",");
     understudy(&[&["--endpoints", &endpoints], arguments].concat()).await
+}
+
+/// Runs a command that must fail with this text.
+pub async fn refused_at(cluster: &Cluster, arguments: &[&str], expected: &str) -> Result<()> {
+    let outcome = at(cluster, arguments).await.map_err(|error| error.to_string());
+    ensure!(outcome.as_ref().is_err_and(|error| error.contains(expected)), "{arguments:?}: {outcome:?}");
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -84,6 +92,26 @@ async fn a_member_moves_to_another_address() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn all_members_move_at_once() -> Result<()> {
+    let mut scenario = Scenario::start().await?;
+    let cluster = &mut scenario.cluster;
+    let addresses = ports::free(3)?.into_iter().map(|port| format!("127.0.0.1:{port}"));
+    let moved: Vec<(String, String)> = cluster.names().into_iter().zip(addresses).collect();
+    let members: Vec<String> = moved.iter().map(|(name, address)| format!("{name}={address}")).collect();
+    cluster.kill9_all()?;
+    for (name, address) in &moved {
+        set(&mut cluster.launch_mut(name).arguments, "--peer-listen", address);
+        set(&mut cluster.launch_mut(name).arguments, "--initial-cluster", &members.join(","));
+    }
+    cluster.start_all()?;
+    for (name, address) in &moved {
+        at(cluster, &["members", "set-address", name, address, "--timeout", "60s"]).await?;
+    }
+    scenario.verdict().await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn two_nodes_and_a_witness_survive_the_loss_of_any_one() -> Result<()> {
     // ROLE-4.
     let mut scenario = Scenario::start_with(&Options::default().node("n3", &["--witness"])).await?;
@@ -108,6 +136,9 @@ async fn while_failover_is_paused_only_the_primary_or_an_operator_goes_on() -> R
     at(&cluster, &["pause"]).await?;
     let status = at(&cluster, &["status"]).await?;
     ensure!(status.contains("understudy resume"), "{status}");
+    let knows_it = |view: &View| view.primary()?.failover_off.then_some(());
+    cluster.wait_for("the primary to know of the pause", WAIT_MAX, knows_it).await?;
+    refused_at(&cluster, &["stop", &primary, "--mode", "immediate"], "no failover would follow").await?;
     cluster.kill9(&primary)?;
     let is_held = |view: &View| {
         let mut reasons = view.answers().map(|(_, answer)| &answer.not_writable_reason);
@@ -170,6 +201,9 @@ async fn commits_are_lost_only_with_the_consent_of_an_operator() -> Result<()> {
         kept.any(|file| file.is_ok_and(|file| std::fs::read(file.path()).is_ok_and(|file| has_it(&file)))),
         "it is gone"
     );
+    let diverged = cluster.data_dir(&primary).join("wal/diverged").display().to_string();
+    let dumped = understudy(&["wal", "dump", &diverged]).await?;
+    ensure!(dumped.contains("last"), "{dumped}");
     cluster.finish().await
 }
 
@@ -223,10 +257,15 @@ async fn one_survivor_becomes_a_new_cluster() -> Result<()> {
     }
     let refused = understudy(&["--endpoints", &endpoint, "failover"]).await.err().context("it was not refused")?;
     ensure!(refused.to_string().contains("understudy recover"), "{refused}");
+    for command in [&["pause"][..], &["config", "set", "sync_mode=async"], &["wal", "switch", "--timeout", "3s"]] {
+        refused_at(&cluster, command, "1 of 3 voters can be reached").await?;
+    }
+    let end = cluster.client(&survivor, WAIT_MAX).replication().await?.end_lsn;
     cluster.kill9(&survivor)?;
     let data_dir = cluster.data_dir(&survivor).display().to_string();
     let consequences = understudy(&["recover", "--data-dir", &data_dir]).await?;
     ensure!(consequences.contains("has every acknowledged commit"), "{consequences}");
+    ensure!(consequences.contains(&format!("reaches up to {}, written at 20", Lsn::new(end))), "{consequences}");
     // The server had found a bad block, which is not part of what is read here.
     std::fs::write(cluster.data_dir(&survivor).join("damage-found"), "a bad block\n")?;
     let consequences = understudy(&["recover", "--data-dir", &data_dir]).await?;

@@ -97,6 +97,9 @@ async fn a_standby_follows_an_archive_and_becomes_a_cluster_when_the_old_one_is_
     elsewhere.wait_for("s to miss the archive", WAIT_MAX, is_away).await?;
     wait_position(&elsewhere, reached).await?;
     ensure!(has(&standby, "fill-two-4").await?, "the standby lacks commits");
+    let error =
+        understudy(&["--endpoints", &endpoint, "promote"]).await.expect_err("commits may be missing").to_string();
+    ensure!(error.contains("does not exist") && error.contains("--allow-data-loss"), "{error}");
     archive.bring_back()?;
     fill(&cluster, "three", 5).await?;
     archive.wait_complete(&cluster).await?;
@@ -168,6 +171,28 @@ async fn a_paused_restore_is_looked_at_and_continued_until_it_is_promoted() -> R
     let text = understudy(&["--endpoints", &endpoint, "--timeout", "60s", "promote"]).await?;
     ensure!(text.contains("s is the primary of the new cluster") && text.contains("--join"), "{text}");
     client.commit(put_request(random_request_id(), b"new", b"value")).await?;
+    elsewhere.finish().await?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_standby_whose_archive_is_lost_is_promoted_with_the_consent_of_an_operator() -> Result<()> {
+    let cluster = Cluster::start(&Options::default()).await?;
+    let archive = Archive::begin(&cluster).await?;
+    fill(&cluster, "one", 1).await?;
+    understudy(&["--endpoints", &cluster.endpoints().join(","), "backup", "create"]).await?;
+    archive.wait_complete(&cluster).await?;
+    let reached = archive.status(&cluster).await?.reached_lsn;
+    let listed = understudy(&["backup", "list", "--from", &archive.url(), "--system-id", "0123456789abcdef"]).await;
+    ensure!(listed.as_ref().is_err_and(|error| error.to_string().contains("has nothing of cluster")), "{listed:?}");
+
+    let mut elsewhere = elsewhere(&["--standby-of", &archive.url()])?;
+    elsewhere.start_node("s")?;
+    wait_position(&elsewhere, reached).await?;
+    archive.take_away()?;
+    let text = understudy(&["--endpoints", elsewhere.address("s"), "promote", "--allow-data-loss"]).await?;
+    ensure!(text.contains("the archive may contain later commits"), "{text}");
+    ensure!(has(&elsewhere.client("s", ANSWER_TIMEOUT), "fill-one-0").await?, "a commit is lost");
     elsewhere.finish().await?;
     cluster.finish().await
 }

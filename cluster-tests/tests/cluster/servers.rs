@@ -9,13 +9,14 @@ use cluster_tests::ports;
 use cluster_tests::process::server_binary;
 use cluster_tests::scenario::{SOME, Scenario};
 use cluster_tests::view::{View, member};
+use futures::future::join_all;
 use tokio::process::Command;
 use understudy_api::convert::token_bytes;
 use understudy_api::error::Reason;
 use understudy_api::v1;
 use understudy_types::SessionToken;
 
-use crate::members::at;
+use crate::members::{at, refused_at};
 use crate::receive::copy_from;
 use crate::recovery::understudy;
 
@@ -114,6 +115,7 @@ async fn a_server_reads_its_tags_again_after_sighup() -> Result<()> {
     cluster.reload("n2")?;
     let is_logged = |_: &View| cluster.log("n2").contains("cannot read the configuration again").then_some(());
     cluster.wait_for("the mistake in the log", WAIT_MAX, is_logged).await?;
+    refused_at(&cluster, &["restart", "n2"], "would not start again").await?;
     std::fs::write(&file, "failover_priority = 0\n")?;
     cluster.reload("n2")?;
     cluster.wait_for("priority 0", WAIT_MAX, has(0)).await?;
@@ -170,4 +172,25 @@ async fn a_server_stops_in_three_ways() -> Result<()> {
     scenario.cluster.start_node(&stops)?;
     scenario.verdict().await?;
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn servers_that_writes_need_are_not_stopped_by_mistake() -> Result<()> {
+    // OPS-2.
+    let mut cluster = Cluster::start(&Options::default().sync("ANY 2 (*)", "required")).await?;
+    for name in cluster.names() {
+        refused_at(&cluster, &["stop", &name], "commits would wait for sync standbys").await?;
+    }
+    for name in cluster.names() {
+        cluster.client(&name, ANSWER_TIMEOUT).set_settings(&[("sync_mode", "preferred")]).await?;
+    }
+    let names = cluster.names();
+    let stop = async |name: &String| at(&cluster, &["stop", name]).await.map(|_| name.clone());
+    let stopped: Vec<String> = join_all(names.iter().map(stop)).await.into_iter().flatten().collect();
+    ensure!(stopped.len() <= 1, "{stopped:?} were stopped at once");
+    for name in stopped {
+        cluster.wait_exit(&name).await?;
+    }
+    at(&cluster, &["put", "key", "value"]).await?;
+    cluster.finish().await
 }

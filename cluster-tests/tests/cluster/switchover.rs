@@ -192,3 +192,19 @@ async fn a_primary_without_a_successor_is_restarted_and_remains_the_primary() ->
     ensure!(cluster.wait_settled().await? == "n1", "another primary");
     cluster.finish().await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_switchover_that_meets_a_failover_does_not_move_the_primary_again() -> Result<()> {
+    let mut options = Options::default();
+    options.arguments.extend(["--primary-timeout", "3s"].map(str::to_owned));
+    let mut cluster = Cluster::start(&options).await?;
+    let primary = cluster.wait_settled().await?;
+    let (operator, timeline) = (client(&cluster).await?, cluster.view().await.timeline());
+    cluster.freeze(&primary)?;
+    let refused = operator.switchover(None).await.expect_err("the primary has changed").to_string();
+    ensure!(refused.contains("was promoted meanwhile"), "{refused}");
+    cluster.thaw(&primary)?;
+    cluster.wait_settled().await?;
+    ensure!(cluster.view().await.timeline() == timeline.next(), "the primary has moved twice");
+    cluster.finish().await
+}

@@ -119,7 +119,11 @@ pub enum Command {
     /// Restore a cluster from its backups and archived WAL, up to any moment
     Restore(RestoreArgs),
     /// Make a cluster of a server that follows an archive (server --standby-of) or shows a paused restore
-    Promote,
+    Promote {
+        /// Go on although the archive cannot be replayed to its end; the new cluster lacks the later commits
+        #[arg(long)]
+        allow_data_loss: bool,
+    },
     /// Show, change or check settings
     Config(ConfigArgs),
     /// Print the records of a write-ahead log from its files, or end its current segment

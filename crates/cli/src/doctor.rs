@@ -141,6 +141,13 @@ fn of_nodes(status: &v1::StatusResponse) -> Vec<Finding> {
             let problem = if member.problem.is_empty() { String::new() } else { format!(": {}", member.problem) };
             findings.push(failure(format!("{name} is {}{problem}", member.state()), advice));
         }
+        let has_relay = !member.upstream.is_empty() && !member.upstream.eq_ignore_ascii_case(&status.primary);
+        if has_relay && !member.relayed && member.state() == v1::MemberState::Streaming {
+            findings.push(risk(
+                format!("{name} streams from the primary, although its upstream is {}", member.upstream),
+                "the upstream must be a standby that streams, and upstreams must not form a circle; see the log of the node",
+            ));
+        }
         if member.lag_bytes > LAG_MAX && member.role() == v1::MemberRole::Standby {
             findings.push(failure(
                 format!("{name} is {} behind the primary", bytes_text(member.lag_bytes)),

@@ -84,7 +84,9 @@ async fn run(cli: Cli) -> anyhow::Result<Exit> {
         Command::Status(args) => status::run(&connect().await?, output, deadline, args).await,
         Command::Backup(command) => backup::run(command, output, connect).await,
         Command::Restore(args) => restore::run(output, args).await,
-        Command::Promote => promote::run(&connect().await?, output, deadline).await,
+        Command::Promote { allow_data_loss } => {
+            promote::run(&connect().await?, output, deadline, allow_data_loss).await
+        }
         Command::Config(args) => config::run(args.command, output, connect).await,
         Command::History => history::run(&connect().await?, output).await,
         Command::Members(command) => members::run(&connect().await?, output, command).await,
@@ -97,7 +99,9 @@ async fn run(cli: Cli) -> anyhow::Result<Exit> {
         Command::Pause => failover::set_automatic(&connect().await?, output, false).await,
         Command::Resume => failover::set_automatic(&connect().await?, output, true).await,
         Command::Stop(args) => restart::stop(&connect().await?, output, deadline, args).await,
-        Command::Restart(args) => restart::restart(&connect().await?, output, args).await,
+        Command::Restart(args) => {
+            restart::restart(&connect().await?, output, cli.global.timeout.map(|timeout| timeout.0), args).await
+        }
         Command::Replication => replication::run(&connect().await?, output).await,
         Command::Sync(args) => sync::run(&connect().await?, output, args).await,
         Command::Wal(WalCommand::Dump(args)) => wal::dump(output, *args),

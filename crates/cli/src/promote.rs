@@ -16,8 +16,8 @@ use crate::restore::archive_command_note;
 const PAUSE: Duration = Duration::from_millis(200);
 
 /// Waits at most `timeout` until the new cluster accepts writes.
-pub async fn run(client: &Client, output: Output, timeout: Duration) -> anyhow::Result<Exit> {
-    let promoted = client.promote().await?;
+pub async fn run(client: &Client, output: Output, timeout: Duration, allow_data_loss: bool) -> anyhow::Result<Exit> {
+    let promoted = client.promote(allow_data_loss).await?;
     let until = Instant::now() + timeout;
     let status = loop {
         let mut answers = client.status().await.into_iter().filter_map(|node| node.answer.ok());

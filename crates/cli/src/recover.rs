@@ -1,6 +1,7 @@
 //! `understudy recover`: makes a new cluster of one survivor, without a server.
 
 use serde_json::json;
+use understudy_api::convert::timestamp_from_micros;
 use understudy_server::survivor::Survivor;
 
 use crate::args::{Output, RecoverArgs};
@@ -28,17 +29,26 @@ pub async fn run(output: Output, args: RecoverArgs) -> anyhow::Result<Exit> {
         format!("\nThe data of {name} is damaged, and parts of it may be unreadable: {found}\n")
     });
     if !args.yes {
+        let last = tokio::task::block_in_place(|| survivor.last_record());
+        let (lsn, time) = last.map(|(lsn, time_us)| (lsn, timestamp_from_micros(time_us).to_string())).unzip();
+        let reach = match lsn.zip(time.as_ref()) {
+            Some((lsn, time)) => {
+                format!("Its WAL reaches up to {lsn}, written at {time}. Of several survivors, take the latest.")
+            }
+            None => "It has no WAL that shows how far its data reaches.".to_owned(),
+        };
         let text = format!(
             "{dir} is the data of {name}, a member of cluster {system_id}{with_others}.\n\
              If a majority of them can still be started, do that instead: nothing is lost then.\n\n\
+             {reach}\n\
              A new cluster with the data of {name} alone: {loss}.\n{damage}\
              To make it, repeat the command with --yes. Never start the other nodes with their old data again.\n"
         );
         match output {
             Output::Table => print(&text)?,
-            Output::Json => {
-                print_json(&json!({ "name": name, "others": survivor.others(), "complete": has_everything }))?
-            }
+            Output::Json => print_json(&json!({
+                "name": name, "others": survivor.others(), "complete": has_everything, "end_lsn": lsn, "end_time": time,
+            }))?,
         }
         return Ok(Exit::Done);
     }

@@ -12,9 +12,9 @@ use crate::output::{millis_text, print, print_json};
 use crate::status::preferred;
 
 const POLL: Duration = Duration::from_millis(100);
-/// How long a restarted server may take to recover and to catch up.
+/// How long a restarted server may take to recover and to catch up, without `--timeout`.
 const BACK_MAX: Duration = Duration::from_secs(600);
-/// How long a rolling restart waits for a member that is not well.
+/// How long a rolling restart waits for a member that is not well, without `--timeout`.
 const WELL_MAX: Duration = Duration::from_secs(10);
 
 /// Waits until the server has stopped, or until `deadline`.
@@ -25,13 +25,11 @@ pub async fn stop(client: &Client, output: Output, deadline: Duration, args: Sto
         StopMode::Immediate => v1::StopMode::Immediate,
     };
     let until = Instant::now() + deadline;
-    if !args.force {
-        check_majority_without(&status(client).await?, &args.name)?;
-    }
-    client.stop(&args.name, mode, false).await?;
+    let request = v1::StopRequest { mode: mode.into(), restart: false, force: args.force };
+    let address = client.stop(&args.name, request).await?;
     // A node that was busy for a moment answers the second time. In mode smart, its port is closed first.
-    while answers(client, &args.name).await
-        || answers(client, &args.name).await
+    while answers(client, &address).await
+        || answers(client, &address).await
         || (args.mode == StopMode::Smart && is_seen(client, &args.name).await)
     {
         let name = &args.name;
@@ -51,24 +49,8 @@ pub async fn stop(client: &Client, output: Output, deadline: Duration, args: Sto
     Ok(Exit::Done)
 }
 
-/// Fails if the cluster accepts writes now and would not without `name`, because it needs a majority of the voters.
-fn check_majority_without(status: &v1::StatusResponse, name: &str) -> anyhow::Result<()> {
-    let voters: Vec<&v1::MemberStatus> = status.members.iter().filter(|member| member.voter).collect();
-    let stays = |member: &&&v1::MemberStatus| {
-        member.state() != v1::MemberState::Unreachable && !member.name.eq_ignore_ascii_case(name)
-    };
-    let (count, left) = (voters.len(), voters.iter().filter(stays).count());
-    anyhow::ensure!(
-        !status.writable || count < 2 || left > count / 2,
-        "without {name}, only {left} of {count} voters would run, and writes need {}; to stop it nevertheless, add --force",
-        count / 2 + 1
-    );
-    Ok(())
-}
-
-async fn answers(client: &Client, name: &str) -> bool {
-    let answers = client.status().await;
-    answers.iter().any(|node| node.answer.as_ref().is_ok_and(|status| status.answered_by.eq_ignore_ascii_case(name)))
+async fn answers(client: &Client, address: &str) -> bool {
+    client.status().await.iter().any(|node| node.address == address && node.answer.is_ok())
 }
 
 /// Whether another node still hears from the server.
@@ -81,8 +63,13 @@ async fn is_seen(client: &Client, name: &str) -> bool {
 }
 
 /// Restarts one server, or all of them one after the other: standbys first, the primary last. It hands its role over
-/// before it stops.
-pub async fn restart(client: &Client, output: Output, args: RestartArgs) -> anyhow::Result<Exit> {
+/// before it stops. `timeout` is the time for each server.
+pub async fn restart(
+    client: &Client,
+    output: Output,
+    timeout: Option<Duration>,
+    args: RestartArgs,
+) -> anyhow::Result<Exit> {
     let status = status(client).await?;
     let names = match &args.name {
         Some(name) => vec![name.clone()],
@@ -92,9 +79,9 @@ pub async fn restart(client: &Client, output: Output, args: RestartArgs) -> anyh
     for (number, name) in (1..).zip(names) {
         let began = Instant::now();
         if args.name.is_none() {
-            wait_all_well(client, began + WELL_MAX).await?;
+            wait_all_well(client, began + timeout.unwrap_or(WELL_MAX)).await?;
         }
-        restart_one(client, &name, began + BACK_MAX).await?;
+        restart_one(client, &name, timeout.unwrap_or(BACK_MAX)).await?;
         let took = began.elapsed();
         match output {
             Output::Table => print(&format!("{name} is back after {}, {number} of {count}\n", millis_text(took)))?,
@@ -144,7 +131,7 @@ pub fn is_well(member: &v1::MemberStatus) -> bool {
 }
 
 /// Returns when the new process does the work of the old one.
-async fn restart_one(client: &Client, name: &str, until: Instant) -> anyhow::Result<()> {
+async fn restart_one(client: &Client, name: &str, timeout: Duration) -> anyhow::Result<()> {
     let of = |status: &v1::StatusResponse| {
         status.members.iter().find(|member| member.name.eq_ignore_ascii_case(name)).cloned()
     };
@@ -153,7 +140,8 @@ async fn restart_one(client: &Client, name: &str, until: Instant) -> anyhow::Res
     let Some(v1::MemberStatus { incarnation, .. }) = of(&before) else {
         anyhow::bail!("{name} is not a member of the cluster")
     };
-    client.stop(name, v1::StopMode::Fast, true).await?;
+    client.stop(name, v1::StopRequest { restart: true, ..v1::StopRequest::default() }).await?;
+    let until = Instant::now() + timeout;
     loop {
         sleep(POLL).await;
         let status = status(client).await;
@@ -169,8 +157,7 @@ async fn restart_one(client: &Client, name: &str, until: Instant) -> anyhow::Res
         }
         anyhow::ensure!(
             Instant::now() < until,
-            "{name} is not back {} s after its restart; see its log and understudy status, and repeat the command afterwards",
-            BACK_MAX.as_secs()
+            "{name} is not back {timeout:?} after its restart; see its log and understudy status, and repeat the command afterwards"
         );
     }
 }
@@ -181,26 +168,6 @@ mod tests {
 
     fn member(name: &str, state: v1::MemberState) -> v1::MemberStatus {
         v1::MemberStatus { name: name.to_owned(), state: state.into(), ..v1::MemberStatus::default() }
-    }
-
-    #[test]
-    fn a_server_that_the_majority_needs_is_not_stopped_by_mistake() {
-        let voter = |name, state| v1::MemberStatus { voter: true, ..member(name, state) };
-        let (runs, ended) = (v1::MemberState::Streaming, v1::MemberState::Unreachable);
-        let mut status = v1::StatusResponse {
-            writable: true,
-            members: vec![voter("a", runs), voter("b", runs), voter("c", runs), member("d", runs)],
-            ..v1::StatusResponse::default()
-        };
-        let refused = |status: &v1::StatusResponse, name| check_majority_without(status, name).is_err();
-        assert!(!refused(&status, "a"));
-        status.members[2] = voter("c", ended);
-        assert_eq!(["a", "B", "c", "d"].map(|name| refused(&status, name)), [true, true, false, false]);
-        status.writable = false;
-        assert!(!refused(&status, "a"));
-        status.members.truncate(1);
-        status.writable = true;
-        assert!(!refused(&status, "a"), "a cluster of one node");
     }
 
     #[test]

@@ -355,7 +355,11 @@ fn members(status: &v1::StatusResponse) -> String {
             member.name.clone(),
             member.address.clone(),
             member.role().to_string(),
-            member.state().to_string(),
+            if member.relayed {
+                format!("{} from {}", member.state(), member.upstream)
+            } else {
+                member.state().to_string()
+            },
             if member.timeline == 0 { "-".to_owned() } else { member.timeline.to_string() },
             lsn_text(member.write_lsn),
             lsn_text(member.flush_lsn),

@@ -60,9 +60,10 @@ impl Client {
     /// Makes another node the primary: the one with this name, or else the best standby.
     ///
     /// # Errors
-    /// [`ClientError::Invalid`] when this is not possible now; the old primary then goes on.
+    /// [`ClientError::Invalid`] when this is not possible now; the old primary then goes on. Also when a failover has
+    /// replaced it meanwhile.
     pub async fn switchover(&self, to: Option<String>) -> Result<v1::SwitchoverResponse, ClientError> {
-        let request = v1::SwitchoverRequest { to: to.unwrap_or_default() };
+        let request = v1::SwitchoverRequest { to: to.unwrap_or_default(), from_timeline: self.timeline().await? };
         self.ask_primary_within(self.options().deadline, move |mut cluster| {
             let request = request.clone();
             async move { Ok(cluster.switchover(request).await?.into_inner()) }.boxed()
@@ -98,11 +99,11 @@ impl Client {
 
     /// Makes the data of a server that follows an archive, or shows a paused restore, that of a new cluster. Waits as long as
     /// the server replays the archive. The server then starts again, and this client cannot be used with the new cluster,
-    /// except for its status.
+    /// except for its status. With `allow_data_loss`, it goes on although the archive cannot be replayed to its end.
     ///
     /// # Errors
     /// [`ClientError::Invalid`] when the server is a member of a cluster, or unless there is exactly one endpoint.
-    pub async fn promote(&self) -> Result<v1::PromoteResponse, ClientError> {
+    pub async fn promote(&self, allow_data_loss: bool) -> Result<v1::PromoteResponse, ClientError> {
         let [address] = self.nodes().seeds() else {
             let message = "a promotion concerns one server; give its address, for example --endpoints 127.0.0.1:7400";
             return Err(ClientError::Invalid { message: message.to_owned() });
@@ -115,7 +116,7 @@ impl Client {
         {
             sleep(PAUSE).await;
         }
-        let promoted = self.nodes().cluster(address)?.promote(v1::PromoteRequest {}).await;
+        let promoted = self.nodes().cluster(address)?.promote(v1::PromoteRequest { allow_data_loss }).await;
         promoted.map(tonic::Response::into_inner).map_err(|status| {
             let failed = classify(&status);
             match failed.next {
@@ -171,6 +172,11 @@ impl Client {
                     }
                     Err(_) => why = format!("{address} did not answer"),
                 }
+            }
+            // The nodes know more than a failed connection shows.
+            let reason = answers.first().map(|status| &status.not_writable_reason);
+            if let Some(reason) = reason.filter(|reason| !why.contains(*reason)) {
+                why = format!("{reason}; {why}");
             }
             if Instant::now() + PAUSE >= deadline {
                 return Err(ClientError::Unavailable { why });

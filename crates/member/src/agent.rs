@@ -15,6 +15,7 @@
 
 mod act;
 mod archive;
+mod cascade;
 mod data;
 mod done;
 mod events;
@@ -54,6 +55,7 @@ use crate::promises::{PromiseFile, Promises};
 pub(crate) use data::close;
 
 use archive::Archiving;
+use cascade::Relay;
 use data::{Data, DataOpener};
 use done::Done;
 use lead::Leading;
@@ -85,6 +87,10 @@ pub enum AgentError {
 /// A walreceiver at work.
 struct Follower {
     following: Following,
+    /// `None` if the WAL comes from the primary itself.
+    relay: Option<Relay>,
+    /// Other standbys can stream from this one.
+    is_serving: bool,
     stop: CancellationToken,
     status: watch::Receiver<ReceiverStatus>,
     task: JoinHandle<()>,
@@ -137,6 +143,8 @@ pub struct Agent {
     wal_holds: BTreeMap<NodeId, (Lsn, Hold)>,
     archiving: Archiving,
     follower: Option<Follower>,
+    /// The last relay that failed to send WAL to this standby, and when.
+    failed_relay: Option<(NodeId, Instant)>,
     primary: Option<Primary>,
     fetch_order: Option<FetchOrder>,
 
@@ -191,6 +199,7 @@ impl Agent {
             wal_holds: BTreeMap::new(),
             archiving: Archiving::start(&node),
             follower: None,
+            failed_relay: None,
             primary: None,
             fetch_order: None,
             busy: None,
@@ -275,6 +284,8 @@ impl Agent {
             self.cancel_stale_fetch();
             self.remove_ended_follower();
             self.update_wal_gone();
+            self.update_relay();
+            self.serve_other_standbys(engine);
             self.hold_wal_for_seeds(engine);
             self.update_archive(engine);
             self.hold_history_for_scans(engine);

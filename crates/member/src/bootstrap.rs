@@ -35,6 +35,10 @@ pub async fn identify(dialer: &Dialer, address: &str) -> Option<IdentifyResponse
     tokio::time::timeout(ATTEMPT_TIMEOUT, ask).await.ok().flatten()
 }
 
+pub async fn runs_at(dialer: &Dialer, node: NodeId, address: &str) -> bool {
+    identify(dialer, address).await.is_some_and(|answer| NodeId::new(answer.node_id) == node)
+}
+
 /// Like [`identify`], but gives a server that was just started time to answer.
 pub async fn identify_new(dialer: &Dialer, address: &str) -> Option<IdentifyResponse> {
     let until = Instant::now() + START_MAX;
@@ -55,13 +59,13 @@ struct Answer {
     tags: Tags,
 }
 
-/// The site is missing, because older members could not read it; [`crate::tags`] adds it.
+/// Site and upstream are missing, because older members could not read them; [`crate::tags`] adds them.
 pub fn tags_of(answer: &IdentifyResponse) -> Tags {
     Tags {
         failover_priority: answer.failover_priority,
         no_sync: answer.no_sync,
         client_address: answer.client_address.clone(),
-        site: String::new(),
+        ..Tags::default()
     }
 }
 

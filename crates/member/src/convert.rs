@@ -34,6 +34,7 @@ pub fn report_to_wire(report: &NodeReport) -> internal::NodeReport {
         health: Some(health_to_wire(&report.health)),
         archive: Some(archive_to_wire(&report.archive)),
         stream_state: stream_state.into(),
+        is_relayed: report.is_relayed,
         seed: report.seed.map(|SeedProgress { source, bytes_total, bytes_done, bytes_reused }| {
             internal::SeedProgress { source: source.map(NodeId::get), bytes_total, bytes_done, bytes_reused }
         }),
@@ -73,6 +74,7 @@ pub fn report_from_wire(beat: &internal::Beat, report: internal::NodeReport) -> 
         health: health_from_wire(report.health.unwrap_or_default()),
         archive: archive_from_wire(report.archive.unwrap_or_default()),
         stream_state,
+        is_relayed: report.is_relayed,
         seed: report.seed.map(|internal::SeedProgress { source, bytes_total, bytes_done, bytes_reused }| {
             SeedProgress { source: source.map(NodeId::new), bytes_total, bytes_done, bytes_reused }
         }),

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::Errno;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use understudy_rules::disk::{DiskSpace, default_reserve};
 use understudy_types::SegmentSize;
 use understudy_wal::files::Files;
@@ -51,9 +51,18 @@ pub fn watch_space(
     };
     disk.update();
     let (space_tx, space) = watch::channel(disk.space);
+    // The runtime sets the pace, so that the measurements keep up with simulated time.
+    let (tick, mut ticks) = mpsc::channel(1);
+    tokio::spawn(async move {
+        loop {
+            tokio::time::sleep(INTERVAL).await;
+            if tick.send(()).await.is_err() {
+                return;
+            }
+        }
+    });
     std::thread::Builder::new().name("disk-space".to_owned()).spawn(move || {
-        while !space_tx.is_closed() {
-            std::thread::sleep(INTERVAL);
+        while ticks.blocking_recv().is_some() && !space_tx.is_closed() {
             disk.update();
             space_tx.send_if_modified(|present| std::mem::replace(present, disk.space) != disk.space);
         }
@@ -150,8 +159,8 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    #[test]
-    fn the_reserve_file_exists_only_while_there_is_enough_space() {
+    #[tokio::test]
+    async fn the_reserve_file_exists_only_while_there_is_enough_space() {
         let dir = tempfile::tempdir().expect("a directory");
         let reserve = dir.path().join("reserve");
         let held = || fs::metadata(&reserve).map(|metadata| metadata.len()).ok();

@@ -10,6 +10,7 @@
 //! | [`confirmer`] | asks a majority of voters whether this node is still the primary |
 //! | [`schedule`] | switchovers at a given time |
 //! | [`switchover`] | what operators do with the role of the primary |
+//! | [`stop`] | whether an operator may stop this server |
 //! | [`sync_list`], [`standby_stats`] | the primary's sync list, and statistics of the replication streams |
 //! | [`upstream`] | what this node sends to other nodes: WAL and copies of its data |
 //! | [`freshness`] | the maximum age of this node's data, for reads that limit it |
@@ -38,6 +39,7 @@ pub mod promises;
 pub mod recovery;
 pub mod schedule;
 pub mod standby_stats;
+pub mod stop;
 pub mod survivor;
 pub mod switchover;
 pub mod sync_list;

@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Instant;
 
-use tokio::sync::{Mutex, mpsc, watch};
+use tokio::sync::{Mutex, RwLock, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use understudy_backup::checkpoint::Checkpoints;
 use understudy_backup::seed::{SeedSender, SeedSenderSettings, swap};
@@ -234,6 +234,7 @@ impl Node {
             observer,
             promoter,
             stop_order: watch::Sender::new(None),
+            checking_stop: RwLock::new(()),
             switching_over: Mutex::new(()),
             failure: watch::Sender::new(None),
             archiver: Ending::with(&stop),
@@ -296,13 +297,13 @@ impl Node {
                     tracing::warn!(?stopped, "the engine did not stop cleanly: the next start recovers");
                 }
             }
-            self.record_damage(&engine);
+            Self::record_damage(&self.handles, &engine).await;
         }
         outcome
     }
 
     /// Records damage that was found while the node ran, so that the next start does not open the data (INV-DURABLE).
-    fn record_damage(&self, engine: &Engine) {
+    async fn record_damage(node: &NodeHandles, engine: &Engine) {
         let failure = engine.failure().get();
         let wal_failure = engine.wal().failure().get();
         let found = match (failure, wal_failure) {
@@ -311,7 +312,8 @@ impl Node {
             (Some(_) | None, Some(_) | None) => return,
         };
         tracing::error!(%found, "the data of this node is damaged: the next start fetches it again from another node");
-        if let Err(error) = damage::record(&*self.handles.machine.files, &self.handles.config.data_dir, &found) {
+        let (files, data_dir) = (Arc::clone(&node.machine.files), node.config.data_dir.clone());
+        if let Err(error) = run_blocking(move || damage::record(&*files, &data_dir, &found)).await {
             tracing::error!(%error, "cannot record that the data is damaged: the next start may go on with it");
         }
     }

@@ -58,35 +58,50 @@ pub struct Promoted {
     pub problem: Option<String>,
 }
 
+/// An operator waits for the promotion.
+#[derive(Debug)]
+pub(crate) struct Request {
+    accepts_loss: bool,
+    answer: oneshot::Sender<Result<Promoted, RpcError>>,
+}
+
+impl Request {
+    fn answer(self, outcome: Result<Promoted, RpcError>) {
+        if self.answer.send(outcome).is_err() {
+            tracing::debug!("a client did not wait for the promotion");
+        }
+    }
+}
+
 /// Asks the task of this module to promote the data. Clones ask the same task.
 #[derive(Debug, Clone)]
-pub struct Promoter(mpsc::Sender<oneshot::Sender<Promoted>>);
+pub struct Promoter(mpsc::Sender<Request>);
 
 impl Promoter {
-    pub(crate) fn new() -> (Self, mpsc::Receiver<oneshot::Sender<Promoted>>) {
+    pub(crate) fn new() -> (Self, mpsc::Receiver<Request>) {
         let (requests, received) = mpsc::channel(PROMOTIONS_MAX);
         (Self(requests), received)
     }
 
     /// Returns when the data belongs to the new cluster. The server then starts again, as its first member. A promotion
-    /// continues if the caller stops waiting.
-    pub async fn promote(&self) -> Result<Promoted, RpcError> {
-        let (request, promoted) = oneshot::channel();
-        if self.0.send(request).await.is_err() {
+    /// continues if the caller stops waiting. Without `accepts_loss`, the archive must be replayed to its end.
+    pub async fn promote(&self, accepts_loss: bool) -> Result<Promoted, RpcError> {
+        let (answer, promoted) = oneshot::channel();
+        if self.0.send(Request { accepts_loss, answer }).await.is_err() {
             return Err(RpcError::invalid_argument(
                 "this server is a member of a cluster, which elects its primary by itself; promote is for servers that \
                  follow an archive or show a paused restore",
             ));
         }
         let ended = "the server has ended; start it again, and check understudy status";
-        promoted.await.map_err(|_| RpcError::not_ready("the promotion", ended))
+        promoted.await.map_err(|_| RpcError::not_ready("the promotion", ended))?
     }
 }
 
 /// The task; see the module.
 pub(crate) struct RecoveryTask {
     node: Arc<NodeHandles>,
-    requests: mpsc::Receiver<oneshot::Sender<Promoted>>,
+    requests: mpsc::Receiver<Request>,
     /// `None` for a standby without data.
     recovery: Option<Recovery>,
 }
@@ -97,11 +112,7 @@ fn failed(error: RestoreError) -> NodeError {
 
 impl RecoveryTask {
     /// `recovery` is the data in the directory. Without it, the configuration must name an archive.
-    pub fn new(
-        node: Arc<NodeHandles>,
-        requests: mpsc::Receiver<oneshot::Sender<Promoted>>,
-        recovery: Option<Recovery>,
-    ) -> Self {
+    pub fn new(node: Arc<NodeHandles>, requests: mpsc::Receiver<Request>, recovery: Option<Recovery>) -> Self {
         Self { node, requests, recovery }
     }
 
@@ -142,9 +153,7 @@ impl RecoveryTask {
         self.requests.close();
         let others = std::iter::from_fn(|| self.requests.try_recv().ok());
         for request in std::iter::once(request).chain(others) {
-            if request.send(promoted.clone()).is_err() {
-                tracing::debug!("a client did not wait for the promotion");
-            }
+            request.answer(Ok(promoted.clone()));
         }
         Ok(Ended::Promoted)
     }
@@ -196,20 +205,24 @@ impl RecoveryTask {
     }
 
     /// Returns the request for the promotion, and why the archive could not be replayed to its end.
-    async fn replay_until_promoted(
-        &mut self,
-        recovery: &mut Recovery,
-        engine: &Engine,
-    ) -> (oneshot::Sender<Promoted>, Option<String>) {
+    async fn replay_until_promoted(&mut self, recovery: &mut Recovery, engine: &Engine) -> (Request, Option<String>) {
         let (node, requests) = (&self.node, &mut self.requests);
         let replaying = async {
-            let mut requested = None;
+            let mut requested: Option<Request> = None;
             loop {
                 let problem = node.catch_up(recovery, engine).await.err();
                 node.show_problem(problem.clone());
                 // What was archived before the request is replayed.
                 if let Some(request) = requested.take() {
-                    return (request, problem);
+                    let Some(problem) = problem.as_ref().filter(|_| !request.accepts_loss) else {
+                        return (request, problem);
+                    };
+                    let why = format!(
+                        "the archive may have commits after {}, but cannot be replayed: {problem}; correct this, or add \
+                         --allow-data-loss to go on without them",
+                        engine.wal().end()
+                    );
+                    request.answer(Err(RpcError::refused("the promotion", &why)));
                 }
                 tokio::select! {
                     Some(request) = requests.recv() => requested = Some(request),

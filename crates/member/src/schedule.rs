@@ -13,7 +13,7 @@ use understudy_rules::state::{ClusterState, ScheduledSwitchover};
 use understudy_types::{NodeName, WatchExt, WatchReceiverExt};
 
 use crate::node::NodeHandles;
-use crate::switchover::switch_over;
+use crate::switchover::{require_majority, switch_over};
 
 const ASKED: &str = "a scheduled switchover";
 /// A cluster that had no primary at the time carries the switchover out only up to this much later.
@@ -93,7 +93,7 @@ async fn carry_out(node: &Arc<NodeHandles>, scheduled: ScheduledSwitchover) {
     }
     let to = scheduled.to.map(|next| node.view.get().cluster.name_of(next).parse()).transpose();
     let outcome = match to {
-        Ok(to) => switch_over(Arc::clone(node), to, "switchover scheduled by an operator".to_owned()).await,
+        Ok(to) => switch_over(Arc::clone(node), None, to, "switchover scheduled by an operator".to_owned()).await,
         Err(_) => Err(RpcError::refused(ASKED, "the next primary is not a member any more")),
     };
     if let Err(error) = outcome {
@@ -118,6 +118,7 @@ async fn change(
     event: &str,
     wanted: impl Fn(&ClusterState) -> Option<Option<ScheduledSwitchover>>,
 ) -> Result<bool, RpcError> {
+    require_majority(node.view.subscribe(), ASKED).await?;
     let until = Instant::now() + RETRY_MAX;
     let mut may_be_done = false;
     loop {

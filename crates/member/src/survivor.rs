@@ -3,6 +3,7 @@
 //! The new cluster has another system id and continues on a new timeline, so that nodes of the old one can never take part
 //! in it, or mix their data with its data. They join with empty directories.
 
+use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -13,8 +14,9 @@ use understudy_raft::read_state;
 use understudy_rules::settings::Settings;
 use understudy_rules::state::{ClusterState, HistoryEntry, timeline_history};
 use understudy_store::{RocksConfig, RocksStore};
-use understudy_types::{NodeName, SystemId, TimelineId, run_blocking};
+use understudy_types::{Lsn, NodeName, SystemId, TimelineId, run_blocking};
 use understudy_wal::files::RealFiles;
+use understudy_wal::{OfflineLog, ReadOnlyFiles};
 
 use crate::damage;
 use crate::error::NodeError;
@@ -66,6 +68,23 @@ impl Survivor {
         let is_primary = self.state.primary().is_some_and(|primary| primary.node == me);
         let all_acknowledge = usize::try_from(sync.acks).is_ok_and(|acks| acks >= sync.members.len());
         !self.is_damaged && self.damage.is_none() && (is_primary || (sync.members.contains(&me) && all_acknowledge))
+    }
+
+    /// The end of its WAL, and the time of the last record in microseconds since 1970. `None` if the WAL is missing or cannot
+    /// be read. Blocks on IO.
+    pub fn last_record(&self) -> Option<(Lsn, i64)> {
+        let log = OfflineLog::find(Arc::new(ReadOnlyFiles), self.dir.path().join("wal")).ok()??;
+        // What the cluster has given up does not become part of the new one.
+        let fork = self.state.timeline_history().end_of(log.history().latest()).unwrap_or(Lsn::MAX);
+        let mut last = None;
+        let visited = log.visit(log.start_before(log.watermark().min(fork)), |record| {
+            if record.end > fork {
+                return ControlFlow::Break(());
+            }
+            last = Some((record.end, record.time_us));
+            ControlFlow::Continue(())
+        });
+        visited.ok().and(last)
     }
 
     /// What was found damaged in its data, some of which may be unreadable.

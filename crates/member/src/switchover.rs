@@ -14,11 +14,13 @@
 //! **Failover:** an election without the help of the primary. Any node can propose it. If the nodes that are left may lack
 //! acknowledged commits, it needs the consent of an operator, which the timeline history then shows.
 
+use std::cmp::Ordering;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
-use understudy_api::error::RpcError;
+use understudy_api::error::{Reason, RpcError};
 use understudy_raft::ProposeError;
 use understudy_rules::command::{Command, Outcome};
 use understudy_rules::election::{NoSuccessor, Ranking, Reports, successor};
@@ -38,6 +40,8 @@ const CATCH_UP_MAX: Duration = Duration::from_secs(10);
 /// How long commits are paused before the election begins.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 const ELECTION_MAX: Duration = Duration::from_secs(30);
+/// A node that has just started hears the others within this time.
+const MAJORITY_WAIT: Duration = Duration::from_secs(2);
 const POLL: Duration = Duration::from_millis(1);
 /// The pause after a refused command of a failover.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -54,19 +58,30 @@ pub struct SwitchedOver {
 }
 
 /// Hands the role of this node over to `to`, or else to the best node. `why` is shown in the timeline history. Continues if
-/// the caller stops waiting.
-pub async fn switch_over(node: Arc<NodeHandles>, to: Option<NodeName>, why: String) -> Result<SwitchedOver, RpcError> {
+/// the caller stops waiting. With `from`, it is refused on any other timeline.
+pub async fn switch_over(
+    node: Arc<NodeHandles>,
+    from: Option<TimelineId>,
+    to: Option<NodeName>,
+    why: String,
+) -> Result<SwitchedOver, RpcError> {
     let task = tokio::spawn(async move {
         let Ok(_one_at_a_time) = node.switching_over.try_lock() else {
             return Err(RpcError::refused(ASKED, "another one is in progress"));
         };
-        run(&node, to, why).await
+        run(&node, from, to, why).await
     });
     task.await.map_err(|error| RpcError::internal(format!("the switchover was interrupted: {error}")))?
 }
 
-async fn run(node: &NodeHandles, to: Option<NodeName>, why: String) -> Result<SwitchedOver, RpcError> {
+async fn run(
+    node: &NodeHandles,
+    from: Option<TimelineId>,
+    to: Option<NodeName>,
+    why: String,
+) -> Result<SwitchedOver, RpcError> {
     let view = node.view.get();
+    check_timeline(&view, ASKED, from)?;
     let Some((engine, from)) = view.engine.clone().zip(view.primary_of) else { return Err(view.refusal(ASKED)) };
     let requested = to.map(|name| view.member_named(&name)).transpose()?;
     if requested == Some(view.me) {
@@ -80,6 +95,10 @@ async fn run(node: &NodeHandles, to: Option<NodeName>, why: String) -> Result<Sw
     tracing::info!(to = %name, why, "a switchover begins");
 
     let acked = || {
+        if let Some(report) = node.view.get().relayed_report(to) {
+            // Its acknowledgements go to its relay, so only its beats tell how far it is.
+            return (report.stream_state == StreamState::Streaming).then_some(report.wal.apply_lsn);
+        }
         let standbys = node.upstream.sync().map(|sync| sync.status().standbys).unwrap_or_default();
         let standby = standbys.get(&to).filter(|standby| standby.connection == Some(StreamState::Streaming))?;
         Some(standby.ack.apply)
@@ -88,12 +107,16 @@ async fn run(node: &NodeHandles, to: Option<NodeName>, why: String) -> Result<Sw
     // A node that has just failed would interrupt writes for as long as an ordinary failover, so it must report again.
     let last = view.nodes.get(&to).map(|seen| Arc::clone(&seen.report));
     let is_heard = |seen: &NodeSeen| last.as_ref().is_none_or(|last| !Arc::ptr_eq(last, &seen.report));
+    let end_at_request = engine.wal().end().lsn;
     let obstacle = || {
         let view = node.view.get();
         match acked() {
             _ if !view.nodes.get(&to).is_some_and(is_heard) => Some(format!("{name} does not answer")),
             None => Some(format!("{name} does not stream")),
-            Some(_) if lag() > LAG_MAX => Some(format!("{name} is {} bytes behind", lag())),
+            // Under load, the position in a beat always seems far behind.
+            Some(acked) if lag() > LAG_MAX && (view.relayed_report(to).is_none() || acked < end_at_request) => {
+                Some(format!("{name} is {} bytes behind", lag()))
+            }
             Some(_) if !view.leadership.leader.is_some_and(|leader| view.hears(leader)) => {
                 Some("the nodes have no raft leader now".to_owned())
             }
@@ -101,7 +124,9 @@ async fn run(node: &NodeHandles, to: Option<NodeName>, why: String) -> Result<Sw
         }
     };
     let has_ended = || node.view.get().nodes.get(&to).is_none_or(|seen| seen.refused);
-    wait_until(CATCH_UP_MAX, || obstacle().is_none() || has_ended()).await;
+    let is_replaced = || node.view.get().cluster.timeline() != from;
+    wait_until(CATCH_UP_MAX, || obstacle().is_none() || has_ended() || is_replaced()).await;
+    check_timeline(&node.view.get(), ASKED, Some(from))?;
     if let Some(obstacle) = obstacle() {
         return Err(RpcError::refused(ASKED, &obstacle));
     }
@@ -117,6 +142,24 @@ async fn run(node: &NodeHandles, to: Option<NodeName>, why: String) -> Result<Sw
     let done = SwitchedOver { from: view.me, to, timeline, paused: paused_at.elapsed() };
     tracing::info!(%timeline, to = %view.cluster.name_of(to), paused = ?done.paused, "switched over");
     Ok(done)
+}
+
+/// Refuses a request that was meant for the primary of another timeline.
+fn check_timeline(view: &NodeView, what: &str, meant: Option<TimelineId>) -> Result<(), RpcError> {
+    let (Some(meant), Some(last)) = (meant, view.cluster.primary()) else { return Ok(()) };
+    let (name, present) = (view.cluster.name_of(last.node), last.switch.timeline);
+    match meant.cmp(&present) {
+        Ordering::Equal => Ok(()),
+        Ordering::Less => {
+            let why = format!(
+                "{name} was promoted meanwhile, to timeline {present} ({}); see understudy status",
+                last.reason
+            );
+            // An earlier attempt of the same request may have done this.
+            Err(RpcError::new(Reason::Refused, format!("{what} from timeline {meant} comes too late: {why}")))
+        }
+        Ordering::Greater => Err(RpcError::not_ready(what, &format!("it does not know timeline {meant}"))),
+    }
 }
 
 fn check_other_member(view: &NodeView, what: &'static str) -> Result<(), RpcError> {
@@ -155,7 +198,15 @@ pub fn missing_majority(view: &NodeView) -> Option<String> {
     })
 }
 
-fn recent_reports(view: &NodeView) -> Reports<'_> {
+/// Fails if this node is cut off from the majority. A change that it began could then take effect at any later time.
+pub async fn require_majority(mut views: watch::Receiver<Arc<NodeView>>, what: &str) -> Result<(), RpcError> {
+    let is_back = timeout(MAJORITY_WAIT, views.wait_for(|view| missing_majority(view).is_none())).await.is_ok();
+    let missing = missing_majority(&views.get()).filter(|_| !is_back);
+    missing.map_or(Ok(()), |why| Err(RpcError::not_ready(what, &why)))
+}
+
+/// The reports of the nodes that this one hears, with its own.
+pub(crate) fn recent_reports(view: &NodeView) -> Reports<'_> {
     let recent = view.nodes.iter().filter(|(node, _)| view.hears(**node));
     recent.map(|(node, seen)| (*node, &*seen.report)).collect()
 }
@@ -176,9 +227,16 @@ pub struct FailedOver {
     pub timeline: TimelineId,
 }
 
-/// Promotes `to`, or else the best node, without the help of the present primary.
-pub async fn fail_over(node: &NodeHandles, to: Option<NodeName>, accepts_loss: bool) -> Result<FailedOver, RpcError> {
+/// Promotes `to`, or else the best node, without the help of the present primary. With `from`, it is refused on any other
+/// timeline.
+pub async fn fail_over(
+    node: &NodeHandles,
+    from: Option<TimelineId>,
+    to: Option<NodeName>,
+    accepts_loss: bool,
+) -> Result<FailedOver, RpcError> {
     let view = node.view.get();
+    check_timeline(&view, FAILOVER, from)?;
     if view.cluster.primary().is_none() {
         return Err(RpcError::refused(FAILOVER, &view.no_primary_reason()));
     }
@@ -189,7 +247,8 @@ pub async fn fail_over(node: &NodeHandles, to: Option<NodeName>, accepts_loss: b
         return Err(RpcError::invalid_argument(format!("{name} is the primary already; choose another node")));
     }
     if let Some(why) = missing_majority(&view) {
-        return Err(RpcError::refused(FAILOVER, &format!("{why}; {LOST_FOR_GOOD}")));
+        // The others may be a majority without this node.
+        return Err(RpcError::not_ready(FAILOVER, &format!("{why}; {LOST_FOR_GOOD}")));
     }
     let from = view.cluster.timeline();
     let (preferred, loss_accepted) = match next_primary(&view, requested) {

@@ -25,6 +25,9 @@ fn plan(tags: &Tags, me: NodeId, state: &ClusterState) -> Option<Command> {
     if state.version.check(Feature::Sites).is_err() {
         tags.site.clear();
     }
+    if state.version.check(Feature::Cascading).is_err() {
+        tags.upstream = None;
+    }
     let is_listed = tags.no_sync && state.sync.members.contains(&me);
     let is_too_early = state.election.is_some() && state.version.check(Feature::Repairs).is_err();
     let must_wait = is_too_early || is_listed || prevents_promotion(&tags, me, state);
@@ -114,9 +117,9 @@ mod tests {
     }
 
     #[test]
-    fn the_site_is_proposed_when_every_member_can_read_it() {
+    fn site_and_upstream_are_proposed_when_every_member_can_read_them() {
         let mut state = state();
-        let tags = Tags { site: "east".to_owned(), ..state.members[&ME].tags.clone() };
+        let tags = Tags { site: "east".to_owned(), upstream: "b".parse().ok(), ..state.members[&ME].tags.clone() };
         assert_eq!(plan(&tags, ME, &state), None);
         state.version = ClusterVersion::NEWEST;
         let Some(Command::Retag { tags: proposed, .. }) = plan(&tags, ME, &state) else { panic!("not proposed") };

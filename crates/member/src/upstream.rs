@@ -1,8 +1,8 @@
-//! What this node sends to other nodes: WAL, while it is the primary or sealed for an election, and copies of its data.
+//! What this node sends to other nodes: WAL and copies of its data.
 //!
 //! The agent sets when WAL is available and which timeline is served, and the walsenders read it here. Acknowledgements
 //! go directly to the sync list of the timeline that is served. Connections of an earlier timeline are unknown there
-//! and ignored.
+//! and ignored. A standby serves the timeline that it follows, and the acknowledgements that it gets count for nothing.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -23,7 +23,8 @@ use crate::sync_list::SyncListHandle;
 
 struct Served {
     timeline: ServingTimeline,
-    sync: SyncListHandle,
+    /// `None` on a standby.
+    sync: Option<SyncListHandle>,
 }
 
 #[derive(Default)]
@@ -109,8 +110,9 @@ impl Upstream {
         self.sender_settings.subscribe()
     }
 
-    /// Starts to serve the latest timeline of `history`, which this node has opened.
-    pub fn serve(&self, history: TimelineHistory, sync: SyncListHandle) {
+    /// Starts to serve the latest timeline of `history`, which this node has opened, or follows without a sync list.
+    pub fn serve(&self, history: TimelineHistory, sync: Option<SyncListHandle>) {
+        self.stop_serving();
         let timeline = ServingTimeline { history, ended: CancellationToken::new() };
         self.lock().served = Some(Served { timeline, sync });
     }
@@ -127,9 +129,9 @@ impl Upstream {
         self.lock().sealed_for = timeline;
     }
 
-    /// The sync list of the served timeline; `None` if this node serves none.
+    /// The sync list of the served timeline; `None` if this node is not its primary.
     pub fn sync(&self) -> Option<SyncListHandle> {
-        self.lock().served.as_ref().map(|served| served.sync.clone())
+        self.lock().served.as_ref().and_then(|served| served.sync.clone())
     }
 }
 
@@ -161,7 +163,7 @@ impl UpstreamHooks for Upstream {
     fn on_damaged_wal(&self, standby: NodeId, at: Lsn) -> bool {
         let (source, sync) = {
             let state = self.lock();
-            (state.data_source.clone(), state.served.as_ref().map(|served| served.sync.clone()))
+            (state.data_source.clone(), state.served.as_ref().and_then(|served| served.sync.clone()))
         };
         let (Some(DataSource { engine, .. }), Some(sync)) = (source, sync) else { return false };
         if sync.status().counts_on(standby) {
@@ -191,7 +193,9 @@ impl UpstreamHooks for Upstream {
         state.next_connection += 1;
         let id = ConnectionId::new(state.next_connection);
         drop(state);
-        sync.connected(id, standby.node, standby.incarnation, standby.damage_epoch);
+        if let Some(sync) = sync {
+            sync.connected(id, standby.node, standby.incarnation, standby.damage_epoch);
+        }
         Some(id)
     }
 

@@ -108,6 +108,11 @@ impl NodeView {
         self.nodes.get(&node).is_some_and(|seen| seen.heard_ms_ago <= timeout_ms && !seen.refused)
     }
 
+    /// The report of a running standby that streams from another standby; `None` for all other nodes.
+    pub fn relayed_report(&self, node: NodeId) -> Option<&NodeReport> {
+        Some(&*self.nodes.get(&node)?.report).filter(|report| report.is_relayed && self.hears(node))
+    }
+
     /// Whether this node takes part as a witness, which never has data open.
     pub fn is_witness(&self) -> bool {
         self.waiting_for.is_none() && self.cluster.members.get(&self.me).is_some_and(|member| member.witness)
@@ -119,7 +124,7 @@ impl NodeView {
         if members.is_empty() {
             return Err(RpcError::not_ready("a change of the members", &self.no_primary_reason()));
         }
-        members.iter().find(|(_, member)| member.name == *name).map(|(id, _)| *id).ok_or_else(|| {
+        self.cluster.member_named(name).ok_or_else(|| {
             let mut names: Vec<&str> = members.values().map(|member| member.name.as_str()).collect();
             names.sort_unstable();
             let names = names.join(", ");

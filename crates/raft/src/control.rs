@@ -67,7 +67,7 @@ impl Core {
 
     /// The address of a node in Raft's membership.
     pub(crate) fn address_of(&self, node: NodeId) -> Option<String> {
-        if let Some(known) = self.applied.with(|applied| applied.state.address_of(node)) {
+        if let Some(known) = self.network.address_of(node) {
             return Some(known);
         }
         let metrics = self.raft.metrics();
@@ -183,6 +183,12 @@ impl Control {
     /// After [`ProposeError::Unknown`] the command may have been carried out. After any other error it was not.
     pub async fn propose(&self, command: Command) -> Result<Outcome, ProposeError> {
         self.core.propose(command).await
+    }
+
+    /// Sends the messages for `node` to `new` as long as the cluster state has it at `old`. If most members have moved, Raft
+    /// could otherwise never record this.
+    pub fn redirect(&self, node: NodeId, old: String, new: String) {
+        self.core.network.redirect(node, old, new);
     }
 
     /// The members that have not answered the Raft messages of this leader for `limit`, or not at all.

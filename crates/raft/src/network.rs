@@ -46,6 +46,8 @@ struct Shared {
     applied: watch::Receiver<Arc<Applied>>,
     /// By target, with the address that it was made for.
     channels: Mutex<BTreeMap<NodeId, (String, Channel)>>,
+    /// See [`crate::Control::redirect`]: the old and the new address of members.
+    redirects: Mutex<BTreeMap<NodeId, (String, String)>>,
     /// The last refusal of each node, so that the log has it once and not with every heartbeat.
     refusals: Mutex<BTreeMap<NodeId, String>>,
 }
@@ -84,7 +86,19 @@ impl From<CallError> for RpcError {
 impl Network {
     pub(crate) fn new(me: NodeId, dialer: Dialer, applied: watch::Receiver<Arc<Applied>>) -> Self {
         let (channels, refusals) = (Mutex::default(), Mutex::default());
-        Self { shared: Arc::new(Shared { me, dialer, applied, channels, refusals }) }
+        Self { shared: Arc::new(Shared { me, dialer, applied, channels, redirects: Mutex::default(), refusals }) }
+    }
+
+    /// Where a member is reached; `None` if the cluster state does not have it.
+    pub(crate) fn address_of(&self, node: NodeId) -> Option<String> {
+        let known = self.shared.applied.with(|applied| applied.state.address_of(node))?;
+        let mut redirects = self.shared.redirects.lock().unwrap_or_else(PoisonError::into_inner);
+        redirects.retain(|moved, (old, _)| *moved != node || *old == known);
+        Some(redirects.get(&node).map_or(known, |(_, new)| new.clone()))
+    }
+
+    pub(crate) fn redirect(&self, node: NodeId, old: String, new: String) {
+        self.shared.redirects.lock().unwrap_or_else(PoisonError::into_inner).insert(node, (old, new));
     }
 
     /// A client on the connection to `target`, which is made now if there is none to this address.
@@ -158,8 +172,7 @@ enum Method {
 impl Peer {
     /// The address in the cluster state, because a member may have moved since it joined Raft.
     fn address(&self) -> String {
-        let known = self.network.shared.applied.with(|applied| applied.state.address_of(self.target));
-        known.unwrap_or_else(|| self.address.clone())
+        self.network.address_of(self.target).unwrap_or_else(|| self.address.clone())
     }
 
     fn message(&self, payload: Bytes) -> RaftMessage {

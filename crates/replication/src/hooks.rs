@@ -26,7 +26,7 @@ pub struct Source {
     pub safe: watch::Receiver<Lsn>,
 }
 
-/// The timeline that a primary has opened.
+/// The timeline that a primary has opened, or that a standby relays.
 #[derive(Debug, Clone)]
 pub struct ServingTimeline {
     /// The timeline history of the cluster state, up to this timeline.
@@ -53,7 +53,7 @@ pub trait UpstreamHooks: Send + Sync + 'static {
     /// The node's own WAL; `None` while the node belongs to no cluster or has no data.
     fn source(&self) -> Option<Source>;
 
-    /// The timeline that this node serves; `None` if it is not an open primary.
+    /// The timeline that this node serves; `None` if it has neither opened one nor follows one.
     fn serving(&self) -> Option<ServingTimeline>;
 
     /// The timeline for which this node is completely sealed, so that its WAL no longer changes; zero without a seal.

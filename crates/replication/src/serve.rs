@@ -154,7 +154,7 @@ impl<H: UpstreamHooks> ReplicationService<H> {
         let serving = self
             .hooks
             .serving()
-            .ok_or_else(|| Status::unavailable("the primary is still starting, or another node is the primary"))?;
+            .ok_or_else(|| Status::unavailable("the upstream is still starting, or its timeline has ended"))?;
         Ok((source, serving.history, serving.ended))
     }
 }

@@ -266,7 +266,7 @@ async fn a_primary_that_steps_down_ends_its_streams() {
     hooks.step_down();
     following.until_problem("").await;
     hooks.until("the end of the connection", |c| c.values().all(|c| !c.connected)).await;
-    following.until_problem("the primary is still starting").await;
+    following.until_problem("the upstream is still starting").await;
     following.stop().await;
     server.stop().await;
 }

@@ -222,7 +222,7 @@ async fn a_fetch_from_a_node_that_did_not_seal_is_refused() {
     server.stop().await;
     let server = Server::start(&TestUpstream::sealed(&node, &node.wal.history(), TimelineId::new(2))).await;
     let status = refused(&server, Some(Up::Start(start(1, SIZE.log_start())))).await;
-    assert!(status.message().contains("the primary is still starting"), "{status}");
+    assert!(status.message().contains("the upstream is still starting"), "{status}");
     server.stop().await;
 }
 

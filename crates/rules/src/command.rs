@@ -24,7 +24,7 @@
 //! | RemoveMember | while no other node is joining and no election is in progress, if the others can go on without the node |
 //! | DropMember | for the leaving node, as ClearDamage |
 //! | FinishRemoval | after DropMember |
-//! | SetAddress | while no election is in progress, if no other member has the address |
+//! | SetAddress | if no other member has the address |
 //! | Retag | if a member stays eligible; `no_sync` only off the sync list |
 //! | AddVoter | for the joining node, before it is a voter, while no election is in progress |
 //! | FinishJoin | for the joining node, once it is a voter, while no election is in progress |

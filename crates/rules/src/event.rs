@@ -42,9 +42,10 @@ pub fn describe(before: &ClusterState, after: &ClusterState, command: &Command) 
         Command::DropMember { node, .. } => format!("{} is not a member any more", name(node)),
         Command::SetAddress { node, address, .. } => format!("{} has moved to {address}", name(node)),
         Command::Retag { node, tags, .. } => {
-            let Tags { failover_priority, no_sync, site, .. } = tags;
+            let Tags { failover_priority, no_sync, site, upstream, .. } = tags;
             let site = if site.is_empty() { String::new() } else { format!(" on site {site}") };
-            format!("{}{site} has failover_priority {failover_priority} and no_sync {no_sync}", name(node))
+            let upstream = upstream.as_ref().map_or_else(String::new, |upstream| format!(", upstream {upstream}"));
+            format!("{}{site} has failover_priority {failover_priority}{upstream} and no_sync {no_sync}", name(node))
         }
         Command::Configure { changes, .. } => {
             let changed = changes.keys().filter_map(|name| {

@@ -9,6 +9,7 @@
 //! | [`election`] | which nodes may be promoted, which one wins, F and S | the Raft leader |
 //! | [`plan`] | which command to propose next, or why none | the Raft leader |
 //! | [`reconcile`] | what a node does to reach its assigned role | every node |
+//! | [`cascade`] | whether a standby streams from another standby | every standby |
 //! | [`retention`] | which WAL must be kept | every node, in the checkpointer |
 //! | [`archive`] | which node archives which WAL | every node |
 //! | [`settings`] | which cluster settings exist and which values are valid | every node |
@@ -18,11 +19,12 @@
 //! | [`lease`] | how long a voter is bound by the leases that it granted | every voter |
 //! | [`reading`] | whether a node may answer a read at a position | every node |
 //! | [`staleness`] | how old the data of a node may be | every standby |
-//! | [`tolerance`] | how many nodes may fail now | every node |
+//! | [`tolerance`] | how many nodes may fail now, and which may be stopped | every node |
 //! | [`event`] | what the log of decisions says | every node, Raft state machine |
 //! | [`disk`] | what is refused when a disk becomes full, and when it counts as hung | every node |
 
 pub mod archive;
+pub mod cascade;
 pub mod command;
 pub mod confirm;
 pub mod disk;

@@ -63,6 +63,8 @@ pub struct NodeReport {
     pub health: HealthReport,
     pub archive: ArchiveReport,
     pub stream_state: StreamState,
+    /// The stream comes from another standby, not from the primary ([`crate::cascade`]).
+    pub is_relayed: bool,
     /// `None` if the node is not being seeded.
     pub seed: Option<SeedProgress>,
 }

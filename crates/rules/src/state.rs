@@ -96,6 +96,9 @@ pub struct Tags {
     /// The data centre or zone in which the member runs; empty if unknown.
     #[serde(default)]
     pub site: String,
+    /// The standby from which the member prefers to stream ([`crate::cascade`]). Only set together with `no_sync`.
+    #[serde(default)]
+    pub upstream: Option<NodeName>,
 }
 
 impl Member {
@@ -163,6 +166,10 @@ impl ClusterState {
     pub fn name_of(&self, node: NodeId) -> String {
         let name = self.members.get(&node).map(|member| &member.name).or_else(|| self.former_members.get(&node));
         name.map_or_else(|| format!("node {node}"), ToString::to_string)
+    }
+
+    pub fn member_named(&self, name: &NodeName) -> Option<NodeId> {
+        self.members.iter().find(|(_, member)| member.name == *name).map(|(id, _)| *id)
     }
 
     /// `host:port` at which other nodes reach a member.

@@ -1,9 +1,11 @@
-//! How many nodes may fail now, whichever they are.
+//! How many nodes may fail now, whichever they are, and whether certain nodes are enough for writes.
 
 use std::collections::BTreeSet;
 
 use understudy_types::{NodeId, SyncMode};
 
+use crate::disk::hangs;
+use crate::election::Reports;
 use crate::state::{ClusterState, Member, majority};
 use crate::sync::StandbyNames;
 
@@ -38,6 +40,48 @@ pub fn tolerance(state: &ClusterState, running: &BTreeSet<NodeId>) -> Tolerance 
     let with_data = if state.sync.mode == SyncMode::Async { candidates } else { acks };
     let for_writes = votes.min(candidates).min(to_spare).min(with_data);
     Tolerance { for_writes, for_data: acks.min(standbys) }
+}
+
+/// Why some nodes are not enough for writes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum Shortage {
+    #[error("only {running} of {all} voters would run, and writes need {}", majority(*.all))]
+    Voters { running: usize, all: usize },
+    #[error("no node could be the primary")]
+    Primary,
+    #[error(
+        "commits would wait for sync standbys, because sync_mode is required (needed: {needed}, running: {running})"
+    )]
+    Standbys { running: usize, needed: usize },
+}
+
+/// What writes lack if only the nodes of `reports` run. If the primary is not among them, it has handed its role over.
+pub fn shortage(state: &ClusterState, reports: &Reports<'_>) -> Option<Shortage> {
+    let voters = state.voters();
+    let running = voters.iter().filter(|node| reports.contains_key(node)).count();
+    if running < majority(voters.len()) {
+        return Some(Shortage::Voters { running, all: voters.len() });
+    }
+    let works = |node: &NodeId| {
+        reports.get(node).is_some_and(|report| {
+            let health = &report.health;
+            health.stays_out.is_none()
+                && !health.space.refuses_wal
+                && !hangs(health.flush_stuck_ms, state.settings.primary_timeout_ms)
+        })
+    };
+    let names = StandbyNames::parse(&state.settings.synchronous_standby_names).unwrap_or(StandbyNames::empty());
+    let standbys_of = |primary| names.standbys_of(primary, state).filter(works).count();
+    let candidates = state.members.iter().filter(|(node, member)| member.is_eligible() && works(node));
+    let running = match state.primary().filter(|primary| works(&primary.node)) {
+        Some(primary) => Some(standbys_of(primary.node)),
+        // The election does not consider the sync rule, so every candidate needs enough standbys.
+        None => candidates.map(|(node, _)| standbys_of(*node)).min(),
+    };
+    let Some(running) = running else { return Some(Shortage::Primary) };
+    let needed = usize::try_from(names.wanted_acks()).unwrap_or(usize::MAX);
+    (state.settings.sync_mode == SyncMode::Required && running < needed)
+        .then_some(Shortage::Standbys { running, needed })
 }
 
 #[cfg(test)]
@@ -90,5 +134,23 @@ mod tests {
             state.members.get_mut(&crate::election::fixture::id(4)).expect("a member").tags.site = "east".to_owned();
         };
         assert_eq!(of(4, 1, &[1, 2, 3, 4], two_each), (1, 1));
+    }
+
+    #[test]
+    fn writes_need_a_majority_a_primary_and_the_required_standbys() {
+        let with = |cluster: &Scenario, running: &[u64]| {
+            let cluster = running.iter().fold(cluster.clone(), |cluster, node| cluster.sealed(*node, 100));
+            shortage(&cluster.state, &cluster.reports())
+        };
+        let cluster = Scenario::new(3).member(3, |member| member.witness = true);
+        assert_eq!([with(&cluster, &[1, 3]), with(&cluster, &[2, 3])], [None; 2]);
+        assert_eq!(with(&cluster, &[1]), Some(Shortage::Voters { running: 1, all: 3 }));
+        let seeding =
+            cluster.clone().sealed(2, 100).report(2, |report| report.health.stays_out = Some("seed".to_owned()));
+        assert_eq!(with(&seeding, &[3]), Some(Shortage::Primary));
+        let required = cluster.mode(SyncMode::Required);
+        assert_eq!(with(&required, &[1, 2]), None);
+        let no_standby = Some(Shortage::Standbys { running: 0, needed: 1 });
+        assert_eq!([with(&required, &[1, 3]), with(&required, &[2, 3])], [no_standby; 2]);
     }
 }

@@ -93,6 +93,10 @@ pub enum ConfigError {
     },
     #[error("system_id is given without standby_of; it names the cluster that standby_of follows")]
     SystemIdAlone,
+    #[error(
+        "upstream is {name}, which is this node; give the name of another member, or none to stream from the primary"
+    )]
+    OwnUpstream { name: NodeName },
     #[error("the initial cluster has {count} members, the limit is {MEMBERS_MAX}; start with fewer")]
     TooManyMembers { count: usize },
     #[error(transparent)]
@@ -125,7 +129,7 @@ pub enum ConfigError {
 }
 
 /// The settings that a running server reads again after SIGHUP.
-pub const RELOADED: [&str; 3] = ["failover_priority", "no_sync", "site"];
+pub const RELOADED: [&str; 4] = ["failover_priority", "no_sync", "upstream", "site"];
 
 impl ServerConfig {
     /// Checks the rules that involve several settings. Returns the first violation.
@@ -147,6 +151,9 @@ impl ServerConfig {
         if self.system_id.is_some() && self.standby_of.is_none() {
             return Err(ConfigError::SystemIdAlone);
         }
+        if self.upstream.as_ref() == Some(&self.name) {
+            return Err(ConfigError::OwnUpstream { name: self.name.clone() });
+        }
         self.check_initial_cluster()
     }
 
@@ -162,13 +169,20 @@ impl ServerConfig {
 
     /// This configuration with the values of `new` that need no restart.
     pub fn with_reloaded(&self, new: &ServerConfig) -> ServerConfig {
-        let &ServerConfig { failover_priority, no_sync, ref site, .. } = new;
+        let &ServerConfig { failover_priority, no_sync, ref upstream, ref site, .. } = new;
         let mut origins = self.origins.clone();
         for name in RELOADED {
             origins.remove(name);
             origins.extend(new.origins.get(name).map(|origin| (name.to_owned(), origin.clone())));
         }
-        ServerConfig { failover_priority, no_sync, site: site.clone(), origins, ..self.clone() }
+        ServerConfig {
+            failover_priority,
+            no_sync,
+            upstream: upstream.clone(),
+            site: site.clone(),
+            origins,
+            ..self.clone()
+        }
     }
 
     /// The cluster settings that were given to this server but differ from those of the existing cluster, so they have

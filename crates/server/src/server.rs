@@ -63,11 +63,6 @@ pub async fn run(config: ServerConfig) -> Result<(), ServerError> {
     }
 }
 
-/// Runs a server until `stop` is cancelled. Several of them can run in one process, as a simulation does.
-pub async fn serve(config: ServerConfig, machine: Machine, stop: CancellationToken) -> Result<Ended, ServerError> {
-    Server::start(config, machine, stop, Arc::default()).await?.run().await
-}
-
 /// Replaces this process by a new one with the same arguments. Nothing of the old node is left then. Returns only if this
 /// fails.
 fn start_again() -> std::io::Error {
@@ -87,7 +82,8 @@ fn installed(program: PathBuf) -> PathBuf {
     new.filter(|new| new.exists()).unwrap_or(program)
 }
 
-struct Server {
+/// A server without the parts that belong to the process, such as signals and the log. A simulation runs several of them.
+pub struct Server {
     node: Node,
     health: Health,
     serving: Serving,
@@ -97,7 +93,8 @@ struct Server {
 }
 
 impl Server {
-    async fn start(
+    /// `signal` stops the server, and `reload` makes it read its configuration again.
+    pub async fn start(
         config: ServerConfig,
         machine: Machine,
         signal: CancellationToken,
@@ -149,7 +146,12 @@ impl Server {
         Ok(Self { node, health, serving, telemetry, stop_serving })
     }
 
-    async fn run(mut self) -> Result<Ended, ServerError> {
+    pub fn node(&self) -> &Arc<NodeHandles> {
+        self.node.handles()
+    }
+
+    /// Returns when the server has stopped.
+    pub async fn run(mut self) -> Result<Ended, ServerError> {
         let outcome = self.node.run().await;
         if let Err(error) = &outcome {
             tracing::error!(%error, "stopping because of an error");
@@ -200,7 +202,8 @@ fn node_config(config: &ServerConfig) -> NodeConfig {
 fn tags(config: &ServerConfig) -> Tags {
     Tags {
         failover_priority: config.failover_priority,
-        no_sync: config.no_sync,
+        no_sync: config.no_sync || config.upstream.is_some(),
+        upstream: config.upstream.clone(),
         client_address: config.advertise.clone(),
         site: config.site.clone(),
     }

@@ -44,6 +44,9 @@ pub(crate) async fn stop_in_order(
         () = stop.cancelled() => return,
     };
     let mode = order.map_or(StopMode::Fast, |order: StopOrder| order.mode);
+    if order.is_none() {
+        node.stop_order.send_replace(Some(StopOrder { mode, restart: false }));
+    }
     tracing::info!(?mode, "stopping");
     if mode == StopMode::Immediate {
         // The answer reaches the operator first.
@@ -89,7 +92,7 @@ async fn hand_over(node: &Arc<NodeHandles>) {
         return;
     }
     let why = format!("primary {} is being stopped", view.cluster.name_of(view.me));
-    match timeout(HAND_OVER_MAX, switch_over(Arc::clone(node), None, why)).await {
+    match timeout(HAND_OVER_MAX, switch_over(Arc::clone(node), None, None, why)).await {
         Ok(Ok(_)) => {}
         Ok(Err(refused)) => tracing::info!(why = %refused, "stopping without a successor"),
         Err(_) => tracing::warn!("stopping without a successor, because the switchover takes too long"),

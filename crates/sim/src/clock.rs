@@ -1,6 +1,6 @@
 //! Simulated time.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use understudy_engine::Clock;
@@ -26,18 +26,18 @@ pub fn time() -> SystemTime {
 }
 
 /// The clock of a node.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug)]
 pub struct NodeClock {
     /// Any fixed time: only differences count.
     pub base: Instant,
     /// How much the time of day is wrong, in seconds.
-    pub error_seconds: i64,
+    pub error_seconds: AtomicI64,
 }
 
 impl Clock for NodeClock {
     fn now_us(&self) -> i64 {
         let since = time().duration_since(UNIX_EPOCH).unwrap_or_default();
-        i64::try_from(since.as_micros()).unwrap_or(i64::MAX) + self.error_seconds * 1_000_000
+        i64::try_from(since.as_micros()).unwrap_or(i64::MAX) + self.error_seconds.load(Ordering::Relaxed) * 1_000_000
     }
 
     fn monotonic(&self) -> Instant {

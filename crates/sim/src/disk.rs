@@ -17,6 +17,8 @@ use cluster_tests::cluster::DiskFault;
 use cluster_tests::soak::fault::Random;
 use understudy_wal::files::{File, Files, RealFiles, Space, read_full_at};
 
+use crate::clock;
+
 const SECTOR_BYTES: u64 = 512;
 /// The size of a disk, which is free unless there is a fault.
 const SPACE_BYTES: u64 = 1 << 30;
@@ -43,8 +45,10 @@ struct State {
     is_hung: bool,
     /// There seems to be no space. Writes succeed, because the nodes keep a reserve.
     is_full: bool,
-    /// How long a sync takes. In real time, because the threads that sync know no other.
+    /// How long a sync takes, in simulated time.
     sync_time: Duration,
+    /// The simulated times at which the syncs in progress end.
+    sync_ends: BTreeSet<Duration>,
     /// By inode.
     unsynced: BTreeMap<u64, Unsynced>,
 }
@@ -52,7 +56,7 @@ struct State {
 #[derive(Default)]
 pub struct Disk {
     state: Mutex<State>,
-    /// A hung disk works again, or its process was killed.
+    /// A sync has ended, a hung disk works again, or the process was killed.
     released: Condvar,
 }
 
@@ -73,6 +77,15 @@ impl Disk {
         state.processes += 1;
         (state.is_killed, state.sync_time) = (false, sync_time);
         Arc::new(ProcessFiles(Process { disk: Arc::clone(self), number: state.processes }))
+    }
+
+    /// Ends the syncs whose time is over.
+    pub fn advance(&self) {
+        let mut state = self.lock();
+        while state.sync_ends.first().is_some_and(|end| *end <= clock::elapsed()) {
+            state.sync_ends.pop_first();
+            self.released.notify_all();
+        }
     }
 
     pub fn set_fault(&self, fault: DiskFault, is_active: bool) {
@@ -136,12 +149,19 @@ struct Process {
 impl Process {
     /// Fails after the process was killed. Nothing else changes the disk until the returned lock is released.
     fn change(&self) -> io::Result<MutexGuard<'_, State>> {
+        self.change_at(Duration::ZERO)
+    }
+
+    /// Like [`Process::change`], but not before this simulated time.
+    fn change_at(&self, time: Duration) -> io::Result<MutexGuard<'_, State>> {
         let mut state = self.disk.lock();
         loop {
             if state.is_killed || state.processes != self.number {
                 return Err(io::Error::other("the process was killed"));
             }
-            if !state.is_hung {
+            if time > clock::elapsed() {
+                state.sync_ends.insert(time);
+            } else if !state.is_hung {
                 return Ok(state);
             }
             state = self.disk.released.wait(state).unwrap_or_else(PoisonError::into_inner);
@@ -219,13 +239,8 @@ impl File for ProcessFile {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        let mut state = self.process.change()?;
-        state.unsynced.remove(&self.inode);
-        let sync_time = state.sync_time;
-        drop(state);
-        if sync_time > Duration::ZERO {
-            std::thread::sleep(sync_time);
-        }
+        let end = clock::elapsed() + self.process.change()?.sync_time;
+        self.process.change_at(end)?.unsynced.remove(&self.inode);
         Ok(())
     }
 

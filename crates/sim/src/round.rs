@@ -17,18 +17,21 @@ use crate::clock;
 use crate::settle::Settle;
 use crate::world::World;
 
-/// The possible numbers of nodes.
-const NODES: [u8; 8] = [3, 3, 3, 5, 5, 4, 2, 7];
+/// The possible numbers of nodes, each with its weight. The cost of a cluster grows with the square of its size.
+const NODES: [(u8, usize); 7] = [(1, 2), (2, 4), (3, 19), (4, 2), (5, 4), (6, 1), (7, 1)];
+/// The possible steps of time, and so the delays of the network, in milliseconds.
+const STEPS_MS: [u64; 6] = [2, 5, 10, 10, 10, 10];
 /// See [`Scenario::some`].
-const SOME: u64 = 15;
+const SOME: u64 = 4;
 /// A round that takes longer than this beyond its faults hangs.
 const CHECKS_MAX: Duration = Duration::from_secs(1_800);
 /// The store and the WAL of the nodes are here, so that no disk is slow.
 const MEMORY_DIR: &str = "/dev/shm";
 
-/// Fewer operations than in tests with real servers: most of the cost of a simulation are operations.
-fn load() -> Load {
-    let pause = Duration::from_millis(250);
+/// Fewer operations than in tests with real servers: most of the cost of a simulation are operations. On a slower network, fewer
+/// are enough for faults to meet some in progress.
+fn load(step: Duration) -> Load {
+    let pause = Duration::from_millis(150) + 50 * step;
     Load { writers: 4, incrementers: 2, readers: 2, tellers: 2, pause, ..Load::default() }
 }
 
@@ -40,29 +43,33 @@ fn data_dir() -> Result<TempDir> {
 /// Plays a scenario that once violated an invariant.
 pub fn play(scene: Scene, settle: Settle) -> Result<()> {
     let (dir, options) = (data_dir()?, scene.options());
-    let mut world = World::new(1, dir.path(), &options, settle)?;
+    let step = Duration::from_millis(STEPS_MS[0]);
+    let mut world = World::new(1, step, dir.path(), &options, settle)?;
     let mut cluster = world.cluster()?;
     cluster.expect_listed(options.listed);
     scene.prepare(&cluster)?;
     let test = async move {
         cluster.start_all()?;
-        scene.play(Scenario::with_load(cluster, load(), SOME).await?).await
+        scene.play(Scenario::with_load(cluster, load(step), SOME).await?).await
     };
     world.run(CHECKS_MAX, test)
 }
 
 /// Runs a cluster under faults for `time`. Returns what happened; a violation is an error.
 pub fn run(options: &soak::Options, seed: u64, time: Duration, settle: Settle) -> Result<Report> {
-    let nodes = Random(seed).pick(&NODES);
+    // Not the numbers from which the faults are drawn.
+    let mut random = Random(seed.reverse_bits());
+    let nodes = random.pick(&NODES.map(|(nodes, weight)| vec![nodes; weight]).concat());
+    let step = Duration::from_millis(random.pick(&STEPS_MS));
     let mut plan = Plan::new(&soak::Options { nodes: Some(nodes), ..options.clone() }, seed);
     plan.time = clock::time;
     let dir = data_dir()?;
-    let mut world = World::new(seed, dir.path(), &plan.options, settle)?;
+    let mut world = World::new(seed, step, dir.path(), &plan.options, settle)?;
     let mut cluster = world.cluster()?;
-    println!("seed {seed}: {}; writes must resume within {} s", plan.text, plan.bound.as_secs());
+    println!("seed {seed}: {}; steps of {step:?}; writes must resume within {} s", plan.text, plan.bound.as_secs());
     let test = async move {
         cluster.start_all()?;
-        let scenario = Scenario::with_load(cluster, load(), SOME).await?;
+        let scenario = Scenario::with_load(cluster, load(step), SOME).await?;
         let mut report = Report::default();
         let (disks, end) = (BTreeMap::new(), Instant::now() + time);
         Round::new(&plan, &mut report, &disks, scenario).run(end).await?;

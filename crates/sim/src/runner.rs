@@ -140,7 +140,10 @@ fn run_all(options: &Options) -> Result<bool> {
                 }
                 Some(Err(_)) | None => {
                     println!("{output}\nthe log of the servers is {}\n", log.display());
-                    let violation = format!("seed {seed}; to repeat it, run: cargo xtask sim --seeds 1 --seed {seed}");
+                    let violation = format!(
+                        "seed {seed}; to repeat it, run: cargo xtask sim --seeds 1 --seed {seed} --seconds {}",
+                        options.seconds
+                    );
                     found.report.violations.push(violation);
                 }
             }

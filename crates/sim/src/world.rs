@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
@@ -13,25 +14,25 @@ use cluster_tests::soak::fault::Random;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use understudy_member::machine::Machine;
-use understudy_member::node::Ended;
+use understudy_member::node::{Ended, NodeHandles};
 use understudy_net::Dialer;
 use understudy_server::config::{ServerConfig, Sources, load};
-use understudy_server::server::{ServerError, serve};
+use understudy_server::server::{Server, ServerError};
 
 use crate::clock::{self, NodeClock};
 use crate::disk::Disk;
 use crate::host::Host;
+use crate::invariants::{Invariants, Sample};
 use crate::network::{HostNetwork, Network};
 use crate::settle::Settle;
 
-/// Time passes in such steps. No message arrives earlier than in the next one.
-const STEP: Duration = Duration::from_millis(2);
 const CLIENT_PORT: u16 = 7400;
 const PEER_PORT: u16 = 7500;
-/// How long a sync takes, in real time. A simulation is 10 to 30 times as fast.
-const SYNC_TIMES: [Duration; 4] = [Duration::ZERO, Duration::ZERO, Duration::ZERO, Duration::from_millis(1)];
-/// Each start of a node finds another time of day.
-const CLOCK_ERRORS_SECONDS: [i64; 6] = [0, 0, 0, 1, -1, -3_600];
+/// How long a sync takes. Each start of a node finds another speed.
+const SYNC_TIMES_MS: [u64; 4] = [0, 0, 4, 20];
+/// Every node finds another time of day after each such interval.
+const CLOCK_JUMP_INTERVAL_MS: u128 = 5_000;
+const CLOCK_ERRORS_SECONDS: [i64; 8] = [0, 0, 0, 0, 1, -1, 3_600, -3_600];
 const SEGMENT_BYTES: u64 = 1 << 20;
 /// The name of the host on which all clients run.
 const CLIENTS: &str = "clients";
@@ -130,6 +131,9 @@ struct Node {
     config: ServerConfig,
     address: IpAddr,
     disk: Arc<Disk>,
+    clock: Arc<NodeClock>,
+    /// Set when the server has started.
+    handles: Arc<OnceLock<Weak<NodeHandles>>>,
     /// `None` while it does not run.
     running: Option<(Host, Served)>,
     frozen_at: Option<Duration>,
@@ -141,14 +145,16 @@ pub struct World {
     nodes: BTreeMap<String, Node>,
     clients: Host,
     now: Duration,
+    /// Time passes in such steps. No message arrives earlier than in the next one.
+    step: Duration,
     settle: Settle,
-    base: Instant,
+    invariants: Invariants,
     random: Random,
 }
 
 impl World {
     /// The nodes of `options`. Their data is in `dir`.
-    pub fn new(seed: u64, dir: &Path, options: &Options, settle: Settle) -> Result<Self> {
+    pub fn new(seed: u64, step: Duration, dir: &Path, options: &Options, settle: Settle) -> Result<Self> {
         let names = &options.names;
         let members = || names.iter().zip(1..).map(|(name, number)| (name.clone(), address(number)));
         let hosts = members().map(|(name, address)| (address, name)).chain([(address(0), CLIENTS.to_owned())]);
@@ -173,7 +179,11 @@ impl World {
             ]);
             let config = load(Sources { flags, ..Sources::default() })?;
             let disk = Arc::new(Disk::default());
-            anyhow::Ok((name, Node { config, address, disk, running: None, frozen_at: None }))
+            let clock = Arc::new(NodeClock { base: Instant::now(), error_seconds: 0.into() });
+            anyhow::Ok((
+                name,
+                Node { config, address, disk, clock, handles: Arc::default(), running: None, frozen_at: None },
+            ))
         };
         clock::set_elapsed(Duration::ZERO);
         Ok(Self {
@@ -182,8 +192,9 @@ impl World {
             wishes: Arc::default(),
             clients: Host::new()?,
             now: Duration::ZERO,
+            step,
             settle,
-            base: Instant::now(),
+            invariants: Invariants::default(),
             random: Random(seed),
         })
     }
@@ -238,17 +249,33 @@ impl World {
 
     fn step(&mut self) -> Result<()> {
         self.grant_wishes()?;
-        self.now += STEP;
+        self.now += self.step;
         clock::set_elapsed(self.now);
         self.network.advance(self.now);
         for (name, node) in &mut self.nodes {
+            node.disk.advance();
+            if self.now.as_millis().is_multiple_of(CLOCK_JUMP_INTERVAL_MS) {
+                node.clock.error_seconds.store(self.random.pick(&CLOCK_ERRORS_SECONDS), Ordering::Relaxed);
+            }
             let Some((host, _)) = node.running.as_mut().filter(|_| node.frozen_at.is_none()) else { continue };
             let _span = tracing::info_span!("node", %name).entered();
-            host.run(STEP, &self.settle);
+            host.run(self.step, &self.settle);
         }
-        self.clients.run(STEP, &self.settle);
+        self.clients.run(self.step, &self.settle);
         self.settle.wait();
-        self.notice_ended()
+        self.notice_ended()?;
+        self.check_invariants()
+    }
+
+    fn check_invariants(&mut self) -> Result<()> {
+        for (name, node) in self.nodes.iter().filter(|(_, node)| node.running.is_some()) {
+            if let Some(handles) = node.handles.get().and_then(Weak::upgrade) {
+                self.invariants
+                    .check(Sample::of(&handles))
+                    .with_context(|| format!("{name} after {:.3?}", self.now))?;
+            }
+        }
+        Ok(())
     }
 
     fn notice_ended(&mut self) -> Result<()> {
@@ -259,6 +286,7 @@ impl World {
             }
             let Some((host, served)) = node.running.take() else { continue };
             let ended = futures::FutureExt::now_or_never(served).context("it has ended")?;
+            node.disk.kill();
             host.kill();
             if matches!(ended, Ok(Ok(Ended::Restarting))) {
                 restarting.push(name.clone());
@@ -323,10 +351,16 @@ impl World {
         let transport = HostNetwork { network: Arc::clone(&self.network), host: node.address };
         let machine = Machine {
             dialer: Dialer::over(Arc::new(transport)),
-            files: node.disk.start(self.random.pick(&SYNC_TIMES)),
-            clock: Arc::new(NodeClock { base: self.base, error_seconds: self.random.pick(&CLOCK_ERRORS_SECONDS) }),
+            files: node.disk.start(Duration::from_millis(self.random.pick(&SYNC_TIMES_MS))),
+            clock: Arc::<NodeClock>::clone(&node.clock),
         };
-        let served = host.spawn(serve(node.config.clone(), machine, CancellationToken::new()));
+        node.handles = Arc::default();
+        let (config, handles) = (node.config.clone(), Arc::clone(&node.handles));
+        let served = host.spawn(async move {
+            let server = Server::start(config, machine, CancellationToken::new(), Arc::default()).await?;
+            handles.get_or_init(|| Arc::downgrade(server.node()));
+            server.run().await
+        });
         node.running = Some((host, served));
         Ok(())
     }

@@ -11,6 +11,7 @@
 //! | 3 | [`Feature::Operation`] |
 //! | 4 | [`Feature::Sites`] |
 //! | 5 | [`Feature::Repairs`] |
+//! | 6 | [`Feature::Cascading`], [`Feature::MovesInElections`] |
 //!
 //! To add something that older programs cannot read: add a [`Feature`] (with a new version, if a program with the newest
 //! version was released), and write the new kind only after [`ClusterVersion::check`] on the version in the cluster
@@ -39,6 +40,10 @@ pub enum Feature {
     Sites,
     /// Tags change during an election, and the replacement or removal of another member cancels a removal.
     Repairs,
+    /// The tag `upstream`, and standbys that send WAL to other standbys.
+    Cascading,
+    /// The address of a member changes during an election.
+    MovesInElections,
 }
 
 /// Some member may not be able to read a new format yet.
@@ -66,7 +71,7 @@ pub struct ProgramTooOld {
 impl ClusterVersion {
     pub const FIRST: Self = Self(1);
     /// The newest version that this program supports. It supports all older ones, too.
-    pub const NEWEST: Self = Self(5);
+    pub const NEWEST: Self = Self(6);
 
     /// Zero stands for a node or a message from before there were cluster versions.
     pub const fn new(number: u32) -> Self {
@@ -96,6 +101,7 @@ impl Feature {
             Self::Operation => ClusterVersion(3),
             Self::Sites => ClusterVersion(4),
             Self::Repairs => ClusterVersion(5),
+            Self::Cascading | Self::MovesInElections => ClusterVersion(6),
         }
     }
 }
@@ -123,6 +129,8 @@ impl fmt::Display for Feature {
             Self::Operation => "this operation",
             Self::Sites => "the use of sites",
             Self::Repairs => "this repair",
+            Self::Cascading => "a cascading standby",
+            Self::MovesInElections => "a new address during an election",
         })
     }
 }
@@ -150,6 +158,6 @@ mod tests {
         assert_eq!(ClusterVersion::NEWEST.check_supported(), Ok(()));
         let next = ClusterVersion::new(ClusterVersion::NEWEST.get() + 1);
         let refused = next.check_supported().expect_err("too new").to_string();
-        assert!(refused.contains("version 6") && refused.contains("up to 5"), "{refused}");
+        assert!(refused.contains("version 7") && refused.contains("up to 6"), "{refused}");
     }
 }

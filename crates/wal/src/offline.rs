@@ -93,6 +93,13 @@ impl OfflineLog {
         self.first
     }
 
+    /// Where to begin reading to get the record that ends at `end`: the start of its segment, because a record always begins
+    /// there.
+    pub fn start_before(&self, end: Lsn) -> Lsn {
+        let size = self.segment_size();
+        size.start_of(size.segment_of(Lsn::new(end.get().saturating_sub(1)))).max(self.first)
+    }
+
     /// Calls `visit` for every record from `from` on, which must be the end of a record, until it breaks. Returns the
     /// end of the log, or of the last record that was visited.
     pub fn visit(

@@ -8,7 +8,7 @@ use std::process::{Command, ExitCode};
 
 use anyhow::{Context, Result, ensure};
 
-use crate::cargo::{checked, command, target_dir, workspace_root};
+use crate::cargo::{binary, checked, command, target_dir, workspace_root};
 use crate::tidy::Findings;
 
 /// How many seeds must pass without a mutant.
@@ -19,13 +19,17 @@ const MUTANT_SEEDS: &str = "300";
 pub fn run() -> Result<ExitCode> {
     let root = workspace_root();
     let patches = patches(&root)?;
+    let dir = target_dir().join("mutants");
+    copy_workspace(&root, &dir.join("source"))?;
     ensure!(
-        !has_violation(&root, None)?,
+        !has_violation(&dir, SEEDS)?,
         "the simulation fails without a mutant, so it cannot show anything about them"
     );
     let mut survivors = 0;
     for patch in patches {
-        let is_noticed = has_violation(&root, Some(&patch))?;
+        checked(&mut apply(&dir, &patch))?;
+        let is_noticed = has_violation(&dir, MUTANT_SEEDS)?;
+        checked(apply(&dir, &patch).arg("--reverse"))?;
         survivors += usize::from(!is_noticed);
         let name = patch.file_stem().unwrap_or_default().to_string_lossy();
         println!("{name}: {}", if is_noticed { "noticed" } else { "NOT noticed" });
@@ -54,21 +58,28 @@ fn patches(root: &Path) -> Result<Vec<PathBuf>> {
     Ok(patches)
 }
 
-/// Runs the simulation in a copy of the workspace. The copy has a target directory of its own, because nobody must use its
-/// binaries for anything else.
-fn has_violation(root: &Path, patch: Option<&Path>) -> Result<bool> {
-    let dir = target_dir().join("mutants");
-    let (copy, target) = (dir.join("source"), dir.join("target"));
-    copy_workspace(root, &copy)?;
-    if let Some(patch) = patch {
-        // The copy may be inside the repository, to which the patch must not apply.
-        let mut apply = Command::new("git");
-        apply.args(["apply", "--unsafe-paths"]).arg(patch).current_dir(&copy).env("GIT_CEILING_DIRECTORIES", &dir);
-        checked(&mut apply)?;
-    }
-    checked(command(["build", "--workspace", "--bins"]).current_dir(&copy).env("CARGO_TARGET_DIR", &target))?;
-    let mut simulation = Command::new(target.join("debug/understudy-sim"));
-    let seeds = if patch.is_some() { MUTANT_SEEDS } else { SEEDS };
+/// The command that applies a patch to the copy in `dir`.
+fn apply(dir: &Path, patch: &Path) -> Command {
+    let mut apply = Command::new("git");
+    // The copy may be inside the repository, to which the patch must not apply.
+    apply
+        .args(["apply", "--unsafe-paths"])
+        .arg(patch)
+        .current_dir(dir.join("source"))
+        .env("GIT_CEILING_DIRECTORIES", dir);
+    apply
+}
+
+/// Builds and runs the simulation of the copy in `dir`.
+fn has_violation(dir: &Path, seeds: &str) -> Result<bool> {
+    // With a test among the targets, the dependencies are those of `cargo xtask test`. Our own crates get a profile that no other
+    // task uses, and the program is moved away, so that no mutant ever becomes part of another build.
+    let mut build = command(["build", "--workspace", "--test", "seeds"]);
+    checked(build.current_dir(dir.join("source")).env("CARGO_PROFILE_DEV_DEBUG", "false"))?;
+    let program = dir.join("understudy-sim");
+    fs::copy(binary("understudy-sim"), &program).context("cannot copy the simulation")?;
+    fs::remove_file(binary("understudy-sim")).context("cannot remove the simulation")?;
+    let mut simulation = Command::new(program);
     let output = simulation.args(["--scenes", "--fail-fast", "--seeds", seeds]).output();
     let output = String::from_utf8_lossy(&output.context("cannot run the simulation")?.stdout).into_owned();
     println!("{output}");

@@ -21,6 +21,12 @@ impl RepositoryArgs {
     /// The repository of `--from`; `None` without this option.
     pub async fn open(&self) -> anyhow::Result<Option<Repository>> {
         let Some(url) = &self.from else { return Ok(None) };
+        if let Some(wanted) = self.system_id {
+            let known = Repository::clusters(url).await?;
+            let ids: Vec<String> = known.iter().map(ToString::to_string).collect();
+            let ids = if ids.is_empty() { "none".to_owned() } else { ids.join(", ") };
+            anyhow::ensure!(known.contains(&wanted), "{url} has nothing of cluster {wanted}; its clusters are: {ids}");
+        }
         Ok(Some(Repository::of_cluster(url, self.system_id).await?))
     }
 }

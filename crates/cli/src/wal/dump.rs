@@ -92,7 +92,7 @@ fn dump_directory(path: &Path, filter: &Filter, printer: &mut Printer) -> anyhow
     let in_data_dir = path.join("wal");
     let dir = if in_data_dir.is_dir() { in_data_dir } else { path.to_owned() };
     let Some(log) = OfflineLog::find(Arc::new(ReadOnlyFiles), dir)? else {
-        bail!("{} contains no WAL; give a data directory or segment files", path.display());
+        return dump_diverged(path, filter, printer);
     };
     let mut printed = Ok(());
     let end = log.visit(first_position(&log, filter.from), |record| {
@@ -109,15 +109,27 @@ fn dump_directory(path: &Path, filter: &Filter, printer: &mut Printer) -> anyhow
     Ok(())
 }
 
-/// The start of the segment with the record that ends at `from`, because a record always begins there.
+/// Prints the files of `wal/diverged`, by timeline and position.
+fn dump_diverged(dir: &Path, filter: &Filter, printer: &mut Printer) -> anyhow::Result<()> {
+    let mut files = std::fs::read_dir(dir)?.map(|entry| Ok(entry?.path())).collect::<std::io::Result<Vec<_>>>()?;
+    files.retain(|file| is_diverged(file));
+    if files.is_empty() {
+        bail!("{} contains no WAL; give a data directory or segment files", dir.display());
+    }
+    files.sort();
+    files.iter().try_for_each(|file| dump_file(file, filter, printer))
+}
+
+fn is_diverged(file: &Path) -> bool {
+    file.extension().is_some_and(|extension| extension == "wal")
+}
+
 fn first_position(log: &OfflineLog, from: Lsn) -> Lsn {
-    let size = log.segment_size();
-    let start = size.start_of(size.segment_of(Lsn::new(from.get().saturating_sub(1))));
     match from {
         Lsn::INVALID => log.first(),
         // An error of the log says what was removed.
         _ if from < log.first() => from,
-        _ => start.max(log.first()),
+        _ => log.start_before(from),
     }
 }
 
@@ -132,7 +144,7 @@ fn note_torn_tail(path: &Path, at: Lsn, found: &str) {
 fn dump_file(path: &Path, filter: &Filter, printer: &mut Printer) -> anyhow::Result<()> {
     let shown = path.display();
     let content = read_segment(path).with_context(|| format!("cannot read {shown}"))?;
-    let mut segment = if path.extension().is_some_and(|extension| extension == "wal") {
+    let mut segment = if is_diverged(path) {
         open_diverged(path, content)?
     } else {
         OfflineSegment::new(content).with_context(|| format!("{shown} is not a WAL segment of this version"))?

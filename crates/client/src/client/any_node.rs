@@ -1,5 +1,6 @@
 //! Calls for operators that any node answers.
 
+use std::cmp::Reverse;
 use std::time::SystemTime;
 
 use tokio::time::Instant;
@@ -133,34 +134,31 @@ impl Client {
         to: Option<String>,
         allow_data_loss: bool,
     ) -> Result<v1::FailoverResponse, ClientError> {
-        let request = v1::FailoverRequest { to: to.unwrap_or_default(), allow_data_loss };
+        let request =
+            v1::FailoverRequest { to: to.unwrap_or_default(), allow_data_loss, from_timeline: self.timeline().await? };
         let ask = async |mut node: ClusterClient| node.failover(request.clone()).await.map(tonic::Response::into_inner);
         self.first_answer(self.nodes().addresses(), ask).await
     }
 
-    /// Stops the server with this name, or starts it again.
+    /// Stops the server with this name, or starts it again. Returns its address. A replaced server is named by its node id.
     ///
     /// # Errors
-    /// [`ClientError::Invalid`] when no server with this name answers.
-    pub async fn stop(&self, name: &str, mode: v1::StopMode, restart: bool) -> Result<(), ClientError> {
-        let answers = self.status().await;
-        let is_named = |node: &&NodeAnswer<v1::StatusResponse>| {
-            node.answer.as_ref().is_ok_and(|status| status.answered_by.eq_ignore_ascii_case(name))
-        };
-        let Some(node) = answers.iter().find(is_named) else {
-            let names: Vec<&str> =
-                answers.iter().filter_map(|node| Some(node.answer.as_ref().ok()?.answered_by.as_str())).collect();
-            let others = if names.is_empty() {
-                "no other does either".to_owned()
-            } else {
-                format!("these do: {}", names.join(", "))
-            };
-            let message = format!("no server named {name} answers; {others}");
-            return Err(ClientError::Invalid { message });
-        };
-        let request = v1::StopRequest { mode: mode.into(), restart };
+    /// [`ClientError::Invalid`] when no such server answers, or when it refuses.
+    pub async fn stop(&self, name: &str, request: v1::StopRequest) -> Result<String, ClientError> {
+        let address = address_of(&self.status().await, name).map_err(|message| ClientError::Invalid { message })?;
         let ask = async |mut node: ClusterClient| node.stop(request).await.map(drop);
-        self.first_answer([node.address.clone()], ask).await
+        self.first_answer([address.clone()], ask).await?;
+        Ok(address)
+    }
+
+    /// The latest timeline that any node knows.
+    pub(crate) async fn timeline(&self) -> Result<u32, ClientError> {
+        if let Some(latest) = self.status().await.into_iter().filter_map(|node| Some(node.answer.ok()?.timeline)).max()
+        {
+            return Ok(latest);
+        }
+        let ask = async |mut node: ClusterClient| Ok(node.status(v1::StatusRequest {}).await?.into_inner().timeline);
+        self.first_answer(self.nodes().addresses(), ask).await
     }
 
     /// Asks one address after the other.
@@ -204,4 +202,48 @@ type ClusterClient = v1::cluster_client::ClusterClient<tonic::transport::Channel
 fn is_refused(status: &Status) -> bool {
     RpcError::from_status(status)
         .is_some_and(|error| matches!(error.reason, Reason::InvalidArgument | Reason::LimitExceeded | Reason::Refused))
+}
+
+/// Finds the server with this name. One that was replaced may still run, and believe that it has its old name.
+fn address_of(answers: &[NodeAnswer<v1::StatusResponse>], name: &str) -> Result<String, String> {
+    let id_of = |status: &v1::StatusResponse, name: &str| {
+        Some(status.members.iter().find(|member| member.name.eq_ignore_ascii_case(name))?.node_id.clone())
+    };
+    let servers = || answers.iter().filter_map(|node| Some((&node.address, node.answer.as_ref().ok()?)));
+    let (_, newest) = servers()
+        .max_by_key(|(_, status)| status.generation)
+        .ok_or_else(|| format!("no server named {name} answers; no other does either"))?;
+    let mut servers: Vec<_> = servers().collect();
+    // A member comes before an empty server that waits for its place.
+    servers.sort_by_key(|(_, status)| Reverse(status.generation));
+    let mut others = Vec::new();
+    for (address, status) in servers {
+        let own = &status.answered_by;
+        let replaced = id_of(status, own).filter(|id| id_of(newest, own).is_some_and(|member| member != *id));
+        if replaced.as_ref().unwrap_or(own).eq_ignore_ascii_case(name) {
+            return Ok(address.clone());
+        }
+        others.push(replaced.map_or_else(|| own.clone(), |id| format!("{id} (the replaced {own})")));
+    }
+    Err(format!("no server named {name} answers; these do: {}", others.join(", ")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_replaced_server_is_found_only_by_its_id() {
+        let answer = |address: &str, name: &str, generation, id_of_c: &str| {
+            let c = v1::MemberStatus { name: "c".to_owned(), node_id: id_of_c.to_owned(), ..Default::default() };
+            let status =
+                v1::StatusResponse { answered_by: name.to_owned(), generation, members: vec![c], ..Default::default() };
+            NodeAnswer { address: address.to_owned(), answer: Ok(status) }
+        };
+        let answers = [answer("old:1", "c", 5, "0c"), answer("a:1", "a", 9, "1c"), answer("new:1", "c", 9, "1c")];
+        assert_eq!(address_of(&answers, "C").as_deref(), Ok("new:1"));
+        assert_eq!(address_of(&answers, "0c").as_deref(), Ok("old:1"));
+        let missing = address_of(&answers[..2], "c").expect_err("the new server is down");
+        assert_eq!(missing, "no server named c answers; these do: a, 0c (the replaced c)");
+    }
 }

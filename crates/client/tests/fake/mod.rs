@@ -535,7 +535,7 @@ impl cluster_server::Cluster for Node {
     }
 
     async fn failover(&self, request: Request<v1::FailoverRequest>) -> Result<Response<v1::FailoverResponse>, Status> {
-        let v1::FailoverRequest { to, allow_data_loss } = request.into_inner();
+        let v1::FailoverRequest { to, allow_data_loss, .. } = request.into_inner();
         if !allow_data_loss {
             return Err(RpcError::refused("a failover", "commits may be lost").into());
         }

@@ -82,7 +82,7 @@ impl Agent {
         let ended = |follower: &Follower| follower.task.is_finished() && !follower.stop.is_cancelled();
         if self.follower.as_ref().is_some_and(ended) {
             tracing::error!("the walreceiver ended unexpectedly; it is started again");
-            self.follower = None;
+            self.stop_following();
         }
     }
 
@@ -196,9 +196,12 @@ impl Agent {
     }
 
     fn follow(&mut self, engine: &Engine, following: Following) {
-        let Some(member) = self.cluster.members.get(&following.primary) else { return };
+        let relay = self.wanted_relay();
+        let Some(member) = self.cluster.members.get(&relay.map_or(following.primary, |relay| relay.node)) else {
+            return;
+        };
         let config = self.stream_config(engine, member.address.clone(), following.timeline);
-        tracing::info!(primary = %member.name, timeline = %following.timeline, wal_end = %engine.wal().end(), "following");
+        tracing::info!(upstream = %member.name, timeline = %following.timeline, wal_end = %engine.wal().end(), "following");
         self.seal_complete = false;
         self.node.upstream.set_sealed_for(TimelineId::NONE);
         let stop = self.node.stop.child_token();
@@ -206,7 +209,7 @@ impl Agent {
         let (node, engine, timing) = (Arc::clone(&self.node), engine.clone(), self.receiver_timing.subscribe());
         let sources = WalSources { node, engine, stream: config, timing };
         let task = tokio::spawn(sources.receive(stop.clone(), status_tx));
-        self.follower = Some(Follower { following, stop, status, task });
+        self.follower = Some(Follower { following, relay, is_serving: false, stop, status, task });
     }
 
     /// `timeline` is that of the primary to follow.
@@ -228,12 +231,13 @@ impl Agent {
     /// Stops the walreceiver. Returns its task, which ends soon.
     pub(super) fn stop_following(&mut self) -> Option<JoinHandle<()>> {
         let follower = self.follower.take()?;
+        self.node.upstream.stop_serving();
         follower.stop.cancel();
         Some(follower.task)
     }
 
     /// Stops the walreceiver. The next action starts after it has ended.
-    fn stop_following_and_wait(&mut self) {
+    pub(super) fn stop_following_and_wait(&mut self) {
         if let Some(task) = self.stop_following() {
             self.begin(None);
             self.run_blocking(move || {

@@ -132,7 +132,7 @@ impl Agent {
         let claim = Claim { timeline, voters: self.cluster.voters(), engine: engine.clone() };
         self.node.confirmer.claim(Some(claim)).await;
         self.node.upstream.set_sealed_for(TimelineId::NONE);
-        self.node.upstream.serve(self.cluster.timeline_history(), sync.clone());
+        self.node.upstream.serve(self.cluster.timeline_history(), Some(sync.clone()));
         self.primary = Some(Primary {
             timeline,
             sync,

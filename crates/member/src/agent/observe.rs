@@ -95,7 +95,7 @@ impl Agent {
         let wal = self
             .follower
             .as_ref()
-            .filter(|follower| follower.following.primary == entry.node)
+            .filter(|follower| follower.following.primary == entry.node && follower.relay.is_none())
             .and_then(|follower| follower.status.with(|status| status.last_received))
             .map(|at| now.saturating_duration_since(at));
         [beat, wal].into_iter().flatten().fold(since_phase, Duration::min)
@@ -153,6 +153,7 @@ impl Agent {
             },
             archive: self.archive_report(engine),
             stream_state: self.stream_state(),
+            is_relayed: self.follower.as_ref().is_some_and(|follower| follower.relay.is_some()),
             seed: self.seeding.as_ref().map(Seeding::progress),
         }
     }

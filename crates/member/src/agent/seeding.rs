@@ -284,7 +284,8 @@ impl Agent {
 
     /// Remembers that the upstream does not have the WAL that this node needs next, until another primary is promoted.
     pub(super) fn update_wal_gone(&mut self) {
-        let Some(follower) = &self.follower else { return };
+        // The primary may have what a relay has removed.
+        let Some(follower) = self.follower.as_ref().filter(|follower| follower.relay.is_none()) else { return };
         let present = follower.following.timeline == self.cluster.timeline();
         if present && !self.wal_gone && follower.status.with(|status| status.wal_gone.is_some()) {
             self.wal_gone = true;

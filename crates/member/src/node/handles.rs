@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use tokio::sync::{Mutex, watch};
+use tokio::sync::{Mutex, RwLock, watch};
 use tokio_util::sync::CancellationToken;
 use understudy_api::internal::IdentifyResponse;
 use understudy_backup::checkpoint::Checkpoints;
@@ -44,8 +44,10 @@ pub struct NodeHandles {
     pub mesh: MeshHandles,
     pub observer: Arc<dyn NodeObserver>,
     pub promoter: Promoter,
-    /// What an operator asked for, in addition to the signals of the process.
+    /// Set when the server begins to stop.
     pub stop_order: watch::Sender<Option<StopOrder>>,
+    /// Locked for writing until an order to stop is accepted or refused; see [`crate::stop`].
+    pub(crate) checking_stop: RwLock<()>,
     /// Locked during a switchover.
     pub switching_over: Mutex<()>,
     /// What failed for good in the WAL or the store.
@@ -99,6 +101,8 @@ impl NodeHandles {
             client_address: tags.client_address,
             segment_size: segment_size.get(),
             newest_version: ClusterVersion::NEWEST.get(),
+            // In this order, because the lock is released after the order is set.
+            stopping: self.checking_stop.try_read().is_err() || self.stop_order.get().is_some(),
         }
     }
 }

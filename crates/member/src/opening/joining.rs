@@ -1,6 +1,7 @@
 //! How this node comes to belong to a cluster.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use understudy_backup::new_cluster::NewCluster;
 use understudy_rules::command::Origin;
@@ -8,10 +9,13 @@ use understudy_rules::state::ClusterState;
 use understudy_types::{SegmentSize, SystemId, WatchExt};
 
 use super::DataOpener;
-use crate::bootstrap::Founding;
+use crate::bootstrap::{Founding, runs_at};
 use crate::error::NodeError;
 use crate::identity::random_u64;
 use crate::{bootstrap, join, schedule, tags};
+
+/// How often a node that has moved looks for other members that have.
+const SEARCH_INTERVAL: Duration = Duration::from_millis(500);
 
 impl DataOpener {
     /// Waits until the cluster has its system id and this node is a member, and binds the data directory to the
@@ -123,7 +127,27 @@ impl DataOpener {
             self.node.set_waiting_for(Some(why));
         }
         let is_known = |address: Option<String>| address.is_some_and(|known| known == config.address);
-        let moved = states.wait_for(|applied| is_known(applied.state.address_of(me))).await;
-        moved.map(drop).map_err(|_| NodeError::Failed("raft ended".to_owned()))
+        let moved = async { states.wait_for(|applied| is_known(applied.state.address_of(me))).await.map(drop) };
+        tokio::select! {
+            biased;
+            moved = moved => moved.map_err(|_| NodeError::Failed("raft ended".to_owned())),
+            never = self.find_moved_members() => never,
+        }
+    }
+
+    /// Lets Raft reach the members that have moved together with this node, at their addresses in `initial_cluster`.
+    async fn find_moved_members(&self) -> ! {
+        let (control, dialer) = (&self.node.control, &self.node.machine.dialer);
+        loop {
+            let applied = control.state().get();
+            for (id, member) in &applied.state.members {
+                let listed = self.node.config.initial_cluster.get(&member.name);
+                let Some(new) = listed.filter(|new| **new != member.address) else { continue };
+                if runs_at(dialer, *id, new).await && !runs_at(dialer, *id, &member.address).await {
+                    control.redirect(*id, member.address.clone(), new.clone());
+                }
+            }
+            tokio::time::sleep(SEARCH_INTERVAL).await;
+        }
     }
 }

@@ -140,9 +140,11 @@ pub(super) fn finish_removal(state: &ClusterState, node: NodeId) -> Result<Clust
     Ok(ClusterState { leaving: None, ..state.clone() })
 }
 
-/// See [`super::Command::SetAddress`].
+/// See [`super::Command::SetAddress`]. An election may need the member to end.
 pub(super) fn set_address(state: &ClusterState, node: NodeId, address: &str) -> Result<ClusterState, Rejection> {
-    check_no_election(state)?;
+    if state.version.check(Feature::MovesInElections).is_err() {
+        check_no_election(state)?;
+    }
     let moved = Member { address: address.to_owned(), ..member(state, node)?.clone() };
     if let Some((_, taken)) = state.members.iter().find(|(id, member)| **id != node && member.address == address) {
         return Err(Rejection::AddressTaken { name: taken.name.clone(), address: address.to_owned() });

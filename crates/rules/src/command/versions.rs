@@ -30,6 +30,7 @@ impl Command {
             | Self::DropMember { .. }
             | Self::FinishRemoval { .. }
             | Self::SetAddress { .. } => (present, vec![Feature::Operation]),
+            Self::Retag { tags, .. } if tags.upstream.is_some() => (present, vec![Feature::Cascading]),
             Self::Retag { tags, .. } if !tags.site.is_empty() => (present, vec![Feature::Sites]),
             Self::Retag { .. }
             | Self::BeginElection { preferred: None, .. }

@@ -88,6 +88,8 @@ pub enum Criterion {
     Requested,
     /// Prefers the higher failover_priority.
     Priority,
+    /// Prefers nodes without the tag `upstream`, which get new WAL sooner.
+    Cascading,
     /// Prefers nodes that are not the Raft leader, because the Raft leader should not be the primary.
     RaftLeader,
     /// Prefers the higher position, which leaves less WAL to fetch.
@@ -109,6 +111,7 @@ struct Candidate {
     much_to_apply: bool,
     requested: u8,
     priority: Reverse<u32>,
+    is_cascading: bool,
     is_raft_leader: bool,
     position: Reverse<Lsn>,
     node: NodeId,
@@ -141,6 +144,7 @@ pub fn rank(
                     much_to_apply: qualified.safe_lsn.saturating_since(report.wal.apply_lsn) > APPLY_BYTES_MAX,
                     requested: place_by_request(state, *node),
                     priority: Reverse(if is_leaving { 0 } else { member.tags.failover_priority }),
+                    is_cascading: member.tags.upstream.is_some(),
                     is_raft_leader: *node == leader,
                     position: Reverse(position),
                     node: *node,
@@ -238,6 +242,7 @@ fn criterion(best: &Candidate, other: &Candidate) -> Criterion {
         () if best.much_to_apply != other.much_to_apply => Criterion::MuchToApply,
         () if best.requested != other.requested => Criterion::Requested,
         () if best.priority != other.priority => Criterion::Priority,
+        () if best.is_cascading != other.is_cascading => Criterion::Cascading,
         () if best.is_raft_leader != other.is_raft_leader => Criterion::RaftLeader,
         () if best.position != other.position => Criterion::Position,
         () => Criterion::NodeId,
@@ -284,6 +289,7 @@ impl fmt::Display for Criterion {
             Self::MuchToApply => "it has much more WAL to apply",
             Self::Requested => "a switchover to the winner was requested",
             Self::Priority => "the winner has a higher failover_priority",
+            Self::Cascading => "it is a cascading standby",
             Self::RaftLeader => "it is the Raft leader, and the primary should be another node",
             Self::Position => "the winner has more WAL",
             Self::NodeId => "the winner has the smaller node id, and everything else is equal",

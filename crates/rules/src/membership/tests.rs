@@ -6,7 +6,7 @@ use understudy_types::{ClusterVersion, Generation, TimelineId, limits};
 use super::*;
 use crate::command::{Outcome, apply};
 use crate::confirm::{Confirmation, confirms};
-use crate::election::fixture::{BEGIN, entry, id, ids, new_cluster, report};
+use crate::election::fixture::{BEGIN, Scenario, entry, id, ids, new_cluster, report};
 use crate::observation::{NodeReport, Observed, Seal};
 use crate::state::{SyncList, Tags, majority};
 
@@ -218,6 +218,12 @@ fn a_member_that_has_moved_keeps_its_identity() {
     let command = to(&state, "10.0.1.3:7000");
     apply_ok(&mut state, &command);
     assert_eq!(state.address_of(id(3)).as_deref(), Some("10.0.1.3:7000"));
+
+    let mut state = Scenario::new(3).state;
+    let command = to(&state, "10.0.1.3:7000");
+    assert!(rejected(&state, &command).starts_with("an election"), "as older programs decide");
+    state.version = ClusterVersion::NEWEST;
+    apply_ok(&mut state, &command);
 }
 
 #[test]

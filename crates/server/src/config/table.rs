@@ -152,7 +152,7 @@ server_settings! {
         ToString::to_string;
 
     /// The members of a new cluster with their peer addresses, including this node; the same on every node; once the cluster
-    /// exists, only the address of this node is used
+    /// exists, the addresses of the others are used only if this node has moved
     initial_cluster: Vec<(NodeName, String)> = "", Members, "name=host:port, separated by commas",
         members,
         |members| members.iter().map(|(name, address)| format!("{name}={address}")).collect::<Vec<_>>().join(",");
@@ -206,6 +206,11 @@ server_settings! {
     /// Commits never wait for this node
     no_sync: bool = "false", Switch, "true or false",
         plain, ToString::to_string;
+
+    /// The standby from which this node streams instead of the primary, as long as that standby works; includes no_sync
+    upstream: Option<NodeName> = "", Text, "the name of another member",
+        |text| optional(text, plain),
+        |name| name.as_ref().map_or_else(String::new, ToString::to_string);
 
     /// The data centre or zone in which this node runs. With the entry @other_site, synchronous_standby_names chooses standbys on
     /// another site than the primary

@@ -14,12 +14,12 @@ use understudy_member::confirmer::Confirmer;
 use understudy_member::join::JoinService;
 use understudy_member::node::{NodeHandles, StopMode, StopOrder};
 use understudy_member::recovery::Promoted;
-use understudy_member::schedule;
-use understudy_member::switchover::{fail_over, switch_over};
+use understudy_member::switchover::{fail_over, require_majority, switch_over};
 use understudy_member::sync_list::SyncListHandle;
 use understudy_member::upstream::Upstream;
 use understudy_member::view::NodeView;
-use understudy_types::{NameError, NodeId, NodeName, RestorePointName, WatchExt};
+use understudy_member::{schedule, stop};
+use understudy_types::{NameError, NodeId, NodeName, RestorePointName, TimelineId, WatchExt};
 
 use super::kv::{commit_deadline, deadline};
 use super::settings::SettingsHandler;
@@ -83,6 +83,10 @@ fn optional_name(text: &str) -> Result<Option<NodeName>, RpcError> {
     name.map_err(|error: NameError| RpcError::invalid_argument(error.to_string()))
 }
 
+fn optional_timeline(number: u32) -> Option<TimelineId> {
+    (number > 0).then(|| TimelineId::new(number))
+}
+
 #[tonic::async_trait]
 impl v1::cluster_server::Cluster for ClusterService {
     async fn status(&self, _request: Request<v1::StatusRequest>) -> Result<Response<v1::StatusResponse>, Status> {
@@ -132,9 +136,11 @@ impl v1::cluster_server::Cluster for ClusterService {
         &self,
         request: Request<v1::SwitchoverRequest>,
     ) -> Result<Response<v1::SwitchoverResponse>, Status> {
-        let to = optional_name(&request.into_inner().to)?;
+        let request = request.into_inner();
+        let to = optional_name(&request.to)?;
         let why = "switchover requested by an operator".to_owned();
-        let done = switch_over(Arc::clone(&self.changes.node), to, why).await?;
+        let done =
+            switch_over(Arc::clone(&self.changes.node), optional_timeline(request.from_timeline), to, why).await?;
         let cluster = Arc::clone(&self.view.get().cluster);
         Ok(Response::new(v1::SwitchoverResponse {
             from: cluster.name_of(done.from),
@@ -163,7 +169,8 @@ impl v1::cluster_server::Cluster for ClusterService {
     async fn failover(&self, request: Request<v1::FailoverRequest>) -> Result<Response<v1::FailoverResponse>, Status> {
         let request = request.into_inner();
         let to = optional_name(&request.to)?;
-        let done = fail_over(&self.changes.node, to, request.allow_data_loss).await?;
+        let done = fail_over(&self.changes.node, optional_timeline(request.from_timeline), to, request.allow_data_loss)
+            .await?;
         let to = self.view.get().cluster.name_of(done.to);
         Ok(Response::new(v1::FailoverResponse { to, timeline: done.timeline.get() }))
     }
@@ -179,9 +186,10 @@ impl v1::cluster_server::Cluster for ClusterService {
             }
             v1::StopMode::Immediate => StopMode::Immediate,
         };
-        let order = StopOrder { mode, restart: request.restart };
-        tracing::info!(?order, "an operator stops this server");
-        self.changes.node.stop_order.send_replace(Some(order));
+        if request.restart {
+            self.changes.settings.check_restart().await?;
+        }
+        stop::order(&self.changes.node, StopOrder { mode, restart: request.restart }, request.force).await?;
         Ok(Response::new(v1::StopResponse { name: self.changes.node.config.name.to_string() }))
     }
 
@@ -257,6 +265,7 @@ impl v1::cluster_server::Cluster for ClusterService {
         let deadline = deadline(&request, commit_deadline(&self.view.get()));
         let name = request.into_inner().name.parse::<RestorePointName>();
         let name = name.map_err(|error| RpcError::invalid_argument(error.to_string()))?;
+        require_majority(self.view.clone(), "a restore point").await?;
         let RestorePoint { position, time_us } = self.changes.database.restore_point(name, deadline).await?;
         Ok(Response::new(v1::CreateRestorePointResponse {
             position: Some(position.into()),
@@ -269,12 +278,14 @@ impl v1::cluster_server::Cluster for ClusterService {
         request: Request<v1::SwitchSegmentRequest>,
     ) -> Result<Response<v1::SwitchSegmentResponse>, Status> {
         let deadline = deadline(&request, commit_deadline(&self.view.get()));
+        require_majority(self.view.clone(), "a switch of the WAL segment").await?;
         let position = self.changes.database.switch_segment(deadline).await?;
         Ok(Response::new(v1::SwitchSegmentResponse { position: position.map(Into::into) }))
     }
 
-    async fn promote(&self, _request: Request<v1::PromoteRequest>) -> Result<Response<v1::PromoteResponse>, Status> {
-        let Promoted { cluster, problem } = self.changes.node.promoter.promote().await?;
+    async fn promote(&self, request: Request<v1::PromoteRequest>) -> Result<Response<v1::PromoteResponse>, Status> {
+        let Promoted { cluster, problem } =
+            self.changes.node.promoter.promote(request.into_inner().allow_data_loss).await?;
         Ok(Response::new(v1::PromoteResponse {
             system_id: cluster.system_id.to_string(),
             old_system_id: cluster.old_system_id.to_string(),

@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
-use understudy_api::error::RpcError;
+use understudy_api::error::{Reason, RpcError};
 use understudy_api::{internal, v1};
-use understudy_member::bootstrap::{identify, identify_new, tags_of};
+use understudy_member::bootstrap::{identify_new, runs_at, tags_of};
 use understudy_member::node::NodeHandles;
 use understudy_member::switchover::fail_over;
 use understudy_member::view::NodeView;
@@ -76,7 +76,7 @@ pub async fn remove(
             Outcome::Applied { .. } => view.primary().is_some_and(|(primary, ..)| primary == leaves),
         };
         if is_only_objection && !has_failed_over {
-            fail_over(node, None, false).await?;
+            fail_over(node, Some(view.cluster.timeline()), None, false).await?;
             (until, has_failed_over) = (Instant::now() + RETRY_TIMEOUT, true);
             continue;
         }
@@ -133,10 +133,15 @@ pub async fn set_address(
     check_address("the new peer address", &address).map_err(|error| invalid(error.to_string()))?;
     let until = Instant::now() + RETRY_TIMEOUT;
     let generation = loop {
-        let view = node.view.get();
+        // A node that has moved itself does not publish the cluster state yet.
+        let cluster = Arc::new(node.control.state().get().state.clone());
+        let view = NodeView { cluster, ..NodeView::clone(&node.view.get()) };
         let id = view.member_named(&name)?;
         let known = view.cluster.members[&id].address.clone();
-        if identify(&node.machine.dialer, &known).await.is_some_and(|answer| NodeId::new(answer.node_id) == id) {
+        if known == address {
+            break view.cluster.generation;
+        }
+        if runs_at(&node.machine.dialer, id, &known).await {
             return Err(RpcError::refused(MOVE, &format!("{name} runs at {known}: first stop it there")));
         }
         if identify_new(&node.machine.dialer, &address).await.is_none_or(|answer| NodeId::new(answer.node_id) != id) {
@@ -145,8 +150,16 @@ pub async fn set_address(
             );
             return Err(RpcError::refused(MOVE, &why));
         }
+        // Raft may need the vote of the member.
+        node.control.redirect(id, known, address.clone());
         let command = Command::SetAddress { generation: view.cluster.generation, node: id, address: address.clone() };
-        if let Some(generation) = propose(node, MOVE, command, until).await? {
+        let with_advice = |mut error: RpcError| {
+            if error.reason == Reason::NotReady {
+                error.message += "; if most members have moved, start them with all new addresses in --initial-cluster";
+            }
+            error
+        };
+        if let Some(generation) = propose(node, MOVE, command, until).await.map_err(with_advice)? {
             break generation;
         }
     };
@@ -227,9 +240,7 @@ async fn plan_replacement(
     let given = &request.peer_address;
     let address = if given.is_empty() { member.address.clone() } else { given.clone() };
     check_address("the peer address of the new node", &address).map_err(|error| invalid(error.to_string()))?;
-    if address != member.address
-        && identify(dialer, &member.address).await.is_some_and(|answer| NodeId::new(answer.node_id) == old)
-    {
+    if address != member.address && runs_at(dialer, old, &member.address).await {
         return Err(still_running(&name));
     }
     let Some(answer) = identify_new(dialer, &address).await else {
@@ -289,7 +300,6 @@ fn check_answer(
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
-    use understudy_api::error::Reason;
 
     use understudy_rules::state::Tags;
 

@@ -14,7 +14,8 @@ pub(super) fn replication(primary: &Primary) -> v1::ReplicationResponse {
     let cluster = &primary.view.cluster;
     let sync = primary.sync.status();
     let end = primary.engine.wal().end();
-    let standbys = sync.standbys.iter().map(|(node, standby)| standby_status(primary, *node, standby, end.lsn));
+    let direct = sync.standbys.iter().filter(|(node, _)| primary.view.relayed_report(**node).is_none());
+    let standbys = direct.map(|(node, standby)| standby_status(primary, *node, standby, end.lsn));
     v1::ReplicationResponse {
         primary: primary.name_of(primary.view.me),
         timeline: end.timeline.get(),

@@ -13,6 +13,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use understudy_api::error::{Reason, RpcError};
 use understudy_api::v1;
 use understudy_backup::repository::Repository;
+use understudy_member::switchover::require_majority;
 use understudy_member::view::NodeView;
 use understudy_raft::{Control, ProposeError};
 use understudy_rules::command::{Command, Outcome, Rejection};
@@ -20,7 +21,7 @@ use understudy_rules::settings::{SETTINGS, Setting, SettingError, Settings, Take
 use understudy_rules::state::ClusterState;
 use understudy_rules::sync::unsatisfiable_standby_names;
 use understudy_types::text::{shown, with_causes};
-use understudy_types::{Generation, SystemId, WatchExt, WatchReceiverExt};
+use understudy_types::{Generation, SystemId, WatchExt, WatchReceiverExt, run_blocking};
 
 use super::status::own_name;
 use crate::config::{Origin, RELOADED, SERVER_SETTINGS, ServerConfig, ServerSetting, setting_names};
@@ -76,17 +77,30 @@ impl SettingsHandler {
         Ok(v1::ShowSettingsResponse { settings, answered_by, generation: state.generation.get() })
     }
 
+    /// Fails if the server could not start with its configuration file as it is now.
+    pub async fn check_restart(&self) -> Result<(), RpcError> {
+        let config = self.config.get();
+        let loaded = run_blocking(move || config.reload()).await;
+        loaded
+            .map(drop)
+            .map_err(|errors| RpcError::refused("a restart", &format!("the server would not start again: {errors}")))
+    }
+
     /// Changes settings of the cluster.
     pub async fn set(&self, request: v1::SetSettingsRequest) -> Result<v1::SetSettingsResponse, RpcError> {
         let changes = changes(request)?;
         let deadline = Instant::now() + SET_TIMEOUT;
         let mut states = self.control.state();
+        let mut is_first_attempt = true;
         loop {
             let state = states.get_and_update().state.clone();
             if state.system_id == SystemId::default() {
                 return Err(RpcError::not_ready("a change of settings", "the cluster has not been created yet"));
             }
             let next = apply_changes(&state.settings, &changes).map_err(|errors| refused(&errors))?;
+            if std::mem::take(&mut is_first_attempt) {
+                require_majority(self.view.clone(), "a change of settings").await?;
+            }
             let command = Command::Configure { generation: state.generation, changes: changes.clone() };
             let why = match self.control.propose(command).await {
                 Ok(Outcome::Applied { generation }) => {

@@ -114,6 +114,8 @@ fn member_status(view: &NodeView, id: NodeId, member: &Member, primary_end: Lsn)
         failover_priority: member.tags.failover_priority,
         no_sync: member.tags.no_sync,
         site: member.tags.site.clone(),
+        upstream: member.tags.upstream.as_ref().map_or_else(String::new, ToString::to_string),
+        relayed: view.relayed_report(id).is_some(),
         joining: view.cluster.joining == Some(id),
         problem: seen
             .map_or_else(|| "has not responded yet".to_owned(), |seen| seen.problem.clone().unwrap_or_default()),

@@ -41,7 +41,7 @@ const ALLOWED: [(&str, &[&str]); 19] = [
     ),
     ("client", &["types", "api", "net"]),
     ("cli", &["types", "wal", "api", "client", "backup", "server"]),
-    ("sim", &["types", "wal", "engine", "net", "member", "server", "cluster-tests"]),
+    ("sim", &["types", "rules", "wal", "engine", "net", "member", "server", "cluster-tests"]),
     ("xtask", &[]),
     ("cluster-tests", &["types", "wal", "store", "api", "net", "backup", "client"]),
     ("benches", &["types", "wal", "store", "rules", "engine", "api", "client", "cluster-tests"]),

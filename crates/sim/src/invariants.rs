@@ -1,0 +1,160 @@
+//! The invariants as functions over all nodes, checked after every step.
+//!
+//! The history checker sees only what clients happened to ask. These checks look into the nodes, so they find a violation that no
+//! client noticed, and at the moment when it happens. They assume that no operator accepts a loss, also not by mode `async`.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use anyhow::{Result, ensure};
+use understudy_member::node::NodeHandles;
+use understudy_rules::state::ClusterState;
+use understudy_types::{Generation, Incarnation, Lsn, NodeId, Position, TimelineHistory, TimelineId, WatchExt};
+
+/// The state of a node at one moment.
+#[derive(Debug, Clone, Default)]
+pub struct Sample {
+    node: NodeId,
+    incarnation: Incarnation,
+    cluster: Arc<ClusterState>,
+    sealed: TimelineId,
+    /// The timeline for which it acknowledges commits.
+    primary_of: Option<TimelineId>,
+    visible: Position,
+    flushed: Lsn,
+}
+
+impl Sample {
+    pub fn of(node: &NodeHandles) -> Self {
+        // Threads of the node may run meanwhile. In this order, their progress cannot look like a violation.
+        let (sealed, view) = (node.voter_state.with(|voter| voter.sealed), node.view.get());
+        let engine = view.engine.as_ref();
+        Self {
+            node: node.me.node_id,
+            incarnation: node.me.incarnation,
+            cluster: Arc::clone(&view.cluster),
+            sealed,
+            primary_of: node.upstream.sync().and_then(|_| engine?.primary_timeline()),
+            visible: engine.map(|engine| engine.visible().get()).unwrap_or_default(),
+            flushed: engine.map(|engine| engine.wal().flushed().get()).unwrap_or_default(),
+        }
+    }
+}
+
+/// What all nodes have shown so far.
+#[derive(Debug, Default)]
+pub struct Invariants {
+    states: BTreeMap<Generation, Arc<ClusterState>>,
+    /// The last sample of each node, also from before its restart.
+    last: BTreeMap<NodeId, Sample>,
+    /// The longest history that any node has known.
+    history: TimelineHistory,
+    /// For each timeline, the highest LSN that was visible on any node.
+    visible: BTreeMap<TimelineId, Lsn>,
+}
+
+impl Invariants {
+    pub fn check(&mut self, sample: Sample) -> Result<()> {
+        let Sample { node, incarnation, ref cluster, sealed, primary_of, visible, flushed } = sample;
+        let last = self.last.insert(node, sample.clone());
+        if last.as_ref().is_none_or(|last| !Arc::ptr_eq(&last.cluster, cluster)) {
+            self.check_state(cluster)?;
+        }
+        let before = last.map_or(TimelineId::NONE, |last| last.sealed);
+        ensure!(sealed >= before, "INV-FENCED: the seal went back from timeline {before} to {sealed}");
+        if let Some(timeline) = primary_of {
+            ensure!(
+                timeline >= sealed,
+                "INV-FENCED: it is the primary of timeline {timeline}, but has sealed {sealed}"
+            );
+            let promoted = cluster.history.iter().rfind(|entry| entry.switch.timeline == timeline);
+            ensure!(
+                promoted.is_some_and(|entry| (entry.node, entry.incarnation) == (node, incarnation)),
+                "INV-ONE-PRIMARY: it has opened timeline {timeline}, but the promotion is {promoted:?}"
+            );
+        }
+        ensure!(visible.lsn <= flushed, "INV-REDO: it has applied up to {visible}, but flushed only up to {flushed}");
+        let highest = self.visible.entry(visible.timeline).or_default();
+        if visible.lsn > *highest {
+            *highest = visible.lsn;
+            self.check_visible()?;
+        }
+        Ok(())
+    }
+
+    fn check_state(&mut self, cluster: &Arc<ClusterState>) -> Result<()> {
+        let known = self.states.entry(cluster.generation).or_insert_with(|| Arc::clone(cluster));
+        ensure!(known == cluster, "two cluster states have generation {}:\n{known:?}\n{cluster:?}", cluster.generation);
+        if cluster.timeline() > self.history.latest() {
+            self.history = cluster.timeline_history();
+        }
+        self.check_visible()
+    }
+
+    /// Every acknowledged commit was visible, so this covers INV-DURABLE, too.
+    fn check_visible(&self) -> Result<()> {
+        for (timeline, lsn) in self.visible.range(TimelineId::FIRST..) {
+            let end = self.history.end_of(*timeline).unwrap_or(Lsn::MAX);
+            ensure!(
+                *lsn <= end,
+                "INV-VISIBLE: timeline {timeline} was visible up to {lsn}, but a failover ends it at {end}"
+            );
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use understudy_rules::state::HistoryEntry;
+    use understudy_types::TimelineSwitch;
+
+    use super::*;
+
+    /// A standby that knows so many timelines. Timeline n begins at 100 n, and node n is its primary.
+    fn standby(node: u64, timelines: u32) -> Sample {
+        let entry = |number: u32| {
+            let (timeline, parent) = (TimelineId::new(number), TimelineId::new(number - 1));
+            HistoryEntry {
+                switch: TimelineSwitch { timeline, parent, switch_lsn: Lsn::new(100 * u64::from(number)) },
+                safe_lsn: Lsn::INVALID,
+                node: NodeId::new(number.into()),
+                incarnation: Incarnation::default(),
+                reason: String::new(),
+                time_ms: 0,
+            }
+        };
+        let (generation, history) = (Generation::new(timelines.into()), (1..=timelines).map(entry).collect());
+        let cluster = Arc::new(ClusterState { generation, history, ..ClusterState::default() });
+        Sample {
+            node: NodeId::new(node),
+            cluster,
+            sealed: TimelineId::new(timelines),
+            flushed: Lsn::new(500),
+            ..Sample::default()
+        }
+    }
+
+    #[test]
+    fn each_violation_is_noticed() {
+        let primary = |sample| Sample { primary_of: Some(TimelineId::FIRST), ..sample };
+        let shows = |lsn| Sample { visible: Position::new(TimelineId::FIRST, Lsn::new(lsn)), ..primary(standby(1, 1)) };
+        let other_state = Arc::new(ClusterState { generation: Generation::new(1), ..ClusterState::default() });
+        for (samples, expected) in [
+            ([shows(200), standby(2, 2)], "none"),
+            ([shows(201), standby(2, 2)], "INV-VISIBLE"),
+            ([standby(2, 2), shows(201)], "INV-VISIBLE"),
+            ([shows(500), shows(501)], "INV-REDO"),
+            ([shows(200), primary(standby(2, 1))], "INV-ONE-PRIMARY"),
+            ([shows(200), Sample { incarnation: Incarnation::new(2), ..shows(200) }], "INV-ONE-PRIMARY"),
+            ([shows(200), primary(standby(1, 2))], "INV-FENCED"),
+            ([standby(2, 2), standby(2, 1)], "INV-FENCED"),
+            ([standby(1, 1), Sample { cluster: other_state, ..standby(2, 1) }], "two cluster states"),
+        ] {
+            let mut invariants = Invariants::default();
+            let outcome = samples.into_iter().try_for_each(|sample| invariants.check(sample));
+            let found = outcome.map_or_else(|violation| violation.to_string(), |()| "none".to_owned());
+            assert!(found.starts_with(expected), "{found}, not {expected}");
+        }
+    }
+}
