@@ -39,6 +39,11 @@ pub enum RestoreError {
     },
     #[error("there is no backup {id}; the last ones are {}", .known.join(", "))]
     UnknownBackup { id: String, known: Vec<String> },
+    #[error(
+        "cannot continue with backup {id}, because it has expired or is damaged; empty the data directory, and run the same \
+         command again to begin with another backup"
+    )]
+    BackupGone { id: String },
     /// Every backup contains commits that are not wanted.
     #[error("cannot restore {target}: the oldest usable backup, {oldest}, already contains everything up to {from}")]
     TooEarly { target: Target, oldest: String, from: Reachable },

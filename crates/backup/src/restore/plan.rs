@@ -102,7 +102,8 @@ pub(super) async fn plan_standby(repository: &Repository, request: &Request) -> 
 /// The plan of a restore that was interrupted.
 pub(super) async fn resume(repository: &Repository, journal: &Journal) -> Result<Plan, RestoreError> {
     let catalog = Catalog::read(repository, &journal.request).await?;
-    let backup = catalog.backup(&journal.backup)?;
+    let backup =
+        catalog.backup(&journal.backup).map_err(|_| RestoreError::BackupGone { id: journal.backup.clone() })?;
     let history = catalog.history_up_to(journal.timeline)?;
     let (archive, backup, repository) = (catalog.archive(backup, &history)?, backup.clone(), repository.clone());
     Ok(Plan { repository, backup, archive, history, limit: journal.limit })

@@ -150,3 +150,16 @@ async fn a_standby_says_why_it_cannot_follow() {
     assert!(error.contains("a failover to timeline 2") && error.contains("empty directory"), "{error}");
     assert_eq!(engine.wal().end(), before);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_standby_says_what_to_do_if_its_backup_expires_before_it_is_fetched() {
+    let mut cluster = Cluster::start().await;
+    commit(&mut cluster, 1).await;
+    let first = cluster.back_up().await;
+    let dir = tempfile::tempdir().unwrap();
+    let recovery = Recovery::begin_standby(&cluster.url(), None, dir.path()).await.unwrap();
+    cluster.back_up().await;
+    cluster.repository.remove_manifest(&first).await.unwrap();
+    let error = recovery.fetch(&watch::Sender::new(Progress::default())).await.unwrap_err().to_string();
+    assert!(error.contains(&first) && error.contains("empty the data directory"), "{error}");
+}
