@@ -165,7 +165,7 @@ impl Plan {
         }
         let kinds = options.faults.iter().copied().filter(|kind| nodes > 1 || kind.stops_nodes()).collect();
         let more = if servers.joining.is_empty() { "" } else { ", later one more" };
-        let text = format!("{nodes} nodes{more}, {settings}");
+        let text = format!("{nodes} node{}{more}, {settings}", if nodes == 1 { "" } else { "s" });
         Plan { seed, options: servers, bound, kinds, text, time: SystemTime::now }
     }
 }

@@ -84,7 +84,7 @@ fn run_one(options: &Options, worker: usize) -> Result<bool> {
     log.with_timer(LogTime).init();
     if let Some(number) = options.scene {
         let scene = Scene::ALL.get(number).context("there is no such scene")?;
-        return round::play(*scene, settle).map(|()| true);
+        return Ok(round::play(*scene, settle).inspect_err(|violation| println!("{violation:#}")).is_ok());
     }
     let faults = soak::Options::parse_from(["sim"]);
     let outcome = round::run(&faults, options.seed, Duration::from_secs(options.seconds), settle);
@@ -180,8 +180,8 @@ fn play_scenes(logs: &Path, found: &Mutex<Found>) -> Result<()> {
 
 /// Runs a simulation in a process of its own. Returns the output and whether it succeeded.
 fn simulate(worker: usize, arguments: &[&str], log: &Path) -> Result<(String, bool)> {
-    let program = std::env::current_exe().context("cannot find this program")?;
-    let mut command = Command::new(program);
+    // Not by its path, because a build may replace the file during a long run.
+    let mut command = Command::new("/proc/self/exe");
     command.args(["--worker", &worker.to_string()]).args(arguments);
     let log = File::create(log).with_context(|| format!("cannot create {}", log.display()))?;
     let mut child = command.stdout(Stdio::piped()).stderr(log).spawn().context("cannot start a simulation")?;

@@ -65,6 +65,14 @@ pub fn build_with_tests() -> Result<()> {
     run(["build", "--workspace", "--bins", "--tests"])
 }
 
+/// The command that builds only `understudy-sim`. It names a test of that crate, so that the dependencies are those of
+/// [`build_with_tests`].
+pub fn simulation_build() -> Command {
+    let mut build = command(["build", "--workspace", "--test", "seeds"]);
+    build.env("CARGO_PROFILE_DEV_DEBUG", "false");
+    build
+}
+
 /// Prints and runs a command. Fails if the command fails.
 pub fn checked(command: &mut Command) -> Result<()> {
     let text = shown(command);

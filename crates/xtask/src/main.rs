@@ -104,8 +104,7 @@ fn main() -> Result<ExitCode> {
         }
         Task::Sim { options } => {
             prerequisites::for_building()?;
-            cargo::build_binaries()?;
-            cargo::exit_code_of(std::process::Command::new(cargo::binary("understudy-sim")).args(options))
+            simulate(&options)
         }
         Task::Mutants => {
             prerequisites::for_building()?;
@@ -124,6 +123,12 @@ fn run_with_server(binary: &str, options: &[OsString]) -> Result<ExitCode> {
     cargo::build_binaries()?;
     let server = cargo::binary("understudy");
     cargo::exit_code_of(std::process::Command::new(cargo::binary(binary)).arg("--server").arg(server).args(options))
+}
+
+fn simulate(options: &[OsString]) -> Result<ExitCode> {
+    let fast = [("CARGO_PROFILE_DEV_OPT_LEVEL", "3"), ("CARGO_PROFILE_DEV_DEBUG_ASSERTIONS", "false")];
+    cargo::checked(cargo::simulation_build().envs(fast))?;
+    cargo::exit_code_of(std::process::Command::new(cargo::binary("understudy-sim")).args(options))
 }
 
 fn test(options: &[OsString]) -> Result<ExitCode> {

@@ -8,7 +8,7 @@ use std::process::{Command, ExitCode};
 
 use anyhow::{Context, Result, ensure};
 
-use crate::cargo::{binary, checked, command, target_dir, workspace_root};
+use crate::cargo::{binary, checked, simulation_build, target_dir, workspace_root};
 use crate::tidy::Findings;
 
 /// How many seeds must pass without a mutant.
@@ -72,10 +72,9 @@ fn apply(dir: &Path, patch: &Path) -> Command {
 
 /// Builds and runs the simulation of the copy in `dir`.
 fn has_violation(dir: &Path, seeds: &str) -> Result<bool> {
-    // With a test among the targets, the dependencies are those of `cargo xtask test`. Our own crates get a profile that no other
-    // task uses, and the program is moved away, so that no mutant ever becomes part of another build.
-    let mut build = command(["build", "--workspace", "--test", "seeds"]);
-    checked(build.current_dir(dir.join("source")).env("CARGO_PROFILE_DEV_DEBUG", "false"))?;
+    // No other task builds our own crates with this profile, and the program is moved away, so no mutant becomes part of
+    // another build.
+    checked(simulation_build().current_dir(dir.join("source")))?;
     let program = dir.join("understudy-sim");
     fs::copy(binary("understudy-sim"), &program).context("cannot copy the simulation")?;
     fs::remove_file(binary("understudy-sim")).context("cannot remove the simulation")?;
