@@ -105,18 +105,23 @@ async fn wal_that_waits_for_the_archive_is_kept_until_the_disks_are_full() -> Re
     let archive = Archive::begin(&scenario.cluster).await?;
     archive.take_away()?;
     disks.fill_all(RESERVE_BYTES - HELD_BYTES + 120 * MIB)?;
+    // A compaction may fill the disk for a moment only, so writing goes on whenever it can.
     let filling = async {
-        let stopped = fill(&scenario.cluster, "unarchived", 1_000).await;
-        println!("writing ended: {stopped:?}");
-        std::future::pending::<()>().await;
+        loop {
+            if let Err(error) = fill(&scenario.cluster, "unarchived", 1_000).await {
+                println!("{error:#}");
+            }
+        }
     };
-    let primary = tokio::select! {
-        primary = wait_full(&scenario) => primary?,
+    let names_the_archive = |view: &View| {
+        let why = &view.primary()?.not_writable_reason;
+        (why.contains("MiB free, writes need") && why.ends_with("MiB of WAL are kept until they are archived"))
+            .then_some(())
+    };
+    tokio::select! {
+        full = scenario.cluster.wait_for("a disk that is full of unarchived WAL", WAIT_MAX, names_the_archive) => full?,
         () = filling => unreachable!("it never ends"),
-    };
-    let status = scenario.cluster.client(&primary, ANSWER_TIMEOUT).status().await?;
-    let why = &status.not_writable_reason;
-    ensure!(why.ends_with("MiB of WAL are kept until they are archived"), "{why}");
+    }
     // Archived WAL is removed, and writes resume by themselves.
     archive.bring_back()?;
     scenario.workload.wait_more(SOME, SOME, WAIT_MAX).await?;

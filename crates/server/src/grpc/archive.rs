@@ -41,8 +41,8 @@ pub(super) fn kept_for_archive(seen: &NodeSeen) -> String {
     let waiting =
         report.archive.oldest.map_or(0, |oldest| waiting_bytes(report.archive.progress, oldest, report.wal.safe_lsn));
     let space = report.health.space;
-    let missing = space.reserve_bytes.saturating_sub(space.free_bytes);
-    if missing > 0 && waiting >= missing / 2 {
+    let missing = space.needed_for_writes().saturating_sub(space.free_bytes);
+    if space.refuses_writes && waiting >= missing / 2 {
         format!("; {} of WAL are kept until they are archived", format_mib(waiting))
     } else {
         String::new()
