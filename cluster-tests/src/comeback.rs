@@ -43,6 +43,9 @@ pub enum Scene {
     UnrecordedSyncList,
     /// An operator asks for a primary that gets no Raft messages, although its beats arrive and it streams.
     NoRaftMessages,
+    /// No standby can stream from a new primary, so only it has its last WAL. The next election must not wait until each of
+    /// them has failed to fetch this WAL.
+    NoStreamsFromNewPrimary,
 }
 
 /// A cluster under load, and the initial roles.
@@ -115,7 +118,7 @@ fn choose_node_ids(cluster: &Cluster, ids: [u64; 3]) -> Result<()> {
 }
 
 impl Scene {
-    pub const ALL: [Self; 8] = [
+    pub const ALL: [Self; 9] = [
         Self::PrimaryCutOff,
         Self::UnreachableLeader { nodes: 3 },
         Self::UnreachableLeader { nodes: 5 },
@@ -124,6 +127,7 @@ impl Scene {
         Self::NoStreamsAnywhere,
         Self::UnrecordedSyncList,
         Self::NoRaftMessages,
+        Self::NoStreamsFromNewPrimary,
     ];
 
     /// The cluster in which it plays.
@@ -141,6 +145,7 @@ impl Scene {
                 options
             }
             Self::NoRaftMessages => Options::default(),
+            Self::NoStreamsFromNewPrimary => of_size(5).sync("ANY 1 (*)", "required"),
             Self::NoStreams | Self::NoStreamsAnywhere => Options::default().sync("ANY 1 (*)", "required"),
         }
     }
@@ -161,6 +166,7 @@ impl Scene {
             Self::NoStreamsAnywhere => case.no_streams_anywhere().await,
             Self::UnrecordedSyncList => case.unrecorded_sync_list().await,
             Self::NoRaftMessages => case.no_raft_messages().await,
+            Self::NoStreamsFromNewPrimary => case.no_streams_from_new_primary().await,
         }
     }
 }
@@ -233,6 +239,18 @@ impl Case {
         let last = verdict.history.timelines.latest();
         ensure!(last == promoted, "one fault led to timeline {last}, after {old}");
         Ok(())
+    }
+
+    async fn no_streams_from_new_primary(self) -> Result<()> {
+        let names = self.scenario.cluster.names();
+        let next = names.iter().find(|name| **name != self.primary && **name != self.leader).context("a third node")?;
+        let fault = Fault::unanswered(next, &others(&names, next), Some(Traffic::Replication));
+        let old = self.timeline();
+        self.apply(&fault)?;
+        self.scenario.cluster.client(&self.primary, BACK_WITHIN).switchover(next).await?;
+        self.fails_over(old.next(), "the election waited for WAL that nobody can fetch").await?;
+        self.heal(&fault)?;
+        self.scenario.verdict().await.map(drop)
     }
 
     async fn no_streams_anywhere(self) -> Result<()> {

@@ -130,7 +130,7 @@ fn choose(
     }))
 }
 
-/// Decides again without the source if the best remaining candidate has failed to fetch from it. If the other nodes qualify
+/// Decides again without the source if a candidate has failed to fetch from it. If the other nodes qualify
 /// without the source, this WAL is not needed: it contains nothing that was acknowledged (INV-ALIVE).
 fn give_up_source(
     state: &ClusterState,
@@ -140,7 +140,9 @@ fn give_up_source(
     decision: Decision,
 ) -> Decision {
     let Decision::Fetch { order: FetchOrder { winner, source, until, .. }, .. } = decision else { return decision };
-    if reports.get(&winner).is_none_or(|report| report.health.could_not_fetch != Some(state.fence())) {
+    // Each attempt may take seconds. Only in mode `async` is the WAL worth an attempt of every candidate.
+    let counts = |node: NodeId| node == winner || state.sync.mode != SyncMode::Async;
+    if !reports.iter().any(|(node, report)| counts(*node) && report.health.could_not_fetch == Some(state.fence())) {
         return decision;
     }
     let is_given_up = |node: NodeId| node == source;

@@ -50,3 +50,8 @@ fn there_is_no_endless_election_if_no_node_can_send_wal() {
 fn a_node_without_raft_messages_is_not_promoted() {
     play(Scene::NoRaftMessages);
 }
+
+#[test]
+fn an_election_does_not_wait_until_every_candidate_has_failed_to_fetch() {
+    play(Scene::NoStreamsFromNewPrimary);
+}

@@ -478,7 +478,9 @@ fn unacknowledged_wal_that_no_node_can_fetch_is_abandoned() {
     assert_eq!(scenario.decide(), "n2 fetches from n1 up to 700");
     let failed = |report: &mut NodeReport| report.health.could_not_fetch = Some(TimelineId::new(2));
     let one_failed = scenario.report(2, failed);
-    assert_eq!(one_failed.decide(), "n3 fetches from n1 up to 700");
+    assert_eq!(one_failed.decide(), "n3 opens 2 at 500, safe 500, sync 0 of");
+    // The WAL may have been acknowledged, so the next candidate tries.
+    assert_eq!(one_failed.clone().list(&[], 0).decide(), "n3 fetches from n1 up to 700");
     let both_failed = one_failed.report(3, failed);
     assert_eq!(both_failed.decide(), "n3 opens 2 at 500, safe 500, sync 0 of");
     // In mode `async` it may have been acknowledged, so it is fetched again for a while.
