@@ -5,8 +5,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use cluster_tests::cluster::{Cluster, Options, WAIT_MAX};
 use cluster_tests::ports;
+use cluster_tests::process::server_binary;
 use cluster_tests::scenario::{SOME, Scenario};
 use cluster_tests::view::{View, member};
+use tokio::process::Command;
 use understudy_types::Lsn;
 
 use crate::bad_input::set;
@@ -178,7 +180,11 @@ async fn lose_the_last_commit(cluster: &mut Cluster) -> Result<(String, &'static
     cluster.wait_for("the election to be blocked", WAIT_MAX, is_blocked).await?;
     let refused = at(cluster, &["failover"]).await.expect_err("commits may be lost").to_string();
     ensure!(refused.contains("--allow-data-loss") && refused.contains(&primary), "{refused}");
-    println!("{}", at(cluster, &["failover", "--allow-data-loss"]).await?);
+    let arguments = ["--endpoints", &cluster.endpoints().join(","), "failover", "--allow-data-loss"];
+    let output = Command::new(server_binary()?).args(arguments).output().await?;
+    let warning = String::from_utf8(output.stderr)?;
+    ensure!(output.status.success() && warning.contains("warning: acknowledged commits may be lost"), "{warning}");
+    ensure!(warning.contains("have WAL up to ") && !warning.contains("nothing was changed"), "{warning}");
     let history = at(cluster, &["history"]).await?;
     ensure!(history.contains("an operator accepted the loss of commits after"), "{history}");
     Ok((primary, standby))

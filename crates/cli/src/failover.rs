@@ -3,19 +3,32 @@
 use std::collections::HashMap;
 
 use understudy_api::v1;
-use understudy_client::Client;
+use understudy_client::{Client, ClientError};
 
 use crate::args::{FailoverArgs, Output};
 use crate::exit::Exit;
 use crate::output::{print, print_json};
 
 pub async fn run(client: &Client, output: Output, args: FailoverArgs) -> anyhow::Result<Exit> {
-    let done = client.failover(args.to, args.allow_data_loss).await?;
+    // The first attempt accepts no loss, because its refusal says what may be lost.
+    let done = match client.failover(args.to.clone(), false).await {
+        Err(ClientError::Invalid { message }) if args.allow_data_loss && message.contains("--allow-data-loss") => {
+            eprintln!("warning: acknowledged commits may be lost: {}", possible_loss(&message));
+            client.failover(args.to, true).await?
+        }
+        outcome => outcome?,
+    };
     match output {
         Output::Table => print(&format!("{} is the primary now, on timeline {}\n", done.to, done.timeline))?,
         Output::Json => print_json(&done)?,
     }
     Ok(Exit::Done)
+}
+
+/// The middle of a refusal of the form "not possible: what may be lost; advice".
+fn possible_loss(refusal: &str) -> &str {
+    let why = refusal.split_once("nothing was changed: ").map_or(refusal, |(_, why)| why);
+    why.rsplit_once("; ").map_or(why, |(loss, _)| loss)
 }
 
 /// Changes whether the cluster replaces a failed primary by itself.

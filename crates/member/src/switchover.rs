@@ -291,14 +291,16 @@ pub async fn fail_over(
     Ok(FailedOver { to, timeline })
 }
 
-/// What is known of the commits that a failover without the missing nodes loses.
+/// What is known of the commits that a failover without the missing nodes loses. The CLI recognizes it by the flag in the advice.
 fn possible_loss(view: &NodeView) -> String {
     let advice = "to go on without them and lose their commits for good, add --allow-data-loss";
+    let reached = recent_reports(view).values().map(|report| report.wal.end.lsn).max().unwrap_or_default();
     let Some((primary, seen)) = view.cluster.primary().and_then(|last| Some((last.node, view.nodes.get(&last.node)?)))
     else {
-        return format!("what the missing nodes have is unknown; {advice}");
+        return format!(
+            "what the missing nodes have is unknown, and the nodes that are left have WAL up to {reached}; {advice}"
+        );
     };
-    let reached = recent_reports(view).values().map(|report| report.wal.end.lsn).max().unwrap_or_default();
     format!(
         "{} was last heard {} s ago with WAL up to {}, and the nodes that are left have WAL up to {reached}; {advice}",
         view.cluster.name_of(primary),
