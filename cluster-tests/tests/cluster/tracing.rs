@@ -291,7 +291,9 @@ async fn every_node_shows_metrics_and_readiness() -> Result<()> {
         assert!(body.contains(&format!("\"role\":\"{role}\"")), "{body}");
         assert!(body.contains(&format!("\"writable\":{}", *name == primary)), "{body}");
         let says_yes = async |path| anyhow::Ok(get(address, path).await?.0 == 200);
-        assert_eq!(says_yes("/primary").await?, *name == primary);
+        for path in ["/primary", "/leader", "/read-write"] {
+            assert_eq!(says_yes(path).await?, *name == primary, "{path}");
+        }
         assert_eq!(says_yes("/replica?lag=1GB").await?, *name != primary);
         assert!(says_yes("/read-only?lag=1GB").await? && says_yes("/health").await?);
         let text = metrics_with_streaming_standbys(address, &primary).await?;

@@ -63,6 +63,8 @@ impl HttpPort {
             .route("/health", probe_route(Probe::Health))
             .route("/readiness", probe_route(Probe::Readiness))
             .route("/primary", probe_route(Probe::Primary))
+            .route("/leader", probe_route(Probe::Primary))
+            .route("/read-write", probe_route(Probe::Primary))
             .route("/replica", lag_probe_route(|lag_bytes_max| Probe::Replica { lag_bytes_max }))
             .route("/read-only", lag_probe_route(|lag_bytes_max| Probe::ReadOnly { lag_bytes_max }))
             .with_state(collector.clone());

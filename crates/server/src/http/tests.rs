@@ -82,7 +82,9 @@ async fn a_node_without_a_cluster_is_alive_but_not_ready() {
 #[tokio::test]
 async fn failed_probes_return_503_with_a_reason_for_every_method() {
     let port = port().await;
-    for path in ["/health", "/readiness", "/primary", "/replica", "/replica?lag=16MB", "/read-only"] {
+    for path in
+        ["/health", "/readiness", "/primary", "/leader", "/read-write", "/replica", "/replica?lag=16MB", "/read-only"]
+    {
         let answer = get(port.address, path).await;
         assert!(answer.starts_with("HTTP/1.1 503"), "{path}: {answer}");
         assert!(answer.contains(r#"no cluster has been \"made\" yet"#), "{path}: {answer}");
