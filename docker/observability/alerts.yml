@@ -22,6 +22,11 @@ groups:
         for: 5m
         labels: {severity: page}
         annotations: {summary: "Only the primary has the last commits", what_to_do: "understudy sync"}
+      - alert: UnderstudyFailoverPaused
+        expr: max(understudy_failover_paused) == 1
+        for: 1h
+        labels: {severity: ticket}
+        annotations: {summary: "A failed primary would not be replaced", what_to_do: "After the maintenance: understudy resume"}
       - alert: UnderstudyCommitsWait
         expr: max(understudy_commits_waiting_oldest_seconds) > 5
         for: 30s

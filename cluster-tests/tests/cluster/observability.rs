@@ -10,6 +10,7 @@ use cluster_tests::{ports, requires};
 use tokio::time::{Duration, Instant, sleep};
 use understudy_api::v1::Consistency;
 
+use crate::members::at;
 use crate::seeding::fill;
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -61,6 +62,9 @@ async fn the_alerts_and_the_dashboard_show_the_state_of_a_cluster() -> Result<()
     wait_for(&url, r#"ALERTS{alertname="UnderstudyNodeDown"}"#).await?;
     cluster.start_node(standby)?;
     cluster.wait_settled().await?;
+    // FAIL-9.
+    at(&cluster, &["pause"]).await?;
+    wait_for(&url, r#"ALERTS{alertname="UnderstudyFailoverPaused"}"#).await?;
     cluster.finish().await
 }
 

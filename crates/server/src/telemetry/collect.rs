@@ -137,6 +137,7 @@ fn cluster(out: &mut Exposition, view: &NodeView, upstream: &Upstream, confirmed
     out.count(&table::TIMELINE, &[], cluster.timeline().get().into());
     out.count(&table::GENERATION, &[], cluster.generation.get());
     out.count(&table::ELECTION_OPEN, &[], cluster.election.is_some().into());
+    out.count(&table::FAILOVER_PAUSED, &[], (!cluster.settings.automatic_failover).into());
     let reason = not_writable(view, confirmed_here).map(|(word, _)| word);
     let reason = reason.or_else(|| too_few_connected(view, upstream).map(|_| "too_few_standbys"));
     out.count(&table::WRITABLE, &[], reason.is_none().into());
