@@ -10,6 +10,7 @@ use cluster_tests::process::server_binary;
 use cluster_tests::scenario::{SOME, Scenario};
 use cluster_tests::view::{View, member};
 use futures::future::join_all;
+use tempfile::TempDir;
 use tokio::process::Command;
 use understudy_api::convert::token_bytes;
 use understudy_api::error::Reason;
@@ -192,5 +193,25 @@ async fn servers_that_writes_need_are_not_stopped_by_mistake() -> Result<()> {
         cluster.wait_exit(&name).await?;
     }
     at(&cluster, &["put", "key", "value"]).await?;
+    cluster.finish().await
+}
+
+/// The standby n3 cannot finish a stop, because its `on_role_change` runs as long as the returned directory exists.
+async fn start_with_hanging_command() -> Result<(Cluster, TempDir)> {
+    let dir = tempfile::tempdir()?;
+    let command = format!("while test -d {}; do sleep 0.1; done", dir.path().display());
+    let options = Options::default().node("n3", &["--failover-priority", "0", "--on-role-change", &command]);
+    Ok((Cluster::start(&options).await?, dir))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_immediate_stop_ends_a_stop_that_hangs() -> Result<()> {
+    // OPS-2.
+    let (mut cluster, _dir) = start_with_hanging_command().await?;
+    refused_at(&cluster, &["stop", "n3", "--timeout", "3s"], "n3 is still stopping").await?;
+    at(&cluster, &["stop", "n3", "--mode", "immediate"]).await?;
+    let status = cluster.wait_exit("n3").await?;
+    ensure!(status.success(), "{status}");
+    ensure!(!cluster.log("n3").contains("on_role_change was ended"), "it has waited for the command");
     cluster.finish().await
 }

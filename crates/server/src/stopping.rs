@@ -8,6 +8,8 @@
 //!   -> a Raft leader transfers its leadership
 //!   -> the node stops, then the ports
 //! ```
+//!
+//! An order in mode immediate ends the process at once, also if it arrives during these steps.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -48,12 +50,29 @@ pub(crate) async fn stop_in_order(
         node.stop_order.send_replace(Some(StopOrder { mode, restart: false }));
     }
     tracing::info!(?mode, "stopping");
-    if mode == StopMode::Immediate {
-        // The answer reaches the operator first.
-        tokio::time::sleep(ANSWER_TIME).await;
-        end_at_once();
+    let is_immediate = |order: &Option<StopOrder>| order.is_some_and(|order| order.mode == StopMode::Immediate);
+    let immediate = async { orders.wait_for(is_immediate).await.map(drop) };
+    tokio::select! {
+        biased;
+        Ok(()) = immediate => {
+            // The answer reaches the operator first.
+            tokio::time::sleep(ANSWER_TIME).await;
+            end_at_once();
+        }
+        () = prepare(&node, mode, health, clients, hooks, signal) => stop.cancel(),
     }
-    hand_over(&node).await;
+}
+
+async fn prepare(
+    node: &Arc<NodeHandles>,
+    mode: StopMode,
+    health: Health,
+    clients: Ending,
+    hooks: Option<Hooks>,
+    signal: CancellationToken,
+) {
+    let mut orders = node.stop_order.subscribe();
+    hand_over(node).await;
     if mode == StopMode::Smart {
         health.stopping().await;
         clients.stop.cancel();
@@ -67,14 +86,13 @@ pub(crate) async fn stop_in_order(
     node.archiver.stop.cancel();
     node.archiver.ended.cancelled().await;
     // Another node may have failed meanwhile.
-    hand_over(&node).await;
+    hand_over(node).await;
     if let Some(hooks) = hooks {
         hooks.end().await;
     }
     if timeout(TRANSFER_MAX, node.control.give_up_leadership()).await.is_err() {
         tracing::warn!("stopping without transferring raft leadership, because it takes too long");
     }
-    stop.cancel();
 }
 
 /// Ends the process without cleaning up, as a crash does, but successfully, so that service managers do not start it again. An
