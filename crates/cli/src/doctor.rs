@@ -18,6 +18,8 @@ use crate::status::preferred;
 const CLOCK_MS_MAX: i64 = 1_000;
 /// A standby that is further behind is reported, in bytes.
 const LAG_MAX: u64 = 64 << 20;
+/// A disk is slow if most of its last flushes took longer, in milliseconds.
+const FLUSH_MS_MAX: u128 = 100;
 const BACKUP_DAYS_MAX: i64 = 7;
 const DAY_SECONDS: i64 = 86_400;
 
@@ -52,6 +54,7 @@ pub async fn run(client: &Client, output: Output) -> anyhow::Result<Exit> {
     }
     findings.extend(of_nodes(status));
     findings.extend(of_settings(status));
+    findings.extend(answers.iter().filter_map(|node| of_disk(node.answer.as_ref().ok()?)));
     findings.extend(of_clocks(&answers, now_ms));
     if status.archive.is_some() {
         let backups = client.list_backups().await.map_err(|error| error.to_string());
@@ -211,6 +214,17 @@ fn of_settings(status: &v1::StatusResponse) -> Vec<Finding> {
     findings
 }
 
+/// Each node knows only the speed of its own disk.
+fn of_disk(status: &v1::StatusResponse) -> Option<Finding> {
+    let flush_ms = convert::duration(status.flush_time?)?.as_millis();
+    (flush_ms > FLUSH_MS_MAX).then(|| {
+        risk(
+            format!("the disk of {} is slow: a flush takes {flush_ms} ms", status.answered_by),
+            "commits wait for flushes; check the disk, and what else uses it",
+        )
+    })
+}
+
 /// The answers arrive within a fraction of a second, so every clock is compared with the one here.
 fn of_clocks(answers: &[NodeAnswer<v1::StatusResponse>], now_ms: i64) -> Option<Finding> {
     let time = |status: &v1::StatusResponse| {
@@ -259,6 +273,7 @@ mod tests {
     fn healthy() -> v1::StatusResponse {
         v1::StatusResponse {
             writable: true,
+            answered_by: "a".to_owned(),
             members: vec![member("a", "h1"), member("b", "h2"), member("c", "h3")],
             archive: Some(v1::ArchiveStatus::default()),
             ..v1::StatusResponse::default()
@@ -269,7 +284,7 @@ mod tests {
     fn found(change: impl FnOnce(&mut v1::StatusResponse)) -> String {
         let mut status = healthy();
         change(&mut status);
-        let findings = of_nodes(&status).into_iter().chain(of_settings(&status));
+        let findings = of_nodes(&status).into_iter().chain(of_settings(&status)).chain(of_disk(&status));
         findings.map(|finding| finding.problem).collect::<Vec<_>>().join("; ")
     }
 
@@ -294,6 +309,13 @@ mod tests {
             (status.members[2].disk_free_bytes, status.members[2].disk_reserve_bytes) = (Some(1 << 30), 1 << 30);
         };
         assert_eq!(found(small), "the disk of c has only 1024 MiB free");
+        let ms = |ms| Some(convert::duration_from_millis(ms));
+        assert_eq!(found(|status| status.flush_time = ms(100)), "");
+        assert_eq!(found(|status| status.flush_time = ms(250)), "the disk of a is slow: a flush takes 250 ms");
+        assert_eq!(found(|status| status.members[1].flush_stuck = ms(900)), "");
+        let stuck = found(|status| status.members[1].flush_stuck = ms(1_000));
+        assert_eq!(stuck, "the disk of b does not finish its writes");
+        assert_eq!(found(|status| status.sync_problem.push_str("too few standbys")), "too few standbys");
         assert_eq!(found(|status| status.failover_off = true), "automatic failover is off");
         assert!(found(|status| status.archive = None).starts_with("WAL is not archived"));
     }

@@ -4,7 +4,7 @@
 //! are published while it is held, so that they are seen in the order in which they were reached.
 
 use std::sync::{Arc, OnceLock, mpsc};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::sync::watch;
@@ -17,6 +17,8 @@ use crate::observe::FlushObserver;
 use crate::recovery::Recovery;
 use crate::ring::Ring;
 use crate::spares::Spares;
+
+const SYNC_TIMES_KEPT: usize = 9;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Phase {
@@ -60,6 +62,7 @@ pub(crate) struct State {
     pub failure: Option<Arc<WalError>>,
     /// The start of the current write and fsync; `None` while the writer waits.
     pub io_started: Option<Instant>,
+    pub sync_times: SyncTimes,
     pub truncations: Truncations,
 }
 
@@ -117,6 +120,7 @@ impl Shared {
             changing: false,
             failure: None,
             io_started: None,
+            sync_times: SyncTimes::default(),
             truncations: Truncations::default(),
         };
         Self {
@@ -154,6 +158,23 @@ impl Shared {
         self.work.notify_all();
         self.progress.notify_all();
         error
+    }
+}
+
+/// The durations of the last fsyncs. At first, all are zero.
+#[derive(Debug, Default)]
+pub(crate) struct SyncTimes([Duration; SYNC_TIMES_KEPT]);
+
+impl SyncTimes {
+    pub(crate) fn push(&mut self, time: Duration) {
+        self.0.rotate_right(1);
+        self.0[0] = time;
+    }
+
+    pub(crate) fn median(&self) -> Duration {
+        let mut times = self.0;
+        times.sort_unstable();
+        times[SYNC_TIMES_KEPT / 2]
     }
 }
 
@@ -195,6 +216,15 @@ impl Truncations {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_sync_time_follows_most_of_the_last_syncs() {
+        let mut times = SyncTimes::default();
+        for (count, ms, median_ms) in [(9, 2, 2), (4, 300, 2), (1, 300, 300), (5, 1, 1)] {
+            (0..count).for_each(|_| times.push(Duration::from_millis(ms)));
+            assert_eq!(times.median(), Duration::from_millis(median_ms));
+        }
+    }
 
     #[test]
     fn finds_the_lowest_truncation_since_an_epoch() {

@@ -197,6 +197,11 @@ impl Wal {
         self.shared().lock().io_started.map(|started| started.elapsed())
     }
 
+    /// The median duration of the last fsyncs; zero until there were several.
+    pub fn sync_time(&self) -> Duration {
+        self.shared().lock().sync_times.median()
+    }
+
     /// Sets the observer of all future syncs. Later calls have no effect.
     pub fn observe(&self, observer: Arc<dyn FlushObserver>) {
         self.shared().observer.get_or_init(|| observer);

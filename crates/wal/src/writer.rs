@@ -214,13 +214,15 @@ impl Writer {
         let synced = segment.file.sync_data();
         synced.map_err(|source| WalError::io("sync", &self.shared.directory.segment_path(segment.id))(source))?;
         segment.dirty = false;
+        let ended = Instant::now();
         if let Some(observer) = self.shared.observer.get() {
             // All gathered bytes were written before the sync.
-            observer.flushed(Flush { end: self.gathered_end, began, ended: Instant::now() });
+            observer.flushed(Flush { end: self.gathered_end, began, ended });
         }
         // Must precede the publication: recovery must not mistake acknowledged WAL for a torn tail (INV-DURABLE).
         self.watermark.raise_unsynced(self.position_at(self.gathered_end))?;
         let mut state = self.shared.lock();
+        state.sync_times.push(ended.saturating_duration_since(began));
         state.flushed = state.written;
         self.shared.flushed.send_replace(state.flushed);
         drop(state);

@@ -260,6 +260,7 @@ pub(super) fn status(view: &NodeView, configured_name: &NodeName, confirmed_here
         tolerates_for_writes: if cluster.settings.automatic_failover { count(tolerance.for_writes) } else { 0 },
         tolerates_for_data: count(tolerance.for_data),
         time: Some(convert::timestamp_from_millis(unix_ms())),
+        flush_time: view.engine.as_ref().map(|engine| convert::duration_message(engine.wal().sync_time())),
     }
 }
 
