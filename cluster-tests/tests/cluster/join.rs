@@ -7,6 +7,7 @@ use cluster_tests::view::{View, member};
 use cluster_tests::workload::{Load, Workload};
 
 use crate::bad_input::set;
+use crate::members::at;
 use crate::recovery::understudy;
 use crate::seeding::{fill, segments};
 
@@ -65,6 +66,44 @@ async fn a_cluster_grows_from_one_node_to_three_under_load_and_loses_nothing_whe
     scenario.workload.wait_timeline_after(before.timeline(), WAIT_MAX).await?;
     scenario.cluster.start_node(&primary)?;
     scenario.verdict().await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cluster_grows_to_five_nodes_and_shrinks_to_one_under_load() -> Result<()> {
+    // FAIL-11.
+    let names = ["n1", "n2", "n3", "n4", "n5"].map(str::to_owned).to_vec();
+    let options = Options { joining: names[1..].to_vec(), names, ..Options::default() };
+    let mut scenario = Scenario::with_cluster(start_alone(&options).await?).await?;
+    // The last node may have been seeded.
+    scenario.wal_may_be_removed = true;
+    for (pair, voters) in [(["n2", "n3"], 3), (["n4", "n5"], 5)] {
+        for name in pair {
+            scenario.cluster.start_node(name)?;
+        }
+        wait_working_with(&scenario, voters).await?;
+    }
+    for (pair, voters) in [(["n1", "n2"], 3), (["n3", "n4"], 1)] {
+        for name in pair {
+            scenario.cluster.wait_settled().await?;
+            at(&scenario.cluster, &["members", "remove", name]).await?;
+            scenario.cluster.exclude(name);
+            scenario.cluster.kill9(name)?;
+        }
+        wait_working_with(&scenario, voters).await?;
+    }
+    scenario.verdict().await?;
+    Ok(())
+}
+
+/// Waits until the cluster consists of this many voters, and the clients go on.
+async fn wait_working_with(scenario: &Scenario, voters: usize) -> Result<()> {
+    let has_them = |view: &View| {
+        let members = &view.primary()?.members;
+        (members.len() == voters && members.iter().all(|member| is_voter(view, &member.name))).then_some(())
+    };
+    scenario.cluster.wait_for(&format!("{voters} voters"), WAIT_MAX, has_them).await?;
+    scenario.workload.wait_more(SOME, SOME, WAIT_MAX).await?;
     Ok(())
 }
 

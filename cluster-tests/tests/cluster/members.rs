@@ -4,11 +4,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use cluster_tests::cluster::{Cluster, Options, WAIT_MAX};
+use cluster_tests::node_client::refusal;
 use cluster_tests::ports;
 use cluster_tests::process::server_binary;
 use cluster_tests::scenario::{SOME, Scenario};
 use cluster_tests::view::{View, member};
 use tokio::process::Command;
+use understudy_api::v1::Consistency;
 use understudy_types::Lsn;
 
 use crate::bad_input::set;
@@ -28,6 +30,15 @@ pub async fn refused_at(cluster: &Cluster, arguments: &[&str], expected: &str) -
     Ok(())
 }
 
+/// A removed node says why it does not take part any more, and answers no reads.
+async fn check_removed(cluster: &Cluster, name: &str) -> Result<()> {
+    let is_told = |view: &View| view.answer(name)?.not_writable_reason.contains("was removed").then_some(());
+    cluster.wait_for("the removed node to know it", WAIT_MAX, is_told).await?;
+    let read = cluster.client(name, WAIT_MAX).get(b"counter/0", Consistency::Eventual).await;
+    ensure!(read.as_ref().is_err_and(|status| refusal(status).is_some()), "a read was not refused: {read:?}");
+    Ok(())
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn members_leave_and_come_under_load_and_the_cluster_goes_on() -> Result<()> {
     // FAIL-11.
@@ -40,14 +51,11 @@ async fn members_leave_and_come_under_load_and_the_cluster_goes_on() -> Result<(
     println!("{}", at(&scenario.cluster, &["members", "remove", &primary]).await?);
     scenario.cluster.exclude(&primary);
     scenario.workload.wait_more(SOME, SOME, WAIT_MAX).await?;
-    // It says why it does not take part any more, also after a restart, and answers no reads.
-    let is_told = |view: &View| {
-        let answer = view.answer(&primary)?;
-        let left =
-            answer.not_writable_reason.contains("was removed") || answer.members.iter().all(|m| m.name != primary);
-        left.then_some(())
-    };
-    scenario.cluster.wait_for("the removed node to know it", WAIT_MAX, is_told).await?;
+    check_removed(&scenario.cluster, &primary).await?;
+    scenario.cluster.kill9(&primary)?;
+    scenario.cluster.start_node(&primary)?;
+    scenario.cluster.exclude(&primary);
+    check_removed(&scenario.cluster, &primary).await?;
     let stale = at(&scenario.cluster, &["members", "remove", &primary]).await.expect_err("it is gone").to_string();
     ensure!(stale.contains("is not a member of the cluster"), "{stale}");
 

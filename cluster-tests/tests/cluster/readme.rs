@@ -32,7 +32,7 @@ fn lines_under(heading: &str) -> Result<String> {
 }
 
 fn with_free_ports(lines: &str) -> Result<String> {
-    let ports = [7401, 7402, 7403, 7404, 7405, 7501, 7502, 7503, 7504, 7505];
+    let ports = [7401, 7402, 7403, 7404, 7405, 7406, 7501, 7502, 7503, 7504, 7505, 7506];
     let replace = |lines: String, (port, free): (u16, u16)| {
         lines.replace(&format!("127.0.0.1:{port}"), &format!("127.0.0.1:{free}"))
     };

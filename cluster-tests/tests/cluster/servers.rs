@@ -215,3 +215,12 @@ async fn an_immediate_stop_ends_a_stop_that_hangs() -> Result<()> {
     ensure!(!cluster.log("n3").contains("on_role_change was ended"), "it has waited for the command");
     cluster.finish().await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restart_gives_up_after_its_timeout() -> Result<()> {
+    // OPS-2.
+    let (mut cluster, _dir) = start_with_hanging_command().await?;
+    refused_at(&cluster, &["restart", "n3", "--timeout", "3s"], "n3 is not back").await?;
+    cluster.kill9("n3")?;
+    cluster.finish().await
+}
