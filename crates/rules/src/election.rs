@@ -130,8 +130,9 @@ fn choose(
     }))
 }
 
-/// Decides again without the source if a candidate has failed to fetch from it. If the other nodes qualify
-/// without the source, this WAL is not needed: it contains nothing that was acknowledged (INV-ALIVE).
+/// Decides again without the present source if a candidate has failed to fetch in this election. The report of a failure names no
+/// source, so it may have been another one. If the other nodes qualify without the source, its WAL is not needed (INV-ALIVE):
+/// outside mode `async`, it contains nothing that was acknowledged at `remote_write` or above.
 fn give_up_source(
     state: &ClusterState,
     reports: &Reports<'_>,
