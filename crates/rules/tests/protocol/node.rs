@@ -96,6 +96,7 @@ pub struct Node {
     /// The process of the primary that the stream is connected to.
     pub upstream: Option<Incarnation>,
     pub fetch_order: Option<FetchOrder>,
+    pub could_not_fetch: Option<TimelineId>,
     pub failed_to_open: Option<TimelineId>,
     pub stays_out: Option<String>,
     pub safe: usize,
@@ -129,6 +130,7 @@ impl Node {
             following: None,
             upstream: None,
             fetch_order: None,
+            could_not_fetch: None,
             failed_to_open: None,
             stays_out: None,
             safe: 0,
@@ -234,6 +236,7 @@ impl Node {
                 damage_epoch: self.damage_epoch,
                 stays_out: self.stays_out.clone(),
                 failed_to_open: self.failed_to_open,
+                could_not_fetch: self.could_not_fetch,
                 ..HealthReport::default()
             },
             stream_state: if self.following.is_some() { StreamState::Streaming } else { StreamState::Startup },
