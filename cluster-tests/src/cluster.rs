@@ -65,7 +65,7 @@ pub enum DiskFault {
 
 /// Controls nodes that are not processes of their own, as in a simulation.
 pub trait Control: fmt::Debug + Send + Sync {
-    fn start(&self, name: &str);
+    fn start(&self, name: &str, arguments: &[String]);
     fn kill(&self, name: &str);
     fn freeze(&self, name: &str);
     fn thaw(&self, name: &str);
@@ -223,6 +223,13 @@ impl Cluster {
         &self.node(name).peer_address
     }
 
+    /// Takes effect at the next start of the node.
+    pub fn set_peer_address(&mut self, name: &str, address: String) {
+        let node = self.node_mut(name);
+        node.launch.set_flag("--peer-listen", &address);
+        node.peer_address = address;
+    }
+
     /// The `host:port` of a node for clients.
     pub fn address(&self, name: &str) -> &str {
         &self.node(name).address
@@ -259,7 +266,7 @@ impl Cluster {
     pub fn start_node(&mut self, name: &str) -> Result<()> {
         self.excluded.remove(name);
         if let Some(control) = &self.control {
-            control.start(name);
+            control.start(name, &self.launch(name).arguments);
             return Ok(());
         }
         let node = self.node_mut(name);

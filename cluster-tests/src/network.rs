@@ -42,6 +42,8 @@ use crate::requires::require;
 /// The ports of every server for clients and for the other nodes; each server has its own address.
 const CLIENT_PORT: u16 = 7400;
 const PEER_PORT: u16 = 7500;
+/// The port for the other nodes after a server has moved.
+const MOVED_PORT: u16 = PEER_PORT + 1;
 /// The port through which relays reach a server. Connections to this port are not redirected to a relay again.
 const RELAYED_PORT: u16 = 7401;
 /// The port of a node's first relay.
@@ -231,7 +233,7 @@ impl Network {
 
 impl Network {
     fn port_rule(&self, inbound: &Inbound, verb: &str, happens: &[&str]) -> Result<()> {
-        let ports = format!("{CLIENT_PORT},{PEER_PORT}");
+        let ports = format!("{CLIENT_PORT},{PEER_PORT},{MOVED_PORT}");
         let mut rule = vec![verb, "INPUT", "-p", "tcp", "-m", "multiport", "--dports", &ports];
         let from = inbound.from.as_ref().map(|from| self.address(from));
         rule.extend(from.iter().flat_map(|from| ["-s", from]));
@@ -240,6 +242,13 @@ impl Network {
         rule.extend(happens);
         tools::iptables(&self.namespace(&inbound.at), &rule)
     }
+}
+
+/// The address to which a server can move from this one, so that faults still apply to it.
+pub fn other_peer_address(address: &str) -> String {
+    let mut address: std::net::SocketAddr = address.parse().expect("an address of a test network");
+    address.set_port(if address.port() == PEER_PORT { MOVED_PORT } else { PEER_PORT });
+    address.to_string()
 }
 
 impl Drop for Network {

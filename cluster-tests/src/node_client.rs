@@ -3,7 +3,7 @@
 //! The Rust client finds the current primary by itself. A test of a deposed primary must send its requests to that
 //! node.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use anyhow::Result;
 use tonic::transport::Channel;
@@ -65,11 +65,38 @@ impl NodeClient {
         self.bounded(request, async |request| cluster.switchover(request).await).await
     }
 
+    pub async fn schedule_switchover(
+        &self,
+        to: &str,
+        at: SystemTime,
+    ) -> Result<v1::ScheduleSwitchoverResponse, Status> {
+        let mut cluster = self.cluster.clone();
+        let request = v1::ScheduleSwitchoverRequest { to: to.to_owned(), at: Some(at.into()) };
+        self.bounded(request, async |request| cluster.schedule_switchover(request).await).await
+    }
+
     /// Replaces a member that has lost its data directory.
     pub async fn replace_member(&self, name: &str) -> Result<v1::ReplaceMemberResponse, Status> {
+        self.replace_member_at(name, "").await
+    }
+
+    /// Replaces a member by the empty node at this peer address.
+    pub async fn replace_member_at(&self, name: &str, address: &str) -> Result<v1::ReplaceMemberResponse, Status> {
         let mut cluster = self.cluster.clone();
-        let request = v1::ReplaceMemberRequest { name: name.to_owned(), ..v1::ReplaceMemberRequest::default() };
+        let request = v1::ReplaceMemberRequest { name: name.to_owned(), peer_address: address.to_owned() };
         self.bounded(request, async |request| cluster.replace_member(request).await).await
+    }
+
+    pub async fn add_member(&self, address: &str) -> Result<v1::AddMemberResponse, Status> {
+        let mut cluster = self.cluster.clone();
+        let request = v1::AddMemberRequest { peer_address: address.to_owned() };
+        self.bounded(request, async |request| cluster.add_member(request).await).await
+    }
+
+    pub async fn set_member_address(&self, name: &str, address: &str) -> Result<v1::SetMemberAddressResponse, Status> {
+        let mut cluster = self.cluster.clone();
+        let request = v1::SetMemberAddressRequest { name: name.to_owned(), peer_address: address.to_owned() };
+        self.bounded(request, async |request| cluster.set_member_address(request).await).await
     }
 
     /// Removes a member for good.

@@ -33,6 +33,20 @@ pub struct Launch {
     pub detached: bool,
 }
 
+impl Launch {
+    pub fn set_flag(&mut self, flag: &str, value: &str) {
+        self.remove_flag(flag);
+        self.arguments.extend([flag, value].map(str::to_owned));
+    }
+
+    /// Removes a flag and its value, if it is there.
+    pub fn remove_flag(&mut self, flag: &str) {
+        if let Some(at) = self.arguments.iter().position(|argument| argument == flag) {
+            self.arguments.drain(at..at + 2);
+        }
+    }
+}
+
 /// A server process, which may have exited. Dropping it kills the process unless [`Server::detach`] was called.
 #[derive(Debug)]
 pub struct Server {

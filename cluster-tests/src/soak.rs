@@ -96,6 +96,8 @@ pub struct Plan {
 pub struct Report {
     pub faults: BTreeMap<Kind, u32>,
     pub failovers: u32,
+    /// Changes of the members, pauses, and seeds during which a fault began.
+    pub operations: BTreeMap<String, u32>,
     /// The longest time without a write during faults that the cluster must tolerate.
     pub longest_during: Duration,
     /// The longest time without a write while no fault was active.
@@ -105,10 +107,17 @@ pub struct Report {
 }
 
 impl Report {
+    fn count(&mut self, operation: &str) {
+        *self.operations.entry(operation.to_owned()).or_default() += 1;
+    }
+
     /// Adds the result of another run.
     pub fn add(&mut self, other: Report) {
         for (kind, count) in other.faults {
             *self.faults.entry(kind).or_default() += count;
+        }
+        for (operation, count) in other.operations {
+            *self.operations.entry(operation).or_default() += count;
         }
         self.failovers += other.failovers;
         self.longest_during = self.longest_during.max(other.longest_during);
@@ -119,10 +128,12 @@ impl Report {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Report { faults, failovers, longest_during, longest_after, violations } = self;
+        let Report { faults, failovers, operations, longest_during, longest_after, violations } = self;
         let kinds =
             faults.iter().map(|(kind, count)| format!("{} {count}", kind.name())).collect::<Vec<_>>().join(", ");
         writeln!(f, "faults                 {} ({kinds})", faults.values().sum::<u32>())?;
+        let names: Vec<String> = operations.iter().map(|(name, count)| format!("{name} {count}")).collect();
+        writeln!(f, "operations             {} ({})", operations.values().sum::<u32>(), names.join(", "))?;
         writeln!(f, "failovers              {failovers}")?;
         writeln!(
             f,

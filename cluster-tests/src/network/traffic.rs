@@ -5,7 +5,7 @@
 
 use anyhow::{Result, ensure};
 
-use super::{Network, PEER_PORT, run_in, tools};
+use super::{MOVED_PORT, Network, PEER_PORT, run_in, tools};
 
 /// The kinds of traffic between nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,7 +58,7 @@ impl Network {
     /// Adds the rules that mark connections, so that faults can affect one kind of [`Traffic`]. Call this before the
     /// servers start.
     pub fn mark_traffic(&self) -> Result<()> {
-        let port = PEER_PORT.to_string();
+        let port = format!("{PEER_PORT}:{MOVED_PORT}");
         let unmarked =
             ["-t", "mangle", "-A", "PREROUTING", "-p", "tcp", "--dport", &port, "-m", "connmark", "--mark", "0"];
         for (name, traffic) in self.hosts.keys().flat_map(|name| Traffic::ALL.map(|traffic| (name, traffic))) {

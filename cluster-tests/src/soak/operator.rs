@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::Plan;
 use super::fault::Random;
 use crate::cluster::Cluster;
 use crate::node_client::NodeClient;
@@ -20,37 +21,43 @@ const SETTINGS: [(&str, &str); 10] = [
     ("history_retention", "1s"),
 ];
 const TIMEOUT: Duration = Duration::from_secs(3);
+/// The time until a scheduled switchover.
+const AHEAD: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Clone, Copy)]
 enum Action {
     Set,
     SwitchOver,
+    Schedule,
     FailOver,
     Restart,
 }
 
 const ACTIONS: [Action; 8] = {
-    use Action::{FailOver, Restart, Set, SwitchOver};
-    [Set, Set, Set, SwitchOver, SwitchOver, SwitchOver, FailOver, Restart]
+    use Action::{FailOver, Restart, Schedule, Set, SwitchOver};
+    [Set, Set, Set, SwitchOver, SwitchOver, Schedule, FailOver, Restart]
 };
 
 /// Changes a setting, moves the primary or restarts a server from time to time, through any of the initial members. Never ends.
-pub fn operate(cluster: &Cluster, seed: u64) -> impl Future<Output = ()> + use<> {
+pub fn operate(cluster: &Cluster, plan: &Plan) -> impl Future<Output = ()> + use<> {
     let clients: Vec<NodeClient> = cluster.expected().iter().map(|name| cluster.client(name, TIMEOUT)).collect();
     let has_witness = cluster.with_data().len() < clients.len();
-    let mut random = Random(!seed);
+    let (mut random, names, time) = (Random(!plan.seed), cluster.expected(), plan.time);
     async move {
         loop {
             tokio::time::sleep(Duration::from_secs(random.pick(&[1, 2, 4, 8]))).await;
             let client = random.pick(&clients.iter().collect::<Vec<_>>());
             let action = random.pick(&ACTIONS);
+            let named = random.pick(&names.iter().map(String::as_str).collect::<Vec<_>>());
+            let to = random.pick(&["", named]);
             let outcome = match action {
                 Action::Set => set(client, random.pick(&SETTINGS), clients.len(), has_witness).await,
-                Action::SwitchOver => client.switchover("").await.map(|done| format!("{done:?}")),
-                Action::FailOver => client.failover("").await.map(|done| format!("{done:?}")),
+                Action::SwitchOver => client.switchover(to).await.map(|done| format!("{done:?}")),
+                Action::Schedule => client.schedule_switchover(to, time() + AHEAD).await.map(|done| done.scheduled),
+                Action::FailOver => client.failover(to).await.map(|done| format!("{done:?}")),
                 Action::Restart => client.restart().await.map(|done| format!("{done:?}")),
             };
-            tracing::info!(?action, outcome = ?outcome.map_err(|error| error.message().to_owned()), "an operator acted");
+            tracing::info!(?action, to, outcome = ?outcome.map_err(|error| error.message().to_owned()), "an operator acted");
         }
     }
 }

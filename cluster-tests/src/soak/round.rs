@@ -1,9 +1,9 @@
 //! One round of the soak: injects faults into a cluster under load, checks that writes resume in time, and checks the
 //! recorded history at the end.
 
+mod members;
+
 use std::collections::BTreeSet;
-use std::path::Path;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context, Result, bail, ensure};
@@ -16,7 +16,6 @@ use super::operator::operate;
 use super::{Plan, Report};
 use crate::cluster::WAIT_MAX;
 use crate::history::Nanos;
-use crate::node_client::NodeClient;
 use crate::scenario::Scenario;
 
 /// The interval between two checks that clients can write.
@@ -56,9 +55,9 @@ pub struct Round<'a> {
     last_restart_check: Instant,
     /// Nodes that may exit by themselves, because their disks failed after the cluster was last settled.
     may_exit: BTreeSet<String>,
-    /// The node that is being replaced or that joins. It need not work.
+    /// The node that is being replaced, moves or joins. It need not work.
     newcomer: Option<String>,
-    /// A node that is not running because it leaves the cluster.
+    /// A node that leaves the cluster. It gets no faults, and is not restarted.
     leaving: Option<String>,
     /// Automatic failover is off.
     is_paused: bool,
@@ -93,7 +92,7 @@ impl<'a> Round<'a> {
         let first = self.scenario.workload.progress().timeline();
         // With every third seed, no operator acts meanwhile.
         let is_idle = self.plan.seed.is_multiple_of(3);
-        let operating = operate(&self.scenario.cluster, self.plan.seed);
+        let operating = operate(&self.scenario.cluster, self.plan);
         let outcome = tokio::select! {
             outcome = self.inject_faults(end) => outcome,
             () = operating, if !is_idle => Ok(()),
@@ -105,10 +104,22 @@ impl<'a> Round<'a> {
 
     async fn inject_faults(&mut self, end: Instant) -> Result<()> {
         let mut joining = self.plan.options.joining.clone();
+        let mut is_settled = true;
         while Instant::now() < end {
+            match self.random.pick(&[0, 1, 2, 3, 4, 5, 6, 7]) {
+                // Two nodes cannot replace each other, because a majority is needed.
+                0 | 1 if is_settled && self.scenario.cluster.expected().len() > 2 => {
+                    self.change_a_member().await?;
+                    continue;
+                }
+                2 if is_settled => self.set_automatic_failover(false).await?,
+                _ => {}
+            }
             if self.random.pick(&[true, false])
                 && let Some(name) = joining.pop()
             {
+                self.let_join(&name);
+                self.report.count("join");
                 self.scenario.cluster.start_node(&name)?;
                 println!("{}  {name} joins", self.time_of_day());
                 self.newcomer = Some(name);
@@ -127,14 +138,11 @@ impl<'a> Round<'a> {
                     self.settle().await?;
                 }
                 self.set_automatic_failover(true).await?;
+                self.report.count("pause");
             }
-            if self.random.pick(&[true, true, false]) {
+            is_settled = self.random.pick(&[true, true, false]);
+            if is_settled {
                 self.settle().await?;
-                match self.random.pick(&[0, 1, 2, 3, 4, 5, 6, 7]) {
-                    0 | 1 => self.renew_a_node().await?,
-                    2 => self.set_automatic_failover(false).await?,
-                    _ => {}
-                }
             }
         }
         self.settle().await
@@ -159,13 +167,18 @@ impl<'a> Round<'a> {
     }
 
     async fn begin_fault(&mut self) -> Result<()> {
-        let duration = Duration::from_secs(self.random.pick(&FAULT_SECONDS));
         let targets = self.targets().await;
+        self.begin_fault_at(&targets).await
+    }
+
+    /// The first targets are the most likely ones.
+    async fn begin_fault_at(&mut self, targets: &[Target]) -> Result<()> {
+        let duration = Duration::from_secs(self.random.pick(&FAULT_SECONDS));
         if targets.is_empty() {
             return Ok(());
         }
         let names = self.scenario.cluster.expected();
-        let mut fault = Fault::draw(&mut self.random, &self.plan.kinds, &targets, &names);
+        let mut fault = Fault::draw(&mut self.random, &self.plan.kinds, targets, &names);
         self.restart_ended()?;
         fault
             .begin(&mut self.scenario.cluster, self.disks)
@@ -192,64 +205,6 @@ impl<'a> Round<'a> {
         let (lasted, gap) = (since.elapsed().as_secs_f64(), gap.as_secs_f64());
         println!("{begun_at}  {text} for {lasted:.0} s; longest write gap {gap:.1} s");
         Ok(())
-    }
-
-    /// Lets a node lose its data directory and replaces it, or removes it from the cluster and lets it join again. Often, there is
-    /// a fault meanwhile. The cluster must be settled, so that another node has every acknowledged commit.
-    async fn renew_a_node(&mut self) -> Result<()> {
-        let names = self.scenario.cluster.expected();
-        let (name, has_fault) =
-            (self.random.pick(&names.iter().collect::<Vec<_>>()).clone(), self.random.pick(&[true, false]));
-        // Two nodes cannot replace each other, because a majority is needed.
-        if names.len() < 3 {
-            return Ok(());
-        }
-        let others = names.iter().filter(|other| **other != name);
-        let others: Vec<NodeClient> =
-            others.map(|other| self.scenario.cluster.client(other, MEMBERS_TIMEOUT)).collect();
-        let (began, begun_at) = (Instant::now(), self.time_of_day());
-        // Such a node joins by itself, but only after the old one was removed.
-        let leaves = self.plan.options.joining.contains(&name);
-        self.scenario.cluster.kill9(&name)?;
-        self.last_change = self.scenario.workload.recorder.now();
-        tokio::time::sleep(POLL).await;
-        self.newcomer = Some(name.clone());
-        if leaves {
-            self.leaving = Some(name.clone());
-        } else {
-            self.start_empty(&name)?;
-        }
-        let is_told = AtomicBool::new(false);
-        let telling = async {
-            let told = tell(&others, &name, leaves).await;
-            is_told.store(true, Ordering::Relaxed);
-            told
-        };
-        let meanwhile = async {
-            if has_fault {
-                self.begin_fault().await?;
-                self.heal_first()?;
-            }
-            while !is_told.load(Ordering::Relaxed) {
-                self.keep_checking(POLL).await?;
-            }
-            anyhow::Ok(())
-        };
-        let (told, meanwhile) = tokio::join!(telling, meanwhile);
-        meanwhile?;
-        told?;
-        if self.leaving.take().is_some() {
-            self.start_empty(&name)?;
-        }
-        self.settle().await?;
-        let what = if leaves { "left the cluster" } else { "lost its data" };
-        println!("{begun_at}  {name} {what}, and was back {:.1} s later", began.elapsed().as_secs_f64());
-        Ok(())
-    }
-
-    fn start_empty(&mut self, name: &str) -> Result<()> {
-        empty(self.scenario.cluster.data_dir(name))?;
-        self.scenario.cluster.start_node(name)
     }
 
     /// A majority must work.
@@ -387,33 +342,4 @@ impl<'a> Round<'a> {
         let now = (self.plan.time)().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         format!("{:02}:{:02}:{:02}", now / 3600 % 24, now / 60 % 60, now % 60)
     }
-}
-
-/// Tells the other members that `name` has lost its data, or that it `leaves`.
-async fn tell(others: &[NodeClient], name: &str, leaves: bool) -> Result<()> {
-    let (began, done) = (Instant::now(), if leaves { "is not a member" } else { "still runs with its data" });
-    for other in others.iter().cycle() {
-        let told = match leaves {
-            true => other.remove_member(name).await.map(drop),
-            false => other.replace_member(name).await.map(drop),
-        };
-        match told {
-            Ok(()) => break,
-            // The answer to an earlier request was lost.
-            Err(refusal) if refusal.message().contains(done) => break,
-            Err(refusal) => ensure!(began.elapsed() < WAIT_MAX, "{name} cannot be removed or replaced: {refusal}"),
-        }
-        tokio::time::sleep(POLL).await;
-    }
-    Ok(())
-}
-
-/// Removes what is in `dir`, which may be a mount point.
-fn empty(dir: &Path) -> Result<()> {
-    for entry in std::fs::read_dir(dir).with_context(|| format!("cannot list {}", dir.display()))? {
-        let path = entry?.path();
-        let removed = if path.is_dir() { std::fs::remove_dir_all(&path) } else { std::fs::remove_file(&path) };
-        removed.with_context(|| format!("cannot remove {}", path.display()))?;
-    }
-    Ok(())
 }

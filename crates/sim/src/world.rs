@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 use understudy_member::machine::Machine;
 use understudy_member::node::{Ended, NodeHandles};
 use understudy_net::Dialer;
-use understudy_server::config::{ServerConfig, Sources, load};
+use understudy_server::config::{Sources, load};
 use understudy_server::server::{Server, ServerError};
 
 use crate::clock::{self, NodeClock};
@@ -42,8 +42,10 @@ fn address(number: usize) -> IpAddr {
     Ipv4Addr::new(10, 0, high, low).into()
 }
 
+type Flags = BTreeMap<String, String>;
+
 /// The settings that these arguments of the server stand for. A flag without a value sets `true`.
-fn flags(arguments: &[String]) -> BTreeMap<String, String> {
+fn flags(arguments: &[String]) -> Flags {
     let mut flags = BTreeMap::new();
     let mut last = None;
     for argument in arguments {
@@ -66,7 +68,8 @@ fn flags(arguments: &[String]) -> BTreeMap<String, String> {
 /// What the test asks for while it runs. It happens before the next step.
 #[derive(Debug, Default)]
 struct Wishes {
-    start: Vec<String>,
+    /// Each with its settings.
+    start: Vec<(String, Flags)>,
     kill: Vec<String>,
     freeze: Vec<String>,
     thaw: Vec<String>,
@@ -88,9 +91,9 @@ impl Remote {
 }
 
 impl Control for Remote {
-    fn start(&self, name: &str) {
+    fn start(&self, name: &str, arguments: &[String]) {
         self.wish(|wishes| {
-            wishes.start.push(name.to_owned());
+            wishes.start.push((name.to_owned(), flags(arguments)));
             wishes.running.insert(name.to_owned());
         });
     }
@@ -128,7 +131,7 @@ impl Control for Remote {
 type Served = JoinHandle<Result<Ended, ServerError>>;
 
 struct Node {
-    config: ServerConfig,
+    flags: Flags,
     address: IpAddr,
     disk: Arc<Disk>,
     clock: Arc<NodeClock>,
@@ -177,17 +180,13 @@ impl World {
                 ("listen".to_owned(), format!("{address}:{CLIENT_PORT}")),
                 ("peer_listen".to_owned(), format!("{address}:{PEER_PORT}")),
             ]);
-            let config = load(Sources { flags, ..Sources::default() })?;
             let disk = Arc::new(Disk::default());
             let clock = Arc::new(NodeClock { base: Instant::now(), error_seconds: 0.into() });
-            anyhow::Ok((
-                name,
-                Node { config, address, disk, clock, handles: Arc::default(), running: None, frozen_at: None },
-            ))
+            (name, Node { flags, address, disk, clock, handles: Arc::default(), running: None, frozen_at: None })
         };
         clock::set_elapsed(Duration::ZERO);
         Ok(Self {
-            nodes: members().map(node).collect::<Result<_>>()?,
+            nodes: members().map(node).collect(),
             network,
             wishes: Arc::default(),
             clients: Host::new()?,
@@ -204,19 +203,22 @@ impl World {
         let node = |(name, node): (&String, &Node)| ExternalNode {
             name: name.clone(),
             address: SocketAddr::new(node.address, CLIENT_PORT).to_string(),
-            data_dir: PathBuf::from(&node.config.data_dir),
+            data_dir: PathBuf::from(&node.flags["data_dir"]),
         };
         let transport = HostNetwork { network: Arc::clone(&self.network), host: address(0) };
         let disks = self.nodes.iter().map(|(name, node)| (name.clone(), Arc::clone(&node.disk))).collect();
         let control = Remote { network: Arc::clone(&self.network), disks, wishes: Arc::clone(&self.wishes) };
         let dialer = Dialer::over(Arc::new(transport));
         let mut cluster = Cluster::external(self.nodes.iter().map(node).collect(), dialer, Some(Arc::new(control)))?;
-        for (name, _) in self.nodes.iter().filter(|(_, node)| node.config.witness) {
-            cluster.launch_mut(name).arguments.push("--witness".to_owned());
-        }
-        // They join later.
-        for (name, _) in self.nodes.iter().filter(|(_, node)| node.config.initial_cluster.is_empty()) {
-            cluster.exclude(name);
+        for (name, node) in &self.nodes {
+            for (setting, value) in &node.flags {
+                cluster.launch_mut(name).set_flag(&format!("--{}", setting.replace('_', "-")), value);
+            }
+            cluster.set_peer_address(name, node.flags["peer_listen"].clone());
+            // It joins later.
+            if node.flags.contains_key("join") {
+                cluster.exclude(name);
+            }
         }
         Ok(cluster)
     }
@@ -337,7 +339,8 @@ impl World {
                 host.skip(self.now - since);
             }
         }
-        for name in start {
+        for (name, flags) in start {
+            self.nodes.get_mut(&name).context("a node")?.flags = flags;
             self.start(&name)?;
         }
         Ok(())
@@ -355,7 +358,8 @@ impl World {
             clock: Arc::<NodeClock>::clone(&node.clock),
         };
         node.handles = Arc::default();
-        let (config, handles) = (node.config.clone(), Arc::clone(&node.handles));
+        let config = load(Sources { flags: node.flags.clone(), ..Sources::default() })?;
+        let handles = Arc::clone(&node.handles);
         let served = host.spawn(async move {
             let server = Server::start(config, machine, CancellationToken::new(), Arc::default()).await?;
             handles.get_or_init(|| Arc::downgrade(server.node()));

@@ -1,0 +1,235 @@
+//! Changes of the members, each with a fault meanwhile. They follow `docs/operations.md`.
+
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::{MEMBERS_TIMEOUT, POLL, Round};
+use crate::cluster::WAIT_MAX;
+use crate::network::other_peer_address;
+use crate::node_client::{NodeClient, put_request, random_request_id};
+use crate::view::member;
+
+/// With these settings, the values below make all nodes remove their first WAL.
+const LITTLE_WAL: [(&str, &str); 2] = [("wal_keep_size", "0"), ("max_wal_size", "2MiB")];
+const VALUES: usize = 6;
+const VALUE_BYTES: usize = 400_000;
+/// How long a fault waits for a seed to begin.
+const SEED_WAIT: Duration = Duration::from_secs(5);
+const SEED_POLL: Duration = Duration::from_millis(5);
+/// The possible times from the first request to the fault, so that it meets every step of a change.
+const DELAYS_MS: [u64; 6] = [0, 0, 20, 50, 120, 400];
+
+/// What the operator asks of the other members.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Request {
+    Replace,
+    SetAddress,
+    Remove,
+    Add,
+}
+
+/// When the fault begins.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Moment {
+    Never,
+    DuringRequest,
+    DuringSeed,
+}
+
+impl Round<'_> {
+    /// Replaces or moves a node, or removes and adds it. The cluster must be settled, so that another node has every
+    /// acknowledged commit.
+    pub(super) async fn change_a_member(&mut self) -> Result<()> {
+        let names = self.scenario.cluster.expected();
+        let name = self.random.pick(&names.iter().collect::<Vec<_>>());
+        let (change, needs_seed) = (self.random.pick(&[0, 1, 1, 2, 2]), self.random.pick(&[true, false, false]));
+        let mut moment = Moment::DuringRequest;
+        if change != 0 && needs_seed && self.scenario.cluster.with_data().contains(name) {
+            self.remove_old_wal().await?;
+            moment = Moment::DuringSeed;
+        }
+        self.newcomer = Some(name.clone());
+        match change {
+            0 => self.move_member(name).await?,
+            1 => self.replace_member(name, moment).await?,
+            _ => self.remove_and_add_member(name, moment).await?,
+        }
+        self.settle().await
+    }
+
+    async fn move_member(&mut self, name: &str) -> Result<()> {
+        self.kill(name).await?;
+        self.change_address(name);
+        self.scenario.cluster.start_node(name)?;
+        self.ask(Request::SetAddress, name, Moment::DuringRequest).await
+    }
+
+    async fn replace_member(&mut self, name: &str, moment: Moment) -> Result<()> {
+        self.kill(name).await?;
+        if self.random.pick(&[true, false]) {
+            self.change_address(name);
+        }
+        if !self.scenario.cluster.launch(name).arguments.iter().any(|argument| argument == "--initial-cluster") {
+            self.let_join(name);
+        }
+        self.start_empty(name)?;
+        self.ask(Request::Replace, name, moment).await
+    }
+
+    async fn remove_and_add_member(&mut self, name: &str, moment: Moment) -> Result<()> {
+        let (removal, addition) = match self.random.pick(&[true, true, false]) && moment == Moment::DuringRequest {
+            true => (moment, Moment::Never),
+            false => (Moment::Never, moment),
+        };
+        self.leaving = Some(name.to_owned());
+        if self.random.pick(&[true, false]) {
+            self.kill(name).await?;
+        }
+        self.ask(Request::Remove, name, removal).await?;
+        if self.scenario.cluster.is_running(name) {
+            self.kill(name).await?;
+        }
+        self.leaving = None;
+        for flag in ["--initial-cluster", "--join"] {
+            self.scenario.cluster.launch_mut(name).remove_flag(flag);
+        }
+        self.start_empty(name)?;
+        self.ask(Request::Add, name, addition).await
+    }
+
+    /// Repeats the request until it succeeds, and checks meanwhile that clients can write.
+    async fn ask(&mut self, request: Request, name: &str, moment: Moment) -> Result<()> {
+        let cluster = &self.scenario.cluster;
+        let others: Vec<NodeClient> = self.others(name).map(|other| cluster.client(&other, MEMBERS_TIMEOUT)).collect();
+        let (node, address) = (cluster.client(name, MEMBERS_TIMEOUT), cluster.peer_address(name).to_owned());
+        let mut targets = self.targets().await;
+        if self.random.pick(&[true, false]) {
+            targets.sort_by_key(|target| target.name != name);
+        }
+        let delay = Duration::from_millis(self.random.pick(&DELAYS_MS));
+        println!("{}  members {}: {name} at {address}", self.time_of_day(), request.name());
+        self.report.count(request.name());
+        let is_done = AtomicBool::new(false);
+        let asking = async {
+            let outcome = request.repeat(&others, name, &address).await;
+            is_done.store(true, Ordering::Relaxed);
+            outcome
+        };
+        let meanwhile = async {
+            if moment == Moment::DuringRequest {
+                sleep(delay).await;
+            } else if moment == Moment::DuringSeed && timeout(SEED_WAIT, wait_for_seed(&node, name)).await.is_ok() {
+                self.report.count("seed");
+            }
+            if moment != Moment::Never {
+                self.begin_fault_at(&targets).await?;
+                self.heal_first()?;
+            }
+            while !is_done.load(Ordering::Relaxed) {
+                self.keep_checking(POLL).await?;
+            }
+            anyhow::Ok(())
+        };
+        let (asked, meanwhile) = tokio::join!(asking, meanwhile);
+        meanwhile.and(asked)
+    }
+
+    /// Afterwards an empty node needs a seed, unless the primary has changed meanwhile.
+    async fn remove_old_wal(&mut self) -> Result<()> {
+        let primary = self.scenario.cluster.client(&self.scenario.primary().await?, MEMBERS_TIMEOUT);
+        let mut value = vec![0; VALUE_BYTES];
+        getrandom::fill(&mut value).map_err(|error| anyhow::anyhow!("{error}"))?;
+        let writing = async {
+            primary.set_settings(&LITTLE_WAL).await?;
+            for number in 0..VALUES {
+                primary.commit(put_request(random_request_id(), format!("large/{number}").as_bytes(), &value)).await?;
+            }
+            anyhow::Ok(())
+        };
+        if let Err(error) = writing.await {
+            tracing::info!(%error, "the nodes may keep their old wal");
+        }
+        self.settle().await
+    }
+
+    fn others(&self, name: &str) -> impl Iterator<Item = String> {
+        self.scenario.cluster.expected().into_iter().filter(move |other| other != name)
+    }
+
+    /// At its next start, the node asks the others at their present addresses.
+    pub(super) fn let_join(&mut self, name: &str) {
+        let addresses: Vec<&str> = self.others(name).map(|other| self.scenario.cluster.peer_address(&other)).collect();
+        let addresses = addresses.join(",");
+        self.scenario.cluster.launch_mut(name).set_flag("--join", &addresses);
+    }
+
+    fn change_address(&mut self, name: &str) {
+        let cluster = &mut self.scenario.cluster;
+        cluster.set_peer_address(name, other_peer_address(cluster.peer_address(name)));
+        cluster.launch_mut(name).remove_flag("--initial-cluster");
+    }
+
+    async fn kill(&mut self, name: &str) -> Result<()> {
+        self.scenario.cluster.kill9(name)?;
+        self.last_change = self.scenario.workload.recorder.now();
+        // A simulated node ends with the next step of time.
+        sleep(POLL).await;
+        Ok(())
+    }
+
+    fn start_empty(&mut self, name: &str) -> Result<()> {
+        empty(self.scenario.cluster.data_dir(name))?;
+        self.scenario.cluster.start_node(name)
+    }
+}
+
+impl Request {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Replace => "replace",
+            Self::SetAddress => "set-address",
+            Self::Remove => "remove",
+            Self::Add => "add",
+        }
+    }
+
+    async fn repeat(self, others: &[NodeClient], name: &str, address: &str) -> Result<()> {
+        let began = Instant::now();
+        for other in others.iter().cycle() {
+            // With the refusal that means that only the answer to an earlier request was lost.
+            let (outcome, done) = match self {
+                Self::Replace => (other.replace_member_at(name, address).await.map(drop), Some("still runs with its")),
+                Self::SetAddress => (other.set_member_address(name, address).await.map(drop), None),
+                Self::Remove => (other.remove_member(name).await.map(drop), Some("is not a member")),
+                Self::Add => (other.add_member(address).await.map(drop), Some("member already")),
+            };
+            let Err(refusal) = outcome else { break };
+            if done.is_some_and(|done| refusal.message().contains(done)) {
+                break;
+            }
+            ensure!(began.elapsed() < WAIT_MAX, "members {} fails for {name}: {refusal}", self.name());
+            sleep(POLL).await;
+        }
+        Ok(())
+    }
+}
+
+async fn wait_for_seed(node: &NodeClient, name: &str) {
+    while !node.status().await.is_ok_and(|status| member(&status, name).is_some_and(|member| member.seed.is_some())) {
+        sleep(SEED_POLL).await;
+    }
+}
+
+/// Removes what is in `dir`, which may be a mount point.
+fn empty(dir: &Path) -> Result<()> {
+    for entry in std::fs::read_dir(dir).with_context(|| format!("cannot list {}", dir.display()))? {
+        let path = entry?.path();
+        let removed = if path.is_dir() { std::fs::remove_dir_all(&path) } else { std::fs::remove_file(&path) };
+        removed.with_context(|| format!("cannot remove {}", path.display()))?;
+    }
+    Ok(())
+}
