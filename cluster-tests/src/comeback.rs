@@ -46,6 +46,10 @@ pub enum Scene {
     /// No standby can stream from a new primary, so only it has its last WAL. The next election must not wait until each of
     /// them has failed to fetch this WAL.
     NoStreamsFromNewPrimary,
+    /// Nobody can connect to the primary, but its beats arrive. A standby restarts, so that it was never connected to it.
+    RestartBehindFirewall,
+    /// No standby can stream from the primary, and it cannot go on alone, because it gets no Raft messages.
+    NoStreamsAndNoRaft,
 }
 
 /// A cluster under load, and the initial roles.
@@ -118,7 +122,7 @@ fn choose_node_ids(cluster: &Cluster, ids: [u64; 3]) -> Result<()> {
 }
 
 impl Scene {
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 11] = [
         Self::PrimaryCutOff,
         Self::UnreachableLeader { nodes: 3 },
         Self::UnreachableLeader { nodes: 5 },
@@ -128,6 +132,8 @@ impl Scene {
         Self::UnrecordedSyncList,
         Self::NoRaftMessages,
         Self::NoStreamsFromNewPrimary,
+        Self::RestartBehindFirewall,
+        Self::NoStreamsAndNoRaft,
     ];
 
     /// The cluster in which it plays.
@@ -144,7 +150,7 @@ impl Scene {
                 options.arguments.push("--no-sync".to_owned());
                 options
             }
-            Self::NoRaftMessages => Options::default(),
+            Self::NoRaftMessages | Self::RestartBehindFirewall | Self::NoStreamsAndNoRaft => Options::default(),
             Self::NoStreamsFromNewPrimary => of_size(5).sync("ANY 1 (*)", "required"),
             Self::NoStreams | Self::NoStreamsAnywhere => Options::default().sync("ANY 1 (*)", "required"),
         }
@@ -162,7 +168,9 @@ impl Scene {
             Self::PrimaryCutOff => case.primary_cut_off().await,
             Self::UnreachableLeader { .. } => case.unreachable_leader().await,
             Self::OnlyCompleteCopy => case.only_complete_copy().await,
-            Self::NoStreams => case.no_streams().await,
+            Self::NoStreams => case.without(&[Traffic::Replication]).await,
+            Self::NoStreamsAndNoRaft => case.without(&[Traffic::Replication, Traffic::Raft]).await,
+            Self::RestartBehindFirewall => case.restart_behind_firewall().await,
             Self::NoStreamsAnywhere => case.no_streams_anywhere().await,
             Self::UnrecordedSyncList => case.unrecorded_sync_list().await,
             Self::NoRaftMessages => case.no_raft_messages().await,
@@ -227,9 +235,24 @@ impl Case {
         self.scenario.verdict().await.map(drop)
     }
 
-    async fn no_streams(self) -> Result<()> {
+    async fn restart_behind_firewall(self) -> Result<()> {
         let names = self.scenario.cluster.names();
-        let fault = Fault::unanswered(&self.primary, &others(&names, &self.primary), Some(Traffic::Replication));
+        let fault = Fault::refused(&self.primary, &others(&names, &self.primary));
+        let old = self.timeline();
+        self.apply(&fault)?;
+        self.scenario.cluster.client(&self.leader, BACK_WITHIN).restart().await?;
+        self.fails_over(old, "a primary that nobody can connect to was not replaced").await?;
+        self.heal(&fault)?;
+        let last = self.scenario.verdict().await?.history.timelines.latest();
+        ensure!(last == old.next(), "one fault led to timeline {last}, after {old}");
+        Ok(())
+    }
+
+    /// These kinds of connections to the primary do not work.
+    async fn without(self, kinds: &[Traffic]) -> Result<()> {
+        let names = self.scenario.cluster.names();
+        let of_kind = |kind: &Traffic| Fault::unanswered(&self.primary, &others(&names, &self.primary), Some(*kind));
+        let fault = kinds.iter().map(of_kind).fold(Fault::none(), Fault::and);
         let old = self.timeline();
         self.apply(&fault)?;
         let promoted = self.scenario.workload.wait_timeline_after(old, STREAMS_AGAIN_WITHIN).await;

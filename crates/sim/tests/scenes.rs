@@ -55,3 +55,13 @@ fn a_node_without_raft_messages_is_not_promoted() {
 fn an_election_does_not_wait_until_every_candidate_has_failed_to_fetch() {
     play(Scene::NoStreamsFromNewPrimary);
 }
+
+#[test]
+fn a_restarted_node_reports_a_primary_that_it_hears_but_cannot_connect_to() {
+    play(Scene::RestartBehindFirewall);
+}
+
+#[test]
+fn a_primary_without_streams_that_cannot_change_the_sync_list_is_replaced() {
+    play(Scene::NoStreamsAndNoRaft);
+}

@@ -178,7 +178,11 @@ impl Agent {
         nodes.insert(self.node.me.node_id, own);
         let me = self.node.me.node_id;
         let is_back = |node: &NodeId| *node != me && self.table.heard_for(*node, now) < RECONNECT_TIME;
+        // Such a primary would win again, so one election would follow the other.
+        let is_running = |node: &NodeId| nodes.get(node).is_some_and(|seen| !seen.refused);
+        let is_primary_back = self.cluster.primary().is_some_and(|last| is_back(&last.node) && is_running(&last.node));
         for (node, seen) in &mut nodes {
+            seen.report.peers.primary_refused &= !is_primary_back;
             seen.report.peers.lost.retain(|other| !is_back(other));
             if is_back(node) {
                 seen.report.peers.hears.insert(me);

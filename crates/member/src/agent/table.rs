@@ -28,7 +28,7 @@ struct Peer {
     link: Option<Link>,
     /// The beat stream to the peer has been open at least once.
     was_up: bool,
-    /// Since when the peer, once connected, cannot be reached: connections are refused or not answered.
+    /// Since when the peer cannot be reached: connections are refused or not answered.
     lost_since: Option<Instant>,
 }
 
@@ -61,6 +61,13 @@ impl Peer {
     /// The peer was connected, both streams are gone, and new connections are refused.
     fn is_refused(&self) -> bool {
         self.was_up && self.streams_in == 0 && self.link == Some(Link::Refused)
+    }
+
+    /// A peer that was never connected in either direction may not have started yet, so it is not lost.
+    fn update_lost(&mut self) {
+        let has_started = self.was_up || self.streams_in > 0;
+        let is_lost = has_started && self.link.as_ref().is_some_and(|link| *link != Link::Up);
+        self.lost_since = is_lost.then(|| self.lost_since.unwrap_or_else(Instant::now));
     }
 
     fn is_lost(&self, patience: Duration, now: Instant) -> bool {
@@ -103,7 +110,9 @@ impl Table {
                 if urgent { Change::Urgent } else { Change::Routine }
             }
             MeshEvent::Opened { from } => {
-                self.peers.entry(*from).or_insert_with(Peer::new).streams_in += 1;
+                let peer = self.peers.entry(*from).or_insert_with(Peer::new);
+                peer.streams_in += 1;
+                peer.update_lost();
                 Change::Routine
             }
             MeshEvent::Closed { from } => {
@@ -114,9 +123,8 @@ impl Table {
             MeshEvent::Link { to, link } => {
                 let peer = self.peers.entry(*to).or_insert_with(Peer::new);
                 peer.was_up |= *link == Link::Up;
-                let lost = peer.was_up && *link != Link::Up;
-                peer.lost_since = lost.then(|| peer.lost_since.unwrap_or_else(Instant::now));
                 peer.link = Some(link.clone());
+                peer.update_lost();
                 Change::Urgent
             }
         }
@@ -259,7 +267,7 @@ mod tests {
         let firewalled = table(&[link(Link::Up), opened(), link(Link::Refused)]);
         assert!(firewalled.lost(patience, Instant::now()).is_empty());
         assert!(later(&firewalled));
-        assert!(!later(&table(&[opened(), link(Link::Refused)])), "it was never connected");
+        assert!(later(&table(&[opened(), link(Link::Refused)])), "this node started after the firewall");
         assert!(!later(&table(&[link(Link::Up), opened(), link(Link::Refused), link(Link::Up)])));
         let timed_out = || link(Link::Down { why: "timed out".to_owned() });
         assert!(
@@ -267,7 +275,8 @@ mod tests {
             "its beats arrive, but requests do not reach it"
         );
         assert!(later(&table(&[link(Link::Up), opened(), link(Link::Refused), timed_out()])));
-        assert!(!later(&table(&[opened(), timed_out()])), "it was never connected");
+        assert!(later(&table(&[timed_out(), opened()])));
+        assert!(!later(&table(&[timed_out()])), "it may not have started yet");
         assert!(!later(&table(&[link(Link::Up), opened(), timed_out(), link(Link::Up)])));
     }
 

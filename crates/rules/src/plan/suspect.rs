@@ -12,7 +12,7 @@ use understudy_types::{NodeId, SyncMode, TimelineId};
 use super::{View, age_ms, is_majority, primary_end};
 use crate::disk::hangs;
 use crate::election::{Decision, Reports, is_lost, rehearse};
-use crate::observation::{HealthReport, NodeReport, NodeRole, Observations, Observed, StreamState};
+use crate::observation::{NodeReport, NodeRole, Observations, Observed, StreamState};
 use crate::state::{ClusterState, HistoryEntry};
 use crate::sync::StandbyNames;
 
@@ -173,7 +173,7 @@ impl View<'_> {
             let unconfirmed = (!report.confirmed).then(|| Suspicion::Unconfirmed { primary: name() });
             return unconfirmed
                 .or_else(|| self.suspect_disk(primary.node, &report.health))
-                .or_else(|| self.suspect_streams(primary, &report.health));
+                .or_else(|| self.suspect_streams(primary, report));
         }
         // A leader that has just started only knows how long it has waited itself.
         let waited_ms = self.now_ms.saturating_sub(since_ms);
@@ -184,9 +184,12 @@ impl View<'_> {
 
     /// Beats may arrive although streams do not work, for example behind a firewall. The primary is replaced only if the
     /// others are enough without it. Otherwise the next primary would have the same problem.
-    fn suspect_streams(&self, primary: &HistoryEntry, health: &HealthReport) -> Option<Suspicion> {
+    fn suspect_streams(&self, primary: &HistoryEntry, report: &NodeReport) -> Option<Suspicion> {
         let settings = &self.state.settings;
-        if health.without_standbys != Some(primary.switch.timeline) || settings.sync_mode != SyncMode::Required {
+        let is_required = settings.sync_mode == SyncMode::Required;
+        // To go on without standbys, the primary must learn from Raft that the sync list has changed.
+        let can_go_on = !is_required && !report.peers.is_deaf;
+        if report.health.without_standbys != Some(primary.switch.timeline) || can_go_on {
             return None;
         }
         let names = StandbyNames::parse(&settings.synchronous_standby_names).ok()?;
@@ -202,7 +205,8 @@ impl View<'_> {
         let next = self.next_without(primary.node)?;
         let others = names.standbys_of(next, self.state).filter(|node| *node != primary.node);
         let is_able = |node: &NodeId| self.recent(*node).is_some_and(|seen| could_stream(*node, seen));
-        (is_able(&next) && others.filter(is_able).count() >= usize::try_from(needed).unwrap_or(usize::MAX))
+        let has_enough = others.filter(is_able).count() >= usize::try_from(needed).unwrap_or(usize::MAX);
+        (is_able(&next) && (has_enough || !is_required))
             .then(|| Suspicion::WithoutStandbys { primary: self.state.name_of(primary.node), needed })
     }
 

@@ -303,6 +303,9 @@ fn a_primary_from_which_standbys_cannot_stream_is_replaced_if_they_are_enough_wi
     required.state.settings.sync_mode = SyncMode::Required;
     let stuck = || required.clone().report(1, without);
     assert_eq!(world().report(1, without).suspicion(), None, "in mode preferred, commits do not wait");
+    let deaf = || world().report(1, |n1| n1.peers.is_deaf = true);
+    assert_eq!(deaf().suspicion(), None, "it has standbys");
+    assert_eq!(deaf().report(1, without).suspicion().as_deref(), Some(text), "it cannot change the sync list");
     assert_eq!(stuck().suspicion().as_deref(), Some(text));
     assert_eq!(stuck().without(2).suspicion(), None, "the next primary would have no standby either");
     assert_eq!(stuck().report(3, |n3| n3.stream_state = StreamState::Catchup).suspicion(), None, "it has a stream");

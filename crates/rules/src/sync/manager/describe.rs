@@ -73,10 +73,10 @@ impl SyncManager {
         waits
     }
 
-    /// Whether commits wait because too few standbys are connected.
+    /// Whether commits wait because too few standbys are connected, of the wanted list or of the one in Raft.
     pub fn lacks_standbys(&self) -> bool {
-        let wanted = self.wanted();
-        self.connected_of(&wanted.members) < wanted.acks
+        let lacks = |list: &SyncList| self.connected_of(&list.members) < list.acks;
+        lacks(&self.wanted()) || lacks(&self.applied.list)
     }
 
     /// The reasons why a prepared list is not proposed yet.
