@@ -255,7 +255,7 @@ impl Case {
         let fault = kinds.iter().map(of_kind).fold(Fault::none(), Fault::and);
         let old = self.timeline();
         self.apply(&fault)?;
-        let promoted = self.scenario.workload.wait_timeline_after(old, STREAMS_AGAIN_WITHIN).await;
+        let promoted = self.scenario.workload.wait_timeline_after(old, BACK_WITHIN).await;
         let promoted = promoted.context("INV-ALIVE: a primary without standbys was not replaced")?;
         self.heal(&fault)?;
         let verdict = self.scenario.verdict().await?;

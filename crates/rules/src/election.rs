@@ -37,6 +37,7 @@ pub(crate) use self::rank::is_lost;
 pub use self::rank::{Criterion, NotWinner, Ranking, rank};
 pub use self::rehearsal::{NoSuccessor, rehearse, successor};
 use crate::observation::{FetchOrder, NodeReport, WalReport};
+use crate::plan::was_without_standbys;
 use crate::state::{ClusterState, SyncList};
 use crate::sync::StandbyNames;
 
@@ -143,7 +144,12 @@ fn give_up_source(
     let Decision::Fetch { order: FetchOrder { winner, source, until, .. }, .. } = decision else { return decision };
     // Each attempt may take seconds. Only in mode `async` is the WAL worth an attempt of every candidate.
     let counts = |node: NodeId| node == winner || state.sync.mode != SyncMode::Async;
-    if !reports.iter().any(|(node, report)| counts(*node) && report.health.could_not_fetch == Some(state.fence())) {
+    let has_failed =
+        reports.iter().any(|(node, report)| counts(*node) && report.health.could_not_fetch == Some(state.fence()));
+    // The standbys have just tried for seconds to get WAL from this primary.
+    let would_fail = state.primary().is_some_and(|primary| primary.node == source)
+        && state.election.as_ref().is_some_and(|election| was_without_standbys(&election.reason));
+    if !has_failed && !would_fail {
         return decision;
     }
     let is_given_up = |node: NodeId| node == source;

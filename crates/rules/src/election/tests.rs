@@ -491,6 +491,18 @@ fn unacknowledged_wal_that_no_node_can_fetch_is_abandoned() {
 }
 
 #[test]
+fn a_primary_from_which_nobody_could_stream_is_asked_only_for_wal_that_may_be_acknowledged() {
+    let mut scenario = three().sealed(1, 700).sealed(2, 500).sealed(3, 500).leader(3);
+    scenario = scenario.report(1, |n1| n1.health.without_standbys = Some(TimelineId::FIRST));
+    assert_eq!(scenario.decide(), "n2 fetches from n1 up to 700");
+    let reason = crate::plan::Suspicion::WithoutStandbys { primary: "n1".to_owned(), needed: 1 };
+    scenario.state.election.as_mut().expect("open").reason = reason.to_string();
+    assert!(scenario.decide().starts_with("n2 opens 2 at 500"), "{}", scenario.decide());
+    assert_eq!(scenario.clone().list(&[], 0).decide(), "n2 fetches from n1 up to 700");
+    assert_eq!(scenario.mode(SyncMode::Async).decide(), "n2 fetches from n1 up to 700");
+}
+
+#[test]
 fn the_beats_of_a_candidate_must_reach_a_majority_of_voters() {
     let scenario = Scenario::new(3).sealed(2, 500).sealed(3, 400).leader(3);
     assert!(scenario.decide().starts_with("n2 opens"));
