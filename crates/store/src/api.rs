@@ -117,8 +117,8 @@ pub(crate) fn is_no_space(error: &rocksdb::Error) -> bool {
 }
 
 impl StoreError {
-    /// Whether the disk is full. Nothing was written then. The store accepts writes again as soon as there is space,
-    /// because unflushed data is still in memory.
+    /// Whether the disk is full. Nothing was written then. The store accepts writes again some seconds after there is
+    /// space, because unflushed data is still in memory.
     pub fn is_no_space(&self) -> bool {
         matches!(self, Self::Rocks { source, .. } if is_no_space(source))
     }

@@ -264,6 +264,12 @@ fn is_at(iterator: &RawIterator<'_>, prefix: &[u8]) -> bool {
     iterator.key().and_then(key::split_version).is_some_and(|(found, _)| found == prefix)
 }
 
+/// Fails while RocksDB refuses writes, as it does after the disk was full. No flush may be requested then: each one
+/// occupies a background thread for a second, and RocksDB recovers only once these threads are idle.
+fn check_writable(db: &DB) -> Result<(), rocksdb::Error> {
+    db.write_without_wal(WriteBatch::default())
+}
+
 impl Store for RocksStore {
     fn applied(&self) -> Position {
         *self.applied_lock()
@@ -386,6 +392,7 @@ impl Store for RocksStore {
 
     fn flush(&self) -> Result<Position, StoreError> {
         self.check_sweeper()?;
+        check_writable(&self.db).map_err(self.failed("flush"))?;
         let mut options = FlushOptions::default();
         options.set_wait(true);
         let families = [options::DATA, options::REQUESTS, options::META].map(|name| self.family(name));

@@ -110,6 +110,8 @@ impl Rounds {
         let Some(content) = part.read(db, horizon, || collection.stopping())? else { return Ok(()) };
         self.resume_at = now + now.elapsed() * (PAUSE_FACTOR + 1);
         if part.is_worth_rewriting(content) && has_room(db, part.file_bytes) {
+            // A compaction begins with a flush.
+            super::check_writable(db)?;
             tracing::debug!(?part, ?content, "rewriting a part of the store that contains garbage");
             part.rewrite(db);
         }
