@@ -9,7 +9,8 @@
 //! small enough that these commits do not wait long.
 //!
 //! An error of the WAL or the store is recorded, and the process exits. A full disk is the only exception: the store
-//! refuses the batch, and the applier retries until it succeeds. Meanwhile the WAL keeps the data, and reads go on.
+//! refuses the batch, and the applier retries. Meanwhile the WAL keeps the data, and reads go on. If the store does not
+//! recover although the disk has space, the process exits as well: the node would look healthy and finish no commit.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -27,6 +28,9 @@ const BATCH_BYTES_MAX: usize = 1 << 20;
 /// How often to retry while the disk is full.
 const FULL_INTERVAL: Duration = Duration::from_millis(100);
 
+/// How long the store may refuse writes while the disk has space. It checks every 5 seconds, and then has to flush.
+const RECOVERY_TIME_MAX: Duration = Duration::from_secs(15);
+
 #[derive(Debug, PartialEq, Eq)]
 enum Progress {
     /// There may be more to apply.
@@ -43,6 +47,8 @@ pub(crate) struct Applier {
     safe: watch::Receiver<Lsn>,
     stopping: watch::Receiver<bool>,
     wal_failure: watch::Receiver<Option<Arc<WalError>>>,
+    /// The boot time since which the store refuses writes although the disk has space.
+    refused_since: Option<Duration>,
     /// Used only to wait for changes of the channels above.
     runtime: tokio::runtime::Runtime,
 }
@@ -54,6 +60,7 @@ impl Applier {
             safe: shared.safe.subscribe(),
             stopping: shared.stopping.subscribe(),
             wal_failure: shared.wal.failure(),
+            refused_since: None,
             runtime: tokio::runtime::Builder::new_current_thread().build()?,
             shared,
         })
@@ -94,12 +101,19 @@ impl Applier {
         let observed = self.shared.observer().map(|observer| (observer, Instant::now()));
         let visible = match apply(&self.shared, &chunk) {
             Err(failure) if failure.is_no_space() => {
+                let now = self.shared.clock.boot_time();
+                let has_space = !self.shared.space.get().refuses_writes;
+                self.refused_since = has_space.then(|| self.refused_since.unwrap_or(now));
+                if self.refused_since.is_some_and(|since| now.saturating_sub(since) >= RECOVERY_TIME_MAX) {
+                    return Err(failure);
+                }
                 // Nothing of the chunk was applied, so it is read again.
                 *reader = self.shared.wal.reader(self.shared.visible_now().lsn);
                 return Ok(Progress::Full);
             }
             applied => applied?,
         };
+        self.refused_since = None;
         if let Some((observer, began)) = observed {
             observer.applied(chunk.start, visible.lsn, began, Instant::now());
         }

@@ -4,9 +4,15 @@
 
 mod common;
 
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
 use common::*;
-use understudy_engine::{Commit, CommitError, Condition, RetentionSettings};
+use tokio::sync::watch;
+use understudy_engine::{Clock, Commit, CommitError, Condition, RetentionSettings, SystemClock};
 use understudy_rules::disk::DiskSpace;
+use understudy_store::{RocksConfig, RocksStore, StoreError};
+use understudy_types::WatchExt;
 
 const MIB: u64 = 1 << 20;
 
@@ -54,4 +60,55 @@ async fn low_disk_space_triggers_a_checkpoint_and_a_removal() {
     let mut retention = engine.watch_retention();
     let removed = tokio::time::timeout(NEVER, retention.wait_for(|kept| kept.segments_removed > 0)).await;
     removed.expect("a checkpoint, and a removal after it").unwrap();
+}
+
+/// A clock whose boot time is this number of seconds.
+#[derive(Debug)]
+struct Seconds(watch::Receiver<u64>);
+
+impl Clock for Seconds {
+    fn now_us(&self) -> i64 {
+        SystemClock.now_us()
+    }
+
+    fn monotonic(&self) -> Instant {
+        SystemClock.monotonic()
+    }
+
+    fn boot_time(&self) -> Duration {
+        Duration::from_secs(self.0.get())
+    }
+}
+
+/// Only RocksDB can create its errors.
+fn no_space() -> StoreError {
+    let dir = tempfile::tempdir().unwrap();
+    std::os::unix::fs::symlink("/dev/full", dir.path().join("000000.dbtmp")).unwrap();
+    RocksStore::open(&RocksConfig::new(dir.path(), SYSTEM)).unwrap_err()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_store_that_refuses_writes_ends_the_engine_only_if_the_disk_has_space() {
+    // OPS-8, INV-ALIVE.
+    let (advance, mut seconds) = watch::channel(0);
+    let engine = Disk::new().open_checked(Arc::new(Seconds(seconds.clone())), move |_| {
+        advance.send_modify(|seconds| *seconds += 5);
+        Err(no_space())
+    });
+    promote(&engine);
+    let position = barrier(&engine).await;
+    let full = DiskSpace::with_reserve(100 * MIB).measured(0);
+    engine.set_space(full);
+    engine.advance_safe(position.lsn);
+    let mut failure = engine.failure();
+    tokio::select! {
+        _ = seconds.wait_for(|seconds| *seconds >= 30) => {}
+        failure = failure.wait_for(Option::is_some) => panic!("it must wait for space: {failure:?}"),
+    }
+
+    let freed_at = seconds.get();
+    engine.set_space(full.measured(125 * MIB));
+    let failed = tokio::time::timeout(NEVER, failure.wait_for(Option::is_some)).await.unwrap().unwrap().clone();
+    assert!(!failed.unwrap().is_damage());
+    assert!(seconds.get() >= freed_at + 15, "the store has time to recover");
 }

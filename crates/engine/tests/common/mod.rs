@@ -55,8 +55,20 @@ impl Disk {
 
     /// Calls `before_apply` with the new position before each apply to the store.
     pub fn open_watched(&self, before_apply: impl Fn(Position) + Send + Sync + 'static) -> Engine {
-        self.open_with(config(), Arc::new(WatchedStore { before_apply: Box::new(before_apply), ..self.watched() }))
-            .unwrap()
+        self.open_checked(Arc::new(SystemClock), move |position| {
+            before_apply(position);
+            Ok(())
+        })
+    }
+
+    /// Like [`Self::open_watched`], but the apply fails if `check` does.
+    pub fn open_checked(
+        &self,
+        clock: Arc<dyn Clock>,
+        check: impl Fn(Position) -> Result<(), StoreError> + Send + Sync + 'static,
+    ) -> Engine {
+        let store = WatchedStore { before_apply: Box::new(check), ..self.watched() };
+        Engine::open(config(), Arc::new(self.files.clone()), Arc::new(store), clock).unwrap()
     }
 
     /// Calls `before_flush` before each flush of the store.
@@ -66,7 +78,7 @@ impl Disk {
     }
 
     fn watched(&self) -> WatchedStore {
-        let (before_apply, before_read, before_flush) = (Box::new(|_| ()), Box::new(|| ()), Box::new(|| ()));
+        let (before_apply, before_read, before_flush) = (Box::new(|_| Ok(())), Box::new(|| ()), Box::new(|| ()));
         WatchedStore { inner: Arc::clone(&self.store), before_apply, before_read, before_flush }
     }
 
@@ -102,7 +114,7 @@ pub fn promote(engine: &Engine) {
 
 struct WatchedStore {
     inner: Arc<MemoryStore>,
-    before_apply: Box<dyn Fn(Position) + Send + Sync>,
+    before_apply: Box<dyn Fn(Position) -> Result<(), StoreError> + Send + Sync>,
     before_read: Box<dyn Fn() + Send + Sync>,
     before_flush: Box<dyn Fn() + Send + Sync>,
 }
@@ -121,7 +133,7 @@ impl Store for WatchedStore {
     }
 
     fn apply(&self, records: &[DecodedRecord]) -> Result<(), StoreError> {
-        (self.before_apply)(records.last().unwrap().position());
+        (self.before_apply)(records.last().unwrap().position())?;
         self.inner.apply(records)
     }
 
