@@ -9,7 +9,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use understudy_engine::Engine;
 use understudy_replication::{FetchRange, ReceiverConfig, ReceiverStatus, StreamConfig, WalFormat, fetch};
-use understudy_rules::command::{Command, Outcome};
+use understudy_rules::command::{Command, Outcome, Rejection};
 use understudy_rules::observation::FetchOrder;
 use understudy_rules::reconcile::{Following, NodeAction};
 use understudy_types::{Generation, Lsn, TimelineHistory, TimelineId, WatchExt};
@@ -257,6 +257,14 @@ impl Agent {
         tokio::spawn(async move {
             match control.propose(command).await {
                 Ok(Outcome::Applied { .. }) => tracing::info!(damage_epoch, "raft has recorded the damage"),
+                // Until this node has a newer state, every attempt would add another rejected entry to the Raft log.
+                Ok(Outcome::Rejected { reason: Rejection::Stale { .. } }) => {
+                    let mut state = control.state();
+                    tokio::select! {
+                        _ = state.wait_for(|applied| applied.state.generation != generation) => {}
+                        () = done.closed() => {}
+                    }
+                }
                 Ok(Outcome::Rejected { reason }) => tracing::info!(%reason, "raft rejected the record of the damage"),
                 Err(error) => tracing::info!(%error, "cannot record the damage in raft"),
             }
