@@ -147,7 +147,8 @@ fn give_up_source(
     let has_failed =
         reports.iter().any(|(node, report)| counts(*node) && report.health.could_not_fetch == Some(state.fence()));
     // The standbys have just tried for seconds to get WAL from this primary.
-    let would_fail = state.primary().is_some_and(|primary| primary.node == source)
+    let would_fail = state.sync.mode != SyncMode::Async
+        && state.primary().is_some_and(|primary| primary.node == source)
         && state.election.as_ref().is_some_and(|election| was_without_standbys(&election.reason));
     if !has_failed && !would_fail {
         return decision;

@@ -499,7 +499,11 @@ fn a_primary_from_which_nobody_could_stream_is_asked_only_for_wal_that_may_be_ac
     scenario.state.election.as_mut().expect("open").reason = reason.to_string();
     assert!(scenario.decide().starts_with("n2 opens 2 at 500"), "{}", scenario.decide());
     assert_eq!(scenario.clone().list(&[], 0).decide(), "n2 fetches from n1 up to 700");
-    assert_eq!(scenario.mode(SyncMode::Async).decide(), "n2 fetches from n1 up to 700");
+    let scenario = scenario.mode(SyncMode::Async);
+    assert_eq!(scenario.decide(), "n2 fetches from n1 up to 700");
+    let reports = scenario.reports.iter().map(|(node, report)| (*node, report)).collect();
+    let later = decide_without_unreachable(&scenario.state, &reports, None, id(3));
+    assert!(matches!(later, Ok(Decision::Fetch { .. })), "{later:?}");
 }
 
 #[test]
