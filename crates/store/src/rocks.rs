@@ -20,6 +20,7 @@ mod options;
 mod requests;
 mod rounds;
 mod sweeper;
+mod writable;
 
 pub use checkpoint::checkpoint_files;
 
@@ -36,6 +37,7 @@ use self::encoding::{
     TAG_DELETION, TAG_PUT, decode_horizon, decode_position, encode_horizon, encode_position, encode_value,
 };
 use self::sweeper::Sweeper;
+use self::writable::{wait_until_writable, write};
 use crate::api::{
     KeyRange, PageLimit, ScanEntry, ScanPage, Store, StoreError, UsedRequest, VersionedValue, check_order,
     raised_horizon,
@@ -160,7 +162,7 @@ impl RocksStore {
         let mut value = FORMAT_VERSION.to_le_bytes().to_vec();
         value.extend_from_slice(&system_id.get().to_le_bytes());
         batch.put_cf(&self.family(options::META), META_FORMAT, value);
-        self.db.write_without_wal(batch).map_err(self.failed("write the format"))?;
+        write(&self.db, batch).map_err(self.failed("write the format"))?;
         self.flush().map(|_| ())
     }
 
@@ -264,12 +266,6 @@ fn is_at(iterator: &RawIterator<'_>, prefix: &[u8]) -> bool {
     iterator.key().and_then(key::split_version).is_some_and(|(found, _)| found == prefix)
 }
 
-/// Fails while RocksDB refuses writes, as it does after the disk was full. No flush may be requested then: each one
-/// occupies a background thread for a second, and RocksDB recovers only once these threads are idle.
-fn check_writable(db: &DB) -> Result<(), rocksdb::Error> {
-    db.write_without_wal(WriteBatch::default())
-}
-
 impl Store for RocksStore {
     fn applied(&self) -> Position {
         *self.applied_lock()
@@ -321,7 +317,7 @@ impl Store for RocksStore {
         }
         batch.put_cf(&meta, META_APPLIED, encode_position(last.position()));
         batch.put_cf(&meta, META_LAST_TIME, last.time_us.to_le_bytes());
-        self.db.write_without_wal(batch).map_err(self.failed("apply records"))?;
+        write(&self.db, batch).map_err(self.failed("apply records"))?;
         *present = last.position();
         let Some(horizon) = horizon else { return Ok(()) };
         self.collection.applied.raise(horizon);
@@ -392,7 +388,7 @@ impl Store for RocksStore {
 
     fn flush(&self) -> Result<Position, StoreError> {
         self.check_sweeper()?;
-        check_writable(&self.db).map_err(self.failed("flush"))?;
+        wait_until_writable(&self.db).map_err(self.failed("flush"))?;
         let mut options = FlushOptions::default();
         options.set_wait(true);
         let families = [options::DATA, options::REQUESTS, options::META].map(|name| self.family(name));

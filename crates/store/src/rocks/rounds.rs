@@ -110,8 +110,8 @@ impl Rounds {
         let Some(content) = part.read(db, horizon, || collection.stopping())? else { return Ok(()) };
         self.resume_at = now + now.elapsed() * (PAUSE_FACTOR + 1);
         if part.is_worth_rewriting(content) && has_room(db, part.file_bytes) {
-            // A compaction begins with a flush.
-            super::check_writable(db)?;
+            // A compaction begins with a flush. If none is possible, the next round examines the part again.
+            super::wait_until_writable(db).inspect_err(|_| self.note_change())?;
             tracing::debug!(?part, ?content, "rewriting a part of the store that contains garbage");
             part.rewrite(db);
         }

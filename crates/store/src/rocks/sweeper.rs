@@ -16,6 +16,7 @@ use understudy_types::Lsn;
 
 use super::collect::{Collection, Task};
 use super::rounds::{Rounds, compact};
+use super::writable::write;
 use super::{TAG_DELETION, options};
 use crate::api::is_no_space;
 use crate::key;
@@ -119,7 +120,7 @@ fn sweep(db: &DB, prefixes: &[Vec<u8>], horizon: Lsn) -> Result<(), rocksdb::Err
             versions.iter().for_each(|encoded| batch.delete_cf(&family, encoded));
         }
     }
-    if batch.is_empty() { Ok(()) } else { db.write_without_wal(batch) }
+    if batch.is_empty() { Ok(()) } else { write(db, batch) }
 }
 
 #[cfg(test)]

@@ -1,0 +1,40 @@
+//! Keeps writes and flushes from blocking RocksDB's recovery from a full disk.
+//!
+//! After a flush has failed for lack of space, RocksDB refuses writes. It checks every 5 seconds whether 64 MiB are
+//! free, and then flushes again. Two things keep this from ever happening:
+//!
+//! - The recovery waits until the background threads are idle. Each refused flush occupies one for a second.
+//! - The recovery waits for earlier writes. A write that waits inside RocksDB for a free memtable never ends without it.
+
+use std::time::Duration;
+
+use rocksdb::properties::IS_WRITE_STOPPED;
+use rocksdb::{DB, ErrorKind, WriteBatch, WriteOptions};
+
+/// How often to check whether flushes and compactions have caught up.
+const STOPPED_INTERVAL: Duration = Duration::from_millis(2);
+
+/// Waits while RocksDB would make a write wait, and fails while it refuses writes. Must precede each write and flush.
+pub(super) fn wait_until_writable(db: &DB) -> Result<(), rocksdb::Error> {
+    let mut options = WriteOptions::default();
+    options.disable_wal(true);
+    options.set_no_slowdown(true);
+    loop {
+        // Like any write, an empty one replaces a full memtable, which may stop writes.
+        #[expect(clippy::disallowed_methods, reason = "the options disable the WAL")]
+        match db.write_opt(WriteBatch::default(), &options) {
+            Err(error) if error.kind() == ErrorKind::Incomplete && error.as_ref().ends_with("Write stall") => {}
+            outcome => return outcome,
+        }
+        // A write that is only slowed down ends by itself.
+        if db.property_int_value(IS_WRITE_STOPPED)? != Some(1) {
+            return Ok(());
+        }
+        std::thread::sleep(STOPPED_INTERVAL);
+    }
+}
+
+pub(super) fn write(db: &DB, batch: WriteBatch) -> Result<(), rocksdb::Error> {
+    wait_until_writable(db)?;
+    db.write_without_wal(batch)
+}
