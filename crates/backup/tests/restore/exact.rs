@@ -8,7 +8,7 @@ use tokio::sync::watch;
 use understudy_backup::new_cluster::NewCluster;
 use understudy_backup::restore::{FollowedTimeline, Progress, Request, RestoreError, Target, Then, restore};
 use understudy_rules::settings::Settings;
-use understudy_types::{Lsn, RequestId, TimelineId};
+use understudy_types::{Lsn, RequestId, TimelineHistory, TimelineId};
 
 use crate::cluster::{Cluster, Made, content_of, is_on, settings};
 
@@ -120,6 +120,15 @@ fn is_named(request: &Request, made: &Made) -> bool {
     }
 }
 
+/// The timelines that `request` follows. The restored data may end before the last one begins.
+fn followed(request: &Request, cluster: &Cluster, restored: &NewCluster) -> TimelineHistory {
+    match request.timeline {
+        FollowedTimeline::Numbered(timeline) => cluster.timelines().up_to(timeline),
+        FollowedTimeline::Current => cluster.timelines().up_to(restored.end.timeline),
+        FollowedTimeline::Latest => cluster.timelines(),
+    }
+}
+
 /// Whether `made` is restored, if it lies on the followed timelines.
 fn is_included(request: &Request, cluster: &Cluster, restored: &NewCluster, made: &Made) -> bool {
     let order = match &request.target {
@@ -127,7 +136,7 @@ fn is_included(request: &Request, cluster: &Cluster, restored: &NewCluster, made
         Target::Time(time_us) => made.time_us.cmp(time_us),
         Target::Lsn(lsn) => made.position.lsn.cmp(lsn),
         Target::RequestId(_) | Target::Name(_) => {
-            let timelines = cluster.timelines().up_to(restored.end.timeline);
+            let timelines = followed(request, cluster, restored);
             let is_there = |other: &Made| is_on(&timelines, other.position) && other.position.lsn <= cluster.archived;
             let named = |other: &&Made| is_named(request, other) && is_there(other);
             made.position.cmp(&cluster.made.iter().rfind(named).unwrap().position)
@@ -151,13 +160,8 @@ async fn check(cluster: &Cluster, request: &Request) -> Result<(), TestCaseError
             return check_refused(cluster, request, &error, is_empty);
         }
     };
-    let timelines = match request.timeline {
-        FollowedTimeline::Numbered(timeline) => cluster.timelines().up_to(timeline),
-        FollowedTimeline::Current | FollowedTimeline::Latest => cluster.timelines(),
-    };
-    // The end of the data tells on which timelines it is.
+    let timelines = followed(request, cluster, &restored);
     prop_assert!(restored.end.timeline <= timelines.latest());
-    let timelines = timelines.up_to(restored.end.timeline);
     let expected = cluster.content(&timelines, |made| is_included(request, cluster, &restored, made));
     let found = content_of(dir.path().to_owned(), restored.system_id, restored.history.clone()).await;
     prop_assert!(found == expected, "{request:?}: restored up to {}", restored.end);
@@ -255,5 +259,14 @@ async fn of_two_restore_points_with_one_name_the_last_archived_one_is_the_target
     let steps = [&[commit.clone(), Step::BackUp], &point[..], &next[..], &point[..], &next[..], &point[..]].concat();
     let cluster = run(&steps).await;
     let target = Target::Name("point 0".parse().unwrap());
+    check(&cluster, &Request { target, ..Request::everything(cluster.url()) }).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn commits_that_a_failover_cut_off_are_not_restored_for_a_time_before_it() {
+    let commit = |key| Step::Commit { key, bytes: 1, is_delete: false, has_id: true };
+    let before = [commit(0), Step::BackUp, commit(1), Step::MoveClock(4), Step::FailOver];
+    let cluster = run(&[&before[..], &[commit(2), Step::MakeSafe, Step::SwitchSegment, Step::Archive]].concat()).await;
+    let target = Target::Time(cluster.made[1].time_us + 1);
     check(&cluster, &Request { target, ..Request::everything(cluster.url()) }).await.unwrap();
 }
