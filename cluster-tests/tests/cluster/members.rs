@@ -95,7 +95,13 @@ async fn a_member_moves_to_another_address() -> Result<()> {
     let command = format!("understudy members set-address {moves} {address}");
     let is_told = |view: &View| view.answer(&moves)?.not_writable_reason.contains(&command).then_some(());
     scenario.cluster.wait_for("the command that helps", WAIT_MAX, is_told).await?;
-    at(&scenario.cluster, &["members", "set-address", &moves, &address]).await?;
+    // The node itself is asked first, and has missed a change of the cluster state. It refers to the others only if it
+    // does not know the Raft leader.
+    let is_unlisted = |view: &View| (!view.primary()?.sync.as_ref()?.members.contains(&moves)).then_some(());
+    scenario.cluster.wait_for("a sync list without the node", WAIT_MAX, is_unlisted).await?;
+    let mut endpoints = scenario.cluster.endpoints();
+    endpoints.rotate_left(scenario.cluster.names().iter().position(|name| *name == moves).context("the node")?);
+    understudy(&["--endpoints", &endpoints.join(","), "members", "set-address", &moves, &address]).await?;
     scenario.cluster.wait_rejoined(&moves, WAIT_MAX).await?;
     scenario.verdict().await?;
     Ok(())

@@ -17,6 +17,7 @@ use understudy_member::node::NodeHandles;
 use understudy_member::switchover::fail_over;
 use understudy_member::view::NodeView;
 use understudy_net::Dialer;
+use understudy_raft::ProposeError;
 use understudy_rules::command::{Command, Outcome, Rejection, StillCounted, apply};
 use understudy_rules::state::{ClusterState, Member, majority};
 use understudy_types::text::shown;
@@ -152,14 +153,21 @@ pub async fn set_address(
         }
         // Raft may need the vote of the member.
         node.control.redirect(id, known, address.clone());
-        let command = Command::SetAddress { generation: view.cluster.generation, node: id, address: address.clone() };
+        let command = |generation| Command::SetAddress { generation, node: id, address: address.clone() };
+        let outcome = match node.control.propose(command(view.cluster.generation)).await {
+            // The node that has moved gets no newer state before its address is recorded.
+            Ok(Outcome::Rejected { reason: Rejection::Stale { present, .. } }) if id == view.me => {
+                node.control.propose(command(present)).await
+            }
+            outcome => outcome,
+        };
         let with_advice = |mut error: RpcError| {
             if error.reason == Reason::NotReady {
                 error.message += "; if most members have moved, start them with all new addresses in --initial-cluster";
             }
             error
         };
-        if let Some(generation) = propose(node, MOVE, command, until).await.map_err(with_advice)? {
+        if let Some(generation) = check_outcome(node, MOVE, outcome, until).await.map_err(with_advice)? {
             break generation;
         }
     };
@@ -174,7 +182,16 @@ async fn propose(
     command: Command,
     until: Instant,
 ) -> Result<Option<Generation>, RpcError> {
-    match node.control.propose(command).await {
+    check_outcome(node, asked, node.control.propose(command).await, until).await
+}
+
+async fn check_outcome(
+    node: &NodeHandles,
+    asked: &str,
+    outcome: Result<Outcome, ProposeError>,
+    until: Instant,
+) -> Result<Option<Generation>, RpcError> {
+    match outcome {
         Ok(Outcome::Applied { generation }) => return Ok(Some(generation)),
         Ok(Outcome::Rejected { reason }) if is_temporary(&reason) && Instant::now() < until => {
             tracing::debug!(%reason, "retrying");
