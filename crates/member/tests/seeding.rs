@@ -184,6 +184,8 @@ async fn a_seed_completes_after_ten_interruptions_and_nothing_is_sent_twice() {
     let dir = tempfile::tempdir().unwrap();
     let (mut received, mut breaks) = (0, 0);
     let seeded = loop {
+        // Otherwise so much may be on its way at each cut that fewer attempts are enough.
+        relay.limit((breaks < 10).then_some(4 << 20));
         let (status, mut seen) = watch::channel(SeedingStatus::default());
         let attempt =
             tokio::spawn(receive_seed(primary.config(dir.path(), &relay.address()), status, CancellationToken::new()));

@@ -14,6 +14,7 @@ struct Conditions {
     /// Raised to close all connections that exist at that time.
     cuts: u64,
     frozen: bool,
+    bytes_max: Option<usize>,
 }
 
 pub struct Relay {
@@ -45,6 +46,11 @@ impl Relay {
         self.conditions.send_modify(|conditions| conditions.cuts += 1);
     }
 
+    /// Each direction of a connection stands still after about this many bytes.
+    pub fn limit(&self, bytes_max: Option<usize>) {
+        self.conditions.send_modify(|conditions| conditions.bytes_max = bytes_max);
+    }
+
     pub fn freeze(&self, frozen: bool) {
         self.conditions.send_modify(|conditions| conditions.frozen = frozen);
     }
@@ -73,14 +79,18 @@ async fn relay(client: TcpStream, target: SocketAddr, conditions: watch::Receive
 
 async fn copy(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, mut conditions: watch::Receiver<Conditions>) {
     let mut buffer = vec![0; 64 << 10];
+    let mut copied = 0;
     loop {
-        if conditions.wait_for(|conditions| !conditions.frozen).await.is_err() {
+        let is_open =
+            |conditions: &Conditions| !conditions.frozen && conditions.bytes_max.is_none_or(|max| copied < max);
+        if conditions.wait_for(is_open).await.is_err() {
             return;
         }
         let count = match from.read(&mut buffer).await {
             Ok(0) | Err(_) => return,
             Ok(count) => count,
         };
+        copied += count;
         if conditions.wait_for(|conditions| !conditions.frozen).await.is_err()
             || to.write_all(&buffer[..count]).await.is_err()
         {
