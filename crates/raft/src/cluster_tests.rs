@@ -269,9 +269,11 @@ async fn a_leader_that_becomes_unfit_gives_leadership_to_a_fit_node() {
     for count in [3, 5] {
         let cluster = TestCluster::bootstrapped(count).await;
         let (leader, fit) = (cluster.leader().await, cluster.follower().await);
-        for node in cluster.nodes.values().filter(|node| node.id != fit) {
+        for node in cluster.nodes.values().filter(|node| node.id != fit && node.id != leader) {
             node.control.set_fit_to_lead(false);
         }
+        // The leader is last, because it may hand over at once.
+        cluster.nodes[&leader].control.set_fit_to_lead(false);
         wait_until(&cluster.nodes[&leader].control.leadership(), "another leader", is_led_by_other(leader)).await;
         assert_eq!(cluster.leader().await, fit);
     }
