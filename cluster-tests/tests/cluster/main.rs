@@ -27,6 +27,7 @@ mod readme;
 mod reads;
 mod receive;
 mod recovery;
+mod released;
 mod restart;
 mod restore;
 mod seeding;

@@ -226,7 +226,7 @@ async fn check_cli_trace(dir: &Path, cluster: &Cluster, seen: &mut watch::Receiv
 }
 
 /// Sends a request on a new connection and returns the status and the body.
-async fn http(address: &str, request: &str) -> Result<(u16, String)> {
+pub async fn http(address: &str, request: &str) -> Result<(u16, String)> {
     let mut stream = tokio::net::TcpStream::connect(address).await?;
     stream.write_all(request.as_bytes()).await?;
     let mut answer = String::new();

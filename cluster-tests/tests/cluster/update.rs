@@ -1,4 +1,4 @@
-//! A cluster whose servers are updated one after the other. `UNDERSTUDY_EARLIER` names the server of an earlier commit, which
+//! A cluster whose servers are updated one after the other. `UNDERSTUDY_EARLIER` names the server of the last release, which
 //! `cargo xtask test` builds. Without it, the old and the new server are the same.
 
 use std::fs;
@@ -18,17 +18,10 @@ use crate::members::at;
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(40);
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_running_cluster_is_updated_and_uses_the_new_formats_afterwards() -> Result<()> {
+async fn a_running_cluster_is_updated_and_fails_over_while_both_versions_run() -> Result<()> {
     // OPS-5.
     let earlier: Option<PathBuf> = std::env::var_os("UNDERSTUDY_EARLIER").map(Into::into);
-    let options = Options { binary: earlier.clone(), ..Options::default() };
-    let mut scenario = Scenario::start_with(&options).await?;
-    let primary = scenario.cluster.wait_settled().await?;
-    let version = |view: &View| view.latest().map(|status| status.cluster_version);
-    let before = scenario.cluster.wait_for("a version", WAIT_MAX, version).await?;
-    let mut names = scenario.cluster.names();
-    // Standbys first.
-    names.sort_by_key(|name| *name == primary);
+    let mut scenario = Scenario::start_with(&Options { binary: earlier, ..Options::default() }).await?;
     let writer = Client::connect(scenario.cluster.endpoints(), ClientOptions::default()).await?;
     let writing = async {
         for number in 0_u64.. {
@@ -36,36 +29,100 @@ async fn a_running_cluster_is_updated_and_uses_the_new_formats_afterwards() -> R
         }
         anyhow::Ok(())
     };
-    let updating = async {
-        for name in &names {
-            scenario.cluster.stop_node(name).await?;
-            scenario.cluster.launch_mut(name).binary = server_binary()?;
-            scenario.cluster.start_node(name)?;
-            scenario.cluster.wait_settled().await?;
-            scenario.workload.wait_more(SOME, SOME, WAIT_MAX).await?;
-        }
-        anyhow::Ok(())
-    };
     tokio::select! {
         outcome = writing => outcome.context("a request failed")?,
-        outcome = updating => outcome?,
+        outcome = update_with_failovers(&mut scenario) => outcome?,
     }
-    let is_newest = |view: &View| {
-        let status = view.latest()?;
-        (status.cluster_version == status.newest_version).then_some(status.cluster_version)
-    };
-    let after = scenario.cluster.wait_for("the newest version", WAIT_MAX, is_newest).await?;
-    ensure!(after > before || earlier.is_none(), "the version went from {before} to {after}");
-    // This needs the newest version.
-    let primary = scenario.cluster.wait_settled().await?;
-    scenario.cluster.client(&primary, ANSWER_TIMEOUT).switchover("").await?;
+    let is_newest = |view: &View| view.latest().filter(|it| it.cluster_version == it.newest_version).map(drop);
+    scenario.cluster.wait_for("the newest version", WAIT_MAX, is_newest).await?;
+    switch_over(&scenario.cluster, "").await?;
     scenario.verdict().await?;
+    Ok(())
+}
+
+/// The Raft leader decides a failover, so there is one under an old leader and one under a new leader.
+async fn update_with_failovers(scenario: &mut Scenario) -> Result<()> {
+    let version = |view: &View| view.latest().map(|status| status.cluster_version);
+    let released = scenario.cluster.wait_for("a version", WAIT_MAX, version).await?;
+    let first = Roles::of(&scenario.cluster).await?.follower;
+    update(scenario, &first).await?;
+    let primary = scenario.primary().await?;
+    crash(scenario, &primary).await?;
+
+    let roles = Roles::of(&scenario.cluster).await?;
+    let second = if roles.follower == first { roles.leader } else { roles.follower };
+    update(scenario, &second).await?;
+    let old = scenario.cluster.names().into_iter().find(|name| ![&first, &second].contains(&name));
+    let old = old.context("a third node")?;
+    // The primary does not lead Raft, so these two steps give both roles to new nodes.
+    switch_over(&scenario.cluster, &old).await?;
+    let primary = Roles::of(&scenario.cluster).await?.follower;
+    switch_over(&scenario.cluster, &primary).await?;
+    crash(scenario, &primary).await?;
+    // A Raft election between the versions.
+    let roles = Roles::of(&scenario.cluster).await?;
+    crash(scenario, if roles.leader == old { &roles.primary } else { &roles.leader }).await?;
+
+    let present = scenario.cluster.wait_for("a version", WAIT_MAX, version).await?;
+    ensure!(present == released, "the version rose from {released} to {present} while {old} ran the old binary");
+    update(scenario, &old).await
+}
+
+/// The three nodes of a settled cluster.
+#[derive(Debug)]
+struct Roles {
+    primary: String,
+    /// The Raft leader.
+    leader: String,
+    follower: String,
+}
+
+impl Roles {
+    async fn of(cluster: &Cluster) -> Result<Self> {
+        let names = cluster.names();
+        let find = |view: &View| {
+            let (primary, leader) = (view.settled(&names, None)?, view.primary()?.raft.clone()?.leader);
+            let follower = names.iter().find(|name| ![&primary, &leader].contains(name))?.clone();
+            Some(Self { primary, leader, follower })
+        };
+        cluster.wait_for("a settled cluster", WAIT_MAX, find).await
+    }
+}
+
+async fn update(scenario: &mut Scenario, name: &str) -> Result<()> {
+    println!("updating {name}");
+    scenario.cluster.stop_node(name).await?;
+    scenario.cluster.launch_mut(name).binary = server_binary()?;
+    scenario.cluster.start_node(name)?;
+    scenario.cluster.wait_settled().await?;
+    scenario.workload.wait_more(SOME, SOME, WAIT_MAX).await.map(drop)
+}
+
+/// Kills a node, and starts it again when the other two have a Raft leader and accept writes.
+async fn crash(scenario: &mut Scenario, name: &str) -> Result<()> {
+    println!("killing {name} of {:?}", Roles::of(&scenario.cluster).await?);
+    scenario.cluster.kill9(name)?;
+    let others: Vec<String> = scenario.cluster.names().into_iter().filter(|other| other != name).collect();
+    let has_leader = |view: &View| Some(others.contains(&view.primary()?.raft.as_ref()?.leader));
+    let go_on = |view: &View| view.writable_primary().filter(|_| has_leader(view) == Some(true));
+    scenario.cluster.wait_for("the other nodes to go on", WAIT_MAX, go_on).await?;
+    scenario.workload.wait_more(SOME, SOME, WAIT_MAX).await?;
+    scenario.cluster.start_node(name)?;
+    scenario.cluster.wait_settled().await.map(drop)
+}
+
+/// An empty `to` stands for the best standby.
+async fn switch_over(cluster: &Cluster, to: &str) -> Result<()> {
+    let primary = cluster.wait_settled().await?;
+    if primary != to {
+        cluster.client(&primary, ANSWER_TIMEOUT).switchover(to).await?;
+    }
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_rolling_restart_starts_the_program_that_is_installed_now() -> Result<()> {
-    // OPS-5. The earlier server has no call for a restart, so both files contain the present one.
+    // OPS-5.
     let dir = tempfile::tempdir()?;
     let (program, unpacked) = (dir.path().join("understudy"), dir.path().join("understudy.new"));
     fs::copy(server_binary()?, &program)?;

@@ -355,4 +355,6 @@ mod kv;
 mod wal;
 
 #[cfg(test)]
+mod released_tests;
+#[cfg(test)]
 mod tests;

@@ -1,4 +1,4 @@
-//! Builds the server of an earlier commit, so that the test of an update runs two versions side by side.
+//! Builds the server of the last release, so that the test of an update runs two versions side by side.
 
 use std::fs;
 use std::path::PathBuf;
@@ -8,8 +8,8 @@ use anyhow::{Context, Result};
 
 use crate::cargo;
 
-/// The last commit whose newest cluster version is 2.
-const COMMIT: &str = "3c9d2974707fa97fb9dc2b949077bffe11b10247";
+/// The last release.
+const COMMIT: &str = "b976c22d2c58ff6cb7123159d3544effe83064f6";
 
 /// The path of the earlier server, which is built once for each target directory. `None` if this clone has no history.
 pub fn server() -> Result<Option<PathBuf>> {

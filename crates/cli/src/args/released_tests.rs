@@ -1,0 +1,71 @@
+//! Holds commands, flags and settings to what was released: see `docs/compatibility.md`.
+
+use std::collections::BTreeSet;
+
+use clap::{Arg, Command, CommandFactory};
+use understudy_server::config::{SERVER_SETTINGS, variable};
+use understudy_server::settings::{SETTINGS, Settings};
+
+use super::Cli;
+
+const LIST: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../released/command-line.txt");
+
+/// The bounds and the words of all cluster settings. Each one is tried with every setting that is not a text.
+const VALUES: &str = "0 1 50 1000 10000 10ms 100ms 500ms 1s 1h 1d 30d 2MiB 1TiB \
+    async preferred required off local remote_write on remote_apply always quorum lease";
+
+#[test]
+fn commands_flags_and_settings_stay_the_same() {
+    let mut facts = BTreeSet::new();
+    add_command(&mut facts, "understudy", &Cli::command());
+    add_settings(&mut facts);
+    let released = std::fs::read_to_string(LIST).expect("the list");
+    let broken: Vec<&str> = released.lines().filter(|fact| !facts.contains(*fact)).collect();
+    assert!(broken.is_empty(), "these lines of {LIST} are no longer true:\n{}", broken.join("\n"));
+    if std::env::var_os("UNDERSTUDY_RELEASE").is_some() {
+        std::fs::write(LIST, facts.iter().map(|fact| format!("{fact}\n")).collect::<String>()).expect("written");
+    }
+}
+
+fn add_command(facts: &mut BTreeSet<String>, path: &str, command: &Command) {
+    let positionals: Vec<&Arg> = command.get_positionals().collect();
+    let name = |argument: &Arg| match positionals.iter().position(|positional| *positional == argument) {
+        Some(index) => format!("argument {}", index + 1),
+        None => format!("--{}", argument.get_long().expect("every flag has a long name")),
+    };
+    let required: Vec<String> = command.get_arguments().filter(|it| it.is_required_set()).map(name).collect();
+    facts.insert(format!("{path}: requires [{}]", required.join(", ")));
+    for argument in command.get_arguments() {
+        let mut add = |fact: String| facts.insert(format!("{path} {}: {fact}", name(argument)));
+        add(format!("action {:?}", argument.get_action()));
+        argument.get_short().map(|short| add(format!("short -{short}")));
+        argument.get_env().map(|variable| add(format!("variable {}", variable.display())));
+        argument.get_value_delimiter().map(|delimiter| add(format!("separated by {delimiter}")));
+        for default in argument.get_default_values() {
+            add(format!("default {default:?}"));
+        }
+        for value in argument.get_possible_values().iter().filter(|_| argument.get_action().takes_values()) {
+            add(format!("accepts {}", value.get_name()));
+        }
+    }
+    for subcommand in command.get_subcommands() {
+        add_command(facts, &format!("{path} {}", subcommand.get_name()), subcommand);
+    }
+}
+
+fn add_settings(facts: &mut BTreeSet<String>) {
+    for setting in SERVER_SETTINGS {
+        let (name, kind, default) = (setting.name, setting.kind.as_str(), setting.default);
+        facts.insert(format!("server setting {name}: {kind}, {}, default {default:?}", variable(name)));
+    }
+    for setting in SETTINGS {
+        let (name, kind, default) = (setting.name, setting.unit(), setting.default());
+        facts.insert(format!("cluster setting {name}: {kind}, {}, default {default:?}", variable(name)));
+        for value in VALUES.split(' ').filter(|_| !["text", "rule"].contains(&kind)) {
+            let mut settings = Settings::default();
+            if setting.set(&mut settings, value).is_ok() {
+                facts.insert(format!("cluster setting {name}: reads {value} as {}", setting.get(&settings)));
+            }
+        }
+    }
+}
