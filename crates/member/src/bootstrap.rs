@@ -19,7 +19,8 @@ use understudy_rules::command::{Command, Origin, Outcome};
 use understudy_rules::state::{Member, Settings, Tags};
 use understudy_types::{ClusterVersion, NodeId, NodeName, SegmentSize, SystemId, WatchExt, WatchReceiverExt};
 
-const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
+/// One round trip for the connection, and one for the call.
+const ATTEMPT_ROUND_TRIPS: u32 = 2;
 /// How long a new server may take until it answers.
 const START_MAX: Duration = Duration::from_secs(5);
 const ATTEMPT_INTERVAL: Duration = Duration::from_millis(200);
@@ -32,7 +33,7 @@ pub async fn identify(dialer: &Dialer, address: &str) -> Option<IdentifyResponse
         let mut client = MeshClient::new(dialer.connect(address, &Tuning::PEER).await.ok()?);
         Some(client.identify(IdentifyRequest {}).await.ok()?.into_inner())
     };
-    tokio::time::timeout(ATTEMPT_TIMEOUT, ask).await.ok().flatten()
+    tokio::time::timeout(dialer.round_trip_max() * ATTEMPT_ROUND_TRIPS, ask).await.ok().flatten()
 }
 
 pub async fn runs_at(dialer: &Dialer, node: NodeId, address: &str) -> bool {

@@ -15,6 +15,7 @@
 //! | [`upstream`] | what this node sends to other nodes: WAL and copies of its data |
 //! | [`freshness`] | the maximum age of this node's data, for reads that limit it |
 //! | [`identity`], [`promises`], [`damage`] | the data directory: its identity, the node's persistent promises, and damaged data |
+//! | `distance` | adapts the time limits between nodes to `primary_timeout` |
 //! | [`disk`] | measures the free space and keeps a reserve |
 //! | [`bootstrap`], [`join`], [`tags`] | creates a new cluster, joins an existing one, and copies a member's own settings into the cluster state |
 //! | [`recovery`] | a node with restored data that belongs to no cluster yet, such as a standby that follows an archive |
@@ -27,6 +28,7 @@ pub mod confirmer;
 pub mod convert;
 pub mod damage;
 pub mod disk;
+mod distance;
 mod error;
 pub mod freshness;
 pub mod identity;

@@ -36,6 +36,7 @@ use crate::bootstrap::InitialCluster;
 use crate::confirmer::Confirmer;
 use crate::damage;
 use crate::disk::watch_space;
+use crate::distance;
 pub use crate::error::NodeError;
 use crate::freshness::boot_ms;
 use crate::identity::{DataDir, DataDirError, random_u64};
@@ -172,6 +173,7 @@ impl Node {
         tracing::info!(name = %config.name, node_id = %me.node_id, incarnation = %me.incarnation,
             data_dir = %config.data_dir.display(), "starting");
         let control = start_raft(&config, &data_dir, &machine.dialer).await?;
+        distance::follow(machine.dialer.clone(), control.state());
         let recovery_state = recovery_state(&mut config, &data_dir, &control);
         // Before the port is served: what this node has promised binds its first answer to a beat.
         let (files, path, has_data) = (Arc::clone(&machine.files), data_dir.path().to_owned(), data_dir.has_data());

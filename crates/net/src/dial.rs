@@ -3,6 +3,7 @@
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use http::Uri;
@@ -24,6 +25,7 @@ pub const CONNECTION_WINDOW_BYTES: u32 = 32 << 20;
 /// The timeouts of a channel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Tuning {
+    /// Raised to [`Dialer::round_trip_max`], if that was set.
     pub connect_timeout: Duration,
     /// The interval of HTTP/2 pings. The connection is closed if a ping is not answered within `ping_timeout`.
     pub ping_interval: Duration,
@@ -56,10 +58,12 @@ pub enum DialError {
     Failed { address: String, reason: String },
 }
 
-/// Opens connections. Clones share the transport.
+/// Opens connections. Clones share the transport and the limit of a round trip.
 #[derive(Debug, Clone)]
 pub struct Dialer {
     transport: Arc<dyn Transport>,
+    /// Zero until it is set.
+    round_trip_ms_max: Arc<AtomicU64>,
 }
 
 impl Default for Dialer {
@@ -70,7 +74,17 @@ impl Default for Dialer {
 
 impl Dialer {
     pub fn over(transport: Arc<dyn Transport>) -> Self {
-        Self { transport }
+        Self { transport, round_trip_ms_max: Arc::default() }
+    }
+
+    /// The longest round trip to another node that must work. Short time limits between nodes are multiples of it.
+    pub fn round_trip_max(&self) -> Duration {
+        Duration::from_millis(self.round_trip_ms_max.load(Ordering::Relaxed)).max(Tuning::PEER.connect_timeout)
+    }
+
+    /// Also applies to the later connections of existing channels.
+    pub fn set_round_trip_ms_max(&self, round_trip_ms_max: u64) {
+        self.round_trip_ms_max.store(round_trip_ms_max, Ordering::Relaxed);
     }
 
     pub async fn bind(&self, address: SocketAddr) -> io::Result<Box<dyn Listener>> {
@@ -102,12 +116,13 @@ impl Dialer {
     > + Clone
     + Send
     + 'static {
-        let transport = Arc::clone(&self.transport);
+        let Self { transport, round_trip_ms_max } = self.clone();
         // The transport applies the timeout. With a timeout of the endpoint, a caller could not recognize that its
         // request was never sent.
-        let options =
-            SocketOptions { connect_timeout: tuning.connect_timeout, unacknowledged_max: tuning.unacknowledged_max };
+        let Tuning { connect_timeout, unacknowledged_max, .. } = *tuning;
         tower::service_fn(move |address: Uri| {
+            let round_trip = Duration::from_millis(round_trip_ms_max.load(Ordering::Relaxed));
+            let options = SocketOptions { connect_timeout: connect_timeout.max(round_trip), unacknowledged_max };
             let connecting = transport.connect(address, options);
             async move { connecting.await.map(TokioIo::new) }
         })

@@ -2,8 +2,8 @@
 //!
 //! The leader asks the target to start an election with its permission. The voters then grant their vote although the
 //! leader is alive. The library's own [`transfer_leader`](openraft::raft::trigger::Trigger::transfer_leader) is not
-//! used, because it stops the leader at once and for good: if the target then dies, possibly no node can lead. Here
-//! this node leads until another one is elected.
+//! used, because it stops the leader at once and permanently: if the target then dies, possibly no node can lead.
+//! Here this node leads until another one is elected.
 //!
 //! The target needs the complete log. A candidate that lacks an entry cannot win, but its higher term deposes the
 //! leader. Therefore no command is written during a handover.
@@ -31,7 +31,7 @@ fn has_complete_log(metrics: &Metrics, to: NodeId) -> bool {
 impl Core {
     /// Transfers leadership to `to` and returns once it is elected.
     pub(crate) async fn transfer_leadership(&self, to: NodeId) -> Result<(), HandoverError> {
-        let after = timing::HANDOVER_CATCH_UP_TIMEOUT;
+        let after = self.handover_step_max();
         let Ok(_no_command) = timeout(after, self.handover_lock.write()).await else { return Err(HandoverError::Busy) };
         let leadership = Leadership::of(&self.raft.metrics().borrow_watched());
         if !leadership.is_leader {
@@ -44,9 +44,12 @@ impl Core {
             return Err(HandoverError::Behind { to, after });
         }
         self.request_takeover(to).await?;
-        let after = timing::HANDOVER_ELECT_TIMEOUT;
         let is_elected = self.wait_for_metrics(after, |metrics| metrics.current_leader == Some(to.get())).await;
         if is_elected { Ok(()) } else { Err(HandoverError::NotElected { to, after }) }
+    }
+
+    fn handover_step_max(&self) -> Duration {
+        self.network.round_trip_max() * timing::HANDOVER_ROUND_TRIPS
     }
 
     /// Waits until the metrics meet a condition. Returns false if they do not within `limit`.
@@ -75,7 +78,7 @@ impl Core {
         };
         let node = node.ok_or(HandoverError::NotVoter { to })?;
         let mut peer = self.network.clone().new_client(to.get(), &node).await;
-        let answer = peer.transfer_leader(request, RPCOption::new(timing::HANDOVER_ELECT_TIMEOUT)).await;
+        let answer = peer.transfer_leader(request, RPCOption::new(self.handover_step_max())).await;
         answer.map_err(|error| refused(error.to_string()))?.map_err(|error| refused(error.to_string()))
     }
 
@@ -107,7 +110,7 @@ impl Core {
         let metrics = metrics.borrow_watched();
         let answered = |node: &NodeId| {
             let at = metrics.heartbeat.as_ref()?.get(&node.get())?.as_ref()?;
-            (at.elapsed() < timing::ELECTION_TIMEOUT_MIN).then_some(**at)
+            (at.elapsed() < self.handover_step_max()).then_some(**at)
         };
         let voters = metrics.membership_config.membership().voter_ids().map(NodeId::new);
         let mut handover_targets: Vec<NodeId> = voters

@@ -9,7 +9,7 @@
 //! | `database` | the RocksDB database of the log, with one writer thread | that thread |
 //! | `log_store` | votes, entries, the committed index | the task of the Raft core |
 //! | `state_machine` | the cluster state and its snapshots | the task of the state machine |
-//! | `network`, `wire` | gRPC messages to other nodes | the replication tasks of Raft |
+//! | `network`, `heartbeats`, `wire` | gRPC messages to other nodes | the replication tasks of Raft |
 //! | [`RaftService`] | gRPC messages from other nodes | the node's gRPC server |
 //! | [`Control`] | the handle: propose, watch, transfer leadership | any task |
 //! | [`bootstrap`] | creation of a new cluster from empty nodes | the node, at its start |
@@ -25,6 +25,7 @@ mod control;
 mod database;
 mod error;
 mod handover;
+mod heartbeats;
 mod leadership;
 mod log_store;
 mod members;

@@ -25,6 +25,7 @@ use understudy_api::internal::raft_client::RaftClient;
 use understudy_net::{DialError, Dialer, Tuning};
 use understudy_types::{NodeId, WatchExt};
 
+use crate::heartbeats::Heartbeats;
 use crate::state_machine::Applied;
 use crate::timing;
 use crate::wire::{
@@ -89,6 +90,15 @@ impl Network {
         Self { shared: Arc::new(Shared { me, dialer, applied, channels, redirects: Mutex::default(), refusals }) }
     }
 
+    pub(crate) fn round_trip_max(&self) -> Duration {
+        self.shared.dialer.round_trip_max()
+    }
+
+    /// The limit for an answer. The one that the library passes is too short for distant nodes.
+    pub(crate) fn answer_timeout(&self) -> Duration {
+        self.round_trip_max() * timing::ANSWER_ROUND_TRIPS
+    }
+
     /// Where a member is reached; `None` if the cluster state does not have it.
     pub(crate) fn address_of(&self, node: NodeId) -> Option<String> {
         let known = self.shared.applied.with(|applied| applied.state.address_of(node))?;
@@ -148,12 +158,25 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     type Network = Peer;
 
     async fn new_client(&mut self, target: u64, node: &BasicNode) -> Peer {
-        Peer { network: self.clone(), target: NodeId::new(target), address: node.addr.clone() }
+        let line = Line { network: self.clone(), target: NodeId::new(target), address: node.addr.clone() };
+        Peer { line, heartbeats: None }
+    }
+
+    async fn new_heartbeat_client(&mut self, target: u64, node: &BasicNode) -> Peer {
+        Peer { heartbeats: Some(Heartbeats::default()), ..self.new_client(target, node).await }
     }
 }
 
-/// One other node.
+/// What one task of the library uses to talk to another node.
 pub(crate) struct Peer {
+    line: Line,
+    /// Set if all appends are heartbeats.
+    heartbeats: Option<Heartbeats<RpcError>>,
+}
+
+/// The way to one other node.
+#[derive(Clone)]
+struct Line {
     network: Network,
     target: NodeId,
     /// The address at which it joined Raft.
@@ -169,7 +192,7 @@ enum Method {
     TransferLeadership,
 }
 
-impl Peer {
+impl Line {
     /// The address in the cluster state, because a member may have moved since it joined Raft.
     fn address(&self) -> String {
         self.network.address_of(self.target).unwrap_or_else(|| self.address.clone())
@@ -222,6 +245,21 @@ impl Peer {
         decode(&message.payload).map_err(CallError::Malformed)
     }
 
+    async fn append(&self, mut request: AppendRequest) -> Result<AppendReply, RpcError> {
+        let mut payload = encode(&request);
+        let mut is_cut = false;
+        while payload.len() > timing::MESSAGE_BYTES_MAX && request.entries.len() > 1 {
+            request.entries.truncate(request.entries.len() / 2);
+            payload = encode(&request);
+            is_cut = true;
+        }
+        let reply: AppendReply = self.call(Method::AppendEntries, payload, self.network.answer_timeout()).await?;
+        if is_cut && reply.is_success() {
+            return Ok(AppendReply::PartialSuccess(request.entries.last().map(|last| last.log_id)));
+        }
+        Ok(reply)
+    }
+
     async fn send_snapshot(
         &self,
         vote: Vote,
@@ -247,27 +285,18 @@ impl Peer {
 impl RaftNetworkV2<TypeConfig> for Peer {
     type SnapshotData = Vec<u8>;
 
-    async fn append_entries(&mut self, mut request: AppendRequest, option: RPCOption) -> Result<AppendReply, RpcError> {
-        let mut payload = encode(&request);
-        let mut is_cut = false;
-        while payload.len() > timing::MESSAGE_BYTES_MAX && request.entries.len() > 1 {
-            request.entries.truncate(request.entries.len() / 2);
-            payload = encode(&request);
-            is_cut = true;
-        }
-        let reply: AppendReply = self.call(Method::AppendEntries, payload, option.hard_ttl()).await?;
-        if is_cut && reply.is_success() {
-            return Ok(AppendReply::PartialSuccess(request.entries.last().map(|last| last.log_id)));
-        }
-        Ok(reply)
+    async fn append_entries(&mut self, request: AppendRequest, _: RPCOption) -> Result<AppendReply, RpcError> {
+        let Some(heartbeats) = &mut self.heartbeats else { return self.line.append(request).await };
+        let line = self.line.clone();
+        heartbeats.send(request.prev_log_id, async move { line.append(request).await }).await
     }
 
     async fn vote(&mut self, request: BallotRequest, option: RPCOption) -> Result<BallotReply, RpcError> {
-        Ok(self.call(Method::Vote, encode(&request), option.hard_ttl()).await?)
+        Ok(self.line.call(Method::Vote, encode(&request), option.hard_ttl()).await?)
     }
 
     async fn pre_vote(&mut self, request: BallotRequest, option: RPCOption) -> Result<BallotReply, RpcError> {
-        Ok(self.call(Method::PreVote, encode(&request), option.hard_ttl()).await?)
+        Ok(self.line.call(Method::PreVote, encode(&request), option.hard_ttl()).await?)
     }
 
     async fn full_snapshot(
@@ -279,7 +308,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
     ) -> Result<SnapshotReply, StreamingError<TypeConfig>> {
         tokio::select! {
             closed = cancel => Err(closed.into()),
-            reply = self.send_snapshot(vote, snapshot, option.hard_ttl()) => Ok(reply.map_err(RpcError::from)?),
+            reply = self.line.send_snapshot(vote, snapshot, option.hard_ttl()) => Ok(reply.map_err(RpcError::from)?),
         }
     }
 
@@ -288,7 +317,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         request: TransferRequest,
         option: RPCOption,
     ) -> Result<TransferReply, RpcError> {
-        Ok(self.call(Method::TransferLeadership, encode(&request), option.hard_ttl()).await?)
+        Ok(self.line.call(Method::TransferLeadership, encode(&request), option.hard_ttl()).await?)
     }
 
     fn backoff(&self) -> Option<Backoff> {

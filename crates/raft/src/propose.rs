@@ -5,11 +5,10 @@
 //! A repeated command does no harm, because it carries its generation.
 
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::error::{ClientWriteError, RaftError};
+use openraft::error::{ClientWriteError, ForwardReason, RaftError};
 use tokio::time::{Instant, timeout};
 use tonic::{Code, Request, Status};
 use understudy_api::internal::ProposeRequest;
-use understudy_net::Tuning;
 use understudy_rules::command::{Command, Outcome};
 use understudy_types::{Feature, NodeId, WatchExt, unix_ms};
 
@@ -45,10 +44,10 @@ impl Core {
             let began = Instant::now();
             loop {
                 let written = self.raft.client_write(command.clone()).await;
-                if !self.is_leader_not_ready(&written) || began.elapsed() > timing::NEW_LEADER_TIMEOUT {
+                if !lacks_lease(&written) || began.elapsed() > self.network.round_trip_max() {
                     return written;
                 }
-                tokio::time::sleep(timing::NEW_LEADER_RETRY_INTERVAL).await;
+                tokio::time::sleep(timing::LEASE_RETRY_INTERVAL).await;
             }
         };
         let written = timeout(timing::PROPOSE_TIMEOUT, writing).await;
@@ -68,13 +67,6 @@ impl Core {
         }
     }
 
-    /// Whether the command was refused because no majority has answered this leader yet. This happens in the first
-    /// moments after its election.
-    fn is_leader_not_ready(&self, written: &Written) -> bool {
-        let Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) = written else { return false };
-        forward.leader_id.is_none() && Leadership::of(&self.raft.metrics().borrow_watched()).is_leader
-    }
-
     async fn forward(&self, leader: NodeId, command: &Command) -> Result<Outcome, ProposeError> {
         let refused = |why: String| ProposeError::Refused { leader, why };
         let address = self.address_of(leader).ok_or(ProposeError::NoLeader)?;
@@ -85,8 +77,8 @@ impl Core {
             target_node_id: leader.get(),
             command: encode(command),
         });
-        // The time limit of the leader, plus the time for the connection.
-        let limit = timing::PROPOSE_TIMEOUT + Tuning::PEER.connect_timeout;
+        // The time limit of the leader, plus the way there and back.
+        let limit = timing::PROPOSE_TIMEOUT + self.network.round_trip_max();
         let answer = timeout(limit, client.propose(request)).await;
         let answer = answer.map_err(|_| ProposeError::Unknown {
             why: format!("raft leader {leader} at {address} did not answer within {limit:?}"),
@@ -95,6 +87,13 @@ impl Core {
         decode(&response.outcome)
             .map_err(|error| ProposeError::Unknown { why: format!("cannot parse the answer: {error}") })
     }
+}
+
+/// Whether the command was refused because no majority has answered this leader recently. This happens in the first
+/// moments after its election, and after a pause of the network.
+fn lacks_lease(written: &Written) -> bool {
+    let Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) = written else { return false };
+    forward.reason == ForwardReason::LeaseExpired
 }
 
 /// Converts the status that the leader returned. Only a refusal means that nothing was proposed.

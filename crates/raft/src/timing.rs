@@ -4,23 +4,24 @@
 //! leader: leadership is kept off the primary, and the death of the Raft leader affects no client. The core task of the
 //! consensus library waits for each fsync of its log and does nothing else meanwhile, so every interval must tolerate a
 //! slow fsync on a busy machine.
+//!
+//! The intervals of the library are fixed while it runs. They work up to a round trip of one second. Our own limits are multiples of
+//! [`understudy_net::Dialer::round_trip_max`], which follows `primary_timeout` and is 500 ms by default.
 
 use std::time::Duration;
 
 use openraft::{Config, SnapshotPolicy};
 
-/// The interval of a leader's heartbeats, and its time limit for the answer to one append.
-///
-/// The answer includes the fsync of the follower, which takes tens of milliseconds on a busy disk. A longer fsync only
-/// costs a repeated message.
+/// The interval of a leader's heartbeats.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The shortest time from the end of a leader's lease until a follower stands for election.
-pub const ELECTION_TIMEOUT_MIN: Duration = Duration::from_millis(750);
+/// The shortest time from the end of a leader's lease until a follower stands for election. The library also waits only
+/// this long for a vote, which takes a round trip and an fsync.
+pub const ELECTION_TIMEOUT_MIN: Duration = Duration::from_millis(1_200);
 
 /// The longest such time, and also the length of a leader's lease: for this long after a message from the leader,
 /// voters refuse other candidates. Several heartbeats fit into it, so one or two lost heartbeats, or one fsync of a
-/// second, change nothing. A dead leader is replaced within 2.25 to 3 seconds.
+/// second, change nothing. A dead leader is replaced within 2.7 to 3 seconds.
 pub const ELECTION_TIMEOUT_MAX: Duration = Duration::from_millis(1_500);
 
 /// An unfit node stands for election only after this time without a leader, which gives the others two attempts.
@@ -38,10 +39,11 @@ const QUORUM_LOSS_PROBE_INTERVAL: Duration = Duration::from_secs(3);
 /// a task of the library that died may leave its callers waiting.
 pub const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Limit for a new leader to get answers from a majority. It accepts no commands before.
-pub(crate) const NEW_LEADER_TIMEOUT: Duration = Duration::from_millis(500);
-/// How often a command is retried meanwhile.
-pub(crate) const NEW_LEADER_RETRY_INTERVAL: Duration = Duration::from_millis(5);
+/// Limit for the answer to a message, in round trips. It includes a new connection and the fsync of the other node.
+pub(crate) const ANSWER_ROUND_TRIPS: u32 = 4;
+
+/// How often a command is retried while the leader has no lease, for at most one round trip.
+pub(crate) const LEASE_RETRY_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Limit for handling a message of the library, and for the other calls into it.
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -54,10 +56,8 @@ pub(crate) const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) const BACKOFF_FIRST: Duration = Duration::from_millis(50);
 pub(crate) const BACKOFF_MAX: Duration = Duration::from_millis(400);
 
-/// Limit for the target of a handover to receive the complete log.
-pub(crate) const HANDOVER_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
-/// Limit for the target to win the election after the request.
-pub(crate) const HANDOVER_ELECT_TIMEOUT: Duration = Duration::from_millis(750);
+/// Limit for each step of a handover, in round trips: the target receives the complete log, accepts, and is elected.
+pub(crate) const HANDOVER_ROUND_TRIPS: u32 = 2;
 
 /// Limit for closing the database of the log after a shutdown.
 pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
