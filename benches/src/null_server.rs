@@ -64,7 +64,7 @@ impl NullServer {
         let child = Command::new(program).arg(OPTION).arg(&address).stdin(Stdio::null()).spawn();
         let server = NullServer { child: child.context("cannot start the null server")?, address };
         let deadline = Instant::now() + START_TIMEOUT;
-        while server.client()?.identify(IdentifyRequest {}).await.is_err() {
+        while server.client()?.identify(IdentifyRequest::default()).await.is_err() {
             if Instant::now() >= deadline {
                 bail!("the null server has not answered within {} s", START_TIMEOUT.as_secs());
             }

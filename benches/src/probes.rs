@@ -134,7 +134,7 @@ async fn unary(server: &NullServer, in_flight: usize, window: Duration) -> Resul
     closed_loop(in_flight, window, move |client, _| {
         let mut mesh = clients[client % clients.len()].clone();
         async move {
-            mesh.identify(IdentifyRequest {}).await?;
+            mesh.identify(IdentifyRequest::default()).await?;
             Ok(())
         }
     })

@@ -3,6 +3,8 @@
 //! Dropping a [`Cluster`] kills its processes unless they were detached. If the test did not call [`Cluster::finish`],
 //! it has failed: the last lines of every log are then printed, and the data is kept.
 
+mod copies;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -16,6 +18,7 @@ use rustix::process::Signal;
 use tokio::time::Instant;
 use understudy_net::Dialer;
 
+pub use self::copies::ClonedNode;
 use crate::network::{self, Network};
 use crate::node_client::NodeClient;
 pub use crate::options::Options;
@@ -65,6 +68,7 @@ pub enum DiskFault {
 
 /// Controls nodes that are not processes of their own, as in a simulation.
 pub trait Control: fmt::Debug + Send + Sync {
+    /// An unknown name stands for a clone, which runs on the host of the node that the arguments name.
     fn start(&self, name: &str, arguments: &[String]);
     fn kill(&self, name: &str);
     fn freeze(&self, name: &str);
@@ -72,6 +76,8 @@ pub trait Control: fmt::Debug + Send + Sync {
     /// Whether the node has neither ended nor been killed.
     fn is_running(&self, name: &str) -> bool;
     fn set_disk_fault(&self, name: &str, fault: DiskFault, is_active: bool);
+    /// The disk of a stopped node goes back, and with it its promises.
+    fn note_revert(&self);
     /// Starts or heals a fault of the network.
     fn set_fault(&self, fault: &network::Fault, is_active: bool);
 }

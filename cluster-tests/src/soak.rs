@@ -96,7 +96,7 @@ pub struct Plan {
 pub struct Report {
     pub faults: BTreeMap<Kind, u32>,
     pub failovers: u32,
-    /// Changes of the members, pauses, and seeds during which a fault began.
+    /// Changes of the members, reverts, clones, pauses, and seeds during which a fault began.
     pub operations: BTreeMap<String, u32>,
     /// The longest time without a write during faults that the cluster must tolerate.
     pub longest_during: Duration,

@@ -9,7 +9,8 @@ use prost_types::{FieldDescriptorProto, FileDescriptorSet};
 /// The API for clients and operators. Only these files are visible in gRPC reflection.
 const PUBLIC: [&str; 3] = ["understudy/v1/kv.proto", "understudy/v1/cluster.proto", "understudy/v1/backup.proto"];
 /// The protocols between nodes.
-const INTERNAL: [&str; 5] = [
+const INTERNAL: [&str; 6] = [
+    "understudy/internal/v1/greeting.proto",
     "understudy/internal/v1/joining.proto",
     "understudy/internal/v1/mesh.proto",
     "understudy/internal/v1/raft.proto",

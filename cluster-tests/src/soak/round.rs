@@ -1,6 +1,7 @@
 //! One round of the soak: injects faults into a cluster under load, checks that writes resume in time, and checks the
 //! recorded history at the end.
 
+mod copies;
 mod members;
 
 use std::collections::BTreeSet;
@@ -55,7 +56,7 @@ pub struct Round<'a> {
     last_restart_check: Instant,
     /// Nodes that may exit by themselves, because their disks failed after the cluster was last settled.
     may_exit: BTreeSet<String>,
-    /// The node that is being replaced, moves or joins. It need not work.
+    /// The node that is being replaced or reverted, moves or joins. It need not work.
     newcomer: Option<String>,
     /// A node that leaves the cluster. It gets no faults, and is not restarted.
     leaving: Option<String>,
@@ -106,13 +107,17 @@ impl<'a> Round<'a> {
         let mut joining = self.plan.options.joining.clone();
         let mut is_settled = true;
         while Instant::now() < end {
-            match self.random.pick(&[0, 1, 2, 3, 4, 5, 6, 7]) {
+            match self.random.pick(&[0, 1, 2, 3, 4, 5, 6, 7, 8, 9]) {
                 // Two nodes cannot replace each other, because a majority is needed.
                 0 | 1 if is_settled && self.scenario.cluster.expected().len() > 2 => {
                     self.change_a_member().await?;
                     continue;
                 }
                 2 if is_settled => self.set_automatic_failover(false).await?,
+                3 | 4 if is_settled && self.scenario.cluster.with_data().len() > 1 => {
+                    self.use_a_snapshot().await?;
+                    continue;
+                }
                 _ => {}
             }
             if self.random.pick(&[true, false])

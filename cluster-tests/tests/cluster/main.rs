@@ -8,6 +8,7 @@ mod bad_input;
 mod cascade;
 mod comeback;
 mod compose;
+mod copies;
 mod damage;
 mod disks;
 mod dump;

@@ -299,6 +299,18 @@ async fn every_link_has_delay_and_jitter() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_failover_works_at_a_round_trip_of_one_second() -> Result<()> {
+    let options = Options { arguments: vec!["--primary-timeout".to_owned(), "5s".to_owned()], ..Options::default() };
+    let Some(mut case) = Case::begin_on("distant", options, Network::start_relays).await? else { return Ok(()) };
+    case.network.set_delay(Delay { each_way: Duration::from_millis(500), jitter: Duration::ZERO });
+    case.scenario.cluster.kill9(&case.roles.primary)?;
+    case.scenario.workload.wait_timeline_after(case.timeline, WAIT_MAX).await?;
+    case.network.set_delay(Delay::default());
+    case.scenario.cluster.start_node(&case.roles.primary)?;
+    case.end().await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn every_node_sends_one_megabit_a_second() -> Result<()> {
     let Some(mut case) = Case::begin("narrow-1-mbit").await? else { return Ok(()) };
     case.goes_on(&Fault::narrow(&NODES, 1_000), FEW, LASTS).await?;

@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use tokio::time::Instant;
 use understudy_api::internal::mesh_client::MeshClient;
-use understudy_api::internal::{IdentifyRequest, IdentifyResponse};
+use understudy_api::internal::{Greeting, IdentifyRequest, IdentifyResponse};
 use understudy_net::{Dialer, Tuning};
 use understudy_raft::Control;
 use understudy_raft::bootstrap::{Decision, IdentifyAnswer, decide};
@@ -29,9 +29,17 @@ const REJECTED_PAUSE: Duration = Duration::from_secs(10);
 
 /// Returns the identity of the node at `address`; `None` if it does not answer in time.
 pub async fn identify(dialer: &Dialer, address: &str) -> Option<IdentifyResponse> {
+    identify_with(dialer, address, None).await
+}
+
+pub(crate) async fn identify_with(
+    dialer: &Dialer,
+    address: &str,
+    greeting: Option<Greeting>,
+) -> Option<IdentifyResponse> {
     let ask = async {
         let mut client = MeshClient::new(dialer.connect(address, &Tuning::PEER).await.ok()?);
-        Some(client.identify(IdentifyRequest {}).await.ok()?.into_inner())
+        Some(client.identify(IdentifyRequest { greeting }).await.ok()?.into_inner())
     };
     tokio::time::timeout(dialer.round_trip_max() * ATTEMPT_ROUND_TRIPS, ask).await.ok().flatten()
 }

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`node`] | the node, from its start to its end |
 //! | [`machine`] | what a node uses of its machine: network, files, clock |
+//! | [`admission`] | whether this process may act as its member: it is no copy, and its disk has not gone back |
 //! | `opening` | joins the cluster and opens the data |
 //! | [`agent`] | the failover agent: the task that carries out the decisions of the rules |
 //! | [`mesh`] | beats: the reports that the nodes exchange, and the confirmation of the primary |
@@ -22,6 +23,7 @@
 //! | [`survivor`] | makes a new cluster of one node after a majority was lost |
 //! | [`view`] | the state of node and cluster, as published for the services |
 
+pub mod admission;
 pub mod agent;
 pub mod bootstrap;
 pub mod confirmer;

@@ -9,7 +9,8 @@
 //! changes after a seal is on disk and before the seal is reported (INV-FENCED, INV-LINEAR). An answer can also grant a
 //! lease. The seal is checked and the lease is recorded in [`VoterState`] in one atomic step.
 //!
-//! This module only transports messages. It passes received reports to the agent as [`MeshEvent`]s.
+//! This module only transports messages. It passes received reports to the agent as [`MeshEvent`]s, if the
+//! [`Gate`] counts their sender as the member.
 
 mod dial;
 mod exchange;
@@ -25,6 +26,7 @@ use understudy_rules::lease::Grants;
 use understudy_rules::observation::{FetchOrder, NodeReport};
 use understudy_types::{Incarnation, NodeId, SystemId, TimelineId};
 
+use crate::admission::Gate;
 use crate::freshness::{Confirmed, Heard, boot_ms};
 use crate::machine::Machine;
 
@@ -130,6 +132,7 @@ pub struct Me {
 pub struct MeshHandles {
     pub me: Me,
     pub machine: Machine,
+    pub gate: Arc<Gate>,
     pub outgoing: watch::Receiver<Outgoing>,
     pub voter_state: watch::Sender<VoterState>,
     /// Removed and replaced nodes. Written by the agent.

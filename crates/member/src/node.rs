@@ -3,7 +3,7 @@
 //! ```text
 //! NodeDir::open     locks the data directory, makes room on a full disk, finishes an interrupted swap
 //! Node::start       Raft, beats, confirmation: the node answers the others, and has no role yet
-//! Node::run         the failover agent: joins the cluster, opens the data, takes the role that the cluster gives it;
+//! Node::run         `admission`, then the failover agent: joins the cluster, opens the data, takes the role that the cluster gives it;
 //!                   or, on restored data that belongs to no cluster yet, see `recovery`
 //! Node::stop        Raft last
 //! ```
@@ -31,6 +31,7 @@ use understudy_rules::state::Tags;
 use understudy_types::text::with_causes;
 use understudy_types::{Incarnation, Lsn, NodeId, NodeName, SegmentSize, SystemId, WatchExt, run_blocking};
 
+use crate::admission::{self, Gate, Sources, Verdict};
 use crate::agent::{Agent, AgentError};
 use crate::bootstrap::InitialCluster;
 use crate::confirmer::Confirmer;
@@ -138,7 +139,7 @@ pub enum Ended {
     Stopped,
     /// Its restored data was promoted: the next start creates the cluster.
     Promoted,
-    /// An operator wants it to start again.
+    /// An operator wants it to start again, or its admission needs that.
     Restarting,
 }
 
@@ -172,7 +173,9 @@ impl Node {
         let me = Me { node_id: identity.node_id, incarnation: Incarnation::new(random_u64()?) };
         tracing::info!(name = %config.name, node_id = %me.node_id, incarnation = %me.incarnation,
             data_dir = %config.data_dir.display(), "starting");
-        let control = start_raft(&config, &data_dir, &machine.dialer).await?;
+        let path = data_dir.path().to_owned();
+        let gate = Arc::new(Gate::new(me, run_blocking(move || admission::read_marks(&path)).await));
+        let control = start_raft(&config, &data_dir, &machine.dialer, Arc::clone(&gate)).await?;
         distance::follow(machine.dialer.clone(), control.state());
         let recovery_state = recovery_state(&mut config, &data_dir, &control);
         // Before the port is served: what this node has promised binds its first answer to a beat.
@@ -186,12 +189,19 @@ impl Node {
             grants: Grants::at_start(promised.lease_ms, boot_ms(&*machine.clock)),
         });
         let outgoing = watch::Sender::new(Outgoing::default());
+        let (voter, applied) = (voter_state.subscribe(), control.state());
+        gate.connect(
+            Sources { raft: control.stored(), applied, voter, outgoing: outgoing.subscribe() },
+            promised.damage_epoch,
+        );
+        tokio::spawn(admission::keep_marks(Arc::clone(&gate), config.data_dir.clone(), stop_serving.clone()));
         let (events_tx, events) = mpsc::channel(EVENTS_MAX);
         let (answers_tx, answers) = mpsc::channel(ANSWERS_MAX);
         let (fresh, confirmed) = watch::channel(None);
         let mesh = MeshHandles {
             me,
             machine: machine.clone(),
+            gate: Arc::clone(&gate),
             outgoing: outgoing.subscribe(),
             voter_state: voter_state.clone(),
             removed: watch::Sender::default(),
@@ -225,7 +235,8 @@ impl Node {
             ),
             machine,
             control,
-            upstream: Arc::new(Upstream::new(Box::new(on_send))),
+            upstream: Arc::new(Upstream::new(Box::new(on_send), Some(Arc::clone(&gate)))),
+            gate,
             seed_sender: Arc::new(SeedSender::new(Arc::clone(&checkpoints), SeedSenderSettings::default())),
             checkpoints,
             space,
@@ -271,8 +282,13 @@ impl Node {
         let mut raft_failure = self.handles.control.failure();
         let mut data_failure = self.handles.failure.subscribe();
         let recovery = self.recovery.take();
-        let (agent, events) = (&mut self.agent, &mut self.events);
+        let (node, agent, events) = (&self.handles, &mut self.agent, &mut self.events);
         let running = async {
+            match node.stop.run_until_cancelled(admission::admit(node, events)).await.transpose()? {
+                None => return Ok(Ended::Stopped),
+                Some(Verdict::StartAgain) => return Ok(Ended::Restarting),
+                Some(Verdict::Admitted) => {}
+            }
             match recovery {
                 Some(recovery) => recovery.run().await,
                 None => agent.run(events).await.map(|()| Ended::Stopped).map_err(|error| match error {
@@ -283,7 +299,14 @@ impl Node {
                 }),
             }
         };
+        let mut objection = None;
         let outcome = tokio::select! {
+            // An objection comes first, because other parts fail as a result of it.
+            biased;
+            found = node.gate.late_objection() => {
+                objection = Some(found);
+                Ok(Ended::Restarting)
+            }
             ended = running => ended,
             Some(why) = first_failure(&mut raft_failure) => Err(NodeError::Failed(why)),
             Ok(why) = data_failure.wait_for(Option::is_some) => Err(NodeError::Failed(why.clone().unwrap_or_default())),
@@ -300,6 +323,9 @@ impl Node {
                 }
             }
             Self::record_damage(&self.handles, &engine).await;
+        }
+        if let Some(objection) = objection {
+            admission::record(&self.handles, objection).await?;
         }
         outcome
     }
@@ -357,12 +383,18 @@ fn recovery_state(config: &mut NodeConfig, data_dir: &DataDir, control: &Control
     Some(RecoveryState { url, is_paused, problem: None })
 }
 
-async fn start_raft(config: &NodeConfig, data_dir: &DataDir, dialer: &Dialer) -> Result<Control, NodeError> {
+async fn start_raft(
+    config: &NodeConfig,
+    data_dir: &DataDir,
+    dialer: &Dialer,
+    gate: Arc<Gate>,
+) -> Result<Control, NodeError> {
     let control = Control::start(ControlConfig {
         node_id: data_dir.identity().node_id,
         data_dir: config.data_dir.clone(),
         address: config.address.clone(),
         dialer: dialer.clone(),
+        gate,
     })
     .await?;
     let is_new = data_dir.identity().system_id == SystemId::default();

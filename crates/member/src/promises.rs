@@ -86,6 +86,14 @@ impl PromiseFile {
         self.replace(Promises { damaged: true, damage_epoch, ..self.promises })
     }
 
+    /// After the disk has gone back: restores the seal for `fence`, and starts a damage epoch above `damage_epoch`, the
+    /// highest one that others know. A node without data has none that could be damaged.
+    pub fn mark_reverted(&mut self, damage_epoch: u64, fence: TimelineId, has_data: bool) -> Result<(), DataDirError> {
+        let (damage_epoch, sealed) =
+            (self.promises.damage_epoch.max(damage_epoch) + 1, self.promises.sealed.max(fence));
+        self.replace(Promises { damaged: has_data, damage_epoch, sealed, ..self.promises })
+    }
+
     /// Sets the maximum length of leases.
     pub fn allow_lease(&mut self, lease_ms: u64) -> Result<(), DataDirError> {
         self.replace(Promises { lease_ms, ..self.promises })

@@ -18,6 +18,7 @@ use understudy_types::{Lsn, NodeName, SystemId, TimelineId, run_blocking};
 use understudy_wal::files::RealFiles;
 use understudy_wal::{OfflineLog, ReadOnlyFiles};
 
+use crate::admission::Revert;
 use crate::damage;
 use crate::error::NodeError;
 use crate::identity::{DataDir, DataDirError, Identity, random_u64};
@@ -48,6 +49,7 @@ impl Survivor {
             Err(DataDirError::PromisesLost { .. }) => true,
             Err(error) => return Err(error.into()),
         };
+        let is_damaged = is_damaged || Revert::read(data_dir, dir.identity().node_id)?.is_some();
         let damage = damage::found(&RealFiles, data_dir)?;
         Ok(Self { dir, state, is_damaged, damage })
     }

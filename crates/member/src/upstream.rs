@@ -17,8 +17,9 @@ use understudy_engine::Mark;
 use understudy_replication::{SenderSettings, ServingTimeline, Source, StandbyInfo, UpstreamHooks};
 use understudy_rules::observation::StreamState;
 use understudy_rules::sync::{AckPosition, ConnectionId};
-use understudy_types::{Lsn, NodeId, NodeName, TimelineHistory, TimelineId, WatchExt};
+use understudy_types::{Incarnation, Lsn, NodeId, NodeName, TimelineHistory, TimelineId, WatchExt};
 
+use crate::admission::Gate;
 use crate::sync_list::SyncListHandle;
 
 struct Served {
@@ -48,21 +49,24 @@ pub struct Upstream {
     history: watch::Sender<Arc<TimelineHistory>>,
     sender_settings: watch::Sender<SenderSettings>,
     on_send: SendObserver,
+    /// Without one, every process of a member may stream.
+    gate: Option<Arc<Gate>>,
 }
 
 impl Default for Upstream {
     fn default() -> Self {
-        Self::new(Box::new(|_, _, _| Vec::new()))
+        Self::new(Box::new(|_, _, _| Vec::new()), None)
     }
 }
 
 impl Upstream {
-    pub fn new(on_send: SendObserver) -> Self {
+    pub fn new(on_send: SendObserver, gate: Option<Arc<Gate>>) -> Self {
         Self {
             state: Mutex::default(),
             history: watch::Sender::default(),
             sender_settings: watch::Sender::new(SenderSettings::default()),
             on_send,
+            gate,
         }
     }
 
@@ -154,6 +158,10 @@ impl UpstreamHooks for Upstream {
 
     fn is_member(&self, node: NodeId) -> bool {
         self.lock().members.contains_key(&node)
+    }
+
+    fn has_rival(&self, node: NodeId, incarnation: Incarnation) -> bool {
+        self.gate.as_ref().is_some_and(|gate| gate.has_rival(node, incarnation))
     }
 
     fn name_of(&self, node: NodeId) -> String {

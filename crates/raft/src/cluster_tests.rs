@@ -1,5 +1,8 @@
 //! Tests with several nodes in one process, over real gRPC.
 
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use openraft::async_runtime::watch::WatchReceiver;
@@ -11,7 +14,7 @@ use understudy_rules::command::{Command, Outcome, Rejection};
 use understudy_types::{ClusterVersion, Generation, NodeId, SystemId, TimelineId, WatchExt};
 
 use crate::database::Database;
-use crate::test_cluster::{PATIENCE, SYSTEM, TestCluster, TestNode, id, wait_until};
+use crate::test_cluster::{PATIENCE, SYSTEM, TestCluster, TestGate, TestNode, id, wait_until};
 use crate::wire::{BallotReply, BallotRequest, Metrics, Vote, decode, encode};
 use crate::{Control, ControlError, HandoverError, Leadership, ProposeError, timing};
 
@@ -37,6 +40,7 @@ fn vote_message(target: NodeId, system_id: u64) -> RaftMessage {
         target_node_id: target.get(),
         payload: encode(&ballot),
         cluster_version: 1,
+        greeting: None,
     }
 }
 
@@ -446,4 +450,51 @@ async fn a_node_that_was_down_for_long_receives_a_snapshot() {
     cluster.restart(away).await;
     let back = &cluster.nodes[&away].control;
     wait_until(&back.state(), "it is there again", |applied| applied.index >= end).await;
+}
+
+#[tokio::test]
+async fn a_node_that_forgot_a_committed_entry_elects_no_leader_without_it() {
+    // INV-NO-REVERT. The leader commits an entry with one follower, whose disk then goes back.
+    let mut cluster = TestCluster::bootstrapped(3).await;
+    let leader = cluster.leader().await;
+    let followers: Vec<NodeId> = cluster.nodes.keys().copied().filter(|node| *node != leader).collect();
+    let (reverted, behind) = (followers[0], followers[1]);
+    cluster.stop(reverted).await;
+    let snapshot = tempfile::tempdir().expect("a directory");
+    let mut copy = std::process::Command::new("cp");
+    assert!(
+        copy.arg("-a").arg(cluster.dir(reverted).join("raft")).arg(snapshot.path()).status().expect("cp").success()
+    );
+    cluster.restart(reverted).await;
+    cluster.stop(behind).await;
+    cluster.nodes[&leader].propose(begin_election(1)).await;
+    cluster.stop(reverted).await;
+    cluster.stop(leader).await;
+
+    let gate = Arc::new(TestGate { is_closed: true.into() });
+    let node = TestNode::start_behind(Arc::clone(&gate), reverted, snapshot.path(), cluster.address(reverted)).await;
+    cluster.restart(behind).await;
+    let (missing, seen_missing) = tokio::sync::watch::channel(BTreeSet::new());
+    let recall = node.run(|control| async move {
+        control.recall(BTreeSet::new(), |nodes| drop(missing.send_replace(nodes.clone()))).await
+    });
+    let leader_returns = async {
+        wait_until(&seen_missing, "only the leader is missing", |nodes| *nodes == BTreeSet::from([leader])).await;
+        // It answers, but takes no part yet, so that the other two could elect each other.
+        let closed = Arc::new(TestGate { is_closed: true.into() });
+        TestNode::start_behind(closed, leader, cluster.dir(leader), cluster.address(leader)).await
+    };
+    let (recalled, old_leader) = tokio::join!(recall, leader_returns);
+    recalled.expect("recalled");
+    gate.is_closed.store(false, Ordering::SeqCst);
+    let ballot = BallotRequest::new(Vote::new(1_000, behind.get()), cluster.nodes[&behind].control.stored().get().last);
+    let message = RaftMessage { payload: encode(&ballot), ..vote_message(reverted, SYSTEM) };
+    let refusal = client(&node).await.vote(message).await.expect_err("refused");
+    assert!(refusal.message().contains("may have forgotten"), "{refusal}");
+
+    old_leader.stop().await;
+    cluster.restart(leader).await;
+    let caught_up = node.run(|control| async move { control.catch_up().await });
+    timeout(PATIENCE, caught_up).await.expect("in time").expect("caught up");
+    assert!(node.control.state().get().state.election.is_some(), "the entry is lost");
 }

@@ -17,8 +17,9 @@ use understudy_types::{NodeId, SystemId, WatchExt};
 
 use crate::database::{Database, DatabaseError};
 use crate::error::{ControlError, HandoverError, ProposeError};
+use crate::gate::Gate;
 use crate::leadership::{self, Leadership, MetricsWatcher};
-use crate::log_store::LogStore;
+use crate::log_store::{LogStore, Stored};
 use crate::network::Network;
 use crate::service::RaftService;
 use crate::state_machine::{Applied, StateMachine};
@@ -40,6 +41,7 @@ pub struct ControlConfig {
     /// `host:port` where other nodes reach this one. Used only in messages.
     pub address: String,
     pub dialer: Dialer,
+    pub gate: Arc<dyn Gate>,
 }
 
 /// State that the handle, the service and the tasks share.
@@ -48,6 +50,8 @@ pub(crate) struct Core {
     pub(crate) address: String,
     pub(crate) raft: Raft,
     pub(crate) network: Network,
+    pub(crate) gate: Arc<dyn Gate>,
+    pub(crate) stored: watch::Receiver<Stored>,
     pub(crate) applied: watch::Receiver<Arc<Applied>>,
     /// When this node last accepted a message from a leader, or when it started.
     pub(crate) last_leader_contact: watch::Sender<Instant>,
@@ -106,11 +110,12 @@ impl Control {
         let opened = tokio::task::spawn_blocking(move || Database::open(&to_open, me)).await;
         let (database, closed) =
             opened.map_err(|error| ControlError::Open { path: path.clone(), why: error.to_string() })??;
-        let log_store = LogStore::new(database.clone());
+        let log_store = LogStore::open(database.clone()).map_err(damaged)?;
         let (state_machine, applied) = StateMachine::open(database).map_err(damaged)?;
-        let started_pristine = log_store.is_pristine().map_err(damaged)?;
+        let stored = log_store.stored();
+        let started_pristine = stored.get().is_pristine();
 
-        let network = Network::new(me, config.dialer, applied.clone());
+        let network = Network::new(me, config.dialer, Arc::clone(&config.gate), applied.clone());
         let raft_config = Arc::new(timing::raft_config());
         let raft = Raft::new(me.get(), raft_config, network.clone(), log_store, state_machine)
             .await
@@ -127,6 +132,8 @@ impl Control {
             address: config.address,
             raft,
             network,
+            gate: config.gate,
+            stored,
             applied,
             last_leader_contact: watch::Sender::new(Instant::now()),
             is_fit_to_lead: watch::Sender::new(true),
@@ -146,6 +153,10 @@ impl Control {
     /// The cluster state after the last entry that this node has applied.
     pub fn state(&self) -> watch::Receiver<Arc<Applied>> {
         self.core.applied.clone()
+    }
+
+    pub fn stored(&self) -> watch::Receiver<Stored> {
+        self.core.stored.clone()
     }
 
     pub fn leadership(&self) -> watch::Receiver<Leadership> {

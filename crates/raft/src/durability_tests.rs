@@ -30,7 +30,7 @@ fn blank(term: u64, index: u64) -> Entry {
 async fn child_writes_until_it_is_killed() {
     let Ok(directory) = std::env::var(CHILD_DIRECTORY) else { return };
     let (database, _closed) = Database::open(Path::new(&directory), NodeId::new(1)).expect("opens");
-    let mut log = LogStore::new(database);
+    let mut log = LogStore::open(database).expect("opens");
     let state = log.get_log_state().await.expect("read");
     let vote = log.read_vote().await.expect("read");
     let mut next = state.last_log_id.map_or(0, |log_id| log_id.index + 1);
@@ -117,7 +117,7 @@ async fn completed_writes_survive_kill_9() {
         assert!(completed.term > 0, "the child printed too little: {completed:?}");
 
         let (database, mut closed) = Database::open(dir.path(), NodeId::new(1)).expect("opens");
-        let mut log = LogStore::new(database);
+        let mut log = LogStore::open(database).expect("opens");
         let vote = log.read_vote().await.expect("read").expect("voted");
         assert!(vote.leader_id.term >= completed.term, "{vote} is older than {completed:?}");
         let entries = log.try_get_log_entries(..).await.expect("read");

@@ -12,6 +12,7 @@
 //! | `network`, `heartbeats`, `wire` | gRPC messages to other nodes | the replication tasks of Raft |
 //! | [`RaftService`] | gRPC messages from other nodes | the node's gRPC server |
 //! | [`Control`] | the handle: propose, watch, transfer leadership | any task |
+//! | [`Gate`], `recall` | keeps copied and reverted members out, and brings a reverted one back | any task |
 //! | [`bootstrap`] | creation of a new cluster from empty nodes | the node, at its start |
 //!
 //! INV-ONE-PRIMARY and INV-FENCED rely on majorities, so this crate keeps two rules. Votes and entries are fsynced
@@ -24,6 +25,7 @@ pub mod bootstrap;
 mod control;
 mod database;
 mod error;
+mod gate;
 mod handover;
 mod heartbeats;
 mod leadership;
@@ -32,6 +34,7 @@ mod members;
 mod network;
 mod offline;
 mod propose;
+mod recall;
 mod service;
 mod state_machine;
 pub mod timing;
@@ -39,7 +42,9 @@ mod wire;
 
 pub use control::{Control, ControlConfig};
 pub use error::{ControlError, HandoverError, ProposeError};
+pub use gate::Gate;
 pub use leadership::Leadership;
+pub use log_store::Stored;
 pub use offline::read_state;
 pub use service::RaftService;
 pub use state_machine::Applied;

@@ -12,6 +12,7 @@ use std::ops::{Bound, RangeBounds};
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{EntryPayload, OptionalSend, RaftLogReader};
 
+use tokio::sync::watch;
 use understudy_types::ClusterVersion;
 
 use crate::database::{COMMITTED_KEY, Change, Database, DatabaseError, PURGED_KEY, VOTE_KEY, entries_end, entry_key};
@@ -21,19 +22,56 @@ use crate::wire::{Entry, LogId, TypeConfig, Vote};
 #[derive(Clone)]
 pub(crate) struct LogStore {
     database: Database,
+    stored: watch::Sender<Stored>,
+}
+
+/// The vote and the end of the log that are on disk.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Stored {
+    pub(crate) vote: Option<Vote>,
+    pub(crate) last: Option<LogId>,
+}
+
+impl Stored {
+    pub fn term(&self) -> u64 {
+        self.vote.map_or(0, |vote| vote.leader_id.term)
+    }
+
+    /// Zero for an empty log.
+    pub fn last_index(&self) -> u64 {
+        self.last.map_or(0, |last| last.index)
+    }
+
+    /// Whether the node has never voted and has no entries and no snapshot.
+    pub(crate) fn is_pristine(&self) -> bool {
+        self.term() == 0 && self.last.is_none()
+    }
 }
 
 impl LogStore {
-    pub(crate) fn new(database: Database) -> Self {
-        Self { database }
+    pub(crate) fn open(database: Database) -> Result<Self, DatabaseError> {
+        let store = Self { database, stored: watch::Sender::default() };
+        store.publish()?;
+        Ok(store)
     }
 
-    /// Whether this node has never voted and has no entries and no snapshot.
-    pub(crate) fn is_pristine(&self) -> Result<bool, DatabaseError> {
-        let voted = self.database.read::<Vote>(VOTE_KEY)?.is_some_and(|vote| vote.leader_id.term > 0);
-        let purged = self.database.read::<LogId>(PURGED_KEY)?.is_some();
-        let logged = self.database.last_entry::<Entry>()?.is_some();
-        Ok(!voted && !purged && !logged)
+    pub(crate) fn stored(&self) -> watch::Receiver<Stored> {
+        self.stored.subscribe()
+    }
+
+    fn last_log_id(&self) -> Result<Option<LogId>, DatabaseError> {
+        let last_entry = self.database.last_entry::<Entry>()?;
+        Ok(last_entry.map(|entry| entry.log_id).or(self.database.read(PURGED_KEY)?))
+    }
+
+    fn publish(&self) -> Result<(), DatabaseError> {
+        self.stored.send_replace(Stored { vote: self.database.read(VOTE_KEY)?, last: self.last_log_id()? });
+        Ok(())
+    }
+
+    async fn write_synced(&self, changes: Vec<Change>) -> Result<(), DatabaseError> {
+        self.database.write(changes, true).await?;
+        self.publish()
     }
 }
 
@@ -74,10 +112,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, io::Error> {
-        let last_purged_log_id: Option<LogId> = self.database.read(PURGED_KEY)?;
-        let last_entry: Option<Entry> = self.database.last_entry()?;
-        let last_log_id = last_entry.map(|entry| entry.log_id).or(last_purged_log_id);
-        Ok(LogState { last_purged_log_id, last_log_id })
+        Ok(LogState { last_purged_log_id: self.database.read(PURGED_KEY)?, last_log_id: self.last_log_id()? })
     }
 
     async fn get_log_reader(&mut self) -> Self::LogReader {
@@ -85,7 +120,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
-        Ok(self.database.write(vec![Change::put(VOTE_KEY, vote)], true).await?)
+        Ok(self.write_synced(vec![Change::put(VOTE_KEY, vote)]).await?)
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
@@ -107,7 +142,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         if let Some(version) = entries.iter().filter_map(new_version).max() {
             changes.extend(self.database.mark_version(version)?);
         }
-        let written = self.database.write(changes, true).await;
+        let written = self.write_synced(changes).await;
         callback.io_completed(written.clone().map_err(io::Error::from));
         Ok(written?)
     }
@@ -115,12 +150,12 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn truncate_after(&mut self, last_kept: Option<LogId>) -> Result<(), io::Error> {
         let first_removed = last_kept.map_or(0, |log_id| log_id.index.saturating_add(1));
         let tail = Change::DeleteRange(entry_key(first_removed), entries_end());
-        Ok(self.database.write(vec![tail], true).await?)
+        Ok(self.write_synced(vec![tail]).await?)
     }
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), io::Error> {
         let purged = Change::put(PURGED_KEY, &log_id);
         let head = Change::DeleteRange(entry_key(0), entry_key(log_id.index.saturating_add(1)));
-        Ok(self.database.write(vec![purged, head], true).await?)
+        Ok(self.write_synced(vec![purged, head]).await?)
     }
 }

@@ -25,12 +25,13 @@ use understudy_api::internal::raft_client::RaftClient;
 use understudy_net::{DialError, Dialer, Tuning};
 use understudy_types::{NodeId, WatchExt};
 
+use crate::gate::Gate;
 use crate::heartbeats::Heartbeats;
 use crate::state_machine::Applied;
 use crate::timing;
 use crate::wire::{
-    AppendReply, AppendRequest, BallotReply, BallotRequest, Snapshot, SnapshotHead, SnapshotReply, TransferReply,
-    TransferRequest, TypeConfig, Vote, decode, encode,
+    AppendReply, AppendRequest, BallotReply, BallotRequest, LogId, Snapshot, SnapshotHead, SnapshotReply,
+    TransferReply, TransferRequest, TypeConfig, Vote, decode, encode,
 };
 
 type RpcError = RPCError<TypeConfig>;
@@ -44,6 +45,9 @@ pub(crate) struct Network {
 struct Shared {
     me: NodeId,
     dialer: Dialer,
+    gate: Arc<dyn Gate>,
+    /// This node supports no candidate with a shorter log; see [`crate::recall`].
+    required_log: Mutex<Option<LogId>>,
     applied: watch::Receiver<Arc<Applied>>,
     /// By target, with the address that it was made for.
     channels: Mutex<BTreeMap<NodeId, (String, Channel)>>,
@@ -66,6 +70,9 @@ enum CallError {
     Impostor(NodeId),
     #[error("the answer does not parse: {0}")]
     Malformed(serde_json::Error),
+    /// This node, or the process that answered, takes no part.
+    #[error("{0}")]
+    Barred(String),
 }
 
 impl CallError {
@@ -73,7 +80,7 @@ impl CallError {
     fn is_lasting(&self) -> bool {
         match self {
             Self::Status(status) => !matches!(status.code(), Code::Cancelled | Code::DeadlineExceeded | Code::Aborted),
-            Self::Address(_) | Self::TooLarge(_) | Self::Impostor(_) | Self::Malformed(_) => true,
+            Self::Address(_) | Self::TooLarge(_) | Self::Impostor(_) | Self::Malformed(_) | Self::Barred(_) => true,
         }
     }
 }
@@ -85,9 +92,27 @@ impl From<CallError> for RpcError {
 }
 
 impl Network {
-    pub(crate) fn new(me: NodeId, dialer: Dialer, applied: watch::Receiver<Arc<Applied>>) -> Self {
-        let (channels, refusals) = (Mutex::default(), Mutex::default());
-        Self { shared: Arc::new(Shared { me, dialer, applied, channels, redirects: Mutex::default(), refusals }) }
+    pub(crate) fn new(me: NodeId, dialer: Dialer, gate: Arc<dyn Gate>, applied: watch::Receiver<Arc<Applied>>) -> Self {
+        let (required_log, channels, redirects, refusals) = Default::default();
+        Self { shared: Arc::new(Shared { me, dialer, gate, required_log, applied, channels, redirects, refusals }) }
+    }
+
+    pub(crate) fn dialer(&self) -> &Dialer {
+        &self.shared.dialer
+    }
+
+    pub(crate) fn require_log(&self, last: Option<LogId>) {
+        *self.shared.required_log.lock().unwrap_or_else(PoisonError::into_inner) = last;
+    }
+
+    pub(crate) fn required_log(&self) -> Option<LogId> {
+        *self.shared.required_log.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Checks that this node may support a candidate, which may be this node itself.
+    pub(crate) fn check_candidate(&self, ballot: &BallotRequest) -> Result<(), String> {
+        let refusal = || format!("the candidate lacks entries that node {} may have forgotten", self.shared.me);
+        (ballot.last_log_id >= self.required_log()).then_some(()).ok_or_else(refusal)
     }
 
     pub(crate) fn round_trip_max(&self) -> Duration {
@@ -198,16 +223,17 @@ impl Line {
         self.network.address_of(self.target).unwrap_or_else(|| self.address.clone())
     }
 
-    fn message(&self, payload: Bytes) -> RaftMessage {
+    fn message(&self, payload: Bytes) -> Result<RaftMessage, CallError> {
         let shared = &self.network.shared;
         let applied = shared.applied.get();
-        RaftMessage {
+        Ok(RaftMessage {
             system_id: applied.state.system_id.get(),
             cluster_version: applied.state.version.get(),
             source_node_id: shared.me.get(),
             target_node_id: self.target.get(),
             payload,
-        }
+            greeting: shared.gate.greet(self.target).map_err(CallError::Barred)?,
+        })
     }
 
     async fn call<A: DeserializeOwned>(
@@ -219,7 +245,7 @@ impl Line {
         if payload.len() > timing::MESSAGE_BYTES_MAX {
             return Err(CallError::TooLarge(payload.len()));
         }
-        let mut request = Request::new(self.message(payload));
+        let mut request = Request::new(self.message(payload)?);
         request.set_timeout(timeout);
         let mut client = client_on(self.network.channel(self.target, &self.address())?);
         let answer = match method {
@@ -241,6 +267,7 @@ impl Line {
         if message.source_node_id != self.target.get() {
             return Err(CallError::Impostor(NodeId::new(message.source_node_id)));
         }
+        self.network.shared.gate.check(message.greeting.as_ref(), true).map_err(CallError::Barred)?;
         self.network.note_answer(self.target);
         decode(&message.payload).map_err(CallError::Malformed)
     }
@@ -268,12 +295,12 @@ impl Line {
     ) -> Result<SnapshotReply, CallError> {
         let Snapshot { meta, snapshot: data } = snapshot;
         let data_bytes = u64::try_from(data.len()).expect("a length fits into 64 bits");
-        let mut messages = vec![self.message(encode(&SnapshotHead { vote, meta, data_bytes }))];
+        let mut messages = vec![self.message(encode(&SnapshotHead { vote, meta, data_bytes }))?];
         let data = Bytes::from(data);
         let pieces = (0..data.len()).step_by(timing::SNAPSHOT_PIECE_BYTES);
         messages.extend(pieces.map(|at| {
             let end = data.len().min(at + timing::SNAPSHOT_PIECE_BYTES);
-            self.message(data.slice(at..end))
+            RaftMessage { payload: data.slice(at..end), ..RaftMessage::default() }
         }));
         let mut request = Request::new(futures::stream::iter(messages));
         request.set_timeout(timeout);
@@ -292,10 +319,12 @@ impl RaftNetworkV2<TypeConfig> for Peer {
     }
 
     async fn vote(&mut self, request: BallotRequest, option: RPCOption) -> Result<BallotReply, RpcError> {
+        self.line.network.check_candidate(&request).map_err(CallError::Barred)?;
         Ok(self.line.call(Method::Vote, encode(&request), option.hard_ttl()).await?)
     }
 
     async fn pre_vote(&mut self, request: BallotRequest, option: RPCOption) -> Result<BallotReply, RpcError> {
+        self.line.network.check_candidate(&request).map_err(CallError::Barred)?;
         Ok(self.line.call(Method::PreVote, encode(&request), option.hard_ttl()).await?)
     }
 

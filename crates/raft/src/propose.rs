@@ -21,6 +21,9 @@ use crate::wire::{LEADER_KEY, Written, decode, encode};
 impl Core {
     /// Runs the command, here or on the leader.
     pub(crate) async fn propose(&self, command: Command) -> Result<Outcome, ProposeError> {
+        if !self.gate.is_trusted() {
+            return Err(ProposeError::NoLeader);
+        }
         let version = self.applied.get().state.version;
         command.check_version(version)?;
         let command = match version.check(Feature::Operation) {

@@ -14,7 +14,7 @@ use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 use tonic::{Request, Response, Status, Streaming};
 use understudy_api::internal::raft_server::{Raft, RaftServer};
-use understudy_api::internal::{ProposeRequest, ProposeResponse, RaftMessage};
+use understudy_api::internal::{ProposeRequest, ProposeResponse, RaftMessage, RecallRequest, RecallResponse};
 use understudy_rules::command::Command;
 use understudy_types::{ClusterVersion, NodeId, SystemId, WatchExt};
 
@@ -68,16 +68,21 @@ impl RaftService {
         let mine = self.core.system_id();
         let none = SystemId::default();
         if theirs == none {
-            return Ok(());
+            return self.check_greeting(message);
         }
         if theirs == mine || mine == none {
-            return self.check_version(ClusterVersion::new(message.cluster_version));
+            self.check_version(ClusterVersion::new(message.cluster_version))?;
+            return self.check_greeting(message);
         }
         Err(Status::failed_precondition(format!(
             "node {} belongs to cluster {theirs}, but node {} to cluster {mine}; correct the addresses",
             NodeId::new(message.source_node_id),
             self.core.me,
         )))
+    }
+
+    fn check_greeting(&self, message: &RaftMessage) -> Result<(), Status> {
+        self.core.gate.check(message.greeting.as_ref(), false).map_err(Status::unavailable)
     }
 
     /// The messages of a cluster with a newer version may contain what this program cannot read, so the node stops.
@@ -89,15 +94,16 @@ impl RaftService {
         })
     }
 
-    fn reply<T: Serialize>(&self, to: &RaftMessage, reply: &T) -> Response<RaftMessage> {
+    fn reply<T: Serialize>(&self, to: &RaftMessage, reply: &T) -> Result<Response<RaftMessage>, Status> {
         let applied = self.core.applied.get();
-        Response::new(RaftMessage {
+        Ok(Response::new(RaftMessage {
             system_id: applied.state.system_id.get(),
             cluster_version: applied.state.version.get(),
             source_node_id: self.core.me.get(),
             target_node_id: to.source_node_id,
             payload: encode(reply),
-        })
+            greeting: self.core.gate.greet(NodeId::new(to.source_node_id)).map_err(Status::unavailable)?,
+        }))
     }
 
     /// Checks and decodes a message, calls the handler and encodes the answer.
@@ -119,7 +125,7 @@ impl RaftService {
         let answer = answer.map_err(|_| {
             Status::deadline_exceeded(format!("raft on node {} did not answer within {limit:?}", self.core.me))
         })??;
-        Ok(self.reply(&message, &answer))
+        self.reply(&message, &answer)
     }
 
     /// Converts an error of the library, which means that Raft has stopped.
@@ -148,7 +154,7 @@ impl RaftService {
         let snapshot = Snapshot { meta: head.meta, snapshot: data };
         let reply = self
             .unless_stopped(self.core.raft.install_full_snapshot(head.vote, snapshot).await.map_err(RaftError::from))?;
-        Ok(self.reply(&first, &reply))
+        self.reply(&first, &reply)
     }
 
     /// Only a refusal means that nothing was proposed.
@@ -188,12 +194,18 @@ impl Raft for RaftService {
     }
 
     async fn vote(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
-        let handler = |query: BallotRequest| async move { self.unless_stopped(self.core.raft.vote(query).await) };
+        let handler = |query: BallotRequest| async move {
+            self.core.network.check_candidate(&query).map_err(Status::unavailable)?;
+            self.unless_stopped(self.core.raft.vote(query).await)
+        };
         self.handle(request, timing::CALL_TIMEOUT, handler).await
     }
 
     async fn pre_vote(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
-        let handler = |query: BallotRequest| async move { self.unless_stopped(self.core.raft.pre_vote(query).await) };
+        let handler = |query: BallotRequest| async move {
+            self.core.network.check_candidate(&query).map_err(Status::unavailable)?;
+            self.unless_stopped(self.core.raft.pre_vote(query).await)
+        };
         self.handle(request, timing::CALL_TIMEOUT, handler).await
     }
 
@@ -215,6 +227,10 @@ impl Raft for RaftService {
         let command: Command = decode(&message.command).map_err(|error| malformed(message.source_node_id, &error))?;
         let outcome = self.core.write(command).await.map_err(|error| Self::propose_status(&error))?;
         Ok(Response::new(ProposeResponse { outcome: encode(&outcome) }))
+    }
+
+    async fn recall(&self, _request: Request<RecallRequest>) -> Result<Response<RecallResponse>, Status> {
+        Ok(Response::new(RecallResponse { account: encode(&self.core.account()) }))
     }
 
     async fn transfer_leadership(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {

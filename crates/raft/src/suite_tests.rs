@@ -33,7 +33,7 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, Guard> for Builder {
         let dir = tempfile::tempdir().expect("a directory");
         let (database, closed) = Database::open(dir.path(), NodeId::new(1)).expect("opens");
         let (state_machine, _applied) = StateMachine::open(database.clone()).expect("opens");
-        Ok((Guard { _dir: dir, closed }, LogStore::new(database), state_machine))
+        Ok((Guard { _dir: dir, closed }, LogStore::open(database).expect("opens"), state_machine))
     }
 }
 

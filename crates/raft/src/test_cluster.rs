@@ -6,6 +6,7 @@ use std::future::Future;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tempfile::TempDir;
@@ -14,12 +15,13 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
+use understudy_api::internal::Greeting;
 use understudy_net::Dialer;
 use understudy_rules::command::{Command, Outcome};
 use understudy_rules::state::{Member, Settings, Tags};
 use understudy_types::{ClusterVersion, NodeId, SegmentSize, SystemId, WatchExt};
 
-use crate::{Control, ControlConfig, Leadership};
+use crate::{Control, ControlConfig, Gate, Leadership};
 
 /// Longer than any step of a test takes, even on a busy machine.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
@@ -31,6 +33,26 @@ pub(crate) async fn wait_until<T: Clone>(rx: &watch::Receiver<T>, what: &str, is
     let mut rx = rx.clone();
     let waited = timeout(PATIENCE, rx.wait_for(is_met)).await;
     waited.unwrap_or_else(|_| panic!("timed out after {PATIENCE:?}: {what}")).expect("watched").clone()
+}
+
+/// Lets all messages pass, or none.
+#[derive(Debug, Default)]
+pub(crate) struct TestGate {
+    pub(crate) is_closed: AtomicBool,
+}
+
+impl Gate for TestGate {
+    fn greet(&self, _node: NodeId) -> Result<Option<Greeting>, String> {
+        self.check(None, false).map(|()| None)
+    }
+
+    fn check(&self, _greeting: Option<&Greeting>, _is_answer: bool) -> Result<(), String> {
+        self.is_trusted().then_some(()).ok_or_else(|| "the gate is closed".to_owned())
+    }
+
+    fn is_trusted(&self) -> bool {
+        !self.is_closed.load(Ordering::SeqCst)
+    }
 }
 
 pub(crate) struct TestNode {
@@ -57,6 +79,10 @@ async fn bind(address: SocketAddr) -> TcpIncoming {
 impl TestNode {
     /// Starts a node at this address; port zero means any free port.
     pub(crate) async fn start(id: NodeId, dir: &Path, address: SocketAddr) -> Self {
+        Self::start_behind(Arc::default(), id, dir, address).await
+    }
+
+    pub(crate) async fn start_behind(gate: Arc<TestGate>, id: NodeId, dir: &Path, address: SocketAddr) -> Self {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
         let runtime = runtime.expect("a runtime");
         let data_dir = dir.to_owned();
@@ -64,7 +90,7 @@ impl TestNode {
             let incoming = bind(address).await.with_nodelay(Some(true));
             let address = incoming.local_addr().expect("bound");
             let config =
-                ControlConfig { node_id: id, data_dir, address: address.to_string(), dialer: Dialer::default() };
+                ControlConfig { node_id: id, data_dir, address: address.to_string(), dialer: Dialer::default(), gate };
             let control = Control::start(config).await.expect("starts");
             let server = Server::builder().add_service(control.service());
             tokio::spawn(server.serve_with_incoming(incoming));

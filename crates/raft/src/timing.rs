@@ -91,6 +91,8 @@ pub(crate) fn raft_config() -> Config {
         quorum_loss_probe_interval: Some(millis(QUORUM_LOSS_PROBE_INTERVAL)),
         // A restarted leader may lack the end of the committed log, so it must be elected again.
         enable_leader_restore: Some(false),
+        // A follower whose disk went back gets the log again. `recall` makes this safe.
+        allow_log_reversion: Some(true),
         ..Config::default()
     }
 }

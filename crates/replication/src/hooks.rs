@@ -66,6 +66,11 @@ pub trait UpstreamHooks: Send + Sync + 'static {
     /// members.
     fn is_member(&self, node: NodeId) -> bool;
 
+    /// Whether a process other than this one runs as `node`. Its stream must not be replaced (INV-ONE-PROCESS).
+    fn has_rival(&self, _node: NodeId, _incarnation: Incarnation) -> bool {
+        false
+    }
+
     /// The name of `node`, for the log.
     fn name_of(&self, node: NodeId) -> String {
         node.to_string()

@@ -178,6 +178,9 @@ impl<H: UpstreamHooks> internal::replication_server::Replication for Replication
                 start.node
             )));
         }
+        if self.hooks.has_rival(start.node, start.incarnation) {
+            return Err(Status::unavailable(format!("another process runs as {}", self.hooks.name_of(start.node))));
+        }
         let served = history.latest();
 
         let (mut appended, mut safe) = (source.wal.appended(), source.safe.clone());

@@ -15,6 +15,7 @@
 //! | [`settings`] | which cluster settings exist and which values are valid | every node |
 //! | [`sync`] | the safe LSN, and how the sync-standby list changes | the primary |
 //! | [`membership`] | how a new member becomes a voter, and how a removed one leaves | the Raft leader |
+//! | [`roster`] | which process counts as a member, and whether its disk has gone back | every node |
 //! | [`confirm`] | whether a majority of voters confirms the primary | the primary |
 //! | [`lease`] | how long a voter is bound by the leases that it granted | every voter |
 //! | [`reading`] | whether a node may answer a read at a position | every node |
@@ -37,6 +38,7 @@ pub mod plan;
 pub mod reading;
 pub mod reconcile;
 pub mod retention;
+pub mod roster;
 pub mod settings;
 pub mod staleness;
 pub mod state;

@@ -137,7 +137,7 @@ mod tests {
         };
         let mut view = NodeView::starting(me);
         view.cluster = Arc::new(ClusterState { members: [(me, witness)].into(), ..ClusterState::default() });
-        let upstream = Upstream::new(Box::new(|_, _, _| Vec::new()));
+        let upstream = Upstream::default();
         assert!(Condition::of(&view, &upstream, false, true).not_open.is_some(), "it does not take part yet");
         view.waiting_for = None;
         let condition = Condition::of(&view, &upstream, false, true);

@@ -82,6 +82,11 @@ impl Invariants {
         Ok(())
     }
 
+    /// A reverted disk has an earlier seal. What the node does with it shows in the other invariants.
+    pub fn forget_seals(&mut self) {
+        self.last.clear();
+    }
+
     fn check_state(&mut self, cluster: &Arc<ClusterState>) -> Result<()> {
         let known = self.states.entry(cluster.generation).or_insert_with(|| Arc::clone(cluster));
         ensure!(known == cluster, "two cluster states have generation {}:\n{known:?}\n{cluster:?}", cluster.generation);

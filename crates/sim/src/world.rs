@@ -73,6 +73,7 @@ struct Wishes {
     kill: Vec<String>,
     freeze: Vec<String>,
     thaw: Vec<String>,
+    has_reverted: bool,
     /// The nodes that run or are frozen, as of the last step.
     running: BTreeSet<String>,
 }
@@ -123,6 +124,10 @@ impl Control for Remote {
         self.disks[name].set_fault(fault, is_active);
     }
 
+    fn note_revert(&self) {
+        self.wish(|wishes| wishes.has_reverted = true);
+    }
+
     fn set_fault(&self, fault: &Fault, is_active: bool) {
         self.network.set_fault(fault, is_active);
     }
@@ -140,6 +145,18 @@ struct Node {
     /// `None` while it does not run.
     running: Option<(Host, Served)>,
     frozen_at: Option<Duration>,
+}
+
+impl Node {
+    fn new(flags: Flags, address: IpAddr) -> Self {
+        let clock = Arc::new(NodeClock { base: Instant::now(), error_seconds: 0.into() });
+        Self { flags, address, disk: Arc::default(), clock, handles: Arc::default(), running: None, frozen_at: None }
+    }
+
+    /// Whether the entry `name` is a second server on the host of a member.
+    fn is_clone(&self, name: &str) -> bool {
+        self.flags["name"] != name
+    }
 }
 
 pub struct World {
@@ -180,9 +197,7 @@ impl World {
                 ("listen".to_owned(), format!("{address}:{CLIENT_PORT}")),
                 ("peer_listen".to_owned(), format!("{address}:{PEER_PORT}")),
             ]);
-            let disk = Arc::new(Disk::default());
-            let clock = Arc::new(NodeClock { base: Instant::now(), error_seconds: 0.into() });
-            (name, Node { flags, address, disk, clock, handles: Arc::default(), running: None, frozen_at: None })
+            (name, Node::new(flags, address))
         };
         clock::set_elapsed(Duration::ZERO);
         Ok(Self {
@@ -270,7 +285,7 @@ impl World {
     }
 
     fn check_invariants(&mut self) -> Result<()> {
-        for (name, node) in self.nodes.iter().filter(|(_, node)| node.running.is_some()) {
+        for (name, node) in self.nodes.iter().filter(|(name, node)| node.running.is_some() && !node.is_clone(name)) {
             if let Some(handles) = node.handles.get().and_then(Weak::upgrade) {
                 self.invariants
                     .check(Sample::of(&handles))
@@ -310,7 +325,7 @@ impl World {
 
     fn grant_wishes(&mut self) -> Result<()> {
         let mut wishes = self.wishes.lock().unwrap_or_else(PoisonError::into_inner);
-        let Wishes { start, kill, freeze, thaw, running } = std::mem::take(&mut *wishes);
+        let Wishes { start, kill, freeze, thaw, has_reverted, running } = std::mem::take(&mut *wishes);
         wishes.running = running;
         drop(wishes);
         for name in kill {
@@ -318,7 +333,7 @@ impl World {
             node.frozen_at = None;
             if let Some((host, _)) = node.running.take() {
                 // In tests with real processes, only the process can be killed.
-                let has_power = self.random.pick(&[true, false]);
+                let has_power = self.random.pick(&[true, false]) || node.is_clone(&name);
                 if has_power {
                     node.disk.kill();
                 } else {
@@ -339,8 +354,12 @@ impl World {
                 host.skip(self.now - since);
             }
         }
+        if has_reverted {
+            self.invariants.forget_seals();
+        }
         for (name, flags) in start {
-            self.nodes.get_mut(&name).context("a node")?.flags = flags;
+            let address = self.nodes.get(&flags["name"]).context("a node")?.address;
+            self.nodes.entry(name.clone()).or_insert_with(|| Node::new(Flags::new(), address)).flags = flags;
             self.start(&name)?;
         }
         Ok(())

@@ -12,6 +12,7 @@
 //! | 4 | [`Feature::Sites`] |
 //! | 5 | [`Feature::Repairs`] |
 //! | 6 | [`Feature::Cascading`], [`Feature::MovesInElections`] |
+//! | 7 | [`Feature::Marks`] |
 //!
 //! To add something that older programs cannot read: add a [`Feature`] (with a new version, if a program with the newest
 //! version was released), and write the new kind only after [`ClusterVersion::check`] on the version in the cluster
@@ -44,6 +45,8 @@ pub enum Feature {
     Cascading,
     /// The address of a member changes during an election.
     MovesInElections,
+    /// Members remember how far each other's disks have come, and help one whose disk has gone back.
+    Marks,
 }
 
 /// Some member may not be able to read a new format yet.
@@ -71,7 +74,7 @@ pub struct ProgramTooOld {
 impl ClusterVersion {
     pub const FIRST: Self = Self(1);
     /// The newest version that this program supports. It supports all older ones, too.
-    pub const NEWEST: Self = Self(6);
+    pub const NEWEST: Self = Self(7);
 
     /// Zero stands for a node or a message from before there were cluster versions.
     pub const fn new(number: u32) -> Self {
@@ -102,6 +105,7 @@ impl Feature {
             Self::Sites => ClusterVersion(4),
             Self::Repairs => ClusterVersion(5),
             Self::Cascading | Self::MovesInElections => ClusterVersion(6),
+            Self::Marks => ClusterVersion(7),
         }
     }
 }
@@ -131,6 +135,7 @@ impl fmt::Display for Feature {
             Self::Repairs => "this repair",
             Self::Cascading => "a cascading standby",
             Self::MovesInElections => "a new address during an election",
+            Self::Marks => "the check for reverted disks",
         })
     }
 }
@@ -158,6 +163,6 @@ mod tests {
         assert_eq!(ClusterVersion::NEWEST.check_supported(), Ok(()));
         let next = ClusterVersion::new(ClusterVersion::NEWEST.get() + 1);
         let refused = next.check_supported().expect_err("too new").to_string();
-        assert!(refused.contains("version 7") && refused.contains("up to 6"), "{refused}");
+        assert!(refused.contains("version 8") && refused.contains("up to 7"), "{refused}");
     }
 }

@@ -1,10 +1,9 @@
 //! Changes of the members, each with a fault meanwhile. They follow `docs/operations.md`.
 
-use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{MEMBERS_TIMEOUT, POLL, Round};
@@ -173,7 +172,7 @@ impl Round<'_> {
         cluster.launch_mut(name).remove_flag("--initial-cluster");
     }
 
-    async fn kill(&mut self, name: &str) -> Result<()> {
+    pub(super) async fn kill(&mut self, name: &str) -> Result<()> {
         self.scenario.cluster.kill9(name)?;
         self.last_change = self.scenario.workload.recorder.now();
         // A simulated node ends with the next step of time.
@@ -182,7 +181,7 @@ impl Round<'_> {
     }
 
     fn start_empty(&mut self, name: &str) -> Result<()> {
-        empty(self.scenario.cluster.data_dir(name))?;
+        self.scenario.cluster.empty(name)?;
         self.scenario.cluster.start_node(name)
     }
 }
@@ -222,14 +221,4 @@ async fn wait_for_seed(node: &NodeClient, name: &str) {
     while !node.status().await.is_ok_and(|status| member(&status, name).is_some_and(|member| member.seed.is_some())) {
         sleep(SEED_POLL).await;
     }
-}
-
-/// Removes what is in `dir`, which may be a mount point.
-fn empty(dir: &Path) -> Result<()> {
-    for entry in std::fs::read_dir(dir).with_context(|| format!("cannot list {}", dir.display()))? {
-        let path = entry?.path();
-        let removed = if path.is_dir() { std::fs::remove_dir_all(&path) } else { std::fs::remove_file(&path) };
-        removed.with_context(|| format!("cannot remove {}", path.display()))?;
-    }
-    Ok(())
 }

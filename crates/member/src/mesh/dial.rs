@@ -88,7 +88,7 @@ impl Dialer {
     async fn exchange_beats(&mut self, channel: Channel) -> Result<(), tonic::Status> {
         let (outbound, queued) = mpsc::channel(MESSAGES_QUEUED_MAX);
         let mut outgoing = self.handles.outgoing.clone();
-        let mut exchange = Exchange::new(self.handles.clone(), self.peer, outbound);
+        let mut exchange = Exchange::new(self.handles.clone(), self.peer, outbound, true);
         // The first beat is sent with the request, because the other node answers only after it has received a beat.
         exchange.send_beat(&outgoing.get_and_update());
         let mut client = MeshClient::new(channel);
@@ -103,7 +103,9 @@ impl Dialer {
                 }
                 message = inbound.message() => {
                     let Some(message) = message? else { return Ok(()) };
-                    if let Some(Kind::Reply(_)) = &message.kind {
+                    let is_reply = matches!(message.kind, Some(Kind::Reply(_)));
+                    exchange.receive(message).await?;
+                    if is_reply {
                         self.is_answered = true;
                         self.handles.answered.record(self.peer);
                         // The link is up only now, because a node that rejects the beats ends the stream with an error.
@@ -111,7 +113,6 @@ impl Dialer {
                             return Ok(());
                         }
                     }
-                    exchange.receive(message).await?;
                 }
             }
         }

@@ -8,9 +8,10 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tonic::Status;
 use understudy_api::internal::mesh_message::Kind;
-use understudy_api::internal::{Beat, BeatReply, MeshMessage};
+use understudy_api::internal::{Beat, BeatReply, Greeting, MeshMessage};
 use understudy_rules::confirm::confirms;
-use understudy_types::{NodeId, TimelineId, WatchExt};
+use understudy_rules::roster::Contact;
+use understudy_types::{Incarnation, NodeId, TimelineId, WatchExt};
 
 use super::{Answer, MeshEvent, MeshHandles, Outgoing, VoterState};
 use crate::convert;
@@ -32,8 +33,11 @@ pub(super) struct Exchange {
     handles: MeshHandles,
     peer: NodeId,
     outbound: mpsc::Sender<Result<MeshMessage, Status>>,
-    /// The number of the last report that was sent.
-    report_seq: u64,
+    contact: Contact,
+    /// The number of the last report that was sent; `None` before the first beat.
+    report_seq: Option<u64>,
+    /// The last report was not sent, because the other node has not had the chance to object to this process.
+    owes_report: bool,
     /// Beats that are not answered yet, oldest first.
     sent: Vec<Sent>,
 }
@@ -43,8 +47,15 @@ impl Exchange {
     /// first.
     const UNANSWERED_MAX: usize = 64;
 
-    pub(super) fn new(handles: MeshHandles, peer: NodeId, outbound: mpsc::Sender<Result<MeshMessage, Status>>) -> Self {
-        Self { handles, peer, outbound, report_seq: 0, sent: Vec::new() }
+    /// `is_dialed`: this node has opened the stream.
+    pub(super) fn new(
+        handles: MeshHandles,
+        peer: NodeId,
+        outbound: mpsc::Sender<Result<MeshMessage, Status>>,
+        is_dialed: bool,
+    ) -> Self {
+        let contact = Contact { is_at_address: is_dialed, stream: Some(handles.gate.begin_stream()) };
+        Self { handles, peer, outbound, contact, report_seq: None, owes_report: false, sent: Vec::new() }
     }
 
     /// Returns false if the connection is stuck or closed. If it is closed, receiving ends the exchange.
@@ -55,7 +66,8 @@ impl Exchange {
     pub(super) fn send_beat(&mut self, now: &Outgoing) {
         let at_ms = self.handles.boot_ms();
         let system_id = self.handles.voter_state.get().system_id;
-        let with_report = now.report_seq > self.report_seq;
+        let is_due = self.owes_report || Some(now.report_seq) > self.report_seq;
+        let with_report = is_due && self.handles.gate.may_report_to(self.peer);
         let beat = Beat {
             system_id: system_id.get(),
             node_id: self.handles.me.node_id.get(),
@@ -67,9 +79,10 @@ impl Exchange {
             lease_ms: now.lease_ms,
             report: now.report.as_deref().filter(|_| with_report).map(convert::report_to_wire),
             fetch_order: now.fetch_order.as_ref().map(convert::fetch_order_to_wire),
+            greeting: is_due.then(|| self.handles.gate.greeting(self.peer)).flatten(),
         };
         if self.send(Kind::Beat(beat)) {
-            self.report_seq = now.report_seq;
+            (self.report_seq, self.owes_report) = (Some(now.report_seq), is_due && !with_report);
             let sent = Sent { round: now.round, timeline: now.confirm_timeline, at_ms };
             remember(&mut self.sent, sent, Self::UNANSWERED_MAX);
         }
@@ -80,11 +93,25 @@ impl Exchange {
         match message.kind {
             Some(Kind::Beat(beat)) => self.receive_beat(beat).await,
             Some(Kind::Reply(reply)) => {
+                self.meet(reply.incarnation, reply.greeting.as_ref(), true)?;
+                if reply.greeting.as_ref().is_some_and(|greeting| self.handles.gate.is_refused_by(greeting)) {
+                    return Err(Status::already_exists("it hears another process of this member"));
+                }
                 self.receive_reply(&reply);
+                if self.owes_report && self.handles.gate.may_report_to(self.peer) {
+                    self.send_beat(&self.handles.outgoing.get());
+                }
                 Ok(())
             }
             None => Err(Status::invalid_argument("the message is neither a beat nor a reply")),
         }
+    }
+
+    /// Fails if another process runs as the peer (INV-ONE-PROCESS).
+    fn meet(&self, incarnation: u64, greeting: Option<&Greeting>, is_answer: bool) -> Result<(), Status> {
+        let counts =
+            self.handles.gate.meet(self.peer, Incarnation::new(incarnation), greeting, self.contact, is_answer);
+        counts.then_some(()).ok_or_else(|| Status::already_exists(format!("two processes run as node {}", self.peer)))
     }
 
     async fn receive_beat(&self, mut beat: Beat) -> Result<(), Status> {
@@ -94,7 +121,16 @@ impl Exchange {
                 "received a beat of node {node} on the stream of node {peer}"
             )));
         }
-        self.send(Kind::Reply(answer(&self.handles, &beat)));
+        let met = self.meet(beat.incarnation, beat.greeting.as_ref(), false);
+        let greeting = beat.greeting.and_then(|_| self.handles.gate.greeting(self.peer));
+        if let Err(refusal) = met {
+            if greeting.is_some() {
+                let incarnation = self.handles.me.incarnation.get();
+                self.send(Kind::Reply(BeatReply { incarnation, greeting, ..BeatReply::default() }));
+            }
+            return Err(refusal);
+        }
+        self.send(Kind::Reply(BeatReply { greeting, ..answer(&self.handles, &beat) }));
         let Some(report) = beat.report.take() else { return Ok(()) };
         let report = convert::report_from_wire(&beat, report)?;
         let fetch_order = beat.fetch_order.as_ref().map(convert::fetch_order_from_wire);
@@ -125,6 +161,14 @@ impl Exchange {
     }
 }
 
+impl Drop for Exchange {
+    fn drop(&mut self) {
+        if let Some(stream) = self.contact.stream {
+            self.handles.gate.end_stream(self.peer, stream);
+        }
+    }
+}
+
 /// Adds a beat to the unanswered ones, at most `max`. An answer counts from the first beat of its round. So if the
 /// first beat has to be dropped, the whole round is dropped; otherwise a lease would be counted from a later beat
 /// (INV-LINEAR).
@@ -146,10 +190,12 @@ fn remember(sent: &mut Vec<Sent>, beat: Sent, max: usize) {
 /// it grants nothing. If it seals afterwards, the report of the seal includes the lease.
 fn answer(handles: &MeshHandles, beat: &Beat) -> BeatReply {
     let asked = TimelineId::new(beat.confirm_timeline);
+    let is_admitted = handles.gate.is_open();
     let (mut confirmed, mut lease_ms) = (false, 0);
     let mut voter_state = VoterState::default();
     handles.voter_state.send_if_modified(|present| {
-        confirmed = confirms(present.sealed, asked) && present.voters_version == Some(beat.voters_version);
+        confirmed =
+            is_admitted && confirms(present.sealed, asked) && present.voters_version == Some(beat.voters_version);
         if confirmed {
             lease_ms = present.grants.grant(beat.lease_ms, handles.boot_ms());
         }
@@ -166,6 +212,7 @@ fn answer(handles: &MeshHandles, beat: &Beat) -> BeatReply {
         sealed_timeline: voter_state.sealed.get(),
         freshness,
         lease_ms,
+        greeting: None,
     }
 }
 

@@ -98,7 +98,7 @@ async fn exchange_with(
     inbound: &mut Streaming<MeshMessage>,
     outbound: &Outbound,
 ) -> Result<(), Status> {
-    let mut exchange = Exchange::new(handles.clone(), peer, outbound.clone());
+    let mut exchange = Exchange::new(handles.clone(), peer, outbound.clone(), false);
     let mut outgoing = handles.outgoing.clone();
     exchange.receive(MeshMessage { kind: Some(Kind::Beat(first)) }).await?;
     loop {
@@ -140,14 +140,15 @@ impl Mesh for MeshService {
         Ok(Response::new(Box::pin(ReceiverStream::new(queued))))
     }
 
-    async fn identify(&self, _request: Request<IdentifyRequest>) -> Result<Response<IdentifyResponse>, Status> {
-        Ok(Response::new((self.identify)()))
+    async fn identify(&self, request: Request<IdentifyRequest>) -> Result<Response<IdentifyResponse>, Status> {
+        let greeting = request.into_inner().greeting.and_then(|greeting| self.handles.gate.answer(&greeting));
+        Ok(Response::new(IdentifyResponse { greeting, ..(self.identify)() }))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::exchange::tests::{beat, handles, voter_state};
+    use super::super::exchange::tests::{beat, handles, open_gate, voter_state};
     use super::*;
 
     async fn serving(handles: MeshHandles) -> String {
@@ -180,6 +181,7 @@ mod tests {
         let (one, mut received_by_one) = handles(voter_state(2));
         let (mut two, mut received_by_two) = handles(voter_state(2));
         two.me.node_id = NodeId::new(2);
+        two.gate = open_gate(two.me);
         let outgoing = |round| super::super::Outgoing {
             round,
             confirm_timeline: understudy_types::TimelineId::new(2),

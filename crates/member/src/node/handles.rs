@@ -16,6 +16,7 @@ use understudy_types::text::with_causes;
 use understudy_types::{ClusterVersion, SegmentSize, SystemId, WatchExt};
 
 use super::{NodeConfig, NodeObserver};
+use crate::admission::Gate;
 use crate::confirmer::Confirmer;
 use crate::machine::Machine;
 use crate::mesh::{Me, MeshHandles, Outgoing, VoterState};
@@ -33,6 +34,7 @@ pub struct NodeHandles {
     pub is_new: bool,
     pub machine: Machine,
     pub control: Control,
+    pub gate: Arc<Gate>,
     pub confirmer: Confirmer,
     pub upstream: Arc<Upstream>,
     pub seed_sender: Arc<SeedSender>,
@@ -103,6 +105,7 @@ impl NodeHandles {
             newest_version: ClusterVersion::NEWEST.get(),
             // In this order, because the lock is released after the order is set.
             stopping: self.checking_stop.try_read().is_err() || self.stop_order.get().is_some(),
+            greeting: None,
         }
     }
 }

@@ -4,6 +4,7 @@ use understudy_types::{Incarnation, SystemId, WatchExt};
 
 use super::super::Me;
 use super::*;
+use crate::admission::Gate;
 
 /// The receiving ends of the handles.
 pub struct Received {
@@ -11,11 +12,19 @@ pub struct Received {
     pub answers: mpsc::Receiver<Answer>,
 }
 
+pub fn open_gate(me: Me) -> std::sync::Arc<Gate> {
+    let gate = Gate::new(me, [].into());
+    gate.open().expect("no objection");
+    gate.into()
+}
+
 pub fn handles(voter_state: VoterState) -> (MeshHandles, Received) {
     let (events_tx, events) = mpsc::channel(16);
     let (answers_tx, answers) = mpsc::channel(16);
+    let me = Me { node_id: NodeId::new(1), incarnation: Incarnation::new(9) };
     let handles = MeshHandles {
-        me: Me { node_id: NodeId::new(1), incarnation: Incarnation::new(9) },
+        me,
+        gate: open_gate(me),
         machine: crate::machine::Machine::default(),
         outgoing: watch::channel(Outgoing::default()).1,
         voter_state: watch::Sender::new(voter_state),

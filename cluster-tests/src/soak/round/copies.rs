@@ -1,0 +1,59 @@
+//! Accidents with snapshots of a node's disk, each with another fault meanwhile (INV-ONE-PROCESS, INV-NO-REVERT).
+
+use std::time::Duration;
+
+use anyhow::Result;
+
+use super::Round;
+
+/// After this time, every other member has on its disk how far the node has come since the snapshot.
+const SNAPSHOT_AGE_MIN: Duration = Duration::from_millis(1_500);
+/// The possible times from the start of the reverted node or the clone to the fault.
+const DELAYS_MS: [u64; 5] = [0, 0, 100, 400, 2_500];
+
+impl Round<'_> {
+    /// Reverts a node to a snapshot, or runs a clone of it. The cluster must be settled, so that another node has every
+    /// acknowledged commit.
+    pub(super) async fn use_a_snapshot(&mut self) -> Result<()> {
+        let names = self.scenario.cluster.expected();
+        let name = self.random.pick(&names.iter().collect::<Vec<_>>());
+        self.newcomer = Some(name.clone());
+        self.kill(name).await?;
+        self.scenario.cluster.take_snapshot(name)?;
+        self.scenario.cluster.start_node(name)?;
+        self.settle().await?;
+        if self.random.pick(&[true, false, false]) {
+            self.one_fault().await?;
+            self.settle().await?;
+        }
+        self.keep_checking(SNAPSHOT_AGE_MIN).await?;
+        self.settle().await?;
+
+        let delay = Duration::from_millis(self.random.pick(&DELAYS_MS));
+        if self.random.pick(&[true, false]) {
+            println!("{}  {name} goes back to its snapshot", self.time_of_day());
+            self.report.count("revert");
+            self.newcomer = Some(name.clone());
+            self.kill(name).await?;
+            self.scenario.cluster.revert(name)?;
+            self.scenario.cluster.start_node(name)?;
+            self.keep_checking(delay).await?;
+            self.one_fault().await?;
+            return self.settle().await;
+        }
+        println!("{}  a clone of {name} starts", self.time_of_day());
+        self.report.count("clone");
+        let clone = self.scenario.cluster.start_clone(name)?;
+        self.keep_checking(delay).await?;
+        self.one_fault().await?;
+        self.settle().await?;
+        self.scenario.cluster.kill_clone(clone)?;
+        println!("{}  the clone of {name} is stopped", self.time_of_day());
+        Ok(())
+    }
+
+    async fn one_fault(&mut self) -> Result<()> {
+        self.begin_fault().await?;
+        self.heal_first()
+    }
+}

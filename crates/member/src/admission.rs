@@ -1,0 +1,185 @@
+//! Decides whether this process may act as its member (INV-ONE-PROCESS, INV-NO-REVERT).
+//!
+//! [`understudy_rules::roster`] has the rules, and [`Gate`] applies them to every message. This module is what the process
+//! does about the result, before the agent runs:
+//!
+//! ```text
+//! ask all members -> no objection ------------------------------------------------> the agent runs
+//!      |-> another process runs as this member -> wait until this one is reached -> start again
+//!      |-> the disk has gone back -> catch up with Raft -> mark the data as damaged -> start again
+//! ```
+//!
+//! An objection that arrives later closes the gate at once, and the process starts again. So the agent never sees a node
+//! in one of these states. Afterwards a reverted node is an ordinary damaged one: it counts again when it has left the
+//! sync list and has caught up.
+
+mod files;
+mod gate;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep};
+use understudy_rules::roster::PREDECESSOR_MS_MAX;
+use understudy_types::{NodeId, WatchExt, run_blocking};
+
+pub(crate) use self::files::{Revert, keep_marks, read_marks};
+pub use self::gate::Gate;
+pub(crate) use self::gate::{Objection, Sources, Standing};
+use crate::bootstrap::identify_with;
+use crate::damage;
+use crate::error::NodeError;
+use crate::mesh::MeshEvent;
+use crate::node::NodeHandles;
+use crate::promises::PromiseFile;
+
+/// The pause between two rounds of questions while the others may still hear the previous process.
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+/// How often a copy asks again, which also tells the others that it still runs.
+const COPY_INTERVAL: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Verdict {
+    Admitted,
+    StartAgain,
+}
+
+/// Returns when this process is admitted, or has done what it can and must start again. Until then no agent reads `events`.
+pub(crate) async fn admit(node: &NodeHandles, events: &mut mpsc::Receiver<MeshEvent>) -> Result<Verdict, NodeError> {
+    let (data_dir, me) = (node.config.data_dir.clone(), node.me.node_id);
+    let objection = match run_blocking(move || Revert::read(&data_dir, me)).await? {
+        Some(revert) => Objection::WentBack(revert),
+        None => match ask_until_sure(node).await {
+            None => return Ok(Verdict::Admitted),
+            Some(objection) => objection,
+        },
+    };
+    let resolving = async {
+        match objection {
+            Objection::Rival { by } => wait_as_copy(node, by).await,
+            Objection::WentBack(revert) => come_back(node, revert).await?,
+        }
+        Ok(Verdict::StartAgain)
+    };
+    tokio::pin!(resolving);
+    loop {
+        tokio::select! {
+            verdict = &mut resolving => return verdict,
+            Some(_) = events.recv() => {}
+        }
+    }
+}
+
+/// Records an objection that arrived after the admission, for the next process.
+pub(crate) async fn record(node: &NodeHandles, objection: Objection) -> Result<(), NodeError> {
+    match objection {
+        Objection::Rival { by } => {
+            let by = name_of(node, by);
+            tracing::error!(%by, "another process runs as this member, so this server starts again to find out which counts");
+            Ok(())
+        }
+        Objection::WentBack(revert) => {
+            tracing::error!(found = %revert.found, "the data directory has gone back, so this server starts again");
+            save(node, revert).await
+        }
+    }
+}
+
+/// Opens the gate, or returns the reason against it.
+async fn ask_until_sure(node: &NodeHandles) -> Option<Objection> {
+    let began = Instant::now();
+    loop {
+        let is_last = began.elapsed() >= Duration::from_millis(PREDECESSOR_MS_MAX);
+        ask_all(node).await;
+        match node.gate.open() {
+            Err(Objection::Rival { .. }) if !is_last => sleep(RETRY_INTERVAL).await,
+            outcome => return outcome.err(),
+        }
+    }
+}
+
+/// Greets the members, and whatever runs at this member's own address. A member that does not answer now can object later.
+async fn ask_all(node: &NodeHandles) {
+    node.gate.forget_rival();
+    let applied = node.control.state().get();
+    let ask = async |member: NodeId, address: &str| {
+        let answer = identify_with(&node.machine.dialer, address, node.gate.greeting(member)).await;
+        if let Some(greeting) = answer.and_then(|answer| answer.greeting) {
+            node.gate.take_answer(&greeting);
+        }
+    };
+    join_all(applied.state.members.iter().map(|(id, member)| ask(*id, &member.address))).await;
+}
+
+/// Waits until the other process has ended and the members reach this one instead. A copy at another address therefore
+/// never takes the place of an original that is only being restarted.
+async fn wait_as_copy(node: &NodeHandles, by: NodeId) {
+    let name = &node.config.name;
+    let why = format!(
+        "another process runs as member {name}, so this one takes no part; if this machine is a clone, stop its server, and \
+         give it a new name and an empty data directory"
+    );
+    tracing::error!(%why, reported_by = %name_of(node, by), "refused as a second process");
+    node.set_waiting_for(Some(why));
+    node.gate.set_standing(Standing::Copy);
+    loop {
+        ask_all(node).await;
+        if node.gate.has_replaced_rival() {
+            tracing::info!("the other process has ended and the members reach this one, so this server starts again");
+            return;
+        }
+        sleep(COPY_INTERVAL).await;
+    }
+}
+
+async fn come_back(node: &NodeHandles, revert: Revert) -> Result<(), NodeError> {
+    node.gate.set_standing(Standing::Reverted);
+    save(node, revert.clone()).await?;
+    tracing::error!(found = %revert.found,
+        "the data directory has gone back, probably to a snapshot; this node counts for nothing until it has caught up");
+    let report = |next: &str| {
+        let why = format!("its data directory has gone back to an earlier state ({}); {next}", revert.found);
+        if node.view.with(|view| view.waiting_for.as_ref() != Some(&why)) {
+            tracing::info!(next, "waiting to count again");
+            node.set_waiting_for(Some(why));
+        }
+    };
+    let on_waiting = |missing: &BTreeSet<NodeId>| {
+        let names: Vec<String> = missing.iter().map(|member| name_of(node, *member)).collect();
+        let names = if names.is_empty() { "its members".to_owned() } else { names.join(", ") };
+        report(&format!(
+            "it waits for {names}, to learn what it has forgotten; if a majority is lost permanently, run: understudy recover"
+        ));
+    };
+    let addresses = node.config.initial_cluster.values().chain(&node.config.join).cloned().collect();
+    node.control.recall(addresses, on_waiting).await?;
+    report("it waits for the log of the Raft leader");
+    node.gate.set_standing(Standing::CatchingUp);
+    node.control.catch_up().await?;
+
+    let applied = node.control.state().get();
+    let recorded = applied.state.damage_epochs.get(&node.me.node_id).copied().unwrap_or_default();
+    let (files, config) = (Arc::clone(&node.machine.files), node.config.clone());
+    run_blocking(move || {
+        let mut promises = PromiseFile::open(files, &config.data_dir, true)?;
+        let before = promises.get();
+        promises.mark_reverted(revert.damage_epoch.max(recorded), applied.state.fence(), !config.witness)?;
+        damage::keep(&config.data_dir, before, promises.get())?;
+        Revert::forget(&config.data_dir)
+    })
+    .await?;
+    tracing::info!("this node has caught up with raft, so this server starts again");
+    Ok(())
+}
+
+async fn save(node: &NodeHandles, revert: Revert) -> Result<(), NodeError> {
+    let (files, data_dir) = (Arc::clone(&node.machine.files), node.config.data_dir.clone());
+    Ok(run_blocking(move || revert.write(&*files, &data_dir)).await?)
+}
+
+fn name_of(node: &NodeHandles, member: NodeId) -> String {
+    node.control.state().with(|applied| applied.state.name_of(member))
+}

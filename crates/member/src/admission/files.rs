@@ -1,0 +1,102 @@
+//! The files `reverted` and `marks` in the data directory.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+use std::{fs, io};
+
+use serde::{Deserialize, Serialize};
+use tokio_util::sync::CancellationToken;
+use understudy_rules::roster::Marks;
+use understudy_types::{NodeId, run_blocking};
+use understudy_wal::files::{Files, RealFiles, read_file, replace_file};
+
+use super::Gate;
+use crate::identity::DataDirError;
+
+const REVERTED: &str = "reverted";
+const MARKS: &str = "marks";
+const MARKS_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The finding that a data directory has gone back. It stays on disk until the node has caught up with Raft, because the
+/// member that noticed it may be gone after a restart.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Revert {
+    /// `understudy recover` gives the directory a new id, to which the finding does not apply.
+    pub node: NodeId,
+    /// The highest one that the member is known to have had.
+    pub damage_epoch: u64,
+    /// What is missing. Only displayed.
+    pub found: String,
+}
+
+impl Revert {
+    /// Blocks on IO.
+    pub(crate) fn read(data_dir: &Path, node: NodeId) -> Result<Option<Self>, DataDirError> {
+        let path = data_dir.join(REVERTED);
+        let Some(bytes) = read_file(&RealFiles, &path).map_err(failed("read", &path))? else { return Ok(None) };
+        // A damaged file still says that there was a finding.
+        let unreadable = |_| Self { node, damage_epoch: 0, found: "the details are unreadable".to_owned() };
+        Ok(Some(serde_json::from_slice(&bytes).unwrap_or_else(unreadable)).filter(|revert| revert.node == node))
+    }
+
+    /// Blocks on IO.
+    pub(super) fn write(&self, files: &dyn Files, data_dir: &Path) -> Result<(), DataDirError> {
+        let (path, text) = (data_dir.join(REVERTED), serde_json::to_vec_pretty(self).expect("plain data"));
+        replace_file(files, &path, &text).map_err(failed("write", &path))
+    }
+
+    /// Blocks on IO.
+    pub(super) fn forget(data_dir: &Path) -> Result<(), DataDirError> {
+        let path = data_dir.join(REVERTED);
+        fs::remove_file(&path).and_then(|()| RealFiles.sync_dir(data_dir)).map_err(failed("remove", &path))
+    }
+}
+
+fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> DataDirError {
+    let path = path.to_owned();
+    move |source| DataDirError::Io { action, path, source }
+}
+
+/// The marks of the other members, as an earlier process knew them. Without a readable file, none are known. Blocks on IO.
+pub(crate) fn read_marks(data_dir: &Path) -> BTreeMap<NodeId, Marks> {
+    let bytes = fs::read(data_dir.join(MARKS)).unwrap_or_default();
+    serde_json::from_slice(&bytes).unwrap_or_default()
+}
+
+/// Writes the marks of the other members whenever they have changed, so that a revert is also noticed after all nodes have
+/// restarted. The file is not synced: older marks are still true.
+pub(crate) async fn keep_marks(gate: Arc<Gate>, data_dir: PathBuf, stop: CancellationToken) {
+    let mut written = gate.marks_of_members();
+    while stop.run_until_cancelled(tokio::time::sleep(MARKS_INTERVAL)).await.is_some() {
+        let marks = gate.marks_of_members();
+        if marks == written {
+            continue;
+        }
+        let (path, text) = (data_dir.join(MARKS), serde_json::to_vec(&marks).expect("plain data"));
+        let new = path.with_extension("tmp");
+        match run_blocking(move || fs::write(&new, text).and_then(|()| fs::rename(&new, &path))).await {
+            Ok(()) => written = marks,
+            Err(error) => tracing::debug!(%error, "cannot write the marks of the other members"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_finding_binds_its_node_until_it_is_forgotten() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let read = |node| Revert::read(dir.path(), NodeId::new(node)).expect("readable");
+        let revert = Revert { node: NodeId::new(1), damage_epoch: 4, found: "something".to_owned() };
+        revert.write(&RealFiles, dir.path()).expect("written");
+        assert_eq!((read(1), read(2)), (Some(revert), None));
+        fs::write(dir.path().join(REVERTED), "{").expect("written");
+        assert!(read(1).is_some());
+        Revert::forget(dir.path()).expect("removed");
+        assert_eq!(read(1), None);
+    }
+}

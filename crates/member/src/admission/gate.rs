@@ -1,0 +1,350 @@
+//! Checks the messages between members: whether their sender counts, and what they say about this process.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+
+use tokio::sync::watch;
+use tokio::time::Instant;
+use understudy_api::internal::{self, Greeting};
+use understudy_raft::{Applied, Stored};
+use understudy_rules::roster::{Contact, Marks, PREDECESSOR_MS_MAX, Roster};
+use understudy_types::{Feature, Incarnation, Lsn, NodeId, TimelineId, WatchExt};
+
+use super::Revert;
+use crate::mesh::{Me, Outgoing, VoterState};
+
+/// What this process may do.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) enum Standing {
+    /// Nothing: it asks the other members first.
+    #[default]
+    Starting,
+    /// Everything, as long as no member objects.
+    Admitted,
+    /// Nothing: another process runs as this member.
+    Copy,
+    /// Nothing: its disk has gone back.
+    Reverted,
+    /// Only Raft, under the rules for a reverted node.
+    CatchingUp,
+}
+
+/// Why this process must not act as its member.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Objection {
+    /// The member `by` hears another process.
+    Rival {
+        by: NodeId,
+    },
+    WentBack(Revert),
+}
+
+/// Where the gate learns the members and how far this node's disk has come.
+#[derive(Debug)]
+pub(crate) struct Sources {
+    pub raft: watch::Receiver<Stored>,
+    pub applied: watch::Receiver<Arc<Applied>>,
+    pub voter: watch::Receiver<VoterState>,
+    pub outgoing: watch::Receiver<Outgoing>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    standing: Standing,
+    roster: Roster,
+    /// The most that this process has had on its disk.
+    had: Marks,
+    /// Until the data is open, the end of the WAL is unknown.
+    has_opened: bool,
+    /// The most that other members remember of this one.
+    remembered: Marks,
+    /// The members that have had the chance to object.
+    met: BTreeSet<NodeId>,
+    /// The members that hear another process, with the times of their first and their last objection.
+    rival_heard_by: BTreeMap<NodeId, (u64, u64)>,
+    /// Another member has connected to this process since the last call of [`Gate::has_replaced_rival`].
+    was_reached: bool,
+    streams: u64,
+}
+
+#[derive(Debug)]
+pub struct Gate {
+    me: Me,
+    began: Instant,
+    /// Set when Raft has started, which needs the gate first.
+    sources: OnceLock<Sources>,
+    state: Mutex<State>,
+    /// The first objection after the admission.
+    late_objection: watch::Sender<Option<Objection>>,
+}
+
+impl Gate {
+    /// `known` are the marks of the other members that an earlier process has heard.
+    pub(crate) fn new(me: Me, known: BTreeMap<NodeId, Marks>) -> Self {
+        let mut state = State::default();
+        known.into_iter().for_each(|(node, marks)| state.roster.remember(node, marks));
+        let (sources, late_objection) = Default::default();
+        Self { me, began: Instant::now(), sources, state: Mutex::new(state), late_objection }
+    }
+
+    /// Must be called before the port for other nodes is served. `damage_epoch` is the one on disk.
+    pub(crate) fn connect(&self, sources: Sources, damage_epoch: u64) {
+        self.lock().had.damage_epoch = damage_epoch;
+        self.sources.set(sources).expect("a gate is connected once");
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn now_ms(&self) -> u64 {
+        u64::try_from(self.began.elapsed().as_millis()).unwrap_or(u64::MAX)
+    }
+
+    /// Admits this process, unless a member has objected.
+    pub(crate) fn open(&self) -> Result<(), Objection> {
+        let mut state = self.lock();
+        self.objection(&mut state).map_or(Ok(()), Err)?;
+        state.standing = Standing::Admitted;
+        Ok(())
+    }
+
+    pub(crate) fn set_standing(&self, standing: Standing) {
+        self.lock().standing = standing;
+    }
+
+    pub(crate) fn is_open(&self) -> bool {
+        self.lock().standing == Standing::Admitted
+    }
+
+    /// Waits until a member objects to the admitted process. The gate is closed by then.
+    pub(crate) async fn late_objection(&self) -> Objection {
+        let mut objections = self.late_objection.subscribe();
+        let objection = objections.wait_for(Option::is_some).await.ok().and_then(|found| found.clone());
+        objection.expect("the gate has the sender")
+    }
+
+    /// Compares the opened WAL with what the others remember. Returns whether the node may use it.
+    pub(crate) fn check_wal(&self, damage_epoch: u64, end: Lsn) -> bool {
+        let mut state = self.lock();
+        state.had = state.had.max(Marks { damage_epoch, lsn: end, ..Marks::default() });
+        state.has_opened = true;
+        self.close_on_objection(&mut state);
+        state.standing == Standing::Admitted
+    }
+
+    pub(crate) fn forget_rival(&self) {
+        self.lock().rival_heard_by.clear();
+    }
+
+    /// Whether no member hears a rival any more, and one has connected to this process since the last call.
+    pub(crate) fn has_replaced_rival(&self) -> bool {
+        let mut state = self.lock();
+        std::mem::take(&mut state.was_reached) && state.rival_heard_by.is_empty()
+    }
+
+    /// Whether a refused second process of `node` runs.
+    pub fn has_copy(&self, node: NodeId) -> bool {
+        self.lock().roster.has_copy(node, self.now_ms())
+    }
+
+    /// Whether a process other than this one runs as `node`.
+    pub(crate) fn has_rival(&self, node: NodeId, incarnation: Incarnation) -> bool {
+        self.lock().roster.running(node, self.now_ms()).is_some_and(|running| running != incarnation)
+    }
+
+    /// Whether `node` may get reports of this process. It first gets the chance to object.
+    pub(crate) fn may_report_to(&self, node: NodeId) -> bool {
+        let state = self.lock();
+        state.standing == Standing::Admitted && state.met.contains(&node)
+    }
+
+    /// Also forgets the nodes that are no members.
+    pub(crate) fn marks_of_members(&self) -> BTreeMap<NodeId, Marks> {
+        let Some(applied) = self.sources.get().map(|sources| sources.applied.get()) else { return BTreeMap::new() };
+        let mut state = self.lock();
+        state.roster.retain(|node| applied.state.members.contains_key(&node));
+        state.met.retain(|node| applied.state.members.contains_key(node));
+        state.roster.marks().filter(|(_, marks)| *marks != Marks::default()).collect()
+    }
+
+    /// The number for a new beat stream.
+    pub(crate) fn begin_stream(&self) -> u64 {
+        let mut state = self.lock();
+        state.streams += 1;
+        state.streams
+    }
+
+    pub(crate) fn end_stream(&self, node: NodeId, stream: u64) {
+        self.lock().roster.close(node, stream);
+    }
+
+    /// What this process tells `node`, which may be its own member.
+    pub(crate) fn greeting(&self, node: NodeId) -> Option<Greeting> {
+        let version = self.sources.get()?.applied.with(|applied| applied.state.version);
+        let mut state = self.lock();
+        let marks = self.own_marks(&mut state);
+        let running = match node == self.me.node_id {
+            true => (state.standing != Standing::Copy).then_some(self.me.incarnation),
+            false => state.roster.running(node, self.now_ms()),
+        };
+        Some(Greeting {
+            node_id: self.me.node_id.get(),
+            incarnation: self.me.incarnation.get(),
+            target_node_id: node.get(),
+            marks: (state.standing == Standing::Admitted).then(|| marks_to_wire(marks)),
+            // A reverted node needs the help of all voters, and older programs cannot give it.
+            target_marks: version.check(Feature::Marks).ok().map(|()| marks_to_wire(state.roster.marks_of(node))),
+            target_incarnation: running.unwrap_or_default().get(),
+            is_copy: state.standing == Standing::Copy,
+        })
+    }
+
+    /// Takes a message of a process of `node`, and returns whether that process counts as the member. The first message of a
+    /// stream has a greeting, unless it comes from an older program.
+    pub(crate) fn meet(
+        &self,
+        node: NodeId,
+        incarnation: Incarnation,
+        greeting: Option<&Greeting>,
+        contact: Contact,
+        is_answer: bool,
+    ) -> bool {
+        let (mut state, now_ms) = (self.lock(), self.now_ms());
+        let counts = node != self.me.node_id && state.roster.admit(node, incarnation, contact, now_ms);
+        if counts {
+            state.met.insert(node);
+            state.was_reached |= !contact.is_at_address && greeting.is_none_or(|greeting| !greeting.is_copy);
+        }
+        let Some(greeting) = greeting.filter(|greeting| greeting.target_node_id == self.me.node_id.get()) else {
+            return counts;
+        };
+        if greeting.is_copy && incarnation != self.me.incarnation {
+            state.roster.note_copy(node, now_ms);
+        }
+        if !counts && node != self.me.node_id {
+            return false;
+        }
+        if let Some(marks) = &greeting.marks {
+            state.roster.remember(node, marks_from_wire(marks));
+        }
+        if let Some(marks) = greeting.target_marks.as_ref().filter(|_| counts) {
+            state.remembered = state.remembered.max(marks_from_wire(marks));
+        }
+        // Only in an answer has the sender taken this process into account.
+        if is_answer && self.is_refused_by(greeting) {
+            state.rival_heard_by.entry(node).or_insert((now_ms, now_ms)).1 = now_ms;
+        } else if is_answer {
+            state.rival_heard_by.remove(&node);
+        }
+        self.close_on_objection(&mut state);
+        counts
+    }
+
+    /// Whether the sender of this answer counts another process as this member.
+    pub(crate) fn is_refused_by(&self, answer: &Greeting) -> bool {
+        ![0, self.me.incarnation.get()].contains(&answer.target_incarnation)
+    }
+
+    /// Takes the greeting of a single call or its answer, and returns whether its sender counts.
+    fn meet_in_call(&self, greeting: &Greeting, is_answer: bool) -> bool {
+        let (node, incarnation) = (NodeId::new(greeting.node_id), Incarnation::new(greeting.incarnation));
+        // A node of another cluster may run at a member's address.
+        greeting.target_node_id == self.me.node_id.get()
+            && self.meet(
+                node,
+                incarnation,
+                Some(greeting),
+                Contact { is_at_address: is_answer, stream: None },
+                is_answer,
+            )
+    }
+
+    pub(crate) fn answer(&self, greeting: &Greeting) -> Option<Greeting> {
+        self.meet_in_call(greeting, false);
+        self.greeting(NodeId::new(greeting.node_id))
+    }
+
+    pub(crate) fn take_answer(&self, greeting: &Greeting) {
+        self.meet_in_call(greeting, true);
+    }
+
+    /// The marks to tell the others. Also updates [`State::had`], so that it is never below anything that was told.
+    fn own_marks(&self, state: &mut State) -> Marks {
+        let Some(Sources { raft, applied, voter, outgoing }) = self.sources.get() else { return Marks::default() };
+        let (raft, report) = (raft.get(), outgoing.with(|outgoing| outgoing.report.clone()));
+        let damage_epoch = report.as_ref().map_or(0, |report| report.health.damage_epoch).max(state.had.damage_epoch);
+        // Damaged data may be replaced by data that ends earlier.
+        let whole = report.filter(|report| !report.health.damaged && report.health.damage_epoch == damage_epoch);
+        let marks = Marks {
+            damage_epoch,
+            raft_term: raft.term(),
+            raft_index: applied.with(|applied| applied.index).min(raft.last_index()),
+            sealed: voter.with(|voter| voter.sealed),
+            lsn: whole.map_or(Lsn::INVALID, |report| report.wal.apply_lsn),
+        };
+        state.had = state.had.max(Marks { raft_index: raft.last_index(), ..marks });
+        marks
+    }
+
+    fn objection(&self, state: &mut State) -> Option<Objection> {
+        self.own_marks(state);
+        let had = Marks { lsn: if state.has_opened { state.had.lsn } else { Lsn::MAX }, ..state.had };
+        // A member that was paused still reads the last beats of the predecessor. That must not end an admitted process.
+        let patience_ms = if state.standing == Standing::Admitted { PREDECESSOR_MS_MAX } else { 0 };
+        let lasting = state.rival_heard_by.iter().find(|(_, (first_ms, last_ms))| last_ms - first_ms >= patience_ms);
+        let rival = lasting.map(|(by, _)| Objection::Rival { by: *by });
+        let revert = |found| Revert { node: self.me.node_id, damage_epoch: state.remembered.damage_epoch, found };
+        rival.or_else(|| had.lost_since(state.remembered).map(revert).map(Objection::WentBack))
+    }
+
+    fn close_on_objection(&self, state: &mut State) {
+        if state.standing == Standing::Admitted
+            && let Some(objection) = self.objection(state)
+        {
+            state.standing = Standing::Starting;
+            self.late_objection.send_replace(Some(objection));
+        }
+    }
+
+    fn check_raft_allowed(&self) -> Result<(), String> {
+        let why = match self.lock().standing {
+            Standing::Admitted | Standing::CatchingUp => return Ok(()),
+            Standing::Starting => "is starting",
+            Standing::Copy => "is a second process of its member",
+            Standing::Reverted => "has gone back to an earlier state",
+        };
+        Err(format!("node {} {why}", self.me.node_id))
+    }
+}
+
+impl understudy_raft::Gate for Gate {
+    fn greet(&self, node: NodeId) -> Result<Option<Greeting>, String> {
+        self.check_raft_allowed().map(|()| self.greeting(node))
+    }
+
+    fn check(&self, greeting: Option<&Greeting>, is_answer: bool) -> Result<(), String> {
+        if let Some(greeting) = greeting
+            && !self.meet_in_call(greeting, is_answer)
+        {
+            return Err(format!("another process runs as node {}", NodeId::new(greeting.node_id)));
+        }
+        self.check_raft_allowed()
+    }
+
+    fn is_trusted(&self) -> bool {
+        self.is_open()
+    }
+}
+
+fn marks_to_wire(Marks { damage_epoch, raft_term, raft_index, sealed, lsn }: Marks) -> internal::Marks {
+    internal::Marks { damage_epoch, raft_term, raft_index, sealed_timeline: sealed.get(), lsn: lsn.get() }
+}
+
+fn marks_from_wire(marks: &internal::Marks) -> Marks {
+    let internal::Marks { damage_epoch, raft_term, raft_index, sealed_timeline, lsn } = *marks;
+    Marks { damage_epoch, raft_term, raft_index, sealed: TimelineId::new(sealed_timeline), lsn: Lsn::new(lsn) }
+}
+
+#[cfg(test)]
+mod tests;

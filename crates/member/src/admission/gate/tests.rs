@@ -1,0 +1,129 @@
+use understudy_raft::Gate as _;
+use understudy_rules::observation::NodeReport;
+use understudy_types::ClusterVersion;
+
+use super::*;
+
+const A: NodeId = NodeId::new(1);
+const B: NodeId = NodeId::new(2);
+
+/// A process that has sealed a timeline, and whose agent has reported `applied_lsn`, if any.
+fn process(node_id: NodeId, incarnation: u64, sealed: u32, applied_lsn: Option<u64>) -> Gate {
+    let gate = Gate::new(Me { node_id, incarnation: Incarnation::new(incarnation) }, BTreeMap::new());
+    let mut applied = Applied::default();
+    applied.state.version = ClusterVersion::NEWEST;
+    let report = applied_lsn.map(|lsn| {
+        let mut report = NodeReport::default();
+        report.wal.apply_lsn = Lsn::new(lsn);
+        Arc::new(report)
+    });
+    let sources = Sources {
+        raft: watch::channel(Stored::default()).1,
+        applied: watch::channel(Arc::new(applied)).1,
+        voter: watch::channel(VoterState { sealed: TimelineId::new(sealed), ..VoterState::default() }).1,
+        outgoing: watch::channel(Outgoing { report, ..Outgoing::default() }).1,
+    };
+    gate.connect(sources, 0);
+    gate
+}
+
+/// `asking` greets the member `target`, for which `asked` answers.
+fn ask(asking: &Gate, target: NodeId, asked: &Gate) {
+    asking.take_answer(&asked.answer(&asking.greeting(target).expect("connected")).expect("connected"));
+}
+
+/// Node A, which hears the beats of a process of B that has sealed timeline 2 and applied WAL up to 500.
+fn observer() -> (Gate, u64) {
+    let (a, b) = (process(A, 10, 2, None), process(B, 20, 2, Some(500)));
+    a.open().and(b.open()).expect("admitted");
+    let stream = a.begin_stream();
+    let contact = Contact { is_at_address: true, stream: Some(stream) };
+    assert!(a.meet(B, b.me.incarnation, b.greeting(A).as_ref(), contact, true));
+    (a, stream)
+}
+
+fn observer_of_ended_process() -> Gate {
+    let (a, stream) = observer();
+    a.end_stream(B, stream);
+    a
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_copy_is_refused_and_learns_it() {
+    // INV-ONE-PROCESS.
+    let ((a, _), copy) = (observer(), process(B, 21, 2, None));
+    ask(&copy, A, &a);
+    assert_eq!(copy.open(), Err(Objection::Rival { by: A }));
+    assert!(copy.greet(A).is_err(), "it sends no Raft messages");
+    assert!(a.check(copy.greeting(A).as_ref(), false).is_err() && a.has_rival(B, copy.me.incarnation));
+    assert!(!a.has_copy(B), "the first process may have just ended");
+    copy.set_standing(Standing::Copy);
+    ask(&copy, A, &a);
+    assert!(a.has_copy(B));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_copy_finds_the_original_at_its_own_address() {
+    let (original, copy) = (process(B, 20, 2, None), process(B, 21, 2, None));
+    ask(&original, B, &original);
+    ask(&copy, B, &original);
+    assert_eq!((original.open(), copy.open()), (Ok(()), Err(Objection::Rival { by: B })));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_copy_takes_over_only_if_the_members_reach_it() {
+    let (a, copy) = (observer_of_ended_process(), process(B, 21, 2, None));
+    copy.set_standing(Standing::Copy);
+    ask(&copy, A, &a);
+    assert!(!copy.has_replaced_rival());
+    ask(&a, B, &copy);
+    assert!(copy.has_replaced_rival());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_restart_with_everything_is_admitted() {
+    let restarted = process(B, 21, 2, None);
+    ask(&restarted, A, &observer_of_ended_process());
+    assert_eq!(restarted.open(), Ok(()));
+    assert!(restarted.check_wal(0, Lsn::new(500)) && restarted.may_report_to(A));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_forgotten_seal_or_wal_is_noticed() {
+    // INV-NO-REVERT.
+    let (a, unsealed, short) = (observer_of_ended_process(), process(B, 21, 1, None), process(B, 22, 2, None));
+    ask(&unsealed, A, &a);
+    assert!(
+        matches!(unsealed.open(), Err(Objection::WentBack(revert)) if revert.found.contains("sealed timeline is 1"))
+    );
+    ask(&short, A, &a);
+    short.open().expect("its WAL is not open yet");
+    assert!(!short.check_wal(0, Lsn::new(499)));
+    assert!(matches!(short.late_objection().await, Objection::WentBack(_)));
+
+    let damaged = process(B, 23, 2, None);
+    ask(&damaged, A, &a);
+    damaged.open().expect("its WAL is not open yet");
+    assert!(damaged.check_wal(1, Lsn::INVALID), "it has declared the loss itself");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_that_was_unreachable_at_the_start_objects_before_it_counts_on_the_node() {
+    let (a, reverted) = (observer_of_ended_process(), process(B, 21, 1, None));
+    reverted.open().expect("no member has answered");
+    assert!(!reverted.may_report_to(A));
+    assert!(reverted.check(a.greeting(B).as_ref(), false).is_err(), "it gives no vote");
+    assert!(!reverted.is_open() && !reverted.may_report_to(A));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_admitted_process_gives_way_only_to_a_rival_that_stays() {
+    let ((a, stream), second) = (observer(), process(B, 21, 2, Some(500)));
+    second.open().expect("no member has answered");
+    ask(&second, A, &a);
+    assert!(second.is_open());
+    tokio::time::advance(std::time::Duration::from_millis(PREDECESSOR_MS_MAX)).await;
+    assert!(a.meet(B, Incarnation::new(20), None, Contact { is_at_address: true, stream: Some(stream) }, true));
+    ask(&second, A, &a);
+    assert_eq!(second.late_objection().await, Objection::Rival { by: A });
+}

@@ -1,0 +1,255 @@
+//! What a node knows about the processes of the other members (INV-ONE-PROCESS, INV-NO-REVERT).
+//!
+//! A member's promises are on its disk. They are worthless if the disk goes back to a snapshot, or if a copy of it runs
+//! beside the original. The member cannot notice this by itself, so the other members do:
+//!
+//! - Each member tells the others its [`Marks`], and they tell it back the highest ones that they have heard. A process
+//!   that has less than that has gone back. It compares them itself, so the order of messages does not matter.
+//! - Each node counts one process as a member. It refuses a second one as long as it hears the first, unless only the
+//!   second one answers at the member's address.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use understudy_types::{Incarnation, Lsn, NodeId, TimelineId};
+
+/// A process that has sent nothing for this long may be replaced by another one, in milliseconds.
+pub const SILENCE_MS_MAX: u64 = 1_000;
+/// A process that is still heard this long after another one has appeared is not its predecessor, in milliseconds.
+pub const PREDECESSOR_MS_MAX: u64 = SILENCE_MS_MAX * 3 / 2;
+/// A copy says every second that it still runs. It counts as stopped after this time, in milliseconds.
+const COPY_SILENCE_MS_MAX: u64 = 5_000;
+
+/// How far the disk of a member has come. Within one damage epoch, no number ever decreases, not even in a crash.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Marks {
+    /// With a new epoch, the member has declared that it may have lost something, so the other numbers begin anew.
+    pub damage_epoch: u64,
+    pub raft_term: u64,
+    /// The Raft log has the committed entries up to here.
+    pub raft_index: u64,
+    pub sealed: TimelineId,
+    /// The WAL has the applied records up to here. Later ones may be cut off by a failover.
+    pub lsn: Lsn,
+}
+
+impl Marks {
+    /// The higher marks of both.
+    #[must_use]
+    pub fn max(self, other: Self) -> Self {
+        if self.damage_epoch != other.damage_epoch {
+            return if self.damage_epoch > other.damage_epoch { self } else { other };
+        }
+        Self {
+            damage_epoch: self.damage_epoch,
+            raft_term: self.raft_term.max(other.raft_term),
+            raft_index: self.raft_index.max(other.raft_index),
+            sealed: self.sealed.max(other.sealed),
+            lsn: self.lsn.max(other.lsn),
+        }
+    }
+
+    /// What a disk with these marks has lost since it had `earlier`; `None` if it has lost nothing.
+    pub fn lost_since(self, earlier: Self) -> Option<String> {
+        let lost = |what: &str, now: &dyn ToString, then: &dyn ToString| {
+            Some(format!("its {what} is {}, but was {} before", now.to_string(), then.to_string()))
+        };
+        match () {
+            () if self.max(earlier) == self => None,
+            () if self.damage_epoch < earlier.damage_epoch => {
+                lost("damage epoch", &self.damage_epoch, &earlier.damage_epoch)
+            }
+            () if self.sealed < earlier.sealed => lost("sealed timeline", &self.sealed, &earlier.sealed),
+            () if self.lsn < earlier.lsn => lost("WAL position", &self.lsn, &earlier.lsn),
+            () if self.raft_term < earlier.raft_term => lost("Raft term", &self.raft_term, &earlier.raft_term),
+            () => lost("last Raft entry", &self.raft_index, &earlier.raft_index),
+        }
+    }
+}
+
+/// How a message of another process has arrived.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Contact {
+    /// This node opened the connection, so the process is the one at the member's address.
+    pub is_at_address: bool,
+    /// The number of the beat stream; `None` for a single call.
+    pub stream: Option<u64>,
+}
+
+/// The process that counts as a member.
+#[derive(Debug)]
+struct Process {
+    incarnation: Incarnation,
+    heard_at_ms: u64,
+    /// Its open beat streams, each with [`Contact::is_at_address`].
+    streams: BTreeMap<u64, bool>,
+}
+
+impl Process {
+    fn runs(&self, now_ms: u64) -> bool {
+        !self.streams.is_empty() && now_ms.saturating_sub(self.heard_at_ms) <= SILENCE_MS_MAX
+    }
+}
+
+#[derive(Debug, Default)]
+struct Entry {
+    process: Option<Process>,
+    marks: Marks,
+    copy_heard_at_ms: Option<u64>,
+}
+
+#[derive(Debug, Default)]
+pub struct Roster {
+    members: BTreeMap<NodeId, Entry>,
+}
+
+impl Roster {
+    /// A message of a process has arrived. Returns whether this process counts as the member.
+    pub fn admit(&mut self, node: NodeId, incarnation: Incarnation, contact: Contact, now_ms: u64) -> bool {
+        let known = &mut self.members.entry(node).or_default().process;
+        if let Some(other) = known.as_ref().filter(|known| known.incarnation != incarnation) {
+            let has_better_claim = contact.is_at_address && !other.streams.values().any(|is_at_address| *is_at_address);
+            if other.runs(now_ms) && !has_better_claim {
+                return false;
+            }
+            *known = None;
+        }
+        let process = known.get_or_insert_with(|| Process { incarnation, heard_at_ms: 0, streams: BTreeMap::new() });
+        process.heard_at_ms = now_ms;
+        process.streams.extend(contact.stream.map(|stream| (stream, contact.is_at_address)));
+        true
+    }
+
+    pub fn close(&mut self, node: NodeId, stream: u64) {
+        if let Some(process) = self.members.get_mut(&node).and_then(|entry| entry.process.as_mut()) {
+            process.streams.remove(&stream);
+        }
+    }
+
+    /// The process that runs as `node`; `None` if none is heard.
+    pub fn running(&self, node: NodeId, now_ms: u64) -> Option<Incarnation> {
+        let process = self.members.get(&node)?.process.as_ref()?;
+        process.runs(now_ms).then_some(process.incarnation)
+    }
+
+    pub fn remember(&mut self, node: NodeId, marks: Marks) {
+        let entry = self.members.entry(node).or_default();
+        entry.marks = entry.marks.max(marks);
+    }
+
+    /// The highest marks of each member.
+    pub fn marks(&self) -> impl Iterator<Item = (NodeId, Marks)> {
+        self.members.iter().map(|(node, entry)| (*node, entry.marks))
+    }
+
+    pub fn marks_of(&self, node: NodeId) -> Marks {
+        self.members.get(&node).map(|entry| entry.marks).unwrap_or_default()
+    }
+
+    /// A process has said that it is a refused copy of `node`.
+    pub fn note_copy(&mut self, node: NodeId, now_ms: u64) {
+        self.members.entry(node).or_default().copy_heard_at_ms = Some(now_ms);
+    }
+
+    pub fn has_copy(&self, node: NodeId, now_ms: u64) -> bool {
+        let heard_at_ms = self.members.get(&node).and_then(|entry| entry.copy_heard_at_ms);
+        heard_at_ms.is_some_and(|at_ms| now_ms.saturating_sub(at_ms) <= COPY_SILENCE_MS_MAX)
+    }
+
+    pub fn retain(&mut self, is_member: impl Fn(NodeId) -> bool) {
+        self.members.retain(|node, _| is_member(*node));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const B: NodeId = NodeId::new(2);
+    const FIRST: Incarnation = Incarnation::new(1);
+    const SECOND: Incarnation = Incarnation::new(2);
+    const CALL: Contact = Contact { is_at_address: false, stream: None };
+
+    fn inbound(stream: u64) -> Contact {
+        Contact { is_at_address: false, stream: Some(stream) }
+    }
+
+    fn dialed(stream: u64) -> Contact {
+        Contact { is_at_address: true, stream: Some(stream) }
+    }
+
+    fn with_first(contacts: &[Contact]) -> Roster {
+        let mut roster = Roster::default();
+        assert!(contacts.iter().all(|contact| roster.admit(B, FIRST, *contact, 0)));
+        roster
+    }
+
+    #[test]
+    fn a_second_process_is_refused_while_the_first_is_heard() {
+        // INV-ONE-PROCESS.
+        let mut roster = with_first(&[inbound(1), dialed(2)]);
+        for contact in [CALL, inbound(3), dialed(4)] {
+            assert!(!roster.admit(B, SECOND, contact, SILENCE_MS_MAX), "{contact:?}");
+        }
+        assert_eq!(roster.running(B, SILENCE_MS_MAX), Some(FIRST));
+        assert!(roster.admit(B, SECOND, inbound(3), SILENCE_MS_MAX + 1), "the machine of the first one lost power");
+        assert!(!roster.admit(B, FIRST, inbound(1), SILENCE_MS_MAX + 2), "now the first one is the second");
+    }
+
+    #[test]
+    fn a_restarted_process_counts_as_soon_as_the_streams_of_the_old_one_have_ended() {
+        let mut roster = with_first(&[inbound(1), dialed(2)]);
+        roster.close(B, 1);
+        assert!(!roster.admit(B, SECOND, CALL, 1));
+        roster.close(B, 2);
+        assert!(roster.admit(B, SECOND, CALL, 2));
+    }
+
+    #[test]
+    fn the_process_at_the_address_replaces_a_copy_that_came_first() {
+        let mut roster = with_first(&[inbound(1)]);
+        assert!(!roster.admit(B, SECOND, inbound(2), 1));
+        assert!(roster.admit(B, SECOND, dialed(3), 2));
+        assert!(!roster.admit(B, FIRST, inbound(1), 3));
+        roster.close(B, 1);
+        assert_eq!(roster.running(B, 4), Some(SECOND));
+    }
+
+    #[test]
+    fn a_copy_is_reported_until_it_has_stopped() {
+        let mut roster = Roster::default();
+        roster.note_copy(B, 10);
+        assert!(roster.has_copy(B, 10 + COPY_SILENCE_MS_MAX) && !roster.has_copy(B, 11 + COPY_SILENCE_MS_MAX));
+    }
+
+    fn marks() -> impl Strategy<Value = Marks> {
+        (0..3_u64, 0..3_u64, 0..3_u64, 0..3_u32, 0..3_u64).prop_map(
+            |(damage_epoch, raft_term, raft_index, sealed, lsn)| Marks {
+                damage_epoch,
+                raft_term,
+                raft_index,
+                sealed: TimelineId::new(sealed),
+                lsn: Lsn::new(lsn),
+            },
+        )
+    }
+
+    proptest! {
+        #[test]
+        fn a_disk_has_gone_back_if_any_mark_is_lower_in_the_same_epoch(now in marks(), then in marks()) {
+            // INV-NO-REVERT.
+            let is_any_lower = now.raft_term < then.raft_term
+                || now.raft_index < then.raft_index
+                || now.sealed < then.sealed
+                || now.lsn < then.lsn;
+            let expected =
+                now.damage_epoch < then.damage_epoch || (now.damage_epoch == then.damage_epoch && is_any_lower);
+            prop_assert_eq!(now.lost_since(then).is_some(), expected);
+            prop_assert_eq!(now.max(then), then.max(now));
+            prop_assert_eq!(now.max(then).lost_since(then), None);
+        }
+    }
+}
