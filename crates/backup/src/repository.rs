@@ -35,7 +35,7 @@ use understudy_rules::state::HistoryEntry;
 use understudy_types::{SegmentSize, SystemId, TimelineId, run_blocking};
 
 pub use self::error::RepositoryError;
-pub use self::manifest::BackupManifest;
+pub use self::manifest::{BackupManifest, Listing};
 pub use self::objects::StoredObject;
 use self::store::Store;
 
@@ -218,6 +218,12 @@ impl Repository {
             Err(RepositoryError::Missing { .. }) => Err(RepositoryError::NoArchive { url: self.url().to_owned() }),
             Err(error) => Err(error),
         }
+    }
+
+    /// The timelines that have a directory for segments, in ascending order. Needs no timeline history.
+    pub async fn timelines(&self) -> Result<Vec<TimelineId>, RepositoryError> {
+        let (dirs, _) = self.store.names_in(&self.path("wal")).await?;
+        Ok(dirs.iter().filter_map(|name| u32::from_str_radix(name, 16).ok()).map(TimelineId::new).collect())
     }
 
     async fn latest_timeline(&self) -> Result<TimelineId, RepositoryError> {

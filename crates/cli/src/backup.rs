@@ -8,6 +8,7 @@ use understudy_api::convert::duration_message;
 use understudy_api::v1;
 use understudy_api::v1::{create_backup_response, verify_backups_response};
 use understudy_client::{Client, ClientError};
+use understudy_server::grpc::backup_list;
 use understudy_types::Position;
 
 pub use self::fetch::url_of;
@@ -25,11 +26,11 @@ pub async fn run(
         BackupCommand::Create(args) => create(&connect().await?, output, args).await,
         BackupCommand::List { repository } => {
             let list = match repository.open().await? {
-                Some(repository) => local::list(&repository).await?,
+                Some(repository) => backup_list(&repository).await?,
                 None => connect().await?.list_backups().await?,
             };
             match output {
-                Output::Table => print(&list_text(&list))?,
+                Output::Table => print(&(list_text(&list) + &unreadable_text(&list.unreadable)))?,
                 Output::Json => print_json(&list)?,
             }
             Ok(Exit::Done)
@@ -59,7 +60,7 @@ pub async fn run(
                 Output::Table => print(&expired_text(&expired))?,
                 Output::Json => print_json(&expired)?,
             }
-            Ok(Exit::Done)
+            Ok(if expired.unreadable.is_empty() { Exit::Done } else { Exit::Failed })
         }
     }
 }
@@ -87,7 +88,6 @@ async fn create_in_repository(
     progress: &BackupProgress,
 ) -> anyhow::Result<v1::BackupInfo> {
     use create_backup_response::Event;
-    // The list fails if one backup is damaged, which must not prevent a new one.
     let previous = client.list_backups().await.ok().and_then(|mut list| list.backups.pop()).map(|backup| backup.node);
     let rate_limit = args.rate_limit.unwrap_or_default();
     let request = v1::CreateBackupRequest { label: args.label.clone(), rate_limit, start_time: None };
@@ -154,6 +154,14 @@ fn list_text(list: &v1::ListBackupsResponse) -> String {
     grid.render()
 }
 
+/// What to do about a manifest that cannot be read.
+pub const UNREADABLE_ADVICE: &str =
+    "repair the file or delete it; until then, an expiry frees no space, because any file and any WAL may be needed";
+
+fn unreadable_text(unreadable: &[String]) -> String {
+    unreadable.iter().map(|why| format!("{why}\n  -> {UNREADABLE_ADVICE}\n")).collect()
+}
+
 fn summary_text(summary: &v1::VerifySummary) -> String {
     let v1::VerifySummary { backups, files, segments, problems } = summary;
     let read = format!("read {backups} backups with {files} files, and {segments} WAL segments");
@@ -180,5 +188,5 @@ fn expired_text(expired: &v1::ExpireBackupsResponse) -> String {
         let size = bytes_text(expired.pending_bytes);
         text += &format!("{size} are kept for another day, because a restore or a backup may be using them\n");
     }
-    text
+    text + &unreadable_text(&expired.unreadable)
 }

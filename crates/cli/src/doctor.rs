@@ -59,6 +59,8 @@ pub async fn run(client: &Client, output: Output) -> anyhow::Result<Exit> {
     if status.archive.is_some() {
         let backups = client.list_backups().await.map_err(|error| error.to_string());
         findings.extend(of_backups(backups.as_ref().map(|list| list.backups.as_slice()), now_ms));
+        let unreadable = backups.into_iter().flat_map(|list| list.unreadable);
+        findings.extend(unreadable.map(|why| failure(why, crate::backup::UNREADABLE_ADVICE)));
     }
     findings.sort_by_key(|finding| !finding.failing);
     match output {

@@ -126,7 +126,7 @@ impl Scheduler {
             return Ok(());
         }
         // A damaged backup does not prevent a new one.
-        let backups: Vec<_> = repository.manifests().await.map_err(text)?.into_iter().flatten().collect();
+        let backups = repository.backups().await.map_err(text)?.readable;
         // What was written after a gap can only be restored from a backup that was made after it.
         let is_behind_gap = gap.is_some_and(|gap| backups.iter().all(|backup| backup.at.lsn < gap.until));
         if !is_due && !is_behind_gap {
@@ -152,7 +152,7 @@ impl Scheduler {
         let expired =
             expire(&repository, &archives(&view), ExpiryRule { keep, older_than: None }).await.map_err(text)?;
         tracing::info!(removed = ?expired.backups, bytes = expired.bytes, segments = expired.segments, "removed old backups");
-        Ok(())
+        expired.unreadable.first().map_or(Ok(()), |why| Err(format!("no files and no WAL were removed, because {why}")))
     }
 
     /// `started` becomes the id. It comes from this node, whose clock also decides when the next backup is due.
@@ -272,7 +272,7 @@ mod tests {
         /// The number of backups after old ones were removed.
         async fn left(&self) -> usize {
             self.scheduler.remove_old().await.unwrap();
-            self.repository.backups().await.unwrap().len()
+            self.repository.backups().await.unwrap().readable.len()
         }
     }
 

@@ -43,7 +43,7 @@ use crate::config::ServerConfig;
 use crate::telemetry::Telemetry;
 
 pub use archive::archive_status;
-pub use backup::{archives, backup_info, backup_progress, expired_backups, expiry_rule};
+pub use backup::{archives, backup_info, backup_list, backup_progress, expired_backups, expiry_rule};
 use budget::{Budget, Budgeted, Limits};
 pub use health::Health;
 pub use status::{NOT_WRITABLE, UNREACHABLE_MS, member_statuses, not_writable, recovery_status};

@@ -127,7 +127,7 @@ async fn publish(repository: &Repository, prepared: &Prepared) -> Result<BackupM
     loop {
         match repository.put_manifest(&manifest).await {
             Ok(Put::Created | Put::Identical) => return Ok(manifest),
-            Err(RepositoryError::Different { .. }) => {
+            Err(RepositoryError::Different { .. } | RepositoryError::Damaged { .. }) => {
                 id_us += 1_000_000;
                 manifest.id = backup_id(id_us);
             }

@@ -3,6 +3,9 @@
 //! [`crate::repository::holds`] explains why this is safe while backups and restores are in progress. Of the archived WAL,
 //! everything from the oldest backup on is kept, on all timelines. The newest segment always stays, because the archive
 //! continues after it.
+//!
+//! Nobody knows what a manifest or a hold needs that cannot be read. While there is one, old backups are still removed from
+//! the list, but all files and all WAL stay.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -13,8 +16,8 @@ use understudy_engine::{Clock, SystemClock};
 
 use super::error::BackupError;
 use super::segments::{ArchivedSegment, archived_segments};
-use crate::repository::holds::Announcement;
-use crate::repository::{BackupManifest, Repository, RepositoryError, StoredObject};
+use crate::repository::holds::{Announcement, Holds};
+use crate::repository::{BackupManifest, Listing, Repository, RepositoryError, StoredObject};
 use crate::seed::manifest::Digest;
 
 /// The maximum number of files that are removed at the same time.
@@ -57,6 +60,8 @@ pub struct Expired {
     pub segments: u64,
     /// The stored size of the files that only a hold keeps. They can be removed within a day.
     pub pending_bytes: u64,
+    /// What is wrong with each manifest or hold that cannot be read. Because of them, files and WAL were kept.
+    pub unreadable: Vec<String>,
 }
 
 /// Removes the backups that `rule` selects, and everything that neither a backup nor a hold needs. `archives` are the
@@ -66,7 +71,7 @@ pub async fn expire(
     archives: &[Repository],
     rule: ExpiryRule,
 ) -> Result<Expired, BackupError> {
-    let backups = repository.backups().await?;
+    let backups = repository.backups().await?.readable;
     let mut expired = Expired::default();
     for backup in rule.expired(&backups, SystemClock.now_us()) {
         repository.hold(backup).await?;
@@ -113,12 +118,16 @@ async fn sweep(
     expired: &mut Expired,
 ) -> Result<bool, BackupError> {
     // In this order: a backup that another expiry removes in between has a hold by then.
-    let backups = repository.backups().await?;
-    let (old_holds, holds): (Vec<_>, Vec<_>) =
-        repository.holds().await?.into_iter().partition(|hold| announcement.is_expired(hold));
+    let Listing { readable: backups, unreadable } = repository.backups().await?;
+    let Holds { active, expired: old_holds } = repository.holds(announcement).await?;
+    expired.unreadable = unreadable.iter().chain(&active.unreadable).map(ToString::to_string).collect();
+    if !expired.unreadable.is_empty() {
+        return Ok(true);
+    }
+    let holds = active.readable;
     let digests = |backup: &BackupManifest| backup.contents().map(|file| file.digest).collect::<Vec<_>>();
     let named: BTreeSet<Digest> = backups.iter().flat_map(digests).collect();
-    let held: BTreeSet<Digest> = holds.iter().flat_map(|hold| digests(&hold.manifest)).collect();
+    let held: BTreeSet<Digest> = holds.iter().flat_map(digests).collect();
     let unnamed = std::mem::take(&mut candidates.objects).into_iter().filter(|object| !named.contains(&object.digest));
     let (kept, mut garbage): (Vec<_>, Vec<_>) = unnamed.partition(|object| held.contains(&object.digest));
     expired.pending_bytes = kept.iter().map(|object| object.size).sum();
@@ -129,7 +138,7 @@ async fn sweep(
         return Ok(false);
     }
     // Of the archived WAL, what comes before the oldest backup. Without any backup, everything is kept.
-    let needed = backups.iter().chain(holds.iter().map(|hold| &hold.manifest));
+    let needed = backups.iter().chain(&holds);
     let first = needed.map(|backup| backup.segment_size.segment_of(backup.at.lsn)).min();
     candidates.segments.retain(|(_, segment)| first.is_some_and(|first| segment.number < first));
     while let Some((archive, ArchivedSegment { timeline, name, .. })) = candidates.segments.last() {

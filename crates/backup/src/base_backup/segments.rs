@@ -17,14 +17,8 @@ pub(super) async fn archived_segments(
     repository: &Repository,
     size: SegmentSize,
 ) -> Result<Vec<ArchivedSegment>, RepositoryError> {
-    let latest = match repository.history(None).await {
-        Ok(history) => history.last().map_or(TimelineId::NONE, |entry| entry.switch.timeline),
-        // Nothing is archived yet.
-        Err(RepositoryError::Missing { .. }) => TimelineId::NONE,
-        Err(error) => return Err(error),
-    };
     let mut found = Vec::new();
-    for timeline in (1..=latest.get()).map(TimelineId::new) {
+    for timeline in repository.timelines().await? {
         for name in repository.segments(timeline, None).await? {
             if let Some((_, number)) = parse_segment_file_name(&name, size) {
                 found.push(ArchivedSegment { timeline, number, name });

@@ -166,7 +166,7 @@ async fn a_second_backup_stores_only_what_changed() {
     let manifest = store_backup(&fixture.repository, prepared, &Throttle::new(0), &progress).await.unwrap();
     let Progress { bytes_total, bytes_done, bytes_reused, .. } = progress.get();
     assert_eq!((bytes_total, bytes_done, bytes_reused), (7, 7, 4));
-    assert_eq!(fixture.repository.backups().await.unwrap()[1], manifest);
+    assert_eq!(fixture.repository.backups().await.unwrap().readable[1], manifest);
 }
 
 #[tokio::test]
@@ -223,12 +223,46 @@ async fn nothing_is_removed_while_a_manifest_or_a_hold_cannot_be_read() {
         let aside = fixture.dir.path().join("aside");
         std::fs::rename(&unreadable, &aside).unwrap();
         std::os::unix::fs::symlink("nowhere", &unreadable).unwrap();
-        let expired = expire(&fixture.repository, &[], ExpiryRule::default()).await.unwrap_err().to_string();
+        let expired = expire(&fixture.repository, &[], ExpiryRule::default()).await.unwrap().unreadable.concat();
         assert!(expired.contains("cannot read") && expired.contains(".json"), "{expired}");
         assert_eq!(fixture.objects().await, BTreeSet::from([digest("first"), digest("second")]));
         std::fs::rename(&aside, &unreadable).unwrap();
     }
-    assert_eq!(fixture.repository.backups().await.unwrap(), [first, second]);
+    assert_eq!(fixture.repository.backups().await.unwrap().readable, [first, second]);
+}
+
+#[tokio::test]
+async fn a_damaged_manifest_keeps_all_files_and_wal_until_it_is_deleted() {
+    let fixture = Fixture::new();
+    fixture.archive(1..8).await;
+    let (first, second) = (fixture.back_up(2, &["first"]).await, fixture.back_up(3, &["second"]).await);
+    let damaged = fixture.path(&format!("backups/{}.json", first.id));
+    std::fs::write(&damaged, "").unwrap();
+    fixture.back_up(5, &["third"]).await;
+    let archives = [fixture.repository.clone()];
+    let expired = expire(&fixture.repository, &archives, KEEP_ONE).await.unwrap();
+    assert_eq!(expired.backups, [second.id]);
+    fixture.age_holds();
+    let expired = expire(&fixture.repository, &archives, KEEP_ONE).await.unwrap();
+    assert!(matches!(&expired.unreadable[..], [why] if why.ends_with(".json is damaged: it is empty")), "{expired:?}");
+    assert_eq!((fixture.objects().await.len(), fixture.segments().await), (3, 7));
+
+    // Neither a damaged hold that is over nor a damaged timeline history prevents the removal.
+    std::fs::remove_file(damaged).unwrap();
+    std::fs::write(fixture.path("holds/empty.json"), "").unwrap();
+    std::fs::write(fixture.path("wal/00000001.history"), "").unwrap();
+    fixture.age_holds();
+    let expired = expire(&fixture.repository, &archives, KEEP_ONE).await.unwrap();
+    assert_eq!((expired.files, expired.segments, expired.unreadable.len()), (2, 4, 0));
+    assert!(!fixture.path("holds/empty.json").exists());
+}
+
+#[tokio::test]
+async fn a_backup_does_not_take_the_id_of_a_damaged_one() {
+    let fixture = Fixture::new();
+    let first = fixture.back_up(1, &["a"]).await;
+    std::fs::write(fixture.path(&format!("backups/{}.json", first.id)), "").unwrap();
+    assert_eq!(fixture.back_up(1, &["b"]).await.id, "19700101T000002Z");
 }
 
 #[tokio::test]
@@ -341,6 +375,7 @@ async fn a_damaged_timeline_history_is_a_problem() {
         std::fs::write(&path, content).unwrap();
         let (verified, problems) = fixture.verify(None).await;
         assert!(verified.problems == 1 && problems[0].contains("is damaged"), "{problems:?}");
+        assert_eq!(verified.segments, 2, "the segments are still read");
     }
 }
 
@@ -378,7 +413,7 @@ async fn run_concurrently(dir: std::path::PathBuf, seed: u64) {
     assert!(third.is_ok() && fourth.is_ok(), "seed {seed}: {third:?} {fourth:?}");
     assert!(one.is_ok() && other.is_ok(), "seed {seed}: {one:?} {other:?}");
     let stored: BTreeSet<_> = repository.objects().await.unwrap().into_iter().map(|object| object.digest).collect();
-    for backup in repository.backups().await.unwrap() {
+    for backup in repository.backups().await.unwrap().readable {
         assert!(backup.contents().all(|file| stored.contains(&file.digest)), "seed {seed}: {}", backup.id);
     }
 }

@@ -102,7 +102,11 @@ pub async fn receive_backup(
                 stored().map_err(failed)?;
             }
             let manifest = receive_manifest(size, &mut pieces).await?;
-            repository.put_history(&manifest.history).await?;
+            match repository.put_history(&manifest.history).await {
+                // The manifest contains the history, too.
+                Ok(_) | Err(RepositoryError::Damaged { .. }) => {}
+                Err(error) => return Err(error.into()),
+            }
             repository.put_manifest(&manifest).await?;
             stored().map_err(failed)?;
             return Ok(manifest);

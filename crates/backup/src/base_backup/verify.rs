@@ -14,7 +14,7 @@ use understudy_wal::segment::{SEGMENT_HEADER_BYTES, SegmentHeader, segment_file_
 use super::create::{Phase, Progress};
 use super::error::BackupError;
 use super::segments::{ArchivedSegment, archived_segments};
-use crate::repository::{BackupManifest, Repository, RepositoryError};
+use crate::repository::{BackupManifest, Listing, Repository, RepositoryError};
 use crate::seed::manifest::Digest;
 
 /// The maximum number of files or segments that are read at the same time.
@@ -87,26 +87,20 @@ impl<M> Verification<'_, M> {
     /// The undamaged backups to verify.
     async fn backups(&mut self, id: Option<&str>) -> Result<Vec<BackupManifest>, BackupError> {
         let url = || self.repository.url().to_owned();
-        let manifests = self.repository.manifests().await?;
-        if manifests.is_empty() {
+        let Listing { readable: mut backups, mut unreadable } = self.repository.backups().await?;
+        if backups.is_empty() && unreadable.is_empty() {
             return Err(BackupError::NoBackups { url: url() });
         }
-        let is_wanted = |found: &Result<BackupManifest, RepositoryError>| match (id, found) {
-            (None, _) => true,
-            (Some(id), Ok(manifest)) => manifest.id == id,
-            (Some(id), Err(error)) => error.to_string().contains(&format!("/{id}.json")),
-        };
-        let wanted: Vec<_> = manifests.into_iter().filter(is_wanted).collect();
-        if let Some(id) = id.filter(|_| wanted.is_empty()) {
-            return Err(BackupError::Unknown { id: id.to_owned(), url: url() });
-        }
-        let mut backups = Vec::new();
-        for found in wanted {
-            self.done.backups += 1;
-            match found {
-                Ok(manifest) => backups.push(manifest),
-                Err(error) => self.problem(error.to_string()).await,
+        if let Some(id) = id {
+            backups.retain(|backup| backup.id == id);
+            unreadable.retain(|error| error.to_string().contains(&format!("/{id}.json")));
+            if backups.is_empty() && unreadable.is_empty() {
+                return Err(BackupError::Unknown { id: id.to_owned(), url: url() });
             }
+        }
+        self.done.backups = (backups.len() + unreadable.len()) as u64;
+        for error in unreadable {
+            self.problem(error.to_string()).await;
         }
         Ok(backups)
     }
@@ -184,18 +178,16 @@ impl<M> Verification<'_, M> {
     async fn archived_wal<'r>(
         &mut self,
         repository: &'r Repository,
-        end: Lsn,
+        mut end: Lsn,
         backups: &[BackupManifest],
         size: SegmentSize,
     ) -> Result<Option<ArchivedWal<'r>>, BackupError> {
+        let of_backups = backups.iter().max_by_key(|backup| backup.at).map(|newest| newest.history.clone());
+        let of_backups = of_backups.unwrap_or_default();
         let stored = match repository.history(None).await {
             Err(RepositoryError::Missing { .. }) if end == Lsn::INVALID => return Ok(None),
             // The archive has just begun.
-            Err(RepositoryError::Missing { .. }) => Ok(backups
-                .iter()
-                .max_by_key(|backup| backup.at)
-                .map(|newest| newest.history.clone())
-                .unwrap_or_default()),
+            Err(RepositoryError::Missing { .. }) => Ok(of_backups.clone()),
             stored => stored,
         };
         let history = stored.and_then(|history| {
@@ -206,7 +198,10 @@ impl<M> Verification<'_, M> {
             Ok(history) => history,
             Err(error) => {
                 self.note(Err(error), "needed to restore from the archive").await?;
-                return Ok(None);
+                // The timelines that the backups know can still be checked. `end` may lie on a later one.
+                let Ok(history) = timeline_history(&of_backups) else { return Ok(None) };
+                end = Lsn::INVALID;
+                history
             }
         };
         let mut segments = archived_segments(repository, size).await?;

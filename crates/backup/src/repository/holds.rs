@@ -42,7 +42,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 use understudy_engine::{Clock, SystemClock};
 
-use super::manifest::BackupManifest;
+use super::manifest::{BackupManifest, Listing};
 use super::{Repository, RepositoryError};
 
 /// How long a hold keeps what it names.
@@ -53,12 +53,11 @@ pub const EXPIRY_TIME_MAX: Duration = Duration::from_secs(120);
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// See the module.
-#[derive(Debug, Clone)]
-pub struct Hold {
-    name: String,
-    pub manifest: BackupManifest,
-    /// By the clock of the object store, in microseconds since 1970.
-    written_us: i64,
+#[derive(Debug, Default)]
+pub struct Holds {
+    pub active: Listing<BackupManifest>,
+    /// The names of those that are older than [`HOLD_TIME`].
+    pub expired: Vec<String>,
 }
 
 /// The announcement of an expiry in progress.
@@ -76,8 +75,8 @@ impl Announcement {
         self.began.elapsed() >= EXPIRY_TIME_MAX / 4
     }
 
-    pub fn is_expired(&self, hold: &Hold) -> bool {
-        u128::try_from(self.now_us - hold.written_us).is_ok_and(|age_us| age_us >= HOLD_TIME.as_micros())
+    fn is_expired(&self, written_us: i64) -> bool {
+        u128::try_from(self.now_us - written_us).is_ok_and(|age_us| age_us >= HOLD_TIME.as_micros())
     }
 }
 
@@ -88,17 +87,15 @@ impl Repository {
         self.store.create(&path, manifest.encode().into()).await.map(|_| ())
     }
 
-    pub async fn holds(&self) -> Result<Vec<Hold>, RepositoryError> {
-        let mut holds = Vec::new();
+    /// The holds at the time of an announcement. Those that are over are not read, so damage to them does not matter.
+    pub async fn holds(&self, announcement: &Announcement) -> Result<Holds, RepositoryError> {
+        let mut holds = Holds::default();
         for listed in self.store.list_each(&self.path("holds")).await? {
-            let listed = listed?;
-            let path = self.path(&format!("holds/{}", listed.name));
-            // Another expiry may have removed it.
-            let Some(content) = self.store.read(&path).await? else { continue };
-            let object = self.store.url_of(&path);
-            let manifest = BackupManifest::decode(&content);
-            let manifest = manifest.map_err(|reason| RepositoryError::Damaged { object, reason })?;
-            holds.push(Hold { name: listed.name, manifest, written_us: listed.modified_us });
+            match listed {
+                Ok(listed) if announcement.is_expired(listed.modified_us) => holds.expired.push(listed.name),
+                Ok(listed) => holds.active.add(self.read_manifest(&self.path(&format!("holds/{}", listed.name))).await),
+                Err(error) => holds.active.unreadable.push(error),
+            }
         }
         Ok(holds)
     }
@@ -110,8 +107,8 @@ impl Repository {
         self.store.remove_temporary(&self.system_id.to_string(), time).await
     }
 
-    pub async fn remove_hold(&self, hold: &Hold) -> Result<(), RepositoryError> {
-        self.store.remove(&self.path(&format!("holds/{}", hold.name))).await
+    pub async fn remove_hold(&self, name: &str) -> Result<(), RepositoryError> {
+        self.store.remove(&self.path(&format!("holds/{name}"))).await
     }
 
     /// Announces an expiry. It must list manifests and holds afterwards, and withdraw the announcement in the end.

@@ -61,6 +61,9 @@ impl BackupManifest {
     }
 
     pub(crate) fn decode(stored: &[u8]) -> Result<Self, String> {
+        if stored.is_empty() {
+            return Err("it is empty".to_owned());
+        }
         let text = std::str::from_utf8(stored).map_err(|error| error.to_string())?;
         let (content, digest) = text.rsplit_once(SEAL).ok_or("its SHA-256 is missing at the end")?;
         if digest.strip_suffix("\"\n}\n").and_then(|digest| digest.parse().ok()) != Some(digest_of(content)) {
@@ -71,6 +74,29 @@ impl BackupManifest {
             return Err(format!("format {} needs a newer version of understudy", format.format_version));
         }
         serde_json::from_slice(stored).map_err(|error| error.to_string())
+    }
+}
+
+/// The items in a directory of the repository. One that cannot be read does not hide the others.
+#[derive(Debug)]
+pub struct Listing<T> {
+    pub readable: Vec<T>,
+    /// Each error names its item.
+    pub unreadable: Vec<RepositoryError>,
+}
+
+impl<T> Default for Listing<T> {
+    fn default() -> Self {
+        Self { readable: Vec::new(), unreadable: Vec::new() }
+    }
+}
+
+impl<T> Listing<T> {
+    pub(super) fn add(&mut self, read: Result<Option<T>, RepositoryError>) {
+        match read {
+            Ok(item) => self.readable.extend(item),
+            Err(error) => self.unreadable.push(error),
+        }
     }
 }
 
@@ -96,37 +122,25 @@ impl Repository {
         self.put(&path, manifest.encode().into(), manifest.clone(), BackupManifest::decode).await
     }
 
-    /// All backups, the oldest first. A manifest that is damaged or cannot be read is an error that names it.
-    pub async fn backups(&self) -> Result<Vec<BackupManifest>, RepositoryError> {
-        self.manifests().await?.into_iter().collect()
+    /// All backups, the oldest first. Returns an error only if they cannot be listed.
+    pub async fn backups(&self) -> Result<Listing<BackupManifest>, RepositoryError> {
+        let mut backups = Listing::default();
+        for listed in self.store.list_each(&self.path("backups")).await? {
+            match listed {
+                Ok(listed) if listed.name.ends_with(".json") => {
+                    backups.add(self.read_manifest(&self.path(&format!("backups/{}", listed.name))).await);
+                }
+                Ok(_) => {}
+                Err(error) => backups.unreadable.push(error),
+            }
+        }
+        Ok(backups)
     }
 
-    /// Like [`Repository::backups`], but the undamaged manifests are returned, too.
-    pub async fn manifests(&self) -> Result<Vec<Result<BackupManifest, RepositoryError>>, RepositoryError> {
-        let mut found = Vec::new();
-        for listed in self.store.list_each(&self.path("backups")).await? {
-            let name = match listed {
-                Ok(listed) => listed.name,
-                Err(error) => {
-                    found.push(Err(error));
-                    continue;
-                }
-            };
-            let Some(id) = name.strip_suffix(".json") else { continue };
-            let path = self.manifest_path(id);
-            let stored = match self.store.read(&path).await {
-                Ok(Some(stored)) => stored,
-                // It was removed after the list was made.
-                Ok(None) => continue,
-                Err(error) => {
-                    found.push(Err(error));
-                    continue;
-                }
-            };
-            let object = self.store.url_of(&path);
-            found.push(BackupManifest::decode(&stored).map_err(|reason| RepositoryError::Damaged { object, reason }));
-        }
-        Ok(found)
+    /// `None` if an expiry has removed the object since it was listed.
+    pub(super) async fn read_manifest(&self, path: &str) -> Result<Option<BackupManifest>, RepositoryError> {
+        let damaged = |reason| RepositoryError::Damaged { object: self.store.url_of(path), reason };
+        self.store.read(path).await?.map(|stored| BackupManifest::decode(&stored).map_err(damaged)).transpose()
     }
 
     /// When the newest backup started, as its id says; `None` without a backup. A start after `now` does not count: it comes

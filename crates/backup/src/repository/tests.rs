@@ -108,9 +108,9 @@ async fn histories_and_manifests_are_created_once(repository: &Repository) {
         assert_eq!(repository.put_manifest(manifest).await.expect("stored"), Put::Created);
         assert_eq!(repository.put_manifest(manifest).await.expect("there"), Put::Identical);
     }
-    assert_eq!(repository.backups().await.expect("listed"), [old, new.clone()]);
+    assert_eq!(repository.backups().await.expect("listed").readable, [old, new.clone()]);
     repository.remove_manifest("20261217T071500Z").await.expect("removed");
-    assert_eq!(repository.backups().await.expect("listed"), [new]);
+    assert_eq!(repository.backups().await.expect("listed").readable, [new]);
 }
 
 async fn files_are_stored_by_content(repository: &Repository, dir: &Path) {
@@ -251,10 +251,10 @@ async fn damaged_objects_are_named() {
         repository.put_manifest(&manifest(id)).await.expect("stored");
     }
     flip_a_byte(&root.join("backups/20261217T071500Z.json"));
-    let damaged = repository.backups().await.expect_err("damaged").to_string();
+    let Listing { readable, unreadable } = repository.backups().await.expect("listed");
+    assert_eq!((readable, unreadable.len()), (vec![manifest("20261217T071501Z")], 1));
+    let damaged = unreadable[0].to_string();
     assert!(damaged.contains("20261217T071500Z.json is damaged: its SHA-256 does not match"), "{damaged}");
-    let manifests = repository.manifests().await.expect("listed");
-    assert!(matches!(&manifests[..], [Err(_), Ok(whole)] if whole.id == "20261217T071501Z"));
 
     let file = dir.path().join("file");
     std::fs::write(&file, b"some content").expect("written");

@@ -13,7 +13,7 @@ use super::error::{Reachable, RestoreError};
 use super::target::{Limit, Target, Wanted};
 use super::{FollowedTimeline, Journal, Request};
 use crate::new_cluster::NewCluster;
-use crate::repository::{BackupManifest, Repository, RepositoryError};
+use crate::repository::{BackupManifest, Listing, Repository, RepositoryError};
 use crate::wal_copy::ReceivedWal;
 
 /// In the error about an unknown one.
@@ -111,14 +111,8 @@ pub(super) async fn resume(repository: &Repository, journal: &Journal) -> Result
 
 impl<'a> Catalog<'a> {
     pub async fn read(repository: &'a Repository, request: &Request) -> Result<Self, RestoreError> {
-        let mut damage = None;
-        let mut backups = Vec::new();
-        for manifest in repository.manifests().await? {
-            match manifest {
-                Ok(manifest) => backups.push(manifest),
-                Err(error) => damage = Some(error),
-            }
-        }
+        let Listing { readable: mut backups, mut unreadable } = repository.backups().await?;
+        let damage = unreadable.pop();
         backups.sort_by_key(|backup| backup.at.lsn);
         let newest = backups.iter().max_by_key(|backup| backup.history.len());
         let Some(newest) = newest else {

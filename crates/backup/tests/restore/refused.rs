@@ -147,7 +147,7 @@ async fn a_backup_can_be_restored_if_all_wal_after_it_is_damaged() {
         let damaged = vec![7; content.len()];
         cluster.repository.put_segment(TimelineId::FIRST, &name, damaged.into()).await.unwrap();
     }
-    let id = cluster.repository.backups().await.unwrap()[0].id.clone();
+    let id = cluster.repository.backups().await.unwrap().readable[0].id.clone();
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let request = Request { target: Target::Backup(id), ..everything(&cluster) };
     let restored = run(&request, dirs[0].path()).await.unwrap();

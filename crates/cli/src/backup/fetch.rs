@@ -82,8 +82,7 @@ async fn to_directory(
     }
     let repository = Repository::open(&url_of(dir)?, system_id)?;
     // A damaged backup does not prevent a new one.
-    let previous =
-        repository.manifests().await?.into_iter().flatten().next_back().map(|backup| backup.node.to_string());
+    let previous = repository.backups().await?.readable.pop().map(|backup| backup.node.to_string());
     let present = repository.objects().await?.into_iter().map(|object| object.digest).collect();
     let events = client.fetch_backup(request(args, present), previous.as_deref()).await?;
     let manifest = receive_backup(&repository, &spool, STORES_MAX, pieces(events, progress), || Ok(())).await?;

@@ -8,7 +8,7 @@ use understudy_backup::base_backup::create::Progress;
 use understudy_backup::base_backup::verify::Verified;
 use understudy_backup::base_backup::{expire, verify};
 use understudy_backup::repository::Repository;
-use understudy_server::grpc::{backup_info, backup_progress, expired_backups, expiry_rule};
+use understudy_server::grpc::{backup_progress, expired_backups, expiry_rule};
 use understudy_types::{Lsn, WatchExt};
 
 use super::progress::BackupProgress;
@@ -29,11 +29,6 @@ impl RepositoryArgs {
         }
         Ok(Some(Repository::of_cluster(url, self.system_id).await?))
     }
-}
-
-pub async fn list(repository: &Repository) -> anyhow::Result<v1::ListBackupsResponse> {
-    let backups = repository.backups().await?.iter().map(backup_info).collect();
-    Ok(v1::ListBackupsResponse { backups, url: repository.url().to_owned() })
 }
 
 pub async fn verify(repository: &Repository, id: &str, bar: &BackupProgress) -> anyhow::Result<v1::VerifySummary> {

@@ -40,7 +40,7 @@ use understudy_rules::state::Member;
 use understudy_types::text::cut;
 use understudy_types::{Lsn, Position, WatchExt};
 
-pub use self::wire::{backup_info, backup_progress, expired_backups, expiry_rule};
+pub use self::wire::{backup_info, backup_list, backup_progress, expired_backups, expiry_rule};
 use self::wire::{beginning_to_wire, copy_refusal, piece_to_wire, records_to_wire, refusal};
 use crate::backups::check_archive;
 
@@ -335,9 +335,7 @@ impl v1::backup_server::Backup for BackupService {
         _request: Request<v1::ListBackupsRequest>,
     ) -> Result<Response<v1::ListBackupsResponse>, Status> {
         let repository = self.repository().await?;
-        let backups = repository.backups().await.map_err(|error| refusal(&error.into()))?;
-        let backups = backups.iter().map(backup_info).collect();
-        Ok(Response::new(v1::ListBackupsResponse { backups, url: repository.url().to_owned() }))
+        Ok(Response::new(backup_list(&repository).await.map_err(|error| refusal(&error))?))
     }
 
     async fn verify_backups(
