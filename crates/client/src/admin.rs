@@ -88,8 +88,8 @@ impl Client {
         .await
     }
 
-    /// Ends the current WAL segment, so that it can be archived now. Returns the start of the next one; `None` if nothing
-    /// was written since the current one began.
+    /// Ends the current WAL segment, so that it can be archived now. Returns the start of the next one; `None` if WAL is
+    /// not archived and nothing was written since the current one began.
     pub async fn switch_segment(&self) -> Result<Option<Position>, ClientError> {
         let answer = self.ask_primary_within(self.options().deadline, |mut cluster| {
             async move { Ok(cluster.switch_segment(v1::SwitchSegmentRequest {}).await?.into_inner()) }.boxed()

@@ -16,12 +16,24 @@ impl Database {
         engine.restore_point(name, deadline).await.map_err(|error| self.marker_error(OPERATION, error))
     }
 
-    /// Ends the current WAL segment and returns the start of the next one; `None` if the segment has no commits.
+    /// Ends the current WAL segment and returns the start of the next one. Afterwards, the WAL has a record with the present
+    /// time, so that every earlier moment can be restored. `None` if the segment is empty and there is no archive.
     pub async fn switch_segment(&self, deadline: Instant) -> Result<Option<Position>, RpcError> {
         const OPERATION: &str = "the switch to a new WAL segment";
         let (engine, _) = self.reads.primary(OPERATION)?;
         self.check_version(OPERATION, Feature::Archive)?;
-        engine.switch_segment(deadline).await.map_err(|error| self.marker_error(OPERATION, error))
+        let switching = async {
+            if let Some(next) = engine.switch_segment(deadline).await? {
+                return Ok(Some(next));
+            }
+            // `wal receive` copies this record at once, but an archive takes only whole segments.
+            engine.mark_time(deadline).await?;
+            let view = self.view();
+            let settings = &view.cluster.settings;
+            let has_archive = !settings.archive_url.is_empty() || !settings.archive_command.is_empty();
+            if has_archive { engine.switch_segment(deadline).await } else { Ok(None) }
+        };
+        switching.await.map_err(|error| self.marker_error(OPERATION, error))
     }
 
     fn check_version(&self, operation: &str, feature: Feature) -> Result<(), RpcError> {

@@ -50,7 +50,7 @@ mod waiters;
 mod waiting;
 
 pub use checkpointer::{Retention, RetentionSettings};
-pub use clock::{Clock, SystemClock};
+pub use clock::{Clock, RECORD_TIME_AHEAD_US_MAX, SystemClock};
 pub use commit::{Commit, CommitError, Committed, Condition, Precondition, UnknownReason};
 pub use config::EngineConfig;
 pub use engine::{CommitPause, Engine};

@@ -1,4 +1,4 @@
-//! Records that are no commits: restore points, and the fillers that end a WAL segment early.
+//! Records that are no commits: restore points, no-ops, and the fillers that end a WAL segment early.
 //!
 //! They go through the queue of the sequencer like commits, and are acknowledged like commits at level `on`.
 
@@ -34,9 +34,13 @@ impl Engine {
         }
     }
 
+    /// Writes a record that has only its time. It proves to a restore that no commit is missing up to that time.
+    pub async fn mark_time(&self, deadline: Instant) -> Result<(), CommitError> {
+        self.append(Entry::Noop, deadline).await.map(drop)
+    }
+
     /// Ends the current WAL segment, so that it can be archived. Returns the start of the next one. `None` if the
-    /// segment has no commit and no restore point: an idle primary does not fill its disk. Only for clusters whose
-    /// version allows an archive.
+    /// segment has no record: an idle primary does not fill its disk. Only for clusters whose version allows an archive.
     ///
     /// The rest of the segment is filled piece by piece, and the next piece waits until the standbys have flushed the
     /// last one. Commits continue meanwhile.

@@ -48,6 +48,7 @@ pub(crate) enum Entry {
         preconditions: Vec<Precondition>,
     },
     RestorePoint(RestorePointName),
+    Noop,
     /// One piece of filler.
     Filler {
         /// The end of the segment to be filled.
@@ -70,7 +71,7 @@ impl Queued {
     fn charge(&self) -> u64 {
         let parts = match &self.entry {
             Entry::Commit { record, preconditions } => 1 + record.ops.len() + preconditions.len(),
-            Entry::RestorePoint(_) | Entry::Filler { .. } => 1,
+            Entry::RestorePoint(_) | Entry::Noop | Entry::Filler { .. } => 1,
         };
         self.bytes + OVERHEAD_BYTES * parts as u64
     }

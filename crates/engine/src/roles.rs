@@ -32,6 +32,7 @@ use parking_lot::MutexGuard;
 use understudy_types::{Lsn, Position, TimelineHistory, TimelineId, WatchExt};
 use understudy_wal::{Appender, Decoder, Record};
 
+use crate::clock::next_record_time;
 use crate::commit::UnknownReason;
 use crate::error::{
     BeginTimelineError, EngineFailure, OpenPrimaryError, ReceiveError, RejoinError, RoleError, SealError,
@@ -285,12 +286,11 @@ fn open_timeline(
     Ok((session, sequencer))
 }
 
-/// The present time, but not before that of the last record in the WAL, which may come from a node whose clock is
-/// ahead. Recovery up to a point in time relies on this order.
+/// The time of the first record of a timeline. The last one in the WAL may come from a node with another clock.
 fn time_after_wal(shared: &Shared) -> Result<i64, EngineFailure> {
     // The WAL knows the time of records that were appended or recovered. All others are applied.
     let last = shared.wal.last_time_us().max(shared.store.last_time_us()?);
-    Ok(last.unwrap_or(i64::MIN).max(shared.clock.now_us()))
+    Ok(next_record_time(last.unwrap_or(i64::MIN), shared.clock.now_us()))
 }
 
 /// Collects the commits in the WAL that are not visible. Earlier primaries appended them, and they may still become

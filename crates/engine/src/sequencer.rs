@@ -15,8 +15,9 @@ use std::time::Instant;
 use bytes::{Bytes, BytesMut};
 use understudy_store::{StoreError, UsedRequest};
 use understudy_types::{Lsn, Position, RequestId, WatchExt};
-use understudy_wal::{Appender, CommitRecord, Decoder, Record, ops_digest};
+use understudy_wal::{Appender, CommitRecord, Record, ops_digest};
 
+use crate::clock::next_record_time;
 use crate::commit::{CommitError, Condition, Precondition, UnknownReason};
 use crate::error::EngineFailure;
 use crate::gc::Horizons;
@@ -27,8 +28,6 @@ use crate::shared::Shared;
 
 /// Bytes of commits that are appended at once, unless a single commit is larger.
 const BATCH_BYTES_MAX: u64 = 1 << 20;
-/// WAL that is read at once to find a commit in the current segment, in bytes.
-const SEARCH_BYTES_MAX: usize = 64 << 10;
 /// Operations that are appended but not visible. Limits the index of pending commits, however small they are.
 const PENDING_OPERATIONS_MAX: usize = 1 << 20;
 
@@ -38,11 +37,7 @@ pub(crate) struct Sequencer {
     appender: Appender,
     pending: Pending,
     horizons: Horizons,
-    /// Where the WAL ended when the session began.
-    began: Lsn,
-    /// End of the last commit or restore point of this session; invalid if there is none.
-    last_entry: Lsn,
-    /// Time of the last record. Commit times never decrease, also not from one timeline to the next.
+    /// Time of the last record.
     time_us: i64,
 }
 
@@ -68,8 +63,7 @@ impl Sequencer {
     ) -> Self {
         // Assume that no horizon covers the commits of earlier primaries yet.
         let horizons = Horizons::new(shared.store.horizon(), appender.next());
-        let (began, last_entry) = (appender.next(), Lsn::INVALID);
-        Self { shared, session, appender, pending, horizons, began, last_entry, time_us }
+        Self { shared, session, appender, pending, horizons, time_us }
     }
 
     /// Runs until the session is closed.
@@ -97,7 +91,7 @@ impl Sequencer {
     fn sequence(&mut self, commits: Vec<Queued>) -> (Vec<(Reply, Answer)>, Option<EngineFailure>) {
         let visible = self.shared.visible_now().lsn;
         self.pending.prune(visible);
-        self.time_us = self.time_us.max(self.shared.clock.now_us());
+        self.time_us = next_record_time(self.time_us, self.shared.clock.now_us());
         let taken = self.shared.observer().map(|_| Instant::now());
         let start = self.appender.next();
         let mut bytes = BytesMut::new();
@@ -171,9 +165,14 @@ impl Sequencer {
                 let position = self.encode(&Record::RestorePoint(name), bytes);
                 self.appended(position)
             })),
+            Entry::Noop => Ok(self.check_space().map(|()| {
+                let position = self.encode(&Record::Noop, bytes);
+                self.appended(position)
+            })),
             Entry::Filler { until } => {
                 let next = Position::new(self.session.timeline, self.appender.next());
-                if next.lsn >= until || !self.has_entries_before(until)? {
+                let is_empty = self.shared.config.segment_size.offset_of(next.lsn) == 0;
+                if next.lsn >= until || is_empty {
                     return Ok(Ok(Decision::AlreadyDone(next)));
                 }
                 Ok(self.check_space().map(|()| {
@@ -182,27 +181,6 @@ impl Sequencer {
                 }))
             }
         }
-    }
-
-    /// Whether the segment that ends at `until`, which is the current one, has a commit or a restore point.
-    fn has_entries_before(&self, until: Lsn) -> Result<bool, EngineFailure> {
-        let config = &self.shared.config;
-        let start = Lsn::new(until.get() - config.segment_size.get());
-        if self.last_entry > start {
-            return Ok(true);
-        }
-        // Earlier timelines may have written to the segment. The first record usually decides.
-        let decoder = Decoder::new(config.system_id, config.segment_size, &self.shared.wal.history());
-        let mut reader = self.shared.wal.reader(start);
-        while let Some(chunk) = reader.read(self.began, SEARCH_BYTES_MAX)? {
-            for record in decoder.decode(chunk.start, &chunk.bytes) {
-                let damaged = |source| EngineFailure::Damaged { lsn: chunk.start, source: Arc::new(source) };
-                if matches!(record.map_err(damaged)?.record, Record::Commit(_) | Record::RestorePoint(_)) {
-                    return Ok(true);
-                }
-            }
-        }
-        Ok(false)
     }
 
     /// On a full disk, nothing is written.
@@ -214,7 +192,6 @@ impl Sequencer {
 
     fn encode(&mut self, record: &Record, bytes: &mut BytesMut) -> Position {
         let end = self.appender.append(bytes, record, self.time_us).expect("checked before it was queued");
-        self.last_entry = end;
         Position::new(self.session.timeline, end)
     }
 

@@ -42,7 +42,6 @@ async fn a_segment_ends_early_only_if_something_was_written_to_it() {
     let safe = follow_flush(&engine);
     let segment = |number: u64| Lsn::new(number * SIZE.get());
     let on = |timeline, lsn| Some(Position::new(TimelineId::new(timeline), lsn));
-    assert_eq!(engine.switch_segment(deadline()).await, Ok(None), "only the start of the timeline");
     barrier(&engine).await;
     assert_eq!(engine.switch_segment(deadline()).await, Ok(on(1, segment(2))));
     assert_eq!(engine.wal().end().lsn, segment(2));
@@ -62,14 +61,16 @@ async fn a_segment_ends_early_only_if_something_was_written_to_it() {
     let safe = follow_flush(&standby);
     assert_eq!(standby.switch_segment(deadline()).await, Ok(on(2, segment(4))));
 
-    // Another failover leaves nothing but the start of a timeline in the new segment.
+    // Another failover leaves nothing but the start of a timeline in the new segment. That is archived, too.
     safe.abort();
     standby.seal().unwrap();
     standby.open_primary(&history(&[(1, start), (2, end), (3, segment(4))]), start).unwrap();
     let safe = follow_flush(&standby);
-    assert_eq!(standby.switch_segment(deadline()).await, Ok(None));
-    barrier(&standby).await;
     assert_eq!(standby.switch_segment(deadline()).await, Ok(on(3, segment(5))));
+    assert_eq!(standby.switch_segment(deadline()).await, Ok(None));
+    standby.mark_time(deadline()).await.unwrap();
+    assert_eq!(last_record(&standby).0, Record::Noop);
+    assert_eq!(standby.switch_segment(deadline()).await, Ok(on(3, segment(6))));
     safe.abort();
 }
 

@@ -1,4 +1,4 @@
-//! Commit times never go back, whatever the clocks of the nodes show. Recovery up to a point in time relies on this.
+//! Commit times stay in order although the clocks of the nodes differ a little, and follow a clock that is corrected.
 
 #![allow(clippy::unwrap_used, reason = "a test ends by a panic")]
 
@@ -12,7 +12,7 @@ use common::*;
 use proptest::prelude::*;
 use understudy_engine::{Clock, Engine, SystemClock};
 use understudy_types::Lsn;
-use understudy_wal::DecodedRecord;
+use understudy_wal::{DecodedRecord, Record};
 
 /// Shows the time that the test sets.
 #[derive(Default)]
@@ -129,11 +129,23 @@ async fn run(steps: Vec<Step>) -> Vec<DecodedRecord> {
     records(primary.engine())
 }
 
+#[tokio::test]
+async fn a_time_in_the_future_does_not_replace_the_time_of_later_commits() {
+    const FUTURE_US: i64 = 3_600_000_000;
+    let jump = [Step::SetClock(FUTURE_US), Step::Commit];
+    let corrections = [Before::Nothing, Before::CleanRestart, Before::Crash].map(Step::Failover);
+    for correction in corrections.into_iter().chain([Step::SetClock(0)]) {
+        let records = run([&jump[..], &[correction.clone(), Step::Commit]].concat()).await;
+        let commits = records.iter().filter(|record| matches!(record.record, Record::Commit(_)));
+        assert_eq!(commits.map(|record| record.time_us).collect::<Vec<_>>(), [FUTURE_US, 0], "{correction:?}");
+    }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: 64, ..ProptestConfig::default() })]
 
     #[test]
-    fn commit_times_never_go_back(steps in proptest::collection::vec(step(), 1..12)) {
+    fn small_differences_of_clocks_keep_commit_times_in_order(steps in proptest::collection::vec(step(), 1..12)) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
         let records = runtime.block_on(run(steps));
         let times: Vec<i64> = records.iter().map(|record| record.time_us).collect();
