@@ -260,6 +260,33 @@ async fn recover(cluster: &mut Cluster, survivor: &str) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_survivor_gets_the_commits_that_only_the_archive_has() -> Result<()> {
+    // FAIL-16: they lie on a timeline that the survivor has never heard of.
+    let mut cluster = Cluster::start(&Options::default()).await?;
+    let survivor = cluster.wait_settled().await?;
+    let archive = crate::archive::Archive::begin(&cluster).await?;
+    at(&cluster, &["put", "first", "value"]).await?;
+    archive.wait_complete(&cluster).await?;
+    cluster.kill9(&survivor)?;
+    at(&cluster, &["put", "archived", "value", "--timeout", "60s"]).await?;
+    archive.wait_complete(&cluster).await?;
+    // An idle primary archives the present time, too.
+    let switched = at(&cluster, &["wal", "switch"]).await?;
+    ensure!(switched.contains("the next segment begins"), "{switched}");
+    for name in cluster.names().into_iter().filter(|name| *name != survivor) {
+        cluster.kill9(&name)?;
+    }
+    let data_dir = cluster.data_dir(&survivor).display().to_string();
+    let consequences = understudy(&["recover", "--data-dir", &data_dir]).await?;
+    ensure!(consequences.contains("The archive continues up to"), "{consequences}");
+    ensure!(!consequences.contains("has every acknowledged commit"), "{consequences}");
+    recover(&mut cluster, &survivor).await?;
+    let endpoint = cluster.address(&survivor).to_owned();
+    ensure!(understudy(&["--endpoints", &endpoint, "get", "archived"]).await?.trim() == "value", "the commit is gone");
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn one_survivor_becomes_a_new_cluster() -> Result<()> {
     // FAIL-16.
     let mut cluster = Cluster::start(&Options::default()).await?;

@@ -168,7 +168,7 @@ impl Lost {
         let dir = tempfile::tempdir()?;
         let restored = restore(&request, Then::Promote, dir.path(), &watch::Sender::new(Progress::default())).await;
         let restored = restored.with_context(|| format!("cannot restore {}", request.target))?;
-        self.check(&request.target, dir.path(), &restored)
+        self.check(&request.target, dir.path(), &restored.cluster)
     }
 
     /// The end of the last record that a restore must contain.
@@ -258,7 +258,7 @@ impl Lost {
         self.archive.wait_complete(&cluster).await?;
         let refused = restore_into(&cluster.dir().join("again")).err().context("a restore of two clusters")?;
         let (refused, NewCluster { system_id, old_system_id, .. }) = (format!("{refused:#}"), restored);
-        let has_both = refused.contains(&format!("{system_id} (no backup)"))
+        let has_both = refused.contains(&format!("{system_id} (no backup) which descends from {old_system_id}"))
             && refused.contains(&format!("{old_system_id} (newest backup 2"));
         ensure!(has_both, "{refused}");
         cluster.finish().await?;

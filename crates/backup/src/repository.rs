@@ -21,6 +21,7 @@ mod error;
 #[cfg(test)]
 pub(crate) mod fakes;
 pub mod holds;
+pub mod lineage;
 mod manifest;
 mod objects;
 mod store;
@@ -30,7 +31,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use chrono::{DateTime, Utc};
 use understudy_rules::state::HistoryEntry;
 use understudy_types::{SegmentSize, SystemId, TimelineId, run_blocking};
 
@@ -75,13 +75,7 @@ impl Repository {
         match clusters[..] {
             [] => Err(RepositoryError::NoCluster { url: url.to_owned() }),
             [only] => Self::open(url, only),
-            _ => {
-                let mut found = Vec::with_capacity(clusters.len());
-                for system_id in clusters {
-                    found.push((system_id, Self::open(url, system_id)?.newest_backup(DateTime::<Utc>::MAX_UTC).await?));
-                }
-                Err(RepositoryError::SeveralClusters { url: url.to_owned(), found })
-            }
+            _ => Err(RepositoryError::SeveralClusters { url: url.to_owned(), found: Self::summaries(url).await? }),
         }
     }
 

@@ -1,6 +1,7 @@
 //! `understudy backup`: makes, lists, verifies and removes base backups.
 
 mod fetch;
+mod list;
 mod local;
 mod progress;
 
@@ -12,10 +13,11 @@ use understudy_server::grpc::backup_list;
 use understudy_types::Position;
 
 pub use self::fetch::url_of;
+use self::list::list_text;
 use self::progress::BackupProgress;
 use crate::args::{BackupCommand, CreateBackupArgs, Output};
 use crate::exit::Exit;
-use crate::output::{Grid, bytes_text, or_dash, print, print_json, value_or_dash};
+use crate::output::{bytes_text, print, print_json, value_or_dash};
 
 pub async fn run(
     command: BackupCommand,
@@ -24,13 +26,13 @@ pub async fn run(
 ) -> anyhow::Result<Exit> {
     match command {
         BackupCommand::Create(args) => create(&connect().await?, output, args).await,
-        BackupCommand::List { repository } => {
+        BackupCommand::List { search_time, repository } => {
             let list = match repository.open().await? {
-                Some(repository) => backup_list(&repository).await?,
-                None => connect().await?.list_backups().await?,
+                Some(repository) => backup_list(&repository, Some(search_time.0)).await?,
+                None => connect().await?.list_restorable(search_time.0).await?,
             };
             match output {
-                Output::Table => print(&(list_text(&list) + &unreadable_text(&list.unreadable)))?,
+                Output::Table => print(&list_text(&list))?,
                 Output::Json => print_json(&list)?,
             }
             Ok(Exit::Done)
@@ -132,26 +134,6 @@ fn created_text(backup: &v1::BackupInfo, progress: &BackupProgress) -> String {
         position_text(backup),
         value_or_dash(backup.last_commit_time)
     )
-}
-
-fn list_text(list: &v1::ListBackupsResponse) -> String {
-    if list.backups.is_empty() {
-        return format!("no backups in {}; make one with \"understudy backup create\"\n", list.url);
-    }
-    let mut grid = Grid::new(&["BACKUP", "NODE", "POSITION", "LAST COMMIT", ">SIZE", ">FILES", "END", "LABEL"]);
-    for backup in &list.backups {
-        grid.row(vec![
-            backup.id.clone(),
-            backup.node.clone(),
-            position_text(backup),
-            value_or_dash(backup.last_commit_time),
-            bytes_text(backup.bytes),
-            backup.files.to_string(),
-            value_or_dash(backup.end_time),
-            or_dash(&backup.label),
-        ]);
-    }
-    grid.render()
 }
 
 /// What to do about a manifest that cannot be read.

@@ -10,13 +10,14 @@ use understudy_types::Position;
 use crate::args::Output;
 use crate::exit::Exit;
 use crate::output::{print, print_json, value_or_dash};
-use crate::restore::archive_command_note;
+use crate::restore::text::{archive_command_note, archive_note};
 
 /// The pause between two requests for the status.
 const PAUSE: Duration = Duration::from_millis(200);
 
 /// Waits at most `timeout` until the new cluster accepts writes.
 pub async fn run(client: &Client, output: Output, timeout: Duration, allow_data_loss: bool) -> anyhow::Result<Exit> {
+    let before = client.status().await.into_iter().find_map(|node| node.answer.ok()?.recovery);
     let promoted = client.promote(allow_data_loss).await?;
     let until = Instant::now() + timeout;
     let status = loop {
@@ -34,13 +35,13 @@ pub async fn run(client: &Client, output: Output, timeout: Duration, allow_data_
         sleep(PAUSE).await;
     };
     match output {
-        Output::Table => print(&text(&promoted, &status))?,
+        Output::Table => print(&text(&promoted, before.as_ref(), &status))?,
         Output::Json => print_json(&promoted)?,
     }
     Ok(Exit::Done)
 }
 
-fn text(promoted: &v1::PromoteResponse, status: &v1::StatusResponse) -> String {
+fn text(promoted: &v1::PromoteResponse, before: Option<&v1::RecoveryStatus>, status: &v1::StatusResponse) -> String {
     let v1::PromoteResponse { system_id, old_system_id, position, last_commit_time, problem, old_archive_command } =
         promoted;
     let position: Position = position.unwrap_or_default().into();
@@ -52,7 +53,13 @@ fn text(promoted: &v1::PromoteResponse, status: &v1::StatusResponse) -> String {
     if !problem.is_empty() {
         text +=
             &format!("the archive may contain later commits, because it could not be replayed to its end: {problem}\n");
+    } else if let Some(before) = before {
+        text += match before.paused {
+            true => "the WAL ends there because the restore has paused there\n",
+            false => "the WAL ends there because the archive has no later segment\n",
+        };
     }
+    text += &archive_note(status.archive.as_ref().map_or("", |archive| &archive.place), old_system_id);
     text += &archive_command_note(old_archive_command);
     let address = status.members.first().map_or("ADDRESS", |member| member.peer_address.as_str());
     text + &format!(

@@ -2,12 +2,60 @@
 
 use serde_json::json;
 use understudy_api::convert::timestamp_from_micros;
-use understudy_server::survivor::Survivor;
+use understudy_server::survivor::{ArchiveGain, Preview, Survivor};
+use understudy_types::SystemId;
 
 use crate::args::{Output, RecoverArgs};
 use crate::exit::Exit;
 use crate::output::{print, print_json};
-use crate::restore::archive_command_note;
+use crate::restore::text::{archive_command_note, archive_note, shell_word};
+
+/// What the texts say about the survivor and its cluster.
+struct Facts {
+    name: String,
+    others: Vec<String>,
+    has_everything: bool,
+    /// The command that restores the cluster; `None` if it has no archive.
+    restore: Option<String>,
+}
+
+impl Facts {
+    /// WAL in the archive shows that the survivor did not know the last state of the cluster.
+    fn is_complete(&self, gain: &ArchiveGain) -> bool {
+        self.has_everything && gain.until.is_none()
+    }
+
+    fn loss(&self, gain: &ArchiveGain) -> String {
+        let (name, others) = (&self.name, self.others.join(", "));
+        match (&self.restore, &gain.problem) {
+            _ if self.is_complete(gain) => format!("{name} has every acknowledged commit, as far as it knows"),
+            (None, _) => format!("commits that only {others} have are lost permanently"),
+            (Some(_), None) => format!("commits that only {others} have, and that are not in the archive, are lost"),
+            (Some(_), Some(_)) => format!("it may lack commits of {others}"),
+        }
+    }
+
+    /// Empty if a restore has nothing more.
+    fn restore_advice(&self, gain: &ArchiveGain) -> String {
+        let advice = |(problem, restore)| {
+            format!(
+                "\nThe archive may have later commits that this command cannot use: {problem}\n\
+                 A restore may have them. It needs a new directory:\n  {restore}\n"
+            )
+        };
+        gain.problem.as_ref().zip(self.restore.as_ref()).map(advice).unwrap_or_default()
+    }
+}
+
+fn restore_command(survivor: &Survivor, system_id: SystemId) -> Option<String> {
+    let settings = survivor.settings();
+    let source = match (settings.archive_url.as_str(), settings.archive_command.as_str()) {
+        ("", "") => return None,
+        ("", _) => "URL_OF_THE_BACKUPS --restore-command COMMAND".to_owned(),
+        (url, _) => shell_word(url),
+    };
+    Some(format!("understudy restore --from {source} --system-id {system_id} --data-dir DIR"))
+}
 
 pub async fn run(output: Output, args: RecoverArgs) -> anyhow::Result<Exit> {
     let dir = args.data_dir.display().to_string();
@@ -17,56 +65,106 @@ pub async fn run(output: Output, args: RecoverArgs) -> anyhow::Result<Exit> {
         "{dir} has no data of a member of a cluster: it is another directory, or was recovered already and its server can be started"
     );
     let survivor = tokio::task::spawn_blocking(move || Survivor::open(&path)).await??;
-    let (name, system_id) = (survivor.identity().name.clone(), survivor.identity().system_id);
-    let (others, has_everything) = (survivor.others().join(", "), survivor.has_everything());
-    let with_others = if others.is_empty() { String::new() } else { format!(" with {others}") };
-    let next = survivor.others().first().cloned().unwrap_or_else(|| "NAME".to_owned());
-    let loss = match has_everything {
-        true => format!("{name} has every acknowledged commit, as far as it knows"),
-        false => format!("commits that only {others} have are lost for good"),
+    let system_id = survivor.identity().system_id;
+    let facts = Facts {
+        name: survivor.identity().name.to_string(),
+        others: survivor.others(),
+        has_everything: survivor.has_everything(),
+        restore: restore_command(&survivor, system_id),
+    };
+    if args.yes {
+        recover(output, survivor, &facts).await?
+    } else {
+        preview(output, &survivor, &facts, &dir).await?
+    }
+    Ok(Exit::Done)
+}
+
+async fn preview(output: Output, survivor: &Survivor, facts: &Facts, dir: &str) -> anyhow::Result<()> {
+    let Facts { name, others, .. } = facts;
+    let Preview { last, gain } = survivor.preview().await;
+    let (lsn, time) = last.map(|last| (last.lsn, timestamp_from_micros(last.time_us).to_string())).unzip();
+    if let Output::Json = output {
+        return print_json(&json!({
+            "name": name, "others": others, "complete": facts.is_complete(&gain), "end_lsn": lsn, "end_time": time,
+            "archive_end_lsn": gain.until.map(|until| until.lsn), "archive_problem": gain.problem,
+        }));
+    }
+    let reach = match lsn.zip(time) {
+        Some((lsn, time)) => {
+            format!("Its WAL reaches up to {lsn}, written at {time}. Of several survivors, take the latest.")
+        }
+        None => "It has no WAL that shows how far its data reaches.".to_owned(),
+    };
+    let (archived, source) = match gain.until {
+        Some(until) => {
+            (format!("The archive continues up to {until}; this WAL is replayed first.\n"), "and the archive")
+        }
+        None => (String::new(), "alone"),
     };
     let damage = survivor.damage().map_or_else(String::new, |found| {
         format!("\nThe data of {name} is damaged, and parts of it may be unreadable: {found}\n")
     });
-    if !args.yes {
-        let last = tokio::task::block_in_place(|| survivor.last_record());
-        let (lsn, time) = last.map(|(lsn, time_us)| (lsn, timestamp_from_micros(time_us).to_string())).unzip();
-        let reach = match lsn.zip(time.as_ref()) {
-            Some((lsn, time)) => {
-                format!("Its WAL reaches up to {lsn}, written at {time}. Of several survivors, take the latest.")
-            }
-            None => "It has no WAL that shows how far its data reaches.".to_owned(),
-        };
-        let text = format!(
-            "{dir} is the data of {name}, a member of cluster {system_id}{with_others}.\n\
-             If a majority of them can still be started, do that instead: nothing is lost then.\n\n\
-             {reach}\n\
-             A new cluster with the data of {name} alone: {loss}.\n{damage}\
-             To make it, repeat the command with --yes. Never start the other nodes with their old data again.\n"
-        );
-        match output {
-            Output::Table => print(&text)?,
-            Output::Json => print_json(&json!({
-                "name": name, "others": survivor.others(), "complete": has_everything, "end_lsn": lsn, "end_time": time,
-            }))?,
+    let with_others = if others.is_empty() { String::new() } else { format!(" with {}", others.join(", ")) };
+    let (system_id, loss, advice) = (survivor.identity().system_id, facts.loss(&gain), facts.restore_advice(&gain));
+    Ok(print(&format!(
+        "{dir} is the data of {name}, a member of cluster {system_id}{with_others}.\n\
+         If a majority of them can still be started, do that instead: nothing is lost then.\n\n\
+         {reach}\n{archived}\
+         A new cluster with the data of {name} {source}: {loss}.\n{damage}{advice}\n\
+         To make the new cluster, repeat the command with --yes. Never start the other nodes with their old data again.\n"
+    ))?)
+}
+
+async fn recover(output: Output, survivor: Survivor, facts: &Facts) -> anyhow::Result<()> {
+    let Facts { name, others, restore, .. } = facts;
+    let (new, gain) = survivor.recover().await.map_err(|error| match restore {
+        Some(restore) => {
+            let error = understudy_types::text::with_causes(&error);
+            anyhow::anyhow!("{error}; or restore the cluster into a new directory: {restore}")
         }
-        return Ok(Exit::Done);
+        None => error.into(),
+    })?;
+    if let Output::Json = output {
+        return print_json(&json!({
+            "name": name, "system_id": new.system_id.to_string(), "complete": facts.is_complete(&gain),
+            "end_lsn": new.end.lsn, "archive_problem": gain.problem,
+        }));
     }
-    let new = survivor.recover().await?;
-    match output {
-        Output::Table => print(&format!(
-            "the data of {name} up to {} belongs to the new cluster {}; {loss}\n\n\
-             start its server with its usual options, but without --initial-cluster and --join.\n\
-             then add other nodes, each with an empty directory and its own addresses:\n  \
-             understudy server --name {next} --data-dir DIR --listen ... --peer-listen ... --join ADDRESS\n\
-             where ADDRESS is the --peer-listen address of {name}\n{}",
-            new.end,
-            new.system_id,
-            archive_command_note(&new.old_archive_command)
-        ))?,
-        Output::Json => {
-            print_json(&json!({ "name": name, "system_id": new.system_id.to_string(), "complete": has_everything }))?
-        }
+    let next = others.first().map_or("NAME", String::as_str);
+    let archived = if gain.until.is_some() { " and of the archive" } else { "" };
+    Ok(print(&format!(
+        "the data of {name}{archived} up to {} belongs to the new cluster {}; {}\n{}{}\n\
+         start its server with its usual options, but without --initial-cluster and --join.\n\
+         then add other nodes, each with an empty directory and its own addresses:\n  \
+         understudy server --name {next} --data-dir DIR --listen ... --peer-listen ... --join ADDRESS\n\
+         where ADDRESS is the --peer-listen address of {name}\n{}",
+        new.end,
+        new.system_id,
+        facts.loss(&gain),
+        archive_note(&new.settings.archive_url, new.old_system_id),
+        facts.restore_advice(&gain),
+        archive_command_note(&new.old_archive_command)
+    ))?)
+}
+
+#[cfg(test)]
+mod tests {
+    use understudy_backup::restore::Reachable;
+    use understudy_types::Lsn;
+
+    use super::*;
+
+    #[test]
+    fn commits_are_called_lost_only_if_no_archive_can_have_them() {
+        let restore = Some("understudy restore".to_owned());
+        let facts = Facts { name: "a".to_owned(), others: vec!["b".to_owned()], has_everything: false, restore };
+        let unusable = ArchiveGain { until: None, problem: Some("it is away".to_owned()) };
+        assert_eq!(facts.loss(&unusable), "it may lack commits of b");
+        assert!(facts.restore_advice(&unusable).ends_with("\n  understudy restore\n"));
+        let used = ArchiveGain { until: Some(Reachable { lsn: Lsn::new(8), time_us: 0 }), problem: None };
+        let former_primary = Facts { has_everything: true, ..facts };
+        assert!(former_primary.loss(&used).contains("that are not in the archive"));
+        assert_eq!(former_primary.restore_advice(&used), "");
     }
-    Ok(Exit::Done)
 }

@@ -1,48 +1,73 @@
 //! `understudy restore`: restores a cluster from its repository, without a server.
 
-use std::path::Path;
+pub mod text;
 
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
 use tokio::sync::watch;
-use understudy_backup::new_cluster::NewCluster;
-use understudy_backup::restore::{FollowedTimeline, Phase, Progress, Request, Target, Then, restore, time_text};
+use understudy_backup::restore::{
+    FollowedTimeline, Phase, Progress, Request, Restored, Target, Then, dry_run, restore, time_text,
+};
 use understudy_types::WatchReceiverExt;
 
+use self::text::{dry_run_summary, summary};
 use crate::args::{Output, RestoreArgs};
 use crate::exit::Exit;
 use crate::output::{JsonPosition, print, print_json};
 
 /// What `-o json` prints.
 #[derive(Debug, Serialize)]
-struct Restored {
+struct RestoredJson {
     /// Of the cluster that the data comes from.
     from_system_id: String,
-    /// `None` after a pause: the data belongs to no cluster yet.
+    /// `None` after a pause or a dry run: the data belongs to no cluster yet.
     system_id: Option<String>,
     end: JsonPosition,
     last_time: String,
     /// Not set in the new cluster; empty if there was none.
     old_archive_command: String,
+    /// `None` if the restore continues an earlier one.
+    backup: Option<String>,
+    /// Why no more WAL was restored, as a word and as a text.
+    end_reason: &'static str,
+    end_explanation: String,
+    warnings: Vec<String>,
+    /// Where the new cluster will archive; empty if it will not.
+    archive_url: String,
+    dry_run: bool,
 }
 
 pub async fn run(output: Output, args: RestoreArgs) -> anyhow::Result<Exit> {
     let (progress, seen) = watch::channel(Progress::default());
     let showing = tokio::spawn(show(seen));
-    let restored = restore(&args.request(), args.then, &args.data_dir, &progress).await;
+    let written_dir = args.data_dir.as_deref().filter(|_| !args.dry_run);
+    let restored = match written_dir {
+        Some(dir) => restore(&args.request(), args.then, dir, &progress).await,
+        None => dry_run(&args.request(), args.data_dir.as_deref()).await,
+    };
     drop(progress);
     // It ends with the sender.
     showing.await?;
     let restored = restored?;
-    match output {
-        Output::Table => print(&summary(&restored, args.then, &args.data_dir))?,
-        Output::Json => print_json(&Restored {
-            from_system_id: restored.old_system_id.to_string(),
-            system_id: (args.then == Then::Promote).then(|| restored.system_id.to_string()),
-            end: restored.end.into(),
-            last_time: time_text(restored.last_time_us),
-            old_archive_command: restored.old_archive_command,
-        })?,
+    match (output, written_dir) {
+        (Output::Table, Some(dir)) => print(&summary(&restored, args.then, dir))?,
+        (Output::Table, None) => print(&dry_run_summary(&restored))?,
+        (Output::Json, _) => {
+            let Restored { cluster, backup, wal_end, warnings } = restored;
+            print_json(&RestoredJson {
+                from_system_id: cluster.old_system_id.to_string(),
+                system_id: (args.then == Then::Promote && !args.dry_run).then(|| cluster.system_id.to_string()),
+                end: cluster.end.into(),
+                last_time: time_text(cluster.last_time_us),
+                old_archive_command: cluster.old_archive_command,
+                backup: backup.map(|(id, _)| id),
+                end_reason: wal_end.as_str(),
+                end_explanation: wal_end.to_string(),
+                warnings,
+                archive_url: cluster.settings.archive_url,
+                dry_run: args.dry_run,
+            })?;
+        }
     }
     Ok(Exit::Done)
 }
@@ -60,6 +85,8 @@ impl RestoreArgs {
             timeline: self.timeline,
             archive_of: self.archive_of.clone(),
             restore_command: self.restore_command.clone(),
+            absent_codes: self.absent_exit_codes.clone(),
+            no_archive: self.no_archive,
         }
     }
 }
@@ -118,43 +145,10 @@ fn spinner(phase: Phase) -> ProgressBar {
     bar
 }
 
-/// Empty if the old cluster had no `archive_command`.
-pub fn archive_command_note(old: &str) -> String {
-    if old.is_empty() {
-        return String::new();
-    }
-    format!(
-        "\narchive_command is not set any more, because both clusters would use the same file names; it was:\n  {old}\n"
-    )
-}
-
-fn summary(restored: &NewCluster, then: Then, data_dir: &Path) -> String {
-    let NewCluster { old_system_id, system_id, end, last_time_us, old_archive_command, .. } = restored;
-    let note = archive_command_note(old_archive_command);
-    let (time, data_dir) = (time_text(*last_time_us), data_dir.display());
-    let restored = format!("restored cluster {old_system_id} up to {end}, {time}\n");
-    restored
-        + &match then {
-            Then::Promote => format!(
-                "the data now belongs to a new cluster, {system_id}\n\n\
-                 start its first node:\n  understudy server --name a --data-dir {data_dir}\n\
-                 add other nodes, each with an empty directory:\n  understudy server --name b --data-dir ./b --join ADDRESS\n\
-                 where ADDRESS is the --peer-listen address of the first node\n{note}"
-            ),
-            Then::Pause => format!(
-                "the data belongs to no cluster yet\n\n\
-                 look at it:\n  understudy server --name a --data-dir {data_dir} --listen 127.0.0.1:7405 --peer-listen 127.0.0.1:7505\n  \
-                 understudy scan --eventual --endpoints 127.0.0.1:7405\n\
-                 make it a new cluster:\n  understudy promote --endpoints 127.0.0.1:7405\n\
-                 or stop the server, and restore up to a later target into the same directory\n"
-            ),
-        }
-}
-
 #[cfg(test)]
 mod tests {
     use clap::Parser;
-    use understudy_types::{Lsn, Position, SegmentSize, SystemId, TimelineId};
+    use understudy_types::{Lsn, TimelineId};
 
     use super::*;
     use crate::args::{Cli, Command};
@@ -164,26 +158,6 @@ mod tests {
         let cli = Cli::try_parse_from(base.iter().chain(flags)).map_err(|error| error.to_string())?;
         let Command::Restore(args) = cli.command else { panic!("not a restore") };
         Ok(args.request())
-    }
-
-    #[test]
-    fn the_summary_shows_an_archive_command_that_is_not_set_any_more() {
-        let mut restored = NewCluster {
-            former_members: Default::default(),
-            system_id: SystemId::new(8),
-            old_system_id: SystemId::new(7),
-            segment_size: SegmentSize::MIN,
-            end: Position::new(TimelineId::FIRST, Lsn::new(256)),
-            last_time_us: 0,
-            history: Vec::new(),
-            settings: Default::default(),
-            old_archive_command: String::new(),
-            reason: String::new(),
-        };
-        assert!(!summary(&restored, Then::Promote, Path::new("d")).contains("archive_command"));
-        restored.old_archive_command = "cp %p /mnt/%f".to_owned();
-        let text = summary(&restored, Then::Promote, Path::new("d"));
-        assert!(text.ends_with("it was:\n  cp %p /mnt/%f\n"), "{text}");
     }
 
     #[test]
@@ -201,6 +175,9 @@ mod tests {
             (&["--to-time", "yesterday"], "2026-12-17T07:15:00Z"),
             (&["--timeline", "first"], "latest, current"),
             (&["--then", "shutdown"], "promote or pause"),
+            (&["--absent-exit-codes", "2"], "--restore-command"),
+            (&["--restore-command", "x", "--absent-exit-codes", "2,127"], "1..=125"),
+            (&["--restore-command", "x", "--dry-run"], "cannot be used with"),
         ] {
             let error = request(flags).expect_err("refused");
             assert!(error.contains(hint), "{flags:?}: {error}");

@@ -1,8 +1,11 @@
 //! Calls for base backups.
 
+use std::time::Duration;
+
 use tokio::time::{Instant, sleep};
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
+use understudy_api::convert::duration_message;
 use understudy_api::error::{Reason, RpcError};
 use understudy_api::v1;
 use understudy_api::v1::backup_client::BackupClient;
@@ -101,9 +104,16 @@ impl Client {
     /// [`ClientError::Invalid`] when the cluster has no repository, [`ClientError::Unavailable`] when no endpoint can
     /// read it.
     pub async fn list_backups(&self) -> Result<v1::ListBackupsResponse, ClientError> {
-        self.first_backup_answer(async |mut node| node.list_backups(v1::ListBackupsRequest {}).await)
+        self.first_backup_answer(async |mut node| node.list_backups(v1::ListBackupsRequest::default()).await)
             .await
             .map(|(_, list)| list)
+    }
+
+    /// Like [`Client::list_backups`], and with the moments and restore points that can be restored. The node searches the
+    /// archived WAL for restore points for about `search_time`. Servers of earlier versions return only the backups.
+    pub async fn list_restorable(&self, search_time: Duration) -> Result<v1::ListBackupsResponse, ClientError> {
+        let request = v1::ListBackupsRequest { search_time: Some(duration_message(search_time)) };
+        self.first_backup_answer(async |mut node| node.list_backups(request).await).await.map(|(_, list)| list)
     }
 
     /// Verifies one backup, or all of them if `id` is empty, and the archived WAL after them. Errors as

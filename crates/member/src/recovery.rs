@@ -199,9 +199,9 @@ impl RecoveryTask {
                 }
             }
         }
-        let recovery = self.recovery.clone().expect("without data, the configuration names an archive");
+        let recovery = self.recovery.as_mut().expect("without data, the configuration names an archive");
         recovery.fetch(progress).await?;
-        Ok(recovery)
+        Ok(recovery.clone())
     }
 
     /// Returns the request for the promotion, and why the archive could not be replayed to its end.

@@ -1,23 +1,30 @@
 //! A majority of the members was lost for good: makes a new cluster of one survivor, while its server is stopped.
 //!
 //! The new cluster has another system id and continues on a new timeline, so that nodes of the old one can never take part
-//! in it, or mix their data with its data. They join with empty directories.
+//! in it, or mix their data with its data. They join with empty directories. WAL that the old cluster has archived after
+//! that of the survivor is replayed first.
+
+mod archive;
 
 use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
 
 use understudy_backup::new_cluster::{self, NewCluster};
+use understudy_backup::repository::lineage::recovered_reason;
+use understudy_backup::restore::Reachable;
 use understudy_backup::seed::swap;
 use understudy_engine::{Engine, EngineConfig, RejoinError, SystemClock};
 use understudy_raft::read_state;
 use understudy_rules::settings::Settings;
 use understudy_rules::state::{ClusterState, HistoryEntry, timeline_history};
 use understudy_store::{RocksConfig, RocksStore};
-use understudy_types::{Lsn, NodeName, SystemId, TimelineId, run_blocking};
+use understudy_types::{Lsn, NodeName, SystemId, TimelineHistory, TimelineId, run_blocking};
 use understudy_wal::files::RealFiles;
 use understudy_wal::{OfflineLog, ReadOnlyFiles};
 
+pub use self::archive::ArchiveGain;
+use self::archive::OldArchive;
 use crate::admission::Revert;
 use crate::damage;
 use crate::error::NodeError;
@@ -33,6 +40,14 @@ pub struct Survivor {
     is_damaged: bool,
     /// What was found damaged while the node ran.
     damage: Option<String>,
+}
+
+/// What [`Survivor::recover`] would do.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Preview {
+    /// The last record of the survivor; `None` if its WAL is missing or cannot be read.
+    pub last: Option<Reachable>,
+    pub gain: ArchiveGain,
 }
 
 impl Survivor {
@@ -58,6 +73,11 @@ impl Survivor {
         self.dir.identity()
     }
 
+    /// Of the old cluster.
+    pub fn settings(&self) -> &Settings {
+        &self.state.settings
+    }
+
     /// The names of the other members.
     pub fn others(&self) -> Vec<String> {
         let me = self.identity().node_id;
@@ -72,21 +92,18 @@ impl Survivor {
         !self.is_damaged && self.damage.is_none() && (is_primary || (sync.members.contains(&me) && all_acknowledge))
     }
 
-    /// The end of its WAL, and the time of the last record in microseconds since 1970. `None` if the WAL is missing or cannot
-    /// be read. Blocks on IO.
-    pub fn last_record(&self) -> Option<(Lsn, i64)> {
-        let log = OfflineLog::find(Arc::new(ReadOnlyFiles), self.dir.path().join("wal")).ok()??;
-        // What the cluster has given up does not become part of the new one.
-        let fork = self.state.timeline_history().end_of(log.history().latest()).unwrap_or(Lsn::MAX);
-        let mut last = None;
-        let visited = log.visit(log.start_before(log.watermark().min(fork)), |record| {
-            if record.end > fork {
-                return ControlFlow::Break(());
+    /// Changes nothing.
+    pub async fn preview(&self) -> Preview {
+        let archive = OldArchive::open(&self.state).await;
+        let (dir, history) = (self.dir.path().to_owned(), archive.timelines());
+        let last = run_blocking(move || last_record(&dir, &history)).await;
+        let gain = match last {
+            Some(last) => archive.preview(last.lsn, self.identity().segment_size).await,
+            None => {
+                ArchiveGain { until: None, problem: Some("this node has no WAL that it could continue".to_owned()) }
             }
-            last = Some((record.end, record.time_us));
-            ControlFlow::Continue(())
-        });
-        visited.ok().and(last)
+        };
+        Preview { last, gain }
     }
 
     /// What was found damaged in its data, some of which may be unreadable.
@@ -95,14 +112,15 @@ impl Survivor {
     }
 
     /// Makes the data that of a new cluster, which the next start creates.
-    pub async fn recover(self) -> Result<NewCluster, NodeError> {
+    pub async fn recover(self) -> Result<(NewCluster, ArchiveGain), NodeError> {
         let (data_dir, identity) = (self.dir.path().to_owned(), self.identity().clone());
         let me = self.state.members.get(&identity.node_id);
         if me.is_some_and(|member| member.witness) {
             return Err(NodeError::CannotJoin { why: "a witness holds no data: recover another node".to_owned() });
         }
-        let (path, promotions, name) = (data_dir.clone(), self.state.history.clone(), identity.name.clone());
-        let (engine, history) = run_blocking(move || {
+        let archive = OldArchive::open(&self.state).await;
+        let (path, promotions, name) = (data_dir.clone(), archive.history.clone(), identity.name.clone());
+        let (engine, mut history) = run_blocking(move || {
             complete_replacements(&path)?;
             // Otherwise an empty log would be created, and hide that the node has lost its own.
             if !has_wal(&path) {
@@ -117,10 +135,12 @@ impl Survivor {
             Ok::<_, NodeError>((engine, history))
         })
         .await?;
-        let end = engine.wal().end();
-        if end.timeline == TimelineId::NONE {
+        if engine.wal().end().timeline == TimelineId::NONE {
             return Err(NodeError::Failed(no_data(&data_dir, &identity.name)));
         }
+        let gain = archive.replay(&engine, &history).await;
+        let end = engine.wal().end();
+        history.retain(|entry| entry.switch.timeline <= end.timeline.max(self.state.timeline_history().latest()));
         engine.advance_safe(end.lsn);
         let (mut visible, mut failure) = (engine.visible(), engine.failure());
         let why = tokio::select! {
@@ -144,7 +164,7 @@ impl Survivor {
             history,
             settings: Settings { archive_command: String::new(), ..self.state.settings.clone() },
             old_archive_command: self.state.settings.archive_command.clone(),
-            reason: format!("recovered from {name} after the loss of a majority of cluster {old}"),
+            reason: recovered_reason(name, old),
             former_members,
         };
         let (path, described) = (data_dir, new.clone());
@@ -157,8 +177,24 @@ impl Survivor {
             Ok::<_, NodeError>(())
         })
         .await?;
-        Ok(new)
+        Ok((new, gain))
     }
+}
+
+/// Blocks on IO.
+fn last_record(data_dir: &Path, history: &TimelineHistory) -> Option<Reachable> {
+    let log = OfflineLog::find(Arc::new(ReadOnlyFiles), data_dir.join("wal")).ok()??;
+    // What the cluster has given up does not become part of the new one.
+    let fork = history.end_of(log.history().latest()).unwrap_or(Lsn::MAX);
+    let mut last = None;
+    let visited = log.visit(log.start_before(log.watermark().min(fork)), |record| {
+        if record.end > fork {
+            return ControlFlow::Break(());
+        }
+        last = Some(Reachable { lsn: record.end, time_us: record.time_us });
+        ControlFlow::Continue(())
+    });
+    visited.ok().and(last)
 }
 
 fn has_wal(data_dir: &Path) -> bool {

@@ -3,9 +3,10 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use chrono::{DateTime, SecondsFormat, Utc};
+use understudy_types::ParseRepositoryUrlError;
 use understudy_types::text::{causes, cut, with_causes};
-use understudy_types::{ParseRepositoryUrlError, SystemId};
+
+use super::lineage::ClusterSummary;
 
 /// The maximum length of a reason that comes from the object store.
 const REASON_CHARS_MAX: usize = 300;
@@ -17,11 +18,7 @@ pub enum RepositoryError {
     #[error("{url} contains no backups of any cluster; check the URL")]
     NoCluster { url: String },
     #[error("{url} contains several clusters; choose one with --system-id: {}", clusters(.found))]
-    SeveralClusters {
-        url: String,
-        /// When the newest backup of each cluster began; `None` without a backup.
-        found: Vec<(SystemId, Option<DateTime<Utc>>)>,
-    },
+    SeveralClusters { url: String, found: Vec<ClusterSummary> },
     #[error(
         "{url} does not contain the archive of this cluster any more: mount the right directory, or set archive_url to \
          another place, where a new archive begins"
@@ -56,12 +53,8 @@ pub enum RepositoryError {
     },
 }
 
-fn clusters(found: &[(SystemId, Option<DateTime<Utc>>)]) -> String {
-    let text = |(system_id, newest): &(SystemId, Option<DateTime<Utc>>)| match newest {
-        Some(time) => format!("{system_id} (newest backup {})", time.to_rfc3339_opts(SecondsFormat::Secs, true)),
-        None => format!("{system_id} (no backup)"),
-    };
-    found.iter().map(text).collect::<Vec<_>>().join(", ")
+fn clusters(found: &[ClusterSummary]) -> String {
+    found.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }
 
 impl RepositoryError {

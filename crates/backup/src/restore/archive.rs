@@ -4,6 +4,7 @@
 //! A restore that ends on an older timeline reads this file, too, but only up to the switch.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
@@ -16,13 +17,14 @@ use understudy_wal::{DecodeError, DecodedRecord, Decoder};
 
 use super::command::RestoreCommand;
 use super::error::RestoreError;
-use super::target::Limit;
 use crate::repository::{Repository, RepositoryError};
 use crate::wal_copy::ReceivedWal;
 
 /// The size of the segments that are read ahead.
 const AHEAD_BYTES: u64 = 128 << 20;
 const AHEAD_SEGMENTS_MAX: u64 = 8;
+/// A restore command cannot list its archive. To tell a hole from the end, it is asked for this many later segments.
+const HOLE_SEGMENTS_MAX: usize = 8;
 
 /// The archived WAL of one cluster.
 #[derive(Clone)]
@@ -63,6 +65,11 @@ impl Stretch {
         self.segments.last().map_or(self.from, |segment| segment.end)
     }
 
+    /// Whether no WAL is missing up to `lsn`. [`Lsn::MAX`] stands for the end of the archive.
+    pub fn reaches(&self, lsn: Lsn) -> bool {
+        if lsn < Lsn::MAX { self.end() >= lsn } else { self.missing.is_none() }
+    }
+
     /// Leaves out the segments that are not needed up to `lsn`.
     pub fn until(mut self, lsn: Lsn, size: SegmentSize) -> Self {
         self.segments.retain(|segment| size.start_of(segment.number).max(self.from) < lsn);
@@ -79,14 +86,8 @@ pub(super) struct Chunk {
 }
 
 impl Chunk {
-    /// Checks all records, and returns the first one.
-    fn check(&self) -> Result<Option<DecodedRecord>, DecodeError> {
-        let mut first = None;
-        for record in self.decoder.decode(self.start, &self.bytes) {
-            let record = record?;
-            first.get_or_insert(record);
-        }
-        Ok(first)
+    fn check(&self) -> Result<(), DecodeError> {
+        self.decoder.decode(self.start, &self.bytes).try_for_each(|record| record.map(drop))
     }
 
     /// Checks and decodes all records.
@@ -167,59 +168,57 @@ impl Archive {
         })
     }
 
-    /// Stores the segments that the repository lacks, from `from` up to the first one that `command` does not have. Calls
+    /// Stores the segments of `part` that the repository lacks, up to the first one that `command` does not have. Calls
     /// `on_progress` for each of them, and returns the number of all segments that are there.
     pub async fn complete(
         &self,
-        from: Lsn,
-        limit: Limit,
+        part: Range<Lsn>,
         command: &RestoreCommand<'_>,
         on_progress: impl Fn(),
     ) -> Result<usize, RestoreError> {
         let size = self.segment_size;
         let switch = self.all.end_of(self.history.latest()).unwrap_or(Lsn::MAX);
         let whole = Self { history: Arc::clone(&self.all), ..self.clone() };
-        let (mut number, mut count) = (size.segment_of(from), 0);
-        loop {
-            let begin = size.start_of(number);
-            let found = match self.obtain(number, command, &on_progress).await? {
-                // Another timeline may have the whole segment.
-                None if begin < switch => whole.obtain(number, command, &on_progress).await?,
-                found => found,
-            };
-            let Some(first) = found else { return Ok(count) };
-            count += 1;
-            number = number.next();
-            let is_beyond = first.is_some_and(|record| !limit.includes(&record));
-            if is_beyond || size.start_of(number) >= limit.lsn {
-                return Ok(count);
+        let (mut number, mut count, mut absent) = (size.segment_of(part.start), 0, 0);
+        while size.start_of(number).max(part.start) < part.end && absent <= HOLE_SEGMENTS_MAX {
+            // Another timeline may have the whole segment.
+            let is_there = self.obtain(number, command, &on_progress).await?
+                || (size.start_of(number) < switch
+                    && self.name(&self.history, number) != self.name(&self.all, number)
+                    && whole.obtain(number, command, &on_progress).await?);
+            match is_there {
+                // The repository now shows the hole.
+                true if absent > 0 => return Ok(count + 1),
+                true => count += 1,
+                false => absent += 1,
             }
+            number = number.next();
         }
+        Ok(count)
     }
 
-    /// Stores a segment if the repository lacks it. Returns its first record if it was stored now, and `None` if there is no
-    /// such segment.
+    /// Stores a segment if the repository lacks it. Returns false if there is no such segment.
     async fn obtain(
         &self,
         number: SegmentNo,
         command: &RestoreCommand<'_>,
         on_progress: &impl Fn(),
-    ) -> Result<Option<Option<DecodedRecord>>, RestoreError> {
+    ) -> Result<bool, RestoreError> {
         let name = self.name(&self.history, number);
-        let Some((timeline, _)) = parse_segment_file_name(&name, self.segment_size) else { return Ok(None) };
+        let Some((timeline, _)) = parse_segment_file_name(&name, self.segment_size) else { return Ok(false) };
         if self.repository.has_segment(timeline, &name).await? {
-            return Ok(Some(None));
+            return Ok(true);
         }
-        let Some(content) = command.get(&name).await? else { return Ok(None) };
+        let Some(content) = command.get(&name).await? else { return Ok(false) };
         let (begin, end) = (self.segment_size.start_of(number), self.segment_size.start_of(number.next()));
         let segment = Segment { name, number, timeline, end, is_received: false };
         let chunk = self.chunk(&segment, content.clone(), begin)?;
         // A damaged file must not get into the repository, so a restore can only end before it.
-        let first = run_blocking(move || chunk.check()).await;
-        let first = first.map_err(|error| self.damaged(&segment, begin, error.to_string()))?;
+        let checked = run_blocking(move || chunk.check()).await;
+        checked.map_err(|error| self.damaged(&segment, begin, error.to_string()))?;
         self.repository.put_segment(timeline, &segment.name, content).await?;
         on_progress();
-        Ok(Some(first))
+        Ok(true)
     }
 
     /// Reads the segments of `stretch` in order. Downloads, decompresses, and runs `work` for several of them at a time.

@@ -2,8 +2,12 @@
 //!
 //! The restore reads all WAL from the repository, so what the command returns is stored there first. A repetition asks only
 //! for what is still missing.
+//!
+//! Only exit code 1, and those that the user names, mean that the archive lacks a file. Anything else ends the restore:
+//! otherwise a network error would look like the end of the archive.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -14,16 +18,33 @@ use understudy_wal::segment::segment_file_name_at;
 use understudy_wal::{RealFiles, read_file};
 
 use super::Request;
+use super::catalog::Catalog;
 use super::error::RestoreError;
-use super::plan::Catalog;
 use crate::repository::{Repository, history_file_name};
 use crate::shell;
 
 /// The archive may lack the history of a timeline, because its primary was lost soon. A later one contains it.
 const MISSING_TIMELINES_MAX: u32 = 8;
 
+/// The highest exit code of a program. Higher ones come from the shell, or stand for a signal.
+pub const EXIT_CODE_MAX: u8 = 125;
+
+/// The names of the segments that the command does not have, and how it has said so.
+pub(super) type Absent = BTreeMap<String, String>;
+
+/// What the command could not deliver.
+#[derive(Default)]
+pub(super) struct Undelivered {
+    pub absent: Absent,
+    /// The first damaged segment. It matters only if the target lies after it.
+    pub damage: Option<RestoreError>,
+}
+
 pub(super) struct RestoreCommand<'a> {
     command: &'a str,
+    /// See [`Request::absent_codes`].
+    absent_codes: &'a [u8],
+    absent: RefCell<Absent>,
     /// Where the command puts what it is asked for.
     file: PathBuf,
     /// The name of the first segment that a restore may need.
@@ -39,26 +60,36 @@ pub(super) async fn fetch_wal(
     data_dir: &Path,
     continued: Option<Lsn>,
     on_progress: impl Fn(u64),
-) -> Result<(), RestoreError> {
-    let catalog = Catalog::read(repository, request).await?;
+) -> Result<Undelivered, RestoreError> {
+    let catalog = Catalog::read(repository, None, &[]).await?;
     let oldest = catalog.oldest();
-    let history = catalog.archive(oldest, &oldest.history)?.history;
+    let history = catalog.archive(&oldest.history)?.history;
     let oldest = segment_file_name_at(&history, oldest.at.lsn, oldest.segment_size);
-    let command = RestoreCommand { command, file: data_dir.join("fetched.tmp"), oldest };
+    let (absent_codes, file) = (&request.absent_codes, data_dir.join("fetched.tmp"));
+    let command = RestoreCommand { command, absent_codes, absent: RefCell::default(), file, oldest };
     let missing = command.fetch_histories(repository, catalog.latest()).await?;
 
-    let catalog = Catalog::read(repository, request).await?;
-    let (starts, limit, archive) = catalog.range(request).await?;
-    let (fetched, mut found) = (Cell::new(0), 0);
-    for from in starts.into_iter().chain(continued) {
+    let catalog = Catalog::read(repository, None, &[]).await?;
+    let (mut parts, archive) = catalog.needed_wal(request).await?;
+    let first = parts.first().map(|part| part.start);
+    parts.extend(continued.zip(first).map(|(from, until)| from..until));
+    let (fetched, mut found, mut damage) = (Cell::new(0), 0, None);
+    for part in parts {
         let on_segment = || {
             fetched.set(fetched.get() + archive.segment_size.get());
             on_progress(fetched.get());
         };
-        found += archive.complete(from, limit, &command, on_segment).await?;
+        match archive.complete(part, &command, on_segment).await {
+            Ok(count) => found += count,
+            Err(error @ RestoreError::DamagedSegment { .. }) if request.target.is_searched() => {
+                damage.get_or_insert(error);
+            }
+            Err(error) => return Err(error),
+        }
     }
     // Otherwise a command that never works would look like an archive without WAL.
-    missing.filter(|_| found == 0).map_or(Ok(()), Err)
+    missing.filter(|_| found == 0 && damage.is_none()).map_or(Ok(()), Err)?;
+    Ok(Undelivered { absent: command.absent.into_inner(), damage })
 }
 
 impl RestoreCommand<'_> {
@@ -94,19 +125,26 @@ impl RestoreCommand<'_> {
 
     /// Returns `None` if the archive does not have the file.
     pub async fn get(&self, name: &str) -> Result<Option<Bytes>, RestoreError> {
-        Ok(self.run(name).await?.ok())
+        let answer = self.run(name).await?;
+        Ok(answer.map_err(|why| self.absent.borrow_mut().insert(name.to_owned(), why)).ok())
     }
 
-    /// Returns the content of a file, or why the archive does not have it. As in PostgreSQL, an exit status above 125 and a
-    /// signal mean that the command itself does not work.
+    /// Returns the content of a file, or why the archive does not have it.
     async fn run(&self, name: &str) -> Result<Result<Bytes, String>, RestoreError> {
         let path = self.file.display().to_string();
         self.remove().map_err(RestoreError::io("remove", &self.file))?;
         let ended = shell::run_at_terminal(self.command, &[('p', &path), ('f', name), ('r', &self.oldest)]).await;
         let ended = ended.map_err(|error| self.failed(name, error.to_string()))?;
-        match ended.status.code() {
+        match ended.status.code().and_then(|code| u8::try_from(code).ok()) {
             Some(0) => {}
-            Some(1..=125) => return Ok(Err(ended.to_string())),
+            Some(code) if code == 1 || self.absent_codes.contains(&code) => return Ok(Err(ended.to_string())),
+            Some(code @ ..=EXIT_CODE_MAX) => {
+                let advice = format!(
+                    "run the restore again when the command works; only if this code always means that the archive lacks the \
+                     file, add --absent-exit-codes {code}"
+                );
+                return Err(self.failed(name, format!("{ended}; {advice}")));
+            }
             Some(_) | None => return Err(self.failed(name, ended.to_string())),
         }
         let file = self.file.clone();

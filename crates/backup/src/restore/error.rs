@@ -5,12 +5,13 @@ use std::path::{Path, PathBuf};
 
 use understudy_engine::{BeginTimelineError, EngineFailure, OpenError, ReceiveError, StopError};
 use understudy_store::StoreError;
+use understudy_types::text::with_causes;
 use understudy_types::{Lsn, NodeName, RestorePointName, SystemId, TimelineId};
 use understudy_wal::WalError;
 
 use super::target::{Target, time_text};
 use crate::new_cluster::NewClusterError;
-use crate::repository::RepositoryError;
+use crate::repository::{BackupManifest, RepositoryError};
 
 /// The end of what can be restored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -19,6 +20,28 @@ pub struct Reachable {
     /// The time of the last record before, as Unix time in microseconds.
     pub time_us: i64,
 }
+
+impl Reachable {
+    pub(super) fn of(backup: &BackupManifest) -> Self {
+        Self { lsn: backup.at.lsn, time_us: backup.last_commit_us }
+    }
+}
+
+/// Why the archive ends before a target, and what helps.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Late {
+    #[error("the target lies in the future, so check its time zone")]
+    Future,
+    #[error("only the timelines up to {0} are followed, so leave out --timeline")]
+    Timeline(TimelineId),
+    #[error("the cluster archived {0}; {SWITCH_ADVICE}")]
+    Elsewhere(String),
+    #[error("{SWITCH_ADVICE}")]
+    NotArchived,
+}
+
+const SWITCH_ADVICE: &str = "if the cluster still runs and its WAL comes here, run \"understudy wal switch\", and try again in \
+                             a few seconds";
 
 impl std::fmt::Display for Reachable {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -48,13 +71,26 @@ pub enum RestoreError {
     #[error("cannot restore {target}: the oldest usable backup, {oldest}, already contains everything up to {from}")]
     TooEarly { target: Target, oldest: String, from: Reachable },
     #[error(
-        "cannot restore {target}: the archive ends at {end}; if the cluster still runs, run \"understudy wal switch\", and try \
-         again when \"understudy status\" shows that the archive reaches further; without a target, everything up to there \
-         is restored"
+        "cannot restore {target}: the archive ends at {end}; {why}; without a target, everything up to there is restored"
     )]
-    TooLate { target: Target, end: Reachable },
+    TooLate { target: Target, end: Reachable, why: Late },
     #[error(
-        "cannot restore {target}: it is not in the WAL that was archived since the oldest backup, {oldest}{}",
+        "cannot restore {target}: a clock of the cluster was wrong, so this moment may lie anywhere from {first} to {last}; \
+         choose with --to-lsn {} or --to-lsn {}, or find a commit in between with \"understudy wal dump\"", .first.lsn, .last.lsn
+    )]
+    WrongClock { target: Target, first: Reachable, last: Reachable },
+    #[error(
+        "cannot restore {target}: the end of the archive cannot be used: {why}; a restore is possible with --to-lsn {}, up to \
+         {end}", .end.lsn
+    )]
+    UnusableWal { target: Target, why: String, end: Reachable },
+    #[error(
+        "cannot restore backup {id}: {damage}; no other backup leads to the same data; \"understudy backup verify\" shows which \
+         ones are whole: restore one of them into an empty directory, with --to-backup"
+    )]
+    DamagedBackup { id: String, damage: RepositoryError },
+    #[error(
+        "cannot restore {target}: it is not in the WAL that was archived since the oldest backup, {oldest}; {SWITCH_ADVICE}{}",
         restore_points(.known)
     )]
     NotFound {
@@ -65,13 +101,17 @@ pub enum RestoreError {
     },
     #[error(
         "cannot restore {target}: WAL segment {segment} is missing in the archive; a restore is possible with \
-         --to-lsn {}, up to {end}", .end.lsn
+         --to-lsn {}, up to {end}, into an empty directory", .end.lsn
     )]
     Hole { target: Target, segment: String, end: Reachable },
-    #[error("WAL segment {segment} is damaged at {lsn}: {reason}; a restore is possible with --to-lsn {lsn}")]
+    #[error(
+        "WAL segment {segment} is damaged at {lsn}: {reason}; in an empty directory, a restore is possible with --to-lsn {lsn}"
+    )]
     DamagedSegment { segment: String, lsn: Lsn, reason: String },
     #[error("the archive has no timeline {asked}; the latest one is {latest}")]
     UnknownTimeline { asked: TimelineId, latest: TimelineId },
+    #[error("the archive cannot be followed further: {why}")]
+    Unfollowable { why: String },
     #[error("the timeline history of {url} is invalid: {reason}")]
     History { url: String, reason: String },
     #[error(
@@ -128,12 +168,12 @@ pub enum RestoreError {
         #[source]
         source: io::Error,
     },
+    #[error("cannot choose a system id: {0}")]
+    Random(String),
     #[error("cannot open the restored store")]
     Store(#[from] StoreError),
     #[error("cannot write the restored WAL")]
     Wal(#[from] WalError),
-    #[error("cannot read the WAL that was received")]
-    Received(#[source] WalError),
     #[error("cannot open the restored data")]
     Open(#[from] OpenError),
     #[error("cannot replay the archive")]
@@ -149,6 +189,17 @@ pub enum RestoreError {
 }
 
 impl RestoreError {
+    /// What is wrong with archived WAL, for others than a restore or a standby.
+    pub fn without_advice(&self) -> String {
+        if let Self::Gap { segment } = self {
+            format!("WAL segment {segment} is missing, but later ones exist")
+        } else if let Self::DamagedSegment { segment, reason, .. } = self {
+            format!("WAL segment {segment} is damaged: {reason}")
+        } else {
+            with_causes(self)
+        }
+    }
+
     /// For `map_err`: adds the operation and the path to an IO error.
     pub(super) fn io(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
         let path = path.to_owned();

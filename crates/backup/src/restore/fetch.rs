@@ -1,20 +1,24 @@
-//! Fetches a backup.
+//! Fetches a backup, or an earlier one if that is damaged.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
+use std::future::ready;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use understudy_types::run_blocking;
+use std::sync::atomic::{AtomicBool, Ordering};
 
-use futures::{StreamExt, TryStreamExt, stream};
+use futures::{StreamExt, stream};
 use tokio::sync::watch;
+use understudy_types::run_blocking;
 use understudy_wal::files::{Files, RealFiles};
 use understudy_wal::{WalConfig, seeded};
 
 use super::error::RestoreError;
-use super::plan::Plan;
-use super::{Phase, Progress};
+use super::journal::{Journal, begin};
+use super::plan::{Plan, plan};
+use super::{Phase, Progress, Request};
 use crate::repository::RepositoryError;
 use crate::seed::manifest::{FileEntry, is_plain};
 
@@ -23,12 +27,76 @@ const FETCHES_MAX: usize = 8;
 /// Disk space that stays free for the WAL and for the first writes of the store.
 const RESERVE_BYTES: u64 = 256 << 20;
 
-/// Fetches the files of the backup that are not there yet into `store/`, and creates a WAL that ends where the backup ends.
-pub(super) async fn fetch(
-    plan: &Plan,
+/// Like [`fetch`]. If a file is damaged or missing, changes the plan and the journal to an earlier backup.
+pub(super) async fn fetch_any(
+    plan: &mut Plan,
+    journal: &mut Journal,
+    request: &Request,
     data_dir: &Path,
     progress: &watch::Sender<Progress>,
 ) -> Result<(), RestoreError> {
+    let mut skipped = Skipped::default();
+    loop {
+        match fetch(plan, data_dir, progress).await {
+            Err(RestoreError::Repository(
+                damage @ (RepositoryError::Damaged { .. } | RepositoryError::Missing { .. }),
+            )) => {
+                skipped.replace(plan, request, damage).await?;
+            }
+            fetched => return fetched,
+        }
+        // Files of different backups may have the same name.
+        let (store, prefix) = (data_dir.join("store"), data_dir.join("wal-prefix"));
+        fs::remove_dir_all(&store).map_err(RestoreError::io("remove", &store))?;
+        remove_if_present(&prefix)?;
+        RealFiles.sync_dir(data_dir).map_err(RestoreError::io("sync", data_dir))?;
+        *journal = begin(data_dir, request, plan, journal.stage)?;
+    }
+}
+
+/// Changes the plan to an earlier backup as long as files of its backup are missing in the repository.
+pub(super) async fn find_whole(plan: &mut Plan, request: &Request) -> Result<(), RestoreError> {
+    let stored: BTreeSet<_> = plan.repository.objects().await?.into_iter().map(|object| object.digest).collect();
+    let mut skipped = Skipped::default();
+    loop {
+        let Some(file) = plan.backup.contents().find(|file| !stored.contains(&file.digest)) else { return Ok(()) };
+        let object = format!("the object {} in {}", file.digest, plan.repository.url());
+        skipped.replace(plan, request, RepositoryError::Missing { object }).await?;
+    }
+}
+
+/// The backups that were found damaged.
+#[derive(Default)]
+struct Skipped {
+    ids: Vec<String>,
+    warnings: Vec<String>,
+}
+
+impl Skipped {
+    /// Replaces `damaged` by a plan whose backup and WAL contain everything that the damaged backup does.
+    async fn replace(
+        &mut self,
+        damaged: &mut Plan,
+        request: &Request,
+        damage: RepositoryError,
+    ) -> Result<(), RestoreError> {
+        let (id, at) = (damaged.backup.id.clone(), damaged.backup.at);
+        self.ids.push(id.clone());
+        let mut other = match plan(&damaged.repository, request, None, &self.ids).await {
+            Ok(other) if other.archive.locate(other.backup.at.lsn).await?.reaches(at.lsn) => other,
+            Err(error @ RestoreError::Repository(RepositoryError::Store { .. })) => return Err(error),
+            Ok(_) | Err(_) => return Err(RestoreError::DamagedBackup { id, damage }),
+        };
+        self.warnings
+            .push(format!("backup {id} cannot be used, so an earlier one and its WAL take its place: {damage}"));
+        other.warnings.extend(self.warnings.iter().cloned());
+        *damaged = other;
+        Ok(())
+    }
+}
+
+/// Fetches the files of the backup that are not there yet into `store/`, and creates a WAL that ends where the backup ends.
+async fn fetch(plan: &Plan, data_dir: &Path, progress: &watch::Sender<Progress>) -> Result<(), RestoreError> {
     let (backup, repository) = (&plan.backup, &plan.repository);
     let (store, prefix) = (data_dir.join("store"), data_dir.join("wal-prefix"));
     RealFiles.create_dir_all(&store).map_err(RestoreError::io("create", &store))?;
@@ -51,7 +119,14 @@ pub(super) async fn fetch(
         progress.send_modify(|progress| progress.done += file.size);
         Ok::<_, RestoreError>(())
     });
-    fetching.buffer_unordered(FETCHES_MAX).try_collect::<()>().await?;
+    // After an error, the other downloads must end before the directory can be used for another backup.
+    let has_failed = AtomicBool::new(false);
+    let fetching = fetching.take_while(|_| ready(!has_failed.load(Ordering::Relaxed))).buffer_unordered(FETCHES_MAX);
+    let note = |outcome: Result<(), RestoreError>, fetched: Result<(), RestoreError>| {
+        has_failed.fetch_or(fetched.is_err(), Ordering::Relaxed);
+        ready(outcome.and(fetched))
+    };
+    fetching.fold(Ok(()), note).await?;
     RealFiles.sync_dir(&store).map_err(RestoreError::io("sync", &store))?;
 
     let config = WalConfig::new(data_dir.join("wal"), backup.system_id, backup.segment_size);
@@ -59,12 +134,16 @@ pub(super) async fn fetch(
     run_blocking(move || {
         let read = |offset, buffer: &mut [u8]| File::open(&prefix)?.read_exact_at(buffer, offset);
         seeded::prepare(Arc::new(RealFiles), &config, &history, at, read)?;
-        match fs::remove_file(&prefix) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(RestoreError::io("remove", &prefix)(error)),
-            Ok(()) | Err(_) => Ok(()),
-        }
+        remove_if_present(&prefix)
     })
     .await
+}
+
+fn remove_if_present(path: &Path) -> Result<(), RestoreError> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(RestoreError::io("remove", path)(error)),
+        Ok(()) | Err(_) => Ok(()),
+    }
 }
 
 fn size_of(files: &[(&FileEntry, PathBuf)]) -> u64 {

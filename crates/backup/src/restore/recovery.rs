@@ -17,13 +17,13 @@ use understudy_engine::Engine;
 use understudy_rules::state::{HistoryEntry, timeline_history};
 use understudy_types::{SystemId, TimelineHistory, run_blocking};
 
+use super::catalog::{ArchivedHistory, latest_of};
 use super::error::RestoreError;
-use super::fetch::fetch;
+use super::fetch::fetch_any;
+use super::journal::{Journal, Stage, begin, is_fetched, read_journal, remove_journal, write_journal};
 use super::plan::{plan_standby, resume};
 use super::replay::{apply_all, catch_up};
-use super::{
-    Journal, Progress, Request, Stage, begin, describe, is_fetched, read_journal, remove_journal, write_journal,
-};
+use super::{Progress, Request, describe};
 use crate::new_cluster::{self, NewCluster};
 use crate::repository::{Repository, RepositoryError};
 
@@ -32,6 +32,8 @@ use crate::repository::{Repository, RepositoryError};
 pub struct Recovery {
     data_dir: PathBuf,
     journal: Journal,
+    /// See [`ArchivedHistory::unusable_wal`].
+    unusable_wal: Option<String>,
 }
 
 impl Recovery {
@@ -39,7 +41,7 @@ impl Recovery {
     /// neither does one whose file `restoring` is damaged.
     pub fn find(data_dir: &Path) -> Option<Self> {
         let journal = read_journal(data_dir).ok().filter(|journal| journal.stage != Stage::Restoring)?;
-        Some(Self { data_dir: data_dir.to_owned(), journal })
+        Some(Self { data_dir: data_dir.to_owned(), journal, unusable_wal: None })
     }
 
     /// Begins a standby in `data_dir`, which must be empty and locked.
@@ -48,7 +50,7 @@ impl Recovery {
         let repository = Repository::of_cluster(url, system_id).await?;
         let plan = plan_standby(&repository, &request).await?;
         let journal = begin(data_dir, &request, &plan, Stage::Following)?;
-        Ok(Self { data_dir: data_dir.to_owned(), journal })
+        Ok(Self { data_dir: data_dir.to_owned(), journal, unusable_wal: None })
     }
 
     /// From now on, the data follows the archive at `url`.
@@ -89,12 +91,17 @@ impl Recovery {
     }
 
     /// Fetches what is missing of the backup.
-    pub async fn fetch(&self, progress: &watch::Sender<Progress>) -> Result<(), RestoreError> {
+    pub async fn fetch(&mut self, progress: &watch::Sender<Progress>) -> Result<(), RestoreError> {
         if is_fetched(&self.data_dir) {
             return Ok(());
         }
-        let plan = resume(&self.repository()?, &self.journal).await?;
-        fetch(&plan, &self.data_dir, progress).await
+        let request = self.journal.request.clone();
+        let mut plan = resume(&self.repository()?, &request, &self.journal).await?;
+        fetch_any(&mut plan, &mut self.journal, &request, &self.data_dir, progress).await?;
+        for warning in plan.warnings {
+            tracing::warn!(warning, "the repository needs attention");
+        }
+        Ok(())
     }
 
     fn repository(&self) -> Result<Repository, RepositoryError> {
@@ -104,19 +111,21 @@ impl Recovery {
     /// Reads from the archive which timelines the old cluster has opened. Must precede [`Recovery::replay`], and the new
     /// history must be published in between, because reads need it.
     pub async fn update_history(&mut self) -> Result<(), RestoreError> {
-        let archived = match self.repository()?.history(None).await {
-            Err(RepositoryError::Missing { .. }) => {
-                let (url, system_id) = (self.url().to_owned(), self.journal.data.old_system_id);
-                return Err(RestoreError::NoArchive { url, system_id });
+        let repository = self.repository()?;
+        match repository.check_archive().await {
+            Err(RepositoryError::NoArchive { url }) => {
+                return Err(RestoreError::NoArchive { url, system_id: self.journal.data.old_system_id });
             }
-            archived => archived?,
-        };
+            checked => checked?,
+        }
+        let ArchivedHistory { history: archived, unusable_wal } =
+            ArchivedHistory::read(&repository, latest_of(&self.journal.data.history)).await?;
+        self.unusable_wal = unusable_wal;
         let known = &self.journal.data.history;
         // The backup may be newer than the archive.
         if archived.len() <= known.len() {
             return Ok(());
         }
-        self.timelines(&archived)?;
         if !known.iter().zip(&archived).all(|(known, archived)| known.switch == archived.switch) {
             let reason = "it does not continue the history of the data".to_owned();
             return Err(RestoreError::History { url: self.url().to_owned(), reason });
@@ -133,13 +142,14 @@ impl Recovery {
     /// Replays everything that is archived after the WAL of `engine`.
     pub async fn replay(&self, engine: &Engine) -> Result<(), RestoreError> {
         let history = Arc::new(self.timelines(&self.journal.data.history)?);
-        catch_up(engine, self.repository()?, history, &CancellationToken::new()).await
+        catch_up(engine, self.repository()?, history, &CancellationToken::new()).await?;
+        self.unusable_wal.clone().map_or(Ok(()), |why| Err(RestoreError::Unfollowable { why }))
     }
 
     /// Applies all WAL that `engine` has, and returns the cluster that its data becomes.
     pub async fn finish(&self, engine: &Engine) -> Result<NewCluster, RestoreError> {
         apply_all(engine).await?;
-        describe(&self.journal, engine, &self.data_dir)
+        describe(&self.journal, engine)
     }
 
     /// Makes the data that of `new`, which [`Recovery::finish`] has returned. The engine must be closed.

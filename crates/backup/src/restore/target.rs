@@ -24,6 +24,13 @@ pub enum Target {
     Backup(String),
 }
 
+impl Target {
+    /// Whether only the WAL shows where it is.
+    pub(super) fn is_searched(&self) -> bool {
+        matches!(self, Self::Time(_) | Self::Name(_) | Self::RequestId(_))
+    }
+}
+
 impl fmt::Display for Target {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -37,12 +44,12 @@ impl fmt::Display for Target {
     }
 }
 
-/// Selects the records that are restored: a prefix of the WAL, because neither LSNs nor times ever go back.
+/// Selects the records that are restored: a prefix of the WAL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Limit {
     /// The highest position of a record.
     pub lsn: Lsn,
-    /// The latest time of a record.
+    /// The latest time of a record. Only in the journal of a restore that an earlier version has begun.
     pub time_us: i64,
 }
 
@@ -52,11 +59,6 @@ impl Limit {
     /// Restores no more than the record that ends at `lsn`, and not this record itself if `exclusive`.
     pub fn at_lsn(lsn: Lsn, exclusive: bool) -> Self {
         Self { lsn: Lsn::new(lsn.get().saturating_sub(u64::from(exclusive))), ..Self::NONE }
-    }
-
-    /// Like [`Limit::at_lsn`], with the records of this time.
-    pub fn at_time(time_us: i64, exclusive: bool) -> Self {
-        Self { time_us: time_us.saturating_sub(i64::from(exclusive)), ..Self::NONE }
     }
 
     pub fn includes(&self, record: &DecodedRecord) -> bool {

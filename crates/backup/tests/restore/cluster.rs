@@ -68,6 +68,8 @@ pub struct Cluster {
     _hold: Hold,
     now_us: Arc<AtomicI64>,
     last_time_us: i64,
+    /// Of the next backup.
+    pub settings: Settings,
     pub history: Vec<HistoryEntry>,
     /// In the order in which they were made, also those that a failover has lost.
     pub made: Vec<Made>,
@@ -112,6 +114,7 @@ impl Cluster {
             engine,
             now_us,
             last_time_us: 0,
+            settings: settings(),
             history: Vec::new(),
             made: Vec::new(),
             backups: Vec::new(),
@@ -141,8 +144,18 @@ impl Cluster {
         });
         opened.await.unwrap();
         self.engine.set_confirmed_until(Some(SystemClock.boot_time() + NEVER));
-        self.last_time_us = self.last_time_us.max(self.now_us.load(Ordering::SeqCst));
+        self.note_time();
         self.repository.put_history(&self.history).await.unwrap();
+    }
+
+    /// Follows the time of the last record.
+    fn note_time(&mut self) {
+        self.last_time_us = self.engine.wal().last_time_us().unwrap();
+    }
+
+    /// A file or directory of the cluster in the repository.
+    pub fn stored(&self, path: &str) -> PathBuf {
+        self.repository_dir.path().join(SYSTEM.to_string()).join(path)
     }
 
     /// Moves the clock, which may go back.
@@ -159,7 +172,7 @@ impl Cluster {
         };
         let commit = Commit { ops: vec![op], level: DurabilityLevel::Local, request_id, ..Commit::default() };
         let made = self.engine.commit(commit, tokio::time::Instant::now() + NEVER).await.unwrap();
-        self.last_time_us = self.last_time_us.max(self.now_us.load(Ordering::SeqCst));
+        self.note_time();
         let (position, time_us) = (made.position, self.last_time_us);
         self.made.push(Made { position, time_us, request_id, change: Some((key.to_owned(), value)), name: None });
     }
@@ -192,7 +205,7 @@ impl Cluster {
     pub async fn switch_segment(&mut self) {
         let deadline = tokio::time::Instant::now() + NEVER;
         self.while_safe(self.engine.switch_segment(deadline)).await.unwrap();
-        self.last_time_us = self.last_time_us.max(self.now_us.load(Ordering::SeqCst));
+        self.note_time();
     }
 
     /// From now on, no failover loses what was committed so far.
@@ -306,7 +319,7 @@ impl Cluster {
             at,
             last_commit_us: self.last_time_us,
             history: self.history.clone(),
-            settings: settings(),
+            settings: self.settings.clone(),
             files,
             wal_prefix,
         };

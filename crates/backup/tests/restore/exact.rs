@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use proptest::test_runner::TestCaseError;
 use tokio::sync::watch;
 use understudy_backup::new_cluster::NewCluster;
-use understudy_backup::restore::{FollowedTimeline, Progress, Request, RestoreError, Target, Then, restore};
+use understudy_backup::restore::{FollowedTimeline, Progress, Request, RestoreError, Target, Then, dry_run, restore};
 use understudy_rules::settings::Settings;
 use understudy_types::{Lsn, RequestId, TimelineHistory, TimelineId};
 
@@ -152,7 +152,7 @@ fn is_included(request: &Request, cluster: &Cluster, restored: &NewCluster, made
 async fn check(cluster: &Cluster, request: &Request) -> Result<(), TestCaseError> {
     let dir = tempfile::tempdir().unwrap();
     let restored = match restore(request, Then::Promote, dir.path(), &watch::Sender::new(Progress::default())).await {
-        Ok(restored) => restored,
+        Ok(restored) => restored.cluster,
         Err(error) => {
             // Only a restore command needs the directory before the restore has a plan.
             let is_lock = |entry: fs::DirEntry| request.restore_command.is_some() && entry.file_name() == "lock";
@@ -160,6 +160,10 @@ async fn check(cluster: &Cluster, request: &Request) -> Result<(), TestCaseError
             return check_refused(cluster, request, &error, is_empty);
         }
     };
+    if request.restore_command.is_none() {
+        let foreseen = dry_run(request, None).await.unwrap().cluster;
+        prop_assert_eq!((foreseen.end, &foreseen.history), (restored.end, &restored.history));
+    }
     let timelines = followed(request, cluster, &restored);
     prop_assert!(restored.end.timeline <= timelines.latest());
     let expected = cluster.content(&timelines, |made| is_included(request, cluster, &restored, made));
@@ -219,7 +223,7 @@ async fn a_new_cluster_has_the_settings_of_the_old_one_without_its_archive_comma
     let request = Request::everything(cluster.url());
     let dir = tempfile::tempdir().unwrap();
     let restored =
-        restore(&request, Then::Promote, dir.path(), &watch::Sender::new(Progress::default())).await.unwrap();
+        restore(&request, Then::Promote, dir.path(), &watch::Sender::new(Progress::default())).await.unwrap().cluster;
     assert_eq!(restored.settings, Settings { archive_command: String::new(), ..settings() });
     assert_eq!(restored.old_archive_command, settings().archive_command);
 }

@@ -2,9 +2,12 @@
 
 #![allow(clippy::unwrap_used, reason = "a test ends by a panic")]
 
+mod clocks;
 mod cluster;
+mod damaged;
 mod exact;
 mod killed;
+mod outcome;
 mod received;
 mod recovery;
 mod refused;

@@ -41,7 +41,7 @@ async fn check(cluster: &Cluster, target: Target) -> Lsn {
     let dir = tempfile::tempdir().unwrap();
     let request = Request { target, ..Request::everything(cluster.url()) };
     let progress = watch::Sender::new(Progress::default());
-    let restored = restore(&request, Then::Promote, dir.path(), &progress).await.unwrap();
+    let restored = restore(&request, Then::Promote, dir.path(), &progress).await.unwrap().cluster;
     let end = restored.end.lsn;
     let expected = cluster.content(&cluster.timelines(), |made| made.position.lsn <= end);
     assert!(content_of(dir.path().to_owned(), restored.system_id, restored.history).await == expected);

@@ -14,7 +14,7 @@ use crate::cluster::{Cluster, SYSTEM, content_of, open, read, url_of};
 
 async fn run(cluster: &Cluster, target: Target, then: Then, dir: &Path) -> Result<NewCluster, RestoreError> {
     let request = Request { target, ..Request::everything(cluster.url()) };
-    restore(&request, then, dir, &watch::Sender::new(Progress::default())).await
+    restore(&request, then, dir, &watch::Sender::new(Progress::default())).await.map(|restored| restored.cluster)
 }
 
 /// Large values, so that the commits fill several segments.
@@ -140,6 +140,17 @@ async fn a_standby_says_why_it_cannot_follow() {
     cluster.repository.put_segment(TimelineId::FIRST, missing, content).await.unwrap();
     catch_up(&mut recovery, &engine).await.unwrap();
 
+    // The segments of a timeline are there, but not its history.
+    cluster.fail_over().await;
+    commit(&mut cluster, 4).await;
+    cluster.make_safe().await;
+    cluster.archive().await;
+    std::fs::remove_file(cluster.stored("wal/00000002.history")).unwrap();
+    let error = catch_up(&mut recovery, &engine).await.unwrap_err().to_string();
+    assert!(error.ends_with("it has WAL of timeline 2, but 00000002.history is missing"), "{error}");
+    cluster.repository.put_history(&cluster.history).await.unwrap();
+    catch_up(&mut recovery, &engine).await.unwrap();
+
     // In mode `async`, the archive may have commits that the next primary lacks.
     commit(&mut cluster, 8).await;
     cluster.archive().await;
@@ -147,7 +158,7 @@ async fn a_standby_says_why_it_cannot_follow() {
     let before = engine.wal().end();
     cluster.fail_over().await;
     let error = catch_up(&mut recovery, &engine).await.unwrap_err().to_string();
-    assert!(error.contains("a failover to timeline 2") && error.contains("empty directory"), "{error}");
+    assert!(error.contains("a failover to timeline 3") && error.contains("empty directory"), "{error}");
     assert_eq!(engine.wal().end(), before);
 }
 
@@ -157,7 +168,7 @@ async fn a_standby_says_what_to_do_if_its_backup_expires_before_it_is_fetched() 
     commit(&mut cluster, 1).await;
     let first = cluster.back_up().await;
     let dir = tempfile::tempdir().unwrap();
-    let recovery = Recovery::begin_standby(&cluster.url(), None, dir.path()).await.unwrap();
+    let mut recovery = Recovery::begin_standby(&cluster.url(), None, dir.path()).await.unwrap();
     cluster.back_up().await;
     cluster.repository.remove_manifest(&first).await.unwrap();
     let error = recovery.fetch(&watch::Sender::new(Progress::default())).await.unwrap_err().to_string();

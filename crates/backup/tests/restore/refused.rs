@@ -6,7 +6,9 @@ use std::path::Path;
 use tokio::sync::watch;
 use understudy_backup::new_cluster::NewCluster;
 use understudy_backup::repository::Repository;
-use understudy_backup::restore::{FollowedTimeline, Progress, Request, RestoreError, Target, Then, restore, time_text};
+use understudy_backup::restore::{
+    FollowedTimeline, Progress, Request, RestoreError, Target, Then, WalEnd, restore, time_text,
+};
 use understudy_types::{Lsn, RequestId, SystemId, TimelineId};
 
 use crate::cluster::{Cluster, SIZE, SYSTEM, content_of, url_of};
@@ -16,7 +18,9 @@ fn everything(cluster: &Cluster) -> Request {
 }
 
 async fn run(request: &Request, dir: &Path) -> Result<NewCluster, RestoreError> {
-    restore(request, Then::Promote, dir, &watch::Sender::new(Progress::default())).await
+    restore(request, Then::Promote, dir, &watch::Sender::new(Progress::default()))
+        .await
+        .map(|restored| restored.cluster)
 }
 
 /// Returns the message.
@@ -212,20 +216,38 @@ async fn a_restore_command_that_does_not_work_is_reported() {
     let dir = tempfile::tempdir().unwrap();
     let failure = async |command: &str| run(&with(command), dir.path()).await.unwrap_err().to_string();
     let prefix = "the restore command failed for 00000001.history: ";
-    let text = failure("echo no such mount >&2; exit 3").await;
-    assert!(text.starts_with(&format!("{prefix}exit status: 3: no such mount; without --restore-command")), "{text}");
+    let text = failure("echo no such mount >&2; exit 1").await;
+    assert!(text.starts_with(&format!("{prefix}exit status: 1: no such mount; without --restore-command")), "{text}");
     assert!(failure("true").await.starts_with(&format!("{prefix}it returned 0, but did not create ")));
     assert!(failure("echo text > %p").await.starts_with(prefix));
     let segment = "case %f in *.history) ";
     // A segment that is missing ends the archive, so that a command that fails otherwise would hide commits.
-    for (command, reason) in [("nonsense-%f", "exit status: 127"), ("kill -9 $$", "signal: 9 (SIGKILL)")] {
+    for (command, reason) in [
+        ("echo timed out >&2; exit 2", "exit status: 2: timed out; run the restore again"),
+        ("nonsense-%f", "exit status: 127"),
+        ("kill -9 $$", "signal: 9 (SIGKILL)"),
+    ] {
         let text = failure(&format!("{segment}{works};; *) {command};; esac")).await;
         assert!(
             text.starts_with("the restore command failed for 000000010000000000000002: ") && text.contains(reason),
             "{text}"
         );
     }
-    let restored = run(&with(&works), dir.path()).await.unwrap();
+    // The same holds for the history of a later timeline.
+    let text = failure(&format!("{works} || exit 2")).await;
+    assert!(text.starts_with("the restore command failed for 00000002.history: exit status: 2"), "{text}");
+    assert!(text.ends_with("add --absent-exit-codes 2"), "{text}");
+    // A segment that is absent is a hole if later ones exist.
+    let text = failure(&format!("case %f in *04|*05) exit 1;; esac; {works}")).await;
+    assert!(text.contains("segment 000000010000000000000004 is missing in the archive"), "{text}");
+    let request = Request { absent_codes: vec![2], ..with(&format!("{works} || exit 2")) };
+    let restored = restore(&request, Then::Promote, dir.path(), &watch::Sender::default()).await.unwrap();
+    assert!(
+        matches!(&restored.wal_end, WalEnd::Command { answer, .. } if answer.contains("status: 2")),
+        "{restored:?}"
+    );
+    let restored = restored.cluster;
+    assert_eq!(restored.end.lsn, cluster.archived);
     let expected = cluster.content(&cluster.timelines(), |made| made.position.lsn <= restored.end.lsn);
     assert!(content_of(dir.path().to_owned(), restored.system_id, restored.history).await == expected);
 }

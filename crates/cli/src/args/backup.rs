@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use understudy_backup::restore::{FollowedTimeline, Then, parse_time};
+use understudy_backup::restore::{EXIT_CODE_MAX, FollowedTimeline, Then, parse_time};
 use understudy_types::{Lsn, NodeName, RequestId, RestorePointName, SystemId};
 
 use super::{Span, parse_size};
@@ -13,8 +13,11 @@ use crate::restore::{parse_then, parse_timeline};
 pub enum BackupCommand {
     /// Make a base backup of a standby, or of the primary if no standby is streaming
     Create(CreateBackupArgs),
-    /// List the backups, oldest first
+    /// List the backups, oldest first, and the moments and restore points that can be restored
     List {
+        /// Search the archived WAL for restore points for this long, the newest first
+        #[arg(long, value_name = "DURATION", default_value = "5s")]
+        search_time: Span,
         #[command(flatten)]
         repository: RepositoryArgs,
     },
@@ -73,8 +76,8 @@ pub struct RestoreArgs {
     #[arg(long, value_name = "ID")]
     pub system_id: Option<SystemId>,
     /// The directory for the restored data: empty, or with the same restore or a paused one, which then continues
-    #[arg(long, value_name = "DIR")]
-    pub data_dir: PathBuf,
+    #[arg(long, value_name = "DIR", required_unless_present = "dry_run")]
+    pub data_dir: Option<PathBuf>,
     /// Restore all commits up to this time, for example 2026-12-17T07:15:00Z
     #[arg(long, value_name = "TIME", value_parser = parse_time, group = "target")]
     pub to_time: Option<i64>,
@@ -103,6 +106,18 @@ pub struct RestoreArgs {
     /// to which the command copies it, %r the first segment that is needed. For clusters with an archive_command
     #[arg(long, value_name = "COMMAND", conflicts_with = "archive_of")]
     pub restore_command: Option<String>,
+    /// Exit codes besides 1 with which the restore command says that the archive lacks a file, for example 23 for rsync.
+    /// Every other failure ends the restore
+    #[arg(long, value_name = "CODES", value_delimiter = ',', requires = "restore_command",
+        value_parser = clap::value_parser!(u8).range(1..=i64::from(EXIT_CODE_MAX)))]
+    pub absent_exit_codes: Vec<u8>,
+    /// The new cluster does not archive and makes no backups, so it writes nothing to the repository. For tests and
+    /// temporary copies
+    #[arg(long)]
+    pub no_archive: bool,
+    /// Show which backup would be used and where the restore would end, but write nothing
+    #[arg(long, conflicts_with = "restore_command")]
+    pub dry_run: bool,
     /// At the target, make a new cluster (promote), or keep the data as it is (pause): a server then answers reads, and
     /// another restore may continue to a later target
     #[arg(long, value_name = "ACTION", value_parser = parse_then, default_value = "promote")]

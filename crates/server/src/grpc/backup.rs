@@ -14,7 +14,7 @@ use tokio::time::{MissedTickBehavior, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
-use understudy_api::convert::millis;
+use understudy_api::convert::{duration, millis};
 use understudy_api::error::{Reason, RpcError};
 use understudy_api::v1;
 use understudy_backup::archive::ArchivePlace;
@@ -40,10 +40,12 @@ use understudy_rules::state::Member;
 use understudy_types::text::cut;
 use understudy_types::{Lsn, Position, WatchExt};
 
-pub use self::wire::{backup_info, backup_list, backup_progress, expired_backups, expiry_rule};
+pub use self::list::backup_list;
+pub use self::wire::{backup_info, backup_progress, expired_backups, expiry_rule};
 use self::wire::{beginning_to_wire, copy_refusal, piece_to_wire, records_to_wire, refusal};
 use crate::backups::check_archive;
 
+mod list;
 mod wire;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
@@ -332,10 +334,11 @@ impl v1::backup_server::Backup for BackupService {
 
     async fn list_backups(
         &self,
-        _request: Request<v1::ListBackupsRequest>,
+        request: Request<v1::ListBackupsRequest>,
     ) -> Result<Response<v1::ListBackupsResponse>, Status> {
         let repository = self.repository().await?;
-        Ok(Response::new(backup_list(&repository).await.map_err(|error| refusal(&error))?))
+        let search_time = request.into_inner().search_time.and_then(duration);
+        Ok(Response::new(backup_list(&repository, search_time).await.map_err(|error| refusal(&error))?))
     }
 
     async fn verify_backups(

@@ -9,7 +9,7 @@ use understudy_backup::base_backup::BackupError;
 use understudy_backup::base_backup::create::Progress;
 use understudy_backup::base_backup::expire::{Expired, ExpiryRule};
 use understudy_backup::base_backup::transfer::Piece;
-use understudy_backup::repository::{BackupManifest, Listing, Repository, history_text};
+use understudy_backup::repository::{BackupManifest, history_text};
 use understudy_backup::wal_copy::{Beginning, WalCopyError};
 use understudy_wal::{Chunk, WalError};
 
@@ -23,15 +23,6 @@ pub fn expiry_rule(request: v1::ExpireBackupsRequest) -> ExpiryRule {
 pub fn expired_backups(expired: Expired) -> v1::ExpireBackupsResponse {
     let Expired { backups: removed, files, bytes, segments, pending_bytes, unreadable } = expired;
     v1::ExpireBackupsResponse { removed, files, bytes, segments, pending_bytes, unreadable }
-}
-
-pub async fn backup_list(repository: &Repository) -> Result<v1::ListBackupsResponse, BackupError> {
-    let Listing { readable, unreadable } = repository.backups().await?;
-    Ok(v1::ListBackupsResponse {
-        backups: readable.iter().map(backup_info).collect(),
-        url: repository.url().to_owned(),
-        unreadable: unreadable.iter().map(ToString::to_string).collect(),
-    })
 }
 
 /// The answer to a client whose backup, verification or expiry failed.

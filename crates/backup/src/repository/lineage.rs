@@ -1,0 +1,118 @@
+//! Which cluster descends from which.
+//!
+//! A new cluster continues the timeline history of the one that its data comes from. The only stored trace of that cluster
+//! is the reason of the first own timeline, so the texts of these reasons are a stored format.
+
+use std::fmt;
+
+use chrono::{DateTime, SecondsFormat, Utc};
+use understudy_rules::state::HistoryEntry;
+use understudy_types::{NodeName, Position, SystemId};
+
+use super::{Repository, RepositoryError};
+
+const RESTORED: [&str; 2] = ["restored from ", ", cluster "];
+const RECOVERED: [&str; 2] = ["recovered from ", " after the loss of a majority of cluster "];
+
+pub(crate) fn restored_reason(url: &str, parent: SystemId, end: impl fmt::Display) -> String {
+    format!("{}{url}{}{parent}, up to {end}", RESTORED[0], RESTORED[1])
+}
+
+pub fn recovered_reason(survivor: &NodeName, parent: SystemId) -> String {
+    format!("{}{survivor}{}{parent}", RECOVERED[0], RECOVERED[1])
+}
+
+/// The cluster that the data of another one comes from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Parent {
+    pub system_id: SystemId,
+    /// The two clusters have the same commits up to here.
+    pub at: Position,
+}
+
+impl Parent {
+    fn of(history: &[HistoryEntry]) -> Option<Self> {
+        history.iter().rev().find_map(|HistoryEntry { reason, switch, .. }| {
+            let id = |[begin, before_id]: [&str; 2]| {
+                reason.strip_prefix(begin)?.rsplit_once(before_id)?.1.split([',', ';', ' ']).next()?.parse().ok()
+            };
+            let system_id = id(RESTORED).or_else(|| id(RECOVERED))?;
+            Some(Self { system_id, at: Position::new(switch.parent, switch.switch_lsn) })
+        })
+    }
+}
+
+/// What tells the clusters in a repository apart.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ClusterSummary {
+    pub system_id: SystemId,
+    /// When the newest backup began.
+    pub newest_backup: Option<DateTime<Utc>>,
+    /// `None` if the cluster began without data, or if its history cannot be read.
+    pub parent: Option<Parent>,
+}
+
+impl fmt::Display for ClusterSummary {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let backup = |time: DateTime<Utc>| format!("newest backup {}", time.to_rfc3339_opts(SecondsFormat::Secs, true));
+        write!(f, "{} ({})", self.system_id, self.newest_backup.map_or_else(|| "no backup".to_owned(), backup))?;
+        self.parent.map_or(Ok(()), |Parent { system_id, at }| write!(f, " which descends from {system_id} at {at}"))
+    }
+}
+
+impl Repository {
+    /// All clusters in the repository at `url`.
+    pub async fn summaries(url: &str) -> Result<Vec<ClusterSummary>, RepositoryError> {
+        let mut summaries = Vec::new();
+        for system_id in Self::clusters(url).await? {
+            let repository = Self::open(url, system_id)?;
+            // Whatever is wrong with one cluster must not hide the others.
+            let history = match repository.history(None).await {
+                Ok(history) => history,
+                Err(_) => {
+                    let newest = repository.backups().await.ok().and_then(|mut backups| backups.readable.pop());
+                    newest.map(|backup| backup.history).unwrap_or_default()
+                }
+            };
+            let newest_backup = repository.newest_backup(DateTime::<Utc>::MAX_UTC).await.unwrap_or_default();
+            summaries.push(ClusterSummary { system_id, newest_backup, parent: Parent::of(&history) });
+        }
+        Ok(summaries)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use understudy_types::{Incarnation, Lsn, NodeId, TimelineId, TimelineSwitch};
+
+    use super::*;
+
+    fn parent(reasons: &[&str]) -> Option<(u64, u32)> {
+        let entry = |(number, reason): (u32, &&str)| HistoryEntry {
+            switch: TimelineSwitch {
+                timeline: TimelineId::new(number + 1),
+                parent: TimelineId::new(number),
+                switch_lsn: Lsn::new(256),
+            },
+            safe_lsn: Lsn::new(256),
+            node: NodeId::new(1),
+            incarnation: Incarnation::new(1),
+            reason: (*reason).to_owned(),
+            time_ms: 0,
+        };
+        let history: Vec<_> = (0..).zip(reasons).map(entry).collect();
+        Parent::of(&history).map(|parent| (parent.system_id.get(), parent.at.timeline.get()))
+    }
+
+    #[test]
+    fn the_last_restore_or_recovery_names_the_parent() {
+        // Repositories contain these texts.
+        let restored = "restored from file:///a, cluster b, cluster 0000000000000007, up to 0/00000100 (a time)";
+        let recovered = "recovered from b after the loss of a majority of cluster 0000000000000008";
+        assert_eq!(restored_reason("file:///a, cluster b", SystemId::new(7), "0/00000100 (a time)"), restored);
+        assert_eq!(recovered_reason(&"b".parse().expect("a name"), SystemId::new(8)), recovered);
+        assert_eq!(parent(&["new cluster", "a switchover"]), None);
+        assert_eq!(parent(&["new cluster", restored, "a switchover"]), Some((7, 1)));
+        assert_eq!(parent(&["new cluster", restored, recovered]), Some((8, 2)));
+    }
+}

@@ -1,0 +1,173 @@
+//! The data directory of a restore: its lock, and the file `restoring`, from which the restore continues.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File, TryLockError};
+use std::io;
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+use understudy_rules::settings::Settings;
+use understudy_types::{Position, SystemId, TimelineId};
+use understudy_wal::files::{Files, RealFiles, replace_file};
+
+use super::Request;
+use super::error::{Reachable, RestoreError};
+use super::plan::Plan;
+use super::target::Limit;
+use crate::new_cluster::NewCluster;
+use crate::repository::lineage::restored_reason;
+
+/// Describes an unfinished restore.
+const JOURNAL: &str = "restoring";
+
+/// Whether a server may open the data.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Stage {
+    /// Not yet: the restore has not reached its target.
+    Restoring,
+    /// Yes, and nothing more is replayed.
+    Paused,
+    /// Yes, once the backup is there, and the server replays what is archived.
+    Following,
+}
+
+/// The content of the file `restoring`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Journal {
+    pub request: Request,
+    /// The id of the backup.
+    pub backup: String,
+    /// The last timeline that is followed.
+    pub timeline: TimelineId,
+    pub limit: Limit,
+    pub stage: Stage,
+    /// The cluster that the data becomes. Its `end` is where the data began, or where a restore paused.
+    pub data: NewCluster,
+}
+
+/// Whether `data_dir` contains restored data that does not belong to a new cluster yet.
+pub fn is_begun(data_dir: &Path) -> bool {
+    data_dir.join(JOURNAL).exists()
+}
+
+/// The WAL is created after everything else was fetched.
+pub(super) fn is_fetched(data_dir: &Path) -> bool {
+    data_dir.join("wal").join("watermark").exists()
+}
+
+/// Reads the journal of a restore that was interrupted or has paused; `None` if the directory is empty.
+pub(super) fn find_begun(data_dir: &Path, request: &Request) -> Result<Option<Journal>, RestoreError> {
+    let entries = match fs::read_dir(data_dir) {
+        Ok(entries) => entries.collect::<Result<Vec<_>, _>>().map_err(RestoreError::io("list", data_dir))?,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        Err(error) => return Err(RestoreError::io("list", data_dir)(error)),
+    };
+    let names: Vec<String> = entries.iter().map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
+    if names.iter().any(|name| name == JOURNAL) {
+        let journal = read_journal(data_dir)?;
+        let may_continue = match journal.stage {
+            // Another command may return the same WAL.
+            Stage::Restoring => {
+                journal.request == Request { no_archive: journal.request.no_archive, ..request.stored() }
+            }
+            Stage::Paused => true,
+            Stage::Following => return Err(RestoreError::Standby { path: data_dir.to_owned() }),
+        };
+        if may_continue {
+            return Ok(Some(journal));
+        }
+        let found = format!("{} from {}", journal.request.target, journal.request.url);
+        return Err(RestoreError::OtherRestore { path: data_dir.to_owned(), found });
+    }
+    // The first comes from mkfs, the others from a restore that was killed before it wrote its journal.
+    let is_harmless = |name: &String| name == "lost+found" || name == "lock" || name.ends_with(".tmp");
+    if names.iter().all(is_harmless) { Ok(None) } else { Err(RestoreError::NotEmpty { path: data_dir.to_owned() }) }
+}
+
+/// Locks the directory as a server does.
+pub(super) fn lock(data_dir: &Path) -> Result<File, RestoreError> {
+    RealFiles.create_dir_all(data_dir).map_err(RestoreError::io("create", data_dir))?;
+    let path = data_dir.join("lock");
+    let opened = File::options().create(true).truncate(false).write(true).open(&path);
+    let file = opened.map_err(RestoreError::io("open", &path))?;
+    match file.try_lock() {
+        Ok(()) => Ok(file),
+        Err(TryLockError::WouldBlock) => Err(RestoreError::Locked { path: data_dir.to_owned() }),
+        Err(TryLockError::Error(error)) => Err(RestoreError::io("lock", &path)(error)),
+    }
+}
+
+fn random_system_id() -> Result<SystemId, RestoreError> {
+    let random = getrandom::u64().map_err(|error| RestoreError::Random(error.to_string()))?;
+    Ok(SystemId::new(random.max(1)))
+}
+
+impl Journal {
+    pub fn new(request: &Request, plan: &Plan, stage: Stage) -> Result<Self, RestoreError> {
+        let backup = &plan.backup;
+        let data = NewCluster {
+            former_members: BTreeMap::new(),
+            system_id: random_system_id()?,
+            old_system_id: backup.system_id,
+            segment_size: backup.segment_size,
+            end: backup.at,
+            last_time_us: backup.last_commit_us,
+            history: plan.history.clone(),
+            settings: Settings { archive_command: String::new(), ..backup.settings.clone() },
+            old_archive_command: backup.settings.archive_command.clone(),
+            reason: String::new(),
+        };
+        let (timeline, limit) = (plan.archive.history.latest(), plan.limit);
+        Ok(Self { request: request.stored(), backup: backup.id.clone(), timeline, limit, stage, data })
+    }
+
+    /// The cluster that the data becomes if it ends at `end`. Each has an id of its own, even if the data is a copy of other
+    /// data that was restored.
+    pub fn cluster_at(&self, end: Position, last_time_us: i64) -> Result<NewCluster, RestoreError> {
+        let Self { request, data, .. } = self;
+        let mut settings = data.settings.clone();
+        if request.no_archive {
+            settings = Settings { archive_url: String::new(), backup_schedule: String::new(), ..settings };
+        }
+        Ok(NewCluster {
+            system_id: random_system_id()?,
+            end,
+            last_time_us,
+            history: data.history.iter().filter(|entry| entry.switch.timeline <= end.timeline).cloned().collect(),
+            settings,
+            reason: restored_reason(
+                &request.url,
+                data.old_system_id,
+                Reachable { lsn: end.lsn, time_us: last_time_us },
+            ),
+            ..data.clone()
+        })
+    }
+}
+
+pub(super) fn begin(data_dir: &Path, request: &Request, plan: &Plan, stage: Stage) -> Result<Journal, RestoreError> {
+    let journal = Journal::new(request, plan, stage)?;
+    write_journal(data_dir, &journal)?;
+    Ok(journal)
+}
+
+pub(super) fn read_journal(data_dir: &Path) -> Result<Journal, RestoreError> {
+    let path = data_dir.join(JOURNAL);
+    let text = fs::read(&path).map_err(RestoreError::io("read", &path))?;
+    serde_json::from_slice(&text).map_err(|error| RestoreError::io("read", &path)(io::Error::other(error)))
+}
+
+pub(super) fn write_journal(data_dir: &Path, journal: &Journal) -> Result<(), RestoreError> {
+    let path = data_dir.join(JOURNAL);
+    let text = serde_json::to_vec_pretty(journal).expect("plain data");
+    replace_file(&RealFiles, &path, &text).map_err(RestoreError::io("write", &path))
+}
+
+/// Forgets the restore, because the data belongs to a new cluster.
+pub fn remove_journal(data_dir: &Path) -> Result<(), RestoreError> {
+    let path = data_dir.join(JOURNAL);
+    match RealFiles.remove(&path).and_then(|()| RealFiles.sync_dir(data_dir)) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(RestoreError::io("remove", &path)(error)),
+        Ok(()) | Err(_) => Ok(()),
+    }
+}

@@ -1,0 +1,103 @@
+//! Reads archived WAL without replaying it. Damage is a result here, because the records before it can still be restored.
+
+use std::sync::Arc;
+
+use futures::{Stream, StreamExt};
+use understudy_types::{Lsn, SegmentSize, TimelineHistory};
+use understudy_wal::DecodedRecord;
+
+use super::archive::{Archive, Stretch};
+use super::error::{Reachable, RestoreError};
+use crate::repository::{BackupManifest, Repository, RepositoryError};
+
+/// What one segment contains.
+pub(super) struct Scanned<T> {
+    pub found: Vec<T>,
+    /// The last record that is undamaged.
+    pub last: Option<Reachable>,
+    /// Why the rest of the segment cannot be read.
+    pub damage: Option<RestoreError>,
+}
+
+impl Archive {
+    /// Collects what `select` returns for the records of `stretch` that end at or before `until`.
+    pub fn scan<T: Send + 'static>(
+        &self,
+        stretch: Stretch,
+        until: Lsn,
+        select: impl Fn(DecodedRecord) -> Option<T> + Clone + Send + 'static,
+    ) -> impl Stream<Item = Result<Scanned<T>, RestoreError>> {
+        let segments = self.read(stretch.until(until, self.segment_size), move |chunk| {
+            let mut scanned = Scanned { found: Vec::new(), last: None, damage: None };
+            for record in chunk.records() {
+                match record {
+                    Ok(record) if record.end <= until => {
+                        let lsn = record.end;
+                        scanned.last = Some(Reachable { lsn, time_us: record.time_us });
+                        scanned.found.extend(select(record));
+                        // The next record may be damaged.
+                        if lsn == until {
+                            break;
+                        }
+                    }
+                    Ok(_) => break,
+                    Err(error) => {
+                        scanned.damage = Some(error);
+                        break;
+                    }
+                }
+            }
+            Ok(scanned)
+        });
+        segments.map(|scanned| match scanned {
+            // An expiry may have removed the segment since it was listed.
+            Err(
+                error @ (RestoreError::DamagedSegment { .. }
+                | RestoreError::Repository(RepositoryError::Missing { .. })),
+            ) => Ok(Scanned { found: Vec::new(), last: None, damage: Some(error) }),
+            scanned => scanned,
+        })
+    }
+
+    /// The last record of `stretch` up to `until`, or of the backup if there is none after it. Damage is an error.
+    pub async fn last_record(
+        &self,
+        backup: &BackupManifest,
+        stretch: Stretch,
+        until: Lsn,
+    ) -> Result<Reachable, RestoreError> {
+        let mut segments = std::pin::pin!(self.scan(stretch, until, |_| None::<()>));
+        let mut end = Reachable::of(backup);
+        while let Some(Scanned { last, damage, .. }) = segments.next().await.transpose()? {
+            damage.map_or(Ok(()), Err)?;
+            end = last.unwrap_or(end);
+        }
+        Ok(end)
+    }
+}
+
+/// The last record that `repository` has without interruption after `from`, and why later WAL cannot be used. Reads only the
+/// last undamaged segment.
+pub async fn archived_after(
+    repository: Repository,
+    history: Arc<TimelineHistory>,
+    segment_size: SegmentSize,
+    from: Lsn,
+) -> (Option<Reachable>, Option<RestoreError>) {
+    let archive = Archive { repository, segment_size, history: Arc::clone(&history), all: history, received: None };
+    let Stretch { from, mut segments, missing } = match archive.locate(from).await {
+        Ok(stretch) => stretch,
+        Err(error) => return (None, Some(error.into())),
+    };
+    let mut problem = missing.map(|segment| RestoreError::Gap { segment });
+    while let Some(segment) = segments.pop() {
+        let stretch = Stretch { from, segments: vec![segment], missing: None };
+        match std::pin::pin!(archive.scan(stretch, Lsn::MAX, |_| None::<()>)).next().await {
+            Some(Ok(Scanned { last, damage: None, .. })) => return (last, problem),
+            Some(Ok(Scanned { damage, .. })) => problem = damage,
+            Some(Err(error)) => return (None, Some(error)),
+            None => break,
+        }
+    }
+    (None, problem)
+}

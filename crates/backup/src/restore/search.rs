@@ -1,0 +1,190 @@
+//! Finds the position of a target in the WAL.
+
+use std::ops::Range;
+
+use futures::StreamExt;
+use understudy_engine::{Clock, SystemClock};
+use understudy_rules::state::HistoryEntry;
+use understudy_types::Lsn;
+use understudy_wal::Record;
+
+use super::archive::Archive;
+use super::catalog::Catalog;
+use super::error::{Reachable, RestoreError};
+use super::moment::{Found, MomentSearch, Stamp};
+use super::scan::Scanned;
+use super::target::{Limit, Target, Wanted};
+use super::{FollowedTimeline, Request};
+use crate::repository::BackupManifest;
+
+/// In the error about an unknown one.
+const RESTORE_POINTS_SHOWN: usize = 5;
+
+impl Catalog<'_> {
+    /// How much WAL along `history` is restored. Adds to `warnings` what may have hidden a better answer.
+    pub async fn limit(
+        &self,
+        request: &Request,
+        history: &[HistoryEntry],
+        warnings: &mut Vec<String>,
+    ) -> Result<Limit, RestoreError> {
+        let Request { target, exclusive, .. } = request;
+        let wanted = match target {
+            Target::End => return Ok(Limit::NONE),
+            Target::Time(time_us) => {
+                let search = moment_search(*time_us, *exclusive, history);
+                return Ok(Limit::at_lsn(self.find_moment(search, target, history).await?, false));
+            }
+            Target::Lsn(lsn) => return Ok(Limit::at_lsn(*lsn, *exclusive)),
+            Target::Backup(id) => return Ok(Limit::at_lsn(self.backup(id)?.at.lsn, false)),
+            Target::Name(name) => Wanted::RestorePoint(name.clone()),
+            Target::RequestId(id) => Wanted::Commit(*id),
+        };
+        Ok(Limit::at_lsn(self.find_record(&wanted, target, history, warnings).await?, *exclusive))
+    }
+
+    /// The newest backup on `history` that a restore up to `limit` can begin with.
+    pub fn newest_before(
+        &self,
+        limit: Limit,
+        target: &Target,
+        history: &[HistoryEntry],
+    ) -> Result<&BackupManifest, RestoreError> {
+        let backups = self.backups_on(history)?;
+        let found = backups.iter().rfind(|backup| backup.at.lsn <= limit.lsn);
+        found.copied().ok_or_else(|| self.too_early(target, &backups))
+    }
+
+    fn too_early(&self, target: &Target, usable: &[&BackupManifest]) -> RestoreError {
+        // Without a usable backup on these timelines, the oldest one of the others explains why.
+        let oldest = usable.first().copied().unwrap_or(self.oldest());
+        RestoreError::TooEarly { target: target.clone(), oldest: oldest.id.clone(), from: Reachable::of(oldest) }
+    }
+
+    /// The parts of the WAL that a restore may read, and along which timelines.
+    pub async fn needed_wal(&self, request: &Request) -> Result<(Vec<Range<Lsn>>, Archive), RestoreError> {
+        let mut history = match request.timeline {
+            FollowedTimeline::Numbered(timeline) => self.history_up_to(timeline)?,
+            FollowedTimeline::Latest | FollowedTimeline::Current => self.history.clone(),
+        };
+        let backups = self.backups_on(&history)?;
+        let parts = match &request.target {
+            // Only the WAL shows where these are.
+            Target::Name(_) | Target::RequestId(_) => (0..backups.len()).map(|index| part(&backups, index)).collect(),
+            Target::Time(time_us) => {
+                let searched = moment_search(*time_us, request.exclusive, &history).parts(&times_of(&backups));
+                searched.map(|index| part(&backups, index)).collect()
+            }
+            Target::End | Target::Lsn(_) | Target::Backup(_) => {
+                let limit = self.limit(request, &history, &mut Vec::new()).await?;
+                let backup = self.newest_before(limit, &request.target, &history)?;
+                if request.timeline == FollowedTimeline::Current {
+                    history.clone_from(&backup.history);
+                }
+                std::iter::once(backup.at.lsn..limit.lsn).collect()
+            }
+        };
+        Ok((parts, self.archive(&history)?))
+    }
+
+    /// The end of the last record before a moment.
+    async fn find_moment(
+        &self,
+        mut search: MomentSearch,
+        target: &Target,
+        history: &[HistoryEntry],
+    ) -> Result<Lsn, RestoreError> {
+        let (backups, archive) = (self.backups_on(history)?, self.archive(history)?);
+        let mut reached = None;
+        for index in search.parts(&times_of(&backups)) {
+            let (Range { start, end: until }, backup) = (part(&backups, index), Reachable::of(backups[index]));
+            let mut end = reached.filter(|end: &Reachable| end.lsn == start).unwrap_or_else(|| {
+                search.add(Stamp::of_backup(backup));
+                backup
+            });
+            let stretch = archive.locate(start).await?;
+            let (missing, mut problem) = (stretch.missing.clone(), None);
+            let mut segments = std::pin::pin!(archive.scan(stretch, until, |record| Some(Stamp::of(&record))));
+            while problem.is_none()
+                && let Some(Scanned { found, last, damage }) = segments.next().await.transpose()?
+            {
+                found.into_iter().for_each(|stamp| search.add(stamp));
+                (end, problem) = (last.unwrap_or(end), damage);
+            }
+            if end.lsn < until {
+                search.interrupt(problem.unwrap_or_else(|| self.unreachable(&archive, target, missing, end)));
+            }
+            reached = Some(end);
+        }
+        match search.finish() {
+            Found::At(last) => Ok(last.lsn),
+            Found::Between(first, last) => Err(RestoreError::WrongClock { target: target.clone(), first, last }),
+            Found::TooEarly => Err(self.too_early(target, &backups)),
+            Found::Unreachable(why) => Err(why),
+        }
+    }
+
+    /// The end of the last record that is `wanted`. Reads the WAL after the newest backup first.
+    async fn find_record(
+        &self,
+        wanted: &Wanted,
+        target: &Target,
+        history: &[HistoryEntry],
+        warnings: &mut Vec<String>,
+    ) -> Result<Lsn, RestoreError> {
+        let (backups, archive) = (self.backups_on(history)?, self.archive(history)?);
+        let (mut known, mut unsearched) = (Vec::new(), None);
+        for index in (0..backups.len()).rev() {
+            let Range { start, end: until } = part(&backups, index);
+            let stretch = archive.locate(start).await?;
+            let missing = stretch.missing.clone().filter(|_| stretch.end() < until);
+            let wanted = wanted.clone();
+            let mut segments = std::pin::pin!(archive.scan(stretch, until, move |record| {
+                match (wanted.is(&record.record), &wanted, record.record) {
+                    (true, _, _) => Some(Ok(record.end)),
+                    (false, Wanted::RestorePoint(_), Record::RestorePoint(other)) => Some(Err(other)),
+                    (false, _, _) => None,
+                }
+            }));
+            let (mut end, mut position, mut others) = (Reachable::of(backups[index]), None, Vec::new());
+            let mut problem = None;
+            while problem.is_none()
+                && let Some(Scanned { found, last, damage }) = segments.next().await.transpose()?
+            {
+                for found in found {
+                    match found {
+                        Ok(lsn) => position = Some(lsn),
+                        Err(other) => others.push(other),
+                    }
+                }
+                (end, problem) = (last.unwrap_or(end), damage);
+            }
+            let hole = missing.map(|segment| RestoreError::Hole { target: target.clone(), segment, end });
+            unsearched = unsearched.or(problem.or(hole).map(|why| (end, why)));
+            if let Some(position) = position {
+                warnings.extend(unsearched.map(|(end, _)| {
+                    format!("WAL after {end} is damaged or missing, so a later {target} would not have been found")
+                }));
+                return Ok(position);
+            }
+            known.extend(others.into_iter().rev());
+            known.truncate(RESTORE_POINTS_SHOWN);
+        }
+        let not_found = || RestoreError::NotFound { target: target.clone(), oldest: self.oldest().id.clone(), known };
+        Err(unsearched.map_or_else(not_found, |(_, why)| why))
+    }
+}
+
+fn moment_search(time_us: i64, exclusive: bool, history: &[HistoryEntry]) -> MomentSearch {
+    let created_us = history.first().map_or(0, |entry| entry.time_ms.saturating_mul(1_000));
+    MomentSearch::new(time_us.saturating_sub(i64::from(exclusive)), created_us, SystemClock.now_us())
+}
+
+fn times_of(backups: &[&BackupManifest]) -> Vec<i64> {
+    backups.iter().map(|backup| backup.last_commit_us).collect()
+}
+
+/// The WAL from one backup to the next one.
+fn part(backups: &[&BackupManifest], index: usize) -> Range<Lsn> {
+    backups[index].at.lsn..backups.get(index + 1).map_or(Lsn::MAX, |next| next.at.lsn)
+}

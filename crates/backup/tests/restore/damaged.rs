@@ -1,0 +1,127 @@
+//! One damaged item in a repository does not hide the others, and is never passed over in silence.
+
+use std::fs;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use understudy_backup::restore::survey::{Survey, survey};
+use understudy_backup::restore::{Request, RestoreError, Restored, Target, Then, dry_run, restore};
+use understudy_types::TimelineId;
+
+use crate::cluster::{Cluster, content_of};
+
+/// Fills and archives a segment that has a restore point.
+async fn segment(cluster: &mut Cluster, name: &str) {
+    cluster.move_clock(1_000);
+    cluster.commit(name, Some("value".to_owned()), None).await;
+    cluster.restore_point(name).await;
+    cluster.move_clock(1_000);
+    cluster.switch_segment().await;
+    cluster.archive().await;
+}
+
+/// Two backups, each with two segments after it.
+async fn cluster() -> Cluster {
+    let mut cluster = Cluster::start().await;
+    for names in [["a", "b"], ["c", "d"]] {
+        cluster.back_up().await;
+        for name in names {
+            segment(&mut cluster, name).await;
+        }
+    }
+    cluster
+}
+
+/// Restores, and compares the content.
+async fn check(cluster: &Cluster, target: Target) -> Result<Restored, RestoreError> {
+    let (dir, request) = (tempfile::tempdir().unwrap(), Request { target, ..Request::everything(cluster.url()) });
+    let restored = restore(&request, Then::Promote, dir.path(), &watch::Sender::default()).await?;
+    let new = restored.cluster.clone();
+    let expected = cluster.content(&cluster.timelines(), |made| made.position.lsn <= new.end.lsn);
+    assert!(content_of(dir.path().to_owned(), new.system_id, new.history).await == expected);
+    Ok(restored)
+}
+
+fn warns(restored: &Restored, text: &str) -> bool {
+    restored.warnings.iter().any(|warning| warning.contains(text))
+}
+
+async fn surveyed(cluster: &Cluster, search_time: Duration) -> (Survey, Vec<String>) {
+    let found = survey(&cluster.repository, cluster.backups.clone(), search_time).await.unwrap();
+    let names = found.restore_points.iter().map(|point| point.name.to_string()).collect();
+    (found, names)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_earlier_backup_takes_the_place_of_a_damaged_one() {
+    let cluster = cluster().await;
+    let [old, new] = &cluster.backups[..] else { panic!("two backups") };
+    let own = new.contents().find(|file| old.contents().all(|other| other.digest != file.digest)).unwrap();
+    let name = own.digest.to_string();
+    let object = cluster.stored(&format!("objects/{}/{name}.zst", &name[..2]));
+    fs::write(&object, "").unwrap();
+    let restored = check(&cluster, Target::End).await.unwrap();
+    assert_eq!((restored.cluster.end.lsn, &restored.backup.as_ref().unwrap().0), (cluster.archived, &old.id));
+    assert!(warns(&restored, &format!("backup {} cannot be used", new.id)), "{restored:?}");
+    fs::remove_file(object).unwrap();
+    let foreseen = dry_run(&Request::everything(cluster.url()), None).await.unwrap();
+    assert_eq!(foreseen.backup, restored.backup);
+
+    // Not if the WAL between the two is missing.
+    let wal = cluster.stored("wal/00000001");
+    fs::rename(&wal, cluster.stored("aside")).unwrap();
+    let error = check(&cluster, Target::End).await.unwrap_err();
+    assert!(matches!(error, RestoreError::DamagedBackup { .. }), "{error}");
+    fs::rename(cluster.stored("aside"), wal).unwrap();
+
+    fs::write(cluster.stored(&format!("backups/{}.json", new.id)), "").unwrap();
+    let restored = check(&cluster, Target::End).await.unwrap();
+    assert!(restored.cluster.end.lsn == cluster.archived && warns(&restored, "it is empty"), "{restored:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn wal_without_its_timeline_history_is_not_left_out_in_silence() {
+    let mut cluster = cluster().await;
+    let end = cluster.archived;
+    // A backup has this history, too.
+    fs::write(cluster.stored("wal/00000001.history"), "").unwrap();
+    assert_eq!(check(&cluster, Target::End).await.unwrap().cluster.end.lsn, end);
+    cluster.make_safe().await;
+    cluster.fail_over().await;
+    segment(&mut cluster, "e").await;
+    let history = cluster.stored("wal/00000002.history");
+    fs::write(&history, "").unwrap();
+    let damaged = check(&cluster, Target::End).await.unwrap_err().to_string();
+    fs::remove_file(&history).unwrap();
+    let missing = check(&cluster, Target::End).await.unwrap_err().to_string();
+    for error in [damaged, missing] {
+        assert!(error.contains("WAL of timeline 2") && error.contains(&format!("--to-lsn {end}")), "{error}");
+    }
+    assert!(warns(&check(&cluster, Target::Lsn(end)).await.unwrap(), "WAL of timeline 2"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_damaged_segment_affects_only_the_moments_up_to_the_next_backup() {
+    let cluster = cluster().await;
+    let (whole, names) = surveyed(&cluster, Duration::MAX).await;
+    assert_eq!((names.concat(), whole.spans.len(), whole.is_partial), ("abcd".to_owned(), 1, false));
+    assert_eq!((whole.spans[0].from.lsn, whole.spans[0].until.lsn), (cluster.backups[0].at.lsn, cluster.archived));
+    let (hurried, names) = surveyed(&cluster, Duration::ZERO).await;
+    assert_eq!((names.concat(), hurried.spans, hurried.is_partial), ("d".to_owned(), whole.spans, true));
+
+    let second = &cluster.repository.segments(TimelineId::FIRST, None).await.unwrap()[1];
+    fs::write(cluster.stored(&format!("wal/00000001/{second}.zst")), "").unwrap();
+    let (found, names) = surveyed(&cluster, Duration::MAX).await;
+    assert_eq!((names.concat(), found.spans.len()), ("acd".to_owned(), 2));
+    assert!(found.spans[0].problem.as_ref().unwrap().contains(second) && found.spans[1].problem.is_none());
+    let request = |target| Request { target, ..Request::everything(cluster.url()) };
+    for point in cluster.made.iter().filter(|made| made.name.is_some()) {
+        let name = point.name.as_ref().unwrap();
+        for target in [Target::Name(name.parse().unwrap()), Target::Time(point.time_us)] {
+            match dry_run(&request(target), None).await {
+                Ok(found) => assert!(name != "b" && found.cluster.end == point.position, "{name}: {found:?}"),
+                Err(error) => assert!(name == "b" && error.to_string().contains(second), "{name}: {error}"),
+            }
+        }
+    }
+}

@@ -1,0 +1,87 @@
+//! The text of `understudy backup list`.
+
+use understudy_api::v1;
+use understudy_types::Position;
+
+use super::{position_text, unreadable_text};
+use crate::output::{Grid, bytes_text, lsn_text, or_dash, value_or_dash};
+
+pub fn list_text(list: &v1::ListBackupsResponse) -> String {
+    let restorable = list.restorable.as_ref();
+    let parts = [
+        backups_text(list),
+        unreadable_text(&list.unreadable),
+        restorable.map(spans_text).unwrap_or_default(),
+        restorable.map(restore_points_text).unwrap_or_default(),
+        restorable.map(clusters_text).unwrap_or_default(),
+    ];
+    parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join("\n")
+}
+
+fn backups_text(list: &v1::ListBackupsResponse) -> String {
+    if list.backups.is_empty() {
+        return format!("no backups in {}; make one with \"understudy backup create\"\n", list.url);
+    }
+    let mut grid = Grid::new(&["BACKUP", "NODE", "POSITION", "LAST COMMIT", ">SIZE", ">FILES", "END", "LABEL"]);
+    for backup in &list.backups {
+        grid.row(vec![
+            backup.id.clone(),
+            backup.node.clone(),
+            position_text(backup),
+            value_or_dash(backup.last_commit_time),
+            bytes_text(backup.bytes),
+            backup.files.to_string(),
+            value_or_dash(backup.end_time),
+            or_dash(&backup.label),
+        ]);
+    }
+    grid.render()
+}
+
+fn spans_text(restorable: &v1::Restorable) -> String {
+    let mut text = String::new();
+    for span in &restorable.spans {
+        let (from, until) = (value_or_dash(span.from_time), value_or_dash(span.until_time));
+        let (from_lsn, until_lsn) = (lsn_text(span.from_lsn), lsn_text(span.until_lsn));
+        text += &format!("restorable from {from} ({from_lsn}) to {until} ({until_lsn})\n");
+        if !span.problem.is_empty() {
+            text += &format!("  then {}\n", span.problem);
+        }
+    }
+    if !restorable.archive_of.is_empty() {
+        text += &format!("with --archive-of {}\n", restorable.archive_of);
+    }
+    if !restorable.problem.is_empty() {
+        text += &format!("cannot find out what can be restored: {}\n", restorable.problem);
+    }
+    text
+}
+
+fn restore_points_text(restorable: &v1::Restorable) -> String {
+    let mut grid = Grid::new(&["RESTORE POINT", "POSITION", "TIME"]);
+    for point in &restorable.restore_points {
+        let position = value_or_dash(point.position.map(Position::from));
+        grid.row(vec![point.name.clone(), position, value_or_dash(point.time)]);
+    }
+    let table = if restorable.restore_points.is_empty() { String::new() } else { grid.render() };
+    let partial = "only the newest WAL was searched for restore points; a longer --search-time may find earlier ones\n";
+    table + if restorable.partial { partial } else { "" }
+}
+
+/// Empty if there is one cluster, which began without data.
+fn clusters_text(restorable: &v1::Restorable) -> String {
+    if restorable.clusters.len() < 2 && restorable.clusters.iter().all(|cluster| cluster.parent_system_id.is_empty()) {
+        return String::new();
+    }
+    let mut grid = Grid::new(&["CLUSTER", "DESCENDS FROM", "AT", "NEWEST BACKUP"]);
+    for cluster in &restorable.clusters {
+        let mark = if cluster.system_id == restorable.system_id { " (this one)" } else { "" };
+        grid.row(vec![
+            format!("{}{mark}", cluster.system_id),
+            or_dash(&cluster.parent_system_id),
+            value_or_dash(cluster.parent_position.map(Position::from)),
+            value_or_dash(cluster.newest_backup_time),
+        ]);
+    }
+    grid.render()
+}

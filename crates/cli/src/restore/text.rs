@@ -1,0 +1,131 @@
+//! What `restore`, `recover` and `promote` say about the new cluster.
+
+use std::fmt::Display;
+use std::path::Path;
+
+use understudy_backup::new_cluster::NewCluster;
+use understudy_backup::restore::{Restored, Then, time_text};
+
+use crate::output::bytes_text;
+
+/// `text` as one argument of a shell command.
+pub fn shell_word(text: &str) -> String {
+    let is_plain = !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || "/.:_-+=@,".contains(c));
+    if is_plain { text.to_owned() } else { format!("'{}'", text.replace('\'', "'\\''")) }
+}
+
+/// Empty if the old cluster had no `archive_command`.
+pub fn archive_command_note(old: &str) -> String {
+    if old.is_empty() {
+        return String::new();
+    }
+    format!(
+        "\narchive_command is not set any more, because both clusters would use the same file names; it was:\n  {old}\n"
+    )
+}
+
+/// `url` is the `archive_url` of the new cluster.
+pub fn archive_note(url: &str, old_system_id: impl Display) -> String {
+    if url.is_empty() {
+        return "the new cluster does not archive and makes no backups\n".to_owned();
+    }
+    format!(
+        "the new cluster will archive to {url}, in a directory of its own; a restore of the old cluster from there then needs \
+         --system-id {old_system_id}\n"
+    )
+}
+
+/// How far the data reaches, and why. `verb` begins the text.
+fn reach(verb: &str, restored: &Restored) -> String {
+    let Restored { cluster: NewCluster { old_system_id, end, last_time_us, .. }, backup, wal_end, warnings } = restored;
+    let mut text = format!("{verb} cluster {old_system_id} up to {end}, {}\n", time_text(*last_time_us));
+    if let Some((id, bytes)) = backup {
+        text += &format!("from backup {id} ({}) and the WAL after it\n", bytes_text(*bytes));
+    }
+    text += &format!("the WAL ends there because {wal_end}\n");
+    text.extend(warnings.iter().map(|warning| format!("warning: {warning}\n")));
+    text
+}
+
+fn archiving(cluster: &NewCluster) -> String {
+    let url = &cluster.settings.archive_url;
+    let advice =
+        if url.is_empty() { "" } else { "for a test or a temporary copy, restore with --no-archive instead\n" };
+    archive_note(url, cluster.old_system_id) + advice
+}
+
+pub(super) fn dry_run_summary(restored: &Restored) -> String {
+    let (reach, archiving) = (reach("would restore", restored), archiving(&restored.cluster));
+    format!(
+        "{reach}{archiving}nothing was written; the WAL was read, but only \"backup verify\" reads the files of the backup\n"
+    )
+}
+
+pub(super) fn summary(restored: &Restored, then: Then, data_dir: &Path) -> String {
+    let NewCluster { system_id, old_archive_command, .. } = &restored.cluster;
+    let (note, archiving) = (archive_command_note(old_archive_command), archiving(&restored.cluster));
+    let data_dir = shell_word(&data_dir.to_string_lossy());
+    reach("restored", restored)
+        + &match then {
+            Then::Promote => format!(
+                "the data now belongs to a new cluster, {system_id}\n{archiving}\n\
+                 start its first node:\n  understudy server --name a --data-dir {data_dir}\n\
+                 add other nodes, each with an empty directory:\n  understudy server --name b --data-dir ./b --join ADDRESS\n\
+                 where ADDRESS is the --peer-listen address of the first node\n{note}"
+            ),
+            Then::Pause => format!(
+                "the data belongs to no cluster yet; after a promotion, {archiving}\n\
+                 look at it:\n  understudy server --name a --data-dir {data_dir} --listen 127.0.0.1:7405 --peer-listen 127.0.0.1:7505\n  \
+                 understudy scan --eventual --endpoints 127.0.0.1:7405\n\
+                 make it a new cluster:\n  understudy promote --endpoints 127.0.0.1:7405\n\
+                 or stop the server, and restore up to a later target into the same directory\n"
+            ),
+        }
+}
+
+#[cfg(test)]
+mod tests {
+    use understudy_backup::restore::WalEnd;
+    use understudy_types::{Lsn, Position, SegmentSize, SystemId, TimelineId};
+
+    use super::*;
+
+    fn restored() -> Restored {
+        let cluster = NewCluster {
+            former_members: Default::default(),
+            system_id: SystemId::new(8),
+            old_system_id: SystemId::new(7),
+            segment_size: SegmentSize::MIN,
+            end: Position::new(TimelineId::FIRST, Lsn::new(256)),
+            last_time_us: 0,
+            history: Vec::new(),
+            settings: Default::default(),
+            old_archive_command: String::new(),
+            reason: String::new(),
+        };
+        Restored { cluster, backup: None, wal_end: WalEnd::Target, warnings: Vec::new() }
+    }
+
+    #[test]
+    fn the_summary_shows_an_archive_command_that_is_not_set_any_more() {
+        let mut restored = restored();
+        assert!(!summary(&restored, Then::Promote, Path::new("d")).contains("archive_command"));
+        restored.cluster.old_archive_command = "cp %p /mnt/%f".to_owned();
+        let text = summary(&restored, Then::Promote, Path::new("d"));
+        assert!(text.ends_with("it was:\n  cp %p /mnt/%f\n"), "{text}");
+    }
+
+    #[test]
+    fn every_summary_says_why_the_wal_ended_and_whether_the_copy_archives() {
+        let mut restored = restored();
+        for (url, expected) in [("", "does not archive"), ("s3://production", "will archive to s3://production")] {
+            restored.cluster.settings.archive_url = url.to_owned();
+            let [promoted, paused] =
+                [Then::Promote, Then::Pause].map(|then| summary(&restored, then, Path::new("it's")));
+            assert!(promoted.contains("--data-dir 'it'\\''s'\n"), "{promoted}");
+            for text in [promoted, paused, dry_run_summary(&restored)] {
+                assert!(text.contains(expected) && text.contains("because the target is reached"), "{text}");
+            }
+        }
+    }
+}

@@ -1,0 +1,119 @@
+//! The archive of the old cluster, which may have commits that the survivor lacks.
+
+use std::sync::Arc;
+
+use tokio_util::sync::CancellationToken;
+use understudy_backup::archive::ArchivePlace;
+use understudy_backup::repository::{Repository, RepositoryError};
+use understudy_backup::restore::{ArchivedHistory, Reachable, RestoreError, archived_after, catch_up};
+use understudy_engine::Engine;
+use understudy_rules::state::{ClusterState, HistoryEntry, timeline_history};
+use understudy_types::{Lsn, SegmentSize, TimelineHistory};
+
+/// What the archive adds to the data of a survivor.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct ArchiveGain {
+    /// The last archived record after the WAL of the survivor.
+    pub until: Option<Reachable>,
+    /// Why a restore may have later commits.
+    pub problem: Option<String>,
+}
+
+pub(super) struct OldArchive {
+    /// In mode `always`, each node has one.
+    archives: Vec<Repository>,
+    /// The timelines that the survivor knows, and later ones from the archive.
+    pub history: Vec<HistoryEntry>,
+    /// The id and the end of the newest backup.
+    backup: Option<(String, Lsn)>,
+    problem: Option<String>,
+}
+
+impl OldArchive {
+    pub async fn open(state: &ClusterState) -> Self {
+        let mut old = Self { archives: Vec::new(), history: state.history.clone(), backup: None, problem: None };
+        if !state.settings.archive_url.is_empty() {
+            if let Err(error) = old.read(state).await {
+                old.problem = Some(error.to_string());
+            }
+        } else if !state.settings.archive_command.is_empty() {
+            old.problem =
+                Some("archive_command has stored the WAL, and only a restore command can fetch it".to_owned());
+        }
+        old
+    }
+
+    async fn read(&mut self, state: &ClusterState) -> Result<(), RepositoryError> {
+        let with_data = state.members.values().filter(|member| !member.witness);
+        let mut places: Vec<_> =
+            with_data.filter_map(|member| ArchivePlace::of(&state.settings, state.system_id, &member.name)).collect();
+        places.dedup();
+        for archive in places.iter().filter_map(ArchivePlace::repository) {
+            let archive = archive?;
+            match archive.check_archive().await {
+                Err(RepositoryError::NoArchive { .. }) => continue,
+                checked => checked?,
+            }
+            let ArchivedHistory { history, unusable_wal } =
+                ArchivedHistory::read(&archive, state.timeline_history().latest()).await?;
+            if !self.history.iter().zip(&history).all(|(known, archived)| known.switch == archived.switch) {
+                self.problem = Some(format!("{} has another timeline history than this node", archive.url()));
+                continue;
+            }
+            if history.len() > self.history.len() {
+                self.history = history;
+            }
+            self.problem = self.problem.take().or(unusable_wal);
+            self.archives.push(archive);
+        }
+        let repository = Repository::open(&state.settings.archive_url, state.system_id)?;
+        if self.archives.is_empty() {
+            self.problem.get_or_insert_with(|| format!("{} has no archive of the cluster", repository.url()));
+        }
+        let timelines = self.timelines();
+        let backups = repository.backups().await?.readable.into_iter();
+        self.backup = backups.map(|backup| (backup.id, timelines.position(backup.at))).max_by_key(|(_, end)| *end);
+        Ok(())
+    }
+
+    pub fn timelines(&self) -> TimelineHistory {
+        timeline_history(&self.history).expect("the cluster state and ArchivedHistory have checked it")
+    }
+
+    /// What [`OldArchive::replay`] would add to WAL that ends at `end`.
+    pub async fn preview(&self, end: Lsn, segment_size: SegmentSize) -> ArchiveGain {
+        self.furthest(end, segment_size).await.1
+    }
+
+    /// The archive that continues furthest after `end`.
+    async fn furthest(&self, end: Lsn, segment_size: SegmentSize) -> (Option<&Repository>, ArchiveGain) {
+        let (history, mut found) = (Arc::new(self.timelines()), Vec::new());
+        for archive in &self.archives {
+            let (until, problem) = archived_after(archive.clone(), Arc::clone(&history), segment_size, end).await;
+            found.push((
+                Some(archive),
+                ArchiveGain { until, problem: problem.as_ref().map(RestoreError::without_advice) },
+            ));
+        }
+        let reach = |(_, gain): &(_, ArchiveGain)| (gain.until.map(|until| until.lsn), gain.problem.is_some());
+        let (archive, mut gain) = found.into_iter().max_by_key(reach).unwrap_or_default();
+        let end = gain.until.map_or(end, |until| until.lsn);
+        let backup = self.backup.as_ref().filter(|(_, at)| *at > end);
+        let backup = backup.map(|(id, at)| format!("backup {id} reaches further, up to {at}"));
+        gain.problem = gain.problem.or(self.problem.clone()).or(backup);
+        (archive, gain)
+    }
+
+    /// Replays what is archived after the WAL of `engine`, whose data lies on `history`.
+    pub async fn replay(&self, engine: &Engine, history: &[HistoryEntry]) -> ArchiveGain {
+        if history.len() < self.history.len() && !self.archives.is_empty() {
+            let problem =
+                "this node has applied commits that a failover took back, so the archive does not fit its data";
+            return ArchiveGain { until: None, problem: Some(problem.to_owned()) };
+        }
+        let (archive, gain) = self.furthest(engine.wal().end().lsn, engine.wal().segment_size()).await;
+        let Some(archive) = archive.filter(|_| gain.until.is_some()) else { return gain };
+        let replayed = catch_up(engine, archive.clone(), Arc::new(self.timelines()), &CancellationToken::new()).await;
+        ArchiveGain { problem: replayed.as_ref().err().map(RestoreError::without_advice).or(gain.problem), ..gain }
+    }
+}
