@@ -20,11 +20,21 @@ fn commands_flags_and_settings_stay_the_same() {
     add_command(&mut facts, "understudy", &Cli::command());
     add_settings(&mut facts);
     let released = std::fs::read_to_string(LIST).expect("the list");
-    let broken: Vec<&str> = released.lines().filter(|fact| !facts.contains(*fact)).collect();
+    let holds = |fact: &str| facts.contains(fact) || facts.iter().any(|present| requires_less(present, fact));
+    let broken: Vec<&str> = released.lines().filter(|fact| !holds(fact)).collect();
     assert!(broken.is_empty(), "these lines of {LIST} are no longer true:\n{}", broken.join("\n"));
     if std::env::var_os("UNDERSTUDY_RELEASE").is_some() {
         std::fs::write(LIST, facts.iter().map(|fact| format!("{fact}\n")).collect::<String>()).expect("written");
     }
+}
+
+/// An argument may become optional: every released command line still works then.
+fn requires_less(present: &str, released: &str) -> bool {
+    fn required(fact: &str) -> Option<(&str, BTreeSet<&str>)> {
+        let (command, arguments) = fact.strip_suffix(']')?.split_once(": requires [")?;
+        Some((command, arguments.split_terminator(", ").collect()))
+    }
+    required(present).zip(required(released)).is_some_and(|(now, then)| now.0 == then.0 && now.1.is_subset(&then.1))
 }
 
 fn add_command(facts: &mut BTreeSet<String>, path: &str, command: &Command) {
