@@ -94,7 +94,9 @@ impl Stored {
             let arguments = ["scan", "-o", "json", "--read-from", "endpoints", "--endpoints", cluster.address(name)];
             ensure!(parse_entries(&understudy(&arguments).await?)? == expected, "{name} has other data");
             ensure!(!self.path(name).join("damaged").exists(), "{name} has set its data aside");
-            ensure!(!cluster.log(name).contains("seed"), "{name} was seeded");
+            // An upstream that is still starting gives several possible reasons, among them a seed.
+            let is_seed = |line: &str| line.contains("seed") && !line.contains("cannot stream from the upstream");
+            ensure!(!cluster.log(name).lines().any(is_seed), "{name} was seeded");
         }
         let again = json_at(&cluster, &["put", "once", "1", "--if-absent", "--request-id", REQUEST_ID])?;
         ensure!(again["already_done"] == true, "the request id is forgotten: {again}");
