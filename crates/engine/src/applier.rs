@@ -74,7 +74,12 @@ impl Applier {
                 self.shared.fail(EngineFailure::Wal(source));
                 return;
             }
-            match self.apply_next() {
+            self.shared.applying_since.lock().get_or_insert_with(|| self.shared.clock.monotonic());
+            let progress = self.apply_next();
+            if matches!(progress, Ok(Progress::Applied | Progress::Idle)) {
+                *self.shared.applying_since.lock() = None;
+            }
+            match progress {
                 Ok(Progress::Applied) => {}
                 Ok(Progress::Idle) => self.wait(),
                 Ok(Progress::Full) => std::thread::sleep(FULL_INTERVAL),

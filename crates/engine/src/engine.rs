@@ -128,6 +128,11 @@ impl Engine {
         self.shared().safe.subscribe()
     }
 
+    /// How long the applier has had safe WAL to apply without finishing a batch; zero if it has none. Never blocks.
+    pub fn applier_stalled_for(&self) -> Duration {
+        self.shared().applier_stalled_for()
+    }
+
     /// The oldest LSN that this node can read at.
     pub fn horizon(&self) -> watch::Receiver<Lsn> {
         self.shared().horizon.subscribe()

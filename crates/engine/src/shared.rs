@@ -4,7 +4,7 @@
 //! and the sequencer only `session`, so a role change may wait for both threads while it holds `role`.
 
 use std::sync::{Arc, OnceLock};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 use tokio::sync::watch;
@@ -41,6 +41,8 @@ pub(crate) struct Shared {
     session: RwLock<Option<Arc<Session>>>,
     /// The applied position. Only the applier changes it.
     pub visible: watch::Sender<Position>,
+    /// When the applier began its present batch, including all retries; `None` between batches.
+    pub applying_since: Mutex<Option<Instant>>,
     /// Reads below it fail. Only the applier changes it.
     pub horizon: watch::Sender<Lsn>,
     /// How long the primary keeps history and request ids.
@@ -50,7 +52,7 @@ pub(crate) struct Shared {
     /// Whether the safe LSN may rise; false on a sealed node.
     safe_gate: Mutex<bool>,
     /// Until when a majority confirms this primary, in boot time; `None` if it is unconfirmed.
-    pub confirmed_until: watch::Sender<Option<std::time::Duration>>,
+    pub confirmed_until: watch::Sender<Option<Duration>>,
     pub failure: watch::Sender<Option<Arc<EngineFailure>>>,
     pub retention_settings: watch::Sender<Option<RetentionSettings>>,
     /// Space on the disk of the data directory.
@@ -91,6 +93,7 @@ impl Shared {
             reader: Mutex::new(reader),
             session: RwLock::new(None),
             visible: watch::Sender::new(visible),
+            applying_since: Mutex::new(None),
             horizon: watch::Sender::new(horizon),
             history_retention: gc::HistoryRetention::default(),
             safe: watch::Sender::new(visible.lsn),
@@ -150,6 +153,12 @@ impl Shared {
 
     pub(crate) fn visible_now(&self) -> Position {
         self.visible.get()
+    }
+
+    pub(crate) fn applier_stalled_for(&self) -> Duration {
+        let has_work = self.safe.get().min(self.wal.flushed().get()) > self.visible_now().lsn;
+        let since = self.applying_since.lock().filter(|_| has_work);
+        since.map_or(Duration::ZERO, |since| self.clock.monotonic().saturating_duration_since(since))
     }
 
     /// Publishes the applied position and releases the commits that wait for it.

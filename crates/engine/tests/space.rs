@@ -112,3 +112,47 @@ async fn a_store_that_refuses_writes_ends_the_engine_only_if_the_disk_has_space(
     assert!(!failed.unwrap().is_damage());
     assert!(seconds.get() >= freed_at + 15, "the store has time to recover");
 }
+
+/// A clock whose monotonic time is this number of seconds after a fixed start.
+#[derive(Debug)]
+struct Stepped(Instant, watch::Receiver<u64>);
+
+impl Clock for Stepped {
+    fn now_us(&self) -> i64 {
+        SystemClock.now_us()
+    }
+
+    fn monotonic(&self) -> Instant {
+        self.0 + Duration::from_secs(self.1.get())
+    }
+
+    fn boot_time(&self) -> Duration {
+        SystemClock.boot_time()
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_applier_is_stalled_while_a_write_of_the_store_hangs() {
+    let (advance, seconds) = watch::channel(0);
+    let (entered, mut is_entered) = watch::channel(false);
+    let (release, released) = std::sync::mpsc::channel::<()>();
+    let released = std::sync::Mutex::new(released);
+    let engine = Disk::new().open_checked(Arc::new(Stepped(Instant::now(), seconds)), move |_| {
+        entered.send_replace(true);
+        released.lock().unwrap().recv().unwrap_err();
+        Ok(())
+    });
+    promote(&engine);
+    let position = barrier(&engine).await;
+    advance.send_replace(10);
+    assert_eq!(engine.applier_stalled_for(), Duration::ZERO, "nothing is safe yet");
+
+    engine.advance_safe(position.lsn);
+    is_entered.wait_for(|is_entered| *is_entered).await.unwrap();
+    advance.send_replace(17);
+    let stalled_for = engine.applier_stalled_for();
+    drop(release);
+    assert!(stalled_for >= Duration::from_secs(7), "{stalled_for:?}");
+    wait_visible(&engine, position.lsn).await;
+    assert_eq!(engine.applier_stalled_for(), Duration::ZERO);
+}
