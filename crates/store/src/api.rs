@@ -166,6 +166,7 @@ pub trait Store: Send + Sync + 'static {
     fn applied(&self) -> Position;
 
     /// Commit time of the last applied record; `None` if nothing was applied, or only by an earlier program version.
+    /// Never waits for the disk.
     fn last_time_us(&self) -> Result<Option<i64>, StoreError>;
 
     /// The applied position that is on disk.

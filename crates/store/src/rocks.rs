@@ -16,9 +16,13 @@
 mod checkpoint;
 mod collect;
 mod encoding;
+mod id_filter;
 mod options;
+mod parts;
 mod requests;
 mod rounds;
+mod samples;
+mod survey;
 mod sweeper;
 mod writable;
 
@@ -28,7 +32,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use bytes::Bytes;
-use rocksdb::{BoundColumnFamily, DB, DBRawIteratorWithThreadMode, FlushOptions, ReadOptions, ReadTier, WriteBatch};
+use rocksdb::{BoundColumnFamily, DB, DBRawIteratorWithThreadMode, ReadTier, WriteBatch};
 use understudy_types::{Lsn, Position, RequestId, SystemId, TimelineId};
 use understudy_wal::{DecodedRecord, GcHorizon, Op, Record};
 
@@ -36,8 +40,10 @@ use self::collect::Collection;
 use self::encoding::{
     TAG_DELETION, TAG_PUT, decode_horizon, decode_position, encode_horizon, encode_position, encode_value,
 };
+use self::id_filter::IdFilters;
+use self::samples::Kind;
 use self::sweeper::Sweeper;
-use self::writable::{wait_until_writable, write};
+use self::writable::write;
 use crate::api::{
     KeyRange, PageLimit, ScanEntry, ScanPage, Store, StoreError, UsedRequest, VersionedValue, check_order,
     raised_horizon,
@@ -60,7 +66,7 @@ pub struct RocksConfig {
     pub dir: PathBuf,
     /// A store of another cluster is rejected.
     pub system_id: SystemId,
-    /// For data, index and filter blocks.
+    /// For data, index and filter blocks, and for the filters of the request ids.
     pub block_cache_bytes: usize,
     /// For memtables.
     pub write_buffer_bytes: usize,
@@ -81,6 +87,8 @@ pub struct RocksStore {
     collection: Arc<Collection>,
     /// Locked while a batch is written, so that batches are written one after the other.
     applied: Mutex<Position>,
+    /// Has a lock of its own, so that async code can read it while a write waits.
+    last_time_us: Mutex<Option<i64>>,
     /// The last field, so that it is dropped after the sweeper has ended and the files are closed.
     held: Arc<()>,
 }
@@ -111,13 +119,16 @@ impl RocksStore {
             .map_err(|source| StoreError::Rocks { path: dir.clone(), action: "open it", source })?;
         let db = Arc::new(db);
         let applied = Mutex::new(Position::default());
-        let mut store = Self { _sweeper: None, db, dir, collection, applied, held: Arc::default() };
+        let (last_time_us, held) = (Mutex::default(), Arc::default());
+        let mut store = Self { _sweeper: None, db, dir, collection, applied, last_time_us, held };
         store.check_format(config.system_id)?;
         store.collection.applied.raise(store.read_horizon(ReadTier::All)?);
         store.refresh_durable_horizon()?;
         let applied = store.read_applied(ReadTier::All)?;
         *store.applied_lock() = applied;
-        let sweeper = Sweeper::start(&store.db, &store.collection)
+        store.last_time_us = Mutex::new(store.read_last_time()?);
+        *store.collection.id_filters() = IdFilters::new(options::id_filter_bytes(config), applied.lsn);
+        let sweeper = Sweeper::start(&store.db, &store.collection, applied.lsn)
             .map_err(|source| StoreError::Thread { path: store.dir.clone(), source })?;
         store._sweeper = Some(sweeper);
         Ok(store)
@@ -167,22 +178,25 @@ impl RocksStore {
     }
 
     fn read_applied(&self, tier: ReadTier) -> Result<Position, StoreError> {
-        let mut options = ReadOptions::default();
-        options.set_read_tier(tier);
         let stored = self
             .db
-            .get_cf_opt(&self.family(options::META), META_APPLIED, &options)
+            .get_cf_opt(&self.family(options::META), META_APPLIED, &options::from_tier(tier))
             .map_err(self.failed("read the applied position"))?;
         let Some(stored) = stored else { return Ok(Position::default()) };
         decode_position(&stored).ok_or_else(|| self.corrupt("the applied position"))
     }
 
+    fn read_last_time(&self) -> Result<Option<i64>, StoreError> {
+        let stored =
+            self.db.get_cf(&self.family(options::META), META_LAST_TIME).map_err(self.failed("read the last time"))?;
+        let decode = |stored: Vec<u8>| stored.try_into().map(i64::from_le_bytes).ok();
+        stored.map(|stored| decode(stored).ok_or_else(|| self.corrupt("the last time"))).transpose()
+    }
+
     fn read_horizon(&self, tier: ReadTier) -> Result<GcHorizon, StoreError> {
-        let mut options = ReadOptions::default();
-        options.set_read_tier(tier);
         let stored = self
             .db
-            .get_cf_opt(&self.family(options::META), META_HORIZON, &options)
+            .get_cf_opt(&self.family(options::META), META_HORIZON, &options::from_tier(tier))
             .map_err(self.failed("read the horizon"))?;
         let Some(stored) = stored else { return Ok(GcHorizon::default()) };
         decode_horizon(&stored).ok_or_else(|| self.corrupt("the horizon"))
@@ -191,17 +205,14 @@ impl RocksStore {
     /// Reads back the horizon on disk, which limits what is dropped. RocksDB also flushes by itself, so only it
     /// knows.
     fn refresh_durable_horizon(&self) -> Result<(), StoreError> {
-        let durable = self.read_horizon(ReadTier::Persisted)?;
-        // Reads below it must fail before a compaction drops what they need.
-        self.collection.applied.raise(durable);
-        self.collection.raise_durable(durable);
+        self.collection.raise_durable(self.read_horizon(ReadTier::Persisted)?);
         Ok(())
     }
 
     /// Rewrites all table files, which frees the space of everything below the durable horizon. Blocks until this is
     /// done; reads and commits continue.
     pub fn compact(&self) {
-        sweeper::compact_all(&self.db);
+        sweeper::compact_all(&self.db, &self.collection);
     }
 
     fn family(&self, name: &'static str) -> Arc<BoundColumnFamily<'_>> {
@@ -215,7 +226,7 @@ impl RocksStore {
     /// Returns the damage that the sweeper thread has found, if any.
     fn check_sweeper(&self) -> Result<(), StoreError> {
         let failure = self.collection.failure().cloned();
-        failure.map_or(Ok(()), |error| Err(self.failed("sweep deletions")(error)))
+        failure.map_or(Ok(()), |error| Err(self.failed("remove old versions")(error)))
     }
 
     fn corrupt(&self, what: &'static str) -> StoreError {
@@ -272,10 +283,7 @@ impl Store for RocksStore {
     }
 
     fn last_time_us(&self) -> Result<Option<i64>, StoreError> {
-        let stored =
-            self.db.get_cf(&self.family(options::META), META_LAST_TIME).map_err(self.failed("read the last time"))?;
-        let decode = |stored: Vec<u8>| stored.try_into().map(i64::from_le_bytes).ok();
-        stored.map(|stored| decode(stored).ok_or_else(|| self.corrupt("the last time"))).transpose()
+        Ok(*self.last_time_us.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     fn durable_applied(&self) -> Result<Position, StoreError> {
@@ -290,6 +298,7 @@ impl Store for RocksStore {
         let [data, request_ids, meta] = [options::DATA, options::REQUESTS, options::META].map(|name| self.family(name));
         let mut batch = WriteBatch::default();
         let mut horizon = None;
+        let mut samples = self.collection.samples();
         for DecodedRecord { end, timeline, time_us, record, .. } in records {
             let commit = match record {
                 Record::Commit(commit) => commit,
@@ -304,14 +313,19 @@ impl Store for RocksStore {
                     Op::Put { key, value } => (key, encode_value(TAG_PUT, *timeline, value)),
                     Op::Delete { key } => (key, encode_value(TAG_DELETION, *timeline, &[])),
                 };
+                let encoded = key::encode(user_key, *end);
+                samples.offer(Kind::of_version(&stored), &encoded);
                 // Several operations of one commit on one key write the same entry, so the last one wins.
-                batch.put_cf(&data, key::encode(user_key, *end), stored);
+                batch.put_cf(&data, encoded, stored);
             }
             if let Some(id) = &commit.request_id {
-                let stored = requests::encode(*timeline, *time_us, &commit.ops);
-                batch.put_cf(&request_ids, key::encode_request(id, *end), stored);
+                let encoded = key::encode_request(id, *end);
+                samples.offer(Kind::Request, &encoded);
+                self.collection.id_filters().insert(id, *end);
+                batch.put_cf(&request_ids, encoded, requests::encode(*timeline, *time_us, &commit.ops));
             }
         }
+        drop(samples);
         if let Some(horizon) = horizon {
             batch.put_cf(&meta, META_HORIZON, encode_horizon(horizon));
         }
@@ -319,8 +333,10 @@ impl Store for RocksStore {
         batch.put_cf(&meta, META_LAST_TIME, last.time_us.to_le_bytes());
         write(&self.db, batch).map_err(self.failed("apply records"))?;
         *present = last.position();
+        *self.last_time_us.lock().unwrap_or_else(PoisonError::into_inner) = Some(last.time_us);
         let Some(horizon) = horizon else { return Ok(()) };
         self.collection.applied.raise(horizon);
+        self.collection.id_filters().expire(horizon.requests_below);
         drop(present);
         self.refresh_durable_horizon()
     }
@@ -374,6 +390,9 @@ impl Store for RocksStore {
     }
 
     fn request(&self, id: &RequestId) -> Result<Option<UsedRequest>, StoreError> {
+        if !self.collection.id_filters().may_contain(id, self.horizon().requests_below) {
+            return Ok(None);
+        }
         let mut iterator = self.db.raw_iterator_cf_opt(&self.family(options::REQUESTS), options::single_key());
         iterator.seek(key::encode_request(id, Lsn::MAX));
         let Some((encoded, stored)) = iterator.item() else {
@@ -388,12 +407,7 @@ impl Store for RocksStore {
 
     fn flush(&self) -> Result<Position, StoreError> {
         self.check_sweeper()?;
-        wait_until_writable(&self.db).map_err(self.failed("flush"))?;
-        let mut options = FlushOptions::default();
-        options.set_wait(true);
-        let families = [options::DATA, options::REQUESTS, options::META].map(|name| self.family(name));
-        let families: Vec<_> = families.iter().collect();
-        self.db.flush_cfs_opt(&families, &options).map_err(self.failed("flush"))?;
+        writable::flush(&self.db).map_err(self.failed("flush"))?;
         self.refresh_durable_horizon()?;
         self.durable_applied()
     }

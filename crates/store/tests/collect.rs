@@ -281,19 +281,43 @@ fn deleted_keys_are_removed_completely() {
     store.apply(&[commit(120, (0..20_000).map(|number| delete(&name(number))).collect())]).unwrap();
     store.apply(&[commit(130, vec![put(&name(7), b"again")])]).unwrap();
     store.flush().unwrap();
+    // After the horizon, nothing is written, flushed or compacted from outside.
     store.apply(&[raise(140, horizon(125, 0))]).unwrap();
-    store.flush().unwrap();
-    eventually("the deletions are not removed", || {
-        store.compact();
-        store.flush().unwrap();
-        table_bytes(dir.path()) < 64 << 10
-    });
+    eventually("the deletions are not removed", || table_bytes(dir.path()) < 64 << 10);
     let entries = scan_all(&store, &KeyRange::default(), Lsn::new(140), LIMIT);
     assert_eq!(entries.len(), 1);
     assert_eq!((&entries[0].key[..], &entries[0].value[..]), (&name(7)[..], &b"again"[..]));
     assert!(scan_all(&store, &KeyRange::default(), Lsn::new(125), LIMIT).is_empty());
     let copy = copy_of_files(dir.path());
     assert_eq!(scan_all(&open(copy.path()), &KeyRange::default(), Lsn::new(140), LIMIT), entries);
+}
+
+#[test]
+fn a_few_deletions_free_large_values_among_many_small_keys() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(dir.path());
+    let large = |number: u64| format!("{number}-large").into_bytes();
+    store.apply(&[commit(110, (0..8).map(|number| put(&large(number), &noise(number, 500_000))).collect())]).unwrap();
+    store.apply(&[commit(120, (0..20_000).map(|number| put(number.to_string().as_bytes(), b"")).collect())]).unwrap();
+    store.flush().unwrap();
+    store.apply(&[commit(130, (0..8).map(|number| delete(&large(number))).collect())]).unwrap();
+    store.apply(&[raise(140, horizon(130, 0))]).unwrap();
+    eventually("the space is not freed", || table_bytes(dir.path()) < 500_000);
+    assert!(store.get(b"7", Lsn::new(140)).unwrap().is_some());
+}
+
+#[test]
+fn expired_request_ids_are_removed_from_a_quiet_store() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(dir.path());
+    let id = |number| RequestId::new(noise(number, 16).try_into().unwrap());
+    let commits: Vec<_> = (100..40_100).map(|lsn| commit_as(Some(id(lsn)), lsn, Vec::new())).collect();
+    store.apply(&commits).unwrap();
+    store.flush().unwrap();
+    assert!(table_bytes(dir.path()) > 1 << 20);
+    store.apply(&[raise(50_000, horizon(0, 40_099))]).unwrap();
+    eventually("the space is not freed", || table_bytes(dir.path()) < 64 << 10);
+    assert!(store.request(&id(40_099)).unwrap().is_some());
 }
 
 /// The versions of a key are in different files. The deletion must not be dropped before the versions that it hides.

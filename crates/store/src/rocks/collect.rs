@@ -16,18 +16,18 @@
 //!   also sees a newer one at or below the horizon.
 //! * **Deletions**: a deletion without older versions is useless. A compaction cannot know whether there are any,
 //!   because RocksDB treats each version as a separate key, and an older one may be in another file. The filter
-//!   therefore only reports the deletion. The sweeper, a thread of the store, then reads all versions of that key and
-//!   deletes the deletion and everything older in one batch, with RocksDB's own deletions. This batch is written after
-//!   the horizon, so it never becomes durable before it.
+//!   therefore keeps it. The sweeper, a thread of the store, reads all versions of the key, and deletes the older ones
+//!   and then the deletion, with RocksDB's own deletions. These are written after the horizon, so they never become
+//!   durable before it.
 //! * **Request ids** of commits below the horizon are dropped by the filter alone.
 //!
 //! Compactions free the space on two occasions: when RocksDB merges new writes with older files, and when the sweeper
-//! thread finds that a part of the store contains enough garbage. See [`super::rounds`].
+//! thread finds that a part of the store contains enough garbage. See [`super::sweeper`].
 
 use std::ffi::CStr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
-use std::time::Instant;
+use std::time::Duration;
 
 use rocksdb::CompactionDecision;
 use rocksdb::compaction_filter::CompactionFilter;
@@ -36,13 +36,13 @@ use understudy_types::Lsn;
 use understudy_wal::GcHorizon;
 
 use super::TAG_DELETION;
+use super::id_filter::IdFilters;
+use super::samples::Samples;
 use crate::key;
 
-/// The limit for reported deletions that the sweeper has not processed yet. Beyond it reports are dropped; the next
-/// compaction of the key repeats them.
-const REPORTED_BYTES_MAX: usize = 8 << 20;
-/// The memory that a reported deletion needs in addition to its key.
-const REPORTED_OVERHEAD_BYTES: usize = 32;
+/// How much the niceness of compaction threads is raised. They then get about a tenth of a contended core.
+#[cfg(target_os = "linux")]
+const COMPACTION_NICENESS: i32 = 10;
 
 /// The state that the store, the compaction filters and the sweeper share.
 #[derive(Debug, Default)]
@@ -51,8 +51,10 @@ pub(super) struct Collection {
     pub applied: AtomicHorizon,
     /// Determines what may be dropped. Never above `applied`.
     pub durable: AtomicHorizon,
-    work: Mutex<Work>,
-    arrived: Condvar,
+    samples: Mutex<Samples>,
+    id_filters: Mutex<IdFilters>,
+    stopping: Mutex<bool>,
+    stopped: Condvar,
     /// The damage that stopped the sweeper, if any.
     failure: OnceLock<rocksdb::Error>,
 }
@@ -78,46 +80,20 @@ impl AtomicHorizon {
     }
 }
 
-#[derive(Debug, Default)]
-struct Work {
-    /// The prefixes of keys whose newest version at or below the horizon may be a deletion.
-    deletions: Vec<Vec<u8>>,
-    bytes: usize,
-    /// Whether the durable horizon has moved since the last task.
-    raised: bool,
-    stopping: bool,
-}
-
-/// A task for the sweeper.
-#[derive(Debug)]
-pub(super) enum Task {
-    /// Remove the deletions of these keys. The list is empty if only the horizon has moved, or the time has come.
-    Sweep(Vec<Vec<u8>>),
-    Stop,
-}
-
 impl Collection {
-    fn lock(&self) -> MutexGuard<'_, Work> {
-        self.work.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(super) fn samples(&self) -> MutexGuard<'_, Samples> {
+        self.samples.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn id_filters(&self) -> MutexGuard<'_, IdFilters> {
+        self.id_filters.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Sets the horizon that is on disk.
     pub(super) fn raise_durable(&self, to: GcHorizon) {
-        if self.durable.get().max(to) != self.durable.get() {
-            self.durable.raise(to);
-            self.lock().raised = true;
-            self.arrived.notify_one();
-        }
-    }
-
-    pub(super) fn report_deletion(&self, prefix: &[u8]) {
-        let mut work = self.lock();
-        let bytes = prefix.len() + REPORTED_OVERHEAD_BYTES;
-        if work.bytes + bytes <= REPORTED_BYTES_MAX && work.deletions.last().is_none_or(|last| last != prefix) {
-            work.bytes += bytes;
-            work.deletions.push(prefix.to_vec());
-            self.arrived.notify_one();
-        }
+        // Reads below it must fail before a compaction drops what they need.
+        self.applied.raise(to);
+        self.durable.raise(to);
     }
 
     /// Reports damage that the sweeper has found.
@@ -129,31 +105,40 @@ impl Collection {
         self.failure.get()
     }
 
-    /// Waits for a task, but not longer than until `until`.
-    pub(super) fn next_task(&self, until: Instant) -> Task {
-        let mut work = self.lock();
-        while work.deletions.is_empty() && !work.raised && !work.stopping {
-            let left = until.saturating_duration_since(Instant::now());
-            if left.is_zero() {
-                break;
-            }
-            work = self.arrived.wait_timeout(work, left).unwrap_or_else(PoisonError::into_inner).0;
-        }
-        if work.stopping {
-            return Task::Stop;
-        }
-        work.raised = false;
-        work.bytes = 0;
-        Task::Sweep(std::mem::take(&mut work.deletions))
+    /// Returns false at once if the store is being closed.
+    pub(super) fn sleep(&self, time: Duration) -> bool {
+        let waited = self.stopped.wait_timeout_while(self.stopping_lock(), time, |stopping| !*stopping);
+        !*waited.unwrap_or_else(PoisonError::into_inner).0
     }
 
     pub(super) fn stop(&self) {
-        self.lock().stopping = true;
-        self.arrived.notify_all();
+        *self.stopping_lock() = true;
+        self.stopped.notify_all();
     }
 
     pub(super) fn stopping(&self) -> bool {
-        self.lock().stopping
+        *self.stopping_lock()
+    }
+
+    fn stopping_lock(&self) -> MutexGuard<'_, bool> {
+        self.stopping.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Lowers the priority of the calling compaction thread, so that a large merge on a busy machine is spread over time.
+/// If compactions fall behind, RocksDB slows the writes down, which leaves them the CPU.
+///
+/// The creation of a filter is our only code that runs on these threads. RocksDB's own option sets the lowest priority,
+/// at which compactions starve. Only Linux has a niceness per thread.
+fn yield_to_requests() {
+    #[cfg(target_os = "linux")]
+    {
+        thread_local!(static IS_LOWERED: std::cell::Cell<bool> = const { std::cell::Cell::new(false) });
+        if !IS_LOWERED.replace(true)
+            && let Err(error) = rustix::process::nice(COMPACTION_NICENESS)
+        {
+            tracing::debug!(%error, "cannot lower the priority of compactions");
+        }
     }
 }
 
@@ -211,8 +196,8 @@ impl CompactionFilterFactory for VersionFilters {
     type Filter = VersionFilter;
 
     fn create(&mut self, _context: CompactionFilterContext) -> VersionFilter {
-        let versions = Versions::new(self.0.durable.get().versions_below);
-        VersionFilter { collection: Arc::clone(&self.0), versions }
+        yield_to_requests();
+        VersionFilter(Versions::new(self.0.durable.get().versions_below))
     }
 
     fn name(&self) -> &CStr {
@@ -221,19 +206,12 @@ impl CompactionFilterFactory for VersionFilters {
 }
 
 /// Filters the versions in a compaction.
-pub(super) struct VersionFilter {
-    collection: Arc<Collection>,
-    versions: Versions,
-}
+pub(super) struct VersionFilter(Versions);
 
 impl CompactionFilter for VersionFilter {
     fn filter(&mut self, _level: u32, encoded: &[u8], stored: &[u8]) -> CompactionDecision {
-        match self.versions.fate(encoded, stored) {
-            Fate::Kept => CompactionDecision::Keep,
-            Fate::Deletion => {
-                self.collection.report_deletion(&self.versions.prefix);
-                CompactionDecision::Keep
-            }
+        match self.0.fate(encoded, stored) {
+            Fate::Kept | Fate::Deletion => CompactionDecision::Keep,
             Fate::Dropped => CompactionDecision::Remove,
         }
     }
@@ -249,6 +227,7 @@ impl CompactionFilterFactory for RequestFilters {
     type Filter = RequestFilter;
 
     fn create(&mut self, _context: CompactionFilterContext) -> RequestFilter {
+        yield_to_requests();
         RequestFilter { horizon: self.0.durable.get().requests_below }
     }
 
@@ -338,29 +317,12 @@ mod tests {
     }
 
     #[test]
-    fn a_deletion_is_kept_and_reported() {
+    fn a_deletion_is_kept() {
         let collection = Arc::new(Collection::default());
         collection.raise_durable(horizon(80));
         let mut filter = filter(&collection);
         assert!(kept(&mut filter, b"a", 90, TAG_DELETION), "above the horizon");
         assert!(kept(&mut filter, b"b", 70, TAG_DELETION));
         assert!(!kept(&mut filter, b"b", 60, TAG_DELETION), "shadowed by another");
-        let Task::Sweep(keys) = collection.next_task(Instant::now()) else { panic!("not stopping") };
-        assert_eq!(keys, [key::encode_prefix(b"b")]);
-        collection.stop();
-        assert!(matches!(collection.next_task(Instant::now()), Task::Stop));
-    }
-
-    #[test]
-    fn reported_deletions_are_limited() {
-        let collection = Collection::default();
-        let key = vec![b'k'; 16 << 10];
-        for number in 0..10_000_u32 {
-            collection.report_deletion(&[&key[..], &number.to_be_bytes()].concat());
-        }
-        let Task::Sweep(keys) = collection.next_task(Instant::now()) else { panic!("not stopping") };
-        assert!(keys.len() * key.len() <= REPORTED_BYTES_MAX && keys.len() > 400, "{}", keys.len());
-        collection.report_deletion(b"another key");
-        assert!(matches!(collection.next_task(Instant::now()), Task::Sweep(keys) if keys.len() == 1));
     }
 }

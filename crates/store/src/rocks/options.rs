@@ -2,18 +2,31 @@
 //!
 //! | resource | limit |
 //! |---|---|
-//! | memtables of all column families | `write_buffer_bytes` (128 MiB); the largest are flushed when it is reached |
-//! | data, index and filter blocks | `block_cache_bytes` (128 MiB) |
+//! | memtables of all column families | `write_buffer_bytes`; the largest are flushed when it is reached |
+//! | data, index and filter blocks | three quarters of `block_cache_bytes` |
+//! | [filters of the request ids](super::id_filter) | the other quarter |
 //! | open table files | 1,000 |
 //! | RocksDB's own LOG | 4 files of 8 MiB |
 //!
 //! `atomic_flush` is on. RocksDB's WAL is off, so a flush of a single column family would persist data without the
 //! matching applied position.
+//!
+//! The cost of an operation must not jump when the store outgrows the memory:
+//!
+//! * Filters and indexes are partitioned, so that a cache miss reads a few kilobytes. Files of earlier versions have
+//!   one filter and one index of several megabytes. Those stay in the cache until their file is rewritten.
+//! * Versions use leveled compaction, which can rewrite one key range and leave the other files to incremental backups.
+//! * Request ids are random, so each of their files overlaps all others, and leveled compaction would rewrite every id
+//!   about ten times. They use tiered ("universal") compaction. Few lookups reach these files.
+//!
+//! None of this changes the format: RocksDB reads the files with any of these options.
 
 use std::sync::Arc;
 
 use rocksdb::{
-    BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompressionType, LogLevel, Options, ReadOptions, SliceTransform,
+    BlockBasedIndexType, BlockBasedOptions, BlockBasedTablePinningTier, Cache, ColumnFamilyDescriptor,
+    DBCompactionStyle, DBCompressionType, LogLevel, LruCacheOptions, Options, ReadOptions, ReadTier, SliceTransform,
+    UniversalCompactOptions, UniversalCompactionStopStyle,
 };
 
 use super::RocksConfig;
@@ -31,11 +44,22 @@ const OPEN_FILES_MAX: i32 = 1_000;
 const LOG_FILE_BYTES_MAX: usize = 8 << 20;
 const LOG_FILES_MAX: usize = 4;
 const MANIFEST_BYTES_MAX: usize = 16 << 20;
-const BACKGROUND_JOBS_MAX: i32 = 2;
+/// One flush and up to three compactions. RocksDB runs more than one compaction only while it is behind.
+const BACKGROUND_JOBS_MAX: i32 = 4;
 /// Makes the kernel write table files evenly, instead of in one burst that delays an fsync of the WAL.
 const BYTES_PER_SYNC: u64 = 1 << 20;
-const BLOCK_BYTES: usize = 16 << 10;
-const BLOOM_BITS_PER_KEY: f64 = 10.0;
+const BLOCK_BYTES: usize = 8 << 10;
+/// One lookup in 250 reads a block of a file that does not have the key.
+const BLOOM_BITS_PER_KEY: f64 = 12.0;
+/// A block that is larger than its shard is never cached. A block with the largest value has 4 MiB.
+const CACHE_SHARD_BYTES_MIN: usize = 16 << 20;
+const CACHE_SHARD_BITS_MAX: u32 = 6;
+/// Flushed files that are merged at once. Each merge rewrites the next level, so fewer merges cost less.
+const FILES_PER_MERGE: usize = 8;
+/// Sorted runs of request ids at which some are merged.
+const REQUEST_RUNS_MAX: i32 = 10;
+/// Unmerged files at which writes are slowed down, and at which they stop. The distance gives a merge time to end.
+const UNMERGED_FILES_MAX: (i32, i32) = (24, 40);
 /// Memtables per column family: one that is written to, and the others while they are flushed.
 const WRITE_BUFFERS_MAX: usize = 4;
 
@@ -57,9 +81,11 @@ pub(super) fn database(config: &RocksConfig) -> Options {
 }
 
 pub(super) fn column_families(config: &RocksConfig, collection: &Arc<Collection>) -> Vec<ColumnFamilyDescriptor> {
-    let cache = Cache::new_lru_cache(config.block_cache_bytes);
+    let cache = block_cache(config.block_cache_bytes - id_filter_bytes(config));
     let family = |versioned| family_options(config, &cache, versioned);
     let (mut data, mut requests) = (family(true), family(true));
+    use_tiers(&mut requests);
+    requests.set_compression_type(DBCompressionType::None);
     data.set_compaction_filter_factory(VersionFilters(Arc::clone(collection)));
     requests.set_compaction_filter_factory(RequestFilters(Arc::clone(collection)));
     vec![
@@ -69,18 +95,49 @@ pub(super) fn column_families(config: &RocksConfig, collection: &Arc<Collection>
     ]
 }
 
+pub(super) fn id_filter_bytes(config: &RocksConfig) -> usize {
+    config.block_cache_bytes / 4
+}
+
+fn block_cache(bytes: usize) -> Cache {
+    let shard_bits = (bytes / CACHE_SHARD_BYTES_MIN).max(1).ilog2().min(CACHE_SHARD_BITS_MAX);
+    let mut options = LruCacheOptions::default();
+    options.set_capacity(bytes);
+    options.set_num_shard_bits(shard_bits.cast_signed());
+    Cache::new_lru_cache_opts(&options)
+}
+
+/// Merges only runs whose sizes are within a factor of two.
+fn use_tiers(options: &mut Options) {
+    let mut tiers = UniversalCompactOptions::default();
+    tiers.set_stop_style(UniversalCompactionStopStyle::Similar);
+    tiers.set_size_ratio(100);
+    tiers.set_min_merge_width(3);
+    options.set_compaction_style(DBCompactionStyle::Universal);
+    options.set_universal_compaction_options(&tiers);
+    options.set_level_zero_file_num_compaction_trigger(REQUEST_RUNS_MAX);
+}
+
 fn family_options(config: &RocksConfig, cache: &Cache, versioned: bool) -> Options {
     let mut table = BlockBasedOptions::default();
     table.set_block_cache(cache);
     table.set_block_size(BLOCK_BYTES);
     table.set_cache_index_and_filter_blocks(true);
     table.set_pin_l0_filter_and_index_blocks_in_cache(true);
+    table.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
+    table.set_partition_filters(true);
+    table.set_top_level_index_pinning_tier(BlockBasedTablePinningTier::All);
+    table.set_unpartitioned_pinning_tier(BlockBasedTablePinningTier::All);
     table.set_format_version(6);
     let mut options = Options::default();
-    options.set_write_buffer_size(config.write_buffer_bytes / WRITE_BUFFERS_MAX);
+    let memtable_bytes = config.write_buffer_bytes / WRITE_BUFFERS_MAX;
+    options.set_write_buffer_size(memtable_bytes);
+    options.set_max_bytes_for_level_base((memtable_bytes * FILES_PER_MERGE) as u64);
+    options.set_level_zero_file_num_compaction_trigger(i32::try_from(FILES_PER_MERGE).expect("a small constant"));
+    options.set_level_zero_slowdown_writes_trigger(UNMERGED_FILES_MAX.0);
+    options.set_level_zero_stop_writes_trigger(UNMERGED_FILES_MAX.1);
     options.set_max_write_buffer_number(i32::try_from(WRITE_BUFFERS_MAX).expect("a small constant"));
     options.set_compression_type(DBCompressionType::Lz4);
-    options.set_bottommost_compression_type(DBCompressionType::Zstd);
     options.set_level_compaction_dynamic_level_bytes(true);
     // By default, RocksDB rewrites table files because of their age. A backup would have to store them again. Files are
     // rewritten because they contain garbage instead; see `rounds`.
@@ -110,6 +167,12 @@ fn has_version(encoded: &[u8]) -> bool {
     encoded.len() >= VERSION_BYTES
 }
 
+pub(super) fn from_tier(tier: ReadTier) -> ReadOptions {
+    let mut options = ReadOptions::default();
+    options.set_read_tier(tier);
+    options
+}
+
 /// For reads of the versions of one key, which may use the Bloom filters.
 pub(super) fn single_key() -> ReadOptions {
     let mut options = ReadOptions::default();
@@ -125,4 +188,65 @@ pub(super) fn key_range(end: Option<Vec<u8>>) -> ReadOptions {
         options.set_iterate_upper_bound(end);
     }
     options
+}
+
+#[cfg(test)]
+mod tests {
+    use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
+    use rocksdb::{DB, WriteBatch};
+    use understudy_types::{Lsn, RequestId, SystemId};
+
+    use super::super::IdFilters;
+    use super::*;
+    use crate::{RocksStore, Store, key};
+
+    const IDS: u128 = 60_000;
+
+    fn id(number: u128) -> RequestId {
+        RequestId::new(number.wrapping_mul(0x9E37_79B9_7F4A_7C15_F39C_C060_5CED_C835).to_be_bytes())
+    }
+
+    /// The options of commit b976c22, as far as they shape the files.
+    fn unpartitioned() -> Options {
+        let mut table = BlockBasedOptions::default();
+        table.set_bloom_filter(10.0, false);
+        table.set_whole_key_filtering(false);
+        table.set_format_version(6);
+        let mut options = Options::default();
+        options.set_prefix_extractor(SliceTransform::create(
+            "understudy.drop-version.1",
+            drop_version,
+            Some(has_version),
+        ));
+        options.set_block_based_table_factory(&table);
+        options
+    }
+
+    #[test]
+    fn a_lookup_reads_little_even_if_the_filter_is_larger_than_the_cache() {
+        for is_old in [true, false] {
+            let dir = tempfile::tempdir().unwrap();
+            let config = RocksConfig { block_cache_bytes: 32 << 10, ..RocksConfig::new(dir.path(), SystemId::new(7)) };
+            let old = || [DATA, REQUESTS, META].map(|name| ColumnFamilyDescriptor::new(name, unpartitioned())).into();
+            let families = if is_old { old() } else { column_families(&config, &Arc::default()) };
+            let db = DB::open_cf_descriptors(&database(&config), dir.path(), families).unwrap();
+            let (mut batch, family) = (WriteBatch::default(), db.cf_handle(REQUESTS).unwrap());
+            (0..IDS).for_each(|number| batch.put_cf(&family, key::encode_request(&id(number), Lsn::new(9)), [1; 20]));
+            db.write_without_wal(batch).unwrap();
+            db.compact_range_cf(&family, None::<&[u8]>, None::<&[u8]>);
+            drop(family);
+            drop(db);
+
+            let store = RocksStore::open(&config).unwrap();
+            // Lets every lookup reach RocksDB.
+            *store.collection.id_filters() = IdFilters::new(0, Lsn::MAX);
+            assert!((0..IDS).step_by(7).all(|number| store.request(&id(number)).unwrap().is_some()));
+            set_perf_stats(PerfStatsLevel::EnableCount);
+            let mut counters = PerfContext::default();
+            counters.reset();
+            assert!((IDS..IDS + 1_000).all(|number| store.request(&id(number)).unwrap().is_none()));
+            let bytes = counters.metric(PerfMetric::BlockReadByte) / 1_000;
+            assert!(bytes < 8 << 10, "a lookup reads {bytes} bytes; old files: {is_old}");
+        }
+    }
 }

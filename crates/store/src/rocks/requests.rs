@@ -11,8 +11,11 @@ use understudy_wal::{Op, ops_digest};
 
 use crate::api::UsedRequest;
 
+pub(super) const STORED_BYTES: usize = 20;
+
 pub(super) fn encode(timeline: TimelineId, time_us: i64, ops: &[Op]) -> Vec<u8> {
-    let mut out = timeline.get().to_le_bytes().to_vec();
+    let mut out = Vec::with_capacity(STORED_BYTES);
+    out.extend_from_slice(&timeline.get().to_le_bytes());
     out.extend_from_slice(&time_us.to_le_bytes());
     out.extend_from_slice(&ops_digest(ops).to_le_bytes());
     out

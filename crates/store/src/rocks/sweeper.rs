@@ -1,30 +1,33 @@
-//! The sweeper, a thread of the store. It removes deletions that hide no older versions any more (see
-//! [`super::collect`]), and rewrites files that contain garbage (see [`super::rounds`]).
+//! The sweeper, a thread of the store that frees the space of garbage.
 //!
-//! It never changes an answer: it removes only versions at or below the durable horizon, and all versions of a key in
-//! one batch, so that a read at or above the horizon finds no value before and after. It does not change the applied
-//! position.
+//! RocksDB merges new writes with older files, and thereby drops what the horizon has released (see
+//! [`super::collect`]). It may never touch a key range again, though. The sweeper therefore rewrites the
+//! [parts](super::parts) that contain garbage. It finds them within a minute from [samples](super::samples) of the
+//! writes (see [`super::survey`]), and the rest in daily [rounds](super::rounds).
+//!
+//! It never changes an answer: it removes only versions at or below the durable horizon, and a deletion only after the
+//! versions that it hides. It does not change the applied position.
 //!
 //! Damage stops the sweeper, and the next write of the store also fails, because no read may ever touch the damaged data.
-//! After other errors, the sweeper continues with its next task.
+//! After other errors, the sweeper tries again later.
 
 use std::sync::Arc;
 use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
 
-use rocksdb::{DB, ErrorKind, WriteBatch};
-use understudy_types::Lsn;
+use rocksdb::{DB, ErrorKind};
+use understudy_types::{Lsn, RequestId};
 
-use super::collect::{Collection, Task};
-use super::rounds::{Rounds, compact};
-use super::writable::write;
-use super::{TAG_DELETION, options};
+use super::collect::Collection;
+use super::options;
+use super::parts::Part;
+use super::rounds::Rounds;
+use super::survey::Survey;
 use crate::api::is_no_space;
 use crate::key;
 
-/// The number of keys whose versions are deleted in one batch.
-const KEYS_PER_BATCH: usize = 256;
-/// The maximum number of versions of one key in a batch. Keys with more wait until compactions have dropped some.
-const VERSIONS_MAX: usize = 4_096;
+/// How often the thread checks whether it has work.
+const TICK: Duration = Duration::from_millis(500);
 
 /// The handle of the thread, which ends when the handle is dropped.
 #[derive(Debug)]
@@ -35,9 +38,11 @@ pub(super) struct Sweeper {
 }
 
 impl Sweeper {
-    pub(super) fn start(db: &Arc<DB>, collection: &Arc<Collection>) -> std::io::Result<Self> {
+    /// `applied` is the position of the store, which was just opened.
+    pub(super) fn start(db: &Arc<DB>, collection: &Arc<Collection>, applied: Lsn) -> std::io::Result<Self> {
         let (own_db, own) = (Arc::clone(db), Arc::clone(collection));
-        let thread = std::thread::Builder::new().name("store-sweeper".to_owned()).spawn(move || run(&own_db, &own))?;
+        let thread =
+            std::thread::Builder::new().name("store-sweeper".to_owned()).spawn(move || run(&own_db, &own, applied))?;
         Ok(Self { collection: Arc::clone(collection), db: Arc::clone(db), thread: Some(thread) })
     }
 }
@@ -53,80 +58,53 @@ impl Drop for Sweeper {
     }
 }
 
-fn run(db: &DB, collection: &Collection) {
-    let mut rounds = Rounds::new(collection.durable.get());
-    while let Task::Sweep(prefixes) = collection.next_task(rounds.due_at()) {
-        let swept = sweep_all(db, collection, &prefixes, &mut rounds);
-        match swept.and_then(|()| rounds.step(db, collection)) {
-            Ok(()) => {}
-            // The next compaction or round reports the keys again.
-            Err(error) if is_no_space(&error) => {}
-            Err(error) if error.kind() == ErrorKind::Corruption => {
-                collection.fail(error);
-                return;
-            }
-            Err(error) => {
-                tracing::warn!(
-                    error = &error as &dyn std::error::Error,
-                    "cannot remove old versions yet; trying again later"
-                );
-            }
-        }
+fn run(db: &DB, collection: &Collection, applied: Lsn) {
+    let (mut survey, mut rounds) = (Survey::new(Instant::now()), Rounds::new(applied, Instant::now()));
+    if applied.is_valid() {
+        report(collection, read_request_ids(db, collection));
+    }
+    while collection.failure().is_none() && collection.sleep(TICK) {
+        report(collection, survey.step(db, collection));
+        report(collection, rounds.step(db, collection, Instant::now()));
     }
 }
 
-fn sweep_all(
-    db: &DB,
-    collection: &Collection,
-    prefixes: &[Vec<u8>],
-    rounds: &mut Rounds,
-) -> Result<(), rocksdb::Error> {
-    for prefixes in prefixes.chunks(KEYS_PER_BATCH) {
-        if collection.stopping() {
-            break;
+/// Adds the stored request ids to the [filters](super::id_filter).
+fn read_request_ids(db: &DB, collection: &Collection) -> Result<(), rocksdb::Error> {
+    let horizon = collection.applied.get().requests_below;
+    let is_complete = Part::whole(options::REQUESTS).read(db, collection, |encoded, _| {
+        if let Some((id, lsn)) = key::split_version(encoded).filter(|(_, lsn)| *lsn >= horizon)
+            && let Ok(id) = id.try_into()
+        {
+            collection.id_filters().insert(&RequestId::new(id), lsn);
         }
-        sweep(db, prefixes, collection.durable.get().versions_below)?;
-        rounds.note_change();
+        Ok(())
+    })?;
+    if is_complete {
+        collection.id_filters().note_all_read();
     }
     Ok(())
 }
 
-/// Compacts all versions and request ids. Blocks until this is done or the store is closed.
-pub(super) fn compact_all(db: &DB) {
-    for name in [options::DATA, options::REQUESTS] {
-        compact(db, name, None, None);
+fn report(collection: &Collection, outcome: Result<(), rocksdb::Error>) {
+    let Err(error) = outcome else { return };
+    if error.kind() == ErrorKind::Corruption {
+        collection.fail(error);
+    } else if !is_no_space(&error) && !collection.stopping() {
+        tracing::warn!(error = &error as &dyn std::error::Error, "cannot remove old versions yet; trying again later");
     }
 }
 
-/// For each key whose newest version at or below `horizon` is a deletion, deletes all versions up to there.
-fn sweep(db: &DB, prefixes: &[Vec<u8>], horizon: Lsn) -> Result<(), rocksdb::Error> {
-    let family = db.cf_handle(options::DATA).expect("every column family is opened with the store");
-    let mut batch = WriteBatch::default();
-    for prefix in prefixes {
-        let mut versions = Vec::new();
-        let mut iterator = db.raw_iterator_cf_opt(&family, options::single_key());
-        iterator.seek(key::with_version(prefix.clone(), horizon));
-        while let Some((encoded, stored)) = iterator.item() {
-            let same_key = key::split_version(encoded).is_some_and(|(found, _)| found == &prefix[..]);
-            let kept = versions.is_empty() && stored.first() != Some(&TAG_DELETION);
-            if !same_key || kept || versions.len() > VERSIONS_MAX {
-                break;
-            }
-            versions.push(encoded.to_vec());
-            iterator.next();
-        }
-        iterator.status()?;
-        if versions.len() <= VERSIONS_MAX {
-            versions.iter().for_each(|encoded| batch.delete_cf(&family, encoded));
-        }
+/// Rewrites all versions and request ids. Blocks until this is done or the store is closed.
+pub(super) fn compact_all(db: &DB, collection: &Collection) {
+    for name in [options::DATA, options::REQUESTS] {
+        report(collection, Part::whole(name).rewrite(db, collection));
     }
-    if batch.is_empty() { Ok(()) } else { write(db, batch) }
 }
 
 #[cfg(test)]
 mod tests {
     use std::os::unix::fs::FileExt;
-    use std::time::{Duration, Instant};
 
     use understudy_types::{SystemId, TimelineId};
     use understudy_wal::{CommitRecord, DecodedRecord, GcHorizon, Op, Record};
@@ -134,6 +112,24 @@ mod tests {
     use super::super::{RocksConfig, RocksStore};
     use super::*;
     use crate::api::Store;
+
+    #[test]
+    fn the_stored_request_ids_are_read_into_the_filters_after_a_start() {
+        let dir = tempfile::tempdir().unwrap();
+        let open = || RocksStore::open(&RocksConfig::new(dir.path(), SystemId::new(7))).unwrap();
+        let [used, new] = [1, 2].map(|byte| RequestId::new([byte; 16]));
+        let record = Record::Commit(CommitRecord { request_id: Some(used), ops: Vec::new() });
+        let (start, end, timeline) = (Lsn::new(8), Lsn::new(9), TimelineId::FIRST);
+        open().apply(&[DecodedRecord { start, end, timeline, time_us: 0, record }]).unwrap();
+        let store = open();
+        let deadline = Instant::now() + Duration::from_secs(60);
+        while store.collection.id_filters().may_contain(&new, Lsn::INVALID) {
+            assert!(store.request(&used).unwrap().is_some());
+            assert!(Instant::now() < deadline, "the filters stay incomplete");
+            std::thread::yield_now();
+        }
+        assert!(store.request(&used).unwrap().is_some());
+    }
 
     #[test]
     fn after_a_sweep_of_a_bad_block_the_next_write_reports_damage() {
@@ -148,8 +144,6 @@ mod tests {
             let op = Op::Put { key: key(number).into(), value: bytes::Bytes::new() };
             apply(number + 1, Record::Commit(CommitRecord { request_id: None, ops: vec![op] }));
         }
-        let horizon = GcHorizon { versions_below: Lsn::new(2_001), requests_below: Lsn::new(2_001) };
-        apply(2_002, Record::GcHorizon(horizon));
         store.flush().unwrap();
         for entry in std::fs::read_dir(dir.path()).unwrap() {
             let path = entry.unwrap().path();
@@ -158,8 +152,9 @@ mod tests {
                 std::fs::File::options().write(true).open(&path).unwrap().write_all_at(&[0xA5; 64], size / 2).unwrap();
             }
         }
-        // Simulates the reports of a compaction.
-        (1..=2_000).for_each(|number| store.collection.report_deletion(&key::encode_prefix(&key(number))));
+        // The sweeper reads the keys of its samples when the horizon passes them.
+        let horizon = GcHorizon { versions_below: Lsn::new(2_001), requests_below: Lsn::new(2_001) };
+        apply(2_002, Record::GcHorizon(horizon));
         let deadline = Instant::now() + Duration::from_secs(20);
         let error = loop {
             if let Err(error) = store.flush() {
@@ -168,6 +163,6 @@ mod tests {
             assert!(Instant::now() < deadline, "no write reports the damage");
             std::thread::yield_now();
         };
-        assert!(error.is_damage() && error.to_string().contains("sweep deletions"), "{error}");
+        assert!(error.is_damage() && error.to_string().contains("remove old versions"), "{error}");
     }
 }

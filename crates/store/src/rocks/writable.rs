@@ -9,7 +9,9 @@
 use std::time::Duration;
 
 use rocksdb::properties::IS_WRITE_STOPPED;
-use rocksdb::{DB, ErrorKind, WriteBatch, WriteOptions};
+use rocksdb::{DB, ErrorKind, FlushOptions, WriteBatch, WriteOptions};
+
+use super::options::{DATA, META, REQUESTS};
 
 /// How often to check whether flushes and compactions have caught up.
 const STOPPED_INTERVAL: Duration = Duration::from_millis(2);
@@ -37,4 +39,13 @@ pub(super) fn wait_until_writable(db: &DB) -> Result<(), rocksdb::Error> {
 pub(super) fn write(db: &DB, batch: WriteBatch) -> Result<(), rocksdb::Error> {
     wait_until_writable(db)?;
     db.write_without_wal(batch)
+}
+
+/// Flushes all column families atomically, and waits until they are on disk.
+pub(super) fn flush(db: &DB) -> Result<(), rocksdb::Error> {
+    wait_until_writable(db)?;
+    let mut options = FlushOptions::default();
+    options.set_wait(true);
+    let families = [DATA, REQUESTS, META].map(|name| db.cf_handle(name).expect("opened with the store"));
+    db.flush_cfs_opt(&families.each_ref(), &options)
 }

@@ -1,0 +1,308 @@
+//! Parts of the store: the unit in which the sweeper looks for garbage and rewrites files. Files without garbage are
+//! never rewritten, so that a backup does not have to store them again.
+//!
+//! A **part** is the key range of a file at the deepest level, with everything that newer files contain for it. The
+//! request ids are one part, because tiered compaction cannot rewrite a key range alone.
+//!
+//! ```text
+//! level 0   [a ................... z]     part 1: keys below h    2 % garbage    stays
+//! level 6   [a .. g] [h .. p] [q .. z]    part 2: h to q         30 % garbage    is rewritten
+//!                                         part 3: keys from q on  0 % garbage    stays
+//! ```
+//!
+//! A part is rewritten when a tenth of it is garbage. With less garbage, it is rewritten when its file is a week old, so
+//! that everything below the horizon disappears in the end.
+
+use std::path::Path;
+use std::time::{Duration, SystemTime};
+
+use rocksdb::{BottommostLevelCompaction, CompactOptions, DB, LiveFile, WriteBatch};
+use understudy_types::Lsn;
+
+use super::collect::{Collection, Fate, Versions, is_old_request};
+use super::options;
+use super::samples::Kind;
+use super::writable::{wait_until_writable, write};
+use crate::key;
+
+/// A part is rewritten if at least one in this many bytes, or entries, is garbage.
+pub(super) const GARBAGE_SHARE: u64 = 10;
+/// Any garbage is enough for a file of this age.
+const OLD_FILE_AGE: Duration = Duration::from_secs(7 * 24 * 3_600);
+/// How many bytes are read before the thread checks whether it must stop.
+const BYTES_PER_CHECK: usize = 1 << 20;
+/// The size of a batch of RocksDB's own deletions. The applier may have to wait for one.
+const BATCH_BYTES_MAX: usize = 32 << 10;
+/// Adjacent parts are joined up to this size, because each rewrite also merges all flushed files that overlap it.
+const JOINED_BYTES_MAX: u64 = 1 << 30;
+
+#[derive(Debug)]
+pub(super) struct Part {
+    family: &'static str,
+    /// An encoded key without a version; empty for the first part.
+    pub start: Vec<u8>,
+    /// The start of the next part.
+    pub end: Option<Vec<u8>>,
+    /// Its share of all files. A file that spans several parts counts equally for each.
+    pub file_bytes: u64,
+    entries: u64,
+    /// RocksDB's own deletions for this part. Whatever they hide is garbage, too, but cannot be read any more.
+    deletions: u64,
+    /// The age of its oldest file at the deepest level.
+    age: Duration,
+}
+
+/// The number of bytes of a part, as a read sees them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+struct Content {
+    bytes: u64,
+    garbage_bytes: u64,
+}
+
+/// Divides a column family into parts, in key order.
+pub(super) fn parts(dir: &Path, family: &'static str, files: &[LiveFile]) -> Vec<Part> {
+    let files: Vec<&LiveFile> = files.iter().filter(|file| file.column_family_name == family).collect();
+    let deepest = files.iter().map(|file| file.level).max().unwrap_or(0);
+    // Files at level 0 overlap.
+    let begins_part = |file: &&&LiveFile| file.level == deepest && deepest > 0 && family == options::DATA;
+    let mut starts: Vec<Vec<u8>> =
+        files.iter().filter(begins_part).map(|file| without_version(&file.start_key)).collect();
+    starts.sort();
+    starts.dedup();
+    // The first part also contains smaller keys of newer files.
+    if let Some(first) = starts.first_mut() {
+        first.clear();
+    } else {
+        starts.push(Vec::new());
+    }
+    let ends = starts.iter().skip(1).cloned().map(Some).chain([None]);
+    let part = |(start, end)| Part { start, end, ..Part::whole(family) };
+    let mut parts: Vec<Part> = starts.iter().cloned().zip(ends).map(part).collect();
+    let containing = |key: &Option<Vec<u8>>| {
+        let key = without_version(key);
+        starts.partition_point(|start| *start <= key).max(1) - 1
+    };
+    for file in files {
+        let (first, last) = (containing(&file.start_key), containing(&file.end_key));
+        let share = |amount: u64| amount.div_ceil((last - first + 1) as u64);
+        for part in &mut parts[first..=last] {
+            part.file_bytes += share(file.size as u64);
+            part.entries += share(file.num_entries);
+            part.deletions += share(file.num_deletions);
+        }
+        if file.level == deepest {
+            parts[first].age = parts[first].age.max(age(&dir.join(file.name.trim_start_matches('/'))));
+        }
+    }
+    parts
+}
+
+/// Joins adjacent parts, as far as `fits` accepts their size.
+pub(super) fn join(mut parts: Vec<Part>, fits: impl Fn(u64) -> bool) -> Vec<Part> {
+    parts.dedup_by(|next, part| {
+        let file_bytes = part.file_bytes + next.file_bytes;
+        let joins = part.end.as_ref() == Some(&next.start) && file_bytes <= JOINED_BYTES_MAX && fits(file_bytes);
+        if joins {
+            (part.end, part.file_bytes) = (next.end.take(), file_bytes);
+            part.entries += next.entries;
+            part.deletions += next.deletions;
+            part.age = part.age.min(next.age);
+        }
+        joins
+    });
+    parts
+}
+
+/// All versions of a key belong to the same part.
+fn without_version(encoded: &Option<Vec<u8>>) -> Vec<u8> {
+    let prefix = encoded.as_deref().and_then(key::split_version).map(|(prefix, _)| prefix);
+    prefix.unwrap_or_default().to_vec()
+}
+
+/// Zero if the file was removed or the clock was set back.
+fn age(file: &Path) -> Duration {
+    let changed = file.metadata().and_then(|metadata| metadata.modified());
+    changed.ok().and_then(|changed| SystemTime::now().duration_since(changed).ok()).unwrap_or_default()
+}
+
+/// Whether the disk has space for a second copy of these files, and as much again afterwards.
+pub(super) fn has_room(db: &DB, file_bytes: u64) -> bool {
+    let free = rustix::fs::statvfs(db.path()).map(|stat| stat.f_bavail.saturating_mul(stat.f_frsize));
+    free.is_ok_and(|free_bytes| free_bytes / 2 >= file_bytes)
+}
+
+impl Part {
+    pub(super) fn whole(family: &'static str) -> Self {
+        Self { family, start: Vec::new(), end: None, file_bytes: 0, entries: 0, deletions: 0, age: Duration::ZERO }
+    }
+
+    /// Reads the part, and returns whether it is worth rewriting. Entries up to `unsampled_until` that the durable
+    /// horizon has not passed yet are sampled, as the applier does it with new ones.
+    pub(super) fn examine(
+        &self,
+        db: &DB,
+        collection: &Collection,
+        unsampled_until: Lsn,
+    ) -> Result<bool, rocksdb::Error> {
+        let horizon = collection.durable.get();
+        let mut versions = Versions::new(horizon.versions_below);
+        let mut content = Content::default();
+        let is_complete = self.read(db, collection, |encoded, stored| {
+            let (kind, fate) = if self.family == options::DATA {
+                (Kind::of_version(stored), versions.fate(encoded, stored))
+            } else {
+                let is_old = is_old_request(encoded, horizon.requests_below);
+                (Kind::Request, if is_old { Fate::Dropped } else { Fate::Kept })
+            };
+            let bytes = (encoded.len() + stored.len()) as u64;
+            content.bytes += bytes;
+            content.garbage_bytes += if fate == Fate::Kept { 0 } else { bytes };
+            if key::split_version(encoded)
+                .is_some_and(|(_, lsn)| lsn <= unsampled_until && !kind.is_passed(lsn, horizon))
+            {
+                collection.samples().offer(kind, encoded);
+            }
+            Ok(())
+        })?;
+        let is_worth = is_complete && self.is_worth_rewriting(content) && has_room(db, self.file_bytes);
+        if is_worth {
+            tracing::debug!(part = ?self, ?content, "found a part of the store that contains garbage");
+        }
+        Ok(is_worth)
+    }
+
+    fn is_worth_rewriting(&self, content: Content) -> bool {
+        let has_garbage = content.garbage_bytes > 0 || self.deletions > 0;
+        let has_much =
+            content.garbage_bytes * GARBAGE_SHARE >= content.bytes || self.deletions * GARBAGE_SHARE >= self.entries;
+        has_garbage && (has_much || self.age >= OLD_FILE_AGE)
+    }
+
+    /// Removes the garbage of the part. Blocks until the compaction has ended or the store is closed.
+    pub(super) fn rewrite(&self, db: &DB, collection: &Collection) -> Result<(), rocksdb::Error> {
+        if self.family == options::DATA {
+            self.sweep(db, collection)?;
+        }
+        // A compaction begins with a flush.
+        wait_until_writable(db)?;
+        let mut how = CompactOptions::default();
+        how.set_exclusive_manual_compaction(false);
+        how.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
+        let family = db.cf_handle(self.family).expect("every column family is opened with the store");
+        db.compact_range_cf_opt(&family, Some(&self.start), self.end.as_deref(), &how);
+        Ok(())
+    }
+
+    /// For each key whose newest version at or below the durable horizon is a deletion, deletes all versions up to
+    /// there. The deletion goes last, so that it hides the older versions wherever a batch ends.
+    fn sweep(&self, db: &DB, collection: &Collection) -> Result<(), rocksdb::Error> {
+        let family = db.cf_handle(self.family).expect("every column family is opened with the store");
+        let mut versions = Versions::new(collection.durable.get().versions_below);
+        let mut batch = WriteBatch::default();
+        let mut deletion: Option<Vec<u8>> = None;
+        let is_complete = self.read(db, collection, |encoded, stored| {
+            let obsolete = match versions.fate(encoded, stored) {
+                Fate::Kept => deletion.take(),
+                Fate::Deletion => deletion.replace(encoded.to_vec()),
+                Fate::Dropped => deletion.is_some().then(|| encoded.to_vec()),
+            };
+            obsolete.into_iter().for_each(|encoded| batch.delete_cf(&family, encoded));
+            if batch.size_in_bytes() >= BATCH_BYTES_MAX { write(db, std::mem::take(&mut batch)) } else { Ok(()) }
+        })?;
+        deletion.filter(|_| is_complete).into_iter().for_each(|encoded| batch.delete_cf(&family, encoded));
+        if batch.is_empty() { Ok(()) } else { write(db, batch) }
+    }
+
+    /// Passes each key and stored value to `visit`. Returns false if the thread had to stop before the end.
+    pub(super) fn read(
+        &self,
+        db: &DB,
+        collection: &Collection,
+        mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), rocksdb::Error>,
+    ) -> Result<bool, rocksdb::Error> {
+        let family = db.cf_handle(self.family).expect("every column family is opened with the store");
+        let mut how = options::key_range(self.end.clone());
+        how.fill_cache(false);
+        let mut iterator = db.raw_iterator_cf_opt(&family, how);
+        iterator.seek(&self.start);
+        let mut unchecked_bytes = 0;
+        while let Some((encoded, stored)) = iterator.item() {
+            unchecked_bytes += encoded.len() + stored.len();
+            if unchecked_bytes >= BYTES_PER_CHECK {
+                unchecked_bytes = 0;
+                if collection.stopping() {
+                    return Ok(false);
+                }
+            }
+            visit(encoded, stored)?;
+            iterator.next();
+        }
+        iterator.status().map(|()| true)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn file(level: i32, start: &[u8], end: &[u8], num_deletions: u64) -> LiveFile {
+        let key = |user_key| Some(key::encode(user_key, Lsn::new(7)));
+        LiveFile {
+            column_family_name: options::DATA.to_owned(),
+            name: "/000007.sst".to_owned(),
+            size: 1_000,
+            level,
+            start_key: key(start),
+            end_key: key(end),
+            num_entries: 100,
+            num_deletions,
+        }
+    }
+
+    #[test]
+    fn a_part_is_the_key_range_of_a_file_at_the_deepest_level() {
+        let files = [file(0, b"a", b"z", 30), file(6, b"q", b"t", 0), file(6, b"b", b"d", 0), file(6, b"h", b"i", 0)];
+        let parts = parts(Path::new("/nowhere"), options::DATA, &files);
+        let found: Vec<_> = parts.iter().map(|part| (part.start.clone(), part.end.clone())).collect();
+        let [h, q] = [b"h", b"q"].map(|user_key| key::encode_prefix(user_key));
+        assert_eq!(found, [(vec![], Some(h.clone())), (h, Some(q.clone())), (q, None)]);
+        assert!(parts.iter().all(|part| (part.deletions, part.entries, part.file_bytes) == (10, 134, 1_334)));
+        assert_eq!(super::parts(Path::new("/nowhere"), options::DATA, &files[..1]).len(), 1, "level 0 is one part");
+        let files = files.map(|file| LiveFile { column_family_name: options::REQUESTS.to_owned(), ..file });
+        assert_eq!(super::parts(Path::new("/nowhere"), options::REQUESTS, &files).len(), 1);
+    }
+
+    #[test]
+    fn a_part_is_rewritten_for_much_garbage_or_for_any_after_a_week() {
+        let part = |deletions, age| Part {
+            deletions,
+            age,
+            ..super::parts(Path::new("/"), options::DATA, &[file(6, b"a", b"b", 0)]).remove(0)
+        };
+        let (new, old) = (Duration::ZERO, OLD_FILE_AGE);
+        let content = |garbage_bytes| Content { bytes: 1_000, garbage_bytes };
+        for (deletions, age, garbage_bytes, expected) in [
+            (0, new, 99, false),
+            (0, new, 100, true),
+            (9, new, 0, false),
+            (10, new, 0, true),
+            (0, old, 1, true),
+            (1, old, 0, true),
+            (0, old, 0, false),
+        ] {
+            let is_worth = part(deletions, age).is_worth_rewriting(content(garbage_bytes));
+            assert_eq!(is_worth, expected, "{deletions} {age:?} {garbage_bytes}");
+        }
+    }
+
+    #[test]
+    fn only_adjacent_parts_are_joined_and_only_as_far_as_they_fit() {
+        let files = [b"a", b"b", b"c", b"d", b"e", b"f"].map(|key| file(6, key, key, 0));
+        let mut parts = parts(Path::new("/nowhere"), options::DATA, &files);
+        parts.remove(1);
+        let joined = join(parts, |bytes| bytes <= 3_000);
+        let found: Vec<_> = joined.iter().map(|part| (part.start.clone(), part.end.clone(), part.file_bytes)).collect();
+        let [b, c, f] = [b"b", b"c", b"f"].map(|user_key| key::encode_prefix(user_key));
+        assert_eq!(found, [(vec![], Some(b), 1_000), (c, Some(f.clone()), 3_000), (f, None, 1_000)]);
+    }
+}
