@@ -10,6 +10,7 @@
 //! | [`archive`] | what archiving costs |
 //! | [`recovery`] | a standby that catches up, and one that is seeded |
 //! | [`planned`], [`etcd`] | the pauses during switchovers and restarts, and how long a new member takes |
+//! | [`lasting`] | whether the rates hold under minutes of load and with many keys |
 //! | [`scrape`], [`cpu`] | read `/metrics` and `/proc` |
 //! | [`figures`] | rates and percentiles |
 //! | [`report`] | prints the results as tables |
@@ -23,6 +24,7 @@ pub mod archive;
 pub mod cpu;
 pub mod etcd;
 pub mod figures;
+pub mod lasting;
 pub mod load;
 pub mod null_server;
 pub mod planned;

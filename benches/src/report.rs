@@ -7,12 +7,15 @@
 //!
 //! If a run ended early, the report contains the results so far and the error.
 
+mod lasting;
+
 use std::fmt;
 
 use serde::Serialize;
 
 use crate::archive::Archiving;
 use crate::figures::Figures;
+use crate::lasting::Lasting;
 use crate::planned::{Joining, Pauses, Planned};
 use crate::probes::Probes;
 use crate::profile::{CLIENTS, Profile};
@@ -40,6 +43,7 @@ pub struct Report {
     pub catch_up: Option<CatchUp>,
     pub seeding: Option<Seeding>,
     pub planned: Option<Planned>,
+    pub lasting: Option<Lasting>,
     /// The error that ended the run early.
     pub error: Option<String>,
 }
@@ -268,6 +272,7 @@ impl fmt::Display for Report {
         self.profile(f)?;
         self.recovery(f)?;
         self.planned(f)?;
+        self.lasting.iter().try_for_each(|lasting| write!(f, "{lasting}"))?;
         match &self.error {
             Some(error) => writeln!(f, "\nThe run ended early: {error}."),
             None => Ok(()),

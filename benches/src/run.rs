@@ -19,6 +19,7 @@ use cluster_tests::ports;
 use understudy_types::DurabilityLevel;
 
 use crate::figures::Figures;
+use crate::lasting::{self, LastingOptions};
 use crate::probes::Probes;
 use crate::recovery;
 use crate::report::Report;
@@ -49,6 +50,8 @@ pub enum Part {
     Recovery,
     /// Pauses during switchovers and rolling restarts, compared with etcd's leader changes, and new members
     Planned,
+    /// Whether the rates hold under minutes of load and with many keys; takes about 20 minutes and 15 GB of disk
+    Lasting,
 }
 
 #[derive(Debug, Clone, Parser)]
@@ -89,12 +92,14 @@ pub struct Options {
     /// Run as the null server of the probes
     #[arg(long, value_name = "ADDRESS", hide = true)]
     pub null_server: Option<SocketAddr>,
+    #[command(flatten)]
+    pub lasting: LastingOptions,
 }
 
 impl Options {
-    /// The planned changes take long, so they are measured only on request.
+    /// The planned changes and the lasting load take long, so they are measured only on request.
     fn wants(&self, part: Part) -> bool {
-        (self.only.is_empty() && part != Part::Planned) || self.only.contains(&part)
+        (self.only.is_empty() && !matches!(part, Part::Planned | Part::Lasting)) || self.only.contains(&part)
     }
 
     fn window(&self) -> Duration {
@@ -140,6 +145,8 @@ pub async fn main(options: &Options) -> Result<()> {
 }
 
 async fn measure(options: &Options, report: &mut Report) -> Result<()> {
+    let LastingOptions { keys, many_keys, .. } = options.lasting;
+    anyhow::ensure!(keys <= many_keys, "--keys {keys} is more than --many-keys {many_keys}; give both options");
     let folder = folder(options.dir.as_deref())?;
     let most = options.clients().iter().copied().max().unwrap_or(1);
     eprintln!("bench: probes");
@@ -178,6 +185,11 @@ async fn measure(options: &Options, report: &mut Report) -> Result<()> {
         let cluster_options = cluster::Options { dir: Some(dir.clone()), ..cluster_options };
         let (runs, mib) = (usize::from(options.runs), options.member_mib);
         report.planned = Some(planned::measure(&cluster_options, &dir, runs, mib).await?);
+    }
+    if options.wants(Part::Lasting) {
+        let (binary, dir) = (options.server.clone(), Some(folder.path().to_owned()));
+        let servers = cluster::Options { segment_size: None, binary, dir, ..cluster::Options::default() };
+        lasting::measure(&options.lasting, options.quick, &servers, report.lasting.insert(Default::default())).await?;
     }
 
     eprintln!("bench: probes");

@@ -1,0 +1,255 @@
+//! Measures whether the rates hold under minutes of load, and with much more data than fits into the caches.
+//!
+//! Each of the two parts has a new cluster with default settings. Keys are spread randomly, values do not compress, and
+//! every commit has a random request id: the hardest case for the store.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use clap::Args;
+use cluster_tests::cluster::{self, Cluster};
+use futures::future::try_join_all;
+use serde::Serialize;
+use understudy_client::{Client, Commit, ReadOptions};
+
+use crate::cpu;
+use crate::figures::Figures;
+use crate::load::closed_loop;
+use crate::run::timeline;
+use crate::workloads::{CONNECTIONS_MAX, Clients, VALUE_BYTES};
+
+pub const WRITERS: usize = 256;
+pub const CLIENTS: usize = 64;
+const KEYS_PER_COMMIT: u64 = 2_000;
+const LOADERS: usize = 4;
+/// Compaction has ended when the stores' threads use less than this share of a core.
+const QUIET_CORES: f64 = 0.02;
+const QUIET_WINDOW: Duration = Duration::from_secs(3);
+const COMPACTION_TIME_MAX: Duration = Duration::from_secs(30 * 60);
+
+#[derive(Debug, Clone, Args)]
+#[command(next_help_heading = "Options of the part `lasting`")]
+pub struct LastingOptions {
+    /// Duration of the lasting load, whose last minute is compared with the first
+    #[arg(long, value_name = "N", default_value_t = 10, value_parser = clap::value_parser!(u32).range(2..=10_000))]
+    pub minutes: u32,
+    /// Number of keys of the small database
+    #[arg(long, value_name = "N", default_value_t = 2_000_000, value_parser = clap::value_parser!(u64).range(1..=10_000_000_000))]
+    pub keys: u64,
+    /// Number of keys of the large database
+    #[arg(long, value_name = "N", default_value_t = 20_000_000, value_parser = clap::value_parser!(u64).range(1..=10_000_000_000))]
+    pub many_keys: u64,
+    /// The servers' setting `memory` [default: that of the servers]
+    #[arg(long, value_name = "SIZE")]
+    pub memory: Option<String>,
+}
+
+/// A rate, and the largest use of any server at its end.
+#[derive(Debug, Clone, Copy, Default, Serialize)]
+pub struct Point {
+    pub per_second: f64,
+    pub p99_us: f64,
+    pub failed: u64,
+    /// The peak since the start of the server.
+    pub memory_bytes: u64,
+    /// The data directory.
+    pub disk_bytes: u64,
+}
+
+#[derive(Debug, Clone, Copy, Default, Serialize)]
+pub struct Rates {
+    pub keys: u64,
+    pub reads: Point,
+    pub commits: Point,
+}
+
+/// Missing results were not measured, because the run ended early.
+#[derive(Debug, Clone, Default, Serialize)]
+pub struct Lasting {
+    /// Commits of new keys, in each minute.
+    pub minutes: Vec<Point>,
+    pub small: Option<Rates>,
+    pub just_loaded: Option<Rates>,
+    pub compacted: Option<Rates>,
+    /// Any failover makes the results invalid.
+    pub failovers: u32,
+}
+
+/// With `quick`, a minute and each other measurement last a second.
+pub async fn measure(
+    options: &LastingOptions,
+    quick: bool,
+    servers: &cluster::Options,
+    result: &mut Lasting,
+) -> Result<()> {
+    let [minute, window] = if quick { [1, 1] } else { [60, 15] }.map(Duration::from_secs);
+    let run = Run::start(options, servers, "minutes").await?;
+    for number in 1..=options.minutes {
+        let point = run.commits(WRITERS, minute, |call| call).await?;
+        eprintln!("bench: minute {number}: {:.0} commits per second", point.per_second);
+        result.minutes.push(point);
+    }
+    result.failovers += run.finish().await?;
+
+    let run = Run::start(options, servers, "keys").await?;
+    run.load(0, options.keys).await?;
+    run.wait_for_compaction().await?;
+    result.small = Some(run.rates(options.keys, window).await?);
+    run.load(options.keys, options.many_keys).await?;
+    result.just_loaded = Some(run.rates(options.many_keys, window).await?);
+    run.wait_for_compaction().await?;
+    result.compacted = Some(run.rates(options.many_keys, window).await?);
+    result.failovers += run.finish().await?;
+    Ok(())
+}
+
+struct Run {
+    cluster: Cluster,
+    clients: Clients,
+    first_timeline: u32,
+    /// Counts the calls of all measurements, so that none repeats the keys of an earlier one.
+    calls: Arc<AtomicU64>,
+    _dir: tempfile::TempDir,
+}
+
+impl Run {
+    async fn start(options: &LastingOptions, servers: &cluster::Options, name: &str) -> Result<Self> {
+        let base = servers.dir.clone().unwrap_or_else(std::env::temp_dir);
+        let dir = tempfile::Builder::new().prefix(name).tempdir_in(base).context("cannot create a directory")?;
+        let mut servers = cluster::Options { dir: Some(dir.path().to_owned()), ..servers.clone() };
+        servers.arguments.extend(options.memory.iter().map(|memory| format!("--memory={memory}")));
+        let cluster = Cluster::start(&servers).await?;
+        cluster.wait_settled().await?;
+        let clients = Clients::connect(&cluster, CONNECTIONS_MAX).await?;
+        let first_timeline = timeline(&cluster).await?;
+        Ok(Self { cluster, clients, first_timeline, calls: Arc::default(), _dir: dir })
+    }
+
+    /// Returns the number of failovers.
+    async fn finish(self) -> Result<u32> {
+        let failovers = timeline(&self.cluster).await?.saturating_sub(self.first_timeline);
+        drop(self.clients);
+        self.cluster.finish().await.map(|()| failovers)
+    }
+
+    /// Writes the keys with the numbers from `from` up to `to`, in large commits.
+    async fn load(&self, from: u64, to: u64) -> Result<()> {
+        eprintln!("bench: loading up to {to} keys");
+        let (next, began) = (AtomicU64::new(from), Instant::now());
+        let loader = async |client| loop {
+            let first = next.fetch_add(KEYS_PER_COMMIT, Ordering::Relaxed);
+            if first >= to {
+                return anyhow::Ok(());
+            }
+            let numbers = first..to.min(first + KEYS_PER_COMMIT);
+            let commit = numbers.fold(Commit::new(), |commit, number| commit.put(key(number), value(number)));
+            self.clients.of(client).commit(commit).await.context("cannot load the keys")?;
+        };
+        try_join_all((0..LOADERS).map(loader)).await?;
+        eprintln!("bench: loaded in {} s", began.elapsed().as_secs());
+        Ok(())
+    }
+
+    async fn wait_for_compaction(&self) -> Result<()> {
+        let began = Instant::now();
+        let mut before = self.store_cpu_seconds()?;
+        loop {
+            tokio::time::sleep(QUIET_WINDOW).await;
+            let after = self.store_cpu_seconds()?;
+            if after - before < QUIET_CORES * QUIET_WINDOW.as_secs_f64() {
+                eprintln!("bench: compaction has ended after {} s", began.elapsed().as_secs());
+                return Ok(());
+            }
+            ensure!(began.elapsed() < COMPACTION_TIME_MAX, "compaction does not end");
+            before = after;
+        }
+    }
+
+    /// Includes the appliers, because a standby may still be catching up.
+    fn store_cpu_seconds(&self) -> Result<f64> {
+        let mut seconds = 0.0;
+        for process in self.cluster.process_ids().into_values() {
+            let is_store = |name: &str| ["rocksdb", "store", "applier"].iter().any(|start| name.starts_with(start));
+            seconds +=
+                cpu::by_thread(process)?.iter().filter(|(name, _)| is_store(name)).map(|(_, used)| used).sum::<f64>();
+        }
+        Ok(seconds)
+    }
+
+    /// Reads and overwrites random keys among the first `keys`.
+    async fn rates(&self, keys: u64, window: Duration) -> Result<Rates> {
+        let pick = move |call: u64| scramble(!call) % keys;
+        let reads = self.point(CLIENTS, window, move |client, call| async move {
+            let read = client.read(key(pick(call)), ReadOptions::linearizable()).await?;
+            read.found.map(drop).context("a written key is missing")
+        });
+        let rates = Rates { keys, reads: reads.await?, commits: self.commits(CLIENTS, window, pick).await? };
+        let (reads, commits) = (rates.reads.per_second, rates.commits.per_second);
+        eprintln!("bench: {keys} keys: {reads:.0} reads and {commits:.0} commits per second");
+        Ok(rates)
+    }
+
+    /// `pick` turns the number of a call into the number of the key that it writes.
+    async fn commits(
+        &self,
+        clients: usize,
+        window: Duration,
+        pick: impl Fn(u64) -> u64 + Clone + Send + 'static,
+    ) -> Result<Point> {
+        self.point(clients, window, move |client, call| {
+            let commit = Commit::new().put(key(pick(call)), value(call));
+            async move { Ok(client.commit(commit).await.map(drop)?) }
+        })
+        .await
+    }
+
+    async fn point<F: Future<Output = Result<()>> + Send + 'static>(
+        &self,
+        count: usize,
+        window: Duration,
+        call: impl Fn(Client, u64) -> F + Clone + Send + 'static,
+    ) -> Result<Point> {
+        let (clients, calls) = (self.clients.clone(), Arc::clone(&self.calls));
+        let call = move |client, _| call(clients.of(client).clone(), calls.fetch_add(1, Ordering::Relaxed));
+        let Figures { per_second, p99_us, failed, .. } = closed_loop(count, window, call).await?;
+        let mut point = Point { per_second, p99_us, failed, ..Point::default() };
+        for (name, process) in self.cluster.process_ids() {
+            point.memory_bytes = point.memory_bytes.max(peak_memory_bytes(process)?);
+            point.disk_bytes = point.disk_bytes.max(disk_bytes(self.cluster.data_dir(&name)));
+        }
+        Ok(point)
+    }
+}
+
+/// Maps numbers one to one to numbers that look random.
+fn scramble(number: u64) -> u64 {
+    const ODD: u64 = 0x9E37_79B9_7F4A_7C15;
+    [32, 29, 32].iter().fold(number, |bits, shift| (bits ^ (bits >> shift)).wrapping_mul(ODD))
+}
+
+fn key(number: u64) -> String {
+    format!("key/{:016x}", scramble(number))
+}
+
+fn value(seed: u64) -> Vec<u8> {
+    let words = (0..).map(|index| scramble(scramble(seed).wrapping_add(index)));
+    words.flat_map(u64::to_le_bytes).take(VALUE_BYTES).collect()
+}
+
+fn peak_memory_bytes(process: u32) -> Result<u64> {
+    let status = std::fs::read_to_string(format!("/proc/{process}/status")).context("a server has ended")?;
+    let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).context("a server has ended")?;
+    Ok(line.trim().trim_end_matches(" kB").parse::<u64>()? << 10)
+}
+
+/// Skips files that are removed meanwhile.
+fn disk_bytes(dir: &Path) -> u64 {
+    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
+    let size = |entry: std::fs::DirEntry| {
+        entry.metadata().map_or(0, |found| if found.is_dir() { disk_bytes(&entry.path()) } else { found.len() })
+    };
+    entries.map(size).sum()
+}
