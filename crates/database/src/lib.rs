@@ -18,6 +18,7 @@ pub mod scan;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use understudy_api::error::RpcError;
 use understudy_engine::ReadError;
@@ -32,6 +33,7 @@ use scan::{IDLE_MAX, Pages, Scans};
 pub struct Database {
     reads: Reads,
     scans: Scans,
+    store_reads: StoreReads,
 }
 
 /// The answer to a read of one key.
@@ -46,7 +48,9 @@ pub struct Found {
 
 impl Database {
     pub fn new(parts: ReadParts) -> Self {
-        Self { reads: Reads::new(parts), scans: Scans::default() }
+        let store_reads = StoreReads::new(parts.memory.store_reads);
+        let scans = Scans::new(parts.memory.scan_bytes, store_reads.clone());
+        Self { reads: Reads::new(parts), scans, store_reads }
     }
 
     /// What this node knows of itself and the cluster.
@@ -57,7 +61,7 @@ impl Database {
     pub async fn get(&self, key: Bytes, consistency: &Consistency, deadline: Instant) -> Result<Found, RpcError> {
         let point = self.reads.point("the read", consistency, deadline).await?;
         let (engine, at) = (point.engine, point.position.lsn);
-        let value = blocking("the read", point.position, move || engine.get(&key, at)).await?;
+        let value = self.store_reads.run("the read", point.position, move || engine.get(&key, at)).await?;
         Ok(Found { value, position: point.position, token: point.token })
     }
 
@@ -71,20 +75,32 @@ impl Database {
     ) -> Result<Pages, RpcError> {
         let slot = self.scans.slot()?;
         let point = self.reads.point("the scan", consistency, deadline).await?;
-        Ok(scan::start(point, range, entries_max, slot, IDLE_MAX))
+        Ok(self.scans.start(point, range, entries_max, slot, IDLE_MAX))
     }
 }
 
-/// Reads of the store may touch the disk: they run on a thread that may block.
-async fn blocking<T: Send + 'static>(
-    operation: &str,
-    position: Position,
-    read: impl FnOnce() -> Result<T, ReadError> + Send + 'static,
-) -> Result<T, RpcError> {
-    match tokio::task::spawn_blocking(read).await {
-        Ok(Ok(value)) => Ok(value),
-        Ok(Err(error)) => Err(read_error(operation, position, &error)),
-        Err(_) => Err(RpcError::internal("the read was broken off: the node stops")),
+/// Runs reads of the store, which may touch the disk, on threads that may block. Only a few run at once. That bounds
+/// their memory, and leaves threads for the rest of the node, such as a seal during a failover, while the disk is slow.
+#[derive(Clone)]
+struct StoreReads(Arc<Semaphore>);
+
+impl StoreReads {
+    fn new(reads_max: usize) -> Self {
+        Self(Arc::new(Semaphore::new(reads_max)))
+    }
+
+    async fn run<T: Send + 'static>(
+        &self,
+        operation: &str,
+        position: Position,
+        read: impl FnOnce() -> Result<T, ReadError> + Send + 'static,
+    ) -> Result<T, RpcError> {
+        let permit = Arc::clone(&self.0).acquire_owned().await.expect("the semaphore is never closed");
+        // The permit stays with the read and its result, even if the caller goes away.
+        match tokio::task::spawn_blocking(move || (read(), permit)).await {
+            Ok((read, _permit)) => read.map_err(|error| read_error(operation, position, &error)),
+            Err(_) => Err(RpcError::internal("the read was broken off: the node stops")),
+        }
     }
 }
 
@@ -106,6 +122,17 @@ mod tests {
     use understudy_types::{Lsn, TimelineId};
 
     use super::*;
+
+    #[tokio::test]
+    async fn a_read_of_the_store_keeps_its_place_after_its_caller_has_gone() {
+        let reads = StoreReads::new(1);
+        let (release, released) = std::sync::mpsc::channel::<()>();
+        let hanging = reads.run("the read", Position::default(), move || Ok(released.recv().is_err()));
+        assert!(futures::FutureExt::now_or_never(hanging).is_none());
+        assert_eq!(reads.0.available_permits(), 0);
+        drop(release);
+        assert_eq!(reads.run("the read", Position::default(), || Ok(7)).await.unwrap(), 7);
+    }
 
     #[test]
     fn a_refused_read_names_the_position() {

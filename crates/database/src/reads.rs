@@ -26,9 +26,9 @@ use understudy_engine::{Clock, Engine};
 use understudy_member::confirmer::{Confirmer, Unconfirmed};
 use understudy_member::freshness::{Confirmed, Heard, boot_ms};
 use understudy_member::view::NodeView;
+use understudy_rules::memory::MemoryPlan;
 use understudy_rules::reading::{Verdict, Waiting, is_consistent, judge};
 use understudy_rules::staleness::Freshness;
-use understudy_types::limits::WAITING_READS_MAX;
 use understudy_types::{Position, SessionToken, TimelineHistory, TimelineId, WatchExt, WatchReceiverExt};
 
 /// How long a commit that was queued when this node stepped down waits for the next primary.
@@ -96,6 +96,7 @@ pub struct ReadParts {
     pub clock: Arc<dyn Clock>,
     /// Without this, a standby answers no reads.
     pub hot_standby: bool,
+    pub memory: MemoryPlan,
     /// Ends waiting reads.
     pub stop: CancellationToken,
 }
@@ -118,7 +119,7 @@ enum NextStep {
 
 impl Reads {
     pub fn new(parts: ReadParts) -> Self {
-        Self { parts, waiting: Semaphore::new(WAITING_READS_MAX) }
+        Self { waiting: Semaphore::new(parts.memory.waiting_reads), parts }
     }
 
     pub fn view(&self) -> &watch::Receiver<Arc<NodeView>> {
@@ -256,7 +257,7 @@ impl Reads {
             };
             if waiting.is_none() {
                 let permit = self.waiting.try_acquire();
-                let full = |_| RpcError::too_many_reads(operation, WAITING_READS_MAX, "reads wait");
+                let full = |_| RpcError::too_many_reads(operation, self.parts.memory.waiting_reads, "reads wait");
                 waiting = Some(permit.map_err(full)?);
             }
             let changed = tokio::select! {

@@ -5,6 +5,9 @@
 //! promotion of the standby that it began on: what is visible stays visible. It ends when the node gives its data up,
 //! to replace it or to stop: it releases the engine at once, however slowly its caller reads, and the error comes after
 //! the pages that were queued.
+//!
+//! The pages of all scans together have a limit. A scan that finds no room ends with `NODE_BUSY`, and its client continues
+//! it later.
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -18,7 +21,7 @@ use understudy_store::{KeyRange, PageLimit, ScanEntry};
 use understudy_types::limits::SCANS_MAX;
 use understudy_types::{Position, SessionToken};
 
-use crate::blocking;
+use crate::StoreReads;
 use crate::reads::ReadPoint;
 
 /// Pages that wait for a caller that reads slowly.
@@ -26,6 +29,8 @@ const PAGES_QUEUED_MAX: usize = 2;
 const PAGE_ENTRIES_MAX: usize = 1_000;
 /// Keys and values of a page; one entry may go beyond.
 const PAGE_BYTES_MAX: usize = 256 << 10;
+/// Smaller pages are not counted, so that short scans continue while slow callers hold all room.
+const COUNTED_BYTES_MIN: usize = 8 << 10;
 /// A caller that takes no page for this long has lost its scan.
 pub const IDLE_MAX: Duration = Duration::from_secs(60);
 
@@ -39,63 +44,81 @@ pub struct Page {
 }
 
 /// The scans of one node.
+#[derive(Clone)]
 pub struct Scans {
     slots: Arc<Semaphore>,
+    /// One permit for each byte of pages that callers have not taken yet.
+    room: Arc<Semaphore>,
+    bytes_max: usize,
+    store_reads: StoreReads,
 }
 
-impl Default for Scans {
-    fn default() -> Self {
-        Self { slots: Arc::new(Semaphore::new(SCANS_MAX)) }
-    }
-}
+/// A page with the room that it takes.
+type Queued = Result<(Page, OwnedSemaphorePermit), RpcError>;
 
 impl Scans {
+    pub(crate) fn new(bytes_max: usize, store_reads: StoreReads) -> Self {
+        let [slots, room] = [SCANS_MAX, bytes_max].map(|permits| Arc::new(Semaphore::new(permits)));
+        Self { slots, room, bytes_max, store_reads }
+    }
+
     pub fn slot(&self) -> Result<OwnedSemaphorePermit, RpcError> {
         let full = |_| RpcError::too_many_reads("the scan", SCANS_MAX, "scans are under way");
         Arc::clone(&self.slots).try_acquire_owned().map_err(full)
+    }
+
+    /// Begins a scan at `point`. A caller that takes no page for `idle_max` loses it.
+    pub fn start(
+        &self,
+        point: ReadPoint,
+        range: KeyRange,
+        entries_max: Option<u64>,
+        slot: OwnedSemaphorePermit,
+        idle_max: Duration,
+    ) -> Pages {
+        let (pages, queued) = mpsc::channel(PAGES_QUEUED_MAX);
+        let queued = Arc::new(Mutex::new(queued));
+        let output = Output { pages, queued: Arc::downgrade(&queued), idle_max };
+        let scans = self.clone();
+        tokio::spawn(async move {
+            run_until_given_up(&scans, point, range, entries_max, output).await;
+            drop(slot);
+        });
+        Pages { queued }
+    }
+
+    fn reserve(&self, page: Page) -> Queued {
+        let size = |entry: &ScanEntry| size_of::<ScanEntry>() + entry.key.len() + entry.value.len();
+        let bytes: usize = page.entries.iter().map(size).sum();
+        let counted = if bytes < COUNTED_BYTES_MIN { 0 } else { u32::try_from(bytes).unwrap_or(u32::MAX) };
+        let full = |_| RpcError::node_busy("the scan", self.bytes_max, "bytes of scans wait for their clients");
+        Arc::clone(&self.room).try_acquire_many_owned(counted).map(|room| (page, room)).map_err(full)
     }
 }
 
 /// The pages of one scan.
 pub struct Pages {
-    queued: Arc<Mutex<mpsc::Receiver<Result<Page, RpcError>>>>,
+    queued: Arc<Mutex<mpsc::Receiver<Queued>>>,
 }
 
 impl Stream for Pages {
     type Item = Result<Page, RpcError>;
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        self.queued.lock().unwrap_or_else(PoisonError::into_inner).poll_recv(context)
+        let next = self.queued.lock().unwrap_or_else(PoisonError::into_inner).poll_recv(context);
+        next.map_ok(|(page, _room)| page)
     }
 }
 
-/// Begins a scan at `point`. A caller that takes no page for `idle_max` loses it.
-pub fn start(
-    point: ReadPoint,
-    range: KeyRange,
-    entries_max: Option<u64>,
-    slot: OwnedSemaphorePermit,
-    idle_max: Duration,
-) -> Pages {
-    let (pages, queued) = mpsc::channel(PAGES_QUEUED_MAX);
-    let queued = Arc::new(Mutex::new(queued));
-    let output = Output { pages, queued: Arc::downgrade(&queued), idle_max };
-    tokio::spawn(async move {
-        run_until_given_up(point, range, entries_max, output).await;
-        drop(slot);
-    });
-    Pages { queued }
-}
-
 struct Output {
-    pages: mpsc::Sender<Result<Page, RpcError>>,
-    queued: Weak<Mutex<mpsc::Receiver<Result<Page, RpcError>>>>,
+    pages: mpsc::Sender<Queued>,
+    queued: Weak<Mutex<mpsc::Receiver<Queued>>>,
     idle_max: Duration,
 }
 
 impl Output {
     /// False when the scan is over: its caller is gone, or has not taken a page for too long.
-    async fn send(&self, page: Result<Page, RpcError>) -> bool {
+    async fn send(&self, page: Queued) -> bool {
         match self.pages.send_timeout(page, self.idle_max).await {
             Ok(()) => true,
             Err(mpsc::error::SendTimeoutError::Closed(_)) => false,
@@ -118,11 +141,17 @@ impl Output {
 }
 
 /// Runs the scan until it ends or the engine shuts down.
-async fn run_until_given_up(point: ReadPoint, range: KeyRange, entries_max: Option<u64>, output: Output) {
+async fn run_until_given_up(
+    scans: &Scans,
+    point: ReadPoint,
+    range: KeyRange,
+    entries_max: Option<u64>,
+    output: Output,
+) {
     let mut shutdown_requested = point.engine.shutdown_requested();
     // Dropping the scan releases the engine, before the caller is waited for.
     let is_over = tokio::select! {
-        () = run(point, range, entries_max, &output) => false,
+        () = run(scans, point, range, entries_max, &output) => false,
         _ = shutdown_requested.wait_for(|shutdown_requested| *shutdown_requested) => true,
     };
     if is_over {
@@ -132,7 +161,7 @@ async fn run_until_given_up(point: ReadPoint, range: KeyRange, entries_max: Opti
 }
 
 /// Reads page after page until the range, the limit or the caller ends.
-async fn run(point: ReadPoint, mut range: KeyRange, entries_max: Option<u64>, output: &Output) {
+async fn run(scans: &Scans, point: ReadPoint, mut range: KeyRange, entries_max: Option<u64>, output: &Output) {
     let _history = point.engine.hold_history(point.position.lsn);
     let mut left = entries_max.unwrap_or(u64::MAX);
     let mut is_first = true;
@@ -142,7 +171,8 @@ async fn run(point: ReadPoint, mut range: KeyRange, entries_max: Option<u64>, ou
             bytes_max: PAGE_BYTES_MAX,
         };
         let (engine, at, part) = (point.engine.clone(), point.position.lsn, range.clone());
-        let page = match blocking("the scan", point.position, move || engine.scan(&part, at, limit)).await {
+        let page = match scans.store_reads.run("the scan", point.position, move || engine.scan(&part, at, limit)).await
+        {
             Ok(page) => page,
             Err(error) => {
                 output.send(Err(error)).await;
@@ -155,7 +185,9 @@ async fn run(point: ReadPoint, mut range: KeyRange, entries_max: Option<u64>, ou
         let next = page.next;
         if is_sent {
             let page = Page { entries: page.entries, position: point.position, token: point.token };
-            if !output.send(Ok(page)).await {
+            let queued = scans.reserve(page);
+            let has_room = queued.is_ok();
+            if !output.send(queued).await || !has_room {
                 return;
             }
         }

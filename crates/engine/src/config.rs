@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use understudy_rules::memory::MemoryPlan;
 use understudy_types::limits::QUEUE_BYTES_MAX;
 use understudy_types::{SegmentSize, SystemId};
 
@@ -29,6 +30,11 @@ impl EngineConfig {
             queue_bytes_max: QUEUE_BYTES_MAX,
             ring_bytes_max: RING_BYTES_MAX,
         }
+    }
+
+    #[must_use]
+    pub fn with_memory(self, plan: &MemoryPlan) -> Self {
+        Self { queue_bytes_max: plan.queue_bytes, ring_bytes_max: plan.wal_ring_bytes, ..self }
     }
 
     pub fn wal_dir(&self) -> PathBuf {

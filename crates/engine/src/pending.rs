@@ -40,19 +40,22 @@ impl Pending {
     /// Adds a commit, which must end above all others.
     pub(crate) fn add(&mut self, version: Position, commit: &CommitRecord) {
         assert!(self.commits.back().is_none_or(|last| last.lsn < version.lsn), "commits are appended in LSN order");
+        let mut keys = Vec::with_capacity(commit.ops.len());
+        // The bytes are copied, because they would keep the much larger receive buffer of their request alive.
         for op in &commit.ops {
             let value = match op {
-                Op::Put { value, .. } => Some(value.clone()),
+                Op::Put { value, .. } => Some(Bytes::copy_from_slice(value)),
                 Op::Delete { .. } => None,
             };
-            self.keys.insert(op.key().clone(), PendingKey { version, value });
+            let key = Bytes::copy_from_slice(op.key());
+            keys.push(key.clone());
+            self.keys.insert(key, PendingKey { version, value });
         }
         if let Some(id) = commit.request_id {
             let used = UsedRequest { position: version, digest: Some(ops_digest(&commit.ops)) };
             self.requests.insert(id, used);
         }
         self.operations += 1 + commit.ops.len();
-        let keys = commit.ops.iter().map(|op| op.key().clone()).collect();
         self.commits.push_back(PendingCommit { lsn: version.lsn, keys, request_id: commit.request_id });
     }
 
@@ -103,6 +106,15 @@ mod tests {
 
     fn value_of(pending: &Pending, key: &'static str) -> Option<Option<Bytes>> {
         pending.key(&key.into()).map(|pending| pending.value.clone())
+    }
+
+    #[test]
+    fn a_pending_commit_does_not_keep_its_receive_buffer() {
+        let buffer = Bytes::from(vec![7; 8 << 10]);
+        let ops = vec![Op::Put { key: buffer.slice(..1), value: buffer.slice(1..3) }];
+        let mut pending = Pending::default();
+        pending.add(at(10), &CommitRecord { request_id: None, ops });
+        assert!(buffer.is_unique());
     }
 
     #[test]

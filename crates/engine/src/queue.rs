@@ -14,7 +14,7 @@ use crate::observe::TraceContext;
 
 /// Fixed cost of a commit and of each of its operations and preconditions, in addition to keys and values. It bounds
 /// the memory for queue and index, and the reads of the store for one batch.
-const OVERHEAD_BYTES: u64 = 64;
+pub(crate) const OVERHEAD_BYTES: u64 = 64;
 /// How long the sequencer waits for commits before it checks for time-dependent work.
 const IDLE_WAIT: Duration = Duration::from_secs(1);
 

@@ -22,14 +22,12 @@ use crate::commit::{CommitError, Condition, Precondition, UnknownReason};
 use crate::error::EngineFailure;
 use crate::gc::Horizons;
 use crate::pending::Pending;
-use crate::queue::{Decision, Entry, Queued, Reply};
+use crate::queue::{Decision, Entry, OVERHEAD_BYTES, Queued, Reply};
 use crate::session::Session;
 use crate::shared::Shared;
 
 /// Bytes of commits that are appended at once, unless a single commit is larger.
 const BATCH_BYTES_MAX: u64 = 1 << 20;
-/// Operations that are appended but not visible. Limits the index of pending commits, however small they are.
-const PENDING_OPERATIONS_MAX: usize = 1 << 20;
 
 pub(crate) struct Sequencer {
     shared: Arc<Shared>,
@@ -229,9 +227,10 @@ impl Sequencer {
         if let Err(error) = self.check_space() {
             return Ok(Err(error));
         }
-        if self.pending.operations() >= PENDING_OPERATIONS_MAX {
-            let (bytes, bytes_max) = (self.shared.unconfirmed_bytes(), self.shared.config.queue_bytes_max);
-            return Ok(Err(CommitError::QueueFull { bytes, bytes_max }));
+        // Limits the index of pending commits, however small their operations are in the WAL.
+        let bytes_max = self.shared.config.queue_bytes_max;
+        if self.pending.operations() as u64 * OVERHEAD_BYTES >= bytes_max {
+            return Ok(Err(CommitError::QueueFull { bytes: self.shared.unconfirmed_bytes(), bytes_max }));
         }
         let record = Record::Commit(record);
         let position = self.encode(&record, bytes);

@@ -26,6 +26,7 @@ use understudy_net::Dialer;
 use understudy_raft::{Control, ControlConfig};
 use understudy_rules::disk::DiskSpace;
 use understudy_rules::lease::Grants;
+use understudy_rules::memory::MemoryPlan;
 use understudy_rules::settings::Settings;
 use understudy_rules::state::Tags;
 use understudy_types::text::with_causes;
@@ -78,6 +79,7 @@ pub struct NodeConfig {
     pub witness: bool,
     /// Free space that is kept for recovery, in bytes; `None` for what suits the disk.
     pub disk_reserve: Option<u64>,
+    pub memory: MemoryPlan,
     pub tags: Tags,
 }
 

@@ -14,6 +14,7 @@ use std::sync::{Arc, Weak};
 use std::time::Instant;
 
 use understudy_engine::{Engine, EngineConfig};
+use understudy_rules::memory::MemoryPlan;
 use understudy_rules::state::ClusterState;
 use understudy_store::{RocksConfig, RocksStore};
 use understudy_types::text::with_causes;
@@ -140,10 +141,13 @@ impl Data {
         let began = Instant::now();
         let path = node.config.data_dir.join("store");
         let config = EngineConfig { segment_size, ..EngineConfig::new(&node.config.data_dir, system_id) };
+        let config = config.with_memory(&node.config.memory);
+        let MemoryPlan { block_cache_bytes, write_buffer_bytes, .. } = node.config.memory;
         let Machine { files, clock, .. } = node.machine.clone();
         let opened = run_blocking(move || {
-            let store = RocksStore::open(&RocksConfig::new(&path, system_id))
-                .map_err(|source| NodeError::Store { path, source })?;
+            let store =
+                RocksStore::open(&RocksConfig { dir: path.clone(), system_id, block_cache_bytes, write_buffer_bytes })
+                    .map_err(|source| NodeError::Store { path, source })?;
             let store_in_use = store.held();
             let engine = Engine::open(config, files, Arc::new(store), clock)?;
             Ok::<_, NodeError>(Self { engine, store_in_use })

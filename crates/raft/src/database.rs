@@ -46,6 +46,8 @@ const ENTRY_PREFIX: u8 = b'l';
 const QUEUED_MAX: usize = 64;
 /// The whole log is a few megabytes.
 const MEMTABLE_BYTES: usize = 4 << 20;
+/// With the two memtables, all the memory of the database. It does not depend on the size of the data or on the load.
+const BLOCK_CACHE_BYTES: usize = 2 << 20;
 const OPEN_FILES_MAX: i32 = 64;
 const INFO_LOGS_KEPT: usize = 2;
 
@@ -191,6 +193,9 @@ fn options() -> Options {
     let mut options = Options::default();
     options.create_if_missing(true);
     options.set_write_buffer_size(MEMTABLE_BYTES);
+    let mut table = rocksdb::BlockBasedOptions::default();
+    table.set_block_cache(&rocksdb::Cache::new_lru_cache(BLOCK_CACHE_BYTES));
+    options.set_block_based_table_factory(&table);
     options.set_max_open_files(OPEN_FILES_MAX);
     options.set_max_background_jobs(2);
     options.set_keep_log_file_num(INFO_LOGS_KEPT);

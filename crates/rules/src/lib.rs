@@ -23,6 +23,7 @@
 //! | [`tolerance`] | how many nodes may fail now, and which may be stopped | every node |
 //! | [`event`] | what the log of decisions says | every node, Raft state machine |
 //! | [`disk`] | what is refused when a disk becomes full, and when it counts as hung | every node |
+//! | [`memory`] | how much memory each cache, buffer and kind of request gets | every node |
 
 pub mod archive;
 pub mod cascade;
@@ -33,6 +34,7 @@ pub mod election;
 pub mod event;
 pub mod lease;
 pub mod membership;
+pub mod memory;
 pub mod observation;
 pub mod plan;
 pub mod reading;

@@ -8,6 +8,7 @@
 
 mod file;
 mod load;
+mod memory;
 mod origin;
 mod table;
 

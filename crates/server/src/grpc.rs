@@ -98,12 +98,15 @@ pub async fn spawn(
     let slots = SenderSlots::new(move || max_wal_senders.with(|settings| settings.senders_max));
     let port = Ending::with(stop);
     let backup = backup::BackupService::new(handles, slots.clone(), port.stop.clone(), stop.clone());
-    let clients = builder().layer(metered::MeteredLayer::new(telemetry.clone())).layer(PlacedLayer).add_routes(
-        client_services(handles, backup.clone(), config, telemetry, stop)
-            .add_service(health_service.max_decoding_message_size(PROBE_BYTES_MAX))
-            .add_service(reflection_v1().max_decoding_message_size(PROBE_BYTES_MAX))
-            .add_service(reflection_v1alpha().max_decoding_message_size(PROBE_BYTES_MAX)),
-    );
+    let clients = client_builder(handles.config.memory.client_window_bytes)
+        .layer(metered::MeteredLayer::new(telemetry.clone()))
+        .layer(PlacedLayer)
+        .add_routes(
+            client_services(handles, backup.clone(), config, telemetry, stop)
+                .add_service(health_service.max_decoding_message_size(PROBE_BYTES_MAX))
+                .add_service(reflection_v1().max_decoding_message_size(PROBE_BYTES_MAX))
+                .add_service(reflection_v1alpha().max_decoding_message_size(PROBE_BYTES_MAX)),
+        );
     let peers = builder().layer(PlacedLayer).add_routes(peer_services(node, backup, slots, stop));
     let incoming = listen::accept(ports.clients, ports.client_places, listen::PREFACE_TIMEOUT);
     let clients = clients.serve_with_incoming_shutdown(incoming, port.stop.clone().cancelled_owned());
@@ -128,6 +131,14 @@ fn builder() -> Server {
         .http2_keepalive_timeout(Some(Duration::from_secs(10)))
 }
 
+/// Each connection may buffer its window and one frame, and clients have many connections.
+fn client_builder(window_bytes: u32) -> Server {
+    builder()
+        .initial_stream_window_size(window_bytes)
+        .initial_connection_window_size(2 * window_bytes)
+        .max_frame_size(window_bytes / 16)
+}
+
 fn client_services(
     node: &Arc<NodeHandles>,
     backup: backup::BackupService,
@@ -135,6 +146,7 @@ fn client_services(
     telemetry: &Telemetry,
     stop: &CancellationToken,
 ) -> Routes {
+    let memory = &node.config.memory;
     let database = Arc::new(Database::new(ReadParts {
         view: node.view.subscribe(),
         history: node.upstream.history_watch(),
@@ -143,6 +155,7 @@ fn client_services(
         heard: Arc::clone(&node.mesh.heard),
         clock: Arc::clone(&node.machine.clock),
         hot_standby: config.with(|config| config.hot_standby),
+        memory: *memory,
         stop: stop.clone(),
     }));
     let kv = kv::KvService::new(Arc::clone(&database), telemetry.clone());
@@ -152,8 +165,8 @@ fn client_services(
     let cluster = cluster::ClusterService::new(view, node.confirmer.clone(), upstream, changes);
     // Operators have a budget of their own, because clients may exhaust theirs, and then an operator must still be able
     // to end the waits of commits.
-    let [budget, operators] =
-        [Limits::default(), Limits::for_operators()].map(|limits| Budget::new(limits, telemetry.instruments()));
+    let [budget, operators] = [Limits::for_clients(memory), Limits::for_operators(memory)]
+        .map(|limits| Budget::new(limits, telemetry.instruments()));
     let kv = v1::kv_server::KvServer::new(kv).max_decoding_message_size(REQUEST_BYTES_MAX);
     let cluster = v1::cluster_server::ClusterServer::new(cluster).max_decoding_message_size(OPERATOR_REQUEST_BYTES_MAX);
     let backup = v1::backup_server::BackupServer::new(backup).max_decoding_message_size(BACKUP_REQUEST_BYTES_MAX);

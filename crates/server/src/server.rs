@@ -15,6 +15,7 @@ use understudy_member::node::{Ended, Node, NodeConfig, NodeDir, NodeError, NodeH
 use understudy_member::recovery::StandbyOf;
 use understudy_net::listen::{Places, raise_open_files_limit};
 use understudy_net::{Dialer, Listener};
+use understudy_rules::memory::MemoryPlan;
 use understudy_rules::state::Tags;
 use understudy_types::{Lsn, NodeId, SystemId, WatchExt, run_blocking};
 
@@ -195,6 +196,7 @@ fn node_config(config: &ServerConfig) -> NodeConfig {
         settings: config.settings.clone(),
         witness: config.witness,
         disk_reserve: config.disk_reserve,
+        memory: MemoryPlan::new(config.memory),
         tags: tags(config),
     }
 }

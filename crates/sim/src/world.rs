@@ -192,6 +192,7 @@ impl World {
                 ("wal_segment_size".to_owned(), options.segment_size.unwrap_or(SEGMENT_BYTES).to_string()),
                 // All nodes share the memory of the machine.
                 ("disk_reserve".to_owned(), "4MiB".to_owned()),
+                ("memory".to_owned(), "1GiB".to_owned()),
                 ("name".to_owned(), name.clone()),
                 ("data_dir".to_owned(), dir.join(&name).display().to_string()),
                 ("listen".to_owned(), format!("{address}:{CLIENT_PORT}")),

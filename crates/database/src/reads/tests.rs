@@ -67,6 +67,7 @@ impl Node {
         let heard = Arc::new(Heard::default());
         let reads = Reads::new(ReadParts {
             hot_standby: true,
+            memory: MemoryPlan::new(1 << 40),
             view: view.subscribe(),
             history: history.subscribe(),
             confirmer: confirmer.clone(),
@@ -338,7 +339,8 @@ async fn a_linearizable_read_waits_for_its_token_on_the_primary() {
 #[tokio::test]
 async fn the_number_of_waiting_reads_is_limited() {
     let node = Node::standby();
-    let taken = node.reads.waiting.acquire_many(u32::try_from(WAITING_READS_MAX).unwrap()).await.unwrap();
+    let taken =
+        node.reads.waiting.acquire_many(u32::try_from(node.reads.parts.memory.waiting_reads).unwrap()).await.unwrap();
     let never = session(Position::new(TimelineId::FIRST, Lsn::MAX));
     let error = node.point(&never, NEVER).await.expect_err("no place");
     assert_eq!((error.reason, error.get("limit")), (Reason::TooManyReads, Some("4096")));

@@ -20,16 +20,20 @@ async fn with_data(node: Node) -> Node {
     node
 }
 
+fn scans(bytes_max: usize) -> Scans {
+    Scans::new(bytes_max, StoreReads::new(2))
+}
+
 async fn begin(node: &Node, scans: &Scans, idle_max: Duration) -> Pages {
     let eventual = Consistency::Eventual { max_staleness_ms: None };
     let deadline = Instant::now() + Duration::from_secs(60);
     let point = node.reads.point("the scan", &eventual, deadline).await.unwrap();
-    start(point, KeyRange::default(), None, scans.slot().unwrap(), idle_max)
+    scans.start(point, KeyRange::default(), None, scans.slot().unwrap(), idle_max)
 }
 
 #[tokio::test]
 async fn a_scan_is_complete_and_each_page_has_the_token() {
-    let (node, scans) = (node_with_data().await, Scans::default());
+    let (node, scans) = (node_with_data().await, scans(1 << 30));
     let pages: Vec<Page> = begin(&node, &scans, IDLE_MAX).await.map(Result::unwrap).collect().await;
     assert!(pages.len() > PAGES_QUEUED_MAX + 1, "{}", pages.len());
     assert_eq!(pages.iter().map(|page| page.entries.len()).sum::<usize>(), 20);
@@ -40,7 +44,7 @@ async fn a_scan_is_complete_and_each_page_has_the_token() {
 
 #[tokio::test]
 async fn the_scan_of_a_client_that_does_not_read_expires() {
-    let (node, scans) = (node_with_data().await, Scans::default());
+    let (node, scans) = (node_with_data().await, scans(1 << 30));
     let idle_max = Duration::from_millis(300);
     let began = Instant::now();
     let mut pages = begin(&node, &scans, idle_max).await;
@@ -60,7 +64,7 @@ async fn the_scan_of_a_client_that_does_not_read_expires() {
 
 #[tokio::test]
 async fn a_dropped_scan_frees_its_slot() {
-    let (node, scans) = (node_with_data().await, Scans::default());
+    let (node, scans) = (node_with_data().await, scans(1 << 30));
     drop(begin(&node, &scans, IDLE_MAX).await);
     while scans.slots.available_permits() < SCANS_MAX {
         tokio::task::yield_now().await;
@@ -69,7 +73,7 @@ async fn a_dropped_scan_frees_its_slot() {
 
 #[tokio::test]
 async fn the_number_of_scans_is_limited() {
-    let scans = Scans::default();
+    let scans = scans(1 << 30);
     let slots: Vec<_> = (0..SCANS_MAX).map(|_| scans.slot().unwrap()).collect();
     let error = scans.slot().expect_err("no place");
     assert!(error.message.contains("256 scans are under way"), "{}", error.message);
@@ -81,7 +85,7 @@ async fn the_number_of_scans_is_limited() {
 async fn a_scan_releases_a_closed_engine_although_its_client_does_not_read() {
     let store = Arc::new(understudy_store::MemoryStore::new());
     let held = Arc::downgrade(&store);
-    let (node, scans) = (with_data(Node::primary_with(store)).await, Scans::default());
+    let (node, scans) = (with_data(Node::primary_with(store)).await, scans(1 << 30));
     let mut pages = begin(&node, &scans, IDLE_MAX).await;
     pages.next().await.expect("a page").expect("a page");
     node.close_engine().await;
@@ -102,7 +106,7 @@ async fn a_scan_releases_a_closed_engine_although_its_client_does_not_read() {
 
 #[tokio::test]
 async fn history_is_held_for_a_scan_until_it_ends() {
-    let (node, scans) = (node_with_data().await, Scans::default());
+    let (node, scans) = (node_with_data().await, scans(1 << 30));
     let mut pages = begin(&node, &scans, IDLE_MAX).await;
     let page = pages.next().await.expect("a page").expect("a page");
     assert_eq!(node.engine.held_history(), Some(page.position.lsn));
@@ -110,4 +114,16 @@ async fn history_is_held_for_a_scan_until_it_ends() {
     while node.engine.held_history().is_some() {
         tokio::task::yield_now().await;
     }
+}
+
+#[tokio::test]
+async fn a_scan_ends_as_busy_if_its_pages_find_no_room() {
+    let (node, scans) = (node_with_data().await, scans(300 << 10));
+    let pages = begin(&node, &scans, IDLE_MAX).await;
+    while scans.slots.available_permits() < SCANS_MAX {
+        tokio::task::yield_now().await;
+    }
+    let reasons: Vec<_> = pages.map(|page| page.err().map(|error| error.reason)).collect().await;
+    assert_eq!(reasons, [None, Some(Reason::NodeBusy)]);
+    assert_eq!(scans.room.available_permits(), 300 << 10);
 }

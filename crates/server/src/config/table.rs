@@ -10,6 +10,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::str::FromStr;
 
+use understudy_rules::memory::MEMORY_BYTES_MIN;
 use understudy_rules::settings::{self, SETTINGS, SettingError, Settings, format_bytes, parse_bytes};
 use understudy_types::text::cut;
 use understudy_types::{NodeName, ParseRepositoryUrlError, RepositoryUrl, SegmentSize, SystemId};
@@ -184,6 +185,15 @@ server_settings! {
     disk_reserve: Option<u64> = "", Size, "a size from 0 to 1TiB, for example 512MiB",
         |text| optional(text, |text| parse_bytes(text).filter(|bytes| *bytes <= 1 << 40).ok_or(None)),
         |bytes| bytes.map_or_else(String::new, format_bytes);
+
+    /// The memory that the server divides among its caches, buffers and requests; by default a quarter of the machine's, but
+    /// at most three quarters of the limit of its cgroup
+    memory: u64 = "", Size, "a size from 384MiB to 1TiB, for example 4GiB",
+        |text| match text {
+            "" => Ok(super::memory::default_bytes()),
+            _ => parse_bytes(text).filter(|bytes| (MEMORY_BYTES_MIN..=1 << 40).contains(bytes)).ok_or(None),
+        },
+        |bytes| format_bytes(*bytes);
 
     /// Nodes with a higher priority are preferred in an election; a node with priority 0 is never promoted
     failover_priority: u32 = "1", Number, "a number from 0 to 4294967295",

@@ -46,6 +46,7 @@ use tonic::server::NamedService;
 use tonic::transport::server::TcpConnectInfo;
 use tower::Service;
 use understudy_api::error::RpcError;
+use understudy_rules::memory::MemoryPlan;
 use understudy_types::limits;
 
 use answers::{AnswerBody, Answers};
@@ -91,31 +92,23 @@ pub struct Limits {
 }
 
 impl Limits {
-    /// For the services of operators, which receive no commits.
-    pub fn for_operators() -> Self {
+    pub fn for_clients(plan: &MemoryPlan) -> Self {
         Self {
-            commits: RequestLimits { requests: 0, small_bytes: 0 },
-            others: RequestLimits { requests: 512, small_bytes: 8 << 20 },
-            large_bytes: 32 << 20,
-            ..Self::default()
+            commits: RequestLimits { requests: plan.commit_requests, small_bytes: plan.small_commit_bytes },
+            others: RequestLimits { requests: plan.other_requests, small_bytes: plan.small_other_bytes },
+            large_bytes: plan.large_request_bytes,
+            answer_bytes: plan.answer_bytes,
+            arrival: Duration::from_secs(10),
         }
     }
-}
 
-impl Default for Limits {
-    fn default() -> Self {
+    /// For the services of operators, which receive no commits.
+    pub fn for_operators(plan: &MemoryPlan) -> Self {
         Self {
-            commits: RequestLimits {
-                requests: limits::COMMIT_REQUESTS_MAX,
-                small_bytes: limits::SMALL_COMMIT_REQUESTS_BYTES_MAX,
-            },
-            others: RequestLimits {
-                requests: limits::OTHER_REQUESTS_MAX,
-                small_bytes: limits::SMALL_OTHER_REQUESTS_BYTES_MAX,
-            },
-            large_bytes: limits::LARGE_REQUESTS_BYTES_MAX,
-            answer_bytes: limits::ANSWER_BYTES_MAX,
-            arrival: Duration::from_secs(10),
+            commits: RequestLimits { requests: 0, small_bytes: 0 },
+            others: RequestLimits { requests: 512, small_bytes: plan.small_other_bytes.min(8 << 20) },
+            large_bytes: (plan.large_request_bytes / 2).min(32 << 20),
+            ..Self::for_clients(plan)
         }
     }
 }
@@ -374,7 +367,10 @@ impl Counted {
     /// Reserves the memory of the decoded fields, if they are many.
     fn reserve_fields(&mut self) -> Result<(), Status> {
         let count = self.fields.as_ref().map_or(0, |fields| fields.count);
-        let (bytes, max) = (count * FIELD_BYTES, self.budget.large.max);
+        // A large message shares the limit with its own fields. Beyond it, a retry could never succeed.
+        let held = self.held.lock().unwrap_or_else(PoisonError::into_inner).last().map(|message| message.amount);
+        let message_bytes = held.filter(|bytes| *bytes > SMALL_BYTES_MAX).unwrap_or(0);
+        let (bytes, max) = (count * FIELD_BYTES, self.budget.large.max - message_bytes);
         if bytes > max {
             return Err(RpcError::limit_exceeded("the request", count, max / FIELD_BYTES, "fields").into());
         }

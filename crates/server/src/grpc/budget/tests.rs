@@ -13,6 +13,17 @@ use crate::telemetry::collect::resident_bytes;
 const MESSAGE_BYTES_MAX: usize = 16 << 20;
 const MIB: usize = 1 << 20;
 
+fn widest() -> Limits {
+    Limits::for_clients(&MemoryPlan::new(1 << 40))
+}
+
+#[test]
+fn the_largest_commit_fits_into_the_smallest_memory() {
+    let limits = Limits::for_clients(&MemoryPlan::new(0));
+    let fields = limits::COMMIT_OPERATIONS_MAX + 2 * limits::BATCH_COMMITS_MAX;
+    assert!(super::super::REQUEST_BYTES_MAX + fields * FIELD_BYTES <= limits.large_bytes);
+}
+
 /// A service that accepts everything. Each read finds the value.
 struct Sink {
     value: Bytes,
@@ -130,7 +141,7 @@ async fn many_incomplete_commits_take_bounded_memory() {
     // reset streams per connection, which limits the commits on each.
     const CONNECTIONS: usize = 4;
     const COMMITS: usize = 200;
-    let limits = Limits { large_bytes: 64 * MIB, ..Limits::default() };
+    let limits = Limits { large_bytes: 64 * MIB, ..widest() };
     let (budget, address) = served(limits).await;
     let mut channels = Vec::new();
     for _ in 0..CONNECTIONS {
@@ -188,7 +199,7 @@ async fn many_incomplete_commits_take_bounded_memory() {
 
 #[tokio::test]
 async fn a_message_that_does_not_arrive_in_time_loses_its_reservation() {
-    let limits = Limits { arrival: Duration::from_millis(300), ..Limits::default() };
+    let limits = Limits { arrival: Duration::from_millis(300), ..widest() };
     let (budget, address) = served(limits).await;
     let channel = connect(&address).await;
     let status = send(channel.clone(), Incomplete::new(100 << 10, &Bytes::from_static(b"x"), 3)).await;
@@ -206,7 +217,7 @@ fn reason(status: &Status) -> Option<Reason> {
 
 #[tokio::test]
 async fn waiting_commits_do_not_block_reads() {
-    let limits = Limits { commits: RequestLimits { requests: 2, small_bytes: 1_000 }, ..Limits::default() };
+    let limits = Limits { commits: RequestLimits { requests: 2, small_bytes: 1_000 }, ..widest() };
     let (budget, address) = served(limits).await;
     let channel = connect(&address).await;
     let chunk = Bytes::from_static(b"x");
@@ -231,7 +242,7 @@ async fn waiting_commits_do_not_block_reads() {
 
 #[tokio::test]
 async fn other_requests_are_limited_and_do_not_block_commits() {
-    let limits = Limits { others: RequestLimits { requests: 0, small_bytes: 0 }, ..Limits::default() };
+    let limits = Limits { others: RequestLimits { requests: 0, small_bytes: 0 }, ..widest() };
     let (_budget, address) = served(limits).await;
     let mut client = KvClient::new(connect(&address).await);
     let status = client.get(v1::GetRequest::default()).await.expect_err("no place for a read");
@@ -241,7 +252,7 @@ async fn other_requests_are_limited_and_do_not_block_commits() {
 
 #[tokio::test]
 async fn answers_are_counted_until_the_client_takes_them() {
-    let limits = Limits { answer_bytes: 18 * MIB, ..Limits::default() };
+    let limits = Limits { answer_bytes: 18 * MIB, ..widest() };
     let (budget, address) = served_with(limits, vec![b'v'; 4 * MIB].into()).await;
     let (slow, other) = (connect(&address).await, connect(&address).await);
     let mut unread = Vec::new();
@@ -301,7 +312,7 @@ fn counted(budget: &Arc<Budget>) -> Counted {
 
 #[test]
 fn a_header_is_counted_however_it_is_split() {
-    let budget = Budget::new(Limits::default(), &Arc::default());
+    let budget = Budget::new(widest(), &Arc::default());
     let mut body = counted(&budget);
     // The length is 0x01_02_03.
     for byte in [0, 0, 1, 2] {
@@ -316,7 +327,7 @@ fn a_header_is_counted_however_it_is_split() {
 
 #[test]
 fn many_small_commits_are_counted_with_the_memory_that_they_need() {
-    let budget = Budget::new(Limits { large_bytes: MIB, ..Limits::default() }, &Arc::default());
+    let budget = Budget::new(Limits { large_bytes: MIB, ..widest() }, &Arc::default());
     let batch = |commits: usize| {
         let length = u32::try_from(2 * commits).expect("a length").to_be_bytes();
         [&[0], &length[..], &b"\x0a\x00".repeat(commits)].concat()
@@ -334,7 +345,7 @@ fn many_small_commits_are_counted_with_the_memory_that_they_need() {
 
 #[test]
 fn a_second_message_and_an_oversized_message_reserve_nothing() {
-    let budget = Budget::new(Limits::default(), &Arc::default());
+    let budget = Budget::new(widest(), &Arc::default());
     let mut body = counted(&budget);
     body.inspect(&[0, 0, 0, 0, 1, 7]).expect("a message");
     assert_eq!(body.inspect(&[0]).expect_err("another").code(), Code::InvalidArgument);
@@ -342,4 +353,14 @@ fn a_second_message_and_an_oversized_message_reserve_nothing() {
     let mut body = counted(&budget);
     body.inspect(&[0, 0xff, 0xff, 0xff, 0xff]).expect("a header");
     assert_eq!(budget.held_bytes(), 1);
+}
+
+#[test]
+fn a_message_that_leaves_no_room_for_its_own_fields_is_not_to_be_retried() {
+    let commits = 40_000;
+    let budget = Budget::new(Limits { large_bytes: commits * FIELD_BYTES, ..widest() }, &Arc::default());
+    let length = u32::try_from(2 * commits).expect("a length").to_be_bytes();
+    let batch = [&[0], &length[..], &b"\x0a\x00".repeat(commits)].concat();
+    let refused = counted(&budget).inspect(&batch).expect_err("there is never room");
+    assert_eq!(reason(&refused), Some(Reason::LimitExceeded), "{refused:?}");
 }
