@@ -2,6 +2,7 @@
 //!
 //! | module | contents |
 //! |---|---|
+//! | `allocator` | makes the allocator return large buffers |
 //! | [`backups`] | the base backups that the primary makes by itself |
 //! | [`server`], `stopping` | start and stop the process |
 //! | [`config`] | the configuration from file, environment and flags |
@@ -10,6 +11,7 @@
 //! | [`http`], `probes` | the HTTP port: metrics, and probes for load balancers |
 //! | [`telemetry`] | logs, metrics and traces |
 
+mod allocator;
 pub mod backups;
 pub mod config;
 pub mod grpc;

@@ -51,6 +51,7 @@ pub enum ServerError {
 pub async fn run(config: ServerConfig) -> Result<(), ServerError> {
     telemetry::init(config.log_format, &config.log_level)?;
     abort_on_panic();
+    crate::allocator::configure(config.memory);
     let reload = reload_on_hangup();
     let stop = CancellationToken::new();
     let on_signal = stop.clone();
