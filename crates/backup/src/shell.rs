@@ -1,5 +1,7 @@
 //! The shell commands that an operator may give instead of a repository for WAL.
 
+mod placeholders;
+
 use std::io;
 use std::process::{ExitStatus, Stdio};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -10,6 +12,8 @@ use tokio::io::AsyncReadExt;
 use tokio::process::{Child, ChildStderr, Command};
 use tokio::time::timeout;
 use understudy_types::text::cut;
+
+use self::placeholders::{Expanded, expand};
 
 /// How long the output is waited for after the end of a command.
 const OUTPUT_TIME: Duration = Duration::from_secs(1);
@@ -40,7 +44,7 @@ impl Drop for Group {
     }
 }
 
-/// Runs `command` after each `%` with a letter in `values` is replaced by the value. The command is over when the shell ends: it may
+/// Runs `command` with `values` in the place of its [`placeholders`]. The command is over when the shell ends: it may
 /// leave a process in the background. If this is dropped earlier, all its processes are ended.
 pub async fn run(command: &str, values: &[(char, &str)]) -> io::Result<Ended> {
     let mut shell = shell(command, values);
@@ -58,7 +62,8 @@ pub async fn run_at_terminal(command: &str, values: &[(char, &str)]) -> io::Resu
 
 fn shell(command: &str, values: &[(char, &str)]) -> Command {
     let mut shell = Command::new("/bin/sh");
-    shell.arg("-c").arg(expand(command, values));
+    let Expanded { script, variables } = expand(command, values);
+    shell.arg("-c").arg(script).envs(variables);
     shell.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
     shell
 }
@@ -88,20 +93,6 @@ async fn read(mut stderr: ChildStderr, beginning: Arc<Mutex<Vec<u8>>>) {
     }
 }
 
-/// As PostgreSQL does it: %% becomes a percent sign, and other letters stay.
-fn expand(command: &str, values: &[(char, &str)]) -> String {
-    let mut expanded = String::new();
-    let mut rest = command;
-    while let Some((before, after)) = rest.split_once('%') {
-        expanded += before;
-        let letter = after.chars().next();
-        let value = values.iter().chain(&[('%', "%")]).find(|(name, _)| Some(*name) == letter);
-        expanded += value.map_or("%", |(_, value)| value);
-        rest = &after[usize::from(value.is_some())..];
-    }
-    expanded + rest
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -125,12 +116,5 @@ mod tests {
         let ended = timeout(Duration::from_secs(30), run("sleep 600 & echo failed >&2; exit 3", &[])).await;
         let ended = ended.expect("soon").expect("a shell");
         assert_eq!((ended.status.code(), ended.output.as_str()), (Some(3), "failed"));
-    }
-
-    #[test]
-    fn the_placeholders_of_a_command_are_replaced() {
-        let expanded = |command| expand(command, &[('p', "/data/wal/1"), ('f', "1")]);
-        assert_eq!(expanded("cp %p /mnt/%f"), "cp /data/wal/1 /mnt/1");
-        assert_eq!(expanded("date +%%s; %x 100%"), "date +%s; %x 100%");
     }
 }
