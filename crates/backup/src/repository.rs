@@ -38,6 +38,7 @@ pub use self::error::RepositoryError;
 pub use self::manifest::{BackupManifest, Listing};
 pub use self::objects::StoredObject;
 use self::store::Store;
+pub use self::store::wait_for_uploads;
 
 /// The part of a repository that belongs to one cluster. Clones share its connections.
 #[derive(Debug, Clone)]
@@ -93,6 +94,11 @@ impl Repository {
     /// Without a slash at its end.
     pub fn url(&self) -> &str {
         self.store.url()
+    }
+
+    /// Rises with every request that succeeds, also those of clones.
+    pub fn answers(&self) -> u64 {
+        self.store.answers()
     }
 
     pub fn system_id(&self) -> SystemId {
@@ -239,8 +245,8 @@ pub fn history_text(history: &[HistoryEntry]) -> Vec<u8> {
 }
 
 fn open_store(url: &str) -> Result<Store, RepositoryError> {
-    let variables = std::env::vars_os();
-    Store::open(url, variables.filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?))))
+    let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
+    Store::open(url, std::env::vars_os().map(|(name, value)| (text(name), text(value))))
 }
 
 #[cfg(test)]

@@ -170,6 +170,7 @@ impl Server {
             }
             Err(_) => tracing::warn!("connections did not end in time"),
         }
+        understudy_backup::repository::wait_for_uploads().await;
         self.telemetry.stop().await;
         tracing::info!("stopped");
         let ended = outcome?;

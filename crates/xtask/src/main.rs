@@ -153,6 +153,7 @@ fn test(options: &[OsString]) -> Result<ExitCode> {
     let mut nextest = cargo::command(["nextest", "run", "--workspace"]);
     nextest.args(options).env("UNDERSTUDY_BIN", cargo::binary("understudy")).env("UNDERSTUDY_SKIPPED", &skipped);
     nextest.env("UNDERSTUDY_GRPCURL", grpcurl).env("UNDERSTUDY_S3_SERVER", s3_server);
+    nextest.envs(prerequisites::minio()?.map(|minio| ("UNDERSTUDY_MINIO", minio)));
     nextest.env("UNDERSTUDY_PACKAGE", package);
     if std::env::var_os("UNDERSTUDY_EARLIER").is_none()
         && let Some(server) = earlier::server()?

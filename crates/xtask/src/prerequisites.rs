@@ -113,6 +113,18 @@ pub fn s3_server() -> Result<PathBuf> {
     tool("s3s-fs", &["s3s-fs@0.14.1", "--features", "binary"])
 }
 
+/// Installs MinIO from conda-forge if it is missing, and returns its path. `None` without micromamba.
+pub fn minio() -> Result<Option<PathBuf>> {
+    let root = cargo::target_dir().join("tools/minio");
+    let path = root.join("bin/minio");
+    if !path.is_file() && answers("micromamba", &["--version"]) {
+        let mut create = Command::new("micromamba");
+        create.args(["create", "--yes", "--quiet", "--override-channels", "--channel", "conda-forge", "--prefix"]);
+        cargo::checked(create.arg(&root).arg("minio-server").stdout(stderr()))?;
+    }
+    Ok(path.is_file().then_some(path))
+}
+
 /// Installs a tool in the target directory, and returns the path of `binary`.
 fn tool(binary: &str, package: &[&str]) -> Result<PathBuf> {
     let root = cargo::target_dir().join("tools");

@@ -8,7 +8,7 @@ use object_store::memory::InMemory;
 use object_store::path::Path;
 use object_store::{
     CopyOptions, GetOptions, GetResult, ListResult, MultipartUpload, ObjectMeta, ObjectStore, PutMultipartOptions,
-    PutOptions, PutPayload, PutResult, Result,
+    PutOptions, PutPayload, PutResult, Result, UploadPart,
 };
 use tokio_stream::Stream;
 
@@ -25,6 +25,8 @@ pub enum Fault {
     AnswerLost,
     /// There is never an answer.
     Hangs,
+    /// All writes share a link of 512 KiB/s.
+    Slow,
 }
 
 /// Clones share their content and the fault.
@@ -34,6 +36,9 @@ pub struct FaultyStore {
     fault: Arc<Mutex<Fault>>,
     /// The state of the random numbers by which requests are delayed; zero for no delays.
     delays: Arc<AtomicU64>,
+    link: Arc<tokio::sync::Mutex<()>>,
+    /// The multipart uploads that are neither complete nor aborted.
+    pub uploads: Arc<AtomicU64>,
 }
 
 impl std::fmt::Display for FaultyStore {
@@ -71,10 +76,19 @@ impl FaultyStore {
         *self.fault.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Concurrent writes take turns on the link.
+    async fn send(&self, bytes: usize) -> Result<()> {
+        for _ in (0..bytes).step_by(64 << 10).filter(|_| self.fault() == Fault::Slow) {
+            let _turn = self.link.lock().await;
+            tokio::time::sleep(std::time::Duration::from_millis(125)).await;
+        }
+        self.check().await
+    }
+
     async fn check(&self) -> Result<()> {
         self.delay().await;
         match self.fault() {
-            Fault::None | Fault::AnswerLost => Ok(()),
+            Fault::None | Fault::AnswerLost | Fault::Slow => Ok(()),
             Fault::Refused => Err(error("the store is away")),
             Fault::Hangs => std::future::pending().await,
         }
@@ -84,7 +98,7 @@ impl FaultyStore {
 #[tonic::async_trait]
 impl ObjectStore for FaultyStore {
     async fn put_opts(&self, location: &Path, payload: PutPayload, options: PutOptions) -> Result<PutResult> {
-        self.check().await?;
+        self.send(payload.content_length()).await?;
         let stored = self.inner.put_opts(location, payload, options).await?;
         if self.fault() == Fault::AnswerLost { Err(error("the connection was lost")) } else { Ok(stored) }
     }
@@ -95,7 +109,8 @@ impl ObjectStore for FaultyStore {
         options: PutMultipartOptions,
     ) -> Result<Box<dyn MultipartUpload>> {
         self.check().await?;
-        self.inner.put_multipart_opts(location, options).await
+        self.uploads.fetch_add(1, Ordering::Relaxed);
+        Ok(Box::new(FaultyUpload { store: self.clone(), inner: self.inner.put_multipart_opts(location, options).await? }))
     }
 
     async fn get_opts(&self, location: &Path, options: GetOptions) -> Result<GetResult> {
@@ -117,7 +132,7 @@ impl ObjectStore for FaultyStore {
 
     fn list(&self, prefix: Option<&Path>) -> Stored<ObjectMeta> {
         match self.fault() {
-            Fault::None | Fault::AnswerLost => {
+            Fault::None | Fault::AnswerLost | Fault::Slow => {
                 let (delayed, prefix) = (self.clone(), prefix.cloned());
                 let list = async move {
                     delayed.delay().await;
@@ -137,5 +152,31 @@ impl ObjectStore for FaultyStore {
 
     async fn copy_opts(&self, from: &Path, to: &Path, options: CopyOptions) -> Result<()> {
         self.inner.copy_opts(from, to, options).await
+    }
+}
+
+#[derive(Debug)]
+struct FaultyUpload {
+    store: FaultyStore,
+    inner: Box<dyn MultipartUpload>,
+}
+
+#[tonic::async_trait]
+impl MultipartUpload for FaultyUpload {
+    fn put_part(&mut self, data: PutPayload) -> UploadPart {
+        let (store, bytes, stored) = (self.store.clone(), data.content_length(), self.inner.put_part(data));
+        Box::pin(async move { store.send(bytes).await.and(stored.await) })
+    }
+
+    async fn complete(&mut self) -> Result<PutResult> {
+        self.store.check().await?;
+        self.store.uploads.fetch_sub(1, Ordering::Relaxed);
+        self.inner.complete().await
+    }
+
+    async fn abort(&mut self) -> Result<()> {
+        self.store.check().await?;
+        self.store.uploads.fetch_sub(1, Ordering::Relaxed);
+        self.inner.abort().await
     }
 }

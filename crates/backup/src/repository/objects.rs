@@ -26,8 +26,6 @@ use crate::seed::manifest::Digest;
 const PART_BYTES: usize = 8 << 20;
 /// S3 accepts 10,000.
 const PARTS_MAX: u64 = 9_000;
-/// The maximum number of parts that are sent at the same time.
-const PARTS_IN_FLIGHT_MAX: usize = 4;
 const READ_BYTES: usize = 1 << 20;
 
 /// A file of base backups in the repository.
@@ -59,7 +57,7 @@ impl Repository {
         let reading = tokio::task::spawn_blocking(move || {
             compress_file(&source, part_bytes, &parts).map_err(RepositoryError::io("read", &source))
         });
-        let uploading = self.upload_parts(&path, part_bytes, received, async {
+        let uploading = self.upload_parts(&path, received, async {
             match reading.await {
                 Ok(Ok(read)) if read == digest => Ok(()),
                 Ok(Ok(_)) => Err(RepositoryError::Io {
@@ -78,7 +76,6 @@ impl Repository {
     async fn upload_parts(
         &self,
         path: &str,
-        part_bytes: usize,
         mut parts: mpsc::Receiver<Bytes>,
         verified: impl Future<Output = Result<(), RepositoryError>>,
     ) -> Result<Put, RepositoryError> {
@@ -88,32 +85,18 @@ impl Repository {
             let is_new = self.store.create(path, first).await?;
             return Ok(if is_new { Put::Created } else { Put::Identical });
         };
-        let limit = self.store.time_limit((part_bytes * PARTS_IN_FLIGHT_MAX) as u64);
-        let (mut upload, _directory) = self.store.upload(path, part_bytes).await?;
-        upload.put(first);
+        let mut upload = self.store.upload(path).await?;
+        let mut bytes = first.len() as u64;
+        upload.put(first).await?;
         let mut next = Some(second);
-        let mut sent = Ok(());
+        // After an error, the reader ends because nobody receives its parts any more.
         while let Some(part) = next {
-            upload.put(part);
-            sent = self.store.limited("write", path, limit, upload.wait_for_capacity(PARTS_IN_FLIGHT_MAX)).await;
-            if sent.is_err() {
-                break;
-            }
+            bytes += part.len() as u64;
+            upload.put(part).await?;
             next = parts.recv().await;
         }
-        // The reader ends when nobody receives its parts any more.
-        drop(parts);
-        let complete = match sent {
-            Ok(()) => verified.await,
-            Err(error) => Err(error),
-        };
-        if let Err(error) = complete {
-            if let Err(left) = self.store.limited("write", path, limit, upload.abort()).await {
-                tracing::info!(%left, "the parts of an incomplete upload remain in the repository");
-            }
-            return Err(error);
-        }
-        self.store.limited("write", path, limit, upload.finish()).await?;
+        verified.await?;
+        upload.finish(bytes).await?;
         Ok(Put::Created)
     }
 
@@ -126,7 +109,7 @@ impl Repository {
         let source: Box<dyn Read + Send> = match found.payload {
             GetResultPayload::File(file, _) => Box::new(file),
             GetResultPayload::Stream(chunks) => Box::new(ChunkReader {
-                chunks: Box::pin(chunks.timeout(self.store.time_limit(0))),
+                chunks: Box::pin(chunks.timeout(self.store.timeout)),
                 chunk: Bytes::new(),
                 runtime: Handle::current(),
             }),

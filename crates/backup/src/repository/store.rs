@@ -11,32 +11,32 @@ use std::fs::File;
 use std::os::fd::AsRawFd;
 use std::path::{Path as FilePath, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
-use object_store::{
-    BackoffConfig, ClientOptions, GetResult, ObjectStore, ObjectStoreExt, PutMode, PutOptions, RetryConfig,
-    WriteMultipart,
-};
-use tokio::runtime::Handle;
-use tokio::sync::Semaphore;
+use object_store::{GetResult, ObjectStore, ObjectStoreExt, PutMode, PutOptions};
+use tokio::sync::{OnceCell, Semaphore};
 use tokio_stream::StreamExt;
 use understudy_types::RepositoryUrl;
 
+use self::pace::{Window, slowest_transfer};
+pub use self::upload::wait_for_uploads;
 use super::error::{RepositoryError, explain};
 
 mod directory;
+mod pace;
+mod s3;
+mod upload;
 
 /// How long a request without data may take.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-/// The slowest transfer that is accepted.
-const BYTES_PER_S_MIN: u64 = 256 << 10;
-/// The time for removing the parts of a cancelled upload to a directory.
-const REMOVAL_TIME: Duration = Duration::from_secs(5);
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The pauses before a write is repeated that conflicted with another one.
+const CONFLICT_PAUSES: [Duration; 3] = [Duration::from_millis(100), Duration::from_millis(500), Duration::from_secs(2)];
+/// The object with which a bucket is tested for conditional writes.
+const PROBE: &str = "conditional-write-test";
 /// The maximum number of requests to a directory that run at the same time, including those that hang.
 const DIRECTORY_REQUESTS_MAX: usize = 16;
 
@@ -67,33 +67,18 @@ struct Directory {
 /// directory of the URL on the disk below, and the archive would go on there. Through an open directory, it cannot.
 struct Target {
     location: Path,
-    directory: Option<File>,
+    _directory: Option<File>,
 }
 
 impl Target {
     async fn open(directory: Option<Directory>, location: Path) -> object_store::Result<Self> {
         let Some(Directory { path, location: root, .. }) = directory else {
-            return Ok(Self { location, directory: None });
+            return Ok(Self { location, _directory: None });
         };
         let opened = tokio::task::spawn_blocking(move || File::open(&*path)).await?.map_err(generic)?;
         let descriptor = Path::from(format!("proc/self/fd/{}", opened.as_raw_fd()));
         let beneath = location.prefix_match(&root).into_iter().flatten();
-        Ok(Self { location: Path::from_iter(descriptor.parts().chain(beneath)), directory: Some(opened) })
-    }
-}
-
-/// The directory of an upload, which must stay open until the upload has ended.
-pub(super) struct OpenDirectory(Option<File>);
-
-impl Drop for OpenDirectory {
-    fn drop(&mut self) {
-        // `object_store` removes the parts of a cancelled upload in the background.
-        if let (Some(directory), Ok(runtime)) = (self.0.take(), Handle::try_current()) {
-            runtime.spawn(async move {
-                tokio::time::sleep(REMOVAL_TIME).await;
-                drop(directory);
-            });
-        }
+        Ok(Self { location: Path::from_iter(descriptor.parts().chain(beneath)), _directory: Some(opened) })
     }
 }
 
@@ -105,6 +90,10 @@ pub(super) struct Store {
     root: Path,
     inner: Arc<dyn ObjectStore>,
     directory: Option<Directory>,
+    /// Set once a bucket has passed [`Store::probe`]; `None` if the store needs no test.
+    probed: Option<Arc<OnceCell<()>>>,
+    window: Arc<Window>,
+    answers: Arc<AtomicU64>,
     /// How long a request without data may take.
     pub timeout: Duration,
 }
@@ -121,33 +110,29 @@ impl Store {
         };
         let path = |path: &str| Path::parse(path).map_err(|error| unusable(&error.into()));
         match &parsed {
-            RepositoryUrl::Directory(dir) => Ok(Self {
-                root: path(dir)?,
-                inner: Arc::new(LocalFileSystem::new().with_fsync(true)),
-                directory: Some(Directory {
-                    path: PathBuf::from(dir).into(),
-                    location: path(dir)?,
-                    permits: Arc::new(Semaphore::new(DIRECTORY_REQUESTS_MAX)),
-                }),
-                url: url.into(),
-                timeout: REQUEST_TIMEOUT,
-            }),
+            RepositoryUrl::Directory(dir) => {
+                let permits = Arc::new(Semaphore::new(DIRECTORY_REQUESTS_MAX));
+                let directory = Directory { path: PathBuf::from(dir).into(), location: path(dir)?, permits };
+                let inner = Arc::new(LocalFileSystem::new().with_fsync(true));
+                Ok(Self { directory: Some(directory), ..Self::new(&url, path(dir)?, inner) })
+            }
             RepositoryUrl::S3 { bucket, prefix } => {
-                let inner = s3(bucket, environment).map_err(|error| unusable(&error))?;
-                Ok(Self {
-                    root: path(prefix)?,
-                    inner: Arc::new(inner),
-                    directory: None,
-                    url: url.into(),
-                    timeout: REQUEST_TIMEOUT,
-                })
+                let invalid = |reason| RepositoryError::Store { action: "use", object: url.clone(), reason };
+                let builder = s3::configure(bucket, environment).map_err(invalid)?;
+                let inner = Arc::new(builder.build().map_err(|error| unusable(&error))?);
+                Ok(Self { probed: Some(Arc::default()), ..Self::new(&url, path(prefix)?, inner) })
             }
         }
     }
 
+    fn new(url: &str, root: Path, inner: Arc<dyn ObjectStore>) -> Self {
+        let (window, answers) = Default::default();
+        Self { url: url.into(), root, inner, directory: None, probed: None, window, answers, timeout: REQUEST_TIMEOUT }
+    }
+
     #[cfg(test)]
     pub fn with(inner: Arc<dyn ObjectStore>) -> Self {
-        Self { url: "memory://".into(), root: Path::default(), inner, directory: None, timeout: REQUEST_TIMEOUT }
+        Self::new("memory://", Path::default(), inner)
     }
 
     /// The part below `dir`, which is created on demand, unlike the directory of the URL.
@@ -173,21 +158,21 @@ impl Store {
         Path::from_iter(self.root.parts().chain(Path::from(path).parts()))
     }
 
-    /// How long a request with this amount of data may take.
-    pub fn time_limit(&self, bytes: u64) -> Duration {
-        self.timeout + Duration::from_secs(bytes / BYTES_PER_S_MIN)
+    /// Rises with every request that succeeds.
+    pub fn answers(&self) -> u64 {
+        self.answers.load(Ordering::Relaxed)
     }
 
-    /// Runs a request. `path` and `action` are for its error.
+    /// Runs a request that transfers `bytes`. `path` and `action` are for its error.
     async fn run<T: Send + 'static>(
         &self,
         action: &'static str,
         path: &str,
-        limit: Duration,
+        bytes: u64,
         request: impl Future<Output = object_store::Result<T>> + Send + 'static,
     ) -> Result<T, RepositoryError> {
         let Some(Directory { path: root, permits, .. }) = self.directory.clone() else {
-            return self.limited(action, path, limit, request).await;
+            return self.limited(action, path, bytes, request).await;
         };
         let in_task = async {
             let permit = permits.acquire_owned().await.expect("the semaphore is never closed");
@@ -198,46 +183,86 @@ impl Store {
             });
             task.await.unwrap_or_else(|error| Err(error.into()))
         };
-        self.limited(action, path, limit, in_task).await
+        self.limited(action, path, bytes, in_task).await
     }
 
     /// Waits for a request that is already running.
-    pub async fn limited<T>(
+    async fn limited<T>(
         &self,
         action: &'static str,
         path: &str,
-        limit: Duration,
+        bytes: u64,
         request: impl Future<Output = object_store::Result<T>>,
     ) -> Result<T, RepositoryError> {
         let failed = |reason: String| RepositoryError::Store { action, object: self.url_of(path), reason };
-        match tokio::time::timeout(limit, request).await {
-            Ok(Ok(done)) => Ok(done),
+        let late = async {
+            let transfer = slowest_transfer(bytes).await;
+            tokio::time::sleep(self.timeout).await;
+            transfer + self.timeout
+        };
+        let outcome = tokio::select! {
+            biased;
+            answer = request => Ok(answer),
+            limit = late => Err(limit),
+        };
+        match outcome {
+            Ok(Ok(done)) => {
+                self.answers.fetch_add(1, Ordering::Relaxed);
+                Ok(done)
+            }
             Ok(Err(object_store::Error::NotFound { source, .. })) if !source.to_string().contains("NoSuchBucket") => {
                 Err(RepositoryError::Missing { object: self.url_of(path) })
             }
             Ok(Err(error)) => Err(failed(explain(&error, self.directory.is_some()))),
-            Err(_) => Err(failed(format!("no answer within {limit:?}"))),
+            Err(limit) => Err(failed(format!("no answer within {limit:?}"))),
         }
     }
 
     /// Returns false if the object exists already; it is durable then, too, but its content may be different.
     pub async fn create(&self, path: &str, bytes: Bytes) -> Result<bool, RepositoryError> {
-        let (inner, location, limit) = (Arc::clone(&self.inner), self.path(path), self.time_limit(bytes.len() as u64));
-        let directory = self.directory.clone();
-        let create = async move {
-            let target = Target::open(directory, location).await?;
-            let options = PutOptions::from(PutMode::Create);
-            match inner.put_opts(&target.location, bytes.into(), options).await {
-                Ok(_) => Ok(true),
-                Err(object_store::Error::AlreadyExists { .. }) => Ok(false),
-                Err(error) => Err(error),
-            }
-        };
-        let is_new = self.run("write", path, limit, create).await?;
-        if !is_new {
-            self.sync_existing(path).await?;
+        if let Some(probed) = &self.probed {
+            probed.get_or_try_init(|| self.probe()).await?;
         }
-        Ok(is_new)
+        self.create_unprobed(path, bytes).await
+    }
+
+    /// Returns an error if the bucket lets a write replace an object although the request forbids it.
+    async fn probe(&self) -> Result<(), RepositoryError> {
+        let content = Bytes::from_static(b"Understudy tests with this object that the bucket supports If-None-Match.\n");
+        if self.create_unprobed(PROBE, content.clone()).await? && self.create_unprobed(PROBE, content).await? {
+            let reason = "the server ignores If-None-Match, so archived WAL could be overwritten; update the server, or \
+                          choose a repository that supports conditional writes";
+            return Err(RepositoryError::Store { action: "use", object: self.url.to_string(), reason: reason.into() });
+        }
+        Ok(())
+    }
+
+    async fn create_unprobed(&self, path: &str, bytes: Bytes) -> Result<bool, RepositoryError> {
+        let mut pauses = CONFLICT_PAUSES.into_iter();
+        loop {
+            let (inner, location, directory) = (Arc::clone(&self.inner), self.path(path), self.directory.clone());
+            let payload = bytes.clone().into();
+            let create = async move {
+                let target = Target::open(directory, location).await?;
+                match inner.put_opts(&target.location, payload, PutOptions::from(PutMode::Create)).await {
+                    Ok(_) => Ok(true),
+                    Err(object_store::Error::AlreadyExists { .. }) => Ok(false),
+                    Err(error) => Err(error),
+                }
+            };
+            if self.run("write", path, bytes.len() as u64, create).await? {
+                return Ok(true);
+            }
+            // `object_store` reports status 409 like an existing object, but the conflicting write may still fail.
+            if self.exists(path).await? {
+                return self.sync_existing(path).await.map(|()| false);
+            }
+            let Some(pause) = pauses.next() else {
+                let reason = "the server keeps reporting a conflict with another request".to_owned();
+                return Err(RepositoryError::Store { action: "write", object: self.url_of(path), reason });
+            };
+            tokio::time::sleep(pause).await;
+        }
     }
 
     /// Makes an object durable that another server may have created a moment ago.
@@ -253,50 +278,33 @@ impl Store {
             });
             synced.await?.map_err(generic)
         };
-        self.run("sync", path, self.timeout, sync).await
-    }
-
-    /// Starts to write a large object, which gets its name when the upload is finished. It then replaces an object of
-    /// the same name.
-    pub async fn upload(
-        &self,
-        path: &str,
-        part_bytes: usize,
-    ) -> Result<(WriteMultipart, OpenDirectory), RepositoryError> {
-        let (inner, location, directory) = (Arc::clone(&self.inner), self.path(path), self.directory.clone());
-        let begin = async move {
-            let target = Target::open(directory, location).await?;
-            let parts = inner.put_multipart(&target.location).await?;
-            Ok((WriteMultipart::new_with_chunk_size(parts, part_bytes), OpenDirectory(target.directory)))
-        };
-        self.run("write", path, self.timeout, begin).await
+        self.run("sync", path, 0, sync).await
     }
 
     /// Returns `None` if the object does not exist.
     pub async fn read(&self, path: &str) -> Result<Option<Bytes>, RepositoryError> {
         let Some(found) = self.get(path).await? else { return Ok(None) };
-        let limit = self.time_limit(found.meta.size);
-        self.run("read", path, limit, found.bytes()).await.map(Some)
+        self.run("read", path, found.meta.size, found.bytes()).await.map(Some)
     }
 
     /// Starts to read an object. Returns `None` if it does not exist.
     pub async fn get(&self, path: &str) -> Result<Option<GetResult>, RepositoryError> {
         let (inner, location) = (Arc::clone(&self.inner), self.path(path));
         let get = async move { inner.get(&location).await };
-        unless_missing(self.run("read", path, self.timeout, get).await)
+        unless_missing(self.run("read", path, 0, get).await)
     }
 
     pub async fn exists(&self, path: &str) -> Result<bool, RepositoryError> {
         let (inner, location) = (Arc::clone(&self.inner), self.path(path));
         let head = async move { inner.head(&location).await };
-        Ok(unless_missing(self.run("find", path, self.timeout, head).await)?.is_some())
+        Ok(unless_missing(self.run("find", path, 0, head).await)?.is_some())
     }
 
     /// Has no effect if the object does not exist.
     pub async fn remove(&self, path: &str) -> Result<(), RepositoryError> {
         let (inner, location) = (Arc::clone(&self.inner), self.path(path));
         let remove = async move { inner.delete(&location).await };
-        unless_missing(self.run("remove", path, self.timeout, remove).await).map(|_| ())
+        unless_missing(self.run("remove", path, 0, remove).await).map(|_| ())
     }
 
     /// All objects below `dir`, in ascending order of their names. With `after`, only those with a greater name.
@@ -318,7 +326,7 @@ impl Store {
                 }
                 Ok((page, None))
             };
-            let Some((page, rest)) = unless_missing(self.run("list", dir, self.timeout, next).await)? else { break };
+            let Some((page, rest)) = unless_missing(self.run("list", dir, 0, next).await)? else { break };
             found.extend(page.into_iter().map(|object| Listed {
                 name: object.location.filename().unwrap_or_default().to_owned(),
                 size: object.size,
@@ -335,7 +343,7 @@ impl Store {
     pub async fn names_in(&self, dir: &str) -> Result<(Vec<String>, Vec<String>), RepositoryError> {
         let (inner, prefix) = (Arc::clone(&self.inner), self.path(dir));
         let list = async move { inner.list_with_delimiter(Some(&prefix)).await };
-        let Some(found) = unless_missing(self.run("list", dir, self.timeout, list).await)? else {
+        let Some(found) = unless_missing(self.run("list", dir, 0, list).await)? else {
             return Ok(Default::default());
         };
         let name = |path: &Path| path.filename().map(str::to_owned);
@@ -368,29 +376,4 @@ fn unless_missing<T>(outcome: Result<T, RepositoryError>) -> Result<Option<T>, R
 
 fn generic(source: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> object_store::Error {
     object_store::Error::Generic { store: "directory", source: source.into() }
-}
-
-fn s3(
-    bucket: &str,
-    environment: impl Iterator<Item = (String, String)>,
-) -> object_store::Result<object_store::aws::AmazonS3> {
-    // `Store::run` limits the time of a request, because it knows how much data is sent.
-    let mut client = ClientOptions::new().with_timeout_disabled().with_connect_timeout(CONNECT_TIMEOUT);
-    let mut builder = AmazonS3Builder::new().with_bucket_name(bucket).with_retry(RetryConfig {
-        backoff: BackoffConfig { max_backoff: Duration::from_secs(2), ..BackoffConfig::default() },
-        max_retries: 4,
-        retry_timeout: REQUEST_TIMEOUT,
-    });
-    for (name, value) in environment.filter(|(name, _)| name.starts_with("AWS_")) {
-        // The AWS tools accept such an endpoint without another variable.
-        if name.starts_with("AWS_ENDPOINT") && value.starts_with("http://") {
-            client = client.with_allow_http(true);
-        }
-        match name.to_ascii_lowercase().parse() {
-            Ok(AmazonS3ConfigKey::Client(key)) => client = client.with_config(key, value),
-            Ok(key) => builder = builder.with_config(key, value),
-            Err(_) => tracing::debug!(name, "this variable does not concern the object store"),
-        }
-    }
-    builder.with_client_options(client).build()
 }

@@ -9,6 +9,8 @@ use crate::seed::digest::{Algorithm, hash_file};
 use crate::seed::manifest::{Digest, FileEntry};
 
 mod s3;
+mod s3_faults;
+mod s3_variables;
 
 const SYSTEM: SystemId = SystemId::new(0xabc);
 const T1: TimelineId = TimelineId::FIRST;

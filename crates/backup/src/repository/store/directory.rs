@@ -27,7 +27,7 @@ impl Store {
                 Err(RepositoryError::Store { action: "read", object, reason: error.to_string() })
             }
         };
-        Ok(self.run("list", dir, self.timeout, list).await?.into_iter().map(listed).collect())
+        Ok(self.run("list", dir, 0, list).await?.into_iter().map(listed).collect())
     }
 
     /// Removes temporary files below `dir` that were written before `time`.
@@ -38,7 +38,7 @@ impl Store {
                 let removed = tokio::task::spawn_blocking(move || remove_temporary_in(&path, time));
                 removed.await?.map_err(generic)
             };
-            dirs.extend(self.run("remove temporary files in", dir, self.timeout, remove).await?);
+            dirs.extend(self.run("remove temporary files in", dir, 0, remove).await?);
         }
         Ok(())
     }

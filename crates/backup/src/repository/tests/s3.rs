@@ -1,12 +1,13 @@
-//! The repository in a real S3 server: `s3s-fs`, which `cargo xtask test` installs.
+//! The repository in real S3 servers: `s3s-fs` and MinIO, which `cargo xtask test` installs.
 
+use std::io::Write;
 use std::net::TcpListener;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use super::*;
 
-const CREDENTIALS: [(&str, &str); 2] = [("AWS_ACCESS_KEY_ID", "understudy"), ("AWS_SECRET_ACCESS_KEY", "a-secret-key")];
+pub const CREDENTIALS: [(&str, &str); 2] = [("AWS_ACCESS_KEY_ID", "understudy"), ("AWS_SECRET_ACCESS_KEY", "a-secret-key")];
 
 struct Server {
     process: Child,
@@ -20,15 +21,49 @@ impl Drop for Server {
     }
 }
 
+fn free_port() -> u16 {
+    TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr()).expect("a port").port()
+}
+
+async fn wait_until(what: &str, condition: impl AsyncFn() -> bool) {
+    let waiting = async {
+        while !condition().await {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(60), waiting).await.expect(what);
+}
+
 impl Server {
+    /// Starts MinIO with one bucket, `backups`. `None` if it is not installed: the test is then skipped, except in CI.
+    fn start_minio() -> Option<Self> {
+        let Some(binary) = std::env::var_os("UNDERSTUDY_MINIO") else {
+            let needs = "this test needs MinIO, which cargo xtask test installs with micromamba";
+            assert!(!std::env::var("CI").is_ok_and(|set| set == "true"), "{needs}");
+            eprintln!("SKIPPED: {needs}");
+            if let Some(path) = std::env::var_os("UNDERSTUDY_SKIPPED") {
+                let list = std::fs::File::options().create(true).append(true).open(path);
+                list.and_then(|mut list| list.write_all(b"MinIO\n")).expect("recorded");
+            }
+            return None;
+        };
+        let (dir, port) = (tempfile::tempdir().expect("a directory"), free_port());
+        std::fs::create_dir_all(dir.path().join("data/backups")).expect("a bucket");
+        let mut command = Command::new(binary);
+        command.args(["server", "--address", &format!("127.0.0.1:{port}")]).arg(dir.path().join("data"));
+        command.env_clear().env("HOME", dir.path()).envs([("MINIO_UPDATE", "off"), ("MINIO_BROWSER", "off")]);
+        command.envs([("MINIO_ROOT_USER", CREDENTIALS[0].1), ("MINIO_ROOT_PASSWORD", CREDENTIALS[1].1)]);
+        let process = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("started");
+        Some(Self { process, port, dir })
+    }
+
     /// Starts a server with one bucket, `backups`.
     fn start() -> Self {
         let binary = std::env::var_os("UNDERSTUDY_S3_SERVER");
         let binary = binary.expect("UNDERSTUDY_S3_SERVER is the path of s3s-fs; cargo xtask test sets it");
         let dir = tempfile::tempdir().expect("a directory");
         std::fs::create_dir(dir.path().join("backups")).expect("a bucket");
-        // The port is free again when the listener is dropped at the end of this statement.
-        let port = TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr()).expect("a port").port();
+        let port = free_port();
         let mut command = Command::new(binary);
         command.args(["--host", "127.0.0.1", "--port", &port.to_string()]);
         command.args(["--access-key", CREDENTIALS[0].1, "--secret-key", CREDENTIALS[1].1]);
@@ -48,12 +83,7 @@ impl Server {
 async fn an_s3_bucket_is_a_repository() {
     let server = Server::start();
     let repository = server.repository("s3://backups/a/prefix/", CREDENTIALS);
-    let started = async {
-        while repository.segments(T1, None).await.is_err() {
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(30), started).await.expect("the server answers");
+    wait_until("the server answers", async || repository.segments(T1, None).await.is_ok()).await;
     let files = tempfile::tempdir().expect("a directory");
     behaves(&repository, files.path()).await;
     assert!(server.dir.path().join("backups/a/prefix").join(SYSTEM.to_string()).join("wal/00000002.history").is_file());
@@ -74,4 +104,28 @@ async fn an_s3_bucket_is_a_repository() {
     drop(server);
     let away = refused(repository).await;
     assert!(away.contains(": cannot reach http://127.0.0.1:") && away.contains("refused"), "{away}");
+}
+
+#[tokio::test]
+async fn minio_is_a_repository_and_keeps_no_parts_of_unfinished_uploads() {
+    let Some(server) = Server::start_minio() else { return };
+    let repository = server.repository("s3://backups/prefix", CREDENTIALS);
+    wait_until("the server answers", async || repository.segments(T1, None).await.is_ok()).await;
+    let files = tempfile::tempdir().expect("a directory");
+    // One of its uploads fails, because the file has changed.
+    behaves(&repository, files.path()).await;
+    // MinIO has a directory for each object with uploads, and one in it for each upload.
+    let uploads = || {
+        let objects = std::fs::read_dir(server.dir.path().join("data/.minio.sys/multipart")).expect("a directory");
+        objects.flatten().filter_map(|object| std::fs::read_dir(object.path()).ok()).flatten().count()
+    };
+    wait_until("the failed upload is aborted", async || uploads() == 0).await;
+    let mut upload = repository.store.upload("cancelled").await.expect("begun");
+    upload.put(vec![1; 5 << 20].into()).await.expect("sent");
+    assert_eq!(uploads(), 1);
+    drop(upload);
+    wait_until("the cancelled upload is aborted", async || uploads() == 0).await;
+
+    let wrong_bucket = server.repository("s3://no-such-bucket", CREDENTIALS).put_history(&[promotion(1)]).await;
+    assert!(wrong_bucket.expect_err("refused").to_string().contains("create the bucket"));
 }

@@ -1,0 +1,120 @@
+//! Uploads a large object in parts. A bucket keeps the parts of an unfinished upload and charges for them, so an upload
+//! that fails or is dropped is aborted in the background.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use object_store::{MultipartUpload, ObjectStoreExt};
+use tokio::runtime::Handle;
+use tokio::sync::{RwLock, RwLockReadGuard};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::{Store, Target};
+use crate::repository::RepositoryError;
+
+/// The pause between attempts to abort doubles from the one to the other: the outage that failed the upload may last.
+const ABORT_PAUSES: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(2_048)];
+/// How long a process that ends waits for aborts.
+const STOP_MAX: Duration = Duration::from_secs(5);
+
+/// Each upload holds this lock for reading until it is complete or aborted.
+static UNFINISHED: RwLock<()> = RwLock::const_new(());
+
+/// Gives dropped uploads a moment to remove their parts. Call it before the process ends.
+pub async fn wait_for_uploads() {
+    if timeout(STOP_MAX, UNFINISHED.write()).await.is_err() {
+        tracing::warn!("the parts of an incomplete upload remain in the repository");
+    }
+}
+
+pub(in crate::repository) struct Upload {
+    store: Store,
+    path: String,
+    /// `None` once the upload is complete.
+    open: Option<Open>,
+}
+
+struct Open {
+    upload: Box<dyn MultipartUpload>,
+    sending: JoinSet<Result<(), RepositoryError>>,
+    /// Its directory must stay open until the upload has ended.
+    _target: Target,
+    _unfinished: RwLockReadGuard<'static, ()>,
+}
+
+impl Store {
+    /// Starts to write a large object, which gets its name when the upload is finished. It then replaces an object of
+    /// the same name.
+    pub async fn upload(&self, path: &str) -> Result<Upload, RepositoryError> {
+        let (store, path) = (self.clone(), path.to_owned());
+        // A task of its own receives the id of the upload even if the caller is dropped, and can then abort it.
+        let begin = tokio::spawn(async move {
+            let unfinished = UNFINISHED.read().await;
+            let (inner, location, directory) = (store.inner.clone(), store.path(&path), store.directory.clone());
+            let request = async move {
+                let target = Target::open(directory, location).await?;
+                Ok((inner.put_multipart(&target.location).await?, target))
+            };
+            let (upload, target) = store.run("write", &path, 0, request).await?;
+            let open = Open { upload, sending: JoinSet::new(), _target: target, _unfinished: unfinished };
+            Ok(Upload { store, path, open: Some(open) })
+        });
+        begin.await.expect("beginning an upload does not panic")
+    }
+}
+
+impl Upload {
+    /// Waits until the link has room, and starts to send the next part. Returns the error of an earlier part.
+    pub async fn put(&mut self, part: Bytes) -> Result<(), RepositoryError> {
+        let (store, path, bytes) = (self.store.clone(), self.path.clone(), part.len() as u64);
+        let open = self.open.as_mut().expect("the upload is not finished");
+        let permit = store.window.enter().await;
+        while let Some(sent) = open.sending.try_join_next() {
+            sent.expect("sending a part does not panic")?;
+        }
+        let request = open.upload.put_part(part.into());
+        open.sending.spawn(async move {
+            let (_permit, began) = (permit, Instant::now());
+            store.limited("write", &path, bytes, request).await?;
+            store.window.note_sent(began.elapsed());
+            Ok(())
+        });
+        Ok(())
+    }
+
+    /// `bytes` is the size of the object: a directory syncs all of it now.
+    pub async fn finish(mut self, bytes: u64) -> Result<(), RepositoryError> {
+        let open = self.open.as_mut().expect("the upload is not finished");
+        while let Some(sent) = open.sending.join_next().await {
+            sent.expect("sending a part does not panic")?;
+        }
+        self.store.limited("write", &self.path, bytes, open.upload.complete()).await?;
+        self.open = None;
+        Ok(())
+    }
+}
+
+impl Drop for Upload {
+    fn drop(&mut self) {
+        if let (Some(open), Ok(runtime)) = (self.open.take(), Handle::try_current()) {
+            runtime.spawn(abort(self.store.clone(), std::mem::take(&mut self.path), open));
+        }
+    }
+}
+
+async fn abort(store: Store, path: String, mut open: Open) {
+    open.sending.shutdown().await;
+    let mut pause = ABORT_PAUSES[0];
+    loop {
+        match store.limited("abort the upload of", &path, 0, open.upload.abort()).await {
+            Ok(()) | Err(RepositoryError::Missing { .. }) => return,
+            // A directory allows only one attempt. The next expiry removes what is left there.
+            Err(error) if store.directory.is_some() || pause > ABORT_PAUSES[1] => {
+                return tracing::warn!(%error, "the parts of an incomplete upload remain in the repository");
+            }
+            Err(_) => sleep(pause).await,
+        }
+        pause *= 2;
+    }
+}

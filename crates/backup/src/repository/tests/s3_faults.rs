@@ -1,0 +1,98 @@
+//! Buckets that are slow, fail, or bend the protocol.
+
+use std::sync::Mutex;
+use std::sync::atomic::Ordering;
+
+use futures::future::try_join_all;
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::TcpListener;
+
+use super::s3::CREDENTIALS;
+use super::*;
+
+/// Serves HTTP on loopback, and returns the URL. `status` gets the first line of each request.
+pub async fn serve(status: impl Fn(&str) -> u16 + Send + 'static) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let url = format!("http://{}", listener.local_addr().expect("an address"));
+    tokio::spawn(async move {
+        while let Ok((connection, _)) = listener.accept().await {
+            let (mut connection, mut head) = (BufReader::new(connection), String::new());
+            while connection.read_line(&mut head).await.is_ok_and(|count| count > 2) {}
+            let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
+            drop(connection.read_exact(&mut vec![0; length.unwrap_or(0)]).await);
+            let status = status(head.lines().next().unwrap_or_default());
+            let headers = "etag: \"1\"\r\nlast-modified: Thu, 17 Dec 2026 07:15:00 GMT\r\ncontent-length: 0";
+            let answer = format!("HTTP/1.1 {status} Status\r\n{headers}\r\nconnection: close\r\n\r\n");
+            drop(connection.write_all(answer.as_bytes()).await);
+        }
+    });
+    url
+}
+
+/// The bucket `backups` at `endpoint`, with static keys. `more` comes last, so it replaces other variables.
+pub fn bucket(endpoint: &str, more: &[(&str, &str)]) -> Result<Store, RepositoryError> {
+    let variables = CREDENTIALS.into_iter().chain([("AWS_ENDPOINT_URL", endpoint)]).chain(more.iter().copied());
+    Store::open("s3://backups", variables.map(|(name, value)| (name.to_owned(), value.to_owned())))
+}
+
+#[tokio::test]
+async fn nothing_is_stored_in_a_bucket_that_ignores_conditional_writes() {
+    let requests = Arc::new(Mutex::new(Vec::new()));
+    let seen = Arc::clone(&requests);
+    let endpoint = serve(move |request| {
+        seen.lock().expect("a lock").push(request.to_owned());
+        200
+    });
+    let store = bucket(&endpoint.await, &[("AWS_BUCKET", "other"), ("AWS_BUCKET_NAME", "other")]).expect("valid");
+    let refused = store.create("segment", Bytes::new()).await.expect_err("refused").to_string();
+    assert!(refused.contains("ignores If-None-Match"), "{refused}");
+    assert_eq!(*requests.lock().expect("a lock"), ["PUT /backups/conditional-write-test HTTP/1.1"; 2]);
+}
+
+#[tokio::test]
+async fn a_conflict_does_not_mean_that_the_object_exists() {
+    let conflicts = Mutex::new(0..2);
+    let endpoint = serve(move |request| match request.split(' ').collect::<Vec<_>>()[..2] {
+        ["PUT", "/backups/conditional-write-test"] => 412,
+        ["HEAD", "/backups/conditional-write-test"] => 200,
+        ["PUT", "/backups/later"] if conflicts.lock().expect("a lock").next().is_none() => 200,
+        ["PUT", _] => 409,
+        _ => 404,
+    });
+    let store = bucket(&endpoint.await, &[]).expect("valid");
+    assert!(store.create("later", Bytes::new()).await.expect("created"));
+    let refused = store.create("never", Bytes::new()).await.expect_err("not stored").to_string();
+    assert!(refused.contains("keeps reporting a conflict"), "{refused}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn concurrent_uploads_share_a_slow_link_without_timing_out() {
+    let (inner, repository) = in_memory();
+    inner.set(Fault::Slow);
+    let (store, part) = (&repository.store, Bytes::from(vec![0; 8 << 20]));
+    let large = async |name: u32| {
+        let mut upload = store.upload(&format!("large/{name}")).await?;
+        for _ in 0..4 {
+            upload.put(part.clone()).await?;
+        }
+        upload.finish(32 << 20).await
+    };
+    let small = async |name: u32| store.create(&format!("small/{name}"), part.clone()).await;
+    tokio::try_join!(try_join_all((0..4).map(large)), try_join_all((0..4).map(small))).expect("stored");
+    inner.set(Fault::Hangs);
+    assert!(small(9).await.expect_err("late").to_string().contains("no answer within 62s"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_upload_that_failed_in_an_outage_is_aborted_after_it() {
+    let (inner, repository) = in_memory();
+    let mut upload = repository.store.upload("large").await.expect("begun");
+    inner.set(Fault::Refused);
+    upload.put(Bytes::from_static(b"part")).await.expect("on its way");
+    upload.finish(4).await.expect_err("away");
+    tokio::time::sleep(Duration::from_secs(600)).await;
+    assert_eq!(inner.uploads.load(Ordering::Relaxed), 1);
+    inner.set(Fault::None);
+    tokio::time::sleep(Duration::from_secs(600)).await;
+    assert_eq!(inner.uploads.load(Ordering::Relaxed), 0);
+}
