@@ -31,6 +31,7 @@ mod recovery;
 mod released;
 mod restart;
 mod restore;
+mod reverted;
 mod seeding;
 mod servers;
 mod settings;

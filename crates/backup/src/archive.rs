@@ -9,17 +9,21 @@
 //! safe LSN and is flushed here, so that no failover changes it (INV-BYTES). It is decoded first: a damaged file does not
 //! get into the archive.
 //!
+//! Nothing is stored in a repository that holds another history of the cluster ([`crate::own_history`]).
+//!
 //! A failure is repeated until it succeeds, with a growing pause. Until then the WAL is kept (INV-RETAIN). How far the
 //! archive reaches is on disk before the node removes WAL, so that it is known after a restart.
 
 mod place;
 mod segment;
 
+use std::convert::Infallible;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use tokio::sync::watch;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use understudy_engine::Engine;
 use understudy_rules::archive::{ArchiveDuty, ArchiveProgress, WalRange};
@@ -31,18 +35,21 @@ use understudy_wal::{RealFiles, read_file, replace_file};
 
 use self::place::Archive;
 pub use self::place::ArchivePlace;
-use self::segment::Segment;
+pub(crate) use self::segment::Segment;
+use crate::own_history::{Checked, OwnHistory};
 
 const RETRY_MIN: Duration = Duration::from_millis(250);
 const RETRY_MAX: Duration = Duration::from_secs(15);
 /// How long a command may take to end when the node stops.
 const STOP_MAX: Duration = Duration::from_secs(10);
+/// A command counts as hanging after this time, plus a second for each MiB of a segment.
+const COMMAND_PATIENCE: Duration = Duration::from_secs(30);
+/// How often the repository is checked while there is nothing to archive.
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// How often to look for a complete segment.
 const IDLE_INTERVAL: Duration = Duration::from_millis(100);
 /// The file in the data directory that says how far the archive reaches.
 const PROGRESS_FILE: &str = "archived";
-/// The file in the data directory from which `archive_command` copies the timeline history.
-const HISTORY_FILE: &str = "archived.history";
 
 /// The WAL of this node, as long as its data is open.
 #[derive(Debug, Clone)]
@@ -63,8 +70,17 @@ impl WalSource {
     }
 
     /// No failover changes the WAL below this position, and it is in the files.
-    fn complete(&self) -> Lsn {
-        self.safe.get().min(self.flushed.get())
+    pub(crate) fn complete(&self) -> Lsn {
+        self.safe.get().min(self.flushed())
+    }
+
+    pub(crate) fn flushed(&self) -> Lsn {
+        self.flushed.get()
+    }
+
+    /// `history` is that of the cluster state, and `is_primary` whether this process has opened its latest timeline.
+    pub fn own_history<'a>(&'a self, history: &'a [HistoryEntry], is_primary: bool) -> OwnHistory<'a> {
+        OwnHistory { history, wal: Some(self), segment_size: self.segment_size, is_primary }
     }
 }
 
@@ -80,6 +96,8 @@ pub struct ArchivePlan {
     pub oldest: Lsn,
     /// Of the cluster state.
     pub history: Arc<Vec<HistoryEntry>>,
+    /// This process has opened the latest timeline.
+    pub is_primary: bool,
 }
 
 impl ArchivePlan {
@@ -108,7 +126,7 @@ pub struct ArchiveStatus {
     /// Unix time in milliseconds; 0 if nothing was archived.
     pub last_archived_ms: i64,
     pub failed: u64,
-    /// Why the last attempt failed; `None` if it succeeded.
+    /// Why the last attempt failed, or that the current one hangs; `None` if it succeeded.
     pub error: Option<String>,
     /// Unix time in milliseconds; 0 if nothing failed.
     pub last_failed_ms: i64,
@@ -119,6 +137,23 @@ fn unix_ms() -> i64 {
     i64::try_from(since.as_millis()).unwrap_or(i64::MAX)
 }
 
+fn clear_error(status: &mut ArchiveStatus) -> bool {
+    status.error.take().inspect(|_| tracing::info!("archiving works again")).is_some()
+}
+
+/// Shows from `patience` on how long the command has run. It is not ended, because it might leave a part of the file.
+async fn report_hang(status: watch::Sender<ArchiveStatus>, patience: Duration) -> Infallible {
+    let began = Instant::now();
+    tokio::time::sleep(patience).await;
+    tracing::warn!(running_s = patience.as_secs(), "archive_command hangs: the wal is kept until it ends");
+    loop {
+        let seconds = began.elapsed().as_secs();
+        let error = format!("archive_command hangs: it has run for {seconds} s; if you end it, it is run again");
+        status.send_modify(|status| status.error = Some(error));
+        tokio::time::sleep(RETRY_MAX).await;
+    }
+}
+
 /// The task that archives the WAL of this node.
 pub struct Archiver {
     data_dir: PathBuf,
@@ -126,6 +161,9 @@ pub struct Archiver {
     status: watch::Sender<ArchiveStatus>,
     /// The last timeline whose history is in the archive.
     history_of: TimelineId,
+    checked: Checked,
+    checked_at: Instant,
+    command_patience: Duration,
     stop: CancellationToken,
 }
 
@@ -137,7 +175,8 @@ impl Archiver {
         status: watch::Sender<ArchiveStatus>,
         stop: CancellationToken,
     ) -> Self {
-        Self { data_dir, orders, status, history_of: TimelineId::NONE, stop }
+        let (history_of, checked, checked_at) = (TimelineId::NONE, Checked::default(), Instant::now());
+        Self { data_dir, orders, status, history_of, checked, checked_at, command_patience: COMMAND_PATIENCE, stop }
     }
 
     /// Runs until `stop`. Then a command that archives a file has [`STOP_MAX`] to end, because otherwise it may leave a part of
@@ -176,7 +215,7 @@ impl Archiver {
     /// Returns after `stop`, or if there is nobody left who gives orders.
     async fn archive_to(&mut self, place: &ArchivePlace, open: impl Fn() -> Result<Archive, String>) {
         let progress = self.load_progress().await.filter(|progress| progress.archive == place.id());
-        self.history_of = TimelineId::NONE;
+        (self.history_of, self.checked) = (TimelineId::NONE, Checked::default());
         self.status.send_modify(|status| (status.progress, status.error) = (progress, None));
         tracing::info!(%place, reached = progress.map(|progress| progress.reached.to_string()), "archiving wal");
         let mut archive = open();
@@ -184,7 +223,17 @@ impl Archiver {
         while !self.stop.is_cancelled() {
             let order = self.orders.get_and_update();
             let step = match &archive {
-                Ok(archive) => self.step(place.id(), archive, &order).await,
+                Ok(archive) => {
+                    let segment_mib = order.source.as_ref().map_or(0, |source| source.segment_size.get() >> 20);
+                    let hang =
+                        report_hang(self.status.clone(), self.command_patience + Duration::from_secs(segment_mib));
+                    tokio::select! {
+                        biased;
+                        step = self.step(place.id(), archive, &order) => step,
+                        // The requests to a repository have time limits.
+                        never = hang, if place.is_command() => match never {},
+                    }
+                }
                 Err(reason) => Err(reason.clone()),
             };
             match step {
@@ -217,8 +266,10 @@ impl Archiver {
             self.set_progress(furthest).await;
         }
         let progress = self.status.with(|status| status.progress);
+        let own_history = source.own_history(&plan.history, plan.is_primary);
         match (plan.duty, progress.map(|progress| (progress, progress.next(&history, size)))) {
             (ArchiveDuty::Begin, None) => {
+                archive.check_history(own_history, &mut self.checked).await?;
                 let reached = archive.find_end(&history, size).await?;
                 if let Archive::Repository(repository) = archive {
                     // From now on, [`Archive::check`] recognizes it.
@@ -230,24 +281,34 @@ impl Archiver {
             }
             (ArchiveDuty::Until(until), Some((progress, next))) => {
                 let end = next.advance(size.get());
-                if self.history_of < history.latest() && until == Lsn::MAX {
-                    archive.check().await?;
-                    archive.put_history(&plan.history, &self.data_dir.join(HISTORY_FILE)).await?;
-                    self.history_of = history.latest();
-                }
-                if end > until.min(source.complete()) {
+                let is_complete = end <= until.min(source.complete());
+                let lacks_history = self.history_of < history.latest() && until == Lsn::MAX;
+                let has_failed = self.status.with(|status| status.error.is_some());
+                if !is_complete && !lacks_history && !has_failed && self.checked_at.elapsed() < CHECK_INTERVAL {
                     return Ok(false);
                 }
                 archive.check().await?;
+                archive.check_history(own_history, &mut self.checked).await?;
+                self.checked_at = Instant::now();
+                if lacks_history {
+                    archive.put_history(&plan.history, &self.data_dir).await?;
+                    self.history_of = history.latest();
+                }
+                if !is_complete {
+                    self.status.send_if_modified(clear_error);
+                    return Ok(false);
+                }
                 let segment = Segment::at(next, &history, source);
                 archive.put_segment(&segment, source, &history).await?;
                 self.record_success(&segment.name);
+                self.checked.segment = Some(segment.name);
                 let reached = Position::new(segment.timeline, end);
                 self.set_progress(ArchiveProgress { reached, ..progress }).await;
                 Ok(true)
             }
             (ArchiveDuty::Skip(missing), Some((progress, next))) if missing.from == next => {
                 archive.check().await?;
+                archive.check_history(own_history, &mut self.checked).await?;
                 let segment = Segment::at(next, &history, source);
                 if archive.has_segment(&segment).await? {
                     let reached = Position::new(segment.timeline, next.advance(size.get()));
@@ -276,9 +337,7 @@ impl Archiver {
             status.archived += 1;
             status.last_archived = name.to_owned();
             status.last_archived_ms = unix_ms();
-            if status.error.take().is_some() {
-                tracing::info!(segment = name, "archiving works again");
-            }
+            clear_error(status);
         });
     }
 

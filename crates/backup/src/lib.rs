@@ -5,6 +5,7 @@
 //! | [`archive`] | archives WAL, by itself or with a command |
 //! | [`base_backup`] | complete copies of the data, from which a cluster can be restored |
 //! | [`checkpoint`] | copies of this node's store that others can read while it changes |
+//! | [`own_history`] | keeps two histories of a cluster out of one repository |
 //! | [`new_cluster`] | turns restored data into that of a new cluster |
 //! | [`repository`] | stores archived WAL and base backups in a directory or an S3 bucket |
 //! | [`restore`] | restores a backup and the archived WAL after it, up to any moment |
@@ -16,6 +17,7 @@ pub mod archive;
 pub mod base_backup;
 pub mod checkpoint;
 pub mod new_cluster;
+pub mod own_history;
 pub mod repository;
 pub mod restore;
 pub mod seed;

@@ -7,6 +7,7 @@
 //!   objects/ab/ab12...zst                       files of base backups, named by the SHA-256 of their content
 //!   backups/20261217T071500Z.json               the manifest of a base backup
 //!   received/                                   the newest part of a copy of the WAL, see [`crate::wal_copy`]
+//!   conflict.json                               a server with another history was here, see [`crate::own_history`]
 //!   holds/, expiring/                           coordinate backups and expiries, see [`holds`]
 //! ```
 //!
@@ -20,6 +21,7 @@ mod compression;
 mod error;
 #[cfg(test)]
 pub(crate) mod fakes;
+mod history;
 pub mod holds;
 pub mod lineage;
 mod manifest;
@@ -31,10 +33,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use understudy_rules::state::HistoryEntry;
 use understudy_types::{SegmentSize, SystemId, TimelineId, run_blocking};
 
 pub use self::error::RepositoryError;
+pub use self::history::{Conflict, history_text};
+pub(crate) use self::history::{history_file_name, latest_of};
 pub use self::manifest::{BackupManifest, Listing};
 pub use self::objects::StoredObject;
 use self::store::Store;
@@ -118,10 +121,6 @@ impl Repository {
         self.path(&format!("wal/{:08X}/{name}.zst", timeline.get()))
     }
 
-    fn history_path(&self, timeline: TimelineId) -> String {
-        self.path(&format!("wal/{}", history_file_name(timeline)))
-    }
-
     /// Creates an object. `content` decodes a stored object; the result must be equal to `expected`.
     async fn put<T: PartialEq + Send + 'static>(
         &self,
@@ -180,68 +179,11 @@ impl Repository {
         self.store.remove(&self.segment_path(timeline, name)).await
     }
 
-    /// Stores the history up to and including its last timeline. There must be one.
-    pub async fn put_history(&self, history: &[HistoryEntry]) -> Result<Put, RepositoryError> {
-        let timeline = history.last().expect("a history has a timeline").switch.timeline;
-        let decode = |stored: &[u8]| serde_json::from_slice(stored).map_err(|error| error.to_string());
-        self.put(&self.history_path(timeline), history_text(history).into(), history.to_vec(), decode).await
-    }
-
-    /// Stores the history of the last timeline, and those of earlier ones that are missing.
-    pub async fn put_histories(&self, history: &[HistoryEntry]) -> Result<(), RepositoryError> {
-        for length in (1..=history.len()).rev() {
-            if self.put_history(&history[..length]).await? == Put::Identical {
-                break;
-            }
-        }
-        Ok(())
-    }
-
-    /// Returns the history of a timeline, or of the latest one.
-    pub async fn history(&self, timeline: Option<TimelineId>) -> Result<Vec<HistoryEntry>, RepositoryError> {
-        let timeline = match timeline {
-            Some(timeline) => timeline,
-            None => self.latest_timeline().await?,
-        };
-        let path = self.history_path(timeline);
-        let object = self.store.url_of(&path);
-        let Some(stored) = self.store.read(&path).await? else { return Err(RepositoryError::Missing { object }) };
-        let damaged = |error: serde_json::Error| RepositoryError::Damaged { object, reason: error.to_string() };
-        serde_json::from_slice(&stored).map_err(damaged)
-    }
-
-    /// Returns an error if there is no timeline history of the cluster. Every archive begins with one, so without it this is
-    /// not the place where the archive began, but for example the empty directory below a missing mount.
-    pub async fn check_archive(&self) -> Result<(), RepositoryError> {
-        match self.latest_timeline().await {
-            Ok(_) => Ok(()),
-            Err(RepositoryError::Missing { .. }) => Err(RepositoryError::NoArchive { url: self.url().to_owned() }),
-            Err(error) => Err(error),
-        }
-    }
-
     /// The timelines that have a directory for segments, in ascending order. Needs no timeline history.
     pub async fn timelines(&self) -> Result<Vec<TimelineId>, RepositoryError> {
         let (dirs, _) = self.store.names_in(&self.path("wal")).await?;
         Ok(dirs.iter().filter_map(|name| u32::from_str_radix(name, 16).ok()).map(TimelineId::new).collect())
     }
-
-    async fn latest_timeline(&self) -> Result<TimelineId, RepositoryError> {
-        let dir = self.path("wal");
-        let (_, objects) = self.store.names_in(&dir).await?;
-        let number = |name: &String| u32::from_str_radix(name.strip_suffix(".history")?, 16).ok();
-        let latest = objects.iter().filter_map(number).max().map(TimelineId::new);
-        latest.ok_or_else(|| RepositoryError::Missing { object: format!("{}/*.history", self.store.url_of(&dir)) })
-    }
-}
-
-pub(crate) fn history_file_name(timeline: TimelineId) -> String {
-    format!("{:08X}.history", timeline.get())
-}
-
-/// The content of the file.
-pub fn history_text(history: &[HistoryEntry]) -> Vec<u8> {
-    serde_json::to_vec_pretty(history).expect("a history can be written as JSON")
 }
 
 fn open_store(url: &str) -> Result<Store, RepositoryError> {

@@ -1,6 +1,8 @@
 //! `understudy doctor`: finds what is failing or could be safer, and says what to do about it. Only failures count for the
 //! exit code, so that a script can tell them from advice about how the cluster is set up.
 
+mod tasks;
+
 use std::collections::BTreeSet;
 
 use serde::Serialize;
@@ -56,7 +58,9 @@ pub async fn run(client: &Client, output: Output) -> anyhow::Result<Exit> {
     findings.extend(of_settings(status));
     findings.extend(answers.iter().filter_map(|node| of_disk(node.answer.as_ref().ok()?)));
     findings.extend(of_clocks(&answers, now_ms));
-    if status.archive.is_some() {
+    findings
+        .extend(answers.iter().filter_map(|node| node.answer.as_ref().ok()).flat_map(|node| tasks::of(node, status)));
+    if status.archive.as_ref().is_some_and(tasks::has_backups) {
         let backups = client.list_backups().await.map_err(|error| error.to_string());
         findings.extend(of_backups(backups.as_ref().map(|list| list.backups.as_slice()), now_ms));
         let unreadable = backups.into_iter().flat_map(|list| list.unreadable);

@@ -51,7 +51,10 @@ fn main() -> ExitCode {
         eprintln!("error: {}", error_text(&error));
         Exit::of(&error)
     });
-    if !is_server {
+    if is_server {
+        // A system call on a repository in a dead network share never returns.
+        runtime.shutdown_timeout(std::time::Duration::from_secs(10));
+    } else {
         // Does not wait for blocking tasks: resolving the name of a stopped node may take the operating system 10 s.
         runtime.shutdown_background();
     }

@@ -267,6 +267,9 @@ fn header(status: &v1::StatusResponse) -> String {
         lines.push(("", status.sync_problem.clone()));
     }
     lines.extend(status.archive.as_ref().map(|archive| ("archive", archive_line(archive, !status.primary.is_empty()))));
+    // The archive line may already show the problem of the repository.
+    let is_new = |task: &&v1::TaskProblem| status.archive.as_ref().is_none_or(|archive| archive.error != task.problem);
+    lines.extend(status.task_problems.iter().filter(is_new).map(|task| ("failing", task.problem.clone())));
     if let Some(raft) = &status.raft {
         let leader = if raft.leader.is_empty() { "no leader".to_owned() } else { format!("leader {}", raft.leader) };
         lines.push(("raft", format!("{leader}, term {}, applied index {}", raft.term, raft.last_applied_index)));

@@ -48,5 +48,6 @@ pub mod survivor;
 pub mod switchover;
 pub mod sync_list;
 pub mod tags;
+pub mod tasks;
 pub mod upstream;
 pub mod view;

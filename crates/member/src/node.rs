@@ -253,6 +253,7 @@ impl Node {
             switching_over: Mutex::new(()),
             failure: watch::Sender::new(None),
             archiver: Ending::with(&stop),
+            problems: Default::default(),
             stop,
             stop_serving,
         });

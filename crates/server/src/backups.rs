@@ -8,23 +8,26 @@ use std::time::Duration;
 
 use chrono::{DateTime, Utc};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use understudy_api::convert::timestamp_from_micros;
 use understudy_api::v1;
 use understudy_api::v1::backup_client::BackupClient;
-use understudy_backup::archive::ArchivePlace;
-use understudy_backup::base_backup::expire::{ExpiryRule, expire};
+use understudy_backup::archive::{ArchivePlace, WalSource};
+use understudy_backup::base_backup::expire::{ExpiryRule, expire_along};
 use understudy_backup::base_backup::schedule::Schedule;
+use understudy_backup::own_history::Checked;
 use understudy_backup::repository::{Repository, RepositoryError};
+use understudy_backup::seed::SeedHooks;
 use understudy_member::confirmer::Confirmer;
 use understudy_member::node::NodeHandles;
+use understudy_member::tasks::{Task, TaskProblems};
+use understudy_member::upstream::Upstream;
 use understudy_member::view::NodeView;
 use understudy_net::dial::describe;
 use understudy_net::{Dialer, Tuning};
 use understudy_rules::settings::Settings;
-use understudy_rules::state::Member;
-use understudy_types::WatchExt;
+use understudy_types::{TimelineId, WatchExt};
 
 use crate::grpc::{archives, member_statuses};
 
@@ -32,6 +35,8 @@ use crate::grpc::{archives, member_statuses};
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// The pause doubles with every failure, from the one to the other.
 const RETRY_PAUSES: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(3_600)];
+/// The node that makes a backup reports twice a second.
+const SILENCE_MAX: Duration = Duration::from_secs(60);
 const LABEL: &str = "scheduled";
 
 /// What the primary knows about the backups, for metrics. All fields are empty on other nodes.
@@ -49,6 +54,9 @@ pub async fn run(node: Arc<NodeHandles>, state: watch::Sender<BackupState>, stop
         views: node.view.subscribe(),
         confirmer: node.confirmer.clone(),
         dialer: node.machine.dialer.clone(),
+        upstream: Arc::clone(&node.upstream),
+        problems: node.problems.clone(),
+        checked_on: None,
         state,
         next_at: Instant::now(),
         pause: RETRY_PAUSES[0],
@@ -63,6 +71,10 @@ struct Scheduler {
     views: watch::Receiver<Arc<NodeView>>,
     confirmer: Confirmer,
     dialer: Dialer,
+    upstream: Arc<Upstream>,
+    problems: TaskProblems,
+    /// The timeline on which the repository was compared with the history. From then on, the archiver does that.
+    checked_on: Option<TimelineId>,
     state: watch::Sender<BackupState>,
     /// No backup starts earlier, because the last one failed.
     next_at: Instant,
@@ -78,25 +90,28 @@ impl Scheduler {
                 |view: &Arc<NodeView>| view.primary_of.is_some() && !view.cluster.settings.archive_url.is_empty();
             if !views.with(is_primary) {
                 self.state.send_replace(BackupState::default());
+                self.problems.clear(Task::Repository);
             }
             let Ok(view) = views.wait_for(is_primary).await.map(|view| Arc::clone(&view)) else { return };
             if let Err(why) = self.check(&view).await {
-                tracing::warn!(why, retry_in_s = self.pause.as_secs(), "a scheduled backup or its expiry failed");
+                self.problems.set(Task::Repository, why);
                 self.state.send_modify(|state| state.failures += 1);
                 self.next_at = Instant::now() + self.pause;
                 self.pause = (self.pause * 2).min(RETRY_PAUSES[1]);
             }
+            // The archiver may find another history first, and only this task leaves the note.
+            let was_failing = is_failing(&view);
             settings.clone_from(&view.cluster.settings);
             let now = Instant::now();
             let next_check = now + CHECK_INTERVAL;
             let wakes_at = if self.next_at > now { self.next_at.min(next_check) } else { next_check };
             tokio::select! {
                 () = sleep_until(wakes_at) => {}
-                changed = views.wait_for(|view| view.cluster.settings != settings || view.primary_of.is_none()) => {
+                changed = views.wait_for(|view| view.cluster.settings != settings || view.primary_of.is_none() || is_failing(view) != was_failing) => {
                     if changed.is_err() {
                         return;
                     }
-                    (self.next_at, self.pause) = (Instant::now(), RETRY_PAUSES[0]);
+                    (self.next_at, self.pause, self.checked_on) = (Instant::now(), RETRY_PAUSES[0], None);
                 }
             }
         }
@@ -113,31 +128,65 @@ impl Scheduler {
     async fn check(&mut self, view: &NodeView) -> Result<(), String> {
         let settings = &view.cluster.settings;
         let repository = Repository::open(&settings.archive_url, view.cluster.system_id).map_err(text)?;
-        check_archive(view).await.map_err(text)?;
+        self.check_repository(view, &repository).await.map_err(text)?;
         let newest = repository.newest_backup(Utc::now()).await.map_err(text)?;
         self.state.send_modify(|state| state.newest = newest);
         if Instant::now() < self.next_at {
             return Ok(());
         }
+        self.back_up_if_needed(view, &repository, newest).await?;
+        (self.next_at, self.pause) = (Instant::now(), RETRY_PAUSES[0]);
+        match repository.check_undisputed().await {
+            Ok(()) => self.problems.clear(Task::Repository),
+            Err(error) => self.problems.set(Task::Repository, text(error)),
+        }
+        Ok(())
+    }
+
+    /// Leaves a note in a repository that holds another history.
+    async fn check_repository(&self, view: &NodeView, repository: &Repository) -> Result<(), RepositoryError> {
+        if self.checked_on == view.primary_of && !is_failing(view) {
+            return check_archive(view).await;
+        }
+        let checked = check_repository(view, &self.upstream, repository).await;
+        // A primary that was replaced finds a later timeline, too, but no majority confirms it.
+        if let Err(RepositoryError::OtherHistory { conflict, .. }) = &checked
+            && self.view_of_primary().await.is_some_and(|now| now.primary_of == view.primary_of)
+            && let Some(me) = view.cluster.members.get(&view.me)
+        {
+            repository.note_conflict(&me.name, conflict).await?;
+        }
+        checked
+    }
+
+    async fn back_up_if_needed(
+        &mut self,
+        view: &NodeView,
+        repository: &Repository,
+        newest: Option<DateTime<Utc>>,
+    ) -> Result<(), String> {
+        let settings = &view.cluster.settings;
         let schedule: Option<Schedule> = settings.backup_schedule.parse().ok();
         let is_due = schedule.is_some_and(|schedule| schedule.is_due(newest, Utc::now()));
         let gap = view.archive.as_ref().and_then(|(_, archive)| archive.progress?.gap);
-        if !is_due && gap.is_none() {
+        if !is_due && gap.is_none() && self.checked_on == view.primary_of {
             return Ok(());
         }
         // A damaged backup does not prevent a new one.
         let backups = repository.backups().await.map_err(text)?.readable;
         // What was written after a gap can only be restored from a backup that was made after it.
         let is_behind_gap = gap.is_some_and(|gap| backups.iter().all(|backup| backup.at.lsn < gap.until));
-        if !is_due && !is_behind_gap {
+        let is_cut_off = !backups.is_empty() && !backups.iter().any(|backup| backup.lies_on(&view.cluster.history));
+        if !is_due && !is_behind_gap && !is_cut_off {
+            self.checked_on = view.primary_of;
             return Ok(());
         }
         let Some(view) = self.view_of_primary().await else { return Ok(()) };
         let started = Utc::now();
-        self.create(&view, started, backups.last().map(|backup| backup.node.as_str())).await?;
-        (self.next_at, self.pause) = (Instant::now(), RETRY_PAUSES[0]);
+        let created = self.create(&view, started, backups.last().map(|backup| backup.node.as_str())).await;
+        created.map_err(|why| format!("the scheduled backup has failed: {why}"))?;
         self.state.send_replace(BackupState { newest: Some(started), failures: 0 });
-        self.remove_old().await
+        self.remove_old().await.map_err(|why| format!("old backups cannot be removed: {why}"))
     }
 
     /// Removes old backups, as the present settings say. Without a schedule, operators do that.
@@ -150,7 +199,9 @@ impl Scheduler {
         let repository = Repository::open(&settings.archive_url, view.cluster.system_id).map_err(text)?;
         let keep = usize::try_from(settings.backup_keep).ok().filter(|keep| *keep > 0);
         let expired =
-            expire(&repository, &archives(&view), ExpiryRule { keep, older_than: None }).await.map_err(text)?;
+            expire_along(&repository, &archives(&view), &view.cluster.history, ExpiryRule { keep, older_than: None })
+                .await
+                .map_err(text)?;
         tracing::info!(removed = ?expired.backups, bytes = expired.bytes, segments = expired.segments, "removed old backups");
         expired.unreadable.first().map_or(Ok(()), |why| Err(format!("no files and no WAL were removed, because {why}")))
     }
@@ -164,8 +215,10 @@ impl Scheduler {
         let start_time = Some(timestamp_from_micros(started.timestamp_micros()));
         let request = v1::CreateBackupRequest { label: LABEL.to_owned(), rate_limit: 0, start_time };
         let failed = |status: tonic::Status| format!("{}: {}", source.name, describe(&status));
-        let mut events = BackupClient::new(channel).create_backup(request).await.map_err(failed)?.into_inner();
-        while let Some(message) = events.message().await.map_err(failed)? {
+        let silent = |_| format!("{} has not answered for {} s", source.name, SILENCE_MAX.as_secs());
+        let begun = timeout(SILENCE_MAX, BackupClient::new(channel).create_backup(request)).await;
+        let mut events = begun.map_err(silent)?.map_err(failed)?.into_inner();
+        while let Some(message) = timeout(SILENCE_MAX, events.message()).await.map_err(silent)?.map_err(failed)? {
             if let Some(v1::create_backup_response::Event::Finished(_)) = message.event {
                 return Ok(());
             }
@@ -174,17 +227,50 @@ impl Scheduler {
     }
 }
 
+fn is_failing(view: &NodeView) -> bool {
+    view.archive.as_ref().is_some_and(|(_, archive)| archive.error.is_some())
+}
+
+/// The repository with the archive of this node, if the archive has begun.
+fn begun_archive(view: &NodeView) -> Result<Option<Repository>, RepositoryError> {
+    let Some(progress) = view.archive.as_ref().and_then(|(_, archiver)| archiver.progress) else { return Ok(None) };
+    own_archive(view).filter(|place| place.id() == progress.archive).and_then(|place| place.repository()).transpose()
+}
+
+fn own_archive(view: &NodeView) -> Option<ArchivePlace> {
+    let cluster = &view.cluster;
+    ArchivePlace::of(&cluster.settings, cluster.system_id, &cluster.members.get(&view.me)?.name)
+}
+
 /// Returns an error if the archive of this node has begun, but is not in its repository. Then the directory is probably not
 /// mounted, and backups do not belong there either.
 pub async fn check_archive(view: &NodeView) -> Result<(), RepositoryError> {
-    let Some(progress) = view.archive.as_ref().and_then(|(_, archiver)| archiver.progress) else { return Ok(()) };
-    let cluster = &view.cluster;
-    let place = |member: &Member| ArchivePlace::of(&cluster.settings, cluster.system_id, &member.name);
-    let place = cluster.members.get(&view.me).and_then(place).filter(|place| place.id() == progress.archive);
-    match place.and_then(|place| place.repository()) {
-        Some(archive) => archive?.check_archive().await,
+    match begun_archive(view)? {
+        Some(archive) => archive.check_archive().await,
         None => Ok(()),
     }
+}
+
+/// Like [`check_archive`], but also returns an error if the backups or the archive belong to another history.
+pub async fn check_repository(
+    view: &NodeView,
+    upstream: &Upstream,
+    backups: &Repository,
+) -> Result<(), RepositoryError> {
+    check_archive(view).await?;
+    // The engine must not stay open while the repository hangs.
+    let wal = upstream.data_source().map(|source| WalSource::of(&source.engine, source.wal_dir));
+    let history = &view.cluster.history;
+    let archive = own_archive(view).and_then(|place| place.repository()).transpose()?;
+    for repository in [backups].into_iter().chain(archive.iter().filter(|archive| archive.url() != backups.url())) {
+        let Some(wal) = &wal else {
+            repository.check_history(history).await?;
+            continue;
+        };
+        let own_history = wal.own_history(history, view.primary_of == Some(view.cluster.timeline()));
+        own_history.check(repository, &mut Checked::default()).await?;
+    }
+    Ok(())
 }
 
 fn text(error: impl std::fmt::Display) -> String {
@@ -234,6 +320,9 @@ mod tests {
                 views: views.subscribe(),
                 confirmer: Confirmer::spawn(ME, outgoing, received, fresh, clock, CancellationToken::new()),
                 dialer: Dialer::default(),
+                upstream: Arc::default(),
+                problems: TaskProblems::default(),
+                checked_on: None,
                 state: watch::Sender::default(),
                 next_at: Instant::now(),
                 pause: RETRY_PAUSES[0],

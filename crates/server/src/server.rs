@@ -135,6 +135,7 @@ impl Server {
                 places: [Arc::clone(&ports.client_places), Arc::clone(&ports.peer_places)],
                 upstream: Arc::clone(&node.handles().upstream),
                 backups: backup_state,
+                problems: node.handles().problems.clone(),
                 hot_standby: config.hot_standby,
             };
             http.serve(Collector::new(config.name.to_string(), parts), stop_serving.clone());

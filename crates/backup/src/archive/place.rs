@@ -11,9 +11,15 @@ use understudy_wal::{RealFiles, replace_file};
 
 use super::WalSource;
 use super::segment::Segment;
-use crate::repository::{Put, Repository, RepositoryError, history_file_name, history_text};
+use crate::own_history::{Checked, OwnHistory};
+use crate::repository::{Put, Repository, RepositoryError, history_file_name, history_text, latest_of};
 use crate::seed::digest::{Algorithm, Hasher};
 use crate::shell;
+
+/// The file in the data directory from which `archive_command` copies the timeline history.
+const HISTORY_FILE: &str = "archived.history";
+/// The file in the data directory that names the timeline whose history `archive_command` has not stored yet.
+const PENDING_FILE: &str = "archived.pending";
 
 /// Where the settings say that this node archives WAL.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -129,6 +135,16 @@ impl Archive {
         }
     }
 
+    /// Returns an error if the archive holds another history. A command cannot be asked.
+    pub async fn check_history(&self, own_history: OwnHistory<'_>, checked: &mut Checked) -> Result<(), String> {
+        match self {
+            Self::Repository(repository) => {
+                own_history.check(repository, checked).await.map_err(|error| error.to_string())
+            }
+            Self::Command(_) => Ok(()),
+        }
+    }
+
     /// A command cannot be asked what it has stored, so the answer is no.
     pub async fn has_segment(&self, segment: &Segment) -> Result<bool, String> {
         match self {
@@ -140,15 +156,18 @@ impl Archive {
         }
     }
 
-    /// Stores the history of the latest timeline, and those before it that are missing. A command gets it as `file`.
-    pub async fn put_history(&self, history: &[HistoryEntry], file: &Path) -> Result<(), String> {
-        let Some(latest) = history.last() else { return Ok(()) };
+    /// Stores the history of the latest timeline, and those before it that are missing.
+    pub async fn put_history(&self, history: &[HistoryEntry], data_dir: &Path) -> Result<(), String> {
         match self {
             Self::Command(command) => {
-                let (text, path) = (history_text(history), file.to_owned());
-                let written = run_blocking(move || replace_file(&RealFiles, &path, &text)).await;
-                written.map_err(|error| format!("cannot write {}: {error}", file.display()))?;
-                run(command, file, &history_file_name(latest.switch.timeline)).await
+                // A command refuses the file of a reverted server. A restart must not get around this with the next timeline.
+                let path = data_dir.join(PENDING_FILE);
+                let pending = tokio::fs::read_to_string(path).await.ok().and_then(|text| text.parse().ok());
+                let earlier = &history[..history.len().saturating_sub(1)];
+                if let Some(index) = earlier.iter().position(|entry| Some(entry.switch.timeline) == pending) {
+                    run_for_history(command, &history[..=index], data_dir).await?;
+                }
+                run_for_history(command, history, data_dir).await
             }
             Self::Repository(repository) => repository.put_histories(history).await.map_err(|error| error.to_string()),
         }
@@ -175,6 +194,19 @@ impl Archive {
 
 fn stored(put: Result<Put, RepositoryError>) -> Result<(), String> {
     put.map(|_| ()).map_err(|error| error.to_string())
+}
+
+async fn run_for_history(command: &str, history: &[HistoryEntry], data_dir: &Path) -> Result<(), String> {
+    let (timeline, file, pending) = (latest_of(history), data_dir.join(HISTORY_FILE), data_dir.join(PENDING_FILE));
+    for (path, text) in [(file.clone(), history_text(history)), (pending.clone(), timeline.to_string().into_bytes())] {
+        let write = move || {
+            replace_file(&RealFiles, &path, &text).map_err(|error| format!("cannot write {}: {error}", path.display()))
+        };
+        run_blocking(write).await?;
+    }
+    run(command, &file, &history_file_name(timeline)).await?;
+    let removed = tokio::fs::remove_file(&pending).await;
+    removed.map_err(|error| format!("cannot remove {}: {error}", pending.display()))
 }
 
 /// Runs `archive_command` for one file.

@@ -9,7 +9,7 @@ use understudy_wal::segment::{SEGMENT_HEADER_BYTES, SegmentHeader, parse_segment
 
 use super::WalSource;
 
-pub(super) struct Segment {
+pub(crate) struct Segment {
     /// Of the file.
     pub name: String,
     pub path: PathBuf,

@@ -12,6 +12,8 @@ use super::*;
 use crate::repository::Repository;
 use crate::repository::fakes::{Fault, FaultyStore};
 
+mod histories;
+
 const SYSTEM: SystemId = SystemId::new(7);
 const SIZE: SegmentSize = SegmentSize::MIN;
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -65,6 +67,7 @@ impl Node {
             heard: None,
             oldest: SIZE.log_start(),
             history: Arc::new(promotions()),
+            is_primary: true,
         };
         engine.open_primary(&plan.timelines(), SIZE.log_start()).expect("opened");
         engine.set_confirmed_until(Some(SystemClock.boot_time() + PATIENCE * 10));
@@ -79,6 +82,9 @@ impl Node {
     fn start_archiver(&self, settings: &Settings, store: Option<FaultyStore>, status: Sender<ArchiveStatus>) {
         let (dir, orders, place) = (self.dir.path().to_owned(), self.orders.subscribe(), place(settings));
         let mut archiver = Archiver::new(dir, orders, status, self.stop.clone());
+        if settings.archive_command.contains("hang") {
+            archiver.command_patience = Duration::ZERO;
+        }
         tokio::spawn(async move {
             let Some(store) = store else { return archiver.run().await };
             let open = || Ok(Archive::Repository(Repository::in_store(Arc::new(store.clone()), SYSTEM)));
@@ -262,4 +268,19 @@ async fn a_command_archives_until_it_succeeds() {
     let id = place(&elsewhere).id();
     node.wait("a new beginning", |status| status.progress.is_some_and(|it| it.archive == id)).await;
     node.wait_reached(1).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_command_that_hangs_is_named_until_it_ends() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let hang = dir.path().join("hang");
+    std::fs::write(&hang, "").expect("written");
+    let archive_command = format!("while test -e {}; do sleep 0.1; done", hang.display());
+    let mut node = Node::start(&Settings { archive_command, ..Settings::default() }, None);
+    node.wait_reached(1).await;
+    node.set_duty(ArchiveDuty::Until(Lsn::MAX));
+    let status = node.wait("the hang", |status| status.error.is_some()).await;
+    assert!(status.error.is_some_and(|error| error.starts_with("archive_command hangs: it has run for")));
+    std::fs::remove_file(hang).expect("removed");
+    assert_eq!(node.wait("its end", |status| status.error.is_none()).await.failed, 0);
 }

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 use understudy_engine::{Clock, SystemClock};
+use understudy_rules::state::HistoryEntry;
 
 use super::error::BackupError;
 use super::segments::{ArchivedSegment, archived_segments};
@@ -34,14 +35,22 @@ pub struct ExpiryRule {
 
 impl ExpiryRule {
     /// Without a condition, none is removed.
-    pub(super) fn expired<'a>(&self, backups: &'a [BackupManifest], now_us: i64) -> Vec<&'a BackupManifest> {
+    pub(super) fn expired<'a>(
+        &self,
+        backups: &'a [BackupManifest],
+        history: &[HistoryEntry],
+        now_us: i64,
+    ) -> Vec<&'a BackupManifest> {
         if *self == Self::default() {
             return Vec::new();
         }
         let kept = self.keep.unwrap_or(1).max(1);
-        // A clock may have been wrong, but the position always grows.
+        // A clock may have been wrong, but the position always grows along a history. Backups with commits that a failover
+        // took back come last, so that they never take the place of another one.
         let mut newest_first: Vec<&BackupManifest> = backups.iter().collect();
-        newest_first.sort_by_key(|backup| Reverse((backup.at.timeline, backup.at.lsn, backup.started_us)));
+        newest_first.sort_by_cached_key(|backup| {
+            Reverse((backup.lies_on(history), backup.at.timeline, backup.at.lsn, backup.started_us))
+        });
         let age =
             |backup: &BackupManifest| Duration::from_micros(u64::try_from(now_us - backup.started_us).unwrap_or(0));
         let is_old = |backup: &&BackupManifest| self.older_than.is_none_or(|limit| age(backup) > limit);
@@ -71,9 +80,27 @@ pub async fn expire(
     archives: &[Repository],
     rule: ExpiryRule,
 ) -> Result<Expired, BackupError> {
+    let mut history = Vec::new();
+    for archive in archives {
+        history = std::cmp::max_by_key(history, archive.whole_history().await?, Vec::len);
+    }
+    expire_along(repository, archives, &history, rule).await
+}
+
+/// Like [`expire`], for a server that knows the `history` of the cluster. Removes nothing if there is a second one.
+pub async fn expire_along(
+    repository: &Repository,
+    archives: &[Repository],
+    history: &[HistoryEntry],
+    rule: ExpiryRule,
+) -> Result<Expired, BackupError> {
     let backups = repository.backups().await?.readable;
+    // A backup may be newer than the archive.
+    let history = backups.iter().map(|backup| &backup.history[..]).chain([history]).max_by_key(|history| history.len());
+    let history = history.unwrap_or_default();
+    repository.check_one_history(history, &backups).await?;
     let mut expired = Expired::default();
-    for backup in rule.expired(&backups, SystemClock.now_us()) {
+    for backup in rule.expired(&backups, history, SystemClock.now_us()) {
         repository.hold(backup).await?;
         repository.remove_manifest(&backup.id).await?;
         expired.backups.push(backup.id.clone());

@@ -288,7 +288,7 @@ async fn a_rule_selects_by_number_and_by_age() {
     let backups: Vec<_> = (1..6).map(|number| prepared(dir.path(), number, &[]).manifest.clone()).collect();
     let expired = |keep, seconds: Option<u64>| {
         let rule = ExpiryRule { keep, older_than: seconds.map(Duration::from_secs) };
-        let expired = rule.expired(&backups, 6_000_000);
+        let expired = rule.expired(&backups, &backups[0].history, 6_000_000);
         expired.iter().map(|backup| backup.started_us / 1_000_000).collect::<Vec<_>>()
     };
     assert_eq!(expired(Some(3), None), [2, 1]);
@@ -301,7 +301,7 @@ async fn a_rule_selects_by_number_and_by_age() {
     backups[0].started_us = 9_000_000;
     backups.rotate_left(1);
     let rule = ExpiryRule { keep: Some(3), older_than: None };
-    assert_eq!(rule.expired(&backups, 6_000_000), [&backups[0], &backups[4]]);
+    assert_eq!(rule.expired(&backups, &backups[0].history, 6_000_000), [&backups[0], &backups[4]]);
 }
 
 #[tokio::test]

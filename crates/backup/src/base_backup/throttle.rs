@@ -20,6 +20,11 @@ impl Throttle {
         Self { bytes_per_second, free_at: Mutex::new(Instant::now()) }
     }
 
+    /// Whether the limit holds readers back now.
+    pub fn is_limiting(&self) -> bool {
+        *self.free_at.lock().unwrap_or_else(PoisonError::into_inner) > Instant::now()
+    }
+
     /// Waits until the limit allows to read `bytes` more.
     pub async fn take(&self, bytes: u64) {
         if self.bytes_per_second == 0 {

@@ -20,6 +20,7 @@ use super::create::{Phase, Progress, sizes};
 use super::error::BackupError;
 use super::prepare::Prepared;
 use super::throttle::Throttle;
+use crate::own_history::admit;
 use crate::repository::{BackupManifest, Repository, RepositoryError};
 use crate::seed::CHUNK_BYTES;
 use crate::seed::manifest::Digest;
@@ -102,11 +103,7 @@ pub async fn receive_backup(
                 stored().map_err(failed)?;
             }
             let manifest = receive_manifest(size, &mut pieces).await?;
-            match repository.put_history(&manifest.history).await {
-                // The manifest contains the history, too.
-                Ok(_) | Err(RepositoryError::Damaged { .. }) => {}
-                Err(error) => return Err(error.into()),
-            }
+            admit(repository, &manifest).await?;
             repository.put_manifest(&manifest).await?;
             stored().map_err(failed)?;
             return Ok(manifest);

@@ -37,7 +37,8 @@ struct Needed {
 
 /// Verifies the backup `id`, or all backups, and the WAL after them. `archives` are the repositories that contain the archived
 /// WAL, usually the same one, each with the end of the WAL that was archived there; invalid if it is not known. Sends each
-/// problem as a message of the type `M`. Returns an error only if a repository cannot be read.
+/// problem as a message of the type `M`. Returns an error if a repository cannot be read, or is undamaged but
+/// belongs to one of two histories.
 pub async fn verify<M>(
     repository: &Repository,
     archives: &[(Repository, Lsn)],
@@ -50,6 +51,11 @@ pub async fn verify<M>(
     let backups = verification.backups(id).await?;
     verification.files(&backups).await?;
     verification.wal(&backups, archives).await?;
+    if verification.done.problems == 0 {
+        let history = backups.iter().map(|backup| backup.history.clone()).max_by_key(Vec::len).unwrap_or_default();
+        let history = std::cmp::max_by_key(history, repository.whole_history().await?, Vec::len);
+        repository.check_one_history(&history, &backups).await?;
+    }
     Ok(verification.done)
 }
 

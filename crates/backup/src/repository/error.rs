@@ -8,6 +8,8 @@ use understudy_types::text::{causes, cut, with_causes};
 
 use super::lineage::ClusterSummary;
 
+use super::Conflict;
+
 /// The maximum length of a reason that comes from the object store.
 const REASON_CHARS_MAX: usize = 300;
 
@@ -39,6 +41,21 @@ pub enum RepositoryError {
          choose another URL; otherwise move the object away"
     )]
     Different { object: String },
+    #[error(
+        "{url} holds another history of this cluster: {conflict}. A server was reverted to a snapshot or cloned. If this one \
+         is a clone, stop it; otherwise choose a new place for archive_url or --to, and run \"understudy backup create\""
+    )]
+    OtherHistory { url: String, conflict: Conflict },
+    #[error(
+        "{url} may hold an abandoned history: {by} ran with other commits, after a revert to a snapshot or as a clone. If \
+         that server has the right data, use its new repository; otherwise stop it, and delete {note}"
+    )]
+    Disputed { url: String, by: String, note: String },
+    #[error(
+        "{url} holds two histories of this cluster: backup {backup} does not belong to the archived WAL, because a server \
+         was reverted to a snapshot or cloned. Let the cluster continue in a new repository"
+    )]
+    Mixed { url: String, backup: String },
     #[error("{object} is damaged: {reason}")]
     Damaged { object: String, reason: String },
     #[error("{object} does not exist")]

@@ -110,7 +110,10 @@ impl ObjectStore for FaultyStore {
     ) -> Result<Box<dyn MultipartUpload>> {
         self.check().await?;
         self.uploads.fetch_add(1, Ordering::Relaxed);
-        Ok(Box::new(FaultyUpload { store: self.clone(), inner: self.inner.put_multipart_opts(location, options).await? }))
+        Ok(Box::new(FaultyUpload {
+            store: self.clone(),
+            inner: self.inner.put_multipart_opts(location, options).await?,
+        }))
     }
 
     async fn get_opts(&self, location: &Path, options: GetOptions) -> Result<GetResult> {

@@ -228,7 +228,8 @@ impl Store {
 
     /// Returns an error if the bucket lets a write replace an object although the request forbids it.
     async fn probe(&self) -> Result<(), RepositoryError> {
-        let content = Bytes::from_static(b"Understudy tests with this object that the bucket supports If-None-Match.\n");
+        let content =
+            Bytes::from_static(b"Understudy tests with this object that the bucket supports If-None-Match.\n");
         if self.create_unprobed(PROBE, content.clone()).await? && self.create_unprobed(PROBE, content).await? {
             let reason = "the server ignores If-None-Match, so archived WAL could be overwritten; update the server, or \
                           choose a repository that supports conditional writes";

@@ -1,6 +1,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use understudy_rules::state::HistoryEntry;
 use understudy_types::{Incarnation, Lsn, NodeId, Position, TimelineSwitch};
 
 use super::fakes::{Fault, FaultyStore};

@@ -142,17 +142,19 @@ impl Agent {
             others: Vec::new(),
             primary_for_ms: 0,
         };
+        let is_primary = self.primary.as_ref().is_some_and(|primary| primary.timeline == timelines.latest());
         let mut heard = None;
         // In mode `always`, every node has an archive of its own.
         if self.cluster.settings.archive_mode == ArchiveMode::On {
-            view.is_primary = self.primary.as_ref().is_some_and(|primary| primary.timeline == timelines.latest());
+            view.is_primary = is_primary;
             view.primary_for_ms = self.primary.as_ref().map_or(0, |primary| milliseconds(primary.opened_at.elapsed()));
             view.others = self.wal_of_others();
             let reported = self.table.reports().filter_map(|(_, report)| report.archive.progress);
             let here = reported.filter(|progress| progress.archive == id);
             heard = here.reduce(|one, other| one.furthest(other, timelines));
         }
-        ArchivePlan { place: place.clone(), duty: archive_duty(&view), heard, oldest, history: Arc::clone(history) }
+        let (duty, history) = (archive_duty(&view), Arc::clone(history));
+        ArchivePlan { place: place.clone(), duty, heard, oldest, history, is_primary }
     }
 
     fn note_reported_wal(&mut self) {

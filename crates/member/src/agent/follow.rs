@@ -121,7 +121,10 @@ impl WalSources {
         let reading = stop.child_token();
         let catching_up = async {
             let history = self.node.upstream.history_watch().get();
-            catch_up(&self.engine, repository?, history, &reading).await
+            // After a revert, the archive may have other WAL under the same names.
+            let (repository, promotions) = (repository?, self.node.control.state().get().state.history.clone());
+            reading.run_until_cancelled(repository.check_history(&promotions)).await.transpose()?;
+            catch_up(&self.engine, repository, history, &reading).await
         };
         let giving_up = async {
             let mut end = Lsn::INVALID;

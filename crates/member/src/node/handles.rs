@@ -21,6 +21,7 @@ use crate::confirmer::Confirmer;
 use crate::machine::Machine;
 use crate::mesh::{Me, MeshHandles, Outgoing, VoterState};
 use crate::recovery::Promoter;
+use crate::tasks::TaskProblems;
 use crate::upstream::Upstream;
 use crate::view::NodeView;
 
@@ -60,6 +61,7 @@ pub struct NodeHandles {
     pub stop_serving: CancellationToken,
     /// The archiver, which finishes the present file.
     pub archiver: Ending,
+    pub problems: TaskProblems,
 }
 
 impl NodeHandles {

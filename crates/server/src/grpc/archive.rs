@@ -1,8 +1,9 @@
-//! The state of the WAL archive, for `status` and the metrics.
+//! The state of the WAL archive and of the other background tasks, for `status` and the metrics.
 
 use understudy_api::convert::timestamp_from_millis;
 use understudy_api::v1;
 use understudy_member::disk::format_mib;
+use understudy_member::tasks::{Task, TaskProblems};
 use understudy_member::view::{NodeSeen, NodeView};
 use understudy_rules::archive::ArchiveProgress;
 use understudy_types::{Lsn, WatchExt};
@@ -27,6 +28,11 @@ pub fn archive_status(view: &NodeView) -> Option<v1::ArchiveStatus> {
         gap_from_lsn: gap.map_or(0, |gap| gap.from.get()),
         gap_until_lsn: gap.map_or(0, |gap| gap.until.get()),
     })
+}
+
+pub(super) fn task_problems(problems: &TaskProblems) -> Vec<v1::TaskProblem> {
+    let to_wire = |(task, problem): (Task, String)| v1::TaskProblem { task: task.as_str().to_owned(), problem };
+    problems.all().into_iter().map(to_wire).collect()
 }
 
 /// Until the archive was reached for the first time, all WAL waits.

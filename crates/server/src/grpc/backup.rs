@@ -19,7 +19,7 @@ use understudy_api::error::{Reason, RpcError};
 use understudy_api::v1;
 use understudy_backup::archive::ArchivePlace;
 use understudy_backup::base_backup::create::{Progress, store_backup};
-use understudy_backup::base_backup::expire::expire;
+use understudy_backup::base_backup::expire::expire_along;
 use understudy_backup::base_backup::prepare::{BackupDetails, Prepared};
 use understudy_backup::base_backup::transfer::send_backup;
 use understudy_backup::base_backup::verify::{Verified, verify};
@@ -32,6 +32,7 @@ use understudy_backup::wal_copy::{begin, send_wal};
 use understudy_engine::{Clock, Engine, SystemClock};
 use understudy_member::disk::format_mib;
 use understudy_member::node::NodeHandles;
+use understudy_member::tasks::TaskProblems;
 use understudy_member::upstream::Upstream;
 use understudy_member::view::NodeView;
 use understudy_net::slots::{SenderSlot, SenderSlots};
@@ -41,11 +42,13 @@ use understudy_types::text::cut;
 use understudy_types::{Lsn, Position, WatchExt};
 
 pub use self::list::backup_list;
+use self::stall::report_stall;
 pub use self::wire::{backup_info, backup_progress, expired_backups, expiry_rule};
 use self::wire::{beginning_to_wire, copy_refusal, piece_to_wire, records_to_wire, refusal};
-use crate::backups::check_archive;
+use crate::backups::{check_archive, check_repository};
 
 mod list;
+mod stall;
 mod wire;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
@@ -65,6 +68,7 @@ pub struct BackupService {
     checkpoints: Arc<Checkpoints>,
     space: watch::Receiver<DiskSpace>,
     slots: SenderSlots,
+    problems: TaskProblems,
     /// The Unix time in seconds at which the last backup started.
     last_start: Arc<AtomicI64>,
     drain: CancellationToken,
@@ -83,6 +87,7 @@ impl BackupService {
             checkpoints: Arc::clone(&node.checkpoints),
             space: node.space.clone(),
             slots,
+            problems: node.problems.clone(),
             last_start: Arc::default(),
             drain,
             stop,
@@ -116,6 +121,13 @@ impl BackupService {
             .map_err(|error| RpcError::invalid_argument(error.to_string()))?;
         check_archive(&view).await.map_err(|error| refusal(&error.into()))?;
         Ok(repository)
+    }
+
+    /// Like [`Self::repository`], but refuses one that holds another history.
+    async fn own_repository(&self) -> Result<Repository, RpcError> {
+        let repository = self.repository().await?;
+        let checked = check_repository(&self.view.get(), &self.upstream, &repository).await;
+        checked.map(|()| repository).map_err(|error| refusal(&error.into()))
     }
 
     /// The end of the WAL that the cluster has archived in `repository`; invalid if this node does not know it.
@@ -253,13 +265,14 @@ impl v1::backup_server::Backup for BackupService {
     ) -> Result<Response<Self::CreateBackupStream>, Status> {
         use v1::create_backup_response::Event;
         let v1::CreateBackupRequest { label, rate_limit, start_time } = request.into_inner();
-        let repository = self.repository().await?;
+        let repository = self.own_repository().await?;
         let (source, slot) = self.admit()?;
         let service = self.clone();
         let message = |event| v1::CreateBackupResponse { event: Some(event) };
         Ok(respond(move |messages| async move {
             let _slot = slot;
             let (engine, progress) = (source.engine.clone(), watch::Sender::new(Progress::default()));
+            let throttle = Throttle::new(rate_limit);
             let work = async {
                 // If the id is taken, the repository gives the backup the next free one.
                 let started_us = match start_time {
@@ -267,8 +280,9 @@ impl v1::backup_server::Backup for BackupService {
                     None => service.next_start().await,
                 };
                 let prepared = service.prepare(source, &label, started_us).await?;
-                store_backup(&repository, prepared, &Throttle::new(rate_limit), &progress).await
+                store_backup(&repository, prepared, &throttle, &progress).await
             };
+            let work = report_stall(work, &service.problems, &progress, &throttle, || repository.answers());
             let report = || message(Event::Progress(backup_progress(&progress.get())));
             let manifest = service.run_backup(engine, work, &messages, report).await?;
             Ok(Some(message(Event::Finished(backup_info(&manifest)))))
@@ -289,10 +303,12 @@ impl v1::backup_server::Backup for BackupService {
         Ok(respond(move |messages| async move {
             let _slot = slot;
             let (engine, progress) = (source.engine.clone(), watch::Sender::new(Progress::default()));
+            let throttle = Throttle::new(rate_limit);
             let work = async {
                 let prepared = service.prepare(source, &label, service.next_start().await).await?;
-                send_backup(prepared, &present, &Throttle::new(rate_limit), &progress, &messages, piece_to_wire).await
+                send_backup(prepared, &present, &throttle, &progress, &messages, piece_to_wire).await
             };
+            let work = report_stall(work, &service.problems, &progress, &throttle, || 0);
             let report = || v1::FetchBackupResponse { event: Some(Event::Progress(backup_progress(&progress.get()))) };
             service.run_backup(engine, work, &messages, report).await.map(|_| None)
         }))
@@ -347,7 +363,7 @@ impl v1::backup_server::Backup for BackupService {
     ) -> Result<Response<Self::VerifyBackupsStream>, Status> {
         use v1::verify_backups_response::Event;
         let id = Some(request.into_inner().id).filter(|id| !id.is_empty());
-        let (repository, service) = (self.repository().await?, self.clone());
+        let (repository, service) = (self.own_repository().await?, self.clone());
         let message = |event| v1::VerifyBackupsResponse { event: Some(event) };
         Ok(respond(move |messages| async move {
             let progress = watch::Sender::new(Progress::default());
@@ -368,8 +384,11 @@ impl v1::backup_server::Backup for BackupService {
         &self,
         request: Request<v1::ExpireBackupsRequest>,
     ) -> Result<Response<v1::ExpireBackupsResponse>, Status> {
-        let (repository, archives) = (self.repository().await?, archives(&self.view.get()));
-        let expired = expire(&repository, &archives, expiry_rule(request.into_inner())).await;
+        let (repository, view) = (self.own_repository().await?, self.view.get());
+        let (archives, history) = (archives(&view), view.cluster.history.clone());
+        // The view would keep the store open.
+        drop(view);
+        let expired = expire_along(&repository, &archives, &history, expiry_rule(request.into_inner())).await;
         Ok(Response::new(expired_backups(expired.map_err(|error| refusal(&error))?)))
     }
 }

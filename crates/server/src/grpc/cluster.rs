@@ -92,6 +92,7 @@ impl v1::cluster_server::Cluster for ClusterService {
     async fn status(&self, _request: Request<v1::StatusRequest>) -> Result<Response<v1::StatusResponse>, Status> {
         let confirmed_here = self.confirmer.is_confirmed();
         let mut status = status(&self.view.get(), &self.changes.node.config.name, confirmed_here);
+        status.task_problems = super::archive::task_problems(&self.changes.node.problems);
         if let Ok(primary) = self.primary("the list of waiting commits") {
             if let Some(why) = waiting::too_few_connected(&primary).filter(|_| status.writable) {
                 (status.writable, status.not_writable_reason) = (false, why);

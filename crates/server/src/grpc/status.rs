@@ -249,6 +249,7 @@ pub(super) fn status(view: &NodeView, configured_name: &NodeName, confirmed_here
         oldest_waiting: None,
         waiting_for: String::new(),
         archive: archive_status(view),
+        task_problems: Vec::new(),
         sync_problem: unsatisfiable_standby_names(cluster)
             .map_or_else(String::new, |unsatisfied| unsatisfied.to_string()),
         cluster_version: cluster.version.get(),

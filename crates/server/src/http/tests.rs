@@ -38,6 +38,7 @@ async fn port() -> Port {
     let backups = watch::channel(BackupState::default()).1;
     let parts = CollectorParts {
         view: view_rx,
+        problems: Default::default(),
         confirmer,
         telemetry: telemetry.clone(),
         places,

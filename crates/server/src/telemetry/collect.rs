@@ -10,6 +10,7 @@ use tokio::sync::watch;
 use understudy_api::{convert, v1};
 use understudy_engine::{Engine, Role};
 use understudy_member::confirmer::Confirmer;
+use understudy_member::tasks::{Task, TaskProblems};
 use understudy_member::upstream::Upstream;
 use understudy_member::view::NodeView;
 use understudy_net::listen::Places;
@@ -37,6 +38,7 @@ pub struct Collector {
     places: [Arc<Places>; 2],
     upstream: Arc<Upstream>,
     backups: watch::Receiver<BackupState>,
+    problems: TaskProblems,
     hot_standby: bool,
 }
 
@@ -49,14 +51,15 @@ pub struct CollectorParts {
     pub places: [Arc<Places>; 2],
     pub upstream: Arc<Upstream>,
     pub backups: watch::Receiver<BackupState>,
+    pub problems: TaskProblems,
     pub hot_standby: bool,
 }
 
 impl Collector {
     /// `name` is the name of this node.
     pub fn new(name: String, parts: CollectorParts) -> Self {
-        let CollectorParts { view, confirmer, telemetry, places, upstream, backups, hot_standby } = parts;
-        Self { name, view, confirmer, telemetry, places, upstream, backups, hot_standby }
+        let CollectorParts { view, confirmer, telemetry, places, upstream, backups, problems, hot_standby } = parts;
+        Self { name, view, confirmer, telemetry, places, upstream, backups, problems, hot_standby }
     }
 
     pub fn instruments(&self) -> &Instruments {
@@ -103,6 +106,10 @@ impl Collector {
             out.count(&table::BACKUP_TIME, &[], u64::try_from(newest.timestamp()).unwrap_or_default());
         }
         out.count(&table::BACKUP_FAILURES, &[], backups.failures);
+        let problems = self.problems.all();
+        for task in Task::ALL {
+            out.count(&table::TASK_FAILING, &[task.as_str()], problems.contains_key(&task).into());
+        }
         if let Some(stages) = self.telemetry.stages() {
             for (node, lsn) in stages.sent() {
                 if let Some(name) = member_name(&view, node).filter(|_| view.primary_of.is_some()) {

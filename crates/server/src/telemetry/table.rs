@@ -72,7 +72,7 @@ metrics! {
     ARCHIVE_POSITION = Gauge "understudy_archive_position_bytes" [] "The LSN up to which WAL is archived; absent if it is unknown or WAL is not archived.";
     ARCHIVE_WAITING = Gauge "understudy_archive_waiting_bytes" [] "The amount of WAL that is not archived yet, including the segment that is being written; absent if WAL is not archived.";
     ARCHIVE_GAP = Gauge "understudy_archive_gap_bytes" [] "The amount of WAL that is missing in the archive because no node had it any more; absent if WAL is not archived.";
-    ARCHIVE_FAILING = Gauge "understudy_archive_failing" [] "1 if the last attempt of this node to archive WAL failed; absent if WAL is not archived.";
+    ARCHIVE_FAILING = Gauge "understudy_archive_failing" [] "1 if the last attempt of this node to archive WAL failed, or the current one hangs; absent if WAL is not archived.";
     ARCHIVED = Counter "understudy_archived_segments_total" [] "WAL segments that this node has archived.";
     ARCHIVE_FAILURES = Counter "understudy_archive_failures_total" [] "Failed attempts of this node to archive WAL.";
     RECOVERY_TIME = Gauge "understudy_recovery_time_seconds" [] "On a server that follows an archive: the Unix time of the last commit that it has; absent on other servers.";
@@ -81,6 +81,7 @@ metrics! {
     CHECKPOINT_TIME = Gauge "understudy_checkpoint_time_seconds" [] "The Unix time of the last checkpoint; absent until this process has made one.";
     BACKUP_TIME = Gauge "understudy_backup_time_seconds" [] "On the primary: the Unix time at which the newest base backup began; absent without a backup.";
     BACKUP_FAILURES = Gauge "understudy_backup_failures" [] "On the primary: how often a scheduled base backup, or the removal of old ones, has failed since the last success.";
+    TASK_FAILING = Gauge "understudy_task_failing" ["task"] "1 while a task of this node fails or hangs: backup, repository (its checks, scheduled backups and expiries) or hook (on_role_change).";
     WAL_FSYNC = Histogram "understudy_wal_fsync_seconds" [] "Duration of fdatasync on the WAL.";
     MEMBER_POSITION = Gauge "understudy_member_position_bytes" ["member", "position"] "The LSNs that each member last reported to this node: appended, flushed, safe and applied.";
     MEMBER_LAG = Gauge "understudy_member_lag_bytes" ["member"] "How far the applied LSN of a member is behind the end of the primary's WAL.";

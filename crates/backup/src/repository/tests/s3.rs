@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use super::*;
 
-pub const CREDENTIALS: [(&str, &str); 2] = [("AWS_ACCESS_KEY_ID", "understudy"), ("AWS_SECRET_ACCESS_KEY", "a-secret-key")];
+pub const CREDENTIALS: [(&str, &str); 2] =
+    [("AWS_ACCESS_KEY_ID", "understudy"), ("AWS_SECRET_ACCESS_KEY", "a-secret-key")];
 
 struct Server {
     process: Child,

@@ -57,6 +57,7 @@ async fn service(dir: &std::path::Path) -> (BackupService, watch::Sender<DiskSpa
         checkpoints: Arc::new(Checkpoints::new(dir)),
         space: space.subscribe(),
         slots: SenderSlots::new(|| 1),
+        problems: TaskProblems::default(),
         last_start: Arc::default(),
         drain: CancellationToken::new(),
         stop: CancellationToken::new(),

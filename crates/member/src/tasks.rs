@@ -1,0 +1,52 @@
+//! What is wrong with the background tasks of a server, for its log, `status`, `doctor` and the metrics.
+
+use std::collections::BTreeMap;
+
+use tokio::sync::watch;
+use understudy_types::WatchExt;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Task {
+    /// A base backup that this node is making.
+    Backup,
+    /// The primary reads the repository every minute, and makes and removes backups as scheduled.
+    Repository,
+    /// The command `on_role_change`.
+    Hook,
+}
+
+impl Task {
+    pub const ALL: [Self; 3] = [Self::Backup, Self::Repository, Self::Hook];
+
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Backup => "backup",
+            Self::Repository => "repository",
+            Self::Hook => "hook",
+        }
+    }
+}
+
+/// The current problem of each task that has one. Clones share them.
+#[derive(Debug, Clone, Default)]
+pub struct TaskProblems(watch::Sender<BTreeMap<Task, String>>);
+
+impl TaskProblems {
+    /// The log has each problem once, however often it is set.
+    pub fn set(&self, task: Task, problem: String) {
+        self.0.send_modify(|problems| {
+            if problems.get(&task) != Some(&problem) {
+                tracing::warn!(task = task.as_str(), problem, "a task fails or hangs");
+                problems.insert(task, problem);
+            }
+        });
+    }
+
+    pub fn clear(&self, task: Task) {
+        self.0.send_if_modified(|problems| problems.remove(&task).is_some());
+    }
+
+    pub fn all(&self) -> BTreeMap<Task, String> {
+        self.0.get()
+    }
+}
