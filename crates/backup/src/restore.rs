@@ -19,6 +19,7 @@ mod error;
 mod fetch;
 mod journal;
 mod moment;
+mod one_history;
 mod outcome;
 mod plan;
 pub mod recovery;

@@ -10,7 +10,7 @@ use understudy_types::{NodeName, TimelineHistory, TimelineId, run_blocking};
 use super::archive::Archive;
 use super::error::{Late, Reachable, RestoreError};
 use super::target::Target;
-use crate::repository::{BackupManifest, Listing, Repository, RepositoryError, history_file_name};
+use crate::repository::{BackupManifest, Listing, Repository, RepositoryError, history_file_name, latest_of};
 use crate::wal_copy::ReceivedWal;
 
 /// In the error about an unknown one.
@@ -69,10 +69,6 @@ impl ArchivedHistory {
         }
         Ok(Self { history, unusable_wal: None })
     }
-}
-
-pub(super) fn latest_of(history: &[HistoryEntry]) -> TimelineId {
-    history.last().map(|entry| entry.switch.timeline).unwrap_or_default()
 }
 
 impl<'a> Catalog<'a> {

@@ -11,7 +11,7 @@ use understudy_wal::WalError;
 
 use super::target::{Target, time_text};
 use crate::new_cluster::NewClusterError;
-use crate::repository::{BackupManifest, RepositoryError};
+use crate::repository::{BackupManifest, Conflict, RepositoryError};
 
 /// The end of what can be restored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -108,6 +108,18 @@ pub enum RestoreError {
         "WAL segment {segment} is damaged at {lsn}: {reason}; in an empty directory, a restore is possible with --to-lsn {lsn}"
     )]
     DamagedSegment { segment: String, lsn: Lsn, reason: String },
+    #[error("{why}. To restore the history of this archive anyway, add --timeline {timeline}")]
+    TwoHistories { why: Box<RepositoryError>, timeline: TimelineId },
+    #[error(
+        "backup {id} and the WAL in {url} belong to different histories, because a server was reverted to a snapshot or \
+         cloned; restore a backup alone with --to-backup, or move backups/{id}.json away to follow the WAL"
+    )]
+    ForeignBackup { url: String, id: String },
+    #[error(
+        "{url} holds another history than the data in this directory ({conflict}), because a server was reverted to a \
+         snapshot or cloned; start with an empty directory"
+    )]
+    OtherHistory { url: String, conflict: Conflict },
     #[error("the archive has no timeline {asked}; the latest one is {latest}")]
     UnknownTimeline { asked: TimelineId, latest: TimelineId },
     #[error("the archive cannot be followed further: {why}")]

@@ -85,6 +85,7 @@ pub(super) async fn plan(
     if let Some(data) = paused {
         plan.backup = continued(data, backup, &plan.archive.history, limit, target)?;
     }
+    super::one_history::check(&plan, &catalog.backups, request, paused).await?;
     check_reachable(&catalog, &plan, request).await?;
     Ok(plan)
 }

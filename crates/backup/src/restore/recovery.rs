@@ -17,7 +17,7 @@ use understudy_engine::Engine;
 use understudy_rules::state::{HistoryEntry, timeline_history};
 use understudy_types::{SystemId, TimelineHistory, run_blocking};
 
-use super::catalog::{ArchivedHistory, latest_of};
+use super::catalog::ArchivedHistory;
 use super::error::RestoreError;
 use super::fetch::fetch_any;
 use super::journal::{Journal, Stage, begin, is_fetched, read_journal, remove_journal, write_journal};
@@ -25,7 +25,7 @@ use super::plan::{plan_standby, resume};
 use super::replay::{apply_all, catch_up};
 use super::{Progress, Request, describe};
 use crate::new_cluster::{self, NewCluster};
-use crate::repository::{Repository, RepositoryError};
+use crate::repository::{Conflict, Repository, RepositoryError, latest_of};
 
 /// See the module.
 #[derive(Debug, Clone)]
@@ -122,13 +122,12 @@ impl Recovery {
             ArchivedHistory::read(&repository, latest_of(&self.journal.data.history)).await?;
         self.unusable_wal = unusable_wal;
         let known = &self.journal.data.history;
+        if let Some(conflict) = Conflict::between(&archived, known) {
+            return Err(RestoreError::OtherHistory { url: self.url().to_owned(), conflict });
+        }
         // The backup may be newer than the archive.
         if archived.len() <= known.len() {
             return Ok(());
-        }
-        if !known.iter().zip(&archived).all(|(known, archived)| known.switch == archived.switch) {
-            let reason = "it does not continue the history of the data".to_owned();
-            return Err(RestoreError::History { url: self.url().to_owned(), reason });
         }
         self.journal.data.history = archived;
         write_journal(&self.data_dir, &self.journal)
@@ -139,10 +138,13 @@ impl Recovery {
         timeline_history(history).map_err(|error| RestoreError::History { url, reason: error.to_string() })
     }
 
-    /// Replays everything that is archived after the WAL of `engine`.
+    /// Replays everything that is archived after the WAL of `engine`. After that, it is an error if this history may be
+    /// abandoned.
     pub async fn replay(&self, engine: &Engine) -> Result<(), RestoreError> {
         let history = Arc::new(self.timelines(&self.journal.data.history)?);
-        catch_up(engine, self.repository()?, history, &CancellationToken::new()).await?;
+        let repository = self.repository()?;
+        catch_up(engine, repository.clone(), history, &CancellationToken::new()).await?;
+        repository.check_undisputed().await?;
         self.unusable_wal.clone().map_or(Ok(()), |why| Err(RestoreError::Unfollowable { why }))
     }
 

@@ -11,3 +11,4 @@ mod outcome;
 mod received;
 mod recovery;
 mod refused;
+mod two_histories;
