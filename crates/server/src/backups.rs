@@ -402,6 +402,9 @@ mod tests {
         std::fs::write(damaged, "{").unwrap();
         assert_eq!(fixture.check().await, Ok(()));
         fixture.confirm().await;
-        assert_eq!(fixture.check().await, Err("no node with data is reachable".to_owned()));
+        assert_eq!(
+            fixture.check().await,
+            Err("the scheduled backup has failed: no node with data is reachable".to_owned())
+        );
     }
 }
