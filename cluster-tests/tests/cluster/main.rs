@@ -41,3 +41,4 @@ mod switchover;
 mod tracing;
 mod update;
 mod wal;
+mod wal_disk;

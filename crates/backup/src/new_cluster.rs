@@ -27,7 +27,7 @@ use understudy_store::{RocksConfig, RocksStore, StoreError};
 use understudy_types::{NodeId, NodeName, Position, SegmentSize, SystemId, TimelineHistoryError};
 use understudy_wal::files::{Files, RealFiles, read_file, replace_file};
 use understudy_wal::segment::parse_segment_file_name;
-use understudy_wal::{WalConfig, WalError, seeded};
+use understudy_wal::{WalConfig, WalError, placement, seeded};
 
 const READY: &str = "restored";
 const BEGUN: &str = "restored.new";
@@ -162,16 +162,7 @@ fn replace_wal(data_dir: &Path, new: &NewCluster) -> Result<(), NewClusterError>
             File::open(&last)?.read_exact_at(buffer, offset)
         })?;
     }
-    // It may have the only copy of commits that a failover took back.
-    let (diverged, kept) = (live.join("diverged"), next.join("diverged"));
-    if diverged.exists() {
-        fs::rename(&diverged, &kept).and_then(|()| RealFiles.sync_dir(&next)).map_err(failed("move", &diverged))?;
-    }
-    match fs::remove_dir_all(&live) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed("remove", &live)(error)),
-        Ok(()) | Err(_) => {}
-    }
-    RealFiles.rename(&next, &live).and_then(|()| RealFiles.sync_dir(data_dir)).map_err(failed("rename", &next))
+    placement::replace(&live, &next).map_err(failed("replace", &live))
 }
 
 /// The file with the end of the data. The WAL may have begun a timeline there that has no record yet. Of several files of

@@ -4,6 +4,7 @@
 //! damage-found            describes damage that was found while the node ran; the next start does not open the data
 //! damaged.new/            store, wal and damage-found are being moved here
 //! damaged/                the damaged data, kept for inspection; seeding reuses its intact table files
+//! wal/damaged/            the damaged WAL, if wal/ is a link or a mount point; damaged/wal is then a link to it
 //! ```
 //!
 //! Damage that is found during a start is handled immediately. Damage that is found later (a read, a flush or a
@@ -22,6 +23,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use understudy_wal::files::{Files, RealFiles, read_file, replace_file};
+use understudy_wal::placement;
 
 use crate::identity::DataDirError;
 use crate::promises::Promises;
@@ -29,9 +31,9 @@ use crate::promises::Promises;
 const FOUND: &str = "damage-found";
 /// A file in `damaged/` with the damage epoch for which the data was set aside.
 const EPOCH: &str = "epoch";
-/// The parts in the order in which they are moved. The record of the damage comes last, because the data
-/// is not opened while it exists.
-const PARTS: [&str; 3] = ["store", "wal", FOUND];
+/// The parts that are moved after the WAL, in this order. The record of the damage comes last, because the data is not
+/// opened while it exists.
+const PARTS: [&str; 2] = ["store", FOUND];
 
 pub fn damaged_dir(data_dir: &Path) -> PathBuf {
     data_dir.join("damaged")
@@ -110,6 +112,8 @@ fn write_epoch(dir: &Path, epoch: u64) -> Result<(), DataDirError> {
 /// Deletes the store and the WAL, and keeps `damaged/`, which from now on belongs to `epoch`.
 fn discard(data_dir: &Path, epoch: u64) -> Result<(), DataDirError> {
     write_epoch(&damaged_dir(data_dir), epoch)?;
+    let wal = data_dir.join("wal");
+    placement::clear(&wal).map_err(failed("clear", &wal))?;
     for part in PARTS {
         let path = data_dir.join(part);
         let removed = if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };
@@ -128,6 +132,8 @@ pub fn finish(data_dir: &Path) -> Result<(), DataDirError> {
     if !filling.exists() {
         return Ok(());
     }
+    let wal = data_dir.join("wal");
+    placement::set_aside(&wal, &filling.join("wal")).map_err(failed("move", &wal))?;
     for part in PARTS {
         let (from, to) = (data_dir.join(part), filling.join(part));
         if from.exists() && !to.exists() {
@@ -185,7 +191,7 @@ mod tests {
             write(&dir.path().join("store/CURRENT"), text);
             write(&dir.path().join("wal/watermark"), text);
             set_aside(dir.path(), before, epoch).expect("set aside");
-            assert!(!dir.path().join("store").exists() && !dir.path().join("wal").exists());
+            assert!(!dir.path().join("store").exists() && !dir.path().join("wal/watermark").exists());
         };
         damage("acknowledged", None, 1);
         damage("received later, and damaged too", Some(1), 2);
@@ -206,7 +212,8 @@ mod tests {
     #[test]
     fn damaged_data_is_kept_completely_wherever_the_process_is_killed() {
         // INV-DURABLE: it may contain the last copy of a commit.
-        for moved in 0..=PARTS.len() {
+        let parts = [&["wal"][..], &PARTS].concat();
+        for moved in 0..=parts.len() {
             let dir = tempfile::tempdir().expect("a directory");
             write(&dir.path().join("damaged/store/1.sst"), "previous damage");
             write(&dir.path().join("store/CURRENT"), "store");
@@ -214,7 +221,7 @@ mod tests {
             record(&RealFiles, dir.path(), "a bad block").expect("written");
             // The state if `set_aside` is interrupted after this number of moves.
             fs::create_dir(filling_dir(dir.path())).expect("made");
-            for part in &PARTS[..moved] {
+            for part in &parts[..moved] {
                 fs::rename(dir.path().join(part), filling_dir(dir.path()).join(part)).expect("moved");
             }
             finish(dir.path()).expect("finished");

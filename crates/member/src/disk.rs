@@ -5,6 +5,9 @@
 //! <data-dir>/reserve     half of disk_reserve; removed when space runs out, created again when there is enough
 //! ```
 //!
+//! If `wal/` is on another disk, that disk is measured in the same way and has its own reserve file. The node then reports the
+//! disk that is closer to its limit.
+//!
 //! [`DiskSpace`] decides what the node refuses. The measurement has its own thread, because it blocks while the disk
 //! hangs. No other program uses the space of the reserve file. If the disk is full when the node starts, the node
 //! removes the file before it opens anything else.
@@ -22,6 +25,7 @@ use tokio::sync::{mpsc, watch};
 use understudy_rules::disk::{DiskSpace, default_reserve};
 use understudy_types::SegmentSize;
 use understudy_wal::files::Files;
+use understudy_wal::placement;
 
 /// The time between two measurements. The data written in this time is small compared to the reserve.
 const INTERVAL: Duration = Duration::from_millis(100);
@@ -41,16 +45,15 @@ pub fn watch_space(
         Some(bytes) => bytes,
         None => default_reserve(files.space(data_dir)?.total, segment_size),
     };
-    let mut disk = Disk {
-        files,
-        data_dir: data_dir.to_owned(),
-        reserve_file: data_dir.join("reserve"),
-        space: DiskSpace::with_reserve(reserve_bytes),
-        is_held: false,
-        is_failing: false,
-    };
-    disk.update();
-    let (space_tx, space) = watch::channel(disk.space);
+    let mut disks = vec![Disk::new(Arc::clone(&files), data_dir.to_owned(), reserve_bytes)];
+    let wal_dir = data_dir.join("wal");
+    if placement::has_own_disk(&wal_dir, data_dir) {
+        // This disk may be much smaller than the one for which the reserve was chosen.
+        let reserve_bytes = reserve_bytes.min(default_reserve(files.space(&wal_dir)?.total, segment_size));
+        disks.push(Disk::new(files, wal_dir, reserve_bytes));
+    }
+    let mut update = move || disks.iter_mut().map(Disk::update).reduce(tighter).unwrap_or_default();
+    let (space_tx, space) = watch::channel(update());
     // The runtime sets the pace, so that the measurements keep up with simulated time.
     let (tick, mut ticks) = mpsc::channel(1);
     tokio::spawn(async move {
@@ -63,16 +66,25 @@ pub fn watch_space(
     });
     std::thread::Builder::new().name("disk-space".to_owned()).spawn(move || {
         while ticks.blocking_recv().is_some() && !space_tx.is_closed() {
-            disk.update();
-            space_tx.send_if_modified(|present| std::mem::replace(present, disk.space) != disk.space);
+            let space = update();
+            space_tx.send_if_modified(|present| std::mem::replace(present, space) != space);
         }
     })?;
     Ok(space)
 }
 
+/// The space that refuses more, or else has less room in relation to its reserve.
+fn tighter(first: DiskSpace, second: DiskSpace) -> DiskSpace {
+    let room = |space: &DiskSpace, other: &DiskSpace| {
+        let scaled = u128::from(space.free_bytes) * u128::from(other.reserve_bytes);
+        (!space.refuses_wal, !space.refuses_writes, scaled, space.free_bytes)
+    };
+    if room(&first, &second) <= room(&second, &first) { first } else { second }
+}
+
 struct Disk {
     files: Arc<dyn Files>,
-    data_dir: PathBuf,
+    dir: PathBuf,
     reserve_file: PathBuf,
     space: DiskSpace,
     /// This process has created the reserve file or checked its size.
@@ -82,8 +94,13 @@ struct Disk {
 }
 
 impl Disk {
+    fn new(files: Arc<dyn Files>, dir: PathBuf, reserve_bytes: u64) -> Self {
+        let (reserve_file, space) = (dir.join("reserve"), DiskSpace::with_reserve(reserve_bytes));
+        Self { files, dir, reserve_file, space, is_held: false, is_failing: false }
+    }
+
     /// Logs a failure once. The next update tries again, and the last known values remain until then.
-    fn update(&mut self) {
+    fn update(&mut self) -> DiskSpace {
         let outcome = self.measure();
         if let Err(error) = &outcome
             && !self.is_failing
@@ -91,15 +108,16 @@ impl Disk {
             tracing::warn!(%error, "cannot measure the free space or change the reserve file; trying again");
         }
         self.is_failing = outcome.is_err();
+        self.space
     }
 
     /// Measures the free space, and creates or removes the reserve file accordingly.
     fn measure(&mut self) -> io::Result<()> {
         let held_bytes = self.held_bytes()?;
-        let free_bytes = self.files.space(&self.data_dir)?.free;
+        let free_bytes = self.files.space(&self.dir)?.free;
         let before = self.space;
         self.space = before.measured(free_bytes.saturating_add(held_bytes));
-        log_change(&before, &self.space);
+        log_change(&self.dir, &before, &self.space);
         if self.space.refuses_writes {
             self.is_held = false;
             return if held_bytes > 0 { fs::remove_file(&self.reserve_file) } else { Ok(()) };
@@ -133,14 +151,14 @@ impl Disk {
     }
 }
 
-fn log_change(before: &DiskSpace, now: &DiskSpace) {
-    let free = format_mib(now.free_bytes);
+fn log_change(dir: &Path, before: &DiskSpace, now: &DiskSpace) {
+    let (dir, free) = (dir.display(), format_mib(now.free_bytes));
     match (before.refuses_writes, now.refuses_writes) {
         (false, true) => {
             let needed = format_mib(now.needed_for_writes());
-            tracing::warn!(%free, %needed, "the disk is nearly full: this node refuses writes until there is more space");
+            tracing::warn!(%dir, %free, %needed, "the disk is nearly full: this node refuses writes until there is more space");
         }
-        (true, false) => tracing::info!(%free, "the disk has enough space again: this node accepts writes"),
+        (true, false) => tracing::info!(%dir, %free, "the disk has enough space again: this node accepts writes"),
         (true, true) | (false, false) => {}
     }
 }
@@ -175,6 +193,20 @@ mod tests {
             watch_space(Arc::new(RealFiles), dir.path(), Some(u64::MAX / 2), SegmentSize::MIN).expect("a file system");
         assert!(full.get().refuses_writes && full.get().refuses_wal);
         assert_eq!(held(), None);
+    }
+
+    #[test]
+    fn of_two_disks_the_one_closer_to_its_limit_counts() {
+        let disk = |reserve, free| DiskSpace::with_reserve(reserve).measured(free);
+        let still_refusing = disk(100, 0).measured(120);
+        for (tight, other) in [
+            (disk(1_000, 2_000), disk(10, 30)),
+            (disk(10, 9), disk(1_000, 1_000)),
+            (still_refusing, disk(100, 110)),
+            (disk(0, 5), disk(0, 6)),
+        ] {
+            assert_eq!((tighter(tight, other), tighter(other, tight)), (tight, tight));
+        }
     }
 
     #[tokio::test]

@@ -18,6 +18,7 @@ use understudy_backup::restore::{self, RestoreError};
 use understudy_types::text::with_causes;
 use understudy_types::{NodeId, NodeName, SegmentSize, SystemId, run_blocking};
 use understudy_wal::files::{Files, RealFiles, read_file, replace_file};
+use understudy_wal::placement;
 
 /// The version of the data directory's layout. Directories with another version are refused.
 pub const FORMAT_VERSION: u32 = 1;
@@ -138,6 +139,7 @@ impl DataDir {
             move |source| DataDirError::Io { action, path: at, source }
         };
         fs::create_dir_all(path).map_err(io("create the data directory", path))?;
+        placement::check_link(&path.join("wal")).map_err(io("open", &path.join("wal")))?;
         let lock_path = path.join("lock");
         let identity_path = path.join("identity");
         // Checked before the lock file is created, so that a foreign directory is not changed.
@@ -219,7 +221,7 @@ impl DataDir {
             let name = entry.file_name();
             // These files come from mkfs, or from a start that was killed before it wrote the identity.
             let harmless = name == "lost+found" || name == "lock" || name.to_string_lossy().ends_with(".tmp");
-            if !harmless {
+            if !harmless && !placement::is_prepared(&entry.path()) {
                 return Err(DataDirError::Foreign { path: path.to_owned() });
             }
         }

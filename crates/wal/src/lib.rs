@@ -8,6 +8,7 @@
 //! | [`reader`] | reads whole records from memory or from the segment files |
 //! | [`offline`] | reads a log or a single segment without opening it |
 //! | [`seeded`] | creates a log that begins in the middle, for a node that is seeded |
+//! | [`placement`] | replaces or sets aside a closed log, which may have a disk of its own |
 //! | [`files`] | the trait for all file IO |
 //!
 //! The log is physical: every node of a cluster has the same bytes at the same LSN (INV-BYTES). The positions of a
@@ -29,6 +30,7 @@ mod fork;
 mod history;
 pub mod observe;
 pub mod offline;
+pub mod placement;
 pub mod reader;
 mod real;
 pub mod record;

@@ -81,6 +81,7 @@ pub(super) fn find_begun(data_dir: &Path, request: &Request) -> Result<Option<Jo
     }
     // The first comes from mkfs, the others from a restore that was killed before it wrote its journal.
     let is_harmless = |name: &String| name == "lost+found" || name == "lock" || name.ends_with(".tmp");
+    let is_harmless = |name: &String| is_harmless(name) || understudy_wal::placement::is_prepared(&data_dir.join(name));
     if names.iter().all(is_harmless) { Ok(None) } else { Err(RestoreError::NotEmpty { path: data_dir.to_owned() }) }
 }
 

@@ -7,16 +7,15 @@
 //!
 //! | step | action | condition |
 //! |---|---|---|
-//! | 1 | move `wal/diverged` into the new WAL directory, to keep it for operators | both exist |
-//! | 2 | move `store` to `seed/old/store` | `seed/new/store` and `store` exist |
-//! | 3 | move `seed/new/store` to `store` | `store` does not exist |
-//! | 4, 5 | the same for `wal` | the same |
-//! | 6 | rename `seed/complete` to `seed/swapped` | all new data is moved |
-//! | 7 | remove `seed` | `seed/swapped` or `seed/old` exists, but not the mark |
+//! | 1 | move `store` to `seed/old/store` | `seed/new/store` and `store` exist |
+//! | 2 | move `seed/new/store` to `store` | `store` does not exist |
+//! | 3 | replace the files in `wal`, which may be on another disk, and remove `seed/new/wal` | `seed/new/wal` exists |
+//! | 4 | rename `seed/complete` to `seed/swapped` | all new data is moved |
+//! | 5 | remove `seed` | `seed/swapped` or `seed/old` exists, but not the mark |
 //!
-//! Each step is one rename or removal, and is durable before the next one begins. The next step depends only on the
+//! Each step can be repeated, and is durable before the next one begins. The next step depends only on the
 //! contents of the directory. The swap can therefore be interrupted at any point; the next start completes it before it
-//! opens any data. The old data is unchanged until the mark exists, and is removed last.
+//! opens any data. The old data is unchanged until the mark exists.
 
 use std::fs;
 use std::io;
@@ -24,6 +23,7 @@ use std::path::{Path, PathBuf};
 
 use understudy_types::Position;
 use understudy_wal::files::{RealFiles, replace_file};
+use understudy_wal::placement;
 
 use super::error::SeedError;
 use super::objects::sync_dir;
@@ -33,11 +33,11 @@ pub const SEED_DIR: &str = "seed";
 const MARK: &str = "complete";
 const FORGOTTEN_DIR: &str = "seed.old";
 const SWAPPED: &str = "swapped";
-const PARTS: [&str; 2] = ["store", "wal"];
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Step {
     Move { from: PathBuf, to: PathBuf },
+    ReplaceWal { live: PathBuf, new: PathBuf },
     RemoveDir(PathBuf),
 }
 
@@ -86,17 +86,14 @@ fn next_step(data_dir: &Path) -> Option<Step> {
     let seed = data_dir.join(SEED_DIR);
     let (new, old, mark) = (seed.join("new"), seed.join("old"), seed.join(MARK));
     if mark.exists() {
-        let (diverged, kept) = (data_dir.join("wal").join("diverged"), new.join("wal").join("diverged"));
-        if new.join("wal").exists() && diverged.exists() && !kept.exists() {
-            return Some(Step::Move { from: diverged, to: kept });
+        let (store, new_store, new_wal) = (data_dir.join("store"), new.join("store"), new.join("wal"));
+        match (new_store.exists(), store.exists()) {
+            (true, true) => return Some(Step::Move { from: store, to: old.join("store") }),
+            (true, false) => return Some(Step::Move { from: new_store, to: store }),
+            (false, _) => {}
         }
-        for part in PARTS {
-            let (live, new, old) = (data_dir.join(part), new.join(part), old.join(part));
-            match (new.exists(), live.exists()) {
-                (true, true) => return Some(Step::Move { from: live, to: old }),
-                (true, false) => return Some(Step::Move { from: new, to: live }),
-                (false, _) => {}
-            }
+        if new_wal.exists() {
+            return Some(Step::ReplaceWal { live: data_dir.join("wal"), new: new_wal });
         }
         return Some(Step::Move { from: mark, to: seed.join(SWAPPED) });
     }
@@ -119,6 +116,7 @@ fn perform(step: &Step) -> Result<(), SeedError> {
             sync_dir(&entered)?;
             sync_dir(&left)
         }
+        Step::ReplaceWal { live, new } => placement::replace(live, new).map_err(SeedError::io("replace", live)),
         Step::RemoveDir(path) => {
             match fs::remove_dir_all(path) {
                 Ok(()) => {}
@@ -197,7 +195,7 @@ mod tests {
                 }
                 steps += 1;
             }
-            assert!(steps >= if with_old { 8 } else { 4 }, "{steps} steps");
+            assert!(steps >= if with_old { 6 } else { 4 }, "{steps} steps");
         }
     }
 
@@ -209,7 +207,7 @@ mod tests {
             perform(&next_step(dir.path()).unwrap()).unwrap();
         }
         fs::remove_dir_all(dir.path().join("seed/objects")).unwrap();
-        fs::remove_dir_all(dir.path().join("seed/old/wal")).unwrap();
+        fs::remove_dir_all(dir.path().join("seed/old/store")).unwrap();
         complete(dir.path()).unwrap();
         assert_swapped(&dir, true);
     }
