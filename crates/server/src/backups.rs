@@ -170,7 +170,7 @@ impl Scheduler {
         let is_due = schedule.is_some_and(|schedule| schedule.is_due(newest, Utc::now()));
         let gap = view.archive.as_ref().and_then(|(_, archive)| archive.progress?.gap);
         if !is_due && gap.is_none() && self.checked_on == view.primary_of {
-            return Ok(());
+            return Schedule::check_matches(&settings.backup_schedule).map_err(|why| format!("backup_schedule: {why}"));
         }
         // A damaged backup does not prevent a new one.
         let backups = repository.backups().await.map_err(text)?.readable;

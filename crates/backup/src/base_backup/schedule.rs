@@ -22,6 +22,16 @@ impl FromStr for Schedule {
 }
 
 impl Schedule {
+    /// Fails for an expression whose day none of its months has, such as `0 2 30 2 *`. Released versions accepted these, so a
+    /// cluster state may contain one, and the rules of the setting cannot refuse it.
+    pub fn check_matches(text: &str) -> Result<(), &'static str> {
+        let never_matches = |schedule: Self| schedule.0.find_next_occurrence(&DateTime::UNIX_EPOCH, true).is_err();
+        if text.parse().is_ok_and(never_matches) {
+            return Err("it never matches, because none of its months has such a day; choose another day or month");
+        }
+        Ok(())
+    }
+
     /// Whether a backup is due at `now`, if the last one started at `last`.
     pub fn is_due(&self, last: Option<DateTime<Utc>>, now: DateTime<Utc>) -> bool {
         // An expression that names no time before now, for example one with a year, is not due either.
@@ -36,6 +46,17 @@ mod tests {
 
     fn time(text: &str) -> DateTime<Utc> {
         text.parse().expect("a time")
+    }
+
+    #[test]
+    fn a_day_that_does_not_exist_never_matches() {
+        for text in ["0 2 30 2 *", "* * 31 4,6,9,11 *", "0 0 30-31 2 *", "0 0 31 2-6/2 *"] {
+            assert!(Schedule::check_matches(text).is_err(), "{text}");
+        }
+        // A day of the week is an alternative to the day of the month.
+        for text in ["", "0 2 29 2 *", "0 2 31 2,3 *", "0 2 30 2 1", "* * * * *"] {
+            assert_eq!(Schedule::check_matches(text), Ok(()), "{text}");
+        }
     }
 
     #[test]

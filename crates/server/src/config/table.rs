@@ -7,10 +7,11 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 use understudy_rules::memory::MEMORY_BYTES_MIN;
+use understudy_backup::base_backup::schedule::Schedule;
 use understudy_rules::settings::{self, SETTINGS, SettingError, Settings, format_bytes, parse_bytes};
 use understudy_types::text::cut;
 use understudy_types::{NodeName, ParseRepositoryUrlError, RepositoryUrl, SegmentSize, SystemId};
@@ -275,6 +276,13 @@ fn parse_cluster_settings(given: &BTreeMap<String, Given>, errors: &mut Vec<Conf
             };
             errors.push(value_error(setting.name, given, why));
         }
+    }
+    // A member ignores these settings, and must keep starting with the values that an earlier version accepted.
+    let is_member = given.get("data_dir").is_some_and(|dir| Path::new(&dir.text).join("identity").exists());
+    if let Some(schedule) = given.get("backup_schedule").filter(|_| !is_member)
+        && let Err(why) = Schedule::check_matches(&settings.backup_schedule)
+    {
+        errors.push(value_error("backup_schedule", schedule, why.to_owned()));
     }
     errors.extend(settings::check(&settings).into_iter().map(ConfigError::from));
     settings

@@ -12,6 +12,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 use understudy_api::error::{Reason, RpcError};
 use understudy_api::v1;
+use understudy_backup::base_backup::schedule::Schedule;
 use understudy_backup::repository::Repository;
 use understudy_member::switchover::require_majority;
 use understudy_member::view::NodeView;
@@ -165,6 +166,10 @@ fn changes(request: v1::SetSettingsRequest) -> Result<BTreeMap<String, String>, 
         if changes.insert(name, setting.default()).is_some() {
             return Err(RpcError::invalid_argument(format!("{} is both set and reset; choose one", setting.name)));
         }
+    }
+    if let Some(text) = changes.get("backup_schedule") {
+        let refusal = |why| format!("no setting was changed: cannot use backup_schedule \"{}\": {why}", shown(text));
+        Schedule::check_matches(text).map_err(|why| RpcError::invalid_argument(refusal(why)))?;
     }
     let server = changes.keys().find(|name| SERVER_SETTINGS.iter().any(|setting| setting.name == *name));
     match server {
