@@ -58,6 +58,9 @@ const BACKUP_REQUEST_BYTES_MAX: usize = 8 << 20;
 const PROBE_BYTES_MAX: usize = 64 << 10;
 /// The maximum number of concurrent requests on a connection. Beyond it, a client waits or opens another connection.
 const STREAMS_PER_CONNECTION_MAX: u32 = limits::CONNECTION_REQUESTS_MAX;
+/// How many requests a client may cancel before the server has seen them. Beyond it, the connection is closed. While the server
+/// stalls, every request that expires counts, and the client sends another one in its place.
+const CANCELLED_STREAMS_MAX: usize = 64 * STREAMS_PER_CONNECTION_MAX as usize;
 
 /// The state of replication; `None` if this node is not the primary.
 pub fn replication_of(view: &NodeView, upstream: &Upstream) -> Option<v1::ReplicationResponse> {
@@ -127,6 +130,7 @@ fn builder() -> Server {
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_frame_size(FRAME_BYTES_MAX)
         .max_concurrent_streams(STREAMS_PER_CONNECTION_MAX)
+        .http2_max_pending_accept_reset_streams(Some(CANCELLED_STREAMS_MAX))
         .http2_keepalive_interval(Some(Duration::from_secs(10)))
         .http2_keepalive_timeout(Some(Duration::from_secs(10)))
 }
@@ -214,5 +218,30 @@ mod tests {
     fn the_reflection_services_can_be_built() {
         reflection_v1();
         reflection_v1alpha();
+    }
+
+    #[tokio::test]
+    async fn requests_that_expire_during_a_stall_do_not_close_the_connection() {
+        use tonic_health::pb::HealthCheckRequest;
+        use tonic_health::pb::health_client::HealthClient;
+        use understudy_net::{Dialer, Tuning};
+
+        // The kernel accepts the connection and keeps its bytes until the server begins.
+        let listener = Dialer::default().bind("127.0.0.1:0".parse().expect("an address")).await.expect("a port");
+        let address = listener.local_address().expect("an address").to_string();
+        let tuning = Tuning { ping_timeout: Duration::from_secs(60), ..Tuning::PEER };
+        let channel = Dialer::default().connect(&address, &tuning).await.expect("a connection");
+        let check = move || {
+            let mut client = HealthClient::new(channel.clone());
+            async move { client.check(HealthCheckRequest::default()).await }
+        };
+        let patient = tokio::spawn(check());
+        for _ in 0..10 {
+            let expiring = (0..80).map(|_| tokio::time::timeout(Duration::from_millis(30), check()));
+            assert!(futures::future::join_all(expiring).await.iter().all(Result::is_err));
+        }
+        let incoming = listen::accept(listener, Arc::new(Places::for_peers()), listen::PREFACE_TIMEOUT);
+        tokio::spawn(builder().add_service(tonic_health::server::health_reporter().1).serve_with_incoming(incoming));
+        patient.await.expect("no panic").expect("an answer");
     }
 }
