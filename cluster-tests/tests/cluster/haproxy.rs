@@ -9,10 +9,15 @@ use cluster_tests::compose::workspace;
 use cluster_tests::node_client::{NodeClient, put_request, random_request_id};
 use cluster_tests::process::{Launch, Server, run};
 use cluster_tests::{ports, requires};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
 use tokio::time::Instant;
 use understudy_api::v1::Consistency;
 use understudy_net::Dialer;
 
+use crate::members::at;
+
+const NO_STANDBY: &str = "'current_standbys' has no server available";
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[tokio::test(flavor = "multi_thread")]
@@ -41,7 +46,7 @@ async fn haproxy_leads_to_the_next_primary_after_a_failover() -> Result<()> {
     std::fs::write(&file, text)?;
     let arguments = vec!["-db".to_owned(), "-f".to_owned(), file.display().to_string()];
     let log = cluster.dir().join("haproxy.log");
-    let _haproxy = Server::start(&Launch { binary: "haproxy".into(), arguments, log, detached: false })?;
+    let _haproxy = Server::start(&Launch { binary: "haproxy".into(), arguments, log: log.clone(), detached: false })?;
 
     let (writer, reader) = (client(&writes)?, client(&reads)?);
     write(&writer, b"before").await?;
@@ -60,6 +65,27 @@ async fn haproxy_leads_to_the_next_primary_after_a_failover() -> Result<()> {
         }
         ensure!(began.elapsed() < WAIT_MAX, "the port for reads does not lead to a standby");
     }
+
+    // Without a primary, an open connection stays, and a new one finds a node.
+    at(&cluster, &["pause"]).await?;
+    let mut open = TcpStream::connect(&reads).await?;
+    open.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await?;
+    ensure!(open.read(&mut [0; 1024]).await? > 0, "no node has answered");
+    let logged = || std::fs::read_to_string(&log).unwrap_or_default().matches(NO_STANDBY).count();
+    let (before, began) = (logged(), Instant::now());
+    cluster.kill9(&cluster.wait_settled().await?)?;
+    while logged() == before {
+        ensure!(began.elapsed() < WAIT_MAX, "the standbys still pass the probe with a lag");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    client(&reads)?.get(b"key", Consistency::Eventual).await.context("a new reader")?;
+    // The node answers a ping with the same bytes.
+    open.write_all(b"\0\0\x08\x06\0\0\0\0\0still up").await?;
+    let mut received = Vec::new();
+    while !received.windows(8).any(|bytes| bytes == b"still up") {
+        ensure!(open.read_buf(&mut received).await? > 0, "the connection of a reader was closed");
+    }
+    drop(open);
     cluster.finish().await
 }
 
