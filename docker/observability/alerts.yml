@@ -53,10 +53,18 @@ groups:
         labels: {severity: page}
         annotations: {summary: "WAL cannot be archived, so the disks fill up", what_to_do: "understudy status"}
       - alert: UnderstudyNoRecentBackup
-        expr: time() - max(understudy_backup_time_seconds) > 7 * 86400 or max(understudy_backup_failures) > 0
+        # The last line: WAL is archived into a repository, but there is no backup yet, so nothing can be restored.
+        expr: >
+          time() - max(understudy_backup_time_seconds) > 7 * 86400
+          or max(understudy_backup_failures) > 0
+          or (max(understudy_archive_failing) unless max(understudy_backup_time_seconds) unless max(understudy_archive_by_command) == 1)
         for: 1h
         labels: {severity: ticket}
         annotations: {summary: "There is no recent base backup", what_to_do: "understudy backup create"}
+      - alert: UnderstudyLogDropped
+        expr: rate(understudy_log_dropped_lines_total[5m]) > 0
+        labels: {severity: ticket}
+        annotations: {summary: "{{ $labels.instance }} drops log lines", what_to_do: "Check the program or the disk that takes its log"}
       - alert: UnderstudyClientsRefused
         expr: sum by (instance) (rate(understudy_grpc_connections_refused_total{why="full"}[5m])) > 0
         for: 5m

@@ -1,7 +1,10 @@
-//! Checks that normal operation logs no warnings and no errors.
+//! What servers log, and that they never wait for the reader of their log.
+
+use std::io::Write;
 
 use anyhow::{Context, Result, ensure};
 use cluster_tests::cluster::{Cluster, Options};
+use rustix::fs::{CWD, Mode, OFlags, mkfifoat, open};
 use understudy_client::{Client, Options as ClientOptions};
 
 /// Returns the log lines with level WARN or ERROR of all nodes.
@@ -51,5 +54,34 @@ async fn a_normal_start_restart_and_stop_log_no_warning_and_no_error() -> Result
     }
     let alarms = alarms(&cluster)?;
     ensure!(alarms.is_empty(), "normal operation logged:\n{}", alarms.join("\n"));
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_server_works_and_ends_while_its_log_is_not_read() -> Result<()> {
+    let mut cluster = Cluster::prepare(&Options { names: vec!["n1".to_owned()], ..Options::default() })?;
+    let path = cluster.dir().join("pipe");
+    mkfifoat(CWD, &path, Mode::RWXU)?;
+    let mut pipe = std::fs::File::from(open(&path, OFlags::RDWR | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty())?);
+    while pipe.write(b".").is_ok() {}
+    // The harness would wait for the end of the pipe if it printed the log.
+    let start = |cluster: &mut Cluster| {
+        let file = std::mem::replace(&mut cluster.launch_mut("n1").log, path.clone());
+        let started = cluster.start_node("n1");
+        cluster.launch_mut("n1").log = file;
+        started
+    };
+    start(&mut cluster)?;
+    write(&cluster, "unlogged").await?;
+    ensure!(cluster.stop_node("n1").await?.success());
+    std::fs::write(cluster.data_dir("n1").join("promises"), "")?;
+    start(&mut cluster)?;
+    ensure!(cluster.wait_exit("n1").await?.code() == Some(1));
+
+    // This start fails while the Raft log is open.
+    cluster.start_node("n1")?;
+    ensure!(cluster.wait_exit("n1").await?.code() == Some(1));
+    let log = cluster.log("n1");
+    ensure!(log.lines().last().is_some_and(|line| line.starts_with("error: ") && line.contains("promises")), "{log}");
     cluster.finish().await
 }

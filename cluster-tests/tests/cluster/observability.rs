@@ -10,6 +10,7 @@ use cluster_tests::{ports, requires};
 use tokio::time::{Duration, Instant, sleep};
 use understudy_api::v1::Consistency;
 
+use crate::archive::Archive;
 use crate::members::at;
 use crate::seeding::fill;
 
@@ -65,6 +66,12 @@ async fn the_alerts_and_the_dashboard_show_the_state_of_a_cluster() -> Result<()
     // FAIL-9.
     at(&cluster, &["pause"]).await?;
     wait_for(&url, r#"ALERTS{alertname="UnderstudyFailoverPaused"}"#).await?;
+    Archive::begin(&cluster).await?;
+    wait_for(&url, r#"ALERTS{alertname="UnderstudyNoRecentBackup"}"#).await?;
+    at(&cluster, &["backup", "create"]).await?;
+    // The primary looks for backups again when a setting changes.
+    at(&cluster, &["resume"]).await?;
+    wait_for(&url, r#"absent(ALERTS{alertname="UnderstudyNoRecentBackup"})"#).await?;
     cluster.finish().await
 }
 

@@ -378,7 +378,7 @@ async fn every_node_shows_metrics_and_readiness() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_used_http_port_or_an_invalid_collector_prevents_the_start() -> Result<()> {
+async fn a_used_http_port_prevents_the_start_and_an_unusable_collector_does_not() -> Result<()> {
     let taken = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
     let address = taken.local_addr()?.to_string();
     let dir = tempfile::tempdir()?;
@@ -390,11 +390,16 @@ async fn a_used_http_port_or_an_invalid_collector_prevents_the_start() -> Result
     let log = cluster.log("n1");
     assert!(log.contains(&address) && log.contains("--http-listen"), "{log}");
 
-    let mut other = Cluster::prepare(&Options { binary: Some(binary), ..Options::default() })?;
-    other.start_node("n1")?;
-    ensure!(!other.wait_exit("n1").await?.success());
+    let options = Options { names: vec!["n1".to_owned()], binary: Some(binary), ..Options::default() };
+    let other = Cluster::start(&options).await?;
     let log = other.log("n1");
-    assert!(log.contains("OTEL_EXPORTER_OTLP_ENDPOINT") && log.contains("https://127.0.0.1:1"), "{log}");
+    assert!(log.lines().any(|line| line.contains("WARN") && line.contains("https://127.0.0.1:1")), "{log}");
+    for endpoint in ["https://127.0.0.1:1", "no address", &format!("http://{address}")] {
+        let mut put = tokio::process::Command::new(cluster_tests::process::server_binary()?);
+        put.args(["put", "k", "v", "--endpoints", other.address("n1")]).env("OTEL_EXPORTER_OTLP_ENDPOINT", endpoint);
+        let output = put.output().await?;
+        ensure!(output.status.success() && output.stderr.starts_with(b"warning: cannot export"), "{output:?}");
+    }
     cluster.finish().await?;
     other.finish().await
 }

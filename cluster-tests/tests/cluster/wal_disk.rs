@@ -32,8 +32,8 @@ async fn run(cluster: &mut Cluster, disk: &SmallDisk) -> Result<()> {
     ensure!(segments(&data_dir.join("damaged/wal"))?.len() == before, "the damaged WAL was not kept");
 
     let is_reported = |view: &View| {
-        let disk = member(view.primary()?, SEEDED)?.disk.as_ref()?;
-        (disk.free_bytes < disk.reserve_bytes).then_some(())
+        let seeded = member(view.primary()?, SEEDED)?;
+        (seeded.disk_free_bytes? < seeded.disk_reserve_bytes).then_some(())
     };
     // The reserve file counts as free space.
     disk.fill(4 << 20)?;

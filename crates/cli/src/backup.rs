@@ -17,7 +17,7 @@ use self::list::list_text;
 use self::progress::BackupProgress;
 use crate::args::{BackupCommand, CreateBackupArgs, Output};
 use crate::exit::Exit;
-use crate::output::{bytes_text, print, print_json, value_or_dash};
+use crate::output::{bytes_text, print, print_json, print_note, value_or_dash};
 
 pub async fn run(
     command: BackupCommand,
@@ -77,7 +77,7 @@ async fn create(client: &Client, output: Output, args: CreateBackupArgs) -> anyh
     let text = created_text(&backup, &progress);
     match output {
         // The archive goes to standard output.
-        _ if fetch::is_archive(args.to.as_deref()) => eprint!("{text}"),
+        _ if fetch::is_archive(args.to.as_deref()) => print_note(text.trim_end()),
         Output::Table => print(&text)?,
         Output::Json => print_json(&backup)?,
     }

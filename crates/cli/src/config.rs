@@ -9,7 +9,7 @@ use understudy_server::config::check_file;
 
 use crate::args::{ConfigCommand, Output};
 use crate::exit::Exit;
-use crate::output::{Grid, print, print_json};
+use crate::output::{Grid, fields, one_line, print, print_json, print_note};
 
 /// Runs a subcommand. `connect` is only called if the subcommand needs a cluster.
 pub async fn run(
@@ -54,7 +54,7 @@ async fn set(client: &Client, output: Output, request: v1::SetSettingsRequest) -
         Output::Table => print(&changes_text(&response))?,
     }
     if !response.warning.is_empty() {
-        eprintln!("warning: {}", response.warning);
+        print_note(format!("warning: {}", response.warning));
     }
     Ok(Exit::Done)
 }
@@ -64,9 +64,7 @@ fn check(output: Output, file: &Path) -> anyhow::Result<Exit> {
     match output {
         Output::Json => print_json(&JsonChecked { ok: errors.is_empty(), errors: &errors })?,
         Output::Table if errors.is_empty() => print(&format!("{}: no errors\n", file.display()))?,
-        Output::Table => {
-            eprintln!("{}", errors.iter().map(|error| format!("error: {error}")).collect::<Vec<_>>().join("\n"))
-        }
+        Output::Table => errors.iter().for_each(|error| print_note(format!("error: {error}"))),
     }
     Ok(if errors.is_empty() { Exit::Done } else { Exit::Failed })
 }
@@ -96,7 +94,8 @@ fn settings_text(response: &v1::ShowSettingsResponse) -> String {
         text.push_str(&grid.render());
     }
     let problems = response.settings.iter().filter(|setting| !setting.problem.is_empty());
-    let problems: String = problems.map(|setting| format!("{}: {}\n", setting.name, setting.problem)).collect();
+    let problems: String =
+        problems.map(|setting| format!("{}: {}\n", setting.name, one_line(&setting.problem))).collect();
     if problems.is_empty() { text } else { format!("{text}\n{problems}") }
 }
 
@@ -116,7 +115,7 @@ fn setting_text(setting: &v1::Setting) -> String {
     if !setting.problem.is_empty() {
         lines.push(("problem", setting.problem.clone()));
     }
-    lines.into_iter().map(|(name, value)| format!("{name:<9}{value}\n")).collect()
+    fields(9, lines)
 }
 
 fn changes_text(response: &v1::SetSettingsResponse) -> String {

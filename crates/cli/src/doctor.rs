@@ -12,7 +12,7 @@ use understudy_types::unix_ms;
 
 use crate::args::Output;
 use crate::exit::Exit;
-use crate::output::{bytes_text, print, print_json};
+use crate::output::{bytes_text, one_line, print, print_json};
 use crate::restart::is_well;
 use crate::status::preferred;
 
@@ -76,7 +76,9 @@ pub async fn run(client: &Client, output: Output) -> anyhow::Result<Exit> {
 
 /// `findings` begin with the failures.
 fn text(findings: &[Finding]) -> String {
-    let each = findings.iter().map(|Finding { problem, advice, .. }| format!("{problem}\n  -> {advice}\n"));
+    let each = findings
+        .iter()
+        .map(|Finding { problem, advice, .. }| format!("{}\n  -> {}\n", one_line(problem), one_line(advice)));
     let each = each.collect::<String>();
     match findings.first() {
         None => "no problems found\n".to_owned(),

@@ -1,6 +1,6 @@
 //! The exit codes of the process.
 
-use std::process::ExitCode;
+use std::io::Write;
 
 use understudy_client::ClientError;
 use understudy_server::config::ConfigErrors;
@@ -41,16 +41,17 @@ impl Exit {
             || matches!(error.downcast_ref(), Some(ServerError::Filter(_)));
         if wrong_setting { Self::Usage } else { Self::Failed }
     }
-}
 
-impl From<Exit> for ExitCode {
-    fn from(exit: Exit) -> Self {
-        Self::from(match exit {
-            Exit::Done => 0_u8,
-            Exit::Failed => 1,
-            Exit::Usage => 2,
-            Exit::Negative => 3,
-            Exit::Unknown => 4,
+    /// Ends the process.
+    pub fn now(self) -> ! {
+        // Each command has reported its own errors of writing.
+        std::io::stdout().flush().ok();
+        understudy_server::exit::without_handlers(match self {
+            Self::Done => 0,
+            Self::Failed => 1,
+            Self::Usage => 2,
+            Self::Negative => 3,
+            Self::Unknown => 4,
         })
     }
 }

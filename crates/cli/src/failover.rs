@@ -7,13 +7,13 @@ use understudy_client::{Client, ClientError};
 
 use crate::args::{FailoverArgs, Output};
 use crate::exit::Exit;
-use crate::output::{print, print_json};
+use crate::output::{print, print_json, print_note};
 
 pub async fn run(client: &Client, output: Output, args: FailoverArgs) -> anyhow::Result<Exit> {
     // The first attempt accepts no loss, because its refusal says what may be lost.
     let done = match client.failover(args.to.clone(), false).await {
         Err(ClientError::Invalid { message }) if args.allow_data_loss && message.contains("--allow-data-loss") => {
-            eprintln!("warning: acknowledged commits may be lost: {}", possible_loss(&message));
+            print_note(format!("warning: acknowledged commits may be lost: {}", possible_loss(&message)));
             client.failover(args.to, true).await?
         }
         outcome => outcome?,

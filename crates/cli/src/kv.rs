@@ -13,7 +13,7 @@ use understudy_types::limits::VALUE_BYTES_MAX;
 
 use crate::args::{CommitArgs, DeleteArgs, GetArgs, KeyArgs, Output, PutArgs, RangeArgs, ScanArgs};
 use crate::exit::{Exit, UsageError};
-use crate::output::{Grid, JsonPosition, insert_bytes, print, print_bytes, print_json};
+use crate::output::{Grid, JsonPosition, insert_bytes, print, print_bytes, print_json, print_note};
 
 /// The maximum length of a key in a message or in a table on a terminal, and of a value in any table, in characters.
 const KEY_CHARS_MAX: usize = 60;
@@ -46,7 +46,11 @@ pub async fn get(client: &Client, output: Output, args: GetArgs) -> anyhow::Resu
             }
         }
         (Output::Table, None) => {
-            eprintln!("error: key \"{}\" does not exist (position {})", escape(&key, KEY_CHARS_MAX), read.position);
+            print_note(format!(
+                "error: key \"{}\" does not exist (position {})",
+                escape(&key, KEY_CHARS_MAX),
+                read.position
+            ));
         }
     }
     Ok(if read.found.is_some() { Exit::Done } else { Exit::Negative })

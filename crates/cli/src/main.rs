@@ -2,6 +2,8 @@
 //!
 //! Results go to standard output, errors to standard error. [`exit::Exit`] lists the exit codes.
 
+#![deny(clippy::print_stdout, clippy::print_stderr, reason = "the module output escapes what it prints")]
+
 mod args;
 mod backup;
 mod config;
@@ -27,38 +29,42 @@ mod switchover;
 mod sync;
 mod wal;
 
-use std::process::ExitCode;
-
 use anyhow::Context as _;
 use clap::{CommandFactory, Parser};
 use understudy_client::{Client, ClientError};
-use understudy_server::telemetry::handle::traced;
+use understudy_server::config::ConfigErrors;
+use understudy_server::telemetry::{handle, log};
 
 use crate::args::{Cli, Command, WalCommand};
 use crate::exit::Exit;
+use crate::output::{one_line, print_note};
 
-fn main() -> ExitCode {
+fn main() {
     let cli = Cli::parse();
     let is_server = matches!(cli.command, Command::Server(_));
-    let runtime = match tokio::runtime::Runtime::new() {
-        Ok(runtime) => runtime,
-        Err(error) => {
-            eprintln!("error: cannot start threads: {error}");
-            return Exit::Failed.into();
-        }
-    };
-    let exit = runtime.block_on(run(cli)).unwrap_or_else(|error| {
-        eprintln!("error: {}", error_text(&error));
-        Exit::of(&error)
+    let runtime = tokio::runtime::Runtime::new().unwrap_or_else(|error| {
+        print_note(format!("error: cannot start threads: {error}"));
+        Exit::Failed.now()
     });
+    let outcome = runtime.block_on(run(cli));
+    match &outcome {
+        // Its lines are escaped already.
+        Err(error) if error.is::<ConfigErrors>() => log::print_last(&format!("error: {error}\n")),
+        Err(error) if is_server => log::print_last(&format!("error: {}\n", one_line(&error_text(error)))),
+        Err(error) => print_note(format!("error: {}", error_text(error))),
+        Ok(_) => {}
+    }
+    // A command does not wait for blocking tasks: resolving the name of a stopped node may take the operating system 10 s.
     if is_server {
         // A system call on a repository in a dead network share never returns.
         runtime.shutdown_timeout(std::time::Duration::from_secs(10));
-    } else {
-        // Does not wait for blocking tasks: resolving the name of a stopped node may take the operating system 10 s.
-        runtime.shutdown_background();
+        log::flush();
     }
-    exit.into()
+    outcome.unwrap_or_else(|error| Exit::of(&error)).now()
+}
+
+async fn traced<T>(name: &'static str, command: impl Future<Output = T>) -> T {
+    handle::traced(name, command, |error| print_note(format!("warning: {error}"))).await
 }
 
 /// The error with its causes. A cause that is already part of the text is not repeated.
@@ -112,15 +118,15 @@ async fn run(cli: Cli) -> anyhow::Result<Exit> {
         Command::Wal(WalCommand::Receive { to }) => wal::receive(&connect().await?, &to).await,
         Command::RestorePoint { name } => restore_point::run(&connect().await?, output, name).await,
         Command::Get(args) => kv::get(&connect().await?, output, args).await,
-        Command::Put(args) => traced("put", async { kv::put(&connect().await?, output, args).await }).await?,
-        Command::Delete(args) => traced("delete", async { kv::delete(&connect().await?, output, args).await }).await?,
+        Command::Put(args) => traced("put", async { kv::put(&connect().await?, output, args).await }).await,
+        Command::Delete(args) => traced("delete", async { kv::delete(&connect().await?, output, args).await }).await,
         Command::Scan(args) => kv::scan(&connect().await?, output, args).await,
         Command::Dump(args) => dump::run(connect().await?, args).await,
         Command::Load(args) => load::run(connect().await?, output, args).await,
         Command::Completion { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut Cli::command(), "understudy", &mut script);
-            output::print(&String::from_utf8(script)?)?;
+            output::print_bytes(&script)?;
             Ok(Exit::Done)
         }
         Command::Man { dir } => {

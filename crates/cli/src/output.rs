@@ -1,4 +1,7 @@
 //! Formats and prints tables, JSON and bytes.
+//!
+//! Labels, sites, settings and errors contain text that users chose. Nothing but [`print_bytes`] passes control characters on,
+//! and a cell, a field or a message stays on its line.
 
 use std::fmt::Display;
 use std::io::{self, Write};
@@ -9,7 +12,10 @@ use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use comfy_table::{Cell, CellAlignment, Table, presets};
 use serde::{Deserialize, Serialize};
+pub use understudy_types::text::one_line;
 use understudy_types::{Lsn, Position};
+
+use crate::exit::Exit;
 
 /// A table without borders. Text is aligned to the left, numbers to the right.
 pub struct Grid {
@@ -39,7 +45,7 @@ impl Grid {
         texts
             .into_iter()
             .zip(&self.numeric)
-            .map(|(text, numeric)| Cell::new_owned(text).set_alignment(alignment(*numeric)))
+            .map(|(text, numeric)| Cell::new_owned(one_line(&text)).set_alignment(alignment(*numeric)))
             .collect()
     }
 
@@ -51,15 +57,30 @@ impl Grid {
     }
 }
 
+/// Lines with a name, padded to `width`, and a value.
+pub fn fields<'a>(width: usize, fields: impl IntoIterator<Item = (&'a str, String)>) -> String {
+    fields.into_iter().map(|(name, value)| format!("{name:<width$}{}\n", one_line(&value))).collect()
+}
+
+/// Writes lines to standard output.
 pub fn print(text: &str) -> io::Result<()> {
-    print_bytes(text.as_bytes())
+    print_bytes(escape_lines(text).as_bytes())
+}
+
+fn escape_lines(text: &str) -> String {
+    text.split('\n').map(one_line).collect::<Vec<_>>().join("\n")
+}
+
+/// Writes one line to standard error. A command goes on if that fails.
+pub fn print_note(note: impl Display) {
+    writeln!(io::stderr(), "{}", one_line(&note.to_string())).ok();
 }
 
 /// Writes bytes to standard output. Exits successfully when the reader has closed the pipe, as `head` does.
 pub fn print_bytes(bytes: &[u8]) -> io::Result<()> {
     let mut out = io::stdout().lock();
     match out.write_all(bytes).and_then(|()| out.flush()) {
-        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => std::process::exit(0),
+        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Exit::Done.now(),
         result => result,
     }
 }
@@ -133,6 +154,24 @@ mod tests {
         grid.row(vec!["a".to_owned(), "7".to_owned()]);
         grid.row(vec!["bcdef".to_owned(), "12345".to_owned()]);
         assert_eq!(grid.render(), "NAME   BYTES\na          7\nbcdef  12345\n");
+    }
+
+    #[test]
+    fn text_of_users_stays_in_its_cell_and_its_field() {
+        let label = "a\nb\x1b[2J".to_owned();
+        let mut grid = Grid::new(&["LABEL", "NODE"]);
+        grid.row(vec![label.clone(), "n1".to_owned()]);
+        assert_eq!(grid.render(), "LABEL        NODE\na\\nb\\x1b[2J  n1\n");
+        assert_eq!(fields(6, [("label", label)]), "label a\\nb\\x1b[2J\n");
+        assert_eq!(escape_lines("a\rb\n\x07\n"), "a\\rb\n\\x07\n");
+    }
+
+    #[test]
+    fn printed_json_keeps_its_meaning() {
+        let value = serde_json::json!({ "label": "\n\x1b\x7f\u{9b}\u{202e}\\" });
+        let printed = escape_lines(&json_line(&value).expect("JSON"));
+        assert!(printed.is_ascii());
+        assert_eq!(serde_json::from_str::<serde_json::Value>(&printed).expect("JSON"), value);
     }
 
     #[test]

@@ -194,7 +194,8 @@ mod tests {
     #[test]
     fn a_schedule_that_never_matches_stops_only_a_new_node() {
         let dir = tempfile::tempdir().expect("a directory");
-        let flags = [("name", "a"), ("data_dir", dir.path().to_str().expect("text")), ("backup_schedule", "0 2 30 2 *")];
+        let flags =
+            [("name", "a"), ("data_dir", dir.path().to_str().expect("text")), ("backup_schedule", "0 2 30 2 *")];
         let flags: BTreeMap<_, _> = flags.map(|(name, text)| (name.to_owned(), text.to_owned())).into();
         let start = || load(ServerArgs { file: None, flags: flags.clone() }.sources(BTreeMap::new()));
         assert!(start().is_err_and(|errors| errors.to_string().contains("never matches")));

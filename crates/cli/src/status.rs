@@ -16,7 +16,10 @@ use understudy_types::Position;
 use crate::args::{Output, StatusArgs};
 use crate::exit::Exit;
 use crate::history::no_answer_text;
-use crate::output::{Grid, bytes_text, json_line, lsn_text, millis_text, or_dash, print, value_or_dash};
+use crate::output::{
+    Grid, bytes_text, fields, json_line, lsn_text, millis_text, one_line, or_dash, print, print_bytes, print_note,
+    value_or_dash,
+};
 use crate::restart::is_well;
 
 const POLL: Duration = Duration::from_millis(100);
@@ -70,11 +73,12 @@ async fn watch(client: &Client, output: Output, args: StatusArgs) -> anyhow::Res
         interval.tick().await;
         match (output, report(client, output).await) {
             (Output::Json, Ok((report, _))) => print(&report)?,
-            (Output::Json, Err(error)) => eprintln!("error: {error}"),
+            (Output::Json, Err(error)) => print_note(format!("error: {error}")),
             (Output::Table, report) => {
                 let report = report.map_or_else(|error| format!("{error}\n"), |(report, _)| report);
                 let (before, after) = if is_terminal { (CLEAR, "") } else { ("", "\n") };
-                print(&format!("{before}{}\n{report}{after}", now_text()))?;
+                print_bytes(before.as_bytes())?;
+                print(&format!("{}\n{report}{after}", now_text()))?;
             }
         }
     }
@@ -181,7 +185,7 @@ fn text(status: &v1::StatusResponse, silent: &[Silent<'_>], outside: &[Outside<'
         out.push('\n');
     }
     for note in notes {
-        out.push_str(&format!("{note}\n"));
+        out.push_str(&format!("{}\n", one_line(&note)));
     }
     out
 }
@@ -223,7 +227,7 @@ fn recovery_header(status: &v1::StatusResponse, recovery: &v1::RecoveryStatus) -
         lines.push(("failing", recovery.problem.clone()));
     }
     lines.push(("writable", format!("no: {}", or_dash(&status.not_writable_reason))));
-    lines.into_iter().map(|(name, value)| format!("{name:<10}{value}\n")).collect()
+    fields(10, lines)
 }
 
 fn header(status: &v1::StatusResponse) -> String {
@@ -274,7 +278,7 @@ fn header(status: &v1::StatusResponse) -> String {
         let leader = if raft.leader.is_empty() { "no leader".to_owned() } else { format!("leader {}", raft.leader) };
         lines.push(("raft", format!("{leader}, term {}, applied index {}", raft.term, raft.last_applied_index)));
     }
-    lines.into_iter().map(|(name, value)| format!("{name:<10}{value}\n")).collect()
+    fields(10, lines)
 }
 
 fn archive_line(archive: &v1::ArchiveStatus, has_primary: bool) -> String {

@@ -115,7 +115,9 @@ impl NodeDir {
         let failed = |source| DataDirError::Io { action: "measure", path: config.data_dir.clone(), source };
         let space = space.map_err(failed)?;
         if config.data_dir.join("store").is_symlink() {
-            tracing::warn!("store/ is a link, which a seed replaces by a directory; only wal/ can have a disk of its own");
+            tracing::warn!(
+                "store/ is a link, which a seed replaces by a directory; only wal/ can have a disk of its own"
+            );
         }
         complete_replacements(&config.data_dir)?;
         let checkpoints = Arc::new(Checkpoints::new(&config.data_dir));

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `allocator` | makes the allocator return large buffers |
 //! | [`backups`] | the base backups that the primary makes by itself |
-//! | [`server`], `stopping` | start and stop the process |
+//! | [`server`], `stopping`, [`exit`] | start and stop the process |
 //! | [`config`] | the configuration from file, environment and flags |
 //! | [`grpc`] | the gRPC services, thin translations to [`understudy_database`] and [`understudy_member`] |
 //! | `hooks` | runs a command when the role of this node changes |
@@ -14,6 +14,7 @@
 mod allocator;
 pub mod backups;
 pub mod config;
+pub mod exit;
 pub mod grpc;
 mod hooks;
 pub mod http;

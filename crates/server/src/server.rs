@@ -21,12 +21,12 @@ use understudy_types::{Lsn, NodeId, SystemId, WatchExt, run_blocking};
 
 use crate::backups::{self, BackupState};
 use crate::config::{ServerConfig, flag, misspelt_variables};
+use crate::exit;
 use crate::grpc::{self, Health, Ports, Serving};
 use crate::hooks::Hooks;
 use crate::http::HttpPort;
 use crate::stopping::stop_in_order;
 use crate::telemetry::collect::{Collector, CollectorParts};
-use crate::telemetry::otlp::ExportError;
 use crate::telemetry::{self, FilterError, Telemetry};
 
 /// How long open streams and requests may take to end when the server stops.
@@ -38,9 +38,6 @@ pub enum ServerError {
     Filter(#[from] FilterError),
     #[error("cannot listen on {address}: {source}; choose another address with {flag}, or stop the other process")]
     Listen { flag: String, address: SocketAddr, source: std::io::Error },
-    /// The `OTEL_*` environment variables are invalid.
-    #[error(transparent)]
-    Traces(#[from] ExportError),
     #[error(transparent)]
     Node(#[from] NodeError),
     #[error("the server cannot start again by itself: {0}; start it with the same command")]
@@ -50,7 +47,7 @@ pub enum ServerError {
 /// Runs a server until SIGTERM or SIGINT.
 pub async fn run(config: ServerConfig) -> Result<(), ServerError> {
     telemetry::init(config.log_format, &config.log_level)?;
-    abort_on_panic();
+    exit::abort_on_panic();
     crate::allocator::configure(config.memory);
     let reload = reload_on_hangup();
     let stop = CancellationToken::new();
@@ -69,6 +66,7 @@ pub async fn run(config: ServerConfig) -> Result<(), ServerError> {
 /// fails.
 fn start_again() -> std::io::Error {
     use std::os::unix::process::CommandExt as _;
+    telemetry::log::flush();
     // The path that was given may be a link, which leads to another program after an update.
     let given = std::env::args_os().next().map(PathBuf::from);
     let given = given.filter(|path| path.components().count() > 1 && path.exists());
@@ -117,7 +115,7 @@ impl Server {
         };
         let for_dir = node_config.clone();
         let dir = run_blocking(move || NodeDir::open(&for_dir, machine)).await?;
-        let telemetry = Telemetry::start(config.name.as_str(), dir.node_id(), http.is_some())?;
+        let telemetry = Telemetry::start(config.name.as_str(), dir.node_id(), http.is_some());
         let stop_serving = CancellationToken::new();
         let observer = Arc::new(telemetry.clone());
         let stop = CancellationToken::new();
@@ -286,13 +284,4 @@ async fn wait_for_signal() {
             std::future::pending::<()>().await;
         }
     }
-}
-
-/// A panic is a bug and may leave shared state half changed. The process ends, and the next one recovers from the disk.
-fn abort_on_panic() {
-    let report = std::panic::take_hook();
-    std::panic::set_hook(Box::new(move |panic| {
-        report(panic);
-        std::process::abort();
-    }));
 }

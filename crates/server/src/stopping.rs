@@ -20,8 +20,10 @@ use understudy_member::node::{Ending, NodeHandles, StopMode, StopOrder};
 use understudy_member::switchover::switch_over;
 use understudy_types::WatchExt;
 
+use crate::exit;
 use crate::grpc::Health;
 use crate::hooks::Hooks;
+use crate::telemetry::log;
 
 /// How long a primary may take to hand over. If other nodes are being stopped, too, it fails sooner.
 const HAND_OVER_MAX: Duration = Duration::from_secs(5);
@@ -95,13 +97,10 @@ async fn prepare(
     }
 }
 
-/// Ends the process without cleaning up, as a crash does, but successfully, so that service managers do not start it again. An
-/// ordinary exit would run the exit handlers of RocksDB, which abort the process while a database is open.
+/// Ends the process without cleaning up, as a crash does, but successfully, so that service managers do not start it again.
 fn end_at_once() -> ! {
-    use std::os::unix::process::CommandExt as _;
-    let error = std::process::Command::new("true").exec();
-    tracing::error!(%error, "cannot replace this process");
-    std::process::abort()
+    log::flush();
+    exit::without_handlers(0)
 }
 
 async fn hand_over(node: &Arc<NodeHandles>) {

@@ -7,6 +7,7 @@
 //! | [`stages`] | combines the times that the engine's threads report for each commit |
 //! | [`spans`], [`otlp`] | make spans of these times and export them |
 //! | [`collect`], [`exposition`] | produce the response to a Prometheus scrape |
+//! | [`log`] | writes the log without waiting for its reader |
 //! | [`handle`] | the handle that the rest of the node uses |
 //!
 //! This module itself sets up the log: `tracing` events on standard error, as text or JSON. Events are not exported as
@@ -16,6 +17,7 @@ pub mod collect;
 pub mod exposition;
 pub mod handle;
 pub mod instruments;
+pub mod log;
 pub mod otlp;
 pub mod spans;
 pub mod stages;
@@ -64,11 +66,11 @@ pub fn parse_filter(filter: &str) -> Result<EnvFilter, FilterError> {
 /// Writes events to standard error from now on. Does nothing if a subscriber is already installed.
 pub fn init(format: LogFormat, filter: &str) -> Result<(), FilterError> {
     let parsed = parse_filter(filter)?;
-    let builder = tracing_subscriber::fmt().with_env_filter(parsed).with_writer(std::io::stderr);
-    // Otherwise a log that cannot be written, for example on a full disk, would cause a panic.
+    let builder = tracing_subscriber::fmt().with_env_filter(parsed).with_writer(log::standard_error());
+    // The subscriber would write these directly to standard error.
     let builder = builder.log_internal_errors(false);
     let installed = match format {
-        LogFormat::Text => builder.with_ansi(std::io::stderr().is_terminal()).try_init(),
+        LogFormat::Text => builder.with_ansi(std::io::stderr().is_terminal()).fmt_fields(log::EscapedFields).try_init(),
         LogFormat::Json => builder.json().try_init(),
     };
     if installed.is_err() {

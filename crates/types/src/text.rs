@@ -1,4 +1,4 @@
-//! Text for messages: truncated user input, and errors with their causes.
+//! Text for messages: truncated and escaped user input, and errors with their causes.
 //!
 //! A request may contain megabytes where a name is expected, but an error must fit into HTTP/2 headers and log
 //! lines.
@@ -10,6 +10,24 @@ const SHOWN_CHARS_MAX: usize = 80;
 /// Truncates a text for a message. Names and addresses are short enough to stay whole.
 pub fn shown(text: &str) -> String {
     cut(text, SHOWN_CHARS_MAX)
+}
+
+/// Escapes what a terminal or a reader of logs would act on: line breaks, escape sequences, other control characters, and
+/// changes of the writing direction. A second call changes nothing, and compact JSON keeps its meaning.
+pub fn one_line(text: &str) -> String {
+    let mut line = String::with_capacity(text.len());
+    for character in text.chars() {
+        match character {
+            '\n' | '\r' | '\t' => line.extend(character.escape_default()),
+            '\0'..='\x1f' => line += &format!("\\x{:02x}", u32::from(character)),
+            // These may occur in a JSON string, so they get its syntax.
+            '\x7f'..='\u{9f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}' => {
+                line += &format!("\\u{:04x}", u32::from(character));
+            }
+            plain => line.push(plain),
+        }
+    }
+    line
 }
 
 /// The first `chars_max` characters of a text, followed by three dots if there are more.
@@ -39,6 +57,14 @@ pub fn with_causes(error: &dyn Error) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn control_characters_are_escaped_once() {
+        let line = one_line("a\r\n\t\x1b[2J\0\x7f\u{9b}\u{2028}\u{202e}");
+        assert_eq!(line, r"a\r\n\t\x1b[2J\x00\u007f\u009b\u2028\u202e");
+        assert_eq!(one_line(&line), line);
+        assert_eq!(one_line(r#"Zürich 東京 "C:\dir""#), r#"Zürich 東京 "C:\dir""#);
+    }
 
     #[test]
     fn truncates_between_characters() {

@@ -5,6 +5,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use indicatif::{ProgressBar, ProgressStyle};
 use understudy_api::v1;
 
+use crate::output::print_note;
+
 pub struct BackupProgress {
     bar: ProgressBar,
     reused_bytes: AtomicU64,
@@ -33,7 +35,7 @@ impl BackupProgress {
 
     /// Prints a line on standard error, above the bar.
     pub fn report(&self, problem: &str) {
-        self.bar.suspend(|| eprintln!("{problem}"));
+        self.bar.suspend(|| print_note(problem));
     }
 
     pub fn reused_bytes(&self) -> u64 {

@@ -16,6 +16,7 @@ use self::print::Printer;
 use crate::args::{Output, RecordKind, WalDumpArgs};
 use crate::exit::Exit;
 use crate::kv::key_of;
+use crate::output::print_note;
 
 /// The first bytes of a file that is compressed with zstd.
 const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
@@ -134,11 +135,11 @@ fn first_position(log: &OfflineLog, from: Lsn) -> Lsn {
 }
 
 fn note_torn_tail(path: &Path, at: Lsn, found: &str) {
-    eprintln!(
+    print_note(format!(
         "{}: the WAL ends at {at} with an incomplete record (found {found}); this is normal after a crash and while a \
          server writes",
         path.display()
-    );
+    ));
 }
 
 fn dump_file(path: &Path, filter: &Filter, printer: &mut Printer) -> anyhow::Result<()> {

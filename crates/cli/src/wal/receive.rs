@@ -15,6 +15,7 @@ use understudy_types::{Lsn, SegmentSize};
 use crate::backup::url_of;
 use crate::exit::Exit;
 use crate::load::signals;
+use crate::output::print_note;
 
 /// The pause after a node went away.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -50,14 +51,14 @@ pub async fn receive(client: &Client, to: &Path) -> anyhow::Result<Exit> {
     }
     let end = receiver.end();
     receiver.close().await?;
-    eprintln!("{}", end.map_or_else(|| "the copy is empty".to_owned(), |end| format!("the copy ends at {end}")));
+    print_note(end.map_or_else(|| "the copy is empty".to_owned(), |end| format!("the copy ends at {end}")));
     Ok(Exit::Done)
 }
 
 /// Prints a line on standard error, unless it is the same as the last one.
 fn print_new(last: &mut String, line: String) {
     if *last != line {
-        eprintln!("{line}");
+        print_note(&line);
         *last = line;
     }
 }

@@ -9,6 +9,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 use understudy_rules::settings::{SETTINGS, nearest};
+use understudy_types::text::one_line;
 
 use super::file::{self, Given};
 use super::origin::{Origin, variable};
@@ -37,7 +38,7 @@ pub struct ConfigErrors(pub Vec<ConfigError>);
 
 impl fmt::Display for ConfigErrors {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let all: Vec<String> = self.0.iter().map(ToString::to_string).collect();
+        let all: Vec<String> = self.0.iter().map(|error| one_line(&error.to_string())).collect();
         f.write_str(&all.join("\n"))
     }
 }

@@ -10,8 +10,8 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-use understudy_rules::memory::MEMORY_BYTES_MIN;
 use understudy_backup::base_backup::schedule::Schedule;
+use understudy_rules::memory::MEMORY_BYTES_MIN;
 use understudy_rules::settings::{self, SETTINGS, SettingError, Settings, format_bytes, parse_bytes};
 use understudy_types::text::cut;
 use understudy_types::{NodeName, ParseRepositoryUrlError, RepositoryUrl, SegmentSize, SystemId};

@@ -104,7 +104,7 @@ mod tests {
 
     #[tokio::test]
     async fn unknown_methods_share_one_series() {
-        let telemetry = Telemetry::start("a", understudy_types::NodeId::new(1), true).unwrap();
+        let telemetry = Telemetry::start("a", understudy_types::NodeId::new(1), true);
         call(&telemetry, "/understudy.v1.Kv/Get", None).await;
         call(&telemetry, "/understudy.v1.Kv/Get", Some("14")).await;
         for n in 0..1_000 {

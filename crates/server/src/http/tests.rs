@@ -32,7 +32,7 @@ async fn port() -> Port {
     let confirmer = Confirmer::spawn(me, outgoing, answers, watch::channel(None).0, clock, stop.clone());
     let waiting_for = Some("no cluster has been \"made\" yet".to_owned());
     let (view, view_rx) = watch::channel(Arc::new(NodeView { waiting_for, ..NodeView::starting(me) }));
-    let telemetry = Telemetry::start("a", me, true).unwrap();
+    let telemetry = Telemetry::start("a", me, true);
     let places = [Places::for_clients(64), Places::for_peers()].map(Arc::new);
     let upstream = Arc::new(understudy_member::upstream::Upstream::default());
     let backups = watch::channel(BackupState::default()).1;

@@ -101,6 +101,7 @@ impl Collector {
             }
             out.count(&table::RECOVERY_FAILING, &[], (!status.problem.is_empty()).into());
         }
+        out.count(&table::ARCHIVE_COMMAND, &[], (!view.cluster.settings.archive_command.is_empty()).into());
         let backups = self.backups.get();
         if let Some(newest) = backups.newest {
             out.count(&table::BACKUP_TIME, &[], u64::try_from(newest.timestamp()).unwrap_or_default());
@@ -271,6 +272,7 @@ fn counters_and_histograms(out: &mut Exposition, instruments: &Instruments) {
     });
     out.count(&table::ANSWERS_REFUSED, &[], instruments.answers_refused.get());
     out.count(&table::HTTP_REFUSED, &[], instruments.http_refused.get());
+    out.count(&table::LOG_DROPPED, &[], super::log::dropped_lines());
     out.count(&table::TRACE_DROPPED, &["mark"], instruments.marks_dropped.get());
     out.count(&table::TRACE_DROPPED, &["span"], instruments.spans_dropped.get());
     out.count(&table::TRACE_EXPORTS, &["ok"], instruments.exports_ok.get());

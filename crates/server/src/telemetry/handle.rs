@@ -36,13 +36,14 @@ impl Telemetry {
     }
 
     /// Enables metrics if `metrics` is set, and traces if the `OTEL_*` environment variables ask for them.
-    pub fn start(name: &str, id: NodeId, metrics: bool) -> Result<Self, ExportError> {
+    pub fn start(name: &str, id: NodeId, metrics: bool) -> Self {
         let instruments = Arc::<Instruments>::default();
-        let export = Export::from_environment(ProcessKind::Node { name, id }, &instruments)?;
+        let export = Export::from_environment(ProcessKind::Node { name, id }, &instruments);
+        let export = export.inspect_err(|error| tracing::warn!(%error, "running without traces")).unwrap_or_default();
         let spans = export.as_ref().map(|export| Spans::start(export.tracer().clone(), Arc::clone(&instruments)));
         let stages =
             (metrics || spans.is_some()).then(|| Arc::new(Stages::new(Arc::clone(&instruments), spans.clone())));
-        Ok(Self { instruments, stages, spans, export, started: SystemTime::now() })
+        Self { instruments, stages, spans, export, started: SystemTime::now() }
     }
 
     /// Observes the commits of an engine that has just been opened.
@@ -154,16 +155,26 @@ impl Extractor for Metadata<'_> {
 }
 
 /// Runs a CLI command in a root span of its own if the environment enables traces, and exports the span before it
-/// returns. On an error, the command does not run.
-pub async fn traced<T>(name: &'static str, command: impl Future<Output = T>) -> Result<T, ExportError> {
+/// returns. The command runs in any case: `warn` is told why its span is not exported.
+pub async fn traced<T>(name: &'static str, command: impl Future<Output = T>, warn: impl FnOnce(ExportError)) -> T {
     use opentelemetry::trace::{FutureExt, TraceContextExt};
-    let Some(export) = Export::from_environment(ProcessKind::Command, &Arc::default())? else {
-        return Ok(command.await);
+    let instruments = Arc::<Instruments>::default();
+    let export = match Export::from_environment(ProcessKind::Command, &instruments) {
+        Ok(Some(export)) => export,
+        Ok(None) => return command.await,
+        Err(error) => {
+            warn(error);
+            return command.await;
+        }
     };
     let builder = SpanBuilder::from_name(name).with_kind(SpanKind::Client);
     let context = Context::new().with_span(export.tracer().build_with_context(builder, &Context::new()));
     let outcome = command.with_context(context.clone()).await;
     context.span().end();
+    let unanswered = export.unanswered();
     export.stop().await;
-    Ok(outcome)
+    if context.span().span_context().is_sampled() && instruments.exports_ok.get() == 0 {
+        warn(unanswered);
+    }
+    outcome
 }

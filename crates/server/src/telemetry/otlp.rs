@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use opentelemetry::KeyValue;
 use opentelemetry::trace::TracerProvider;
-use opentelemetry_otlp::{ExporterBuildError, SpanExporter};
+use opentelemetry_otlp::SpanExporter;
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::error::OTelSdkResult;
 use opentelemetry_sdk::trace::{SdkTracer, SdkTracerProvider, SpanData};
@@ -22,15 +22,15 @@ const SERVICE_NAME: &str = "understudy";
 /// How long the process waits at its end for the last spans to be exported.
 const LAST_EXPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The `OTEL_*` environment variables are invalid.
+/// The `OTEL_*` environment variables name no collector that can be used.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "cannot export traces to {endpoint}: {source}; set OTEL_EXPORTER_OTLP_ENDPOINT to http://host:port, the gRPC \
+    "cannot export traces to {endpoint}: {why}; set OTEL_EXPORTER_OTLP_ENDPOINT to http://host:port, the gRPC \
      port of an OTLP collector, or unset it"
 )]
 pub struct ExportError {
     endpoint: String,
-    source: ExporterBuildError,
+    why: String,
 }
 
 /// The kind of process that exports spans. It determines the attributes of the resource.
@@ -49,6 +49,7 @@ pub enum ProcessKind<'a> {
 pub struct Export {
     provider: SdkTracerProvider,
     tracer: SdkTracer,
+    endpoint: String,
 }
 
 fn variable(name: &str) -> Option<String> {
@@ -71,18 +72,23 @@ impl Export {
     ) -> Result<Option<Self>, ExportError> {
         let Some(endpoint) = endpoint() else { return Ok(None) };
         let exporter = SpanExporter::builder().with_tonic().build();
-        let exporter = exporter.map_err(|source| ExportError { endpoint: endpoint.clone(), source })?;
+        let exporter = exporter.map_err(|error| ExportError { endpoint: endpoint.clone(), why: error.to_string() })?;
         let exporter = Counted { exporter, instruments: Arc::clone(instruments), failing: AtomicBool::new(false) };
         // The SDK reads the sampler and its limits from the environment.
         let provider =
             SdkTracerProvider::builder().with_resource(resource(process)).with_batch_exporter(exporter).build();
         let tracer = provider.tracer(SERVICE_NAME);
         tracing::info!(%endpoint, "exporting traces");
-        Ok(Some(Self { provider, tracer }))
+        Ok(Some(Self { provider, tracer, endpoint }))
     }
 
     pub fn tracer(&self) -> &SdkTracer {
         &self.tracer
+    }
+
+    /// The error for a collector that has accepted nothing.
+    pub(super) fn unanswered(&self) -> ExportError {
+        ExportError { endpoint: self.endpoint.clone(), why: "no collector has accepted them".to_owned() }
     }
 
     /// Exports the remaining spans and stops, within [`LAST_EXPORT_TIMEOUT`].

@@ -73,6 +73,7 @@ metrics! {
     ARCHIVE_WAITING = Gauge "understudy_archive_waiting_bytes" [] "The amount of WAL that is not archived yet, including the segment that is being written; absent if WAL is not archived.";
     ARCHIVE_GAP = Gauge "understudy_archive_gap_bytes" [] "The amount of WAL that is missing in the archive because no node had it any more; absent if WAL is not archived.";
     ARCHIVE_FAILING = Gauge "understudy_archive_failing" [] "1 if the last attempt of this node to archive WAL failed, or the current one hangs; absent if WAL is not archived.";
+    ARCHIVE_COMMAND = Gauge "understudy_archive_by_command" [] "1 if WAL is archived with archive_command, so that the cluster has no repository for base backups.";
     ARCHIVED = Counter "understudy_archived_segments_total" [] "WAL segments that this node has archived.";
     ARCHIVE_FAILURES = Counter "understudy_archive_failures_total" [] "Failed attempts of this node to archive WAL.";
     RECOVERY_TIME = Gauge "understudy_recovery_time_seconds" [] "On a server that follows an archive: the Unix time of the last commit that it has; absent on other servers.";
@@ -110,6 +111,7 @@ metrics! {
     GRPC_REFUSED = Counter "understudy_grpc_connections_refused_total" ["port", "why"] "Closed gRPC connections: full (the limit is reached), displaced (by an operator), or silent (no HTTP/2 preface).";
     ANSWERS_REFUSED = Counter "understudy_answers_refused_total" [] "Answers to reads that ended early, because clients did not take what they had asked for.";
     HTTP_REFUSED = Counter "understudy_http_refused_total" [] "Connections to the HTTP port that were closed because too many were open.";
+    LOG_DROPPED = Counter "understudy_log_dropped_lines_total" [] "Log lines that were dropped because standard error did not take them.";
     TRACE_DROPPED = Counter "understudy_trace_dropped_total" ["what"] "Traced commits (mark) and spans (span) that were dropped because too many were waiting.";
     TRACE_EXPORTS = Counter "understudy_trace_exports_total" ["result"] "Batches of spans that the collector accepted (ok) or that could not be exported (failed).";
     PROCESS_START = Gauge "understudy_process_start_time_seconds" [] "The start time of the process, in Unix time.";
