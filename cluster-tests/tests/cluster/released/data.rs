@@ -55,6 +55,14 @@ async fn what_b976c22_has_stored_opens_whole() -> Result<()> {
     stored.remove()
 }
 
+/// These servers had one port for everything. Its address is their peer address now.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_data_directories_of_2710920_open_whole() -> Result<()> {
+    let stored = Stored::unpack("2710920")?;
+    stored.open_cluster().await?.finish().await?;
+    stored.remove()
+}
+
 impl Stored {
     fn unpack(commit: &str) -> Result<Self> {
         let lock = File::create(format!("{DIR}.lock"))?;
