@@ -41,7 +41,7 @@ pub enum Scene {
     /// The sync list cannot be changed, because Raft messages do not pass between the primary and the others. The only standby on the list freezes,
     /// another one connects, and then the primary and that one die.
     UnrecordedSyncList,
-    /// An operator asks for a primary that gets no Raft messages, although its beats arrive and it streams.
+    /// An operator asks for a failover while the best standby gets no Raft messages, although its beats arrive and it streams.
     NoRaftMessages,
     /// No standby can stream from a new primary, so only it has its last WAL. The next election must not wait until each of
     /// them has failed to fetch this WAL.
@@ -297,7 +297,12 @@ impl Case {
         let old = self.timeline();
         self.apply(&fault)?;
         tokio::time::sleep(NO_ELECTION_WITHIN).await;
-        self.scenario.cluster.client(&self.primary, BACK_WITHIN).failover(deaf).await?;
+        let client = self.scenario.cluster.client(&self.primary, BACK_WITHIN);
+        let status = client.status().await?;
+        ensure!(status.tolerates_for_writes == 0, "status promises a failover that Raft could not record: {status:?}");
+        let refusal = client.failover(deaf).await.err().context("a node without Raft messages was accepted")?;
+        ensure!(refusal.message().contains("does not follow the Raft leader"), "{refusal}");
+        client.failover("").await?;
         let next = self.fails_over(old, "the next primary did not learn of its promotion").await?;
         ensure!(next != *deaf, "{next} gets no Raft messages");
         self.heal(&fault)?;

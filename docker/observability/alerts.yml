@@ -17,6 +17,11 @@ groups:
         for: 2m
         labels: {severity: page}
         annotations: {summary: "{{ $labels.member }} does not take part", what_to_do: "understudy doctor"}
+      - alert: UnderstudyMemberHandicapped
+        expr: max by (member, handicap) (understudy_member_handicap{handicap=~"applier_stalled|behind_in_raft|unreachable"}) == 1
+        for: 2m
+        labels: {severity: page}
+        annotations: {summary: "{{ $labels.member }} runs, but is not healthy: {{ $labels.handicap }}", what_to_do: "understudy doctor"}
       - alert: UnderstudyNoSyncStandby
         expr: max(understudy_sync_standbys and on (instance) understudy_role{role="primary"} == 1) == 0
         for: 5m

@@ -14,6 +14,26 @@ async fn wait_for_log(cluster: &Cluster, name: &str, text: &str) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_primary_whose_data_directory_vanishes_is_replaced_and_tells_why() -> Result<()> {
+    let mut scenario = Scenario::start().await?;
+    let primary = scenario.cluster.wait_settled().await?;
+    let before = scenario.workload.progress().timeline();
+    let dir = scenario.cluster.data_dir(&primary).to_owned();
+    std::fs::rename(&dir, dir.with_extension("aside"))?;
+    ensure!(!scenario.cluster.wait_exit(&primary).await?.success(), "it ended without an error");
+    wait_for_log(&scenario.cluster, &primary, "the data directory has vanished").await?;
+    scenario.workload.wait_timeline_after(before, WAIT_MAX).await?;
+    let is_named = |view: &cluster_tests::view::View| {
+        let member = view.primary()?.members.iter().find(|member| member.name == primary)?;
+        member.problem.contains("its data directory has vanished").then_some(())
+    };
+    scenario.cluster.wait_for("status to name the cause", WAIT_MAX, is_named).await?;
+    std::fs::rename(dir.with_extension("aside"), &dir)?;
+    scenario.cluster.start_node(&primary)?;
+    scenario.verdict().await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_emptied_node_never_votes_bootstraps_or_counts() -> Result<()> {
     let mut scenario = Scenario::start().await?;
     let primary = scenario.cluster.wait_settled().await?;

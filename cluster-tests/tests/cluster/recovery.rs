@@ -88,6 +88,11 @@ async fn a_standby_follows_an_archive_and_becomes_a_cluster_when_the_old_one_is_
     let endpoint = elsewhere.address("s").to_owned();
     let error = understudy(&["--endpoints", &endpoint, "get", "fill-two-4"]).await.expect_err("no primary").to_string();
     ensure!(error.contains("understudy promote"), "{error}");
+    for command in [&["status", "--wait-for", "s"][..], &["restart", "s"], &["restart", "--rolling"]] {
+        understudy(&[&["--endpoints", &endpoint][..], command].concat()).await?;
+    }
+    let found = understudy(&["--endpoints", &endpoint, "doctor"]).await?;
+    ensure!(!found.contains("archived") && !found.contains("accepts no writes"), "{found}");
 
     // It goes on reading while the archive is away, also after a crash, and follows the archive again later.
     archive.take_away()?;

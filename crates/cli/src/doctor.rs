@@ -12,8 +12,8 @@ use understudy_types::unix_ms;
 
 use crate::args::Output;
 use crate::exit::Exit;
+use crate::health::{describe, is_healthy, not_working};
 use crate::output::{bytes_text, one_line, print, print_json};
-use crate::restart::is_well;
 use crate::status::preferred;
 
 /// Clocks may differ by this much, in milliseconds.
@@ -47,15 +47,20 @@ pub async fn run(client: &Client, output: Output) -> anyhow::Result<Exit> {
     let status = preferred(&answers)?;
     let now_ms = unix_ms();
     let mut findings = Vec::new();
-    if !status.writable {
-        let problem = format!("the cluster accepts no writes: {}", status.not_writable_reason);
-        let explained = if has_primary(status) { None } else { client.explain().await.ok() };
-        let advice = explained
-            .map_or_else(|| "see the other problems, and the log of the primary".to_owned(), |why| why.summary);
+    if let Some(problem) = not_working(status) {
+        let advice = match () {
+            () if status.recovery.is_some() => Some("check the archive, and see the log of the server".to_owned()),
+            () if has_primary(status) => None,
+            () => client.explain().await.ok().map(|why| why.summary),
+        };
+        let advice = advice.unwrap_or_else(|| "see the other problems, and the log of the primary".to_owned());
         findings.push(failure(problem, advice));
     }
     findings.extend(of_nodes(status));
-    findings.extend(of_settings(status));
+    // The settings of a server without a cluster are those of the cluster whose data it has.
+    if status.recovery.is_none() {
+        findings.extend(of_settings(status));
+    }
     findings.extend(answers.iter().filter_map(|node| of_disk(node.answer.as_ref().ok()?)));
     findings.extend(of_clocks(&answers, now_ms));
     findings
@@ -135,23 +140,7 @@ fn of_nodes(status: &v1::StatusResponse) -> Vec<Finding> {
     }
     for member in &status.members {
         let name = &member.name;
-        // Without a primary, no standby streams.
-        let is_consequence = !has_primary(status)
-            && matches!(member.state(), v1::MemberState::Startup | v1::MemberState::Sealed)
-            && member.problem.is_empty();
-        if !is_well(member) && !is_consequence {
-            // Without a majority, nothing can be replaced, and the others may be the last ones with data.
-            let advice = if member.state() == v1::MemberState::Unreachable && status.writable {
-                format!(
-                    "start it; if its data is lost for good, start its server with an empty directory, and run: \
-                     understudy members replace {name}"
-                )
-            } else {
-                "see its log".to_owned()
-            };
-            let problem = if member.problem.is_empty() { String::new() } else { format!(": {}", member.problem) };
-            findings.push(failure(format!("{name} is {}{problem}", member.state()), advice));
-        }
+        findings.extend(of_health(status, member));
         let has_relay = !member.upstream.is_empty() && !member.upstream.eq_ignore_ascii_case(&status.primary);
         if has_relay && !member.relayed && member.state() == v1::MemberState::Streaming {
             findings.push(risk(
@@ -165,13 +154,17 @@ fn of_nodes(status: &v1::StatusResponse) -> Vec<Finding> {
                 "compare its disk and network with those of the primary; see understudy replication",
             ));
         }
-        if let Some(free) = member.disk_free_bytes.filter(|free| *free < 2 * member.disk_reserve_bytes) {
+        // These two warn before the handicap begins.
+        let has = |handicap: &str| member.handicaps.iter().any(|found| found.name == handicap);
+        if let Some(free) =
+            member.disk_free_bytes.filter(|free| *free < 2 * member.disk_reserve_bytes && !has("disk_full"))
+        {
             findings.push(failure(
                 format!("the disk of {name} has only {} free", bytes_text(free)),
                 "free some space or enlarge the disk; below the reserve, writes are refused",
             ));
         }
-        if member.flush_stuck.is_some_and(|stuck| stuck.seconds > 0) {
+        if member.flush_stuck.is_some_and(|stuck| stuck.seconds > 0) && !has("disk_hangs") {
             findings.push(failure(format!("the disk of {name} does not finish its writes"), "check the disk"));
         }
         if member.newest_version != 0 && member.newest_version < status.newest_version {
@@ -182,6 +175,33 @@ fn of_nodes(status: &v1::StatusResponse) -> Vec<Finding> {
         }
     }
     findings
+}
+
+/// The handicaps of a member, or else a state in which it does not do its work.
+fn of_health(status: &v1::StatusResponse, member: &v1::MemberStatus) -> Vec<Finding> {
+    let name = &member.name;
+    let handicap = |handicap: &v1::Handicap| failure(format!("{name}: {}", handicap.problem), &handicap.advice);
+    let is_unreachable = member.state() == v1::MemberState::Unreachable;
+    if !member.handicaps.is_empty() && !is_unreachable {
+        return member.handicaps.iter().map(handicap).collect();
+    }
+    // Without a primary, no standby streams.
+    let is_consequence = !has_primary(status)
+        && matches!(member.state(), v1::MemberState::Startup | v1::MemberState::Sealed)
+        && member.problem.is_empty();
+    if is_healthy(member) || is_consequence {
+        return Vec::new();
+    }
+    // Without a majority, nothing can be replaced, and the others may be the last ones with data.
+    let advice = if is_unreachable && status.writable {
+        format!(
+            "start it; if its data is lost for good, start its server with an empty directory, and run: \
+             understudy members replace {name}"
+        )
+    } else {
+        "see its log".to_owned()
+    };
+    vec![failure(describe(member), advice)]
 }
 
 fn of_settings(status: &v1::StatusResponse) -> Vec<Finding> {
@@ -204,6 +224,11 @@ fn of_settings(status: &v1::StatusResponse) -> Vec<Finding> {
             "sync_mode is async, so a failover may lose acknowledged commits",
             "if that matters, run: understudy config set sync_mode=preferred",
         ));
+    }
+    let voters = status.members.iter().filter(|member| member.voter).count();
+    if status.writable && voters > 2 && status.tolerates_for_writes == 0 && !is_alone && !status.failover_off {
+        findings
+            .push(risk("the failure of one more node could stop writes", "see understudy why and understudy status"));
     }
     if status.failover_off {
         findings.push(failure("automatic failover is off", "after the maintenance, run: understudy resume"));
@@ -281,6 +306,7 @@ mod tests {
     fn healthy() -> v1::StatusResponse {
         v1::StatusResponse {
             writable: true,
+            tolerates_for_writes: 1,
             answered_by: "a".to_owned(),
             members: vec![member("a", "h1"), member("b", "h2"), member("c", "h3")],
             archive: Some(v1::ArchiveStatus::default()),
@@ -324,6 +350,9 @@ mod tests {
         let stuck = found(|status| status.members[1].flush_stuck = ms(1_000));
         assert_eq!(stuck, "the disk of b does not finish its writes");
         assert_eq!(found(|status| status.sync_problem.push_str("too few standbys")), "too few standbys");
+        let stalled = v1::Handicap { problem: "its applier is stalled".to_owned(), ..v1::Handicap::default() };
+        assert_eq!(found(|status| status.members[1].handicaps.push(stalled)), "b: its applier is stalled");
+        assert_eq!(found(|status| status.tolerates_for_writes = 0), "the failure of one more node could stop writes");
         assert_eq!(found(|status| status.failover_off = true), "automatic failover is off");
         assert!(found(|status| status.archive = None).starts_with("WAL is not archived"));
     }

@@ -12,6 +12,7 @@ mod dump;
 mod events;
 mod exit;
 mod failover;
+mod health;
 mod history;
 mod kv;
 mod load;

@@ -8,6 +8,7 @@ use understudy_client::Client;
 
 use crate::args::{Output, RestartArgs, StopArgs, StopMode};
 use crate::exit::Exit;
+use crate::health::{describe, is_healthy, not_working};
 use crate::output::{millis_text, print, print_json};
 use crate::status::preferred;
 
@@ -107,12 +108,13 @@ async fn wait_all_well(client: &Client, until: Instant) -> anyhow::Result<()> {
 
 /// Fails if a member is not well, because the restart of another one could then interrupt writes.
 fn check_all_well(status: &v1::StatusResponse) -> anyhow::Result<()> {
-    anyhow::ensure!(status.writable, "the cluster accepts no writes: {}", status.not_writable_reason);
-    if let Some(member) = status.members.iter().find(|member| !is_well(member)) {
-        let state = member.state();
+    if let Some(why) = not_working(status) {
+        anyhow::bail!(why);
+    }
+    if let Some(member) = status.members.iter().find(|member| !is_healthy(member)) {
         anyhow::bail!(
-            "{} is {state}: bring it back first, so that the restart of another node interrupts nothing",
-            member.name
+            "{}; bring it back first, so that the restart of another node interrupts nothing",
+            describe(member)
         );
     }
     Ok(())
@@ -124,10 +126,6 @@ fn in_order(status: &v1::StatusResponse) -> Vec<String> {
     let mut members: Vec<&v1::MemberStatus> = status.members.iter().collect();
     members.sort_by_key(|member| (member.name == status.primary, member.name == leader, &member.name));
     members.into_iter().map(|member| member.name.clone()).collect()
-}
-
-pub fn is_well(member: &v1::MemberStatus) -> bool {
-    matches!(member.state(), v1::MemberState::Running | v1::MemberState::Streaming)
 }
 
 /// Returns when the new process does the work of the old one.
@@ -149,10 +147,10 @@ async fn restart_one(client: &Client, name: &str, timeout: Duration) -> anyhow::
             of(status).is_some_and(|member| {
                 // It returns to the sync list unless another node has its place.
                 let is_awaited = member.sync_state() == v1::SyncState::Potential && listed(status) < listed(&before);
-                member.incarnation != incarnation && is_well(&member) && !is_awaited
+                member.incarnation != incarnation && is_healthy(&member) && !is_awaited
             })
         };
-        if status.as_ref().is_ok_and(|status| status.writable && is_back(status)) {
+        if status.as_ref().is_ok_and(|status| not_working(status).is_none() && is_back(status)) {
             return Ok(());
         }
         anyhow::ensure!(

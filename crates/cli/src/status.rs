@@ -4,6 +4,8 @@
 //! the latest cluster state, preferably the primary, which has the acknowledgements first-hand. Below the table are the
 //! nodes that did not answer, and the nodes that belong to no cluster, with the reason why they wait.
 
+mod members;
+
 use std::io::{IsTerminal, stdout};
 use std::time::{Duration, SystemTime};
 
@@ -13,14 +15,15 @@ use understudy_api::{convert, v1};
 use understudy_client::{Client, NodeAnswer};
 use understudy_types::Position;
 
+use self::members::members;
 use crate::args::{Output, StatusArgs};
 use crate::exit::Exit;
+use crate::health::{describe, is_healthy, not_working};
 use crate::history::no_answer_text;
 use crate::output::{
-    Grid, bytes_text, fields, json_line, lsn_text, millis_text, one_line, or_dash, print, print_bytes, print_note,
+    bytes_text, fields, json_line, lsn_text, millis_text, one_line, or_dash, print, print_bytes, print_note,
     value_or_dash,
 };
-use crate::restart::is_well;
 
 const POLL: Duration = Duration::from_millis(100);
 /// Moves the cursor of the terminal to the first line and clears the screen.
@@ -34,12 +37,12 @@ pub async fn run(client: &Client, output: Output, deadline: Duration, args: Stat
     if let Some(name) = &args.wait_for {
         wait_for(client, name, Instant::now() + deadline).await?;
     }
-    let (report, exit) = report(client, output).await?;
+    let (report, exit) = report(client, output, args.wait_for.is_some()).await?;
     print(&report)?;
     Ok(exit)
 }
 
-/// Waits until the member works and votes.
+/// Waits until the member works and votes, or until a server without a cluster answers reads.
 async fn wait_for(client: &Client, name: &str, until: Instant) -> anyhow::Result<()> {
     loop {
         let missing = match preferred(&client.status().await) {
@@ -53,14 +56,16 @@ async fn wait_for(client: &Client, name: &str, until: Instant) -> anyhow::Result
 }
 
 fn still_missing(status: &v1::StatusResponse, name: &str) -> Option<String> {
+    if status.recovery.is_some() && status.answered_by.eq_ignore_ascii_case(name) {
+        return not_working(status);
+    }
     let Some(member) = status.members.iter().find(|member| member.name.eq_ignore_ascii_case(name)) else {
         return Some(format!("{name} is not a member of the cluster yet; see its log"));
     };
-    match (is_well(member), member.voter && !member.joining) {
+    match (is_healthy(member), member.voter && !member.joining) {
         (true, true) => None,
         (true, false) => Some(format!("{name} has no vote yet")),
-        (false, _) if member.problem.is_empty() => Some(format!("{name} is {}", member.state())),
-        (false, _) => Some(format!("{name} is {}: {}", member.state(), member.problem)),
+        (false, _) => Some(describe(member)),
     }
 }
 
@@ -71,7 +76,7 @@ async fn watch(client: &Client, output: Output, args: StatusArgs) -> anyhow::Res
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         interval.tick().await;
-        match (output, report(client, output).await) {
+        match (output, report(client, output, false).await) {
             (Output::Json, Ok((report, _))) => print(&report)?,
             (Output::Json, Err(error)) => print_note(format!("error: {error}")),
             (Output::Table, report) => {
@@ -89,7 +94,8 @@ fn now_text() -> String {
     convert::timestamp_from_millis(i64::try_from(since.as_millis()).unwrap_or(i64::MAX)).to_string()
 }
 
-async fn report(client: &Client, output: Output) -> anyhow::Result<(String, Exit)> {
+/// After a wait, a server that is not meant to accept writes is no failure.
+async fn report(client: &Client, output: Output, has_waited: bool) -> anyhow::Result<(String, Exit)> {
     let answers = client.status().await;
     let status = preferred(&answers)?;
     let (silent, outside) = (silent(&answers), outside(&answers, status));
@@ -97,7 +103,8 @@ async fn report(client: &Client, output: Output) -> anyhow::Result<(String, Exit
         Output::Table => text(status, &silent, &outside),
         Output::Json => json_line(&JsonStatus { status, silent: &silent, outside: &outside })?,
     };
-    Ok((report, if status.writable { Exit::Done } else { Exit::Negative }))
+    let is_good = if has_waited { not_working(status).is_none() } else { status.writable };
+    Ok((report, if is_good { Exit::Done } else { Exit::Negative }))
 }
 
 /// A node that did not answer.
@@ -335,62 +342,6 @@ fn sync_line(sync: &v1::SyncStatus) -> String {
         (acks, members) => format!("commits need {acks} of {{{}}}", members.join(", ")),
     };
     format!("{rule}, mode {}; {list}", sync.mode())
-}
-
-fn members(status: &v1::StatusResponse) -> String {
-    let header = [
-        "MEMBER",
-        "ADDRESS",
-        "ROLE",
-        "STATE",
-        ">TL",
-        "WRITE",
-        "FLUSH",
-        "APPLY",
-        ">LAG",
-        ">FREE",
-        "SYNC",
-        "RAFT",
-        ">LAST SEEN",
-    ];
-    let mut grid = Grid::new(&header);
-    let mut members: Vec<&v1::MemberStatus> = status.members.iter().collect();
-    members.sort_by_key(|member| &member.name);
-    for member in members {
-        let known = member.state() != v1::MemberState::Unreachable;
-        grid.row(vec![
-            member.name.clone(),
-            member.address.clone(),
-            member.role().to_string(),
-            if member.relayed {
-                format!("{} from {}", member.state(), member.upstream)
-            } else {
-                member.state().to_string()
-            },
-            if member.timeline == 0 { "-".to_owned() } else { member.timeline.to_string() },
-            lsn_text(member.write_lsn),
-            lsn_text(member.flush_lsn),
-            lsn_text(member.apply_lsn),
-            if known { bytes_text(member.lag_bytes) } else { "-".to_owned() },
-            value_or_dash(member.disk_free_bytes.map(bytes_text)),
-            or_dash(&member.sync_state().to_string()),
-            or_dash(&member.raft_role().to_string()),
-            if member.name == status.answered_by {
-                "-".to_owned()
-            } else {
-                last_seen(member.heard_ago.and_then(convert::duration))
-            },
-        ]);
-    }
-    grid.render()
-}
-
-fn last_seen(ago: Option<Duration>) -> String {
-    match ago {
-        Some(ago) if ago.as_secs() < 10 => millis_text(ago),
-        Some(ago) if ago.as_secs() < 10_000 => format!("{} s", ago.as_secs()),
-        Some(_) | None => "-".to_owned(),
-    }
 }
 
 #[derive(Serialize)]

@@ -15,59 +15,58 @@
 
 mod act;
 mod archive;
-mod cascade;
 mod data;
 mod done;
 mod events;
 mod follow;
 mod lead;
-mod members;
 mod observe;
 mod outage;
-mod primary;
+mod publish;
+mod role;
 mod seeding;
 mod settings;
+mod standby;
 mod table;
+mod tasks;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{mpsc, watch};
-use tokio::task::JoinHandle;
+use tokio::sync::mpsc;
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
-use understudy_engine::{Engine, Hold};
+use understudy_engine::Engine;
 use understudy_raft::Leadership;
-use understudy_replication::{ReceiverStatus, ReceiverTiming};
-use understudy_rules::disk::FlushWatch;
-use understudy_rules::observation::{FetchOrder, NodeReport};
-use understudy_rules::reconcile::{Following, reconcile};
-use understudy_rules::settings::Settings;
+use understudy_rules::assess::Assessment;
+use understudy_rules::cascade::RelayChoice;
+use understudy_rules::observation::FetchOrder;
+use understudy_rules::plan::is_fit_to_lead;
+use understudy_rules::reconcile::reconcile;
 use understudy_rules::state::ClusterState;
-use understudy_types::{Lsn, NodeId, TimelineId, WatchExt, WatchReceiverExt};
+use understudy_types::{WatchExt, WatchReceiverExt};
 
 use crate::identity::DataDirError;
 use crate::mesh::MeshEvent;
 use crate::node::{NodeError, NodeHandles};
-use crate::promises::{PromiseFile, Promises};
+use crate::promises::PromiseFile;
 
 pub(crate) use data::close;
 
+use act::Pledges;
 use archive::Archiving;
-use cascade::Relay;
-use data::{Data, DataOpener};
-use done::Done;
-use lead::Leading;
+use data::{DataOpener, Storage};
+use lead::Leader;
+use observe::Progress;
 use outage::Outage;
-use primary::Primary;
-use seeding::Seeding;
+use publish::Publisher;
+use role::{Attempts, Role};
+use seeding::Repair;
+use settings::AppliedSettings;
 use table::Table;
+use tasks::Tasks;
 
 /// How often the agent runs without an event: timeouts are noticed this late at most.
 const TICK: Duration = Duration::from_millis(50);
-/// Ends of actions that wait for the agent.
-const DONE_MAX: usize = 16;
 
 /// Why the agent ended. The process must exit: recovery starts over from the disk.
 #[derive(Debug, thiserror::Error)]
@@ -84,139 +83,74 @@ pub enum AgentError {
     Node(Box<NodeError>),
 }
 
-/// A walreceiver at work.
-struct Follower {
-    following: Following,
-    /// `None` if the WAL comes from the primary itself.
-    relay: Option<Relay>,
-    /// Other standbys can stream from this one.
-    is_serving: bool,
-    stop: CancellationToken,
-    status: watch::Receiver<ReceiverStatus>,
-    task: JoinHandle<()>,
-}
-
-/// An action under way.
-struct Busy {
-    /// For a fetch.
-    order: Option<FetchOrder>,
-    cancel: CancellationToken,
+/// What this node has learned from Raft and from the Raft leader.
+struct Orders {
+    leadership: Leadership,
+    /// When the current timeline or election was first seen.
+    phase_since: Instant,
+    fetch: Option<FetchOrder>,
+    /// Set when another node reports that this node is no longer a member: the reason.
+    removed: Option<String>,
 }
 
 pub struct Agent {
     node: Arc<NodeHandles>,
-    /// `None` while the data is closed, and on a witness.
-    data: Option<Data>,
-    /// This node is a member that holds no data.
-    is_witness: bool,
-    /// `None` while a task opens the data with it.
-    opener: Option<DataOpener>,
-    flush_watch: FlushWatch,
+    tasks: Tasks,
 
+    // What the node knows.
     cluster: Arc<ClusterState>,
-    /// The settings that were applied last.
-    settings: Option<Settings>,
-    receiver_timing: watch::Sender<ReceiverTiming>,
-    leadership: Leadership,
+    orders: Orders,
     table: Table,
-    dialers: BTreeMap<NodeId, (String, CancellationToken)>,
+    progress: Progress,
+    /// The assessment at the end of the last step.
+    health: Arc<Assessment>,
 
-    /// `None` while a blocking action uses it.
-    promise_file: Option<PromiseFile>,
-    /// The promises that were last written to disk.
-    promises: Promises,
-    seal_complete: bool,
-    /// The last timeline that this process opened or tried to open: never again (INV-ONE-PRIMARY).
-    opened: Option<TimelineId>,
-    failed_to_open: Option<TimelineId>,
-    could_not_fetch: Option<TimelineId>,
-    without_standbys: Option<TimelineId>,
-    stays_out: Option<String>,
-    /// Set when another node reports that this node is no longer a member: the reason.
-    removed: Option<String>,
-    /// The last upstream on the present timeline does not have the WAL that comes next.
-    wal_gone: bool,
-    seeding: Option<Seeding>,
-    /// The node was seeded and does not stream yet: the other nodes keep WAL from here on.
-    seeded_from: Option<Lsn>,
-    /// WAL that is kept here for nodes that are being seeded.
-    wal_holds: BTreeMap<NodeId, (Lsn, Hold)>,
+    // What the node is.
+    storage: Storage,
+    pledges: Pledges,
+    role: Role,
+    /// `None` unless this node leads Raft.
+    leader: Option<Leader>,
+    attempts: Attempts,
+    relay: RelayChoice,
+    repair: Repair,
+
+    // What it does for others.
+    settings: AppliedSettings,
     archiving: Archiving,
-    follower: Option<Follower>,
-    /// The last relay that failed to send WAL to this standby, and when.
-    failed_relay: Option<(NodeId, Instant)>,
-    primary: Option<Primary>,
-    fetch_order: Option<FetchOrder>,
-
-    busy: Option<Busy>,
-    clearing_damage: bool,
-    done: mpsc::Receiver<Done>,
-    done_tx: mpsc::Sender<Done>,
-    leading: Leading,
     outage: Outage,
-
-    /// The start of the millisecond clock that the rules use.
-    began: Instant,
-    /// When the present timeline or election was first seen.
-    phase_since: Instant,
-    /// The last report that was sent.
-    published: Option<Arc<NodeReport>>,
-    published_at: Instant,
+    publisher: Publisher,
 }
 
 impl Agent {
     /// The node has no role until [`Agent::run`] finds one.
     pub(crate) fn new(node: Arc<NodeHandles>, opener: DataOpener, promise_file: PromiseFile) -> Self {
-        let (done_tx, done) = mpsc::channel(DONE_MAX);
-        let now = Instant::now();
         let leadership = node.control.leadership().get();
-        let cluster = Arc::new(node.control.state().get().state.clone());
         Self {
-            cluster,
-            data: None,
-            is_witness: false,
-            opener: Some(opener),
-            flush_watch: FlushWatch::default(),
-            settings: None,
-            receiver_timing: watch::Sender::new(ReceiverTiming::default()),
-            leading: Leading::since(leadership.is_leader.then_some(now)),
-            outage: Outage::default(),
-            leadership,
-            table: Table::default(),
-            dialers: BTreeMap::new(),
-            promises: promise_file.get(),
-            promise_file: Some(promise_file),
-            seal_complete: false,
-            opened: None,
-            failed_to_open: None,
-            could_not_fetch: None,
-            without_standbys: None,
-            stays_out: None,
-            removed: None,
-            wal_gone: false,
-            seeding: None,
-            seeded_from: None,
-            wal_holds: BTreeMap::new(),
+            tasks: Tasks::new(),
+            cluster: Arc::new(node.control.state().get().state.clone()),
+            leader: leadership.is_leader.then(Leader::new),
+            orders: Orders { leadership, phase_since: Instant::now(), fetch: None, removed: None },
+            table: Table::new(),
+            progress: Progress::default(),
+            health: Arc::default(),
+            storage: Storage::closed(opener),
+            pledges: Pledges::new(promise_file),
+            role: Role::Idle,
+            attempts: Attempts::default(),
+            relay: RelayChoice::default(),
+            repair: Repair::default(),
+            settings: AppliedSettings::default(),
             archiving: Archiving::start(&node),
-            follower: None,
-            failed_relay: None,
-            primary: None,
-            fetch_order: None,
-            busy: None,
-            clearing_damage: false,
-            done,
-            done_tx,
-            began: now,
-            phase_since: now,
-            published: None,
-            published_at: now,
+            outage: Outage::default(),
+            publisher: Publisher::default(),
             node,
         }
     }
 
     /// The engine, while the data is open.
     pub(crate) fn engine(&self) -> Option<Engine> {
-        self.data.as_ref().map(|data| data.engine.clone())
+        self.storage.engine().cloned()
     }
 
     /// Runs until the node stops, or must not go on.
@@ -246,10 +180,10 @@ impl Agent {
                     self.on_leadership(now);
                     true
                 }
-                done = self.done.recv() => match done {
-                    Some(done) => { self.on_done(done).await?; true }
-                    None => true,
-                },
+                done = self.tasks.next() => {
+                    self.on_done(done).await?;
+                    true
+                }
                 _ = tick.tick() => true,
                 event = events.recv() => match event {
                     Some(event) => self.on_event(&event),
@@ -270,58 +204,82 @@ impl Agent {
     }
 
     async fn step(&mut self) {
-        let engine = self.engine();
-        if engine.is_none() && !self.is_witness {
+        if !self.storage.takes_part() {
             // Without data a node plans no elections. A new cluster has nothing to plan yet.
-            self.node.control.set_fit_to_lead(self.node.is_new && self.published.is_none());
+            self.node.control.set_fit_to_lead(self.node.is_new && !self.publisher.has_published());
             self.open_data();
-            self.repeat_report();
+            self.publisher.repeat(&self.node.outgoing);
             return;
         }
-        if let Some(engine) = &engine {
-            self.update_disk(engine);
+        let engine = self.engine();
+        let engine = engine.as_ref();
+        self.progress.check(engine, self.orders.leadership.last_applied, &self.health, self.table.now_ms());
+        if let Some(engine) = engine {
+            engine.set_space(self.node.space.get());
             self.update_primary();
-            self.cancel_stale_fetch();
-            self.remove_ended_follower();
-            self.update_wal_gone();
-            self.update_relay();
-            self.serve_other_standbys(engine);
-            self.hold_wal_for_seeds(engine);
+            self.update_standby(engine);
+            // A fetch ends with its election, or when its order is replaced.
+            self.tasks.cancel_fetch_unless(self.orders.fetch);
+            self.repair.hold_wal_for_others(engine, &self.cluster, &self.table);
             self.update_archive(engine);
             self.hold_history_for_scans(engine);
-            self.continue_seeding();
+            self.repair.continue_seeding(
+                &self.node,
+                engine,
+                &self.cluster,
+                &self.health,
+                &self.tasks,
+                self.table.now_ms(),
+            );
         }
         self.promise_lease();
-        self.node.control.set_fit_to_lead(self.is_fit_to_lead());
-        let engine = engine.as_ref();
-        let state = self.node_state(engine);
-        if self.busy.is_none() {
-            for action in reconcile(&state, &self.cluster) {
+        if !self.tasks.is_busy() {
+            for action in reconcile(&self.node_state(engine), &self.cluster) {
                 self.act(engine, action).await;
             }
         }
-        self.lead(engine);
-        self.record_outage();
-        self.publish_report(engine);
+        let now = Instant::now();
+        let report = Arc::new(self.report(engine, now));
+        self.assess(Arc::clone(&report), now);
+        self.node
+            .control
+            .set_fit_to_lead(self.repair.seeded().is_none() && is_fit_to_lead(&self.cluster, &self.health));
+        if let Some(leader) = &mut self.leader {
+            leader.lead(&self.node.control, &self.cluster, &self.health, &self.tasks);
+            self.orders.fetch = leader.order;
+        }
+        if let Some(primary) = self.role.primary() {
+            self.outage.record(&self.node, primary.timeline);
+        }
+        self.publish_view(engine, Arc::clone(&report), now);
+        self.publisher.publish(&self.node.outgoing, report, self.leader.as_ref().and_then(|leader| leader.order));
         self.swap_data_if_seeded();
     }
 
     fn update_primary(&mut self) {
-        let (timeout, now) = (self.primary_timeout(), Instant::now());
-        let heard = self.table.hears(timeout, now).len();
-        let Some(primary) = &mut self.primary else { return };
-        primary.update_confirmation(self.node.confirmer.is_confirmed(), now);
-        let reason = self.cluster.primary().map_or("", |entry| &entry.reason);
-        // It stays after this node has sealed, so that the election prefers another one.
-        self.without_standbys = primary.lacks_standbys(heard, reason, timeout, now).then_some(primary.timeline);
+        let (timeout_ms, now_ms) = (self.cluster.settings.primary_timeout_ms, self.table.now_ms());
+        let Role::Primary(primary) = &mut self.role else { return };
+        let running = self.health.all_running().count();
+        primary.tenure.update(self.node.confirmer.is_confirmed(), primary.sync.lacks_standbys(), running, now_ms);
+        self.attempts.without_standbys = primary.tenure.lacks_standbys(timeout_ms, now_ms).then_some(primary.timeline);
     }
 
-    fn now_ms(&self) -> u64 {
-        self.ms_of(Instant::now())
-    }
-
-    fn ms_of(&self, at: Instant) -> u64 {
-        let since = at.saturating_duration_since(self.began);
-        u64::try_from(since.as_millis()).expect("a process lives less than 584 million years")
+    /// Stops a walreceiver that has failed or should stream from another node. A later step starts the next one.
+    fn update_standby(&mut self, engine: &Engine) {
+        let Role::Standby(standby) = &mut self.role else { return };
+        if standby.has_failed() {
+            tracing::error!("the walreceiver ended unexpectedly; it is started again");
+            self.stop_following();
+            return;
+        }
+        self.repair.check_stream(standby, &self.cluster);
+        standby.serve_others(engine, &self.cluster, &self.node.upstream);
+        let now_ms = self.table.now_ms();
+        if let Some(relay) = standby.relay {
+            self.relay.check(relay, standby.stream_state(), standby.is_wal_gone(), now_ms);
+        }
+        if !self.tasks.is_busy() && standby.relay != self.relay.wanted(&self.cluster, &self.health, now_ms) {
+            self.stop_following_and_wait();
+        }
     }
 }

@@ -25,6 +25,7 @@ pub fn report_to_wire(report: &NodeReport) -> internal::NodeReport {
         role: role.into(),
         timeline: report.timeline.get(),
         generation: report.generation.get(),
+        raft_applied: report.raft_applied,
         confirmed: report.confirmed,
         no_sync: report.no_sync,
         seal: report.seal.map(|seal| internal::Seal { timeline: seal.timeline.get(), complete: seal.complete }),
@@ -65,6 +66,7 @@ pub fn report_from_wire(beat: &internal::Beat, report: internal::NodeReport) -> 
         role,
         timeline: TimelineId::new(report.timeline),
         generation: Generation::new(report.generation),
+        raft_applied: report.raft_applied,
         confirmed: report.confirmed,
         no_sync: report.no_sync,
         seal: report.seal.map(|seal| Seal { timeline: TimelineId::new(seal.timeline), complete: seal.complete }),
@@ -134,6 +136,7 @@ fn peers_to_wire(peers: &PeerReport) -> internal::PeerReport {
         primary_heard_ms_ago: peers.primary_heard_ms_ago,
         primary_refused: peers.primary_refused,
         raft_leader: peers.raft_leader.map(NodeId::get),
+        raft_silent: peers.raft_silent.iter().map(|node| node.get()).collect(),
     }
 }
 
@@ -144,7 +147,7 @@ fn peers_from_wire(peers: internal::PeerReport) -> PeerReport {
         primary_heard_ms_ago: peers.primary_heard_ms_ago,
         primary_refused: peers.primary_refused,
         raft_leader: peers.raft_leader.map(NodeId::new),
-        is_deaf: false,
+        raft_silent: peers.raft_silent.into_iter().map(NodeId::new).collect(),
     }
 }
 
@@ -158,6 +161,9 @@ fn health_to_wire(health: &HealthReport) -> internal::HealthReport {
         could_not_fetch: health.could_not_fetch.map(TimelineId::get),
         space: Some(internal::DiskSpace { free_bytes, reserve_bytes, refuses_writes, refuses_wal }),
         flush_stuck_ms: health.flush_stuck_ms,
+        apply_stuck_ms: health.apply_stuck_ms,
+        raft_stuck_ms: health.raft_stuck_ms,
+        directory_gone: health.directory_gone,
         without_standbys: health.without_standbys.map(TimelineId::get),
     }
 }
@@ -175,6 +181,9 @@ fn health_from_wire(health: internal::HealthReport) -> HealthReport {
         could_not_fetch: health.could_not_fetch.map(TimelineId::new),
         space,
         flush_stuck_ms: health.flush_stuck_ms,
+        apply_stuck_ms: health.apply_stuck_ms,
+        raft_stuck_ms: health.raft_stuck_ms,
+        directory_gone: health.directory_gone,
         without_standbys: health.without_standbys.map(TimelineId::new),
     }
 }

@@ -45,6 +45,11 @@ pub enum NodeError {
         "the data in {path} was found damaged: {found}; no other node has it, so nothing of it is touched: restore it from a backup"
     )]
     Damaged { path: PathBuf, found: String },
+    #[error(
+        "the data directory has vanished while the server ran ({what}); put it back, or start with an empty directory and replace \
+         the member"
+    )]
+    Vanished { what: String },
     /// A member of the cluster refused this node.
     #[error("this node cannot join the cluster: {why}")]
     CannotJoin { why: String },

@@ -18,6 +18,7 @@
 //! | [`identity`], [`promises`], [`damage`] | the data directory: its identity, the node's persistent promises, and damaged data |
 //! | `distance` | adapts the time limits between nodes to `primary_timeout` |
 //! | [`disk`] | measures the free space and keeps a reserve |
+//! | `vanish` | notices a data directory that is no longer at its path |
 //! | [`bootstrap`], [`join`], [`tags`] | creates a new cluster, joins an existing one, and copies a member's own settings into the cluster state |
 //! | [`recovery`] | a node with restored data that belongs to no cluster yet, such as a standby that follows an archive |
 //! | [`survivor`] | makes a new cluster of one node after a majority was lost |
@@ -50,4 +51,5 @@ pub mod sync_list;
 pub mod tags;
 pub mod tasks;
 pub mod upstream;
+mod vanish;
 pub mod view;

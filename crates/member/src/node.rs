@@ -49,6 +49,7 @@ use crate::opening::DataOpener;
 use crate::promises::PromiseFile;
 use crate::recovery::{Promoter, RecoveryTask, StandbyOf};
 use crate::upstream::Upstream;
+use crate::vanish;
 use crate::view::{NodeView, RecoveryState};
 
 use self::handles::first_failure;
@@ -257,6 +258,7 @@ impl Node {
             checking_stop: RwLock::new(()),
             switching_over: Mutex::new(()),
             failure: watch::Sender::new(None),
+            vanished: watch::Sender::new(None),
             archiver: Ending::with(&stop),
             problems: Default::default(),
             stop,
@@ -291,6 +293,7 @@ impl Node {
         let mut data_failure = self.handles.failure.subscribe();
         let recovery = self.recovery.take();
         let (node, agent, events) = (&self.handles, &mut self.agent, &mut self.events);
+        let vanished = vanish::watch_data_dir(self.handles.config.data_dir.clone(), self.handles.vanished.clone());
         let running = async {
             match node.stop.run_until_cancelled(admission::admit(node, events)).await.transpose()? {
                 None => return Ok(Ended::Stopped),
@@ -316,9 +319,12 @@ impl Node {
                 Ok(Ended::Restarting)
             }
             ended = running => ended,
+            error = vanished => Err(error),
             Some(why) = first_failure(&mut raft_failure) => Err(NodeError::Failed(why)),
             Ok(why) = data_failure.wait_for(Option::is_some) => Err(NodeError::Failed(why.clone().unwrap_or_default())),
         };
+        // Without the directory, a seal or a write may fail first, but that is only a consequence.
+        let outcome = outcome.map_err(|error| node.vanished.get().map_or(error, |what| NodeError::Vanished { what }));
         self.handles.upstream.stop_serving();
         if let Some(engine) = self.agent.engine() {
             // However it ended: nothing more is acknowledged.

@@ -180,6 +180,7 @@ fn is_damage(error: &NodeError) -> bool {
         | NodeError::StartsAlone { .. }
         | NodeError::Swap(_)
         | NodeError::CannotJoin { .. }
+        | NodeError::Vanished { .. }
         | NodeError::Failed(_) => false,
     }
 }

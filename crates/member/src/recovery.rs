@@ -22,6 +22,7 @@ use understudy_backup::repository::RepositoryError;
 use understudy_backup::restore::recovery::Recovery;
 use understudy_backup::restore::{Progress, RestoreError};
 use understudy_engine::Engine;
+use understudy_rules::assess::Assessment;
 use understudy_rules::observation::{HealthReport, NodeReport, WalReport};
 use understudy_rules::settings::Settings;
 use understudy_rules::state::{ClusterState, Member};
@@ -303,6 +304,7 @@ impl NodeHandles {
     fn publish_report(&self, engine: &Engine) {
         let space = self.space.get();
         engine.set_space(space);
+        let apply_stuck_ms = u64::try_from(engine.applier_stalled_for().as_millis()).unwrap_or(u64::MAX);
         let report = NodeReport {
             incarnation: self.me.incarnation,
             newest_version: ClusterVersion::NEWEST,
@@ -314,10 +316,13 @@ impl NodeHandles {
                 safe_lsn: engine.safe().get(),
                 ..WalReport::default()
             },
-            health: HealthReport { space, ..HealthReport::default() },
+            health: HealthReport { space, apply_stuck_ms, ..HealthReport::default() },
             ..NodeReport::default()
         };
-        let me = NodeSeen { heard_ms_ago: 0, refused: false, report: Arc::new(report), problem: None };
-        self.change_view(|view| view.nodes = BTreeMap::from([(self.me.node_id, me)]));
+        let me = NodeSeen { heard_ms_ago: 0, report: Arc::new(report), problem: None };
+        self.change_view(|view| {
+            view.health = Arc::new(Assessment::alone(&view.cluster, self.me.node_id, Arc::clone(&me.report)));
+            view.nodes = BTreeMap::from([(self.me.node_id, me)]);
+        });
     }
 }

@@ -22,8 +22,9 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use understudy_api::error::{Reason, RpcError};
 use understudy_raft::ProposeError;
+use understudy_rules::assess::Liveness;
 use understudy_rules::command::{Command, Outcome};
-use understudy_rules::election::{NoSuccessor, Ranking, Reports, successor};
+use understudy_rules::election::{NoSuccessor, Ranking, successor};
 use understudy_rules::observation::StreamState;
 use understudy_rules::state::majority;
 use understudy_types::{Lsn, NodeId, NodeName, TimelineId, WatchExt};
@@ -89,7 +90,7 @@ async fn run(
         return Err(RpcError::invalid_argument(format!("{name} is the primary already; choose another node")));
     }
     check_other_member(&view, ASKED)?;
-    let next = next_primary(&view, requested).map_err(|why| RpcError::refused(ASKED, &why.to_string()))?;
+    let next = next_primary(&view, requested, false).map_err(|why| RpcError::refused(ASKED, &why.to_string()))?;
     let to = next.winner;
     let name = view.cluster.name_of(to);
     tracing::info!(to = %name, why, "a switchover begins");
@@ -117,13 +118,13 @@ async fn run(
             Some(acked) if lag() > LAG_MAX && (view.relayed_report(to).is_none() || acked < end_at_request) => {
                 Some(format!("{name} is {} bytes behind", lag()))
             }
-            Some(_) if !view.leadership.leader.is_some_and(|leader| view.hears(leader)) => {
+            Some(_) if !view.leadership.leader.is_some_and(|leader| view.health.runs(leader)) => {
                 Some("the nodes have no raft leader now".to_owned())
             }
             Some(_) => None,
         }
     };
-    let has_ended = || node.view.get().nodes.get(&to).is_none_or(|seen| seen.refused);
+    let has_ended = || node.view.get().health.of(to).is_none_or(|health| health.liveness == Liveness::Ended);
     let is_replaced = || node.view.get().cluster.timeline() != from;
     wait_until(CATCH_UP_MAX, || obstacle().is_none() || has_ended() || is_replaced()).await;
     check_timeline(&node.view.get(), ASKED, Some(from))?;
@@ -167,16 +168,9 @@ fn check_other_member(view: &NodeView, what: &'static str) -> Result<(), RpcErro
     if is_alone { Err(RpcError::refused(what, "the cluster has no other member")) } else { Ok(()) }
 }
 
-/// The next primary after a switchover, by what this node has heard.
-fn next_primary(view: &NodeView, requested: Option<NodeId>) -> Result<Ranking, NoSuccessor> {
-    rehearse(view, requested, false, &recent_reports(view))
-}
-
-/// The next primary if the present one failed now.
-pub fn next_after_failure(view: &NodeView) -> Result<Ranking, NoSuccessor> {
-    let mut reports = recent_reports(view);
-    reports.retain(|node, _| view.primary().is_none_or(|(primary, ..)| primary != *node));
-    rehearse(view, None, false, &reports)
+/// The next primary after a switchover or a failover, by what this node has heard.
+fn next_primary(view: &NodeView, requested: Option<NodeId>, accepts_loss: bool) -> Result<Ranking, NoSuccessor> {
+    successor(&view.cluster, &view.health.reports(), requested, accepts_loss, &view.health)
 }
 
 /// What is left to do if the missing voters never come back.
@@ -187,7 +181,7 @@ pub const LOST_FOR_GOOD: &str = "if they are lost for good, a survivor can becom
 pub fn missing_majority(view: &NodeView) -> Option<String> {
     let voters = view.cluster.voters();
     let missing: Vec<String> =
-        voters.iter().filter(|id| !view.hears(**id)).map(|id| view.cluster.name_of(*id)).collect();
+        voters.iter().filter(|id| !view.health.runs(**id)).map(|id| view.cluster.name_of(*id)).collect();
     let (left, needed) = (voters.len() - missing.len(), majority(voters.len()));
     (view.waiting_for.is_none() && !voters.is_empty() && left < needed).then(|| {
         let (count, missing) = (voters.len(), missing.join(", "));
@@ -203,21 +197,6 @@ pub async fn require_majority(mut views: watch::Receiver<Arc<NodeView>>, what: &
     let is_back = timeout(MAJORITY_WAIT, views.wait_for(|view| missing_majority(view).is_none())).await.is_ok();
     let missing = missing_majority(&views.get()).filter(|_| !is_back);
     missing.map_or(Ok(()), |why| Err(RpcError::not_ready(what, &why)))
-}
-
-/// The reports of the nodes that this one hears, with its own.
-pub(crate) fn recent_reports(view: &NodeView) -> Reports<'_> {
-    let recent = view.nodes.iter().filter(|(node, _)| view.hears(**node));
-    recent.map(|(node, seen)| (*node, &*seen.report)).collect()
-}
-
-fn rehearse(
-    view: &NodeView,
-    requested: Option<NodeId>,
-    accepts_loss: bool,
-    reports: &Reports<'_>,
-) -> Result<Ranking, NoSuccessor> {
-    successor(&view.cluster, reports, requested, accepts_loss, view.leadership.leader.unwrap_or_default())
 }
 
 /// The result of a failover.
@@ -242,7 +221,9 @@ pub async fn fail_over(
     }
     let requested = to.map(|name| view.member_named(&name)).transpose()?;
     check_other_member(&view, FAILOVER)?;
-    if let Some(primary) = view.open_primary().filter(|primary| requested == Some(*primary) && view.hears(*primary)) {
+    if let Some(primary) =
+        view.open_primary().filter(|primary| requested == Some(*primary) && view.health.runs(*primary))
+    {
         let name = view.cluster.name_of(primary);
         return Err(RpcError::invalid_argument(format!("{name} is the primary already; choose another node")));
     }
@@ -251,10 +232,10 @@ pub async fn fail_over(
         return Err(RpcError::not_ready(FAILOVER, &format!("{why}; {LOST_FOR_GOOD}")));
     }
     let from = view.cluster.timeline();
-    let (preferred, loss_accepted) = match next_primary(&view, requested) {
+    let (preferred, loss_accepted) = match next_primary(&view, requested, false) {
         Ok(next) => (Some(next.winner), false),
         Err(NoSuccessor::Blocked(blocked)) if blocked.safe_override && accepts_loss => {
-            let next = rehearse(&view, requested, true, &recent_reports(&view));
+            let next = next_primary(&view, requested, true);
             (Some(next.map_err(|why| RpcError::refused(FAILOVER, &why.to_string()))?.winner), true)
         }
         Err(NoSuccessor::Blocked(blocked)) if blocked.safe_override => {
@@ -294,7 +275,7 @@ pub async fn fail_over(
 /// What is known of the commits that a failover without the missing nodes loses. The CLI recognizes it by the flag in the advice.
 fn possible_loss(view: &NodeView) -> String {
     let advice = "to go on without them and lose their commits for good, add --allow-data-loss";
-    let reached = recent_reports(view).values().map(|report| report.wal.end.lsn).max().unwrap_or_default();
+    let reached = view.health.reports().values().map(|report| report.wal.end.lsn).max().unwrap_or_default();
     let Some((primary, seen)) = view.cluster.primary().and_then(|last| Some((last.node, view.nodes.get(&last.node)?)))
     else {
         return format!(
@@ -364,6 +345,8 @@ async fn wait_for_primary(node: &NodeHandles, from: TimelineId) -> Result<(NodeI
 
 #[cfg(test)]
 mod tests {
+    use understudy_rules::assess::assess;
+    use understudy_rules::observation::{Observations, Observed};
     use understudy_rules::state::{ClusterState, Member, Tags};
 
     use super::*;
@@ -378,15 +361,18 @@ mod tests {
             tags: Tags { failover_priority: 1, ..Tags::default() },
         };
         let members = [(1, "a"), (2, "b"), (3, "c")].map(|(id, name)| (NodeId::new(id), member(name)));
-        let seen = NodeSeen { heard_ms_ago: 0, report: Arc::default(), refused: false, problem: None };
+        let running = |view: &NodeView, count: u64| {
+            let nodes = (1..=count).map(|id| (NodeId::new(id), Observed::own(Arc::default(), 0))).collect();
+            Arc::new(assess(&view.cluster, &Observations { me: view.me, phase_since_ms: 0, nodes }, 0))
+        };
         let mut view = NodeView::starting(NodeId::new(1));
         view.cluster = Arc::new(ClusterState { members: members.into(), ..ClusterState::default() });
-        view.nodes.insert(NodeId::new(1), seen.clone());
+        view.health = running(&view, 1);
         assert_eq!(missing_majority(&view), None, "it may have been removed");
         view.waiting_for = None;
         let missing = missing_majority(&view).expect("two of three are missing");
         assert_eq!(missing, "1 of 3 voters can be reached, and 2 are needed: bring back 1 of b, c");
-        view.nodes.insert(NodeId::new(2), seen);
+        view.health = running(&view, 2);
         assert_eq!(missing_majority(&view), None);
     }
 }

@@ -8,7 +8,8 @@ use understudy_api::error::{Reason, RpcError};
 use understudy_backup::archive::ArchiveStatus;
 use understudy_engine::Engine;
 use understudy_raft::Leadership;
-use understudy_rules::observation::{NodeReport, NodeRole};
+use understudy_rules::assess::Assessment;
+use understudy_rules::observation::NodeReport;
 use understudy_rules::state::ClusterState;
 use understudy_types::{DurabilityLevel, NodeId, NodeName, TimelineId};
 
@@ -25,6 +26,8 @@ pub struct NodeView {
     pub primary_of: Option<TimelineId>,
     /// All nodes that have ever sent a report, including this node.
     pub nodes: BTreeMap<NodeId, NodeSeen>,
+    /// Which of these nodes run, and what is wrong with them.
+    pub health: Arc<Assessment>,
     /// Why the open election cannot end yet, or why none begins although the primary has failed. Set only on the Raft leader.
     pub blocked: Option<String>,
     /// Where WAL is archived, and what the archiver of this node did; `None` if WAL is not archived.
@@ -62,8 +65,6 @@ impl fmt::Display for RecoveryState {
 pub struct NodeSeen {
     pub heard_ms_ago: u64,
     pub report: Arc<NodeReport>,
-    /// The node was connected and now refuses connections: its process has ended, even if its last beat is recent.
-    pub refused: bool,
     /// Why this node has no beat stream to it; `None` if it has one.
     pub problem: Option<String>,
 }
@@ -78,6 +79,7 @@ impl NodeView {
             engine: None,
             primary_of: None,
             nodes: BTreeMap::new(),
+            health: Arc::default(),
             blocked: None,
             archive: None,
             waiting_for: Some("the node is starting".to_owned()),
@@ -98,19 +100,12 @@ impl NodeView {
     /// The primary, once it has opened the current timeline.
     pub fn open_primary(&self) -> Option<NodeId> {
         let (id, ..) = self.primary()?;
-        let report = &self.nodes.get(&id)?.report;
-        (report.role == NodeRole::Primary && report.timeline == self.cluster.timeline()).then_some(id)
-    }
-
-    /// Whether a report of the node arrived within `primary_timeout`, and its process has not ended since.
-    pub fn hears(&self, node: NodeId) -> bool {
-        let timeout_ms = self.cluster.settings.primary_timeout_ms;
-        self.nodes.get(&node).is_some_and(|seen| seen.heard_ms_ago <= timeout_ms && !seen.refused)
+        self.nodes.get(&id)?.report.has_opened(self.cluster.timeline()).then_some(id)
     }
 
     /// The report of a running standby that streams from another standby; `None` for all other nodes.
     pub fn relayed_report(&self, node: NodeId) -> Option<&NodeReport> {
-        Some(&*self.nodes.get(&node)?.report).filter(|report| report.is_relayed && self.hears(node))
+        Some(&*self.health.running(node)?.report).filter(|report| report.is_relayed)
     }
 
     /// Whether this node takes part as a witness, which never has data open.

@@ -5,16 +5,49 @@
 
 use understudy_types::NodeId;
 
-use crate::observation::{NodeReport, NodeRole, StreamState};
+use crate::assess::Assessment;
+use crate::observation::{NodeRole, StreamState};
 use crate::state::ClusterState;
 
-/// The standby from which `me` should stream; `None` for the primary. `report_of` returns the report of a node that was heard
-/// recently.
-pub fn relay_of<'a>(
-    state: &ClusterState,
-    me: NodeId,
-    report_of: impl Fn(NodeId) -> Option<&'a NodeReport>,
-) -> Option<NodeId> {
+/// A relay has failed if it reports that it works, but there is no stream from it for this long, in milliseconds.
+const CONNECT_MS_MAX: u64 = 3_000;
+/// How long a standby streams from the primary after that.
+const RETRY_MS: u64 = 30_000;
+
+/// What a standby remembers of its relay.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct RelayChoice {
+    /// When the relay was chosen, or last had an open stream.
+    worked_at_ms: u64,
+    /// The last relay that failed to send WAL, and when.
+    failed: Option<(NodeId, u64)>,
+}
+
+impl RelayChoice {
+    /// The standby from which the observing node should stream; `None` for the primary.
+    pub fn wanted(&self, state: &ClusterState, nodes: &Assessment, now_ms: u64) -> Option<NodeId> {
+        let relay = relay_of(state, nodes)?;
+        let has_failed =
+            self.failed.is_some_and(|(node, at_ms)| node == relay && now_ms.saturating_sub(at_ms) < RETRY_MS);
+        (!has_failed || !nodes.runs(state.primary()?.node)).then_some(relay)
+    }
+
+    pub fn on_started(&mut self, now_ms: u64) {
+        self.worked_at_ms = now_ms;
+    }
+
+    /// Checks the stream from `relay`. `lacks_wal`: the relay has removed the WAL that comes next.
+    pub fn check(&mut self, relay: NodeId, stream: StreamState, lacks_wal: bool, now_ms: u64) {
+        if stream != StreamState::Startup {
+            *self = Self { worked_at_ms: now_ms, failed: None };
+        } else if lacks_wal || now_ms.saturating_sub(self.worked_at_ms) >= CONNECT_MS_MAX {
+            self.failed = Some((relay, now_ms));
+        }
+    }
+}
+
+fn relay_of(state: &ClusterState, nodes: &Assessment) -> Option<NodeId> {
+    let me = nodes.me;
     let primary = state.primary()?.node;
     let tagged = |node: &NodeId| {
         let name = state.members.get(node)?.tags.upstream.as_ref()?;
@@ -23,10 +56,10 @@ pub fn relay_of<'a>(
     let relay = tagged(&me)?;
     // Standbys that stream from each other in a circle would never get new WAL.
     let is_circle = std::iter::successors(Some(relay), tagged).take(state.members.len()).any(|node| node == me);
-    let report = report_of(relay)?;
+    let report = &nodes.running(relay)?.report;
     let follows = report.role == NodeRole::Standby && report.timeline == state.timeline();
     // A relay that is cut off from the primary may still get WAL from the archive.
-    let is_useful = report.stream_state == StreamState::Streaming || report_of(primary).is_none();
+    let is_useful = report.stream_state == StreamState::Streaming || !nodes.runs(primary);
     (!is_circle && follows && is_useful).then_some(relay)
 }
 
@@ -36,6 +69,7 @@ mod tests {
 
     use super::*;
     use crate::election::fixture::{Scenario, id};
+    use crate::observation::NodeReport;
 
     /// n1 is the primary, and all others stream. `tags` has nodes with their upstreams.
     fn cluster(tags: &[(u64, &str)]) -> Scenario {
@@ -48,7 +82,7 @@ mod tests {
     }
 
     fn relay(cluster: &Scenario, node: u64) -> Option<u64> {
-        relay_of(&cluster.state, id(node), |node| cluster.reports.get(&node)).map(NodeId::get)
+        relay_of(&cluster.state, &cluster.clone().leader(node).assessment()).map(NodeId::get)
     }
 
     #[test]
@@ -70,6 +104,20 @@ mod tests {
         assert_eq!(relay(&cluster, 3), None, "it has sealed");
         cluster.reports.remove(&id(2));
         assert_eq!(relay(&cluster, 3), None);
+    }
+
+    #[test]
+    fn a_relay_that_sends_nothing_is_left_for_a_while() {
+        let cluster = cluster(&[(3, "n2")]).leader(3);
+        let mut choice = RelayChoice::default();
+        let mut wanted = |stream, now_ms| {
+            choice.check(id(2), stream, false, now_ms);
+            choice.wanted(&cluster.state, &cluster.assessment(), now_ms)
+        };
+        assert_eq!(wanted(StreamState::Streaming, 1_000), Some(id(2)));
+        assert_eq!([wanted(StreamState::Startup, 3_999), wanted(StreamState::Startup, 4_000)], [Some(id(2)), None]);
+        let later = |now_ms| choice.wanted(&cluster.state, &cluster.assessment(), now_ms);
+        assert_eq!([later(33_999), later(34_000)], [None, Some(id(2))]);
     }
 
     #[test]

@@ -13,7 +13,7 @@
 //! The primary stops first. Disks of equal size become full at the same time, and a standby that stopped together with
 //! the primary would leave the sync list although there are no more writes.
 
-use understudy_types::{Lsn, SegmentSize};
+use understudy_types::SegmentSize;
 
 /// The default reserve, unless segments are large or the disk is small. Compactions and flushes of the store
 /// temporarily need this much.
@@ -23,9 +23,6 @@ const RESERVE_SEGMENTS_MIN: u64 = 8;
 /// A disk counts as hung if it flushes nothing for `primary_timeout` plus this time, in milliseconds. A slow disk may
 /// need seconds for the largest group of commits, and a new primary would not make it faster.
 const HANG_MS: u64 = 5_000;
-/// The longest time between two checks that counts, in milliseconds, so that a paused process does not report its disk
-/// as hung.
-const CHECK_INTERVAL_MS_MAX: u64 = 100;
 
 /// The space on the disk of a node's data directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -101,30 +98,6 @@ pub fn hangs(stuck_ms: u64, primary_timeout_ms: u64) -> bool {
     stuck_ms >= primary_timeout_ms.saturating_add(HANG_MS)
 }
 
-/// Detects a disk that hangs: WAL waits to be flushed, and the flushed position does not advance. The thread that
-/// writes the WAL hangs with the disk, so another thread has to check this regularly.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct FlushWatch {
-    flushed: Lsn,
-    checked_at_ms: u64,
-    stuck_ms: u64,
-}
-
-impl FlushWatch {
-    /// Checks a WAL that ends at `end` and is flushed up to `flushed`.
-    pub fn look(&mut self, end: Lsn, flushed: Lsn, now_ms: u64) {
-        let passed_ms = now_ms.saturating_sub(self.checked_at_ms).min(CHECK_INTERVAL_MS_MAX);
-        let is_stuck = end > flushed && flushed == self.flushed;
-        self.stuck_ms = if is_stuck { self.stuck_ms.saturating_add(passed_ms) } else { 0 };
-        (self.flushed, self.checked_at_ms) = (flushed, now_ms);
-    }
-
-    /// How long WAL has been waiting without any flush, in milliseconds.
-    pub fn stuck_ms(&self) -> u64 {
-        self.stuck_ms
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -197,23 +170,5 @@ mod tests {
         assert_eq!(reserve_mib(5 * GIB, 16), 1024);
         assert_eq!(reserve_mib(GIB, 16), 204);
         assert_eq!(reserve_mib(1000 * GIB, 1024), 8192);
-    }
-
-    #[test]
-    fn a_flush_is_stuck_while_wal_waits_and_the_flushed_position_stays() {
-        let mut watch = FlushWatch::default();
-        let mut check = |end, flushed, now_ms| {
-            watch.look(Lsn::new(end), Lsn::new(flushed), now_ms);
-            watch.stuck_ms()
-        };
-        assert_eq!(check(10, 10, 1_000), 0);
-        assert_eq!(check(10, 10, 9_000), 0, "idle WAL");
-        assert_eq!(check(20, 10, 9_050), 50);
-        assert_eq!(check(30, 10, 9_100), 100, "new WAL is not progress");
-        assert_eq!(check(30, 20, 9_150), 0, "a slow disk is not stuck");
-        assert_eq!(check(30, 20, 9_200), 50);
-        assert_eq!(check(30, 20, 60_000), 150, "the process was paused, and the writer with it");
-        assert_eq!(check(30, 30, 60_050), 0);
-        assert_eq!(check(20, 15, 60_100), 0, "the WAL was truncated");
     }
 }

@@ -33,15 +33,14 @@ use understudy_types::{Incarnation, Lsn, NodeId, Position, SyncMode};
 
 pub use self::blocked::{Blocked, Unmet};
 pub use self::qualify::{Basis, Qualified, highest_acknowledged, may_promote};
-pub(crate) use self::rank::is_lost;
 pub use self::rank::{Criterion, NotWinner, Ranking, rank};
-pub use self::rehearsal::{NoSuccessor, rehearse, successor};
+pub use self::rehearsal::{NoSuccessor, after_failure, rehearse, successor};
+use crate::assess::{Assessment, Handicap};
 use crate::observation::{FetchOrder, NodeReport, WalReport};
-use crate::plan::was_without_standbys;
 use crate::state::{ClusterState, SyncList};
 use crate::sync::StandbyNames;
 
-/// The recent reports of the members, including the observer's own.
+/// The reports from which an election is decided, usually [`Assessment::reports`].
 pub type Reports<'a> = BTreeMap<NodeId, &'a NodeReport>;
 
 /// The next step of an election.
@@ -53,6 +52,13 @@ pub enum Decision {
         order: FetchOrder,
         ranking: Ranking,
     },
+}
+
+impl Decision {
+    pub fn into_ranking(self) -> Ranking {
+        let (Self::Promote(Promotion { ranking, .. }) | Self::Fetch { ranking, .. }) = self;
+        ranking
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -75,17 +81,17 @@ pub struct Promotion {
 /// Decides the election of `state` from `reports`.
 ///
 /// `primary_end` is the last known position of the old primary, whether it is alive or not; it is used in mode `async`
-/// only. `leader` is the Raft leader.
+/// only.
 pub fn decide(
     state: &ClusterState,
     reports: &Reports<'_>,
     primary_end: Option<Lsn>,
-    leader: NodeId,
+    nodes: &Assessment,
 ) -> Result<Decision, Blocked> {
-    let decision = choose(state, reports, primary_end, leader)?;
+    let decision = choose(state, reports, primary_end, nodes)?;
     // In mode `async`, the WAL may have been acknowledged, so the winner tries again for a while.
     let tries_again = state.sync.mode == SyncMode::Async;
-    Ok(if tries_again { decision } else { give_up_source(state, reports, primary_end, leader, decision) })
+    Ok(if tries_again { decision } else { give_up_source(state, reports, primary_end, nodes, decision) })
 }
 
 /// Like [`decide`]. If there is no candidate, because nobody can fetch the newest WAL, this decides without the nodes that have
@@ -94,27 +100,27 @@ pub fn decide_without_unreachable(
     state: &ClusterState,
     reports: &Reports<'_>,
     primary_end: Option<Lsn>,
-    leader: NodeId,
+    nodes: &Assessment,
 ) -> Result<Decision, Blocked> {
-    let blocked = match choose(state, reports, primary_end, leader) {
-        Ok(decision) => return Ok(give_up_source(state, reports, primary_end, leader, decision)),
+    let blocked = match choose(state, reports, primary_end, nodes) {
+        Ok(decision) => return Ok(give_up_source(state, reports, primary_end, nodes, decision)),
         Err(blocked) => blocked,
     };
     let Ok(Qualified { positions, switch_lsn, .. }) = may_promote(state, reports, primary_end) else {
         return Err(blocked);
     };
     let given_up = |node: NodeId| positions.get(&node) == Some(&switch_lsn);
-    decide_without(given_up, state, reports, primary_end.max(Some(switch_lsn)), leader).map_err(|_| blocked)
+    decide_without(given_up, state, reports, primary_end.max(Some(switch_lsn)), nodes).map_err(|_| blocked)
 }
 
 fn choose(
     state: &ClusterState,
     reports: &Reports<'_>,
     primary_end: Option<Lsn>,
-    leader: NodeId,
+    nodes: &Assessment,
 ) -> Result<Decision, Blocked> {
     let qualified = may_promote(state, reports, primary_end)?;
-    let ranking = rank(state, reports, &qualified, leader)?;
+    let ranking = rank(state, reports, &qualified, nodes)?;
     let winner = ranking.winner;
     if let Some(source) = ranking.source {
         let order = FetchOrder { election: state.fence(), winner, source, until: qualified.switch_lsn };
@@ -138,7 +144,7 @@ fn give_up_source(
     state: &ClusterState,
     reports: &Reports<'_>,
     primary_end: Option<Lsn>,
-    leader: NodeId,
+    nodes: &Assessment,
     decision: Decision,
 ) -> Decision {
     let Decision::Fetch { order: FetchOrder { winner, source, until, .. }, .. } = decision else { return decision };
@@ -148,13 +154,12 @@ fn give_up_source(
         reports.iter().any(|(node, report)| counts(*node) && report.health.could_not_fetch == Some(state.fence()));
     // The standbys have just tried for seconds to get WAL from this primary.
     let would_fail = state.sync.mode != SyncMode::Async
-        && state.primary().is_some_and(|primary| primary.node == source)
-        && state.election.as_ref().is_some_and(|election| was_without_standbys(&election.reason));
+        && nodes.of(source).is_some_and(|health| health.has(Handicap::WithoutStandbys));
     if !has_failed && !would_fail {
         return decision;
     }
     let is_given_up = |node: NodeId| node == source;
-    decide_without(is_given_up, state, reports, primary_end.max(Some(until)), leader).unwrap_or(decision)
+    decide_without(is_given_up, state, reports, primary_end.max(Some(until)), nodes).unwrap_or(decision)
 }
 
 /// Decides without the data of some nodes, although they are there. An operator who accepted a loss did not mean their commits.
@@ -163,7 +168,7 @@ fn decide_without(
     state: &ClusterState,
     reports: &Reports<'_>,
     primary_end: Option<Lsn>,
-    leader: NodeId,
+    nodes: &Assessment,
 ) -> Result<Decision, Blocked> {
     let mut state = state.clone();
     let given_up = |(node, report): (&NodeId, &&NodeReport)| {
@@ -178,7 +183,7 @@ fn decide_without(
     if let Some(election) = &mut state.election {
         election.loss_accepted = false;
     }
-    decide_without_unreachable(&state, &others, primary_end, leader)
+    decide_without_unreachable(&state, &others, primary_end, nodes)
 }
 
 /// The sync list of the new timeline: the other eligible counted nodes that have everything up to F. It is correct from
@@ -230,6 +235,13 @@ pub fn is_sealed(state: &ClusterState, report: &NodeReport) -> bool {
     let deciding = state.fence();
     let moved_on = report.timeline >= deciding || report.wal.end.timeline >= deciding;
     !moved_on && report.seal.is_some_and(|seal| seal.complete && seal.timeline == deciding)
+}
+
+/// The last known position of the current primary, however old its report is.
+pub fn primary_end(state: &ClusterState, nodes: &Assessment) -> Option<Lsn> {
+    let primary = state.primary()?;
+    let end = nodes.of(primary.node)?.report.wal.end;
+    (end.timeline == primary.switch.timeline).then(|| state.timeline_history().position(end))
 }
 
 /// The positions of the counted nodes.

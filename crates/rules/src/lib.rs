@@ -6,10 +6,13 @@
 //! | module | decides | runs on |
 //! |---|---|---|
 //! | [`state`], [`command`] | how a committed Raft command changes the cluster state | every node, Raft state machine |
+//! | [`contact`], [`progress`], [`tenure`] | what a node observes of other nodes, of its own work, and as the primary | every node |
+//! | [`assess`] | which nodes run, and what is wrong with them | every node |
 //! | [`election`] | which nodes may be promoted, which one wins, F and S | the Raft leader |
 //! | [`plan`] | which command to propose next, or why none | the Raft leader |
 //! | [`reconcile`] | what a node does to reach its assigned role | every node |
 //! | [`cascade`] | whether a standby streams from another standby | every standby |
+//! | [`seeding`] | from which node a seed is requested | a node that is seeded |
 //! | [`retention`] | which WAL must be kept | every node, in the checkpointer |
 //! | [`archive`] | which node archives which WAL | every node |
 //! | [`settings`] | which cluster settings exist and which values are valid | every node |
@@ -26,9 +29,11 @@
 //! | [`memory`] | how much memory each cache, buffer and kind of request gets | every node |
 
 pub mod archive;
+pub mod assess;
 pub mod cascade;
 pub mod command;
 pub mod confirm;
+pub mod contact;
 pub mod disk;
 pub mod election;
 pub mod event;
@@ -37,12 +42,15 @@ pub mod membership;
 pub mod memory;
 pub mod observation;
 pub mod plan;
+pub mod progress;
 pub mod reading;
 pub mod reconcile;
 pub mod retention;
 pub mod roster;
+pub mod seeding;
 pub mod settings;
 pub mod staleness;
 pub mod state;
 pub mod sync;
+pub mod tenure;
 pub mod tolerance;

@@ -54,9 +54,9 @@ use std::collections::BTreeSet;
 
 use understudy_types::{NodeId, TimelineId};
 
+use crate::assess::Assessment;
 use crate::command::{Command, still_counted};
-use crate::observation::{NodeRole, Observations, StreamState};
-use crate::plan::report_if_running;
+use crate::observation::{NodeRole, StreamState};
 use crate::state::{ClusterState, majority};
 
 /// The membership of Raft itself, as its leader sees it.
@@ -86,14 +86,8 @@ pub enum MembershipStep {
 }
 
 /// The next step of a Raft leader that has applied `state` and has no other step in progress. `None` if nothing is to
-/// do or a condition is not met yet. The initial members are voters of Raft before the cluster state exists. `now_ms` uses
-/// the same clock as the times in `observations`.
-pub fn next_step(
-    state: &ClusterState,
-    raft: &RaftMembers,
-    observations: &Observations,
-    now_ms: u64,
-) -> Option<MembershipStep> {
+/// do or a condition is not met yet. The initial members are voters of Raft before the cluster state exists.
+pub fn next_step(state: &ClusterState, raft: &RaftMembers, nodes: &Assessment) -> Option<MembershipStep> {
     if !state.is_bootstrapped() {
         return None;
     }
@@ -109,12 +103,11 @@ pub fn next_step(
     // A configuration change that a predecessor left unfinished comes first.
     if let Some(node) = state.leaving.filter(|node| state.members.contains_key(node) && !raft.is_joint) {
         let command = Command::DropMember { generation: state.generation, node };
-        return may_drop(node, state, observations, now_ms).then_some(MembershipStep::Propose(Box::new(command)));
+        return may_drop(node, state, nodes).then_some(MembershipStep::Propose(Box::new(command)));
     }
     let voters = state.voters();
-    let may_join = |node: NodeId, from: usize| {
-        majority(voters.len() + 1) <= majority(from) || is_up_to_date(node, state, observations, now_ms)
-    };
+    let may_join =
+        |node: NodeId, from: usize| majority(voters.len() + 1) <= majority(from) || is_up_to_date(node, state, nodes);
     let joins = state.joining.filter(|node| {
         let is_ready = raft.caught_up.contains(node) && may_join(*node, raft.voters.len());
         raft.voters.contains(node) || is_ready
@@ -126,7 +119,7 @@ pub fn next_step(
     if raft.is_joint || (wanted != raft.voters && !waits) {
         return Some(MembershipStep::SetVoters(wanted));
     }
-    let is_settled = !waits && state.election.is_none() && primary_uses_current_voters(state, observations);
+    let is_settled = !waits && state.election.is_none() && primary_uses_current_voters(state, nodes);
     if let Some(node) = state.leaving.filter(|_| is_settled) {
         let command = Command::FinishRemoval { generation: state.generation, node };
         return Some(MembershipStep::Propose(Box::new(command)));
@@ -135,27 +128,24 @@ pub fn next_step(
     if voters.contains(&node) {
         return Some(MembershipStep::Propose(Box::new(Command::FinishJoin { generation, node })));
     }
-    let is_ready = has_sealed_current_timeline(node, state, observations) && may_join(node, voters.len());
+    let is_ready = has_sealed_current_timeline(node, state, nodes) && may_join(node, voters.len());
     is_ready.then_some(MembershipStep::Propose(Box::new(Command::AddVoter { generation, node })))
 }
 
 /// Whether the leaving `node` can be dropped now. Another node must lead Raft then.
-fn may_drop(node: NodeId, state: &ClusterState, observations: &Observations, now_ms: u64) -> bool {
+fn may_drop(node: NodeId, state: &ClusterState, nodes: &Assessment) -> bool {
     let voters = state.voters();
     let others = || voters.iter().filter(|voter| **voter != node);
-    let can_vote = |voter: &&NodeId| {
-        report_if_running(state, observations, **voter, now_ms).is_some()
-            && has_sealed_current_timeline(**voter, state, observations)
-    };
-    node != observations.me
+    let can_vote = |voter: &&NodeId| nodes.runs(**voter) && has_sealed_current_timeline(**voter, state, nodes);
+    node != nodes.me
         && state.election.is_none()
         && still_counted(state, node).is_none()
         && others().filter(can_vote).count() >= majority(others().count())
 }
 
 /// Whether `node` has reported a seal at or above the current timeline. A seal is never revoked.
-fn has_sealed_current_timeline(node: NodeId, state: &ClusterState, observations: &Observations) -> bool {
-    observations.nodes.get(&node).is_some_and(|seen| {
+fn has_sealed_current_timeline(node: NodeId, state: &ClusterState, nodes: &Assessment) -> bool {
+    nodes.of(node).is_some_and(|seen| {
         let sealed = seen.report.seal.map_or(TimelineId::NONE, |seal| seal.timeline);
         sealed >= state.timeline()
     })
@@ -163,21 +153,20 @@ fn has_sealed_current_timeline(node: NodeId, state: &ClusterState, observations:
 
 /// Whether `node` has all data and has been heard recently. It may be the primary itself, because a member can be promoted
 /// before it is a voter.
-fn is_up_to_date(node: NodeId, state: &ClusterState, observations: &Observations, now_ms: u64) -> bool {
-    report_if_running(state, observations, node, now_ms).is_some_and(|report| {
+fn is_up_to_date(node: NodeId, state: &ClusterState, nodes: &Assessment) -> bool {
+    nodes.running(node).is_some_and(|health| {
+        let report = &health.report;
         let has_data = report.role == NodeRole::Primary || report.stream_state == StreamState::Streaming;
         report.role == NodeRole::Witness || (has_data && report.timeline == state.timeline())
     })
 }
 
 /// Whether the primary of the current timeline has reported that it has applied the last change of the voters.
-fn primary_uses_current_voters(state: &ClusterState, observations: &Observations) -> bool {
+fn primary_uses_current_voters(state: &ClusterState, nodes: &Assessment) -> bool {
     let Some(entry) = state.primary() else { return true };
-    observations.nodes.get(&entry.node).is_some_and(|seen| {
+    nodes.of(entry.node).is_some_and(|seen| {
         let report = &seen.report;
-        report.role == NodeRole::Primary
-            && report.timeline == entry.switch.timeline
-            && report.generation >= state.voters_generation
+        report.has_opened(entry.switch.timeline) && report.generation >= state.voters_generation
     })
 }
 

@@ -1,25 +1,22 @@
-//! What a node knows about the other nodes from their beats.
+//! What a node knows about the other nodes from their beats: raw facts, from which [`crate::assess`] draws the conclusions.
 //!
 //! Times are milliseconds of the observing node's monotonic clock. They are never compared with times of another node.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use understudy_types::{ClusterVersion, Generation, Incarnation, Lsn, NodeId, Position, TimelineId};
 
 use crate::archive::ArchiveReport;
 use crate::disk::DiskSpace;
 
-/// The input of the Raft leader's planner, besides the cluster state.
+/// The input of [`crate::assess::assess`], besides the cluster state.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Observations {
     /// The observing node.
     pub me: NodeId,
-    /// When the observing node became the Raft leader.
-    pub leader_since_ms: u64,
     /// When the observing node applied the last BeginElection or Promote, or its first cluster state after its start.
     pub phase_since_ms: u64,
-    /// The current Unix time in milliseconds. It is recorded in the history, but no decision depends on it.
-    pub unix_time_ms: i64,
     /// All nodes that have ever sent a beat, and the observing node itself.
     pub nodes: BTreeMap<NodeId, Observed>,
 }
@@ -29,11 +26,20 @@ pub struct Observations {
 pub struct Observed {
     /// When the last beat arrived; the current time for the observing node itself.
     pub heard_at_ms: u64,
+    /// When the first beat arrived after the last pause or restart of the node.
+    pub heard_since_ms: u64,
     /// Whether the observing node has an open beat stream to the node.
     pub connected: bool,
     /// Whether the last connection attempt was refused because no process listens there.
     pub refused: bool,
-    pub report: NodeReport,
+    pub report: Arc<NodeReport>,
+}
+
+impl Observed {
+    /// What a node observes of itself.
+    pub fn own(report: Arc<NodeReport>, now_ms: u64) -> Self {
+        Self { heard_at_ms: now_ms, heard_since_ms: 0, connected: true, refused: false, report }
+    }
 }
 
 /// The state that a node sends with every beat.
@@ -47,6 +53,8 @@ pub struct NodeReport {
     pub timeline: TimelineId,
     /// The generation of the cluster state that the node has applied.
     pub generation: Generation,
+    /// The index of the last Raft entry that the node has applied; zero if unknown.
+    pub raft_applied: u64,
     /// Whether a majority has confirmed this primary within `primary_timeout`, or the primary opened its timeline less
     /// than that ago ([`crate::confirm::Confirmation::is_confirmed`]). Always true for other nodes.
     pub confirmed: bool,
@@ -67,6 +75,34 @@ pub struct NodeReport {
     pub is_relayed: bool,
     /// `None` if the node is not being seeded.
     pub seed: Option<SeedProgress>,
+}
+
+impl NodeReport {
+    /// Whether the node is the primary of `timeline` and has opened it.
+    pub fn has_opened(&self, timeline: TimelineId) -> bool {
+        self.role == NodeRole::Primary && self.timeline == timeline
+    }
+
+    /// Whether this report differs from the `old` one in something that other nodes may be waiting for.
+    pub fn differs_urgently_from(&self, old: &Self) -> bool {
+        old.incarnation != self.incarnation
+            || old.role != self.role
+            || old.timeline != self.timeline
+            || old.seal != self.seal
+            || old.health.damaged != self.health.damaged
+            || old.peers.primary_refused != self.peers.primary_refused
+            || old.peers.lost != self.peers.lost
+            || old.confirmed != self.confirmed
+            || old.health.failed_to_open != self.health.failed_to_open
+            || old.health.without_standbys != self.health.without_standbys
+            || old.health.could_not_fetch != self.health.could_not_fetch
+            || old.health.stays_out != self.health.stays_out
+            || old.health.directory_gone != self.health.directory_gone
+            || old.wal.needed_from != self.wal.needed_from
+            || old.peers.raft_leader != self.peers.raft_leader
+            || (old.lease_left_ms == 0) != (self.lease_left_ms == 0)
+            || (self.seal.is_some_and(|seal| seal.complete) && old.wal.end != self.wal.end)
+    }
 }
 
 /// The positions in a node's WAL.
@@ -95,12 +131,12 @@ pub struct PeerReport {
     /// node's start or since the promotion, whichever is later. Zero for the primary itself. The current primary is
     /// that of [`NodeReport::generation`].
     pub primary_heard_ms_ago: u64,
-    /// The current primary is among the `lost` nodes.
+    /// The current primary is among the `lost` nodes. Only Raft leaders of older releases read this.
     pub primary_refused: bool,
     /// The Raft leader that the node knows.
     pub raft_leader: Option<NodeId>,
-    /// The node does not answer the Raft messages of the leader. Only the leader itself knows this.
-    pub is_deaf: bool,
+    /// On the Raft leader: the members that have not answered its messages for [`crate::assess::raft_silence_ms`].
+    pub raft_silent: BTreeSet<NodeId>,
 }
 
 /// What is wrong with a node's data and its disk.
@@ -119,6 +155,12 @@ pub struct HealthReport {
     pub space: DiskSpace,
     /// How long WAL has been waiting without any flush, in milliseconds. A high value means that the disk hangs.
     pub flush_stuck_ms: u64,
+    /// How long safe commits have been waiting without any being applied, in milliseconds.
+    pub apply_stuck_ms: u64,
+    /// How long the node has applied no Raft entry although another member has applied more, in milliseconds.
+    pub raft_stuck_ms: u64,
+    /// The data directory, or a part of it, is no longer at its path.
+    pub directory_gone: bool,
     /// The last timeline on which commits waited for long, because too few standbys had a stream from this primary.
     pub without_standbys: Option<TimelineId>,
 }

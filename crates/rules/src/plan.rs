@@ -19,16 +19,18 @@
 //! | an election, the reports do not qualify | nothing; [`Blocked`] tells what is missing |
 
 mod leadership;
+mod replace;
 mod suspect;
 mod version;
 
-use understudy_types::{Lsn, NodeId};
+use understudy_types::NodeId;
 
-pub use self::leadership::hears_majority;
-pub use self::suspect::{OPEN_MS_MAX, Suspicion, suspect, was_without_standbys};
+pub use self::leadership::is_fit_to_lead;
+pub use self::suspect::{OPEN_MS_MAX, Suspicion, suspect};
+use crate::assess::Assessment;
 use crate::command::Command;
-use crate::election::{Blocked, Decision, Reports, decide, decide_without_unreachable, is_sealed};
-use crate::observation::{FetchOrder, NodeReport, Observations, Observed};
+use crate::election::{Blocked, Decision, decide, decide_without_unreachable, is_sealed, primary_end};
+use crate::observation::FetchOrder;
 use crate::state::{ClusterState, Member, majority};
 
 /// How long an election waits for reachable nodes that have not sealed yet, in milliseconds since the leader saw the
@@ -51,20 +53,19 @@ pub struct Plan {
     pub transfer_leadership_to: Option<NodeId>,
 }
 
-/// Plans the next step from the cluster state and the leader's observations. `now_ms` uses the same clock as the times
-/// in `observations`.
-pub fn plan(state: &ClusterState, observations: &Observations, now_ms: u64) -> Plan {
+/// Plans the next step of a node that has led Raft for `leading_ms`. `unix_time_ms` is recorded in the history, but no decision
+/// depends on it.
+pub fn plan(state: &ClusterState, nodes: &Assessment, leading_ms: u64, unix_time_ms: i64) -> Plan {
     if !state.is_bootstrapped() {
         return Plan::default();
     }
-    if let Some(to) = leadership::leader_with_working_disk(state, observations, now_ms) {
+    if let Some(to) = leadership::leader_with_working_disk(state, nodes) {
         return Plan { transfer_leadership_to: Some(to), ..Plan::default() };
     }
-    let view = View { state, observations, now_ms };
     if state.election.is_some() {
-        return view.election();
+        return election(state, nodes, unix_time_ms);
     }
-    if let Some(suspicion) = suspect(state, observations, now_ms) {
+    if let Some(suspicion) = suspect(state, nodes) {
         let is_paused = !state.settings.automatic_failover && suspicion != Suspicion::NewCluster;
         let last = state.primary().map(|primary| primary.node);
         let is_eligible = last.and_then(|last| state.members.get(&last)).is_some_and(Member::is_eligible);
@@ -81,99 +82,39 @@ pub fn plan(state: &ClusterState, observations: &Observations, now_ms: u64) -> P
         return Plan { command: Some(command), ..Plan::default() };
     }
     Plan {
-        command: version::raise_version(state, observations, now_ms),
-        transfer_leadership_to: leadership::better_leader(state, observations, now_ms),
+        command: version::raise_version(state, nodes),
+        transfer_leadership_to: leadership::better_leader(state, nodes, leading_ms),
         ..Plan::default()
     }
 }
 
-struct View<'a> {
-    state: &'a ClusterState,
-    observations: &'a Observations,
-    now_ms: u64,
-}
-
-impl View<'_> {
-    fn election(&self) -> Plan {
-        if self.waits_for_seals() {
-            return Plan::default();
+fn election(state: &ClusterState, nodes: &Assessment, unix_time_ms: i64) -> Plan {
+    let responsive = state.members.keys().filter_map(|node| nodes.of(*node)).filter(|health| health.is_responsive);
+    let mut unsealed = responsive.filter(|health| !is_sealed(state, &health.report));
+    if nodes.phase_ms < GRACE_MS && unsealed.next().is_some() {
+        return Plan::default();
+    }
+    // At first, some connections may still be missing.
+    let is_early = nodes.phase_ms < state.settings.primary_timeout_ms;
+    let decide = if is_early { decide } else { decide_without_unreachable };
+    match decide(state, &nodes.reports(), primary_end(state, nodes), nodes) {
+        Ok(Decision::Promote(promotion)) => {
+            let command = Command::Promote {
+                generation: state.generation,
+                timeline: state.fence(),
+                node: promotion.node,
+                incarnation: promotion.incarnation,
+                switch_lsn: promotion.switch_lsn,
+                safe_lsn: promotion.safe_lsn,
+                sync: promotion.sync,
+                time_ms: unix_time_ms,
+                is_lossy: promotion.is_lossy,
+            };
+            Plan { command: Some(command), ..Plan::default() }
         }
-        let (reports, end, me) = (self.reports(), primary_end(self.state, self.observations), self.observations.me);
-        // At first, some connections may still be missing.
-        let is_early = self.phase_ms() < self.state.settings.primary_timeout_ms;
-        let decide = if is_early { decide } else { decide_without_unreachable };
-        match decide(self.state, &reports, end, me) {
-            Ok(Decision::Promote(promotion)) => {
-                let command = Command::Promote {
-                    generation: self.state.generation,
-                    timeline: self.state.fence(),
-                    node: promotion.node,
-                    incarnation: promotion.incarnation,
-                    switch_lsn: promotion.switch_lsn,
-                    safe_lsn: promotion.safe_lsn,
-                    sync: promotion.sync,
-                    time_ms: self.observations.unix_time_ms,
-                    is_lossy: promotion.is_lossy,
-                };
-                Plan { command: Some(command), ..Plan::default() }
-            }
-            Ok(Decision::Fetch { order, .. }) => Plan { fetch_order: Some(order), ..Plan::default() },
-            Err(blocked) => Plan { blocked: Some(blocked), ..Plan::default() },
-        }
+        Ok(Decision::Fetch { order, .. }) => Plan { fetch_order: Some(order), ..Plan::default() },
+        Err(blocked) => Plan { blocked: Some(blocked), ..Plan::default() },
     }
-
-    /// The reports that count: those of members whose last beat arrived within `primary_timeout`.
-    fn reports(&self) -> Reports<'_> {
-        let timeout_ms = self.state.settings.primary_timeout_ms;
-        let members = self.observations.nodes.iter().filter(|(node, _)| self.state.members.contains_key(node));
-        let recent = members.filter(|(node, seen)| age_ms(self.observations, **node, seen, self.now_ms) <= timeout_ms);
-        recent.map(|(node, seen)| (*node, &seen.report)).collect()
-    }
-
-    /// How long the election has lasted.
-    fn phase_ms(&self) -> u64 {
-        self.now_ms.saturating_sub(self.observations.phase_since_ms)
-    }
-
-    /// Whether the grace period still runs and a reachable member has not sealed yet. A node that is disconnected or
-    /// missed several beats is not waited for.
-    fn waits_for_seals(&self) -> bool {
-        let grace_over = self.phase_ms() >= GRACE_MS;
-        let silence_ms_max = self.state.settings.primary_timeout_ms / 2;
-        let alive = |node: NodeId, seen: &Observed| {
-            let linked = node == self.observations.me || (seen.connected && !seen.refused);
-            linked && age_ms(self.observations, node, seen, self.now_ms) <= silence_ms_max
-        };
-        let unsealed = |(node, seen): (&NodeId, &Observed)| {
-            self.state.members.contains_key(node) && alive(*node, seen) && !is_sealed(self.state, &seen.report)
-        };
-        !grace_over && self.observations.nodes.iter().any(unsealed)
-    }
-}
-
-/// The last known position of the current primary, however old its report is.
-fn primary_end(state: &ClusterState, observations: &Observations) -> Option<Lsn> {
-    let primary = state.primary()?;
-    let report = &observations.nodes.get(&primary.node)?.report;
-    let is_on_timeline = report.wal.end.timeline == primary.switch.timeline;
-    is_on_timeline.then(|| state.timeline_history().position(report.wal.end))
-}
-
-/// The age of the last report of `node`, in milliseconds. The observing node's own report is always current.
-fn age_ms(observations: &Observations, node: NodeId, seen: &Observed, now_ms: u64) -> u64 {
-    if node == observations.me { 0 } else { now_ms.saturating_sub(seen.heard_at_ms) }
-}
-
-/// The last report of `node`, if it arrived within `primary_timeout` and the node accepts connections.
-pub(crate) fn report_if_running<'a>(
-    state: &ClusterState,
-    observations: &'a Observations,
-    node: NodeId,
-    now_ms: u64,
-) -> Option<&'a NodeReport> {
-    let seen = observations.nodes.get(&node)?;
-    let is_recent = age_ms(observations, node, seen, now_ms) <= state.settings.primary_timeout_ms;
-    (is_recent && !seen.refused).then_some(&seen.report)
 }
 
 /// Whether `count` voters are a majority.

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use understudy_types::{NodeId, SyncMode};
 
-use crate::disk::hangs;
-use crate::election::Reports;
-use crate::state::{ClusterState, Member, majority};
+use crate::assess::{Assessment, Health};
+use crate::election::after_failure;
+use crate::state::{ClusterState, majority};
 use crate::sync::StandbyNames;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -17,29 +17,34 @@ pub struct Tolerance {
     pub for_data: usize,
 }
 
-/// `running` are the nodes that work now. Zero for both if the cluster accepts no writes.
+/// A node counts only for what its handicaps allow, and no failure is tolerated unless a rehearsed election would find a sound
+/// successor of the primary.
 ///
 /// The next primary must have every acknowledged commit. A commit is on the primary and on `acks` standbys, so that at most
 /// `acks` nodes may fail.
-pub fn tolerance(state: &ClusterState, running: &BTreeSet<NodeId>) -> Tolerance {
+pub fn tolerance(state: &ClusterState, nodes: &Assessment) -> Tolerance {
     let acks = usize::try_from(state.sync.acks).unwrap_or(usize::MAX);
+    let primary = state.primary().map(|primary| primary.node);
+    let is = |node: NodeId, test: fn(&Health) -> bool| nodes.of(node).is_some_and(test);
     let voters = state.voters();
-    let votes = running.intersection(&voters).count().saturating_sub(majority(voters.len()));
-    let members = || state.members.iter().filter(|(node, _)| running.contains(node)).map(|(_, member)| member);
-    let candidates = members().filter(|member| member.is_eligible()).count().saturating_sub(1);
-    let standbys = members().filter(|member| !member.witness && !member.tags.no_sync).count().saturating_sub(1);
+    let votes = voters.iter().filter(|node| is(**node, Health::votes)).count().saturating_sub(majority(voters.len()));
+    let others = || state.members.iter().filter(|(node, _)| Some(**node) != primary);
+    let sound = || others().filter(|(node, member)| member.is_eligible() && is(**node, Health::is_sound));
+    let has_successor = after_failure(state, nodes).is_ok_and(|next| is(next.winner, Health::is_sound));
+    let candidates = if has_successor { sound().count() } else { 0 };
+    let standbys =
+        others().filter(|(node, member)| !member.witness && !member.tags.no_sync && is(**node, Health::takes_wal));
     let to_spare = match state.settings.sync_mode {
         SyncMode::Required => {
             let names = StandbyNames::parse(&state.settings.synchronous_standby_names).unwrap_or(StandbyNames::empty());
-            let able_beside = |primary| names.standbys_of(primary, state).filter(|node| running.contains(node)).count();
-            let next = running.iter().filter(|node| state.members.get(node).is_some_and(Member::is_eligible));
-            next.map(|primary| able_beside(*primary)).min().unwrap_or(0).saturating_sub(acks)
+            let able_beside = |next| names.standbys_of(next, state).filter(|node| is(*node, Health::takes_wal)).count();
+            sound().map(|(node, _)| *node).chain(primary).map(able_beside).min().unwrap_or(0).saturating_sub(acks)
         }
         SyncMode::Preferred | SyncMode::Async => usize::MAX,
     };
     let with_data = if state.sync.mode == SyncMode::Async { candidates } else { acks };
     let for_writes = votes.min(candidates).min(to_spare).min(with_data);
-    Tolerance { for_writes, for_data: acks.min(standbys) }
+    Tolerance { for_writes, for_data: acks.min(standbys.count()) }
 }
 
 /// Why some nodes are not enough for writes.
@@ -55,21 +60,14 @@ pub enum Shortage {
     Standbys { running: usize, needed: usize },
 }
 
-/// What writes lack if only the nodes of `reports` run. If the primary is not among them, it has handed its role over.
-pub fn shortage(state: &ClusterState, reports: &Reports<'_>) -> Option<Shortage> {
+/// What writes lack if only the nodes of `left` run. If the primary is not among them, it has handed its role over.
+pub fn shortage(state: &ClusterState, nodes: &Assessment, left: &BTreeSet<NodeId>) -> Option<Shortage> {
     let voters = state.voters();
-    let running = voters.iter().filter(|node| reports.contains_key(node)).count();
+    let running = voters.intersection(left).filter(|node| nodes.of(**node).is_some_and(Health::votes)).count();
     if running < majority(voters.len()) {
         return Some(Shortage::Voters { running, all: voters.len() });
     }
-    let works = |node: &NodeId| {
-        reports.get(node).is_some_and(|report| {
-            let health = &report.health;
-            health.stays_out.is_none()
-                && !health.space.refuses_wal
-                && !hangs(health.flush_stuck_ms, state.settings.primary_timeout_ms)
-        })
-    };
+    let works = |node: &NodeId| left.contains(node) && nodes.of(*node).is_some_and(Health::takes_wal);
     let names = StandbyNames::parse(&state.settings.synchronous_standby_names).unwrap_or(StandbyNames::empty());
     let standbys_of = |primary| names.standbys_of(primary, state).filter(works).count();
     let candidates = state.members.iter().filter(|(node, member)| member.is_eligible() && works(node));
@@ -87,13 +85,14 @@ pub fn shortage(state: &ClusterState, reports: &Reports<'_>) -> Option<Shortage>
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::election::fixture::{Scenario, ids};
+    use crate::election::fixture::Scenario;
 
     fn of(nodes: u64, acks: u32, running: &[u64], change: impl FnOnce(&mut ClusterState)) -> (usize, usize) {
         let others: Vec<u64> = (2..=nodes).collect();
-        let mut state = Scenario::new(nodes).list(&others, acks).state;
-        change(&mut state);
-        let Tolerance { for_writes, for_data } = tolerance(&state, &ids(running));
+        let mut cluster = running.iter().fold(Scenario::new(nodes), |cluster, node| cluster.sealed(*node, 100));
+        cluster = cluster.list(&others, acks);
+        change(&mut cluster.state);
+        let Tolerance { for_writes, for_data } = tolerance(&cluster.state, &cluster.assessment());
         (for_writes, for_data)
     }
 
@@ -110,6 +109,7 @@ mod tests {
     fn witnesses_vote_but_hold_no_data() {
         let with_witness = |state: &mut ClusterState| {
             state.members.get_mut(&crate::election::fixture::id(3)).expect("a member").witness = true;
+            state.sync.members.remove(&crate::election::fixture::id(3));
         };
         assert_eq!(of(3, 1, &[1, 2, 3], with_witness), (1, 1));
         let required = |state: &mut ClusterState| {
@@ -140,7 +140,7 @@ mod tests {
     fn writes_need_a_majority_a_primary_and_the_required_standbys() {
         let with = |cluster: &Scenario, running: &[u64]| {
             let cluster = running.iter().fold(cluster.clone(), |cluster, node| cluster.sealed(*node, 100));
-            shortage(&cluster.state, &cluster.reports())
+            shortage(&cluster.state, &cluster.assessment(), &cluster.reports.keys().copied().collect())
         };
         let cluster = Scenario::new(3).member(3, |member| member.witness = true);
         assert_eq!([with(&cluster, &[1, 3]), with(&cluster, &[2, 3])], [None; 2]);

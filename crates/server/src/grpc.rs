@@ -4,7 +4,7 @@ mod archive;
 mod backup;
 mod budget;
 mod cluster;
-mod disk;
+mod handicaps;
 mod health;
 mod kv;
 mod members;
@@ -46,7 +46,7 @@ pub use archive::archive_status;
 pub use backup::{archives, backup_info, backup_list, backup_progress, expired_backups, expiry_rule};
 use budget::{Budget, Budgeted, Limits};
 pub use health::Health;
-pub use status::{NOT_WRITABLE, UNREACHABLE_MS, member_statuses, not_writable, recovery_status};
+pub use status::{NOT_WRITABLE, member_statuses, not_writable, recovery_status};
 
 /// The maximum size of a client request: the largest commit and its protobuf overhead.
 const REQUEST_BYTES_MAX: usize = COMMIT_BYTES_MAX + (4 << 20);

@@ -9,7 +9,7 @@ use understudy_member::view::NodeView;
 use understudy_rules::settings::parse_bytes;
 use understudy_types::{Lsn, WatchExt};
 
-use crate::grpc::{UNREACHABLE_MS, not_writable, too_few_connected};
+use crate::grpc::{not_writable, too_few_connected};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Probe {
@@ -46,7 +46,6 @@ impl Condition {
         let starting = || view.waiting_for.clone().unwrap_or_else(|| "the node is starting".to_owned());
         let not_open = (!is_open).then(starting);
         let no_data = view.is_witness().then(|| "this node is a witness, which holds no data".to_owned());
-        let stays_out = view.nodes.get(&view.me).and_then(|me| me.report.health.stays_out.clone());
         let is_primary = view.engine.as_ref().and_then(Engine::primary_timeline).is_some();
         let is_warm = !hot_standby && !is_primary;
         let is_warm = is_warm.then(|| {
@@ -63,7 +62,7 @@ impl Condition {
         };
         Self {
             is_primary,
-            not_ready: not_open.clone().or(no_data).or(stays_out).or(is_warm),
+            not_ready: not_open.clone().or(no_data).or_else(|| own_handicap(view)).or(is_warm),
             not_open,
             not_writable,
             lag_bytes: lag_bytes(view),
@@ -95,9 +94,15 @@ impl Condition {
     }
 }
 
+/// Why clients should not use this node.
+fn own_handicap(view: &NodeView) -> Option<String> {
+    let mine = view.health.of(view.me)?;
+    Some(mine.gravest(|effects| effects.no_clients)?.describe(&mine.report))
+}
+
 fn lag_bytes(view: &NodeView) -> Option<u64> {
     let (id, _, _) = view.primary()?;
-    let primary = view.nodes.get(&id).filter(|seen| seen.heard_ms_ago <= UNREACHABLE_MS)?;
+    let primary = view.health.running(id)?;
     let applied: Lsn = view.engine.as_ref()?.visible().get().lsn;
     Some(primary.report.wal.end.lsn.saturating_since(applied))
 }
@@ -120,6 +125,8 @@ fn parse_size(text: &str) -> Option<u64> {
 mod tests {
     use std::sync::Arc;
 
+    use understudy_rules::assess::Assessment;
+    use understudy_rules::observation::{HealthReport, NodeReport};
     use understudy_rules::state::{ClusterState, Member, Tags};
     use understudy_types::NodeId;
 
@@ -142,6 +149,16 @@ mod tests {
         view.waiting_for = None;
         let condition = Condition::of(&view, &upstream, false, true);
         assert_eq!(successes(&condition), [true, false, false, false, false]);
+    }
+
+    #[test]
+    fn a_node_whose_applier_is_stalled_is_not_ready() {
+        let me = NodeId::new(1);
+        let mut view = NodeView::starting(me);
+        let health = HealthReport { apply_stuck_ms: 60_000, ..HealthReport::default() };
+        view.health =
+            Arc::new(Assessment::alone(&view.cluster, me, Arc::new(NodeReport { health, ..NodeReport::default() })));
+        assert!(own_handicap(&view).is_some_and(|why| why.starts_with("its applier is stalled")));
     }
 
     fn standby(lag_bytes: Option<u64>) -> Condition {

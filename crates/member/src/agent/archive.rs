@@ -142,12 +142,12 @@ impl Agent {
             others: Vec::new(),
             primary_for_ms: 0,
         };
-        let is_primary = self.primary.as_ref().is_some_and(|primary| primary.timeline == timelines.latest());
+        let is_primary = self.role.primary().is_some_and(|primary| primary.timeline == timelines.latest());
         let mut heard = None;
         // In mode `always`, every node has an archive of its own.
         if self.cluster.settings.archive_mode == ArchiveMode::On {
             view.is_primary = is_primary;
-            view.primary_for_ms = self.primary.as_ref().map_or(0, |primary| milliseconds(primary.opened_at.elapsed()));
+            view.primary_for_ms = self.role.primary().map_or(0, |primary| milliseconds(primary.opened_at.elapsed()));
             view.others = self.wal_of_others();
             let reported = self.table.reports().filter_map(|(_, report)| report.archive.progress);
             let here = reported.filter(|progress| progress.archive == id);
@@ -196,7 +196,7 @@ impl Agent {
     fn end_segments_in_time(&mut self, engine: &Engine) {
         let timeout_ms = self.cluster.settings.archive_timeout_ms;
         let is_needed = self.archiving.place.is_some() && timeout_ms > 0;
-        let wanted = self.primary.as_ref().filter(|_| is_needed).map(|primary| (primary.timeline, timeout_ms));
+        let wanted = self.role.primary().filter(|_| is_needed).map(|primary| (primary.timeline, timeout_ms));
         let present = self.archiving.switching.as_ref().map(|it| (it.timeline, it.timeout_ms));
         if wanted == present {
             return;

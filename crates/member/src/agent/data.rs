@@ -4,25 +4,71 @@ use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use tokio::time::Instant;
+use tokio_util::sync::DropGuard;
 use understudy_backup::archive::WalSource;
 use understudy_backup::checkpoint::DataSource;
 use understudy_backup::seed::swap;
 use understudy_engine::Engine;
 use understudy_replication::Source;
-use understudy_rules::disk::FlushWatch;
-use understudy_types::run_blocking;
+use understudy_types::{NodeId, run_blocking};
 
 use super::done::Done;
+use super::observe::Progress;
+use super::role::Role;
+use super::settings::apply_to_engine;
 use super::{Agent, AgentError};
 use crate::error::NodeError;
-use crate::mesh::BEAT_INTERVAL;
 pub(crate) use crate::opening::{Data, DataOpener};
 use crate::promises::PromiseFile;
+use crate::vanish::watch_paths;
 
 /// How long requests may hold a store that is to be replaced: longer than a request may take.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
 const RELEASE_CHECK_INTERVAL: Duration = Duration::from_millis(10);
+
+enum DataState {
+    /// The node is no member yet, or its data is being opened or replaced.
+    Closed,
+    /// The node is a member that holds no data.
+    Witness,
+    Open {
+        data: Data,
+        _watching: DropGuard,
+    },
+}
+
+pub(super) struct Storage {
+    state: DataState,
+    /// `None` while a task opens the data with it.
+    opener: Option<DataOpener>,
+}
+
+impl Storage {
+    pub fn closed(opener: DataOpener) -> Self {
+        Self { state: DataState::Closed, opener: Some(opener) }
+    }
+
+    pub fn engine(&self) -> Option<&Engine> {
+        if let DataState::Open { data, .. } = &self.state { Some(&data.engine) } else { None }
+    }
+
+    pub fn is_witness(&self) -> bool {
+        matches!(self.state, DataState::Witness)
+    }
+
+    /// Whether the node has everything that it needs as a member.
+    pub fn takes_part(&self) -> bool {
+        !matches!(self.state, DataState::Closed)
+    }
+
+    fn close(&mut self) -> Option<Data> {
+        if let DataState::Open { data, .. } = std::mem::replace(&mut self.state, DataState::Closed) {
+            Some(data)
+        } else {
+            None
+        }
+    }
+}
 
 /// How an attempt to open the data ended.
 pub struct DataOpened {
@@ -35,30 +81,26 @@ pub struct DataOpened {
 impl Agent {
     /// Begins to open the data, unless that is under way.
     pub(super) fn open_data(&mut self) {
-        if self.busy.is_some() {
+        if self.tasks.is_busy() {
             return;
         }
-        let (Some(mut opener), Some(mut promise_file)) = (self.opener.take(), self.promise_file.take()) else { return };
-        self.begin(None);
-        let done = self.done_tx.clone();
-        tokio::spawn(async move {
+        let (Some(mut opener), Some(mut promise_file)) = (self.storage.opener.take(), self.pledges.file.take()) else {
+            return;
+        };
+        self.tasks.begin(None);
+        self.tasks.spawn(async move {
             let outcome = opener.open(&mut promise_file).await;
-            let opened = DataOpened { opener: Box::new(opener), promise_file: Box::new(promise_file), outcome };
-            if done.send(Done::DataOpened(opened)).await.is_err() {
-                tracing::debug!("the agent has ended");
-            }
+            Done::DataOpened(DataOpened { opener: Box::new(opener), promise_file: Box::new(promise_file), outcome })
         });
     }
 
     pub(super) fn on_data_opened(&mut self, opened: DataOpened) -> Result<(), AgentError> {
-        self.busy = None;
-        self.opener = Some(*opened.opener);
-        self.promises = opened.promise_file.get();
-        self.promise_file = Some(*opened.promise_file);
+        self.storage.opener = Some(*opened.opener);
+        self.pledges.put_back(*opened.promise_file);
         let Some(data) = opened.outcome.map_err(|error| AgentError::Node(Box::new(error)))? else {
-            self.is_witness = true;
+            self.storage.state = DataState::Witness;
             self.publish_voter_state();
-            self.dial_members();
+            self.table.dial(&self.node, &self.cluster);
             return Ok(());
         };
         let engine = data.engine.clone();
@@ -68,31 +110,23 @@ impl Agent {
         let (node, wal_dir) = (self.node.me.node_id, self.node.config.data_dir.join("wal"));
         // Before the settings, with which the engine begins to remove WAL.
         self.archiving.open(&engine, WalSource::of(&engine, wal_dir.clone()));
-        self.apply_engine_settings(&engine);
+        apply_to_engine(&self.cluster.settings, &engine);
         self.node.upstream.set_source(Source::of(&engine, node));
         self.node.upstream.set_data_source(Some(DataSource { engine, node, wal_dir }));
-        self.flush_watch = FlushWatch::default();
-        self.data = Some(data);
+        self.progress = Progress::default();
+        let parts = ["wal", "store"].map(|part| self.node.config.data_dir.join(part));
+        self.storage.state = DataState::Open { data, _watching: watch_paths(parts.into(), self.node.vanished.clone()) };
         self.publish_voter_state();
-        self.dial_members();
+        self.table.dial(&self.node, &self.cluster);
         Ok(())
-    }
-
-    /// While there is no engine, the last report goes out again: the other nodes keep WAL for this one.
-    pub(super) fn repeat_report(&mut self) {
-        let now = Instant::now();
-        if self.published.is_some() && now.saturating_duration_since(self.published_at) >= BEAT_INTERVAL {
-            self.published_at = now;
-            self.node.outgoing.send_modify(|outgoing| outgoing.report_seq += 1);
-        }
     }
 
     /// Begins to put the seeded data in the place of the old, once nothing needs the old data any more. If this fails
     /// or the process dies, the next start does it.
     pub(super) fn swap_data_if_seeded(&mut self) {
-        let Some(seeded) = self.seeded_data_to_swap() else { return };
-        let Some(data) = self.data.take() else { return };
-        self.begin(None);
+        let Some(seeded) = self.repair.seeded().filter(|_| self.may_swap_data()) else { return };
+        let Some(data) = self.storage.close() else { return };
+        self.tasks.begin(None);
         self.node.control.set_fit_to_lead(false);
         self.node.upstream.clear_source();
         self.node.view.send_modify(|view| {
@@ -100,25 +134,22 @@ impl Agent {
             view.engine = None;
             view.waiting_for = Some("this node was seeded and opens its new data".to_owned());
         });
-        self.seeded_from = Some(seeded.at.lsn);
-        (self.seeding, self.stays_out, self.could_not_fetch) = (None, None, None);
-        (self.seal_complete, self.wal_gone) = (false, false);
-        self.wal_holds.clear();
+        self.repair.on_swap(&seeded);
+        (self.attempts.could_not_fetch, self.pledges.is_seal_complete) = (None, false);
         self.archiving.close();
-        let (data_dir, done) = (self.node.config.data_dir.clone(), self.done_tx.clone());
-        tokio::spawn(async move {
-            let outcome = close_and_swap(data.engine, data.store_in_use, data_dir).await;
-            if done.send(Done::DataSwapped(outcome)).await.is_err() {
-                tracing::debug!("the agent has ended");
-            }
-        });
+        let data_dir = self.node.config.data_dir.clone();
+        self.tasks
+            .spawn(async move { Done::DataSwapped(close_and_swap(data.engine, data.store_in_use, data_dir).await) });
     }
 
-    pub(super) fn on_data_swapped(&mut self, outcome: Result<(), NodeError>) -> Result<(), AgentError> {
-        self.busy = None;
-        outcome.map_err(|error| AgentError::Node(Box::new(error)))?;
-        tracing::info!("the new data has taken the place of the old");
-        Ok(())
+    /// There must be no election, and no action.
+    fn may_swap_data(&self) -> bool {
+        let is_at_rest = !self.tasks.is_busy() && matches!(self.role, Role::Idle);
+        let is_electing = self.cluster.election.is_some() || self.pledges.promises.sealed > self.cluster.fence();
+        // The primary may fail while this node has no data and plans no elections. So a Raft leader first waits until
+        // it has transferred leadership, which happens because it is no longer fit to lead.
+        let could_lead = |voter: &NodeId| *voter != self.node.me.node_id && self.health.runs(*voter);
+        is_at_rest && !is_electing && !(self.leader.is_some() && self.cluster.voters().iter().any(could_lead))
     }
 }
 

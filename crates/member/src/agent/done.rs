@@ -3,23 +3,31 @@
 use tokio::time::Instant;
 use understudy_engine::RejoinError;
 use understudy_replication::FetchError;
+use understudy_rules::assess::Health;
+use understudy_rules::tenure::Tenure;
 use understudy_types::{Lsn, TimelineId};
 
 use super::data::DataOpened;
-use super::primary::Streams;
+use super::lead::LeaderStep;
+use super::role::{Primary, Role};
 use super::seeding::SeedAttempt;
-use super::{Agent, AgentError, Primary};
+use super::{Agent, AgentError};
 use crate::confirmer::Claim;
 use crate::error::NodeError;
 use crate::promises::PromiseFile;
 use crate::sync_list::SyncListHandle;
 
-/// The result of an action that ran outside the agent's task. Actions that used the promise file return it.
+/// What an action has written to the promise file.
+pub enum Promised {
+    Seal,
+    Damage { why: String },
+    DamageCleared,
+    Lease { lease_ms: u64 },
+}
+
+/// The result of work that ran outside the agent's task.
 pub enum Done {
-    Sealed { file: Box<PromiseFile>, outcome: Result<(), AgentError> },
-    DamageMarked { file: Box<PromiseFile>, outcome: Result<(), AgentError>, why: String },
-    DamageCleared { file: Box<PromiseFile>, outcome: Result<(), AgentError> },
-    LeasePromised { file: Box<PromiseFile>, lease_ms: u64, outcome: Result<(), AgentError> },
+    Promised { what: Promised, file: Box<PromiseFile>, outcome: Result<(), AgentError> },
     SeedAttempted(SeedAttempt),
     DataOpened(DataOpened),
     DataSwapped(Result<(), NodeError>),
@@ -27,77 +35,75 @@ pub enum Done {
     Opened { timeline: TimelineId, outcome: Result<(), String> },
     StoppedFollowing,
     Fetched(Result<Lsn, FetchError>),
-    Proposed,
-    LeadershipTransferred,
+    Led(LeaderStep),
     ClearDamageProposed,
-    MembersChanged,
+}
+
+impl Done {
+    /// Whether the next action waits for this work.
+    pub fn ends_action(&self) -> bool {
+        !matches!(self, Self::SeedAttempted(_) | Self::Led(_) | Self::ClearDamageProposed)
+    }
 }
 
 impl Agent {
     pub(super) async fn on_done(&mut self, done: Done) -> Result<(), AgentError> {
         match done {
-            Done::StoppedFollowing => self.busy = None,
-            Done::Proposed => self.leading.on_proposed(),
-            Done::LeadershipTransferred => self.leading.on_leadership_transferred(),
-            Done::ClearDamageProposed => self.clearing_damage = false,
-            Done::MembersChanged => self.leading.is_changing_members = false,
-            Done::Sealed { file, outcome } => {
-                self.busy = None;
-                self.promises = file.get();
-                self.promise_file = Some(*file);
-                self.publish_voter_state();
+            Done::StoppedFollowing => {}
+            Done::Led(step) => self.leader.iter_mut().for_each(|leader| leader.on_done(step)),
+            Done::ClearDamageProposed => self.pledges.is_clearing_damage = false,
+            Done::Promised { what, file, outcome } => {
+                self.pledges.put_back(*file);
                 outcome?;
-                self.seal_complete = true;
-                self.node.upstream.set_sealed_for(self.promises.sealed);
-                let wal_end = self.data.as_ref().map(|data| data.engine.wal().end()).unwrap_or_default();
-                tracing::info!(timeline = %self.promises.sealed, %wal_end, "sealed");
+                self.on_promised(what);
             }
-            Done::DamageCleared { file, outcome } => {
-                self.busy = None;
-                self.promises = file.get();
-                self.promise_file = Some(*file);
-                outcome?;
-                tracing::info!(damage_epoch = self.promises.damage_epoch, "this node is no longer damaged");
-            }
-            Done::LeasePromised { file, lease_ms, outcome } => {
-                self.busy = None;
-                self.promises = file.get();
-                self.promise_file = Some(*file);
-                outcome?;
-                self.node.voter_state.send_modify(|voter_state| voter_state.grants.promised(lease_ms));
-                tracing::info!(lease_ms, "saved the maximum length of leases");
-            }
-            Done::DamageMarked { file, outcome, why } => {
-                self.busy = None;
-                self.promises = file.get();
-                self.promise_file = Some(*file);
-                outcome?;
-                self.start_seeding(why);
-            }
-            Done::SeedAttempted(attempt) => self.on_seed_attempted(attempt),
+            Done::SeedAttempted(attempt) => self.repair.on_attempted(attempt, &self.cluster, self.table.now_ms()),
             Done::DataOpened(opened) => self.on_data_opened(opened)?,
-            Done::DataSwapped(outcome) => self.on_data_swapped(outcome)?,
-            Done::Rejoined(outcome) => {
-                self.busy = None;
-                self.on_rejoined(outcome)?;
+            Done::DataSwapped(outcome) => {
+                outcome.map_err(|error| AgentError::Node(Box::new(error)))?;
+                tracing::info!("the new data has taken the place of the old");
             }
-            Done::Opened { timeline, outcome } => {
-                self.busy = None;
-                self.on_opened(timeline, outcome).await;
-            }
-            Done::Fetched(outcome) => {
-                self.busy = None;
-                match outcome {
-                    Ok(end) => tracing::info!(%end, "fetched the missing wal"),
-                    Err(cancelled @ FetchError::Cancelled { .. }) => tracing::info!(%cancelled),
-                    Err(error) => {
-                        tracing::warn!(%error, "cannot fetch the missing wal");
-                        self.could_not_fetch = Some(self.cluster.fence());
-                    }
-                }
+            Done::Rejoined(outcome) => self.on_rejoined(outcome)?,
+            Done::Opened { timeline, outcome } => self.on_opened(timeline, outcome).await,
+            Done::Fetched(Ok(end)) => tracing::info!(%end, "fetched the missing wal"),
+            Done::Fetched(Err(cancelled @ FetchError::Cancelled { .. })) => tracing::info!(%cancelled),
+            Done::Fetched(Err(error)) => {
+                tracing::warn!(%error, "cannot fetch the missing wal");
+                self.attempts.could_not_fetch = Some(self.cluster.fence());
             }
         }
         Ok(())
+    }
+
+    fn on_promised(&mut self, what: Promised) {
+        let promises = self.pledges.promises;
+        match what {
+            Promised::Seal => {
+                self.publish_voter_state();
+                self.pledges.is_seal_complete = true;
+                self.node.upstream.set_sealed_for(promises.sealed);
+                let wal_end = self.storage.engine().map(|engine| engine.wal().end()).unwrap_or_default();
+                tracing::info!(timeline = %promises.sealed, %wal_end, "sealed");
+            }
+            Promised::Damage { why } => {
+                let Some(engine) = self.storage.engine() else { return };
+                self.repair.start_seeding(why, &self.node, engine, &self.cluster, self.table.now_ms());
+            }
+            Promised::DamageCleared => {
+                tracing::info!(damage_epoch = promises.damage_epoch, "this node is no longer damaged");
+            }
+            Promised::Lease { lease_ms } => {
+                self.node.voter_state.send_modify(|voter_state| voter_state.grants.promised(lease_ms));
+                tracing::info!(lease_ms, "saved the maximum length of leases");
+            }
+        }
+    }
+
+    /// Whether the previous primary has reported that too few standbys streamed from it.
+    fn predecessor_lacked_standbys(&self) -> bool {
+        let Some(previous) = self.cluster.history.iter().nth_back(1) else { return false };
+        let lacked = |health: &Health| health.report.health.without_standbys == Some(previous.switch.timeline);
+        self.health.of(previous.node).is_some_and(lacked)
     }
 
     fn on_rejoined(&mut self, outcome: Result<(), RejoinError>) -> Result<(), AgentError> {
@@ -115,7 +121,7 @@ impl Agent {
     async fn on_opened(&mut self, timeline: TimelineId, outcome: Result<(), String>) {
         if let Err(why) = outcome {
             tracing::error!(%timeline, %why, "cannot open the timeline");
-            self.failed_to_open = Some(timeline);
+            self.attempts.failed_to_open = Some(timeline);
             return;
         }
         if self.cluster.fence() > timeline {
@@ -124,7 +130,7 @@ impl Agent {
             return;
         }
         let Some(engine) = self.engine() else { return };
-        self.seal_complete = false;
+        self.pledges.is_seal_complete = false;
         let sync = SyncListHandle::start(self.node.me.node_id, timeline, &self.cluster, &engine, &self.node.control);
         for (node, report) in self.table.reports() {
             sync.heard(node, report);
@@ -133,13 +139,9 @@ impl Agent {
         self.node.confirmer.claim(Some(claim)).await;
         self.node.upstream.set_sealed_for(TimelineId::NONE);
         self.node.upstream.serve(self.cluster.timeline_history(), Some(sync.clone()));
-        self.primary = Some(Primary {
-            timeline,
-            sync,
-            opened_at: Instant::now(),
-            unconfirmed_since: None,
-            streams: Streams::default(),
-        });
+        let running = self.health.all_running().count();
+        let tenure = Tenure::begin(self.predecessor_lacked_standbys(), running, self.table.now_ms());
+        self.role = Role::Primary(Primary { timeline, sync, opened_at: Instant::now(), tenure });
         tracing::info!(%timeline, wal_end = %engine.wal().end(), "this node is now the primary");
     }
 }

@@ -1,57 +1,54 @@
 //! What the agent learns: beats and connections, the cluster state, and who leads Raft.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tokio::time::Instant;
 use understudy_raft::{Applied, Leadership};
 use understudy_rules::state::ClusterState;
-use understudy_types::NodeId;
 
 use super::Agent;
-use super::lead::Leading;
-use super::table::Change;
-use crate::mesh::{Link, MeshEvent, REMOVED, spawn_dialer};
+use super::lead::Leader;
+use crate::freshness::boot_ms;
+use crate::mesh::{Link, MeshEvent, REMOVED};
 
 impl Agent {
     /// Returns whether the event asks for a step at once.
     pub(super) fn on_event(&mut self, event: &MeshEvent) -> bool {
         // What is heard before this node knows the members is kept: they are on their way.
-        if (self.data.is_some() || self.is_witness) && !self.cluster.members.contains_key(&event.node()) {
+        if self.storage.takes_part() && !self.cluster.members.contains_key(&event.node()) {
             return false;
         }
         if let MeshEvent::Link { link: Link::Down { why }, .. } = event
             && why.contains(REMOVED)
-            && self.removed.is_none()
+            && self.orders.removed.is_none()
         {
             tracing::error!(%why, "this node does not belong to the cluster any more");
-            self.removed = Some(why.clone());
+            self.orders.removed = Some(why.clone());
         }
-        let change = self.table.handle(event);
+        let is_urgent = self.table.handle(event);
         let mut is_ordered = false;
         if let MeshEvent::Report { from, report, fetch_order, .. } = event {
-            if let Some(primary) = &self.primary {
+            if let Some(primary) = self.role.primary() {
                 primary.sync.heard(*from, report);
             }
             // Only the leader that this node follows gives orders.
-            if self.leadership.leader == Some(*from) && *fetch_order != self.fetch_order {
-                self.fetch_order = *fetch_order;
+            if self.orders.leadership.leader == Some(*from) && *fetch_order != self.orders.fetch {
+                self.orders.fetch = *fetch_order;
                 is_ordered = true;
             }
         }
-        is_ordered || change == Change::Urgent
+        is_ordered || is_urgent
     }
 
     pub(super) async fn on_state(&mut self, applied: &Applied) {
         let new = &applied.state;
-        let is_first = self.settings.is_none();
+        let is_first = !self.settings.has_applied();
         if new.timeline() != self.cluster.timeline() || new.election != self.cluster.election {
-            self.phase_since = Instant::now();
-            self.fetch_order = None;
+            self.orders.phase_since = Instant::now();
+            self.orders.fetch = None;
             // The next primary may have what the last one has removed.
-            self.wal_gone = false;
-            self.leading.phase_changed();
-            self.log_phase(new);
+            self.repair.is_wal_gone = false;
+            log_phase(new);
             self.outage.phase_changed(new, self.primary_heard_at());
         }
         let was_voter = self.cluster.voters().contains(&self.node.me.node_id);
@@ -62,7 +59,7 @@ impl Agent {
         self.archiving.learn(&self.cluster, &self.node.config.name);
         // In this order: a new voter counts as having granted what the settings allow, and so does one that was a voter
         // before this process started.
-        self.apply_settings();
+        self.settings.apply(&self.node, &self.cluster, self.storage.engine());
         if is_first {
             self.publish_voter_state();
             self.assume_full_lease();
@@ -72,63 +69,59 @@ impl Agent {
         }
         let names = new.members.iter().map(|(id, member)| (*id, member.name.clone()));
         self.node.upstream.learn(new.timeline_history(), names.collect());
-        if let Some(primary) = &self.primary {
+        if let Some(primary) = self.role.primary() {
             primary.sync.learn_state(&self.cluster);
         }
-        self.dial_members();
+        // Beats begin when the data is open for the first time.
+        if self.storage.takes_part() || self.table.is_dialing() {
+            self.table.dial(&self.node, &self.cluster);
+        }
     }
 
-    pub(super) fn log_phase(&self, new: &ClusterState) {
-        match (&new.election, new.primary()) {
-            (Some(election), _) => {
-                tracing::info!(timeline = %election.timeline, reason = %election.reason, "an election has begun");
-            }
-            (None, Some(entry)) => tracing::info!(
-                timeline = %entry.switch.timeline, primary = %new.name_of(entry.node), switch_lsn = %entry.switch.switch_lsn,
-                safe_lsn = %entry.safe_lsn, reason = %entry.reason, "a primary was promoted"
-            ),
-            (None, None) => {}
+    /// When this process last heard the current primary; `None` for never.
+    fn primary_heard_at(&self) -> Option<Instant> {
+        let (entry, now) = (self.cluster.primary()?, Instant::now());
+        if entry.node == self.node.me.node_id {
+            return self.role.primary().map(|_| now);
+        }
+        now.checked_sub(self.table.heard(entry.node, now)?)
+    }
+
+    /// Takes over new voters. Returns only after the confirmer counts majorities among them: from then on the reports
+    /// of this node contain the new generation, and the Raft leader may make the next change (INV-LINEAR).
+    async fn on_voters(&self, was_voter: bool) {
+        let names: Vec<String> = self.cluster.voters().iter().map(|id| self.cluster.name_of(*id)).collect();
+        tracing::info!(voters = names.join(","), "the voters changed");
+        self.publish_voter_state();
+        if !was_voter {
+            self.assume_full_lease();
+        }
+        self.node.confirmer.set_voters(self.cluster.voters()).await;
+    }
+
+    /// INV-LINEAR: a voter assumes that it has just granted a full lease.
+    fn assume_full_lease(&self) {
+        if self.cluster.voters().contains(&self.node.me.node_id) {
+            self.node
+                .voter_state
+                .send_modify(|voter_state| voter_state.grants.became_voter(boot_ms(&*self.node.machine.clock)));
         }
     }
 
     pub(super) fn on_leadership(&mut self, now: Leadership) {
-        if now.is_leader != self.leadership.is_leader {
-            self.leading = Leading::since(now.is_leader.then(Instant::now));
+        if now.is_leader != self.orders.leadership.is_leader {
+            self.leader = now.is_leader.then(Leader::new);
             self.node.outgoing.send_modify(|outgoing| outgoing.fetch_order = None);
         }
-        if now.leader != self.leadership.leader {
-            self.fetch_order = None;
+        if now.leader != self.orders.leadership.leader {
+            self.orders.fetch = None;
         }
-        self.leadership = now;
-    }
-
-    /// Keeps one beat stream to every other member, from the first time on that the data is open.
-    pub(super) fn dial_members(&mut self) {
-        if self.data.is_none() && !self.is_witness && self.dialers.is_empty() {
-            return;
-        }
-        let me = self.node.me.node_id;
-        let others = self.cluster.members.iter().filter(|(id, _)| **id != me);
-        let wanted: BTreeMap<NodeId, String> = others.map(|(id, member)| (*id, member.address.clone())).collect();
-        self.dialers.retain(|id, (address, stop)| {
-            let stays = wanted.get(id) == Some(address);
-            if !stays {
-                stop.cancel();
-            }
-            stays
-        });
-        for (id, address) in wanted {
-            self.dialers.entry(id).or_insert_with(|| {
-                let stop = self.node.stop.child_token();
-                spawn_dialer(self.node.mesh.clone(), id, address.clone(), stop.clone());
-                (address, stop)
-            });
-        }
+        self.orders.leadership = now;
     }
 
     /// Publishes the persisted seal and the generation of the voters, which decide how this node answers beats.
     pub(super) fn publish_voter_state(&self) {
-        let sealed = self.promises.sealed;
+        let sealed = self.pledges.promises.sealed;
         let is_member = self.cluster.members.contains_key(&self.node.me.node_id);
         let voters_version = self.cluster.voters_generation.get();
         self.node.voter_state.send_modify(|voter_state| {
@@ -137,5 +130,18 @@ impl Agent {
             voter_state.voters_version = is_member.then_some(voters_version);
         });
         self.node.outgoing.send_modify(|outgoing| outgoing.voters_version = voters_version);
+    }
+}
+
+fn log_phase(new: &ClusterState) {
+    match (&new.election, new.primary()) {
+        (Some(election), _) => {
+            tracing::info!(timeline = %election.timeline, reason = %election.reason, "an election has begun");
+        }
+        (None, Some(entry)) => tracing::info!(
+            timeline = %entry.switch.timeline, primary = %new.name_of(entry.node), switch_lsn = %entry.switch.switch_lsn,
+            safe_lsn = %entry.safe_lsn, reason = %entry.reason, "a primary was promoted"
+        ),
+        (None, None) => {}
     }
 }

@@ -10,7 +10,7 @@ use understudy_rules::command::{Command, Outcome};
 use understudy_rules::state::ClusterState;
 use understudy_types::TimelineId;
 
-use super::Agent;
+use crate::node::NodeHandles;
 
 #[derive(Debug, Default)]
 pub struct Outage {
@@ -27,30 +27,17 @@ impl Outage {
             self.began = heard_at;
         }
     }
-}
-
-impl Agent {
-    /// When this process last heard the current primary; `None` for never.
-    pub(super) fn primary_heard_at(&self) -> Option<Instant> {
-        let entry = self.cluster.primary()?;
-        let now = Instant::now();
-        if entry.node == self.node.me.node_id {
-            return self.primary.is_some().then_some(now);
-        }
-        self.table.heard(entry.node, now).and_then(|ago| now.checked_sub(ago))
-    }
 
     /// Records the outage after a majority has confirmed this node, once for each timeline that this process opened.
-    pub(super) fn record_outage(&mut self) {
-        let Some(timeline) = self.primary.as_ref().map(|primary| primary.timeline) else { return };
-        if self.outage.recorded >= timeline || !self.node.confirmer.is_confirmed() {
+    pub fn record(&mut self, node: &NodeHandles, timeline: TimelineId) {
+        if self.recorded >= timeline || !node.confirmer.is_confirmed() {
             return;
         }
-        self.outage.recorded = timeline;
-        let Some(began) = self.outage.began.take() else { return };
+        self.recorded = timeline;
+        let Some(began) = self.began.take() else { return };
         let outage_ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
         tracing::info!(%timeline, outage_ms, "writes are possible again");
-        let control = self.node.control.clone();
+        let control = node.control.clone();
         tokio::spawn(async move {
             match control.propose(Command::RecordOutage { timeline, outage_ms }).await {
                 Ok(Outcome::Applied { .. }) => {}

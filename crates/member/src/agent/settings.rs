@@ -6,20 +6,32 @@
 
 use std::time::Duration;
 
+use tokio::sync::watch;
 use understudy_engine::Engine;
 use understudy_replication::ReceiverTiming;
 use understudy_rules::settings::{SETTINGS, Settings};
+use understudy_rules::state::ClusterState;
 
-use super::Agent;
+use crate::node::NodeHandles;
 
-impl Agent {
+#[derive(Default)]
+pub(super) struct AppliedSettings {
+    last: Option<Settings>,
+    pub receiver_timing: watch::Sender<ReceiverTiming>,
+}
+
+impl AppliedSettings {
+    pub fn has_applied(&self) -> bool {
+        self.last.is_some()
+    }
+
     /// Called with every cluster state, including the first one.
-    pub(super) fn apply_settings(&mut self) {
-        let new = &self.cluster.settings;
-        if self.settings.as_ref() == Some(new) {
+    pub fn apply(&mut self, node: &NodeHandles, cluster: &ClusterState, engine: Option<&Engine>) {
+        let new = &cluster.settings;
+        if self.last.as_ref() == Some(new) {
             return;
         }
-        if let Some(old) = &self.settings {
+        if let Some(old) = &self.last {
             for setting in SETTINGS.iter().filter(|setting| setting.get(old) != setting.get(new)) {
                 let (before, after) = (setting.get(old), setting.get(new));
                 tracing::info!(
@@ -31,31 +43,30 @@ impl Agent {
                 );
             }
         }
-        if let Some(unsatisfied) = understudy_rules::sync::unsatisfiable_standby_names(&self.cluster) {
+        if let Some(unsatisfied) = understudy_rules::sync::unsatisfiable_standby_names(cluster) {
             tracing::warn!(rule = %new.synchronous_standby_names, "{unsatisfied}");
         }
-        self.apply_shared_settings(new);
-        if let Some(engine) = self.engine() {
-            self.apply_engine_settings(&engine);
+        self.apply_shared_settings(node, new);
+        if let Some(engine) = engine {
+            apply_to_engine(new, engine);
         }
-        self.settings = Some(new.clone());
+        self.last = Some(new.clone());
     }
 
     /// Passes the settings to the tasks that do not read the cluster state.
-    fn apply_shared_settings(&self, settings: &Settings) {
-        self.node.confirmer.set_primary_timeout(Duration::from_millis(settings.primary_timeout_ms));
-        self.node.confirmer.set_lease(settings.wanted_lease_ms(), settings.lease_drift_margin_percent);
-        self.node.voter_state.send_modify(|voter_state| voter_state.grants.want(settings.wanted_lease_ms()));
-        self.node.upstream.set_sender_settings(settings.into());
+    fn apply_shared_settings(&self, node: &NodeHandles, settings: &Settings) {
+        node.confirmer.set_primary_timeout(Duration::from_millis(settings.primary_timeout_ms));
+        node.confirmer.set_lease(settings.wanted_lease_ms(), settings.lease_drift_margin_percent);
+        node.voter_state.send_modify(|voter_state| voter_state.grants.want(settings.wanted_lease_ms()));
+        node.upstream.set_sender_settings(settings.into());
         let timing = ReceiverTiming::from(settings);
         self.receiver_timing.send_if_modified(|present| std::mem::replace(present, timing) != timing);
     }
+}
 
-    /// Also called after the data was opened.
-    pub(super) fn apply_engine_settings(&self, engine: &Engine) {
-        let settings = &self.cluster.settings;
-        engine.set_retention(settings.into());
-        engine.set_history_retention(Duration::from_millis(settings.history_retention_ms));
-        engine.set_request_id_retention(Duration::from_millis(settings.request_ids_kept_ms()));
-    }
+/// Also called after the data was opened.
+pub(super) fn apply_to_engine(settings: &Settings, engine: &Engine) {
+    engine.set_retention(settings.into());
+    engine.set_history_retention(Duration::from_millis(settings.history_retention_ms));
+    engine.set_request_id_retention(Duration::from_millis(settings.request_ids_kept_ms()));
 }

@@ -55,6 +55,8 @@ pub struct NodeHandles {
     pub switching_over: Mutex<()>,
     /// What failed for good in the WAL or the store.
     pub(super) failure: watch::Sender<Option<String>>,
+    /// What has vanished of the data directory; see [`crate::vanish`].
+    pub(crate) vanished: watch::Sender<Option<String>>,
     /// Ends the agent.
     pub stop: CancellationToken,
     /// Cancelled later: ends what answers the other nodes.

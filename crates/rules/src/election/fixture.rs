@@ -1,13 +1,15 @@
 //! Test fixture: a small cluster during an election, with the decision as one line of text.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use understudy_types::{
     Generation, Incarnation, Lsn, NodeId, Position, SegmentSize, SyncMode, SystemId, TimelineId, TimelineSwitch,
 };
 
 use super::{Decision, NotWinner, Reports, decide};
-use crate::observation::{NodeReport, PeerReport, Seal, WalReport};
+use crate::assess::{Assessment, assess};
+use crate::observation::{NodeReport, Observations, Observed, PeerReport, Seal, WalReport};
 use crate::state::{ClusterState, Election, HistoryEntry, Member, Settings, SyncList, Tags};
 
 pub const BEGIN: u64 = 100;
@@ -143,9 +145,22 @@ impl Scenario {
         self.reports.iter().map(|(node, report)| (*node, report)).collect()
     }
 
+    /// The assessment by the Raft leader, for which exactly the nodes with a report are up.
+    pub fn assessment(&self) -> Assessment {
+        const NOW_MS: u64 = 100_000;
+        let seen = |(node, report): (&NodeId, &NodeReport)| (*node, Observed::own(Arc::new(report.clone()), NOW_MS));
+        let mut nodes: BTreeMap<NodeId, Observed> = self.reports.iter().map(seen).collect();
+        if let Some(own) = nodes.get_mut(&self.leader) {
+            Arc::make_mut(&mut own.report).peers.raft_leader = Some(self.leader);
+        }
+        let mut assessment = assess(&self.state, &Observations { me: self.leader, phase_since_ms: 0, nodes }, NOW_MS);
+        assessment.raft_leader = Some(self.leader);
+        assessment
+    }
+
     /// The decision: `n2 opens 2 at 500, safe 400, sync 1 of n3`, `n2 fetches from n3 up to 500`, or what is missing.
     pub fn decide(&self) -> String {
-        match decide(&self.state, &self.reports(), self.primary_end, self.leader) {
+        match decide(&self.state, &self.reports(), self.primary_end, &self.assessment()) {
             Ok(Decision::Promote(p)) => {
                 let name = self.state.name_of(p.node);
                 let (at, safe) = (p.switch_lsn.get(), p.safe_lsn.get());
@@ -163,7 +178,7 @@ impl Scenario {
 
     /// Why the node did not win.
     pub fn rejected(&self, number: u64) -> Option<NotWinner> {
-        let ranking = match decide(&self.state, &self.reports(), self.primary_end, self.leader).ok()? {
+        let ranking = match decide(&self.state, &self.reports(), self.primary_end, &self.assessment()).ok()? {
             Decision::Promote(promotion) => promotion.ranking,
             Decision::Fetch { ranking, .. } => ranking,
         };

@@ -104,7 +104,7 @@ proptest! {
         }
         let reports = scenario.reports();
         let Ok(qualified) = may_promote(&scenario.state, &reports, None) else { return Ok(()) };
-        let Ok(ranking) = rank(&scenario.state, &reports, &qualified, scenario.leader) else { return Ok(()) };
+        let Ok(ranking) = rank(&scenario.state, &reports, &qualified, &scenario.assessment()) else { return Ok(()) };
         let winner = usize::try_from(ranking.winner.get()).unwrap() - 1;
         prop_assert!(priorities[winner] > 0 && !damaged[winner]);
         let hearing = (0..5).filter(|other| *other == winner || hears[*other].contains(&ranking.winner.get())).count();

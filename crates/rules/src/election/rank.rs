@@ -7,9 +7,10 @@ use std::fmt;
 
 use understudy_types::{Incarnation, Lsn, NodeId};
 
+use super::Reports;
 use super::blocked::{Blocked, Unmet};
 use super::qualify::Qualified;
-use super::{Reports, is_sealed};
+use crate::assess::{Assessment, Handicap};
 use crate::observation::NodeReport;
 use crate::state::{ClusterState, Member, majority};
 
@@ -33,21 +34,20 @@ pub enum NotWinner {
     FailoverOff,
     /// It has failover_priority 0: other nodes may fetch its WAL, but it is never promoted.
     PriorityZero,
-    /// There is no report from it within `primary_timeout`.
+    /// It does not run.
     NotHeard,
     NotSealed,
-    /// Its WAL may lack commits that it acknowledged.
-    Damaged,
+    /// It cannot seal, or its WAL does not count.
+    Handicapped {
+        handicap: Handicap,
+        /// See [`Handicap::describe`].
+        why: String,
+    },
     /// Its store has applied WAL that is not on the timeline history, so it has to be seeded.
     Diverged {
         applied: Lsn,
         /// Where its WAL leaves the timeline history.
         position: Lsn,
-    },
-    /// It is out of service until it is repaired.
-    StaysOut {
-        /// The reason that the node reports.
-        why: String,
     },
     /// Too few voters receive its beats. It could not be confirmed, and the next election would follow at once.
     HeardByTooFew {
@@ -67,20 +67,14 @@ pub enum NotWinner {
 }
 
 /// The criteria by which candidates are compared, most important first.
-///
-/// A node that failed to open its last timeline is ranked behind all others. Otherwise it could win again by its
-/// priority or position and fail again, and the cluster would never have a primary. This lasts for one election: if the
-/// next winner fails too, this node is no longer ranked last.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Criterion {
-    /// Prefers nodes that did not fail to open their last timeline.
-    FailedToOpen,
-    /// Prefers nodes that a majority of voters can connect to, from which standbys could stream if they were the primary, and
-    /// that hear the Raft leader. Otherwise the next election would follow soon.
-    Unreachable,
+    /// Prefers nodes whose gravest handicap is lighter than this one. Otherwise the next election would follow soon.
+    Handicap(Handicap),
     /// Prefers nodes that have all WAL up to S, or that have not failed to fetch it.
     CouldNotFetch,
-    /// Prefers nodes with disk space for writes.
+    /// Prefers nodes with disk space for writes. Unlike other handicaps this comes after the fetch, because the node with the
+    /// full disk may be the only one that has all WAL.
     DiskFull,
     /// Prefers nodes that have little WAL to apply before they can open the timeline.
     MuchToApply,
@@ -104,8 +98,7 @@ const APPLY_BYTES_MAX: u64 = 64 << 20;
 /// A candidate as a sort key, with one field for each [`Criterion`], in the same order. The smallest is the best.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Candidate {
-    failed_to_open: bool,
-    unreachable: bool,
+    handicap: Option<Reverse<Handicap>>,
     could_not_fetch: bool,
     disk_full: bool,
     much_to_apply: bool,
@@ -123,29 +116,25 @@ pub fn rank(
     state: &ClusterState,
     reports: &Reports<'_>,
     qualified: &Qualified,
-    leader: NodeId,
+    nodes: &Assessment,
 ) -> Result<Ranking, Blocked> {
     let mut candidates: BTreeMap<Candidate, (Incarnation, Option<NodeId>)> = BTreeMap::new();
     let mut rejected: Vec<(NodeId, NotWinner)> = Vec::new();
     for (node, member) in &state.members {
-        match candidate(state, reports, qualified, *node, member) {
+        match candidate(state, reports, qualified, nodes, *node, member) {
             Ok((position, report, source)) => {
-                let health = &report.health;
-                let on_last = |timeline| timeline == Some(state.timeline()) && !state.history.is_empty();
-                // It would learn of its promotion late, or never.
-                let is_deaf = *node != leader && (report.peers.is_deaf || !report.peers.hears.contains(&leader));
+                let handicaps = || nodes.of(*node).into_iter().flat_map(|health| health.handicaps.iter().copied());
                 // A node that is being removed wins only if there is no other.
                 let is_leaving = state.leaving == Some(*node);
                 let candidate = Candidate {
-                    failed_to_open: on_last(health.failed_to_open),
-                    unreachable: is_lost(state, reports, *node) || on_last(health.without_standbys) || is_deaf,
-                    could_not_fetch: source.is_some() && health.could_not_fetch == Some(state.fence()),
-                    disk_full: health.space.refuses_writes,
+                    handicap: handicaps().find(|handicap| *handicap != Handicap::DiskFull).map(Reverse),
+                    could_not_fetch: source.is_some() && report.health.could_not_fetch == Some(state.fence()),
+                    disk_full: handicaps().any(|handicap| handicap == Handicap::DiskFull),
                     much_to_apply: qualified.safe_lsn.saturating_since(report.wal.apply_lsn) > APPLY_BYTES_MAX,
                     requested: place_by_request(state, *node),
                     priority: Reverse(if is_leaving { 0 } else { member.tags.failover_priority }),
                     is_cascading: member.tags.upstream.is_some(),
-                    is_raft_leader: *node == leader,
+                    is_raft_leader: nodes.raft_leader == Some(*node),
                     position: Reverse(position),
                     node: *node,
                 };
@@ -174,19 +163,12 @@ fn place_by_request(state: &ClusterState, node: NodeId) -> u8 {
     }
 }
 
-/// Whether a majority of voters has lost its connections to `node` and cannot reconnect. The node's own beats may still
-/// arrive.
-pub(crate) fn is_lost(state: &ClusterState, reports: &Reports<'_>, node: NodeId) -> bool {
-    let voters = state.voters();
-    let lost_by = |voter: &&NodeId| reports.get(*voter).is_some_and(|report| report.peers.lost.contains(&node));
-    voters.iter().filter(lost_by).count() >= majority(voters.len())
-}
-
 /// Position, report and source of `node`, if it can be promoted.
 fn candidate<'a>(
     state: &ClusterState,
     reports: &Reports<'a>,
     qualified: &Qualified,
+    nodes: &Assessment,
     node: NodeId,
     member: &Member,
 ) -> Result<(Lsn, &'a NodeReport, Option<NodeId>), NotWinner> {
@@ -204,20 +186,15 @@ fn candidate<'a>(
     let Some(&report) = reports.get(&node) else {
         return Err(NotWinner::NotHeard);
     };
-    if let Some(why) = &report.health.stays_out {
-        return Err(NotWinner::StaysOut { why: why.clone() });
-    }
-    if report.health.damaged {
-        return Err(NotWinner::Damaged);
-    }
-    let Some(position) = qualified.positions.get(&node).copied().filter(|_| is_sealed(state, report)) else {
-        return Err(NotWinner::NotSealed);
+    let Some(position) = qualified.positions.get(&node).copied() else {
+        let handicap = nodes.of(node).and_then(|health| health.gravest(|effects| effects.no_seal || effects.no_wal));
+        let handicapped = |handicap: Handicap| NotWinner::Handicapped { handicap, why: handicap.describe(report) };
+        return Err(handicap.map_or(NotWinner::NotSealed, handicapped));
     };
     if report.wal.apply_lsn > position {
         return Err(NotWinner::Diverged { applied: report.wal.apply_lsn, position });
     }
-    let hearing =
-        |voter: &NodeId| *voter == node || reports.get(voter).is_some_and(|heard| heard.peers.hears.contains(&node));
+    let hearing = |voter: &NodeId| reports.contains_key(voter) && nodes.hears(*voter, node);
     let voters = state.voters();
     let (heard_by, needed) = (voters.iter().filter(|voter| hearing(voter)).count(), majority(voters.len()));
     if heard_by < needed {
@@ -228,15 +205,16 @@ fn candidate<'a>(
         return Ok((position, report, None));
     }
     let mut sources = qualified.positions.iter().filter(|(_, at)| **at >= switch_lsn).map(|(source, _)| *source);
-    let source = sources.find(|source| report.peers.hears.contains(source));
+    let source = sources.find(|source| nodes.hears(node, *source));
     source.map_or(Err(NotWinner::CannotFetch { position, switch_lsn }), |from| Ok((position, report, Some(from))))
 }
 
 /// The first criterion in which the two differ.
 fn criterion(best: &Candidate, other: &Candidate) -> Criterion {
+    if let Some(Reverse(handicap)) = other.handicap.filter(|_| best.handicap != other.handicap) {
+        return Criterion::Handicap(handicap);
+    }
     match () {
-        () if best.failed_to_open != other.failed_to_open => Criterion::FailedToOpen,
-        () if best.unreachable != other.unreachable => Criterion::Unreachable,
         () if best.could_not_fetch != other.could_not_fetch => Criterion::CouldNotFetch,
         () if best.disk_full != other.disk_full => Criterion::DiskFull,
         () if best.much_to_apply != other.much_to_apply => Criterion::MuchToApply,
@@ -257,14 +235,13 @@ impl fmt::Display for NotWinner {
             Self::FailoverOff => f.write_str("automatic failover is off"),
             Self::NotHeard => f.write_str("no recent report"),
             Self::NotSealed => f.write_str("has not sealed"),
-            Self::Damaged => f.write_str("its WAL is damaged"),
+            Self::Handicapped { why, .. } => f.write_str(why),
             Self::Diverged { applied, position } => {
                 write!(
                     f,
                     "its store has applied up to {applied}, but its WAL leaves the timeline history at {position}"
                 )
             }
-            Self::StaysOut { why } => write!(f, "out of service: {why}"),
             Self::HeardByTooFew { voters, needed } => {
                 write!(f, "voters that receive its beats: {voters}, needed: {needed}")
             }
@@ -279,13 +256,9 @@ impl fmt::Display for NotWinner {
 impl fmt::Display for Criterion {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::FailedToOpen => "it failed to open the last timeline that it was promoted to",
-            Self::Unreachable => {
-                "a majority of voters cannot connect to it, too few standbys could stream from it, \
-                 or it does not hear the Raft leader"
-            }
+            Self::Handicap(handicap) => handicap.summary(),
             Self::CouldNotFetch => "it could not fetch its missing WAL",
-            Self::DiskFull => "its disk is nearly full",
+            Self::DiskFull => Handicap::DiskFull.summary(),
             Self::MuchToApply => "it has much more WAL to apply",
             Self::Requested => "a switchover to the winner was requested",
             Self::Priority => "the winner has a higher failover_priority",

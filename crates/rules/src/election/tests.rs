@@ -9,6 +9,7 @@ use super::fixture::{Scenario, entry, id, ids, new_cluster, report};
 use super::{
     Criterion, Decision, NotWinner, Unmet, decide, decide_without_unreachable, may_promote, successor, sync_list,
 };
+use crate::assess::Handicap;
 use crate::disk::DiskSpace;
 use crate::observation::{NodeReport, Seal};
 
@@ -55,7 +56,7 @@ fn a_witness_and_a_node_out_of_service_fence_but_their_data_does_not_count() {
     let out_of_service = three().list(&[2], 1).sealed(2, 500).sealed(3, 900);
     let out_of_service = out_of_service.report(3, |report| report.health.stays_out = Some("needs a seed".to_owned()));
     assert_eq!(out_of_service.decide(), "n2 opens 2 at 500, safe 500, sync 0 of");
-    assert_eq!(out_of_service.rejected(3).unwrap().to_string(), "out of service: needs a seed");
+    assert_eq!(out_of_service.rejected(3).unwrap().to_string(), "needs a seed");
 }
 
 #[test]
@@ -112,7 +113,7 @@ fn a_node_that_a_majority_cannot_connect_to_is_ranked_lower() {
     assert!(one_lost_it.decide().starts_with("n2 opens"), "one of three is no majority");
     let lost = one_lost_it.sealed(1, 400).report(1, |report| report.peers.lost = [id(2)].into());
     assert_eq!(lost.decide(), "n3 fetches from n2 up to 900");
-    assert_eq!(lost.rejected(2), Some(NotWinner::Outranked { by: Criterion::Unreachable }));
+    assert_eq!(lost.rejected(2), Some(NotWinner::Outranked { by: Criterion::Handicap(Handicap::Unreachable) }));
 }
 
 #[test]
@@ -155,7 +156,7 @@ fn one_missing_sync_standby_may_be_the_only_node_with_an_acknowledged_commit() {
         "no node can be promoted to timeline 2 yet: 1 of 2 sync standbys sealed undamaged, 2 are needed, because a missing \
          one may be the only node with an acknowledged commit: bring back 1 of n3, or the old primary n1"
     );
-    let blocked = decide(&scenario.state, &scenario.reports(), None, id(4)).unwrap_err();
+    let blocked = decide(&scenario.state, &scenario.reports(), None, &scenario.assessment()).unwrap_err();
 
     assert!(blocked.safe_override, "only data is missing");
     // Either of them ends the wait.
@@ -221,7 +222,7 @@ fn a_damaged_node_is_neither_source_nor_winner_nor_on_the_new_list() {
     let scenario = Scenario::new(4).list(&[2, 3], 2).sealed(2, 500).sealed(3, 500).sealed(4, 900);
     let scenario = scenario.member(4, |n4| n4.tags.failover_priority = 500).report(4, |n4| n4.health.damaged = true);
     assert_eq!(scenario.decide(), "n2 opens 2 at 500, safe 500, sync 1 of n3");
-    assert_eq!(scenario.rejected(4), Some(NotWinner::Damaged));
+    assert!(matches!(scenario.rejected(4), Some(NotWinner::Handicapped { handicap: Handicap::Damaged, .. })));
 }
 
 // Positions.
@@ -377,7 +378,7 @@ fn a_successor_is_the_requested_node_or_the_best_one() {
     healthy.state.election = None;
     healthy.reports = (1..=3).map(|number| (id(number), report(number, 1, 500))).collect();
     let next = |scenario: &Scenario, requested| {
-        let next = successor(&scenario.state, &scenario.reports(), requested, false, id(3));
+        let next = successor(&scenario.state, &scenario.reports(), requested, false, &scenario.assessment());
         next.map(|next| scenario.state.name_of(next.winner)).unwrap_or_else(|refused| refused.to_string())
     };
     assert_eq!(next(&healthy, None), "n2");
@@ -390,7 +391,7 @@ fn a_successor_is_the_requested_node_or_the_best_one() {
     assert!(next(&alone, None).contains("only the old primary has all acknowledged commits"), "{}", next(&alone, None));
     // An operator accepts the loss, but not another successor.
     let accepted = |scenario: &Scenario| {
-        let next = successor(&scenario.state, &scenario.reports(), Some(id(3)), true, id(3));
+        let next = successor(&scenario.state, &scenario.reports(), Some(id(3)), true, &scenario.assessment());
         next.map_or_else(|refused| refused.to_string(), |next| scenario.state.name_of(next.winner))
     };
     assert_eq!(accepted(&alone), "n3");
@@ -406,7 +407,9 @@ fn an_operator_can_accept_a_loss_but_no_promotion_without_a_majority() {
     assert_eq!(lost.decide(), "n2 fetches from n3 up to 500");
     let lost = lost.sealed(2, 500);
     assert!(lost.decide().starts_with("n2 opens 2 at 500, safe 500"), "{}", lost.decide());
-    let Ok(Decision::Promote(promotion)) = decide(&lost.state, &lost.reports(), None, id(3)) else { panic!("blocked") };
+    let Ok(Decision::Promote(promotion)) = decide(&lost.state, &lost.reports(), None, &lost.assessment()) else {
+        panic!("blocked")
+    };
     assert!(promotion.is_lossy);
     let mut minority = lost;
     minority.reports.remove(&id(3));
@@ -432,7 +435,7 @@ fn a_node_that_failed_to_open_its_last_timeline_is_ranked_last() {
     assert!(scenario.decide().starts_with("n2 opens"));
     let failed = scenario.clone().report(2, |report| report.health.failed_to_open = Some(TimelineId::new(1)));
     assert_eq!(failed.decide(), "n3 fetches from n2 up to 500");
-    assert_eq!(failed.rejected(2), Some(NotWinner::Outranked { by: Criterion::FailedToOpen }));
+    assert_eq!(failed.rejected(2), Some(NotWinner::Outranked { by: Criterion::Handicap(Handicap::FailedToOpen) }));
     // An earlier failure does not count: other nodes have failed since, or no other node could be promoted.
     let mut earlier = scenario.report(2, |report| report.health.failed_to_open = Some(TimelineId::new(1)));
     earlier.state.history.push(entry(2, 3, 400));
@@ -449,8 +452,8 @@ fn a_node_that_does_not_hear_the_raft_leader_wins_only_if_there_is_no_other() {
     assert!(scenario.decide().starts_with("n2 opens"));
     let deaf = scenario.clone().report(2, |report| report.peers.hears = [id(1), id(3)].into());
     assert!(deaf.decide().starts_with("n3 opens"), "{}", deaf.decide());
-    assert_eq!(deaf.rejected(2), Some(NotWinner::Outranked { by: Criterion::Unreachable }));
-    let without_raft = scenario.report(2, |report| report.peers.is_deaf = true);
+    assert_eq!(deaf.rejected(2), Some(NotWinner::Outranked { by: Criterion::Handicap(Handicap::BehindInRaft) }));
+    let without_raft = scenario.report(4, |leader| leader.peers.raft_silent = ids(&[2]));
     assert!(without_raft.decide().starts_with("n3 opens"), "{}", without_raft.decide());
     let alone = deaf.member(3, |n3| n3.tags.failover_priority = 0).member(4, |n4| n4.tags.failover_priority = 0);
     assert!(alone.decide().starts_with("n2 opens"), "{}", alone.decide());
@@ -484,25 +487,23 @@ fn unacknowledged_wal_that_no_node_can_fetch_is_abandoned() {
     let both_failed = one_failed.report(3, failed);
     assert_eq!(both_failed.decide(), "n3 opens 2 at 500, safe 500, sync 0 of");
     // In mode `async` it may have been acknowledged, so it is fetched again for a while.
-    let Scenario { state, reports, .. } = &both_failed.mode(SyncMode::Async);
-    let reports = reports.iter().map(|(node, report)| (*node, report)).collect();
-    assert!(matches!(decide(state, &reports, None, id(3)), Ok(Decision::Fetch { .. })));
-    assert!(matches!(decide_without_unreachable(state, &reports, None, id(3)), Ok(Decision::Promote(_))));
+    let lagging = both_failed.mode(SyncMode::Async);
+    let (state, reports, nodes) = (&lagging.state, lagging.reports(), lagging.assessment());
+    assert!(matches!(decide(state, &reports, None, &nodes), Ok(Decision::Fetch { .. })));
+    assert!(matches!(decide_without_unreachable(state, &reports, None, &nodes), Ok(Decision::Promote(_))));
 }
 
 #[test]
 fn a_primary_from_which_nobody_could_stream_is_asked_only_for_wal_that_may_be_acknowledged() {
-    let mut scenario = three().sealed(1, 700).sealed(2, 500).sealed(3, 500).leader(3);
-    scenario = scenario.report(1, |n1| n1.health.without_standbys = Some(TimelineId::FIRST));
+    let scenario = three().sealed(1, 700).sealed(2, 500).sealed(3, 500).member(2, |n2| n2.tags.failover_priority = 900);
     assert_eq!(scenario.decide(), "n2 fetches from n1 up to 700");
-    let reason = crate::plan::Suspicion::WithoutStandbys { primary: "n1".to_owned(), needed: 1 };
-    scenario.state.election.as_mut().expect("open").reason = reason.to_string();
+    let scenario = scenario.report(1, |n1| n1.health.without_standbys = Some(TimelineId::FIRST));
     assert!(scenario.decide().starts_with("n2 opens 2 at 500"), "{}", scenario.decide());
     assert_eq!(scenario.clone().list(&[], 0).decide(), "n2 fetches from n1 up to 700");
     let scenario = scenario.mode(SyncMode::Async);
     assert_eq!(scenario.decide(), "n2 fetches from n1 up to 700");
     let reports = scenario.reports.iter().map(|(node, report)| (*node, report)).collect();
-    let later = decide_without_unreachable(&scenario.state, &reports, None, id(3));
+    let later = decide_without_unreachable(&scenario.state, &reports, None, &scenario.assessment());
     assert!(matches!(later, Ok(Decision::Fetch { .. })), "{later:?}");
 }
 
@@ -527,7 +528,7 @@ fn the_beats_of_a_candidate_must_reach_a_majority_of_voters() {
 fn missing_candidates_do_not_allow_a_safe_override() {
     let scenario = three().member(2, |n2| n2.tags.failover_priority = 0).member(3, |n3| n3.tags.failover_priority = 0);
     let scenario = scenario.sealed(2, 500).sealed(3, 400);
-    let blocked = decide(&scenario.state, &scenario.reports(), None, id(3)).unwrap_err();
+    let blocked = decide(&scenario.state, &scenario.reports(), None, &scenario.assessment()).unwrap_err();
     assert!(matches!(&blocked.unmet[..], [Unmet::Candidate { rejected }] if rejected.len() == 3));
     assert!(!blocked.safe_override);
 }
@@ -536,7 +537,9 @@ fn missing_candidates_do_not_allow_a_safe_override() {
 fn the_promotion_names_the_incarnation_of_the_report() {
     let scenario = three().sealed(2, 500).sealed(3, 500);
     let scenario = scenario.report(2, |report| report.incarnation = understudy_types::Incarnation::new(77));
-    let super::Decision::Promote(promotion) = decide(&scenario.state, &scenario.reports(), None, id(3)).unwrap() else {
+    let super::Decision::Promote(promotion) =
+        decide(&scenario.state, &scenario.reports(), None, &scenario.assessment()).unwrap()
+    else {
         panic!("nothing to fetch");
     };
     assert_eq!((promotion.node, promotion.incarnation.get()), (id(2), 77));
@@ -592,7 +595,7 @@ fn wal_that_no_candidate_can_fetch_does_not_block_an_election_for_ever() {
     let scenario = scenario.report(2, |n2| n2.peers.hears = ids(&[4, 5]));
     let scenario = scenario.report(4, |n4| n4.peers.hears = ids(&[2, 5]));
     let decide_late = |scenario: &Scenario| {
-        decide_without_unreachable(&scenario.state, &scenario.reports(), scenario.primary_end, scenario.leader)
+        decide_without_unreachable(&scenario.state, &scenario.reports(), scenario.primary_end, &scenario.assessment())
     };
     assert!(scenario.decide().contains("no member can take over"), "{}", scenario.decide());
     let Ok(Decision::Promote(promotion)) = decide_late(&scenario) else { panic!("no promotion") };

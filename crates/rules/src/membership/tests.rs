@@ -1,17 +1,19 @@
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 
 use proptest::prelude::*;
 use understudy_types::{ClusterVersion, Generation, TimelineId, limits};
 
 use super::*;
+use crate::assess::assess;
 use crate::command::{Outcome, apply};
 use crate::confirm::{Confirmation, confirms};
 use crate::election::fixture::{BEGIN, Scenario, entry, id, ids, new_cluster, report};
-use crate::observation::{NodeReport, Observed, Seal};
+use crate::observation::{NodeReport, Observations, Observed, Seal};
 use crate::state::{SyncList, Tags, majority};
 
 fn heard(report: NodeReport) -> Observed {
-    Observed { heard_at_ms: 0, connected: true, refused: false, report }
+    Observed::own(Arc::new(report), 0)
 }
 
 /// n`node` is the primary of `timeline` and the Raft leader, and has applied `generation`.
@@ -29,7 +31,7 @@ fn observations(generation: Generation) -> Observations {
 
 /// All reports of these tests are from time zero.
 fn step(state: &ClusterState, raft: &RaftMembers, observations: &Observations) -> Option<MembershipStep> {
-    next_step(state, raft, observations, 0)
+    next_step(state, raft, &assess(state, observations, 0))
 }
 
 /// Adds a report in which `joiner` has sealed `timeline` and follows the primary.
@@ -41,7 +43,7 @@ fn with_seal(mut observations: Observations, joiner: NodeId, timeline: u32) -> O
 
 /// The node has caught up with the primary of timeline 1.
 fn streaming(mut observations: Observations, node: NodeId) -> Observations {
-    let report = &mut observations.nodes.get_mut(&node).expect("a report").report;
+    let report = Arc::make_mut(&mut observations.nodes.get_mut(&node).expect("a report").report);
     (report.stream_state, report.timeline) = (StreamState::Streaming, TimelineId::FIRST);
     observations
 }
@@ -239,7 +241,11 @@ fn a_cluster_grows_from_one_node_to_three() {
     let seeding = with_seal(observations(state.generation), id(2), 1);
     let ready = streaming(seeding.clone(), id(2));
     assert_eq!(step(&state, &raft(&[1], &[2], &[2]), &seeding), None);
-    assert_eq!(next_step(&state, &raft(&[1], &[2], &[2]), &ready, 1_001), None, "it was not heard for a second");
+    assert_eq!(
+        next_step(&state, &raft(&[1], &[2], &[2]), &assess(&state, &ready, 1_001)),
+        None,
+        "it was not heard for a second"
+    );
     let mut promoted = state.clone();
     promoted.history.push(entry(2, 2, 500));
     let planned = step(&promoted, &raft(&[1], &[2], &[2]), &primary(2, 2, state.generation));

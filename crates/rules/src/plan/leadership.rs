@@ -5,20 +5,23 @@
 //! transferred during an election, except away from a disk that hangs.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
 
 use understudy_types::NodeId;
 
-use super::suspect::is_open;
-use super::{age_ms, is_majority};
-use crate::disk::hangs;
-use crate::observation::{Observations, Observed};
+use super::is_majority;
+use crate::assess::{Assessment, Handicap, Health};
 use crate::state::ClusterState;
 
-/// Whether `node`, which receives beats from `heard`, hears from a majority of voters including itself. Without a
-/// majority it could decide nothing as the Raft leader.
-pub fn hears_majority(state: &ClusterState, node: NodeId, heard: &BTreeSet<NodeId>) -> bool {
-    is_majority(state, state.voters().iter().filter(|voter| **voter == node || heard.contains(voter)).count())
+/// The Raft leader is unfit after it has heard no majority of the voters for `primary_timeout` times this number.
+const LEADER_TIMEOUTS_MAX: u64 = 3;
+
+/// Whether the observing node hears a majority of the voters. Without one it could decide nothing as the Raft leader. A node
+/// that leads already has more time, so that a short interruption does not move leadership.
+pub fn is_fit_to_lead(state: &ClusterState, nodes: &Assessment) -> bool {
+    let timeouts = if nodes.raft_leader == Some(nodes.me) { LEADER_TIMEOUTS_MAX } else { 1 };
+    let limit_ms = state.settings.primary_timeout_ms.saturating_mul(timeouts);
+    let heard = state.voters().into_iter().filter_map(|voter| nodes.of(voter));
+    is_majority(state, heard.filter(|voter| voter.age_ms <= limit_ms).count())
 }
 
 /// The node that should lead Raft instead of the observing leader; `None` if the leader should stay.
@@ -32,72 +35,59 @@ pub fn hears_majority(state: &ClusterState, node: NodeId, heard: &BTreeSet<NodeI
 /// A new leader keeps leadership for at least `primary_timeout`. Of several nodes, the one that is least likely to be
 /// the next primary is chosen: a node that is not eligible, then the smallest failover_priority, then the largest node
 /// id.
-pub(super) fn better_leader(state: &ClusterState, observations: &Observations, now_ms: u64) -> Option<NodeId> {
+pub(super) fn better_leader(state: &ClusterState, nodes: &Assessment, leading_ms: u64) -> Option<NodeId> {
     let timeout_ms = state.settings.primary_timeout_ms;
-    let primary = state.primary()?;
-    let me = observations.me;
-    let mine = &observations.nodes.get(&me)?.report;
-    if now_ms.saturating_sub(observations.leader_since_ms) < timeout_ms {
+    let (primary, mine) = (state.primary()?, &nodes.of(nodes.me)?.report);
+    if leading_ms < timeout_ms {
         return None;
     }
-    let hears = |node: NodeId, seen: &Observed, within_ms: u64| {
-        let unheard_ms =
-            seen.report.peers.primary_heard_ms_ago.saturating_add(age_ms(observations, node, seen, now_ms));
-        node == primary.node || (seen.report.generation >= state.generation && unheard_ms <= within_ms)
+    let voters = state.voters();
+    let hears_primary = |node: NodeId, within_ms: u64| {
+        nodes.running(node).is_some_and(|health| {
+            let unheard_ms = health.report.peers.primary_heard_ms_ago.saturating_add(health.age_ms);
+            node == primary.node || (health.report.generation >= state.generation && unheard_ms <= within_ms)
+        })
     };
-    let is_leaving = state.leaving == Some(me);
+    let is_leaving = state.leaving == Some(nodes.me);
     let within_ms = if is_leaving {
         timeout_ms / 2
-    } else if me == primary.node {
-        let is_settled =
-            mine.incarnation == primary.incarnation && is_open(mine, primary.switch.timeline) && mine.confirmed;
-        is_settled.then_some(timeout_ms / 2)?
+    } else if nodes.me == primary.node {
+        let is_open = mine.incarnation == primary.incarnation && mine.has_opened(primary.switch.timeline);
+        (is_open && mine.confirmed).then_some(timeout_ms / 2)?
     } else {
-        let within_ms = timeout_ms / 4;
-        let voters = state.voters();
-        let hearing =
-            observations.nodes.iter().filter(|(node, seen)| voters.contains(node) && hears(**node, seen, within_ms));
-        let is_lost = mine.peers.primary_heard_ms_ago > timeout_ms / 2 && is_majority(state, hearing.count());
-        is_lost.then_some(within_ms)?
+        let hearing = voters.iter().filter(|voter| hears_primary(**voter, timeout_ms / 4)).count();
+        let is_lost = mine.peers.primary_heard_ms_ago > timeout_ms / 2 && is_majority(state, hearing);
+        is_lost.then_some(timeout_ms / 4)?
     };
-    let is_fit = |node: NodeId, seen: &Observed| {
-        let voters = state.voters();
-        voters.contains(&node)
-            && node != me
-            && (node != primary.node || is_leaving)
-            && state.leaving != Some(node)
-            && seen.connected
-            && seen.report.health.flush_stuck_ms < timeout_ms / 2
-            && age_ms(observations, node, seen, now_ms) <= timeout_ms / 2
-            && hears(node, seen, within_ms)
-            && hears_majority(state, node, &seen.report.peers.hears)
+    let is_better = |node: &NodeId| {
+        (*node != primary.node || is_leaving)
+            && state.leaving != Some(*node)
+            && hears_primary(*node, within_ms)
+            && is_majority(state, voters.iter().filter(|voter| nodes.hears(*node, **voter)).count())
     };
-    let fit = observations.nodes.iter().filter(|(node, seen)| is_fit(**node, seen)).map(|(node, _)| *node);
-    fit.min_by_key(|node| {
-        let member = state.members.get(node);
-        let rank = member.map(|member| (member.is_eligible(), member.tags.failover_priority));
-        (*node == primary.node, rank, Reverse(*node))
-    })
+    successors(state, nodes).into_iter().find(is_better)
 }
 
 /// The node that should lead Raft instead of an observing leader whose disk hangs. Such a leader cannot write to the
 /// Raft log, so nothing can be decided while it leads. This applies in every state, also during an election.
-pub(super) fn leader_with_working_disk(
-    state: &ClusterState,
-    observations: &Observations,
-    now_ms: u64,
-) -> Option<NodeId> {
-    let timeout_ms = state.settings.primary_timeout_ms;
-    let me = observations.me;
-    if !hangs(observations.nodes.get(&me)?.report.health.flush_stuck_ms, timeout_ms) {
-        return None;
-    }
-    let voters = state.voters();
-    let is_fit = |node: NodeId, seen: &Observed| {
-        let is_there = seen.connected && age_ms(observations, node, seen, now_ms) <= timeout_ms / 2;
-        node != me && voters.contains(&node) && is_there && seen.report.health.flush_stuck_ms < timeout_ms / 2
+pub(super) fn leader_with_working_disk(state: &ClusterState, nodes: &Assessment) -> Option<NodeId> {
+    nodes.of(nodes.me).filter(|mine| mine.has(Handicap::DiskHangs))?;
+    successors(state, nodes).into_iter().next()
+}
+
+/// The other voters that can lead Raft now, the best first.
+fn successors(state: &ClusterState, nodes: &Assessment) -> Vec<NodeId> {
+    let stuck_ms_max = state.settings.primary_timeout_ms / 2;
+    let can_lead = |health: &Health| {
+        let follows_raft = health.gravest(|effects| effects.no_raft).is_none();
+        health.is_responsive && follows_raft && health.report.health.flush_stuck_ms < stuck_ms_max
     };
-    let fit = observations.nodes.iter().filter(|(node, seen)| is_fit(**node, seen)).map(|(node, _)| *node);
+    let others = state.voters().into_iter().filter(|node| *node != nodes.me);
+    let mut able: Vec<NodeId> = others.filter(|node| nodes.of(*node).is_some_and(can_lead)).collect();
     let primary = state.primary().map(|primary| primary.node);
-    fit.min_by_key(|node| (primary == Some(*node), Reverse(*node)))
+    able.sort_by_key(|node| {
+        let rank = state.members.get(node).map(|member| (member.is_eligible(), member.tags.failover_priority));
+        (Some(*node) == primary, rank, Reverse(*node))
+    });
+    able
 }

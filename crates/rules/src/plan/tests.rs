@@ -1,12 +1,15 @@
 //! Unless a test changes it: there are three nodes, n1 is the open primary of timeline 1, n3 has been the Raft leader
 //! for a long time, all nodes are healthy and sent their last beat 10 ms ago. The current time is 100,000 ms.
 
-use understudy_types::{ClusterVersion, Generation, Incarnation, Lsn, SyncMode, TimelineId};
+use std::sync::Arc;
+
+use understudy_types::{ClusterVersion, Generation, Incarnation, Lsn, NodeId, SyncMode, TimelineId};
 
 use super::*;
+use crate::assess::assess;
 use crate::disk::DiskSpace;
 use crate::election::fixture::{BEGIN, Scenario, entry, id, ids, new_cluster, report};
-use crate::observation::{NodeReport, NodeRole, Seal, StreamState};
+use crate::observation::{NodeReport, NodeRole, Observations, Observed, Seal, StreamState};
 
 const NOW_MS: u64 = 100_000;
 
@@ -14,6 +17,12 @@ const NOW_MS: u64 = 100_000;
 struct World {
     state: ClusterState,
     seen: Observations,
+    leading_ms: u64,
+}
+
+/// The node has been up for a long time, and its last beat arrived `age_ms` ago.
+fn heard(report: NodeReport, age_ms: u64) -> Observed {
+    Observed::own(Arc::new(report), NOW_MS - age_ms)
 }
 
 fn world() -> World {
@@ -21,10 +30,10 @@ fn world() -> World {
     state.history.push(entry(1, 1, BEGIN));
     state.sync.members = ids(&[2, 3]);
     state.sync.acks = 1;
-    let mut world = World { state, seen: Observations { me: id(3), unix_time_ms: 42, ..Observations::default() } };
+    let mut world = World { state, seen: Observations { me: id(3), ..Observations::default() }, leading_ms: NOW_MS };
     for number in 1..=3 {
         let report = report(number, 1, 500);
-        let seen = Observed { heard_at_ms: NOW_MS - 10, connected: true, refused: false, report };
+        let seen = heard(report, 10);
         world.seen.nodes.insert(id(number), seen);
     }
     world.report(1, |n1| (n1.role, n1.timeline) = (NodeRole::Primary, TimelineId::FIRST))
@@ -37,7 +46,7 @@ impl World {
     }
 
     fn report(self, number: u64, change: impl FnOnce(&mut NodeReport)) -> Self {
-        self.seen(number, |seen| change(&mut seen.report))
+        self.seen(number, |seen| change(Arc::make_mut(&mut seen.report)))
     }
 
     /// The node crashed: its connections are closed and its last beat is old.
@@ -45,8 +54,14 @@ impl World {
         self.seen(number, |seen| (seen.connected, seen.refused, seen.heard_at_ms) = (false, true, NOW_MS - 5000))
     }
 
+    fn plan(&self) -> Plan {
+        let me = self.seen.me;
+        let World { state, seen, leading_ms } = self.clone().report(me.get(), |own| own.peers.raft_leader = Some(me));
+        plan(&state, &assess(&state, &seen, NOW_MS), leading_ms, 42)
+    }
+
     fn suspicion(&self) -> Option<String> {
-        let plan = plan(&self.state, &self.seen, NOW_MS);
+        let plan = self.plan();
         assert_eq!((&plan.fetch_order, &plan.blocked), (&None, &None));
         let Command::BeginElection { generation, timeline, reason, preferred: None } = plan.command? else {
             panic!("not an election")
@@ -57,7 +72,7 @@ impl World {
     }
 
     fn new_leader(&self) -> Option<NodeId> {
-        let plan = plan(&self.state, &self.seen, NOW_MS);
+        let plan = self.plan();
         assert_eq!(plan.command, None);
         plan.transfer_leadership_to
     }
@@ -65,15 +80,15 @@ impl World {
 
 #[test]
 fn nothing_is_planned_while_the_cluster_is_healthy() {
-    assert_eq!(plan(&world().state, &world().seen, NOW_MS), Plan::default());
-    assert_eq!(plan(&ClusterState::default(), &world().seen, NOW_MS), Plan::default());
+    assert_eq!(world().plan(), Plan::default());
+    assert_eq!(World { state: ClusterState::default(), ..world() }.plan(), Plan::default());
 }
 
 // The cluster version.
 
 #[test]
 fn the_version_rises_when_every_member_is_running_and_supports_a_newer_one() {
-    let planned = |world: &World| match plan(&world.state, &world.seen, NOW_MS).command {
+    let planned = |world: &World| match world.plan().command {
         Some(Command::RaiseVersion { version, .. }) => Some(version.get()),
         Some(other) => panic!("planned {other:?}"),
         None => None,
@@ -99,7 +114,7 @@ fn the_version_rises_when_every_member_is_running_and_supports_a_newer_one() {
 fn without_automatic_failover_only_a_restarted_primary_is_promoted() {
     let mut off = world();
     off.state.settings.automatic_failover = false;
-    let of = |world: &World| plan(&world.state, &world.seen, NOW_MS);
+    let of = |world: &World| world.plan();
     let unheard = |number| move |world: World| world.report(number, |node| node.peers.primary_heard_ms_ago = 5_000);
     let frozen = unheard(2)(unheard(3)(off.clone().seen(1, |n1| n1.heard_at_ms = NOW_MS - 5_000)));
     let planned = of(&frozen);
@@ -179,7 +194,7 @@ fn reports_older_than_primary_timeout_do_not_count() {
 
 #[test]
 fn a_primary_that_a_majority_cannot_reconnect_to_is_replaced_at_once() {
-    let refused = |number| move |world: World| world.report(number, |report| report.peers.primary_refused = true);
+    let refused = |number| move |world: World| world.report(number, |report| report.peers.lost = ids(&[1]));
     let text = "primary n1 is unreachable: 2 of 3 voters lost their connections to it and cannot reconnect";
     assert_eq!(refused(3)(refused(2)(world().without(1))).suspicion().as_deref(), Some(text));
     assert_eq!(refused(2)(world().without(1)).suspicion(), None);
@@ -190,7 +205,7 @@ fn a_primary_that_a_majority_cannot_reconnect_to_is_replaced_at_once() {
 fn a_primary_that_sends_beats_but_accepts_no_connections_needs_a_replacement() {
     // No node can connect to n1, but its beats arrive. Without another candidate, an election would choose n1 again,
     // and the next election would follow.
-    let refused = |number| move |world: World| world.report(number, |report| report.peers.primary_refused = true);
+    let refused = |number| move |world: World| world.report(number, |report| report.peers.lost = ids(&[1]));
     let lost = || refused(3)(refused(2)(world()));
     assert!(lost().suspicion().is_some());
     let mut sources_only = lost();
@@ -209,7 +224,7 @@ fn a_primary_that_sends_beats_but_accepts_no_connections_needs_a_replacement() {
 #[test]
 fn a_primary_that_alone_has_all_commits_is_kept_while_its_beats_arrive() {
     // No node can connect to n1. An election would wait for the seal of n1, which no node could request.
-    let refused = |report: &mut NodeReport| report.peers.primary_refused = true;
+    let refused = |report: &mut NodeReport| report.peers.lost = ids(&[1]);
     let mut alone = world().report(2, refused).report(3, refused);
     assert!(alone.suspicion().is_some());
     (alone.state.sync.members, alone.state.sync.acks) = (ids(&[]), 0);
@@ -229,7 +244,7 @@ fn reports_about_the_old_primary_do_not_depose_the_new_one() {
     after.state.history.push(entry(2, 2, 500));
     after.state.generation = Generation::new(3);
     let about_n1 = |report: &mut NodeReport| {
-        report.peers.primary_refused = true;
+        report.peers.lost = ids(&[1]);
         report.peers.primary_heard_ms_ago = 4000;
         report.generation = Generation::new(2);
     };
@@ -281,7 +296,7 @@ fn a_primary_that_reports_no_confirmation_is_replaced() {
 #[test]
 fn a_primary_whose_disk_hangs_is_replaced_by_one_whose_disk_works() {
     let hangs = |ms| move |report: &mut NodeReport| report.health.flush_stuck_ms = ms;
-    let text = "the disk of primary n1 hangs: nothing was flushed for 6000 ms";
+    let text = "primary n1 is replaced because its disk hangs";
     assert_eq!(world().report(1, hangs(6000)).suspicion().as_deref(), Some(text));
     assert_eq!(world().report(1, hangs(5999)).suspicion(), None);
     // All nodes share one disk that hangs: another primary would have to wait as well.
@@ -298,12 +313,11 @@ fn a_primary_whose_disk_hangs_is_replaced_by_one_whose_disk_works() {
 fn a_primary_from_which_standbys_cannot_stream_is_replaced_if_they_are_enough_without_it() {
     let without = |report: &mut NodeReport| report.health.without_standbys = Some(TimelineId::FIRST);
     let text = "too few standbys can stream from primary n1, and commits need 1; there are enough others";
-    assert!(was_without_standbys(text));
     let mut required = world();
     required.state.settings.sync_mode = SyncMode::Required;
     let stuck = || required.clone().report(1, without);
     assert_eq!(world().report(1, without).suspicion(), None, "in mode preferred, commits do not wait");
-    let deaf = || world().report(1, |n1| n1.peers.is_deaf = true);
+    let deaf = || world().report(3, |leader| leader.peers.raft_silent = ids(&[1]));
     assert_eq!(deaf().suspicion(), None, "it has standbys");
     assert_eq!(deaf().report(1, without).suspicion().as_deref(), Some(text), "it cannot change the sync list");
     assert_eq!(stuck().suspicion().as_deref(), Some(text));
@@ -338,10 +352,11 @@ fn a_primary_without_space_is_replaced_by_one_with_clearly_more() {
     let with = |primary, second, third| {
         world().report(1, space(primary)).report(2, space(second)).report(3, space(third)).suspicion()
     };
-    let text = "the disk of primary n1 is nearly full (99 MiB free), and another node has more space";
+    let text = "primary n1 is replaced because its disk is nearly full";
     assert_eq!(with(99, 200, 98).as_deref(), Some(text));
     assert_eq!(with(100, 5000, 5000), None, "it accepts writes");
     assert_eq!(with(99, 199, 150), None, "with similar disks the primary would move back and forth");
+    assert!(with(99, 150, 5000).is_some(), "n2 wins, and n3 can follow it");
     let full = || world().report(1, space(99)).report(2, space(5000)).report(3, space(98));
     assert!(full().suspicion().is_some());
     assert_eq!(full().report(2, |n2| n2.health.damaged = true).suspicion(), None);
@@ -357,19 +372,19 @@ fn two_nodes_cannot_replace_each_other() {
     two.state.members.remove(&id(3));
     two.seen.me = id(2);
     two.seen.nodes.remove(&id(3));
-    let two = two.without(1).report(2, |n2| (n2.peers.primary_refused, n2.peers.primary_heard_ms_ago) = (true, 60_000));
+    let two = two.without(1).report(2, |n2| (n2.peers.lost, n2.peers.primary_heard_ms_ago) = (ids(&[1]), 60_000));
     assert_eq!(two.suspicion(), None);
 }
 
 // An election in progress.
 
 fn election(scenario: &Scenario, since_ms: u64) -> World {
-    let mut world = World { state: scenario.state.clone(), seen: world().seen };
+    let mut world = World { state: scenario.state.clone(), ..world() };
     world.seen.nodes.clear();
     world.seen.phase_since_ms = NOW_MS - since_ms;
     world.seen.me = scenario.leader;
     for (node, report) in scenario.reports() {
-        let seen = Observed { heard_at_ms: NOW_MS - 10, connected: true, refused: false, report: report.clone() };
+        let seen = heard(report.clone(), 10);
         world.seen.nodes.insert(node, seen);
     }
     world
@@ -378,7 +393,7 @@ fn election(scenario: &Scenario, since_ms: u64) -> World {
 #[test]
 fn a_promotion_is_proposed_with_the_complete_decision() {
     let world = election(&Scenario::new(3).sealed(2, 500).sealed(3, 450), 0);
-    let plan = plan(&world.state, &world.seen, NOW_MS);
+    let plan = world.plan();
     let Some(Command::Promote {
         generation,
         timeline,
@@ -402,7 +417,7 @@ fn a_promotion_is_proposed_with_the_complete_decision() {
 fn a_winner_that_is_behind_gets_a_fetch_order() {
     let scenario = Scenario::new(3).member(2, |n2| n2.tags.failover_priority = 200).sealed(2, 300).sealed(3, 500);
     let world = election(&scenario, 0);
-    let plan = plan(&world.state, &world.seen, NOW_MS);
+    let plan = world.plan();
     let expected = FetchOrder { election: TimelineId::new(2), winner: id(2), source: id(3), until: Lsn::new(500) };
     assert_eq!((plan.fetch_order, plan.command, plan.blocked), (Some(expected), None, None));
 }
@@ -410,7 +425,7 @@ fn a_winner_that_is_behind_gets_a_fetch_order() {
 #[test]
 fn the_election_waits_briefly_for_reachable_nodes_to_seal() {
     let scenario = Scenario::new(3).sealed(2, 500).sealed(3, 500).sealed(1, 500).report(1, |n1| n1.seal = None);
-    let plans = |world: &World| plan(&world.state, &world.seen, NOW_MS);
+    let plans = |world: &World| world.plan();
     assert_eq!(plans(&election(&scenario, GRACE_MS - 1)), Plan::default());
     assert!(plans(&election(&scenario, GRACE_MS)).command.is_some());
     // A node that is disconnected, or has been silent for half the timeout, is not waited for.
@@ -424,7 +439,7 @@ fn the_election_waits_briefly_for_reachable_nodes_to_seal() {
     // A node that is not a member does not matter.
     let mut removed = election(&scenario, 0);
     removed.seen.nodes.remove(&id(1));
-    let unsealed = Observed { heard_at_ms: NOW_MS, connected: true, refused: false, report: report(9, 1, 500) };
+    let unsealed = heard(report(9, 1, 500), 0);
     removed.seen.nodes.insert(id(9), unsealed);
     assert!(plans(&removed).command.is_some());
 }
@@ -436,7 +451,7 @@ fn the_election_waits_for_an_incomplete_seal_until_the_grace_period_ends() {
     let scenario = scenario.report(3, |n3| n3.seal = incomplete);
     let at = |since_ms| {
         let world = election(&scenario, since_ms);
-        plan(&world.state, &world.seen, NOW_MS)
+        world.plan()
     };
     assert_eq!(at(0), Plan::default());
     assert!(at(GRACE_MS).command.is_some());
@@ -447,7 +462,7 @@ fn a_blocked_election_is_reported_after_the_grace_period() {
     let scenario = Scenario::new(3).sealed(3, 500).sealed(2, 500).report(2, |n2| n2.seal = None);
     let at = |since_ms| {
         let world = election(&scenario, since_ms);
-        plan(&world.state, &world.seen, NOW_MS)
+        world.plan()
     };
     assert_eq!(at(10), Plan::default());
     let plan = at(GRACE_MS);
@@ -465,7 +480,7 @@ fn only_recent_reports_decide_an_election() {
     let scenario = Scenario::new(3).sealed(2, 500).sealed(3, 450);
     let heard = |ms_ago| {
         let world = election(&scenario, 5000).seen(2, |n2| n2.heard_at_ms = NOW_MS - ms_ago);
-        plan(&world.state, &world.seen, NOW_MS)
+        world.plan()
     };
     assert!(heard(1000).command.is_some());
     assert!(heard(1001).command.is_none() && heard(1001).blocked.is_some());
@@ -479,9 +494,9 @@ fn in_mode_async_the_last_report_of_the_dead_primary_limits_the_loss() {
     let dead = |end, timeline| {
         let mut world = election(&scenario, 5000);
         let report = report(1, timeline, end);
-        let seen = Observed { heard_at_ms: NOW_MS - 60_000, connected: false, refused: true, report };
+        let seen = Observed { connected: false, refused: true, ..heard(report, 60_000) };
         world.seen.nodes.insert(id(1), seen);
-        plan(&world.state, &world.seen, NOW_MS)
+        world.plan()
     };
     assert!(dead(600, 1).command.is_some());
     assert!(dead(601, 1).blocked.is_some());
@@ -512,7 +527,7 @@ fn raft_leadership_is_kept_off_the_primary() {
     // Not before the primary has opened its timeline, and not before the leader has led for a while.
     leads.seen.phase_since_ms = NOW_MS - 100;
     assert_eq!(leads.clone().report(1, |n1| n1.role = NodeRole::Standby).new_leader(), None);
-    leads.seen.leader_since_ms = NOW_MS - 999;
+    leads.leading_ms = 999;
     assert_eq!(leads.new_leader(), None);
 }
 
@@ -564,5 +579,5 @@ fn a_leader_whose_disk_hangs_transfers_leadership_in_every_state() {
 fn leadership_is_not_transferred_during_an_election() {
     let mut world = election(&Scenario::new(3).sealed(1, 500).sealed(2, 500).sealed(3, 500).leader(1), 0);
     world.state.sync.acks = 0;
-    assert_eq!(plan(&world.state, &world.seen, NOW_MS).transfer_leadership_to, None);
+    assert_eq!(world.plan().transfer_leadership_to, None);
 }

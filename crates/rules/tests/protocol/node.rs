@@ -1,6 +1,7 @@
 //! A node of the simulation: the contents of its disk, the state of its process, and its inputs for the rules.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use understudy_rules::confirm::Confirmation;
 use understudy_rules::lease::Grants;
@@ -257,13 +258,14 @@ impl Node {
         }
     }
 
-    /// The input of `plan`.
+    /// The observations of a node that believes to be the Raft leader.
     pub fn observations(&self, now_ms: u64) -> Observations {
         let mut nodes = self.heard.clone();
-        let own = Observed { heard_at_ms: now_ms, connected: true, refused: false, report: self.report(now_ms) };
+        let mut report = self.report(now_ms);
+        report.peers.raft_leader = Some(self.id);
+        let own = Observed::own(Arc::new(report), now_ms);
         nodes.insert(self.id, own);
-        let (leader_since_ms, phase_since_ms) = (0, self.phase_since_ms);
-        Observations { me: self.id, leader_since_ms, phase_since_ms, unix_time_ms: 0, nodes }
+        Observations { me: self.id, phase_since_ms: self.phase_since_ms, nodes }
     }
 
     /// Applies a later cluster state, like the Raft state machine.

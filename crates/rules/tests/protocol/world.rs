@@ -6,7 +6,9 @@
 //! simple as possible.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
+use understudy_rules::assess::assess;
 use understudy_rules::command::{Command, Outcome, apply};
 use understudy_rules::confirm::confirms;
 use understudy_rules::lease::{Grants, counted_until_ms};
@@ -296,7 +298,7 @@ impl World {
         }
         node.fetch_order = order.or(node.fetch_order);
         let to_incarnation = report.incarnation;
-        node.heard.insert(from, Observed { heard_at_ms: now_ms, connected: true, refused: false, report });
+        node.heard.insert(from, Observed::own(Arc::new(report), now_ms));
         if let Some(asked) = asked {
             let knows_the_voters =
                 node.state.members.contains_key(&to) && node.state.voters_generation == asked.voters_version;
@@ -364,12 +366,15 @@ impl World {
         let node = &self.nodes[&id];
         let mut observations = node.observations(self.now_ms);
         if self.config.cheat == Cheat::ForgetsTheOldVoters {
-            observations.nodes.values_mut().for_each(|seen| seen.report.generation = Generation::new(u64::MAX));
+            observations
+                .nodes
+                .values_mut()
+                .for_each(|seen| Arc::make_mut(&mut seen.report).generation = Generation::new(u64::MAX));
         }
         let voters = node.state.voters().into_iter().chain(node.state.joining).collect();
         let raft =
             RaftMembers { voters, learners: node.state.members.keys().copied().collect(), ..RaftMembers::default() };
-        match next_step(&node.state, &raft, &observations, self.now_ms)? {
+        match next_step(&node.state, &raft, &assess(&node.state, &observations, self.now_ms))? {
             MembershipStep::Propose(command) => Some(*command),
             MembershipStep::AddLearner { .. } | MembershipStep::SetVoters(_) | MembershipStep::Forget(_) => None,
         }
@@ -378,7 +383,8 @@ impl World {
     /// Acts as the Raft leader. Any node may believe that it is the leader.
     pub fn lead(&mut self, id: NodeId) -> Verdict {
         let node = &self.nodes[&id];
-        let planned = plan(&node.state, &node.observations(self.now_ms), self.now_ms);
+        let planned =
+            plan(&node.state, &assess(&node.state, &node.observations(self.now_ms), self.now_ms), self.now_ms, 0);
         let step = if self.config.joins { self.change_members(id) } else { None };
         for command in planned.command.into_iter().chain(step) {
             self.send(Message::Command { from: id, command });

@@ -3,20 +3,18 @@
 
 use understudy_api::{convert, v1};
 use understudy_member::schedule;
-use understudy_member::switchover::{LOST_FOR_GOOD, missing_majority, next_after_failure};
+use understudy_member::switchover::{LOST_FOR_GOOD, missing_majority};
 use understudy_member::view::{NodeSeen, NodeView};
-use understudy_rules::election::{NoSuccessor, NotWinner};
+use understudy_rules::assess::{Handicap, Health, Liveness};
+use understudy_rules::election::{NoSuccessor, NotWinner, after_failure};
 use understudy_rules::observation::{NodeRole, StreamState};
-use understudy_rules::state::{ClusterState, Member, majority};
+use understudy_rules::state::{ClusterState, Member};
 use understudy_rules::sync::{StandbyNames, SyncMethod, unsatisfiable_standby_names};
 use understudy_rules::tolerance::tolerance;
 use understudy_types::{ClusterVersion, Lsn, NodeId, NodeName, WatchExt, unix_ms};
 
 use super::archive::{archive_status, kept_for_archive};
-use super::{disk, replication, waiting};
-
-/// A node is shown as unreachable if it has not sent anything for this long.
-pub const UNREACHABLE_MS: u64 = 1_000;
+use super::{handicaps, replication, waiting};
 
 pub(super) fn sync_status(cluster: &ClusterState) -> v1::SyncStatus {
     v1::SyncStatus {
@@ -50,11 +48,8 @@ fn role(view: &NodeView, id: NodeId, member: &Member, seen: Option<&NodeSeen>) -
     if opened && named { v1::MemberRole::Primary } else { v1::MemberRole::Standby }
 }
 
-fn state(seen: Option<&NodeSeen>) -> v1::MemberState {
-    let Some(seen) = seen.filter(|seen| !seen.refused && seen.heard_ms_ago <= UNREACHABLE_MS) else {
-        return v1::MemberState::Unreachable;
-    };
-    let report = &seen.report;
+fn state(running: Option<&Health>) -> v1::MemberState {
+    let Some(Health { report, .. }) = running else { return v1::MemberState::Unreachable };
     if report.seed.is_some() {
         return v1::MemberState::Seeding;
     }
@@ -102,7 +97,8 @@ fn member_status(view: &NodeView, id: NodeId, member: &Member, primary_end: Lsn)
         address: member.tags.client_address.clone(),
         peer_address: member.address.clone(),
         role: role.into(),
-        state: if view.recovery.is_some() { v1::MemberState::Recovering } else { state(seen) }.into(),
+        state: if view.recovery.is_some() { v1::MemberState::Recovering } else { state(view.health.running(id)) }
+            .into(),
         sync_state: sync_state(&view.cluster, id, member, role).into(),
         voter: member.voter,
         raft_role: match (leader, member.voter) {
@@ -134,19 +130,20 @@ fn member_status(view: &NodeView, id: NodeId, member: &Member, primary_end: Lsn)
         status.heard_ago = Some(convert::duration_from_millis(seen.heard_ms_ago));
         status.incarnation = report.incarnation.to_string();
         status.newest_version = report.newest_version.get();
-        if let Some(why) = &health.stays_out {
-            status.problem.clone_from(why);
-        }
+        let found = view.health.of(id).into_iter().flat_map(|health| health.handicaps.iter().copied());
+        status.handicaps = found.clone().map(|handicap| handicaps::to_wire(handicap, report)).collect();
         let too_old = (report.newest_version < view.cluster.version).then(|| {
             let (newest, cluster) = (report.newest_version, view.cluster.version);
             format!("its program supports only cluster versions up to {newest}, not {cluster}: start a newer program")
         });
-        let disk = disk::problem(report.role, health, view.cluster.settings.primary_timeout_ms);
-        for problem in [too_old, disk].into_iter().flatten() {
+        // Damage has a field of its own.
+        let problems =
+            found.filter(|handicap| *handicap != Handicap::Damaged).map(|handicap| handicap.describe(report));
+        for problem in problems.chain(too_old) {
             let separator = if status.problem.is_empty() { "" } else { "; " };
             status.problem += &format!("{separator}{problem}");
         }
-        status.disk_free_bytes = disk::free_bytes(&health.space);
+        status.disk_free_bytes = handicaps::free_bytes(&health.space);
         status.disk_reserve_bytes = health.space.reserve_bytes;
         status.flush_stuck = (health.flush_stuck_ms > 0).then(|| convert::duration_from_millis(health.flush_stuck_ms));
         status.seed = report.seed.as_ref().map(|seed| v1::SeedStatus {
@@ -161,7 +158,7 @@ fn member_status(view: &NodeView, id: NodeId, member: &Member, primary_end: Lsn)
 }
 
 /// All reasons that [`not_writable`] returns.
-pub const NOT_WRITABLE: [&str; 8] = [
+pub const NOT_WRITABLE: [&str; 9] = [
     "no_majority",
     "no_primary",
     "primary_unheard",
@@ -170,6 +167,7 @@ pub const NOT_WRITABLE: [&str; 8] = [
     "no_space",
     "disk_hangs",
     "too_few_standbys",
+    "primary_disabled",
 ];
 
 /// Why the primary would not accept a write now, as far as this node knows: one of [`NOT_WRITABLE`], and a text for
@@ -185,12 +183,12 @@ pub fn not_writable(view: &NodeView, confirmed_here: bool) -> Option<(&'static s
 fn obstacle(view: &NodeView, confirmed_here: bool) -> Option<(&'static str, String)> {
     let primary = view.primary().filter(|_| view.waiting_for.is_none());
     let Some((id, name, _)) = primary else { return Some(("no_primary", view.no_primary_reason())) };
-    let Some(seen) = view.nodes.get(&id) else {
+    let Some((seen, health)) = view.nodes.get(&id).zip(view.health.of(id)) else {
         return Some(("primary_unheard", format!("this node has received nothing from primary {name} yet")));
     };
-    if seen.refused || seen.heard_ms_ago > UNREACHABLE_MS {
+    if !health.runs() {
         let blocked = view.blocked.as_ref().map(|why| format!("; {why}")).unwrap_or_default();
-        let why = match seen.refused {
+        let why = match health.liveness == Liveness::Ended {
             true => format!("the server of primary {name} has ended"),
             false => format!("this node has received nothing from primary {name} for {} ms", seen.heard_ms_ago),
         };
@@ -205,7 +203,7 @@ fn obstacle(view: &NodeView, confirmed_here: bool) -> Option<(&'static str, Stri
         return Some(("unconfirmed", format!("no majority of voters confirms primary {name}")));
     }
     let settings = &view.cluster.settings;
-    if let Some((word, why)) = disk::not_writable(name, &seen.report.health, settings.primary_timeout_ms) {
+    if let Some((word, why)) = handicaps::not_writable(name, health) {
         let kept = if settings.is_archiving() { kept_for_archive(seen) } else { String::new() };
         return Some((word, why + &kept));
     }
@@ -220,8 +218,7 @@ pub(super) fn status(view: &NodeView, configured_name: &NodeName, confirmed_here
     let cluster = &view.cluster;
     let primary = view.primary();
     let reason = not_writable(view, confirmed_here).map_or_else(String::new, |(_, text)| text);
-    let running = view.nodes.iter().filter(|(_, seen)| !seen.refused && seen.heard_ms_ago <= UNREACHABLE_MS);
-    let tolerance = tolerance(cluster, &running.map(|(node, _)| *node).collect());
+    let tolerance = tolerance(cluster, &view.health);
     let count = |nodes: usize| u32::try_from(nodes).unwrap_or(u32::MAX);
     v1::StatusResponse {
         system_id: if cluster.is_bootstrapped() { cluster.system_id.to_string() } else { String::new() },
@@ -295,17 +292,12 @@ pub(super) fn explain(view: &NodeView) -> v1::ExplainResponse {
     if view.cluster.members.len() == 1 {
         return summary(format!("{name} is the primary and the only member, so no other node could take over"));
     }
-    let voters = view.cluster.voters();
-    let (left, missing): (Vec<NodeId>, Vec<NodeId>) =
-        voters.iter().filter(|id| **id != primary).partition(|id| view.hears(**id));
-    if view.hears(primary) && left.len() < majority(voters.len()) {
-        let missing: Vec<String> = missing.into_iter().map(|id| view.cluster.name_of(id)).collect();
-        let advice = if missing.is_empty() { "add a node".to_owned() } else { format!("start {}", missing.join(", ")) };
-        return summary(format!("{name} is the primary; if it failed now, too few voters would be left: {advice}"));
-    }
-    match next_after_failure(view) {
+    let runs = view.health.runs(primary);
+    match after_failure(&view.cluster, &view.health) {
+        Err(refused @ NoSuccessor::TooFewVoters { .. }) if runs => {
+            summary(format!("{name} is the primary; if it failed now, {refused}"))
+        }
         Err(refused) => {
-            let runs = view.hears(primary);
             let state = if runs {
                 "is the primary, and nobody could"
             } else {
@@ -315,7 +307,7 @@ pub(super) fn explain(view: &NodeView) -> v1::ExplainResponse {
                 NoSuccessor::Blocked(blocked) if blocked.safe_override && !runs => {
                     "; to go on without its last commits: understudy failover --allow-data-loss"
                 }
-                NoSuccessor::Blocked(_) | NoSuccessor::Rejected { .. } => "",
+                NoSuccessor::Blocked(_) | NoSuccessor::TooFewVoters { .. } | NoSuccessor::Rejected { .. } => "",
             };
             summary(format!("{name} {state} take over from it now: {refused}{blocked}{last_resort}"))
         }
@@ -327,7 +319,11 @@ pub(super) fn explain(view: &NodeView) -> v1::ExplainResponse {
                 let why_not = if is_able { format!("could, but {why}") } else { why.to_string() };
                 v1::Candidate { name: view.cluster.name_of(*node), why_not }
             });
-            let next = &winner.name;
+            let handicap = view.health.of(ranking.winner).and_then(|health| health.handicaps.first());
+            let next = match handicap {
+                Some(handicap) => format!("{} (although {})", winner.name, handicap.summary()),
+                None => winner.name.clone(),
+            };
             let text = match view.cluster.settings.automatic_failover {
                 true => format!("{name} is the primary; if it failed now, {next} would take over{blocked}"),
                 false => format!(

@@ -14,6 +14,7 @@ use understudy_member::tasks::{Task, TaskProblems};
 use understudy_member::upstream::Upstream;
 use understudy_member::view::NodeView;
 use understudy_net::listen::Places;
+use understudy_rules::assess::Handicap;
 use understudy_types::{NodeId, WatchExt};
 
 use super::Telemetry;
@@ -175,6 +176,10 @@ fn members(out: &mut Exposition, members: &[v1::MemberStatus]) {
         let Some(heard_ago) = member.heard_ago.and_then(convert::duration) else { continue };
         out.set(&table::MEMBER_HEARD, &[name], heard_ago.as_secs_f64());
         out.count(&table::MEMBER_DAMAGED, &[name], member.damaged.into());
+        for handicap in Handicap::ALL.map(Handicap::name) {
+            let has = member.handicaps.iter().any(|found| found.name == handicap);
+            out.count(&table::MEMBER_HANDICAP, &[name, handicap], has.into());
+        }
         if let Some(seed) = &member.seed {
             for (part, bytes) in [("total", seed.bytes_total), ("done", seed.bytes_done), ("reused", seed.bytes_reused)]
             {

@@ -1,0 +1,63 @@
+//! The table of members in `understudy status`.
+
+use std::time::Duration;
+
+use understudy_api::{convert, v1};
+
+use crate::output::{Grid, bytes_text, lsn_text, millis_text, or_dash, value_or_dash};
+
+pub(super) fn members(status: &v1::StatusResponse) -> String {
+    let header = [
+        "MEMBER",
+        "ADDRESS",
+        "ROLE",
+        "STATE",
+        ">TL",
+        "WRITE",
+        "FLUSH",
+        "APPLY",
+        ">LAG",
+        ">FREE",
+        "SYNC",
+        "RAFT",
+        ">LAST SEEN",
+    ];
+    let mut grid = Grid::new(&header);
+    let mut members: Vec<&v1::MemberStatus> = status.members.iter().collect();
+    members.sort_by_key(|member| &member.name);
+    for member in members {
+        let known = member.state() != v1::MemberState::Unreachable;
+        grid.row(vec![
+            member.name.clone(),
+            member.address.clone(),
+            member.role().to_string(),
+            if member.relayed {
+                format!("{} from {}", member.state(), member.upstream)
+            } else {
+                member.state().to_string()
+            },
+            if member.timeline == 0 { "-".to_owned() } else { member.timeline.to_string() },
+            lsn_text(member.write_lsn),
+            lsn_text(member.flush_lsn),
+            lsn_text(member.apply_lsn),
+            if known { bytes_text(member.lag_bytes) } else { "-".to_owned() },
+            value_or_dash(member.disk_free_bytes.map(bytes_text)),
+            or_dash(&member.sync_state().to_string()),
+            or_dash(&member.raft_role().to_string()),
+            if member.name == status.answered_by {
+                "-".to_owned()
+            } else {
+                last_seen(member.heard_ago.and_then(convert::duration))
+            },
+        ]);
+    }
+    grid.render()
+}
+
+fn last_seen(ago: Option<Duration>) -> String {
+    match ago {
+        Some(ago) if ago.as_secs() < 10 => millis_text(ago),
+        Some(ago) if ago.as_secs() < 10_000 => format!("{} s", ago.as_secs()),
+        Some(_) | None => "-".to_owned(),
+    }
+}

@@ -1,0 +1,141 @@
+//! From which node a seed is requested, and when (docs/seeding.md).
+
+use std::collections::BTreeMap;
+
+use understudy_types::NodeId;
+
+use crate::assess::{Assessment, Health};
+use crate::observation::{NodeRole, StreamState};
+use crate::state::{ClusterState, Member};
+
+/// The pause between two attempts, in milliseconds. It doubles after each attempt that received nothing.
+const RETRY_MS_MIN: u64 = 250;
+const RETRY_MS_MAX: u64 = 15_000;
+/// Failed attempts before another source is tried. A change of the source is expensive: the files of one node are of no
+/// use with those of another.
+const ATTEMPTS_PER_SOURCE: u32 = 3;
+/// How long to wait for a standby that may be starting, before the primary is used as the source.
+const STANDBY_GRACE_MS: u64 = 1_000;
+
+/// What a node that needs a seed does next.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SeedStep {
+    Ask(NodeId),
+    Wait,
+    /// No other node can send its data now.
+    NoSource,
+}
+
+/// The attempts of one node to get a seed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SeedAttempts {
+    began_ms: u64,
+    retry_at_ms: u64,
+    failures: BTreeMap<NodeId, u32>,
+    /// The number of attempts since data was last received.
+    failures_in_a_row: u32,
+}
+
+impl SeedAttempts {
+    pub fn begin(now_ms: u64) -> Self {
+        Self { began_ms: now_ms, retry_at_ms: now_ms, failures: BTreeMap::new(), failures_in_a_row: 0 }
+    }
+
+    /// Prefers the sources that failed least, and among these the streaming standbys, to spare the primary the load.
+    pub fn next(&self, state: &ClusterState, nodes: &Assessment, now_ms: u64) -> SeedStep {
+        if now_ms < self.retry_at_ms {
+            return SeedStep::Wait;
+        }
+        let has_data = |health: &Health| {
+            let report = &health.report;
+            let is_current = report.role == NodeRole::Primary || report.stream_state == StreamState::Streaming;
+            is_current && report.timeline == state.timeline() && health.gravest(|effects| effects.no_wal).is_none()
+        };
+        let sources = nodes.all_running().filter(|(node, health)| *node != nodes.me && has_data(health));
+        let ranked = sources.map(|(node, health)| (self.rounds(node), health.report.role == NodeRole::Primary, node));
+        let Some((_, is_primary, source)) = ranked.min() else { return SeedStep::NoSource };
+        let may_appear = |(node, member): (&NodeId, &Member)| {
+            *node != nodes.me && *node != source && !member.witness && self.rounds(*node) == 0
+        };
+        let is_early = now_ms.saturating_sub(self.began_ms) < STANDBY_GRACE_MS;
+        if is_primary && is_early && state.members.iter().any(may_appear) {
+            SeedStep::Wait
+        } else {
+            SeedStep::Ask(source)
+        }
+    }
+
+    /// Returns the pause until the next attempt, in milliseconds.
+    pub fn failed(&mut self, source: NodeId, has_received: bool, now_ms: u64) -> u64 {
+        let failures = self.failures.entry(source).or_default();
+        *failures = failures.saturating_add(1);
+        self.failures_in_a_row = if has_received { 0 } else { self.failures_in_a_row.saturating_add(1) };
+        let pause_ms = RETRY_MS_MAX.min(RETRY_MS_MIN << self.failures_in_a_row.min(10));
+        self.retry_at_ms = now_ms.saturating_add(pause_ms);
+        pause_ms
+    }
+
+    /// How often `source` has used up its attempts.
+    fn rounds(&self, source: NodeId) -> u32 {
+        self.failures.get(&source).map_or(0, |failures| failures / ATTEMPTS_PER_SOURCE)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use understudy_types::TimelineId;
+
+    use super::*;
+    use crate::election::fixture::{Scenario, id};
+    use crate::observation::NodeReport;
+
+    /// n1 is the primary, and the last node asks for a seed.
+    fn cluster(nodes: u64) -> Scenario {
+        let streams = |report: &mut NodeReport| {
+            (report.timeline, report.stream_state) = (TimelineId::FIRST, StreamState::Streaming);
+        };
+        let cluster = (1..=nodes).fold(Scenario::new(nodes), |cluster, n| cluster.sealed(n, 500).report(n, streams));
+        cluster.report(1, |n1| (n1.role, n1.stream_state) = (NodeRole::Primary, StreamState::Startup))
+    }
+
+    #[test]
+    fn streaming_standbys_come_first_and_failed_sources_last() {
+        let cluster = cluster(8)
+            .report(3, |report| report.stream_state = StreamState::Catchup)
+            .report(4, |report| report.health.stays_out = Some(String::new()))
+            .report(5, |report| report.timeline = TimelineId::NONE)
+            .report(6, |report| report.health.damaged = true);
+        let mut attempts = SeedAttempts::begin(0);
+        let asked = (1..=10).map(|minute| {
+            let now_ms = minute * 60_000;
+            let SeedStep::Ask(source) = attempts.next(&cluster.state, &cluster.assessment(), now_ms) else {
+                panic!("no source")
+            };
+            attempts.failed(source, false, now_ms);
+            source.get()
+        });
+        assert_eq!(asked.collect::<Vec<_>>(), [2, 2, 2, 7, 7, 7, 1, 1, 1, 2]);
+    }
+
+    #[test]
+    fn the_primary_is_no_source_while_a_standby_may_become_one() {
+        let next =
+            |cluster: &Scenario, now_ms| SeedAttempts::begin(0).next(&cluster.state, &cluster.assessment(), now_ms);
+        let mut starting = cluster(3).report(2, |n2| n2.stream_state = StreamState::Startup);
+        assert_eq!([next(&starting, 999), next(&starting, 1_000)], [SeedStep::Wait, SeedStep::Ask(id(1))]);
+        assert_eq!(next(&starting.clone().member(2, |n2| n2.witness = true), 0), SeedStep::Ask(id(1)));
+        assert_eq!(next(&cluster(2), 0), SeedStep::Ask(id(1)));
+        starting.reports.remove(&id(1));
+        assert_eq!(next(&starting, 0), SeedStep::NoSource);
+    }
+
+    #[test]
+    fn the_pause_doubles_while_nothing_is_received() {
+        let mut attempts = SeedAttempts::begin(0);
+        let pauses =
+            [false, false, false, false, false, false, true].map(|received| attempts.failed(id(2), received, 0));
+        assert_eq!(pauses, [500, 1_000, 2_000, 4_000, 8_000, 15_000, 250]);
+        let cluster = cluster(3);
+        assert_eq!(attempts.next(&cluster.state, &cluster.assessment(), 249), SeedStep::Wait);
+    }
+}

@@ -1,0 +1,92 @@
+//! What a primary reports about its own work: whether a majority confirms it, and whether standbys stream from it.
+
+/// How long confirmation may be missing before the primary reports it, in milliseconds. A process that was paused finds its last
+/// confirmation expired, and the rounds that it sends at once are answered sooner than this.
+const UNCONFIRMED_MS_MAX: u64 = 300;
+/// How long standbys may take to connect after a promotion or an interruption, at least.
+const CONNECT_MS_MIN: u64 = 3_000;
+
+/// The time of one primary, from the opening of its timeline.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Tenure {
+    opened_at_ms: u64,
+    unconfirmed_since_ms: Option<u64>,
+    /// Since when too few standbys are connected although no other node has appeared.
+    lacking_since_ms: Option<u64>,
+    /// The previous primary lacked standbys too, and nothing has changed since, so a third primary would not help.
+    is_lack_inherited: bool,
+    nodes_heard: usize,
+}
+
+impl Tenure {
+    /// `is_lack_inherited`: the previous primary reported that it lacked standbys.
+    pub fn begin(is_lack_inherited: bool, nodes_heard: usize, now_ms: u64) -> Self {
+        Self {
+            opened_at_ms: now_ms,
+            unconfirmed_since_ms: None,
+            lacking_since_ms: None,
+            is_lack_inherited,
+            nodes_heard,
+        }
+    }
+
+    pub fn update(&mut self, is_confirmed: bool, lacks_standbys: bool, nodes_heard: usize, now_ms: u64) {
+        self.unconfirmed_since_ms = (!is_confirmed).then(|| self.unconfirmed_since_ms.unwrap_or(now_ms));
+        // A node that has just returned connects soon.
+        let has_appeared = nodes_heard > std::mem::replace(&mut self.nodes_heard, nodes_heard);
+        let since_ms = self.lacking_since_ms.filter(|_| !has_appeared).unwrap_or(now_ms);
+        self.lacking_since_ms = lacks_standbys.then_some(since_ms);
+        self.is_lack_inherited &= lacks_standbys && !has_appeared;
+    }
+
+    /// A new primary has `primary_timeout` to be confirmed for the first time.
+    pub fn is_confirmed(&self, primary_timeout_ms: u64, now_ms: u64) -> bool {
+        let is_brief = |since_ms: u64| now_ms.saturating_sub(since_ms) < UNCONFIRMED_MS_MAX;
+        now_ms.saturating_sub(self.opened_at_ms) < primary_timeout_ms || self.unconfirmed_since_ms.is_none_or(is_brief)
+    }
+
+    /// Whether too few standbys stream from this primary, and another primary may help.
+    pub fn lacks_standbys(&self, primary_timeout_ms: u64, now_ms: u64) -> bool {
+        let lasts = |since_ms: u64| now_ms.saturating_sub(since_ms) >= primary_timeout_ms.max(CONNECT_MS_MIN);
+        !self.is_lack_inherited && self.lacking_since_ms.is_some_and(lasts)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Whether the lack is reported after each step of `(time, lacks standbys, nodes heard)`.
+    fn reported<const N: usize>(is_inherited: bool, steps: [(u64, bool, usize); N]) -> [bool; N] {
+        let mut tenure = Tenure::begin(is_inherited, 1, 0);
+        steps.map(|(now_ms, lacks, heard)| {
+            tenure.update(true, lacks, heard, now_ms);
+            tenure.lacks_standbys(1_000, now_ms)
+        })
+    }
+
+    #[test]
+    fn standbys_have_time_to_connect_after_a_promotion_and_after_they_return() {
+        assert_eq!(reported(false, [(0, true, 1), (2_999, true, 1), (3_000, true, 1)]), [false, false, true]);
+        assert_eq!(reported(false, [(0, true, 1), (3_000, true, 2), (6_000, true, 2)]), [false, false, true]);
+    }
+
+    #[test]
+    fn an_inherited_lack_is_reported_only_after_something_has_changed() {
+        assert_eq!(reported(true, [(0, true, 1), (60_000, true, 1)]), [false; 2]);
+        assert_eq!(reported(true, [(0, false, 1), (10, true, 1), (3_010, true, 1)]), [false, false, true]);
+        assert_eq!(reported(true, [(0, true, 1), (10, true, 2), (3_010, true, 2)]), [false, false, true]);
+    }
+
+    #[test]
+    fn a_missing_confirmation_is_reported_after_a_moment() {
+        let mut tenure = Tenure::begin(false, 2, 0);
+        let mut confirmed = |is_confirmed, now_ms| {
+            tenure.update(is_confirmed, false, 2, now_ms);
+            tenure.is_confirmed(1_000, now_ms)
+        };
+        assert_eq!([confirmed(false, 0), confirmed(false, 999), confirmed(false, 1_000)], [true, true, false]);
+        assert!(confirmed(true, 2_000));
+        assert_eq!([confirmed(false, 5_000), confirmed(false, 5_299), confirmed(false, 5_300)], [true, true, false]);
+    }
+}
