@@ -5,6 +5,7 @@
 //! (written, safe, applied) to the engine immediately, because commits wait for them. A separate task proposes changes
 //! of the list to Raft, one at a time.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -33,6 +34,8 @@ struct Shared {
     engine: Engine,
     /// The manager may have something to propose.
     changed: Notify,
+    /// See [`SyncListHandle::hold_proposals`].
+    is_held: AtomicBool,
     stop: CancellationToken,
 }
 
@@ -59,6 +62,7 @@ impl SyncListHandle {
             began: Instant::now(),
             engine: engine.clone(),
             changed: Notify::new(),
+            is_held: AtomicBool::new(false),
             stop: CancellationToken::new(),
         });
         let task = Self { shared };
@@ -73,6 +77,14 @@ impl SyncListHandle {
     pub fn stop(&self) {
         let _manager = self.lock();
         self.shared.stop.cancel();
+    }
+
+    /// A primary that does not follow Raft must propose nothing. It would never learn the result, so commits would still wait, but
+    /// an empty list in Raft would keep every other node from taking over.
+    pub fn hold_proposals(&self, is_held: bool) {
+        if self.shared.is_held.swap(is_held, Ordering::Relaxed) != is_held {
+            self.shared.changed.notify_one();
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, SyncManager> {
@@ -198,7 +210,8 @@ impl SyncListHandle {
         let mut logged_problem = None;
         loop {
             leadership.mark_unchanged();
-            let proposal = self.lock().poll_proposal();
+            let is_held = self.shared.is_held.load(Ordering::Relaxed);
+            let proposal = if is_held { None } else { self.lock().poll_proposal() };
             let retry = proposal.is_some();
             let problem = match proposal {
                 Some(command) => propose(&control, command).await.err(),
