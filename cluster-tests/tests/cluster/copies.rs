@@ -4,6 +4,8 @@ use anyhow::{Context, Result, ensure};
 use cluster_tests::cluster::{Cluster, Options, WAIT_MAX};
 use cluster_tests::process::tail;
 use cluster_tests::scenario::{SOME, Scenario};
+use cluster_tests::view::{View, member};
+use understudy_api::v1::MemberStatus;
 
 /// Two nodes with data and a witness, so that the only standby has every acknowledged commit. Returns the primary and the
 /// standby, too.
@@ -44,6 +46,11 @@ async fn clones_are_refused_and_a_failover_loses_nothing() -> Result<()> {
     for clone in &clones {
         wait_for_log(&scenario.cluster, &clone.log, "another process runs as member").await?;
     }
+    let both_are_named = |view: &View| {
+        let named = |member: &&MemberStatus| member.handicaps.iter().any(|handicap| handicap.name == "duplicated");
+        (view.answer("n3")?.members.iter().filter(named).count() == 2).then_some(())
+    };
+    scenario.cluster.wait_for("status to name the cloned members", WAIT_MAX, both_are_named).await?;
     ensure!(scenario.cluster.view().await.timeline() == timeline, "a clone has caused an election");
 
     scenario.cluster.kill9(&primary)?;
@@ -61,8 +68,8 @@ async fn a_reverted_standby_is_not_promoted_and_comes_back_with_the_primary() ->
     let (mut scenario, _, standby) = pair_with_witness().await?;
     take_live_snapshot(&mut scenario, &standby).await?;
     let snapshot_is_old = scenario.cluster.view().await.applied()[&standby];
-    let witness_knows = |view: &cluster_tests::view::View| {
-        let seen = cluster_tests::view::member(view.answer("n3")?, &standby)?;
+    let witness_knows = |view: &View| {
+        let seen = member(view.answer("n3")?, &standby)?;
         (seen.apply_lsn >= snapshot_is_old.get()).then_some(())
     };
     scenario.cluster.wait_for("the witness to hear of the standby", WAIT_MAX, witness_knows).await?;

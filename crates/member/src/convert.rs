@@ -164,6 +164,7 @@ fn health_to_wire(health: &HealthReport) -> internal::HealthReport {
         apply_stuck_ms: health.apply_stuck_ms,
         raft_stuck_ms: health.raft_stuck_ms,
         directory_gone: health.directory_gone,
+        has_copy: health.has_copy,
         without_standbys: health.without_standbys.map(TimelineId::get),
     }
 }
@@ -184,6 +185,7 @@ fn health_from_wire(health: internal::HealthReport) -> HealthReport {
         apply_stuck_ms: health.apply_stuck_ms,
         raft_stuck_ms: health.raft_stuck_ms,
         directory_gone: health.directory_gone,
+        has_copy: health.has_copy,
         without_standbys: health.without_standbys.map(TimelineId::new),
     }
 }

@@ -74,7 +74,7 @@ impl Health {
 
     /// Whether it would accept writes if it was promoted.
     pub fn is_sound(&self) -> bool {
-        self.runs() && self.handicaps.is_empty()
+        self.runs() && !self.handicaps.iter().any(|handicap| handicap.hinders())
     }
 }
 

@@ -161,6 +161,8 @@ pub struct HealthReport {
     pub raft_stuck_ms: u64,
     /// The data directory, or a part of it, is no longer at its path.
     pub directory_gone: bool,
+    /// A second process of this member runs, and is refused ([`crate::roster`]).
+    pub has_copy: bool,
     /// The last timeline on which commits waited for long, because too few standbys had a stream from this primary.
     pub without_standbys: Option<TimelineId>,
 }

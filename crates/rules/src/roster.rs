@@ -70,7 +70,7 @@ impl Marks {
 
 /// How a message of another process has arrived.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Contact {
+pub struct Route {
     /// This node opened the connection, so the process is the one at the member's address.
     pub is_at_address: bool,
     /// The number of the beat stream; `None` for a single call.
@@ -82,7 +82,7 @@ pub struct Contact {
 struct Process {
     incarnation: Incarnation,
     heard_at_ms: u64,
-    /// Its open beat streams, each with [`Contact::is_at_address`].
+    /// Its open beat streams, each with [`Route::is_at_address`].
     streams: BTreeMap<u64, bool>,
 }
 
@@ -106,10 +106,10 @@ pub struct Roster {
 
 impl Roster {
     /// A message of a process has arrived. Returns whether this process counts as the member.
-    pub fn admit(&mut self, node: NodeId, incarnation: Incarnation, contact: Contact, now_ms: u64) -> bool {
+    pub fn admit(&mut self, node: NodeId, incarnation: Incarnation, route: Route, now_ms: u64) -> bool {
         let known = &mut self.members.entry(node).or_default().process;
         if let Some(other) = known.as_ref().filter(|known| known.incarnation != incarnation) {
-            let has_better_claim = contact.is_at_address && !other.streams.values().any(|is_at_address| *is_at_address);
+            let has_better_claim = route.is_at_address && !other.streams.values().any(|is_at_address| *is_at_address);
             if other.runs(now_ms) && !has_better_claim {
                 return false;
             }
@@ -117,7 +117,7 @@ impl Roster {
         }
         let process = known.get_or_insert_with(|| Process { incarnation, heard_at_ms: 0, streams: BTreeMap::new() });
         process.heard_at_ms = now_ms;
-        process.streams.extend(contact.stream.map(|stream| (stream, contact.is_at_address)));
+        process.streams.extend(route.stream.map(|stream| (stream, route.is_at_address)));
         true
     }
 
@@ -171,19 +171,19 @@ mod tests {
     const B: NodeId = NodeId::new(2);
     const FIRST: Incarnation = Incarnation::new(1);
     const SECOND: Incarnation = Incarnation::new(2);
-    const CALL: Contact = Contact { is_at_address: false, stream: None };
+    const CALL: Route = Route { is_at_address: false, stream: None };
 
-    fn inbound(stream: u64) -> Contact {
-        Contact { is_at_address: false, stream: Some(stream) }
+    fn inbound(stream: u64) -> Route {
+        Route { is_at_address: false, stream: Some(stream) }
     }
 
-    fn dialed(stream: u64) -> Contact {
-        Contact { is_at_address: true, stream: Some(stream) }
+    fn dialed(stream: u64) -> Route {
+        Route { is_at_address: true, stream: Some(stream) }
     }
 
-    fn with_first(contacts: &[Contact]) -> Roster {
+    fn with_first(routes: &[Route]) -> Roster {
         let mut roster = Roster::default();
-        assert!(contacts.iter().all(|contact| roster.admit(B, FIRST, *contact, 0)));
+        assert!(routes.iter().all(|route| roster.admit(B, FIRST, *route, 0)));
         roster
     }
 
@@ -191,8 +191,8 @@ mod tests {
     fn a_second_process_is_refused_while_the_first_is_heard() {
         // INV-ONE-PROCESS.
         let mut roster = with_first(&[inbound(1), dialed(2)]);
-        for contact in [CALL, inbound(3), dialed(4)] {
-            assert!(!roster.admit(B, SECOND, contact, SILENCE_MS_MAX), "{contact:?}");
+        for route in [CALL, inbound(3), dialed(4)] {
+            assert!(!roster.admit(B, SECOND, route, SILENCE_MS_MAX), "{route:?}");
         }
         assert_eq!(roster.running(B, SILENCE_MS_MAX), Some(FIRST));
         assert!(roster.admit(B, SECOND, inbound(3), SILENCE_MS_MAX + 1), "the machine of the first one lost power");

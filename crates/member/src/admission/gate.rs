@@ -7,7 +7,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use understudy_api::internal::{self, Greeting};
 use understudy_raft::{Applied, Stored};
-use understudy_rules::roster::{Contact, Marks, PREDECESSOR_MS_MAX, Roster};
+use understudy_rules::roster::{Marks, PREDECESSOR_MS_MAX, Roster, Route};
 use understudy_types::{Feature, Incarnation, Lsn, NodeId, TimelineId, WatchExt};
 
 use super::Revert;
@@ -207,14 +207,14 @@ impl Gate {
         node: NodeId,
         incarnation: Incarnation,
         greeting: Option<&Greeting>,
-        contact: Contact,
+        route: Route,
         is_answer: bool,
     ) -> bool {
         let (mut state, now_ms) = (self.lock(), self.now_ms());
-        let counts = node != self.me.node_id && state.roster.admit(node, incarnation, contact, now_ms);
+        let counts = node != self.me.node_id && state.roster.admit(node, incarnation, route, now_ms);
         if counts {
             state.met.insert(node);
-            state.was_reached |= !contact.is_at_address && greeting.is_none_or(|greeting| !greeting.is_copy);
+            state.was_reached |= !route.is_at_address && greeting.is_none_or(|greeting| !greeting.is_copy);
         }
         let Some(greeting) = greeting.filter(|greeting| greeting.target_node_id == self.me.node_id.get()) else {
             return counts;
@@ -251,13 +251,7 @@ impl Gate {
         let (node, incarnation) = (NodeId::new(greeting.node_id), Incarnation::new(greeting.incarnation));
         // A node of another cluster may run at a member's address.
         greeting.target_node_id == self.me.node_id.get()
-            && self.meet(
-                node,
-                incarnation,
-                Some(greeting),
-                Contact { is_at_address: is_answer, stream: None },
-                is_answer,
-            )
+            && self.meet(node, incarnation, Some(greeting), Route { is_at_address: is_answer, stream: None }, is_answer)
     }
 
     pub(crate) fn answer(&self, greeting: &Greeting) -> Option<Greeting> {

@@ -154,6 +154,7 @@ impl Agent {
                 apply_stuck_ms: engine.map_or(0, |engine| millis(engine.applier_stalled_for())),
                 raft_stuck_ms: self.progress.raft.stuck_ms(),
                 directory_gone: self.node.vanished.with(Option::is_some),
+                has_copy: self.node.gate.has_copy(self.node.me.node_id),
                 without_standbys: self.attempts.without_standbys,
             },
             archive: self.archive_report(engine),

@@ -10,7 +10,7 @@ use tonic::Status;
 use understudy_api::internal::mesh_message::Kind;
 use understudy_api::internal::{Beat, BeatReply, Greeting, MeshMessage};
 use understudy_rules::confirm::confirms;
-use understudy_rules::roster::Contact;
+use understudy_rules::roster::Route;
 use understudy_types::{Incarnation, NodeId, TimelineId, WatchExt};
 
 use super::{Answer, MeshEvent, MeshHandles, Outgoing, VoterState};
@@ -33,7 +33,7 @@ pub(super) struct Exchange {
     handles: MeshHandles,
     peer: NodeId,
     outbound: mpsc::Sender<Result<MeshMessage, Status>>,
-    contact: Contact,
+    route: Route,
     /// The number of the last report that was sent; `None` before the first beat.
     report_seq: Option<u64>,
     /// The last report was not sent, because the other node has not had the chance to object to this process.
@@ -54,8 +54,8 @@ impl Exchange {
         outbound: mpsc::Sender<Result<MeshMessage, Status>>,
         is_dialed: bool,
     ) -> Self {
-        let contact = Contact { is_at_address: is_dialed, stream: Some(handles.gate.begin_stream()) };
-        Self { handles, peer, outbound, contact, report_seq: None, owes_report: false, sent: Vec::new() }
+        let route = Route { is_at_address: is_dialed, stream: Some(handles.gate.begin_stream()) };
+        Self { handles, peer, outbound, route, report_seq: None, owes_report: false, sent: Vec::new() }
     }
 
     /// Returns false if the connection is stuck or closed. If it is closed, receiving ends the exchange.
@@ -109,8 +109,7 @@ impl Exchange {
 
     /// Fails if another process runs as the peer (INV-ONE-PROCESS).
     fn meet(&self, incarnation: u64, greeting: Option<&Greeting>, is_answer: bool) -> Result<(), Status> {
-        let counts =
-            self.handles.gate.meet(self.peer, Incarnation::new(incarnation), greeting, self.contact, is_answer);
+        let counts = self.handles.gate.meet(self.peer, Incarnation::new(incarnation), greeting, self.route, is_answer);
         counts.then_some(()).ok_or_else(|| Status::already_exists(format!("two processes run as node {}", self.peer)))
     }
 
@@ -163,7 +162,7 @@ impl Exchange {
 
 impl Drop for Exchange {
     fn drop(&mut self) {
-        if let Some(stream) = self.contact.stream {
+        if let Some(stream) = self.route.stream {
             self.handles.gate.end_stream(self.peer, stream);
         }
     }

@@ -34,9 +34,11 @@ pub enum Handicap {
     WithoutStandbys,
     /// Its disk has too little space for writes.
     DiskFull,
+    /// A clone of its machine runs. The clone is refused, so the node itself works as before.
+    Duplicated,
 }
 
-/// What a handicap prevents. Every handicap also makes a node a worse candidate for promotion.
+/// What a handicap prevents. See also [`Handicap::hinders`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Effects {
     /// The node cannot seal, so an election must qualify without it.
@@ -65,7 +67,7 @@ impl Effects {
 }
 
 impl Handicap {
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 11] = [
         Self::DirectoryGone,
         Self::OutOfService,
         Self::Damaged,
@@ -76,7 +78,13 @@ impl Handicap {
         Self::BehindInRaft,
         Self::WithoutStandbys,
         Self::DiskFull,
+        Self::Duplicated,
     ];
+
+    /// Whether the node is a worse candidate for promotion because of it.
+    pub fn hinders(self) -> bool {
+        self != Self::Duplicated
+    }
 
     /// Whether the node's own report shows this handicap.
     pub(super) fn is_in(self, report: &NodeReport, state: &ClusterState) -> bool {
@@ -96,6 +104,7 @@ impl Handicap {
             Self::BehindInRaft => hangs(health.raft_stuck_ms, timeout_ms),
             Self::WithoutStandbys => current.is_some() && health.without_standbys == current,
             Self::DiskFull => health.space.refuses_writes,
+            Self::Duplicated => health.has_copy,
         }
     }
 
@@ -105,7 +114,7 @@ impl Handicap {
             Self::DirectoryGone => Effects { no_seal: true, no_wal: true, no_clients: true, deposes: true, ..none },
             Self::OutOfService => Effects { no_wal: true, no_clients: true, ..none },
             Self::Damaged => Effects { no_wal: true, ..none },
-            Self::FailedToOpen => none,
+            Self::FailedToOpen | Self::Duplicated => none,
             Self::DiskHangs => Effects { no_seal: true, no_wal: true, deposes: true, ..none },
             Self::ApplierStalled => Effects { no_clients: true, deposes: true, ..none },
             Self::Unreachable => Effects { no_raft: true, deposes: true, ..none },
@@ -127,6 +136,7 @@ impl Handicap {
             Self::BehindInRaft => "behind_in_raft",
             Self::WithoutStandbys => "without_standbys",
             Self::DiskFull => "disk_full",
+            Self::Duplicated => "duplicated",
         }
     }
 
@@ -143,6 +153,7 @@ impl Handicap {
             Self::BehindInRaft => "it does not follow the Raft leader",
             Self::WithoutStandbys => "too few standbys stream from it",
             Self::DiskFull => "its disk is nearly full",
+            Self::Duplicated => "a second process runs with a copy of its data directory, and is refused",
         }
     }
 
@@ -173,7 +184,8 @@ impl Handicap {
             | Self::FailedToOpen
             | Self::Unreachable
             | Self::BehindInRaft
-            | Self::WithoutStandbys => summary.to_owned(),
+            | Self::WithoutStandbys
+            | Self::Duplicated => summary.to_owned(),
         }
     }
 
@@ -193,6 +205,7 @@ impl Handicap {
             }
             Self::WithoutStandbys => "see understudy replication, and the logs of the standbys",
             Self::DiskFull => "free some space or enlarge the disk",
+            Self::Duplicated => "stop the server on the cloned machine; its log says that it is a second process",
         }
     }
 }

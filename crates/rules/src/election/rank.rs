@@ -127,7 +127,9 @@ pub fn rank(
                 // A node that is being removed wins only if there is no other.
                 let is_leaving = state.leaving == Some(*node);
                 let candidate = Candidate {
-                    handicap: handicaps().find(|handicap| *handicap != Handicap::DiskFull).map(Reverse),
+                    handicap: handicaps()
+                        .find(|handicap| handicap.hinders() && *handicap != Handicap::DiskFull)
+                        .map(Reverse),
                     could_not_fetch: source.is_some() && report.health.could_not_fetch == Some(state.fence()),
                     disk_full: handicaps().any(|handicap| handicap == Handicap::DiskFull),
                     much_to_apply: qualified.safe_lsn.saturating_since(report.wal.apply_lsn) > APPLY_BYTES_MAX,

@@ -37,8 +37,8 @@ fn observer() -> (Gate, u64) {
     let (a, b) = (process(A, 10, 2, None), process(B, 20, 2, Some(500)));
     a.open().and(b.open()).expect("admitted");
     let stream = a.begin_stream();
-    let contact = Contact { is_at_address: true, stream: Some(stream) };
-    assert!(a.meet(B, b.me.incarnation, b.greeting(A).as_ref(), contact, true));
+    let route = Route { is_at_address: true, stream: Some(stream) };
+    assert!(a.meet(B, b.me.incarnation, b.greeting(A).as_ref(), route, true));
     (a, stream)
 }
 
@@ -123,7 +123,7 @@ async fn an_admitted_process_gives_way_only_to_a_rival_that_stays() {
     ask(&second, A, &a);
     assert!(second.is_open());
     tokio::time::advance(std::time::Duration::from_millis(PREDECESSOR_MS_MAX)).await;
-    assert!(a.meet(B, Incarnation::new(20), None, Contact { is_at_address: true, stream: Some(stream) }, true));
+    assert!(a.meet(B, Incarnation::new(20), None, Route { is_at_address: true, stream: Some(stream) }, true));
     ask(&second, A, &a);
     assert_eq!(second.late_objection().await, Objection::Rival { by: A });
 }
