@@ -20,10 +20,7 @@ use tokio::sync::{Mutex, RwLock, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use understudy_backup::checkpoint::Checkpoints;
 use understudy_backup::seed::{SeedSender, SeedSenderSettings, swap};
-use understudy_backup::{new_cluster, restore};
 use understudy_engine::{Engine, Mark};
-use understudy_net::Dialer;
-use understudy_raft::{Control, ControlConfig};
 use understudy_rules::disk::DiskSpace;
 use understudy_rules::lease::Grants;
 use understudy_rules::memory::MemoryPlan;
@@ -50,12 +47,14 @@ use crate::promises::PromiseFile;
 use crate::recovery::{Promoter, RecoveryTask, StandbyOf};
 use crate::upstream::Upstream;
 use crate::vanish;
-use crate::view::{NodeView, RecoveryState};
+use crate::view::NodeView;
 
 use self::handles::first_failure;
 pub use self::handles::{Ending, NodeHandles, StopMode, StopOrder};
+use self::start::{check_starts_alone, recovery_state, start_raft};
 
 mod handles;
+mod start;
 
 /// Answers of voters that wait for the confirmer.
 const ANSWERS_MAX: usize = 1024;
@@ -365,58 +364,4 @@ impl Node {
             tracing::warn!(%error, "raft did not stop in order");
         }
     }
-}
-
-/// Restored data becomes a new cluster with one member, so the node cannot start as a member of another one.
-fn check_starts_alone(config: &NodeConfig) -> Result<(), NodeError> {
-    let has_others = config.initial_cluster.keys().any(|name| *name != config.name);
-    let flag = match () {
-        () if !config.join.is_empty() => "--join",
-        () if has_others => "--initial-cluster",
-        () => return Ok(()),
-    };
-    if !new_cluster::is_begun(&config.data_dir) && !restore::is_begun(&config.data_dir) {
-        return Ok(());
-    }
-    Err(NodeError::StartsAlone { path: config.data_dir.clone(), flag, address: config.address.clone() })
-}
-
-/// Whether the node has restored data that belongs to no cluster yet, or begins to fetch it from an archive. On a member,
-/// the configured archive has no effect.
-fn recovery_state(config: &mut NodeConfig, data_dir: &DataDir, control: &Control) -> Option<RecoveryState> {
-    let is_member = data_dir.identity().system_id != SystemId::default()
-        || data_dir.new_cluster().is_some()
-        || !control.is_pristine();
-    if is_member && let Some(StandbyOf { url, .. }) = config.standby_of.take() {
-        tracing::info!(url, "--standby-of has no effect any more, because this server is a member of its own cluster");
-    }
-    let restored = data_dir.recovery();
-    let is_paused = config.standby_of.is_none() && restored?.is_paused();
-    let url = config.standby_of.as_ref().map(|archive| archive.url.clone());
-    let url = url.or_else(|| Some(restored?.url().to_owned()))?;
-    Some(RecoveryState { url, is_paused, problem: None })
-}
-
-async fn start_raft(
-    config: &NodeConfig,
-    data_dir: &DataDir,
-    dialer: &Dialer,
-    gate: Arc<Gate>,
-) -> Result<Control, NodeError> {
-    let control = Control::start(ControlConfig {
-        node_id: data_dir.identity().node_id,
-        data_dir: config.data_dir.clone(),
-        address: config.address.clone(),
-        dialer: dialer.clone(),
-        gate,
-    })
-    .await?;
-    let is_new = data_dir.identity().system_id == SystemId::default();
-    if control.is_pristine() && !is_new {
-        // Its votes are gone: under this id it could vote twice.
-        return Err(NodeError::RaftLogLost { path: config.data_dir.clone() });
-    }
-    // Without its data a node plans no elections. A new cluster has nothing to plan yet.
-    control.set_fit_to_lead(is_new);
-    Ok(control)
 }
