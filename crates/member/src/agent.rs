@@ -37,7 +37,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use understudy_engine::Engine;
 use understudy_raft::Leadership;
-use understudy_rules::assess::{Assessment, Handicap};
+use understudy_rules::assess::Assessment;
 use understudy_rules::cascade::RelayChoice;
 use understudy_rules::observation::FetchOrder;
 use understudy_rules::plan::is_fit_to_lead;
@@ -259,8 +259,6 @@ impl Agent {
     fn update_primary(&mut self) {
         let (timeout_ms, now_ms) = (self.cluster.settings.primary_timeout_ms, self.table.now_ms());
         let Role::Primary(primary) = &mut self.role else { return };
-        let mine = self.health.of(self.node.me.node_id);
-        primary.sync.hold_proposals(mine.is_some_and(|mine| mine.has(Handicap::BehindInRaft)));
         let running = self.health.all_running().count();
         primary.tenure.update(self.node.confirmer.is_confirmed(), primary.sync.lacks_standbys(), running, now_ms);
         self.attempts.without_standbys = primary.tenure.lacks_standbys(timeout_ms, now_ms).then_some(primary.timeline);

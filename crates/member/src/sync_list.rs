@@ -5,7 +5,6 @@
 //! (written, safe, applied) to the engine immediately, because commits wait for them. A separate task proposes changes
 //! of the list to Raft, one at a time.
 
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -34,8 +33,6 @@ struct Shared {
     engine: Engine,
     /// The manager may have something to propose.
     changed: Notify,
-    /// See [`SyncListHandle::hold_proposals`].
-    is_held: AtomicBool,
     stop: CancellationToken,
 }
 
@@ -62,7 +59,6 @@ impl SyncListHandle {
             began: Instant::now(),
             engine: engine.clone(),
             changed: Notify::new(),
-            is_held: AtomicBool::new(false),
             stop: CancellationToken::new(),
         });
         let task = Self { shared };
@@ -77,14 +73,6 @@ impl SyncListHandle {
     pub fn stop(&self) {
         let _manager = self.lock();
         self.shared.stop.cancel();
-    }
-
-    /// A primary that does not follow Raft must propose nothing. It would never learn the result, so commits would still wait, but
-    /// an empty list in Raft would keep every other node from taking over.
-    pub fn hold_proposals(&self, is_held: bool) {
-        if self.shared.is_held.swap(is_held, Ordering::Relaxed) != is_held {
-            self.shared.changed.notify_one();
-        }
     }
 
     fn lock(&self) -> MutexGuard<'_, SyncManager> {
@@ -204,14 +192,22 @@ impl SyncListHandle {
         }
     }
 
+    /// An empty list is proposed only after a new message of the Raft leader. Whatever has cut the streams may have cut these
+    /// messages, too. This node would then never learn the result, so commits would still wait, but the empty list would keep
+    /// every other node from taking over.
     async fn propose_changes(self, control: Control) {
-        let mut leadership = control.leadership();
+        let (mut leadership, mut leader_contact) = (control.leadership(), control.leader_contact());
+        let mut alone_since = None;
         let mut pause = RETRY_MIN;
         let mut logged_problem = None;
         loop {
-            leadership.mark_unchanged();
-            let is_held = self.shared.is_held.load(Ordering::Relaxed);
-            let proposal = if is_held { None } else { self.lock().poll_proposal() };
+            let (is_leader, contact) = (leadership.get_and_update().is_leader, leader_contact.get_and_update());
+            let (is_held, proposal) = {
+                let mut manager = self.lock();
+                alone_since = manager.prepares_to_go_alone().then(|| alone_since.unwrap_or_else(Instant::now));
+                let is_held = !is_leader && alone_since.is_some_and(|since| contact <= since);
+                (is_held, if is_held { None } else { manager.poll_proposal() })
+            };
             let retry = proposal.is_some();
             let problem = match proposal {
                 Some(command) => propose(&control, command).await.err(),
@@ -232,7 +228,11 @@ impl SyncListHandle {
                         Ok(()) = leadership.changed() => {}
                     }
                 } else {
-                    self.shared.changed.notified().await;
+                    tokio::select! {
+                        () = self.shared.changed.notified() => {}
+                        Ok(()) = leader_contact.changed(), if is_held => {}
+                        Ok(()) = leadership.changed(), if is_held => {}
+                    }
                 }
             };
             tokio::select! {

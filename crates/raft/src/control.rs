@@ -163,6 +163,11 @@ impl Control {
         self.leadership.clone()
     }
 
+    /// When this node last accepted a message from a leader, or when it started.
+    pub fn leader_contact(&self) -> watch::Receiver<Instant> {
+        self.core.last_leader_contact.subscribe()
+    }
+
     /// Set when Raft has stopped unexpectedly, for example after a failed write, and when the program is too old for the
     /// cluster. The process must exit then.
     pub fn failure(&self) -> watch::Receiver<Option<Arc<ControlError>>> {

@@ -237,6 +237,11 @@ impl SyncManager {
         })
     }
 
+    /// Whether the next new proposal would leave the primary as the only node that can be promoted.
+    pub fn prepares_to_go_alone(&self) -> bool {
+        self.prepared.as_ref().is_some_and(|list| list.acks == 0)
+    }
+
     /// Whether [`SyncManager::poll_proposal`] may return a command, now or after further acknowledgements.
     pub fn has_proposal(&self) -> bool {
         self.prepared.is_some() || self.outstanding.is_some()
