@@ -23,7 +23,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
-use understudy_rules::roster::PREDECESSOR_MS_MAX;
+use understudy_rules::roster::{Marks, PREDECESSOR_MS_MAX};
 use understudy_types::{NodeId, WatchExt, run_blocking};
 
 pub(crate) use self::files::{Revert, keep_marks, read_marks};
@@ -166,7 +166,8 @@ async fn come_back(node: &NodeHandles, revert: Revert) -> Result<(), NodeError> 
     run_blocking(move || {
         let mut promises = PromiseFile::open(files, &config.data_dir, true)?;
         let before = promises.get();
-        promises.mark_reverted(revert.damage_epoch.max(recorded), applied.state.fence(), !config.witness)?;
+        let known = Marks { damage_epoch: revert.known.damage_epoch.max(recorded), ..revert.known };
+        promises.mark_reverted(known, applied.state.fence(), !config.witness)?;
         damage::keep(&config.data_dir, before, promises.get())?;
         Revert::forget(&config.data_dir)
     })

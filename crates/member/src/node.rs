@@ -197,10 +197,7 @@ impl Node {
         });
         let outgoing = watch::Sender::new(Outgoing::default());
         let (voter, applied) = (voter_state.subscribe(), control.state());
-        gate.connect(
-            Sources { raft: control.stored(), applied, voter, outgoing: outgoing.subscribe() },
-            promised.damage_epoch,
-        );
+        gate.connect(Sources { raft: control.stored(), applied, voter, outgoing: outgoing.subscribe() }, promised);
         tokio::spawn(admission::keep_marks(Arc::clone(&gate), config.data_dir.clone(), stop_serving.clone()));
         let (events_tx, events) = mpsc::channel(EVENTS_MAX);
         let (answers_tx, answers) = mpsc::channel(ANSWERS_MAX);

@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use understudy_rules::roster::Marks;
 use understudy_types::TimelineId;
 use understudy_wal::files::{Files, read_file, replace_file};
 
@@ -28,6 +29,9 @@ pub struct Promises {
     /// The maximum length of a lease, in milliseconds; zero if the node grants none.
     #[serde(default)]
     pub lease_ms: u64,
+    /// How often the node has come back after its disk went back.
+    #[serde(default)]
+    pub reverts: u64,
 }
 
 #[derive(Clone)]
@@ -86,12 +90,13 @@ impl PromiseFile {
         self.replace(Promises { damaged: true, damage_epoch, ..self.promises })
     }
 
-    /// After the disk has gone back: restores the seal for `fence`, and starts a damage epoch above `damage_epoch`, the
-    /// highest one that others know. A node without data has none that could be damaged.
-    pub fn mark_reverted(&mut self, damage_epoch: u64, fence: TimelineId, has_data: bool) -> Result<(), DataDirError> {
+    /// After the disk has gone back: restores the seal for `fence`, and counts on from the revert and the damage epoch
+    /// that others have `known`. A node without data has none that could be damaged.
+    pub fn mark_reverted(&mut self, known: Marks, fence: TimelineId, has_data: bool) -> Result<(), DataDirError> {
         let (damage_epoch, sealed) =
-            (self.promises.damage_epoch.max(damage_epoch) + 1, self.promises.sealed.max(fence));
-        self.replace(Promises { damaged: has_data, damage_epoch, sealed, ..self.promises })
+            (self.promises.damage_epoch.max(known.damage_epoch) + 1, self.promises.sealed.max(fence));
+        let reverts = self.promises.reverts.max(known.reverts) + 1;
+        self.replace(Promises { damaged: has_data, reverts, damage_epoch, sealed, ..self.promises })
     }
 
     /// Sets the maximum length of leases.
@@ -130,8 +135,14 @@ mod tests {
         file.mark_damaged().expect("written");
         file.mark_damaged().expect("written");
         file.allow_lease(900).expect("written");
-        let expected =
-            Promises { sealed: TimelineId::new(3), damaged: true, damage_epoch: 2, has_log: false, lease_ms: 900 };
+        let expected = Promises {
+            sealed: TimelineId::new(3),
+            damaged: true,
+            damage_epoch: 2,
+            has_log: false,
+            lease_ms: 900,
+            reverts: 0,
+        };
         assert_eq!(open().get(), expected);
         let mut file = open();
         file.clear_damage(1).expect("written");

@@ -20,16 +20,18 @@ pub const PREDECESSOR_MS_MAX: u64 = SILENCE_MS_MAX * 3 / 2;
 /// A copy says every second that it still runs. It counts as stopped after this time, in milliseconds.
 const COPY_SILENCE_MS_MAX: u64 = 5_000;
 
-/// How far the disk of a member has come. Within one damage epoch, no number ever decreases, not even in a crash.
+/// How far the disk of a member has come. No number ever decreases, not even in a crash, unless the member has declared a loss.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Marks {
-    /// With a new epoch, the member has declared that it may have lost something, so the other numbers begin anew.
-    pub damage_epoch: u64,
+    /// How often the member has come back from a revert. The next three numbers begin anew each time.
+    pub reverts: u64,
     pub raft_term: u64,
     /// The Raft log has the committed entries up to here.
     pub raft_index: u64,
     pub sealed: TimelineId,
+    /// `lsn` begins anew with each epoch. Damaged data excuses no forgotten vote or seal.
+    pub damage_epoch: u64,
     /// The WAL has the applied records up to here. Later ones may be cut off by a failover.
     pub lsn: Lsn,
 }
@@ -38,16 +40,11 @@ impl Marks {
     /// The higher marks of both.
     #[must_use]
     pub fn max(self, other: Self) -> Self {
-        if self.damage_epoch != other.damage_epoch {
-            return if self.damage_epoch > other.damage_epoch { self } else { other };
-        }
-        Self {
-            damage_epoch: self.damage_epoch,
-            raft_term: self.raft_term.max(other.raft_term),
-            raft_index: self.raft_index.max(other.raft_index),
-            sealed: self.sealed.max(other.sealed),
-            lsn: self.lsn.max(other.lsn),
-        }
+        let (reverts, raft_term) = (self.reverts, self.raft_term).max((other.reverts, other.raft_term));
+        let (_, raft_index) = (self.reverts, self.raft_index).max((other.reverts, other.raft_index));
+        let (_, sealed) = (self.reverts, self.sealed).max((other.reverts, other.sealed));
+        let (damage_epoch, lsn) = (self.damage_epoch, self.lsn).max((other.damage_epoch, other.lsn));
+        Self { reverts, raft_term, raft_index, sealed, damage_epoch, lsn }
     }
 
     /// What a disk with these marks has lost since it had `earlier`; `None` if it has lost nothing.
@@ -55,15 +52,17 @@ impl Marks {
         let lost = |what: &str, now: &dyn ToString, then: &dyn ToString| {
             Some(format!("its {what} is {}, but was {} before", now.to_string(), then.to_string()))
         };
+        let most = self.max(earlier);
         match () {
-            () if self.max(earlier) == self => None,
-            () if self.damage_epoch < earlier.damage_epoch => {
-                lost("damage epoch", &self.damage_epoch, &earlier.damage_epoch)
+            () if self.reverts != most.reverts => lost("count of reverts", &self.reverts, &most.reverts),
+            () if self.damage_epoch != most.damage_epoch => {
+                lost("damage epoch", &self.damage_epoch, &most.damage_epoch)
             }
-            () if self.sealed < earlier.sealed => lost("sealed timeline", &self.sealed, &earlier.sealed),
-            () if self.lsn < earlier.lsn => lost("WAL position", &self.lsn, &earlier.lsn),
-            () if self.raft_term < earlier.raft_term => lost("Raft term", &self.raft_term, &earlier.raft_term),
-            () => lost("last Raft entry", &self.raft_index, &earlier.raft_index),
+            () if self.sealed != most.sealed => lost("sealed timeline", &self.sealed, &most.sealed),
+            () if self.lsn != most.lsn => lost("WAL position", &self.lsn, &most.lsn),
+            () if self.raft_term != most.raft_term => lost("Raft term", &self.raft_term, &most.raft_term),
+            () if self.raft_index != most.raft_index => lost("last Raft entry", &self.raft_index, &most.raft_index),
+            () => None,
         }
     }
 }
@@ -226,27 +225,22 @@ mod tests {
     }
 
     fn marks() -> impl Strategy<Value = Marks> {
-        (0..3_u64, 0..3_u64, 0..3_u64, 0..3_u32, 0..3_u64).prop_map(
-            |(damage_epoch, raft_term, raft_index, sealed, lsn)| Marks {
-                damage_epoch,
-                raft_term,
-                raft_index,
-                sealed: TimelineId::new(sealed),
-                lsn: Lsn::new(lsn),
-            },
-        )
+        (any::<[bool; 5]>(), 0..2_u32).prop_map(|(bits, sealed)| {
+            let [reverts, raft_term, raft_index, damage_epoch, lsn] = bits.map(u64::from);
+            Marks { reverts, raft_term, raft_index, sealed: TimelineId::new(sealed), damage_epoch, lsn: Lsn::new(lsn) }
+        })
     }
 
     proptest! {
         #[test]
-        fn a_disk_has_gone_back_if_any_mark_is_lower_in_the_same_epoch(now in marks(), then in marks()) {
+        fn a_disk_has_gone_back_if_a_mark_is_lower_and_no_loss_was_declared(now in marks(), then in marks()) {
             // INV-NO-REVERT.
-            let is_any_lower = now.raft_term < then.raft_term
-                || now.raft_index < then.raft_index
-                || now.sealed < then.sealed
-                || now.lsn < then.lsn;
-            let expected =
-                now.damage_epoch < then.damage_epoch || (now.damage_epoch == then.damage_epoch && is_any_lower);
+            let lacks_promise =
+                now.raft_term < then.raft_term || now.raft_index < then.raft_index || now.sealed < then.sealed;
+            let expected = now.reverts < then.reverts
+                || (now.reverts == then.reverts && lacks_promise)
+                || now.damage_epoch < then.damage_epoch
+                || (now.damage_epoch == then.damage_epoch && now.lsn < then.lsn);
             prop_assert_eq!(now.lost_since(then).is_some(), expected);
             prop_assert_eq!(now.max(then), then.max(now));
             prop_assert_eq!(now.max(then).lost_since(then), None);

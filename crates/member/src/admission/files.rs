@@ -25,8 +25,8 @@ const MARKS_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) struct Revert {
     /// `understudy recover` gives the directory a new id, to which the finding does not apply.
     pub node: NodeId,
-    /// The highest one that the member is known to have had.
-    pub damage_epoch: u64,
+    /// What the other members remember of this one.
+    pub known: Marks,
     /// What is missing. Only displayed.
     pub found: String,
 }
@@ -37,7 +37,7 @@ impl Revert {
         let path = data_dir.join(REVERTED);
         let Some(bytes) = read_file(&RealFiles, &path).map_err(failed("read", &path))? else { return Ok(None) };
         // A damaged file still says that there was a finding.
-        let unreadable = |_| Self { node, damage_epoch: 0, found: "the details are unreadable".to_owned() };
+        let unreadable = |_| Self { node, known: Marks::default(), found: "the details are unreadable".to_owned() };
         Ok(Some(serde_json::from_slice(&bytes).unwrap_or_else(unreadable)).filter(|revert| revert.node == node))
     }
 
@@ -91,7 +91,11 @@ mod tests {
     fn a_finding_binds_its_node_until_it_is_forgotten() {
         let dir = tempfile::tempdir().expect("a directory");
         let read = |node| Revert::read(dir.path(), NodeId::new(node)).expect("readable");
-        let revert = Revert { node: NodeId::new(1), damage_epoch: 4, found: "something".to_owned() };
+        let revert = Revert {
+            node: NodeId::new(1),
+            known: Marks { reverts: 4, ..Marks::default() },
+            found: "something".to_owned(),
+        };
         revert.write(&RealFiles, dir.path()).expect("written");
         assert_eq!((read(1), read(2)), (Some(revert), None));
         fs::write(dir.path().join(REVERTED), "{").expect("written");

@@ -12,6 +12,7 @@ use understudy_types::{Feature, Incarnation, Lsn, NodeId, TimelineId, WatchExt};
 
 use super::Revert;
 use crate::mesh::{Me, Outgoing, VoterState};
+use crate::promises::Promises;
 
 /// What this process may do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -87,9 +88,9 @@ impl Gate {
         Self { me, began: Instant::now(), sources, state: Mutex::new(state), late_objection }
     }
 
-    /// Must be called before the port for other nodes is served. `damage_epoch` is the one on disk.
-    pub(crate) fn connect(&self, sources: Sources, damage_epoch: u64) {
-        self.lock().had.damage_epoch = damage_epoch;
+    /// Must be called before the port for other nodes is served.
+    pub(crate) fn connect(&self, sources: Sources, Promises { reverts, damage_epoch, .. }: Promises) {
+        self.lock().had = Marks { reverts, damage_epoch, ..Marks::default() };
         self.sources.set(sources).expect("a gate is connected once");
     }
 
@@ -127,7 +128,7 @@ impl Gate {
     /// Compares the opened WAL with what the others remember. Returns whether the node may use it.
     pub(crate) fn check_wal(&self, damage_epoch: u64, end: Lsn) -> bool {
         let mut state = self.lock();
-        state.had = state.had.max(Marks { damage_epoch, lsn: end, ..Marks::default() });
+        state.had = state.had.max(Marks { damage_epoch, lsn: end, ..state.had });
         state.has_opened = true;
         self.close_on_objection(&mut state);
         state.standing == Standing::Admitted
@@ -197,6 +198,7 @@ impl Gate {
             target_marks: version.check(Feature::Marks).ok().map(|()| marks_to_wire(state.roster.marks_of(node))),
             target_incarnation: running.unwrap_or_default().get(),
             is_copy: state.standing == Standing::Copy,
+            target_has_copy: node != self.me.node_id && state.roster.has_copy(node, self.now_ms()),
         })
     }
 
@@ -224,6 +226,9 @@ impl Gate {
         }
         if !counts && node != self.me.node_id {
             return false;
+        }
+        if greeting.target_has_copy {
+            state.roster.note_copy(self.me.node_id, now_ms);
         }
         if let Some(marks) = &greeting.marks {
             state.roster.remember(node, marks_from_wire(marks));
@@ -271,6 +276,7 @@ impl Gate {
         // Damaged data may be replaced by data that ends earlier.
         let whole = report.filter(|report| !report.health.damaged && report.health.damage_epoch == damage_epoch);
         let marks = Marks {
+            reverts: state.had.reverts,
             damage_epoch,
             raft_term: raft.term(),
             raft_index: applied.with(|applied| applied.index).min(raft.last_index()),
@@ -288,7 +294,7 @@ impl Gate {
         let patience_ms = if state.standing == Standing::Admitted { PREDECESSOR_MS_MAX } else { 0 };
         let lasting = state.rival_heard_by.iter().find(|(_, (first_ms, last_ms))| last_ms - first_ms >= patience_ms);
         let rival = lasting.map(|(by, _)| Objection::Rival { by: *by });
-        let revert = |found| Revert { node: self.me.node_id, damage_epoch: state.remembered.damage_epoch, found };
+        let revert = |found| Revert { node: self.me.node_id, known: state.remembered, found };
         rival.or_else(|| had.lost_since(state.remembered).map(revert).map(Objection::WentBack))
     }
 
@@ -331,13 +337,13 @@ impl understudy_raft::Gate for Gate {
     }
 }
 
-fn marks_to_wire(Marks { damage_epoch, raft_term, raft_index, sealed, lsn }: Marks) -> internal::Marks {
-    internal::Marks { damage_epoch, raft_term, raft_index, sealed_timeline: sealed.get(), lsn: lsn.get() }
+fn marks_to_wire(Marks { reverts, damage_epoch, raft_term, raft_index, sealed, lsn }: Marks) -> internal::Marks {
+    internal::Marks { reverts, damage_epoch, raft_term, raft_index, sealed_timeline: sealed.get(), lsn: lsn.get() }
 }
 
 fn marks_from_wire(marks: &internal::Marks) -> Marks {
-    let internal::Marks { damage_epoch, raft_term, raft_index, sealed_timeline, lsn } = *marks;
-    Marks { damage_epoch, raft_term, raft_index, sealed: TimelineId::new(sealed_timeline), lsn: Lsn::new(lsn) }
+    let internal::Marks { reverts, damage_epoch, raft_term, raft_index, sealed_timeline, lsn } = *marks;
+    Marks { reverts, damage_epoch, raft_term, raft_index, sealed: TimelineId::new(sealed_timeline), lsn: Lsn::new(lsn) }
 }
 
 #[cfg(test)]

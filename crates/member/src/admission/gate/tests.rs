@@ -23,7 +23,7 @@ fn process(node_id: NodeId, incarnation: u64, sealed: u32, applied_lsn: Option<u
         voter: watch::channel(VoterState { sealed: TimelineId::new(sealed), ..VoterState::default() }).1,
         outgoing: watch::channel(Outgoing { report, ..Outgoing::default() }).1,
     };
-    gate.connect(sources, 0);
+    gate.connect(sources, Promises::default());
     gate
 }
 
@@ -60,6 +60,9 @@ async fn a_copy_is_refused_and_learns_it() {
     copy.set_standing(Standing::Copy);
     ask(&copy, A, &a);
     assert!(a.has_copy(B));
+    let original = process(B, 20, 2, Some(500));
+    ask(&a, B, &original);
+    assert!(original.has_copy(B), "it reports the copy, although the copy has not reached it");
 }
 
 #[tokio::test(start_paused = true)]
