@@ -235,7 +235,7 @@ impl<H: UpstreamHooks> ReplicationService<H> {
                 "the upstream has just stopped serving timeline {timeline}: follow the current primary"
             ))
         })?;
-        Ok(Registration::new(Arc::clone(&self.hooks), connection))
+        Ok(Registration::new(Arc::clone(&self.hooks), connection, info))
     }
 }
 

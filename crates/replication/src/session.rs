@@ -25,7 +25,7 @@ use understudy_rules::sync::{AckPosition, ConnectionId};
 use understudy_types::{Lsn, NodeId, WatchReceiverExt};
 use understudy_wal::{Chunk, Decoder, Wal, WalError, WalReader};
 
-use crate::hooks::UpstreamHooks;
+use crate::hooks::{StandbyInfo, UpstreamHooks};
 use crate::link::{changed, elapsed_ms, next_poll, wait_until};
 use crate::message::{FromStandby, FromUpstream};
 use crate::sender::{Transmit, WalSender};
@@ -44,12 +44,13 @@ type Outbound = mpsc::Sender<Result<internal::FromUpstream, Status>>;
 pub(crate) struct Registration<H: UpstreamHooks> {
     hooks: Arc<H>,
     connection: ConnectionId,
+    standby: StandbyInfo,
     state: StreamState,
 }
 
 impl<H: UpstreamHooks> Registration<H> {
-    pub(crate) fn new(hooks: Arc<H>, connection: ConnectionId) -> Self {
-        Self { hooks, connection, state: StreamState::Startup }
+    pub(crate) fn new(hooks: Arc<H>, connection: ConnectionId, standby: StandbyInfo) -> Self {
+        Self { hooks, connection, standby, state: StreamState::Startup }
     }
 
     fn set_state(&mut self, state: StreamState) {
@@ -67,8 +68,11 @@ impl<H: UpstreamHooks> Registration<H> {
         self.hooks.sending(standby, piece, read_began)
     }
 
+    /// Another process may have taken the place of this one since the stream began (INV-ONE-PROCESS).
     fn acked(&self, position: AckPosition) {
-        self.hooks.ack(self.connection, position);
+        if !self.hooks.has_rival(self.standby.node, self.standby.incarnation) {
+            self.hooks.ack(self.connection, position);
+        }
     }
 }
 
