@@ -65,24 +65,25 @@ struct Run {
     has_commit: bool,
     /// The primary has read its clock between two of them.
     stood_still: bool,
+    /// The fillers before the last record that come from a switch of the segment.
+    switches: u32,
 }
 
 impl Run {
     fn add(&mut self, next: Stamp) {
-        self.stood_still |= match self.last.kind {
-            Kind::EndOfBatch => true,
-            // Within a batch, a filler makes way for a larger record.
-            Kind::Filler => next.kind == Kind::Filler || next.bytes <= self.last.bytes,
-            Kind::Commit | Kind::Other => false,
-        };
+        self.stood_still |= self.last.kind == Kind::EndOfBatch;
+        // Any other filler makes way for a larger record.
+        let is_switch = self.last.kind == Kind::Filler && (next.kind == Kind::Filler || next.bytes <= self.last.bytes);
+        self.switches = self.switches.saturating_add(is_switch.into());
         self.has_commit |= next.kind == Kind::Commit;
         self.last = next;
     }
 
     /// `gap_us` is the time since the record before the run.
     fn stood_still(&self, gap_us: i64) -> bool {
-        // A filler at the end comes from a switch of the segment. Only on a busy primary does that share a batch with commits.
-        self.stood_still || (self.has_commit && self.last.kind == Kind::Filler && gap_us > RECORD_TIME_AHEAD_US_MAX)
+        let switches = self.switches.saturating_add((self.last.kind == Kind::Filler).into());
+        // Only on a busy primary does a switch share a batch with commits.
+        self.stood_still || switches > 1 || (switches == 1 && self.has_commit && gap_us > RECORD_TIME_AHEAD_US_MAX)
     }
 }
 
@@ -158,7 +159,8 @@ impl MomentSearch {
             Some(run) if run.last.at.time_us == stamp.at.time_us => run.add(stamp),
             Some(_) | None => {
                 self.end_run();
-                self.run = Some(Run { last: stamp, has_commit: stamp.kind == Kind::Commit, stood_still: false });
+                self.run =
+                    Some(Run { last: stamp, has_commit: stamp.kind == Kind::Commit, stood_still: false, switches: 0 });
             }
         }
     }
@@ -283,6 +285,8 @@ mod tests {
         // The clock was ahead for a while, and stood still when it was corrected.
         assert_eq!(found("c10 c3600 c3610 c3620 f3620 c3700", 100), "1 to 5");
         assert_eq!(found("c10 c20 c3600 c3620 f3620 c3700", 15), "1", "the jump came later");
+        assert_eq!(found("c10 c3600 c3601 f3601 c3601 c3700", 100), "1", "a busy primary has switched its segment");
+        assert_eq!(found("c10 c3600 f3601 c3601 f3601 c3700", 100), "1 to 5", "it has switched twice");
         for batch in ["c3600 c3600 c3600", "c3600 f3600 C3600", "c3600 h3600"] {
             assert_eq!(found(&format!("c10 {batch} c3700"), 100), "1", "{batch}");
         }
