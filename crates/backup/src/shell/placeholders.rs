@@ -18,7 +18,7 @@ use std::slice::Iter;
 /// Substitutions and scripts that are nested more deeply are treated as plain text.
 const DEPTH_MAX: usize = 16;
 /// The commands that take a script after `-c`.
-const SHELLS: [&str; 9] = ["sh", "ash", "bash", "dash", "ksh", "zsh", "su", "runuser", "flock"];
+const SHELLS: [&str; 6] = ["sh", "ash", "bash", "dash", "ksh", "zsh"];
 /// The commands whose arguments together form a script.
 const EVALUATORS: [&str; 2] = ["ssh", "eval"];
 
@@ -223,7 +223,8 @@ impl<'a> Parser<'a> {
     fn parse_script_in(&mut self, words: &[Vec<Piece>]) {
         let texts: Vec<String> = words.iter().map(|word| text(word)).collect();
         let is_option = |word: &str, letter| word.starts_with('-') && !word.starts_with("--") && word.contains(letter);
-        let mut has_shell = false;
+        // Set while the words are arguments of a shell: how many operands may still come before its `-c`.
+        let mut operands: Option<u8> = None;
         for (index, word) in texts.iter().enumerate() {
             let name = word.rsplit('/').next().unwrap_or_default();
             // In `rsync -e ssh`, the word is the value of an option.
@@ -231,10 +232,19 @@ impl<'a> Parser<'a> {
             if EVALUATORS.contains(&name) && !is_value {
                 return Parser::parse(&words[index + 1..].join(&Piece::Char(' ')), self.contexts, self.depth);
             }
-            if let Some(script) = words.get(index + 1).filter(|_| has_shell && is_option(word, 'c')) {
+            if let Some(script) = words.get(index + 1).filter(|_| operands.is_some() && is_option(word, 'c')) {
                 return Parser::parse(script, self.contexts, self.depth);
             }
-            has_shell |= SHELLS.contains(&name);
+            let takes_value =
+                |before: &String| before.starts_with('-') && before.ends_with(['o', 'O', 's', 'w', 'g', 'E']);
+            operands = match name {
+                _ if operands.is_some() && texts[..index].last().is_some_and(takes_value) => operands,
+                "su" | "runuser" | "flock" => Some(1),
+                _ if SHELLS.contains(&name) => Some(0),
+                "--" => None,
+                _ if word.starts_with('-') => operands,
+                _ => operands.and_then(|left| left.checked_sub(1)),
+            };
         }
     }
 }
@@ -298,6 +308,10 @@ mod tests {
             "./ssh host \"sh -c 'printf %s %p'\"",
             "./ssh host true; printf %s %p",
             "./rsync -e ssh %p",
+            "sh -o nounset -c 'printf %s %p'",
+            "flock lock -c 'printf %s %p'",
+            "flock lock ./rsync -a -c '%p'",
+            "sh rsync -a -src \"%p\"",
         ] {
             for value in VALUES {
                 assert_eq!(output(command, value), value, "{command}");
