@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tokio_util::sync::CancellationToken;
 use understudy_backup::archive::ArchivePlace;
-use understudy_backup::repository::{Repository, RepositoryError};
+use understudy_backup::repository::{Conflict, Repository, RepositoryError};
 use understudy_backup::restore::{ArchivedHistory, Reachable, RestoreError, archived_after, catch_up};
 use understudy_engine::Engine;
 use understudy_rules::state::{ClusterState, HistoryEntry, timeline_history};
@@ -44,6 +44,8 @@ impl OldArchive {
     }
 
     async fn read(&mut self, state: &ClusterState) -> Result<(), RepositoryError> {
+        let repository = Repository::open(&state.settings.archive_url, state.system_id)?;
+        repository.check_undisputed().await?;
         let with_data = state.members.values().filter(|member| !member.witness);
         let mut places: Vec<_> =
             with_data.filter_map(|member| ArchivePlace::of(&state.settings, state.system_id, &member.name)).collect();
@@ -56,7 +58,7 @@ impl OldArchive {
             }
             let ArchivedHistory { history, unusable_wal } =
                 ArchivedHistory::read(&archive, state.timeline_history().latest()).await?;
-            if !self.history.iter().zip(&history).all(|(known, archived)| known.switch == archived.switch) {
+            if Conflict::between(&history, &self.history).is_some() {
                 self.problem = Some(format!("{} has another timeline history than this node", archive.url()));
                 continue;
             }
@@ -66,7 +68,6 @@ impl OldArchive {
             self.problem = self.problem.take().or(unusable_wal);
             self.archives.push(archive);
         }
-        let repository = Repository::open(&state.settings.archive_url, state.system_id)?;
         if self.archives.is_empty() {
             self.problem.get_or_insert_with(|| format!("{} has no archive of the cluster", repository.url()));
         }
