@@ -57,9 +57,12 @@ pub use self::target::{Target, parse_time, time_text};
 use crate::new_cluster::{self, NewCluster};
 use crate::repository::Repository;
 
-/// A replay writes a checkpoint each time that half of this was replayed.
-const REPLAY_WAL_BYTES_MAX: u64 = 512 << 20;
-const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(300);
+/// A new cluster needs only the end of the replayed WAL.
+pub const REPLAY_RETENTION: RetentionSettings = RetentionSettings {
+    wal_keep_size_bytes: 0,
+    max_wal_size_bytes: 512 << 20,
+    checkpoint_timeout: Duration::from_secs(300),
+};
 
 /// Which timelines a restore follows after the backup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -283,12 +286,7 @@ async fn recover(
     let Plan { backup, archive, limit, .. } = plan;
     let (dir, system_id, segment_size) = (data_dir.to_owned(), backup.system_id, backup.segment_size);
     let engine = run_blocking(move || open_engine(&dir, system_id, segment_size)).await?;
-    // Only the end of the WAL is needed later.
-    engine.set_retention(RetentionSettings {
-        wal_keep_size_bytes: 0,
-        max_wal_size_bytes: REPLAY_WAL_BYTES_MAX,
-        checkpoint_timeout: CHECKPOINT_TIMEOUT,
-    });
+    engine.set_retention(REPLAY_RETENTION);
     let begin = engine.wal().end().lsn;
     let stretch = archive.locate(begin).await?.until(limit.lsn, segment_size);
     let (missing, total) = (stretch.missing.clone(), stretch.end().saturating_since(begin));

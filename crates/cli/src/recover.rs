@@ -20,9 +20,8 @@ struct Facts {
 }
 
 impl Facts {
-    /// WAL in the archive shows that the survivor did not know the last state of the cluster.
     fn is_complete(&self, gain: &ArchiveGain) -> bool {
-        self.has_everything && gain.until.is_none()
+        self.has_everything && !gain.is_behind
     }
 
     fn loss(&self, gain: &ArchiveGain) -> String {
@@ -159,12 +158,15 @@ mod tests {
     fn commits_are_called_lost_only_if_no_archive_can_have_them() {
         let restore = Some("understudy restore".to_owned());
         let facts = Facts { name: "a".to_owned(), others: vec!["b".to_owned()], has_everything: false, restore };
-        let unusable = ArchiveGain { until: None, problem: Some("it is away".to_owned()) };
+        let unusable = ArchiveGain { problem: Some("it is away".to_owned()), ..ArchiveGain::default() };
         assert_eq!(facts.loss(&unusable), "it may lack commits of b");
         assert!(facts.restore_advice(&unusable).ends_with("\n  understudy restore\n"));
-        let used = ArchiveGain { until: Some(Reachable { lsn: Lsn::new(8), time_us: 0 }), problem: None };
+        let used =
+            ArchiveGain { until: Some(Reachable { lsn: Lsn::new(8), time_us: 0 }), problem: None, is_behind: true };
         let former_primary = Facts { has_everything: true, ..facts };
         assert!(former_primary.loss(&used).contains("that are not in the archive"));
         assert_eq!(former_primary.restore_advice(&used), "");
+        assert!(former_primary.is_complete(&unusable));
+        assert!(!former_primary.is_complete(&ArchiveGain { is_behind: true, ..unusable }));
     }
 }

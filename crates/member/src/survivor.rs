@@ -99,9 +99,10 @@ impl Survivor {
         let last = run_blocking(move || last_record(&dir, &history)).await;
         let gain = match last {
             Some(last) => archive.preview(last.lsn, self.identity().segment_size).await,
-            None => {
-                ArchiveGain { until: None, problem: Some("this node has no WAL that it could continue".to_owned()) }
-            }
+            None => ArchiveGain {
+                problem: Some("this node has no WAL that it could continue".to_owned()),
+                ..ArchiveGain::default()
+            },
         };
         Preview { last, gain }
     }

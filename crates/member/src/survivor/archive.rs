@@ -5,7 +5,9 @@ use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 use understudy_backup::archive::ArchivePlace;
 use understudy_backup::repository::{Conflict, Repository, RepositoryError};
-use understudy_backup::restore::{ArchivedHistory, Reachable, RestoreError, archived_after, catch_up};
+use understudy_backup::restore::{
+    ArchivedHistory, REPLAY_RETENTION, Reachable, RestoreError, archived_after, catch_up,
+};
 use understudy_engine::Engine;
 use understudy_rules::state::{ClusterState, HistoryEntry, timeline_history};
 use understudy_types::{Lsn, SegmentSize, TimelineHistory};
@@ -17,6 +19,8 @@ pub struct ArchiveGain {
     pub until: Option<Reachable>,
     /// Why a restore may have later commits.
     pub problem: Option<String>,
+    /// The repository shows that the cluster went on without the survivor, whether its commits can be replayed or not.
+    pub is_behind: bool,
 }
 
 pub(super) struct OldArchive {
@@ -91,9 +95,10 @@ impl OldArchive {
         let (history, mut found) = (Arc::new(self.timelines()), Vec::new());
         for archive in &self.archives {
             let (until, problem) = archived_after(archive.clone(), Arc::clone(&history), segment_size, end).await;
+            let is_behind = until.is_some() || matches!(problem, Some(RestoreError::Gap { .. }));
             found.push((
                 Some(archive),
-                ArchiveGain { until, problem: problem.as_ref().map(RestoreError::without_advice) },
+                ArchiveGain { until, is_behind, problem: problem.as_ref().map(RestoreError::without_advice) },
             ));
         }
         let reach = |(_, gain): &(_, ArchiveGain)| (gain.until.map(|until| until.lsn), gain.problem.is_some());
@@ -101,6 +106,7 @@ impl OldArchive {
         let end = gain.until.map_or(end, |until| until.lsn);
         let backup = self.backup.as_ref().filter(|(_, at)| *at > end);
         let backup = backup.map(|(id, at)| format!("backup {id} reaches further, up to {at}"));
+        gain.is_behind |= backup.is_some();
         gain.problem = gain.problem.or(self.problem.clone()).or(backup);
         (archive, gain)
     }
@@ -110,10 +116,11 @@ impl OldArchive {
         if history.len() < self.history.len() && !self.archives.is_empty() {
             let problem =
                 "this node has applied commits that a failover took back, so the archive does not fit its data";
-            return ArchiveGain { until: None, problem: Some(problem.to_owned()) };
+            return ArchiveGain { until: None, is_behind: true, problem: Some(problem.to_owned()) };
         }
         let (archive, gain) = self.furthest(engine.wal().end().lsn, engine.wal().segment_size()).await;
         let Some(archive) = archive.filter(|_| gain.until.is_some()) else { return gain };
+        engine.set_retention(REPLAY_RETENTION);
         let replayed = catch_up(engine, archive.clone(), Arc::new(self.timelines()), &CancellationToken::new()).await;
         ArchiveGain { problem: replayed.as_ref().err().map(RestoreError::without_advice).or(gain.problem), ..gain }
     }
