@@ -235,5 +235,6 @@ fn the_scenarios_have_the_expected_output() {
 #[test]
 fn all_handicaps_are_listed_in_their_order() {
     assert!(Handicap::ALL.iter().enumerate().all(|(index, handicap)| *handicap as usize == index));
-    assert_eq!(Handicap::ALL.last(), Some(&Handicap::DiskFull), "the ranking expects it to be the lightest");
+    let lightest = Handicap::ALL.into_iter().rfind(|handicap| handicap.hinders());
+    assert_eq!(lightest, Some(Handicap::DiskFull), "the ranking treats it separately");
 }
