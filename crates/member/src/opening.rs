@@ -80,6 +80,8 @@ impl DataOpener {
         }
         let opened = opened?;
         if !self.node.gate.check_wal(promises.get().damage_epoch, opened.engine.wal().end().lsn) {
+            // Closing waits for the disk.
+            run_blocking(move || drop(opened)).await;
             return Err(NodeError::Failed("this process may not act as its member".to_owned()));
         }
         promise(promises, PromiseFile::record_wal_created).await?;

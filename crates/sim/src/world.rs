@@ -379,10 +379,17 @@ impl World {
         };
         node.handles = Arc::default();
         let config = load(Sources { flags: node.flags.clone(), ..Sources::default() })?;
-        let handles = Arc::clone(&node.handles);
+        let (handles, disk) = (Arc::clone(&node.handles), Arc::clone(&node.disk));
         let served = host.spawn(async move {
             let server = Server::start(config, machine, CancellationToken::new(), Arc::default()).await?;
             handles.get_or_init(|| Arc::downgrade(server.node()));
+            // A server that ends while it opens its data waits for the WAL writer on this thread, so no time would pass in
+            // which a sync could end.
+            let ending = server.node().stop_serving.clone();
+            tokio::spawn(async move {
+                ending.cancelled().await;
+                disk.kill();
+            });
             server.run().await
         });
         node.running = Some((host, served));
