@@ -121,7 +121,7 @@ fn stored_segments(wal: &Path) -> Result<Vec<String>> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_archive_has_no_hole_after_failovers_under_load() -> Result<()> {
-    // ARC-1, ARC-2, WAL-5, INV-BYTES.
+    // INV-BYTES.
     let mut scenario = Scenario::start().await?;
     let archive = Archive::begin(&scenario.cluster).await?;
     for round in ["one", "two"] {
@@ -142,7 +142,7 @@ async fn the_archive_has_no_hole_after_failovers_under_load() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_standby_archives_what_a_seeded_primary_lacks() -> Result<()> {
-    // ARC-4, INV-RETAIN: the archive is away, a standby is seeded, and the disk of the primary is lost.
+    // INV-RETAIN: the archive is away, a standby is seeded, and the disk of the primary is lost.
     let options = Options::default()
         .node("n1", &["--failover-priority", "1000"])
         .node("n2", &["--failover-priority", "1"])
@@ -177,7 +177,7 @@ async fn a_standby_archives_what_a_seeded_primary_lacks() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_node_archives_by_itself() -> Result<()> {
-    // ARC-1, INV-BYTES.
+    // INV-BYTES.
     let cluster = Cluster::start(&Options::default()).await?;
     let archive = Archive::begin(&cluster).await?;
     let client = cluster.client(&cluster.wait_settled().await?, ANSWER_TIMEOUT);
@@ -207,7 +207,6 @@ async fn every_node_archives_by_itself() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_standby_reads_archived_wal_that_its_upstream_has_removed() -> Result<()> {
-    // STR-4, ARC-6.
     let mut scenario = Scenario::start_with(&options_with_little_wal()).await?;
     scenario.wal_may_be_removed = true;
     Archive::begin(&scenario.cluster).await?;
@@ -223,7 +222,6 @@ async fn a_standby_reads_archived_wal_that_its_upstream_has_removed() -> Result<
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_standby_that_is_cut_off_follows_the_archive() -> Result<()> {
-    // ARC-6.
     let nodes = ["n1", "n2", SEEDED];
     let Some(network) = Network::for_test(&nodes)? else { return Ok(()) };
     let cluster = Cluster::start(&seeding::options().network(&network)).await?;

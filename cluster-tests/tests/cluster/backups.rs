@@ -60,7 +60,6 @@ fn age_holds(cluster_dir: &Path) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn backups_are_made_verified_and_removed() -> Result<()> {
-    // BAK-1, BAK-2, BAK-4, BAK-6, ARC-5.
     let cluster = Cluster::start(&Options::default()).await?;
     let (code, _, error) = backup(&cluster, &["create"]).await?;
     ensure!(code == 1 && error.contains("config set archive_url="), "{code}: {error}");
@@ -111,7 +110,7 @@ async fn backups_are_made_verified_and_removed() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_is_stored_at_the_client() -> Result<()> {
-    // BAK-1, BAK-3: commits wait for a standby meanwhile.
+    // Commits wait for a standby meanwhile.
     let mut cluster = Cluster::start(&Options::default().sync("ANY 2 (*)", "required")).await?;
     fill(&cluster, "x", 20).await?;
     let primary = cluster.wait_settled().await?;
@@ -149,7 +148,6 @@ async fn a_backup_is_stored_at_the_client() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_primary_makes_backups_on_a_schedule() -> Result<()> {
-    // BAK-6.
     let cluster = Cluster::start(&Options::default()).await?;
     let repository = tempfile::tempdir()?;
     let url = format!("file://{}", repository.path().display());
@@ -170,7 +168,6 @@ async fn the_primary_makes_backups_on_a_schedule() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_ends_with_its_client_and_occupies_a_walsender() -> Result<()> {
-    // STR-2.
     let cluster = Cluster::start(&Options::default().node("n1", &["--failover-priority", "1000"])).await?;
     fill(&cluster, "x", 20).await?;
     cluster.client("n1", ANSWER_TIMEOUT).set_settings(&[("max_wal_senders", "1")]).await?;

@@ -29,7 +29,7 @@ async fn wait_commits(scenario: &Scenario, is_relayed: bool) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cascading_standby_outlives_its_relay_and_the_primary_and_can_take_over() -> Result<()> {
-    // FAIL-8, STR-5, and INV-BYTES: see the audit.
+    // INV-BYTES: see the audit.
     let names = ["n1", "n2", "n3", "n4"].map(str::to_owned).to_vec();
     let preferred = &["--failover-priority", "2"];
     let options = Options { names, ..Options::default() }.node("n1", preferred).node("n2", preferred);
@@ -61,7 +61,6 @@ async fn a_cascading_standby_outlives_its_relay_and_the_primary_and_can_take_ove
 
 #[tokio::test(flavor = "multi_thread")]
 async fn commits_do_not_count_a_cascading_standby() -> Result<()> {
-    // SYNC-6.
     let never = &["--failover-priority", "0"];
     let options = Options::default().node("n2", never).node("n3", never).node("n3", &["--upstream", "n2"]);
     let cluster = Cluster::start(&options).await?;

@@ -149,14 +149,12 @@ async fn loses_some(compose: &Compose, members: usize, others: usize) -> Result<
 
 #[tokio::test(flavor = "multi_thread")]
 async fn two_containers_and_a_witness_lose_one() -> Result<()> {
-    // OPS-3, ROLE-4.
     let Some(compose) = Compose::with_file("witness", "witness.yaml", &[])? else { return Ok(()) };
     loses_some(&compose, 3, 0).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn five_containers_lose_two() -> Result<()> {
-    // OPS-3.
     let Some(compose) = Compose::with_file("five", "five.yaml", &["d", "e"])? else { return Ok(()) };
     loses_some(&compose, 5, 1).await
 }

@@ -109,7 +109,7 @@ fn n1_is_primary(view: &View) -> Option<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_standby_is_seeded_past_a_damaged_wal_segment_of_the_primary() -> Result<()> {
-    // STR-4. The primary continues, because its store already contains the commits of the segment.
+    // The primary continues, because its store already contains the commits of the segment.
     let mut options = Options::default().node("n1", &["--failover-priority", "1000"]);
     options.segment_size = Some(SEGMENT_BYTES);
     let mut cluster = Cluster::start(&options).await?;

@@ -76,7 +76,6 @@ async fn check_reads_only(scenario: &Scenario, primary: &str) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn writes_resume_when_equally_full_disks_have_space_again() -> Result<()> {
-    // OPS-8.
     let Some((disks, options)) = Disks::mount(Options::default())? else { return Ok(()) };
     let mut scenario = Scenario::start_with(&options).await?;
     scenario.wal_may_be_removed = true;
@@ -96,7 +95,7 @@ async fn writes_resume_when_equally_full_disks_have_space_again() -> Result<()> 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn wal_that_waits_for_the_archive_is_kept_until_the_disks_are_full() -> Result<()> {
-    // ARC-4, INV-RETAIN.
+    // INV-RETAIN.
     let mut options = Options::default();
     options.arguments.extend(["--wal-keep-size", "0", "--max-wal-size", "8MiB"].map(str::to_owned));
     let Some((disks, options)) = Disks::mount(options)? else { return Ok(()) };
@@ -132,7 +131,7 @@ async fn wal_that_waits_for_the_archive_is_kept_until_the_disks_are_full() -> Re
 
 #[tokio::test(flavor = "multi_thread")]
 async fn servers_start_on_completely_full_disks() -> Result<()> {
-    // OPS-8: the servers free the reserve file.
+    // The servers free the reserve file.
     let Some((disks, options)) = Disks::mount(Options::default())? else { return Ok(()) };
     let mut scenario = Scenario::start_with(&options).await?;
     scenario.wal_may_be_removed = true;
@@ -149,7 +148,6 @@ async fn servers_start_on_completely_full_disks() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_primary_with_a_full_disk_is_replaced_by_a_node_with_space() -> Result<()> {
-    // OPS-8.
     let Some((disks, options)) = Disks::mount(Options::default())? else { return Ok(()) };
     let mut scenario = Scenario::start_with(&options).await?;
     scenario.wal_may_be_removed = true;
@@ -171,7 +169,6 @@ async fn a_primary_with_a_full_disk_is_replaced_by_a_node_with_space() -> Result
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_standby_with_a_full_disk_stops_receiving_and_rejoins() -> Result<()> {
-    // OPS-8.
     let Some((disks, options)) = Disks::mount(Options::default())? else { return Ok(()) };
     let mut scenario = Scenario::start_with(&options).await?;
     scenario.wal_may_be_removed = true;
@@ -192,7 +189,6 @@ async fn a_standby_with_a_full_disk_stops_receiving_and_rejoins() -> Result<()> 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_primary_whose_disk_hangs_is_replaced() -> Result<()> {
-    // FAIL-1.
     let Some((disks, options)) = Disks::mount(Options::default())? else { return Ok(()) };
     let mut scenario = Scenario::start_with(&options).await?;
     scenario.wal_may_be_removed = true;
@@ -213,7 +209,7 @@ async fn a_primary_whose_disk_hangs_is_replaced() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_standby_whose_disk_hangs_delays_commits_only_briefly() -> Result<()> {
-    // FAIL-1: it is the only sync standby.
+    // It is the only sync standby.
     let options = Options { listed: Some(1), ..Options::default() }.sync("FIRST 1 (*)", "required");
     let Some((disks, options)) = Disks::mount(options)? else { return Ok(()) };
     let mut scenario = Scenario::start_with(&options).await?;

@@ -22,7 +22,6 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn haproxy_leads_to_the_next_primary_after_a_failover() -> Result<()> {
-    // MON-3.
     if !requires::require("haproxy", run(Command::new("haproxy").arg("-v")).map(drop))? {
         return Ok(());
     }

@@ -71,7 +71,6 @@ async fn a_cluster_grows_from_one_node_to_three_under_load_and_loses_nothing_whe
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_grows_to_five_nodes_and_shrinks_to_one_under_load() -> Result<()> {
-    // FAIL-11.
     let names = ["n1", "n2", "n3", "n4", "n5"].map(str::to_owned).to_vec();
     let options = Options { joining: names[1..].to_vec(), names, ..Options::default() };
     let mut scenario = Scenario::with_cluster(start_alone(&options).await?).await?;

@@ -60,7 +60,7 @@ async fn find_waiting_commit(
     }
 }
 
-/// SYNC-1: commits are acknowledged at every level; at `remote_apply` only after every sync standby shows the commit.
+/// Commits are acknowledged at every level; at `remote_apply` only after every sync standby shows the commit.
 #[tokio::test(flavor = "multi_thread")]
 async fn commits_are_acknowledged_at_every_level_and_remote_apply_is_visible_on_standbys() -> Result<()> {
     let (cluster, primary, standbys) = start_strict_cluster().await?;
@@ -94,7 +94,7 @@ async fn commits_are_acknowledged_at_every_level_and_remote_apply_is_visible_on_
     cluster.finish().await
 }
 
-/// SYNC-7, SYNC-9, MON-1: commits wait for a frozen standby, which the status names. A cancelled wait has an unknown
+/// Commits wait for a frozen standby, which the status names. A cancelled wait has an unknown
 /// outcome.
 #[tokio::test(flavor = "multi_thread")]
 async fn waiting_commits_are_reported_and_a_cancelled_wait_is_unknown() -> Result<()> {
@@ -175,7 +175,7 @@ async fn waiting_commits_are_reported_and_a_cancelled_wait_is_unknown() -> Resul
     cluster.finish().await
 }
 
-/// SYNC-9: the server reports a rule that no standby can satisfy.
+/// The server reports a rule that no standby can satisfy.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_rule_that_no_standby_can_satisfy_is_reported() -> Result<()> {
     let mut cluster = Cluster::prepare(&Options::default().sync("ANY 1 (nobody)", "required"))?;

@@ -41,7 +41,6 @@ async fn check_removed(cluster: &Cluster, name: &str) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn members_leave_and_come_under_load_and_the_cluster_goes_on() -> Result<()> {
-    // FAIL-11.
     let names = ["n1", "n2", "n3", "n4"].map(str::to_owned).to_vec();
     let options = Options { names, joining: vec!["n4".to_owned()], ..Options::default() };
     let mut cluster = Cluster::prepare(&options)?;
@@ -129,7 +128,6 @@ async fn all_members_move_at_once() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn two_nodes_and_a_witness_survive_the_loss_of_any_one() -> Result<()> {
-    // ROLE-4.
     let mut scenario = Scenario::start_with(&Options::default().node("n3", &["--witness"])).await?;
     for name in ["n1", "n2", "n3"] {
         scenario.cluster.wait_settled().await?;
@@ -146,7 +144,6 @@ async fn two_nodes_and_a_witness_survive_the_loss_of_any_one() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn while_failover_is_paused_only_the_primary_or_an_operator_goes_on() -> Result<()> {
-    // FAIL-7, FAIL-9.
     let mut cluster = Cluster::start(&Options::default()).await?;
     let primary = cluster.wait_settled().await?;
     at(&cluster, &["pause"]).await?;
@@ -206,7 +203,6 @@ async fn lose_the_last_commit(cluster: &mut Cluster) -> Result<(String, &'static
 
 #[tokio::test(flavor = "multi_thread")]
 async fn commits_are_lost_only_with_the_consent_of_an_operator() -> Result<()> {
-    // FAIL-7, FAIL-5.
     let mut cluster = Cluster::start(&Options::default().node("n3", &["--witness"])).await?;
     let (primary, _) = lose_the_last_commit(&mut cluster).await?;
     cluster.start_node(&primary)?;
@@ -229,7 +225,7 @@ async fn commits_are_lost_only_with_the_consent_of_an_operator() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_survivor_with_data_of_an_abandoned_timeline_becomes_a_new_cluster() -> Result<()> {
-    // FAIL-16: the new primary is lost before the old one has its data.
+    // The new primary is lost before the old one has its data.
     let mut cluster = Cluster::start(&Options::default().node("n3", &["--witness"])).await?;
     let (survivor, lost) = lose_the_last_commit(&mut cluster).await?;
     cluster.kill9(lost)?;
@@ -261,7 +257,7 @@ async fn recover(cluster: &mut Cluster, survivor: &str) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_survivor_gets_the_commits_that_only_the_archive_has() -> Result<()> {
-    // FAIL-16: they lie on a timeline that the survivor has never heard of.
+    // They lie on a timeline that the survivor has never heard of.
     let mut cluster = Cluster::start(&Options::default()).await?;
     let survivor = cluster.wait_settled().await?;
     let archive = crate::archive::Archive::begin(&cluster).await?;
@@ -288,7 +284,6 @@ async fn a_survivor_gets_the_commits_that_only_the_archive_has() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_survivor_becomes_a_new_cluster() -> Result<()> {
-    // FAIL-16.
     let mut cluster = Cluster::start(&Options::default()).await?;
     let survivor = cluster.wait_settled().await?;
     at(&cluster, &["put", "kept", "value"]).await?;

@@ -19,7 +19,6 @@ const POLL: Duration = Duration::from_millis(200);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_alerts_and_the_dashboard_show_the_state_of_a_cluster() -> Result<()> {
-    // MON-4, OPS-3.
     if !requires::require("prometheus", run(Command::new("prometheus").arg("--version")).map(drop))? {
         return Ok(());
     }
@@ -63,7 +62,6 @@ async fn the_alerts_and_the_dashboard_show_the_state_of_a_cluster() -> Result<()
     wait_for(&url, r#"ALERTS{alertname="UnderstudyNodeDown"}"#).await?;
     cluster.start_node(standby)?;
     cluster.wait_settled().await?;
-    // FAIL-9.
     at(&cluster, &["pause"]).await?;
     wait_for(&url, r#"ALERTS{alertname="UnderstudyFailoverPaused"}"#).await?;
     Archive::begin(&cluster).await?;

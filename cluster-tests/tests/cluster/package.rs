@@ -75,7 +75,6 @@ fn newer(package: &std::path::Path, dir: &std::path::Path) -> Result<std::path::
 
 #[test]
 fn the_package_is_installed_started_updated_and_removed() -> Result<()> {
-    // OPS-9.
     let Some(machine) = Machine::start()? else { return Ok(()) };
     let package = std::path::PathBuf::from(std::env::var_os("UNDERSTUDY_PACKAGE").context("UNDERSTUDY_PACKAGE")?);
     machine.copy(&package, "/understudy.deb")?;

@@ -139,7 +139,6 @@ fn remove_other_clusters(repository: &Path, system_id: &str) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_examples_for_backups_work() -> Result<()> {
-    // ARC-8, BAK-6, BAK-7.
     let cluster = Cluster::start(&Options::default()).await?;
     let archive = Archive::begin(&cluster).await?;
     let system_id = cluster.client("n1", LINES_TIMEOUT).status().await?.system_id;

@@ -45,7 +45,6 @@ async fn commit(cluster: &Cluster, copy: &Path, key: &str) -> Result<u64> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_copy_of_the_wal_has_the_latest_commits_after_failovers_and_interruptions() -> Result<()> {
-    // ARC-11.
     let mut cluster = Cluster::start(&Options::default()).await?;
     let system_id = cluster.wait_for("a status", WAIT_MAX, |view| Some(view.latest()?.system_id.clone())).await?;
     let dir = tempfile::tempdir()?;

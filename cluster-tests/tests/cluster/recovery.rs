@@ -61,7 +61,6 @@ async fn ensure_read_only(client: &NodeClient) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_standby_follows_an_archive_and_becomes_a_cluster_when_the_old_one_is_lost() -> Result<()> {
-    // ARC-6, ARC-7.
     let mut cluster = Cluster::start(&Options::default()).await?;
     let archive = Archive::begin(&cluster).await?;
     let mut elsewhere = elsewhere(&["--standby-of", &archive.url()])?;
@@ -136,7 +135,6 @@ async fn a_standby_follows_an_archive_and_becomes_a_cluster_when_the_old_one_is_
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_paused_restore_is_looked_at_and_continued_until_it_is_promoted() -> Result<()> {
-    // ARC-8.
     let cluster = Cluster::start(&Options::default()).await?;
     let archive = Archive::begin(&cluster).await?;
     let endpoints = cluster.endpoints().join(",");

@@ -69,7 +69,6 @@ impl Look {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_with_three_failovers_is_restored_exactly_to_any_moment() -> Result<()> {
-    // ARC-7, ARC-8, BAK-6.
     let dir = tempfile::tempdir()?;
     let seed = u64::from(u16::from_le_bytes(random_request_id()[..2].try_into()?));
     let outcome = async {

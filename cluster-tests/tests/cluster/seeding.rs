@@ -126,7 +126,6 @@ async fn rejoined(cluster: &Cluster) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_standby_whose_wal_is_gone_comes_back_by_itself_under_load() -> Result<()> {
-    // STR-4.
     let mut scenario = Scenario::start_with(&options()).await?;
     scenario.wal_may_be_removed = true;
     make_n3_need_a_seed(&mut scenario.cluster, "load", 60).await?;
@@ -146,7 +145,7 @@ async fn a_standby_whose_wal_is_gone_comes_back_by_itself_under_load() -> Result
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_standby_is_away_until_checkpoints_have_removed_its_wal() -> Result<()> {
-    // STR-4, WAL-2: the servers remove the WAL themselves.
+    // The servers remove the WAL themselves.
     let mut scenario = Scenario::start_with(&options_with_little_wal()).await?;
     scenario.wal_may_be_removed = true;
     stop_n3_until_its_wal_is_removed(&mut scenario.cluster).await?;
@@ -162,7 +161,7 @@ async fn a_standby_is_away_until_checkpoints_have_removed_its_wal() -> Result<()
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_second_seed_sends_only_what_differs() -> Result<()> {
-    // BAK-5. There are no other writes, because compactions would replace files without changing the data.
+    // There are no other writes, because compactions would replace files without changing the data.
     let mut cluster = Cluster::start(&options()).await?;
     make_n3_need_a_seed(&mut cluster, "first", 60).await?;
     cluster.start_node(SEEDED)?;
@@ -306,7 +305,7 @@ async fn hold_slot(cluster: &Cluster, from: &str, node: &str) -> Result<HeldSlot
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_leads_raft_hands_leadership_over_before_its_data_is_replaced() -> Result<()> {
-    // Also STR-2: the node waits while all walsender slots of the sources are in use.
+    // The node waits while all walsender slots of the sources are in use.
     let mut cluster = Cluster::start(&options()).await?;
     make_n3_need_a_seed(&mut cluster, "leads", 20).await?;
     let held_there = hold_slot(&cluster, "n2", "n1").await?;

@@ -25,7 +25,6 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_warm_standby_answers_only_as_the_primary() -> Result<()> {
-    // ROLE-2.
     let options = Options::default().node("n3", &["--hot-standby=false", "--failover-priority", "1"]);
     let cluster = Cluster::start(&options).await?;
     if cluster.wait_settled().await? == "n3" {
@@ -47,7 +46,6 @@ async fn a_warm_standby_answers_only_as_the_primary() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_command_runs_whenever_the_role_changes() -> Result<()> {
-    // FAIL-13.
     let dir = tempfile::tempdir()?;
     let log = dir.path().join("roles");
     let command = format!("sleep 1; echo %n is %r on %t >> {}", log.display());
@@ -96,7 +94,6 @@ async fn a_server_goes_on_if_its_log_cannot_be_written() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_server_reads_its_tags_again_after_sighup() -> Result<()> {
-    // FAIL-8.
     let dir = tempfile::tempdir()?;
     let file = dir.path().join("n2.toml");
     std::fs::write(&file, "failover_priority = 1\n")?;
@@ -125,7 +122,6 @@ async fn a_server_reads_its_tags_again_after_sighup() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_server_stops_in_three_ways() -> Result<()> {
-    // OPS-2.
     let mut scenario = Scenario::start().await?;
     let primary = scenario.cluster.wait_settled().await?;
     let stops = scenario.cluster.names().into_iter().find(|name| *name != primary).context("a standby")?;
@@ -177,7 +173,6 @@ async fn a_server_stops_in_three_ways() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn servers_that_writes_need_are_not_stopped_by_mistake() -> Result<()> {
-    // OPS-2.
     let mut cluster = Cluster::start(&Options::default().sync("ANY 2 (*)", "required")).await?;
     for name in cluster.names() {
         refused_at(&cluster, &["stop", &name], "commits would wait for sync standbys").await?;
@@ -206,7 +201,6 @@ async fn start_with_hanging_command() -> Result<(Cluster, TempDir)> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_immediate_stop_ends_a_stop_that_hangs() -> Result<()> {
-    // OPS-2.
     let (mut cluster, _dir) = start_with_hanging_command().await?;
     refused_at(&cluster, &["stop", "n3", "--timeout", "3s"], "n3 is still stopping").await?;
     at(&cluster, &["stop", "n3", "--mode", "immediate"]).await?;
@@ -218,7 +212,6 @@ async fn an_immediate_stop_ends_a_stop_that_hangs() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restart_gives_up_after_its_timeout() -> Result<()> {
-    // OPS-2.
     let (mut cluster, _dir) = start_with_hanging_command().await?;
     refused_at(&cluster, &["restart", "n3", "--timeout", "3s"], "n3 is not back").await?;
     cluster.kill9("n3")?;

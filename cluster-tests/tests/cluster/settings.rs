@@ -45,7 +45,7 @@ async fn wait_list(cluster: &Cluster, rule: &str, acks: u32, members: usize) -> 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_rule_and_the_mode_change_while_clients_write() -> Result<()> {
-    // SYNC-8, INV-DURABLE.
+    // INV-DURABLE.
     let mut scenario = Scenario::start().await?;
     let primary = scenario.cluster.wait_settled().await?;
     let standby = scenario.cluster.names().into_iter().find(|name| *name != primary).context("a standby")?;
@@ -81,7 +81,6 @@ async fn the_rule_and_the_mode_change_while_clients_write() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_empty_rule_releases_waiting_commits_and_settings_survive_a_restart() -> Result<()> {
-    // SYNC-7.
     let mut cluster = Cluster::start(&Options::default()).await?;
     let primary = cluster.wait_settled().await?;
     let standbys: Vec<String> = cluster.names().into_iter().filter(|name| *name != primary).collect();
@@ -132,7 +131,7 @@ async fn an_empty_rule_releases_waiting_commits_and_settings_survive_a_restart()
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_members_tags_follow_its_server_options() -> Result<()> {
-    // FAIL-8, INV-DURABLE: the node is removed from the sync list first.
+    // INV-DURABLE: the node is removed from the sync list first.
     let mut cluster = Cluster::start(&Options::default()).await?;
     let primary = cluster.wait_settled().await?;
     let standby = cluster.names().into_iter().find(|name| *name != primary).context("a standby")?;
@@ -157,7 +156,6 @@ async fn a_members_tags_follow_its_server_options() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn commits_wait_for_a_standby_on_another_site() -> Result<()> {
-    // SYNC-10, FAIL-8.
     let options = Options { listed: Some(1), ..Options::default().sync("ANY 1 (@other_site)", "preferred") };
     let sites = [("n1", "west"), ("n2", "west"), ("n3", "east")];
     let options = sites.iter().fold(options, |options, (name, site)| options.node(name, &["--site", site]));

@@ -22,7 +22,7 @@ async fn client(cluster: &Cluster) -> Result<Client> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_primary_moves_again_and_again_and_no_request_fails() -> Result<()> {
-    // FAIL-6, and INV-DURABLE, INV-LINEAR: see the checker.
+    // INV-DURABLE, INV-LINEAR: see the checker.
     let scenario = Scenario::start().await?;
     let (operator, writer) = (client(&scenario.cluster).await?, client(&scenario.cluster).await?);
     let writing = async {
@@ -85,7 +85,6 @@ async fn a_switchover_that_would_not_be_safe_is_refused_and_the_primary_goes_on(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_scheduled_switchover_happens_at_its_time_and_can_be_cancelled() -> Result<()> {
-    // FAIL-6.
     let cluster = Cluster::start(&Options::default()).await?;
     let primary = cluster.wait_settled().await?;
     let next = cluster.names().into_iter().find(|name| *name != primary).context("a standby")?;
@@ -127,7 +126,6 @@ async fn a_scheduled_switchover_happens_at_its_time_and_can_be_cancelled() -> Re
 
 #[tokio::test(flavor = "multi_thread")]
 async fn why_names_the_next_primary_only_if_the_others_could_elect_it() -> Result<()> {
-    // MON-7.
     let mut cluster = Cluster::start(&Options::default()).await?;
     let primary = cluster.wait_settled().await?;
     let standby = cluster.names().into_iter().find(|name| *name != primary).context("a standby")?;
@@ -148,7 +146,7 @@ async fn why_names_the_next_primary_only_if_the_others_could_elect_it() -> Resul
     at(&cluster, &["resume"]).await?;
     cluster.kill9(&standby)?;
     explained(&cluster, "too few voters would be left").await?;
-    // OPS-2: writes need both that are left.
+    // Writes need both that are left.
     let refused = at(&cluster, &["stop", &primary]).await.err().context("it was stopped")?.to_string();
     ensure!(refused.contains("--force"), "{refused}");
     cluster.start_node(&standby)?;
@@ -158,7 +156,6 @@ async fn why_names_the_next_primary_only_if_the_others_could_elect_it() -> Resul
 
 #[tokio::test(flavor = "multi_thread")]
 async fn all_servers_are_restarted_one_after_the_other_and_no_request_fails() -> Result<()> {
-    // OPS-2, OPS-5.
     let scenario = Scenario::start().await?;
     let writer = client(&scenario.cluster).await?;
     let writing = async {
@@ -185,7 +182,6 @@ async fn all_servers_are_restarted_one_after_the_other_and_no_request_fails() ->
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_primary_without_a_successor_is_restarted_and_remains_the_primary() -> Result<()> {
-    // OPS-2.
     let never = &["--failover-priority", "0"];
     let cluster = Cluster::start(&Options::default().node("n2", never).node("n3", never)).await?;
     at(&cluster, &["restart", "n1"]).await?;

@@ -19,7 +19,6 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(40);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_running_cluster_is_updated_and_fails_over_while_both_versions_run() -> Result<()> {
-    // OPS-5.
     let earlier: Option<PathBuf> = std::env::var_os("UNDERSTUDY_EARLIER").map(Into::into);
     let mut scenario = Scenario::start_with(&Options { binary: earlier, ..Options::default() }).await?;
     let writer = Client::connect(scenario.cluster.endpoints(), ClientOptions::default()).await?;
@@ -122,7 +121,6 @@ async fn switch_over(cluster: &Cluster, to: &str) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_rolling_restart_starts_the_program_that_is_installed_now() -> Result<()> {
-    // OPS-5.
     let dir = tempfile::tempdir()?;
     let (program, unpacked) = (dir.path().join("understudy"), dir.path().join("understudy.new"));
     fs::copy(server_binary()?, &program)?;

@@ -19,7 +19,7 @@ pub fn understudy(cluster: &Cluster, arguments: &[&str]) -> Result<Value> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_node_has_restore_points_and_identical_segments_that_ended_early() -> Result<()> {
-    // ARC-10, WAL-4, WAL-5, INV-BYTES.
+    // INV-BYTES.
     let cluster = Cluster::start(&Options::default()).await?;
     let put = understudy(&cluster, &["put", "a", "1"])?;
     let point = understudy(&cluster, &["restore-point", "before migration"])?;

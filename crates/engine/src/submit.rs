@@ -10,7 +10,7 @@
 //!
 //! Every commit then waits for a majority's confirmation that this node is still the primary. Usually that is there
 //! already. If a wait ends early (deadline, disconnected caller, administrator, step-down, stop), the outcome is
-//! unknown: the commit stays in the WAL (SYNC-7).
+//! unknown: the commit stays in the WAL.
 //!
 //! A repeated request id waits at least as long as level `on`: a client may learn that a commit was made only when no
 //! failover can undo it (INV-VISIBLE). At `remote_apply` it waits for the standbys again, because that level promises

@@ -4,7 +4,7 @@
 //! once. A commit that gives up (deadline, cancelled call) removes itself. Closing ends all current and later waits, so
 //! nothing is acknowledged after a seal (INV-FENCED).
 //!
-//! The same maps provide the list of waiting commits (SYNC-9): each entry describes its commit, and a commit is in one
+//! The same maps provide the list of waiting commits: each entry describes its commit, and a commit is in one
 //! map at a time. So the list costs commits no additional lock. Reading it blocks them only while it is copied.
 
 use std::collections::BTreeMap;

@@ -1,8 +1,8 @@
-//! Lists the commits that wait to be acknowledged (SYNC-9), and lets an administrator cancel these waits.
+//! Lists the commits that wait to be acknowledged, and lets an administrator cancel these waits.
 //!
 //! The list is built on request from the maps in [`crate::waiters`]. It contains the position that a commit waits for,
-//! but not the nodes: the server adds those from the sync rule. A cancelled wait ends as unknown, never as committed
-//! (SYNC-7). The commit stays in the WAL, and a request with the same id learns its outcome later.
+//! but not the nodes: the server adds those from the sync rule. A cancelled wait ends as unknown, never as committed.
+//! The commit stays in the WAL, and a request with the same id learns its outcome later.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,4 @@
-//! Checkpoints and the removal of WAL (INV-RETAIN, WAL-2).
+//! Checkpoints and the removal of WAL (INV-RETAIN).
 
 #![allow(clippy::unwrap_used, reason = "a test ends by a panic")]
 
@@ -40,7 +40,7 @@ fn boundary(segment: u64) -> Lsn {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn half_of_max_wal_size_starts_a_checkpoint_and_old_wal_is_removed() {
-    // WAL-2, INV-RETAIN.
+    // INV-RETAIN.
     let disk = Disk::new();
     let engine = disk.open_primary();
     engine.set_retention(settings());
@@ -151,7 +151,7 @@ async fn a_failed_removal_ends_the_engine() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_standby_also_checkpoints_and_removes_wal() {
-    // WAL-2: this is a restartpoint.
+    // This is a restartpoint.
     let (upstream, disk) = (Disk::new(), Disk::new());
     let primary = upstream.open_primary();
     let end = fill(&primary, 8 * MIB).await;

@@ -89,7 +89,7 @@ fn no_space() -> StoreError {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_store_that_refuses_writes_ends_the_engine_only_if_the_disk_has_space() {
-    // OPS-8, INV-ALIVE.
+    // INV-ALIVE.
     let (advance, mut seconds) = watch::channel(0);
     let engine = Disk::new().open_checked(Arc::new(Seconds(seconds.clone())), move |_| {
         advance.send_modify(|seconds| *seconds += 5);

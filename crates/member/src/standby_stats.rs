@@ -1,4 +1,4 @@
-//! Statistics of the replication streams to the standbys, for monitoring only (MON-1).
+//! Statistics of the replication streams to the standbys, for monitoring only.
 
 use std::collections::BTreeMap;
 

@@ -227,7 +227,6 @@ async fn a_seed_ends_with_an_error_when_the_engine_of_the_source_stops() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_seed_occupies_a_walsender_slot() {
-    // STR-2.
     let giant = Giant::start_with(SenderSettings { senders_max: 1, ..SenderSettings::default() }).await;
     let (seeding, cancel) = giant.start_seed().await;
     let standby = TestNode::new(3);

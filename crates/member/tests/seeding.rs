@@ -149,7 +149,7 @@ impl Primary {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_seeded_node_has_all_data_and_streams() {
-    // INV-BYTES, BAK-5.
+    // INV-BYTES.
     let mut primary = Primary::start(SeedSenderSettings::default()).await;
     let end = primary.fill(5).await;
     let dir = tempfile::tempdir().unwrap();

@@ -20,7 +20,7 @@
 //! unflushed WAL in a crash can return only through an election, which takes the highest position of all nodes.
 //!
 //! The walsender rejects a standby whose WAL is not a prefix of the upstream's history (INV-BYTES: it must rejoin
-//! first), and one of another cluster or with another format (WAL-3). It rejects acknowledgements of WAL that it has
+//! first), and one of another cluster or with another format. It rejects acknowledgements of WAL that it has
 //! not sent.
 //!
 //! # When a standby is streaming

@@ -474,7 +474,7 @@ async fn a_damaged_record_is_not_appended() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn damaged_wal_is_reported_and_the_standby_is_seeded_if_the_node_allows_it() {
-    // STR-4. A byte in the upstream's second segment is damaged on disk, and the WAL is no longer in memory.
+    // A byte in the upstream's second segment is damaged on disk, and the WAL is no longer in memory.
     let upstream = TestNode::with_ring(1, 0);
     let history = upstream.promote(&TimelineHistory::new());
     upstream.fill(3 * MIB, 40_000);
@@ -545,7 +545,7 @@ async fn connection_errors_name_the_address() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn removed_wal_is_reported_and_a_seeded_standby_streams() {
-    // STR-4. The upstream was seeded itself, so its WAL does not begin at the start.
+    // The upstream was seeded itself, so its WAL does not begin at the start.
     let (origin, _hooks, origin_server, history) = primary(MIB).await;
     let at = {
         origin.fill(3 * MIB, 40_000);
@@ -585,7 +585,7 @@ async fn removed_wal_is_reported_and_a_seeded_standby_streams() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stream_ends_with_the_same_error_when_its_wal_is_removed() {
-    // STR-4: the WAL is removed after the standby was accepted.
+    // The WAL is removed after the standby was accepted.
     let (upstream, hooks, server, history) = primary(64 << 10).await;
     let end = upstream.fill(4 * MIB, 40_000);
     upstream.wal.flush().unwrap();

@@ -58,7 +58,6 @@ fn without_flushes<T>(action: impl FnOnce() -> T) -> T {
 
 #[test]
 fn the_store_recovers_from_a_full_disk_while_flushes_are_retried() {
-    // OPS-8.
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     store.apply(&[commit(10, vec![put(b"before", b"1")])]).unwrap();
@@ -78,7 +77,6 @@ fn the_store_recovers_from_a_full_disk_while_flushes_are_retried() {
 
 #[test]
 fn the_store_recovers_if_the_disk_becomes_full_while_a_write_waits_for_a_flush() {
-    // OPS-8.
     let dir = tempfile::tempdir().unwrap();
     let config = RocksConfig { write_buffer_bytes: 1 << 20, ..RocksConfig::new(dir.path(), SYSTEM) };
     let store = RocksStore::open(&config).unwrap();

@@ -50,7 +50,7 @@ pub enum WalError {
     },
     #[error("{} is corrupt: expected {expected}, found {found}; this node must be seeded again", path.display())]
     CorruptFile { path: PathBuf, expected: String, found: String },
-    /// The files belong to another cluster, format or configuration (WAL-3).
+    /// The files belong to another cluster, format or configuration.
     #[error("{} belongs to another log: the {what} is {found}, expected {expected}", path.display())]
     Mismatch { path: PathBuf, what: &'static str, expected: String, found: String },
     #[error("{lsn} is outside the WAL, which covers {begin} to {end}")]

@@ -102,7 +102,7 @@ pub(crate) fn recover(directory: &Directory, applied: Lsn) -> Result<Recovered, 
     Ok(Recovered { recovery, chain, watermark })
 }
 
-/// Rejects a directory of another cluster, format or segment size before anything in it is changed (WAL-3).
+/// Rejects a directory of another cluster, format or segment size before anything in it is changed.
 pub(crate) fn check_identity(directory: &Directory) -> Result<(), WalError> {
     peek(directory)?;
     let segments = directory.segments()?;

@@ -94,7 +94,7 @@ impl SegmentHeader {
         })
     }
 
-    /// Checks that `bytes` begin with exactly this header (WAL-3).
+    /// Checks that `bytes` begin with exactly this header.
     pub fn check(&self, bytes: &[u8]) -> Result<(), HeaderError> {
         let found = Self::decode(bytes)?;
         let fields = |header: &Self| {

@@ -27,7 +27,7 @@
 //!
 //! The valid slot with the highest sequence number counts, and among equal ones the highest LSN. Before a truncation,
 //! both synced slots are lowered with new sequence numbers. No older, higher position can then reappear, not even if
-//! the unsynced slot reaches the disk late. The header protects the directory against the wrong cluster (WAL-3) even
+//! the unsynced slot reaches the disk late. The header protects the directory against the wrong cluster even
 //! if it has no segment.
 
 use std::path::PathBuf;

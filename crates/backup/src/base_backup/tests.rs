@@ -178,7 +178,6 @@ async fn two_backups_of_the_same_second_have_different_ids() {
 
 #[tokio::test]
 async fn an_expiry_removes_exactly_what_nothing_needs_after_a_day() {
-    // ARC-5, BAK-6.
     let fixture = Fixture::new();
     fixture.archive(1..8).await;
     let first = fixture.back_up(3, &["both", "first"]).await;
@@ -306,7 +305,6 @@ async fn a_rule_selects_by_number_and_by_age() {
 
 #[tokio::test]
 async fn a_verification_names_everything_that_is_damaged_or_missing() {
-    // BAK-2.
     let fixture = Fixture::new();
     fixture.archive(1..8).await;
     let first = fixture.back_up(3, &["flipped", "gone"]).await;

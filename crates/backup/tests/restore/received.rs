@@ -16,7 +16,6 @@ async fn commit(cluster: &mut Cluster, count: usize) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_contains_what_was_received_last() {
-    // ARC-11.
     let mut cluster = Cluster::start().await;
     commit(&mut cluster, 4).await;
     cluster.receive_wal().await;
@@ -50,7 +49,6 @@ async fn check(cluster: &Cluster, target: Target) -> Lsn {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_copy_that_lacks_the_latest_timeline_or_ends_before_a_backup_is_restored() {
-    // ARC-11.
     let mut cluster = Cluster::start().await;
     cluster.back_up().await;
     commit(&mut cluster, 2).await;

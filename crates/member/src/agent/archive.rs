@@ -192,7 +192,7 @@ impl Agent {
         ArchiveReport { oldest: Some(engine.wal().first()), progress }
     }
 
-    /// WAL-5: what was written is archived at the latest after `archive_timeout`.
+    /// What was written is archived at the latest after `archive_timeout`.
     fn end_segments_in_time(&mut self, engine: &Engine) {
         let timeout_ms = self.cluster.settings.archive_timeout_ms;
         let is_needed = self.archiving.place.is_some() && timeout_ms > 0;

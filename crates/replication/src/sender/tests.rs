@@ -361,7 +361,6 @@ fn wal_with_a_gap_is_never_sent() {
 
 #[test]
 fn removed_wal_is_refused_with_the_message_of_postgresql() {
-    // STR-4.
     let source = Upstream { first: Lsn::new(3 << 20), ..upstream(&[(1, 0), (2, 500), (3, 1 << 20)], 4 << 20) };
     let text = refuse(&source, &start(1, 100));
     assert!(text.starts_with("requested WAL segment 000000020000000000000001 has already been removed"), "{text}");

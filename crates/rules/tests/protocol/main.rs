@@ -376,7 +376,7 @@ fn in_mode_async_there_is_still_only_one_primary() {
 
 #[test]
 fn settings_that_change_all_the_time_lose_nothing() {
-    // SYNC-8, INV-DURABLE: whatever the settings are, also during elections.
+    // INV-DURABLE: whatever the settings are, also during elections.
     let config = |seed: u64| Config {
         seed,
         mode: if seed.is_multiple_of(2) { SyncMode::Preferred } else { SyncMode::Required },

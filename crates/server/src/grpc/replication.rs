@@ -1,4 +1,4 @@
-//! The state of replication on the primary (MON-1): PostgreSQL's `pg_stat_replication`, and the sync list.
+//! The state of replication on the primary: PostgreSQL's `pg_stat_replication`, and the sync list.
 
 use std::time::Duration;
 

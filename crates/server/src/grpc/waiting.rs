@@ -1,4 +1,4 @@
-//! Describes which commits wait, and for which nodes (SYNC-9). The engine knows the commits and their stages; the sync
+//! Describes which commits wait, and for which nodes. The engine knows the commits and their stages; the sync
 //! list knows the nodes.
 
 use std::time::Duration;

@@ -55,7 +55,7 @@ fn follow(wal: &Wal, log: &Log, history: &TimelineHistory, at: Position) {
 
 #[test]
 fn a_seeded_log_continues_with_identical_bytes() {
-    // INV-BYTES, STR-4: in the first segment, before, at and after a timeline switch, and at a segment boundary.
+    // INV-BYTES: in the first segment, before, at and after a timeline switch, and at a segment boundary.
     let (log, history, ends) = peer();
     let mut places: Vec<Position> = [0, 9, 10, 11, 12, 15, 25, 29].iter().map(|index| ends[*index]).collect();
     places.push(position(0, start()));
