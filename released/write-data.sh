@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs a cluster of three servers with BINARY, and packs what it has stored into ARCHIVE. See docs/compatibility.md.
+# Runs a cluster of three servers with BINARY, and packs what it has stored into ARCHIVE. See docs/contributing.md.
 #
 # With --one-port, the binary is from before the peer port, and has no backups and dumps either.
 set -euo pipefail

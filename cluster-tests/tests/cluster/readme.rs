@@ -1,5 +1,5 @@
-//! Runs the shell examples of the README and of the page about backups. Ports and paths are replaced by free ones, and
-//! `cargo` does nothing, because everything is already built.
+//! Runs the shell examples of the manual. Ports and paths are replaced by free ones, and `cargo` does nothing, because
+//! everything is already built.
 
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
@@ -13,8 +13,6 @@ use cluster_tests::lines::blocks;
 use cluster_tests::ports;
 use cluster_tests::process::server_binary;
 use rustix::process::{Pid, Signal, kill_process_group};
-use understudy_api::convert::timestamp_from_millis;
-use understudy_types::unix_ms;
 
 use crate::archive::Archive;
 use crate::wal::understudy;
@@ -23,10 +21,21 @@ const POLL: Duration = Duration::from_millis(50);
 /// The timeout for the examples of one section, which start containers and wait for a failover.
 const LINES_TIMEOUT: Duration = Duration::from_secs(240);
 
-/// Returns all shell lines of a section as one script, because later examples use variables of earlier ones.
+const TUTORIAL: &str = "tutorial";
+const START: &str = "Start three nodes";
+const CONTAINERS: &str = "The same in containers";
+/// A reader takes longer than the standbys of a new cluster need to join the sync list.
+const SETTLE: &str =
+    "until understudy status | grep -q '^may fail  any 1 node without interrupting'; do sleep 0.1; done\n";
+
+fn page(name: &str) -> Result<String> {
+    let path = workspace().join(format!("docs/{name}.md"));
+    std::fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))
+}
+
+/// Returns all shell lines of a section of the tutorial as one script, because later examples use variables of earlier ones.
 fn lines_under(heading: &str) -> Result<String> {
-    let text = std::fs::read_to_string(workspace().join("README.md")).context("the README")?;
-    let lines = blocks(&text, Some(heading)).concat();
+    let lines = blocks(&page(TUTORIAL)?, Some(heading)).concat();
     ensure!(!lines.is_empty(), "the section {heading} has no shell examples");
     Ok(lines)
 }
@@ -64,50 +73,80 @@ async fn run_lines(lines: &str, folder: &Path, environment: Vec<(String, String)
     // This fails if no process is left.
     let killed = kill_process_group(group, Signal::KILL);
     let output = || {
-        let read = |path| std::fs::read_to_string(path).unwrap_or_default();
-        format!("{lines}\nprinted:\n{}\n{}\n{killed:?}", read(&out), read(&err))
+        let read = |path: &Path| std::fs::read_to_string(path).unwrap_or_default();
+        let logs = ["a.log", "b.log", "c.log"].map(|log| read(&folder.join(log))).join("\n");
+        format!("{lines}\nprinted:\n{}\n{}\n{logs}\n{killed:?}", read(&out), read(&err))
     };
     let status = ended.with_context(output)??;
     ensure!(status.success(), "{status}: {}", output());
     std::fs::read_to_string(&out).context("cannot read the output")
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn the_examples_for_a_cluster_by_hand_work() -> Result<()> {
-    let lines = with_free_ports(&lines_under("A cluster by hand")?)?;
+/// Starts the cluster of the tutorial, and runs `lines` on it.
+async fn run_on_cluster(lines: &str) -> Result<String> {
+    let lines = with_free_ports(&format!("{}{SETTLE}{lines}", lines_under(START)?))?;
     let folder = tempfile::tempdir()?;
-    let output = run_lines(&lines, folder.path(), Vec::new()).await?;
-    for expected in ["committed at ", "hello", "writable  yes"] {
-        ensure!(output.contains(expected), "no {expected:?} in:\n{output}");
+    run_lines(&lines, folder.path(), Vec::new()).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_tutorial_works() -> Result<()> {
+    let text = page(TUTORIAL)?;
+    let elsewhere = [START, CONTAINERS].map(|heading| blocks(&text, Some(heading))).concat();
+    let lines: String = blocks(&text, None).into_iter().filter(|block| !elsewhere.contains(block)).collect();
+    let output = run_on_cluster(&lines).await?;
+    let (before, after) = output.split_once(" has stopped").with_context(|| format!("no crash in:\n{output}"))?;
+    for expected in ["committed at ", "turing", "exit code 3"] {
+        ensure!(before.contains(expected), "no {expected:?} before the crash in:\n{output}");
+    }
+    for expected in ["committed at ", "lovelace", "writable  yes"] {
+        ensure!(after.contains(expected), "no {expected:?} after the crash in:\n{output}");
     }
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_examples_for_operators_work() -> Result<()> {
-    // They continue the cluster of the README. Some of them depend on which node is the primary, or begin after a loss.
-    let text = std::fs::read_to_string(workspace().join("docs/operations.md"))?;
-    let (later, mut lines) = (timestamp_from_millis(unix_ms() + 3_600_000).to_string(), String::new());
-    for block in blocks(&text, None) {
-        let before = match block {
-            _ if block.contains("--to b") => "understudy switchover --to a || test $? = 1\n",
-            _ if block.contains("recover --data-dir") => {
-                "until understudy status | grep -q '^w '; do sleep 0.1; done\nfor node in a c w b; do understudy stop $node --force --endpoints 127.0.0.1:7401,127.0.0.1:7402,127.0.0.1:7404,127.0.0.1:7405; done\n"
-            }
-            _ => "",
-        };
-        lines += &format!("{before}{block}");
-    }
-    let lines =
-        lines.replace("2026-12-24T03:00:00Z", &later).replace("understudy doctor", "understudy doctor || test $? = 3 ");
-    // Node d of the README is the same as the one that is added here.
-    let cluster = lines_under("A cluster by hand")?;
-    let is_of_d = |line: &&str| line.contains("127.0.0.1:7404") || line.contains("--wait-for d");
-    let cluster: String = cluster.split_inclusive('\n').filter(|line| !is_of_d(line)).collect();
-    let lines = with_free_ports(&format!("{cluster}{lines}"))?;
-    let folder = tempfile::tempdir()?;
-    let output = run_lines(&lines, folder.path(), Vec::new()).await?;
+async fn the_examples_for_daily_tasks_work() -> Result<()> {
+    let lines = blocks(&page("operations")?, None).concat();
+    // A switchover to the node that is the primary already is refused.
+    let lines = format!("understudy switchover --to a || test $? = 1\n{lines}understudy get greeting\n");
+    let output = run_on_cluster(&lines.replace("understudy doctor", "understudy doctor || test $? = 3 ")).await?;
     ensure!(output.trim_end().ends_with("hello"), "{output}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_examples_for_members_work() -> Result<()> {
+    const LOSE_ALL: &str = "until understudy status | grep -q '^w '; do sleep 0.1; done\n\
+        for node in a c w b; do understudy stop $node --force \
+        --endpoints 127.0.0.1:7401,127.0.0.1:7402,127.0.0.1:7404,127.0.0.1:7405; done\n";
+    let text = page("members")?;
+    let prepared = |block: &str| format!("{}{block}", if block.contains("recover --data-dir") { LOSE_ALL } else { "" });
+    let output = run_on_cluster(&blocks(&text, None).into_iter().map(prepared).collect::<String>()).await?;
+    ensure!(output.trim_end().ends_with("hello"), "{output}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_example_configuration_is_valid() -> Result<()> {
+    let text = page("deploy")?;
+    let (_, rest) = text.split_once("```toml\n").context("no configuration file")?;
+    let (file, _) = rest.split_once("```").context("the block has no end")?;
+    let folder = tempfile::tempdir()?;
+    std::fs::write(folder.path().join("understudy.toml"), file)?;
+    run_lines("understudy config check understudy.toml", folder.path(), Vec::new()).await.map(drop)
+}
+
+#[tokio::test]
+async fn the_example_archive_command_accepts_a_repetition_and_replaces_nothing() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let script = blocks(&page("archive")?, Some("archive_command")).concat().replace("/mnt/archive", "archive");
+    std::fs::write(folder.path().join("archive-wal"), script)?;
+    let lines = "mkdir archive; echo first > first; echo second > second\n\
+        for file in first first second; do sh archive-wal $file segment >&2 && echo stored || echo refused; done\n\
+        ls archive; cat archive/segment";
+    let output = run_lines(lines, folder.path(), Vec::new()).await?;
+    ensure!(output == "stored\nstored\nrefused\nsegment\nfirst\n", "{output}");
     Ok(())
 }
 
@@ -115,7 +154,7 @@ async fn the_examples_for_operators_work() -> Result<()> {
 async fn the_examples_for_a_cluster_in_containers_work() -> Result<()> {
     let Some(compose) = Compose::prepared("readme")? else { return Ok(()) };
     let file = workspace().join("docker/compose.yaml");
-    let lines = lines_under("A cluster in containers")?;
+    let lines = lines_under(CONTAINERS)?;
     ensure!(lines.contains("docker/compose.yaml"), "{lines}");
     let lines = compose.lines_here(&lines).replace("docker/compose.yaml", &file.display().to_string());
     let folder = tempfile::tempdir()?;
@@ -143,8 +182,7 @@ async fn the_examples_for_backups_work() -> Result<()> {
     let archive = Archive::begin(&cluster).await?;
     let system_id = cluster.client("n1", LINES_TIMEOUT).status().await?.system_id;
     let environment = vec![("UNDERSTUDY_ENDPOINTS".to_owned(), cluster.endpoints().join(","))];
-    let text = ["docs/backup.md", "docs/dump.md"].map(|page| std::fs::read_to_string(workspace().join(page)));
-    let text = text.into_iter().collect::<Result<String, _>>()?;
+    let text = page("backup")? + &page("dump")?;
     let text = text.replace("file:///mnt/backups", &archive.url());
     let text = text.replace("/mnt/usb", &cluster.dir().join("usb").display().to_string());
     let text = text.replace("/var/lib/understudy", &cluster.data_dir("n1").display().to_string());
