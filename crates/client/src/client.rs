@@ -114,8 +114,8 @@ impl Client {
         self.read(key, ReadOptions::linearizable()).await
     }
 
-    /// Reads one key from the endpoints given to [`Client::connect`], in turn. The value may be old, but a failover
-    /// never undoes it.
+    /// Reads one key from the endpoints given to [`Client::connect`], in turn. The value may be old. No failover
+    /// undoes it, except in mode `async`.
     pub async fn get_eventual(&self, key: impl Into<Bytes>) -> Result<Read, ClientError> {
         self.read(key, ReadOptions::eventual().preference(ReadPreference::Endpoints)).await
     }

@@ -14,7 +14,7 @@ pub enum Consistency {
     Linearizable,
     /// At least everything up to the position of the token: the session's own commits and reads.
     Session,
-    /// What the answering node has applied. The data may be old, but a failover never undoes it.
+    /// What the answering node has applied. The data may be old. No failover undoes it, except in mode `async`.
     Eventual,
     /// Exactly what was written up to this position. Every node returns the same answer.
     At(Position),

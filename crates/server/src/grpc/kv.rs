@@ -20,7 +20,7 @@ use understudy_wal::Op;
 
 use crate::telemetry::Telemetry;
 
-/// How long a read without its own deadline waits for a majority, a position or fresher data.
+/// The longest time that a read waits for a majority, a position or fresher data.
 const READ_DEADLINE: Duration = Duration::from_secs(10);
 
 /// The smallest limit for the age of data.
@@ -244,7 +244,7 @@ impl v1::kv_server::Kv for KvService {
     }
 }
 
-/// How long a commit without its own deadline waits for the sync standbys.
+/// The longest time that a commit waits for the sync standbys, even if its own deadline is later.
 pub(super) fn commit_deadline(view: &NodeView) -> Duration {
     Duration::from_millis(view.cluster.settings.commit_deadline_ms)
 }
