@@ -3,34 +3,7 @@
 //! The gRPC services of a node return an [`RpcError`] as a `tonic::Status`, and the client reads it back. Programs
 //! decide by the [`Reason`], which is stable, and never by the message, which is for people: it says what is wrong and
 //! what to do. The reason and its metadata are sent as a `google.rpc.ErrorInfo` of domain [`DOMAIN`] in the status
-//! details.
-//!
-//! | reason | gRPC code | metadata | may it have taken effect? |
-//! |---|---|---|---|
-//! | `NOT_PRIMARY` | `FAILED_PRECONDITION` | `primary`, `primary_address` | no |
-//! | `NO_PRIMARY` | `UNAVAILABLE` | | no |
-//! | `NOT_READY` | `UNAVAILABLE` | | no |
-//! | `NOT_CONFIRMED` | `UNAVAILABLE` | | no |
-//! | `PRECONDITION_FAILED` | `ABORTED` | `key`, `required`, `found` | no |
-//! | `REQUEST_ID_REUSED` | `INVALID_ARGUMENT` | `timeline`, `lsn` | no |
-//! | `COMMIT_OUTCOME_UNKNOWN` | `DEADLINE_EXCEEDED` or `UNAVAILABLE` | `why`, `timeline`, `lsn` | perhaps |
-//! | `QUEUE_FULL` | `RESOURCE_EXHAUSTED` | `limit_bytes` | no |
-//! | `NO_SPACE` | `RESOURCE_EXHAUSTED` | `node`, `free_bytes`, `needed_bytes` | no |
-//! | `LIMIT_EXCEEDED` | `INVALID_ARGUMENT` | `limit` | no |
-//! | `INVALID_ARGUMENT` | `INVALID_ARGUMENT` | | no |
-//! | `REFUSED` | `FAILED_PRECONDITION` | | no |
-//! | `WRONG_CLUSTER`, `WRONG_NODE` | `FAILED_PRECONDITION` | `expected`, `found` | no |
-//! | `POSITION_ABANDONED` | `FAILED_PRECONDITION` | `timeline`, `lsn`, `end_lsn` | no |
-//! | `POSITION_NOT_REACHED` | `UNAVAILABLE` | `timeline`, `lsn`, `visible_timeline`, `visible_lsn` | no |
-//! | `POSITION_TOO_OLD` | `OUT_OF_RANGE` | `timeline`, `lsn`, `horizon_lsn` | no |
-//! | `TOO_STALE` | `UNAVAILABLE` | `staleness_ms`, `fresher`, `fresher_address` | no |
-//! | `TOO_MANY_READS` | `RESOURCE_EXHAUSTED` | `limit` | no |
-//! | `NODE_BUSY` | `RESOURCE_EXHAUSTED` | `limit` | no |
-//! | `SCAN_EXPIRED` | `ABORTED` | | no |
-//! | `NOT_LEADER` | `FAILED_PRECONDITION` | `leader`, `leader_address` | no |
-//! | `WAL_REMOVED` | `FAILED_PRECONDITION` | `segment`, `requested`, `first` | no |
-//! | `WAL_DAMAGED` | `FAILED_PRECONDITION` | `segment`, `requested` | no |
-//! | `INTERNAL` | `INTERNAL` | | perhaps |
+//! details. A test generates the table of all reasons in docs/grpc.md.
 
 mod reason;
 mod status;
@@ -48,6 +21,9 @@ use crate::convert::escape;
 /// The domain of every `ErrorInfo` that Understudy sends.
 pub const DOMAIN: &str = "understudy";
 
+/// The descriptors of the status details, for gRPC reflection. Without them, grpcurl cannot show the reason.
+pub const DETAILS_DESCRIPTOR_SET: &[u8] = tonic_types::pb::FILE_DESCRIPTOR_SET;
+
 /// The maximum length of a key in an error, in characters: status details must fit into HTTP/2 headers.
 const KEY_CHARS_MAX: usize = 256;
 /// Ends the message of [`Reason::CommitOutcomeUnknown`]. The client removes it, because it adds advice of its own.
@@ -60,7 +36,7 @@ pub struct RpcError {
     pub reason: Reason,
     /// For people: what is wrong, and what to do.
     pub message: String,
-    /// Further facts for programs; see the table in the module documentation.
+    /// Further facts for programs; docs/grpc.md lists them.
     pub metadata: BTreeMap<String, String>,
 }
 
@@ -334,5 +310,7 @@ impl From<LimitError> for RpcError {
     }
 }
 
+#[cfg(test)]
+mod docs_tests;
 #[cfg(test)]
 mod tests;

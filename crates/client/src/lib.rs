@@ -67,3 +67,4 @@ pub use options::{EndpointError, Options, parse_endpoint};
 pub use read::{Consistency, ReadOptions, ReadPreference};
 pub use scan::{Entry, Scan, ScanStream};
 pub use session::Session;
+pub use understudy_types::{DurabilityLevel, Position, RequestId, SessionToken};

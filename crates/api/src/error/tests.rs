@@ -7,7 +7,8 @@ use super::status::{FACT_CHARS_MAX, MESSAGE_CHARS_MAX};
 use super::*;
 use crate::v1;
 
-fn samples() -> Vec<RpcError> {
+/// Errors of every reason, with all their codes and metadata.
+pub(super) fn samples() -> Vec<RpcError> {
     let position = Position::new(TimelineId::new(3), Lsn::new(0x0100_00A0));
     vec![
         RpcError::not_primary("a commit", "b", "10.0.0.2:7400"),
@@ -79,26 +80,6 @@ fn every_reason_has_a_sample_and_a_stable_name() {
         assert_eq!(Reason::from_name(reason.as_str()), Some(reason));
     }
     assert_eq!(Reason::from_name("not_primary"), None);
-}
-
-#[test]
-fn codes_match_the_table_in_the_documentation() {
-    let code = |reason: Reason| samples().into_iter().find(|e| e.reason == reason).map(|e| e.code());
-    assert_eq!(code(Reason::NotPrimary), Some(Code::FailedPrecondition));
-    assert_eq!(code(Reason::NoPrimary), Some(Code::Unavailable));
-    assert_eq!(code(Reason::NotConfirmed), Some(Code::Unavailable));
-    assert_eq!(code(Reason::PreconditionFailed), Some(Code::Aborted));
-    assert_eq!(code(Reason::QueueFull), Some(Code::ResourceExhausted));
-    assert_eq!(code(Reason::LimitExceeded), Some(Code::InvalidArgument));
-    assert_eq!(code(Reason::PositionAbandoned), Some(Code::FailedPrecondition));
-    assert_eq!(code(Reason::PositionNotReached), Some(Code::Unavailable));
-    assert_eq!(code(Reason::PositionTooOld), Some(Code::OutOfRange));
-    assert_eq!(code(Reason::TooStale), Some(Code::Unavailable));
-    assert_eq!(code(Reason::TooManyReads), Some(Code::ResourceExhausted));
-    assert_eq!(code(Reason::NodeBusy), Some(Code::ResourceExhausted));
-    assert_eq!(RpcError::commit_outcome_unknown(None, UnknownWhy::Deadline).code(), Code::DeadlineExceeded);
-    assert_eq!(RpcError::commit_outcome_unknown(None, UnknownWhy::StepDown).code(), Code::Unavailable);
-    assert_eq!(RpcError::commit_outcome_unknown(None, UnknownWhy::Stopping).code(), Code::Unavailable);
 }
 
 #[test]

@@ -1,0 +1,86 @@
+//! Checks that docs/grpc.md contains the table of error reasons. With `UPDATE_DOCS=1`, the test writes it.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use tonic::Code;
+
+use super::Reason;
+use super::tests::samples;
+
+const BEGIN: &str = "<!-- begin errors -->\n";
+const END: &str = "<!-- end errors -->";
+
+/// What a reason means, and what a client does next.
+fn explanation(reason: Reason) -> (&'static str, &'static str) {
+    match reason {
+        Reason::NotPrimary => ("Another node is the primary.", "at `primary_address`"),
+        Reason::NoPrimary => ("This node knows no primary, for example during an election.", "after a pause"),
+        Reason::NotReady => ("The node is starting or stopping, or has no data to answer from.", "at another node"),
+        Reason::NotConfirmed => ("No majority of voters confirmed the primary in time.", "after finding the primary"),
+        Reason::PreconditionFailed => ("A precondition does not hold.", "read again, and make a new commit"),
+        Reason::RequestIdReused => ("A commit with other operations has this request id.", "use a new id"),
+        Reason::CommitOutcomeUnknown => (
+            "The wait for the commit ended early. `why` is `deadline`, `step_down`, `stopping` or `cancelled` (by an \
+             operator).",
+            "with the same request id",
+        ),
+        Reason::QueueFull => ("Too many commits wait on the primary.", "after a pause"),
+        Reason::NoSpace => ("The disk of the primary is full.", "after a pause"),
+        Reason::LimitExceeded => ("A key, a value, a commit or a batch is too large.", "split the request"),
+        Reason::InvalidArgument => ("The request is malformed or contradictory.", "correct the request"),
+        Reason::Refused => ("The state of the cluster does not allow an operator's request.", "read the message"),
+        Reason::WrongCluster => ("The request or its token is for another cluster.", "check the addresses"),
+        Reason::WrongNode => ("Reserved: the request is for another node.", "check the addresses"),
+        Reason::PositionAbandoned => ("A failover lost the position of the token or read.", "start a new session"),
+        Reason::PositionNotReached => ("The node did not reach the position in time.", "at another node"),
+        Reason::PositionTooOld => ("The position is older than `history_retention`.", "read at a later position"),
+        Reason::TooStale => ("The node's data is older than `max_staleness`.", "at another node"),
+        Reason::TooManyReads => ("Too many reads wait, or too many scans run.", "after a pause, or at another node"),
+        Reason::NodeBusy => ("The node is at its limit of connections, requests or bytes.", "after a pause"),
+        Reason::ScanExpired => ("The client stopped reading a scan.", "[after the last key](reading.md#scans)"),
+        Reason::NotLeader => ("Reserved: another node is the Raft leader.", "at `leader_address`"),
+        Reason::WalRemoved => ("The node no longer has the requested WAL.", "use another node or the archive"),
+        Reason::WalDamaged => ("The requested WAL is damaged on this node.", "use another node or the archive"),
+        Reason::Internal => ("An unexpected failure; the log of the node has more.", "with the same request id"),
+    }
+}
+
+/// The name of a code in the gRPC specification, for example `OUT_OF_RANGE`.
+fn code_name(code: Code) -> String {
+    let name = format!("{code:?}");
+    let words = name.char_indices().flat_map(|(at, letter)| {
+        (at > 0 && letter.is_ascii_uppercase()).then_some('_').into_iter().chain([letter.to_ascii_uppercase()])
+    });
+    words.collect()
+}
+
+fn quoted(names: impl Iterator<Item = String>) -> Vec<String> {
+    names.collect::<BTreeSet<_>>().iter().map(|name| format!("`{name}`")).collect()
+}
+
+fn row(reason: Reason) -> String {
+    let errors = || samples().into_iter().filter(|error| error.reason == reason);
+    let codes = quoted(errors().map(|error| code_name(error.code()))).join(" or ");
+    let metadata = quoted(errors().flat_map(|error| error.metadata.into_keys())).join(", ");
+    let (meaning, next) = explanation(reason);
+    let effect = if reason.may_have_taken_effect() { " **The request may have taken effect.**" } else { "" };
+    let retry = if reason.is_retryable() { "yes," } else { "no;" };
+    format!("| `{reason}` | {codes} | {meaning}{effect} | {retry} {next} | {metadata} |\n")
+}
+
+#[test]
+fn the_documentation_lists_every_reason() {
+    let rows = Reason::ALL.map(row).concat();
+    let table = format!("| reason | gRPC code | meaning | retry | metadata |\n|---|---|---|---|---|\n{rows}");
+    let folder = std::env::var("CARGO_MANIFEST_DIR").expect("cargo runs tests");
+    let path = Path::new(&folder).join("../../docs/grpc.md");
+    let text = std::fs::read_to_string(&path).expect("docs/grpc.md");
+    let (before, rest) = text.split_once(BEGIN).expect("the beginning of the table");
+    let (documented, after) = rest.split_once(END).expect("the end of the table");
+    if std::env::var_os("UPDATE_DOCS").is_some() {
+        std::fs::write(&path, format!("{before}{BEGIN}{table}{END}{after}")).expect("written");
+    } else {
+        assert!(documented == table, "docs/grpc.md is out of date; run this test with UPDATE_DOCS=1:\n{table}");
+    }
+}
