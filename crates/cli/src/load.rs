@@ -2,8 +2,10 @@
 //!
 //! | module | what it does | where it runs |
 //! |---|---|---|
-//! | `lines` | reads numbered lines of limited length | reader thread |
-//! | `jsonl`, `deb822` | parse lines into records, and check dumps | reader thread |
+//! | `unpack` | decompresses, and converts UTF-16 | reader thread |
+//! | `input`, `lines` | buffer the text, and count its lines | reader thread |
+//! | `parser`, `foreign` | detect the format, or say why there is none | reader thread |
+//! | `json`, `csv`, `deb822` | parse the text into records, and check dumps | reader thread |
 //! | `source` | reads the files and groups records into batches | reader thread |
 //! | `pump` | sends the commits, limited in number and bytes | main task |
 //! | `account` | counts the results of all records | main task |
@@ -14,12 +16,17 @@
 
 mod account;
 mod acks;
+mod csv;
 mod deb822;
-mod jsonl;
+mod foreign;
+mod input;
+mod json;
 mod lines;
+mod parser;
 mod progress;
 mod pump;
 mod source;
+mod unpack;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -42,8 +49,9 @@ pub async fn run(client: Client, output: Output, args: LoadArgs) -> anyhow::Resu
     let acks = args.acks.as_deref().map(Acks::create).transpose()?;
     let bytes_read = Arc::new(AtomicU64::new(0));
     let progress = Progress::start(source.bytes_total(), Arc::clone(&bytes_read));
+    let warn = progress.warner();
     let pump = Pump::new(client, &args, acks, progress);
-    let (account, problem) = pump.run(batches(source, bytes_read), signals()?).await;
+    let (account, problem) = pump.run(batches(source, bytes_read, warn), signals()?).await;
     match output {
         Output::Table => print(&account.table())?,
         Output::Json => print_json(&account.json(problem.as_ref()))?,
@@ -94,9 +102,12 @@ pub enum LoadError {
         /// What is wrong, and what was expected.
         what: String,
     },
-    /// A dump is incomplete or damaged, which was found before anything was loaded.
+    /// The input is in none of the formats.
+    #[error("cannot load {file}: {cause}")]
+    UnknownFormat { file: String, cause: String },
+    /// An error that was found before anything was loaded, such as a dump that is incomplete.
     #[error("{file}, line {line}: {what}; nothing was loaded")]
-    DamagedDump { file: String, line: u64, what: String },
+    Damaged { file: String, line: u64, what: String },
     #[error("{file}, line {line}: record not acknowledged: {source}")]
     NotAcknowledged {
         file: String,

@@ -25,7 +25,7 @@ which load notices that a dump is incomplete or damaged.
 
 Examples:
   understudy dump | zstd > data.jsonl.zst
-  zstd -dc data.jsonl.zst | understudy load -";
+  understudy load data.jsonl.zst";
 
 #[derive(Debug, Args)]
 #[command(after_help = LOAD_HELP)]
@@ -33,8 +33,8 @@ pub struct LoadArgs {
     /// Files to load; - is standard input
     #[arg(required = true, value_name = "FILE")]
     pub files: Vec<PathBuf>,
-    /// Input format; auto detects it from the first character of each file
-    #[arg(long, value_enum, default_value_t = Format::Auto)]
+    /// Input format; auto detects it from the content of each file
+    #[arg(long, value_enum, ignore_case = true, default_value_t = Format::Auto)]
     pub format: Format,
     /// Prefix of every key; {pass} is replaced by the number of the pass, {file} by the name of the file
     #[arg(long, default_value = "")]
@@ -64,11 +64,14 @@ pub struct LoadArgs {
 
 const LOAD_HELP: &str = "\
 Formats:
-  jsonl   one {\"key\": \"...\", \"value\": \"...\"} per line, with key_base64 or value_base64 for bytes that are not text;
-          also the output of understudy dump, which is checked before anything is loaded, or at the end if it comes
-          through a pipe
+  jsonl   objects {\"key\": \"...\", \"value\": \"...\"}, one per line, indented or in an array; a value that is not a
+          string is stored as its JSON text; also the output of dump, scan -o json and etcdctl get -w json
+  csv     a table with commas, semicolons or tabs, whose header names the columns key and value
   deb822  Debian control files: the key of a stanza is pkg/<Package>/<Version>/<Architecture>, with - for a missing
           field; the value is the stanza without comments
+
+Use key_base64 or value_base64 for bytes that are not text. A file may be UTF-8 or UTF-16, and compressed by gzip or
+zstd. Dumps and compressed files are checked before anything is loaded, or at their end if they come through a pipe.
 
 Existing keys are overwritten, unless --if-absent is given; other keys stay as they are. After an interruption, load the
 same files again.
@@ -82,6 +85,9 @@ already_done is true, the position is that of an earlier attempt, which may be o
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Format {
     Auto,
+    #[value(alias = "json", alias = "ndjson")]
     Jsonl,
+    #[value(alias = "tsv")]
+    Csv,
     Deb822,
 }

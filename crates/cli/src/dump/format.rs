@@ -7,7 +7,7 @@
 //! {"records":2,"crc32c":3808858755}
 //! ```
 //!
-//! Header and trailer are recognized by their first field.
+//! Header and trailer are recognized by the names of their fields.
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -17,8 +17,6 @@ use crate::output::JsonPosition;
 
 /// The newest format that this version reads, and the one that it writes.
 pub const FORMAT: u32 = 1;
-pub const HEADER_START: &[u8] = br#"{"dump_format":"#;
-pub const TRAILER_START: &[u8] = br#"{"records":"#;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Header {

@@ -14,6 +14,7 @@ use bytes::Bytes;
 use understudy_types::limits::VALUE_BYTES_MAX;
 
 use crate::load::LoadError;
+use crate::load::input::{Input, RECORD_BYTES_MAX};
 use crate::load::lines::{Line, Lines};
 use crate::load::source::Parsed;
 
@@ -29,15 +30,36 @@ struct Stanza {
     fields: [Option<Vec<u8>>; 3],
 }
 
+/// Whether the input begins with a stanza that has the field Package. Nothing is consumed.
+pub fn begins(lines: Lines, input: &mut Input) -> Result<bool, LoadError> {
+    let (mut start, mut in_stanza) = (0, false);
+    loop {
+        let end = input.find(start, RECORD_BYTES_MAX, |byte| lines.ends_at(byte))?;
+        let ahead = input.ahead(0)?;
+        let line = &ahead[start..end.unwrap_or(ahead.len())];
+        match (line.first(), split_field(line)) {
+            (Some(b'#'), _) => {}
+            (_, Some((name, _))) if name.eq_ignore_ascii_case(KEY_FIELDS[0].as_bytes()) => return Ok(true),
+            (_, Some(_)) => in_stanza = true,
+            _ if line.trim_ascii().is_empty() && in_stanza => return Ok(false),
+            _ if line.trim_ascii().is_empty() => {}
+            (Some(b' ' | b'\t'), None) if in_stanza => {}
+            _ => return Ok(false),
+        }
+        let Some(end) = end else { return Ok(false) };
+        start = end + 1;
+    }
+}
+
 /// The next record; `None` at the end.
-pub fn next(lines: &mut Lines) -> Result<Option<Parsed>, LoadError> {
+pub fn next(lines: Lines, input: &mut Input) -> Result<Option<Parsed>, LoadError> {
     let mut stanza = Stanza::default();
-    while let Some(line) = lines.next()? {
+    while let Some(line) = lines.next(input)? {
         if line.text.first() == Some(&b'#') {
             continue;
         }
         if !line.is_blank() {
-            stanza.take(&line, lines)?;
+            stanza.take(&line, input)?;
         } else if !stanza.text.is_empty() {
             break;
         }
@@ -45,12 +67,12 @@ pub fn next(lines: &mut Lines) -> Result<Option<Parsed>, LoadError> {
     if stanza.text.is_empty() {
         return Ok(None);
     }
-    stanza.finish(lines).map(Some)
+    stanza.finish(input).map(Some)
 }
 
 impl Stanza {
-    fn take(&mut self, line: &Line, lines: &Lines) -> Result<(), LoadError> {
-        let refuse = |what: &str| Err(lines.malformed(line.number, what));
+    fn take(&mut self, line: &Line, input: &Input) -> Result<(), LoadError> {
+        let refuse = |what: &str| Err(input.malformed(line.number, what));
         if self.text.is_empty() {
             self.line = line.number;
         } else {
@@ -76,7 +98,7 @@ impl Stanza {
         }
         self.text.extend_from_slice(&line.text);
         if self.text.len() > VALUE_BYTES_MAX {
-            return Err(lines.malformed(
+            return Err(input.malformed(
                 self.line,
                 format!("the stanza has more than {VALUE_BYTES_MAX} bytes, the limit of a value"),
             ));
@@ -84,10 +106,10 @@ impl Stanza {
         Ok(())
     }
 
-    fn finish(self, lines: &Lines) -> Result<Parsed, LoadError> {
+    fn finish(self, input: &Input) -> Result<Parsed, LoadError> {
         let [package, version, architecture] = self.fields.map(|field| field.filter(|value| !value.is_empty()));
         let Some(package) = package else {
-            return Err(lines.malformed(self.line, "the stanza has no field Package"));
+            return Err(input.malformed(self.line, "the stanza has no field Package"));
         };
         let or_dash = |field: Option<Vec<u8>>| field.unwrap_or_else(|| b"-".to_vec());
         let key = [b"pkg".to_vec(), package, or_dash(version), or_dash(architecture)].join(&b'/');
@@ -96,7 +118,7 @@ impl Stanza {
 }
 
 /// Splits a line into the name of the field and its trimmed value.
-fn split_field(line: &[u8]) -> Option<(&[u8], &[u8])> {
+pub fn split_field(line: &[u8]) -> Option<(&[u8], &[u8])> {
     let colon = line.iter().position(|byte| *byte == b':')?;
     let (name, value) = (&line[..colon], &line[colon + 1..]);
     let well_formed = !name.is_empty() && name[0] != b'-' && name.iter().all(u8::is_ascii_graphic);
@@ -105,28 +127,17 @@ fn split_field(line: &[u8]) -> Option<(&[u8], &[u8])> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::load::lines::lines;
+    use crate::args::Format;
+    use crate::load::parser::tests::parse;
 
-    fn all(text: &'static [u8]) -> Vec<(String, String, u64)> {
-        let mut lines = lines(text);
-        let mut records = Vec::new();
-        while let Some(record) = next(&mut lines).expect("a record") {
-            let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).expect("text");
-            records.push((text(&record.key), text(&record.value), record.line));
-        }
-        records
+    fn all(text: &[u8]) -> Vec<(String, String, u64)> {
+        let text_of = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).expect("text");
+        let records = parse(Format::Auto, text).0.expect("records");
+        records.iter().map(|record| (text_of(&record.key), text_of(&record.value), record.line)).collect()
     }
 
-    fn refusal(text: &'static [u8]) -> String {
-        let mut lines = lines(text);
-        loop {
-            match next(&mut lines) {
-                Ok(Some(_)) => {}
-                Ok(None) => panic!("not refused"),
-                Err(error) => return error.to_string(),
-            }
-        }
+    fn refusal(text: &[u8]) -> String {
+        parse(Format::Deb822, text).0.expect_err("a refusal")
     }
 
     #[test]
@@ -162,8 +173,18 @@ mod tests {
     }
 
     #[test]
-    fn windows_line_endings_are_accepted() {
-        assert_eq!(all(b"Package: x\r\nVersion: 1\r\nArchitecture: all\r\n\r\nPackage: y\r\n").len(), 2);
+    fn any_line_ends_are_accepted() {
+        let text = "Package: x\nVersion: 1\n\nPackage: y\n";
+        for end in ["\r\n", "\r"] {
+            assert_eq!(all(text.replace('\n', end).as_bytes()), all(text.as_bytes()));
+        }
+    }
+
+    #[test]
+    fn a_stanza_keeps_its_bytes_and_may_begin_with_any_field() {
+        let stanza = b"Comment: a,key,value\n b\rc\nMaintainer: Ren\xe9\nPackage: x";
+        let records = parse(Format::Auto, stanza).0.expect("records");
+        assert_eq!((&records[0].key[..], &records[0].value[..]), (&b"pkg/x/-/-"[..], &stanza[..]));
     }
 
     #[test]
@@ -186,8 +207,7 @@ mod tests {
     fn a_stanza_that_is_too_long_is_refused() {
         let long = std::iter::once(b"Package: a\n".to_vec())
             .chain((0..5).map(|_| [b" ".to_vec(), vec![b'x'; 1 << 20], b"\n".to_vec()].concat()));
-        let text: &'static [u8] = Box::leak(long.collect::<Vec<_>>().concat().into_boxed_slice());
-        let error = refusal(text);
+        let error = refusal(&long.collect::<Vec<_>>().concat());
         assert!(error.starts_with("input, line 1: the stanza has more than 4194304 bytes"), "{error}");
     }
 }

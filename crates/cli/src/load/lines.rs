@@ -1,12 +1,10 @@
-//! Reads numbered lines of limited length.
-
-use std::io::{BufRead, Read};
-use std::sync::Arc;
+//! Reads an input as numbered lines.
 
 use crate::load::LoadError;
+use crate::load::input::{Input, is_line_end};
 
-/// The maximum length of a line in bytes. A value of 4 MiB has 24 MiB if every byte is escaped as `\u00XX`.
-pub const LINE_BYTES_MAX: usize = 32 << 20;
+/// A file without a line feed in so many bytes may have carriage returns as its line ends.
+const FIRST_LINE_BYTES_MAX: usize = 64 << 10;
 
 /// A line without its line ending.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -23,99 +21,36 @@ impl Line {
     }
 }
 
-/// Reads lines. [`Lines::peek_byte`] looks at the first line that is not blank.
+/// A single carriage return ends a line only in a file that has no line feeds. In other files it is part of the text.
+#[derive(Debug, Clone, Copy)]
 pub struct Lines {
-    inner: Box<dyn BufRead>,
-    file: Arc<str>,
-    number: u64,
-    peeked: Option<Line>,
+    cr_ends_lines: bool,
 }
 
 impl Lines {
-    /// `file` is the name of the input in error messages.
-    pub fn new(inner: Box<dyn BufRead>, file: Arc<str>) -> Self {
-        Self { inner, file, number: 0, peeked: None }
+    pub fn of(input: &mut Input) -> Result<Self, LoadError> {
+        let has_lf = input.find(0, FIRST_LINE_BYTES_MAX, |byte| byte == b'\n')?.is_some();
+        Ok(Self { cr_ends_lines: !has_lf && input.find(0, FIRST_LINE_BYTES_MAX, is_line_end)?.is_some() })
     }
 
-    pub fn malformed(&self, line: u64, what: impl Into<String>) -> LoadError {
-        LoadError::Malformed { file: self.file.to_string(), line, what: what.into() }
-    }
-
-    /// The number of the last line.
-    pub fn number(&self) -> u64 {
-        self.number
+    pub fn ends_at(self, byte: u8) -> bool {
+        byte == b'\n' || (self.cr_ends_lines && byte == b'\r')
     }
 
     /// The next line; `None` at the end.
-    pub fn next(&mut self) -> Result<Option<Line>, LoadError> {
-        if let Some(line) = self.peeked.take() {
-            return Ok(Some(line));
-        }
-        let mut text = Vec::new();
-        let limit = LINE_BYTES_MAX as u64 + 1;
-        let read = self.inner.by_ref().take(limit).read_until(b'\n', &mut text);
-        let read = read.map_err(|source| LoadError::Io { what: "read", file: self.file.to_string(), source })?;
-        if read == 0 {
-            return Ok(None);
-        }
-        self.number += 1;
-        if text.last() == Some(&b'\n') {
-            text.pop();
-        } else if text.len() > LINE_BYTES_MAX {
-            return Err(self.malformed(self.number, format!("the line has more than {LINE_BYTES_MAX} bytes")));
-        }
-        if text.last() == Some(&b'\r') {
-            text.pop();
-        }
-        Ok(Some(Line { number: self.number, text }))
-    }
-
-    /// The first byte of the remaining input that is not whitespace; `None` if there is none. Skips blank lines before
-    /// it.
-    pub fn peek_byte(&mut self) -> Result<Option<u8>, LoadError> {
-        while let Some(line) = self.next()? {
-            if let Some(byte) = line.text.iter().copied().find(|byte| !byte.is_ascii_whitespace()) {
-                self.peeked = Some(line);
-                return Ok(Some(byte));
+    pub fn next(self, input: &mut Input) -> Result<Option<Line>, LoadError> {
+        let (number, mut text) = (input.line(), Vec::new());
+        match input.take_until(|byte| self.ends_at(byte), &mut text, number)? {
+            None if text.is_empty() => return Ok(None),
+            None => {}
+            Some(end) => {
+                input.consume(1);
+                if end == b'\r' && input.peek()? == Some(b'\n') {
+                    input.consume(1);
+                }
             }
         }
-        Ok(None)
-    }
-}
-
-#[cfg(test)]
-pub fn lines(text: &'static [u8]) -> Lines {
-    Lines::new(Box::new(text), "input".into())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn lines_are_numbered_and_lose_their_line_endings() {
-        let mut lines = lines(b"a\r\n\nb");
-        let mut all = Vec::new();
-        while let Some(line) = lines.next().expect("a line") {
-            all.push((line.number, line.text));
-        }
-        assert_eq!(all, [(1, b"a".to_vec()), (2, Vec::new()), (3, b"b".to_vec())]);
-    }
-
-    #[test]
-    fn a_peeked_line_is_returned_by_next() {
-        let mut lines = lines(b"\n \n  {x\ny");
-        assert_eq!(lines.peek_byte().expect("a byte"), Some(b'{'));
-        assert_eq!(lines.next().expect("a line").map(|line| line.number), Some(3));
-        assert_eq!(lines.peek_byte().expect("a byte"), Some(b'y'));
-        lines.next().expect("a line");
-        assert_eq!(lines.peek_byte().expect("the end"), None);
-    }
-
-    #[test]
-    fn an_endless_line_is_refused_at_the_limit() {
-        let endless = std::io::BufReader::new(std::io::repeat(b'x'));
-        let error = Lines::new(Box::new(endless), "endless".into()).next().expect_err("a bound");
-        assert!(error.to_string().starts_with("endless, line 1: the line has more than"), "{error}");
+        text.pop_if(|last| *last == b'\r');
+        Ok(Some(Line { number, text }))
     }
 }

@@ -6,6 +6,8 @@ use std::time::{Duration, Instant};
 
 use indicatif::{HumanCount, ProgressBar, ProgressStyle};
 
+use crate::output::print_note;
+
 pub const REDRAW_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Shows how many bytes were read, and how many records were acknowledged.
@@ -42,6 +44,12 @@ impl Progress {
             HumanCount(acknowledged)
         ));
         self.bar.tick();
+    }
+
+    /// Returns a function that prints a warning above the bar.
+    pub fn warner(&self) -> impl Fn(String) + Send + use<> {
+        let bar = self.bar.clone();
+        move |warning| bar.suspend(|| print_note(format!("warning: {warning}")))
     }
 
     /// Removes the bar.

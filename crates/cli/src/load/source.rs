@@ -1,7 +1,8 @@
 //! Reads the input files in a separate thread, and passes their records on in batches.
 
 use std::fs::File;
-use std::io::{self, BufReader, Read};
+use std::io::{self, Read};
+use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,9 +13,9 @@ use tokio::sync::mpsc;
 use understudy_types::limits::{self, BATCH_COMMITS_MAX};
 
 use crate::args::{Format, LoadArgs};
-use crate::load::jsonl::Jsonl;
-use crate::load::lines::Lines;
-use crate::load::{LoadError, deb822};
+use crate::load::LoadError;
+use crate::load::input::Input;
+use crate::load::parser::Parser;
 
 /// The default number of records in a batch of a dump, and with `--if-absent`. In other files each record is a commit,
 /// because an application may have written them to be loaded like that.
@@ -26,8 +27,6 @@ const BATCH_BYTES_MAX: usize = 512 << 10;
 const BATCHES_MAX: usize = 8;
 /// After an outage, a load with a limited rate catches up on at most this much of the missed time.
 const CATCH_UP: Duration = Duration::from_millis(100);
-/// The size of the read buffer in bytes.
-const READ_BYTES: usize = 256 << 10;
 
 /// A parsed record, without the prefix of the key.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -85,13 +84,13 @@ impl Source {
         // Checked before anything is loaded, so that a wrong name of the second file does not leave the first one
         // loaded.
         for path in args.files.iter().filter(|path| !is_stdin(path)) {
-            let opened = File::open(path).and_then(|file| file.metadata());
-            let source = match opened {
-                Ok(metadata) if metadata.is_dir() => io::Error::from(io::ErrorKind::IsADirectory),
-                Ok(_) => continue,
-                Err(source) => source,
-            };
-            return Err(LoadError::Io { what: "open", file: shown(path), source });
+            let checked = std::fs::metadata(path).and_then(|metadata| match metadata.file_type() {
+                kind if kind.is_dir() => Err(io::ErrorKind::IsADirectory.into()),
+                // To open and close a named pipe would end its writer.
+                kind if kind.is_fifo() => Ok(()),
+                _ => File::open(path).map(drop),
+            });
+            checked.map_err(|source| LoadError::Io { what: "open", file: shown(path), source })?;
         }
         Ok(Self {
             files: args.files.clone(),
@@ -112,33 +111,39 @@ impl Source {
         sizes.sum::<Option<u64>>().and_then(|size| size.checked_mul(self.passes))
     }
 
-    /// Reads the dumps among the files to their end, so that nothing is loaded if one of them is damaged. A pipe can be
-    /// read only once; its end is checked when it is reached.
-    fn check_dumps(&self, bytes_read: &Arc<AtomicU64>) -> Result<(), LoadError> {
-        for path in self.files.iter().filter(|path| std::fs::metadata(path).is_ok_and(|metadata| metadata.is_file())) {
-            let mut lines = open(path, bytes_read)?;
-            let Some(mut parser) = Parser::detect(self.format, &mut lines)? else { continue };
-            loop {
-                match parser.next(&mut lines) {
-                    Ok(Some(_)) if parser.is_in_dump() => {}
-                    Err(LoadError::Malformed { file, line, what }) if parser.is_in_dump() => {
-                        return Err(LoadError::DamagedDump { file, line, what });
-                    }
-                    // The rest is no dump. Errors in it are reported when it is loaded.
-                    Ok(_) | Err(_) => break,
-                }
-            }
-        }
+    /// Checks the format and the checksums of the files, so that nothing is loaded if one of them is refused as a whole. A
+    /// pipe can be read only once; its end is checked when it is reached.
+    fn verify(&self, bytes_read: &Arc<AtomicU64>) -> Result<(), LoadError> {
+        let is_file = |path: &&PathBuf| !is_stdin(path) && path.is_file();
+        let verified = self.files.iter().filter(is_file).try_for_each(|path| self.open(path, bytes_read)?.verify());
         bytes_read.store(0, Ordering::Relaxed);
-        Ok(())
+        match verified {
+            Err(LoadError::Malformed { file, line, what }) => Err(LoadError::Damaged { file, line, what }),
+            other => other,
+        }
     }
 
-    fn read(&self, bytes_read: &Arc<AtomicU64>, out: &mut Batcher) -> Result<(), LoadError> {
-        self.check_dumps(bytes_read)?;
+    fn open(&self, path: &Path, bytes_read: &Arc<AtomicU64>) -> Result<Parser, LoadError> {
+        let name = shown(path);
+        let inner: Box<dyn Read> = match is_stdin(path) {
+            true => Box::new(io::stdin()),
+            false => match File::open(path) {
+                Ok(file) => Box::new(file),
+                Err(source) => return Err(LoadError::Io { what: "open", file: name, source }),
+            },
+        };
+        let counted = Counted { inner, bytes_read: Arc::clone(bytes_read), has_ended: false };
+        Parser::new(self.format, Input::open(Box::new(counted), name.into())?)
+    }
+
+    fn read(&self, bytes_read: &Arc<AtomicU64>, out: &mut Batcher, warn: &dyn Fn(String)) -> Result<(), LoadError> {
+        self.verify(bytes_read)?;
         for pass in 1..=self.passes {
+            // Later passes would repeat the warnings.
+            let warn: &dyn Fn(String) = if pass == 1 { warn } else { &drop };
             let mut records = 0;
             for path in &self.files {
-                records += self.read_file(pass, path, bytes_read, out)?;
+                records += self.read_file(pass, path, bytes_read, out, warn)?;
                 if out.closed {
                     return Ok(());
                 }
@@ -158,67 +163,29 @@ impl Source {
         path: &Path,
         bytes_read: &Arc<AtomicU64>,
         out: &mut Batcher,
+        warn: &dyn Fn(String),
     ) -> Result<u64, LoadError> {
         let name: Arc<str> = shown(path).into();
-        let mut lines = open(path, bytes_read)?;
-        let Some(mut parser) = Parser::detect(self.format, &mut lines)? else { return Ok(0) };
+        let mut parser = self.open(path, bytes_read)?;
         let file_name = path.file_name().map_or_else(|| name.to_string(), |file| file.to_string_lossy().into_owned());
         let prefix = self.prefix.replace("{pass}", &pass.to_string()).replace("{file}", &file_name);
         let mut records = 0;
-        while let Some(parsed) = parser.next(&mut lines)? {
+        while !out.closed {
+            let parsed = parser.next();
+            parser.take_warnings().for_each(warn);
+            let Some(parsed) = parsed? else { break };
             let key = [prefix.as_bytes(), &parsed.key].concat();
             limits::check_commit(std::iter::once((&key[..], &parsed.value[..])))
-                .map_err(|error| lines.malformed(parsed.line, error.to_string()))?;
+                .map_err(|error| parser.refuse(parsed.line, &error.to_string()))?;
             out.records_max = self.batch.unwrap_or(if parser.is_in_dump() { DUMP_BATCH } else { 1 });
             out.push(Record { key: key.into(), value: parsed.value }, &name, parsed.line);
             records += 1;
-            if out.closed {
-                break;
-            }
+        }
+        if records == 0 {
+            warn(format!("{name} is empty: it has no records"));
         }
         Ok(records)
     }
-}
-
-enum Parser {
-    Jsonl(Jsonl),
-    Deb822,
-}
-
-impl Parser {
-    /// `None` if there is no content.
-    fn detect(format: Format, lines: &mut Lines) -> Result<Option<Self>, LoadError> {
-        Ok(lines.peek_byte()?.map(|first| match (format, first) {
-            (Format::Jsonl, _) | (Format::Auto, b'{') => Self::Jsonl(Jsonl::default()),
-            (Format::Deb822 | Format::Auto, _) => Self::Deb822,
-        }))
-    }
-
-    /// The next record; `None` at the end.
-    fn next(&mut self, lines: &mut Lines) -> Result<Option<Parsed>, LoadError> {
-        match self {
-            Self::Jsonl(jsonl) => jsonl.next(lines),
-            Self::Deb822 => deb822::next(lines),
-        }
-    }
-
-    /// Whether the last record, or the last error, was in a dump.
-    fn is_in_dump(&self) -> bool {
-        matches!(self, Self::Jsonl(jsonl) if jsonl.is_in_dump())
-    }
-}
-
-fn open(path: &Path, bytes_read: &Arc<AtomicU64>) -> Result<Lines, LoadError> {
-    let name = shown(path);
-    let inner: Box<dyn Read> = match is_stdin(path) {
-        true => Box::new(io::stdin()),
-        false => match File::open(path) {
-            Ok(file) => Box::new(file),
-            Err(source) => return Err(LoadError::Io { what: "open", file: name, source }),
-        },
-    };
-    let counted = Counted { inner, bytes_read: Arc::clone(bytes_read) };
-    Ok(Lines::new(Box::new(BufReader::with_capacity(READ_BYTES, counted)), name.into()))
 }
 
 fn is_stdin(path: &Path) -> bool {
@@ -232,11 +199,17 @@ fn shown(path: &Path) -> String {
 struct Counted {
     inner: Box<dyn Read>,
     bytes_read: Arc<AtomicU64>,
+    /// A terminal reports its end only once, and would then wait for more.
+    has_ended: bool,
 }
 
 impl Read for Counted {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.has_ended || buffer.is_empty() {
+            return Ok(0);
+        }
         let count = self.inner.read(buffer)?;
+        self.has_ended = count == 0;
         self.bytes_read.fetch_add(count as u64, Ordering::Relaxed);
         Ok(count)
     }
@@ -288,12 +261,16 @@ fn next_due(due: Instant, now: Instant, every: Duration) -> Instant {
 }
 
 /// Starts the reader thread. If the input has an error, it is the last item, after all records before it.
-pub fn batches(source: Source, bytes_read: Arc<AtomicU64>) -> mpsc::Receiver<Result<Batch, LoadError>> {
+pub fn batches(
+    source: Source,
+    bytes_read: Arc<AtomicU64>,
+    warn: impl Fn(String) + Send + 'static,
+) -> mpsc::Receiver<Result<Batch, LoadError>> {
     let (sender, receiver) = mpsc::channel(BATCHES_MAX);
     std::thread::spawn(move || {
         let (interval, due) = (source.interval, Instant::now());
         let mut out = Batcher { sender, records_max: 1, interval, due, open: None, closed: false };
-        let result = source.read(&bytes_read, &mut out);
+        let result = source.read(&bytes_read, &mut out, &warn);
         out.flush();
         if let Err(error) = result {
             out.send(Err(error));

@@ -1,8 +1,9 @@
-use clap::Parser;
+use clap::Parser as _;
 use understudy_types::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 
 use super::*;
 use crate::args::{Cli, Command};
+use crate::load::parser::tests::gzip;
 
 fn args(flags: &[&str]) -> LoadArgs {
     let Command::Load(args) = Cli::parse_from(["understudy", "load"].iter().chain(flags)).command else {
@@ -11,7 +12,7 @@ fn args(flags: &[&str]) -> LoadArgs {
     args
 }
 
-fn file(dir: &tempfile::TempDir, name: &str, text: &str) -> String {
+fn file(dir: &tempfile::TempDir, name: &str, text: impl AsRef<[u8]>) -> String {
     let path = dir.path().join(name);
     std::fs::write(&path, text).expect("a file");
     path.to_str().expect("text").to_owned()
@@ -20,7 +21,7 @@ fn file(dir: &tempfile::TempDir, name: &str, text: &str) -> String {
 /// The keys of every batch, and the error that ended the input.
 fn read(flags: &[&str]) -> (Vec<Vec<String>>, Option<String>) {
     let source = Source::new(&args(flags)).expect("a source");
-    let mut receiver = batches(source, Arc::default());
+    let mut receiver = batches(source, Arc::default(), drop);
     let mut all = Vec::new();
     while let Some(item) = receiver.blocking_recv() {
         match item {
@@ -79,7 +80,7 @@ fn endless_passes_over_an_empty_input_end() {
 #[test]
 fn records_before_an_invalid_one_are_still_sent() {
     let dir = tempfile::tempdir().expect("a directory");
-    let bad = file(&dir, "bad.jsonl", &format!("{JSON}oops\n{JSON}"));
+    let bad = file(&dir, "bad.jsonl", format!("{JSON}oops\n{JSON}"));
     let (batches, error) = read(&[&bad, "--batch", "2"]);
     assert_eq!(batches, [vec!["a", "b"], vec!["c"]]);
     let error = error.expect("a refusal");
@@ -92,9 +93,9 @@ fn records_that_exceed_a_limit_are_reported() {
     let empty = file(&dir, "empty", "{\"key\":\"\",\"value\":\"\"}");
     assert!(read(&[&empty]).1.expect("a refusal").contains("line 1: a key is empty"));
     assert_eq!(read(&[&empty, "--prefix", "p"]), (vec![vec!["p".to_owned()]], None));
-    let long = file(&dir, "long", &format!("{{\"key\":\"{}\",\"value\":\"\"}}", "k".repeat(KEY_BYTES_MAX + 1)));
+    let long = file(&dir, "long", format!("{{\"key\":\"{}\",\"value\":\"\"}}", "k".repeat(KEY_BYTES_MAX + 1)));
     assert!(read(&[&long]).1.expect("a refusal").contains("16385 bytes, the limit is 16384"));
-    let large = file(&dir, "large", &format!("{{\"key\":\"k\",\"value\":\"{}\"}}", "v".repeat(VALUE_BYTES_MAX + 1)));
+    let large = file(&dir, "large", format!("{{\"key\":\"k\",\"value\":\"{}\"}}", "v".repeat(VALUE_BYTES_MAX + 1)));
     assert!(read(&[&large]).1.expect("a refusal").contains("4194305 bytes, the limit is 4194304"));
 }
 
@@ -123,7 +124,54 @@ fn the_total_size_is_only_known_for_files() {
 fn batches_are_limited_in_bytes() {
     let dir = tempfile::tempdir().expect("a directory");
     let line = format!("{{\"key\":\"k\",\"value\":\"{}\"}}\n", "v".repeat(VALUE_BYTES_MAX));
-    let large = file(&dir, "large", &line.repeat(3));
+    let large = file(&dir, "large", line.repeat(3));
     let (batches, _) = read(&[&large, "--batch", "100"]);
     assert_eq!(batches.iter().map(Vec::len).collect::<Vec<_>>(), [1, 1, 1]);
+}
+
+#[test]
+fn nothing_is_loaded_if_a_file_is_refused_as_a_whole() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let good = file(&dir, "good", JSON);
+    let whole = gzip(b"key,value\nk,v\n");
+    let mut changed = gzip(JSON.as_bytes());
+    let checksum = changed.len() - 8;
+    changed[checksum] ^= 1;
+    for (text, hint) in [
+        (format!("{JSON}{{\"records\":9,\"crc32c\":1}}\n").as_bytes(), "line 4: this is a dump without its first line"),
+        (&whole[..whole.len() - 1], "the gzip data is incomplete; nothing was loaded"),
+        (&changed[..], "test the file with `gzip -t`; nothing was loaded"),
+        (&b"PK\x03\x04\0"[..], "zip archive"),
+    ] {
+        let (batches, error) = read(&[&good, &file(&dir, "bad", text)]);
+        let error = error.expect(hint);
+        assert!(batches.is_empty() && error.contains(hint), "{error}");
+    }
+}
+
+#[test]
+fn each_warning_is_given_once() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (empty, table) = (file(&dir, "empty", ""), file(&dir, "table", "key,value\na ,1\nb ,2\n"));
+    let source = Source::new(&args(&[&empty, &table, "--passes", "2"])).expect("a source");
+    let (sender, warnings) = std::sync::mpsc::channel();
+    let mut receiver = batches(source, Arc::default(), move |warning| sender.send(warning).expect("a receiver"));
+    assert_eq!(std::iter::from_fn(|| receiver.blocking_recv()).flatten().count(), 4);
+    let expected = [
+        format!("{empty} is empty: it has no records"),
+        format!("{table}, line 2: keys that begin or end with a space are loaded with it"),
+    ];
+    assert_eq!(warnings.iter().collect::<Vec<_>>(), expected);
+}
+
+#[test]
+fn a_named_pipe_is_opened_only_once() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let pipe = dir.path().join("pipe");
+    assert!(std::process::Command::new("mkfifo").arg(&pipe).status().expect("mkfifo runs").success());
+    // Without a writer, opening the pipe would not return.
+    let source = Source::new(&args(&[pipe.to_str().expect("text")])).expect("a source");
+    let mut receiver = batches(source, Arc::default(), drop);
+    std::fs::write(&pipe, JSON).expect("the pipe has a reader");
+    assert_eq!(std::iter::from_fn(|| receiver.blocking_recv()).flatten().count(), 3);
 }
