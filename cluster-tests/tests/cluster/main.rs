@@ -17,6 +17,7 @@ mod freeze;
 mod haproxy;
 mod join;
 mod kill;
+mod languages;
 mod leases;
 mod levels;
 mod logs;

@@ -22,6 +22,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 use tonic::transport::Server;
+use understudy_api::error::DETAILS_DESCRIPTOR_SET;
 use understudy_api::internal::joining_server::JoiningServer;
 use understudy_api::internal::mesh_server::MeshServer;
 use understudy_api::v1;
@@ -197,6 +198,7 @@ fn peer_services(node: &Node, backup: backup::BackupService, slots: SenderSlots,
 fn descriptors() -> tonic_reflection::server::Builder<'static> {
     tonic_reflection::server::Builder::configure()
         .register_encoded_file_descriptor_set(v1::FILE_DESCRIPTOR_SET)
+        .register_encoded_file_descriptor_set(DETAILS_DESCRIPTOR_SET)
         .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
 }
 
