@@ -2,10 +2,11 @@
 
 use std::path::Path;
 
+use anyhow::Context as _;
 use serde::Serialize;
 use understudy_api::v1;
 use understudy_client::{Client, ClientError};
-use understudy_server::config::check_file;
+use understudy_server::config::{Checked, check_file};
 
 use crate::args::{ConfigCommand, Output};
 use crate::exit::Exit;
@@ -19,6 +20,7 @@ pub async fn run(
 ) -> anyhow::Result<Exit> {
     match command {
         ConfigCommand::Show { name } => show(&connect().await?, output, name.as_deref()).await,
+        ConfigCommand::Get { name } => get(&connect().await?, output, &name).await,
         ConfigCommand::Set { assignments } => {
             let mut settings = std::collections::HashMap::new();
             for (name, value) in assignments {
@@ -47,6 +49,15 @@ async fn show(client: &Client, output: Output, name: Option<&str>) -> anyhow::Re
     Ok(Exit::Done)
 }
 
+async fn get(client: &Client, output: Output, name: &str) -> anyhow::Result<Exit> {
+    let setting = client.show_settings(name).await?.settings.pop().context("the server returned no setting")?;
+    match output {
+        Output::Json => print_json(&setting)?,
+        Output::Table => print(&format!("{}\n", one_line(&setting.value)))?,
+    }
+    Ok(Exit::Done)
+}
+
 async fn set(client: &Client, output: Output, request: v1::SetSettingsRequest) -> anyhow::Result<Exit> {
     let response = client.set_settings(request).await?;
     match output {
@@ -60,9 +71,13 @@ async fn set(client: &Client, output: Output, request: v1::SetSettingsRequest) -
 }
 
 fn check(output: Output, file: &Path) -> anyhow::Result<Exit> {
-    let errors: Vec<String> = check_file(file).iter().map(ToString::to_string).collect();
+    let Checked { errors, warnings } = check_file(file);
+    let errors: Vec<String> = errors.iter().map(ToString::to_string).collect();
+    if output == Output::Table {
+        warnings.iter().for_each(|warning| print_note(format!("warning: {warning}")));
+    }
     match output {
-        Output::Json => print_json(&JsonChecked { ok: errors.is_empty(), errors: &errors })?,
+        Output::Json => print_json(&JsonChecked { ok: errors.is_empty(), errors: &errors, warnings: &warnings })?,
         Output::Table if errors.is_empty() => print(&format!("{}: no errors\n", file.display()))?,
         Output::Table => errors.iter().for_each(|error| print_note(format!("error: {error}"))),
     }
@@ -134,6 +149,7 @@ fn changes_text(response: &v1::SetSettingsResponse) -> String {
 struct JsonChecked<'a> {
     ok: bool,
     errors: &'a [String],
+    warnings: &'a [String],
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use understudy_types::DurabilityLevel;
+use understudy_types::{DurabilityLevel, address};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Options {
@@ -33,24 +33,14 @@ impl Default for Options {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("\"{text}\" is not an endpoint; give host:port, for example 127.0.0.1:7400")]
+#[error("\"{text}\" is not an endpoint; give host:port, for example 127.0.0.1:7400{}", address::hint(.text))]
 pub struct EndpointError {
     pub text: String,
 }
 
 /// Parses `host:port` or `http://host:port` into `host:port`. A numeric IPv6 host is in brackets.
 pub fn parse_endpoint(text: &str) -> Result<String, EndpointError> {
-    let refused = || EndpointError { text: text.to_owned() };
-    let trimmed = text.trim();
-    let address = trimmed.strip_prefix("http://").unwrap_or(trimmed);
-    let address = address.strip_suffix('/').unwrap_or(address);
-    let (host, port) = address.rsplit_once(':').ok_or_else(refused)?;
-    let port_ok = port.bytes().all(|b| b.is_ascii_digit()) && port.parse::<u16>().is_ok_and(|port| port != 0);
-    let host_ok = match host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
-        Some(inner) => inner.parse::<std::net::Ipv6Addr>().is_ok(),
-        None => !host.is_empty() && host.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'-' | b'_')),
-    };
-    if port_ok && host_ok { Ok(address.to_owned()) } else { Err(refused()) }
+    address::parse(text).map(str::to_owned).ok_or_else(|| EndpointError { text: text.to_owned() })
 }
 
 #[cfg(test)]

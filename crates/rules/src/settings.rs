@@ -3,12 +3,14 @@
 //! Raft stores [`Settings`]. Operators change them as texts, `name=value`, through
 //! [`crate::command::Command::Configure`]. [`SETTINGS`] is the only place that describes a setting: its name, type,
 //! bounds, documentation, and when a change takes effect. [`apply_changes`] runs before a command is proposed, and again
-//! on every node when the command is applied.
+//! on every node when the command is applied. Older versions know fewer spellings, so a command contains only
+//! [`canonical_changes`].
 //!
 //! A value of `synchronous_standby_names` that matches no member is accepted, because the member may join later.
 //! [`crate::sync::unsatisfiable_standby_names`] describes the consequences.
 
 mod error;
+mod foreign;
 mod nearest;
 mod schedule;
 mod setting;
@@ -21,6 +23,7 @@ use serde::{Deserialize, Serialize};
 use understudy_types::{DurabilityLevel, SyncMode};
 
 pub use self::error::SettingError;
+pub use self::foreign::{counterpart, counterparts, instead_of};
 pub use self::nearest::nearest;
 pub use self::setting::{Kind, Number, Setting, Takes};
 pub use self::table::SETTINGS;
@@ -38,7 +41,7 @@ pub struct Settings {
     pub sync_mode: SyncMode,
     /// The level of commits that do not specify one.
     pub default_durability: DurabilityLevel,
-    /// How long a commit without its own deadline waits.
+    /// How long a commit waits at most, whatever its own deadline is.
     pub commit_deadline_ms: u64,
     /// How long the primary may be unreachable before it is replaced, and unconfirmed before it stops acknowledging
     /// commits.
@@ -196,6 +199,13 @@ pub fn apply_changes(settings: &Settings, changes: &BTreeMap<String, String>) ->
         errors = check(&next);
     }
     if errors.is_empty() { Ok(next) } else { Err(errors) }
+}
+
+/// The `changes` that have led to `next`, with names and values as they are printed. Every released version reads this
+/// spelling. A node that rejected a change which the others apply would have another cluster state from then on.
+pub fn canonical_changes(next: &Settings, changes: &BTreeMap<String, String>) -> BTreeMap<String, String> {
+    let changed = changes.keys().filter_map(|name| Setting::find(name).ok());
+    changed.map(|setting| (setting.name.to_owned(), setting.get(next))).collect()
 }
 
 /// The maximum number of errors that are reported.

@@ -6,21 +6,26 @@
 //! half-started node. The cluster settings in this configuration are used only when a new cluster is created; after
 //! that, the cluster state in Raft holds them.
 
+mod encoding;
 mod file;
+mod listen;
 mod load;
 mod memory;
 mod origin;
+mod paths;
 mod table;
 
 use std::path::PathBuf;
 
 use understudy_rules::settings::{self, SettingError, Settings};
-use understudy_types::NodeName;
 use understudy_types::limits::MEMBERS_MAX;
 use understudy_types::text::shown;
+use understudy_types::{NodeName, address};
 
-pub use load::{ConfigErrors, Sources, check_file, load, misspelt_variables, setting_names};
+pub use listen::ListenAddress;
+pub use load::{Checked, ConfigErrors, Sources, check_file, load, misspelt_variables, setting_names};
 pub use origin::{Origin, flag, variable};
+pub use paths::{directory_repository, expand_home, repository};
 pub use table::{SERVER_SETTINGS, ServerConfig, ServerKind, ServerSetting};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -31,9 +36,18 @@ pub enum LogFormat {
     Json,
 }
 
+impl LogFormat {
+    const fn as_str(self) -> &'static str {
+        match self {
+            Self::Text => "text",
+            Self::Json => "json",
+        }
+    }
+}
+
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigError {
-    #[error("{setting} must be host:port, for example 10.0.0.1:7400, but is \"{text}\"")]
+    #[error("{setting} must be host:port, for example 10.0.0.1:7400, but is \"{text}\"{}", address::hint(.text))]
     Address {
         setting: String,
         /// Truncated if it is long.
@@ -136,7 +150,7 @@ impl ServerConfig {
     /// Checks the rules that involve several settings. Returns the first violation.
     fn check(&self) -> Result<(), ConfigError> {
         for (name, address) in [("advertise", &self.advertise), ("peer_advertise", &self.peer_advertise)] {
-            check_address("the advertised address", address)?;
+            parse_address("the advertised address", address)?;
             let host = address.rsplit_once(':').map_or("", |(host, _)| host);
             if matches!(host, "0.0.0.0" | "[::]") {
                 return Err(ConfigError::AdvertiseAny { text: address.clone(), flag: flag(name) });
@@ -203,7 +217,6 @@ impl ServerConfig {
             return Err(ConfigError::TooManyMembers { count: members.len() });
         }
         for (index, (name, address)) in members.iter().enumerate() {
-            check_address(&format!("the address of {name} in the initial cluster"), address)?;
             let before = &members[..index];
             if before.iter().any(|(other, _)| other == name) {
                 return Err(ConfigError::Duplicate { what: "name", text: name.to_string() });
@@ -228,36 +241,19 @@ impl ServerConfig {
     }
 }
 
-/// The maximum length of a DNS name.
-const HOST_BYTES_MAX: usize = 253;
-
-/// Checks that `text` is `host:port` with a port other than 0. A numeric IPv6 host is in brackets. `setting` names the
-/// value in the error message.
-pub fn check_address(setting: &str, text: &str) -> Result<(), ConfigError> {
-    let well_formed = text.rsplit_once(':').is_some_and(|(host, port)| {
-        let port_ok = port.len() <= 5
-            && port.bytes().all(|b| b.is_ascii_digit())
-            && port.parse::<u16>().is_ok_and(|port| port != 0);
-        let bracketed = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
-        let host_ok = match bracketed {
-            Some(inner) => inner.parse::<std::net::Ipv6Addr>().is_ok(),
-            None => {
-                (1..=HOST_BYTES_MAX).contains(&host.len())
-                    && host.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'-' | b'_'))
-            }
-        };
-        port_ok && host_ok
-    });
-    well_formed.then_some(()).ok_or_else(|| ConfigError::Address { setting: setting.to_owned(), text: shown(text) })
+/// Parses the address of a node into `host:port`. `setting` names the value in the error message.
+pub fn parse_address(setting: &str, text: &str) -> Result<String, ConfigError> {
+    let refused = || ConfigError::Address { setting: setting.to_owned(), text: shown(text) };
+    address::parse(text).map(str::to_owned).ok_or_else(refused)
 }
 
 /// Parses one member of `--initial-cluster`: `name=host:port`.
 pub fn parse_member(text: &str) -> Result<(NodeName, String), ConfigError> {
     let member = || ConfigError::Member { text: shown(text) };
-    let (name, address) = text.trim().split_once('=').ok_or_else(member)?;
-    let name: NodeName = name.parse().map_err(|_| member())?;
-    check_address(&format!("the address of {name} in the initial cluster"), address)?;
-    Ok((name, address.to_owned()))
+    let (name, address) = text.split_once('=').ok_or_else(member)?;
+    let name: NodeName = name.trim().parse().map_err(|_| member())?;
+    let address = parse_address(&format!("the address of {name} in the initial cluster"), address)?;
+    Ok((name, address))
 }
 
 #[cfg(test)]

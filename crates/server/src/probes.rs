@@ -110,15 +110,9 @@ fn lag_bytes(view: &NodeView) -> Option<u64> {
 /// Parses a query such as `lag=16MB`. Any other query is an error, so that a misspelt limit is not ignored.
 pub fn lag_bytes_max(query: Option<&str>) -> Result<Option<u64>, String> {
     let Some(query) = query.filter(|query| !query.is_empty()) else { return Ok(None) };
-    let bytes = query.strip_prefix("lag=").and_then(parse_size);
+    // A URL has a blank in one of these forms.
+    let bytes = query.strip_prefix("lag=").and_then(|size| parse_bytes(&size.replace("%20", " ").replace('+', " ")));
     bytes.map(Some).ok_or_else(|| format!("invalid query \"{query}\"; expected for example lag=1048576 or lag=1MB"))
-}
-
-/// Also accepts PostgreSQL's units, which are powers of 1024 too.
-fn parse_size(text: &str) -> Option<u64> {
-    let units = [("kB", "KiB"), ("MB", "MiB"), ("GB", "GiB"), ("TB", "TiB")];
-    let renamed = units.iter().find_map(|(name, ours)| Some(format!("{}{ours}", text.strip_suffix(name)?)));
-    parse_bytes(renamed.as_deref().unwrap_or(text))
 }
 
 #[cfg(test)]
@@ -198,7 +192,7 @@ mod tests {
     #[test]
     fn an_invalid_lag_parameter_is_refused() {
         for (query, bytes) in
-            [("lag=0", 0), ("lag=100", 100), ("lag=16kB", 16 << 10), ("lag=2MB", 2 << 20), ("lag=1GiB", 1 << 30)]
+            [("lag=0", 0), ("lag=100", 100), ("lag=16kB", 16 << 10), ("lag=2%20MB", 2 << 20), ("lag=1Gi", 1 << 30)]
         {
             assert_eq!(lag_bytes_max(Some(query)), Ok(Some(bytes)));
         }

@@ -1,6 +1,5 @@
 //! Starts the parts of the server process in order, and stops them in reverse order.
 
-use std::net::SocketAddr;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -20,7 +19,7 @@ use understudy_rules::state::Tags;
 use understudy_types::{Lsn, NodeId, SystemId, WatchExt, run_blocking};
 
 use crate::backups::{self, BackupState};
-use crate::config::{ServerConfig, flag, misspelt_variables};
+use crate::config::{ListenAddress, ServerConfig, flag, misspelt_variables};
 use crate::exit;
 use crate::grpc::{self, Health, Ports, Serving};
 use crate::hooks::Hooks;
@@ -37,7 +36,7 @@ pub enum ServerError {
     #[error(transparent)]
     Filter(#[from] FilterError),
     #[error("cannot listen on {address}: {source}; choose another address with {flag}, or stop the other process")]
-    Listen { flag: String, address: SocketAddr, source: std::io::Error },
+    Listen { flag: String, address: ListenAddress, source: std::io::Error },
     #[error(transparent)]
     Node(#[from] NodeError),
     #[error("the server cannot start again by itself: {0}; start it with the same command")]
@@ -56,7 +55,9 @@ pub async fn run(config: ServerConfig) -> Result<(), ServerError> {
         wait_for_signal().await;
         on_signal.cancel();
     });
-    match Server::start(config, Machine::default(), stop.clone(), reload).await?.run().await? {
+    let server = Server::start(config, Machine::default(), stop.clone(), reload).await?;
+    tokio::task::spawn_blocking(crate::systemd::notify_ready);
+    match server.run().await? {
         Ended::Promoted | Ended::Restarting if !stop.is_cancelled() => Err(ServerError::StartAgain(start_again())),
         Ended::Promoted | Ended::Restarting | Ended::Stopped => Ok(()),
     }
@@ -104,12 +105,12 @@ impl Server {
         let dialer = machine.dialer.clone();
         // Before anything is written, so that a port in use leaves no trace.
         let ports = Ports {
-            clients: bind(&dialer, "listen", config.listen).await?,
+            clients: bind(&dialer, "listen", &config.listen).await?,
             client_places: Arc::new(Places::for_clients(raise_open_files_limit(config.max_connections))),
-            peers: bind(&dialer, "peer_listen", config.peer_listen).await?,
+            peers: bind(&dialer, "peer_listen", &config.peer_listen).await?,
             peer_places: Arc::new(Places::for_peers()),
         };
-        let http = match config.http_listen {
+        let http = match &config.http_listen {
             Some(address) => Some(HttpPort::new(bind(&dialer, "http_listen", address).await?)),
             None => None,
         };
@@ -177,9 +178,9 @@ impl Server {
     }
 }
 
-async fn bind(dialer: &Dialer, setting: &str, address: SocketAddr) -> Result<Box<dyn Listener>, ServerError> {
-    let bound = dialer.bind(address).await;
-    bound.map_err(|source| ServerError::Listen { flag: flag(setting), address, source })
+async fn bind(dialer: &Dialer, setting: &str, address: &ListenAddress) -> Result<Box<dyn Listener>, ServerError> {
+    let bound = async { dialer.bind(address.resolve().await?).await }.await;
+    bound.map_err(|source| ServerError::Listen { flag: flag(setting), address: address.clone(), source })
 }
 
 fn node_config(config: &ServerConfig) -> NodeConfig {
@@ -241,9 +242,12 @@ impl NodeObserver for Telemetry {
     }
 }
 
-/// Warns about misspelt environment variables, and about cluster settings that have no effect because the cluster
-/// already has other values.
+/// Warns about doubtful values, misspelt environment variables, and cluster settings that have no effect because the
+/// cluster already has other values.
 async fn warn_about_ignored_settings(config: ServerConfig, control: understudy_raft::Control) {
+    for warning in &config.warnings {
+        tracing::warn!("{warning}");
+    }
     for (variable, similar) in misspelt_variables(&config.sources.environment) {
         tracing::warn!(variable, similar, "ignored an unknown environment variable, probably a misspelt setting");
     }

@@ -47,6 +47,7 @@ pub struct FilterError {
 /// means a level.
 pub fn parse_filter(filter: &str) -> Result<EnvFilter, FilterError> {
     let invalid = |why: String| FilterError { filter: filter.to_owned(), why };
+    let filter = filter.split(',').map(with_our_level).collect::<Vec<_>>().join(",");
     let directives = || filter.split(',').map(str::trim).filter(|directive| !directive.is_empty());
     let is_level = |word: &str| word.parse::<LevelFilter>().is_ok();
     let is_word = |directive: &&str| !directive.contains(['=', '[']);
@@ -61,6 +62,19 @@ pub fn parse_filter(filter: &str) -> Result<EnvFilter, FilterError> {
     // `openraft` logs an error for each message to an unreachable node. `understudy_raft` logs the relevant ones.
     EnvFilter::try_new(format!("openraft=off,{filter}"))
         .map_err(|error| invalid(format!("{error}; expected {LEVELS}, or a filter like understudy_server=debug,info")))
+}
+
+/// Replaces a level of PostgreSQL or etcd at the end of a directive by ours.
+fn with_our_level(directive: &str) -> String {
+    let (target, level) = directive.split_at(directive.rfind('=').map_or(0, |at| at + 1));
+    let level = match level.trim().to_ascii_lowercase().as_str() {
+        "fatal" | "panic" => "error",
+        "warning" => "warn",
+        "notice" => "info",
+        "debug1" | "debug2" | "debug3" | "debug4" | "debug5" => "debug",
+        _ => level,
+    };
+    format!("{target}{level}")
 }
 
 /// Writes events to standard error from now on. Does nothing if a subscriber is already installed.
@@ -88,15 +102,17 @@ mod tests {
         for filter in ["info", "WARN", "off", "understudy_wal=debug,info", "understudy_server::agent=trace, warn"] {
             assert!(parse_filter(filter).is_ok(), "{filter}");
         }
+        let printed = |filter| parse_filter(filter).expect("a filter").to_string();
+        assert_eq!(printed("WARNING,understudy_wal=debug2"), printed("warn,understudy_wal=debug"));
     }
 
     #[test]
     fn invalid_filters_are_refused_with_a_list_of_levels() {
-        for filter in ["verbose", "warning", "info,understudy_wal", "understudy_wal=loud", "", " , "] {
+        for filter in ["verbose", "info,understudy_wal", "understudy_wal=loud", "", " , "] {
             let error = parse_filter(filter).expect_err(filter);
             assert!(error.why.contains("error, warn, info, debug, trace"), "{error}");
         }
-        let error = parse_filter("info,warning").expect_err("no level");
-        assert!(error.why.starts_with("\"warning\" is not a level"), "{error}");
+        let error = parse_filter("info,loud").expect_err("no level");
+        assert!(error.why.starts_with("\"loud\" is not a level"), "{error}");
     }
 }

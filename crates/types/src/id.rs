@@ -143,7 +143,10 @@ impl FromStr for RequestId {
     type Err = ParseIdError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        Ok(Self(parse_hex(text, "request id", 32)?.to_be_bytes()))
+        // Programs often make their request ids as UUIDs, and log them in that form.
+        let is_uuid = text.split('-').map(str::len).eq([8, 4, 4, 4, 12]);
+        let digits = if is_uuid { text.replace('-', "") } else { text.to_owned() };
+        Ok(Self(parse_hex(&digits, "request id", 32)?.to_be_bytes()))
     }
 }
 
@@ -158,6 +161,7 @@ mod tests {
         assert_eq!(id.to_string().parse(), Ok(id));
         let request = RequestId::new(*b"0123456789abcdef");
         assert_eq!(request.to_string().parse(), Ok(request));
+        assert_eq!("30313233-3435-3637-3839-616263646566".parse(), Ok(request));
     }
 
     #[test]

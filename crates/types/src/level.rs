@@ -5,6 +5,8 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::keyword::choose;
+
 /// Determines when a commit is acknowledged (PostgreSQL's `synchronous_commit`).
 ///
 /// | level | acknowledged when |
@@ -57,10 +59,7 @@ impl FromStr for DurabilityLevel {
     type Err = ParseLevelError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        Self::ALL
-            .into_iter()
-            .find(|level| level.as_str() == text)
-            .ok_or_else(|| ParseLevelError { text: text.to_owned() })
+        choose(text, &Self::ALL, Self::as_str).ok_or_else(|| ParseLevelError { text: text.to_owned() })
     }
 }
 
@@ -104,9 +103,7 @@ impl FromStr for SyncMode {
     type Err = ParseModeError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        [Self::Async, Self::Preferred, Self::Required]
-            .into_iter()
-            .find(|mode| mode.as_str() == text)
+        choose(text, &[Self::Async, Self::Preferred, Self::Required], Self::as_str)
             .ok_or_else(|| ParseModeError { text: text.to_owned() })
     }
 }
@@ -124,7 +121,7 @@ mod tests {
             assert_eq!(mode.to_string().parse(), Ok(mode));
         }
         assert_eq!("remote_apply".parse(), Ok(DurabilityLevel::RemoteApply));
-        assert!("ON".parse::<DurabilityLevel>().is_err());
+        assert_eq!(("ON".parse(), "false".parse()), (Ok(DurabilityLevel::On), Ok(DurabilityLevel::Off)));
         assert!("".parse::<SyncMode>().is_err());
     }
 }

@@ -4,8 +4,10 @@
 //! Nothing here does IO, reads a clock or draws a random number. Each type is a newtype with checked
 //! arithmetic, so that the compiler catches a byte position used as a Raft index, or a timeline used as a term.
 
+pub mod address;
 mod blocking;
 mod id;
+pub mod keyword;
 mod level;
 pub mod limits;
 mod lsn;

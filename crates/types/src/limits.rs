@@ -97,7 +97,7 @@ pub enum Bound {
     Count(u64),
 }
 
-/// A row of the limits table in `docs/configuration.md`.
+/// A row of the limits table in `docs/limits.md`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limit {
     pub what: &'static str,

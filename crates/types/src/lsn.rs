@@ -66,10 +66,7 @@ impl fmt::Debug for Lsn {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "\"{text}\" is not an LSN: expected two hexadecimal numbers of at most 8 digits as in 16/B374D848{}",
-    if .text.contains('@') { ", without @ and the timeline" } else { "" }
-)]
+#[error("\"{text}\" is not an LSN: expected two hexadecimal numbers of at most 8 digits as in 16/B374D848")]
 pub struct ParseLsnError {
     pub text: String,
 }

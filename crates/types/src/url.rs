@@ -3,6 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
+use crate::keyword::strip_prefix;
 use crate::text::shown;
 
 const PATH_BYTES_MAX: usize = 800;
@@ -26,7 +27,15 @@ pub struct ParseRepositoryUrlError {
 
 impl RepositoryUrl {
     /// The accepted forms, for error messages.
-    pub const EXPECTED: &'static str = "file:///DIRECTORY or s3://BUCKET/PREFIX";
+    pub const EXPECTED: &'static str = "/DIRECTORY, file:///DIRECTORY or s3://BUCKET/PREFIX";
+
+    /// Parses what a user has given: a URL, or the absolute path of a directory.
+    pub fn from_url_or_path(text: &str) -> Result<Self, ParseRepositoryUrlError> {
+        let Some(path) = text.strip_prefix('/') else { return text.parse() };
+        let parts: Vec<&str> = path.split('/').filter(|part| !matches!(*part, "" | ".")).collect();
+        parse(&format!("file:///{}", parts.join("/")))
+            .map_err(|reason| ParseRepositoryUrlError { text: shown(text), reason })
+    }
 
     /// The text of a URL for a message: shortened, and without a user name and password.
     pub fn shown(text: &str) -> String {
@@ -51,13 +60,13 @@ fn is_bucket(name: &str) -> bool {
 }
 
 fn parse(text: &str) -> Result<RepositoryUrl, &'static str> {
-    if let Some(path) = text.strip_prefix("file://") {
+    if let Some(path) = strip_prefix(text, "file://") {
         let path = path.strip_prefix('/').ok_or("the path must be absolute")?;
         let path = path.strip_suffix('/').unwrap_or(path);
         let parsed = is_plain_path(path).then(|| RepositoryUrl::Directory(format!("/{path}")));
         return parsed.ok_or("it does not name a directory");
     }
-    let rest = text.strip_prefix("s3://").ok_or("it begins with neither file:// nor s3://")?;
+    let rest = strip_prefix(text, "s3://").ok_or("it begins with neither file:// nor s3://")?;
     let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
     let prefix = prefix.strip_suffix('/').unwrap_or(prefix);
     if bucket.contains('@') {
@@ -110,6 +119,15 @@ mod tests {
     }
 
     #[test]
+    fn an_absolute_path_names_a_directory() {
+        let url = |text| RepositoryUrl::from_url_or_path(text).map(|url| url.to_string()).ok();
+        for text in ["/mnt/backups", "/mnt//./backups/", "FILE:///mnt/backups"] {
+            assert_eq!(url(text).as_deref(), Some("file:///mnt/backups"), "{text}");
+        }
+        assert_eq!([url("/"), url("backups"), url("/a/../b")], [None, None, None]);
+    }
+
+    #[test]
     fn invalid_urls_are_refused_with_a_reason() {
         for (text, reason) in [
             ("", "begins with neither"),
@@ -125,7 +143,7 @@ mod tests {
             ("s3://bucket/a//b", "invalid part"),
         ] {
             let refused = text.parse::<RepositoryUrl>().expect_err(text).to_string();
-            assert!(refused.contains(reason) && refused.contains("expected file:///DIRECTORY"), "{text}: {refused}");
+            assert!(refused.contains(reason) && refused.contains("file:///DIRECTORY"), "{text}: {refused}");
         }
     }
 

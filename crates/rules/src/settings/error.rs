@@ -2,10 +2,12 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::instead_of;
+
 /// Why a setting was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum SettingError {
-    #[error("there is no setting \"{name}\"{}", suggestion(.nearest.as_deref()))]
+    #[error("there is no setting \"{name}\"; {}", suggestion(.name, .nearest.as_deref()))]
     Unknown {
         /// The given name, shortened if it is long.
         name: String,
@@ -36,9 +38,7 @@ pub enum SettingError {
     Exclusive { first: String, second: String },
 }
 
-fn suggestion(nearest: Option<&str>) -> String {
-    nearest.map_or_else(
-        || "; \"understudy config show\" lists all settings".to_owned(),
-        |name| format!("; did you mean {name}?"),
-    )
+fn suggestion(name: &str, nearest: Option<&str>) -> String {
+    let advice = instead_of(name).or_else(|| nearest.map(|name| format!("did you mean {name}?")));
+    advice.unwrap_or_else(|| "\"understudy server --help\" and \"understudy config show\" list all settings".to_owned())
 }

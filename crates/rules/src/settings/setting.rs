@@ -1,5 +1,6 @@
 //! One setting of the table: its type, and how a text becomes its value.
 
+use understudy_types::keyword::{choose, spells};
 use understudy_types::text::shown;
 use understudy_types::{Feature, RepositoryUrl};
 
@@ -81,7 +82,7 @@ pub struct Setting {
 impl Setting {
     /// Finds the setting with this name. The error suggests the most similar name.
     pub fn find(name: &str) -> Result<&'static Setting, SettingError> {
-        SETTINGS.iter().find(|setting| setting.name == name).ok_or_else(|| SettingError::Unknown {
+        SETTINGS.iter().find(|setting| spells(name, setting.name)).ok_or_else(|| SettingError::Unknown {
             name: shown(name),
             nearest: nearest(name, SETTINGS.iter().map(|setting| setting.name)).map(str::to_owned),
         })
@@ -123,7 +124,10 @@ impl Setting {
                 settings.synchronous_standby_names = text.to_owned();
                 Ok(())
             }
-            Kind::Choice { set, .. } => set(settings, text.trim()).then_some(()).ok_or_else(refused),
+            Kind::Choice { words, set, .. } => {
+                let word = choose(text, words, |word| word).ok_or_else(refused)?;
+                set(settings, word).then_some(()).ok_or_else(refused)
+            }
             Kind::Text { set, .. } => set(settings, text.trim()).then_some(()).ok_or_else(|| SettingError::Refused {
                 name: self.name.to_owned(),
                 // A URL may contain a password.
@@ -134,6 +138,19 @@ impl Setting {
             Kind::Size(of) => number(of, parse_bytes(text)),
             Kind::Count(of) => number(of, text.trim().parse().ok()),
         }
+    }
+
+    /// A warning if `text` is valid, but probably does not mean what its author thinks.
+    pub fn warning(&self, text: &str) -> Option<String> {
+        let is_in_megabytes_elsewhere = matches!(self.name, "wal_keep_size" | "max_wal_size");
+        // As megabytes, a larger number would be out of bounds.
+        let number = text.trim().parse::<u64>().ok().filter(|number| (1..1 << 20).contains(number))?;
+        is_in_megabytes_elsewhere.then(|| {
+            format!(
+                "{} = {number} means bytes, but PostgreSQL reads this number as megabytes; write {number}MB or {number}B",
+                self.name
+            )
+        })
     }
 
     /// The type in one word.
@@ -166,8 +183,8 @@ impl Setting {
             Kind::StandbyNames => "a rule such as ANY 1 (*) or FIRST 2 (a, b, c), or an empty value".to_owned(),
             Kind::Choice { .. } => format!("one of {}", self.bounds()),
             Kind::Text { expected, .. } => format!("{expected}, or an empty value"),
-            Kind::Time(_) => format!("a time from {}, such as 250ms, 30s or 5min", self.bounds()),
-            Kind::Size(_) => format!("a size from {}, such as 64KiB, 16MiB or 1GiB", self.bounds()),
+            Kind::Time(_) => format!("a time from {}, with a unit such as 250ms, 30s or 5min", self.bounds()),
+            Kind::Size(_) => format!("a size from {}, with a unit such as 64kB, 16MB or 1GiB", self.bounds()),
             Kind::Count(_) => format!("a number from {}", self.bounds()),
         }
     }

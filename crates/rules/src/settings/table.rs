@@ -2,7 +2,7 @@
 
 use understudy_types::{Feature, RepositoryUrl};
 
-use super::schedule::is_schedule;
+use super::schedule::parse_schedule;
 use super::{ArchiveMode, Kind, LinearizableReads, Number, Setting, Settings, Takes};
 
 const SECOND_MS: u64 = 1_000;
@@ -48,7 +48,7 @@ pub const SETTINGS: [Setting; 25] = [
         "synchronous_standby_names",
         Kind::StandbyNames,
         Takes::AtOnce,
-        "Which standbys confirm a commit before it is acknowledged, in PostgreSQL's syntax; empty: none",
+        "The standbys for which a commit waits, in PostgreSQL's syntax; empty: none",
     ),
     row(
         "sync_mode",
@@ -75,7 +75,8 @@ pub const SETTINGS: [Setting; 25] = [
         "commit_deadline",
         Kind::Time(number!(commit_deadline_ms, 10, HOUR_MS)),
         Takes::AtOnce,
-        "How long a commit without its own deadline waits for confirmation before its outcome is unknown",
+        "The longest time that a commit waits for its acknowledgement before its outcome is unknown; it also caps a longer \
+         deadline of the client",
     ),
     row(
         "primary_timeout",
@@ -98,8 +99,8 @@ pub const SETTINGS: [Setting; 25] = [
                 },
             },
             Takes::AtOnce,
-            "Whether the cluster replaces a failed primary by itself; while it is off, a primary that has crashed goes \
-             on after its restart, and only an operator can promote another node",
+            "Whether the cluster replaces a failed primary automatically; while it is off, a primary that has crashed \
+             continues after its restart, and only an operator can promote another node",
         )
     },
     row(
@@ -141,7 +142,7 @@ pub const SETTINGS: [Setting; 25] = [
         "wal_sender_timeout",
         Kind::Time(number!(wal_sender_timeout_ms, 100, DAY_MS, Some("never"))),
         Takes::NextConnection,
-        "A node disconnects a standby that has confirmed nothing new for this time",
+        "A node disconnects a standby that has acknowledged nothing new for this time",
     ),
     row(
         "wal_receiver_timeout",
@@ -199,7 +200,7 @@ pub const SETTINGS: [Setting; 25] = [
                 let url = if text.is_empty() {
                     Ok(String::new())
                 } else {
-                    text.parse().map(|url: RepositoryUrl| url.to_string())
+                    RepositoryUrl::from_url_or_path(text).map(|url| url.to_string())
                 };
                 url.map(|url| settings.archive_url = url).is_ok()
             },
@@ -219,10 +220,10 @@ pub const SETTINGS: [Setting; 25] = [
                 }
                 is_valid
             },
-            expected: "a shell command of at most 4KiB, such as cp %p /mnt/%f.tmp && mv /mnt/%f.tmp /mnt/%f",
+            expected: "a shell command of at most 4KiB",
         },
         "A shell command that archives a file of the WAL, instead of archive_url: %p is its path, %f its name; it must \
-         return 0 only if the file is stored",
+         return 0 only if the file is stored durably, and must not replace another file",
     ),
     archive_row(
         "archive_mode",
@@ -247,15 +248,12 @@ pub const SETTINGS: [Setting; 25] = [
         Kind::Text {
             get: |settings| &settings.backup_schedule,
             set: |settings, text| {
-                let is_valid = text.is_empty() || is_schedule(text);
-                if is_valid {
-                    text.clone_into(&mut settings.backup_schedule);
-                }
-                is_valid
+                let schedule = if text.is_empty() { Some(String::new()) } else { parse_schedule(text) };
+                schedule.map(|schedule| settings.backup_schedule = schedule).is_some()
             },
-            expected: "a cron expression with five fields of numbers, such as 0 2 * * *",
+            expected: "a cron expression such as 0 2 * * *, 0 2 * * sun or @daily",
         },
-        "When the cluster makes a base backup by itself, in UTC; needs archive_url",
+        "When the cluster makes a base backup, in UTC; needs archive_url",
     ),
     archive_row(
         "backup_keep",

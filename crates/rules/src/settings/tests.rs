@@ -103,23 +103,55 @@ fn an_error_names_the_accepted_values() {
         ("sync_mode", "maybe", &["sync_mode cannot be \"maybe\"", "async, preferred, required"]),
         ("primary_timeout", "499ms", &["500ms to 1h"]),
         ("primary_timeout", "5", &["250ms, 30s or 5min"]),
-        ("wal_keep_size", "1GB", &["0 to 1TiB", "1GiB"]),
+        ("wal_keep_size", "2TB", &["0 to 1TiB", "1GiB"]),
+        ("Synchronous_Commit", "on", &["the corresponding setting is default_durability"]),
+        ("wal_level", "replica", &["leave it out"]),
         ("wal_sender_timeout", "1ms", &["100ms to 1d, or 0 (never)"]),
         ("max_wal_senders", "0", &["1 to 1000"]),
         ("synchronous_standby_names", "ANY 0 (*)", &["the number of standbys at column 5 is 0", "ANY 1 (*)"]),
         ("synchronous_standby_names", "ANY 1 (", &["column"]),
         ("synchronous_standby_names", "\"a", &["no closing quote"]),
-        (
-            "archive_url",
-            "/mnt/backups",
-            &["archive_url cannot be \"/mnt/backups\"", "file:///DIRECTORY", "s3://BUCKET"],
-        ),
+        ("archive_url", "backups", &["archive_url cannot be \"backups\"", "file:///DIRECTORY", "s3://BUCKET"]),
         ("archive_url", "s3://key:secret@bucket", &["cannot be \"s3://***@bucket\""]),
     ] {
         let message = error_text(&[(name, text)]);
         for hint in hints {
             assert!(message.contains(hint), "{name}={text}: {message}");
         }
+    }
+}
+
+#[test]
+fn changes_go_into_raft_in_the_released_spelling() {
+    for (given, canonical) in [
+        (("wal_keep_size", "1.5GB"), ("wal_keep_size", "1536MiB")),
+        (("Checkpoint-Timeout", "1h30m"), ("checkpoint_timeout", "90min")),
+        (("sync_mode", "REQUIRED"), ("sync_mode", "required")),
+        (("automatic_failover", "false"), ("automatic_failover", "off")),
+        (("default_durability", "Remote-Apply"), ("default_durability", "remote_apply")),
+        (("archive_mode", "yes"), ("archive_mode", "on")),
+        (("archive_url", "/mnt/backups/"), ("archive_url", "file:///mnt/backups")),
+        (("backup_schedule", "@daily"), ("backup_schedule", "0 0 * * *")),
+        (("synchronous_standby_names", "any 1(*)"), ("synchronous_standby_names", "any 1(*)")),
+    ] {
+        let (given, canonical) = (changes(&[given]), changes(&[canonical]));
+        let next = apply_changes(&Settings::default(), &given).expect("valid");
+        assert_eq!(canonical_changes(&next, &given), canonical);
+        assert_eq!(apply_changes(&Settings::default(), &canonical), Ok(next));
+    }
+}
+
+#[test]
+fn a_number_that_postgresql_reads_as_megabytes_gets_a_warning() {
+    let warning = |name, text| Setting::find(name).expect("a setting").warning(text);
+    assert!(warning("wal_keep_size", "512").is_some_and(|warning| warning.contains("write 512MB or 512B")));
+    for (name, text) in [
+        ("wal_keep_size", "0"),
+        ("wal_keep_size", "512B"),
+        ("wal_keep_size", "16777216"),
+        ("max_lag_on_failover", "512"),
+    ] {
+        assert_eq!(warning(name, text), None, "{name}={text}");
     }
 }
 

@@ -1,5 +1,5 @@
-//! Checks that docs/configuration.md contains the tables of settings and limits. With `UPDATE_DOCS=1`, the test writes
-//! them.
+//! Checks that docs/configuration.md and docs/limits.md contain the tables of settings and limits. With `UPDATE_DOCS=1`, the
+//! test writes them.
 
 use std::fmt::Write as _;
 use std::path::Path;
@@ -7,32 +7,24 @@ use std::path::Path;
 use understudy_rules::settings::{SETTINGS, format_bytes};
 use understudy_types::limits::{Bound, LIMITS};
 
-use super::{SERVER_SETTINGS, flag, variable};
+use super::SERVER_SETTINGS;
 
 fn code(text: &str) -> String {
     if text.is_empty() { "(empty)".to_owned() } else { format!("`{text}`") }
 }
 
 fn server_table() -> String {
-    let mut text = String::from("| key | flag, variable | default | takes | |\n|---|---|---|---|---|\n");
+    let mut text = String::from("| setting | default | takes | meaning |\n|---|---|---|---|\n");
     for setting in SERVER_SETTINGS {
         let default = if setting.default.is_empty() { String::new() } else { code(setting.default) };
-        writeln!(
-            text,
-            "| `{}` | `{}`, `{}` | {default} | {} | {} |",
-            setting.name,
-            flag(setting.name),
-            variable(setting.name),
-            setting.bounds,
-            setting.doc
-        )
-        .expect("a string");
+        writeln!(text, "| `{}` | {default} | {} | {} |", setting.name, setting.bounds, setting.doc).expect("a string");
     }
     text
 }
 
 fn cluster_table() -> String {
-    let mut text = String::from("| setting | default | takes | a change takes effect | |\n|---|---|---|---|---|\n");
+    let mut text =
+        String::from("| setting | default | takes | a change takes effect | meaning |\n|---|---|---|---|---|\n");
     for setting in &SETTINGS {
         writeln!(
             text,
@@ -49,7 +41,7 @@ fn cluster_table() -> String {
 }
 
 fn limits_table() -> String {
-    let mut text = String::from("| what | at most | |\n|---|---|---|\n");
+    let mut text = String::from("| what | at most | notes |\n|---|---|---|\n");
     for limit in &LIMITS {
         let most = match limit.most {
             Bound::Bytes(bytes) => format_bytes(bytes),
@@ -81,18 +73,23 @@ fn replace_table(text: &str, name: &str, table: &str) -> String {
 #[test]
 fn the_documentation_matches_the_tables() {
     let folder = std::env::var("CARGO_MANIFEST_DIR").expect("cargo runs tests");
-    let path = Path::new(&folder).join("../../docs/configuration.md");
-    let text = std::fs::read_to_string(&path).expect("docs/configuration.md");
-    let tables = [("server", server_table()), ("cluster", cluster_table()), ("limits", limits_table())];
-    let expected = tables.iter().fold(text, |text, (name, table)| replace_table(&text, name, table));
-    if std::env::var_os("UPDATE_DOCS").is_some() {
-        std::fs::write(&path, &expected).expect("written");
+    for (page, name, table) in [
+        ("docs/configuration.md", "server", server_table()),
+        ("docs/configuration.md", "cluster", cluster_table()),
+        ("docs/limits.md", "limits", limits_table()),
+    ] {
+        let path = Path::new(&folder).join("../..").join(page);
+        let text = std::fs::read_to_string(&path).expect(page);
+        let expected = replace_table(&text, name, &table);
+        if std::env::var_os("UPDATE_DOCS").is_some() {
+            std::fs::write(&path, &expected).expect("written");
+        } else {
+            assert!(
+                text == expected,
+                "{page} differs from the code; run this test with UPDATE_DOCS=1, or insert:\n{table}"
+            );
+        }
     }
-    let now = std::fs::read_to_string(&path).expect("docs/configuration.md");
-    assert!(
-        now == expected,
-        "docs/configuration.md differs from the tables; run this test with UPDATE_DOCS=1, or insert:\n{tables:#?}"
-    );
 }
 
 #[test]
@@ -107,6 +104,6 @@ fn the_examples_in_the_documentation_are_valid() {
         assert_eq!(errors, [], "{example}");
         let file = tempfile::NamedTempFile::new().expect("a file");
         std::fs::write(file.path(), example).expect("written");
-        assert_eq!(super::check_file(file.path()), [], "{example}");
+        assert_eq!(super::check_file(file.path()), super::Checked::default(), "{example}");
     }
 }

@@ -10,9 +10,11 @@ use std::ops::Range;
 use std::path::Path;
 
 use toml_edit::{Document, Item, Table, TableLike, Value};
-use understudy_rules::settings::{SETTINGS, Setting, nearest};
+use understudy_rules::settings::{SETTINGS, Setting, SettingError, nearest};
+use understudy_types::keyword::spells;
 use understudy_types::text::shown;
 
+use super::encoding::decode;
 use super::origin::Origin;
 use super::table::{SERVER_SETTINGS, ServerKind};
 use super::{ConfigError, parse_member, setting_names};
@@ -30,18 +32,24 @@ pub struct Given {
 
 /// Reads the file. Appends its errors to `errors`.
 pub fn read(path: &Path, errors: &mut Vec<ConfigError>) -> BTreeMap<String, Given> {
+    match read_text(path) {
+        Ok(text) => parse(path, &text, errors),
+        Err(error) => {
+            errors.push(error);
+            BTreeMap::new()
+        }
+    }
+}
+
+fn read_text(path: &Path) -> Result<String, ConfigError> {
     let failed = |why: String| ConfigError::File { path: path.to_owned(), why };
-    let mut text = String::new();
-    let read = std::fs::File::open(path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_string(&mut text));
-    if let Err(error) = read {
-        errors.push(failed(error.to_string()));
-        return BTreeMap::new();
+    let mut bytes = Vec::new();
+    let read = std::fs::File::open(path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes));
+    if read.map_err(|error| failed(error.to_string()))? as u64 > FILE_BYTES_MAX {
+        return Err(failed(format!("it has more than {FILE_BYTES_MAX} bytes")));
     }
-    if text.len() as u64 > FILE_BYTES_MAX {
-        errors.push(failed(format!("it has more than {FILE_BYTES_MAX} bytes")));
-        return BTreeMap::new();
-    }
-    parse(path, &text, errors)
+    let why = "this line is neither UTF-8 nor UTF-16; save the file as UTF-8".to_owned();
+    decode(&bytes).map_err(|line| ConfigError::Line { path: path.to_owned(), line, why })
 }
 
 /// Like [`read`], for text that is already in memory.
@@ -52,10 +60,24 @@ pub fn parse(path: &Path, text: &str, errors: &mut Vec<ConfigError>) -> BTreeMap
         Err(error) => {
             let line = reader.line(error.span());
             let why = error.message().lines().collect::<Vec<_>>().join(", ");
-            reader.refuse(line, format!("invalid TOML: {why}"));
+            let hint = text.lines().nth(line - 1).map_or("", pasted_hint);
+            reader.refuse(line, format!("invalid TOML: {why}{hint}"));
         }
     }
     reader.given
+}
+
+/// Names what a line has kept from the web page or document from which it was copied.
+fn pasted_hint(line: &str) -> &'static str {
+    if line.starts_with("```") {
+        "; remove the Markdown fence"
+    } else if line.contains(['\u{a0}', '\u{200b}', '\u{202f}']) {
+        "; the line has an invisible character such as a no-break space, so type it again"
+    } else if line.contains(['\u{2018}', '\u{2019}', '\u{201c}', '\u{201d}']) {
+        "; replace the typographic quotes by straight ones"
+    } else {
+        ""
+    }
 }
 
 struct Reader<'a> {
@@ -81,7 +103,9 @@ impl Reader<'_> {
         match text {
             Some(text) => {
                 let origin = Origin::File { path: self.path.to_owned(), line };
-                self.given.insert(name.to_owned(), Given { text, origin });
+                if self.given.insert(name.to_owned(), Given { text, origin }).is_some() {
+                    self.refuse(line, format!("{name} is given twice; give it once"));
+                }
             }
             None => self.refuse(line, format!("{name} has the wrong type, {}; expected {bounds}", item.type_name())),
         }
@@ -95,7 +119,7 @@ impl Reader<'_> {
     fn read_top_level(&mut self, table: &Table) {
         for (key, item) in table {
             let line = self.line_of(table, key);
-            let server = SERVER_SETTINGS.iter().find(|setting| setting.name == key);
+            let server = SERVER_SETTINGS.iter().find(|setting| spells(key, setting.name));
             match (server, item.as_table_like()) {
                 (Some(setting), _) => {
                     let list = match setting.kind {
@@ -107,9 +131,9 @@ impl Reader<'_> {
                         | ServerKind::Size
                         | ServerKind::Switch => None,
                     };
-                    self.insert(key, line, item, list.or_else(|| text_of(item)), setting.bounds);
+                    self.insert(setting.name, line, item, list.or_else(|| text_of(item)), setting.bounds);
                 }
-                (None, Some(cluster)) if key == CLUSTER => self.read_cluster_table(cluster),
+                (None, Some(cluster)) if spells(key, CLUSTER) => self.read_cluster_table(cluster),
                 (None, _) if Setting::find(key).is_ok() => {
                     self.refuse(line, format!("{key} is a cluster setting; move it below [cluster]"))
                 }
@@ -124,8 +148,8 @@ impl Reader<'_> {
         for (key, item) in table.iter() {
             let line = self.line_of(table, key);
             match Setting::find(key) {
-                Ok(setting) => self.insert(key, line, item, text_of(item), &setting.bounds()),
-                Err(_) if SERVER_SETTINGS.iter().any(|setting| setting.name == key) => {
+                Ok(setting) => self.insert(setting.name, line, item, text_of(item), &setting.bounds()),
+                Err(_) if SERVER_SETTINGS.iter().any(|setting| spells(key, setting.name)) => {
                     self.refuse(line, format!("{key} is a server setting; move it above [cluster]"))
                 }
                 Err(_) => {
@@ -138,18 +162,15 @@ impl Reader<'_> {
 }
 
 fn unknown(key: &str, nearest: Option<&str>) -> String {
-    let key = shown(key);
-    match nearest {
-        Some(name) => format!("there is no setting \"{key}\"; did you mean {name}?"),
-        None => format!("there is no setting \"{key}\"; docs/configuration.md lists all settings"),
-    }
+    SettingError::Unknown { name: shown(key), nearest: nearest.map(str::to_owned) }.to_string()
 }
 
 /// The value as the text that a flag would have.
 fn text_of(item: &Item) -> Option<String> {
     let number = || item.as_integer().map(|number| number.to_string());
+    let whole_float = || item.as_float().filter(|number| number.fract() == 0.0).map(|number| number.to_string());
     let switch = || item.as_bool().map(|switch| switch.to_string());
-    item.as_str().map(str::to_owned).or_else(number).or_else(switch)
+    item.as_str().map(str::to_owned).or_else(number).or_else(whole_float).or_else(switch)
 }
 
 /// Converts an array of strings to the text that a flag would have.

@@ -1,26 +1,28 @@
 //! Merges the sources of a configuration. Flags override environment variables, which override the configuration file,
 //! which overrides the defaults.
 //!
-//! All errors are collected and returned together. The environment is an argument, so this module never reads that of
-//! the process.
+//! All errors are collected and returned together. The variables that hold settings are an argument, so a test or
+//! a simulation can pass its own.
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use understudy_rules::settings::{SETTINGS, nearest};
+use understudy_rules::settings::{SETTINGS, counterpart, nearest};
 use understudy_types::text::one_line;
 
 use super::file::{self, Given};
 use super::origin::{Origin, variable};
 use super::table::{SERVER_SETTINGS, ServerConfig};
-use super::{ConfigError, parse_member};
+use super::{ConfigError, expand_home, parse_member};
 
 /// Names the configuration file if there is no `--config` flag.
 const FILE_VARIABLE: &str = "UNDERSTUDY_CONFIG";
 const PREFIX: &str = "UNDERSTUDY_";
 /// Variables that are not settings.
 const OTHER_VARIABLES: [&str; 2] = [FILE_VARIABLE, "UNDERSTUDY_ENDPOINTS"];
+/// The settings whose value may begin with `~`.
+const PATHS: [&str; 3] = ["data_dir", "standby_of", "archive_url"];
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Sources {
@@ -47,16 +49,24 @@ impl std::error::Error for ConfigErrors {}
 
 /// Loads and checks the configuration.
 pub fn load(sources: Sources) -> Result<ServerConfig, ConfigErrors> {
-    let mut errors = Vec::new();
-    let given = merge_sources(&sources, &mut errors);
-    assemble(sources, given, errors)
+    let mut checked = Checked::default();
+    let given = merge_sources(&sources, &mut checked);
+    let config = assemble(sources, given, checked.errors)?;
+    Ok(ServerConfig { warnings: checked.warnings, ..config })
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Checked {
+    pub errors: Vec<ConfigError>,
+    /// About values that are valid, but probably not what was meant.
+    pub warnings: Vec<String>,
 }
 
 /// Checks a file alone. Missing settings are no errors, because they may come from another source.
-pub fn check_file(path: &Path) -> Vec<ConfigError> {
+pub fn check_file(path: &Path) -> Checked {
     let sources = Sources { file: Some(path.to_owned()), ..Sources::default() };
-    let mut errors = Vec::new();
-    let mut given = merge_sources(&sources, &mut errors);
+    let mut checked = Checked::default();
+    let mut given = merge_sources(&sources, &mut checked);
     let assumed = |text: String| Given { text, origin: Origin::Default };
     given.entry("data_dir".to_owned()).or_insert_with(|| assumed(".".to_owned()));
     // The initial cluster is checked against this node. If the file does not name the node, assume the first member.
@@ -65,9 +75,9 @@ pub fn check_file(path: &Path) -> Vec<ConfigError> {
         given.insert("name".to_owned(), assumed(name.to_string()));
         given.insert("peer_advertise".to_owned(), assumed(address));
     }
-    let mut errors = assemble(sources, given, errors).err().map_or_else(Vec::new, |errors| errors.0);
+    let mut errors = assemble(sources, given, checked.errors).err().map_or_else(Vec::new, |errors| errors.0);
     errors.retain(|error| !matches!(error, ConfigError::Missing { .. }));
-    errors
+    Checked { errors, warnings: checked.warnings }
 }
 
 /// Finds variables that look like a misspelt setting. Returns each name with the probable intended one. This is only
@@ -77,6 +87,9 @@ pub fn misspelt_variables(environment: &BTreeMap<String, String>) -> Vec<(String
     let ours = environment.keys().filter(|name| name.starts_with(PREFIX) && !known.contains(*name));
     let meant = |name: &String| {
         let bare = name.strip_prefix(PREFIX)?;
+        if let Some(ours) = counterpart(bare) {
+            return Some((name.clone(), variable(ours)));
+        }
         let near = nearest(bare, known.iter().filter_map(|known| known.strip_prefix(PREFIX)))?;
         Some((name.clone(), format!("{PREFIX}{near}")))
     };
@@ -100,10 +113,10 @@ fn variable_of(sources: &Sources, name: &str) -> Option<(String, String)> {
     Some((key, text.clone()))
 }
 
-fn merge_sources(sources: &Sources, errors: &mut Vec<ConfigError>) -> BTreeMap<String, Given> {
-    let named = sources.environment.get(FILE_VARIABLE).filter(|path| !path.is_empty()).map(PathBuf::from);
-    let path = sources.file.clone().or(named);
-    let mut given = path.map(|path| file::read(&path, errors)).unwrap_or_default();
+fn merge_sources(sources: &Sources, checked: &mut Checked) -> BTreeMap<String, Given> {
+    let named = sources.environment.get(FILE_VARIABLE).filter(|path| !path.is_empty());
+    let path = sources.file.clone().or_else(|| Some(expand_home(Path::new(named?), &mut checked.warnings)));
+    let mut given = path.map(|path| file::read(&path, &mut checked.errors)).unwrap_or_default();
     for name in setting_names() {
         if let Some((key, text)) = variable_of(sources, name) {
             given.insert(name.to_owned(), Given { text, origin: Origin::Environment(key) });
@@ -116,6 +129,15 @@ fn merge_sources(sources: &Sources, errors: &mut Vec<ConfigError>) -> BTreeMap<S
     if let Some(text) = sources.environment.get(RUST_LOG).filter(|text| !text.is_empty()) {
         let origin = Origin::Environment(RUST_LOG.to_owned());
         given.entry("log_level".to_owned()).or_insert_with(|| Given { text: text.clone(), origin });
+    }
+    for (name, given) in &mut given {
+        let mut warnings = Vec::new();
+        if PATHS.contains(&name.as_str()) {
+            given.text = expand_home(Path::new(&given.text), &mut warnings).to_string_lossy().into_owned();
+        }
+        let setting = SETTINGS.iter().find(|setting| setting.name == name);
+        warnings.extend(setting.and_then(|setting| setting.warning(&given.text)));
+        checked.warnings.extend(warnings.iter().map(|warning| format!("{warning} ({})", given.origin)));
     }
     given
 }

@@ -6,18 +6,18 @@
 //! those in [`super::RELOADED`] again after SIGHUP.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 use understudy_backup::base_backup::schedule::Schedule;
 use understudy_rules::memory::MEMORY_BYTES_MIN;
 use understudy_rules::settings::{self, SETTINGS, SettingError, Settings, format_bytes, parse_bytes};
+use understudy_types::keyword::{choose, parse_bool};
 use understudy_types::text::cut;
-use understudy_types::{NodeName, ParseRepositoryUrlError, RepositoryUrl, SegmentSize, SystemId};
+use understudy_types::{NodeName, RepositoryUrl, SegmentSize, SystemId, address};
 
 use super::file::Given;
-use super::{ConfigError, LogFormat, Origin, Sources, check_address, parse_member};
+use super::{ConfigError, ListenAddress, LogFormat, Origin, Sources, parse_address, parse_member, repository};
 use crate::telemetry::parse_filter;
 
 /// The type of a setting's value.
@@ -84,6 +84,8 @@ macro_rules! server_settings {
             pub origins: BTreeMap<String, Origin>,
             /// Kept so that the configuration can be loaded again.
             pub sources: Sources,
+            /// About values that are valid, but probably not what was meant.
+            pub warnings: Vec<String>,
         }
 
         /// In the order in which `config show` lists them.
@@ -110,7 +112,7 @@ macro_rules! server_settings {
                     parse_value(stringify!($name), ($default, $bounds), $parse, &given, errors);)+
                 let settings = parse_cluster_settings(&given, errors);
                 let origins = given.into_iter().map(|(name, given)| (name, given.origin)).collect();
-                Some(Self { $($name: $name?,)+ settings, origins, sources })
+                Some(Self { $($name: $name?,)+ settings, origins, sources, warnings: Vec::new() })
             }
         }
     };
@@ -127,16 +129,16 @@ server_settings! {
         |dir| dir.display().to_string();
 
     /// The address on which the port for clients and operators listens
-    listen: SocketAddr = "127.0.0.1:7400", Address, "ip:port, for example 0.0.0.0:7400",
-        plain, ToString::to_string;
+    listen: ListenAddress = "127.0.0.1:7400", Address, "host:port or :port, for example 0.0.0.0:7400",
+        listen_address, ToString::to_string;
 
     /// The address at which clients reach this node; by default the listen address
     advertise: String = "", Address, "host:port, for example node-1:7400",
         advertised, String::clone;
 
     /// The address on which the port for the other nodes listens
-    peer_listen: SocketAddr = "127.0.0.1:7500", Address, "ip:port, for example 0.0.0.0:7500",
-        plain, ToString::to_string;
+    peer_listen: ListenAddress = "127.0.0.1:7500", Address, "host:port or :port, for example 0.0.0.0:7500",
+        listen_address, ToString::to_string;
 
     /// The address at which the other nodes reach this node; by default the one in the initial cluster, or else the
     /// address on which the port listens
@@ -144,13 +146,13 @@ server_settings! {
         advertised, String::clone;
 
     /// The address on which the HTTP port for metrics and probes listens; by default there is no HTTP port
-    http_listen: Option<SocketAddr> = "", Address, "ip:port, for example 0.0.0.0:7480",
-        |text| optional(text, plain),
-        |address| address.map_or_else(String::new, |address| address.to_string());
+    http_listen: Option<ListenAddress> = "", Address, "host:port or :port, for example 0.0.0.0:7480",
+        |text| optional(text, listen_address),
+        |address| address.as_ref().map_or_else(String::new, ToString::to_string);
 
     /// The maximum number of connections of clients; a few more are reserved for operators and health probes
     max_connections: usize = "2000", Number, "a number from 1 to 100000",
-        |text| text.parse().ok().filter(|number: &usize| (1..=100_000).contains(number)).ok_or(None),
+        |text| plain(text).ok().filter(|number: &usize| (1..=100_000).contains(number)).ok_or(None),
         ToString::to_string;
 
     /// The members of a new cluster with their peer addresses, including this node; the same on every node; once the cluster
@@ -167,8 +169,8 @@ server_settings! {
 
     /// The repository of another cluster: this node follows its archive and answers reads, until it is promoted; ignored
     /// after that
-    standby_of: Option<RepositoryUrl> = "", Text, "file:///DIRECTORY or s3://BUCKET/PREFIX",
-        |text| if text.is_empty() { Ok(None) } else { text.parse().map(Some).map_err(|error| Some(reason_of(&error))) },
+    standby_of: Option<RepositoryUrl> = "", Text, "a directory, file:///DIRECTORY or s3://BUCKET/PREFIX",
+        |text| optional(text, |text| repository(text, &mut Vec::new()).map_err(Some)),
         |url| url.as_ref().map_or_else(String::new, ToString::to_string);
 
     /// The cluster that standby_of follows, if the repository has several
@@ -203,20 +205,20 @@ server_settings! {
     /// This node votes and holds no data, so that two nodes with data and a witness survive the loss of any one; cannot be
     /// changed once the node is a member
     witness: bool = "false", Switch, "true or false",
-        plain, ToString::to_string;
+        switch, ToString::to_string;
 
     /// Whether this node answers reads as a standby; without this, it refuses clients until it is the primary
     hot_standby: bool = "true", Switch, "true or false",
-        plain, ToString::to_string;
+        switch, ToString::to_string;
 
     /// A shell command that runs whenever this node becomes the primary or a standby: %r is the new role, %n the name of the
     /// node, %t the timeline; it is ended after 30 s
     on_role_change: String = "", Text, "a shell command, such as logger \"%n is %r\"",
-        plain, String::clone;
+        |text| Ok(text.to_owned()), String::clone;
 
     /// Commits never wait for this node
     no_sync: bool = "false", Switch, "true or false",
-        plain, ToString::to_string;
+        switch, ToString::to_string;
 
     /// The standby from which this node streams instead of the primary, as long as that standby works; includes no_sync
     upstream: Option<NodeName> = "", Text, "the name of another member",
@@ -231,15 +233,8 @@ server_settings! {
 
     /// The format of the log on standard error
     log_format: LogFormat = "text", Text, "text or json",
-        |text| match text {
-            "text" => Ok(LogFormat::Text),
-            "json" => Ok(LogFormat::Json),
-            _ => Err(None),
-        },
-        |format| match format {
-            LogFormat::Text => "text".to_owned(),
-            LogFormat::Json => "json".to_owned(),
-        };
+        |text| choose(text, &[LogFormat::Text, LogFormat::Json], LogFormat::as_str).ok_or(None),
+        |format| format.as_str().to_owned();
 
     /// What is logged: a level, or a filter like understudy_wal=debug,info; without this setting, RUST_LOG is used
     log_level: String = "info", Text, "error, warn, info, debug, trace, off, or a filter",
@@ -289,36 +284,43 @@ fn parse_cluster_settings(given: &BTreeMap<String, Given>, errors: &mut Vec<Conf
 }
 
 fn value_error(name: &str, given: &Given, why: String) -> ConfigError {
-    ConfigError::Value { name: name.to_owned(), origin: given.origin.clone(), text: cut(&given.text, 200), why }
+    // A URL may contain a password.
+    let is_url = matches!(name, "archive_url" | "standby_of");
+    let text = if is_url { RepositoryUrl::shown(&given.text) } else { given.text.clone() };
+    ConfigError::Value { name: name.to_owned(), origin: given.origin.clone(), text: cut(&text, 200), why }
 }
 
 /// The error is `None` if the accepted values in the table explain it.
 type Parsed<T> = Result<T, Option<String>>;
 
 fn plain<T: FromStr>(text: &str) -> Parsed<T> {
-    text.parse().map_err(|_| None)
+    text.trim().parse().map_err(|_| None)
+}
+
+fn switch(text: &str) -> Parsed<bool> {
+    parse_bool(text).ok_or(None)
 }
 
 fn optional<T>(text: &str, parse: fn(&str) -> Parsed<T>) -> Parsed<Option<T>> {
     if text.is_empty() { Ok(None) } else { parse(text).map(Some) }
 }
 
-fn reason_of(error: &ParseRepositoryUrlError) -> String {
-    format!("{}; expected {}", error.reason, RepositoryUrl::EXPECTED)
+fn listen_address(text: &str) -> Parsed<ListenAddress> {
+    ListenAddress::parse(text).ok_or_else(|| address_error(text))
 }
 
 fn advertised(text: &str) -> Parsed<String> {
-    if text.is_empty() {
-        Ok(String::new())
-    } else {
-        check_address("it", text).map(|()| text.to_owned()).map_err(|_| None)
-    }
+    let address = if text.is_empty() { Some("") } else { address::parse(text) };
+    address.map(str::to_owned).ok_or_else(|| address_error(text))
+}
+
+fn address_error(text: &str) -> Option<String> {
+    Some(address::hint(text)).filter(|hint| !hint.is_empty()).map(|hint| format!("expected host:port{hint}"))
 }
 
 fn addresses(text: &str) -> Parsed<Vec<String>> {
     let all = text.split(',').map(str::trim).filter(|address| !address.is_empty());
-    let checked = all.map(|address| check_address("an address", address).map(|()| address.to_owned()));
-    checked.map(|address| address.map_err(|error| Some(error.to_string()))).collect()
+    all.map(|address| parse_address("an address", address).map_err(|error| Some(error.to_string()))).collect()
 }
 
 fn members(text: &str) -> Parsed<Vec<(NodeName, String)>> {

@@ -25,14 +25,12 @@ fn a_valid_configuration_passes() {
 }
 
 #[test]
-fn addresses_must_be_host_and_port() {
-    for good in ["127.0.0.1:1", "node-1:7400", "db.example.org:65535", "[::1]:7400"] {
-        assert_eq!(check_address("it", good), Ok(()), "{good}");
-    }
-    for bad in
-        ["", ":7400", "node", "node:", "node:0", "node:65536", "node:+1", "::1:7400", "[x]:1", "http://a:1", "a b:1"]
-    {
-        assert!(check_address("it", bad).is_err(), "{bad}");
+fn addresses_may_be_urls_as_in_etcd() {
+    let members = load_with("initial_cluster", "a=http://127.0.0.1:7401, b = http://b:7500/").expect("valid");
+    assert_eq!((members.peer_advertise.as_str(), members.initial_cluster[1].1.as_str()), ("127.0.0.1:7401", "b:7500"));
+    for name in ["listen", "advertise"] {
+        assert_eq!(load_with(name, "http://node-1:7400").expect("valid").advertise, "node-1:7400");
+        assert!(load_with(name, "https://node-1:7400").is_err_and(|errors| errors.to_string().contains("TLS")));
     }
 }
 
@@ -74,7 +72,7 @@ fn a_standby_of_an_archive_is_no_member() {
     assert!(message.contains("standby_of and join"), "{message}");
     let message = error_after(|c| c.system_id = Some(understudy_types::SystemId::new(7)));
     assert!(message.contains("without standby_of"), "{message}");
-    let error = load_with("standby_of", "/mnt/backups").expect_err("no URL").to_string();
+    let error = load_with("standby_of", "ftp://host/backups").expect_err("no URL").to_string();
     assert!(error.contains("standby_of") && error.contains("file:///DIRECTORY"), "{error}");
 }
 
@@ -106,7 +104,7 @@ fn a_malformed_member_is_refused() {
 fn a_very_long_address_is_truncated_in_the_error() {
     let long = "a".repeat(4 << 20);
     for text in [&long, &format!("{long}:7400"), &format!("node-1:{}7400", "0".repeat(4 << 20))] {
-        let error = check_address("the address of the new node", text).expect_err("an error").to_string();
+        let error = parse_address("the address of the new node", text).expect_err("an error").to_string();
         assert!(error.len() < 300 && error.contains("must be host:port"), "{} bytes", error.len());
     }
     let error = parse_member(&long).expect_err("an error").to_string();

@@ -199,7 +199,8 @@ impl v1::cluster_server::Cluster for ClusterService {
         request: Request<v1::AddMemberRequest>,
     ) -> Result<Response<v1::AddMemberResponse>, Status> {
         let address = request.into_inner().peer_address;
-        let name = JoinService::new(Arc::clone(&self.changes.node)).add_at(&address).await?;
+        let address = understudy_types::address::bare(&address);
+        let name = JoinService::new(Arc::clone(&self.changes.node)).add_at(address).await?;
         Ok(Response::new(v1::AddMemberResponse { name }))
     }
 

@@ -23,7 +23,7 @@ use understudy_rules::state::{ClusterState, Member, majority};
 use understudy_types::text::shown;
 use understudy_types::{ClusterVersion, Generation, NameError, NodeId, NodeName, WatchExt, WatchReceiverExt};
 
-use crate::config::check_address;
+use crate::config::parse_address;
 
 const REMOVAL: &str = "the removal of a member";
 const MOVE: &str = "the new address of a member";
@@ -130,8 +130,8 @@ pub async fn set_address(
     request: v1::SetMemberAddressRequest,
 ) -> Result<v1::SetMemberAddressResponse, RpcError> {
     let name = parse_name(&request.name)?;
-    let address = request.peer_address;
-    check_address("the new peer address", &address).map_err(|error| invalid(error.to_string()))?;
+    let address =
+        parse_address("the new peer address", &request.peer_address).map_err(|error| invalid(error.to_string()))?;
     let until = Instant::now() + RETRY_TIMEOUT;
     let generation = loop {
         // A node that has moved itself does not publish the cluster state yet.
@@ -255,8 +255,9 @@ async fn plan_replacement(
         (view.cluster.clone(), old, member)
     };
     let given = &request.peer_address;
-    let address = if given.is_empty() { member.address.clone() } else { given.clone() };
-    check_address("the peer address of the new node", &address).map_err(|error| invalid(error.to_string()))?;
+    let address = if given.is_empty() { &member.address } else { given };
+    let address =
+        parse_address("the peer address of the new node", address).map_err(|error| invalid(error.to_string()))?;
     if address != member.address && runs_at(dialer, old, &member.address).await {
         return Err(still_running(&name));
     }

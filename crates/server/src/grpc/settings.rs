@@ -18,9 +18,12 @@ use understudy_member::switchover::require_majority;
 use understudy_member::view::NodeView;
 use understudy_raft::{Control, ProposeError};
 use understudy_rules::command::{Command, Outcome, Rejection};
-use understudy_rules::settings::{SETTINGS, Setting, SettingError, Settings, Takes, apply_changes, nearest};
+use understudy_rules::settings::{
+    SETTINGS, Setting, SettingError, Settings, Takes, apply_changes, canonical_changes, nearest,
+};
 use understudy_rules::state::ClusterState;
 use understudy_rules::sync::unsatisfiable_standby_names;
+use understudy_types::keyword::spells;
 use understudy_types::text::{shown, with_causes};
 use understudy_types::{Generation, SystemId, WatchExt, WatchReceiverExt, run_blocking};
 
@@ -69,7 +72,7 @@ impl SettingsHandler {
         let mut settings = cluster_rows(&state);
         settings.extend(server);
         if !name.is_empty() {
-            settings.retain(|setting| setting.name == name);
+            settings.retain(|setting| spells(name, &setting.name));
             if settings.is_empty() {
                 return Err(RpcError::invalid_argument(unknown(name).to_string()));
             }
@@ -99,14 +102,16 @@ impl SettingsHandler {
                 return Err(RpcError::not_ready("a change of settings", "the cluster has not been created yet"));
             }
             let next = apply_changes(&state.settings, &changes).map_err(|errors| refused(&errors))?;
+            let canonical = canonical_changes(&next, &changes);
+            check_schedule(&canonical)?;
             if std::mem::take(&mut is_first_attempt) {
                 require_majority(self.view.clone(), "a change of settings").await?;
             }
-            let command = Command::Configure { generation: state.generation, changes: changes.clone() };
+            let command = Command::Configure { generation: state.generation, changes: canonical };
             let why = match self.control.propose(command).await {
                 Ok(Outcome::Applied { generation }) => {
                     self.wait_until_used(generation, deadline).await;
-                    return Ok(set_response(generation, &state, next).await);
+                    return Ok(set_response(generation, &state, next, &changes).await);
                 }
                 Ok(Outcome::Rejected { reason: Rejection::BadSettings { errors } }) => return Err(refused(&errors)),
                 Ok(Outcome::Rejected { reason }) => reason.to_string(),
@@ -160,25 +165,33 @@ fn changes(request: v1::SetSettingsRequest) -> Result<BTreeMap<String, String>, 
     if settings.len() + reset.len() > NAMES_MAX {
         return Err(RpcError::limit_exceeded("the request", settings.len() + reset.len(), NAMES_MAX, "settings"));
     }
-    let mut changes: BTreeMap<String, String> = settings.into_iter().collect();
+    let mut changes = BTreeMap::new();
+    for (name, text) in settings {
+        let name = Setting::find(&name).map_or(name, |setting| setting.name.to_owned());
+        if changes.insert(name.clone(), text).is_some() {
+            return Err(RpcError::invalid_argument(format!("{name} is given twice; give it once")));
+        }
+    }
     for name in reset {
         let setting = Setting::find(&name).map_err(|error| refused(&[error]))?;
-        if changes.insert(name, setting.default()).is_some() {
+        if changes.insert(setting.name.to_owned(), setting.default()).is_some() {
             return Err(RpcError::invalid_argument(format!("{} is both set and reset; choose one", setting.name)));
         }
     }
-    if let Some(text) = changes.get("backup_schedule") {
-        let refusal = |why| format!("no setting was changed: cannot use backup_schedule \"{}\": {why}", shown(text));
-        Schedule::check_matches(text).map_err(|why| RpcError::invalid_argument(refusal(why)))?;
-    }
-    let server = changes.keys().find(|name| SERVER_SETTINGS.iter().any(|setting| setting.name == *name));
-    match server {
+    let mut server = SERVER_SETTINGS.iter().map(|setting| setting.name);
+    match server.find(|server| changes.keys().any(|name| spells(name, server))) {
         Some(name) => Err(RpcError::invalid_argument(format!(
             "{name} is a server setting, not a cluster setting: change it in the configuration file, the environment or \
              the flags of the server, and restart it"
         ))),
         None => Ok(changes),
     }
+}
+
+fn check_schedule(changes: &BTreeMap<String, String>) -> Result<(), RpcError> {
+    let Some(text) = changes.get("backup_schedule") else { return Ok(()) };
+    let refusal = |why| format!("no setting was changed: cannot use backup_schedule \"{}\": {why}", shown(text));
+    Schedule::check_matches(text).map_err(|why| RpcError::invalid_argument(refusal(why)))
 }
 
 fn refused(errors: &[SettingError]) -> RpcError {
@@ -193,7 +206,12 @@ fn unknown(name: &str) -> SettingError {
     SettingError::Unknown { name: shown(name), nearest: nearest(name, setting_names()).map(str::to_owned) }
 }
 
-async fn set_response(generation: Generation, before: &ClusterState, settings: Settings) -> v1::SetSettingsResponse {
+async fn set_response(
+    generation: Generation,
+    before: &ClusterState,
+    settings: Settings,
+    given: &BTreeMap<String, String>,
+) -> v1::SetSettingsResponse {
     let changes = SETTINGS.iter().map(|setting| v1::SettingChange {
         name: setting.name.to_owned(),
         before: setting.get(&before.settings),
@@ -202,7 +220,8 @@ async fn set_response(generation: Generation, before: &ClusterState, settings: S
     });
     let changes: Vec<_> = changes.filter(|change| change.before != change.after).collect();
     let is_changed = |name: &str| changes.iter().any(|change| change.name == name);
-    let mut warnings = Vec::new();
+    let mut warnings: Vec<String> =
+        given.iter().filter_map(|(name, text)| Setting::find(name).ok()?.warning(text)).collect();
     if is_changed("backup_schedule") && !settings.backup_schedule.is_empty() && settings.archive_url.is_empty() {
         warnings.push("no backup is made before archive_url is set".to_owned());
     }

@@ -46,7 +46,7 @@ wal_sender_timeout = 0
 fn errors_in(text: &str) -> Vec<String> {
     let file = file(text);
     let path = file.path().display().to_string();
-    check_file(file.path()).iter().map(|error| error.to_string().replace(&path, "FILE")).collect()
+    check_file(file.path()).errors.iter().map(|error| error.to_string().replace(&path, "FILE")).collect()
 }
 
 #[test]
@@ -55,7 +55,8 @@ fn a_file_can_set_every_setting() {
     let config = load(sources(&file, &[], &[])).expect("a configuration");
     assert_eq!((config.name.as_str(), config.failover_priority, config.no_sync), ("a", 5, true));
     assert_eq!((config.wal_segment_size.get(), config.initial_cluster.len()), (64 << 20, 2));
-    assert_eq!((config.http_listen.map(|address| address.port()), config.disk_reserve), (Some(7480), Some(2 << 30)));
+    assert_eq!(config.http_listen.as_ref().map(ToString::to_string).as_deref(), Some("0.0.0.0:7480"));
+    assert_eq!(config.disk_reserve, Some(2 << 30));
     let settings = &config.settings;
     assert_eq!((settings.sync_mode, settings.primary_timeout_ms), (SyncMode::Required, 2_000));
     assert_eq!(
@@ -65,7 +66,70 @@ fn a_file_can_set_every_setting() {
     let origin = config.origin_of("primary_timeout").to_string();
     assert_eq!(origin, format!("file {}:18", file.path().display()));
     assert_eq!(config.origin_of("commit_deadline"), &Origin::Default);
-    assert_eq!(check_file(file.path()), []);
+    assert_eq!(check_file(file.path()), Checked::default());
+}
+
+#[test]
+fn other_spellings_give_the_same_configuration() {
+    let mut respelt = FULL.to_owned();
+    for (usual, other) in [
+        ("\"0.0.0.0:7400\"", "\":7400\""),
+        ("\"10.0.0.1:7400\"", "\"http://10.0.0.1:7400\""),
+        ("data_dir", "Data-Dir"),
+        ("64MiB", "64 MB"),
+        ("2GiB", "2Gi"),
+        ("= 5", "= 5.0"),
+        ("true", "\"On\""),
+        ("json", "JSON"),
+        ("[cluster]", "[Cluster]"),
+        ("required", "REQUIRED"),
+        ("2s", "2 seconds"),
+        ("\n", "\r"),
+    ] {
+        assert!(respelt.contains(usual), "{usual}");
+        respelt = respelt.replace(usual, other);
+    }
+    let loaded = |text: &str| {
+        let config = load(sources(&file(text), &[], &[])).expect("a configuration");
+        ServerConfig { origins: BTreeMap::new(), sources: Sources::default(), ..config }
+    };
+    assert_eq!(loaded(&respelt), loaded(FULL));
+    assert_eq!(errors_in("no_sync = true\nno-sync = false\n"), ["FILE:2: no_sync is given twice; give it once"]);
+}
+
+#[test]
+fn a_tilde_is_the_home_directory_in_every_path() {
+    let home = std::env::home_dir().expect("a home directory");
+    let file = file("name = \"a\"\ndata_dir = \"~/data\"\n");
+    let config = load(sources(&file, &[("UNDERSTUDY_STANDBY_OF", "~/a")], &[("archive_url", "~/a")])).expect("valid");
+    assert_eq!(config.data_dir, home.join("data"));
+    let url = format!("file://{}", home.join("a").display());
+    assert_eq!((config.standby_of.map(|url| url.to_string()), config.settings.archive_url), (Some(url.clone()), url));
+}
+
+#[test]
+fn a_size_without_a_unit_means_bytes_with_a_warning() {
+    let file = file("name = \"a\"\ndata_dir = \"d\"\n[cluster]\nwal_keep_size = 64\n");
+    let config = load(sources(&file, &[], &[])).expect("a configuration");
+    assert_eq!(config.settings.wal_keep_size_bytes, 64);
+    assert!(matches!(&config.warnings[..], [warning] if warning.contains("megabytes") && warning.ends_with(":4)")));
+    assert_eq!(check_file(file.path()), Checked { errors: Vec::new(), warnings: config.warnings });
+}
+
+#[test]
+fn settings_of_other_systems_point_to_ours() {
+    let errors = errors_in("listen-client-urls = \"x\"\n[cluster]\nsynchronous_commit = \"on\"\n");
+    assert!(errors[0].ends_with("setting is listen") && errors[1].ends_with("is default_durability"), "{errors:?}");
+    for ours in understudy_rules::settings::counterparts() {
+        assert!(setting_names().any(|name| name == ours), "{ours}");
+    }
+    assert_eq!(setting_names().find_map(understudy_rules::settings::instead_of), None);
+}
+
+#[test]
+fn a_password_in_a_url_is_not_repeated() {
+    let errors = errors_in("standby_of = \"s3://a:secret@b\"\n[cluster]\narchive_url = \"s3://a:secret@b\"\n");
+    assert!(errors.len() == 2 && !errors.concat().contains("secret"), "{errors:?}");
 }
 
 #[test]
@@ -138,8 +202,8 @@ fn wrong_types_are_reported_with_the_expected_type() {
     for (text, message) in [
         ("failover_priority = 1.5", "FILE:1: failover_priority has the wrong type, float; expected a number from 0"),
         ("no_sync = \"maybe\"", "invalid no_sync \"maybe\" (file FILE:1): expected true or false"),
-        ("listen = 7400", "invalid listen \"7400\" (file FILE:1): expected ip:port, for example"),
-        ("listen = [\"127.0.0.1:1\"]", "listen has the wrong type, array; expected ip:port"),
+        ("listen = 7400", "invalid listen \"7400\" (file FILE:1): expected host:port or :port, for example"),
+        ("listen = [\"127.0.0.1:1\"]", "listen has the wrong type, array; expected host:port"),
         ("initial_cluster = 1", "invalid initial_cluster \"1\""),
         ("initial_cluster = [1]", "initial_cluster has the wrong type, array; expected name=host:port"),
         ("[cluster]\nprimary_timeout = 1000", "invalid primary_timeout \"1000\" (file FILE:2): expected a time from"),
@@ -169,7 +233,10 @@ fn unreadable_and_malformed_files_are_reported() {
     assert!(errors.len() == 1 && errors[0].starts_with("FILE:1: invalid TOML: "), "{errors:?}");
     let errors = errors_in("name = \"a\"\nname = \"b\"\n");
     assert!(errors.len() == 1 && errors[0].starts_with("FILE:2: invalid TOML: "), "{errors:?}");
-    let errors = check_file(Path::new("no/such/file.toml"));
+    for (text, hint) in [("```toml", "fence"), ("name\u{a0}= \"a\"", "no-break"), ("name = “a”", "straight")] {
+        assert!(errors_in(text).concat().contains(hint), "{text}");
+    }
+    let errors = check_file(Path::new("no/such/file.toml")).errors;
     assert!(errors[0].to_string().contains("cannot read the configuration file no/such/file.toml"), "{errors:?}");
     let errors = errors_in(&"#".repeat(2 << 20));
     assert!(errors[0].contains("more than 1048576 bytes"), "{errors:?}");
@@ -204,10 +271,12 @@ fn only_misspelt_variables_are_reported() {
         ("UNDERSTUDY_ENDPOINTS", "x"),
         ("UNDERSTUDY_PORT_7400_TCP_ADDR", "x"),
         ("UNDERSTUDY_SYNC_MODE", "async"),
+        ("UNDERSTUDY_SHARED_BUFFERS", "1GB"),
         ("PATH", "x"),
     ]);
     let found = misspelt_variables(&environment);
-    assert_eq!(found, [("UNDERSTUDY_DATADIR".to_owned(), "UNDERSTUDY_DATA_DIR".to_owned())]);
+    let expected = [("UNDERSTUDY_DATADIR", "UNDERSTUDY_DATA_DIR"), ("UNDERSTUDY_SHARED_BUFFERS", "UNDERSTUDY_MEMORY")];
+    assert_eq!(BTreeMap::from_iter(found), map(&expected));
 }
 
 #[test]
