@@ -53,7 +53,7 @@ use self::plan::{Plan, plan, resume};
 pub use self::replay::catch_up;
 use self::replay::replay;
 pub use self::scan::archived_after;
-pub use self::target::{Target, parse_time, time_text};
+pub use self::target::{Target, time_text};
 use crate::new_cluster::{self, NewCluster};
 use crate::repository::Repository;
 

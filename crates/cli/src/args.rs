@@ -1,31 +1,41 @@
 //! The arguments of the command line. Doc comments here are the help texts.
 
+use std::ffi::OsString;
 use std::path::PathBuf;
-use std::time::Duration;
 
 use chrono::{DateTime, Utc};
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
 use understudy_client::Options;
-use understudy_server::settings::{parse_bytes, parse_ms};
 use understudy_types::{RequestId, RestorePointName};
 
 pub use self::backup::{BackupCommand, CreateBackupArgs, RepositoryArgs, RestoreArgs};
+pub use self::demo::DemoArgs;
 pub use self::dump_load::{DumpArgs, Format, LoadArgs};
 pub use self::kv::{CommitArgs, DeleteArgs, GetArgs, KeyArgs, PutArgs, RangeArgs, ReadArgs, ReadFrom, ScanArgs};
-use self::wal::parse_time;
+use self::time::parse_time;
+pub use self::values::Span;
+use self::values::{accept_spellings, parse_assignment, parse_request_id};
 pub use self::wal::{RecordKind, WalCommand, WalDumpArgs};
 use crate::server::ServerArgs;
 
-/// A replicated, transactional key-value database that fails over by itself.
+/// A replicated, transactional key-value database that fails over automatically.
 #[derive(Debug, Parser)]
 #[command(name = "understudy", version, propagate_version = true, max_term_width = 110, after_help = EXIT_CODES)]
+#[command(mut_subcommands = accept_spellings)]
 pub struct Cli {
     #[command(flatten)]
     pub global: Global,
     #[command(subcommand)]
     pub command: Command,
+}
+
+impl Cli {
+    /// Parses a command line. The error for a command or flag of another system points to ours.
+    pub fn from_words(words: Vec<OsString>) -> Result<Self, clap::Error> {
+        Self::try_parse_from(&words).map_err(|error| foreign::with_pointer(error, &words))
+    }
 }
 
 const EXIT_CODES: &str = "\
@@ -52,7 +62,7 @@ pub struct Global {
     )]
     pub endpoints: Vec<String>,
     /// Output format; in JSON an LSN is a number of bytes
-    #[arg(short, long, global = true, value_enum, default_value_t = Output::Table)]
+    #[arg(short, long, global = true, value_enum, ignore_case = true, default_value_t = Output::Table)]
     pub output: Output,
     /// How long to retry, also through failovers [default: 30s]. If no node can be reached, a command waits only with
     /// this option
@@ -78,6 +88,8 @@ pub enum Output {
 pub enum Command {
     /// Run a node
     Server(Box<ServerArgs>),
+    /// Start three servers on this machine, kill the primary under load, and check that nothing was lost
+    Demo(DemoArgs),
     /// Show the primary, the state of every node, and whether the cluster accepts writes
     Status(StatusArgs),
     /// Show all timelines: which node opened each one, at which position, when and why
@@ -92,11 +104,11 @@ pub enum Command {
     Why,
     /// Look for problems: settings, nodes, disks, clocks and backups, each with what to do about it
     Doctor,
-    /// Make a new cluster of one surviving node, after a majority was lost for good; its server must be stopped
+    /// Make a new cluster of one surviving node, after a majority was lost permanently; its server must be stopped
     Recover(RecoverArgs),
     /// Make another node the primary, without losing commits and nearly without a pause
     Switchover(SwitchoverArgs),
-    /// Promote another node without the help of the primary; usually the cluster does this by itself
+    /// Promote another node without the help of the primary; usually the cluster does this automatically
     Failover(FailoverArgs),
     /// Do not replace a failed primary, for example during maintenance
     Pause,
@@ -104,9 +116,9 @@ pub enum Command {
     Resume,
     /// Stop a server; a primary first hands its role over
     Stop(StopArgs),
-    /// Restart a server, or all servers one after the other, also to start a new version of the program
+    /// Restart a server, or all servers one after the other, also to start a new version of the binary
     Restart(RestartArgs),
-    /// Change the members of the cluster
+    /// List or change the members of the cluster
     #[command(subcommand)]
     Members(MembersCommand),
     /// Show the replication state of every standby: sent, written, flushed and applied positions, and the lag
@@ -146,10 +158,18 @@ pub enum Command {
     Dump(DumpArgs),
     /// Load dumps, JSON lines or Debian control files, with many commits in parallel
     Load(LoadArgs),
+    /// Print the version of this binary
+    Version,
     /// Print a script that completes the arguments of this command in a shell
-    Completion { shell: Shell },
+    Completion {
+        /// The shell that reads the script
+        shell: Shell,
+    },
     /// Write the man pages of all commands into a directory
-    Man { dir: PathBuf },
+    Man {
+        /// An existing directory
+        dir: PathBuf,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -170,7 +190,7 @@ pub struct SwitchoverArgs {
     /// Name of the next primary [default: the best standby]
     #[arg(long, value_name = "NODE", value_parser = NonEmptyStringValueParser::new())]
     pub to: Option<String>,
-    /// Do it at this time instead of now, for example 2026-12-17T03:00:00Z
+    /// Do it at this time instead of now, for example "in 2 hours", or a date and time with a zone
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     pub at: Option<DateTime<Utc>>,
     /// Cancel the scheduled switchover
@@ -233,13 +253,15 @@ pub struct RestartArgs {
 
 #[derive(Debug, Subcommand)]
 pub enum MembersCommand {
+    /// List the members with their ids, addresses and roles
+    List,
     /// Add the empty server at this address; it can also add itself, with server --join
     Add {
         /// Address of the new node for the other nodes
         #[arg(value_name = "HOST:PORT")]
         peer_address: String,
     },
-    /// Remove a member for good; the primary first hands its role over
+    /// Remove a member permanently; the primary first hands its role over
     Remove {
         /// Name of the member
         name: String,
@@ -283,7 +305,7 @@ pub enum SyncCommand {
     #[command(group(clap::ArgGroup::new("which").required(true)))]
     Cancel {
         /// Only the commit with this request id
-        #[arg(long, value_name = "ID", group = "which")]
+        #[arg(long, value_name = "ID", group = "which", value_parser = parse_request_id)]
         request_id: Option<RequestId>,
         /// All commits that are waiting now
         #[arg(long, group = "which")]
@@ -304,6 +326,12 @@ pub enum ConfigCommand {
         /// Show all details of this setting
         name: Option<String>,
     },
+    /// Print only the value of a setting
+    Get {
+        /// A setting of the cluster, or of the server that answers
+        #[arg(value_parser = NonEmptyStringValueParser::new())]
+        name: String,
+    },
     /// Change settings of the running cluster, all of them or none
     Set {
         /// For example sync_mode=required primary_timeout=2s; NAME= sets an empty value
@@ -312,48 +340,29 @@ pub enum ConfigCommand {
     },
     /// Reset settings of the cluster to their defaults
     Reset {
+        /// Settings of the cluster
         #[arg(required = true, value_name = "NAME")]
         names: Vec<String>,
     },
     /// Check a configuration file without a server; lists all errors and exits with 1 if there are any
     Check {
+        /// A configuration file in TOML
         #[arg(value_name = "FILE")]
         file: PathBuf,
     },
 }
 
-/// A duration such as `250ms`, `30s` or `5min`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Span(pub Duration);
-
-impl std::str::FromStr for Span {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        // At most a year, so that adding it to the current time cannot overflow.
-        let ms = parse_ms(text).filter(|ms| (1..=31_536_000_000).contains(ms));
-        let ms = ms.ok_or_else(|| format!("\"{text}\" is not a duration; give for example 250ms, 30s or 5min"))?;
-        Ok(Self(Duration::from_millis(ms)))
-    }
-}
-
-fn parse_size(text: &str) -> Result<u64, String> {
-    let bytes = parse_bytes(text).filter(|bytes| *bytes > 0);
-    bytes.ok_or_else(|| format!("\"{text}\" is not a size; give for example 64KiB, 50MiB or 1GiB"))
-}
-
-fn parse_assignment(text: &str) -> Result<(String, String), String> {
-    let (name, value) = text
-        .split_once('=')
-        .ok_or_else(|| format!("\"{text}\" is not NAME=VALUE; give for example sync_mode=required"))?;
-    Ok((name.trim().to_owned(), value.to_owned()))
-}
-
 mod backup;
+mod demo;
 mod dump_load;
+mod foreign;
 mod kv;
+mod time;
+mod values;
 mod wal;
 
+#[cfg(test)]
+mod docs_tests;
 #[cfg(test)]
 mod released_tests;
 #[cfg(test)]

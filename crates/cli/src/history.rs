@@ -2,22 +2,41 @@
 
 use understudy_api::{convert, v1};
 use understudy_client::{Client, NodeAnswer};
+use understudy_types::{Lsn, Position, TimelineId};
 
 use crate::args::Output;
 use crate::exit::Exit;
 use crate::output::{Grid, lsn_text, millis_text, print, print_json, value_or_dash};
 
-/// Prints the longest history that an endpoint returned.
 pub async fn run(client: &Client, output: Output) -> anyhow::Result<Exit> {
-    let answers = client.history().await;
-    let longest =
-        answers.iter().filter_map(|node| node.answer.as_ref().ok()).max_by_key(|history| history.entries.len());
-    let Some(history) = longest else { anyhow::bail!(no_answer_text(&answers)) };
+    let history = longest(client).await?;
     match output {
-        Output::Table => print(&table(history))?,
+        Output::Table => print(&table(&history))?,
         Output::Json => print_json(&history.entries)?,
     }
     Ok(Exit::Done)
+}
+
+/// The longest history that an endpoint returns.
+async fn longest(client: &Client) -> anyhow::Result<v1::HistoryResponse> {
+    let answers = client.history().await;
+    let longest =
+        answers.iter().filter_map(|node| node.answer.as_ref().ok()).max_by_key(|history| history.entries.len());
+    longest.cloned().ok_or_else(|| anyhow::anyhow!(no_answer_text(&answers)))
+}
+
+/// Adds the timeline to a position of `--at` that was given as an LSN alone.
+pub async fn complete(client: &Client, at: &mut Option<Position>) -> anyhow::Result<()> {
+    if let Some(position) = at.as_mut().filter(|position| position.timeline == TimelineId::NONE) {
+        position.timeline = timeline_of(&longest(client).await?, position.lsn);
+    }
+    Ok(())
+}
+
+/// The timeline of the record that ends at `lsn`.
+fn timeline_of(history: &v1::HistoryResponse, lsn: Lsn) -> TimelineId {
+    let entry = history.entries.iter().rfind(|entry| entry.switch_lsn < lsn.get());
+    TimelineId::new(entry.map_or(1, |entry| entry.timeline))
 }
 
 /// The error message when no node answered.
@@ -90,5 +109,16 @@ mod tests {
             |address: &str| NodeAnswer::<()> { address: address.to_owned(), answer: Err("refused".to_owned()) };
         let text = no_answer_text(&[silent("a:1"), silent("b:2")]);
         assert!(text.contains("a:1: refused; b:2: refused") && text.contains("--endpoints"), "{text}");
+    }
+
+    #[test]
+    fn the_position_of_a_switch_belongs_to_the_earlier_timeline() {
+        let entries = [(1, 100), (3, 200)].map(|(timeline, switch_lsn)| v1::TimelineEntry {
+            timeline,
+            switch_lsn,
+            ..v1::TimelineEntry::default()
+        });
+        let history = v1::HistoryResponse { entries: entries.into() };
+        assert_eq!([150, 200, 201].map(|lsn| timeline_of(&history, Lsn::new(lsn)).get()), [1, 1, 3]);
     }
 }

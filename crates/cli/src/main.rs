@@ -7,6 +7,7 @@
 mod args;
 mod backup;
 mod config;
+mod demo;
 mod doctor;
 mod dump;
 mod events;
@@ -28,20 +29,21 @@ mod server;
 mod status;
 mod switchover;
 mod sync;
+mod version;
 mod wal;
 
 use anyhow::Context as _;
-use clap::{CommandFactory, Parser};
+use clap::CommandFactory;
 use understudy_client::{Client, ClientError};
 use understudy_server::config::ConfigErrors;
 use understudy_server::telemetry::{handle, log};
 
-use crate::args::{Cli, Command, WalCommand};
+use crate::args::{Cli, Command, ReadArgs, WalCommand};
 use crate::exit::Exit;
 use crate::output::{one_line, print_note};
 
 fn main() {
-    let cli = Cli::parse();
+    let cli = Cli::from_words(std::env::args_os().collect()).unwrap_or_else(|error| error.exit());
     let is_server = matches!(cli.command, Command::Server(_));
     let runtime = tokio::runtime::Runtime::new().unwrap_or_else(|error| {
         print_note(format!("error: cannot start threads: {error}"));
@@ -89,8 +91,13 @@ async fn run(cli: Cli) -> anyhow::Result<Exit> {
     let options = cli.global.options();
     let deadline = options.deadline;
     let connect = || Client::connect(cli.global.endpoints.clone(), options);
+    let connect_to_read = async |read: &mut ReadArgs| {
+        let client = Client::connect(cli.global.endpoints.clone(), cli.global.options()).await?;
+        history::complete(&client, &mut read.at).await.map(|()| client)
+    };
     match cli.command {
         Command::Server(args) => server::run(args).await,
+        Command::Demo(args) => demo::run(output, args).await,
         Command::Status(args) => status::run(&connect().await?, output, deadline, args).await,
         Command::Backup(command) => backup::run(command, output, connect).await,
         Command::Restore(args) => restore::run(output, args).await,
@@ -118,12 +125,13 @@ async fn run(cli: Cli) -> anyhow::Result<Exit> {
         Command::Wal(WalCommand::Switch) => wal::switch(&connect().await?, output).await,
         Command::Wal(WalCommand::Receive { to }) => wal::receive(&connect().await?, &to).await,
         Command::RestorePoint { name } => restore_point::run(&connect().await?, output, name).await,
-        Command::Get(args) => kv::get(&connect().await?, output, args).await,
+        Command::Get(mut args) => kv::get(&connect_to_read(&mut args.read).await?, output, args).await,
         Command::Put(args) => traced("put", async { kv::put(&connect().await?, output, args).await }).await,
         Command::Delete(args) => traced("delete", async { kv::delete(&connect().await?, output, args).await }).await,
-        Command::Scan(args) => kv::scan(&connect().await?, output, args).await,
-        Command::Dump(args) => dump::run(connect().await?, args).await,
+        Command::Scan(mut args) => kv::scan(&connect_to_read(&mut args.read).await?, output, args).await,
+        Command::Dump(mut args) => dump::run(connect_to_read(&mut args.read).await?, args).await,
         Command::Load(args) => load::run(connect().await?, output, args).await,
+        Command::Version => version::run(output),
         Command::Completion { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut Cli::command(), "understudy", &mut script);

@@ -1,14 +1,17 @@
-//! `understudy members`: changes the members of the cluster.
+//! `understudy members`: lists and changes the members of the cluster.
 
 use serde_json::json;
+use understudy_api::v1;
 use understudy_client::Client;
 
 use crate::args::{MembersCommand, Output, ReplaceArgs};
 use crate::exit::Exit;
-use crate::output::{print, print_json};
+use crate::output::{Grid, or_dash, print, print_json};
+use crate::status::preferred;
 
 pub async fn run(client: &Client, output: Output, command: MembersCommand) -> anyhow::Result<Exit> {
     let (text, json) = match command {
+        MembersCommand::List => return list(client, output).await,
         MembersCommand::Replace(args) => return replace(client, output, args).await,
         MembersCommand::Add { peer_address } => {
             let name = client.add_member(&peer_address).await?;
@@ -30,6 +33,35 @@ pub async fn run(client: &Client, output: Output, command: MembersCommand) -> an
         Output::Json => print_json(&json)?,
     }
     Ok(Exit::Done)
+}
+
+async fn list(client: &Client, output: Output) -> anyhow::Result<Exit> {
+    let mut members = preferred(&client.status().await)?.members.clone();
+    members.sort_by(|first, second| first.name.cmp(&second.name));
+    match output {
+        Output::Table => print(&table(&members))?,
+        Output::Json => print_json(&members)?,
+    }
+    Ok(Exit::Done)
+}
+
+fn table(members: &[v1::MemberStatus]) -> String {
+    let mut grid =
+        Grid::new(&["MEMBER", "ID", "ADDRESS", "PEER ADDRESS", "ROLE", "STATE", "VOTES", ">PRIORITY", "SITE"]);
+    for member in members {
+        grid.row(vec![
+            member.name.clone(),
+            member.node_id.clone(),
+            or_dash(&member.address),
+            member.peer_address.clone(),
+            or_dash(&member.role().to_string()),
+            member.state().to_string(),
+            if member.voter { "yes" } else { "no" }.to_owned(),
+            member.failover_priority.to_string(),
+            or_dash(&member.site),
+        ]);
+    }
+    grid.render()
 }
 
 /// Replaces a member with the empty node at its address.

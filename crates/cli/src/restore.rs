@@ -8,7 +8,8 @@ use tokio::sync::watch;
 use understudy_backup::restore::{
     FollowedTimeline, Phase, Progress, Request, Restored, Target, Then, dry_run, restore, time_text,
 };
-use understudy_types::WatchReceiverExt;
+use understudy_types::keyword::spells;
+use understudy_types::{TimelineId, WatchReceiverExt};
 
 use self::text::{dry_run_summary, summary};
 use crate::args::{Output, RestoreArgs};
@@ -75,14 +76,21 @@ pub async fn run(output: Output, args: RestoreArgs) -> anyhow::Result<Exit> {
 impl RestoreArgs {
     fn request(&self) -> Request {
         let Self { to_time, to_lsn, to_name, to_request_id, to_backup, .. } = self;
-        let target = to_time.map(Target::Time).or(to_lsn.map(Target::Lsn)).or(to_request_id.map(Target::RequestId));
+        let timeline = match to_lsn.filter(|position| position.timeline != TimelineId::NONE) {
+            Some(position) if self.timeline == FollowedTimeline::Latest => {
+                FollowedTimeline::Numbered(position.timeline)
+            }
+            Some(_) | None => self.timeline,
+        };
+        let to_lsn = to_lsn.map(|position| Target::Lsn(position.lsn));
+        let target = to_time.map(Target::Time).or(to_lsn).or(to_request_id.map(Target::RequestId));
         let target = target.or(to_name.clone().map(Target::Name)).or(to_backup.clone().map(Target::Backup));
         Request {
             url: self.from.clone(),
             system_id: self.system_id,
             target: target.unwrap_or(Target::End),
             exclusive: self.exclusive,
-            timeline: self.timeline,
+            timeline,
             archive_of: self.archive_of.clone(),
             restore_command: self.restore_command.clone(),
             absent_codes: self.absent_exit_codes.clone(),
@@ -93,8 +101,8 @@ impl RestoreArgs {
 
 pub fn parse_timeline(text: &str) -> Result<FollowedTimeline, String> {
     match text {
-        "latest" => Ok(FollowedTimeline::Latest),
-        "current" => Ok(FollowedTimeline::Current),
+        _ if spells(text, "latest") => Ok(FollowedTimeline::Latest),
+        _ if spells(text, "current") => Ok(FollowedTimeline::Current),
         number => number.parse().map(FollowedTimeline::Numbered).map_err(|_| {
             format!("\"{text}\" is not a timeline; give latest, current, or a number as understudy history prints it")
         }),
@@ -103,8 +111,8 @@ pub fn parse_timeline(text: &str) -> Result<FollowedTimeline, String> {
 
 pub fn parse_then(text: &str) -> Result<Then, String> {
     match text {
-        "promote" => Ok(Then::Promote),
-        "pause" => Ok(Then::Pause),
+        _ if spells(text, "promote") => Ok(Then::Promote),
+        _ if spells(text, "pause") => Ok(Then::Pause),
         _ => Err("give promote or pause".to_owned()),
     }
 }
@@ -148,7 +156,7 @@ fn spinner(phase: Phase) -> ProgressBar {
 #[cfg(test)]
 mod tests {
     use clap::Parser;
-    use understudy_types::{Lsn, TimelineId};
+    use understudy_types::Lsn;
 
     use super::*;
     use crate::args::{Cli, Command};
@@ -168,6 +176,10 @@ mod tests {
         assert_eq!((time.target, time.exclusive), (Target::Time(1_797_491_700_000_000), true));
         assert_eq!(time.timeline, FollowedTimeline::Numbered(TimelineId::new(3)));
         assert_eq!(request(&["--to-lsn", "0/100"]).expect("an lsn").target, Target::Lsn(Lsn::new(256)));
+        let timeline = |flags| request(flags).expect("a position").timeline;
+        assert_eq!(timeline(&["--to-lsn", "0/100"]), FollowedTimeline::Latest);
+        assert_eq!(timeline(&["--to-lsn", "0/100@3"]), time.timeline);
+        assert_eq!(timeline(&["--to-lsn", "0/100@2", "--timeline", "3"]), time.timeline);
         for (flags, hint) in [
             (&["--to-lsn", "0/100", "--to-name", "x"][..], "cannot be used with"),
             (&["--exclusive"], "--to-time"),

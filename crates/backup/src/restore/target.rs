@@ -88,26 +88,3 @@ pub fn time_text(unix_us: i64) -> String {
     let time = DateTime::from_timestamp_micros(unix_us);
     time.map_or_else(|| format!("{unix_us} µs"), |time| time.to_rfc3339_opts(SecondsFormat::Micros, true))
 }
-
-/// Parses a time such as `2026-12-17T07:15:00Z` into microseconds since 1970.
-pub fn parse_time(text: &str) -> Result<i64, String> {
-    let parsed = DateTime::parse_from_rfc3339(text);
-    parsed.map(|time| time.timestamp_micros()).map_err(|_| {
-        format!("\"{text}\" is not a time with a time zone; give for example 2026-12-17T07:15:00Z or 2026-12-17T09:15:00+02:00")
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn times_are_read_and_written_with_microseconds() {
-        let time_us = 1_781_680_500_123_456;
-        assert_eq!(parse_time(&time_text(time_us)), Ok(time_us));
-        assert_eq!(parse_time("2026-06-17T09:15:00+02:00"), parse_time("2026-06-17T07:15:00Z"));
-        for wrong in ["yesterday", "2026-06-17", "2026-06-17T07:15:00", "07:15"] {
-            assert!(parse_time(wrong).expect_err("no time zone").contains("time zone"), "{wrong}");
-        }
-    }
-}

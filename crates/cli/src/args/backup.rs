@@ -2,11 +2,13 @@
 
 use std::path::PathBuf;
 
+use clap::builder::{StringValueParser, TypedValueParser};
 use clap::{Args, Subcommand};
-use understudy_backup::restore::{EXIT_CODE_MAX, FollowedTimeline, Then, parse_time};
-use understudy_types::{Lsn, NodeName, RequestId, RestorePointName, SystemId};
+use understudy_backup::restore::{EXIT_CODE_MAX, FollowedTimeline, Then};
+use understudy_types::{NodeName, Position, RequestId, RestorePointName, SystemId};
 
-use super::{Span, parse_size};
+use super::time::parse_time_us;
+use super::values::{Span, parse_position, parse_request_id, parse_size, repository_url};
 use crate::restore::{parse_then, parse_timeline};
 
 #[derive(Debug, Subcommand)]
@@ -58,8 +60,8 @@ pub struct CreateBackupArgs {
 
 #[derive(Debug, Args)]
 pub struct RepositoryArgs {
-    /// Read this repository without a server, for example file:///mnt/backups [default: the cluster's]
-    #[arg(long, value_name = "URL")]
+    /// Read this repository without a server, for example /mnt/backups or s3://bucket/prefix [default: the cluster's]
+    #[arg(long, value_name = "URL", value_parser = StringValueParser::new().map(repository_url))]
     pub from: Option<String>,
     /// The cluster, if the repository of --from has several
     #[arg(long, value_name = "ID", requires = "from")]
@@ -69,8 +71,8 @@ pub struct RepositoryArgs {
 #[derive(Debug, Args)]
 #[command(group(clap::ArgGroup::new("target")))]
 pub struct RestoreArgs {
-    /// The repository, for example file:///mnt/backups or s3://bucket/prefix
-    #[arg(long, value_name = "URL")]
+    /// The repository, for example /mnt/backups or s3://bucket/prefix
+    #[arg(long, value_name = "URL", value_parser = StringValueParser::new().map(repository_url))]
     pub from: String,
     /// The cluster, if the repository has several
     #[arg(long, value_name = "ID")]
@@ -78,17 +80,18 @@ pub struct RestoreArgs {
     /// The directory for the restored data: empty, or with the same restore or a paused one, which then continues
     #[arg(long, value_name = "DIR", required_unless_present = "dry_run")]
     pub data_dir: Option<PathBuf>,
-    /// Restore all commits up to this time, for example 2026-12-17T07:15:00Z
-    #[arg(long, value_name = "TIME", value_parser = parse_time, group = "target")]
+    /// Restore all commits up to this time, for example 2026-12-17T07:15:00Z or "10 minutes ago"
+    #[arg(long, value_name = "TIME", value_parser = parse_time_us, group = "target")]
     pub to_time: Option<i64>,
-    /// Restore all commits up to this position, which is the LSN of the version of the last one
-    #[arg(long, value_name = "LSN", group = "target")]
-    pub to_lsn: Option<Lsn>,
+    /// Restore all commits up to this position, the version of the last one. With LSN@TIMELINE, that timeline is followed
+    /// instead of the latest
+    #[arg(long, value_name = "LSN", value_parser = parse_position, group = "target")]
+    pub to_lsn: Option<Position>,
     /// Restore all commits up to this restore point; if several have the name, up to the newest
     #[arg(long, value_name = "NAME", group = "target")]
     pub to_name: Option<RestorePointName>,
     /// Restore all commits up to the one with this request id
-    #[arg(long, value_name = "ID", group = "target")]
+    #[arg(long, value_name = "ID", value_parser = parse_request_id, group = "target")]
     pub to_request_id: Option<RequestId>,
     /// Restore only this backup, without the WAL after it
     #[arg(long, value_name = "ID", group = "target")]

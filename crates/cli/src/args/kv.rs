@@ -4,12 +4,13 @@ use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
 use understudy_client::{ReadOptions, ReadPreference};
-use understudy_types::{DurabilityLevel, Lsn, Position, RequestId, SessionToken, TimelineId};
+use understudy_types::{DurabilityLevel, Position, RequestId, SessionToken};
 
-use super::Span;
+use super::values::{Span, parse_position, parse_request_id, parse_token, parse_version};
 
 #[derive(Debug, Args)]
 pub struct GetArgs {
+    /// The key to read
     pub key: String,
     #[command(flatten)]
     pub keys: KeyArgs,
@@ -32,9 +33,9 @@ pub struct ReadArgs {
     #[arg(long, value_enum, value_name = "LEVEL")]
     pub consistency: Option<ReadLevel>,
     /// See at least everything up to this token, which put and get print with -o json
-    #[arg(long, value_name = "HEX")]
+    #[arg(long, value_name = "HEX", value_parser = parse_token)]
     pub token: Option<SessionToken>,
-    /// Read exactly at this position, LSN@TIMELINE, as other commands print it
+    /// Read exactly at this position, as other commands print it: LSN@TIMELINE, or an LSN of the present history
     #[arg(long, value_name = "POSITION", value_parser = parse_position, conflicts_with_all = ["consistency", "token", "max_staleness"])]
     pub at: Option<Position>,
     /// Maximum age of the data
@@ -65,6 +66,7 @@ pub enum ReadFrom {
     /// The primary
     Primary,
     /// Streaming standbys, or the primary if none answers
+    #[value(alias = "prefer_standby")]
     PreferStandby,
     /// The given endpoints, whatever their role
     Endpoints,
@@ -108,6 +110,7 @@ impl ReadArgs {
 
 #[derive(Debug, Args)]
 pub struct PutArgs {
+    /// The key to set
     pub key: String,
     /// The value, unless --file is given
     #[arg(required_unless_present = "file", conflicts_with = "file")]
@@ -126,6 +129,7 @@ pub struct PutArgs {
 
 #[derive(Debug, Args)]
 pub struct DeleteArgs {
+    /// The key to delete
     pub key: String,
     #[command(flatten)]
     pub keys: KeyArgs,
@@ -136,13 +140,13 @@ pub struct DeleteArgs {
 #[derive(Debug, Args)]
 pub struct CommitArgs {
     /// Only if the key has this version, LSN@TIMELINE, as put and scan print it
-    #[arg(long, value_name = "VERSION", value_parser = parse_position)]
+    #[arg(long, value_name = "VERSION", value_parser = parse_version)]
     pub if_version: Option<Position>,
     /// Durability level: off, local, remote_write, on or remote_apply [default: the cluster's]
     #[arg(long, value_name = "LEVEL")]
     pub durability: Option<DurabilityLevel>,
     /// Find out the outcome of an earlier commit: repeat its command unchanged, with its request id
-    #[arg(long, value_name = "ID")]
+    #[arg(long, value_name = "ID", value_parser = parse_request_id)]
     pub request_id: Option<RequestId>,
 }
 
@@ -171,12 +175,4 @@ pub struct ScanArgs {
     pub limit: u64,
     #[command(flatten)]
     pub read: ReadArgs,
-}
-
-pub(super) fn parse_position(text: &str) -> Result<Position, String> {
-    let refused = || format!("\"{text}\" is not a position; give LSN@TIMELINE, for example 0/010000A0@1");
-    let (lsn, timeline) = text.split_once('@').ok_or_else(refused)?;
-    let lsn: Lsn = lsn.parse().map_err(|_| refused())?;
-    let timeline: TimelineId = timeline.parse().map_err(|_| refused())?;
-    Ok(Position::new(timeline, lsn))
 }

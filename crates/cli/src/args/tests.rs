@@ -1,8 +1,9 @@
+use std::time::Duration;
+
 use clap::CommandFactory;
 use understudy_client::{ReadOptions, ReadPreference};
 use understudy_types::{Lsn, Position, SessionToken, TimelineId};
 
-use super::kv::parse_position;
 use super::*;
 
 fn parse(line: &str) -> Result<Cli, clap::Error> {
@@ -100,7 +101,23 @@ fn flags_determine_the_read_options() {
 }
 
 #[test]
-fn a_printed_version_can_be_parsed() {
-    let position = Position::new(TimelineId::new(3), Lsn::new(0x1_0000_00A0));
-    assert_eq!(parse_position(&position.to_string()), Ok(position));
+fn keywords_are_accepted_in_any_case() {
+    for line in [
+        "understudy status -o JSON",
+        "understudy stop a --mode Fast",
+        "understudy get k --consistency EVENTUAL --read-from Prefer_Standby",
+        "understudy put k v --durability Remote-Apply",
+        "understudy restore --from x --dry-run --timeline Latest --then PAUSE",
+    ] {
+        parse(line).expect(line);
+    }
+}
+
+#[test]
+fn paths_may_begin_with_a_tilde() {
+    let home = std::env::home_dir().expect("a home directory");
+    let command = parse("understudy restore --from=~/backups --data-dir=~/data").expect("a command line").command;
+    let Command::Restore(args) = command else { panic!("{command:?}") };
+    assert_eq!(args.from, format!("file://{}", home.join("backups").display()));
+    assert_eq!(args.data_dir, Some(home.join("data")));
 }

@@ -5,6 +5,8 @@ use clap::{Args, Subcommand, ValueEnum};
 use understudy_types::{Lsn, RequestId};
 
 use super::KeyArgs;
+use super::time::parse_time;
+use super::values::{parse_lsn, parse_request_id};
 
 #[derive(Debug, Subcommand)]
 pub enum WalCommand {
@@ -28,12 +30,12 @@ pub struct WalDumpArgs {
     #[arg(required = true, value_name = "PATH")]
     pub paths: Vec<PathBuf>,
     /// Only records at this position or later
-    #[arg(long, value_name = "LSN")]
+    #[arg(long, value_name = "LSN", value_parser = parse_lsn)]
     pub from: Option<Lsn>,
     /// Only records at this position or earlier
-    #[arg(long, value_name = "LSN")]
+    #[arg(long, value_name = "LSN", value_parser = parse_lsn)]
     pub to: Option<Lsn>,
-    /// Only records written at this time or later, for example 2026-12-17T07:15:00Z
+    /// Only records written at this time or later, for example 2026-12-17T07:15:00Z or "10 minutes ago"
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     pub since: Option<DateTime<Utc>>,
     /// Only records written at this time or earlier
@@ -48,7 +50,7 @@ pub struct WalDumpArgs {
     #[command(flatten)]
     pub keys: KeyArgs,
     /// Only the commits of this request
-    #[arg(long, value_name = "ID")]
+    #[arg(long, value_name = "ID", value_parser = parse_request_id)]
     pub request_id: Option<RequestId>,
     /// Print the values, not only their sizes
     #[arg(long)]
@@ -63,7 +65,7 @@ The directory has all commits that no failover can take back, a moment after the
 Then make a base backup in the same directory. Together they restore the cluster, also while this command runs:
   understudy wal receive --to /mnt/copy &
   understudy backup create --to /mnt/copy
-  understudy restore --from file:///mnt/copy --data-dir ./restored
+  understudy restore --from /mnt/copy --data-dir ./restored
 
 If the command was interrupted, run it again: it continues where it ended.";
 
@@ -80,19 +82,16 @@ Examples:
 pub enum RecordKind {
     Commit,
     /// A named position to which a backup can be restored
+    #[value(alias = "restore_point")]
     RestorePoint,
     /// The first record of a timeline
+    #[value(alias = "end_of_recovery")]
     EndOfRecovery,
     /// How far back data can be read, and request ids are known
+    #[value(alias = "gc_horizon")]
     GcHorizon,
     /// Unused space at the end of a segment
     Filler,
     /// No effect
     Noop,
-}
-
-pub fn parse_time(text: &str) -> Result<DateTime<Utc>, String> {
-    let time = DateTime::parse_from_rfc3339(text);
-    time.map(|time| time.to_utc())
-        .map_err(|_| format!("\"{text}\" is not a time with a time zone; give for example 2026-12-17T07:15:00Z"))
 }

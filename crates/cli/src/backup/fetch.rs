@@ -54,9 +54,8 @@ pub async fn fetch(
 
 /// The URL of a directory as a repository.
 pub fn url_of(dir: &Path) -> anyhow::Result<String> {
-    let path = std::path::absolute(dir)?;
-    let path = path.to_str().ok_or_else(|| UsageError(format!("{} is not valid UTF-8", dir.display())))?;
-    Ok(format!("file://{path}"))
+    let url = understudy_server::config::directory_repository(dir);
+    Ok(url.map_err(|why| UsageError(format!("cannot use {} as a repository: {why}", dir.display())))?.to_string())
 }
 
 fn request(args: &CreateBackupArgs, present: Vec<Digest>) -> v1::FetchBackupRequest {

@@ -1,0 +1,154 @@
+//! Points from the commands and flags of PostgreSQL's tools, patronictl and etcdctl to ours.
+
+use std::ffi::OsString;
+
+use clap::error::{ContextKind, ContextValue, ErrorKind};
+use understudy_server::config::flag;
+use understudy_server::settings::{counterpart, instead_of};
+
+/// Their commands, and what follows `understudy` in ours.
+pub(super) const COMMANDS: [(&[&str], &str); 20] = [
+    (&["del", "rm"], "delete"),
+    (&["range", "ls"], "scan"),
+    (&["member"], "members"),
+    (&["endpoint", "health", "list", "topology", "isready", "pg_isready"], "status"),
+    (&["alarm", "check"], "doctor"),
+    (&["move-leader"], "switchover"),
+    (&["snapshot", "basebackup", "pg_basebackup"], "backup create"),
+    (&["verifybackup", "pg_verifybackup"], "backup verify"),
+    (&["archivecleanup", "pg_archivecleanup"], "backup expire"),
+    (&["export", "pg_dump", "pg_dumpall"], "dump"),
+    (&["import", "pg_restore"], "load"),
+    (&["waldump", "pg_waldump"], "wal dump"),
+    (&["receivewal", "pg_receivewal"], "wal receive"),
+    (&["pg_switch_wal"], "wal switch"),
+    (&["pg_create_restore_point"], "restore-point"),
+    (&["pg_stat_replication"], "replication"),
+    (&["init", "initdb", "start", "serve", "pg_ctl"], "server"),
+    (&["show", "show-config"], "config show"),
+    (&["edit-config"], "config set"),
+    (&["reinit"], "members replace"),
+];
+
+/// Their flags, and ours. The flags of servers are found among the settings.
+pub(super) const FLAGS: [(&[&str], &str); 15] = [
+    (&["--host", "--port", "-p", "--endpoint"], "--endpoints"),
+    (&["--write-out", "-w"], "--output"),
+    (&["--command-timeout", "--dial-timeout"], "--timeout"),
+    (&["--pgdata", "-D"], "--data-dir"),
+    (&["--config-file"], "--config"),
+    (&["--rev"], "--at"),
+    (&["--hex"], "--hex-key"),
+    (&["--peer-urls"], "--peer-address"),
+    (&["--candidate"], "--to"),
+    (&["--scheduled"], "--at"),
+    (&["--max-rate"], "--rate-limit"),
+    (&["--target-time", "--recovery-target-time"], "--to-time"),
+    (&["--target-lsn", "--recovery-target-lsn"], "--to-lsn"),
+    (&["--target-name", "--recovery-target-name"], "--to-name"),
+    (&["--target-timeline", "--recovery-target-timeline"], "--timeline"),
+];
+
+/// Their commands and flags without a direct counterpart.
+pub(super) const OTHERS: [(&[&str], &str); 9] = [
+    (&["txn"], "put and delete take --if-version, and put takes --if-absent; a commit of several keys needs the API"),
+    (&["--prefix", "--from-key", "--keys-only"], "scan reads a range of keys; get and delete take one key"),
+    (&["--print-value-only"], "get always prints only the value"),
+    (&["compact", "compaction", "defrag", "vacuum"], "old versions are removed automatically after history_retention"),
+    (&["rewind", "pg_rewind"], "a former primary rejoins automatically"),
+    (&["reload"], "a server reads its configuration again after SIGHUP"),
+    (&["--force-new-cluster"], "understudy recover makes a new cluster of one surviving node"),
+    (&["watch", "lease", "lock", "elect", "--lease"], "there are no watches, leases or locks"),
+    (
+        &["auth", "user", "role", "--user", "--username", "-U", "--password", "--cacert", "--cert"],
+        "there is no TLS and no authentication, so use a private network",
+    ),
+];
+
+/// Subcommands that mean something else at the top level: our command, their subcommand, and what we have for it.
+const SUBCOMMANDS: [(&str, &str, &str); 6] = [
+    ("members", "update", "members set-address"),
+    ("members", "ls", "members list"),
+    ("config", "list", "config show"),
+    ("backup", "save", "backup create"),
+    ("backup", "restore", "restore"),
+    ("backup", "ls", "backup list"),
+];
+
+/// Replaces the tips of `clap`, which only compares letters, if the unknown word belongs to another system. `words` is the
+/// command line.
+pub(super) fn with_pointer(mut error: clap::Error, words: &[OsString]) -> clap::Error {
+    let unknown =
+        [ContextKind::InvalidSubcommand, ContextKind::InvalidArg].into_iter().find_map(|kind| error.get(kind));
+    let is_unknown = matches!(error.kind(), ErrorKind::InvalidSubcommand | ErrorKind::UnknownArgument);
+    if let Some(ContextValue::String(word)) = unknown.filter(|_| is_unknown)
+        && let Some(tip) = pointer(word, words)
+    {
+        error.remove(ContextKind::SuggestedSubcommand);
+        error.remove(ContextKind::SuggestedArg);
+        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
+    }
+    error
+}
+
+fn pointer(word: &str, words: &[OsString]) -> Option<String> {
+    let find =
+        |table: &[(&[&str], &'static str)]| table.iter().find(|(theirs, _)| theirs.contains(&word)).map(|row| row.1);
+    let has = |command: &str| words.iter().any(|word| word == command);
+    let of_server = || {
+        let name = word.strip_prefix("--").filter(|_| has("server"))?;
+        counterpart(name).map(|ours| format!("the corresponding flag is {}", flag(ours))).or_else(|| instead_of(name))
+    };
+    let subcommand = SUBCOMMANDS.iter().find(|(command, theirs, _)| has(command) && *theirs == word);
+    let command = subcommand.map(|(_, _, ours)| *ours).or_else(|| find(&COMMANDS));
+    of_server()
+        .or_else(|| command.map(|ours| format!("the corresponding command is \"understudy {ours}\"")))
+        .or_else(|| find(&FLAGS).map(|ours| format!("the corresponding flag is {ours}")))
+        .or_else(|| find(&OTHERS).map(str::to_owned))
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::{Command, CommandFactory};
+
+    use super::*;
+    use crate::args::Cli;
+
+    fn has_flag(command: &Command, flag: &str) -> bool {
+        command.get_arguments().any(|argument| argument.get_long() == flag.strip_prefix("--"))
+            || command.get_subcommands().any(|command| has_flag(command, flag))
+    }
+
+    #[test]
+    fn every_pointer_leads_from_an_unknown_name_to_a_known_one() {
+        let root = Cli::command();
+        for ours in COMMANDS.map(|row| row.1).into_iter().chain(SUBCOMMANDS.map(|row| row.2)) {
+            assert!(ours.split(' ').try_fold(&root, Command::find_subcommand).is_some(), "{ours}");
+        }
+        for theirs in COMMANDS.iter().chain(&OTHERS).flat_map(|row| row.0) {
+            assert!(root.find_subcommand(theirs).is_none(), "{theirs}");
+        }
+        for (_, ours) in FLAGS {
+            assert!(has_flag(&root, ours), "{ours}");
+        }
+    }
+
+    #[test]
+    fn the_error_has_the_pointer() {
+        for (line, tip) in [
+            ("understudy del k", "\"understudy delete\""),
+            ("understudy snapshot save x", "\"understudy backup create\""),
+            ("understudy config list", "\"understudy config show\""),
+            ("understudy get k --prefix", "scan reads a range"),
+            ("understudy get k --write-out=json", "flag is --output"),
+            ("understudy status --port 1", "flag is --endpoints"),
+            ("understudy server --port 1", "flag is --listen"),
+            ("understudy server -D x", "flag is --data-dir"),
+            ("understudy server --wal-level=replica", "leave it out"),
+            ("understudy stauts", "similar subcommand"),
+        ] {
+            let error = Cli::from_words(line.split(' ').map(Into::into).collect()).expect_err(line);
+            assert!(error.exit_code() == 2 && error.to_string().contains(tip), "{line}: {error}");
+        }
+    }
+}
