@@ -51,7 +51,7 @@ impl Etcd {
             ];
             let arguments = arguments.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value]).collect();
             let log = dir.join(format!("{name}.log"));
-            servers.push(Server::start(&Launch { binary: "etcd".into(), arguments, log, detached: false })?);
+            servers.push(Server::start(&Launch { binary: "etcd".into(), arguments, log })?);
         }
         let addresses = clients.iter().map(|port| format!("127.0.0.1:{port}")).collect();
         let etcd = Etcd { addresses, _servers: servers };

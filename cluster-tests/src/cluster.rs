@@ -1,7 +1,7 @@
-//! Starts and controls a cluster of server processes, for the tests and the demo.
+//! Starts and controls a cluster of server processes, for the tests and the benchmarks.
 //!
-//! Dropping a [`Cluster`] kills its processes unless they were detached. If the test did not call [`Cluster::finish`],
-//! it has failed: the last lines of every log are then printed, and the data is kept.
+//! Dropping a [`Cluster`] kills its processes. If the test did not call [`Cluster::finish`], it has failed:
+//! the last lines of every log are then printed, and the data is kept.
 
 mod copies;
 
@@ -126,7 +126,7 @@ impl Cluster {
                 Some(network) => network.wrap(&name, binary.clone(), arguments),
                 None => (binary.clone(), arguments),
             };
-            let launch = Launch { binary, arguments, log, detached: options.detached };
+            let launch = Launch { binary, arguments, log };
             nodes.insert(name, Node { address, peer_address, launch, data_dir, server: None });
         }
         let (listed, network) = (options.listed, options.network.clone());
@@ -140,7 +140,7 @@ impl Cluster {
         let dir = temporary.path().to_owned();
         let node = |ExternalNode { name, address, data_dir }: ExternalNode| {
             let log = dir.join(format!("{name}.log"));
-            let launch = Launch { binary: PathBuf::new(), arguments: Vec::new(), log, detached: false };
+            let launch = Launch { binary: PathBuf::new(), arguments: Vec::new(), log };
             (name, Node { address, peer_address: String::new(), launch, data_dir, server: None })
         };
         let nodes = nodes.into_iter().map(node).collect();
@@ -415,17 +415,6 @@ impl Cluster {
         Ok(())
     }
 
-    /// Leaves the processes running and keeps their directory.
-    pub fn detach(mut self) {
-        for server in self.nodes.values_mut().filter_map(|node| node.server.as_mut()) {
-            server.detach();
-        }
-        if let Some(temporary) = self.temporary.take() {
-            self.dir = temporary.keep();
-        }
-        self.finished = true;
-    }
-
     pub fn log_ends(&self) -> String {
         let one = |(name, node): (&String, &Node)| format!("--- {name} ---\n{}", tail(&node.launch.log, LOG_LINES));
         self.nodes.iter().map(one).collect::<Vec<_>>().join("\n")
@@ -498,6 +487,5 @@ mod tests {
         assert_eq!(after("n2", "--failover-priority").as_deref(), Some("0"));
         assert_eq!(after("n1", "--failover-priority"), None);
         assert_eq!(after("n3", "--sync-mode").as_deref(), Some("required"));
-        cluster.detach();
     }
 }

@@ -1,4 +1,4 @@
-//! Tests with real server processes: the harness, the history checker, the soak and the demo.
+//! Tests with real server processes: the harness, the history checker and the soak.
 //!
 //! Servers are started the way an operator starts them and are reached through gRPC only. The tests therefore cover the
 //! binary, its command line, the network and the disk.
@@ -19,7 +19,6 @@
 //! | [`scenario`] | a cluster under a workload, from the start to the final checks |
 //! | [`comeback`] | scenarios in which an invariant was once violated |
 //! | [`audit`] | reads the WAL files: finds duplicate commits and segments that differ |
-//! | [`demo`] | `cargo xtask demo` |
 //! | [`soak`] | `cargo xtask soak` |
 
 pub mod audit;
@@ -28,7 +27,6 @@ pub mod checker;
 pub mod cluster;
 pub mod comeback;
 pub mod compose;
-pub mod demo;
 pub mod disk;
 pub mod history;
 pub mod ledger;

@@ -25,8 +25,6 @@ pub struct Options {
     pub binary: Option<PathBuf>,
     /// Contains the data directories and logs; `None` for a temporary directory that is removed with the cluster.
     pub dir: Option<PathBuf>,
-    /// Whether the server processes can outlive this process; see [`crate::cluster::Cluster::detach`].
-    pub detached: bool,
     /// The network of the servers; `None` for loopback, with one port per server.
     pub network: Option<Arc<Network>>,
 }
@@ -45,7 +43,6 @@ impl Default for Options {
             node_arguments: BTreeMap::new(),
             binary: None,
             dir: None,
-            detached: false,
             network: None,
         }
     }

@@ -29,8 +29,6 @@ pub struct Launch {
     pub arguments: Vec<String>,
     /// The file to which standard output and standard error are appended.
     pub log: PathBuf,
-    /// Whether the process gets its own process group, so that Ctrl-C in the terminal does not stop it.
-    pub detached: bool,
 }
 
 impl Launch {
@@ -47,29 +45,23 @@ impl Launch {
     }
 }
 
-/// A server process, which may have exited. Dropping it kills the process unless [`Server::detach`] was called.
+/// A server process, which may have exited. Dropping it kills the process.
 #[derive(Debug)]
 pub struct Server {
     child: Child,
     pid: Pid,
-    detached: bool,
 }
 
 impl Server {
     pub fn start(launch: &Launch) -> Result<Server> {
-        use std::os::unix::process::CommandExt;
-
         let log = File::options().create(true).append(true).open(&launch.log);
         let log = log.with_context(|| format!("cannot open {}", launch.log.display()))?;
         let mut command = Command::new(&launch.binary);
         command.args(&launch.arguments).stdin(Stdio::null());
         command.stderr(log.try_clone().context("cannot share the log file")?).stdout(log);
-        if launch.detached {
-            command.process_group(0);
-        }
         let child = command.spawn().with_context(|| format!("cannot start {}", launch.binary.display()))?;
         let pid = Pid::from_child(&child);
-        Ok(Server { child, pid, detached: false })
+        Ok(Server { child, pid })
     }
 
     pub fn id(&self) -> u32 {
@@ -118,16 +110,11 @@ impl Server {
         self.signal(Signal::TERM)?;
         self.wait(timeout).await
     }
-
-    /// Leaves the process running when this value is dropped.
-    pub fn detach(&mut self) {
-        self.detached = true;
-    }
 }
 
 impl Drop for Server {
     fn drop(&mut self) {
-        if !self.detached && self.is_running() {
+        if self.is_running() {
             // Nothing else can be done about a process that cannot be killed.
             if let Err(error) = self.kill9() {
                 eprintln!("{error:#}");
@@ -179,7 +166,7 @@ mod tests {
 
     fn launch(dir: &Path, script: &str) -> Launch {
         let arguments = vec!["-c".to_owned(), script.to_owned()];
-        Launch { binary: "/bin/sh".into(), arguments, log: dir.join("log"), detached: false }
+        Launch { binary: "/bin/sh".into(), arguments, log: dir.join("log") }
     }
 
     #[tokio::test]

@@ -12,8 +12,8 @@
 //!
 //! A client sends a request to the node that it assumes to be the primary. If there is no response in time, it tries
 //! another node with the same request id, so that a commit takes effect only once. These clients do not use the Rust
-//! client library, because the tests must record exactly when each request was sent and answered. The demo covers the
-//! library.
+//! client library, because the tests must record exactly when each request was sent and answered. The test of
+//! `understudy demo` covers the library.
 
 use std::sync::Arc;
 use std::time::Duration;

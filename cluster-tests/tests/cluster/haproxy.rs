@@ -45,7 +45,7 @@ async fn haproxy_leads_to_the_next_primary_after_a_failover() -> Result<()> {
     std::fs::write(&file, text)?;
     let arguments = vec!["-db".to_owned(), "-f".to_owned(), file.display().to_string()];
     let log = cluster.dir().join("haproxy.log");
-    let _haproxy = Server::start(&Launch { binary: "haproxy".into(), arguments, log: log.clone(), detached: false })?;
+    let _haproxy = Server::start(&Launch { binary: "haproxy".into(), arguments, log: log.clone() })?;
 
     let (writer, reader) = (client(&writes)?, client(&reads)?);
     write(&writer, b"before").await?;

@@ -10,6 +10,7 @@ mod comeback;
 mod compose;
 mod copies;
 mod damage;
+mod demo;
 mod disks;
 mod dump;
 mod emptied;

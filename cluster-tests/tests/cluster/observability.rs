@@ -43,7 +43,7 @@ async fn the_alerts_and_the_dashboard_show_the_state_of_a_cluster() -> Result<()
         format!("--web.listen-address={}", url.trim_start_matches("http://")),
     ];
     let log = dir.join("log");
-    let _prometheus = Server::start(&Launch { binary: "prometheus".into(), arguments, log, detached: false })?;
+    let _prometheus = Server::start(&Launch { binary: "prometheus".into(), arguments, log })?;
 
     fill(&cluster, "observed", 3).await?;
     let primary = cluster.wait_settled().await?;

@@ -40,7 +40,7 @@ const ALLOWED: [(&str, &[&str]); 19] = [
         ],
     ),
     ("client", &["types", "api", "net"]),
-    ("cli", &["types", "wal", "api", "client", "backup", "server"]),
+    ("cli", &["types", "wal", "api", "net", "client", "backup", "server"]),
     ("sim", &["types", "rules", "wal", "engine", "net", "member", "server", "cluster-tests"]),
     ("xtask", &[]),
     ("cluster-tests", &["types", "wal", "store", "api", "net", "backup", "client"]),

@@ -1,18 +1,20 @@
 //! The output of the demo: text while it runs, and optionally the result as one line of JSON.
 
-use std::path::PathBuf;
+use std::io::Write;
+use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use serde::Serialize;
 use understudy_api::v1::TimelineEntry;
 use understudy_types::{Lsn, TimelineId};
 
-use super::Options;
-use super::kill::Kill;
+use super::cluster::{Cluster, NAMES};
+use super::kill::{Kill, millis};
 use super::load::Ledger;
 use super::verify::Verified;
-use crate::cluster::Cluster;
+use crate::args::DemoArgs;
+use crate::output::{one_line, print_note};
 
 #[derive(Debug, Clone, Serialize)]
 pub struct Report {
@@ -26,7 +28,7 @@ pub struct Report {
     pub identical_segments: bool,
     pub endpoints: Vec<String>,
     /// Contains the nodes' data directories and logs.
-    pub data_dir: PathBuf,
+    pub data_dir: String,
     pub kills: Vec<Kill>,
     #[serde(skip)]
     verified: Verified,
@@ -37,10 +39,10 @@ impl Report {
         Report {
             acknowledged: ledger.values.len() as u64,
             lost: verified.lost,
-            duplicated: verified.wal.duplicated.len() as u64,
+            duplicated: verified.wal.duplicated,
             identical_segments: verified.wal.identical(),
             endpoints: cluster.endpoints(),
-            data_dir: cluster.dir().to_owned(),
+            data_dir: cluster.dir().display().to_string(),
             kills,
             verified,
         }
@@ -63,11 +65,12 @@ impl Printer {
         Printer { json }
     }
 
+    /// A closed pipe does not end the demo, which must still stop its servers.
     fn line(self, line: &str) {
         if self.json {
-            eprintln!("{line}");
+            print_note(line);
         } else {
-            println!("{line}");
+            writeln!(std::io::stdout(), "{}", one_line(line)).ok();
         }
     }
 
@@ -75,16 +78,16 @@ impl Printer {
         self.line(&format!("  {name:<12}  {text}"));
     }
 
-    pub fn begin(self, options: &Options, cluster: &Cluster) {
+    pub fn begin(self, args: &DemoArgs, cluster: &Cluster, input: &Path) {
         self.line(&format!(
             "starting {} servers on 127.0.0.1; {} commits in flight at level on",
-            cluster.names().len(),
-            options.in_flight
+            NAMES.len(),
+            args.in_flight
         ));
         self.item("directory", &cluster.dir().display().to_string());
         self.item("endpoints", &cluster.endpoints().join(","));
-        self.item("source", &options.input.display().to_string());
-        let rate = match options.rate {
+        self.item("source", &input.display().to_string());
+        let rate = match args.rate {
             0 => "unlimited".to_owned(),
             rate => format!("up to {} records/s", grouped(rate.into())),
         };
@@ -131,7 +134,7 @@ impl Printer {
         ));
     }
 
-    pub fn end(self, options: &Options, cluster: &Cluster, report: &Report) {
+    pub fn result(self, report: &Report) {
         let wal = &report.verified.wal;
         self.item("acknowledged", &grouped(report.acknowledged));
         self.item("lost", &format!("{} (missing or different on at least one node)", grouped(report.lost)));
@@ -152,41 +155,35 @@ impl Printer {
             let gaps: Vec<u64> = report.kills.iter().map(|kill| kill.write_gap_ms).collect();
             self.item("write gaps", &summary(gaps));
         }
-        self.next_steps(options, cluster);
     }
 
-    fn next_steps(self, options: &Options, cluster: &Cluster) {
+    pub fn stopped(self, dir: &Path) {
         self.line("");
-        if !options.keep {
-            self.line(&format!(
-                "The servers are stopped; use --keep to leave them running. Data and logs remain until the next demo: {}",
-                cluster.dir().display()
-            ));
-            return;
-        }
-        let endpoints = cluster.endpoints().join(",");
-        let binary =
-            cluster.names().first().map(|name| cluster.launch(name).binary.display().to_string()).unwrap_or_default();
+        self.line(&format!("The servers are stopped; --keep leaves them running. Data and logs: {}", dir.display()));
+    }
+
+    pub fn kept(self, cluster: &Cluster) {
+        self.line("");
         self.line("The servers are still running. Try:");
-        self.line(&format!("  export UNDERSTUDY_ENDPOINTS={endpoints}"));
+        self.line(&format!("  export UNDERSTUDY_ENDPOINTS={}", cluster.endpoints().join(",")));
+        let binary = shell_word(&cluster.binary().to_string_lossy());
         for command in ["status", "history", "scan --prefix pass/1/ --limit 10"] {
             self.line(&format!("  {binary} {command}"));
         }
-        let processes: Vec<String> = cluster.process_ids().values().map(ToString::to_string).collect();
-        self.line(&format!("Stop them with:\n  kill {}", processes.join(" ")));
-    }
-
-    /// Prints the result as one line of JSON if the user asked for it.
-    pub fn json(self, report: &Report) -> Result<()> {
-        if self.json {
-            println!("{}", serde_json::to_string(report).context("cannot write the report as JSON")?);
-        }
-        Ok(())
+        let processes: Vec<String> = cluster.process_ids().iter().map(u32::to_string).collect();
+        self.line("Stop them with:");
+        self.line(&format!("  kill {}", processes.join(" ")));
     }
 }
 
+/// Quotes a path for a shell, if it needs that.
+fn shell_word(path: &str) -> String {
+    let is_plain = path.chars().all(|c| c.is_ascii_alphanumeric() || "/._-".contains(c));
+    if is_plain { path.to_owned() } else { format!("'{}'", path.replace('\'', r"'\''")) }
+}
+
 fn grouped_ms(duration: Duration) -> String {
-    format!("{} ms", grouped(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)))
+    format!("{} ms", grouped(millis(duration)))
 }
 
 /// Formats a number with a comma between thousands.
@@ -217,6 +214,12 @@ mod tests {
     #[test]
     fn numbers_are_grouped() {
         assert_eq!([0, 999, 1_000, 1_234_567].map(grouped), ["0", "999", "1,000", "1,234,567"]);
+    }
+
+    #[test]
+    fn a_path_is_one_word_for_a_shell() {
+        assert_eq!(shell_word("/usr/bin/understudy"), "/usr/bin/understudy");
+        assert_eq!(shell_word("/o'neil $x/understudy"), r"'/o'\''neil $x/understudy'");
     }
 
     #[test]

@@ -7,15 +7,15 @@ use serde::Serialize;
 use understudy_api::v1::TimelineEntry;
 use understudy_types::{Lsn, TimelineId};
 
+use super::cluster::Cluster;
 use super::load::Loader;
 use super::report::Printer;
-use crate::cluster::{Cluster, WAIT_MAX};
+use super::{POLL, WAIT_MAX};
 
 /// Records that must be acknowledged before the kill, so that the kill interrupts a running load.
 const RECORDS_BEFORE: usize = 500;
 /// Records that must be acknowledged after the kill before the killed node is restarted.
 const RECORDS_AFTER: usize = 1_000;
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The result of one kill, as the JSON report shows it.
 #[derive(Debug, Clone, Serialize, PartialEq, Eq)]
@@ -37,29 +37,21 @@ pub struct Kill {
 }
 
 /// Kills the primary of a settled cluster. This is kill `number` of `of`.
-pub async fn round(
-    cluster: &mut Cluster,
-    loader: &mut Loader,
-    number: u32,
-    of: u32,
-    printer: &Printer,
-) -> Result<Kill> {
+pub async fn round(cluster: &mut Cluster, loader: &mut Loader, number: u32, of: u32, printer: Printer) -> Result<Kill> {
     let primary = cluster.wait_settled().await?;
     loader.wait_more(RECORDS_BEFORE).await?;
-    cluster.kill9(&primary)?;
+    cluster.kill(&primary)?;
     let old = loader.ledger.timeline();
     printer.killed(number, of, &primary, old, loader.ledger.values.len());
 
-    let first = "the first acknowledgement after the kill";
-    let (timeline, gap) = loader.wait_for(first, |ledger| ledger.gap_after(old)).await?;
+    let (timeline, gap) = loader.wait_for(|ledger| ledger.gap_after(old)).await?;
     let entry = history_entry(cluster, timeline).await?;
     printer.promoted(&entry, gap, old);
 
     loader.wait_more(RECORDS_AFTER).await?;
     let restarted = Instant::now();
     cluster.start_node(&primary)?;
-    super::place::write_process_ids(cluster)?;
-    let waited = cluster.wait_rejoined(&primary, WAIT_MAX).await;
+    let waited = cluster.wait_rejoined(&primary).await;
     let rejoin = restarted.elapsed();
     printer.rejoined(&primary, &waited, rejoin);
     Ok(Kill {
@@ -74,22 +66,20 @@ pub async fn round(
     })
 }
 
-fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).expect("a demo is shorter than 584 million years")
+pub fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// The timeline's entry in the cluster's history, from the first node that has it.
 async fn history_entry(cluster: &Cluster, timeline: TimelineId) -> Result<TimelineEntry> {
     let deadline = Instant::now() + WAIT_MAX;
     while Instant::now() < deadline {
-        for name in cluster.names() {
-            let answer = cluster.client(&name, ANSWER_TIMEOUT).history().await;
-            let entries = answer.map(|answer| answer.entries).unwrap_or_default();
-            if let Some(entry) = entries.into_iter().find(|entry| entry.timeline == timeline.get()) {
-                return Ok(entry);
-            }
+        let histories = cluster.client().history().await.into_iter().filter_map(|node| node.answer.ok());
+        let mut entries = histories.flat_map(|history| history.entries);
+        if let Some(entry) = entries.find(|entry| entry.timeline == timeline.get()) {
+            return Ok(entry);
         }
-        tokio::time::sleep(Duration::from_millis(50)).await;
+        tokio::time::sleep(POLL).await;
     }
     anyhow::bail!("no node lists timeline {timeline} in its history")
 }

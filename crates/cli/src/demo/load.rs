@@ -4,26 +4,31 @@
 //! until its outcome is known. The ledger of acknowledgements is therefore exact.
 
 use std::collections::{BTreeMap, HashMap};
+use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{BufRead, BufReader};
-use std::path::PathBuf;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use bytes::Bytes;
 use serde::Deserialize;
 use understudy_types::{Lsn, TimelineId};
 
-use super::Options;
-use crate::cluster::{Cluster, WAIT_MAX};
-use crate::process::{Launch, Server, server_binary, tail};
-
-const POLL: Duration = Duration::from_millis(10);
-const LOG_LINES: usize = 10;
+use super::cluster::Cluster;
+use super::process::Process;
+use super::{POLL, WAIT_MAX};
+use crate::args::DemoArgs;
 
 /// A line of the file of acknowledgements.
 #[derive(Debug, Deserialize)]
 struct Ack {
+    #[serde(default)]
     key: String,
+    /// Replaces `key` if the key is not text.
+    key_base64: Option<String>,
     value_crc32c: u32,
     timeline: TimelineId,
     lsn: Lsn,
@@ -37,7 +42,7 @@ struct Ack {
 #[derive(Debug, Default)]
 pub struct Ledger {
     /// The CRC-32C of each value, by key.
-    pub values: HashMap<String, u32>,
+    pub values: HashMap<Bytes, u32>,
     /// The highest acknowledged LSN.
     pub highest: Lsn,
     /// The times of the first and the last acknowledgement on each timeline, without commits of earlier attempts.
@@ -45,13 +50,16 @@ pub struct Ledger {
 }
 
 impl Ledger {
-    fn add(&mut self, ack: Ack) {
-        self.values.insert(ack.key, ack.value_crc32c);
+    fn add(&mut self, line: &[u8]) -> Result<()> {
+        let ack: Ack = serde_json::from_slice(line)?;
+        let key = ack.key_base64.map_or(Ok(ack.key.into_bytes()), |key| BASE64_STANDARD.decode(key))?;
+        self.values.insert(key.into(), ack.value_crc32c);
         self.highest = self.highest.max(ack.lsn);
         if !ack.already_done {
             let (first, last) = self.timelines.entry(ack.timeline).or_insert((ack.t_ms, ack.t_ms));
             (*first, *last) = (first.min(ack.t_ms), last.max(ack.t_ms));
         }
+        Ok(())
     }
 
     /// The latest timeline with an acknowledgement.
@@ -68,8 +76,7 @@ impl Ledger {
 }
 
 pub struct Loader {
-    process: Server,
-    log: PathBuf,
+    process: Process,
     acks: BufReader<File>,
     /// The line that is being read. It may still be incomplete.
     line: Vec<u8>,
@@ -78,16 +85,13 @@ pub struct Loader {
 
 impl Loader {
     /// Loads the input again and again, with new keys in each pass.
-    pub fn start(cluster: &Cluster, options: &Options) -> Result<Loader> {
+    pub fn start(cluster: &Cluster, input: &Path, args: &DemoArgs) -> Result<Loader> {
         let path = cluster.dir().join("acks.jsonl");
         File::create(&path).with_context(|| format!("cannot create {}", path.display()))?;
         let acks = BufReader::new(File::open(&path).with_context(|| format!("cannot open {}", path.display()))?);
-        let log = cluster.dir().join("load.log");
-        let (endpoints, path, input) =
-            (cluster.endpoints().join(","), path.display().to_string(), options.input.display().to_string());
-        let (in_flight, rate) = (options.in_flight.to_string(), options.rate.to_string());
-        let arguments = [
-            ["load", &input],
+        let (endpoints, in_flight, rate) =
+            (cluster.endpoints().join(","), args.in_flight.to_string(), args.rate.to_string());
+        let flags = [
             ["--endpoints", &endpoints],
             ["--timeout", "60s"],
             ["--durability", "on"],
@@ -95,34 +99,39 @@ impl Loader {
             ["--prefix", "pass/{pass}/{file}/"],
             ["--in-flight", &in_flight],
             ["--rate", &rate],
-            ["--acks", &path],
         ];
-        let arguments = arguments.concat().into_iter().map(str::to_owned).collect();
-        let binary = options.server.clone().map_or_else(server_binary, Ok)?;
-        let process = Server::start(&Launch { binary, arguments, log: log.clone(), detached: false })?;
-        Ok(Loader { process, log, acks, line: Vec::new(), ledger: Ledger::default() })
+        let mut arguments = vec![OsStr::new("load"), input.as_os_str(), OsStr::new("--acks"), path.as_os_str()];
+        arguments.extend(flags.concat().into_iter().map(OsStr::new));
+        let process = Process::start("load", cluster.binary(), &arguments, cluster.dir(), false)?;
+        Ok(Loader { process, acks, line: Vec::new(), ledger: Ledger::default() })
     }
 
     fn read(&mut self) -> Result<()> {
         let failed = "cannot read the acknowledgements";
         while self.acks.read_until(b'\n', &mut self.line).context(failed)? > 0 && self.line.ends_with(b"\n") {
-            self.ledger.add(serde_json::from_slice(&self.line).context(failed)?);
+            self.ledger.add(&self.line).context(failed)?;
             self.line.clear();
         }
         Ok(())
     }
 
-    /// Waits until `ready` returns a value for the ledger. Fails early if the load ends.
-    pub async fn wait_for<T>(&mut self, what: &str, ready: impl Fn(&Ledger) -> Option<T>) -> Result<T> {
-        let deadline = Instant::now() + WAIT_MAX;
+    /// Waits until `ready` returns a value for the ledger. Fails if the load ends or makes no progress.
+    pub async fn wait_for<T>(&mut self, ready: impl Fn(&Ledger) -> Option<T>) -> Result<T> {
+        let (mut highest, mut since) = (self.ledger.highest, Instant::now());
         loop {
             self.read()?;
             if let Some(found) = ready(&self.ledger) {
                 return Ok(found);
             }
-            ensure!(self.process.is_running(), "\"understudy load\" has ended:\n{}", tail(&self.log, LOG_LINES));
-            let count = self.ledger.values.len();
-            ensure!(Instant::now() < deadline, "timed out waiting for {what}; {count} records are acknowledged");
+            let running = self.process.check_running();
+            match self.ledger.values.is_empty() {
+                true => running.context("no record of the input was written")?,
+                false => running?,
+            }
+            if self.ledger.highest > highest {
+                (highest, since) = (self.ledger.highest, Instant::now());
+            }
+            ensure!(since.elapsed() < WAIT_MAX, "no commit was acknowledged for {} s", WAIT_MAX.as_secs());
             tokio::time::sleep(POLL).await;
         }
     }
@@ -131,13 +140,12 @@ impl Loader {
     pub async fn wait_more(&mut self, records: usize) -> Result<()> {
         self.read()?;
         let until = self.ledger.values.len() + records;
-        let what = format!("{records} more records");
-        self.wait_for(&what, |ledger| (ledger.values.len() >= until).then_some(())).await
+        self.wait_for(|ledger| (ledger.values.len() >= until).then_some(())).await
     }
 
     /// Waits for the commits in flight and returns the ledger.
     pub async fn stop(mut self) -> Result<Ledger> {
-        self.process.stop(WAIT_MAX).await?;
+        self.process.stop().await?;
         self.read()?;
         Ok(self.ledger)
     }
@@ -156,10 +164,18 @@ mod tests {
             let line = format!(
                 r#"{{"key":"{t_ms}","request_id":"00","timeline":{timeline},"lsn":{t_ms},"already_done":{already_done},"value_crc32c":7,"t_ms":{t_ms}.0}}"#
             );
-            ledger.add(serde_json::from_str(&line).expect("an acknowledgement"));
+            ledger.add(line.as_bytes()).expect("an acknowledgement");
         }
         assert_eq!(ledger.gap_after(TimelineId::FIRST), Some((TimelineId::new(2), Duration::from_millis(210))));
         assert_eq!(ledger.gap_after(TimelineId::new(2)), None);
         assert_eq!((ledger.values.len(), ledger.highest, ledger.timeline()), (5, Lsn::new(260), TimelineId::new(2)));
+    }
+
+    #[test]
+    fn a_key_need_not_be_text() {
+        let mut ledger = Ledger::default();
+        let line = r#"{"key_base64":"/w==","timeline":1,"lsn":9,"already_done":false,"value_crc32c":7,"t_ms":1.0}"#;
+        ledger.add(line.as_bytes()).expect("an acknowledgement");
+        assert_eq!(ledger.values.get(&b"\xff"[..]), Some(&7));
     }
 }

@@ -1,0 +1,87 @@
+//! `understudy demo`: starts three servers, writes data, kills the primary, and reports lost data and the write gap.
+//!
+//! | module | what it does |
+//! |---|---|
+//! | `place` | chooses the directory and the input |
+//! | `cluster`, `process` | start, watch, kill and stop the servers |
+//! | `load` | loads the input again and again, and keeps a ledger of every acknowledgement |
+//! | `kill` | kills the primary of a settled cluster, waits for the new one, and restarts the killed node |
+//! | `verify`, `audit` | read all records back from every node, and compare the WAL files |
+//! | `report` | prints the result as text or as JSON |
+//!
+//! The result rests on the data that is read back, not on what the servers report about themselves.
+
+mod audit;
+mod cluster;
+mod kill;
+mod load;
+mod place;
+mod process;
+mod report;
+mod verify;
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail};
+use tokio::signal::unix::{SignalKind, signal};
+
+use self::cluster::Cluster;
+use self::load::Loader;
+use self::place::Place;
+use self::report::{Printer, Report};
+use crate::args::{DemoArgs, Output};
+use crate::exit::Exit;
+use crate::output::print_json;
+
+/// How long the demo waits for any step, with room for a busy machine.
+const WAIT_MAX: Duration = Duration::from_secs(60);
+const POLL: Duration = Duration::from_millis(20);
+
+/// Runs the demo until it has a result or receives a signal. After an error or a signal, no server is left running.
+pub async fn run(output: Output, args: DemoArgs) -> Result<Exit> {
+    let json = args.json || output == Output::Json;
+    let (mut stop, mut hangup) = (crate::load::signals()?, signal(SignalKind::hangup())?);
+    let report = tokio::select! {
+        // Ctrl-C also ends the servers, which is then no error of theirs.
+        biased;
+        _ = stop.recv() => bail!("the demo was interrupted"),
+        _ = hangup.recv() => bail!("the demo was interrupted"),
+        report = perform(&args, Printer::new(json)) => report?,
+    };
+    if json {
+        print_json(&report)?;
+    }
+    Ok(if report.is_good() { Exit::Done } else { Exit::Failed })
+}
+
+async fn perform(args: &DemoArgs, printer: Printer) -> Result<Report> {
+    let binary = match &args.server {
+        Some(binary) => binary.clone(),
+        None => std::env::current_exe().context("cannot find this binary; give its path with --server")?,
+    };
+    let given = args.input.as_deref().map(place::given_input).transpose()?;
+    let place = Place::create(args.dir.as_deref())?;
+    let input = given.map_or_else(|| place.default_input(), Ok)?;
+    let mut cluster = Cluster::start(binary, place.dir(), args.keep).await?;
+    printer.begin(args, &cluster, &input);
+    printer.settled(&cluster.wait_settled().await?);
+
+    let mut loader = Loader::start(&cluster, &input, args)?;
+    let mut kills = Vec::new();
+    for number in 1..=args.kills {
+        kills.push(kill::round(&mut cluster, &mut loader, number, args.kills, printer).await?);
+    }
+    let ledger = loader.stop().await?;
+    printer.verifying(&ledger);
+    let verified = verify::verify(&mut cluster, &ledger).await?;
+    let report = Report::new(&cluster, &ledger, verified, kills);
+    printer.result(&report);
+    if args.keep {
+        printer.kept(&cluster);
+        cluster.detach();
+    } else {
+        cluster.stop().await?;
+        printer.stopped(place.dir());
+    }
+    Ok(report)
+}
