@@ -73,12 +73,36 @@ fn newer(package: &std::path::Path, dir: &std::path::Path) -> Result<std::path::
     Ok(newer)
 }
 
+fn package() -> Result<std::path::PathBuf> {
+    Ok(std::env::var_os("UNDERSTUDY_PACKAGE").context("UNDERSTUDY_PACKAGE is not set")?.into())
+}
+
+#[test]
+fn lintian_finds_no_error_in_the_package() -> Result<()> {
+    if requires::require("lintian", run(Command::new("lintian").arg("--version")).map(drop))? {
+        run(Command::new("lintian").args(["--no-cfg", "--fail-on", "error"]).arg(package()?))?;
+    }
+    Ok(())
+}
+
 #[test]
 fn the_package_is_installed_started_updated_and_removed() -> Result<()> {
     let Some(machine) = Machine::start()? else { return Ok(()) };
-    let package = std::path::PathBuf::from(std::env::var_os("UNDERSTUDY_PACKAGE").context("UNDERSTUDY_PACKAGE")?);
+    let package = package()?;
     machine.copy(&package, "/understudy.deb")?;
     machine.run("dpkg --install /understudy.deb")?;
+
+    // A start with invalid settings fails. One without a majority succeeds, and the ports answer at once.
+    let start_with = |variables: &str| {
+        machine.run(&format!("printf '{variables}' > /etc/default/understudy; timeout 60 systemctl start understudy"))
+    };
+    ensure!(start_with("UNDERSTUDY_SYNC_MODE=maybe\\n").is_err(), "the server has started with an invalid setting");
+    let members = "a=127.0.0.1:7500,b=127.0.0.1:7502,c=127.0.0.1:7503";
+    start_with(&format!("UNDERSTUDY_INITIAL_CLUSTER={members}\\n"))?;
+    let status = machine.run("understudy status || test $? = 3")?;
+    ensure!(status.contains("writable  no"), "{status}");
+    machine.run("systemctl stop understudy; rm -r /var/lib/understudy/*; : > /etc/default/understudy")?;
+
     machine.run("systemctl enable --now understudy")?;
     machine.run("understudy put greeting hello --timeout 60s")?;
     ensure!(machine.run("stat --format %U /var/lib/understudy/store")?.trim() == "understudy", "the user");
@@ -93,6 +117,8 @@ fn the_package_is_installed_started_updated_and_removed() -> Result<()> {
     machine.run("dpkg --install /newer.deb")?;
     ensure!(machine.run(process)? == before, "the update has restarted the server");
     machine.run("understudy restart a")?;
+    ensure!(machine.run(process)? == before, "systemd has noticed the restart");
+    machine.run("systemctl is-active understudy")?;
     machine.run("grep 'failover_priority = 3' /etc/understudy/understudy.toml")?;
     ensure!(machine.run("understudy get greeting --timeout 60s")?.trim() == "hello", "the data");
 
@@ -100,6 +126,7 @@ fn the_package_is_installed_started_updated_and_removed() -> Result<()> {
     machine.run("! systemctl is-active understudy && ! grep -q understudy /proc/[0-9]*/comm && test -d /var/lib/understudy/store")?;
     let purged = machine.run("dpkg --purge understudy")?;
     ensure!(purged.contains("/var/lib/understudy is kept"), "{purged}");
-    machine.run("test ! -e /etc/understudy/understudy.toml && test -d /var/lib/understudy/store")?;
+    machine
+        .run("test ! -e /etc/understudy && test ! -e /etc/default/understudy && test -d /var/lib/understudy/store")?;
     Ok(())
 }

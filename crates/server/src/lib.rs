@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `allocator` | makes the allocator return large buffers |
 //! | [`backups`] | the base backups that the primary makes by itself |
-//! | [`server`], `stopping`, [`exit`] | start and stop the process |
+//! | [`server`], `stopping`, `systemd`, [`exit`] | start and stop the process |
 //! | [`config`] | the configuration from file, environment and flags |
 //! | [`grpc`] | the gRPC services, thin translations to [`understudy_database`] and [`understudy_member`] |
 //! | `hooks` | runs a command when the role of this node changes |
@@ -21,6 +21,7 @@ pub mod http;
 mod probes;
 pub mod server;
 mod stopping;
+mod systemd;
 pub mod telemetry;
 
 /// For the command line.
