@@ -1,8 +1,7 @@
-# Three nodes that make a cluster by themselves.
+# Three nodes that form a cluster automatically.
 #
-#   cargo xtask image                                          builds the image understudy:dev
-#   docker-compose -f docker/compose.yaml up -d                starts a, b and c
-#   docker-compose -f docker/compose.yaml exec a understudy status
+#   docker compose -f docker/compose.yaml up --build -d        builds the image understudy:dev, and starts a, b and c
+#   docker compose -f docker/compose.yaml exec a understudy status
 #
 # From this machine they are 127.0.0.1:7401, 7402 and 7403, with metrics and probes on 7481, 7482 and 7483; inside the
 # network a:7400, b:7400 and c:7400. The nodes reach each other on port 7500.
@@ -19,6 +18,14 @@ x-node: &node
 services:
   a:
     <<: *node
+    # Only this service builds the image, which all of them use.
+    build:
+      context: ..
+      dockerfile: docker/Dockerfile
+      args:
+        BUILDER_BASE: ${UNDERSTUDY_BUILDER_BASE:-rust:1-slim-bookworm}
+        RUNTIME_BASE: ${UNDERSTUDY_RUNTIME_BASE:-debian:bookworm-slim}
+        CARGO_BUILD_JOBS: ${CARGO_BUILD_JOBS:-default}
     hostname: a
     command: [server, --name, a, --data-dir, /var/lib/understudy, --listen, "0.0.0.0:7400", --http-listen, "0.0.0.0:7480", --advertise, "a:7400",
               --peer-listen, "0.0.0.0:7500", --initial-cluster, "a=a:7500,b=b:7500,c=c:7500"]

@@ -1,7 +1,7 @@
 # Five nodes: d and e join the cluster of a, b and c. Any two may fail at the same time after:
 # understudy config set synchronous_standby_names='ANY 2 (*)'
 #
-#   docker-compose -f docker/compose.yaml -f docker/five.yaml up -d
+#   docker compose -f docker/compose.yaml -f docker/five.yaml up -d
 #
 # From this machine, d and e are 127.0.0.1:7404 and 7405, with metrics and probes on 7484 and 7485.
 

@@ -1,6 +1,6 @@
 # Prometheus with alerts, Grafana with a dashboard of the cluster, and Jaeger with a trace of every hundredth commit.
 #
-#   docker-compose -f docker/compose.yaml -f docker/observability.yaml up -d
+#   docker compose -f docker/compose.yaml -f docker/observability.yaml up -d
 #
 # On this machine: Grafana on port 3000, Prometheus on 9090 and Jaeger on 16686, without passwords.
 

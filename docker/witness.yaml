@@ -1,7 +1,7 @@
 # Two nodes with data and a witness: c votes, and stores nothing that clients write. Only for a new cluster, because a node with
 # data cannot become a witness.
 #
-#   docker-compose -f docker/compose.yaml -f docker/witness.yaml up -d
+#   docker compose -f docker/compose.yaml -f docker/witness.yaml up -d
 
 services:
   c:

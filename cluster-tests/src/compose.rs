@@ -18,7 +18,7 @@ use crate::{ports, requires};
 pub const NODES: [&str; 3] = ["a", "b", "c"];
 /// The first part of the project names of tests. Leftovers of projects with this prefix are removed.
 const PROJECT: &str = "understudy-cluster-tests-";
-const IMAGE: &str = "understudy:dev";
+pub const IMAGE: &str = "understudy:dev";
 
 /// The containers of one test, which are removed when this is dropped.
 #[derive(Debug)]

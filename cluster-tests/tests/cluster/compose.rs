@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use cluster_tests::availability::Availability;
 use cluster_tests::cluster::WAIT_MAX;
-use cluster_tests::compose::{Compose, NODES, workspace};
+use cluster_tests::compose::{Compose, IMAGE, NODES, workspace};
 use cluster_tests::history::Nanos;
 use cluster_tests::lines::blocks;
 use cluster_tests::node_client::NodeClient;
@@ -93,6 +93,8 @@ impl Case {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_primarys_container_is_killed() -> Result<()> {
     let Some(case) = Case::begin("kill").await? else { return Ok(()) };
+    let first_process = case.compose.compose(&["exec", "-T", "a", "cat", "/proc/1/comm"])?;
+    ensure!(first_process.trim() == "tini", "the init process is {first_process}");
     case.kill_and_restart().await?;
     case.end().await
 }
@@ -120,6 +122,21 @@ async fn all_containers_are_restarted() -> Result<()> {
     case.fails_over(timeline).await?;
     case.scenario.cluster.wait_settled().await?;
     case.end().await
+}
+
+#[test]
+fn the_image_has_certificates_and_runs_the_demo() -> Result<()> {
+    if Compose::prepared("image")?.is_none() {
+        return Ok(());
+    }
+    let in_image = |flags: &[&str], arguments: &[&str]| {
+        run(Command::new("docker").args(["run", "--rm", "--network", "none"]).args(flags).arg(IMAGE).args(arguments))
+    };
+    in_image(&["--entrypoint", "test"], &["-s", "/etc/ssl/certs/ca-certificates.crt"])?;
+    // Like a machine that is not Debian, the container has no list of packages.
+    let shown = in_image(&["--tmpfs", "/var/lib/dpkg"], &["demo"])?;
+    ensure!(shown.contains("orders.jsonl") && shown.contains("byte-identical on all nodes"), "{shown}");
+    Ok(())
 }
 
 /// Runs the command line client on this machine, as an operator does.

@@ -1,10 +1,11 @@
-//! `cargo xtask image`: builds the container image of the server.
+//! `cargo xtask image`: builds the container image of the server from a binary of this machine.
 //!
-//! The image contains the server without debug information, on a Debian base with the same C library as this machine.
-//! The base is pulled from a registry, or else built from Debian packages by debootstrap, which needs root. An existing
-//! base is reused.
+//! The image is the stage `runtime` of `docker/Dockerfile` with the stripped binary, on a Debian base with the same C library
+//! as this machine. The base is pulled from a registry, or else built from Debian packages by debootstrap, which needs root.
+//! An existing base is reused.
 
 use std::fs;
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -14,34 +15,45 @@ use anyhow::{Context, Result, bail, ensure};
 use crate::{cargo, prerequisites};
 
 pub const IMAGE: &str = "understudy:dev";
+const RUNTIME: &str = "understudy-runtime:dev";
 const MACHINE: &str = "understudy-machine:dev";
+/// What the stage `runtime` installs. On a base that has these packages, the build needs no network.
+const RUNTIME_PACKAGES: [&str; 3] = ["ca-certificates", "libstdc++6", "tini"];
 /// After this time without a result, the registry is considered unavailable.
 const PULL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Builds the binary, the base and the image.
 pub fn build() -> Result<()> {
     prerequisites::for_building()?;
-    cargo::build_binaries()?;
-    build_from_binary()
+    build_from_binary(&cargo::build_release()?)
 }
 
-/// Builds the base and the image with the binary that was built last.
-pub fn build_from_binary() -> Result<()> {
+/// Builds the base and the image.
+pub fn build_from_binary(binary: &Path) -> Result<()> {
     prerequisites::for_containers()?;
     let base = base()?;
     let context = cargo::target_dir().join("image");
     fresh(&context)?;
-    fs::create_dir(context.join("data")).context("cannot create the data directory of the image")?;
-    let binary = context.join("understudy");
-    cargo::checked(Command::new("strip").arg("-o").arg(&binary).arg(cargo::binary("understudy")))?;
-    let dockerfile = cargo::workspace_root().join("docker/Dockerfile");
-    // Uses the classic builder, because Debian does not package the newer one.
-    let mut build = Command::new("docker");
-    build.args(["build", "--quiet", "--tag", IMAGE, "--build-arg"]).arg(format!("BASE={base}"));
-    build.arg("--file").arg(dockerfile).arg(&context).env("DOCKER_BUILDKIT", "0");
-    cargo::checked(build.stdout(Stdio::from(std::io::stderr())))?;
+    let mut runtime = docker_build(RUNTIME, &context);
+    runtime.arg("--file").arg(cargo::workspace_root().join("docker/Dockerfile"));
+    cargo::checked(runtime.args(["--target", "runtime", "--build-arg"]).arg(format!("RUNTIME_BASE={base}")))?;
+    let stripped = context.join("understudy");
+    cargo::checked(Command::new("strip").arg("-o").arg(&stripped).arg(binary))?;
+    // The user of the image is not the owner of the file.
+    fs::set_permissions(&stripped, fs::Permissions::from_mode(0o755)).context("cannot make the binary executable")?;
+    let dockerfile = format!("FROM {RUNTIME}\nCOPY understudy /usr/local/bin/understudy\n");
+    fs::write(context.join("Dockerfile"), dockerfile).context("cannot write the Dockerfile")?;
+    cargo::checked(&mut docker_build(IMAGE, &context))?;
     eprintln!("xtask: built {IMAGE} on {base}; start three nodes with: docker-compose -f docker/compose.yaml up -d");
     Ok(())
+}
+
+/// Uses the classic builder, because Debian does not package the newer one.
+fn docker_build(tag: &str, context: &Path) -> Command {
+    let mut build = Command::new("docker");
+    build.args(["build", "--quiet", "--tag", tag]).arg(context).env("DOCKER_BUILDKIT", "0");
+    build.stdout(Stdio::from(std::io::stderr()));
+    build
 }
 
 /// Builds a Debian system that systemd starts, if there is none yet, for the test of the package.
@@ -63,12 +75,12 @@ fn fresh(dir: &Path) -> Result<()> {
 /// Pulls or builds the base image if necessary. Returns its name.
 fn base() -> Result<String> {
     let codename = debian_codename();
-    let (pulled, made) = (format!("debian:{codename}-slim"), format!("understudy-base:{codename}"));
+    let (pulled, made) = (format!("debian:{codename}-slim"), format!("understudy-debian:{codename}"));
     if has_image(&pulled) || (!has_image(&made) && pull(&pulled)?) {
         return Ok(pulled);
     }
     if !has_image(&made) {
-        make_base(&codename, &made, "ca-certificates,libstdc++6")?;
+        make_base(&codename, &made, &RUNTIME_PACKAGES.join(","))?;
     }
     Ok(made)
 }
@@ -172,6 +184,12 @@ mod tests {
         assert_eq!(codename_in("ID=fedora\nVERSION_CODENAME=x\n"), None);
         assert_eq!(codename_in("ID=debian\nVERSION_CODENAME=\"../x\"\n"), None);
         assert_eq!(codename_in(""), None);
+    }
+
+    #[test]
+    fn a_local_base_has_the_packages_that_the_dockerfile_installs() {
+        let dockerfile = fs::read_to_string(cargo::workspace_root().join("docker/Dockerfile")).expect("there");
+        assert!(dockerfile.contains(&format!("AS runtime\nRUN packages=\"{}\"", RUNTIME_PACKAGES.join(" "))));
     }
 
     #[test]
