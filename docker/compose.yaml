@@ -15,6 +15,7 @@ x-node: &node
   stop_grace_period: 90s
   networks: [cluster]
 
+# The volumes have the long syntax, because Compose 2 reads "a:/var" as a path on the Windows drive A.
 services:
   a:
     <<: *node
@@ -30,21 +31,21 @@ services:
     command: [server, --name, a, --data-dir, /var/lib/understudy, --listen, "0.0.0.0:7400", --http-listen, "0.0.0.0:7480", --advertise, "a:7400",
               --peer-listen, "0.0.0.0:7500", --initial-cluster, "a=a:7500,b=b:7500,c=c:7500"]
     ports: ["${UNDERSTUDY_PORT_A:-127.0.0.1:7401}:7400", "${UNDERSTUDY_HTTP_PORT_A:-127.0.0.1:7481}:7480"]
-    volumes: ["a:/var/lib/understudy"]
+    volumes: [{type: volume, source: a, target: /var/lib/understudy}]
   b:
     <<: *node
     hostname: b
     command: [server, --name, b, --data-dir, /var/lib/understudy, --listen, "0.0.0.0:7400", --http-listen, "0.0.0.0:7480", --advertise, "b:7400",
               --peer-listen, "0.0.0.0:7500", --initial-cluster, "a=a:7500,b=b:7500,c=c:7500"]
     ports: ["${UNDERSTUDY_PORT_B:-127.0.0.1:7402}:7400", "${UNDERSTUDY_HTTP_PORT_B:-127.0.0.1:7482}:7480"]
-    volumes: ["b:/var/lib/understudy"]
+    volumes: [{type: volume, source: b, target: /var/lib/understudy}]
   c:
     <<: *node
     hostname: c
     command: [server, --name, c, --data-dir, /var/lib/understudy, --listen, "0.0.0.0:7400", --http-listen, "0.0.0.0:7480", --advertise, "c:7400",
               --peer-listen, "0.0.0.0:7500", --initial-cluster, "a=a:7500,b=b:7500,c=c:7500"]
     ports: ["${UNDERSTUDY_PORT_C:-127.0.0.1:7403}:7400", "${UNDERSTUDY_HTTP_PORT_C:-127.0.0.1:7483}:7480"]
-    volumes: ["c:/var/lib/understudy"]
+    volumes: [{type: volume, source: c, target: /var/lib/understudy}]
 
 volumes:
   a:

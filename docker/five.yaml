@@ -18,14 +18,14 @@ services:
     command: [server, --name, d, --data-dir, /var/lib/understudy, --listen, "0.0.0.0:7400", --http-listen, "0.0.0.0:7480", --advertise, "d:7400",
               --peer-listen, "0.0.0.0:7500", --peer-advertise, "d:7500", --join, "a:7500,b:7500,c:7500"]
     ports: ["${UNDERSTUDY_PORT_D:-127.0.0.1:7404}:7400", "${UNDERSTUDY_HTTP_PORT_D:-127.0.0.1:7484}:7480"]
-    volumes: ["d:/var/lib/understudy"]
+    volumes: [{type: volume, source: d, target: /var/lib/understudy}]
   e:
     <<: *node
     hostname: e
     command: [server, --name, e, --data-dir, /var/lib/understudy, --listen, "0.0.0.0:7400", --http-listen, "0.0.0.0:7480", --advertise, "e:7400",
               --peer-listen, "0.0.0.0:7500", --peer-advertise, "e:7500", --join, "a:7500,b:7500,c:7500"]
     ports: ["${UNDERSTUDY_PORT_E:-127.0.0.1:7405}:7400", "${UNDERSTUDY_HTTP_PORT_E:-127.0.0.1:7485}:7480"]
-    volumes: ["e:/var/lib/understudy"]
+    volumes: [{type: volume, source: e, target: /var/lib/understudy}]
 
 volumes:
   d:
