@@ -64,7 +64,7 @@ async fn perform(args: &DemoArgs, printer: Printer) -> Result<Report> {
     let input = given.map_or_else(|| place.default_input(), Ok)?;
     let mut cluster = Cluster::start(binary, place.dir(), args.keep).await?;
     printer.begin(args, &cluster, &input);
-    printer.settled(&cluster.wait_settled().await?);
+    printer.settled(&cluster.wait_settled().await?.0);
 
     let mut loader = Loader::start(&cluster, &input, args)?;
     let mut kills = Vec::new();

@@ -10,7 +10,7 @@ use anyhow::{Context, Result, bail, ensure};
 use understudy_api::v1::{MemberState, MemberStatus, StatusResponse};
 use understudy_client::{Client, Options};
 use understudy_net::Dialer;
-use understudy_types::Lsn;
+use understudy_types::{Lsn, TimelineId};
 
 use super::process::Process;
 use super::{POLL, WAIT_MAX};
@@ -122,8 +122,8 @@ impl Cluster {
         &self.client
     }
 
-    /// Returns the name of the primary.
-    pub async fn wait_settled(&mut self) -> Result<String> {
+    /// Returns the name of the primary and its timeline.
+    pub async fn wait_settled(&mut self) -> Result<(String, TimelineId)> {
         self.wait_for("a primary with two streaming standbys", View::settled).await
     }
 
@@ -180,9 +180,9 @@ impl View {
         self.0.get(&latest.primary).filter(|own| own.timeline == latest.timeline && own.writable)
     }
 
-    /// The name of the primary, if all nodes agree on the cluster state, both standbys have joined, and the Raft leader has
+    /// The primary and its timeline, if all nodes agree on the cluster state, both standbys have joined, and the Raft leader has
     /// moved away from the primary, as it does in a running cluster.
-    fn settled(&self) -> Option<String> {
+    fn settled(&self) -> Option<(String, TimelineId)> {
         let primary = self.primary()?;
         let leader_of = |status: &StatusResponse| status.raft.as_ref().map(|raft| raft.leader.clone());
         let leader = leader_of(primary).filter(|leader| !leader.is_empty() && *leader != primary.primary)?;
@@ -192,7 +192,7 @@ impl View {
         let is_settled = primary.election.is_none()
             && self.0.values().all(agrees)
             && NAMES.iter().all(|name| *name == primary.primary || self.has_rejoined(name));
-        is_settled.then(|| primary.primary.clone())
+        is_settled.then(|| (primary.primary.clone(), TimelineId::new(primary.timeline)))
     }
 
     /// Whether the node streams on the current timeline and is in the sync list. The node itself is asked, too, because what
@@ -248,7 +248,7 @@ mod tests {
 
     #[test]
     fn a_cluster_is_settled_when_all_nodes_agree_and_both_standbys_stream() {
-        assert_eq!(view("n1", |_| {}).settled().as_deref(), Some("n1"));
+        assert_eq!(view("n1", |_| {}).settled(), Some(("n1".to_owned(), TimelineId::new(2))));
         assert_eq!(view("n1", |status| status.writable = false).settled(), None);
         assert_eq!(view("n1", |status| status.sync = None).settled(), None);
         assert_eq!(view("n3", |status| status.generation = 4).settled(), None);

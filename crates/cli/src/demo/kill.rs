@@ -38,13 +38,14 @@ pub struct Kill {
 
 /// Kills the primary of a settled cluster. This is kill `number` of `of`.
 pub async fn round(cluster: &mut Cluster, loader: &mut Loader, number: u32, of: u32, printer: Printer) -> Result<Kill> {
-    let primary = cluster.wait_settled().await?;
     loader.wait_more(RECORDS_BEFORE).await?;
+    // On a busy machine, the primary may have changed under the load, so it is determined right before the kill.
+    let (primary, old) = cluster.wait_settled().await?;
     cluster.kill(&primary)?;
-    let old = loader.ledger.timeline();
     printer.killed(number, of, &primary, old, loader.ledger.values.len());
 
-    let (timeline, gap) = loader.wait_for(|ledger| ledger.gap_after(old)).await?;
+    let first = "the first acknowledgement after the kill";
+    let (timeline, gap) = loader.wait_for(first, |ledger| ledger.gap_after(old)).await?;
     let entry = history_entry(cluster, timeline).await?;
     printer.promoted(&entry, gap, old);
 

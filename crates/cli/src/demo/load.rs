@@ -62,11 +62,6 @@ impl Ledger {
         Ok(())
     }
 
-    /// The latest timeline with an acknowledgement.
-    pub fn timeline(&self) -> TimelineId {
-        self.timelines.keys().next_back().copied().unwrap_or_default()
-    }
-
     /// The first timeline after `old` with an acknowledgement, and the time from the last acknowledgement before it.
     pub fn gap_after(&self, old: TimelineId) -> Option<(TimelineId, Duration)> {
         let (timeline, (first, _)) = self.timelines.iter().find(|(timeline, _)| **timeline > old)?;
@@ -115,9 +110,9 @@ impl Loader {
         Ok(())
     }
 
-    /// Waits until `ready` returns a value for the ledger. Fails if the load ends or makes no progress.
-    pub async fn wait_for<T>(&mut self, ready: impl Fn(&Ledger) -> Option<T>) -> Result<T> {
-        let (mut highest, mut since) = (self.ledger.highest, Instant::now());
+    /// Waits until `ready` returns a value for the ledger. Fails early if the load ends.
+    pub async fn wait_for<T>(&mut self, what: &str, ready: impl Fn(&Ledger) -> Option<T>) -> Result<T> {
+        let deadline = Instant::now() + WAIT_MAX;
         loop {
             self.read()?;
             if let Some(found) = ready(&self.ledger) {
@@ -128,19 +123,20 @@ impl Loader {
                 true => running.context("no record of the input was written")?,
                 false => running?,
             }
-            if self.ledger.highest > highest {
-                (highest, since) = (self.ledger.highest, Instant::now());
-            }
-            ensure!(since.elapsed() < WAIT_MAX, "no commit was acknowledged for {} s", WAIT_MAX.as_secs());
+            ensure!(Instant::now() < deadline, "timed out waiting for {what}");
             tokio::time::sleep(POLL).await;
         }
     }
 
-    /// Waits until `records` more records are acknowledged.
+    /// Waits until `records` more records are acknowledged, however low the rate is.
     pub async fn wait_more(&mut self, records: usize) -> Result<()> {
         self.read()?;
         let until = self.ledger.values.len() + records;
-        self.wait_for(|ledger| (ledger.values.len() >= until).then_some(())).await
+        while self.ledger.values.len() < until {
+            let count = self.ledger.values.len();
+            self.wait_for("the next acknowledgement", |ledger| (ledger.values.len() > count).then_some(())).await?;
+        }
+        Ok(())
     }
 
     /// Waits for the commits in flight and returns the ledger.
@@ -168,7 +164,7 @@ mod tests {
         }
         assert_eq!(ledger.gap_after(TimelineId::FIRST), Some((TimelineId::new(2), Duration::from_millis(210))));
         assert_eq!(ledger.gap_after(TimelineId::new(2)), None);
-        assert_eq!((ledger.values.len(), ledger.highest, ledger.timeline()), (5, Lsn::new(260), TimelineId::new(2)));
+        assert_eq!((ledger.values.len(), ledger.highest), (5, Lsn::new(260)));
     }
 
     #[test]
