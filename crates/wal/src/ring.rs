@@ -45,7 +45,7 @@ impl Ring {
 
     /// Adds whole records, which must begin at the end of the last chunk.
     pub(crate) fn push(&mut self, start: Lsn, bytes: &[u8]) {
-        debug_assert!(self.chunks.back().is_none_or(|last| last.end() == start), "the ring has no holes");
+        assert!(self.chunks.back().is_none_or(|last| last.end() == start), "the ring has no holes");
         if self.block.capacity() < bytes.len() {
             self.block = BytesMut::with_capacity(BLOCK_BYTES.max(bytes.len()));
         }

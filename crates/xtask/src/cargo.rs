@@ -9,6 +9,8 @@ use std::process::{Command, ExitCode};
 
 use anyhow::{Context, Result, bail};
 
+use crate::rocksdb;
+
 /// The root of the workspace for which cargo runs this binary. It is determined at run time, because clones share a
 /// target directory, and this binary may have been built from another clone.
 pub fn workspace_root() -> PathBuf {
@@ -34,7 +36,7 @@ fn target_dir_from(set: Option<&OsStr>, home: Option<&OsStr>, root: &Path) -> Pa
     }
 }
 
-/// The path of a built binary of the workspace.
+/// The path of a binary of the workspace that was built with the profile of the tests.
 pub fn binary(name: &str) -> PathBuf {
     target_dir().join("debug").join(name)
 }
@@ -45,6 +47,7 @@ pub fn command<S: AsRef<OsStr>>(arguments: impl IntoIterator<Item = S>) -> Comma
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let mut command = Command::new(cargo);
     command.args(arguments).current_dir(workspace_root()).env("CARGO_TARGET_DIR", target_dir());
+    rocksdb::link(&mut command);
     command
 }
 
@@ -53,10 +56,23 @@ pub fn run<S: AsRef<OsStr>>(arguments: impl IntoIterator<Item = S>) -> Result<()
     checked(&mut command(arguments))
 }
 
-/// Builds all binaries as users run them: about a tenth faster than those of [`build_with_tests`], but the build takes
-/// longer. RocksDB is the same in both builds.
-pub fn build_binaries() -> Result<()> {
-    checked(command(["build", "--workspace", "--bins"]).env("CARGO_PROFILE_DEV_OPT_LEVEL", "3"))
+/// Builds the server as users run it, and returns its path.
+pub fn build_release() -> Result<PathBuf> {
+    run(["build", "--release", "--locked", "--package", "understudy"])?;
+    Ok(target_dir().join("release/understudy"))
+}
+
+/// Builds the benchmark with the profile of [`build_release`], and returns its path.
+pub fn build_benchmark() -> Result<PathBuf> {
+    run(["build", "--release", "--locked", "--package", "understudy", "--package", "benches"])?;
+    Ok(target_dir().join("release/understudy-bench"))
+}
+
+/// Builds only these binaries. It names a small test, so that the dependencies are those of [`build_with_tests`], and
+/// are compiled once for both.
+pub fn build_only(binaries: &[&str]) -> Result<()> {
+    let binaries = binaries.iter().flat_map(|name| ["--bin", name]);
+    run(["build", "--workspace", "--test", "cli"].into_iter().chain(binaries))
 }
 
 /// Builds all binaries and tests together. Tests enable more features of some dependencies, so a build of the binaries

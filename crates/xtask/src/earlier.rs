@@ -28,11 +28,10 @@ pub fn server() -> Result<Option<PathBuf>> {
         return Ok(None);
     }
     cargo::checked(Command::new("tar").arg("-x").arg("-f").arg(&archive).arg("-C").arg(&source))?;
-    // RocksDB takes the longest and is the same. The rest needs no optimization for this test.
+    // It links the same RocksDB as the workspace. The rest needs no optimization for this test.
     let mut build = cargo::command(["build", "--package", "understudy", "--config", "profile.dev.debug=false"]);
     build.args(["--config", "profile.dev.package.'*'.opt-level=0"]).current_dir(&source);
     build.env("CARGO_TARGET_DIR", dir.join("target")).env("CARGO_PROFILE_DEV_OPT_LEVEL", "0");
-    build.env("ROCKSDB_LIB_DIR", rocksdb()?).env("ROCKSDB_STATIC", "1");
     cargo::checked(&mut build)?;
     fs::rename(dir.join("target/debug/understudy"), &server).context("cannot keep the earlier server")?;
     for used in [source, dir.join("target")] {
@@ -40,13 +39,4 @@ pub fn server() -> Result<Option<PathBuf>> {
     }
     fs::remove_file(&archive).with_context(|| format!("cannot remove {}", archive.display()))?;
     Ok(Some(server))
-}
-
-/// The directory of the library that the workspace has built.
-fn rocksdb() -> Result<PathBuf> {
-    let builds = cargo::target_dir().join("debug/build");
-    let found = fs::read_dir(&builds).with_context(|| format!("cannot list {}", builds.display()))?;
-    let outputs = found.filter_map(Result::ok).map(|build| build.path().join("out"));
-    let has_library = |output: &PathBuf| output.join("librocksdb.a").exists();
-    outputs.into_iter().find(has_library).context("the workspace has not built RocksDB")
 }

@@ -2,7 +2,7 @@
 //!
 //! | command | what it does |
 //! |---|---|
-//! | `cargo xtask demo` | runs the failover demo on real data |
+//! | `cargo xtask demo` | runs `understudy demo` |
 //! | `cargo xtask bench` | measures three real servers, and the raw speed of the machine for comparison |
 //! | `cargo xtask soak` | runs real servers under random faults |
 //! | `cargo xtask sim` | runs whole clusters under simulated time |
@@ -12,11 +12,11 @@
 //! | `cargo xtask package` | builds a Debian package |
 //! | `cargo xtask tidy` | checks rules that the compiler does not check, for example dependencies between crates |
 //!
-//! All of them except `tidy` first install missing tools and build the workspace.
+//! All of them except `tidy` first install missing tools and build what they need.
 //!
-//! This crate must build without a C++ compiler and libclang, because it installs them. Demo, soak, sim
-//! and bench are therefore separate binaries (`understudy-demo` and `understudy-soak` in `cluster-tests`, `understudy-sim`
-//! in `crates/sim`, `understudy-bench` in `benches`), which are built after that.
+//! This crate must build without a C++ compiler and libclang, because it installs them. Soak, sim and bench
+//! are therefore separate binaries (`understudy-soak` in `cluster-tests`, `understudy-sim` in `crates/sim`,
+//! `understudy-bench` in `benches`), which are built after that.
 
 mod cargo;
 mod earlier;
@@ -24,10 +24,13 @@ mod image;
 mod mutants;
 mod package;
 mod prerequisites;
+mod python;
+mod rocksdb;
 mod tidy;
 
 use std::ffi::OsString;
-use std::process::ExitCode;
+use std::path::Path;
+use std::process::{Command, ExitCode};
 
 use anyhow::{Context, Result};
 use clap::{Parser, Subcommand};
@@ -96,11 +99,20 @@ enum Task {
 
 fn main() -> Result<ExitCode> {
     match Arguments::parse().command {
-        Task::Demo { options } => run_with_server("understudy-demo", &options),
-        Task::Bench { options } => run_with_server("understudy-bench", &options),
+        Task::Demo { options } => {
+            prerequisites::for_building()?;
+            cargo::build_only(&["understudy"])?;
+            cargo::exit_code_of(Command::new(cargo::binary("understudy")).arg("demo").args(options))
+        }
+        Task::Bench { options } => {
+            prerequisites::for_building()?;
+            run_with_server(&cargo::build_benchmark()?, &options)
+        }
         Task::Soak { options } => {
             prerequisites::for_networks()?;
-            run_with_server("understudy-soak", &options)
+            prerequisites::for_building()?;
+            cargo::build_only(&["understudy", "understudy-soak"])?;
+            run_with_server(&cargo::binary("understudy-soak"), &options)
         }
         Task::Sim { options } => {
             prerequisites::for_building()?;
@@ -117,18 +129,15 @@ fn main() -> Result<ExitCode> {
     }
 }
 
-/// Builds the workspace and runs one of its binaries that start servers.
-fn run_with_server(binary: &str, options: &[OsString]) -> Result<ExitCode> {
-    prerequisites::for_building()?;
-    cargo::build_binaries()?;
-    let server = cargo::binary("understudy");
-    cargo::exit_code_of(std::process::Command::new(cargo::binary(binary)).arg("--server").arg(server).args(options))
+/// Runs a program that starts servers, with the server that was built together with it.
+fn run_with_server(program: &Path, options: &[OsString]) -> Result<ExitCode> {
+    cargo::exit_code_of(Command::new(program).arg("--server").arg(program.with_file_name("understudy")).args(options))
 }
 
 fn simulate(options: &[OsString]) -> Result<ExitCode> {
     let fast = [("CARGO_PROFILE_DEV_OPT_LEVEL", "3"), ("CARGO_PROFILE_DEV_DEBUG_ASSERTIONS", "false")];
     cargo::checked(cargo::simulation_build().envs(fast))?;
-    cargo::exit_code_of(std::process::Command::new(cargo::binary("understudy-sim")).args(options))
+    cargo::exit_code_of(Command::new(cargo::binary("understudy-sim")).args(options))
 }
 
 fn test(options: &[OsString]) -> Result<ExitCode> {
@@ -140,19 +149,21 @@ fn test(options: &[OsString]) -> Result<ExitCode> {
         return Ok(tidied);
     }
     cargo::run(["clippy", "--workspace", "--all-targets", "--", "-D", "warnings"])?;
+    python::check()?;
     cargo::build_with_tests()?;
     cargo::run(["test", "--workspace", "--doc"])?;
-    let (grpcurl, s3_server) = (prerequisites::grpcurl()?, prerequisites::s3_server()?);
-    image_for_tests()?;
-    let package = package::build_from_binary()?;
+    let server = cargo::binary("understudy");
+    image_for_tests(&server)?;
+    let package = package::build_from_binary(&server)?;
     // The tests run last, so that their summary is at the end of the output.
     let skipped = cargo::target_dir().join("skipped-tests");
     if skipped.exists() {
         std::fs::remove_file(&skipped).with_context(|| format!("cannot remove {}", skipped.display()))?;
     }
     let mut nextest = cargo::command(["nextest", "run", "--workspace"]);
-    nextest.args(options).env("UNDERSTUDY_BIN", cargo::binary("understudy")).env("UNDERSTUDY_SKIPPED", &skipped);
-    nextest.env("UNDERSTUDY_GRPCURL", grpcurl).env("UNDERSTUDY_S3_SERVER", s3_server);
+    nextest.args(options).env("UNDERSTUDY_BIN", &server).env("UNDERSTUDY_SKIPPED", &skipped);
+    nextest.env("UNDERSTUDY_S3_SERVER", prerequisites::s3_server()?).env("UNDERSTUDY_PYTHON", python::interpreter()?);
+    nextest.envs(prerequisites::grpcurl()?.map(|grpcurl| ("UNDERSTUDY_GRPCURL", grpcurl)));
     nextest.envs(prerequisites::minio()?.map(|minio| ("UNDERSTUDY_MINIO", minio)));
     nextest.env("UNDERSTUDY_PACKAGE", package);
     if std::env::var_os("UNDERSTUDY_EARLIER").is_none()
@@ -168,8 +179,8 @@ fn test(options: &[OsString]) -> Result<ExitCode> {
 }
 
 /// Builds the images for the tests with containers. If that fails, these tests are skipped with a message; in CI it is an error.
-fn image_for_tests() -> Result<()> {
-    match image::build_from_binary().and_then(|()| image::build_machine()) {
+fn image_for_tests(server: &Path) -> Result<()> {
+    match image::build_from_binary(server).and_then(|()| image::build_machine()) {
         Err(error) if !is_ci() => {
             eprintln!("xtask: tests with containers will be skipped: {error:#}");
             Ok(())

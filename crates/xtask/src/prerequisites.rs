@@ -13,12 +13,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 
-use crate::{cargo, image};
+use crate::{cargo, image, rocksdb};
 
 /// The maximum time for a container engine to start; it normally takes a few seconds.
 const ENGINE_PATIENCE: Duration = Duration::from_secs(60);
 
-/// Installs what the build needs: a C++ compiler and libclang.
+/// Installs what the build needs: a C++ compiler, libclang, and the library of RocksDB.
 pub fn for_building() -> Result<()> {
     let mut packages = Vec::new();
     if !answers("c++", &["--version"]) {
@@ -27,10 +27,14 @@ pub fn for_building() -> Result<()> {
     if !has_libclang() {
         packages.push("libclang-dev");
     }
-    if packages.is_empty() { Ok(()) } else { install_packages(&packages) }
+    if !packages.is_empty() {
+        install_packages(&packages)?;
+    }
+    rocksdb::build()
 }
 
-/// Installs what the tests need: rustfmt, clippy, cargo-nextest, HAProxy, Prometheus, and the tools of [`for_networks`].
+/// Installs what the tests need: rustfmt, clippy, cargo-nextest, Python, HAProxy, Prometheus, lintian, and the tools of
+/// [`for_networks`].
 pub fn for_testing() -> Result<()> {
     for (component, subcommand) in [("rustfmt", "fmt"), ("clippy", "clippy")] {
         if !answers_cargo(subcommand) {
@@ -40,9 +44,12 @@ pub fn for_testing() -> Result<()> {
     if !answers_cargo("nextest") {
         cargo::run(["install", "cargo-nextest", "--locked"])?;
     }
-    let servers = [("haproxy", "-v"), ("prometheus", "--version")];
+    if !answers("python3", &["-c", "import ensurepip"]) {
+        install_packages(&["python3-venv"])?;
+    }
+    let programs = [("haproxy", "-v"), ("prometheus", "--version"), ("lintian", "--version")];
     let missing: Vec<&str> =
-        servers.iter().filter(|(name, flag)| !answers(name, &[flag])).map(|(name, _)| *name).collect();
+        programs.iter().filter(|(name, flag)| !answers(name, &[flag])).map(|(name, _)| *name).collect();
     if !missing.is_empty() && user_id()? == 0 {
         install_packages(&missing)?;
     }
@@ -103,38 +110,37 @@ pub fn for_debootstrap() -> Result<()> {
     if answers("debootstrap", &["--version"]) { Ok(()) } else { install_packages(&["debootstrap"]) }
 }
 
-/// Builds grpcurl if it is missing, for the tests of the documented commands. Returns its path.
-pub fn grpcurl() -> Result<PathBuf> {
-    tool("grpcurl", &["grpcurl-rs"])
+/// Installs grpcurl, for the tests of the documented commands. Returns its path, or `None` without micromamba.
+pub fn grpcurl() -> Result<Option<PathBuf>> {
+    from_conda_forge("grpcurl", "grpcurl")
 }
 
-/// Builds an S3 server if it is missing, for the tests of repositories. Returns its path.
-pub fn s3_server() -> Result<PathBuf> {
-    tool("s3s-fs", &["s3s-fs@0.14.1", "--features", "binary"])
-}
-
-/// Installs MinIO from conda-forge if it is missing, and returns its path. `None` without micromamba.
+/// Installs MinIO, for the tests of repositories. Returns its path, or `None` without micromamba.
 pub fn minio() -> Result<Option<PathBuf>> {
-    let root = cargo::target_dir().join("tools/minio");
-    let path = root.join("bin/minio");
+    from_conda_forge("minio", "minio-server")
+}
+
+fn from_conda_forge(binary: &str, package: &str) -> Result<Option<PathBuf>> {
+    let root = cargo::target_dir().join("tools").join(binary);
+    let path = root.join("bin").join(binary);
     if !path.is_file() && answers("micromamba", &["--version"]) {
         let mut create = Command::new("micromamba");
         create.args(["create", "--yes", "--quiet", "--override-channels", "--channel", "conda-forge", "--prefix"]);
-        cargo::checked(create.arg(&root).arg("minio-server").stdout(stderr()))?;
+        cargo::checked(create.arg(&root).arg(package).stdout(stderr()))?;
     }
     Ok(path.is_file().then_some(path))
 }
 
-/// Installs a tool in the target directory, and returns the path of `binary`.
-fn tool(binary: &str, package: &[&str]) -> Result<PathBuf> {
+/// Builds a second S3 server if it is missing, which needs no micromamba. Returns its path.
+pub fn s3_server() -> Result<PathBuf> {
     let root = cargo::target_dir().join("tools");
-    let path = root.join("bin").join(binary);
+    let path = root.join("bin/s3s-fs");
     if !path.is_file() {
-        let mut install = cargo::command(["install", "--locked", "--quiet", "--debug"]);
-        // It has its own target directory, because it is built with another profile. It is not optimized,
-        // because the build takes longer than the tests that use the tool.
-        install.args(package).arg("--root").arg(&root).env("CARGO_TARGET_DIR", root.join("target"));
-        cargo::checked(&mut install)?;
+        let mut install = cargo::command(["install", "--locked", "--quiet", "s3s-fs@0.14.1", "--features", "binary"]);
+        // It is not optimized, because the build takes longer than the tests that use it. That is another profile, so
+        // it has its own target directory.
+        install.args(["--debug", "--root"]).arg(&root).env("CARGO_TARGET_DIR", root.join("target"));
+        cargo::checked(install.env("CARGO_PROFILE_DEV_DEBUG", "false"))?;
     }
     Ok(path)
 }
