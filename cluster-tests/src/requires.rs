@@ -6,7 +6,7 @@
 
 use std::fs::File;
 use std::io::Write;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 
@@ -19,6 +19,13 @@ pub fn require(what: &str, probed: Result<()>) -> Result<bool> {
     let nothing_is_skipped = std::env::var("CI").is_ok_and(|set| set == "true");
     let counted_in = std::env::var_os(SKIPPED_FILE);
     decide(what, probed, nothing_is_skipped, counted_in.as_deref().map(Path::new))
+}
+
+/// The path of a program that `cargo xtask test` passes in `variable`. `None` if the test is skipped.
+pub fn tool(name: &str, variable: &str) -> Result<Option<PathBuf>> {
+    let path = std::env::var_os(variable).map(PathBuf::from);
+    let probed = path.as_ref().map(drop).with_context(|| format!("{variable} is not set"));
+    Ok(if require(name, probed)? { path } else { None })
 }
 
 fn decide(what: &str, probed: Result<()>, nothing_is_skipped: bool, counted_in: Option<&Path>) -> Result<bool> {

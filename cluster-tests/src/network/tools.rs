@@ -99,7 +99,9 @@ pub(super) fn free_subnet(from: u32, count: u32) -> Result<u32> {
     let taken = run("ip", &["-o", "-4", "addr", "show"])?;
     let is_free = |subnet: &u32| {
         let mut begin = String::new();
-        write!(begin, " 198.{}.{}.", 18 + subnet / 256, subnet % 256).is_ok() && !taken.contains(&begin)
+        write!(begin, " 198.{}.{}.", 18 + subnet / 256, subnet % 256).is_ok()
+            && !taken.contains(&begin)
+            && crate::ports::claim(&format!("subnet-{subnet}"))
     };
     (0..count).map(|step| from.wrapping_add(step) % count).find(is_free).context("198.18.0.0/15 has no free subnet")
 }

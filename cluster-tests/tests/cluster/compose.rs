@@ -2,7 +2,6 @@
 //! disconnected, restarted, or lose their volume. Clients write and read all the time. Each test prints one line,
 //! `compose=NAME availability=... longest_gap_ms=...`.
 
-use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
@@ -14,10 +13,9 @@ use cluster_tests::history::Nanos;
 use cluster_tests::lines::blocks;
 use cluster_tests::node_client::NodeClient;
 use cluster_tests::process::run;
+use cluster_tests::requires;
 use cluster_tests::scenario::{SOME, Scenario};
 use cluster_tests::view::{View, member};
-use understudy_api::convert::timestamp_from_millis;
-use understudy_types::unix_ms;
 
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The minimum time for which a node is paused or disconnected.
@@ -222,20 +220,17 @@ async fn wait_for_replace_command(compose: &Compose, client: &NodeClient, lost: 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_examples_in_the_grpcurl_document_work() -> Result<()> {
+    let Some(grpcurl) = requires::tool("grpcurl", "UNDERSTUDY_GRPCURL")? else { return Ok(()) };
     let Some(compose) = Compose::for_test("grpcurl")? else { return Ok(()) };
     let cluster = compose.cluster()?;
     cluster.wait_settled().await.with_context(|| compose.logs())?;
-    let grpcurl = std::env::var_os("UNDERSTUDY_GRPCURL").context("UNDERSTUDY_GRPCURL is not set")?;
-    let grpcurl = PathBuf::from(grpcurl);
     let folder = grpcurl.parent().context("the folder of grpcurl")?;
     let path = format!("{}:{}", folder.display(), std::env::var("PATH").unwrap_or_default());
     let text = std::fs::read_to_string(workspace().join("docs/grpcurl.md")).context("the cookbook")?;
     let (of_a_lost_node, blocks): (Vec<&str>, Vec<&str>) =
         blocks(&text, None).into_iter().partition(|block| block.contains("ReplaceMember"));
     ensure!(blocks.len() >= 12, "the cookbook has {} blocks", blocks.len());
-    let later = timestamp_from_millis(unix_ms() + 3_600_000).to_string();
     let copied = |block: &str, primary: &str| -> Result<()> {
-        let block = block.replace("2026-12-24T03:00:00Z", &later);
         let lines = compose.lines_here(&format!("set -e\nPRIMARY={}\n{block}", compose.address(primary)));
         let output = run(Command::new("sh").arg("-c").arg(&lines).env("PATH", &path))?;
         ensure!(!output.trim().is_empty(), "{block}\nprinted nothing");

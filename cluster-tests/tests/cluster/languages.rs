@@ -8,7 +8,7 @@ use cluster_tests::cluster::{Cluster, Options, WAIT_MAX};
 use cluster_tests::compose::workspace;
 use cluster_tests::lines::blocks;
 use cluster_tests::process::{run, server_binary};
-use cluster_tests::requires::require;
+use cluster_tests::requires::tool;
 use futures::future::try_join_all;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdout};
@@ -49,13 +49,6 @@ fn fenced<'a>(text: &'a str, language: &str) -> Vec<&'a str> {
 fn files(folder: &str) -> Result<Vec<PathBuf>> {
     let entries = std::fs::read_dir(workspace().join(folder))?.map(|entry| Ok(entry?.path()));
     Ok(entries.collect::<Result<Vec<_>>>()?.into_iter().filter(|path| path.is_file()).collect())
-}
-
-/// The binary that `variable` names; `None` if the test is skipped.
-fn tool(name: &str, variable: &str) -> Result<Option<PathBuf>> {
-    let path = std::env::var_os(variable).map(PathBuf::from);
-    let probed = path.as_ref().map(drop).ok_or_else(|| anyhow!("{variable} is not set"));
-    Ok(if require(name, probed)? { path } else { None })
 }
 
 /// Runs shell lines in `folder`, with `binary` on the path and the endpoints of `cluster` in the environment.
