@@ -18,6 +18,7 @@ mod collect;
 mod encoding;
 mod id_filter;
 mod options;
+mod pace;
 mod parts;
 mod requests;
 mod rounds;
@@ -41,6 +42,7 @@ use self::encoding::{
     TAG_DELETION, TAG_PUT, decode_horizon, decode_position, encode_horizon, encode_position, encode_value,
 };
 use self::id_filter::IdFilters;
+use self::pace::Pace;
 use self::samples::Kind;
 use self::sweeper::Sweeper;
 use self::writable::write;
@@ -87,6 +89,7 @@ pub struct RocksStore {
     collection: Arc<Collection>,
     /// Locked while a batch is written, so that batches are written one after the other.
     applied: Mutex<Position>,
+    pace: Mutex<Pace>,
     /// Has a lock of its own, so that async code can read it while a write waits.
     last_time_us: Mutex<Option<i64>>,
     /// The last field, so that it is dropped after the sweeper has ended and the files are closed.
@@ -119,8 +122,8 @@ impl RocksStore {
             .map_err(|source| StoreError::Rocks { path: dir.clone(), action: "open it", source })?;
         let db = Arc::new(db);
         let applied = Mutex::new(Position::default());
-        let (last_time_us, held) = (Mutex::default(), Arc::default());
-        let mut store = Self { _sweeper: None, db, dir, collection, applied, last_time_us, held };
+        let (pace, last_time_us, held) = Default::default();
+        let mut store = Self { _sweeper: None, db, dir, collection, applied, pace, last_time_us, held };
         store.check_format(config.system_id)?;
         store.collection.applied.raise(store.read_horizon(ReadTier::All)?);
         store.refresh_durable_horizon()?;
@@ -331,6 +334,8 @@ impl Store for RocksStore {
         }
         batch.put_cf(&meta, META_APPLIED, encode_position(last.position()));
         batch.put_cf(&meta, META_LAST_TIME, last.time_us.to_le_bytes());
+        let pause = self.pace.lock().unwrap_or_else(PoisonError::into_inner).pause_for(&self.db, batch.size_in_bytes());
+        std::thread::sleep(pause.map_err(self.failed("count the unmerged files"))?);
         write(&self.db, batch).map_err(self.failed("apply records"))?;
         *present = last.position();
         *self.last_time_us.lock().unwrap_or_else(PoisonError::into_inner) = Some(last.time_us);

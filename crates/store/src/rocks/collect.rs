@@ -126,7 +126,7 @@ impl Collection {
 }
 
 /// Lowers the priority of the calling compaction thread, so that a large merge on a busy machine is spread over time.
-/// If compactions fall behind, RocksDB slows the writes down, which leaves them the CPU.
+/// If compactions fall behind, the writes are [slowed down](super::pace), which leaves them the CPU.
 ///
 /// The creation of a filter is our only code that runs on these threads. RocksDB's own option sets the lowest priority,
 /// at which compactions starve. Only Linux has a niceness per thread.

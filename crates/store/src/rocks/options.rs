@@ -44,11 +44,13 @@ const OPEN_FILES_MAX: i32 = 1_000;
 const LOG_FILE_BYTES_MAX: usize = 8 << 20;
 const LOG_FILES_MAX: usize = 4;
 const MANIFEST_BYTES_MAX: usize = 16 << 20;
-/// One flush and up to three compactions. RocksDB runs more than one compaction only while it is behind.
-const BACKGROUND_JOBS_MAX: i32 = 4;
+/// One flush, and one to three compactions, depending on the processors. RocksDB runs more than one compaction only while
+/// it is behind.
+const BACKGROUND_JOBS: (usize, usize) = (2, 4);
 /// Makes the kernel write table files evenly, instead of in one burst that delays an fsync of the WAL.
 const BYTES_PER_SYNC: u64 = 1 << 20;
-const BLOCK_BYTES: usize = 8 << 10;
+/// A read that misses the cache reads a whole block.
+const BLOCK_BYTES: usize = 4 << 10;
 /// One lookup in 250 reads a block of a file that does not have the key.
 const BLOOM_BITS_PER_KEY: f64 = 12.0;
 /// A block that is larger than its shard is never cached. A block with the largest value has 4 MiB.
@@ -58,8 +60,8 @@ const CACHE_SHARD_BITS_MAX: u32 = 6;
 const FILES_PER_MERGE: usize = 8;
 /// Sorted runs of request ids at which some are merged.
 const REQUEST_RUNS_MAX: i32 = 10;
-/// Unmerged files at which writes are slowed down, and at which they stop. The distance gives a merge time to end.
-const UNMERGED_FILES_MAX: (i32, i32) = (24, 40);
+/// Unmerged files at which RocksDB slows writes down, and at which it stops them. [`super::pace`] acts long before that.
+const UNMERGED_FILES_MAX: (i32, i32) = (32, 48);
 /// Memtables per column family: one that is written to, and the others while they are flushed.
 const WRITE_BUFFERS_MAX: usize = 4;
 
@@ -70,7 +72,8 @@ pub(super) fn database(config: &RocksConfig) -> Options {
     options.set_atomic_flush(true);
     options.set_db_write_buffer_size(config.write_buffer_bytes);
     options.set_max_open_files(OPEN_FILES_MAX);
-    options.set_max_background_jobs(BACKGROUND_JOBS_MAX);
+    let jobs = std::thread::available_parallelism().map_or(1, usize::from).clamp(BACKGROUND_JOBS.0, BACKGROUND_JOBS.1);
+    options.set_max_background_jobs(i32::try_from(jobs).expect("a small number"));
     options.set_bytes_per_sync(BYTES_PER_SYNC);
     options.set_log_level(LogLevel::Info);
     options.set_max_log_file_size(LOG_FILE_BYTES_MAX);

@@ -1,0 +1,84 @@
+//! Slows writes down gradually while compactions are behind.
+//!
+//! RocksDB's own slowdown begins at 16 MiB a second and hardly adapts during one long compaction. If compactions get less
+//! than that done, for example on a busy machine, it soon stops all writes until the compaction ends. That can take minutes,
+//! and looks like a stalled applier. Here the rate is halved with each further unmerged file, so writes settle at the rate of
+//! the compactions and always make progress.
+
+use std::time::Duration;
+
+use rocksdb::DB;
+use rocksdb::properties::num_files_at_level;
+
+use super::options::{DATA, REQUESTS};
+
+/// The number of unmerged files at which writes are limited to [`BYTES_PER_SECOND_FIRST`].
+const UNMERGED_FILES_PACED: u64 = 12;
+const BYTES_PER_SECOND_FIRST: u64 = 64 << 20;
+const BYTES_PER_SECOND_MIN: u64 = 256 << 10;
+/// Far below the time after which an applier counts as stalled.
+const PAUSE_MAX: Duration = Duration::from_secs(4);
+/// Counting the files takes a lock that compactions also take, so it is done only once for this many bytes.
+const BYTES_PER_CHECK: u64 = 64 << 10;
+
+#[derive(Debug, Default)]
+pub(super) struct Pace {
+    /// What was written since the last check.
+    bytes: u64,
+}
+
+impl Pace {
+    /// Returns how long to wait before `bytes` are written.
+    pub(super) fn pause_for(&mut self, db: &DB, bytes: usize) -> Result<Duration, rocksdb::Error> {
+        self.bytes += bytes as u64;
+        if self.bytes < BYTES_PER_CHECK {
+            return Ok(Duration::ZERO);
+        }
+        let mut unmerged = 0;
+        for name in [DATA, REQUESTS] {
+            let family = db.cf_handle(name).expect("opened with the store");
+            unmerged = unmerged.max(db.property_int_value_cf(&family, num_files_at_level(0))?.unwrap_or(0));
+        }
+        Ok(pause(unmerged, std::mem::take(&mut self.bytes)))
+    }
+}
+
+fn pause(unmerged_files: u64, bytes: u64) -> Duration {
+    let Some(halvings) = unmerged_files.checked_sub(UNMERGED_FILES_PACED) else { return Duration::ZERO };
+    let rate = (BYTES_PER_SECOND_FIRST >> halvings.min(63)).max(BYTES_PER_SECOND_MIN);
+    Duration::from_secs_f64(bytes as f64 / rate as f64).min(PAUSE_MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use rocksdb::WriteBatch;
+    use understudy_types::{Lsn, SystemId};
+
+    use super::*;
+    use crate::{RocksConfig, RocksStore, Store, key};
+
+    #[test]
+    fn each_further_file_halves_the_rate_but_writes_never_stop() {
+        let millis = [11, 12, 16, 18, 20, 1_000].map(|files| pause(files, 1 << 20).as_millis());
+        assert_eq!(millis, [0, 15, 250, 1_000, 4_000, 4_000]);
+        assert_eq!(pause(1_000, 16 << 20), PAUSE_MAX);
+    }
+
+    #[test]
+    fn writes_are_paced_while_files_are_unmerged() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = RocksStore::open(&RocksConfig::new(dir.path(), SystemId::new(7))).unwrap();
+        let (data, mut pace) = (store.family(DATA), Pace::default());
+        store.db.set_options_cf(&data, &[("disable_auto_compactions", "true")]).unwrap();
+        for end in 1..=16 {
+            let mut batch = WriteBatch::default();
+            batch.put_cf(&data, key::encode(b"key", Lsn::new(end)), b"value");
+            store.db.write_without_wal(batch).unwrap();
+            store.flush().unwrap();
+        }
+        assert_eq!(pace.pause_for(&store.db, 1 << 10).unwrap(), Duration::ZERO);
+        assert_eq!(pace.pause_for(&store.db, 1_023 << 10).unwrap(), Duration::from_millis(250));
+        store.compact();
+        assert_eq!(pace.pause_for(&store.db, 1 << 20).unwrap(), Duration::ZERO);
+    }
+}
