@@ -1,7 +1,10 @@
 //! Measures whether the rates hold under minutes of load, and with much more data than fits into the caches.
 //!
-//! Each of the two parts has a new cluster with default settings. Keys are spread randomly, values do not compress, and
+//! Each measurement has a new cluster with default settings. Keys are spread randomly, values do not compress, and
 //! every commit has a random request id: the hardest case for the store.
+//!
+//! The speed of a virtual machine changes from minute to minute. The small and the large database therefore run side by
+//! side, and take turns in short measurements.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -25,6 +28,7 @@ pub const WRITERS: usize = 256;
 pub const CLIENTS: usize = 64;
 const KEYS_PER_COMMIT: u64 = 2_000;
 const LOADERS: usize = 4;
+const TURNS: u32 = 6;
 /// Compaction has ended when the stores' threads use less than this share of a core.
 const QUIET_CORES: f64 = 0.02;
 const QUIET_WINDOW: Duration = Duration::from_secs(3);
@@ -85,7 +89,7 @@ pub async fn measure(
     servers: &cluster::Options,
     result: &mut Lasting,
 ) -> Result<()> {
-    let [minute, window] = if quick { [1, 1] } else { [60, 15] }.map(Duration::from_secs);
+    let [minute, window] = if quick { [1, 1] } else { [60, 18] }.map(Duration::from_secs);
     let run = Run::start(options, servers, "minutes").await?;
     for number in 1..=options.minutes {
         let point = run.commits(WRITERS, minute, |call| call).await?;
@@ -94,16 +98,36 @@ pub async fn measure(
     }
     result.failovers += run.finish().await?;
 
-    let run = Run::start(options, servers, "keys").await?;
-    run.load(0, options.keys).await?;
-    run.wait_for_compaction().await?;
-    result.small = Some(run.rates(options.keys, window).await?);
-    run.load(options.keys, options.many_keys).await?;
-    result.just_loaded = Some(run.rates(options.many_keys, window).await?);
-    run.wait_for_compaction().await?;
-    result.compacted = Some(run.rates(options.many_keys, window).await?);
-    result.failovers += run.finish().await?;
+    let large = Run::start(options, servers, "many-keys").await?;
+    large.load(options.many_keys).await?;
+    result.just_loaded = Some(large.rates(options.many_keys, window).await?);
+    let small = Run::start(options, servers, "keys").await?;
+    small.load(options.keys).await?;
+    large.wait_for_compaction().await?;
+    small.wait_for_compaction().await?;
+    let turns = if quick { 1 } else { TURNS };
+    let (mut few, mut many) = (Vec::new(), Vec::new());
+    for _ in 0..turns {
+        few.push(small.rates(options.keys, window / turns).await?);
+        many.push(large.rates(options.many_keys, window / turns).await?);
+    }
+    (result.small, result.compacted) = (Rates::mean(&few), Rates::mean(&many));
+    result.failovers += small.finish().await? + large.finish().await?;
     Ok(())
+}
+
+impl Rates {
+    /// The mean rates of measurements of the same length, with the worst latency and the last use of memory and disk.
+    fn mean(turns: &[Self]) -> Option<Self> {
+        let last = turns.last()?;
+        let mean = |of: fn(&Self) -> Point| Point {
+            per_second: turns.iter().map(|turn| of(turn).per_second).sum::<f64>() / turns.len() as f64,
+            p99_us: turns.iter().map(|turn| of(turn).p99_us).fold(0.0, f64::max),
+            failed: turns.iter().map(|turn| of(turn).failed).sum(),
+            ..of(last)
+        };
+        Some(Self { keys: last.keys, reads: mean(|turn| turn.reads), commits: mean(|turn| turn.commits) })
+    }
 }
 
 struct Run {
@@ -135,10 +159,10 @@ impl Run {
         self.cluster.finish().await.map(|()| failovers)
     }
 
-    /// Writes the keys with the numbers from `from` up to `to`, in large commits.
-    async fn load(&self, from: u64, to: u64) -> Result<()> {
-        eprintln!("bench: loading up to {to} keys");
-        let (next, began) = (AtomicU64::new(from), Instant::now());
+    /// Writes the keys with the numbers below `to`, in large commits.
+    async fn load(&self, to: u64) -> Result<()> {
+        eprintln!("bench: loading {to} keys");
+        let (next, began) = (AtomicU64::new(0), Instant::now());
         let loader = async |client| loop {
             let first = next.fetch_add(KEYS_PER_COMMIT, Ordering::Relaxed);
             if first >= to {
