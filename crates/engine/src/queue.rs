@@ -104,9 +104,11 @@ impl State {
         if self.closed {
             return Err(Refused::Closed);
         }
-        let bytes = self.bytes.saturating_add(unconfirmed).saturating_add(commit.charge());
-        if bytes > bytes_max || self.waiting.len() >= QUEUE_COMMITS_MAX {
-            return Err(Refused::Full { bytes });
+        // The size of this commit does not matter. Otherwise small commits would take every byte that becomes free, and a
+        // large one would never get in.
+        let held = self.bytes.saturating_add(unconfirmed);
+        if held >= bytes_max || self.waiting.len() >= QUEUE_COMMITS_MAX {
+            return Err(Refused::Full { bytes: held.saturating_add(commit.charge()) });
         }
         self.bytes += commit.charge();
         self.waiting.push_back(commit);
@@ -132,7 +134,7 @@ impl CommitQueue {
         Self { state: Mutex::default(), arrived: Condvar::new(), bytes_max }
     }
 
-    /// Queues a commit, unless this exceeds the limit together with the `unconfirmed` bytes of the WAL.
+    /// Queues a commit, unless the queue and the `unconfirmed` bytes of the WAL have reached the limit.
     pub(crate) fn push(&self, commit: Queued, unconfirmed: u64) -> Result<(), Refused> {
         self.state.lock().push(commit, unconfirmed, self.bytes_max)?;
         self.arrived.notify_one();
@@ -231,22 +233,29 @@ mod tests {
     fn queued_bytes_are_limited_until_they_are_released() {
         let queue = CommitQueue::new(1_000);
         assert_eq!(queue.push(commit(400).0, 0), Ok(()));
-        assert_eq!(queue.push(commit(400).0, 73), Err(Refused::Full { bytes: 464 + 464 + 73 }));
-        assert_eq!(queue.push(commit(400).0, 72), Ok(()));
+        assert_eq!(queue.push(commit(400).0, 536), Err(Refused::Full { bytes: 464 + 464 + 536 }));
+        assert_eq!(queue.push(commit(400).0, 535), Ok(()));
         let batch = queue.take(500).expect("open");
         assert_eq!((batch.commits.len(), batch.charge()), (1, 464));
-        assert_eq!(queue.push(commit(400).0, 0), Err(Refused::Full { bytes: 3 * 464 }));
+        assert_eq!(queue.push(commit(400).0, 72), Err(Refused::Full { bytes: 3 * 464 + 72 }));
         queue.release(batch.charge());
-        assert_eq!(queue.push(commit(400).0, 0), Ok(()));
+        assert_eq!(queue.push(commit(400).0, 72), Ok(()));
         assert_eq!(queue.take(10_000).expect("open").commits.len(), 2);
+    }
+
+    #[test]
+    fn a_large_commit_gets_in_whenever_a_small_one_would() {
+        let queue = CommitQueue::new(1_000);
+        assert_eq!(queue.push(commit(900).0, 999), Ok(()));
+        assert!(queue.push(commit(1).0, 999).is_err());
     }
 
     #[test]
     fn a_batch_is_queued_without_the_commits_that_do_not_fit() {
         let queue = CommitQueue::new(1_000);
-        let full = Err(Refused::Full { bytes: 464 * 2 + 164 });
+        let full = Err(Refused::Full { bytes: 464 * 2 + 164 + 65 });
         let many = [400, 400, 100, 1].map(|bytes| commit(bytes).0).into();
-        assert_eq!(queue.push_all(many, 0), [Ok(()), Ok(()), full, Ok(())]);
+        assert_eq!(queue.push_all(many, 0), [Ok(()), Ok(()), Ok(()), full]);
         assert_eq!(queue.take(10_000).expect("open").commits.len(), 3);
         queue.close();
         assert_eq!(queue.push_all(vec![commit(1).0], 0), [Err(Refused::Closed)]);

@@ -303,8 +303,9 @@ async fn unconfirmed_commits_are_bounded_by_bytes() {
     confirm(&engine);
     make_all_safe(&engine).await;
     let big = local(vec![put("a", &"x".repeat(40_000))]);
-    commit(&engine, big.clone()).await.unwrap();
-    commit(&engine, big.clone()).await.unwrap();
+    for _ in 0..3 {
+        commit(&engine, big.clone()).await.unwrap();
+    }
     let error = commit(&engine, big.clone()).await.unwrap_err();
     assert!(matches!(error, CommitError::QueueFull { bytes, bytes_max: 100_000 } if bytes > 100_000), "{error}");
     make_all_safe(&engine).await;
