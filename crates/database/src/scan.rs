@@ -81,8 +81,9 @@ impl Scans {
         let output = Output { pages, queued: Arc::downgrade(&queued), idle_max };
         let scans = self.clone();
         tokio::spawn(async move {
-            run_until_given_up(&scans, point, range, entries_max, output).await;
+            run_until_given_up(&scans, point, range, entries_max, &output).await;
             drop(slot);
+            output.finish().await;
         });
         Pages { queued }
     }
@@ -129,6 +130,14 @@ impl Output {
         }
     }
 
+    /// Waits until the caller has taken the last pages, which hold room until then.
+    async fn finish(self) {
+        let emptied = tokio::time::timeout(self.idle_max, self.pages.reserve_many(PAGES_QUEUED_MAX));
+        if emptied.await.is_err() {
+            self.expire();
+        }
+    }
+
     /// Drops what is queued: only the error is left for the caller to find.
     fn expire(&self) {
         let Some(queued) = self.queued.upgrade() else { return };
@@ -146,12 +155,12 @@ async fn run_until_given_up(
     point: ReadPoint,
     range: KeyRange,
     entries_max: Option<u64>,
-    output: Output,
+    output: &Output,
 ) {
     let mut shutdown_requested = point.engine.shutdown_requested();
     // Dropping the scan releases the engine, before the caller is waited for.
     let is_over = tokio::select! {
-        () = run(scans, point, range, entries_max, &output) => false,
+        () = run(scans, point, range, entries_max, output) => false,
         _ = shutdown_requested.wait_for(|shutdown_requested| *shutdown_requested) => true,
     };
     if is_over {

@@ -127,3 +127,14 @@ async fn a_scan_ends_as_busy_if_its_pages_find_no_room() {
     assert_eq!(reasons, [None, Some(Reason::NodeBusy)]);
     assert_eq!(scans.room.available_permits(), 300 << 10);
 }
+
+#[tokio::test]
+async fn the_last_pages_of_a_scan_return_their_room_if_nobody_takes_them() {
+    let (node, scans) = (node_with_data().await, scans(300 << 10));
+    let pages = begin(&node, &scans, Duration::from_millis(50)).await;
+    while scans.slots.available_permits() < SCANS_MAX || scans.room.available_permits() < 300 << 10 {
+        tokio::task::yield_now().await;
+    }
+    let reasons: Vec<_> = pages.map(|page| page.err().map(|error| error.reason)).collect().await;
+    assert_eq!(reasons, [Some(Reason::ScanExpired)]);
+}
