@@ -39,6 +39,8 @@ pub struct MemoryPlan {
     pub answer_bytes: usize,
     /// Pages that scans have read ahead.
     pub scan_bytes: usize,
+    /// The parts of files that a backup prepares and sends.
+    pub upload_bytes: usize,
     /// Concurrent reads of the store. Each needs a thread, and may hold two copies of the largest value.
     pub store_reads: usize,
     /// What a client may send on a connection before the server has looked at it.
@@ -65,6 +67,7 @@ impl MemoryPlan {
             large_request_bytes: share(16, 32 * MIB, limits::LARGE_REQUESTS_BYTES_MAX),
             answer_bytes: share(16, 0, limits::ANSWER_BYTES_MAX),
             scan_bytes: share(32, 0, 256 * MIB),
+            upload_bytes: share(16, 48 * MIB, 256 * MIB),
             store_reads: share(128 * MIB, 4, 64),
             client_window_bytes: u32::try_from(share(1_024, 0, 16 * MIB)).expect("at most 16 MiB"),
         }
@@ -97,7 +100,7 @@ mod tests {
             assert!((store + requests + reads) as u64 + plan.queue_bytes <= memory / 5 * 4, "{memory}: {plan:?}");
 
             let largest_commit = limits::COMMIT_BYTES_MAX + 64 * (limits::COMMIT_OPERATIONS_MAX + 1);
-            assert!(plan.queue_bytes >= largest_commit as u64, "{plan:?}");
+            assert!(plan.queue_bytes >= largest_commit as u64, "one commit does not fill the queue: {plan:?}");
             let largest_entry = limits::KEY_BYTES_MAX + limits::VALUE_BYTES_MAX;
             assert!(plan.answer_bytes / 2 > largest_entry && plan.scan_bytes > largest_entry, "{plan:?}");
             assert!(plan.other_requests > plan.waiting_reads + limits::SCANS_MAX, "{plan:?}");

@@ -15,8 +15,6 @@ use crate::repository::holds::HOLD_TIME;
 use crate::repository::{BackupManifest, Put, Repository, RepositoryError};
 use crate::seed::manifest::Digest;
 
-/// The maximum number of files that are stored at the same time.
-const UPLOADS_MAX: usize = 4;
 /// A running backup writes its hold again after this time.
 const HOLD_INTERVAL: Duration = Duration::from_secs(HOLD_TIME.as_secs() / 4);
 
@@ -71,7 +69,7 @@ pub async fn store_backup(
         if stored.contains(&digest) {
             continue;
         }
-        if uploads.len() == UPLOADS_MAX {
+        if uploads.len() == repository.uploads_max() {
             note_stored(uploads.join_next().await, progress)?;
         }
         if held_at.elapsed() >= HOLD_INTERVAL {

@@ -39,6 +39,16 @@ pub struct StoredObject {
 }
 
 impl Repository {
+    /// Limits the memory of the uploads of a backup to about `bytes`. They need six parts at least.
+    pub fn with_upload_bytes(self, bytes: usize) -> Self {
+        Self { store: self.store.with_parts(bytes / PART_BYTES), ..self }
+    }
+
+    /// How many calls of [`Self::put_object`] may run at the same time.
+    pub(crate) fn uploads_max(&self) -> usize {
+        self.store.files_max
+    }
+
     fn object_path(&self, digest: Digest) -> String {
         let name = digest.to_string();
         self.path(&format!("objects/{}/{name}.zst", &name[..2]))

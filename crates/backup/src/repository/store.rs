@@ -33,6 +33,7 @@ mod upload;
 
 /// How long a request without data may take.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+const FILES_MAX: usize = 4;
 /// The pauses before a write is repeated that conflicted with another one.
 const CONFLICT_PAUSES: [Duration; 3] = [Duration::from_millis(100), Duration::from_millis(500), Duration::from_secs(2)];
 /// The object with which a bucket is tested for conditional writes.
@@ -93,6 +94,8 @@ pub(super) struct Store {
     /// Set once a bucket has passed [`Store::probe`]; `None` if the store needs no test.
     probed: Option<Arc<OnceCell<()>>>,
     window: Arc<Window>,
+    /// How many files of a backup are stored at the same time.
+    pub files_max: usize,
     answers: Arc<AtomicU64>,
     /// How long a request without data may take.
     pub timeout: Duration,
@@ -127,7 +130,22 @@ impl Store {
 
     fn new(url: &str, root: Path, inner: Arc<dyn ObjectStore>) -> Self {
         let (window, answers) = Default::default();
-        Self { url: url.into(), root, inner, directory: None, probed: None, window, answers, timeout: REQUEST_TIMEOUT }
+        Self {
+            url: url.into(),
+            root,
+            inner,
+            directory: None,
+            probed: None,
+            window,
+            files_max: FILES_MAX,
+            answers,
+            timeout: REQUEST_TIMEOUT,
+        }
+    }
+
+    /// Limits the parts of uploads in memory to about `parts`: one half is in flight, and each file prepares up to four.
+    pub fn with_parts(self, parts: usize) -> Self {
+        Self { window: Arc::new(Window::up_to(parts / 2)), files_max: (parts / 8).clamp(1, FILES_MAX), ..self }
     }
 
     #[cfg(test)]

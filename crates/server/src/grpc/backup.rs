@@ -69,6 +69,7 @@ pub struct BackupService {
     space: watch::Receiver<DiskSpace>,
     slots: SenderSlots,
     problems: TaskProblems,
+    upload_bytes: usize,
     /// The Unix time in seconds at which the last backup started.
     last_start: Arc<AtomicI64>,
     drain: CancellationToken,
@@ -88,6 +89,7 @@ impl BackupService {
             space: node.space.clone(),
             slots,
             problems: node.problems.clone(),
+            upload_bytes: node.config.memory.upload_bytes,
             last_start: Arc::default(),
             drain,
             stop,
@@ -120,7 +122,7 @@ impl BackupService {
         let repository = Repository::open(&view.cluster.settings.archive_url, view.cluster.system_id)
             .map_err(|error| RpcError::invalid_argument(error.to_string()))?;
         check_archive(&view).await.map_err(|error| refusal(&error.into()))?;
-        Ok(repository)
+        Ok(repository.with_upload_bytes(self.upload_bytes))
     }
 
     /// Like [`Self::repository`], but refuses one that holds another history.

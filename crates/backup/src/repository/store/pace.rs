@@ -53,23 +53,43 @@ pub(super) async fn slowest_transfer(mut bytes: u64) -> Duration {
 pub(super) struct Window {
     permits: Arc<Semaphore>,
     size: AtomicUsize,
+    size_max: usize,
 }
 
 impl Default for Window {
     fn default() -> Self {
-        Self { permits: Arc::new(Semaphore::new(PARTS_IN_FLIGHT_MIN)), size: PARTS_IN_FLIGHT_MIN.into() }
+        Self::up_to(PARTS_IN_FLIGHT_MAX)
     }
 }
 
 impl Window {
+    pub fn up_to(parts: usize) -> Self {
+        let permits = Arc::new(Semaphore::new(PARTS_IN_FLIGHT_MIN));
+        Self { permits, size: PARTS_IN_FLIGHT_MIN.into(), size_max: parts.min(PARTS_IN_FLIGHT_MAX) }
+    }
+
     pub async fn enter(&self) -> OwnedSemaphorePermit {
         Arc::clone(&self.permits).acquire_owned().await.expect("the semaphore is never closed")
     }
 
     pub fn note_sent(&self, took: Duration) {
-        let grow = |size| (took <= FAST_PART_MAX && size < PARTS_IN_FLIGHT_MAX).then_some(size + 1);
+        let grow = |size| (took <= FAST_PART_MAX && size < self.size_max).then_some(size + 1);
         if self.size.fetch_update(Ordering::Relaxed, Ordering::Relaxed, grow).is_ok() {
             self.permits.add_permits(1);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_window_grows_with_fast_parts_up_to_its_limit() {
+        let window = Window::up_to(3);
+        window.note_sent(FAST_PART_MAX * 2);
+        assert_eq!(window.permits.available_permits(), 2);
+        (0..5).for_each(|_| window.note_sent(Duration::ZERO));
+        assert_eq!(window.permits.available_permits(), 3);
     }
 }

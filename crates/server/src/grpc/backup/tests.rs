@@ -58,6 +58,7 @@ async fn service(dir: &std::path::Path) -> (BackupService, watch::Sender<DiskSpa
         space: space.subscribe(),
         slots: SenderSlots::new(|| 1),
         problems: TaskProblems::default(),
+        upload_bytes: 0,
         last_start: Arc::default(),
         drain: CancellationToken::new(),
         stop: CancellationToken::new(),
