@@ -94,8 +94,10 @@ fn with_environment(dir: &Path, variables: &[(&str, &str)]) -> Result<PathBuf> {
 }
 
 /// Environment variables that make a node export its spans with little delay.
-fn exporting(endpoint: &str) -> [(&'static str, String); 2] {
-    [("OTEL_EXPORTER_OTLP_ENDPOINT", endpoint.to_owned()), ("OTEL_BSP_SCHEDULE_DELAY", "100".to_owned())]
+fn exporting(endpoint: &str) -> [(&'static str, String); 3] {
+    // No machine could allocate a queue of this size.
+    let queue = ("OTEL_BSP_MAX_QUEUE_SIZE", "99999999999999".to_owned());
+    [("OTEL_EXPORTER_OTLP_ENDPOINT", endpoint.to_owned()), ("OTEL_BSP_SCHEDULE_DELAY", "100".to_owned()), queue]
 }
 
 fn traced(trace: u128, span: u64, flags: TraceFlags) -> Context {

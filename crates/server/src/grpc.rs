@@ -62,6 +62,8 @@ const STREAMS_PER_CONNECTION_MAX: u32 = limits::CONNECTION_REQUESTS_MAX;
 /// How many requests a client may cancel before the server has seen them. Beyond it, the connection is closed. While the server
 /// stalls, every request that expires counts, and the client sends another one in its place.
 const CANCELLED_STREAMS_MAX: usize = 64 * STREAMS_PER_CONNECTION_MAX as usize;
+/// h2 also closes a connection whose unread small frames, at 256 bytes each, exceed half of its window.
+const CONNECTION_WINDOW_BYTES_MIN: u32 = 2 * 256 * 64 * STREAMS_PER_CONNECTION_MAX;
 
 /// The state of replication; `None` if this node is not the primary.
 pub fn replication_of(view: &NodeView, upstream: &Upstream) -> Option<v1::ReplicationResponse> {
@@ -140,7 +142,7 @@ fn builder() -> Server {
 fn client_builder(window_bytes: u32) -> Server {
     builder()
         .initial_stream_window_size(window_bytes)
-        .initial_connection_window_size(2 * window_bytes)
+        .initial_connection_window_size((2 * window_bytes).max(CONNECTION_WINDOW_BYTES_MIN))
         .max_frame_size(window_bytes / 16)
 }
 
@@ -238,12 +240,13 @@ mod tests {
             async move { client.check(HealthCheckRequest::default()).await }
         };
         let patient = tokio::spawn(check());
-        for _ in 0..10 {
+        for _ in 0..60 {
             let expiring = (0..80).map(|_| tokio::time::timeout(Duration::from_millis(30), check()));
             assert!(futures::future::join_all(expiring).await.iter().all(Result::is_err));
         }
         let incoming = listen::accept(listener, Arc::new(Places::for_peers()), listen::PREFACE_TIMEOUT);
-        tokio::spawn(builder().add_service(tonic_health::server::health_reporter().1).serve_with_incoming(incoming));
+        let mut smallest = client_builder(understudy_rules::memory::MemoryPlan::new(0).client_window_bytes);
+        tokio::spawn(smallest.add_service(tonic_health::server::health_reporter().1).serve_with_incoming(incoming));
         patient.await.expect("no panic").expect("an answer");
     }
 }

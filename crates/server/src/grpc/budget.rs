@@ -372,7 +372,11 @@ impl Counted {
         let message_bytes = held.filter(|bytes| *bytes > SMALL_BYTES_MAX).unwrap_or(0);
         let (bytes, max) = (count * FIELD_BYTES, self.budget.large.max - message_bytes);
         if bytes > max {
-            return Err(RpcError::limit_exceeded("the request", count, max / FIELD_BYTES, "fields").into());
+            let mut refusal = RpcError::limit_exceeded("the request", count, max / FIELD_BYTES, "fields");
+            if self.budget.large.max < limits::LARGE_REQUESTS_BYTES_MAX {
+                refusal.message += "; the limit grows with the server setting memory";
+            }
+            return Err(refusal.into());
         }
         if bytes > REQUEST_BYTES {
             let reserved = self.budget.reserve_bytes(self.kind, bytes)?;

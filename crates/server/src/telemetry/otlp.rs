@@ -12,7 +12,7 @@ use opentelemetry::trace::TracerProvider;
 use opentelemetry_otlp::SpanExporter;
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::error::OTelSdkResult;
-use opentelemetry_sdk::trace::{SdkTracer, SdkTracerProvider, SpanData};
+use opentelemetry_sdk::trace::{BatchConfigBuilder, BatchSpanProcessor, SdkTracer, SdkTracerProvider, SpanData};
 use understudy_types::NodeId;
 
 use super::instruments::Instruments;
@@ -64,6 +64,15 @@ fn endpoint() -> Option<String> {
     endpoint.filter(|_| !disabled && !none)
 }
 
+/// The SDK allocates its whole queue at once, so a mistyped size would abort the process.
+fn batch_config(queue_size: Option<&str>) -> BatchConfigBuilder {
+    const QUEUED_SPANS_MAX: usize = 1 << 16;
+    match queue_size.and_then(|size| size.parse::<usize>().ok()) {
+        Some(size) => BatchConfigBuilder::default().with_max_queue_size(size.clamp(1, QUEUED_SPANS_MAX)),
+        None => BatchConfigBuilder::default(),
+    }
+}
+
 impl Export {
     /// Starts the SDK if the environment sets an endpoint. Needs a Tokio runtime. The connection is made later.
     pub fn from_environment(
@@ -75,8 +84,10 @@ impl Export {
         let exporter = exporter.map_err(|error| ExportError { endpoint: endpoint.clone(), why: error.to_string() })?;
         let exporter = Counted { exporter, instruments: Arc::clone(instruments), failing: AtomicBool::new(false) };
         // The SDK reads the sampler and its limits from the environment.
+        let batches = batch_config(variable("OTEL_BSP_MAX_QUEUE_SIZE").as_deref()).build();
+        let processor = BatchSpanProcessor::builder(exporter).with_batch_config(batches).build();
         let provider =
-            SdkTracerProvider::builder().with_resource(resource(process)).with_batch_exporter(exporter).build();
+            SdkTracerProvider::builder().with_resource(resource(process)).with_span_processor(processor).build();
         let tracer = provider.tracer(SERVICE_NAME);
         tracing::info!(%endpoint, "exporting traces");
         Ok(Some(Self { provider, tracer, endpoint }))
