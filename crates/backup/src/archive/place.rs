@@ -162,10 +162,12 @@ impl Archive {
             Self::Command(command) => {
                 // A command refuses the file of a reverted server. A restart must not get around this with the next timeline.
                 let path = data_dir.join(PENDING_FILE);
-                let pending = tokio::fs::read_to_string(path).await.ok().and_then(|text| text.parse().ok());
+                let pending = tokio::fs::read_to_string(&path).await.ok().and_then(|text| text.parse().ok());
                 let earlier = &history[..history.len().saturating_sub(1)];
                 if let Some(index) = earlier.iter().position(|entry| Some(entry.switch.timeline) == pending) {
-                    run_for_history(command, &history[..=index], data_dir).await?;
+                    let advice = "if the archive has this file with the same content, remove";
+                    let repeated = run_for_history(command, &history[..=index], data_dir).await;
+                    repeated.map_err(|error| format!("{error}; {advice} {}", path.display()))?;
                 }
                 run_for_history(command, history, data_dir).await
             }

@@ -21,6 +21,8 @@ const DEPTH_MAX: usize = 16;
 const SHELLS: [&str; 6] = ["sh", "ash", "bash", "dash", "ksh", "zsh"];
 /// The commands whose arguments together form a script.
 const EVALUATORS: [&str; 2] = ["ssh", "eval"];
+/// The commands that start `ssh` themselves, and take its path as an option.
+const COPIERS: [&str; 2] = ["scp", "sftp"];
 
 /// A command for `sh -c`, and the environment variables that it refers to.
 pub(super) struct Expanded {
@@ -226,9 +228,11 @@ impl<'a> Parser<'a> {
         // Set while the words are arguments of a shell: how many operands may still come before its `-c`.
         let mut operands: Option<u8> = None;
         for (index, word) in texts.iter().enumerate() {
-            let name = word.rsplit('/').next().unwrap_or_default();
-            // In `rsync -e ssh`, the word is the value of an option.
-            let is_value = texts[..index].last().is_some_and(|before| is_option(before, 'e') || before == "--rsh");
+            let name = program_of(word);
+            // In `rsync -e ssh`, `scp -S ssh` and `RSYNC_RSH=/usr/bin/ssh`, the word is a value and not the command.
+            let takes_program = |before: &String| is_option(before, 'e') || before == "--rsh";
+            let copies = texts[..index].iter().any(|before| COPIERS.contains(&program_of(before)));
+            let is_value = copies || word.contains('=') || texts[..index].last().is_some_and(takes_program);
             if EVALUATORS.contains(&name) && !is_value {
                 return Parser::parse(&words[index + 1..].join(&Piece::Char(' ')), self.contexts, self.depth);
             }
@@ -247,6 +251,10 @@ impl<'a> Parser<'a> {
             };
         }
     }
+}
+
+fn program_of(word: &str) -> &str {
+    word.rsplit('/').next().unwrap_or_default()
 }
 
 /// A placeholder appears as a percent sign.
@@ -274,7 +282,8 @@ mod tests {
     /// What `command` prints. Its `ssh` runs the arguments after the host in a local shell, and `rsync` prints its last one.
     fn output(command: &str, value: &str) -> String {
         let dir = tempfile::tempdir().expect("a directory");
-        for (name, script) in [("ssh", "shift; exec sh -c \"$*\""), ("rsync", "printf %s \"$3\"")] {
+        let copier = "printf %s \"$3\"";
+        for (name, script) in [("ssh", "shift; exec sh -c \"$*\""), ("rsync", copier), ("scp", copier)] {
             std::fs::write(dir.path().join(name), format!("#!/bin/sh\n{script}\n")).expect("written");
             std::fs::set_permissions(dir.path().join(name), PermissionsExt::from_mode(0o755)).expect("executable");
         }
@@ -308,6 +317,9 @@ mod tests {
             "./ssh host \"sh -c 'printf %s %p'\"",
             "./ssh host true; printf %s %p",
             "./rsync -e ssh %p",
+            "./rsync -a --rsh=/usr/bin/ssh %p",
+            "RSYNC_RSH=/usr/bin/ssh ./rsync -a -v %p",
+            "./scp -S /usr/bin/ssh %p",
             "sh -o nounset -c 'printf %s %p'",
             "flock lock -c 'printf %s %p'",
             "flock lock ./rsync -a -c '%p'",
