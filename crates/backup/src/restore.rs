@@ -71,8 +71,10 @@ pub enum FollowedTimeline {
     Latest,
     /// Those up to the one on which the backup was made.
     Current,
-    /// Those up to this one.
+    /// Those up to this one. By naming it, the user also accepts a repository with two histories.
     Numbered(TimelineId),
+    /// Those up to the one in the position of the target. A copied position is no choice between two histories.
+    OfTarget(TimelineId),
 }
 
 /// What to restore.

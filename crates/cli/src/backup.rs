@@ -17,7 +17,7 @@ use self::list::list_text;
 use self::progress::BackupProgress;
 use crate::args::{BackupCommand, CreateBackupArgs, Output};
 use crate::exit::Exit;
-use crate::output::{bytes_text, print, print_json, print_note, value_or_dash};
+use crate::output::{bytes_text, one_line, print, print_json, print_note, value_or_dash};
 
 pub async fn run(
     command: BackupCommand,
@@ -141,7 +141,7 @@ pub const UNREADABLE_ADVICE: &str =
     "repair the file or delete it; until then, an expiry frees no space, because any file and any WAL may be needed";
 
 fn unreadable_text(unreadable: &[String]) -> String {
-    unreadable.iter().map(|why| format!("{why}\n  -> {UNREADABLE_ADVICE}\n")).collect()
+    unreadable.iter().map(|why| format!("{}\n  -> {UNREADABLE_ADVICE}\n", one_line(why))).collect()
 }
 
 fn summary_text(summary: &v1::VerifySummary) -> String {

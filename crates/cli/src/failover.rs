@@ -10,7 +10,8 @@ use crate::exit::Exit;
 use crate::output::{print, print_json, print_note};
 
 pub async fn run(client: &Client, output: Output, args: FailoverArgs) -> anyhow::Result<Exit> {
-    // The first attempt accepts no loss, because its refusal says what may be lost.
+    // The first attempt accepts no loss, because its refusal says what may be lost. Released servers tell this refusal
+    // from others only by its text.
     let done = match client.failover(args.to.clone(), false).await {
         Err(ClientError::Invalid { message }) if args.allow_data_loss && message.contains("--allow-data-loss") => {
             print_note(format!("warning: acknowledged commits may be lost: {}", possible_loss(&message)));

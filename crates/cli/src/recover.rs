@@ -7,7 +7,7 @@ use understudy_types::SystemId;
 
 use crate::args::{Output, RecoverArgs};
 use crate::exit::Exit;
-use crate::output::{print, print_json};
+use crate::output::{one_line, print, print_json};
 use crate::restore::text::{archive_command_note, archive_note, shell_word};
 
 /// What the texts say about the survivor and its cluster.
@@ -42,7 +42,7 @@ impl Facts {
                  A restore may have them. It needs a new directory:\n  {restore}\n"
             )
         };
-        gain.problem.as_ref().zip(self.restore.as_ref()).map(advice).unwrap_or_default()
+        gain.problem.as_deref().map(one_line).zip(self.restore.as_ref()).map(advice).unwrap_or_default()
     }
 }
 
@@ -57,7 +57,7 @@ fn restore_command(survivor: &Survivor, system_id: SystemId) -> Option<String> {
 }
 
 pub async fn run(output: Output, args: RecoverArgs) -> anyhow::Result<Exit> {
-    let dir = args.data_dir.display().to_string();
+    let dir = one_line(&args.data_dir.to_string_lossy());
     let path = args.data_dir.clone();
     anyhow::ensure!(
         path.join("identity").exists(),
@@ -102,7 +102,7 @@ async fn preview(output: Output, survivor: &Survivor, facts: &Facts, dir: &str) 
         None => (String::new(), "alone"),
     };
     let damage = survivor.damage().map_or_else(String::new, |found| {
-        format!("\nThe data of {name} is damaged, and parts of it may be unreadable: {found}\n")
+        format!("\nThe data of {name} is damaged, and parts of it may be unreadable: {}\n", one_line(found))
     });
     let with_others = if others.is_empty() { String::new() } else { format!(" with {}", others.join(", ")) };
     let (system_id, loss, advice) = (survivor.identity().system_id, facts.loss(&gain), facts.restore_advice(&gain));

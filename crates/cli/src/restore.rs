@@ -78,7 +78,7 @@ impl RestoreArgs {
         let Self { to_time, to_lsn, to_name, to_request_id, to_backup, .. } = self;
         let timeline = match to_lsn.filter(|position| position.timeline != TimelineId::NONE) {
             Some(position) if self.timeline == FollowedTimeline::Latest => {
-                FollowedTimeline::Numbered(position.timeline)
+                FollowedTimeline::OfTarget(position.timeline)
             }
             Some(_) | None => self.timeline,
         };
@@ -178,7 +178,7 @@ mod tests {
         assert_eq!(request(&["--to-lsn", "0/100"]).expect("an lsn").target, Target::Lsn(Lsn::new(256)));
         let timeline = |flags| request(flags).expect("a position").timeline;
         assert_eq!(timeline(&["--to-lsn", "0/100"]), FollowedTimeline::Latest);
-        assert_eq!(timeline(&["--to-lsn", "0/100@3"]), time.timeline);
+        assert_eq!(timeline(&["--to-lsn", "0/100@3"]), FollowedTimeline::OfTarget(TimelineId::new(3)));
         assert_eq!(timeline(&["--to-lsn", "0/100@2", "--timeline", "3"]), time.timeline);
         for (flags, hint) in [
             (&["--to-lsn", "0/100", "--to-name", "x"][..], "cannot be used with"),

@@ -63,7 +63,9 @@ pub(super) async fn plan(
     }
     let mut history = match (target, request.timeline) {
         (Target::Backup(id), _) => catalog.backup(id)?.history.clone(),
-        (_, FollowedTimeline::Numbered(timeline)) => catalog.history_up_to(timeline)?,
+        (_, FollowedTimeline::Numbered(timeline) | FollowedTimeline::OfTarget(timeline)) => {
+            catalog.history_up_to(timeline)?
+        }
         (_, FollowedTimeline::Latest | FollowedTimeline::Current) => catalog.history.clone(),
     };
     let mut limit = catalog.limit(request, &history, &mut warnings).await?;

@@ -64,7 +64,9 @@ impl Catalog<'_> {
     /// The parts of the WAL that a restore may read, and along which timelines.
     pub async fn needed_wal(&self, request: &Request) -> Result<(Vec<Range<Lsn>>, Archive), RestoreError> {
         let mut history = match request.timeline {
-            FollowedTimeline::Numbered(timeline) => self.history_up_to(timeline)?,
+            FollowedTimeline::Numbered(timeline) | FollowedTimeline::OfTarget(timeline) => {
+                self.history_up_to(timeline)?
+            }
             FollowedTimeline::Latest | FollowedTimeline::Current => self.history.clone(),
         };
         let backups = self.backups_on(&history)?;

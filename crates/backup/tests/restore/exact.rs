@@ -123,7 +123,9 @@ fn is_named(request: &Request, made: &Made) -> bool {
 /// The timelines that `request` follows. The restored data may end before the last one begins.
 fn followed(request: &Request, cluster: &Cluster, restored: &NewCluster) -> TimelineHistory {
     match request.timeline {
-        FollowedTimeline::Numbered(timeline) => cluster.timelines().up_to(timeline),
+        FollowedTimeline::Numbered(timeline) | FollowedTimeline::OfTarget(timeline) => {
+            cluster.timelines().up_to(timeline)
+        }
         FollowedTimeline::Current => cluster.timelines().up_to(restored.end.timeline),
         FollowedTimeline::Latest => cluster.timelines(),
     }

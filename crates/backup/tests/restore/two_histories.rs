@@ -33,6 +33,8 @@ async fn a_history_that_may_be_abandoned_is_restored_only_on_request() {
     cluster.repository.note_conflict(&"b".parse().unwrap(), &conflict).await.unwrap();
     let refusal = run(Request::everything(cluster.url())).await.unwrap_err();
     assert!(refusal.contains("server b ran with other commits") && refusal.ends_with("add --timeline 1"), "{refusal}");
+    let timeline = FollowedTimeline::OfTarget(TimelineId::FIRST);
+    assert_eq!(run(Request { timeline, ..Request::everything(cluster.url()) }).await, Err(refusal));
     let timeline = FollowedTimeline::Numbered(TimelineId::FIRST);
     run(Request { timeline, ..Request::everything(cluster.url()) }).await.unwrap();
 }

@@ -4,7 +4,7 @@ use understudy_api::v1;
 use understudy_types::Position;
 
 use super::{position_text, unreadable_text};
-use crate::output::{Grid, bytes_text, lsn_text, or_dash, value_or_dash};
+use crate::output::{Grid, bytes_text, lsn_text, one_line, or_dash, value_or_dash};
 
 pub fn list_text(list: &v1::ListBackupsResponse) -> String {
     let restorable = list.restorable.as_ref();
@@ -20,7 +20,7 @@ pub fn list_text(list: &v1::ListBackupsResponse) -> String {
 
 fn backups_text(list: &v1::ListBackupsResponse) -> String {
     if list.backups.is_empty() {
-        return format!("no backups in {}; make one with \"understudy backup create\"\n", list.url);
+        return format!("no backups in {}; make one with \"understudy backup create\"\n", one_line(&list.url));
     }
     let mut grid = Grid::new(&["BACKUP", "NODE", "POSITION", "LAST COMMIT", ">SIZE", ">FILES", "END", "LABEL"]);
     for backup in &list.backups {
@@ -45,14 +45,14 @@ fn spans_text(restorable: &v1::Restorable) -> String {
         let (from_lsn, until_lsn) = (lsn_text(span.from_lsn), lsn_text(span.until_lsn));
         text += &format!("restorable from {from} ({from_lsn}) to {until} ({until_lsn})\n");
         if !span.problem.is_empty() {
-            text += &format!("  then {}\n", span.problem);
+            text += &format!("  then {}\n", one_line(&span.problem));
         }
     }
     if !restorable.archive_of.is_empty() {
-        text += &format!("with --archive-of {}\n", restorable.archive_of);
+        text += &format!("with --archive-of {}\n", one_line(&restorable.archive_of));
     }
     if !restorable.problem.is_empty() {
-        text += &format!("cannot find out what can be restored: {}\n", restorable.problem);
+        text += &format!("cannot find out what can be restored: {}\n", one_line(&restorable.problem));
     }
     text
 }

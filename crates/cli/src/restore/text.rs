@@ -6,12 +6,12 @@ use std::path::Path;
 use understudy_backup::new_cluster::NewCluster;
 use understudy_backup::restore::{Restored, Then, time_text};
 
-use crate::output::bytes_text;
+use crate::output::{bytes_text, one_line};
 
 /// `text` as one argument of a shell command.
 pub fn shell_word(text: &str) -> String {
     let is_plain = !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || "/.:_-+=@,".contains(c));
-    if is_plain { text.to_owned() } else { format!("'{}'", text.replace('\'', "'\\''")) }
+    if is_plain { text.to_owned() } else { format!("'{}'", one_line(text).replace('\'', "'\\''")) }
 }
 
 /// Empty if the old cluster had no `archive_command`.
@@ -19,6 +19,7 @@ pub fn archive_command_note(old: &str) -> String {
     if old.is_empty() {
         return String::new();
     }
+    let old = one_line(old);
     format!(
         "\narchive_command is not set any more, because both clusters would use the same file names; it was:\n  {old}\n"
     )
@@ -29,6 +30,7 @@ pub fn archive_note(url: &str, old_system_id: impl Display) -> String {
     if url.is_empty() {
         return "the new cluster does not archive and makes no backups\n".to_owned();
     }
+    let url = one_line(url);
     format!(
         "the new cluster will archive to {url}, in a directory of its own; a restore of the old cluster from there then needs \
          --system-id {old_system_id}\n"
@@ -42,8 +44,8 @@ fn reach(verb: &str, restored: &Restored) -> String {
     if let Some((id, bytes)) = backup {
         text += &format!("from backup {id} ({}) and the WAL after it\n", bytes_text(*bytes));
     }
-    text += &format!("the WAL ends there because {wal_end}\n");
-    text.extend(warnings.iter().map(|warning| format!("warning: {warning}\n")));
+    text += &format!("the WAL ends there because {}\n", one_line(&wal_end.to_string()));
+    text.extend(warnings.iter().map(|warning| format!("warning: {}\n", one_line(warning))));
     text
 }
 
@@ -113,6 +115,15 @@ mod tests {
         restored.cluster.old_archive_command = "cp %p /mnt/%f".to_owned();
         let text = summary(&restored, Then::Promote, Path::new("d"));
         assert!(text.ends_with("it was:\n  cp %p /mnt/%f\n"), "{text}");
+    }
+
+    #[test]
+    fn texts_of_users_begin_no_line() {
+        let (mut restored, text) = (restored(), "x\nforged");
+        (restored.cluster.old_archive_command, restored.cluster.settings.archive_url) = (text.into(), text.into());
+        restored.warnings.push(text.into());
+        let summary = summary(&restored, Then::Promote, Path::new(text));
+        assert_eq!(summary.matches("x\\nforged").count(), 4, "{summary}");
     }
 
     #[test]
