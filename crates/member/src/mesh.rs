@@ -35,7 +35,7 @@ pub use service::{Identify, MeshService};
 
 /// The time between two beats when nothing happens.
 pub const BEAT_INTERVAL: Duration = Duration::from_millis(100);
-/// Part of the answer to a node that is not a member any more.
+/// Part of the answer to a node that is not a member any more. Released servers look for this text, so it must not change.
 pub const REMOVED: &str = "was removed from the cluster, or replaced";
 /// Mesh events that wait for the agent.
 pub const EVENTS_MAX: usize = 1024;

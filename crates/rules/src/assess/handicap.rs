@@ -193,7 +193,7 @@ impl Handicap {
     pub const fn advice(self) -> &'static str {
         match self {
             Self::DirectoryGone => {
-                "put the directory back and start the server; if its data is lost, replace the member: see docs/seeding.md"
+                "put the directory back and start the server; if its data is lost, replace the member: see docs/members.md"
             }
             Self::OutOfService | Self::Damaged => "it repairs itself from another node; if this lasts, see its log",
             Self::FailedToOpen => "see its log",

@@ -172,7 +172,7 @@ pub const SETTINGS: [Setting; 25] = [
         "max_wal_size",
         Kind::Size(number!(max_wal_size_bytes, 2 * MIB, TIB)),
         Takes::AtOnce,
-        "A checkpoint starts when this much WAL was written since the last one",
+        "A checkpoint starts when half of this much WAL was written since the last one",
     ),
     row(
         "checkpoint_timeout",
