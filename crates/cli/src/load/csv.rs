@@ -68,7 +68,13 @@ impl Column {
 
 pub struct Csv {
     rows: Rows,
-    header: StringRecord,
+    columns: Columns,
+}
+
+/// What a header says. A file that was appended has its own.
+struct Columns {
+    /// The number of cells of the header.
+    cells: usize,
     /// The number of columns up to the last one that has a name.
     width: usize,
     key: Column,
@@ -81,45 +87,60 @@ impl Csv {
         let mut rows = Rows::new(dialect);
         let line = input.line();
         let header = rows.next(input)?.map(|row| row.cells).unwrap_or_default();
-        let find = |name| Column::find(&header, name).map_err(|what| input.malformed(line, what));
+        Ok(Self { rows, columns: Columns::new(input, &header, line)? })
+    }
+
+    /// The next record; `None` at the end.
+    pub fn next(&mut self, input: &mut Input) -> Result<Option<Parsed>, LoadError> {
+        while let Some(Row { line, cells, begins_file }) = self.rows.next(input)? {
+            if ["key", "value"].iter().all(|name| Column::find(&cells, name).is_ok()) {
+                if begins_file {
+                    self.columns = Columns::new(input, &cells, line)?;
+                    continue;
+                }
+                input.warn(line, "this row looks like a header, and is loaded as a record");
+            }
+            let (key, value) = self.columns.record(&cells).map_err(|what| input.malformed(line, what))?;
+            if !self.columns.key.is_base64 && key.trim_ascii() != key {
+                input.warn(line, "keys that begin or end with a space are loaded with it");
+            }
+            if cells.get(0).is_some_and(|cell| cell.starts_with('#')) {
+                input.warn(line, "rows below the header that begin with # are loaded as records");
+            }
+            return Ok(Some(Parsed { key, value: value.into(), line }));
+        }
+        Ok(None)
+    }
+}
+
+impl Columns {
+    fn new(input: &mut Input, header: &StringRecord, line: u64) -> Result<Self, LoadError> {
+        let find = |name| Column::find(header, name).map_err(|what| input.malformed(line, what));
         let (key, value) = (find("key")?, find("value")?);
-        let width = used_width(&header);
+        let width = used_width(header);
         let ignored =
             header.iter().take(width).enumerate().filter(|(index, _)| ![key.index, value.index].contains(index));
         let ignored: Vec<String> = ignored.map(|(_, title)| format!("\"{}\"", title.trim())).collect();
         if !ignored.is_empty() {
             input.warn(line, &format!("these columns are not loaded: {}", shown(&ignored.join(", "))));
         }
-        Ok(Self { rows, header, width, key, value })
-    }
-
-    /// The next record; `None` at the end.
-    pub fn next(&mut self, input: &mut Input) -> Result<Option<Parsed>, LoadError> {
-        while let Some(Row { line, cells, begins_file }) = self.rows.next(input)? {
-            if cells == self.header {
-                if begins_file {
-                    continue;
-                }
-                input.warn(line, "this row repeats the header, and is loaded as a record");
-            }
-            let (key, value) = self.record(&cells).map_err(|what| input.malformed(line, what))?;
-            if !self.key.is_base64 && key.trim_ascii() != key {
-                input.warn(line, "keys that begin or end with a space are loaded with it");
-            }
-            return Ok(Some(Parsed { key, value: value.into(), line }));
-        }
-        Ok(None)
+        Ok(Self { cells: header.len(), width, key, value })
     }
 
     fn record(&self, cells: &StringRecord) -> Result<(Vec<u8>, Vec<u8>), String> {
         let (count, width) = (cells.len(), self.width);
-        if used_width(cells) > width {
+        // After a split cell, an empty last column leaves one more empty cell, which must not pass for padding.
+        let ends_with_ignored = self.key.index.max(self.value.index) + 1 < width;
+        if used_width(cells) > width || (ends_with_ignored && count > self.cells) {
             return Err(format!(
                 "the row has {count} cells, but the header has {width}; put a cell that contains the separator in quotes"
             ));
         }
         if count <= self.key.index.max(self.value.index) {
             return Err(format!("the row has only {count} of {width} cells; is the separator that of the header?"));
+        }
+        if cells.as_slice().contains('\0') {
+            return Err("the row has zero bytes, so the file may be damaged; give binary data in base64".to_owned());
         }
         let ((key, key_base64), (value, value_base64)) = (self.key.cell(cells), self.value.cell(cells));
         Record { key, key_base64, value, value_base64 }.decode()

@@ -15,6 +15,7 @@ fn a_table_is_read_as_spreadsheets_and_people_write_it() {
         "sep=|\nkey|value\na|x y\nb|\n",
         "\"SEP=;\"\nkey;value\na;x y\nb;\n",
         "key,value_base64\na,eCB5\nb,\n",
+        "key,value\n\u{feff}value_base64,key\neCB5,a\n\u{feff}Key,Value\nb,\n",
     ] {
         assert_eq!(pairs(text), ["a=x y", "b="], "{text:?}");
         assert!(warnings(text).is_empty(), "{text:?}");
@@ -32,7 +33,8 @@ fn what_may_be_unintended_is_loaded_with_a_warning() {
     for (text, loaded, warning) in [
         (",key,value,note\n0,a,1,x\n", "a=1", "line 1: these columns are not loaded: \"\", \"note\""),
         ("#,key,value\n1,a,1\n", "a=1", "line 1: these columns are not loaded: \"#\""),
-        ("key,value\nkey,value\n", "key=value", "line 2: this row repeats the header, and is loaded as a record"),
+        ("key,value\nKey,Value\n", "Key=Value", "line 2: this row looks like a header, and is loaded as a record"),
+        ("key,value\n#a,1\n", "#a=1", "line 2: rows below the header that begin with # are loaded as records"),
     ] {
         assert_eq!(pairs(text), [loaded]);
         assert_eq!(warnings(text), [format!("input, {warning}")]);
@@ -43,6 +45,7 @@ fn what_may_be_unintended_is_loaded_with_a_warning() {
 fn an_ambiguous_row_is_refused_with_its_line() {
     for (row, hint) in [
         ("b,1,5", "the row has 3 cells, but the header has 2"),
+        ("b,2\0\0\0", "the file may be damaged"),
         ("b;1", "the row has only 1 of 2 cells"),
         ("b,\"open\nc,3", "a quote is never closed"),
         ("b,\"open\nc,\"3\"", "text follows a closing quote"),
@@ -54,6 +57,7 @@ fn an_ambiguous_row_is_refused_with_its_line() {
             assert!(error.starts_with("input, line 5: ") && error.contains(hint), "{error}");
         }
     }
+    assert!(refusal("key,value,note\na,Smith, John,\n").contains("the row has 4 cells"));
     assert!(refusal("key,value,Value\n").contains("several columns for the value"));
 }
 
