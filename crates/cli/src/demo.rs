@@ -60,7 +60,8 @@ async fn perform(args: &DemoArgs, printer: Printer) -> Result<Report> {
         None => std::env::current_exe().context("cannot find this binary; give its path with --server")?,
     };
     let given = args.input.as_deref().map(place::given_input).transpose()?;
-    let place = Place::create(args.dir.as_deref())?;
+    let needed: Vec<_> = given.iter().chain([&binary]).map(AsRef::as_ref).collect();
+    let place = Place::create(args.dir.as_deref(), &needed)?;
     let input = given.map_or_else(|| place.default_input(), Ok)?;
     let mut cluster = Cluster::start(binary, place.dir(), args.keep).await?;
     printer.begin(args, &cluster, &input);

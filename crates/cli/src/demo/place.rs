@@ -27,12 +27,12 @@ pub struct Place {
 
 impl Place {
     /// Uses the empty directory `asked`, else a new one in the cache. A user without a writable cache, as in a container, gets
-    /// a new temporary directory.
-    pub fn create(asked: Option<&Path>) -> Result<Place> {
+    /// a new temporary directory. The directory of an earlier run stays if it contains one of the `needed` files.
+    pub fn create(asked: Option<&Path>, needed: &[&Path]) -> Result<Place> {
         if let Some(dir) = asked {
             return Self::at(dir);
         }
-        if let Some(place) = cache().and_then(|cache| Self::below(&cache.join("understudy/demo")).ok()) {
+        if let Some(place) = cache().and_then(|cache| Self::below(&cache.join("understudy/demo"), needed).ok()) {
             return Ok(place);
         }
         let temporary = tempfile::Builder::new().prefix("understudy-demo-").tempdir();
@@ -47,11 +47,11 @@ impl Place {
         Ok(Place { _lock: lock(&dir).with_context(failed)?, dir })
     }
 
-    fn below(base: &Path) -> Result<Place> {
+    fn below(base: &Path, needed: &[&Path]) -> Result<Place> {
         fs::create_dir_all(base)?;
         // No other demo must see the new directory before it is locked.
         let _turn = lock(base)?;
-        remove_unused(base);
+        remove_unused(base, needed);
         Self::at(&tempfile::Builder::new().prefix(PREFIX).tempdir_in(base)?.keep())
     }
 
@@ -98,11 +98,13 @@ fn is_locked(dir: &Path) -> bool {
     File::options().write(true).open(dir.join(LOCK)).is_ok_and(|file| file.try_lock().is_err())
 }
 
-fn remove_unused(base: &Path) {
+fn remove_unused(base: &Path, needed: &[&Path]) {
+    let real = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
     for entry in fs::read_dir(base).into_iter().flatten().flatten() {
         let dir = entry.path();
         let is_run = entry.file_name().to_string_lossy().starts_with(PREFIX);
         if is_run
+            && !needed.iter().any(|file| real(file).starts_with(real(&dir)))
             && !is_locked(&dir)
             && !NAMES.iter().any(|name| is_locked(&dir.join(name)))
             && let Err(error) = fs::remove_dir_all(&dir)
@@ -120,14 +122,22 @@ mod tests {
     fn a_directory_that_is_not_empty_is_refused() {
         let dir = tempfile::tempdir().expect("a directory");
         fs::write(dir.path().join("file"), "").expect("written");
-        assert!(Place::create(Some(dir.path())).is_err_and(|error| error.to_string().contains("is not empty")));
-        assert!(Place::create(Some(&dir.path().join("new"))).is_ok());
+        assert!(Place::create(Some(dir.path()), &[]).is_err_and(|error| error.to_string().contains("is not empty")));
+        assert!(Place::create(Some(&dir.path().join("new")), &[]).is_ok());
+    }
+
+    #[test]
+    fn the_directory_with_the_input_stays() {
+        let base = tempfile::tempdir().expect("a directory");
+        let input = Place::below(base.path(), &[]).and_then(|place| place.generate()).expect("a file");
+        Place::below(base.path(), &[&input]).expect("a place");
+        assert!(input.is_file());
     }
 
     #[test]
     fn only_the_directories_of_finished_demos_without_servers_are_removed() {
         let base = tempfile::tempdir().expect("a directory");
-        let run = || Place::below(base.path()).expect("a place");
+        let run = || Place::below(base.path(), &[]).expect("a place");
         let foreign = base.path().join("notes");
         fs::create_dir(&foreign).expect("made");
         let (running, kept) = (run(), run());
