@@ -27,8 +27,12 @@ mod role;
 mod seeding;
 mod settings;
 mod standby;
+pub mod standby_stats;
+pub mod sync_list;
 mod table;
+pub mod tags;
 mod tasks;
+pub mod upstream;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -45,10 +49,10 @@ use understudy_rules::reconcile::reconcile;
 use understudy_rules::state::ClusterState;
 use understudy_types::{WatchExt, WatchReceiverExt};
 
-use crate::identity::DataDirError;
+use crate::directory::identity::DataDirError;
+use crate::directory::promises::PromiseFile;
 use crate::mesh::MeshEvent;
 use crate::node::{NodeError, NodeHandles};
-use crate::promises::PromiseFile;
 
 pub(crate) use data::close;
 

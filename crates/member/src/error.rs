@@ -8,7 +8,7 @@ use understudy_raft::ControlError;
 use understudy_store::StoreError;
 use understudy_types::text::with_causes;
 
-use crate::identity::DataDirError;
+use crate::directory::identity::DataDirError;
 
 /// Why a node did not start, or ended by itself.
 #[derive(Debug, thiserror::Error)]

@@ -11,9 +11,24 @@
 //!
 //! This module only transports messages. It passes received reports to the agent as [`MeshEvent`]s, if the
 //! [`Gate`] counts their sender as the member.
+//!
+//! | module | what it does |
+//! |---|---|
+//! | [`bootstrap`], [`join`] | creates a new cluster, or joins an existing one |
+//! | [`admission`] | whether this process may act as its member: it is no copy, and its disk has not gone back |
+//! | [`confirmer`] | asks a majority of voters whether this node is still the primary |
+//! | [`freshness`] | the maximum age of this node's data, for reads that limit it |
+//! | `distance` | adapts the time limits between nodes to `primary_timeout` |
 
+pub mod admission;
+pub mod bootstrap;
+pub mod confirmer;
+pub mod convert;
 mod dial;
+pub(crate) mod distance;
 mod exchange;
+pub mod freshness;
+pub mod join;
 mod service;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,9 +41,9 @@ use understudy_rules::lease::Grants;
 use understudy_rules::observation::{FetchOrder, NodeReport};
 use understudy_types::{Incarnation, NodeId, SystemId, TimelineId};
 
-use crate::admission::Gate;
-use crate::freshness::{Confirmed, Heard, boot_ms};
 use crate::machine::Machine;
+use crate::mesh::admission::Gate;
+use crate::mesh::freshness::{Confirmed, Heard, boot_ms};
 
 pub use dial::spawn_dialer;
 pub use service::{Identify, MeshService};

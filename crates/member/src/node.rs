@@ -29,24 +29,24 @@ use understudy_rules::state::Tags;
 use understudy_types::text::with_causes;
 use understudy_types::{Incarnation, Lsn, NodeId, NodeName, SegmentSize, SystemId, WatchExt, run_blocking};
 
-use crate::admission::{self, Gate, Sources, Verdict};
+use crate::agent::upstream::Upstream;
 use crate::agent::{Agent, AgentError};
-use crate::bootstrap::InitialCluster;
-use crate::confirmer::Confirmer;
-use crate::damage;
-use crate::disk::watch_space;
-use crate::distance;
+use crate::directory::damage;
+use crate::directory::disk::watch_space;
+use crate::directory::identity::{DataDir, DataDirError, random_u64};
+use crate::directory::opening::DataOpener;
+use crate::directory::promises::PromiseFile;
+use crate::directory::recovery::{Promoter, RecoveryTask, StandbyOf};
+use crate::directory::vanish;
 pub use crate::error::NodeError;
-use crate::freshness::boot_ms;
-use crate::identity::{DataDir, DataDirError, random_u64};
-use crate::join::JoinService;
 use crate::machine::Machine;
+use crate::mesh::admission::{self, Gate, Sources, Verdict};
+use crate::mesh::bootstrap::InitialCluster;
+use crate::mesh::confirmer::Confirmer;
+use crate::mesh::distance;
+use crate::mesh::freshness::boot_ms;
+use crate::mesh::join::JoinService;
 use crate::mesh::{EVENTS_MAX, Me, MeshEvent, MeshHandles, MeshService, Outgoing, VoterState};
-use crate::opening::DataOpener;
-use crate::promises::PromiseFile;
-use crate::recovery::{Promoter, RecoveryTask, StandbyOf};
-use crate::upstream::Upstream;
-use crate::vanish;
 use crate::view::NodeView;
 
 use self::handles::first_failure;
@@ -88,7 +88,7 @@ pub trait NodeObserver: Send + Sync + 'static {
     /// Called before the engine takes its first commit.
     fn engine_opened(&self, engine: &Engine);
 
-    /// See [`crate::upstream::SendObserver`].
+    /// See [`crate::agent::upstream::SendObserver`].
     fn sending(&self, standby: NodeId, piece: Range<Lsn>, read_began: Instant) -> Vec<Mark>;
 }
 

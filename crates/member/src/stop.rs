@@ -11,7 +11,7 @@ use understudy_rules::election::after_failure;
 use understudy_rules::tolerance::shortage;
 use understudy_types::{NodeId, WatchExt};
 
-use crate::bootstrap::identify;
+use crate::mesh::bootstrap::identify;
 use crate::node::{NodeHandles, StopMode, StopOrder};
 use crate::switchover::missing_majority;
 

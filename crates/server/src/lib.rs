@@ -25,6 +25,6 @@ mod systemd;
 pub mod telemetry;
 
 /// For the command line.
-pub use understudy_member::survivor;
+pub use understudy_member::directory::survivor;
 /// The cluster settings, for crates that do not depend on `understudy_rules`.
 pub use understudy_rules::settings;

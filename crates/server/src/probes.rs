@@ -4,7 +4,7 @@
 //! when a lag limit is requested but the primary is unreachable.
 
 use understudy_engine::Engine;
-use understudy_member::upstream::Upstream;
+use understudy_member::agent::upstream::Upstream;
 use understudy_member::view::NodeView;
 use understudy_rules::settings::parse_bytes;
 use understudy_types::{Lsn, WatchExt};

@@ -3,7 +3,7 @@ use std::time::Duration;
 use understudy_api::error::Reason;
 use understudy_api::internal;
 use understudy_engine::{Clock, Commit, EngineConfig, SystemClock};
-use understudy_member::confirmer::Claim;
+use understudy_member::mesh::confirmer::Claim;
 use understudy_member::mesh::{Answer, Outgoing};
 use understudy_rules::state::ClusterState;
 use understudy_store::{KeyRange, MemoryStore, PageLimit};

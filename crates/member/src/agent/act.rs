@@ -18,9 +18,9 @@ use super::role::Role;
 use super::standby::Standby;
 use super::tasks::RETRY_INTERVAL;
 use super::{Agent, AgentError};
-use crate::damage;
-use crate::freshness::boot_ms;
-use crate::promises::{PromiseFile, Promises};
+use crate::directory::damage;
+use crate::directory::promises::{PromiseFile, Promises};
+use crate::mesh::freshness::boot_ms;
 
 /// What this node has promised to the others, and how far it has carried this out.
 pub(super) struct Pledges {

@@ -17,10 +17,10 @@ use super::observe::Progress;
 use super::role::Role;
 use super::settings::apply_to_engine;
 use super::{Agent, AgentError};
+pub(crate) use crate::directory::opening::{Data, DataOpener};
+use crate::directory::promises::PromiseFile;
+use crate::directory::vanish::watch_paths;
 use crate::error::NodeError;
-pub(crate) use crate::opening::{Data, DataOpener};
-use crate::promises::PromiseFile;
-use crate::vanish::watch_paths;
 
 /// How long requests may hold a store that is to be replaced: longer than a request may take.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(60);

@@ -12,10 +12,10 @@ use super::lead::LeaderStep;
 use super::role::{Primary, Role};
 use super::seeding::SeedAttempt;
 use super::{Agent, AgentError};
-use crate::confirmer::Claim;
+use crate::agent::sync_list::SyncListHandle;
+use crate::directory::promises::PromiseFile;
 use crate::error::NodeError;
-use crate::promises::PromiseFile;
-use crate::sync_list::SyncListHandle;
+use crate::mesh::confirmer::Claim;
 
 /// What an action has written to the promise file.
 pub enum Promised {

@@ -8,7 +8,7 @@ use understudy_rules::state::ClusterState;
 
 use super::Agent;
 use super::lead::Leader;
-use crate::freshness::boot_ms;
+use crate::mesh::freshness::boot_ms;
 use crate::mesh::{Link, MeshEvent, REMOVED};
 
 impl Agent {

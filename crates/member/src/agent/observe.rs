@@ -18,7 +18,7 @@ use understudy_types::{ClusterVersion, Lsn, NodeId, TimelineId, WatchExt};
 use super::Agent;
 use super::standby::Standby;
 use super::table::millis;
-use crate::freshness::boot_ms;
+use crate::mesh::freshness::boot_ms;
 use crate::view::{NodeSeen, NodeView};
 
 /// Whether the parts of this node do their work.

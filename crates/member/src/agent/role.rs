@@ -5,7 +5,7 @@ use understudy_rules::tenure::Tenure;
 use understudy_types::TimelineId;
 
 use super::standby::Standby;
-use crate::sync_list::SyncListHandle;
+use crate::agent::sync_list::SyncListHandle;
 
 #[derive(Default)]
 pub(super) enum Role {

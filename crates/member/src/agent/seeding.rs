@@ -31,7 +31,7 @@ use super::done::Done;
 use super::standby::Standby;
 use super::table::Table;
 use super::tasks::Tasks;
-use crate::damage::damaged_dir;
+use crate::directory::damage::damaged_dir;
 use crate::node::NodeHandles;
 
 /// An attempt fails after the source has sent nothing for this time.

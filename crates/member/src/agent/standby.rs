@@ -14,7 +14,7 @@ use understudy_rules::state::ClusterState;
 use understudy_types::{NodeId, WatchExt};
 
 use super::follow::WalSources;
-use crate::upstream::Upstream;
+use crate::agent::upstream::Upstream;
 
 pub(super) struct Standby {
     pub following: Following,

@@ -14,7 +14,7 @@ use understudy_rules::roster::Route;
 use understudy_types::{Incarnation, NodeId, TimelineId, WatchExt};
 
 use super::{Answer, MeshEvent, MeshHandles, Outgoing, VoterState};
-use crate::convert;
+use crate::mesh::convert;
 
 /// The number of messages that wait to be sent. If the connection is stuck, further messages are dropped, because they
 /// would be outdated when they are sent.

@@ -16,13 +16,13 @@ use understudy_types::text::with_causes;
 use understudy_types::{ClusterVersion, SegmentSize, SystemId, WatchExt};
 
 use super::{NodeConfig, NodeObserver};
-use crate::admission::Gate;
-use crate::confirmer::Confirmer;
+use crate::agent::upstream::Upstream;
+use crate::directory::recovery::Promoter;
 use crate::machine::Machine;
+use crate::mesh::admission::Gate;
+use crate::mesh::confirmer::Confirmer;
 use crate::mesh::{Me, MeshHandles, Outgoing, VoterState};
-use crate::recovery::Promoter;
 use crate::tasks::TaskProblems;
-use crate::upstream::Upstream;
 use crate::view::NodeView;
 
 /// What the tasks of a node share.
@@ -55,7 +55,7 @@ pub struct NodeHandles {
     pub switching_over: Mutex<()>,
     /// What failed for good in the WAL or the store.
     pub(super) failure: watch::Sender<Option<String>>,
-    /// What has vanished of the data directory; see [`crate::vanish`].
+    /// What has vanished of the data directory; see [`crate::directory::vanish`].
     pub(crate) vanished: watch::Sender<Option<String>>,
     /// Ends the agent.
     pub stop: CancellationToken,

@@ -8,9 +8,9 @@ use understudy_raft::{Control, ControlConfig};
 use understudy_types::SystemId;
 
 use super::{NodeConfig, NodeError};
-use crate::admission::Gate;
-use crate::identity::DataDir;
-use crate::recovery::StandbyOf;
+use crate::directory::identity::DataDir;
+use crate::directory::recovery::StandbyOf;
+use crate::mesh::admission::Gate;
 use crate::view::RecoveryState;
 
 /// Restored data becomes a new cluster with one member, so the node cannot start as a member of another one.

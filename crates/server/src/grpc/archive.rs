@@ -2,7 +2,7 @@
 
 use understudy_api::convert::timestamp_from_millis;
 use understudy_api::v1;
-use understudy_member::disk::format_mib;
+use understudy_member::directory::disk::format_mib;
 use understudy_member::tasks::{Task, TaskProblems};
 use understudy_member::view::{NodeSeen, NodeView};
 use understudy_rules::archive::ArchiveProgress;

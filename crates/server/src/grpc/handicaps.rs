@@ -1,7 +1,7 @@
 //! Shows the handicaps of members to users.
 
 use understudy_api::v1;
-use understudy_member::disk::format_mib;
+use understudy_member::directory::disk::format_mib;
 use understudy_rules::assess::{Handicap, Health};
 use understudy_rules::disk::DiskSpace;
 use understudy_rules::observation::NodeReport;
@@ -40,7 +40,7 @@ mod tests {
     use std::sync::Arc;
 
     use understudy_api::internal;
-    use understudy_member::convert::report_from_wire;
+    use understudy_member::mesh::convert::report_from_wire;
     use understudy_rules::assess::Assessment;
     use understudy_rules::observation::{HealthReport, NodeRole};
     use understudy_rules::state::ClusterState;

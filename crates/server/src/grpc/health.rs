@@ -9,7 +9,7 @@ use tokio_util::sync::CancellationToken;
 use tonic_health::ServingStatus;
 use tonic_health::pb::health_server::{Health as HealthTrait, HealthServer};
 use tonic_health::server::HealthReporter;
-use understudy_member::confirmer::Confirmer;
+use understudy_member::mesh::confirmer::Confirmer;
 use understudy_member::view::NodeView;
 use understudy_types::WatchReceiverExt;
 

@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use understudy_api::error::{Reason, RpcError};
 use understudy_api::{internal, v1};
-use understudy_member::bootstrap::{identify_new, runs_at, tags_of};
+use understudy_member::mesh::bootstrap::{identify_new, runs_at, tags_of};
 use understudy_member::node::NodeHandles;
 use understudy_member::switchover::fail_over;
 use understudy_member::view::NodeView;

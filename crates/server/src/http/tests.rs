@@ -3,7 +3,7 @@ use std::net::SocketAddr;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::{mpsc, watch};
-use understudy_member::confirmer::Confirmer;
+use understudy_member::mesh::confirmer::Confirmer;
 use understudy_member::mesh::{Answer, Outgoing};
 use understudy_member::view::NodeView;
 use understudy_net::Dialer;
@@ -34,7 +34,7 @@ async fn port() -> Port {
     let (view, view_rx) = watch::channel(Arc::new(NodeView { waiting_for, ..NodeView::starting(me) }));
     let telemetry = Telemetry::start("a", me, true);
     let places = [Places::for_clients(64), Places::for_peers()].map(Arc::new);
-    let upstream = Arc::new(understudy_member::upstream::Upstream::default());
+    let upstream = Arc::new(understudy_member::agent::upstream::Upstream::default());
     let backups = watch::channel(BackupState::default()).1;
     let parts = CollectorParts {
         view: view_rx,

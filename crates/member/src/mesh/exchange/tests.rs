@@ -4,7 +4,7 @@ use understudy_types::{Incarnation, SystemId, WatchExt};
 
 use super::super::Me;
 use super::*;
-use crate::admission::Gate;
+use crate::mesh::admission::Gate;
 
 /// The receiving ends of the handles.
 pub struct Received {

@@ -26,8 +26,8 @@ use understudy_net::Tuning;
 use understudy_types::SystemId;
 
 pub use self::service::JoinService;
-use crate::bootstrap::identify;
 use crate::error::NodeError;
+use crate::mesh::bootstrap::identify;
 use crate::node::NodeHandles;
 
 /// The time limit of a request: longer than the member needs to reach this node and the Raft leader.

@@ -23,7 +23,7 @@ use understudy_rules::lease::counted_until_ms;
 use understudy_rules::settings::Settings;
 use understudy_types::{NodeId, TimelineId, WatchExt};
 
-use crate::freshness::{Confirmed, boot_ms};
+use crate::mesh::freshness::{Confirmed, boot_ms};
 use crate::mesh::{Answer, BEAT_INTERVAL, Outgoing};
 
 /// The number of requests that wait to be taken by the task.

@@ -20,12 +20,12 @@ use understudy_store::{RocksConfig, RocksStore};
 use understudy_types::text::with_causes;
 use understudy_types::{SegmentSize, SystemId, WatchExt, WatchReceiverExt, run_blocking};
 
-use crate::damage;
+use crate::directory::damage;
+use crate::directory::identity::{DataDir, DataDirError};
+use crate::directory::promises::PromiseFile;
 use crate::error::NodeError;
-use crate::identity::{DataDir, DataDirError};
 use crate::machine::Machine;
 use crate::node::NodeHandles;
-use crate::promises::PromiseFile;
 
 /// The open data of this node.
 pub(crate) struct Data {

@@ -11,7 +11,7 @@ use understudy_rules::state::ClusterState;
 use understudy_types::text::shown;
 use understudy_types::{ClusterVersion, Feature, NodeId, NodeName, WatchExt, WatchReceiverExt};
 
-use crate::bootstrap::{identify, tags_of};
+use crate::mesh::bootstrap::{identify, tags_of};
 use crate::node::NodeHandles;
 
 /// How often the command is proposed again because the cluster state has changed meanwhile.

@@ -30,12 +30,12 @@ use understudy_types::text::with_causes;
 use understudy_types::{ClusterVersion, SystemId, WatchExt, WatchReceiverExt, run_blocking};
 
 use crate::agent::close;
-use crate::disk::format_mib;
+use crate::directory::disk::format_mib;
+use crate::directory::identity::DataDirError;
+use crate::directory::opening::Data;
 use crate::error::NodeError;
-use crate::identity::DataDirError;
 use crate::mesh::BEAT_INTERVAL;
 use crate::node::{Ended, NodeHandles};
-use crate::opening::Data;
 use crate::view::{NodeSeen, NodeView, RecoveryState};
 
 /// How often to look for new WAL in the archive.

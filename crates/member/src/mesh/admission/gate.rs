@@ -11,8 +11,8 @@ use understudy_rules::roster::{Marks, PREDECESSOR_MS_MAX, Roster, Route};
 use understudy_types::{Feature, Incarnation, Lsn, NodeId, TimelineId, WatchExt};
 
 use super::Revert;
+use crate::directory::promises::Promises;
 use crate::mesh::{Me, Outgoing, VoterState};
-use crate::promises::Promises;
 
 /// What this process may do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

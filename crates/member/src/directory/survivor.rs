@@ -25,12 +25,12 @@ use understudy_wal::{OfflineLog, ReadOnlyFiles};
 
 pub use self::archive::ArchiveGain;
 use self::archive::OldArchive;
-use crate::admission::Revert;
-use crate::damage;
+use crate::directory::damage;
+use crate::directory::identity::{DataDir, DataDirError, Identity, random_u64};
+use crate::directory::promises::PromiseFile;
 use crate::error::NodeError;
-use crate::identity::{DataDir, DataDirError, Identity, random_u64};
+use crate::mesh::admission::Revert;
 use crate::node::complete_replacements;
-use crate::promises::PromiseFile;
 
 /// The locked data directory of a member that does not run.
 pub struct Survivor {

@@ -13,7 +13,7 @@ use understudy_types::{NodeId, run_blocking};
 use understudy_wal::files::{Files, RealFiles, read_file, replace_file};
 
 use super::Gate;
-use crate::identity::DataDirError;
+use crate::directory::identity::DataDirError;
 
 const REVERTED: &str = "reverted";
 const MARKS: &str = "marks";

@@ -19,7 +19,7 @@ use understudy_rules::state::ClusterState;
 use understudy_rules::sync::{AckPosition, ConnectionId, Report, SyncManager, SyncStatus, WaitsFor};
 use understudy_types::{DurabilityLevel, Incarnation, Lsn, NodeId, TimelineId, WatchExt, WatchReceiverExt, unix_ms};
 
-use crate::standby_stats::{StandbyStats, StreamStats};
+use crate::agent::standby_stats::{StandbyStats, StreamStats};
 
 /// The pause after a proposal. It doubles after each failure, and ends early when the Raft leadership changes.
 const RETRY_MIN: Duration = Duration::from_millis(100);

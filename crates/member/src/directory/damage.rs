@@ -25,8 +25,8 @@ use std::path::{Path, PathBuf};
 use understudy_wal::files::{Files, RealFiles, read_file, replace_file};
 use understudy_wal::placement;
 
-use crate::identity::DataDirError;
-use crate::promises::Promises;
+use crate::directory::identity::DataDirError;
+use crate::directory::promises::Promises;
 
 const FOUND: &str = "damage-found";
 /// A file in `damaged/` with the damage epoch for which the data was set aside.

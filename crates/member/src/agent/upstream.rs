@@ -19,8 +19,8 @@ use understudy_rules::observation::StreamState;
 use understudy_rules::sync::{AckPosition, ConnectionId};
 use understudy_types::{Incarnation, Lsn, NodeId, NodeName, TimelineHistory, TimelineId, WatchExt};
 
-use crate::admission::Gate;
-use crate::sync_list::SyncListHandle;
+use crate::agent::sync_list::SyncListHandle;
+use crate::mesh::admission::Gate;
 
 struct Served {
     timeline: ServingTimeline,

@@ -29,12 +29,12 @@ use understudy_types::{NodeId, WatchExt, run_blocking};
 pub(crate) use self::files::{Revert, keep_marks, read_marks};
 pub use self::gate::Gate;
 pub(crate) use self::gate::{Objection, Sources, Standing};
-use crate::bootstrap::identify_with;
-use crate::damage;
+use crate::directory::damage;
+use crate::directory::promises::PromiseFile;
 use crate::error::NodeError;
 use crate::mesh::MeshEvent;
+use crate::mesh::bootstrap::identify_with;
 use crate::node::NodeHandles;
-use crate::promises::PromiseFile;
 
 /// The pause between two rounds of questions while the others may still hear the previous process.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);

@@ -9,10 +9,12 @@ use understudy_rules::state::ClusterState;
 use understudy_types::{SegmentSize, SystemId, WatchExt};
 
 use super::DataOpener;
-use crate::bootstrap::{Founding, runs_at};
+use crate::agent::tags;
+use crate::directory::identity::random_u64;
 use crate::error::NodeError;
-use crate::identity::random_u64;
-use crate::{bootstrap, join, schedule, tags};
+use crate::mesh::bootstrap::{Founding, runs_at};
+use crate::mesh::{bootstrap, join};
+use crate::schedule;
 
 /// How often a node that has moved looks for other members that have.
 const SEARCH_INTERVAL: Duration = Duration::from_millis(500);
@@ -88,7 +90,7 @@ impl DataOpener {
     fn founding(&self) -> Result<Founding, NodeError> {
         Ok(match self.data_dir.new_cluster().cloned() {
             Some(NewCluster { system_id, settings, history, reason, former_members, .. }) => {
-                let origin = Origin { history, reason, former_members };
+                let origin = Origin { history, reason, former_members, access: Default::default() };
                 Founding { system_id, settings, origin: Some(Box::new(origin)) }
             }
             None => {

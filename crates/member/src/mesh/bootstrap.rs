@@ -68,7 +68,7 @@ struct Answer {
     tags: Tags,
 }
 
-/// Site and upstream are missing, because older members could not read them; [`crate::tags`] adds them.
+/// Site and upstream are missing, because older members could not read them; [`crate::agent::tags`] adds them.
 pub fn tags_of(answer: &IdentifyResponse) -> Tags {
     Tags {
         failover_priority: answer.failover_priority,

@@ -12,7 +12,7 @@ use understudy_rules::roster::Marks;
 use understudy_types::TimelineId;
 use understudy_wal::files::{Files, read_file, replace_file};
 
-use crate::identity::DataDirError;
+use crate::directory::identity::DataDirError;
 
 /// The content of the `promises` file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]

@@ -1,0 +1,19 @@
+//! The data directory of a node.
+//!
+//! | module | what it does |
+//! |---|---|
+//! | [`identity`], [`promises`], [`damage`] | its identity, the node's persistent promises, and damaged data |
+//! | `opening` | joins the cluster and opens the data |
+//! | [`disk`] | measures the free space and keeps a reserve |
+//! | `vanish` | notices a data directory that is no longer at its path |
+//! | [`recovery`] | restored data that belongs to no cluster yet, such as a standby that follows an archive |
+//! | [`survivor`] | makes a new cluster of one node after a majority was lost |
+
+pub mod damage;
+pub mod disk;
+pub mod identity;
+pub(crate) mod opening;
+pub mod promises;
+pub mod recovery;
+pub mod survivor;
+pub(crate) mod vanish;
