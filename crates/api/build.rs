@@ -7,7 +7,12 @@ use prost_types::field_descriptor_proto::Type;
 use prost_types::{FieldDescriptorProto, FileDescriptorSet};
 
 /// The API for clients and operators. Only these files are visible in gRPC reflection.
-const PUBLIC: [&str; 3] = ["understudy/v1/kv.proto", "understudy/v1/cluster.proto", "understudy/v1/backup.proto"];
+const PUBLIC: [&str; 4] = [
+    "understudy/v1/access.proto",
+    "understudy/v1/kv.proto",
+    "understudy/v1/cluster.proto",
+    "understudy/v1/backup.proto",
+];
 /// The protocols between nodes.
 const INTERNAL: [&str; 6] = [
     "understudy/internal/v1/greeting.proto",

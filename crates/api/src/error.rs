@@ -56,6 +56,12 @@ impl RpcError {
         self.metadata.get(key).map(String::as_str).filter(|value| !value.is_empty())
     }
 
+    pub fn rate_limited(why: &str, retry_after: Duration) -> Self {
+        let retry_after_ms = retry_after.as_millis().max(1);
+        let message = format!("{why}; try again in {retry_after_ms} ms");
+        Self::new(Reason::RateLimited, message).with("retry_after_ms", retry_after_ms)
+    }
+
     /// `operation` (for example "a commit") needs the primary, which is another node.
     pub fn not_primary(operation: &str, primary: &str, primary_address: &str) -> Self {
         let message = format!("{operation} needs the primary, {primary} at {primary_address}; send the request there");

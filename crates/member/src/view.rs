@@ -8,6 +8,7 @@ use understudy_api::error::{Reason, RpcError};
 use understudy_backup::archive::ArchiveStatus;
 use understudy_engine::Engine;
 use understudy_raft::Leadership;
+use understudy_rules::access::{self, Caller, Denied, Name, Need, User};
 use understudy_rules::assess::Assessment;
 use understudy_rules::observation::NodeReport;
 use understudy_rules::state::ClusterState;
@@ -38,7 +39,7 @@ pub struct NodeView {
     pub recovery: Option<RecoveryState>,
 }
 
-/// A node that shows restored data; see [`crate::recovery`].
+/// A node that shows restored data; see [`crate::directory::recovery`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RecoveryState {
     /// The repository from which the data comes.
@@ -58,6 +59,11 @@ impl fmt::Display for RecoveryState {
             self.url
         )
     }
+}
+
+pub fn denial(operation: &str, denied: &Denied) -> RpcError {
+    let reason = if denied.is_unauthenticated() { Reason::Unauthenticated } else { Reason::PermissionDenied };
+    RpcError::new(reason, format!("{operation} is refused: {denied}"))
 }
 
 /// The last report of a node, and the connection to it.
@@ -85,6 +91,17 @@ impl NodeView {
             waiting_for: Some("the node is starting".to_owned()),
             recovery: None,
         }
+    }
+
+    /// The one check of every method of the database and of the operators' interface. `operation` is for example "a commit".
+    /// Returns the user; `None` if none was necessary.
+    pub fn authorize(
+        &self,
+        caller: &Caller,
+        operation: &str,
+        need: Need<'_>,
+    ) -> Result<Option<(&Name, &User)>, RpcError> {
+        access::check(&self.cluster.access, caller, need).map_err(|denied| denial(operation, &denied))
     }
 
     /// The id, name and address of the promoted primary; `None` during an election.

@@ -30,6 +30,7 @@
 //! | FinishJoin | for the joining node, once it is a voter, while no election is in progress |
 //! | Schedule | for an eligible member, or to schedule nothing |
 //! | RecordOutage | once for each timeline |
+//! | ChangeAccess | to the revision of the users that it was planned against, if an admin remains |
 //! | At | like the command in it |
 //! | RaiseVersion | to a higher version |
 //!
@@ -53,6 +54,7 @@ use understudy_types::{
 pub use self::apply::apply;
 pub(crate) use self::apply::still_counted;
 pub use self::rejection::{Rejection, StillCounted};
+use crate::access::{Access, Change, Secret};
 use crate::state::{HistoryEntry, Member, ScheduledSwitchover, Settings, SyncList, Tags};
 
 /// An entry of the Raft log. `generation` is the generation of the cluster state that the command was planned against.
@@ -194,6 +196,16 @@ pub enum Command {
         /// By setting name; the values are parsed by [`crate::settings::Setting::set`].
         changes: BTreeMap<String, String>,
     },
+    /// An admin changes users, roles or host rules.
+    ChangeAccess {
+        /// The [`Access::revision`] against which the author was checked.
+        revision: u64,
+        change: Change,
+        /// For the log of decisions.
+        author: String,
+        /// Random. It becomes the key for tokens if the cluster has none yet.
+        token_key: Secret,
+    },
     /// Another command with the time at which it was proposed, for the log of decisions ([`crate::event`]).
     At {
         /// Unix time in milliseconds. Only displayed.
@@ -214,6 +226,9 @@ pub struct Origin {
     /// The members of the earlier cluster, if they are known. They can never join the new one.
     #[serde(default)]
     pub former_members: BTreeMap<NodeId, NodeName>,
+    /// The users of the earlier cluster, with a new key for tokens.
+    #[serde(default, skip_serializing_if = "Access::is_unused")]
+    pub access: Access,
 }
 
 impl fmt::Display for Command {

@@ -62,6 +62,7 @@ pub fn describe(before: &ClusterState, after: &ClusterState, command: &Command) 
             }
             format!("settings: {}", changed.join(", "))
         }
+        Command::ChangeAccess { change, author, .. } => format!("{author} {change}"),
         Command::Schedule { event, .. } => event.clone(),
         Command::ClearDamage { node, .. } => format!("the data of {} is whole again", name(node)),
         Command::RaiseVersion { version, .. } => format!("the cluster version is {version}"),

@@ -8,6 +8,7 @@
 //! | [`state`], [`command`] | how a committed Raft command changes the cluster state | every node, Raft state machine |
 //! | [`contact`], [`progress`], [`tenure`] | what a node observes of other nodes, of its own work, and as the primary | every node |
 //! | [`assess`] | which nodes run, and what is wrong with them | every node |
+//! | [`access`] | who may do what | every node |
 //! | [`election`] | which nodes may be promoted, which one wins, F and S | the Raft leader |
 //! | [`plan`] | which command to propose next, or why none | the Raft leader |
 //! | [`reconcile`] | what a node does to reach its assigned role | every node |
@@ -28,6 +29,7 @@
 //! | [`disk`] | what is refused when a disk becomes full, and when it counts as hung | every node |
 //! | [`memory`] | how much memory each cache, buffer and kind of request gets | every node |
 
+pub mod access;
 pub mod archive;
 pub mod assess;
 pub mod cascade;

@@ -10,7 +10,9 @@
 //! | 6 | SetSync: a streams again | 2 | b | none | {a, c}, 1 ack |
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 
+use crate::access::{self, Access};
 use crate::event::Event;
 pub use crate::settings::Settings;
 use serde::{Deserialize, Serialize};
@@ -67,6 +69,8 @@ pub struct ClusterState {
     /// Unknown outages are missing.
     #[serde(default)]
     pub outages_ms: BTreeMap<TimelineId, u64>,
+    #[serde(default, with = "access::shared", skip_serializing_if = "Access::is_unused")]
+    pub access: Arc<Access>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

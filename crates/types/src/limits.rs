@@ -14,6 +14,12 @@ pub const COMMIT_OPERATIONS_MAX: usize = 100_000;
 pub const BATCH_COMMITS_MAX: usize = 1_000;
 /// Nodes in one cluster.
 pub const MEMBERS_MAX: usize = 64;
+pub const USERS_MAX: usize = 2_000;
+pub const ROLES_MAX: usize = 2_000;
+pub const HOST_RULES_MAX: usize = 1_000;
+/// Users, roles, grants and host rules together, as Raft stores them.
+pub const ACCESS_BYTES_MAX: usize = 2 << 20;
+pub const PASSWORD_BYTES_MAX: usize = 1_024;
 /// Unconfirmed commits on a primary: queued, or appended and not yet visible.
 pub const QUEUE_BYTES_MAX: u64 = 64 << 20;
 /// The number of unconfirmed commits on a primary, whatever their size.

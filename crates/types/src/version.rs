@@ -12,7 +12,7 @@
 //! | 4 | [`Feature::Sites`] |
 //! | 5 | [`Feature::Repairs`] |
 //! | 6 | [`Feature::Cascading`], [`Feature::MovesInElections`] |
-//! | 7 | [`Feature::Marks`] |
+//! | 7 | [`Feature::Marks`], [`Feature::Access`] |
 //!
 //! To add something that older programs cannot read: add a [`Feature`] (with a new version, if a program with the newest
 //! version was released), and write the new kind only after [`ClusterVersion::check`] on the version in the cluster
@@ -47,6 +47,8 @@ pub enum Feature {
     MovesInElections,
     /// Members remember how far each other's disks have come, and help one whose disk has gone back.
     Marks,
+    /// Users, roles and host rules.
+    Access,
 }
 
 /// Some member may not be able to read a new format yet.
@@ -105,7 +107,7 @@ impl Feature {
             Self::Sites => ClusterVersion(4),
             Self::Repairs => ClusterVersion(5),
             Self::Cascading | Self::MovesInElections => ClusterVersion(6),
-            Self::Marks => ClusterVersion(7),
+            Self::Marks | Self::Access => ClusterVersion(7),
         }
     }
 }
@@ -136,6 +138,7 @@ impl fmt::Display for Feature {
             Self::Cascading => "a cascading standby",
             Self::MovesInElections => "a new address during an election",
             Self::Marks => "the check for reverted disks",
+            Self::Access => "access control",
         })
     }
 }

@@ -42,6 +42,11 @@ fn explanation(reason: Reason) -> (&'static str, &'static str) {
         Reason::NotLeader => ("Reserved: another node is the Raft leader.", "at `leader_address`"),
         Reason::WalRemoved => ("The node no longer has the requested WAL.", "use another node or the archive"),
         Reason::WalDamaged => ("The requested WAL is damaged on this node.", "use another node or the archive"),
+        Reason::Unauthenticated => {
+            ("The token or password is missing, wrong or expired.", "[log in](security.md) again")
+        }
+        Reason::PermissionDenied => ("The user's roles or the host rules do not allow the request.", "ask an admin"),
+        Reason::RateLimited => ("The user is at a limit, or has tried too many passwords.", "after `retry_after_ms`"),
         Reason::Internal => ("An unexpected failure; the log of the node has more.", "with the same request id"),
     }
 }

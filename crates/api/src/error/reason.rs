@@ -50,12 +50,18 @@ pub enum Reason {
     WalRemoved,
     /// The WAL that the standby needs is damaged on the upstream, so the standby must be seeded.
     WalDamaged,
+    /// The request proves no user: its token or password is missing, wrong or expired.
+    Unauthenticated,
+    /// The user may not do this, or not from this address.
+    PermissionDenied,
+    /// The user has reached a limit of requests or bytes a second, or has tried too many passwords.
+    RateLimited,
     /// An unexpected failure.
     Internal,
 }
 
 impl Reason {
-    pub const ALL: [Reason; 25] = [
+    pub const ALL: [Reason; 28] = [
         Self::NotPrimary,
         Self::NoPrimary,
         Self::NotReady,
@@ -80,6 +86,9 @@ impl Reason {
         Self::NotLeader,
         Self::WalRemoved,
         Self::WalDamaged,
+        Self::Unauthenticated,
+        Self::PermissionDenied,
+        Self::RateLimited,
         Self::Internal,
     ];
 
@@ -109,6 +118,9 @@ impl Reason {
             Self::NotLeader => "NOT_LEADER",
             Self::WalRemoved => "WAL_REMOVED",
             Self::WalDamaged => "WAL_DAMAGED",
+            Self::Unauthenticated => "UNAUTHENTICATED",
+            Self::PermissionDenied => "PERMISSION_DENIED",
+            Self::RateLimited => "RATE_LIMITED",
             Self::Internal => "INTERNAL",
         }
     }
@@ -135,6 +147,7 @@ impl Reason {
             | Self::NodeBusy
             | Self::ScanExpired
             | Self::NotLeader
+            | Self::RateLimited
             | Self::Internal => true,
             Self::PositionAbandoned
             | Self::PositionTooOld
@@ -146,6 +159,8 @@ impl Reason {
             | Self::WrongCluster
             | Self::WrongNode
             | Self::WalRemoved
+            | Self::Unauthenticated
+            | Self::PermissionDenied
             | Self::WalDamaged => false,
         }
     }
@@ -176,6 +191,9 @@ impl Reason {
             | Self::ScanExpired
             | Self::NotLeader
             | Self::WalRemoved
+            | Self::Unauthenticated
+            | Self::PermissionDenied
+            | Self::RateLimited
             | Self::WalDamaged => false,
         }
     }

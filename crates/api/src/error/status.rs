@@ -32,7 +32,9 @@ impl RpcError {
             | Reason::PositionNotReached
             | Reason::TooStale => Code::Unavailable,
             Reason::PositionTooOld => Code::OutOfRange,
-            Reason::TooManyReads | Reason::NodeBusy => Code::ResourceExhausted,
+            Reason::TooManyReads | Reason::NodeBusy | Reason::RateLimited => Code::ResourceExhausted,
+            Reason::Unauthenticated => Code::Unauthenticated,
+            Reason::PermissionDenied => Code::PermissionDenied,
             Reason::PreconditionFailed | Reason::ScanExpired => Code::Aborted,
             Reason::CommitOutcomeUnknown if self.get("why") == Some(UnknownWhy::Deadline.as_str()) => {
                 Code::DeadlineExceeded

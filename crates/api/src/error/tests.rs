@@ -11,6 +11,9 @@ use crate::v1;
 pub(super) fn samples() -> Vec<RpcError> {
     let position = Position::new(TimelineId::new(3), Lsn::new(0x0100_00A0));
     vec![
+        RpcError::new(Reason::Unauthenticated, "the token has expired; log in again"),
+        RpcError::new(Reason::PermissionDenied, "user app lacks the role admin; an admin can grant it"),
+        RpcError::rate_limited("user app is at its limit of 10 requests a second", Duration::from_millis(100)),
         RpcError::not_primary("a commit", "b", "10.0.0.2:7400"),
         RpcError::no_primary("a commit", "timeline 2 is being decided"),
         RpcError::not_ready("a read", "it is starting"),

@@ -1,6 +1,7 @@
 //! Applies a committed command to the cluster state.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use understudy_types::{Generation, NodeId, SyncMode, SystemId, TimelineId, TimelineSwitch, limits};
 
@@ -10,6 +11,7 @@ use super::members::{
 };
 use super::rejection::{StillCounted, SyncListExclusion};
 use super::{Command, Origin, Outcome, Rejection};
+use crate::access::ChangeError;
 use crate::event::{self, EVENTS_MAX, Event};
 use crate::settings;
 use crate::state::{ClusterState, Election, HistoryEntry, Member, Settings, SyncList, timeline_history};
@@ -43,7 +45,7 @@ fn next_state(state: &ClusterState, command: &Command) -> Result<ClusterState, R
                 ..ClusterState::default()
             };
             match origin {
-                Some(origin) => continue_from(next, origin),
+                Some(origin) => continue_from(ClusterState { access: Arc::new(origin.access.clone()), ..next }, origin),
                 None => Ok(next),
             }
         }
@@ -135,6 +137,17 @@ fn next_state(state: &ClusterState, command: &Command) -> Result<ClusterState, R
                 to.map_or(Ok(()), |node| check_eligible(member(state, node)?))?;
             }
             Ok(ClusterState { scheduled_switchover: switchover.clone(), ..state.clone() })
+        }
+        Command::ChangeAccess { revision, change, token_key, .. } => {
+            if !state.is_bootstrapped() {
+                return Err(Rejection::NotBootstrapped);
+            }
+            if *revision != state.access.revision {
+                return Err(Rejection::Access(ChangeError::Stale));
+            }
+            let mut access = state.access.changed(change).map_err(Rejection::Access)?;
+            access.token_key.get_or_insert_with(|| token_key.clone());
+            Ok(ClusterState { access: Arc::new(access), ..state.clone() })
         }
         Command::At { time_ms, command } => {
             let mut next = next_state(state, command)?;

@@ -5,6 +5,7 @@ use understudy_types::{
     ClusterVersion, Generation, Lsn, NodeId, NodeName, SystemId, TimelineHistoryError, TimelineId, limits,
 };
 
+use crate::access::ChangeError;
 use crate::settings::SettingError;
 
 /// Why a command was rejected. The proposer should read the current state and plan again.
@@ -12,6 +13,8 @@ use crate::settings::SettingError;
 pub enum Rejection {
     #[error("the cluster is already bootstrapped (system {system_id})")]
     AlreadyBootstrapped { system_id: SystemId },
+    #[error(transparent)]
+    Access(ChangeError),
     #[error("the cluster is not bootstrapped yet")]
     NotBootstrapped,
     #[error("cannot bootstrap: {why}")]

@@ -11,7 +11,11 @@ impl Command {
     /// succeed before the command is proposed.
     pub fn check_version(&self, present: ClusterVersion) -> Result<(), NotAllowedYet> {
         let (present, features): (ClusterVersion, Vec<Feature>) = match self {
-            Self::Bootstrap { settings, version, .. } => (*version, features_of(settings)),
+            Self::Bootstrap { settings, version, origin, .. } => {
+                let access = origin.as_ref().filter(|origin| !origin.access.is_unused()).map(|_| Feature::Access);
+                (*version, features_of(settings).into_iter().chain(access).collect())
+            }
+            Self::ChangeAccess { .. } => (present, vec![Feature::Access]),
             Self::Configure { changes, .. } => {
                 let names = changes.get("synchronous_standby_names").and_then(|names| feature_of(names));
                 let settings = changes.keys().filter_map(|name| Setting::find(name).ok()?.feature);

@@ -9,7 +9,7 @@ use serde::Deserialize;
 use super::{Findings, Source};
 
 /// The crates of the workspace on which each crate may depend, also in tests.
-const ALLOWED: [(&str, &[&str]); 19] = [
+const ALLOWED: [(&str, &[&str]); 20] = [
     ("types", &[]),
     ("rules", &["types"]),
     ("wal", &["types"]),
@@ -23,7 +23,7 @@ const ALLOWED: [(&str, &[&str]); 19] = [
     ("member", &["types", "wal", "store", "rules", "engine", "api", "net", "raft", "replication", "backup"]),
     ("database", &["types", "wal", "store", "rules", "engine", "api", "member"]),
     (
-        "server",
+        "admin",
         &[
             "types",
             "wal",
@@ -39,8 +39,26 @@ const ALLOWED: [(&str, &[&str]); 19] = [
             "database",
         ],
     ),
+    (
+        "server",
+        &[
+            "types",
+            "wal",
+            "store",
+            "rules",
+            "engine",
+            "api",
+            "net",
+            "raft",
+            "replication",
+            "backup",
+            "member",
+            "database",
+            "admin",
+        ],
+    ),
     ("client", &["types", "api", "net"]),
-    ("cli", &["types", "wal", "api", "net", "client", "backup", "server"]),
+    ("cli", &["types", "wal", "api", "net", "client", "backup", "admin", "server"]),
     ("sim", &["types", "rules", "wal", "engine", "net", "member", "server", "cluster-tests"]),
     ("xtask", &[]),
     ("cluster-tests", &["types", "wal", "store", "api", "net", "backup", "client"]),
@@ -63,7 +81,7 @@ const FENCED: [(&str, &[&str]); 6] = [
 const CONNECTIONS: [&str; 4] = ["TcpListener", "TcpStream", "UdpSocket", "transport::Endpoint"];
 
 /// The external libraries that `rules` may use. None of them reads a clock, generates random numbers or does IO.
-const RULES_LIBRARIES: [&str; 5] = ["serde", "thiserror", "proptest", "insta", "serde_json"];
+const RULES_LIBRARIES: [&str; 6] = ["ipnet", "serde", "thiserror", "proptest", "insta", "serde_json"];
 
 #[derive(Deserialize)]
 struct Metadata {

@@ -131,7 +131,12 @@ fn bootstrap_with_data(members: &[u64], history: Vec<HistoryEntry>) -> Command {
     let mut command = bootstrap_command(members);
     let Command::Bootstrap { origin, .. } = &mut command else { unreachable!() };
     let former_members = BTreeMap::from([(id(9), "old".parse().expect("a name"))]);
-    *origin = Some(Box::new(Origin { history, reason: "restored from a backup".to_owned(), former_members }));
+    *origin = Some(Box::new(Origin {
+        history,
+        reason: "restored from a backup".to_owned(),
+        former_members,
+        access: Default::default(),
+    }));
     command
 }
 

@@ -1,0 +1,166 @@
+//! Who may do what: users, roles and host rules.
+//!
+//! [`Access`] is part of the cluster state, so witnesses know it, an operator can log in while there is no primary, and a reader of
+//! the WAL sees no hash. A front describes what a request has proved as a [`Caller`], and [`check`] decides (INV-ACCESS). Hashes
+//! and signatures are computed elsewhere.
+//!
+//! | module | what it decides |
+//! |---|---|
+//! | `check` | whether a caller may do something |
+//! | `change` | how users, roles and rules change, and whether a change would lock somebody out |
+//! | `hosts` | the syntax of host rules, and which rule matches |
+//! | `ranges` | which keys a role covers |
+
+mod change;
+mod check;
+mod hosts;
+mod name;
+mod ranges;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::sync::Arc;
+
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+pub use self::change::{Change, ChangeError, Grant};
+pub use self::check::{Caller, Credentials, Denied, KeyUse, Login, Need, TokenProblem, check, check_login};
+pub use self::hosts::{HostRule, HostRuleError, Method, default_host_rules, parse_host_rules};
+pub use self::name::{Name, NameError};
+pub use self::ranges::{Range, Ranges};
+
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Access {
+    /// Every change increments it. A cluster made from a restore continues the count.
+    pub revision: u64,
+    /// While it is off, everybody may do everything.
+    pub enabled: bool,
+    pub users: BTreeMap<Name, User>,
+    /// Without the built-in roles.
+    pub roles: BTreeMap<Name, Role>,
+    /// Empty for [`default_host_rules`].
+    pub host_rules: Vec<HostRule>,
+    /// Signs tokens. The first change sets it. It never leaves the cluster, so a restored copy accepts no token of the original.
+    pub token_key: Option<Secret>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct User {
+    pub password: Option<Password>,
+    pub roles: BTreeSet<Name>,
+    pub limits: RateLimits,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Password {
+    /// argon2id, in the PHC string format.
+    pub hash: Secret,
+    /// The revision that set the password. Tokens name it, so they end with the password, even if the user is removed and added again.
+    pub epoch: u64,
+}
+
+/// What a user may ask of each node. Zero means no limit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct RateLimits {
+    pub requests_per_second: u64,
+    pub bytes_per_second: u64,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Role {
+    pub read: Ranges,
+    pub write: Ranges,
+}
+
+/// The roles that every cluster has. They cannot be changed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum BuiltIn {
+    Admin,
+    /// Sees the state of the cluster, and no key.
+    Monitor,
+    /// Reads all keys, the WAL and backups, and writes no key.
+    Replication,
+    ReadWrite,
+    ReadOnly,
+}
+
+impl BuiltIn {
+    pub const ALL: [Self; 5] = [Self::Admin, Self::Monitor, Self::Replication, Self::ReadWrite, Self::ReadOnly];
+
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Admin => "admin",
+            Self::Monitor => "monitor",
+            Self::Replication => "replication",
+            Self::ReadWrite => "readwrite",
+            Self::ReadOnly => "readonly",
+        }
+    }
+
+    pub fn named(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|role| role.as_str() == name)
+    }
+
+    pub const fn reads_all_keys(self) -> bool {
+        !matches!(self, Self::Monitor)
+    }
+
+    pub const fn writes_all_keys(self) -> bool {
+        matches!(self, Self::Admin | Self::ReadWrite)
+    }
+}
+
+impl User {
+    pub fn has(&self, role: BuiltIn) -> bool {
+        self.roles.contains(role.as_str())
+    }
+}
+
+impl Access {
+    /// The host rules that are in force.
+    pub fn effective_host_rules(&self) -> &[HostRule] {
+        if self.host_rules.is_empty() { default_host_rules() } else { &self.host_rules }
+    }
+
+    /// Whether nothing was ever changed.
+    pub fn is_unused(&self) -> bool {
+        self.revision == 0
+    }
+}
+
+/// Text that must not reach a log: its `Debug` hides it, and it has no `Display`.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Secret(String);
+
+impl Secret {
+    pub fn new(text: String) -> Self {
+        Self(text)
+    }
+
+    pub fn expose(&self) -> &str {
+        &self.0
+    }
+}
+
+impl fmt::Debug for Secret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("<secret>")
+    }
+}
+
+/// The cluster state is copied often and its users seldom change, so the copies share them.
+pub(crate) mod shared {
+    use super::{Access, Arc, Deserialize, Deserializer, Serialize, Serializer};
+
+    pub fn serialize<S: Serializer>(access: &Arc<Access>, serializer: S) -> Result<S::Ok, S::Error> {
+        Access::serialize(access, serializer)
+    }
+
+    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Arc<Access>, D::Error> {
+        Access::deserialize(deserializer).map(Arc::new)
+    }
+}
+
+#[cfg(test)]
+mod tests;
