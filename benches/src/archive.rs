@@ -9,6 +9,7 @@ use anyhow::{Context, Result, ensure};
 use cluster_tests::cluster::Cluster;
 use serde::Serialize;
 
+use crate::figures::median;
 use crate::workloads::{Clients, batches};
 
 const ROUNDS: usize = 6;
@@ -35,11 +36,6 @@ async fn set_url(cluster: &Cluster, url: &str) -> Result<String> {
     Ok(primary)
 }
 
-fn median(mut values: Vec<f64>) -> f64 {
-    values.sort_by(f64::total_cmp);
-    values[values.len() / 2]
-}
-
 /// Archives to a directory on the disk of the servers.
 pub async fn measure(cluster: &Cluster, clients: &Clients, window: Duration) -> Result<Archiving> {
     let dir = cluster.dir().join("archive");
@@ -60,5 +56,7 @@ pub async fn measure(cluster: &Cluster, clients: &Clients, window: Duration) -> 
     let status = cluster.client(&primary, ANSWER_TIMEOUT).status().await?;
     let segments = status.archive.context("there is no archive")?.archived_segments;
     ensure!(segments > 0, "nothing was archived");
+    // Otherwise a standby in a later measurement would catch up from the archive, and never be seeded.
+    set_url(cluster, "").await?;
     Ok(Archiving { off_per_second: median(off), on_per_second: median(on), ratio: median(ratios), segments })
 }
