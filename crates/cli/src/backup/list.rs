@@ -20,7 +20,10 @@ pub fn list_text(list: &v1::ListBackupsResponse) -> String {
 
 fn backups_text(list: &v1::ListBackupsResponse) -> String {
     if list.backups.is_empty() {
-        return format!("no backups in {}; make one with \"understudy backup create\"\n", one_line(&list.url));
+        return format!(
+            "no backups in {}; unless a scheduled one is running, run \"understudy backup create\"\n",
+            one_line(&list.url)
+        );
     }
     let mut grid = Grid::new(&["BACKUP", "NODE", "POSITION", "LAST COMMIT", ">SIZE", ">FILES", "END", "LABEL"]);
     for backup in &list.backups {

@@ -85,7 +85,7 @@ pub enum Rejection {
     #[error("{name} cannot have failover_priority 0: no other member can be promoted")]
     NobodyEligible { name: NodeName },
     /// Voters change one at a time.
-    #[error("{name} is joining; wait until it has joined")]
+    #[error("{name} is joining; the next change can follow when it has joined")]
     Joining { name: NodeName },
     #[error("{name} is being removed; wait until this has ended")]
     Leaving { name: String },

@@ -257,7 +257,7 @@ fn a_cluster_grows_from_one_node_to_three() {
     let planned = step(&state, &raft(&[1, 2], &[], &[]), &ready);
     assert_eq!(planned, Some(MembershipStep::Propose(Box::new(voter.clone()))));
     apply_ok(&mut state, &voter);
-    assert_eq!(rejected(&state, &add(&state, 3)), "n2 is joining; wait until it has joined");
+    assert_eq!(rejected(&state, &add(&state, 3)), "n2 is joining; the next change can follow when it has joined");
     let finish = Command::FinishJoin { generation: state.generation, node: id(2) };
     let planned = step(&state, &raft(&[1, 2], &[], &[]), &observations(state.generation));
     assert_eq!(planned, Some(MembershipStep::Propose(Box::new(finish.clone()))));
@@ -291,7 +291,7 @@ fn only_a_new_node_with_its_own_name_and_address_is_added() {
     for taken in [with(8, "N2", "x:1"), with(8, "n8", "10.0.0.2:7000")] {
         assert!(taken.starts_with("n2 is already a member, at 10.0.0.2:7000"), "{taken}");
     }
-    assert_eq!(with(8, "n8", "x:1"), "n3 is joining; wait until it has joined");
+    assert_eq!(with(8, "n8", "x:1"), "n3 is joining; the next change can follow when it has joined");
 
     let full = settled(limits::MEMBERS_MAX as u64);
     assert_eq!(rejected(&full, &add(&full, 99)), "the cluster has 64 members, which is the limit");
@@ -348,14 +348,14 @@ fn the_primary_and_sync_standbys_cannot_be_replaced() {
     assert_eq!(rejected(&state, &replace(&state, 3, 4)), known);
     let command = replace(&state, 3, 9);
     apply_ok(&mut state, &command);
-    assert_eq!(rejected(&state, &replace(&state, 4, 10)), "n3 is joining; wait until it has joined");
+    assert_eq!(rejected(&state, &replace(&state, 4, 10)), "n3 is joining; the next change can follow when it has joined");
     let not_joining = Command::AddVoter { generation: state.generation, node: id(4) };
     assert_eq!(rejected(&state, &not_joining), "node 0000000000000004 is not joining");
     let early = Command::FinishJoin { generation: state.generation, node: id(9) };
     assert_eq!(rejected(&state, &early), "node 0000000000000009 is not joining");
     let add = Command::AddVoter { generation: state.generation, node: id(9) };
     apply_ok(&mut state, &add);
-    assert_eq!(rejected(&state, &replace(&state, 4, 10)), "n3 is joining; wait until it has joined");
+    assert_eq!(rejected(&state, &replace(&state, 4, 10)), "n3 is joining; the next change can follow when it has joined");
     let finish = Command::FinishJoin { generation: state.generation, node: id(9) };
     apply_ok(&mut state, &finish);
     let back = "node 0000000000000003 is or was a member of the cluster; start it with an empty data directory";
