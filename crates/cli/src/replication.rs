@@ -73,7 +73,7 @@ fn text(replication: &v1::ReplicationResponse) -> String {
     out.push_str(&grid.render());
     for standby in replication.standbys.iter().filter(|standby| standby.damaged) {
         out.push_str(&format!(
-            "{}: its WAL may lack confirmed commits, so it does not count in elections\n",
+            "{}: its WAL may lack acknowledged commits, so it does not count in elections\n",
             standby.name
         ));
     }
@@ -146,7 +146,7 @@ mod tests {
                         160 B, 12 ms quorum 1 2000-02-29T12:34:56.789Z 2000-02-29T12:34:56.800Z";
         assert_eq!(rows[2].join(" "), expected);
         assert_eq!(rows[3].join(" "), "c 127.0.0.1:7402 not connected - - - - - - - potential 1 - -");
-        assert!(rows[4].join(" ").starts_with("c: its WAL may lack confirmed commits"));
+        assert!(rows[4].join(" ").starts_with("c: its WAL may lack acknowledged commits"));
     }
 
     #[test]

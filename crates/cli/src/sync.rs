@@ -1,4 +1,4 @@
-//! `understudy sync`: shows which standbys confirm commits, and lists or cancels waiting commits.
+//! `understudy sync`: shows which standbys acknowledge commits, and lists or cancels waiting commits.
 
 use serde_json::json;
 use understudy_api::{convert, v1};
@@ -46,7 +46,7 @@ fn list_text(replication: &v1::ReplicationResponse) -> String {
     let mut out = String::new();
     for (name, value) in [
         ("setting", format!("{}, mode {}", or_dash(&sync.synchronous_standby_names), sync.mode())),
-        ("confirms", rule),
+        ("flush on", rule),
         ("written", lsn_text(replication.remote_write_lsn)),
         ("safe", lsn_text(replication.safe_lsn)),
         ("applied", lsn_text(replication.remote_apply_lsn)),
@@ -91,7 +91,7 @@ async fn waiting(client: &Client, output: Output, limit: u32) -> anyhow::Result<
 fn waiting_text(waiting: &v1::WaitingResponse) -> String {
     if waiting.total == 0 && waiting.unconfirmed_bytes > 0 {
         return format!(
-            "no client is waiting on {}, but the last {} of its WAL are unconfirmed and wait for: {}\n",
+            "no client is waiting on {}, but the last {} of its WAL are not safe yet and wait for: {}\n",
             waiting.answered_by,
             bytes_text(waiting.unconfirmed_bytes),
             waiting.unconfirmed_why
@@ -154,7 +154,7 @@ mod tests {
         };
         let expected = "\
 setting   FIRST 1 (b, c), mode preferred
-confirms  a and 1 of {b}
+flush on  a and 1 of {b}
 written   0/020000A0
 safe      0/02000080
 applied   -
@@ -198,7 +198,7 @@ POSITION      LEVEL   WAITED  REQUEST ID  WAITS FOR
             v1::WaitingResponse { unconfirmed_bytes: 160, unconfirmed_why: "b to flush it".to_owned(), ..none_waiting };
         assert_eq!(
             waiting_text(&clients_have_gone),
-            "no client is waiting on a, but the last 160 B of its WAL are unconfirmed and wait for: b to flush it\n"
+            "no client is waiting on a, but the last 160 B of its WAL are not safe yet and wait for: b to flush it\n"
         );
     }
 }

@@ -80,7 +80,7 @@ pub enum CommitError {
     /// The request id belongs to an earlier commit with other operations, which ends at `position`.
     #[error("not written: request id {request_id} belongs to another commit, at {position}; use a new id")]
     RequestIdReused { request_id: RequestId, position: Position },
-    #[error("not written: {bytes} bytes of commits are unconfirmed, the limit is {bytes_max}; try again later")]
+    #[error("not written: {bytes} bytes of commits are pending, the limit is {bytes_max}; try again later")]
     QueueFull {
         /// Unconfirmed bytes, including this commit.
         bytes: u64,

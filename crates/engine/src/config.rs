@@ -21,7 +21,7 @@ pub struct EngineConfig {
 }
 
 impl EngineConfig {
-    /// The default limits: segments of 16 MiB, 64 MiB of unconfirmed commits, 16 MiB of WAL in memory.
+    /// The default limits: segments of 16 MiB, 64 MiB of pending commits, 16 MiB of WAL in memory.
     pub fn new(data_dir: impl Into<PathBuf>, system_id: SystemId) -> Self {
         Self {
             data_dir: data_dir.into(),

@@ -145,7 +145,7 @@ impl Handicap {
         match self {
             Self::DirectoryGone => "its data directory has vanished",
             Self::OutOfService => "it is out of service",
-            Self::Damaged => "its WAL may lack confirmed commits, so it does not count in elections",
+            Self::Damaged => "its WAL may lack acknowledged commits, so it does not count in elections",
             Self::FailedToOpen => "it failed to open the last timeline that it was promoted to",
             Self::DiskHangs => "its disk hangs",
             Self::ApplierStalled => "its applier is stalled",
