@@ -112,7 +112,7 @@ fn apply_entry(applied: &mut Applied, membership: &mut StoredMembership, entry: 
         EntryPayload::Normal(command) => {
             let outcome = command::apply(&mut applied.state, &command);
             if is_new {
-                tracing::info!(index, ?command, ?outcome, "command applied");
+                tracing::info!(index, %command, ?outcome, "command applied");
             }
             outcome
         }
@@ -149,6 +149,12 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             next.last_applied = Some(log_id);
         }
         applied.state.version.check_supported().map_err(io::Error::other)?;
+        // The committed index was saved without a sync. A power loss must not bring back rights that were taken away.
+        if applied.state.access.revision != next.applied.state.access.revision
+            && next.last_applied > self.replayed_until
+        {
+            self.database.write(Vec::new(), true).await?;
+        }
         next.applied = Arc::new(applied);
         self.version = next;
         self.published.send_replace(Arc::clone(&self.version.applied));

@@ -55,6 +55,7 @@ pub use self::apply::apply;
 pub(crate) use self::apply::still_counted;
 pub use self::rejection::{Rejection, StillCounted};
 use crate::access::{Access, Change, Secret};
+use crate::settings::for_log;
 use crate::state::{HistoryEntry, Member, ScheduledSwitchover, Settings, SyncList, Tags};
 
 /// An entry of the Raft log. `generation` is the generation of the cluster state that the command was planned against.
@@ -231,9 +232,24 @@ pub struct Origin {
     pub access: Access,
 }
 
+impl Command {
+    fn hide_shell_commands(&mut self) {
+        if let Self::At { command, .. } = self {
+            command.hide_shell_commands();
+        } else if let Self::Bootstrap { settings, .. } = self {
+            settings.archive_command = for_log("archive_command", &settings.archive_command).to_owned();
+        } else if let Self::Configure { changes, .. } = self {
+            changes.iter_mut().for_each(|(name, value)| *value = for_log(name, value).to_owned());
+        }
+    }
+}
+
+/// For logs: like `Debug`, but without the shell commands in settings, which may contain passwords.
 impl fmt::Display for Command {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Debug::fmt(self, f)
+        let mut shown = self.clone();
+        shown.hide_shell_commands();
+        fmt::Debug::fmt(&shown, f)
     }
 }
 

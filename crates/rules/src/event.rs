@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 use understudy_types::{Generation, NodeId};
 
+use crate::access::Change;
 use crate::command::Command;
 use crate::settings::{Kind, Setting};
 use crate::state::{ClusterState, SyncList, Tags};
@@ -62,6 +63,8 @@ pub fn describe(before: &ClusterState, after: &ClusterState, command: &Command) 
             }
             format!("settings: {}", changed.join(", "))
         }
+        // Any user could push all other events out. The audit log has these changes.
+        Command::ChangeAccess { change: Change::SetPassword { .. }, .. } => return None,
         Command::ChangeAccess { change, author, .. } => format!("{author} {change}"),
         Command::Schedule { event, .. } => event.clone(),
         Command::ClearDamage { node, .. } => format!("the data of {} is whole again", name(node)),
@@ -88,6 +91,21 @@ mod tests {
     use super::*;
     use crate::command::{Outcome, apply};
     use crate::election::fixture::{id, new_cluster};
+
+    #[test]
+    fn neither_the_log_nor_the_events_show_a_shell_command() {
+        let mut state = new_cluster(3);
+        let changes = [("archive_command".to_owned(), "upload -p hunter2 %p".to_owned())].into();
+        let configure = Box::new(Command::Configure { generation: state.generation, changes });
+        let configure = Command::At { time_ms: 5, command: configure };
+        assert!(matches!(apply(&mut state, &configure), Outcome::Applied { .. }));
+        let ClusterState { system_id, members, settings, version, segment_size, events, .. } = state;
+        let segment_size = segment_size.expect("set");
+        let bootstrap = Command::Bootstrap { system_id, members, segment_size, settings, version, origin: None };
+        for text in [configure.to_string(), bootstrap.to_string(), events[0].text.clone()] {
+            assert!(text.contains("archive_command") && !text.contains("hunter2"), "{text}");
+        }
+    }
 
     #[test]
     fn changes_are_logged_with_their_time() {

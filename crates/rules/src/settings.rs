@@ -20,6 +20,7 @@ mod units;
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
+use understudy_types::keyword::spells;
 use understudy_types::{DurabilityLevel, SyncMode};
 
 pub use self::error::SettingError;
@@ -85,6 +86,8 @@ pub struct Settings {
     pub backup_schedule: String,
     /// The number of backups that remain after a scheduled one; zero for all.
     pub backup_keep: u64,
+    /// How long the token of a login is valid.
+    pub token_lifetime_ms: u64,
 }
 
 impl Default for Settings {
@@ -115,6 +118,7 @@ impl Default for Settings {
             archive_timeout_ms: 60_000,
             backup_schedule: String::new(),
             backup_keep: 7,
+            token_lifetime_ms: 3_600_000,
         }
     }
 }
@@ -181,6 +185,16 @@ impl Settings {
             LinearizableReads::Lease => self.primary_lease_ms,
         }
     }
+}
+
+/// Whether the cluster or server setting `name` is a shell command. Such a value may contain a password.
+pub fn is_shell_command(name: &str) -> bool {
+    ["archive_command", "on_role_change"].iter().any(|command| spells(name, command))
+}
+
+/// The value of the setting `name` as a log may show it.
+pub fn for_log<'a>(name: &str, value: &'a str) -> &'a str {
+    if is_shell_command(name) && !value.is_empty() { "(hidden)" } else { value }
 }
 
 /// Applies all `changes` to a copy of the settings, or returns all errors up to a limit.

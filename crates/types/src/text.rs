@@ -38,6 +38,34 @@ pub fn cut(text: &str, chars_max: usize) -> String {
     }
 }
 
+/// A size with at most four digits and a unit.
+pub fn bytes_text(bytes: u64) -> String {
+    let mut rest = bytes;
+    for unit in ["B", "KiB", "MiB", "GiB"] {
+        if rest < 10_000 {
+            return format!("{rest} {unit}");
+        }
+        rest /= 1024;
+    }
+    format!("{rest} TiB")
+}
+
+/// Replaces the user name and password of every URL in `text` by `***`.
+pub fn without_credentials(text: &str) -> String {
+    let mut parts = text.split("://");
+    let mut hidden = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let word = part.split(char::is_whitespace).next().unwrap_or_default();
+        let authority = word.split('/').next().unwrap_or_default();
+        // A password may contain a slash that nobody has escaped. After a plain host, an `@` belongs to the path.
+        let has_password = authority.split_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_err());
+        let end = if has_password { word.rfind('@') } else { authority.rfind('@') };
+        hidden += if end.is_some() { "://***" } else { "://" };
+        hidden += &part[end.unwrap_or(0)..];
+    }
+    hidden
+}
+
 /// The causes of an error, without the error itself; the innermost comes last.
 pub fn causes(error: &dyn Error) -> impl Iterator<Item = &(dyn Error + 'static)> {
     std::iter::successors(error.source(), |&cause| cause.source())
@@ -57,6 +85,19 @@ pub fn with_causes(error: &dyn Error) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn credentials_of_urls_are_hidden() {
+        for (text, hidden) in [
+            ("curl 'ftp://me:p@ss@host/%f' https://token@host", "curl 'ftp://***@host/%f' https://***@host"),
+            ("s3://KEY:se/cret@bucket/x", "s3://***@bucket/x"),
+        ] {
+            assert_eq!(without_credentials(text), hidden);
+        }
+        for kept in ["", "scp %p me@host:/wal", "file:///mnt/a@b", "https://host:8443/a@b", "http://host me@x", "://"] {
+            assert_eq!(without_credentials(kept), kept);
+        }
+    }
 
     #[test]
     fn control_characters_are_escaped_once() {

@@ -1,7 +1,7 @@
 //! One setting of the table: its type, and how a text becomes its value.
 
 use understudy_types::keyword::{choose, spells};
-use understudy_types::text::shown;
+use understudy_types::text::{shown, without_credentials};
 use understudy_types::{Feature, RepositoryUrl};
 
 use super::{SETTINGS, SettingError, Settings, format_bytes, format_ms, nearest, parse_bytes, parse_ms};
@@ -131,7 +131,11 @@ impl Setting {
             Kind::Text { set, .. } => set(settings, text.trim()).then_some(()).ok_or_else(|| SettingError::Refused {
                 name: self.name.to_owned(),
                 // A URL may contain a password.
-                text: if self.name == "archive_url" { RepositoryUrl::shown(text) } else { shown(text) },
+                text: if self.name == "archive_url" {
+                    RepositoryUrl::shown(text)
+                } else {
+                    shown(&without_credentials(text))
+                },
                 expected: self.expected(),
             }),
             Kind::Time(of) => number(of, parse_ms(text)),
