@@ -1,1 +1,82 @@
-//! What operators do.
+//! What operators do. A front, such as the gRPC services, only translates to the methods of [`Admin`] and [`backups::Backups`].
+//!
+//! | module | contents |
+//! |---|---|
+//! | `permit` | the check of the caller, with which every method begins |
+//! | [`status`], `explain` | the state of the cluster, its history, and what an election would decide |
+//! | [`doctor`] | what is failing or could be safer |
+//! | `members`, `settings` | changes of the members and of the settings |
+//! | `switchover`, `schedule`, `promote` | changes of the primary |
+//! | `markers` | restore points and switches of the WAL segment |
+//! | `stop` | the order to stop this server |
+//! | [`access`] | logins, and changes of users, roles and host rules |
+//! | [`backups`] | base backups and copies of the WAL |
+//! | [`tasks`] | what the server does without an operator |
+//!
+//! A method checks its caller before it compares an argument with the cluster, so a stranger learns nothing from an error.
+
+pub mod access;
+pub mod backups;
+pub mod doctor;
+mod explain;
+mod markers;
+mod members;
+mod permit;
+mod promote;
+mod schedule;
+mod settings;
+pub mod status;
+mod stop;
+mod switchover;
+
+use std::sync::Arc;
+
+use tokio::sync::Semaphore;
+use understudy_api::error::RpcError;
+use understudy_database::Database;
+use understudy_member::node::NodeHandles;
+use understudy_types::{NameError, NodeName};
+
+use self::permit::Door;
+pub use self::settings::ServerSettings;
+
+/// The work that the server starts itself. It has no caller, so no front may lead here.
+pub mod tasks {
+    pub use crate::backups::scheduler::{BackupState, make_scheduled_backups};
+    pub use crate::schedule::run_scheduled_switchovers;
+    pub use crate::switchover::hand_over;
+}
+
+/// The operations on one node and its cluster.
+pub struct Admin {
+    node: Arc<NodeHandles>,
+    door: Door,
+    database: Arc<Database>,
+    server: Arc<dyn ServerSettings>,
+    /// Each one takes a connection to the peer port of every member.
+    examinations: Semaphore,
+}
+
+impl Admin {
+    pub fn new(node: Arc<NodeHandles>, database: Arc<Database>, server: Arc<dyn ServerSettings>) -> Self {
+        Self { door: Door::of(&node), node, database, server, examinations: Semaphore::new(2) }
+    }
+
+    pub(crate) fn node(&self) -> &Arc<NodeHandles> {
+        &self.node
+    }
+}
+
+fn parse_name(text: &str) -> Result<NodeName, RpcError> {
+    text.parse().map_err(|error: NameError| RpcError::invalid_argument(error.to_string()))
+}
+
+/// `None` for an empty text.
+fn optional_name(text: &str) -> Result<Option<NodeName>, RpcError> {
+    (!text.is_empty()).then(|| parse_name(text)).transpose()
+}
+
+/// Zero means no limit.
+fn limit(given: u32) -> usize {
+    usize::try_from(given).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX)
+}

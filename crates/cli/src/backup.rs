@@ -5,11 +5,12 @@ mod list;
 mod local;
 mod progress;
 
+use understudy_admin::backups::backup_list;
+use understudy_admin::doctor::UNREADABLE_ADVICE;
 use understudy_api::convert::duration_message;
 use understudy_api::v1;
 use understudy_api::v1::{create_backup_response, verify_backups_response};
-use understudy_client::{Client, ClientError};
-use understudy_server::grpc::backup_list;
+use understudy_client::Client;
 use understudy_types::Position;
 
 pub use self::fetch::url_of;
@@ -22,7 +23,7 @@ use crate::output::{bytes_text, one_line, print, print_json, print_note, value_o
 pub async fn run(
     command: BackupCommand,
     output: Output,
-    connect: impl AsyncFnOnce() -> Result<Client, ClientError>,
+    connect: impl AsyncFnOnce() -> anyhow::Result<Client>,
 ) -> anyhow::Result<Exit> {
     match command {
         BackupCommand::Create(args) => create(&connect().await?, output, args).await,
@@ -135,10 +136,6 @@ fn created_text(backup: &v1::BackupInfo, progress: &BackupProgress) -> String {
         value_or_dash(backup.last_commit_time)
     )
 }
-
-/// What to do about a manifest that cannot be read.
-pub const UNREADABLE_ADVICE: &str =
-    "repair the file or delete it; until then, an expiry frees no space, because any file and any WAL may be needed";
 
 fn unreadable_text(unreadable: &[String]) -> String {
     unreadable.iter().map(|why| format!("{}\n  -> {UNREADABLE_ADVICE}\n", one_line(why))).collect()

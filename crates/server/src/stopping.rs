@@ -16,17 +16,14 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
+use understudy_admin::tasks::hand_over;
 use understudy_member::node::{Ending, NodeHandles, StopMode, StopOrder};
-use understudy_member::switchover::switch_over;
-use understudy_types::WatchExt;
 
 use crate::exit;
 use crate::grpc::Health;
 use crate::hooks::Hooks;
 use crate::telemetry::log;
 
-/// How long a primary may take to hand over. If other nodes are being stopped, too, it fails sooner.
-const HAND_OVER_MAX: Duration = Duration::from_secs(5);
 /// How long the transfer of Raft leadership may take. Without it, the others elect a leader a few seconds later.
 const TRANSFER_MAX: Duration = Duration::from_secs(2);
 const ANSWER_TIME: Duration = Duration::from_millis(50);
@@ -101,17 +98,4 @@ async fn prepare(
 fn end_at_once() -> ! {
     log::flush();
     exit::without_handlers(0)
-}
-
-async fn hand_over(node: &Arc<NodeHandles>) {
-    let view = node.view.get();
-    if view.primary_of.is_none() || view.cluster.members.len() < 2 {
-        return;
-    }
-    let why = format!("primary {} is being stopped", view.cluster.name_of(view.me));
-    match timeout(HAND_OVER_MAX, switch_over(Arc::clone(node), None, None, why)).await {
-        Ok(Ok(_)) => {}
-        Ok(Err(refused)) => tracing::info!(why = %refused, "stopping without a successor"),
-        Err(_) => tracing::warn!("stopping without a successor, because the switchover takes too long"),
-    }
 }

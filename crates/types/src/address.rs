@@ -31,9 +31,18 @@ pub fn parse(text: &str) -> Option<&str> {
     (is_port && is_host).then_some(address)
 }
 
+/// The error message for a `text` that [`parse`] refuses. `what` names the value.
+pub fn refusal(what: &str, text: &str) -> String {
+    format!("{what} must be host:port, for example 10.0.0.1:7400, but is \"{text}\"{}", hint(text))
+}
+
 /// The end of the error message for a refused address; empty if there is nothing to add.
 pub fn hint(text: &str) -> &'static str {
-    if strip_prefix(text.trim(), "https://").is_some() { "; nodes do not use TLS, so leave out https://" } else { "" }
+    if strip_prefix(text.trim(), "https://").is_some() {
+        "; leave out https://, because --tls-cert turns on TLS"
+    } else {
+        ""
+    }
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 use futures::StreamExt;
 use futures::stream::{self, BoxStream};
+use understudy_admin::backups::backup_info;
 use understudy_api::v1;
 use understudy_api::v1::fetch_backup_response::Event;
 use understudy_backup::base_backup::BackupError;
@@ -16,7 +17,6 @@ use understudy_backup::base_backup::transfer::{Piece, receive_backup};
 use understudy_backup::repository::Repository;
 use understudy_backup::seed::manifest::Digest;
 use understudy_client::{BackupStream, Client};
-use understudy_server::grpc::backup_info;
 use understudy_types::SystemId;
 
 use super::progress::BackupProgress;

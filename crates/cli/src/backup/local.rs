@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use tokio::sync::{mpsc, watch};
+use understudy_admin::backups::{backup_progress, expired_backups, expiry_rule};
 use understudy_api::v1;
 use understudy_backup::base_backup::create::Progress;
 use understudy_backup::base_backup::verify::Verified;
 use understudy_backup::base_backup::{expire, verify};
 use understudy_backup::repository::Repository;
-use understudy_server::grpc::{backup_progress, expired_backups, expiry_rule};
 use understudy_types::{Lsn, WatchExt};
 
 use super::progress::BackupProgress;

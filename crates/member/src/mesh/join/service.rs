@@ -4,13 +4,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tonic::{Request, Response, Status};
+use understudy_api::error::RpcError;
 use understudy_api::internal::joining_server::Joining;
 use understudy_api::internal::{IdentifyResponse, JoinRequest, JoinResponse};
+use understudy_net::speaker::Speaker;
 use understudy_rules::command::{Command, Outcome, Rejection, apply};
 use understudy_rules::state::ClusterState;
 use understudy_types::text::shown;
 use understudy_types::{ClusterVersion, Feature, NodeId, NodeName, WatchExt, WatchReceiverExt};
 
+use crate::exposure::OpenPeerPort;
 use crate::mesh::bootstrap::{identify, tags_of};
 use crate::node::NodeHandles;
 
@@ -28,8 +31,13 @@ impl JoinService {
         Self { node }
     }
 
-    /// Adds the empty node at `address`. Returns its name.
-    pub async fn add_at(&self, address: &str) -> Result<String, Status> {
+    /// Adds the empty node at `address`. Returns its name. `is_allowed` checks the caller against each state that the command is
+    /// planned on.
+    pub async fn add_at(
+        &self,
+        address: &str,
+        is_allowed: impl Fn(&ClusterState) -> Result<(), RpcError>,
+    ) -> Result<String, Status> {
         let identity = self.identify(address).await?;
         if identity.address != address {
             return Err(Status::invalid_argument(format!(
@@ -43,7 +51,7 @@ impl JoinService {
         if is_member(&state, NodeId::new(identity.node_id))? {
             return Err(Status::invalid_argument(format!("{} is a member already", identity.name)));
         }
-        self.add(&identity, address).await?;
+        self.add(&identity, address, |state| Ok(is_allowed(state)?)).await?;
         Ok(identity.name)
     }
 
@@ -60,11 +68,17 @@ impl JoinService {
     }
 
     /// Adds the node that has given `identity`.
-    async fn add(&self, identity: &IdentifyResponse, address: &str) -> Result<(), Status> {
+    async fn add(
+        &self,
+        identity: &IdentifyResponse,
+        address: &str,
+        is_allowed: impl Fn(&ClusterState) -> Result<(), Status>,
+    ) -> Result<(), Status> {
         let (control, node) = (&self.node.control, NodeId::new(identity.node_id));
         let mut states = control.state();
         for _ in 0..ATTEMPTS_MAX {
             let state = states.get_and_update().state.clone();
+            is_allowed(&state)?;
             if is_member(&state, node)? {
                 return Ok(());
             }
@@ -112,6 +126,21 @@ fn is_member(state: &ClusterState, node: NodeId) -> Result<bool, Status> {
     Ok(state.members.contains_key(&node))
 }
 
+/// A certificate lets the node that it names join once. It is still valid after a removal, which it must not undo.
+fn check_certified(state: &ClusterState, certified: &NodeName, name: &str, address: &str) -> Result<(), Status> {
+    if !certified.matches(name) {
+        let name = shown(name);
+        return Err(Status::permission_denied(format!("{certified} cannot ask for {name}; a node joins by itself")));
+    }
+    if state.member_named(certified).is_none() && state.former_members.values().any(|former| former == certified) {
+        return Err(Status::failed_precondition(format!(
+            "{certified} was a member before, so an admin must add it: understudy members add {}",
+            shown(address)
+        )));
+    }
+    Ok(())
+}
+
 /// Returns the name of the new node.
 fn check_identity(state: &ClusterState, identity: &IdentifyResponse) -> Result<NodeName, Status> {
     state.version.check(Feature::AddMember).map_err(|error| Status::failed_precondition(error.to_string()))?;
@@ -122,6 +151,9 @@ fn check_identity(state: &ClusterState, identity: &IdentifyResponse) -> Result<N
              program",
             state.version
         )));
+    }
+    if state.access.enabled && identity.refuses_access {
+        return Err(Status::invalid_argument(format!("on the new node: {OpenPeerPort}")));
     }
     if !identity.empty {
         return Err(Status::invalid_argument(
@@ -134,10 +166,13 @@ fn check_identity(state: &ClusterState, identity: &IdentifyResponse) -> Result<N
 #[tonic::async_trait]
 impl Joining for JoinService {
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinResponse>, Status> {
+        let speaker = Speaker::of(&request)?;
         let JoinRequest { node_id, address } = request.into_inner();
         let node = NodeId::new(node_id);
         let state = self.node.control.state().with(|applied| applied.state.clone());
-        if !is_member(&state, node)? {
+        if is_member(&state, node)? {
+            speaker.check(node)?;
+        } else {
             let name = &self.node.config.name;
             let identity = self.identify(&address).await?;
             if NodeId::new(identity.node_id) != node {
@@ -147,7 +182,11 @@ impl Joining for JoinService {
                     shown(&identity.name)
                 )));
             }
-            self.add(&identity, &address).await?;
+            // The node may have been removed while it took its time to answer.
+            let is_allowed = |state: &ClusterState| {
+                speaker.name().map_or(Ok(()), |certified| check_certified(state, certified, &identity.name, &address))
+            };
+            self.add(&identity, &address, is_allowed).await?;
         }
         Ok(Response::new(JoinResponse { system_id: state.system_id.get() }))
     }

@@ -29,7 +29,8 @@ use understudy_net::{Dialer, Tuning};
 use understudy_rules::settings::Settings;
 use understudy_types::{TimelineId, WatchExt};
 
-use crate::grpc::{archives, member_statuses};
+use super::archives;
+use crate::status::member_statuses;
 
 /// How often the primary reads the list of backups.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -49,7 +50,11 @@ pub struct BackupState {
 }
 
 /// Runs until `stop`. Publishes what it knows in `state`.
-pub async fn run(node: Arc<NodeHandles>, state: watch::Sender<BackupState>, stop: CancellationToken) {
+pub async fn make_scheduled_backups(
+    node: Arc<NodeHandles>,
+    state: watch::Sender<BackupState>,
+    stop: CancellationToken,
+) {
     let scheduler = Scheduler {
         views: node.view.subscribe(),
         confirmer: node.confirmer.clone(),
@@ -211,7 +216,8 @@ impl Scheduler {
         let status = v1::StatusResponse { members: member_statuses(view), ..v1::StatusResponse::default() };
         let source = status.backup_source(previous).ok_or("no node with data is reachable")?;
         tracing::info!(node = source.name, "starting a scheduled base backup");
-        let channel = self.dialer.channel(&source.peer_address, &Tuning::PEER).map_err(text)?;
+        let dialer = self.dialer.to_member(&source.name.parse().map_err(text)?);
+        let channel = dialer.channel(&source.peer_address, &Tuning::PEER).map_err(text)?;
         let start_time = Some(timestamp_from_micros(started.timestamp_micros()));
         let request = v1::CreateBackupRequest { label: LABEL.to_owned(), rate_limit: 0, start_time };
         let failed = |status: tonic::Status| format!("{}: {}", source.name, describe(&status));
@@ -370,6 +376,7 @@ mod tests {
             format_version: BackupManifest::FORMAT_VERSION,
             id: id.to_owned(),
             label: String::new(),
+            access_revision: None,
             system_id: SYSTEM,
             segment_size: SegmentSize::MIN,
             node: "a".parse().unwrap(),

@@ -1,4 +1,4 @@
-//! The messages of the `Backup` service.
+//! The messages about backups.
 
 use bytes::Bytes;
 use tonic::Status;

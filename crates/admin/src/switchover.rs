@@ -14,26 +14,32 @@
 //! **Failover:** an election without the help of the primary. Any node can propose it. If the nodes that are left may lack
 //! acknowledged commits, it needs the consent of an operator, which the timeline history then shows.
 
+mod failover;
+mod majority;
+
 use std::cmp::Ordering;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use understudy_api::error::{Reason, RpcError};
+use understudy_api::{convert, v1};
+use understudy_member::node::NodeHandles;
+use understudy_member::view::{NodeSeen, NodeView};
 use understudy_raft::ProposeError;
+use understudy_rules::access::{Caller, Need};
 use understudy_rules::assess::Liveness;
 use understudy_rules::command::{Command, Outcome};
 use understudy_rules::election::{NoSuccessor, Ranking, successor};
 use understudy_rules::observation::StreamState;
-use understudy_rules::state::majority;
 use understudy_types::{Lsn, NodeId, NodeName, TimelineId, WatchExt};
 
-use crate::node::NodeHandles;
-use crate::view::{NodeSeen, NodeView};
+pub(crate) use self::failover::fail_over;
+pub(crate) use self::majority::{LOST_FOR_GOOD, missing_majority, require_majority};
+use crate::permit::{Door, Permit};
+use crate::{Admin, optional_name};
 
 const ASKED: &str = "a switchover";
-const FAILOVER: &str = "a failover";
 /// How far the next primary may be behind when commits are paused, in bytes.
 const LAG_MAX: u64 = 1 << 20;
 /// How long the primary waits for that, while commits go on.
@@ -41,15 +47,57 @@ const CATCH_UP_MAX: Duration = Duration::from_secs(10);
 /// How long commits are paused before the election begins.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 const ELECTION_MAX: Duration = Duration::from_secs(30);
-/// A node that has just started hears the others within this time.
-const MAJORITY_WAIT: Duration = Duration::from_secs(2);
 const POLL: Duration = Duration::from_millis(1);
-/// The pause after a refused command of a failover.
-const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a primary that stops may take to hand over. If other nodes are being stopped, too, it fails sooner.
+const HAND_OVER_MAX: Duration = Duration::from_secs(5);
+
+impl Admin {
+    pub async fn switchover(
+        &self,
+        caller: &Caller,
+        request: v1::SwitchoverRequest,
+    ) -> Result<v1::SwitchoverResponse, RpcError> {
+        let permit = self.door.admit(caller, ASKED, Need::Admin)?;
+        let (from, to) = (optional_timeline(request.from_timeline), optional_name(&request.to)?);
+        let why = "switchover requested by an operator".to_owned();
+        let done = switch_over(Arc::clone(&self.node), permit, from, to, why).await?;
+        let view = self.node.view.get();
+        Ok(v1::SwitchoverResponse {
+            from: view.cluster.name_of(done.from),
+            to: view.cluster.name_of(done.to),
+            timeline: done.timeline.get(),
+            paused: Some(convert::duration_message(done.paused)),
+        })
+    }
+}
+
+fn optional_timeline(number: u32) -> Option<TimelineId> {
+    (number > 0).then(|| TimelineId::new(number))
+}
+
+/// The next primary that an operator has asked for, for the audit log.
+fn requested_text(to: Option<&NodeName>) -> String {
+    to.map_or_else(|| "to the best standby".to_owned(), |name| format!("to {name}"))
+}
+
+/// Hands the role over before this server stops, if it is the primary and another node can take over.
+pub async fn hand_over(node: &Arc<NodeHandles>) {
+    let view = node.view.get();
+    if view.primary_of.is_none() || view.cluster.members.len() < 2 {
+        return;
+    }
+    let why = format!("primary {} is being stopped", view.cluster.name_of(view.me));
+    let permit = Door::of(node).server(ASKED);
+    match timeout(HAND_OVER_MAX, switch_over(Arc::clone(node), permit, None, None, why)).await {
+        Ok(Ok(_)) => {}
+        Ok(Err(refused)) => tracing::info!(why = %refused, "stopping without a successor"),
+        Err(_) => tracing::warn!("stopping without a successor, because the switchover takes too long"),
+    }
+}
 
 /// The result of a switchover.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct SwitchedOver {
+pub(crate) struct SwitchedOver {
     pub from: NodeId,
     /// The same node if the next primary failed meanwhile.
     pub to: NodeId,
@@ -60,23 +108,27 @@ pub struct SwitchedOver {
 
 /// Hands the role of this node over to `to`, or else to the best node. `why` is shown in the timeline history. Continues if
 /// the caller stops waiting. With `from`, it is refused on any other timeline.
-pub async fn switch_over(
+pub(crate) async fn switch_over(
     node: Arc<NodeHandles>,
+    permit: Permit,
     from: Option<TimelineId>,
     to: Option<NodeName>,
     why: String,
 ) -> Result<SwitchedOver, RpcError> {
     let task = tokio::spawn(async move {
-        let Ok(_one_at_a_time) = node.switching_over.try_lock() else {
-            return Err(RpcError::refused(ASKED, "another one is in progress"));
+        let details = requested_text(to.as_ref());
+        let outcome = match node.switching_over.try_lock() {
+            Ok(_one_at_a_time) => run(&node, &permit, from, to, why).await,
+            Err(_) => Err(RpcError::refused(ASKED, "another one is in progress")),
         };
-        run(&node, from, to, why).await
+        permit.audited(details, outcome)
     });
     task.await.map_err(|error| RpcError::internal(format!("the switchover was interrupted: {error}")))?
 }
 
 async fn run(
     node: &NodeHandles,
+    permit: &Permit,
     from: Option<TimelineId>,
     to: Option<NodeName>,
     why: String,
@@ -131,13 +183,14 @@ async fn run(
     if let Some(obstacle) = obstacle() {
         return Err(RpcError::refused(ASKED, &obstacle));
     }
+    permit.check_now()?;
     let paused_at = Instant::now();
     let Some(pause) = engine.pause_commits() else { return Err(node.view.get().refusal(ASKED)) };
     if !wait_until(PAUSE_MAX, || pause.is_drained() && lag() == 0).await {
         let why = format!("{name} does not confirm the last commits, or others wait for standbys");
         return Err(RpcError::refused(ASKED, &why));
     }
-    begin_election(node, from, to, why).await?;
+    begin_election(node, permit, from, to, why).await?;
     let (to, timeline) = wait_for_primary(node, from).await?;
     drop(pause);
     let done = SwitchedOver { from: view.me, to, timeline, paused: paused_at.elapsed() };
@@ -173,123 +226,6 @@ fn next_primary(view: &NodeView, requested: Option<NodeId>, accepts_loss: bool) 
     successor(&view.cluster, &view.health.reports(), requested, accepts_loss, &view.health)
 }
 
-/// What is left to do if the missing voters never come back.
-pub const LOST_FOR_GOOD: &str = "if they are lost for good, a survivor can become a new cluster: understudy recover";
-
-/// Which voters are missing if too few are left for a majority. `None` on a node that does not take part, because it may know
-/// only the members of the past.
-pub fn missing_majority(view: &NodeView) -> Option<String> {
-    let voters = view.cluster.voters();
-    let missing: Vec<String> =
-        voters.iter().filter(|id| !view.health.runs(**id)).map(|id| view.cluster.name_of(*id)).collect();
-    let (left, needed) = (voters.len() - missing.len(), majority(voters.len()));
-    (view.waiting_for.is_none() && !voters.is_empty() && left < needed).then(|| {
-        let (count, missing) = (voters.len(), missing.join(", "));
-        format!(
-            "{left} of {count} voters can be reached, and {needed} are needed: bring back {} of {missing}",
-            needed - left
-        )
-    })
-}
-
-/// Fails if this node is cut off from the majority. A change that it began could then take effect at any later time.
-pub async fn require_majority(mut views: watch::Receiver<Arc<NodeView>>, what: &str) -> Result<(), RpcError> {
-    let is_back = timeout(MAJORITY_WAIT, views.wait_for(|view| missing_majority(view).is_none())).await.is_ok();
-    let missing = missing_majority(&views.get()).filter(|_| !is_back);
-    missing.map_or(Ok(()), |why| Err(RpcError::not_ready(what, &why)))
-}
-
-/// The result of a failover.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct FailedOver {
-    pub to: NodeId,
-    pub timeline: TimelineId,
-}
-
-/// Promotes `to`, or else the best node, without the help of the present primary. With `from`, it is refused on any other
-/// timeline.
-pub async fn fail_over(
-    node: &NodeHandles,
-    from: Option<TimelineId>,
-    to: Option<NodeName>,
-    accepts_loss: bool,
-) -> Result<FailedOver, RpcError> {
-    let view = node.view.get();
-    check_timeline(&view, FAILOVER, from)?;
-    if view.cluster.primary().is_none() {
-        return Err(RpcError::refused(FAILOVER, &view.no_primary_reason()));
-    }
-    let requested = to.map(|name| view.member_named(&name)).transpose()?;
-    check_other_member(&view, FAILOVER)?;
-    if let Some(primary) =
-        view.open_primary().filter(|primary| requested == Some(*primary) && view.health.runs(*primary))
-    {
-        let name = view.cluster.name_of(primary);
-        return Err(RpcError::invalid_argument(format!("{name} is the primary already; choose another node")));
-    }
-    if let Some(why) = missing_majority(&view) {
-        // The others may be a majority without this node.
-        return Err(RpcError::not_ready(FAILOVER, &format!("{why}; {LOST_FOR_GOOD}")));
-    }
-    let from = view.cluster.timeline();
-    let (preferred, loss_accepted) = match next_primary(&view, requested, false) {
-        Ok(next) => (Some(next.winner), false),
-        Err(NoSuccessor::Blocked(blocked)) if blocked.safe_override && accepts_loss => {
-            let next = next_primary(&view, requested, true);
-            (Some(next.map_err(|why| RpcError::refused(FAILOVER, &why.to_string()))?.winner), true)
-        }
-        Err(NoSuccessor::Blocked(blocked)) if blocked.safe_override => {
-            let why = format!("{blocked}; {}", possible_loss(&view));
-            return Err(RpcError::refused(FAILOVER, &why));
-        }
-        Err(refused) => return Err(RpcError::refused(FAILOVER, &refused.to_string())),
-    };
-    let why = "failover requested by an operator";
-    tracing::warn!(to = ?preferred.map(|node| view.cluster.name_of(node)), loss_accepted, why, "a failover begins");
-    let until = Instant::now() + ELECTION_MAX;
-    loop {
-        let state = node.control.state().get().state.clone();
-        if state.timeline() > from {
-            break;
-        }
-        let (generation, timeline) = (state.generation, from.next());
-        let command = match &state.election {
-            None => Command::BeginElection { generation, timeline, reason: why.to_owned(), preferred },
-            Some(election) if election.preferred == preferred && election.loss_accepted == loss_accepted => break,
-            Some(_) => Command::SteerElection { generation, timeline, preferred, loss_accepted },
-        };
-        let refused = match node.control.propose(command).await {
-            Ok(Outcome::Applied { .. }) => continue,
-            Ok(Outcome::Rejected { reason }) => reason.to_string(),
-            Err(error) => error.to_string(),
-        };
-        if Instant::now() >= until {
-            return Err(RpcError::refused(FAILOVER, &refused));
-        }
-        sleep(RETRY_INTERVAL).await;
-    }
-    let (to, timeline) = wait_for_primary(node, from).await?;
-    Ok(FailedOver { to, timeline })
-}
-
-/// What is known of the commits that a failover without the missing nodes loses. The CLI recognizes it by the flag in the advice.
-fn possible_loss(view: &NodeView) -> String {
-    let advice = "to go on without them and lose their commits for good, add --allow-data-loss";
-    let reached = view.health.reports().values().map(|report| report.wal.end.lsn).max().unwrap_or_default();
-    let Some((primary, seen)) = view.cluster.primary().and_then(|last| Some((last.node, view.nodes.get(&last.node)?)))
-    else {
-        return format!(
-            "what the missing nodes have is unknown, and the nodes that are left have WAL up to {reached}; {advice}"
-        );
-    };
-    format!(
-        "{} was last heard {} s ago with WAL up to {}, and the nodes that are left have WAL up to {reached}; {advice}",
-        view.cluster.name_of(primary),
-        seen.heard_ms_ago / 1_000,
-        seen.report.wal.end.lsn,
-    )
-}
-
 /// Waits for at most `limit`. Returns whether the condition became true.
 async fn wait_until(limit: Duration, condition: impl Fn() -> bool) -> bool {
     let until = Instant::now() + limit;
@@ -303,13 +239,20 @@ async fn wait_until(limit: Duration, condition: impl Fn() -> bool) -> bool {
 }
 
 /// Begins the election that ends timeline `from`, unless there is one already. The cluster state may change meanwhile.
-async fn begin_election(node: &NodeHandles, from: TimelineId, to: NodeId, why: String) -> Result<(), RpcError> {
+async fn begin_election(
+    node: &NodeHandles,
+    permit: &Permit,
+    from: TimelineId,
+    to: NodeId,
+    why: String,
+) -> Result<(), RpcError> {
     let until = Instant::now() + PAUSE_MAX;
     loop {
         let state = node.control.state().get().state.clone();
         if state.fence() > from {
             return Ok(());
         }
+        permit.check(&state)?;
         let (generation, timeline) = (state.generation, from.next());
         let command = Command::BeginElection { generation, timeline, reason: why.clone(), preferred: Some(to) };
         let refused = match node.control.propose(command).await {
@@ -341,38 +284,4 @@ async fn wait_for_primary(node: &NodeHandles, from: TimelineId) -> Result<(NodeI
     let view = node.view.get();
     let to = opened(&view).ok_or_else(|| RpcError::internal("the next primary has failed already"))?;
     Ok((to, view.cluster.timeline()))
-}
-
-#[cfg(test)]
-mod tests {
-    use understudy_rules::assess::assess;
-    use understudy_rules::observation::{Observations, Observed};
-    use understudy_rules::state::{ClusterState, Member, Tags};
-
-    use super::*;
-
-    #[test]
-    fn only_a_node_that_takes_part_knows_that_the_majority_is_missing() {
-        let member = |name: &str| Member {
-            name: name.parse().expect("a name"),
-            address: String::new(),
-            voter: true,
-            witness: false,
-            tags: Tags { failover_priority: 1, ..Tags::default() },
-        };
-        let members = [(1, "a"), (2, "b"), (3, "c")].map(|(id, name)| (NodeId::new(id), member(name)));
-        let running = |view: &NodeView, count: u64| {
-            let nodes = (1..=count).map(|id| (NodeId::new(id), Observed::own(Arc::default(), 0))).collect();
-            Arc::new(assess(&view.cluster, &Observations { me: view.me, phase_since_ms: 0, nodes }, 0))
-        };
-        let mut view = NodeView::starting(NodeId::new(1));
-        view.cluster = Arc::new(ClusterState { members: members.into(), ..ClusterState::default() });
-        view.health = running(&view, 1);
-        assert_eq!(missing_majority(&view), None, "it may have been removed");
-        view.waiting_for = None;
-        let missing = missing_majority(&view).expect("two of three are missing");
-        assert_eq!(missing, "1 of 3 voters can be reached, and 2 are needed: bring back 1 of b, c");
-        view.health = running(&view, 2);
-        assert_eq!(missing_majority(&view), None);
-    }
 }

@@ -2,10 +2,12 @@
 
 use understudy_api::convert::timestamp_from_millis;
 use understudy_api::v1;
+use understudy_backup::archive::{COMMAND_FORBIDDEN, COMMAND_PLACE};
 use understudy_member::directory::disk::format_mib;
 use understudy_member::tasks::{Task, TaskProblems};
 use understudy_member::view::{NodeSeen, NodeView};
 use understudy_rules::archive::ArchiveProgress;
+use understudy_types::text::without_credentials;
 use understudy_types::{Lsn, WatchExt};
 
 /// `None` if WAL is not archived. The counts and the error are those of this node.
@@ -16,7 +18,7 @@ pub fn archive_status(view: &NodeView) -> Option<v1::ArchiveStatus> {
     let waiting =
         view.engine.as_ref().map(|engine| waiting_bytes(archiver.progress, engine.wal().first(), engine.safe().get()));
     Some(v1::ArchiveStatus {
-        place: place.clone(),
+        place: if view.cluster.settings.archive_url.is_empty() { without_credentials(place) } else { place.clone() },
         reached_lsn: archiver.progress.map_or(0, |progress| progress.reached.lsn.get()),
         waiting_bytes: waiting.unwrap_or_default(),
         error: archiver.error.clone().unwrap_or_default(),
@@ -33,6 +35,25 @@ pub fn archive_status(view: &NodeView) -> Option<v1::ArchiveStatus> {
 pub(super) fn task_problems(problems: &TaskProblems) -> Vec<v1::TaskProblem> {
     let to_wire = |(task, problem): (Task, String)| v1::TaskProblem { task: task.as_str().to_owned(), problem };
     problems.all().into_iter().map(to_wire).collect()
+}
+
+/// Removes the text and the output of shell commands, but keeps the fact that one fails.
+pub(crate) fn hide_commands(status: &mut v1::StatusResponse) {
+    let hidden = |setting: &str| format!("{setting} fails or hangs (only an admin sees its output)");
+    if let Some(archive) = &mut status.archive {
+        let is_command = archive.place.starts_with(COMMAND_PLACE);
+        if is_command {
+            COMMAND_PLACE.clone_into(&mut archive.place);
+        }
+        // The error of a command stays for a moment after the place has changed.
+        let is_of_command = (is_command && !archive.error.is_empty()) || archive.error.starts_with(COMMAND_PLACE);
+        if is_of_command && archive.error != COMMAND_FORBIDDEN {
+            archive.error = hidden("archive_command");
+        }
+    }
+    for hook in status.task_problems.iter_mut().filter(|problem| problem.task == Task::Hook.as_str()) {
+        hook.problem = hidden("on_role_change");
+    }
 }
 
 /// Until the archive was reached for the first time, all WAL waits.
@@ -52,5 +73,33 @@ pub(super) fn kept_for_archive(seen: &NodeSeen) -> String {
         format!("; {} of WAL are kept until they are archived", format_mib(waiting))
     } else {
         String::new()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn status(place: &str, error: &str) -> v1::StatusResponse {
+        let archive = v1::ArchiveStatus { place: place.to_owned(), error: error.to_owned(), ..Default::default() };
+        v1::StatusResponse { archive: Some(archive), ..Default::default() }
+    }
+
+    #[test]
+    fn a_failing_command_is_shown_without_its_text_and_output() {
+        let problems = TaskProblems::default();
+        problems.set(Task::Hook, "on_role_change has failed (exit status: 1: hunter2)".to_owned());
+        let mut shown = status("archive_command upload -p hunter2 %p", "archive_command failed for 1: hunter2");
+        shown.task_problems = task_problems(&problems);
+        hide_commands(&mut shown);
+        assert!(!format!("{shown:?}").contains("hunter2"), "{shown:?}");
+        assert!(shown.archive.unwrap().error.starts_with("archive_command fails"));
+        assert!(shown.task_problems[0].problem.starts_with("on_role_change fails"));
+
+        for kept in [status("s3://bucket", "no answer"), status(COMMAND_PLACE, COMMAND_FORBIDDEN)] {
+            let mut shown = kept.clone();
+            hide_commands(&mut shown);
+            assert_eq!(shown, kept);
+        }
     }
 }

@@ -5,26 +5,32 @@
 //! that no node still runs under the old id. The rules that keep the cluster safe are checked again when the command is
 //! applied ([`understudy_rules::command`]).
 
+mod replacement;
+
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use understudy_api::error::{Reason, RpcError};
-use understudy_api::{internal, v1};
-use understudy_member::mesh::bootstrap::{identify_new, runs_at, tags_of};
+use understudy_api::v1;
+use understudy_member::mesh::bootstrap::{identify_new, runs_at};
+use understudy_member::mesh::join::JoinService;
 use understudy_member::node::NodeHandles;
-use understudy_member::switchover::fail_over;
 use understudy_member::view::NodeView;
-use understudy_net::Dialer;
 use understudy_raft::ProposeError;
+use understudy_rules::access::{Caller, Need};
 use understudy_rules::command::{Command, Outcome, Rejection, StillCounted, apply};
-use understudy_rules::state::{ClusterState, Member, majority};
+use understudy_rules::state::{ClusterState, majority};
 use understudy_types::text::shown;
-use understudy_types::{ClusterVersion, Generation, NameError, NodeId, NodeName, WatchExt, WatchReceiverExt};
+use understudy_types::{Generation, NodeId, WatchExt, WatchReceiverExt, address};
 
-use crate::config::parse_address;
+use self::replacement::plan_replacement;
+use crate::permit::Permit;
+use crate::switchover::fail_over;
+use crate::{Admin, parse_name};
 
+const REPLACEMENT: &str = "the replacement of a member";
 const REMOVAL: &str = "the removal of a member";
 const MOVE: &str = "the new address of a member";
 /// How long a removal may take. The primary has to take the node off the sync list, and the voters change.
@@ -33,17 +39,74 @@ const REMOVAL_MAX: Duration = Duration::from_secs(30);
 /// new leader, or the primary may first have to remove the node from the sync list.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 
+impl Admin {
+    /// Adds the empty node at `peer_address`. Its released errors have no reason, so they are not [`RpcError`]s.
+    pub async fn add_member(
+        &self,
+        caller: &Caller,
+        peer_address: &str,
+    ) -> Result<v1::AddMemberResponse, tonic::Status> {
+        let permit = self.door.admit(caller, "the addition of a member", Need::Admin)?;
+        let address = address::bare(peer_address);
+        let added = JoinService::new(Arc::clone(&self.node)).add_at(address, |state| permit.check(state)).await;
+        permit.audited_status(audit_details("", address), added).map(|name| v1::AddMemberResponse { name })
+    }
+
+    pub async fn replace_member(
+        &self,
+        caller: &Caller,
+        request: v1::ReplaceMemberRequest,
+    ) -> Result<v1::ReplaceMemberResponse, RpcError> {
+        let permit = self.door.admit(caller, REPLACEMENT, Need::Admin)?;
+        permit.audited(audit_details(&request.name, &request.peer_address), replace(&self.node, &permit, request).await)
+    }
+
+    pub async fn remove_member(
+        &self,
+        caller: &Caller,
+        request: v1::RemoveMemberRequest,
+    ) -> Result<v1::RemoveMemberResponse, RpcError> {
+        let permit = self.door.admit(caller, REMOVAL, Need::Admin)?;
+        permit.audited(shown(&request.name), remove(&self.node, &permit, request).await)
+    }
+
+    pub async fn set_member_address(
+        &self,
+        caller: &Caller,
+        request: v1::SetMemberAddressRequest,
+    ) -> Result<v1::SetMemberAddressResponse, RpcError> {
+        let permit = self.door.admit(caller, MOVE, Need::Admin)?;
+        let details = audit_details(&request.name, &request.peer_address);
+        permit.audited(details, set_address(&self.node, &permit, request).await)
+    }
+}
+
+/// A text that is not an address may be a URL with a password, so it is left out.
+fn audit_details(name: &str, address: &str) -> String {
+    let at = address::parse(address).map(|address| format!(" at {address}")).unwrap_or_default();
+    format!("{}{at}", shown(name)).trim_start().to_owned()
+}
+
+/// `what` names the value in the error.
+fn parse_address(what: &str, text: &str) -> Result<String, RpcError> {
+    let refused = || RpcError::invalid_argument(address::refusal(what, &shown(text)));
+    address::parse(text).map(str::to_owned).ok_or_else(refused)
+}
+
 /// Replaces the member, and returns when Raft has committed this. The new node gets its data and becomes a voter later,
 /// by itself.
-pub async fn replace(
+async fn replace(
     node: &NodeHandles,
+    permit: &Permit,
     request: v1::ReplaceMemberRequest,
 ) -> Result<v1::ReplaceMemberResponse, RpcError> {
     wait_for_other_removal(node, None).await;
-    let (view, until) = (node.view.subscribe(), Instant::now() + RETRY_TIMEOUT);
+    let until = Instant::now() + RETRY_TIMEOUT;
     let (old, new, generation) = loop {
-        let (command, (old, new)) = plan_replacement(&view, &node.machine.dialer, &request).await?;
-        if let Some(generation) = propose(node, "the replacement of a member", command, until).await? {
+        let view = node.view.get();
+        permit.check(&view.cluster)?;
+        let (command, (old, new)) = plan_replacement(view, &node.machine.dialer, &request).await?;
+        if let Some(generation) = propose(node, REPLACEMENT, command, until).await? {
             break (old, new, generation);
         }
     };
@@ -53,8 +116,9 @@ pub async fn replace(
 }
 
 /// Removes the member, and returns when the cluster goes on without it.
-pub async fn remove(
+async fn remove(
     node: &NodeHandles,
+    permit: &Permit,
     request: v1::RemoveMemberRequest,
 ) -> Result<v1::RemoveMemberResponse, RpcError> {
     let name = parse_name(&request.name)?;
@@ -68,6 +132,7 @@ pub async fn remove(
     let (mut until, mut has_failed_over) = (Instant::now() + RETRY_TIMEOUT, false);
     let begun = loop {
         let view = node.view.get();
+        permit.check(&view.cluster)?;
         check_majority_without(&view, leaves)?;
         let command = Command::RemoveMember { generation: view.cluster.generation, node: leaves };
         // The primary hands over only if nothing else is in the way. It may also have been promoted during its removal.
@@ -77,7 +142,7 @@ pub async fn remove(
             Outcome::Applied { .. } => view.primary().is_some_and(|(primary, ..)| primary == leaves),
         };
         if is_only_objection && !has_failed_over {
-            fail_over(node, Some(view.cluster.timeline()), None, false).await?;
+            fail_over(node, permit, Some(view.cluster.timeline()), None, false).await?;
             (until, has_failed_over) = (Instant::now() + RETRY_TIMEOUT, true);
             continue;
         }
@@ -125,17 +190,18 @@ fn check_majority_without(view: &NodeView, leaves: NodeId) -> Result<(), RpcErro
 }
 
 /// Records the new address of a member that is not running at the old one.
-pub async fn set_address(
+async fn set_address(
     node: &NodeHandles,
+    permit: &Permit,
     request: v1::SetMemberAddressRequest,
 ) -> Result<v1::SetMemberAddressResponse, RpcError> {
     let name = parse_name(&request.name)?;
-    let address =
-        parse_address("the new peer address", &request.peer_address).map_err(|error| invalid(error.to_string()))?;
+    let address = parse_address("the new peer address", &request.peer_address)?;
     let until = Instant::now() + RETRY_TIMEOUT;
     let generation = loop {
         // A node that has moved itself does not publish the cluster state yet.
         let cluster = Arc::new(node.control.state().get().state.clone());
+        permit.check(&cluster)?;
         let view = NodeView { cluster, ..NodeView::clone(&node.view.get()) };
         let id = view.member_named(&name)?;
         let known = view.cluster.members[&id].address.clone();
@@ -155,8 +221,12 @@ pub async fn set_address(
         node.control.redirect(id, known, address.clone());
         let command = |generation| Command::SetAddress { generation, node: id, address: address.clone() };
         let outcome = match node.control.propose(command(view.cluster.generation)).await {
-            // The node that has moved gets no newer state before its address is recorded.
+            // The node that has moved gets no newer state before its address is recorded, so it cannot check the caller against
+            // that state. If it knows no users, it records only the address that its own configuration gives.
             Ok(Outcome::Rejected { reason: Rejection::Stale { present, .. } }) if id == view.me => {
+                if view.cluster.access.enabled || address != node.config.address {
+                    return Err(RpcError::not_ready(MOVE, "it has moved, and does not know the latest cluster state"));
+                }
                 node.control.propose(command(present)).await
             }
             outcome => outcome,
@@ -227,123 +297,5 @@ async fn wait_for_newer_state(view: &watch::Receiver<Arc<NodeView>>) {
     let moved = view.wait_for(|view| view.cluster.generation != generation);
     if tokio::time::timeout(Duration::from_secs(1), moved).await.is_err() {
         tracing::debug!("the cluster state has not changed");
-    }
-}
-
-fn parse_name(text: &str) -> Result<NodeName, RpcError> {
-    text.parse().map_err(|error: NameError| invalid(error.to_string()))
-}
-
-fn invalid(message: String) -> RpcError {
-    RpcError::invalid_argument(message)
-}
-
-/// Prepares the command, after all checks that are possible on this node.
-async fn plan_replacement(
-    view: &watch::Receiver<Arc<NodeView>>,
-    dialer: &Dialer,
-    request: &v1::ReplaceMemberRequest,
-) -> Result<(Command, (NodeId, NodeId)), RpcError> {
-    let name = parse_name(&request.name)?;
-    let (cluster, old, member) = {
-        let view = view.get();
-        let old = view.member_named(&name)?;
-        let member = view.cluster.members[&old].clone();
-        if old == view.me {
-            return Err(still_running(&name));
-        }
-        (view.cluster.clone(), old, member)
-    };
-    let given = &request.peer_address;
-    let address = if given.is_empty() { &member.address } else { given };
-    let address =
-        parse_address("the peer address of the new node", address).map_err(|error| invalid(error.to_string()))?;
-    if address != member.address && runs_at(dialer, old, &member.address).await {
-        return Err(still_running(&name));
-    }
-    let Some(answer) = identify_new(dialer, &address).await else {
-        return Err(invalid(format!(
-            "no node answers at {address}: first start the server of {name} there, with an empty data directory, or give its \
-             new address with --peer-address"
-        )));
-    };
-    check_answer(&cluster, &name, old, &member, &address, &answer)?;
-    let new = NodeId::new(answer.node_id);
-    let command = Command::ReplaceMember { generation: cluster.generation, old, new, address, tags: tags_of(&answer) };
-    Ok((command, (old, new)))
-}
-
-fn still_running(name: &NodeName) -> RpcError {
-    invalid(format!(
-        "{name} still runs with its data directory, so it cannot be replaced; to replace it anyway, stop it, empty its data \
-         directory, start it again, and ask another node"
-    ))
-}
-
-/// Checks whether the node that answered can replace the member.
-fn check_answer(
-    cluster: &ClusterState,
-    name: &NodeName,
-    old: NodeId,
-    member: &Member,
-    address: &str,
-    answer: &internal::IdentifyResponse,
-) -> Result<(), RpcError> {
-    if NodeId::new(answer.node_id) == old {
-        return Err(still_running(name));
-    }
-    let is_named = answer.name.parse::<NodeName>().is_ok_and(|given| given == *name);
-    let why = match () {
-        () if !is_named => format!("it is named {}: start it with --name {name}", shown(&answer.name)),
-        () if answer.system_id != 0 || !answer.empty => {
-            "its data directory is not empty: empty it, and start it again".to_owned()
-        }
-        () if answer.witness != member.witness => "only one of the two nodes is a witness".to_owned(),
-        () if ClusterVersion::new(answer.newest_version) < cluster.version => format!(
-            "its program supports cluster versions up to {}, but the cluster has version {}: start a newer program",
-            ClusterVersion::new(answer.newest_version),
-            cluster.version
-        ),
-        () if answer.address != address => {
-            format!(
-                "it advertises {}: start it with --peer-advertise {address}, or give that address",
-                shown(&answer.address)
-            )
-        }
-        () => return Ok(()),
-    };
-    Err(invalid(format!("the node at {address} cannot replace {name}: {why}")))
-}
-
-#[cfg(test)]
-mod tests {
-    use std::collections::BTreeMap;
-
-    use understudy_rules::state::Tags;
-
-    use super::*;
-
-    #[tokio::test]
-    async fn very_long_arguments_are_truncated_in_the_error() {
-        let member = Member {
-            name: "b".parse().expect("a name"),
-            address: "127.0.0.1:1".to_owned(),
-            voter: true,
-            witness: false,
-            tags: Tags { failover_priority: 1, client_address: "127.0.0.1:2".to_owned(), ..Tags::default() },
-        };
-        let cluster = ClusterState { members: BTreeMap::from([(NodeId::new(2), member)]), ..ClusterState::default() };
-        let view = NodeView { cluster: Arc::new(cluster), ..NodeView::starting(NodeId::new(1)) };
-        let (_view, view) = watch::channel(Arc::new(view));
-        let long = "x".repeat(4 << 20);
-        for (name, address) in [(long.as_str(), ""), ("b", long.as_str()), ("b", &format!("{long}:7400"))] {
-            let request = v1::ReplaceMemberRequest { name: name.to_owned(), peer_address: address.to_owned() };
-            let Err(error) = plan_replacement(&view, &Dialer::default(), &request).await else {
-                panic!("it was accepted")
-            };
-            assert_eq!(error.reason, Reason::InvalidArgument);
-            assert!(error.message.len() < 400, "{} bytes", error.message.len());
-            assert!(error.message.contains(&"x".repeat(80)), "{}", error.message);
-        }
     }
 }

@@ -1,4 +1,4 @@
-//! Shows and changes settings: connects the `Cluster` service, the tables of settings, and Raft.
+//! Shows and changes settings: connects the tables of settings and Raft.
 //!
 //! Any node accepts a change. It is checked here first, so that the client gets all errors at once; then it is proposed
 //! to Raft, where it is checked again. Applying a change twice has the same effect as once. Therefore a change is
@@ -8,28 +8,29 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 use understudy_api::error::{Reason, RpcError};
 use understudy_api::v1;
 use understudy_backup::base_backup::schedule::Schedule;
 use understudy_backup::repository::Repository;
-use understudy_member::switchover::require_majority;
-use understudy_member::view::NodeView;
-use understudy_raft::{Control, ProposeError};
+use understudy_raft::ProposeError;
+use understudy_rules::access::{Access, Caller, Need};
 use understudy_rules::command::{Command, Outcome, Rejection};
 use understudy_rules::settings::{
-    SETTINGS, Setting, SettingError, Settings, Takes, apply_changes, canonical_changes, nearest,
+    SETTINGS, Setting, SettingError, Settings, Takes, apply_changes, canonical_changes, is_shell_command, nearest,
 };
 use understudy_rules::state::ClusterState;
 use understudy_rules::sync::unsatisfiable_standby_names;
 use understudy_types::keyword::spells;
-use understudy_types::text::{shown, with_causes};
-use understudy_types::{Generation, SystemId, WatchExt, WatchReceiverExt, run_blocking};
+use understudy_types::text::{shown, with_causes, without_credentials};
+use understudy_types::{Generation, SystemId, WatchExt, WatchReceiverExt};
 
-use super::status::own_name;
-use crate::config::{Origin, RELOADED, SERVER_SETTINGS, ServerConfig, ServerSetting, setting_names};
+use crate::Admin;
+use crate::permit::Permit;
+use crate::status::own_name;
+use crate::switchover::require_majority;
 
+const CHANGE: &str = "a change of settings";
 /// How long a change is retried. This allows for an election of the Raft leader.
 const SET_TIMEOUT: Duration = Duration::from_secs(10);
 /// A node publishes its view at least this often.
@@ -42,73 +43,85 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 const NAMES_MAX: usize = 1_000;
 /// The maximum number of errors in one response, because errors are sent in HTTP/2 headers.
 const ERRORS_SHOWN_MAX: usize = 5;
+/// Replaces a command that the caller may not see.
+const HIDDEN: &str = "(hidden)";
 
-pub struct SettingsHandler {
-    view: watch::Receiver<Arc<NodeView>>,
-    control: Control,
-    config: watch::Receiver<Arc<ServerConfig>>,
+/// The settings of the server process, which come from its file, environment and flags.
+pub trait ServerSettings: Send + Sync {
+    fn names(&self) -> Vec<&'static str>;
+
+    /// Blocks on IO: the file is read again to find the settings that a restart would change.
+    fn rows(&self) -> Vec<v1::Setting>;
+
+    /// Blocks on IO. Returns the errors with which a restart would fail in a cluster with `access`.
+    fn check_file(&self, access: &Access) -> Result<(), String>;
 }
 
-impl SettingsHandler {
-    pub fn new(
-        view: watch::Receiver<Arc<NodeView>>,
-        control: Control,
-        config: watch::Receiver<Arc<ServerConfig>>,
-    ) -> Self {
-        Self { view, control, config }
-    }
-
-    fn state(&self) -> ClusterState {
-        self.control.state().get().state.clone()
-    }
-
+impl Admin {
     /// Returns the setting `name`, or all settings if it is empty.
-    pub async fn show(&self, name: &str) -> Result<v1::ShowSettingsResponse, RpcError> {
-        let state = self.state();
-        let config = self.config.get();
-        // The file is read again to find settings that a restart would change.
-        let server = tokio::task::spawn_blocking(move || server_rows(&config)).await;
+    pub async fn show_settings(&self, caller: &Caller, name: &str) -> Result<v1::ShowSettingsResponse, RpcError> {
+        let permit = self.door.admit(caller, "the list of settings", Need::Monitor)?;
+        let server = Arc::clone(&self.server);
+        let server = tokio::task::spawn_blocking(move || server.rows()).await;
         let server = server.map_err(|_| RpcError::internal("cannot read the settings of this server"))?;
-        let mut settings = cluster_rows(&state);
+        let applied = self.node.control.state().get();
+        let state = &applied.state;
+        permit.check(state)?;
+        let mut settings = cluster_rows(state);
         settings.extend(server);
         if !name.is_empty() {
+            let nearest = nearest(name, self.server.names().into_iter().chain(SETTINGS.iter().map(|it| it.name)));
             settings.retain(|setting| spells(name, &setting.name));
             if settings.is_empty() {
-                return Err(RpcError::invalid_argument(unknown(name).to_string()));
+                let unknown = SettingError::Unknown { name: shown(name), nearest: nearest.map(str::to_owned) };
+                return Err(RpcError::invalid_argument(unknown.to_string()));
             }
         }
-        let answered_by = self.config.with(|config| own_name(&state, self.view.get().me, &config.name));
+        let shows_commands = self.door.shows_commands(caller);
+        settings.iter_mut().for_each(|setting| hide_secrets(setting, shows_commands));
+        let answered_by = own_name(state, self.node.me.node_id, &self.node.config.name);
         Ok(v1::ShowSettingsResponse { settings, answered_by, generation: state.generation.get() })
     }
 
-    /// Fails if the server could not start with its configuration file as it is now.
-    pub async fn check_restart(&self) -> Result<(), RpcError> {
-        let config = self.config.get();
-        let loaded = run_blocking(move || config.reload()).await;
-        loaded
-            .map(drop)
-            .map_err(|errors| RpcError::refused("a restart", &format!("the server would not start again: {errors}")))
+    /// Changes settings of the cluster.
+    pub async fn set_settings(
+        &self,
+        caller: &Caller,
+        request: v1::SetSettingsRequest,
+    ) -> Result<v1::SetSettingsResponse, RpcError> {
+        let permit = self.door.admit(caller, CHANGE, Need::Admin)?;
+        let changes = changes(request, &self.server.names())?;
+        // An unknown name may be a misplaced password.
+        let known = changes.keys().filter_map(|name| Some(Setting::find(name).ok()?.name));
+        let names = known.collect::<Vec<_>>().join(", ");
+        permit.audited(names, self.set(&permit, changes).await)
     }
 
-    /// Changes settings of the cluster.
-    pub async fn set(&self, request: v1::SetSettingsRequest) -> Result<v1::SetSettingsResponse, RpcError> {
-        let changes = changes(request)?;
+    async fn set(
+        &self,
+        permit: &Permit,
+        changes: BTreeMap<String, String>,
+    ) -> Result<v1::SetSettingsResponse, RpcError> {
+        if !self.node.config.allow_shell_commands {
+            check_no_command(&changes)?;
+        }
         let deadline = Instant::now() + SET_TIMEOUT;
-        let mut states = self.control.state();
+        let mut states = self.node.control.state();
         let mut is_first_attempt = true;
         loop {
             let state = states.get_and_update().state.clone();
+            permit.check(&state)?;
             if state.system_id == SystemId::default() {
-                return Err(RpcError::not_ready("a change of settings", "the cluster has not been created yet"));
+                return Err(RpcError::not_ready(CHANGE, "the cluster has not been created yet"));
             }
             let next = apply_changes(&state.settings, &changes).map_err(|errors| refused(&errors))?;
             let canonical = canonical_changes(&next, &changes);
             check_schedule(&canonical)?;
             if std::mem::take(&mut is_first_attempt) {
-                require_majority(self.view.clone(), "a change of settings").await?;
+                require_majority(self.node.view.subscribe(), CHANGE).await?;
             }
             let command = Command::Configure { generation: state.generation, changes: canonical };
-            let why = match self.control.propose(command).await {
+            let why = match self.node.control.propose(command).await {
                 Ok(Outcome::Applied { generation }) => {
                     self.wait_until_used(generation, deadline).await;
                     return Ok(set_response(generation, &state, next, &changes).await);
@@ -116,7 +129,7 @@ impl SettingsHandler {
                 Ok(Outcome::Rejected { reason: Rejection::BadSettings { errors } }) => return Err(refused(&errors)),
                 Ok(Outcome::Rejected { reason }) => reason.to_string(),
                 Err(error @ (ProposeError::Refused { .. } | ProposeError::NotAllowedYet(_))) => {
-                    return Err(RpcError::not_ready("a change of settings", &error.to_string()));
+                    return Err(RpcError::not_ready(CHANGE, &error.to_string()));
                 }
                 Err(error) => error.to_string(),
             };
@@ -131,7 +144,7 @@ impl SettingsHandler {
             tokio::select! {
                 () = tokio::time::sleep(RETRY_INTERVAL) => {}
                 changed = states.changed() => if changed.is_err() {
-                    return Err(RpcError::not_ready("a change of settings", "this node is stopping"));
+                    return Err(RpcError::not_ready(CHANGE, "this node is stopping"));
                 },
             }
         }
@@ -140,7 +153,7 @@ impl SettingsHandler {
     /// Waits until this node uses the change, so that the next request to it sees the new settings. The change is
     /// committed in any case.
     async fn wait_until_used(&self, generation: Generation, deadline: Instant) {
-        let (mut states, mut view) = (self.control.state(), self.view.clone());
+        let (mut states, mut view) = (self.node.control.state(), self.node.view.subscribe());
         let applied = states.wait_for(|applied| applied.state.generation >= generation);
         if timeout_at(deadline, applied).await.is_err() {
             tracing::debug!(%generation, "this node has not applied the new settings yet");
@@ -155,7 +168,7 @@ impl SettingsHandler {
 }
 
 /// The new value of each setting. Settings to reset get their defaults.
-fn changes(request: v1::SetSettingsRequest) -> Result<BTreeMap<String, String>, RpcError> {
+fn changes(request: v1::SetSettingsRequest, server_names: &[&str]) -> Result<BTreeMap<String, String>, RpcError> {
     let v1::SetSettingsRequest { settings, reset } = request;
     if settings.is_empty() && reset.is_empty() {
         return Err(RpcError::invalid_argument(
@@ -178,13 +191,36 @@ fn changes(request: v1::SetSettingsRequest) -> Result<BTreeMap<String, String>, 
             return Err(RpcError::invalid_argument(format!("{} is both set and reset; choose one", setting.name)));
         }
     }
-    let mut server = SERVER_SETTINGS.iter().map(|setting| setting.name);
-    match server.find(|server| changes.keys().any(|name| spells(name, server))) {
+    match server_names.iter().find(|server| changes.keys().any(|name| spells(name, server))) {
         Some(name) => Err(RpcError::invalid_argument(format!(
             "{name} is a server setting, not a cluster setting: change it in the configuration file, the environment or \
              the flags of the server, and restart it"
         ))),
         None => Ok(changes),
+    }
+}
+
+/// A command can still be removed.
+fn check_no_command(changes: &BTreeMap<String, String>) -> Result<(), RpcError> {
+    let command = changes.iter().find(|(name, text)| is_shell_command(name) && !text.trim().is_empty());
+    command.map_or(Ok(()), |(name, _)| {
+        let why =
+            format!("{name} is a shell command, and this server has allow_shell_commands = false; use archive_url");
+        Err(RpcError::refused(CHANGE, &why))
+    })
+}
+
+/// Only an admin sees commands, and nobody sees the credentials of a URL in one.
+fn hide_secrets(setting: &mut v1::Setting, shows_commands: bool) {
+    if is_shell_command(&setting.name) && !setting.value.is_empty() {
+        setting.value = if shows_commands { without_credentials(&setting.value) } else { HIDDEN.to_owned() };
+    }
+    // The errors of a configuration file quote its text.
+    if setting.scope() == v1::SettingScope::Server && !setting.problem.is_empty() {
+        setting.problem = match shows_commands {
+            true => without_credentials(&setting.problem),
+            false => "a restart would fail (only an admin sees why)".to_owned(),
+        };
     }
 }
 
@@ -202,10 +238,6 @@ fn refused(errors: &[SettingError]) -> RpcError {
     RpcError::invalid_argument(format!("no setting was changed: {}", all.join("; ")))
 }
 
-fn unknown(name: &str) -> SettingError {
-    SettingError::Unknown { name: shown(name), nearest: nearest(name, setting_names()).map(str::to_owned) }
-}
-
 async fn set_response(
     generation: Generation,
     before: &ClusterState,
@@ -218,7 +250,10 @@ async fn set_response(
         after: setting.get(&settings),
         takes_effect: takes_effect(setting.takes).into(),
     });
-    let changes: Vec<_> = changes.filter(|change| change.before != change.after).collect();
+    let mut changes: Vec<_> = changes.filter(|change| change.before != change.after).collect();
+    for change in changes.iter_mut().filter(|change| is_shell_command(&change.name)) {
+        (change.before, change.after) = (without_credentials(&change.before), without_credentials(&change.after));
+    }
     let is_changed = |name: &str| changes.iter().any(|change| change.name == name);
     let mut warnings: Vec<String> =
         given.iter().filter_map(|(name, text)| Setting::find(name).ok()?.warning(text)).collect();
@@ -253,7 +288,7 @@ fn takes_effect(takes: Takes) -> v1::TakesEffect {
 fn cluster_rows(state: &ClusterState) -> Vec<v1::Setting> {
     let row = |setting: &Setting| {
         let (value, default) = (setting.get(&state.settings), setting.default());
-        let origin = if value == default { Origin::Default } else { Origin::Cluster };
+        let origin = if value == default { "default" } else { "cluster" };
         let unsatisfied =
             (setting.name == "synchronous_standby_names").then(|| unsatisfiable_standby_names(state)).flatten();
         v1::Setting {
@@ -262,7 +297,7 @@ fn cluster_rows(state: &ClusterState) -> Vec<v1::Setting> {
             default_value: default,
             unit: setting.unit().to_owned(),
             bounds: setting.bounds(),
-            origin: origin.to_string(),
+            origin: origin.to_owned(),
             scope: v1::SettingScope::Cluster.into(),
             pending_restart: false,
             takes_effect: takes_effect(setting.takes).into(),
@@ -273,33 +308,31 @@ fn cluster_rows(state: &ClusterState) -> Vec<v1::Setting> {
     SETTINGS.iter().map(row).collect()
 }
 
-fn server_rows(config: &ServerConfig) -> Vec<v1::Setting> {
-    let reloaded = config.reload();
-    let row = |setting: &ServerSetting| {
-        let value = setting.get(config);
-        let (pending_restart, problem) = match &reloaded {
-            Ok(reloaded) => (setting.get(reloaded) != value, String::new()),
-            // The server would not start, whichever setting is invalid. Report this once.
-            Err(errors) if setting.name == "name" => (false, format!("a restart would fail: {errors}")),
-            Err(_) => (false, String::new()),
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_admin_sees_a_command_and_nobody_its_credentials() {
+        let archive_command = "curl -T %p https://backup:hunter2@example.org/%f".to_owned();
+        let state =
+            ClusterState { settings: Settings { archive_command, ..Settings::default() }, ..Default::default() };
+        let changed = |shows_commands| {
+            let mut rows = cluster_rows(&state);
+            rows.iter_mut().for_each(|row| hide_secrets(row, shows_commands));
+            rows.into_iter().filter(|row| row.value != row.default_value).map(|row| row.value).collect::<Vec<_>>()
         };
-        v1::Setting {
-            name: setting.name.to_owned(),
-            value,
-            default_value: setting.default.to_owned(),
-            unit: setting.kind.as_str().to_owned(),
-            bounds: setting.bounds.to_owned(),
-            origin: config.origin_of(setting.name).to_string(),
-            scope: v1::SettingScope::Server.into(),
-            pending_restart,
-            takes_effect: match RELOADED.contains(&setting.name) {
-                true => v1::TakesEffect::Reload,
-                false => v1::TakesEffect::Restart,
-            }
-            .into(),
-            doc: setting.doc.to_owned(),
-            problem,
-        }
-    };
-    SERVER_SETTINGS.iter().map(row).collect()
+        assert_eq!(changed(true), ["curl -T %p https://***@example.org/%f"]);
+        assert_eq!(changed(false), [HIDDEN]);
+    }
+
+    #[test]
+    fn a_forbidden_command_cannot_be_set_in_any_spelling_but_can_be_removed() {
+        let check = |name: &str, text: &str| {
+            let request = v1::SetSettingsRequest { settings: [(name.into(), text.into())].into(), reset: Vec::new() };
+            check_no_command(&changes(request, &[]).unwrap()).map_err(|error| error.reason)
+        };
+        assert_eq!(check("Archive-Command", "cp %p /mnt/%f"), Err(Reason::Refused));
+        assert_eq!((check("archive_command", ""), check("archive_url", "/mnt")), (Ok(()), Ok(())));
+    }
 }

@@ -4,25 +4,66 @@
 //! any two, at least one therefore sees the other. Both may refuse, but they never both rely on each other.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use futures::future::join_all;
 use understudy_api::error::RpcError;
+use understudy_api::v1;
+use understudy_member::mesh::bootstrap::identify;
+use understudy_member::node::{NodeHandles, StopMode, StopOrder};
+use understudy_rules::access::Caller;
 use understudy_rules::election::after_failure;
 use understudy_rules::tolerance::shortage;
-use understudy_types::{NodeId, WatchExt};
+use understudy_types::text::without_credentials;
+use understudy_types::{NodeId, WatchExt, run_blocking};
 
-use crate::mesh::bootstrap::identify;
-use crate::node::{NodeHandles, StopMode, StopOrder};
+use crate::Admin;
+use crate::permit::Permit;
 use crate::switchover::missing_majority;
+
+impl Admin {
+    pub async fn stop(&self, caller: &Caller, request: v1::StopRequest) -> Result<v1::StopResponse, RpcError> {
+        let permit = self.door.admit_stop(caller)?;
+        let v1::StopRequest { restart, force, .. } = request;
+        let mode = match request.mode() {
+            v1::StopMode::Smart => StopMode::Smart,
+            v1::StopMode::Fast | v1::StopMode::Unspecified => StopMode::Fast,
+            v1::StopMode::Immediate if restart => {
+                let why = "a server cannot start again after an immediate stop; choose the mode fast";
+                return Err(RpcError::invalid_argument(why));
+            }
+            v1::StopMode::Immediate => StopMode::Immediate,
+        };
+        let ordering = async {
+            if restart {
+                self.check_restart().await?;
+            }
+            order(&self.node, &permit, StopOrder { mode, restart }, force).await
+        };
+        permit.audited(format!("mode {mode:?}, restart {restart}, force {force}"), ordering.await)?;
+        Ok(v1::StopResponse { name: self.node.config.name.to_string() })
+    }
+
+    /// Fails if the server could not start with its configuration file as it is now.
+    async fn check_restart(&self) -> Result<(), RpcError> {
+        let server = Arc::clone(&self.server);
+        let access = self.door.applied.with(|applied| Arc::clone(&applied.state.access));
+        run_blocking(move || server.check_file(&access)).await.map_err(|errors| {
+            let why = format!("the server would not start again: {}", without_credentials(&errors));
+            RpcError::refused("a restart", &why)
+        })
+    }
+}
 
 /// Tells the server to stop. A restart only interrupts writes, and a cluster of two nodes has no other way to be updated, so
 /// it is not checked.
-pub async fn order(node: &NodeHandles, order: StopOrder, is_forced: bool) -> Result<(), RpcError> {
+async fn order(node: &NodeHandles, permit: &Permit, order: StopOrder, is_forced: bool) -> Result<(), RpcError> {
     let _marked = node.checking_stop.write().await;
     let is_stopping = node.stop_order.get().is_some_and(|earlier| !earlier.restart);
     if !is_forced && !order.restart && !is_stopping {
         check_not_needed(node, order.mode).await?;
     }
+    permit.check_now()?;
     tracing::info!(?order, "an operator stops this server");
     node.stop_order.send_replace(Some(order));
     Ok(())

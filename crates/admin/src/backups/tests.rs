@@ -1,8 +1,8 @@
 use bytes::Bytes;
-use tokio_stream::StreamExt;
 use understudy_api::convert::timestamp_from_micros;
-use understudy_api::v1::backup_server::Backup;
+use understudy_api::v1;
 use understudy_engine::{Commit, EngineConfig};
+use understudy_rules::access::Caller;
 use understudy_rules::settings::Settings;
 use understudy_rules::state::{ClusterState, HistoryEntry, Tags};
 use understudy_store::{RocksConfig, RocksStore};
@@ -10,6 +10,7 @@ use understudy_types::{DurabilityLevel, Incarnation, NodeId, SystemId, TimelineI
 use understudy_wal::{Op, RealFiles};
 
 use super::*;
+use crate::permit::tests::{stranger, with_access_control};
 
 const ME: NodeId = NodeId::new(1);
 const SYSTEM: SystemId = SystemId::new(7);
@@ -31,8 +32,8 @@ async fn open_primary(dir: &std::path::Path, history: &[HistoryEntry]) -> Engine
     engine
 }
 
-/// The service of a node whose data and repository are in `dir`, and what reports the disk space.
-async fn service(dir: &std::path::Path) -> (BackupService, watch::Sender<DiskSpace>) {
+/// The service of a node whose data and repository are in `dir`, and what reports the disk space and the view.
+async fn service(dir: &std::path::Path) -> (Backups, watch::Sender<DiskSpace>, watch::Sender<Arc<NodeView>>) {
     let switch_lsn = EngineConfig::new(dir, SYSTEM).segment_size.log_start();
     let history = vec![HistoryEntry {
         switch: TimelineSwitch { timeline: TimelineId::FIRST, parent: TimelineId::NONE, switch_lsn },
@@ -51,8 +52,10 @@ async fn service(dir: &std::path::Path) -> (BackupService, watch::Sender<DiskSpa
     let upstream = Arc::new(Upstream::default());
     upstream.set_data_source(Some(DataSource { engine, node: ME, wal_dir: dir.join("wal") }));
     let space = watch::Sender::new(DiskSpace::default());
-    let service = BackupService {
-        view: watch::channel(Arc::new(NodeView { cluster: Arc::new(cluster), ..NodeView::starting(ME) })).1,
+    let (views, view) =
+        watch::channel(Arc::new(NodeView { cluster: Arc::new(cluster), is_member: true, ..NodeView::starting(ME) }));
+    let service = Backups {
+        door: Door { view, applied: watch::channel(Arc::default()).1 },
         upstream,
         checkpoints: Arc::new(Checkpoints::new(dir)),
         space: space.subscribe(),
@@ -63,19 +66,42 @@ async fn service(dir: &std::path::Path) -> (BackupService, watch::Sender<DiskSpa
         drain: CancellationToken::new(),
         stop: CancellationToken::new(),
     };
-    (service, space)
+    (service, space, views)
+}
+
+async fn last_of<M>(mut stream: Stream<M>) -> Result<M, Status> {
+    let mut last = None;
+    while let Some(message) = stream.recv().await {
+        last = Some(message);
+    }
+    last.expect("a message")
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_has_the_start_time_of_the_request_and_an_id_of_its_own() {
     let dir = tempfile::tempdir().unwrap();
-    let (service, _space) = service(dir.path()).await;
+    let (service, _space, _views) = service(dir.path()).await;
     for id in ["20010909T014640Z", "20010909T014641Z"] {
         let start_time = Some(timestamp_from_micros(1_000_000_000_000_000));
         let request = v1::CreateBackupRequest { start_time, ..v1::CreateBackupRequest::default() };
-        let answers = service.create_backup(Request::new(request)).await.unwrap().into_inner();
-        let last = answers.map(|answer| answer.unwrap().event).collect::<Vec<_>>().await.pop().flatten();
+        let answers = service.create_backup(&Caller::Server, request).await.unwrap();
+        let last = last_of(answers).await.unwrap().event;
         let Some(v1::create_backup_response::Event::Finished(backup)) = last else { panic!("no backup: {last:?}") };
         assert_eq!((backup.id.as_str(), backup.start_time), (id, start_time));
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_of_the_wal_ends_and_frees_its_slot_when_the_caller_loses_the_right() {
+    let dir = tempfile::tempdir().unwrap();
+    let (service, _space, views) = service(dir.path()).await;
+    let mut stream = service.receive_wal(&stranger(), v1::ReceiveWalRequest::default()).await.unwrap();
+    stream.recv().await.expect("the beginning").unwrap();
+    assert!(service.slots.take().is_err());
+
+    views.send_modify(|view| Arc::make_mut(view).cluster = Arc::new(with_access_control(&view.cluster)));
+    assert_eq!(last_of(stream).await.unwrap_err().code(), tonic::Code::Unauthenticated);
+    assert!(service.slots.take().is_ok());
+    let again = service.fetch_backup(&stranger(), v1::FetchBackupRequest::default());
+    assert_eq!(again.unwrap_err().code(), tonic::Code::Unauthenticated);
 }

@@ -5,15 +5,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
-use understudy_api::convert::timestamp_from_millis;
+use understudy_api::convert::{millis, timestamp_from_millis};
 use understudy_api::error::RpcError;
+use understudy_api::v1;
+use understudy_member::node::NodeHandles;
 use understudy_raft::ProposeError;
+use understudy_rules::access::{Caller, Need};
 use understudy_rules::command::{Command, Outcome, Rejection};
 use understudy_rules::state::{ClusterState, ScheduledSwitchover};
 use understudy_types::{NodeName, WatchExt, WatchReceiverExt};
 
-use crate::node::NodeHandles;
+use crate::permit::{Door, Permit};
 use crate::switchover::{require_majority, switch_over};
+use crate::{Admin, optional_name};
 
 const ASKED: &str = "a scheduled switchover";
 /// A cluster that had no primary at the time carries the switchover out only up to this much later.
@@ -24,8 +28,31 @@ const AHEAD_MAX_MS: i64 = 366 * 24 * 3_600_000;
 const RETRY_MAX: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
+impl Admin {
+    /// Schedules a switchover. A request without a time cancels the scheduled one.
+    pub async fn schedule_switchover(
+        &self,
+        caller: &Caller,
+        request: v1::ScheduleSwitchoverRequest,
+    ) -> Result<v1::ScheduleSwitchoverResponse, RpcError> {
+        let permit = self.door.admit(caller, ASKED, Need::Admin)?;
+        let to = optional_name(&request.to)?;
+        let scheduled = match request.at {
+            Some(at) => {
+                let outcome = schedule(&self.node, &permit, to, millis(at)).await;
+                permit.audited(outcome.clone().unwrap_or_default(), outcome)?
+            }
+            None if to.is_some() => {
+                return Err(RpcError::invalid_argument("a switchover at once is the call Switchover"));
+            }
+            None => permit.audited("cancel", cancel(&self.node, &permit).await).map(|()| String::new())?,
+        };
+        Ok(v1::ScheduleSwitchoverResponse { scheduled })
+    }
+}
+
 /// Schedules a switchover to `to`, or else to the best node. Replaces the one that was scheduled. Returns its description.
-pub async fn schedule(node: &NodeHandles, to: Option<NodeName>, at_ms: i64) -> Result<String, RpcError> {
+async fn schedule(node: &NodeHandles, permit: &Permit, to: Option<NodeName>, at_ms: i64) -> Result<String, RpcError> {
     let ahead_ms = -since_ms(node, at_ms);
     if !(1..=AHEAD_MAX_MS).contains(&ahead_ms) {
         let why = match ahead_ms > 0 {
@@ -38,27 +65,27 @@ pub async fn schedule(node: &NodeHandles, to: Option<NodeName>, at_ms: i64) -> R
     let next = to.map(|name| view.member_named(&name)).transpose()?;
     let scheduled = ScheduledSwitchover { at_ms, to: next };
     let text = describe(&view.cluster, &scheduled);
-    change(node, &format!("an operator has scheduled {text}"), |_| Some(Some(scheduled.clone()))).await?;
+    change(node, permit, &format!("an operator has scheduled {text}"), |_| Some(Some(scheduled.clone()))).await?;
     Ok(text)
 }
 
 /// Cancels the scheduled switchover.
-pub async fn cancel(node: &NodeHandles) -> Result<(), RpcError> {
+async fn cancel(node: &NodeHandles, permit: &Permit) -> Result<(), RpcError> {
     let event = "an operator has cancelled the scheduled switchover";
-    match change(node, event, |state| state.scheduled_switchover.is_some().then_some(None)).await? {
+    match change(node, permit, event, |state| state.scheduled_switchover.is_some().then_some(None)).await? {
         true => Ok(()),
         false => Err(RpcError::refused("cancelling a switchover", "none is scheduled")),
     }
 }
 
 /// For people: `a switchover to b at TIME`.
-pub fn describe(state: &ClusterState, scheduled: &ScheduledSwitchover) -> String {
+pub(crate) fn describe(state: &ClusterState, scheduled: &ScheduledSwitchover) -> String {
     let to = scheduled.to.map_or_else(|| "the best standby".to_owned(), |node| state.name_of(node));
     format!("a switchover to {to} at {}", timestamp_from_millis(scheduled.at_ms))
 }
 
 /// Carries out scheduled switchovers while this node is the primary. Runs until the node stops.
-pub(crate) async fn keep(node: Arc<NodeHandles>) {
+pub async fn run_scheduled_switchovers(node: Arc<NodeHandles>) {
     let mut views = node.view.subscribe();
     loop {
         let view = views.get_and_update();
@@ -77,6 +104,7 @@ pub(crate) async fn keep(node: Arc<NodeHandles>) {
 }
 
 async fn carry_out(node: &Arc<NodeHandles>, scheduled: ScheduledSwitchover) {
+    let permit = Door::of(node).server(ASKED);
     let late = Duration::from_millis(u64::try_from(since_ms(node, scheduled.at_ms)).unwrap_or_default());
     let what = describe(&node.view.get().cluster, &scheduled);
     let event = match late > LATE_MAX {
@@ -85,7 +113,7 @@ async fn carry_out(node: &Arc<NodeHandles>, scheduled: ScheduledSwitchover) {
     };
     tracing::info!("{event}");
     let is_scheduled = |state: &ClusterState| state.scheduled_switchover.as_ref() == Some(&scheduled);
-    match change(node, &event, |state| is_scheduled(state).then_some(None)).await {
+    match change(node, &permit, &event, |state| is_scheduled(state).then_some(None)).await {
         Ok(true) if late <= LATE_MAX => {}
         Ok(_) => return,
         // It is still scheduled, so this is tried again.
@@ -93,14 +121,17 @@ async fn carry_out(node: &Arc<NodeHandles>, scheduled: ScheduledSwitchover) {
     }
     let to = scheduled.to.map(|next| node.view.get().cluster.name_of(next).parse()).transpose();
     let outcome = match to {
-        Ok(to) => switch_over(Arc::clone(node), None, to, "switchover scheduled by an operator".to_owned()).await,
+        Ok(to) => {
+            switch_over(Arc::clone(node), permit.clone(), None, to, "switchover scheduled by an operator".to_owned())
+                .await
+        }
         Err(_) => Err(RpcError::refused(ASKED, "the next primary is not a member any more")),
     };
     if let Err(error) = outcome {
         let event = format!("{what} has failed: {}", error.message);
         tracing::error!("{event}");
         // Only for the log of decisions. What was scheduled meanwhile stays.
-        if let Err(error) = change(node, &event, |state| Some(state.scheduled_switchover.clone())).await {
+        if let Err(error) = change(node, &permit, &event, |state| Some(state.scheduled_switchover.clone())).await {
             tracing::warn!(%error, "cannot record why a scheduled switchover has failed");
         }
     }
@@ -115,6 +146,7 @@ fn since_ms(node: &NodeHandles, at_ms: i64) -> i64 {
 /// `wanted` returns `None`, which means that there is nothing to change any more.
 async fn change(
     node: &NodeHandles,
+    permit: &Permit,
     event: &str,
     wanted: impl Fn(&ClusterState) -> Option<Option<ScheduledSwitchover>>,
 ) -> Result<bool, RpcError> {
@@ -124,6 +156,7 @@ async fn change(
     loop {
         let state = node.control.state().get().state.clone();
         let Some(switchover) = wanted(&state) else { return Ok(may_be_done) };
+        permit.check(&state)?;
         let command = Command::Schedule { generation: state.generation, switchover, event: event.to_owned() };
         let refused = match node.control.propose(command).await {
             Ok(Outcome::Applied { .. }) => return Ok(true),

@@ -7,8 +7,7 @@ use understudy_rules::observation::StreamState;
 use understudy_rules::sync::{StandbySync, SyncState};
 use understudy_types::{Lsn, NodeId, WatchExt};
 
-use super::cluster::Primary;
-use super::status::sync_status;
+use super::{Primary, sync_status};
 
 pub(super) fn replication(primary: &Primary) -> v1::ReplicationResponse {
     let cluster = &primary.view.cluster;

@@ -9,7 +9,7 @@ use understudy_engine::{CancelWaiting, WaitStage, WaitingCommit};
 use understudy_rules::sync::WaitsFor;
 use understudy_types::{DurabilityLevel, Lsn, WatchExt};
 
-use super::cluster::Primary;
+use super::Primary;
 
 /// The time that standbys need to connect after a promotion.
 const STANDBYS_CONNECT_WITHIN: Duration = Duration::from_secs(2);

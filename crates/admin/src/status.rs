@@ -1,22 +1,67 @@
-//! What the `Cluster` service shows: the state of the cluster as this node knows it, whether it accepts writes, what an election
-//! would decide, and the timeline history.
+//! The state of the cluster as this node knows it, and whether it accepts writes.
+//!
+//! Only the primary knows the state of its standbys and which commits wait for them; see `replication` and `waiting`. The public
+//! functions describe a view for the metrics and probes of the server, which check their callers themselves.
 
+mod archive;
+mod handicaps;
+mod primary;
+mod replication;
+mod waiting;
+
+use understudy_api::error::RpcError;
 use understudy_api::{convert, v1};
-use understudy_member::schedule;
-use understudy_member::switchover::{LOST_FOR_GOOD, missing_majority};
+use understudy_member::facts;
+use understudy_member::node::NodeHandles;
 use understudy_member::view::{NodeSeen, NodeView};
+use understudy_rules::access::{Caller, Need};
 use understudy_rules::assess::{Handicap, Health, Liveness};
-use understudy_rules::election::{NoSuccessor, NotWinner, after_failure};
 use understudy_rules::observation::{NodeRole, StreamState};
 use understudy_rules::state::{ClusterState, Member};
 use understudy_rules::sync::{StandbyNames, SyncMethod, unsatisfiable_standby_names};
 use understudy_rules::tolerance::tolerance;
 use understudy_types::{ClusterVersion, Lsn, NodeId, NodeName, WatchExt, unix_ms};
 
-use super::archive::{archive_status, kept_for_archive};
-use super::{handicaps, replication, waiting};
+pub use self::archive::archive_status;
+pub(crate) use self::archive::hide_commands;
+use self::archive::{kept_for_archive, task_problems};
+use self::primary::Primary;
+pub use self::primary::{replication_of, too_few_connected};
+use crate::doctor::security_warnings;
+use crate::switchover::missing_majority;
+use crate::{Admin, schedule};
 
-pub(super) fn sync_status(cluster: &ClusterState) -> v1::SyncStatus {
+impl Admin {
+    /// Every user may call this, because clients find the primary with it.
+    pub fn status(&self, caller: &Caller) -> Result<v1::StatusResponse, RpcError> {
+        self.door.admit(caller, "the status", Need::User)?;
+        let mut status = whole_status(&self.node);
+        if !self.door.shows_commands(caller) {
+            hide_commands(&mut status);
+        }
+        Ok(status)
+    }
+}
+
+/// Includes shell commands and their output, which only an admin may see.
+pub(crate) fn whole_status(node: &NodeHandles) -> v1::StatusResponse {
+    let (confirmed_here, view) = (node.confirmer.is_confirmed(), node.view.get());
+    let mut status = status(&view, &node.config.name, confirmed_here);
+    status.task_problems = task_problems(&node.problems);
+    if let Some(primary) = Primary::of(&view, &node.upstream) {
+        if let Some(why) = waiting::too_few_connected(&primary).filter(|_| status.writable) {
+            (status.writable, status.not_writable_reason) = (false, why);
+        }
+        let waiting = waiting::waiting(&primary, 1);
+        status.waiting_commits = waiting.total;
+        status.oldest_waiting = waiting.oldest_waiting;
+        status.waiting_for = waiting.commits.into_iter().next().map_or_else(String::new, |commit| commit.why);
+    }
+    status.security_warnings = security_warnings(&status);
+    status
+}
+
+fn sync_status(cluster: &ClusterState) -> v1::SyncStatus {
     v1::SyncStatus {
         mode: v1::SyncMode::from(cluster.settings.sync_mode).into(),
         synchronous_standby_names: cluster.settings.synchronous_standby_names.clone(),
@@ -25,7 +70,7 @@ pub(super) fn sync_status(cluster: &ClusterState) -> v1::SyncStatus {
     }
 }
 
-pub(super) fn name_of(cluster: &ClusterState, id: NodeId) -> String {
+fn name_of(cluster: &ClusterState, id: NodeId) -> String {
     let is_taken = |name: &NodeName| cluster.members.values().any(|member| member.name == *name);
     let former = || cluster.former_members.get(&id).filter(|name| !is_taken(name));
     let name = cluster.members.get(&id).map(|member| &member.name).or_else(former);
@@ -33,7 +78,7 @@ pub(super) fn name_of(cluster: &ClusterState, id: NodeId) -> String {
 }
 
 /// The name with which `me` answers. A node that is still joining does not know itself as a member yet.
-pub(super) fn own_name(cluster: &ClusterState, me: NodeId, configured: &NodeName) -> String {
+pub(crate) fn own_name(cluster: &ClusterState, me: NodeId, configured: &NodeName) -> String {
     let is_known = cluster.members.contains_key(&me) || cluster.former_members.contains_key(&me);
     let is_taken = || cluster.members.values().any(|member| member.name == *configured);
     if is_known || is_taken() { name_of(cluster, me) } else { configured.to_string() }
@@ -115,7 +160,7 @@ fn member_status(view: &NodeView, id: NodeId, member: &Member, primary_end: Lsn)
         joining: view.cluster.joining == Some(id),
         problem: seen
             .map_or_else(|| "has not responded yet".to_owned(), |seen| seen.problem.clone().unwrap_or_default()),
-        ..v1::MemberStatus::default()
+        ..seen.map(|seen| facts::of(&seen.report)).unwrap_or_default()
     };
     if let Some(seen) = seen {
         let report = &seen.report;
@@ -214,7 +259,7 @@ fn obstacle(view: &NodeView, confirmed_here: bool) -> Option<(&'static str, Stri
     None
 }
 
-pub(super) fn status(view: &NodeView, configured_name: &NodeName, confirmed_here: bool) -> v1::StatusResponse {
+fn status(view: &NodeView, configured_name: &NodeName, confirmed_here: bool) -> v1::StatusResponse {
     let cluster = &view.cluster;
     let primary = view.primary();
     let reason = not_writable(view, confirmed_here).map_or_else(String::new, |(_, text)| text);
@@ -247,6 +292,8 @@ pub(super) fn status(view: &NodeView, configured_name: &NodeName, confirmed_here
         waiting_for: String::new(),
         archive: archive_status(view),
         task_problems: Vec::new(),
+        access_enabled: cluster.access.enabled,
+        security_warnings: Vec::new(),
         sync_problem: unsatisfiable_standby_names(cluster)
             .map_or_else(String::new, |unsatisfied| unsatisfied.to_string()),
         cluster_version: cluster.version.get(),
@@ -279,80 +326,6 @@ pub fn recovery_status(view: &NodeView) -> Option<v1::RecoveryStatus> {
         last_commit_time: last_time_us.map(convert::timestamp_from_micros),
         problem: state.problem.clone().unwrap_or_default(),
     })
-}
-
-/// What an election would decide now.
-pub(super) fn explain(view: &NodeView) -> v1::ExplainResponse {
-    let summary = |summary: String| v1::ExplainResponse { summary, candidates: Vec::new() };
-    if let Some(why) = missing_majority(view) {
-        return summary(format!("{why}; {LOST_FOR_GOOD}"));
-    }
-    let Some((primary, name, _)) = view.primary() else { return summary(view.no_primary_reason()) };
-    let blocked = view.blocked.as_ref().map(|why| format!("; {why}")).unwrap_or_default();
-    if view.cluster.members.len() == 1 {
-        return summary(format!("{name} is the primary and the only member, so no other node could take over"));
-    }
-    let runs = view.health.runs(primary);
-    match after_failure(&view.cluster, &view.health) {
-        Err(refused @ NoSuccessor::TooFewVoters { .. }) if runs => {
-            summary(format!("{name} is the primary; if it failed now, {refused}"))
-        }
-        Err(refused) => {
-            let state = if runs {
-                "is the primary, and nobody could"
-            } else {
-                "was the primary and does not answer, and nobody can"
-            };
-            let last_resort = match &refused {
-                NoSuccessor::Blocked(blocked) if blocked.safe_override && !runs => {
-                    "; to go on without its last commits: understudy failover --allow-data-loss"
-                }
-                NoSuccessor::Blocked(_) | NoSuccessor::TooFewVoters { .. } | NoSuccessor::Rejected { .. } => "",
-            };
-            summary(format!("{name} {state} take over from it now: {refused}{blocked}{last_resort}"))
-        }
-        Ok(ranking) => {
-            let winner = v1::Candidate { name: view.cluster.name_of(ranking.winner), why_not: String::new() };
-            let others = ranking.rejected.iter().filter(|(node, _)| *node != primary);
-            let others = others.map(|(node, why)| {
-                let is_able = matches!(why, NotWinner::Outranked { .. });
-                let why_not = if is_able { format!("could, but {why}") } else { why.to_string() };
-                v1::Candidate { name: view.cluster.name_of(*node), why_not }
-            });
-            let handicap = view.health.of(ranking.winner).and_then(|health| health.handicaps.first());
-            let next = match handicap {
-                Some(handicap) => format!("{} (although {})", winner.name, handicap.summary()),
-                None => winner.name.clone(),
-            };
-            let text = match view.cluster.settings.automatic_failover {
-                true => format!("{name} is the primary; if it failed now, {next} would take over{blocked}"),
-                false => format!(
-                    "{name} is the primary; if it failed now, {next} would take over only after `understudy failover`, because \
-                     automatic failover is off{blocked}"
-                ),
-            };
-            v1::ExplainResponse { summary: text, candidates: std::iter::once(winner.clone()).chain(others).collect() }
-        }
-    }
-}
-
-pub(super) fn history(cluster: &ClusterState) -> v1::HistoryResponse {
-    let entries = cluster
-        .history
-        .iter()
-        .map(|entry| v1::TimelineEntry {
-            timeline: entry.switch.timeline.get(),
-            parent: entry.switch.parent.get(),
-            switch_lsn: entry.switch.switch_lsn.get(),
-            safe_lsn: entry.safe_lsn.get(),
-            node: cluster.name_of(entry.node),
-            node_id: entry.node.to_string(),
-            reason: entry.reason.clone(),
-            time: Some(convert::timestamp_from_millis(entry.time_ms)),
-            outage: cluster.outages_ms.get(&entry.switch.timeline).copied().map(convert::duration_from_millis),
-        })
-        .collect();
-    v1::HistoryResponse { entries }
 }
 
 #[cfg(test)]

@@ -1,0 +1,241 @@
+//! Base backups of this node's data, and the repository that stores them.
+//!
+//! A backup ends with its call. It also ends when the node stops or replaces its data, and when the disk is nearly full,
+//! because its checkpoint keeps files that the store has removed. The next backup reuses what was stored.
+//!
+//! A stream also ends when its caller loses the right to it. The errors are [`Status`]es, because some released ones have no reason.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
+use std::time::Duration;
+
+use tokio::sync::{mpsc, watch};
+use tokio::time::{MissedTickBehavior, timeout};
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+use understudy_api::error::{Reason, RpcError};
+use understudy_backup::archive::ArchivePlace;
+use understudy_backup::base_backup::BackupError;
+use understudy_backup::base_backup::prepare::{BackupDetails, Prepared};
+use understudy_backup::checkpoint::{Checkpoints, DataSource};
+use understudy_backup::repository::{BackupManifest, Repository};
+use understudy_backup::seed::SeedHooks;
+use understudy_engine::{Clock, Engine, SystemClock};
+use understudy_member::agent::upstream::Upstream;
+use understudy_member::directory::disk::format_mib;
+use understudy_member::node::NodeHandles;
+use understudy_member::tasks::TaskProblems;
+use understudy_member::view::NodeView;
+use understudy_net::slots::{SenderSlot, SenderSlots};
+use understudy_rules::disk::DiskSpace;
+use understudy_rules::state::Member;
+use understudy_types::text::cut;
+use understudy_types::{Lsn, WatchExt};
+
+pub use self::calls::Stream;
+pub use self::list::backup_list;
+use self::scheduler::{check_archive, check_repository};
+use self::wire::refusal;
+pub use self::wire::{backup_info, backup_progress, expired_backups, expiry_rule};
+use crate::permit::Door;
+
+mod calls;
+mod list;
+pub(crate) mod scheduler;
+mod stall;
+mod wire;
+
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
+const LABEL_CHARS_MAX: usize = 200;
+/// How often to look whether the next second has begun.
+const START_INTERVAL: Duration = Duration::from_millis(50);
+/// How long a setting may take from one node to another.
+const SETTING_DELAY_MAX: Duration = Duration::from_secs(1);
+
+/// The parts of the node that backups use. Clones share them.
+#[derive(Clone)]
+pub struct Backups {
+    door: Door,
+    upstream: Arc<Upstream>,
+    checkpoints: Arc<Checkpoints>,
+    space: watch::Receiver<DiskSpace>,
+    slots: SenderSlots,
+    problems: TaskProblems,
+    upload_bytes: usize,
+    /// The Unix time in seconds at which the last backup started.
+    last_start: Arc<AtomicI64>,
+    drain: CancellationToken,
+    stop: CancellationToken,
+}
+
+type Messages<M> = mpsc::Sender<Result<M, Status>>;
+
+impl Backups {
+    /// A backup occupies one of `slots`. `drain` ends the calls that have no end of their own, and `stop` all others.
+    pub fn new(node: &NodeHandles, slots: SenderSlots, drain: CancellationToken, stop: CancellationToken) -> Self {
+        Self {
+            door: Door::of(node),
+            upstream: Arc::clone(&node.upstream),
+            checkpoints: Arc::clone(&node.checkpoints),
+            space: node.space.clone(),
+            slots,
+            problems: node.problems.clone(),
+            upload_bytes: node.config.memory.upload_bytes,
+            last_start: Arc::default(),
+            drain,
+            stop,
+        }
+    }
+
+    /// The time at which a backup starts, in microseconds. Its second becomes the id, so two backups never have the same one.
+    async fn next_start(&self) -> i64 {
+        loop {
+            let now_us = SystemClock.now_us();
+            let second = now_us / 1_000_000;
+            if self.last_start.swap(second, Ordering::Relaxed) != second {
+                return now_us;
+            }
+            tokio::time::sleep(START_INTERVAL).await;
+        }
+    }
+
+    /// The repository for backups. Waits a moment for it, because the setting may just have been changed on another node.
+    async fn repository(&self) -> Result<Repository, RpcError> {
+        let mut views = self.door.view.clone();
+        let is_set = views.wait_for(|view| !view.cluster.settings.archive_url.is_empty());
+        if timeout(SETTING_DELAY_MAX, is_set).await.is_err() {
+            return Err(RpcError::invalid_argument(
+                "there is no repository for backups: set one with \"understudy config set archive_url=s3://BUCKET/PREFIX\" \
+                 or archive_url=file:///DIRECTORY, or store the backup at the client with --to",
+            ));
+        }
+        let view = self.door.view.get();
+        let repository = Repository::open(&view.cluster.settings.archive_url, view.cluster.system_id)
+            .map_err(|error| RpcError::invalid_argument(error.to_string()))?;
+        check_archive(&view).await.map_err(|error| refusal(&error.into()))?;
+        Ok(repository.with_upload_bytes(self.upload_bytes))
+    }
+
+    /// Like [`Self::repository`], but refuses one that holds another history.
+    async fn own_repository(&self) -> Result<Repository, RpcError> {
+        let repository = self.repository().await?;
+        let checked = check_repository(&self.door.view.get(), &self.upstream, &repository).await;
+        checked.map(|()| repository).map_err(|error| refusal(&error.into()))
+    }
+
+    /// The end of the WAL that the cluster has archived in `repository`; invalid if this node does not know it.
+    fn archived(&self, repository: &Repository) -> Lsn {
+        let view = self.door.view.get();
+        let Some((url, status)) = &view.archive else { return Lsn::INVALID };
+        let progress = status.progress.as_ref().filter(|_| url == repository.url());
+        progress.map_or(Lsn::INVALID, |progress| view.cluster.timeline_history().position(progress.reached))
+    }
+
+    /// Creates the checkpoint for a backup.
+    async fn prepare(&self, source: DataSource, label: &str, started_us: i64) -> Result<Prepared, BackupError> {
+        let view = self.door.view.get();
+        let details = BackupDetails {
+            label: cut(label, LABEL_CHARS_MAX),
+            node: view.cluster.members.get(&view.me).map(|member| member.name.clone()).ok_or(BackupError::NotMember)?,
+            history: view.cluster.history.clone(),
+            access: Arc::clone(&view.cluster.access),
+            settings: view.cluster.settings.clone(),
+        };
+        let checkpoints = Arc::clone(&self.checkpoints);
+        // If the call ends, the thread stops reading files.
+        let cancel = CancellationToken::new();
+        let _cancel_with_the_call = cancel.clone().drop_guard();
+        let creating =
+            tokio::task::spawn_blocking(move || Prepared::create(&checkpoints, &source, details, started_us, &cancel));
+        creating.await.expect("creating a checkpoint does not panic")
+    }
+
+    fn check_space(&self) -> Result<(), RpcError> {
+        if self.space.get().allows_backups() { Ok(()) } else { Err(self.no_space()) }
+    }
+
+    fn no_space(&self) -> RpcError {
+        let space = self.space.get();
+        let (free, needed) = (format_mib(space.free_bytes), format_mib(space.needed_for_backups()));
+        let message = format!(
+            "the disk of this node has {free} free, a backup needs {needed}: free some space, or back up another node; \
+             files that were stored already are reused"
+        );
+        RpcError::new(Reason::NoSpace, message)
+    }
+
+    /// Checks whether this node can make a backup, and takes one of its slots.
+    fn reserve(&self) -> Result<(DataSource, SenderSlot), Status> {
+        self.check_space()?;
+        let source = self.upstream.data_source();
+        let source = source.ok_or_else(|| RpcError::not_ready("a backup", "its data is not open"))?;
+        Ok((source, self.slots.take()?))
+    }
+
+    /// Runs `work` for a backup. Ends it when this node must not go on.
+    async fn run_backup<M>(
+        &self,
+        engine: Engine,
+        work: impl Future<Output = Result<BackupManifest, BackupError>>,
+        messages: &Messages<M>,
+        report: impl Fn() -> M,
+    ) -> Result<BackupManifest, Status> {
+        let (mut shutdown_requested, mut space) = (engine.shutdown_requested(), self.space.clone());
+        // Otherwise this would keep the store open.
+        drop(engine);
+        let outcome = tokio::select! {
+            done = self.run(work, messages, report) => done,
+            _ = shutdown_requested.wait_for(|shutdown_requested| *shutdown_requested) => {
+                Err(RpcError::not_ready("a backup", "it stops, or replaces its data").into())
+            }
+            _ = space.wait_for(|space| !space.allows_backups()) => {
+                Err(self.no_space().into())
+            }
+        };
+        match &outcome {
+            Ok(done) => {
+                tracing::info!(id = done.id, at = %done.at, files = done.files.len(), "a base backup is complete")
+            }
+            Err(status) => tracing::warn!(reason = status.message(), "a base backup failed"),
+        }
+        outcome
+    }
+
+    /// Runs `work`, and meanwhile sends what `report` returns. Ends when the client disconnects or the node stops.
+    async fn run<T, M>(
+        &self,
+        work: impl Future<Output = Result<T, BackupError>>,
+        messages: &Messages<M>,
+        report: impl Fn() -> M,
+    ) -> Result<T, Status> {
+        tokio::pin!(work);
+        let mut tick = tokio::time::interval(PROGRESS_INTERVAL);
+        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            tokio::select! {
+                done = &mut work => {
+                    drop(timeout(PROGRESS_INTERVAL, messages.send(Ok(report()))).await);
+                    return done.map_err(|error| refusal(&error).into());
+                }
+                () = messages.closed() => return Err(Status::cancelled("the client has disconnected")),
+                () = self.stop.cancelled() => return Err(RpcError::not_ready("the request", "it stops").into()),
+                _ = tick.tick() => {
+                    // A slow client misses some of the reports.
+                    drop(timeout(PROGRESS_INTERVAL, messages.send(Ok(report()))).await);
+                }
+            }
+        }
+    }
+}
+
+/// The repositories with the archived WAL of all nodes. In mode `always`, each node has one.
+fn archives(view: &NodeView) -> Vec<Repository> {
+    let cluster = &view.cluster;
+    let place = |member: &Member| ArchivePlace::of(&cluster.settings, cluster.system_id, &member.name);
+    let mut places: Vec<ArchivePlace> = cluster.members.values().filter_map(place).collect();
+    places.dedup();
+    places.iter().filter_map(|place| place.repository()?.ok()).collect()
+}
+
+#[cfg(test)]
+mod tests;

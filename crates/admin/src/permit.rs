@@ -1,0 +1,184 @@
+//! The check of a caller, at the start of a call and again while it runs (INV-ACCESS).
+//!
+//! The users that a node knows may be outdated. A node that joins replays the Raft log from the time when access control was
+//! off, and a user may lose a role while a call waits. A call therefore checks its [`Permit`] against the state whose generation
+//! it proposes. Every change of the users raises the generation, so Raft rejects a command that was allowed by outdated users.
+
+use std::fmt::Display;
+use std::sync::Arc;
+
+use tokio::sync::watch;
+use understudy_api::error::RpcError;
+use understudy_member::audit;
+use understudy_member::node::NodeHandles;
+use understudy_member::view::{NodeView, until_denied};
+use understudy_raft::Applied;
+use understudy_rules::access::{self, Caller, Need};
+use understudy_rules::state::ClusterState;
+use understudy_types::WatchExt;
+
+/// Admits callers. The agent publishes no view while it opens the data, so the state in Raft is checked, too.
+#[derive(Clone)]
+pub(crate) struct Door {
+    pub view: watch::Receiver<Arc<NodeView>>,
+    pub applied: watch::Receiver<Arc<Applied>>,
+}
+
+impl Door {
+    pub fn of(node: &NodeHandles) -> Self {
+        Self { view: node.view.subscribe(), applied: node.control.state() }
+    }
+
+    /// `operation` is for example "a switchover".
+    pub fn admit(&self, caller: &Caller, operation: &'static str, need: Need<'static>) -> Result<Permit, RpcError> {
+        self.view.get().authorize(caller, operation, need)?;
+        self.permit(caller, operation, need)
+    }
+
+    /// A server can be stopped even if it does not know the users of its cluster, as while it waits to join.
+    pub fn admit_stop(&self, caller: &Caller) -> Result<Permit, RpcError> {
+        const OPERATION: &str = "a stop";
+        self.view.get().authorize_by_last_known(caller, OPERATION, Need::Admin)?;
+        self.permit(caller, OPERATION, Need::Admin)
+    }
+
+    fn permit(&self, caller: &Caller, operation: &'static str, need: Need<'static>) -> Result<Permit, RpcError> {
+        let permit = Permit { door: self.clone(), caller: caller.clone(), operation, need };
+        permit.check(&self.applied.get().state)?;
+        Ok(permit)
+    }
+
+    /// The permit for what the server does itself.
+    pub fn server(self, operation: &'static str) -> Permit {
+        Permit { door: self, caller: Caller::Server, operation, need: Need::Admin }
+    }
+
+    /// Whether the caller may have password hashes. While access control is off, nobody has proved to be an admin.
+    pub fn shows_hashes(&self, caller: &Caller) -> bool {
+        let is_admin = |state: &ClusterState| matches!(access::check(&state.access, caller, Need::Admin), Ok(Some(_)));
+        is_admin(&self.view.get().cluster) && is_admin(&self.applied.get().state)
+    }
+
+    /// Whether the caller may see shell commands and their output, which may contain passwords. A node that still replays the Raft
+    /// log shows them to nobody.
+    pub fn shows_commands(&self, caller: &Caller) -> bool {
+        let (view, applied) = (self.view.get(), self.applied.get());
+        let is_admin = |state: &ClusterState| access::check(&state.access, caller, Need::Admin).is_ok();
+        let is_replaying = applied.state.is_bootstrapped() && !view.knows_users();
+        !is_replaying && is_admin(&view.cluster) && is_admin(&applied.state)
+    }
+}
+
+/// A caller who was admitted to one operation.
+#[derive(Clone)]
+pub(crate) struct Permit {
+    door: Door,
+    caller: Caller,
+    operation: &'static str,
+    need: Need<'static>,
+}
+
+impl Permit {
+    /// Call this with the state whose generation is about to be proposed.
+    pub fn check(&self, state: &ClusterState) -> Result<(), RpcError> {
+        let checked = access::check(&state.access, &self.caller, self.need).map(drop);
+        checked.map_err(|denied| self.door.view.get().refuse(&self.caller, self.operation, &denied))
+    }
+
+    /// Call this after a wait, before an action that does not go through Raft.
+    pub fn check_now(&self) -> Result<(), RpcError> {
+        self.check(&self.door.view.get().cluster)?;
+        self.check(&self.door.applied.get().state)
+    }
+
+    /// Runs `work`, and drops it when the caller loses the right.
+    pub async fn while_valid<T>(&self, work: impl Future<Output = T>) -> Result<T, RpcError> {
+        self.check_now()?;
+        tokio::select! {
+            biased;
+            denied = until_denied(self.door.view.clone(), &self.caller, self.operation, self.need) => Err(denied),
+            done = work => Ok(done),
+        }
+    }
+
+    /// Writes `result` to the audit log, and returns it. `details` must not contain a secret.
+    pub fn audited<T>(&self, details: impl Display, result: Result<T, RpcError>) -> Result<T, RpcError> {
+        audit::outcome(&self.caller, self.operation, details, &result);
+        result
+    }
+
+    /// Like [`Self::audited`], for the calls whose released errors include some without a reason.
+    pub fn audited_status<T>(
+        &self,
+        details: impl Display,
+        result: Result<T, tonic::Status>,
+    ) -> Result<T, tonic::Status> {
+        let with_reason = |status: &tonic::Status| {
+            RpcError::from_status(status).unwrap_or_else(|| RpcError::refused(self.operation, status.message()))
+        };
+        audit::outcome(&self.caller, self.operation, details, &result.as_ref().map_err(with_reason));
+        result
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use std::net::Ipv4Addr;
+
+    use understudy_api::error::Reason;
+    use understudy_rules::access::{Access, Credentials};
+    use understudy_types::{NodeId, SystemId};
+
+    use super::*;
+
+    pub fn stranger() -> Caller {
+        Caller::Client(Credentials::anonymous(Ipv4Addr::LOCALHOST.into(), false))
+    }
+
+    pub fn with_access_control(state: &ClusterState) -> ClusterState {
+        ClusterState { access: Arc::new(Access { enabled: true, revision: 1, ..Access::default() }), ..state.clone() }
+    }
+
+    fn door() -> (Door, watch::Sender<Arc<NodeView>>, watch::Sender<Arc<Applied>>) {
+        let (views, view) =
+            watch::channel(Arc::new(NodeView { is_member: true, ..NodeView::starting(NodeId::new(1)) }));
+        let (states, applied) = watch::channel(Arc::default());
+        (Door { view, applied }, views, states)
+    }
+
+    #[test]
+    fn a_view_that_lags_behind_raft_admits_no_stranger() {
+        let (door, _views, states) = door();
+        let permit = door.admit(&stranger(), "a stop", Need::Admin).expect("access control is off");
+        assert!(door.shows_commands(&stranger()));
+        let state = with_access_control(&ClusterState::default());
+        assert_eq!(permit.check(&state).unwrap_err().reason, Reason::Unauthenticated);
+
+        states.send_replace(Arc::new(Applied { state, ..Applied::default() }));
+        assert!(permit.check_now().is_err());
+        assert!(door.admit(&stranger(), "a stop", Need::Admin).is_err());
+        assert!(!door.shows_commands(&stranger()));
+        assert_eq!(door.server("a stop").check_now(), Ok(()));
+    }
+
+    #[test]
+    fn a_node_that_replays_the_log_neither_changes_the_cluster_nor_shows_its_commands() {
+        let (door, views, states) = door();
+        views.send_modify(|view| Arc::make_mut(view).is_member = false);
+        assert!(door.shows_commands(&stranger()), "it has only its own settings");
+        states.send_modify(|applied| Arc::make_mut(applied).state.system_id = SystemId::new(7));
+        assert!(!door.shows_commands(&stranger()));
+        assert!(door.admit(&stranger(), "a failover", Need::Admin).is_err());
+    }
+
+    #[tokio::test]
+    async fn work_ends_when_its_caller_loses_the_right() {
+        let (door, views, _states) = door();
+        let permit = door.admit(&stranger(), "a backup", Need::Replication).expect("access control is off");
+        let endless = async {
+            views.send_modify(|view| Arc::make_mut(view).cluster = Arc::new(with_access_control(&view.cluster)));
+            std::future::pending::<()>().await;
+        };
+        assert_eq!(permit.while_valid(endless).await.unwrap_err().reason, Reason::Unauthenticated);
+    }
+}

@@ -1,0 +1,29 @@
+//! Makes a server with restored data, which belongs to no cluster, the primary of a new one.
+
+use understudy_api::error::RpcError;
+use understudy_api::{convert, v1};
+use understudy_member::directory::recovery::Promoted;
+use understudy_rules::access::{Caller, Need};
+use understudy_types::text::without_credentials;
+
+use crate::Admin;
+
+impl Admin {
+    pub async fn promote(&self, caller: &Caller, allow_data_loss: bool) -> Result<v1::PromoteResponse, RpcError> {
+        // A server that still fetches its data does not know yet whether the archive has users.
+        let mut views = self.node.view.subscribe();
+        let known = async { views.wait_for(|view| view.recovery.is_none() || view.knows_users()).await.is_ok() };
+        self.node.stop_serving.run_until_cancelled(known).await;
+        let permit = self.door.admit(caller, "a promotion", Need::Admin)?;
+        let outcome = self.node.promoter.promote(allow_data_loss).await;
+        let Promoted { cluster, problem } = permit.audited(format!("allow_data_loss {allow_data_loss}"), outcome)?;
+        Ok(v1::PromoteResponse {
+            system_id: cluster.system_id.to_string(),
+            old_system_id: cluster.old_system_id.to_string(),
+            position: Some(cluster.end.into()),
+            last_commit_time: Some(convert::timestamp_from_micros(cluster.last_time_us)),
+            problem: problem.unwrap_or_default(),
+            old_archive_command: without_credentials(&cluster.old_archive_command),
+        })
+    }
+}

@@ -1,0 +1,131 @@
+//! A failover that an operator asks for.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+use understudy_api::error::RpcError;
+use understudy_api::v1;
+use understudy_member::node::NodeHandles;
+use understudy_member::view::NodeView;
+use understudy_rules::access::{Caller, Need};
+use understudy_rules::command::{Command, Outcome};
+use understudy_rules::election::NoSuccessor;
+use understudy_types::{NodeId, NodeName, TimelineId, WatchExt};
+
+use super::{
+    ELECTION_MAX, LOST_FOR_GOOD, check_other_member, check_timeline, missing_majority, next_primary, optional_timeline,
+    requested_text, wait_for_primary,
+};
+use crate::permit::Permit;
+use crate::{Admin, optional_name};
+
+const FAILOVER: &str = "a failover";
+/// The pause after a refused command.
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+impl Admin {
+    pub async fn failover(
+        &self,
+        caller: &Caller,
+        request: v1::FailoverRequest,
+    ) -> Result<v1::FailoverResponse, RpcError> {
+        let permit = self.door.admit(caller, FAILOVER, Need::Admin)?;
+        let (from, to) = (optional_timeline(request.from_timeline), optional_name(&request.to)?);
+        let details = format!("{}, allow_data_loss {}", requested_text(to.as_ref()), request.allow_data_loss);
+        let done = permit.audited(details, fail_over(&self.node, &permit, from, to, request.allow_data_loss).await)?;
+        Ok(v1::FailoverResponse { to: self.node.view.get().cluster.name_of(done.to), timeline: done.timeline.get() })
+    }
+}
+
+/// The result of a failover.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct FailedOver {
+    pub to: NodeId,
+    pub timeline: TimelineId,
+}
+
+/// Promotes `to`, or else the best node, without the help of the present primary. With `from`, it is refused on any other
+/// timeline.
+pub async fn fail_over(
+    node: &NodeHandles,
+    permit: &Permit,
+    from: Option<TimelineId>,
+    to: Option<NodeName>,
+    accepts_loss: bool,
+) -> Result<FailedOver, RpcError> {
+    let view = node.view.get();
+    check_timeline(&view, FAILOVER, from)?;
+    if view.cluster.primary().is_none() {
+        return Err(RpcError::refused(FAILOVER, &view.no_primary_reason()));
+    }
+    let requested = to.map(|name| view.member_named(&name)).transpose()?;
+    check_other_member(&view, FAILOVER)?;
+    if let Some(primary) =
+        view.open_primary().filter(|primary| requested == Some(*primary) && view.health.runs(*primary))
+    {
+        let name = view.cluster.name_of(primary);
+        return Err(RpcError::invalid_argument(format!("{name} is the primary already; choose another node")));
+    }
+    if let Some(why) = missing_majority(&view) {
+        // The others may be a majority without this node.
+        return Err(RpcError::not_ready(FAILOVER, &format!("{why}; {LOST_FOR_GOOD}")));
+    }
+    let from = view.cluster.timeline();
+    let (preferred, loss_accepted) = match next_primary(&view, requested, false) {
+        Ok(next) => (Some(next.winner), false),
+        Err(NoSuccessor::Blocked(blocked)) if blocked.safe_override && accepts_loss => {
+            let next = next_primary(&view, requested, true);
+            (Some(next.map_err(|why| RpcError::refused(FAILOVER, &why.to_string()))?.winner), true)
+        }
+        Err(NoSuccessor::Blocked(blocked)) if blocked.safe_override => {
+            let why = format!("{blocked}; {}", possible_loss(&view));
+            return Err(RpcError::refused(FAILOVER, &why));
+        }
+        Err(refused) => return Err(RpcError::refused(FAILOVER, &refused.to_string())),
+    };
+    let why = "failover requested by an operator";
+    tracing::warn!(to = ?preferred.map(|node| view.cluster.name_of(node)), loss_accepted, why, "a failover begins");
+    let until = Instant::now() + ELECTION_MAX;
+    loop {
+        let state = node.control.state().get().state.clone();
+        if state.timeline() > from {
+            break;
+        }
+        let (generation, timeline) = (state.generation, from.next());
+        let command = match &state.election {
+            None => Command::BeginElection { generation, timeline, reason: why.to_owned(), preferred },
+            Some(election) if election.preferred == preferred && election.loss_accepted == loss_accepted => break,
+            Some(_) => Command::SteerElection { generation, timeline, preferred, loss_accepted },
+        };
+        permit.check(&state)?;
+        let refused = match node.control.propose(command).await {
+            Ok(Outcome::Applied { .. }) => continue,
+            Ok(Outcome::Rejected { reason }) => reason.to_string(),
+            Err(error) => error.to_string(),
+        };
+        if Instant::now() >= until {
+            return Err(RpcError::refused(FAILOVER, &refused));
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+    let (to, timeline) = wait_for_primary(node, from).await?;
+    Ok(FailedOver { to, timeline })
+}
+
+/// What is known of the commits that a failover without the missing nodes loses. The CLI recognizes it by the flag in the advice.
+fn possible_loss(view: &NodeView) -> String {
+    let advice = "to go on without them and lose their commits for good, add --allow-data-loss";
+    let reached = view.health.reports().values().map(|report| report.wal.end.lsn).max().unwrap_or_default();
+    let Some((primary, seen)) = view.cluster.primary().and_then(|last| Some((last.node, view.nodes.get(&last.node)?)))
+    else {
+        return format!(
+            "what the missing nodes have is unknown, and the nodes that are left have WAL up to {reached}; {advice}"
+        );
+    };
+    format!(
+        "{} was last heard {} s ago with WAL up to {}, and the nodes that are left have WAL up to {reached}; {advice}",
+        view.cluster.name_of(primary),
+        seen.heard_ms_ago / 1_000,
+        seen.report.wal.end.lsn,
+    )
+}

@@ -1,0 +1,75 @@
+//! Whether this node reaches a majority of the voters, without which the cluster state cannot change.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::timeout;
+use understudy_api::error::RpcError;
+use understudy_member::view::NodeView;
+use understudy_rules::state::majority;
+use understudy_types::WatchExt;
+
+/// A node that has just started hears the others within this time.
+const MAJORITY_WAIT: Duration = Duration::from_secs(2);
+
+/// What is left to do if the missing voters never come back.
+pub const LOST_FOR_GOOD: &str = "if they are lost for good, a survivor can become a new cluster: understudy recover";
+
+/// Which voters are missing if too few are left for a majority. `None` on a node that does not take part, because it may know
+/// only the members of the past.
+pub fn missing_majority(view: &NodeView) -> Option<String> {
+    let voters = view.cluster.voters();
+    let missing: Vec<String> =
+        voters.iter().filter(|id| !view.health.runs(**id)).map(|id| view.cluster.name_of(*id)).collect();
+    let (left, needed) = (voters.len() - missing.len(), majority(voters.len()));
+    (view.waiting_for.is_none() && !voters.is_empty() && left < needed).then(|| {
+        let (count, missing) = (voters.len(), missing.join(", "));
+        format!(
+            "{left} of {count} voters can be reached, and {needed} are needed: bring back {} of {missing}",
+            needed - left
+        )
+    })
+}
+
+/// Fails if this node is cut off from the majority. A change that it began could then take effect at any later time.
+pub async fn require_majority(mut views: watch::Receiver<Arc<NodeView>>, what: &str) -> Result<(), RpcError> {
+    let is_back = timeout(MAJORITY_WAIT, views.wait_for(|view| missing_majority(view).is_none())).await.is_ok();
+    let missing = missing_majority(&views.get()).filter(|_| !is_back);
+    missing.map_or(Ok(()), |why| Err(RpcError::not_ready(what, &why)))
+}
+
+#[cfg(test)]
+mod tests {
+    use understudy_rules::assess::assess;
+    use understudy_rules::observation::{Observations, Observed};
+    use understudy_rules::state::{ClusterState, Member, Tags};
+    use understudy_types::NodeId;
+
+    use super::*;
+
+    #[test]
+    fn only_a_node_that_takes_part_knows_that_the_majority_is_missing() {
+        let member = |name: &str| Member {
+            name: name.parse().expect("a name"),
+            address: String::new(),
+            voter: true,
+            witness: false,
+            tags: Tags { failover_priority: 1, ..Tags::default() },
+        };
+        let members = [(1, "a"), (2, "b"), (3, "c")].map(|(id, name)| (NodeId::new(id), member(name)));
+        let running = |view: &NodeView, count: u64| {
+            let nodes = (1..=count).map(|id| (NodeId::new(id), Observed::own(Arc::default(), 0))).collect();
+            Arc::new(assess(&view.cluster, &Observations { me: view.me, phase_since_ms: 0, nodes }, 0))
+        };
+        let mut view = NodeView::starting(NodeId::new(1));
+        view.cluster = Arc::new(ClusterState { members: members.into(), ..ClusterState::default() });
+        view.health = running(&view, 1);
+        assert_eq!(missing_majority(&view), None, "it may have been removed");
+        view.waiting_for = None;
+        let missing = missing_majority(&view).expect("two of three are missing");
+        assert_eq!(missing, "1 of 3 voters can be reached, and 2 are needed: bring back 1 of b, c");
+        view.health = running(&view, 2);
+        assert_eq!(missing_majority(&view), None);
+    }
+}
