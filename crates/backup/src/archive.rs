@@ -34,9 +34,13 @@ use understudy_types::{
 use understudy_wal::{RealFiles, read_file, replace_file};
 
 use self::place::Archive;
-pub use self::place::ArchivePlace;
+pub use self::place::{ArchivePlace, COMMAND_PLACE};
 pub(crate) use self::segment::Segment;
 use crate::own_history::{Checked, OwnHistory};
+
+/// The error of a node that would have to run `archive_command`, and may not.
+pub const COMMAND_FORBIDDEN: &str =
+    "archive_command is not run, because allow_shell_commands is false: set archive_url instead";
 
 const RETRY_MIN: Duration = Duration::from_millis(250);
 const RETRY_MAX: Duration = Duration::from_secs(15);
@@ -164,6 +168,7 @@ pub struct Archiver {
     checked: Checked,
     checked_at: Instant,
     command_patience: Duration,
+    runs_commands: bool,
     stop: CancellationToken,
 }
 
@@ -176,7 +181,23 @@ impl Archiver {
         stop: CancellationToken,
     ) -> Self {
         let (history_of, checked, checked_at) = (TimelineId::NONE, Checked::default(), Instant::now());
-        Self { data_dir, orders, status, history_of, checked, checked_at, command_patience: COMMAND_PATIENCE, stop }
+        Self {
+            data_dir,
+            orders,
+            status,
+            history_of,
+            checked,
+            checked_at,
+            command_patience: COMMAND_PATIENCE,
+            runs_commands: true,
+            stop,
+        }
+    }
+
+    /// If they are not allowed, archiving with a command fails, and the WAL is kept.
+    #[must_use]
+    pub fn with_shell_commands(self, are_allowed: bool) -> Self {
+        Self { runs_commands: are_allowed, ..self }
     }
 
     /// Runs until `stop`. Then a command that archives a file has [`STOP_MAX`] to end, because otherwise it may leave a part of
@@ -217,7 +238,7 @@ impl Archiver {
         let progress = self.load_progress().await.filter(|progress| progress.archive == place.id());
         (self.history_of, self.checked) = (TimelineId::NONE, Checked::default());
         self.status.send_modify(|status| (status.progress, status.error) = (progress, None));
-        tracing::info!(%place, reached = progress.map(|progress| progress.reached.to_string()), "archiving wal");
+        tracing::info!(place = %place.for_log(), reached = progress.map(|progress| progress.reached.to_string()), "archiving wal");
         let mut archive = open();
         let mut pause = RETRY_MIN;
         while !self.stop.is_cancelled() {
@@ -268,6 +289,10 @@ impl Archiver {
         let progress = self.status.with(|status| status.progress);
         let own_history = source.own_history(&plan.history, plan.is_primary);
         match (plan.duty, progress.map(|progress| (progress, progress.next(&history, size)))) {
+            // The node still learns how far others have archived, so that it can remove its WAL.
+            (ArchiveDuty::Until(_), _) if !self.runs_commands && matches!(archive, Archive::Command(_)) => {
+                Err(COMMAND_FORBIDDEN.to_owned())
+            }
             (ArchiveDuty::Begin, None) => {
                 archive.check_history(own_history, &mut self.checked).await?;
                 let reached = archive.find_end(&history, size).await?;

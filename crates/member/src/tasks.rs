@@ -13,16 +13,22 @@ pub enum Task {
     Repository,
     /// The command `on_role_change`.
     Hook,
+    /// A setting gives a shell command, and this server does not allow those.
+    ShellCommands,
+    /// Stores the users in the repository.
+    Users,
 }
 
 impl Task {
-    pub const ALL: [Self; 3] = [Self::Backup, Self::Repository, Self::Hook];
+    pub const ALL: [Self; 5] = [Self::Backup, Self::Repository, Self::Hook, Self::ShellCommands, Self::Users];
 
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Backup => "backup",
             Self::Repository => "repository",
             Self::Hook => "hook",
+            Self::ShellCommands => "shell_commands",
+            Self::Users => "users",
         }
     }
 }

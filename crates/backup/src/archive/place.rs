@@ -21,6 +21,9 @@ const HISTORY_FILE: &str = "archived.history";
 /// The file in the data directory that names the timeline whose history `archive_command` has not stored yet.
 const PENDING_FILE: &str = "archived.pending";
 
+/// How the text of a place begins if it is a command.
+pub const COMMAND_PLACE: &str = "archive_command";
+
 /// Where the settings say that this node archives WAL.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ArchivePlace {
@@ -67,6 +70,11 @@ impl ArchivePlace {
         matches!(self.kind, Kind::Command(_))
     }
 
+    /// A command may contain a password, so it is left out.
+    pub(super) fn for_log(&self) -> String {
+        if self.is_command() { COMMAND_PLACE.to_owned() } else { self.to_string() }
+    }
+
     /// `None` if WAL is archived by a command.
     pub fn repository(&self) -> Option<Result<Repository, RepositoryError>> {
         match &self.kind {
@@ -99,7 +107,7 @@ impl fmt::Display for ArchivePlace {
         match &self.kind {
             Kind::Repository { url, node: None, .. } => f.write_str(url),
             Kind::Repository { url, node: Some(node), .. } => write!(f, "{url}/{node}"),
-            Kind::Command(command) => write!(f, "archive_command {command}"),
+            Kind::Command(command) => write!(f, "{COMMAND_PLACE} {command}"),
         }
     }
 }

@@ -81,7 +81,8 @@ impl Node {
 
     fn start_archiver(&self, settings: &Settings, store: Option<FaultyStore>, status: Sender<ArchiveStatus>) {
         let (dir, orders, place) = (self.dir.path().to_owned(), self.orders.subscribe(), place(settings));
-        let mut archiver = Archiver::new(dir, orders, status, self.stop.clone());
+        let is_allowed = !settings.archive_command.contains("forbidden");
+        let mut archiver = Archiver::new(dir, orders, status, self.stop.clone()).with_shell_commands(is_allowed);
         if settings.archive_command.contains("hang") {
             archiver.command_patience = Duration::ZERO;
         }
@@ -268,6 +269,24 @@ async fn a_command_archives_until_it_succeeds() {
     let id = place(&elsewhere).id();
     node.wait("a new beginning", |status| status.progress.is_some_and(|it| it.archive == id)).await;
     node.wait_reached(1).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_forbidden_command_is_not_run_and_the_node_follows_what_others_archive() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let ran = dir.path().join("forbidden");
+    let archive_command = format!("touch {}", ran.display());
+    let mut node = Node::start(&Settings { archive_command, ..Settings::default() }, None);
+    let begun = node.wait_reached(1).await.progress.expect("a beginning");
+    node.set_duty(ArchiveDuty::Until(Lsn::MAX));
+    node.write_until(2).await;
+    let status = node.wait("a failure", |status| status.failed > 0).await;
+    assert_eq!((status.error.as_deref(), status.progress), (Some(COMMAND_FORBIDDEN), Some(begun)));
+
+    let heard = ArchiveProgress { reached: Position::new(TimelineId::FIRST, start(2)), ..begun };
+    node.orders.send_modify(|order| order.plan.heard = Some(heard));
+    node.wait_reached(2).await;
+    assert!(!ran.exists());
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -49,6 +49,7 @@ impl Archiving {
         let (orders, status) = (watch::Sender::default(), watch::Sender::default());
         let (dir, Ending { stop, ended }) = (node.config.data_dir.clone(), node.archiver.clone());
         let (reported, archiver) = (status.subscribe(), Archiver::new(dir, orders.subscribe(), status, stop));
+        let archiver = archiver.with_shell_commands(node.config.allow_shell_commands);
         tokio::spawn(async move {
             let _ended = ended.drop_guard();
             archiver.run().await;
