@@ -25,7 +25,7 @@ pub async fn understudy(arguments: &[&str]) -> Result<String> {
 }
 
 /// Another place: the server s, started with `flags` instead of the initial cluster, and t, which joins it.
-fn elsewhere(flags: &[&str]) -> Result<Cluster> {
+pub fn elsewhere(flags: &[&str]) -> Result<Cluster> {
     let names = ["s", "t"].map(str::to_owned).to_vec();
     // Without a segment size: it comes from the archive.
     let options = Options { names, joining: vec!["t".to_owned()], segment_size: None, ..Options::default() };

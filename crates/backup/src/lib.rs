@@ -7,6 +7,7 @@
 //! | [`checkpoint`] | copies of this node's store that others can read while it changes |
 //! | [`own_history`] | keeps two histories of a cluster out of one repository |
 //! | [`new_cluster`] | turns restored data into that of a new cluster |
+//! | [`private`] | files that only their owner may read |
 //! | [`repository`] | stores archived WAL and base backups in a directory or an S3 bucket |
 //! | [`restore`] | restores a backup and the archived WAL after it, up to any moment |
 //! | [`wal_copy`] | copies the WAL into a directory while it is written |
@@ -18,6 +19,7 @@ pub mod base_backup;
 pub mod checkpoint;
 pub mod new_cluster;
 pub mod own_history;
+pub mod private;
 pub mod repository;
 pub mod restore;
 pub mod seed;

@@ -20,14 +20,18 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use understudy_rules::access::Access;
 use understudy_rules::settings::Settings;
 use understudy_rules::state::{HistoryEntry, timeline_history};
 use understudy_store::{RocksConfig, RocksStore, StoreError};
 use understudy_types::{NodeId, NodeName, Position, SegmentSize, SystemId, TimelineHistoryError};
-use understudy_wal::files::{Files, RealFiles, read_file, replace_file};
+use understudy_wal::files::{Files, RealFiles, read_file};
 use understudy_wal::segment::parse_segment_file_name;
 use understudy_wal::{WalConfig, WalError, placement, seeded};
+
+use crate::private;
 
 const READY: &str = "restored";
 const BEGUN: &str = "restored.new";
@@ -55,6 +59,29 @@ pub struct NewCluster {
     /// The members that the old cluster had, if the directory belongs to one of them. That member then ceases to exist.
     #[serde(default)]
     pub former_members: BTreeMap<NodeId, NodeName>,
+    /// The newest users of the old cluster, without its key for tokens.
+    #[serde(default, skip_serializing_if = "Access::is_unused")]
+    pub access: Access,
+}
+
+/// A description of data with users. Older binaries would ignore the users and open the data to everybody; this they cannot read.
+#[derive(Serialize, Deserialize)]
+struct Protected<T> {
+    with_users: T,
+}
+
+/// Writes the file `restored` or `restoring`.
+pub(crate) fn write_description(path: &Path, description: &impl Serialize, has_users: bool) -> io::Result<()> {
+    let text = match has_users {
+        true => serde_json::to_vec_pretty(&Protected { with_users: description }),
+        false => serde_json::to_vec_pretty(description),
+    };
+    private::replace(path, &text.expect("plain data"), None)
+}
+
+pub(crate) fn parse_description<T: DeserializeOwned>(text: &[u8]) -> serde_json::Result<T> {
+    let Protected::<Option<T>> { with_users } = serde_json::from_slice(text)?;
+    with_users.map_or_else(|| serde_json::from_slice(text), Ok)
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -91,8 +118,7 @@ fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> NewClu
 /// Makes the data in `data_dir` that of `new`. Its store and its WAL must be closed. Blocks on IO.
 pub fn create(data_dir: &Path, new: &NewCluster) -> Result<(), NewClusterError> {
     let path = data_dir.join(BEGUN);
-    let text = serde_json::to_vec_pretty(new).expect("plain data");
-    replace_file(&RealFiles, &path, &text).map_err(failed("write", &path))?;
+    write_description(&path, new, !new.access.is_unused()).map_err(failed("write", &path))?;
     complete(data_dir)
 }
 
@@ -147,7 +173,7 @@ pub fn forget(data_dir: &Path) -> Result<(), NewClusterError> {
 fn read(path: &Path) -> Result<Option<NewCluster>, NewClusterError> {
     let bytes = read_file(&RealFiles, path).map_err(failed("read", path))?;
     let malformed = |source| NewClusterError::Malformed { path: path.to_owned(), source };
-    bytes.map(|bytes| serde_json::from_slice(&bytes).map_err(malformed)).transpose()
+    bytes.map(|bytes| parse_description(&bytes).map_err(malformed)).transpose()
 }
 
 /// Replaces `wal/` by a log with the new system id. A repetition after the last step copies the new log once more.

@@ -6,6 +6,7 @@
 //!   wal/00000002.history                        every promotion up to the one that opened this timeline, as JSON
 //!   objects/ab/ab12...zst                       files of base backups, named by the SHA-256 of their content
 //!   backups/20261217T071500Z.json               the manifest of a base backup
+//!   access/00000000000000000042.json            the newest users, roles and host rules
 //!   received/                                   the newest part of a copy of the WAL, see [`crate::wal_copy`]
 //!   conflict.json                               a server with another history was here, see [`crate::own_history`]
 //!   holds/, expiring/                           coordinate backups and expiries, see [`holds`]
@@ -17,6 +18,7 @@
 //!
 //! What is stored is durable when a call returns.
 
+mod access;
 mod compression;
 mod error;
 #[cfg(test)]
@@ -35,10 +37,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use understudy_types::{SegmentSize, SystemId, TimelineId, run_blocking};
 
+pub use self::access::without_key;
 pub use self::error::RepositoryError;
 pub use self::history::{Conflict, history_text};
 pub(crate) use self::history::{history_file_name, latest_of};
 pub use self::manifest::{BackupManifest, Listing};
+pub(crate) use self::manifest::{seal, unseal};
 pub use self::objects::StoredObject;
 use self::store::Store;
 pub use self::store::wait_for_uploads;

@@ -28,6 +28,7 @@ mod scan;
 mod search;
 pub mod survey;
 mod target;
+pub mod users;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -247,7 +248,12 @@ pub async fn restore(
     if !is_fetched(data_dir) {
         fetch_any(&mut plan, &mut journal, &request, data_dir, progress).await?;
     }
-    let restored = recover(&plan, &journal, data_dir, progress).await?;
+    let mut restored = recover(&plan, &journal, data_dir, progress).await?;
+    // The users may have changed since the restore began, which may have been in an earlier run.
+    let known = [users::newest(&plan.repository).await?, restored.access].into_iter();
+    let known = known.chain(paused.as_ref().map(|paused| paused.access.clone()));
+    restored.access = known.max_by_key(|access| (access.revision, !users::is_locked(access))).unwrap_or_default();
+    plan.warnings.extend(users::warnings(&plan.repository, &restored.access).await?);
     match then {
         Then::Pause => write_journal(data_dir, &Journal { stage: Stage::Paused, data: restored.clone(), ..journal })?,
         Then::Promote => {
@@ -270,6 +276,7 @@ pub async fn dry_run(request: &Request, data_dir: Option<&Path>) -> Result<Resto
     if !data_dir.is_some_and(is_fetched) {
         find_whole(&mut plan, &start.request).await?;
     }
+    plan.warnings.extend(users::warnings(&plan.repository, &plan.access).await?);
     let Plan { archive, backup, limit, .. } = &plan;
     let last = archive.last_record(backup, archive.locate(backup.at.lsn).await?, limit.lsn).await?;
     let timeline = archive.history.timeline_at(Lsn::new(last.lsn.get().saturating_sub(1))).unwrap_or_default();

@@ -59,6 +59,10 @@ fn text(promoted: &v1::PromoteResponse, before: Option<&v1::RecoveryStatus>, sta
             false => "the WAL ends there because the archive has no later segment\n",
         };
     }
+    text += match status.access_enabled {
+        true => "access control is on, with the newest users; all must log in again\n",
+        false => "access control is off, so the cluster is open to everybody who can connect\n",
+    };
     text += &archive_note(status.archive.as_ref().map_or("", |archive| &archive.place), old_system_id);
     text += &archive_command_note(old_archive_command);
     let address = status.members.first().map_or("ADDRESS", |member| member.peer_address.as_str());

@@ -8,7 +8,7 @@ use understudy_types::SystemId;
 use crate::args::{Output, RecoverArgs};
 use crate::exit::Exit;
 use crate::output::{one_line, print, print_json};
-use crate::restore::text::{archive_command_note, archive_note, shell_word};
+use crate::restore::text::{access_note, access_word, archive_command_note, archive_note, shell_word};
 
 /// What the texts say about the survivor and its cluster.
 struct Facts {
@@ -127,20 +127,22 @@ async fn recover(output: Output, survivor: Survivor, facts: &Facts) -> anyhow::R
     if let Output::Json = output {
         return print_json(&json!({
             "name": name, "system_id": new.system_id.to_string(), "complete": facts.is_complete(&gain),
-            "end_lsn": new.end.lsn, "archive_problem": gain.problem,
+            "end_lsn": new.end.lsn, "archive_problem": gain.problem, "access": access_word(&new),
         }));
     }
     let next = others.first().map_or("NAME", String::as_str);
     let archived = if gain.until.is_some() { " and of the archive" } else { "" };
     Ok(print(&format!(
-        "the data of {name}{archived} up to {} belongs to the new cluster {}; {}\n{}{}\n\
+        "the data of {name}{archived} up to {} belongs to the new cluster {}; {}\n{}{}{}\n\
          start its server with its usual options, but without --initial-cluster and --join.\n\
          then add other nodes, each with an empty directory and its own addresses:\n  \
          understudy server --name {next} --data-dir DIR --listen ... --peer-listen ... --join ADDRESS\n\
-         where ADDRESS is the --peer-listen address of {name}\n{}",
+         where ADDRESS is the --peer-listen address of {name}\n\
+         with TLS, a node with the name of a former member also needs: understudy members add PEER_ADDRESS\n{}",
         new.end,
         new.system_id,
         facts.loss(&gain),
+        access_note(&new),
         archive_note(&new.settings.archive_url, new.old_system_id),
         facts.restore_advice(&gain),
         archive_command_note(&new.old_archive_command)

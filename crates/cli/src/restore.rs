@@ -11,7 +11,7 @@ use understudy_backup::restore::{
 use understudy_types::keyword::spells;
 use understudy_types::{TimelineId, WatchReceiverExt};
 
-use self::text::{dry_run_summary, summary};
+use self::text::{AccessWord, access_word, dry_run_summary, summary};
 use crate::args::{Output, RestoreArgs};
 use crate::exit::Exit;
 use crate::output::{JsonPosition, print, print_json};
@@ -35,6 +35,7 @@ struct RestoredJson {
     warnings: Vec<String>,
     /// Where the new cluster will archive; empty if it will not.
     archive_url: String,
+    access: AccessWord,
     dry_run: bool,
 }
 
@@ -56,6 +57,7 @@ pub async fn run(output: Output, args: RestoreArgs) -> anyhow::Result<Exit> {
         (Output::Json, _) => {
             let Restored { cluster, backup, wal_end, warnings } = restored;
             print_json(&RestoredJson {
+                access: access_word(&cluster),
                 from_system_id: cluster.old_system_id.to_string(),
                 system_id: (args.then == Then::Promote && !args.dry_run).then(|| cluster.system_id.to_string()),
                 end: cluster.end.into(),

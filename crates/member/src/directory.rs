@@ -7,6 +7,7 @@
 //! | [`disk`] | measures the free space and keeps a reserve |
 //! | `vanish` | notices a data directory that is no longer at its path |
 //! | [`recovery`] | restored data that belongs to no cluster yet, such as a standby that follows an archive |
+//! | [`users`], [`regain`] | keep the users in the repository, and let the owner of the directory become an admin |
 //! | [`survivor`] | makes a new cluster of one node after a majority was lost |
 
 pub mod damage;
@@ -15,5 +16,7 @@ pub mod identity;
 pub(crate) mod opening;
 pub mod promises;
 pub mod recovery;
+pub mod regain;
 pub mod survivor;
+pub mod users;
 pub(crate) mod vanish;

@@ -88,6 +88,7 @@ pub async fn store_backup(
     while let Some(stored) = uploads.join_next().await {
         note_stored(Some(stored), progress)?;
     }
+    repository.put_access(&prepared.access).await?;
     let manifest = publish(repository, &prepared).await?;
     progress.send_modify(|progress| progress.phase = Phase::Checking);
     check_contents(repository, &manifest).await?;

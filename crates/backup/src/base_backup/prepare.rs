@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use tokio_util::sync::CancellationToken;
+use understudy_rules::access::Access;
 use understudy_rules::settings::Settings;
 use understudy_rules::state::HistoryEntry;
 use understudy_types::{Lsn, NodeName, Position, TimelineHistory};
@@ -14,7 +15,7 @@ use understudy_wal::Decoder;
 
 use super::error::BackupError;
 use crate::checkpoint::{Checkpoint, Checkpoints, DataSource, drop_in_background};
-use crate::repository::BackupManifest;
+use crate::repository::{BackupManifest, without_key};
 use crate::seed::digest::{Algorithm, hash_file};
 use crate::seed::manifest::{Digest, FileEntry};
 
@@ -30,6 +31,7 @@ pub struct BackupDetails {
     /// From the cluster state.
     pub history: Vec<HistoryEntry>,
     pub settings: Settings,
+    pub access: Arc<Access>,
 }
 
 /// A checkpoint of the store, and the manifest of its backup. Dropping it removes the files in the background.
@@ -37,6 +39,8 @@ pub struct BackupDetails {
 pub struct Prepared {
     /// Complete except for the time of the end.
     pub manifest: BackupManifest,
+    /// Without the key for tokens.
+    pub(super) access: Access,
     pub(super) dir: PathBuf,
     /// `None` while this is being dropped.
     pub(super) checkpoint: Option<Arc<Checkpoint>>,
@@ -79,10 +83,17 @@ impl Prepared {
             last_commit_us,
             history,
             settings: details.settings,
+            access_revision: details.access.enabled.then_some(details.access.revision),
             files: std::mem::take(&mut checkpoint.manifest.files),
             wal_prefix,
         };
-        Ok(Self { manifest, dir: checkpoint.dir.clone(), checkpoint: Some(Arc::new(checkpoint)) })
+        let access = without_key(&details.access);
+        Ok(Self { manifest, access, dir: checkpoint.dir.clone(), checkpoint: Some(Arc::new(checkpoint)) })
+    }
+
+    /// Leaves the users out, for a client that may not see password hashes. The manifest still says that the cluster is protected.
+    pub fn withhold_users(&mut self) {
+        self.access = Access::default();
     }
 
     /// The paths and sizes of all files by content. Files with equal content appear once.

@@ -5,6 +5,9 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use tokio::sync::{mpsc, watch};
+use tokio_stream::StreamExt;
+use tokio_stream::wrappers::ReceiverStream;
+use understudy_rules::access::Access;
 use understudy_types::{
     Incarnation, Lsn, NodeId, Position, SegmentSize, SystemId, TimelineId, TimelineSwitch, WatchExt,
 };
@@ -12,6 +15,7 @@ use understudy_types::{
 use super::create::{Progress, store_backup};
 use super::expire::{Expired, ExpiryRule, expire};
 use super::prepare::Prepared;
+use super::transfer::{receive_backup, send_backup};
 use super::verify::{Verified, verify};
 use super::{BackupError, Throttle};
 use crate::repository::fakes::FaultyStore;
@@ -49,6 +53,7 @@ fn prepared(dir: &Path, number: u32, contents: &[&str]) -> Prepared {
     };
     let started_us = i64::from(number) * 1_000_000;
     let manifest = BackupManifest {
+        access_revision: None,
         format_version: BackupManifest::FORMAT_VERSION,
         id: super::prepare::backup_id(started_us),
         label: String::new(),
@@ -64,11 +69,32 @@ fn prepared(dir: &Path, number: u32, contents: &[&str]) -> Prepared {
         files: contents.iter().map(file).collect(),
         wal_prefix: None,
     };
-    Prepared { manifest, dir, checkpoint: None }
+    Prepared { access: Default::default(), manifest, dir, checkpoint: None }
 }
 
 async fn store(repository: &Repository, prepared: Prepared) -> Result<BackupManifest, BackupError> {
     store_backup(repository, prepared, &Throttle::new(0), &watch::Sender::new(Progress::default())).await
+}
+
+#[tokio::test]
+async fn a_fetched_backup_names_its_users_and_has_them_unless_they_are_withheld() {
+    let access = Access { revision: 3, enabled: true, ..Access::default() };
+    for is_withheld in [false, true] {
+        let dir = tempfile::tempdir().unwrap();
+        let repository = Repository::open(&format!("file://{}", dir.path().display()), SYSTEM).unwrap();
+        let mut prepared = prepared(dir.path(), 1, &["a"]);
+        (prepared.access, prepared.manifest.access_revision) = (access.clone(), Some(3));
+        if is_withheld {
+            prepared.withhold_users();
+        }
+        let (messages, received) = mpsc::channel(16);
+        let (present, progress) = (BTreeSet::new(), watch::Sender::default());
+        send_backup(prepared, &present, &Throttle::new(0), &progress, &messages, |piece| piece).await.unwrap();
+        let pieces = ReceiverStream::new(received).map(|piece| Ok(piece.unwrap()));
+        let manifest = receive_backup(&repository, dir.path(), 1, pieces, || Ok(())).await.unwrap();
+        assert_eq!(manifest.access_revision, Some(3));
+        assert_eq!(repository.access(0).await.unwrap(), (!is_withheld).then(|| access.clone()));
+    }
 }
 
 struct Fixture {

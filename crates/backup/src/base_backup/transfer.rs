@@ -7,6 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
+use serde::{Deserialize, Serialize};
 use tokio::fs::File;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::{mpsc, watch};
@@ -15,13 +16,14 @@ use tokio_stream::{Stream, StreamExt};
 use tokio_util::io::ReaderStream;
 use tonic::Status;
 use understudy_engine::{Clock, SystemClock};
+use understudy_rules::access::Access;
 
 use super::create::{Phase, Progress, sizes};
 use super::error::BackupError;
 use super::prepare::Prepared;
 use super::throttle::Throttle;
 use crate::own_history::admit;
-use crate::repository::{BackupManifest, Repository, RepositoryError};
+use crate::repository::{BackupManifest, Repository, RepositoryError, seal, unseal};
 use crate::seed::CHUNK_BYTES;
 use crate::seed::manifest::Digest;
 
@@ -39,6 +41,21 @@ pub enum Piece {
         size: u64,
     },
     Chunk(Bytes),
+}
+
+/// The last file: the manifest, and with it the users. The client stores them apart, and older clients ignore them.
+#[derive(Serialize)]
+struct Sent<'a> {
+    #[serde(flatten)]
+    manifest: &'a BackupManifest,
+    #[serde(skip_serializing_if = "Access::is_unused")]
+    access: &'a Access,
+}
+
+#[derive(Deserialize)]
+struct SentUsers {
+    #[serde(default)]
+    access: Access,
 }
 
 /// Sends all files that are not in `present`, and then the manifest, as messages of the type `M`.
@@ -72,7 +89,7 @@ pub async fn send_backup<M>(
         drop(tokio::fs::remove_file(&path).await);
     }
     let manifest = BackupManifest { finished_us: SystemClock.now_us(), ..prepared.manifest.clone() };
-    let mut text = Bytes::from(manifest.encode());
+    let mut text = Bytes::from(seal(&Sent { manifest: &manifest, access: &prepared.access }));
     send(Piece::File { digest: None, size: text.len() as u64 }).await?;
     while text.has_remaining() {
         send(Piece::Chunk(text.split_to(text.len().min(CHUNK_BYTES)))).await?;
@@ -102,8 +119,9 @@ pub async fn receive_backup(
                 done.expect("storing does not panic")?;
                 stored().map_err(failed)?;
             }
-            let manifest = receive_manifest(size, &mut pieces).await?;
+            let (manifest, access) = receive_manifest(size, &mut pieces).await?;
             admit(repository, &manifest).await?;
+            repository.put_access(&access).await?;
             repository.put_manifest(&manifest).await?;
             stored().map_err(failed)?;
             return Ok(manifest);
@@ -135,7 +153,7 @@ pub async fn receive_backup(
 async fn receive_manifest(
     size: u64,
     pieces: &mut (impl Stream<Item = Result<Piece, BackupError>> + Unpin),
-) -> Result<BackupManifest, BackupError> {
+) -> Result<(BackupManifest, Access), BackupError> {
     let malformed = |found| BackupError::Malformed { expected: "a manifest", found };
     if size > MANIFEST_BYTES_MAX {
         return Err(malformed(format!("a file of {size} bytes")));
@@ -144,7 +162,8 @@ async fn receive_manifest(
     while left > 0 {
         text.extend_from_slice(&next_chunk(&mut left, pieces).await?);
     }
-    BackupManifest::decode(&text).map_err(malformed)
+    let SentUsers { access } = unseal(&text, BackupManifest::FORMAT_VERSION).map_err(malformed)?;
+    Ok((BackupManifest::decode(&text).map_err(malformed)?, access))
 }
 
 /// The next chunk of a file of which `left` bytes are missing.

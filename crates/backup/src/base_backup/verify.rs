@@ -50,6 +50,7 @@ pub async fn verify<M>(
     let mut verification = Verification { repository, progress, messages, message, done: Verified::default() };
     let backups = verification.backups(id).await?;
     verification.files(&backups).await?;
+    verification.users(&backups).await?;
     verification.wal(&backups, archives).await?;
     if verification.done.problems == 0 {
         let history = backups.iter().map(|backup| backup.history.clone()).max_by_key(Vec::len).unwrap_or_default();
@@ -109,6 +110,22 @@ impl<M> Verification<'_, M> {
             self.problem(error.to_string()).await;
         }
         Ok(backups)
+    }
+
+    /// Backups that a client has fetched may come without users, but an archive must have them.
+    async fn users(&mut self, backups: &[BackupManifest]) -> Result<(), BackupError> {
+        let archived = backups.iter().filter(|backup| backup.is_archived_in(self.repository));
+        let needed = archived.filter_map(|backup| backup.access_revision).max();
+        match self.repository.access(needed.unwrap_or(0)).await {
+            Ok(None) if needed.is_some() => {
+                let url = self.repository.url();
+                self.problem(format!("{url} lacks the newest users, so a restored cluster would admit nobody")).await;
+            }
+            Ok(_) => {}
+            Err(error @ RepositoryError::DamagedAccess { .. }) => self.problem(error.to_string()).await,
+            Err(error) => return Err(error.into()),
+        }
+        Ok(())
     }
 
     /// Reads every file once, however many backups need it.

@@ -58,6 +58,11 @@ pub enum RepositoryError {
     Mixed { url: String, backup: String },
     #[error("{object} is damaged: {reason}")]
     Damaged { object: String, reason: String },
+    #[error(
+        "{object} has the newest users and is damaged: {reason}. A running cluster replaces it within a minute; otherwise put a copy \
+         back, or remove the directory with it and use \"understudy access regain\" on the restored data"
+    )]
+    DamagedAccess { object: String, reason: String },
     #[error("{object} does not exist")]
     Missing { object: String },
     #[error("cannot {action} {}: {source}", path.display())]

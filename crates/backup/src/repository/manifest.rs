@@ -3,6 +3,7 @@
 //! The last entry of the JSON object is the SHA-256 of all text before that entry, so that a changed byte is found.
 
 use chrono::{DateTime, NaiveDateTime, Utc};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use understudy_rules::settings::Settings;
 use understudy_rules::state::HistoryEntry;
@@ -39,6 +40,9 @@ pub struct BackupManifest {
     /// Of the cluster state, like `settings`.
     pub history: Vec<HistoryEntry>,
     pub settings: Settings,
+    /// The revision of the users, if access control was on. The users themselves are not part of a backup.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub access_revision: Option<u64>,
     /// The files of the store.
     pub files: Vec<FileEntry>,
     /// The beginning of the WAL segment that contains `at`, up to `at`. `None` if `at` is the start of a segment.
@@ -54,27 +58,42 @@ impl BackupManifest {
         self.files.iter().chain(&self.wal_prefix)
     }
 
+    /// Whether the cluster had `repository` as its `archive_url`.
+    pub(crate) fn is_archived_in(&self, repository: &Repository) -> bool {
+        self.settings.archive_url.trim_end_matches('/') == repository.url()
+    }
+
     pub(crate) fn encode(&self) -> String {
-        let text = serde_json::to_string_pretty(self).expect("a manifest can be written as JSON");
-        let text = text.strip_suffix("\n}").expect("a JSON object ends with a brace");
-        format!("{text}{SEAL}{}\"\n}}\n", digest_of(text))
+        seal(self)
     }
 
     pub(crate) fn decode(stored: &[u8]) -> Result<Self, String> {
-        if stored.is_empty() {
-            return Err("it is empty".to_owned());
-        }
-        let text = std::str::from_utf8(stored).map_err(|error| error.to_string())?;
-        let (content, digest) = text.rsplit_once(SEAL).ok_or("its SHA-256 is missing at the end")?;
-        if digest.strip_suffix("\"\n}\n").and_then(|digest| digest.parse().ok()) != Some(digest_of(content)) {
-            return Err("its SHA-256 does not match".to_owned());
-        }
-        let format: Format = serde_json::from_slice(stored).map_err(|error| error.to_string())?;
-        if format.format_version > Self::FORMAT_VERSION {
-            return Err(format!("format {} needs a newer version of understudy", format.format_version));
-        }
-        serde_json::from_slice(stored).map_err(|error| error.to_string())
+        unseal(stored, Self::FORMAT_VERSION)
     }
+}
+
+/// A struct with the field `format_version` as JSON, with its digest.
+pub(crate) fn seal(value: &impl Serialize) -> String {
+    let text = serde_json::to_string_pretty(value).expect("plain data");
+    let text = text.strip_suffix("\n}").expect("a JSON object ends with a brace");
+    format!("{text}{SEAL}{}\"\n}}\n", digest_of(text))
+}
+
+/// The error says what is wrong with `stored`.
+pub(crate) fn unseal<T: DeserializeOwned>(stored: &[u8], format_max: u32) -> Result<T, String> {
+    if stored.is_empty() {
+        return Err("it is empty".to_owned());
+    }
+    let text = std::str::from_utf8(stored).map_err(|error| error.to_string())?;
+    let (content, digest) = text.rsplit_once(SEAL).ok_or("its SHA-256 is missing at the end")?;
+    if digest.strip_suffix("\"\n}\n").and_then(|digest| digest.parse().ok()) != Some(digest_of(content)) {
+        return Err("its SHA-256 does not match".to_owned());
+    }
+    let format: Format = serde_json::from_slice(stored).map_err(|error| error.to_string())?;
+    if format.format_version > format_max {
+        return Err(format!("format {} needs a newer version of understudy", format.format_version));
+    }
+    serde_json::from_slice(stored).map_err(|error| error.to_string())
 }
 
 /// The items in a directory of the repository. One that cannot be read does not hide the others.

@@ -46,6 +46,7 @@ fn promotion(timeline: u32) -> HistoryEntry {
 
 fn manifest(id: &str) -> BackupManifest {
     BackupManifest {
+        access_revision: None,
         format_version: BackupManifest::FORMAT_VERSION,
         id: id.to_owned(),
         label: "a \"label\",\n  \"sha256\": \"".to_owned(),

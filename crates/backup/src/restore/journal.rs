@@ -6,15 +6,17 @@ use std::io;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
+use understudy_rules::access::{Access, Change};
 use understudy_rules::settings::Settings;
 use understudy_types::{Position, SystemId, TimelineId};
-use understudy_wal::files::{Files, RealFiles, replace_file};
+use understudy_wal::files::{Files, RealFiles};
 
 use super::Request;
 use super::error::{Reachable, RestoreError};
 use super::plan::Plan;
 use super::target::Limit;
-use crate::new_cluster::NewCluster;
+use crate::new_cluster::{NewCluster, parse_description, write_description};
+use crate::private;
 use crate::repository::lineage::restored_reason;
 
 /// Describes an unfinished restore.
@@ -43,6 +45,9 @@ pub(super) struct Journal {
     pub stage: Stage,
     /// The cluster that the data becomes. Its `end` is where the data began, or where a restore paused.
     pub data: NewCluster,
+    /// What `understudy access regain` has changed here. It applies on top of the users in `data`, which follow the repository.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub regained: Vec<Change>,
 }
 
 /// Whether `data_dir` contains restored data that does not belong to a new cluster yet.
@@ -88,6 +93,7 @@ pub(super) fn find_begun(data_dir: &Path, request: &Request) -> Result<Option<Jo
 /// Locks the directory as a server does.
 pub(super) fn lock(data_dir: &Path) -> Result<File, RestoreError> {
     RealFiles.create_dir_all(data_dir).map_err(RestoreError::io("create", data_dir))?;
+    private::restrict(data_dir).map_err(RestoreError::io("protect", data_dir))?;
     let path = data_dir.join("lock");
     let opened = File::options().create(true).truncate(false).write(true).open(&path);
     let file = opened.map_err(RestoreError::io("open", &path))?;
@@ -117,9 +123,23 @@ impl Journal {
             settings: Settings { archive_command: String::new(), ..backup.settings.clone() },
             old_archive_command: backup.settings.archive_command.clone(),
             reason: String::new(),
+            access: plan.access.clone(),
         };
         let (timeline, limit) = (plan.archive.history.latest(), plan.limit);
-        Ok(Self { request: request.stored(), backup: backup.id.clone(), timeline, limit, stage, data })
+        Ok(Self {
+            request: request.stored(),
+            backup: backup.id.clone(),
+            timeline,
+            limit,
+            stage,
+            data,
+            regained: Vec::new(),
+        })
+    }
+
+    /// The users that are in force.
+    pub fn access(&self) -> Access {
+        self.regained.iter().fold(self.data.access.clone(), |access, change| access.changed(change).unwrap_or(access))
     }
 
     /// The cluster that the data becomes if it ends at `end`. Each has an id of its own, even if the data is a copy of other
@@ -136,6 +156,7 @@ impl Journal {
             last_time_us,
             history: data.history.iter().filter(|entry| entry.switch.timeline <= end.timeline).cloned().collect(),
             settings,
+            access: self.access(),
             reason: restored_reason(
                 &request.url,
                 data.old_system_id,
@@ -155,13 +176,12 @@ pub(super) fn begin(data_dir: &Path, request: &Request, plan: &Plan, stage: Stag
 pub(super) fn read_journal(data_dir: &Path) -> Result<Journal, RestoreError> {
     let path = data_dir.join(JOURNAL);
     let text = fs::read(&path).map_err(RestoreError::io("read", &path))?;
-    serde_json::from_slice(&text).map_err(|error| RestoreError::io("read", &path)(io::Error::other(error)))
+    parse_description(&text).map_err(|error| RestoreError::io("read", &path)(io::Error::other(error)))
 }
 
 pub(super) fn write_journal(data_dir: &Path, journal: &Journal) -> Result<(), RestoreError> {
     let path = data_dir.join(JOURNAL);
-    let text = serde_json::to_vec_pretty(journal).expect("plain data");
-    replace_file(&RealFiles, &path, &text).map_err(RestoreError::io("write", &path))
+    write_description(&path, journal, !journal.access().is_unused()).map_err(RestoreError::io("write", &path))
 }
 
 /// Forgets the restore, because the data belongs to a new cluster.

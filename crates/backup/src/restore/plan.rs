@@ -1,5 +1,6 @@
 //! Decides what a restore needs, without writing anything: the timelines, the backup, and the archived WAL after it.
 
+use understudy_rules::access::Access;
 use understudy_rules::settings::ArchiveMode;
 use understudy_rules::state::HistoryEntry;
 use understudy_types::{Lsn, TimelineHistory};
@@ -9,7 +10,7 @@ use super::catalog::Catalog;
 use super::error::{Reachable, RestoreError};
 use super::journal::Journal;
 use super::target::{Limit, Target};
-use super::{FollowedTimeline, Request};
+use super::{FollowedTimeline, Request, users};
 use crate::new_cluster::NewCluster;
 use crate::repository::{BackupManifest, Repository};
 
@@ -21,12 +22,13 @@ pub(super) struct Plan {
     /// The timelines that are followed.
     pub history: Vec<HistoryEntry>,
     pub limit: Limit,
+    pub access: Access,
     /// Why the result may be less than the user expects.
     pub warnings: Vec<String>,
 }
 
 impl Plan {
-    fn new(
+    async fn new(
         catalog: &Catalog<'_>,
         request: &Request,
         backup: &BackupManifest,
@@ -40,7 +42,8 @@ impl Plan {
         let elsewhere = elsewhere.map(|place| format!("later commits may exist, because the cluster archived {place}"));
         let warnings = unreadable.chain(unusable).chain(elsewhere).collect();
         let (repository, archive) = (catalog.repository.clone(), catalog.archive(&history)?);
-        Ok(Self { repository, backup: backup.clone(), archive, history, limit, warnings })
+        let access = users::newest(&repository).await?;
+        Ok(Self { repository, backup: backup.clone(), archive, history, limit, access, warnings })
     }
 }
 
@@ -82,7 +85,7 @@ pub(super) async fn plan(
             limit = catalog.limit(request, &history, &mut warnings).await?;
         }
     }
-    let mut plan = Plan::new(&catalog, request, backup, history, limit)?;
+    let mut plan = Plan::new(&catalog, request, backup, history, limit).await?;
     plan.warnings.extend(warnings);
     if let Some(data) = paused {
         plan.backup = continued(data, backup, &plan.archive.history, limit, target)?;
@@ -112,7 +115,7 @@ fn continued(
 pub(super) async fn plan_standby(repository: &Repository, request: &Request) -> Result<Plan, RestoreError> {
     let catalog = Catalog::read(repository, None, &[]).await?;
     let backup = catalog.newest_before(Limit::NONE, &request.target, &catalog.history)?;
-    Plan::new(&catalog, request, backup, catalog.history.clone(), Limit::NONE)
+    Plan::new(&catalog, request, backup, catalog.history.clone(), Limit::NONE).await
 }
 
 /// The plan of a restore that was interrupted. `request` is the one of the journal, perhaps with a restore command.
@@ -124,7 +127,7 @@ pub(super) async fn resume(
     let catalog = Catalog::read(repository, request.archive_of.as_ref(), &[]).await?;
     let backup =
         catalog.backup(&journal.backup).map_err(|_| RestoreError::BackupGone { id: journal.backup.clone() })?;
-    Plan::new(&catalog, request, backup, catalog.history_up_to(journal.timeline)?, journal.limit)
+    Plan::new(&catalog, request, backup, catalog.history_up_to(journal.timeline)?, journal.limit).await
 }
 
 /// Checks that the archive has everything up to the limit, as far as this is known before the replay.

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use understudy_engine::Engine;
+use understudy_rules::access::{Access, Change};
 use understudy_rules::state::{HistoryEntry, timeline_history};
 use understudy_types::{SystemId, TimelineHistory, run_blocking};
 
@@ -23,7 +24,7 @@ use super::fetch::fetch_any;
 use super::journal::{Journal, Stage, begin, is_fetched, read_journal, remove_journal, write_journal};
 use super::plan::{plan_standby, resume};
 use super::replay::{apply_all, catch_up};
-use super::{Progress, Request, describe};
+use super::{Progress, Request, describe, users};
 use crate::new_cluster::{self, NewCluster};
 use crate::repository::{Conflict, Repository, RepositoryError, latest_of};
 
@@ -88,6 +89,41 @@ impl Recovery {
     /// The cluster that the data becomes. Its history has all timelines of the old cluster that are known here.
     pub fn data(&self) -> &NewCluster {
         &self.journal.data
+    }
+
+    /// The users that are in force, without a key for tokens.
+    pub fn access(&self) -> Access {
+        self.journal.access()
+    }
+
+    /// Takes newer users from the repository. After an error the known users stay; but data that was open is locked if the newest
+    /// users are damaged, because they may have protected it.
+    pub async fn update_access(&mut self) -> Result<(), RestoreError> {
+        let known = &self.journal.data.access;
+        let (access, outcome) = match users::newer(&self.repository()?, known).await {
+            Ok(Some(newer)) => (newer, Ok(())),
+            Ok(None) => return Ok(()),
+            Err(error @ RepositoryError::DamagedAccess { .. }) if !known.enabled => {
+                (users::locked(known.revision), Err(error.into()))
+            }
+            // A paused restore of a cluster without users does not need its repository any more.
+            Err(_) if self.is_paused() && known.is_unused() => return Ok(()),
+            Err(error) => return Err(error.into()),
+        };
+        // They are in force even if the disk is full.
+        self.journal.data.access = access;
+        write_journal(&self.data_dir, &self.journal).and(outcome)
+    }
+
+    /// Applies a [`Change::Regain`] to this copy alone. It outlasts later changes in the repository, and the promotion.
+    pub fn regain(&mut self, change: Change) -> Result<(), RestoreError> {
+        let user = |change: &Change| if let Change::Regain { name, .. } = change { Some(name.clone()) } else { None };
+        let mut journal = self.journal.clone();
+        journal.regained.retain(|earlier| user(earlier) != user(&change));
+        journal.regained.push(change);
+        write_journal(&self.data_dir, &journal)?;
+        self.journal = journal;
+        Ok(())
     }
 
     /// Fetches what is missing of the backup.

@@ -70,6 +70,8 @@ pub struct Cluster {
     last_time_us: i64,
     /// Of the next backup.
     pub settings: Settings,
+    /// Of the next backup.
+    pub access_revision: Option<u64>,
     pub history: Vec<HistoryEntry>,
     /// In the order in which they were made, also those that a failover has lost.
     pub made: Vec<Made>,
@@ -107,6 +109,7 @@ impl Cluster {
         let engine = open(dir.path(), SYSTEM, Arc::new(TestClock(Arc::clone(&now_us))));
         let repository = Repository::open(&url_of(repository_dir.path()), SYSTEM).unwrap();
         let mut cluster = Self {
+            access_revision: None,
             _hold: engine.hold_wal("a test", SIZE.log_start()),
             dir,
             repository_dir,
@@ -320,6 +323,7 @@ impl Cluster {
             last_commit_us: self.last_time_us,
             history: self.history.clone(),
             settings: self.settings.clone(),
+            access_revision: self.access_revision,
             files,
             wal_prefix,
         };

@@ -12,3 +12,4 @@ mod received;
 mod recovery;
 mod refused;
 mod two_histories;
+mod users;

@@ -3,7 +3,9 @@
 use std::fmt::Display;
 use std::path::Path;
 
+use serde::Serialize;
 use understudy_backup::new_cluster::NewCluster;
+use understudy_backup::restore::users::is_locked;
 use understudy_backup::restore::{Restored, Then, time_text};
 
 use crate::output::{bytes_text, one_line};
@@ -37,6 +39,46 @@ pub fn archive_note(url: &str, old_system_id: impl Display) -> String {
     )
 }
 
+/// Who may use the data.
+pub fn access_note(cluster: &NewCluster) -> String {
+    let (count, revision) = (cluster.access.users.len(), cluster.access.revision);
+    match access_word(cluster) {
+        AccessWord::Protected => {
+            format!(
+                "access control is on, with the newest users ({count}, revision {revision}); all must log in again\n"
+            )
+        }
+        AccessWord::Locked => {
+            "the cluster was protected, but its users are not here, so the data admits nobody; to get in, run:\n  \
+                               understudy access regain --data-dir DIR --user NAME\n"
+                .to_owned()
+        }
+        AccessWord::Open if count == 0 => {
+            "no users were found, so the cluster is open to everybody who can connect\n".to_owned()
+        }
+        AccessWord::Open => format!(
+            "the users are kept ({count}), but access control was off, so the cluster is open to everybody who can connect\n"
+        ),
+    }
+}
+
+/// The field `access` in JSON.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum AccessWord {
+    Open,
+    Protected,
+    Locked,
+}
+
+pub fn access_word(cluster: &NewCluster) -> AccessWord {
+    match cluster.access.enabled {
+        false => AccessWord::Open,
+        true if is_locked(&cluster.access) => AccessWord::Locked,
+        true => AccessWord::Protected,
+    }
+}
+
 /// How far the data reaches, and why. `verb` begins the text.
 fn reach(verb: &str, restored: &Restored) -> String {
     let Restored { cluster: NewCluster { old_system_id, end, last_time_us, .. }, backup, wal_end, warnings } = restored;
@@ -45,6 +87,7 @@ fn reach(verb: &str, restored: &Restored) -> String {
         text += &format!("from backup {id} ({}) and the WAL after it\n", bytes_text(*bytes));
     }
     text += &format!("the WAL ends there because {}\n", one_line(&wal_end.to_string()));
+    text += &access_note(&restored.cluster);
     text.extend(warnings.iter().map(|warning| format!("warning: {}\n", one_line(warning))));
     text
 }
@@ -72,7 +115,7 @@ pub(super) fn summary(restored: &Restored, then: Then, data_dir: &Path) -> Strin
             Then::Promote => format!(
                 "the data now belongs to a new cluster, {system_id}\n{archiving}\n\
                  start its first node:\n  understudy server --name a --data-dir {data_dir}\n\
-                 add other nodes, each with an empty directory:\n  understudy server --name b --data-dir ./b --join ADDRESS\n\
+                 add other nodes, each with an empty directory:\n  understudy server --name b --data-dir ./b --listen HOST:PORT --peer-listen HOST:PORT --join ADDRESS\n\
                  where ADDRESS is the --peer-listen address of the first node\n{note}"
             ),
             Then::Pause => format!(
@@ -104,6 +147,7 @@ mod tests {
             settings: Default::default(),
             old_archive_command: String::new(),
             reason: String::new(),
+            access: Default::default(),
         };
         Restored { cluster, backup: None, wal_end: WalEnd::Target, warnings: Vec::new() }
     }
@@ -115,6 +159,18 @@ mod tests {
         restored.cluster.old_archive_command = "cp %p /mnt/%f".to_owned();
         let text = summary(&restored, Then::Promote, Path::new("d"));
         assert!(text.ends_with("it was:\n  cp %p /mnt/%f\n"), "{text}");
+    }
+
+    #[test]
+    fn the_summary_says_who_may_use_the_data() {
+        let mut restored = restored();
+        assert!(dry_run_summary(&restored).contains("no users were found, so the cluster is open"));
+        restored.cluster.access.enabled = true;
+        assert!(dry_run_summary(&restored).contains("understudy access regain"));
+        restored.cluster.access.users.insert("ann".parse().expect("a name"), Default::default());
+        assert!(dry_run_summary(&restored).contains("access control is on"));
+        restored.cluster.access.enabled = false;
+        assert!(dry_run_summary(&restored).contains("was off, so the cluster is open"));
     }
 
     #[test]

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 use understudy_backup::new_cluster::{self, NewCluster, NewClusterError};
+use understudy_backup::private;
 use understudy_backup::restore::recovery::Recovery;
 use understudy_backup::restore::{self, RestoreError};
 use understudy_types::text::with_causes;
@@ -145,6 +146,7 @@ impl DataDir {
         // Checked before the lock file is created, so that a foreign directory is not changed.
         if !identity_path.exists() && !new_cluster::is_begun(path) && !restore::is_begun(path) {
             Self::refuse_foreign(path)?;
+            private::restrict(path).map_err(io("protect", path))?;
         }
         let lock = File::options()
             .create(true)

@@ -182,6 +182,7 @@ fn is_damage(error: &NodeError) -> bool {
         | NodeError::StartsAlone { .. }
         | NodeError::Swap(_)
         | NodeError::CannotJoin { .. }
+        | NodeError::OpenPeerPort(_)
         | NodeError::Vanished { .. }
         | NodeError::Failed(_) => false,
     }

@@ -33,6 +33,8 @@ use crate::agent::close;
 use crate::directory::disk::format_mib;
 use crate::directory::identity::DataDirError;
 use crate::directory::opening::Data;
+use crate::directory::regain::Inbox;
+use crate::directory::users::new_token_key;
 use crate::error::NodeError;
 use crate::mesh::BEAT_INTERVAL;
 use crate::node::{Ended, NodeHandles};
@@ -201,7 +203,11 @@ impl RecoveryTask {
             }
         }
         let recovery = self.recovery.as_mut().expect("without data, the configuration names an archive");
+        // A standby also answers while the archive is away. The error is shown when the replay begins.
+        drop(tokio::time::timeout(CHECK_INTERVAL, recovery.update_access()).await);
+        self.node.publish_users(recovery, false);
         recovery.fetch(progress).await?;
+        self.node.publish_users(recovery, false);
         Ok(recovery.clone())
     }
 
@@ -210,7 +216,13 @@ impl RecoveryTask {
         let (node, requests) = (&self.node, &mut self.requests);
         let replaying = async {
             let mut requested: Option<Request> = None;
+            let mut inbox = Inbox::new(&node.config.data_dir);
             loop {
+                if let Some((request, _)) = inbox.take().await {
+                    let outcome = recovery.regain(request.change()).map_err(|error| with_causes(&error));
+                    node.publish_users(recovery, true);
+                    inbox.end(&request, outcome).await;
+                }
                 let problem = node.catch_up(recovery, engine).await.err();
                 node.show_problem(problem.clone());
                 // What was archived before the request is replayed.
@@ -247,6 +259,10 @@ impl RecoveryTask {
 impl NodeHandles {
     /// Replays what is archived. The error is a text for users.
     async fn catch_up(&self, recovery: &mut Recovery, engine: &Engine) -> Result<(), String> {
+        // The users come first, so that no commit is shown to somebody who was revoked before it.
+        let updated = recovery.update_access().await;
+        self.publish_users(recovery, false);
+        updated.map_err(|error| format!("the users cannot be read: {}", with_causes(&error)))?;
         if recovery.is_paused() {
             return Ok(());
         }
@@ -261,6 +277,18 @@ impl NodeHandles {
             recovery.replay(engine).await
         };
         replaying.await.map_err(|error: RestoreError| with_causes(&error))
+    }
+
+    /// Puts the users of the restored data in force. The key for tokens exists only in this process; `ends_tokens` replaces it.
+    fn publish_users(&self, recovery: &Recovery, ends_tokens: bool) {
+        let present = self.view.with(|view| Arc::clone(&view.cluster.access));
+        let kept = present.token_key.clone().filter(|_| !ends_tokens);
+        let mut access = recovery.access();
+        // Without a key, nobody can log in.
+        access.token_key = if access.is_unused() { None } else { kept.or_else(|| new_token_key().ok()) };
+        if access != *present {
+            self.publish_access(&Arc::new(access));
+        }
     }
 
     /// Shows in `status` why the archive cannot be replayed, and logs when this changes.
@@ -293,6 +321,7 @@ impl NodeHandles {
             members: BTreeMap::from([(self.me.node_id, me)]),
             segment_size: Some(data.segment_size),
             history: data.history.clone(),
+            access: self.view.with(|view| Arc::clone(&view.cluster.access)),
             // There is no commit that could wait for a standby.
             settings: Settings { synchronous_standby_names: String::new(), ..data.settings.clone() },
             ..ClusterState::default()
@@ -317,6 +346,7 @@ impl NodeHandles {
                 ..WalReport::default()
             },
             health: HealthReport { space, apply_stuck_ms, ..HealthReport::default() },
+            facts: crate::facts::own(self, &self.view.get().cluster),
             ..NodeReport::default()
         };
         let me = NodeSeen { heard_ms_ago: 0, report: Arc::new(report), problem: None };

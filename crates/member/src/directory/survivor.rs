@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use understudy_backup::new_cluster::{self, NewCluster};
 use understudy_backup::repository::lineage::recovered_reason;
+use understudy_backup::repository::without_key;
 use understudy_backup::restore::Reachable;
 use understudy_backup::seed::swap;
 use understudy_engine::{Engine, EngineConfig, RejoinError, SystemClock};
@@ -120,6 +121,8 @@ impl Survivor {
             return Err(NodeError::CannotJoin { why: "a witness holds no data: recover another node".to_owned() });
         }
         let archive = OldArchive::open(&self.state).await;
+        let newer = archive.access.clone().map_err(NodeError::Failed)?;
+        let access = newer.unwrap_or_else(|| without_key(&self.state.access));
         let (path, promotions, name) = (data_dir.clone(), archive.history.clone(), identity.name.clone());
         let (engine, mut history) = run_blocking(move || {
             complete_replacements(&path)?;
@@ -167,6 +170,7 @@ impl Survivor {
             old_archive_command: self.state.settings.archive_command.clone(),
             reason: recovered_reason(name, old),
             former_members,
+            access,
         };
         let (path, described) = (data_dir, new.clone());
         run_blocking(move || {

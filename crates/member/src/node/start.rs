@@ -2,14 +2,15 @@
 
 use std::sync::Arc;
 
-use understudy_backup::{new_cluster, restore};
+use understudy_backup::{new_cluster, private, restore};
 use understudy_net::Dialer;
 use understudy_raft::{Control, ControlConfig};
-use understudy_types::SystemId;
+use understudy_types::{SystemId, WatchExt};
 
 use super::{NodeConfig, NodeError};
-use crate::directory::identity::DataDir;
+use crate::directory::identity::{DataDir, DataDirError};
 use crate::directory::recovery::StandbyOf;
+use crate::exposure::tls_mode;
 use crate::mesh::admission::Gate;
 use crate::view::RecoveryState;
 
@@ -57,11 +58,16 @@ pub(super) async fn start_raft(
         gate,
     })
     .await?;
+    // The log has the password hashes and the key for tokens, and an older binary may have created the data directory for all to read.
+    let path = config.data_dir.join("raft");
+    private::restrict(&path).map_err(|source| DataDirError::Io { action: "protect", path, source })?;
     let is_new = data_dir.identity().system_id == SystemId::default();
     if control.is_pristine() && !is_new {
         // Its votes are gone: under this id it could vote twice.
         return Err(NodeError::RaftLogLost { path: config.data_dir.clone() });
     }
+    let access = control.state().with(|applied| Arc::clone(&applied.state.access));
+    config.exposure.check(tls_mode(dialer), &access)?;
     // Without its data a node plans no elections. A new cluster has nothing to plan yet.
     control.set_fit_to_lead(is_new);
     Ok(control)

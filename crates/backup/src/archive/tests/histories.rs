@@ -28,6 +28,7 @@ fn history(later: &[(u64, u64, u64)]) -> Vec<HistoryEntry> {
 
 fn backup(id: &str, history: &[HistoryEntry], lsn: Lsn) -> BackupManifest {
     BackupManifest {
+        access_revision: None,
         format_version: BackupManifest::FORMAT_VERSION,
         id: id.to_owned(),
         label: String::new(),

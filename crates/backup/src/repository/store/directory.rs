@@ -6,9 +6,11 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use bytes::Bytes;
 use chrono::{DateTime, Utc};
 
 use super::{Listed, Store, generic};
+use crate::private;
 use crate::repository::RepositoryError;
 
 impl Store {
@@ -30,6 +32,23 @@ impl Store {
         Ok(self.run("list", dir, 0, list).await?.into_iter().map(listed).collect())
     }
 
+    /// Like [`Store::create`], but only the owner can read the file, and enter the directory that it is in.
+    pub async fn create_private(&self, path: &str, bytes: Bytes) -> Result<(), RepositoryError> {
+        let Some(root) = self.directory() else { return self.create(path, bytes).await.map(drop) };
+        let file = root.join(path);
+        let dir = file.parent().unwrap_or(&root).to_owned();
+        let prepare =
+            async move { tokio::task::spawn_blocking(move || create_private_dir(&root, &dir)).await?.map_err(generic) };
+        self.run("write", path, 0, prepare).await?;
+        self.create(path, bytes).await?;
+        let restrict = move || match private::restrict(&file) {
+            // Another server has stored a newer object and removed this one.
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+            restricted => restricted,
+        };
+        self.run("write", path, 0, async move { tokio::task::spawn_blocking(restrict).await?.map_err(generic) }).await
+    }
+
     /// Removes temporary files below `dir` that were written before `time`.
     pub async fn remove_temporary(&self, dir: &str, time: SystemTime) -> Result<(), RepositoryError> {
         let mut dirs: Vec<PathBuf> = self.directory().map(|root| root.join(dir)).into_iter().collect();
@@ -42,6 +61,19 @@ impl Store {
         }
         Ok(())
     }
+}
+
+/// Never creates `root`, which may be a missing mount.
+fn create_private_dir(root: &Path, dir: &Path) -> io::Result<()> {
+    let below: Vec<_> = dir.ancestors().take_while(|ancestor| *ancestor != root).collect();
+    for dir in below.into_iter().rev() {
+        match fs::create_dir(dir) {
+            Ok(()) => fs::File::open(dir.parent().unwrap_or(root))?.sync_all()?,
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
+            Err(error) => return Err(error),
+        }
+    }
+    private::restrict(dir)
 }
 
 fn is_temporary(name: &str) -> bool {

@@ -83,6 +83,7 @@ async fn restored_data_gets_an_identity_and_is_restored_data_until_its_cluster_e
     fs::remove_file(dir.path().join("restoring")).expect("removed");
 
     let described = NewCluster {
+        access: Default::default(),
         former_members: Default::default(),
         system_id: SystemId::new(8),
         old_system_id: SystemId::new(7),

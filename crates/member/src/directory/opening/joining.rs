@@ -11,10 +11,10 @@ use understudy_types::{SegmentSize, SystemId, WatchExt};
 use super::DataOpener;
 use crate::agent::tags;
 use crate::directory::identity::random_u64;
+use crate::directory::{regain, users};
 use crate::error::NodeError;
 use crate::mesh::bootstrap::{Founding, runs_at};
 use crate::mesh::{bootstrap, join};
-use crate::schedule;
 
 /// How often a node that has moved looks for other members that have.
 const SEARCH_INTERVAL: Duration = Duration::from_millis(500);
@@ -46,7 +46,10 @@ impl DataOpener {
         let keeping =
             tags::keep(node.control.clone(), node.me.node_id, node.tags.subscribe(), node.stop_serving.clone());
         tokio::spawn(keeping);
-        tokio::spawn(schedule::keep(Arc::clone(node)));
+        tokio::spawn(regain::serve(Arc::clone(node)));
+        if !config.witness {
+            tokio::spawn(users::keep_stored(Arc::clone(node)));
+        }
         node.voter_state.send_modify(|voter_state| voter_state.system_id = system_id);
         node.set_waiting_for(None);
         Ok(())
@@ -89,8 +92,8 @@ impl DataOpener {
     /// What the first command says if this node makes a new cluster.
     fn founding(&self) -> Result<Founding, NodeError> {
         Ok(match self.data_dir.new_cluster().cloned() {
-            Some(NewCluster { system_id, settings, history, reason, former_members, .. }) => {
-                let origin = Origin { history, reason, former_members, access: Default::default() };
+            Some(NewCluster { system_id, settings, history, reason, former_members, access, .. }) => {
+                let origin = Origin { history, reason, former_members, access: users::with_new_key(access)? };
                 Founding { system_id, settings, origin: Some(Box::new(origin)) }
             }
             None => {

@@ -9,6 +9,7 @@ use understudy_backup::restore::{
     ArchivedHistory, REPLAY_RETENTION, Reachable, RestoreError, archived_after, catch_up,
 };
 use understudy_engine::Engine;
+use understudy_rules::access::Access;
 use understudy_rules::state::{ClusterState, HistoryEntry, timeline_history};
 use understudy_types::{Lsn, SegmentSize, TimelineHistory};
 
@@ -31,11 +32,19 @@ pub(super) struct OldArchive {
     /// The id and the end of the newest backup.
     backup: Option<(String, Lsn)>,
     problem: Option<String>,
+    /// The users in the repository, if they are newer than those of the survivor. The error is about a damaged copy.
+    pub access: Result<Option<Access>, String>,
 }
 
 impl OldArchive {
     pub async fn open(state: &ClusterState) -> Self {
-        let mut old = Self { archives: Vec::new(), history: state.history.clone(), backup: None, problem: None };
+        let mut old = Self {
+            archives: Vec::new(),
+            history: state.history.clone(),
+            backup: None,
+            problem: None,
+            access: Ok(None),
+        };
         if !state.settings.archive_url.is_empty() {
             if let Err(error) = old.read(state).await {
                 old.problem = Some(error.to_string());
@@ -50,6 +59,12 @@ impl OldArchive {
     async fn read(&mut self, state: &ClusterState) -> Result<(), RepositoryError> {
         let repository = Repository::open(&state.settings.archive_url, state.system_id)?;
         repository.check_undisputed().await?;
+        self.access = match repository.access(state.access.revision + 1).await {
+            Err(RepositoryError::DamagedAccess { object, reason }) => Err(format!(
+                "{object} has newer users than this node and is damaged: {reason}; put a copy back, or remove it to accept the older users"
+            )),
+            found => Ok(found?),
+        };
         let with_data = state.members.values().filter(|member| !member.witness);
         let mut places: Vec<_> =
             with_data.filter_map(|member| ArchivePlace::of(&state.settings, state.system_id, &member.name)).collect();

@@ -1,0 +1,123 @@
+//! Users through a standby of an archive, restores, `recover` and `access regain`.
+
+use std::path::Path;
+use std::process::Stdio;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use cluster_tests::cluster::{Cluster, Options, WAIT_MAX};
+use cluster_tests::process::server_binary;
+use tokio::process::Command;
+use tokio::time::{Instant, sleep};
+
+use crate::archive::Archive;
+use crate::recovery::{elsewhere, understudy};
+
+/// Runs the command line against `endpoint`, as a user whose password is `NAME-password`. An empty user is nobody.
+async fn run(endpoint: &str, user: &str, arguments: &[&str]) -> Result<String> {
+    let mut command = Command::new(server_binary()?);
+    if !user.is_empty() {
+        command.args(["--user", user]).env("UNDERSTUDY_PASSWORD", format!("{user}-password"));
+    }
+    let output = command.args(["--endpoints", endpoint]).args(arguments).stdin(Stdio::null()).output().await?;
+    ensure!(output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
+    Ok(String::from_utf8(output.stdout)?)
+}
+
+async fn eventually(what: &str, mut condition: impl AsyncFnMut() -> Result<()>) -> Result<()> {
+    let until = Instant::now() + WAIT_MAX;
+    loop {
+        match condition().await {
+            Err(_) if Instant::now() < until => sleep(Duration::from_millis(100)).await,
+            outcome => return outcome.with_context(|| format!("waiting for {what}")),
+        }
+    }
+}
+
+async fn read(endpoint: &str, user: &str) -> Result<()> {
+    let value = run(endpoint, user, &["get", "key", "--eventual"]).await?;
+    ensure!(value.contains("value"), "{value}");
+    Ok(())
+}
+
+async fn ensure_refused(endpoint: &str, user: &str) -> Result<()> {
+    let error = read(endpoint, user).await.err().with_context(|| format!("\"{user}\" may read"))?.to_string();
+    ensure!(error.contains("refused"), "{error}");
+    Ok(())
+}
+
+fn text(path: &Path) -> String {
+    path.display().to_string()
+}
+
+async fn regain(dir: &Path, user: &str) -> Result<String> {
+    let file = dir.with_extension("password");
+    std::fs::write(&file, format!("{user}-password"))?;
+    understudy(&["access", "regain", "--data-dir", &text(dir), "--user", user, "--new-password-file", &text(&file)])
+        .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn copies_of_a_cluster_have_its_newest_users() -> Result<()> {
+    let mut cluster = Cluster::start(&Options { names: vec!["a".to_owned()], ..Options::default() }).await?;
+    let (a, data_dir) = (cluster.address("a").to_owned(), cluster.data_dir("a").to_owned());
+    run(&a, "", &["put", "key", "value"]).await?;
+    ensure!(regain(&data_dir, "root").await?.contains("is an admin now"));
+    ensure!(cluster.log("a").contains("access regained") && !data_dir.join("regain").exists());
+    for (user, role) in [("ann", "readonly"), ("bob", "readonly"), ("copier", "replication")] {
+        let file = cluster.dir().join(user);
+        std::fs::write(&file, format!("{user}-password"))?;
+        run(&a, "root", &["user", "add", user, "--role", role, "--new-password-file", &text(&file)]).await?;
+    }
+    // The archive begins after the users.
+    let archive = Archive::begin(&cluster).await?;
+    archive.wait_complete(&cluster).await?;
+    run(&a, "root", &["access", "enable"]).await?;
+    run(&a, "root", &["backup", "create"]).await?;
+
+    let mut standby = elsewhere(&["--standby-of", &archive.url()])?;
+    let s = standby.address("s").to_owned();
+    standby.start_node("s")?;
+    eventually("the standby to admit bob", async || read(&s, "bob").await).await?;
+    ensure_refused(&s, "").await?;
+    run(&a, "root", &["user", "remove", "bob"]).await?;
+    eventually("the standby to refuse bob", async || ensure_refused(&s, "bob").await).await?;
+    regain(standby.data_dir("s"), "local").await?;
+    run(&s, "local", &["promote"]).await?;
+    read(&s, "ann").await?;
+    ensure_refused(&s, "bob").await?;
+    ensure_refused(&s, "").await?;
+    standby.kill9("s")?;
+
+    // Only an admin fetches the users with a backup. Without them, the data admits nobody.
+    let mut copy = elsewhere(&[])?;
+    for (user, expected) in [("root", "access control is on"), ("copier", "admits nobody")] {
+        let fetched = text(&cluster.dir().join(format!("fetched-by-{user}")));
+        run(&a, user, &["backup", "create", "--to", &fetched]).await?;
+        let said = understudy(&["restore", "--from", &format!("file://{fetched}"), "--dry-run"]).await?;
+        ensure!(said.contains(expected), "{said}");
+    }
+    let (from, dir) = (format!("file://{}/fetched-by-copier", text(cluster.dir())), copy.data_dir("s").to_owned());
+    understudy(&["restore", "--from", &from, "--data-dir", &text(&dir), "--no-archive"]).await?;
+    ensure!(regain(&dir, "new").await?.contains("next start"));
+    copy.start_node("s")?;
+    eventually("the copy to admit its new admin", async || read(copy.address("s"), "new").await).await?;
+    ensure_refused(copy.address("s"), "ann").await?;
+    ensure_refused(copy.address("s"), "").await?;
+
+    archive.take_away()?;
+    run(&a, "root", &["user", "remove", "ann"]).await?;
+    let is_reported = async || {
+        let status = run(&a, "root", &["status", "-o", "json"]).await?;
+        status.contains("the users cannot be stored").then_some(()).context(status)
+    };
+    eventually("the problem to be reported", is_reported).await?;
+    cluster.kill9("a")?;
+    archive.bring_back()?;
+    let said = understudy(&["recover", "--data-dir", &text(&data_dir), "--yes"]).await?;
+    ensure!(said.contains("access control is on"), "{said}");
+    cluster.start_node("a")?;
+    eventually("the recovered cluster to admit root", async || read(&a, "root").await).await?;
+    ensure_refused(&a, "ann").await?;
+    ensure_refused(&a, "").await
+}

@@ -1,0 +1,42 @@
+//! Files and directories that only their owner may read, because they hold password hashes.
+
+use std::fs::{self, File, Permissions};
+use std::io::{self, Write};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
+use std::path::Path;
+
+use understudy_wal::files::{Files, RealFiles};
+
+/// Takes all rights to `path` away from the group and from others. It is no error if that is impossible, because the root of a
+/// volume may belong to another user, and some file systems have no modes.
+pub fn restrict(path: &Path) -> io::Result<()> {
+    let mode = fs::metadata(path)?.mode();
+    if mode & 0o077 == 0 {
+        return Ok(());
+    }
+    match fs::set_permissions(path, Permissions::from_mode(mode & 0o7700)) {
+        Err(error) if matches!(error.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::Unsupported) => Ok(()),
+        changed => changed,
+    }
+}
+
+/// Replaces the file at `path` atomically and durably by one with mode 0600. `owner` is its user and group, if it is for another
+/// user. No symbolic link is followed, so root may write into the directory of a server.
+pub fn replace(path: &Path, bytes: &[u8], owner: Option<(u32, u32)>) -> io::Result<()> {
+    let mut temporary = path.as_os_str().to_owned();
+    temporary.push(".tmp");
+    match fs::remove_file(&temporary) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+        Ok(()) | Err(_) => {}
+    }
+    let mut file = File::options().write(true).create_new(true).mode(0o600).open(&temporary)?;
+    if let Some((user, group)) = owner
+        && file.metadata()?.uid() != user
+    {
+        fchown(&file, Some(user), Some(group))?;
+    }
+    file.write_all(bytes)?;
+    file.sync_all()?;
+    fs::rename(&temporary, path)?;
+    RealFiles.sync_dir(path.parent().unwrap_or(Path::new(".")))
+}

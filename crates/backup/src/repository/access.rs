@@ -1,0 +1,98 @@
+//! The users, roles and host rules of the cluster: `access/00000000000000000042.json`, named by their revision.
+//!
+//! Only the newest copy is kept and used, so that a restore to an earlier moment does not revive a revoked user. It has the password
+//! hashes, but not the key that signs tokens. It is sealed like a manifest.
+
+use serde::{Deserialize, Serialize};
+use understudy_rules::access::Access;
+
+use super::manifest::{seal, unseal};
+use super::{Repository, RepositoryError};
+
+const FORMAT_VERSION: u32 = 1;
+/// How often the copies are listed if the newest one is replaced meanwhile.
+const LISTINGS_MAX: usize = 3;
+
+#[derive(Serialize, Deserialize)]
+struct Stored {
+    format_version: u32,
+    access: Access,
+}
+
+/// The users as they may leave their cluster.
+pub fn without_key(access: &Access) -> Access {
+    Access { token_key: None, ..access.clone() }
+}
+
+impl Repository {
+    fn access_path(&self, revision: u64) -> String {
+        self.path(&format!("access/{revision:020}.json"))
+    }
+
+    /// In ascending order. A file that cannot be examined is an error, because it may be the newest.
+    async fn access_revisions(&self) -> Result<Vec<u64>, RepositoryError> {
+        let mut revisions = Vec::new();
+        for listed in self.store.list_each(&self.path("access")).await? {
+            let name = listed?.name;
+            revisions.extend(name.strip_suffix(".json").and_then(|number| number.parse::<u64>().ok()));
+        }
+        Ok(revisions)
+    }
+
+    async fn read_access(&self, revision: u64) -> Result<Option<Access>, RepositoryError> {
+        let path = self.access_path(revision);
+        let Some(stored) = self.store.read(&path).await? else { return Ok(None) };
+        let damaged = |reason| RepositoryError::DamagedAccess { object: self.store.url_of(&path), reason };
+        let Stored { access, .. } = unseal(&stored, FORMAT_VERSION).map_err(damaged)?;
+        if access.revision != revision {
+            return Err(damaged(format!("it has revision {}", access.revision)));
+        }
+        Ok(Some(without_key(&access)))
+    }
+
+    /// The newest users, if their revision is at least `revision_min`. An older copy never stands in for a damaged one.
+    pub async fn access(&self, revision_min: u64) -> Result<Option<Access>, RepositoryError> {
+        let mut vanished = None;
+        for _ in 0..LISTINGS_MAX {
+            match self.access_revisions().await?.pop() {
+                Some(newest) if newest < revision_min => return Ok(None),
+                Some(newest) => match self.read_access(newest).await? {
+                    Some(access) => return Ok(Some(access)),
+                    None => vanished = Some(newest),
+                },
+                // A listing may miss both a copy that is being removed and its successor.
+                None => {}
+            }
+        }
+        let missing = |revision| RepositoryError::Missing { object: self.store.url_of(&self.access_path(revision)) };
+        vanished.map_or(Ok(None), |revision| Err(missing(revision)))
+    }
+
+    /// Stores the users unless the repository has newer ones, replaces a damaged copy of them, and removes older copies.
+    pub async fn put_access(&self, access: &Access) -> Result<(), RepositoryError> {
+        if access.is_unused() {
+            return Ok(());
+        }
+        let (revision, revisions) = (access.revision, self.access_revisions().await?);
+        if revisions.last().is_some_and(|newest| *newest > revision) {
+            return Ok(());
+        }
+        let (path, access) = (self.access_path(revision), without_key(access));
+        let is_stored = match self.read_access(revision).await {
+            Ok(Some(found)) if found != access => {
+                return Err(RepositoryError::Different { object: self.store.url_of(&path) });
+            }
+            Ok(found) => found.is_some(),
+            Err(RepositoryError::DamagedAccess { .. }) => self.store.remove(&path).await.map(|()| false)?,
+            Err(error) => return Err(error),
+        };
+        if !is_stored {
+            let text = seal(&Stored { format_version: FORMAT_VERSION, access });
+            self.store.create_private(&path, text.into()).await?;
+        }
+        for older in revisions.into_iter().filter(|older| *older < revision) {
+            self.store.remove(&self.access_path(older)).await?;
+        }
+        Ok(())
+    }
+}

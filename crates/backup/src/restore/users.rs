@@ -1,0 +1,63 @@
+//! Which users restored data gets: the newest in the repository, whatever the target is.
+//!
+//! A manifest says whether its cluster was protected. If the repository lacks the users of that time, the data is **locked**: access
+//! control is on and there is no user, until somebody runs `understudy access regain`.
+
+use understudy_rules::access::Access;
+
+use crate::repository::{Repository, RepositoryError};
+
+/// Admits nobody. It gives way to stored users of at least this revision.
+pub(super) fn locked(revision: u64) -> Access {
+    Access { revision: revision.max(1), enabled: true, ..Access::default() }
+}
+
+pub fn is_locked(access: &Access) -> bool {
+    access.enabled && access.users.is_empty()
+}
+
+/// The users for data of the cluster of `repository`.
+pub async fn newest(repository: &Repository) -> Result<Access, RepositoryError> {
+    // In this order, because users are stored before the manifest that names them.
+    let backups = repository.backups().await?.readable;
+    let needed = backups.iter().filter_map(|backup| backup.access_revision).max();
+    let stored = repository.access(needed.unwrap_or(0)).await?;
+    Ok(stored.or(needed.map(locked)).unwrap_or_default())
+}
+
+/// The users in the repository if they replace `known`.
+pub(super) async fn newer(repository: &Repository, known: &Access) -> Result<Option<Access>, RepositoryError> {
+    repository.access(known.revision.saturating_add(u64::from(!is_locked(known)))).await
+}
+
+/// Says where later changes than those in `access` may be. The users of a descendant are never taken, because it may be a test
+/// copy with other admins.
+pub(super) async fn warnings(repository: &Repository, access: &Access) -> Result<Vec<String>, RepositoryError> {
+    let (url, mut warnings) = (repository.url(), Vec::new());
+    let newest = repository.backups().await?.readable.pop();
+    if !access.users.is_empty() && newest.is_some_and(|backup| !backup.is_archived_in(repository)) {
+        warnings.push(format!(
+            "{url} was not the archive_url of the cluster, so it may lack later changes of users; check them with \
+             \"understudy user list\""
+        ));
+    }
+    if Repository::clusters(url).await?.len() < 2 {
+        return Ok(warnings);
+    }
+    let (mut others, mut parents) = (Repository::summaries(url).await?, vec![repository.system_id()]);
+    while let Some(parent) = parents.pop() {
+        let children: Vec<_> =
+            others.extract_if(.., |other| other.parent.is_some_and(|it| it.system_id == parent)).collect();
+        for child in children.into_iter().map(|child| child.system_id) {
+            parents.push(child);
+            // What is wrong with another cluster must not prevent the restore.
+            if !matches!(Repository::open(url, child)?.access(access.revision.saturating_add(1)).await, Ok(None)) {
+                warnings.push(format!(
+                    "cluster {child} descends from this one and has changed its users since; those changes are not restored, \
+                     so check \"understudy user list\""
+                ));
+            }
+        }
+    }
+    Ok(warnings)
+}

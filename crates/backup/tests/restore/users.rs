@@ -1,0 +1,140 @@
+//! Which users restored data gets.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use tokio::sync::{mpsc, watch};
+use understudy_backup::base_backup::expire::{ExpiryRule, expire};
+use understudy_backup::base_backup::verify::verify;
+use understudy_backup::new_cluster::{self, NewCluster};
+use understudy_backup::repository::{Repository, without_key};
+use understudy_backup::restore::recovery::Recovery;
+use understudy_backup::restore::users::is_locked;
+use understudy_backup::restore::{Request, RestoreError, Restored, Target, Then, restore};
+use understudy_rules::access::{Access, Change, Secret};
+use understudy_types::Lsn;
+
+use crate::cluster::{Cluster, SYSTEM};
+
+fn admin(name: &str) -> Change {
+    let rule = "host all ::1 password".parse().unwrap();
+    Change::Regain { name: name.parse().unwrap(), password: Secret::new("a hash".to_owned()), rule }
+}
+
+fn access(revision: u64, names: &[&str]) -> Access {
+    let users = names.iter().fold(Access::default(), |access, name| access.changed(&admin(name)).unwrap());
+    Access { revision, enabled: true, token_key: Some(Secret::new("the key".to_owned())), ..users }
+}
+
+fn names(access: &Access) -> Vec<&str> {
+    access.users.keys().map(|name| name.as_str()).collect()
+}
+
+/// It has one backup, made at revision `access_revision`.
+async fn cluster(access_revision: Option<u64>) -> Cluster {
+    let mut cluster = Cluster::start().await;
+    (cluster.settings.archive_url, cluster.access_revision) = (cluster.url(), access_revision);
+    cluster.commit("key", Some("value".to_owned()), None).await;
+    cluster.back_up().await;
+    cluster.make_safe().await;
+    cluster.archive().await;
+    cluster
+}
+
+fn stored(cluster: &Cluster) -> Vec<PathBuf> {
+    let dir = Path::new(cluster.url().strip_prefix("file://").unwrap()).join(format!("{SYSTEM}/access"));
+    fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()).collect()
+}
+
+async fn run(cluster: &Cluster, then: Then, dir: &Path) -> Result<Restored, RestoreError> {
+    let target = Target::Backup(cluster.backups[0].id.clone());
+    let request = Request { target, system_id: Some(SYSTEM), ..Request::everything(cluster.url()) };
+    restore(&request, then, dir, &watch::Sender::default()).await
+}
+
+async fn problems(cluster: &Cluster) -> u64 {
+    let (messages, archives) = (mpsc::channel(1).0, [(cluster.repository.clone(), Lsn::INVALID)]);
+    verify(&cluster.repository, &archives, None, &watch::Sender::default(), &messages, drop).await.unwrap().problems
+}
+
+fn mode(path: &Path) -> u32 {
+    fs::metadata(path).unwrap().mode() & 0o777
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_to_an_earlier_moment_gets_the_newest_users_and_no_key() {
+    let (cluster, newest) = (cluster(Some(9)).await, access(10, &["ann"]));
+    // The last one comes from a node that is behind.
+    for access in [access(9, &["ann", "bob"]), newest.clone(), access(9, &["ann", "bob"])] {
+        cluster.repository.put_access(&access).await.unwrap();
+    }
+    let rule = ExpiryRule { keep: Some(1), older_than: None };
+    expire(&cluster.repository, std::slice::from_ref(&cluster.repository), rule).await.unwrap();
+    let [file] = &stored(&cluster)[..] else { panic!("only the newest copy is kept") };
+    assert_eq!((mode(file), mode(file.parent().unwrap()), problems(&cluster).await), (0o600, 0o700, 0));
+    assert!(!fs::read_to_string(file).unwrap().contains("the key"));
+    assert!(cluster.repository.put_access(&access(10, &["eve"])).await.is_err(), "a stored revision does not change");
+
+    let parent = tempfile::tempdir().unwrap();
+    let dir = parent.path().join("data");
+    let restored = run(&cluster, Then::Promote, &dir).await.unwrap();
+    assert_eq!((restored.warnings, mode(&dir)), (Vec::new(), 0o700));
+    assert_eq!(new_cluster::find(&dir).unwrap().unwrap().access, without_key(&newest));
+    let as_older_binaries_do = serde_json::from_slice::<NewCluster>(&fs::read(dir.join("restored")).unwrap());
+    assert!(as_older_binaries_do.is_err());
+
+    // The new cluster removes ann, and the old one is restored again.
+    let NewCluster { system_id, mut history, reason, .. } = restored.cluster;
+    history[0].reason = reason;
+    let child = Repository::open(&cluster.url(), system_id).unwrap();
+    child.put_history(&history).await.unwrap();
+    child.put_access(&access(11, &["eve"])).await.unwrap();
+    let again = run(&cluster, Then::Promote, &parent.path().join("again")).await.unwrap();
+    assert_eq!(names(&again.cluster.access), ["ann"]);
+    assert!(again.warnings.concat().contains(&format!("cluster {system_id} descends")), "{:?}", again.warnings);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn damaged_or_missing_users_never_open_the_data() {
+    let (cluster, dir) = (cluster(Some(5)).await, tempfile::tempdir().unwrap());
+    let restore_into = async |name: &str| run(&cluster, Then::Promote, &dir.path().join(name)).await;
+    assert!(is_locked(&restore_into("none").await.unwrap().cluster.access));
+    assert_eq!(problems(&cluster).await, 1);
+    cluster.repository.put_access(&access(4, &["bob"])).await.unwrap();
+    assert!(is_locked(&restore_into("outdated").await.unwrap().cluster.access));
+
+    cluster.repository.put_access(&access(5, &["bob"])).await.unwrap();
+    let older = stored(&cluster).remove(0);
+    let text = fs::read_to_string(&older).unwrap();
+    cluster.repository.put_access(&access(6, &["ann"])).await.unwrap();
+    let newest = stored(&cluster).remove(0);
+    fs::write(&newest, fs::read_to_string(&newest).unwrap().replace("true", "false")).unwrap();
+    fs::write(older, text).unwrap();
+    let error = restore_into("damaged").await.unwrap_err().to_string();
+    assert!(error.contains("has the newest users and is damaged"), "{error}");
+    assert_eq!(problems(&cluster).await, 1);
+
+    cluster.repository.put_access(&access(6, &["ann"])).await.unwrap();
+    assert_eq!(names(&restore_into("repaired").await.unwrap().cluster.access), ["ann"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_paused_restore_follows_the_users_and_keeps_who_has_regained_access() {
+    let (cluster, dir) = (cluster(None).await, tempfile::tempdir().unwrap());
+    assert!(run(&cluster, Then::Pause, dir.path()).await.unwrap().cluster.access.is_unused());
+    let mut recovery = Recovery::find(dir.path()).unwrap();
+    cluster.repository.put_access(&access(2, &["bob"])).await.unwrap();
+    fs::write(&stored(&cluster)[0], "").unwrap();
+    assert!(recovery.update_access().await.is_err() && is_locked(&recovery.access()));
+
+    recovery.regain(admin("root")).unwrap();
+    for (revision, name) in [(2, "bob"), (3, "ann")] {
+        cluster.repository.put_access(&access(revision, &[name])).await.unwrap();
+        recovery.update_access().await.unwrap();
+        assert_eq!(names(&recovery.access()), [name, "root"]);
+    }
+    fs::remove_file(&stored(&cluster)[0]).unwrap();
+    recovery.update_access().await.unwrap();
+    assert_eq!(names(&Recovery::find(dir.path()).unwrap().access()), ["ann", "root"]);
+}

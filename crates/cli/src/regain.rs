@@ -1,0 +1,56 @@
+//! `understudy access regain`: makes a user an admin through the data directory of a node, without a connection.
+
+use std::time::Duration;
+
+use anyhow::bail;
+use serde_json::json;
+use tokio::time::{Instant, sleep};
+use understudy_admin::access::hash_password;
+use understudy_server::regain::{Regain, RegainError};
+
+use crate::args::{Global, Output, RegainArgs};
+use crate::connect::password::read_new_password;
+use crate::exit::{Exit, UsageError};
+use crate::output::{one_line, print, print_json};
+
+const WAIT_DEFAULT: Duration = Duration::from_secs(30);
+const PAUSE: Duration = Duration::from_millis(50);
+
+pub async fn run(global: &Global, args: RegainArgs) -> anyhow::Result<Exit> {
+    let RegainArgs { data_dir, user, address, new_password_file } = args;
+    let regain = match Regain::new(&data_dir, &user, &address) {
+        Err(RegainError::Invalid(why)) => bail!(UsageError(why)),
+        regain => regain?,
+    };
+    // Nobody logs in here, so --password-file can only mean the new password.
+    let new_password_file = new_password_file.or_else(|| global.security.password_file.clone());
+    let password = read_new_password(&user, new_password_file, "the user needs one to log in")?;
+    regain.submit(hash_password(&password)?)?;
+
+    let (rule, file) = (regain.rule(), one_line(&regain.path().to_string_lossy()));
+    let until = Instant::now() + global.timeout.map_or(WAIT_DEFAULT, |timeout| timeout.0);
+    let is_applied = loop {
+        let is_running = regain.is_server_running();
+        match regain.outcome() {
+            Some(Ok(())) => break true,
+            Some(Err(why)) => bail!("the server has refused the change: {why}"),
+            None if !is_running => break false,
+            None if Instant::now() >= until => bail!(
+                "the change is not in force yet: the node must be in a cluster that has a majority and is upgraded; see the log \
+                 of the server, which keeps trying until you delete {file}"
+            ),
+            None => sleep(PAUSE).await,
+        }
+    };
+    match global.output {
+        Output::Json => print_json(&json!({ "user": user, "host_rule": rule, "applied": is_applied }))?,
+        Output::Table if is_applied => {
+            print(&format!("{user} is an admin now, with the new password and the first host rule: {rule}\n"))?
+        }
+        Output::Table => print(&format!(
+            "no server runs here; its next start makes {user} an admin, with the new password and the first host rule: {rule}\n\
+             to withdraw this, delete {file}\n"
+        ))?,
+    }
+    Ok(Exit::Done)
+}

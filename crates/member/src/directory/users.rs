@@ -1,0 +1,125 @@
+//! Keeps the users of the cluster in the repository, and in force while the agent publishes no view.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use understudy_backup::archive::ArchivePlace;
+use understudy_backup::own_history::{Checked, OwnHistory};
+use understudy_backup::repository::{Repository, RepositoryError};
+use understudy_backup::restore::users;
+use understudy_raft::Control;
+use understudy_rules::access::{Access, Secret};
+use understudy_rules::state::ClusterState;
+use understudy_types::{WatchExt, WatchReceiverExt};
+
+use super::identity::{DataDir, DataDirError, random_u64};
+use super::recovery::StandbyOf;
+use crate::node::{NodeConfig, NodeHandles};
+use crate::tasks::Task;
+
+const RETRY_MIN: Duration = Duration::from_millis(250);
+const RETRY_MAX: Duration = Duration::from_secs(15);
+/// A failure becomes a problem when the pause has grown to this, because a new archive takes a moment to begin.
+const RETRY_REPORTED: Duration = Duration::from_secs(4);
+/// How often a stored copy is checked, and replaced if it is missing or damaged.
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// How long a new standby of an archive delays its first answer to read the users.
+const FIRST_READ_MAX: Duration = Duration::from_secs(5);
+
+/// A random key for signing tokens.
+pub fn new_token_key() -> Result<Secret, DataDirError> {
+    let parts = (0..4).map(|_| random_u64().map(|part| format!("{part:016x}")));
+    Ok(Secret::new(parts.collect::<Result<_, _>>()?))
+}
+
+/// Restored users with a key of their own, so that no token of the old cluster is valid.
+pub(crate) fn with_new_key(access: Access) -> Result<Access, DataDirError> {
+    let token_key = if access.is_unused() { None } else { Some(new_token_key()?) };
+    Ok(Access { token_key, ..access })
+}
+
+/// The users that are in force from the first answer of this process on.
+pub(crate) async fn at_start(
+    config: &NodeConfig,
+    dir: &DataDir,
+    control: &Control,
+) -> Result<Arc<Access>, DataDirError> {
+    let applied = control.state().get();
+    if applied.state.is_bootstrapped() {
+        return Ok(Arc::clone(&applied.state.access));
+    }
+    let restored = match (dir.new_cluster(), dir.recovery(), &config.standby_of) {
+        (Some(new), ..) => new.access.clone(),
+        (None, Some(recovery), _) => recovery.access(),
+        (None, None, Some(StandbyOf { url, system_id })) => {
+            let reading = async { users::newest(&Repository::of_cluster(url, *system_id).await?).await };
+            // Without the archive the server gets no data either, and its task reports the error.
+            tokio::time::timeout(FIRST_READ_MAX, reading).await.ok().and_then(Result::ok).unwrap_or_default()
+        }
+        (None, None, None) => Access::default(),
+    };
+    with_new_key(restored).map(Arc::new)
+}
+
+impl NodeHandles {
+    /// Changes the users in the view, and nothing else.
+    pub(crate) fn publish_access(&self, access: &Arc<Access>) {
+        self.view.send_if_modified(|view| {
+            let is_new = !Arc::ptr_eq(&view.cluster.access, access);
+            if is_new {
+                Arc::make_mut(&mut Arc::make_mut(view).cluster).access = Arc::clone(access);
+            }
+            is_new
+        });
+    }
+}
+
+/// Stores each change of the users in the repository, until the node stops. Every node with data does so, because users also
+/// change while there is no primary.
+pub(crate) async fn keep_stored(node: Arc<NodeHandles>) {
+    let (mut states, mut pause) = (node.control.state(), RETRY_MIN);
+    let subject = |state: &ClusterState| (state.access.revision, state.settings.archive_url.clone());
+    let keeping = async {
+        loop {
+            let applied = states.get_and_update();
+            let stored = subject(&applied.state);
+            let storing = store(&node, &applied.state);
+            let outcome = tokio::select! {
+                outcome = storing => outcome,
+                // A repository that hangs does not delay the next one.
+                Ok(()) = async { states.wait_for(|now| now.state.settings.archive_url != stored.1).await.map(drop) } => continue,
+            };
+            let wait = match outcome {
+                Ok(()) => {
+                    node.problems.clear(Task::Users);
+                    pause = RETRY_MIN;
+                    CHECK_INTERVAL
+                }
+                Err(error) => {
+                    if pause >= RETRY_REPORTED {
+                        let problem = format!("the users cannot be stored, so a restore may get older ones: {error}");
+                        node.problems.set(Task::Users, problem);
+                    }
+                    pause = (pause * 2).min(RETRY_MAX);
+                    pause
+                }
+            };
+            let changed = async { states.wait_for(|now| subject(&now.state) != stored).await.map(drop) };
+            if let Ok(Err(_)) = tokio::time::timeout(wait, changed).await {
+                return;
+            }
+        }
+    };
+    node.stop_serving.run_until_cancelled(keeping).await;
+}
+
+async fn store(node: &NodeHandles, state: &ClusterState) -> Result<(), RepositoryError> {
+    let archive = ArchivePlace::of(&state.settings, state.system_id, &node.config.name);
+    let archive = archive.filter(|_| !state.access.is_unused()).and_then(|place| place.repository());
+    let (Some(archive), Some(segment_size)) = (archive.transpose()?, state.segment_size) else { return Ok(()) };
+    // Neither the directory below a missing mount nor the repository of a cluster of which this one is a clone gets the users.
+    archive.check_archive().await?;
+    let own = OwnHistory { history: &state.history, wal: None, segment_size, is_primary: false };
+    own.check(&archive, &mut Checked::default()).await?;
+    Repository::open(&state.settings.archive_url, state.system_id)?.put_access(&state.access).await
+}
