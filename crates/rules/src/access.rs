@@ -10,12 +10,14 @@
 //! | `change` | how users, roles and rules change, and whether a change would lock somebody out |
 //! | `hosts` | the syntax of host rules, and which rule matches |
 //! | `ranges` | which keys a role covers |
+//! | [`token`] | the syntax of tokens |
 
 mod change;
 mod check;
 mod hosts;
 mod name;
 mod ranges;
+pub mod token;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
