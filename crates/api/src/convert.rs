@@ -59,7 +59,7 @@ macro_rules! display {
     };
 }
 
-display!(Durability, MemberRole, MemberState, RaftRole, SettingScope, SyncMode, SyncState, TakesEffect);
+display!(Durability, MemberRole, MemberState, RaftRole, SettingScope, SyncMode, SyncState, TakesEffect, TlsMode);
 
 /// Serializes an enum field, which contains a number, as the word for it.
 pub(crate) fn serialize_enum<E, S>(number: &i32, serializer: S) -> Result<S::Ok, S::Error>

@@ -9,6 +9,7 @@ use understudy_store::StoreError;
 use understudy_types::text::with_causes;
 
 use crate::directory::identity::DataDirError;
+use crate::exposure::OpenPeerPort;
 
 /// Why a node did not start, or ended by itself.
 #[derive(Debug, thiserror::Error)]
@@ -50,6 +51,8 @@ pub enum NodeError {
          the member"
     )]
     Vanished { what: String },
+    #[error(transparent)]
+    OpenPeerPort(#[from] OpenPeerPort),
     /// A member of the cluster refused this node.
     #[error("this node cannot join the cluster: {why}")]
     CannotJoin { why: String },

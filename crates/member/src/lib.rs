@@ -9,13 +9,13 @@
 //! [`node`] starts and ends them on a [`machine`]. The services read what they publish in [`view`] and [`tasks`].
 
 pub mod agent;
+pub mod audit;
 pub mod directory;
 mod error;
+pub mod exposure;
+pub mod facts;
 pub mod machine;
 pub mod mesh;
 pub mod node;
-pub mod schedule;
-pub mod stop;
-pub mod switchover;
 pub mod tasks;
 pub mod view;

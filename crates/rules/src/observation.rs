@@ -75,6 +75,8 @@ pub struct NodeReport {
     pub is_relayed: bool,
     /// `None` if the node is not being seeded.
     pub seed: Option<SeedProgress>,
+    /// Encoded values that the node reports for display. No rule reads them.
+    pub facts: Vec<u8>,
 }
 
 impl NodeReport {

@@ -161,6 +161,7 @@ impl Agent {
             stream_state: self.role.standby().map(Standby::stream_state).unwrap_or_default(),
             is_relayed: self.role.standby().is_some_and(|standby| standby.relay.is_some()),
             seed: self.repair.progress(),
+            facts: crate::facts::own(&self.node, &self.cluster),
         }
     }
 
@@ -174,12 +175,28 @@ impl Agent {
         self.publisher.log_handicaps(&self.cluster, &self.health);
     }
 
+    fn is_member(&self) -> bool {
+        self.orders.removed.is_none() && self.cluster.members.contains_key(&self.node.me.node_id)
+    }
+
+    /// Keeps the users in the view current while the data is not open, and the rest of the view is not published.
+    pub(super) fn publish_users(&self) {
+        if self.cluster.is_bootstrapped() {
+            self.node.publish_access(&self.cluster.access);
+        }
+        // After the users, because it puts them in force.
+        if self.node.view.with(|view| view.is_member) != self.is_member() {
+            self.node.view.send_modify(|view| Arc::make_mut(view).is_member = self.is_member());
+        }
+    }
+
     pub(super) fn publish_view(&self, engine: Option<&Engine>, report: Arc<NodeReport>, now: Instant) {
         let mut nodes = self.table.seen(now);
         nodes.insert(self.node.me.node_id, NodeSeen { heard_ms_ago: 0, report, problem: None });
         self.node.view.send_replace(Arc::new(NodeView {
             me: self.node.me.node_id,
             cluster: Arc::clone(&self.cluster),
+            is_member: self.is_member(),
             leadership: self.orders.leadership.clone(),
             // A removed node answers no reads, because its data stays as it is.
             engine: engine.cloned().filter(|_| self.orders.removed.is_none()),

@@ -39,6 +39,7 @@ pub fn report_to_wire(report: &NodeReport) -> internal::NodeReport {
         seed: report.seed.map(|SeedProgress { source, bytes_total, bytes_done, bytes_reused }| {
             internal::SeedProgress { source: source.map(NodeId::get), bytes_total, bytes_done, bytes_reused }
         }),
+        facts: report.facts.clone().into(),
     }
 }
 
@@ -80,6 +81,7 @@ pub fn report_from_wire(beat: &internal::Beat, report: internal::NodeReport) -> 
         seed: report.seed.map(|internal::SeedProgress { source, bytes_total, bytes_done, bytes_reused }| {
             SeedProgress { source: source.map(NodeId::new), bytes_total, bytes_done, bytes_reused }
         }),
+        facts: report.facts.into(),
     })
 }
 

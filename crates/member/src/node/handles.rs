@@ -18,6 +18,7 @@ use understudy_types::{ClusterVersion, SegmentSize, SystemId, WatchExt};
 use super::{NodeConfig, NodeObserver};
 use crate::agent::upstream::Upstream;
 use crate::directory::recovery::Promoter;
+use crate::exposure::tls_mode;
 use crate::machine::Machine;
 use crate::mesh::admission::Gate;
 use crate::mesh::confirmer::Confirmer;
@@ -49,8 +50,8 @@ pub struct NodeHandles {
     pub promoter: Promoter,
     /// Set when the server begins to stop.
     pub stop_order: watch::Sender<Option<StopOrder>>,
-    /// Locked for writing until an order to stop is accepted or refused; see [`crate::stop`].
-    pub(crate) checking_stop: RwLock<()>,
+    /// Locked for writing until an order to stop is accepted or refused. Meanwhile this node tells others that it stops.
+    pub checking_stop: RwLock<()>,
     /// Locked during a switchover.
     pub switching_over: Mutex<()>,
     /// What failed for good in the WAL or the store.
@@ -110,6 +111,7 @@ impl NodeHandles {
             // In this order, because the lock is released after the order is set.
             stopping: self.checking_stop.try_read().is_err() || self.stop_order.get().is_some(),
             greeting: None,
+            refuses_access: !self.config.exposure.suits_access(tls_mode(&self.machine.dialer)),
         }
     }
 }

@@ -2,8 +2,9 @@
 
 use std::fmt;
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{Ipv4Addr, SocketAddr, ToSocketAddrs};
 
+use understudy_member::exposure::is_beyond_loopback;
 use understudy_types::address;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -41,6 +42,15 @@ impl ListenAddress {
             tracing::warn!(address = named, resolved = %found, "listening on loopback, where other machines cannot connect");
         }
         Ok(found)
+    }
+
+    /// Blocks while it resolves the host. A host without an address counts as beyond loopback.
+    pub(super) fn is_beyond_loopback(&self) -> bool {
+        let address = match self {
+            Self::Numeric(numeric) => Some(*numeric),
+            Self::Named(named) => named.to_socket_addrs().into_iter().flatten().min_by_key(SocketAddr::is_ipv6),
+        };
+        address.is_none_or(is_beyond_loopback)
     }
 }
 

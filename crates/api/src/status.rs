@@ -1,0 +1,68 @@
+//! Reads a status: whether a server does its work, and whose answer counts. Servers and clients share these conclusions.
+
+use prost::Message;
+
+use crate::v1;
+
+/// Whether the member does the work of its role.
+pub fn is_healthy(member: &v1::MemberStatus) -> bool {
+    matches!(member.state(), v1::MemberState::Running | v1::MemberState::Streaming | v1::MemberState::Recovering)
+        && !member.handicaps.iter().any(|handicap| handicap.disabling)
+}
+
+/// The state of the member, and its problem if it has one.
+pub fn describe(member: &v1::MemberStatus) -> String {
+    let separator = if member.problem.is_empty() { "" } else { ": " };
+    format!("{} is {}{separator}{}", member.name, member.state(), member.problem)
+}
+
+/// Why the cluster accepts no writes. A server that follows an archive or shows a paused restore never accepts any, so it works if
+/// its data is open and it can read the archive.
+pub fn not_working(status: &v1::StatusResponse) -> Option<String> {
+    let (name, why) = (&status.answered_by, &status.not_writable_reason);
+    match &status.recovery {
+        None => (!status.writable).then(|| format!("the cluster accepts no writes: {why}")),
+        Some(recovery) if !recovery.problem.is_empty() => {
+            Some(format!("{name} cannot replay the archive: {}", recovery.problem))
+        }
+        Some(recovery) => recovery.position.is_none().then(|| format!("{name} answers no reads yet: {why}")),
+    }
+}
+
+/// Whether the answer comes from the Raft leader, which knows most during an election.
+pub fn is_from_leader(status: &v1::StatusResponse) -> bool {
+    status.raft.as_ref().is_some_and(|raft| raft.leader == status.answered_by)
+}
+
+/// The greatest key belongs to the answer of the node that knows most: one with the latest cluster state, preferably the primary.
+pub fn knowledge(status: &v1::StatusResponse) -> impl Ord + use<> {
+    let is_primary = !status.primary.is_empty() && status.primary == status.answered_by;
+    (status.generation, is_primary, is_from_leader(status))
+}
+
+/// Completes "the server listens beyond loopback ...". `None` if the server is protected, or listens only on loopback.
+pub fn missing_protection(security: &v1::NodeSecurity, is_access_enabled: bool) -> Option<&'static str> {
+    // Users do not apply to the peer port.
+    let serves_users = security.client_port_exposed || security.http_port_exposed;
+    if !serves_users && !security.peer_port_exposed {
+        return None;
+    }
+    match (security.tls_mode(), serves_users && !is_access_enabled) {
+        (v1::TlsMode::Require, false) => None,
+        (v1::TlsMode::Require, true) => Some("without users"),
+        (v1::TlsMode::Allow | v1::TlsMode::Prefer, false) => Some("without requiring TLS"),
+        (v1::TlsMode::Allow | v1::TlsMode::Prefer, true) => Some("without requiring TLS and without users"),
+        (v1::TlsMode::Off | v1::TlsMode::Unspecified, false) => Some("without TLS"),
+        (v1::TlsMode::Off | v1::TlsMode::Unspecified, true) => Some("without TLS and without users"),
+    }
+}
+
+/// Packs a public message into a field of an internal one.
+pub fn encode(message: &impl Message) -> Vec<u8> {
+    message.encode_to_vec()
+}
+
+/// The reverse of [`encode`]; `None` if the bytes are malformed.
+pub fn decode<T: Message + Default>(bytes: &[u8]) -> Option<T> {
+    T::decode(bytes).ok()
+}
