@@ -1,7 +1,7 @@
 //! `understudy history`: lists the timelines of the cluster.
 
 use understudy_api::{convert, v1};
-use understudy_client::{Client, NodeAnswer};
+use understudy_client::{Client, StatusError};
 use understudy_types::{Lsn, Position, TimelineId};
 
 use crate::args::Output;
@@ -20,9 +20,13 @@ pub async fn run(client: &Client, output: Output) -> anyhow::Result<Exit> {
 /// The longest history that an endpoint returns.
 async fn longest(client: &Client) -> anyhow::Result<v1::HistoryResponse> {
     let answers = client.history().await;
+    if answers.iter().all(|node| node.answer.is_err()) {
+        // A refusal is not an outage.
+        client.try_status().await?;
+    }
     let longest =
         answers.iter().filter_map(|node| node.answer.as_ref().ok()).max_by_key(|history| history.entries.len());
-    longest.cloned().ok_or_else(|| anyhow::anyhow!(no_answer_text(&answers)))
+    longest.cloned().ok_or_else(|| StatusError::no_answer(&answers).into())
 }
 
 /// Adds the timeline to a position of `--at` that was given as an LSN alone.
@@ -37,19 +41,6 @@ pub async fn complete(client: &Client, at: &mut Option<Position>) -> anyhow::Res
 fn timeline_of(history: &v1::HistoryResponse, lsn: Lsn) -> TimelineId {
     let entry = history.entries.iter().rfind(|entry| entry.switch_lsn < lsn.get());
     TimelineId::new(entry.map_or(1, |entry| entry.timeline))
-}
-
-/// The error message when no node answered.
-pub fn no_answer_text<T>(answers: &[NodeAnswer<T>]) -> String {
-    let each: Vec<String> = answers
-        .iter()
-        .filter_map(|node| node.answer.as_ref().err().map(|why| format!("{}: {why}", node.address)))
-        .collect();
-    let each = each.join("; ");
-    format!(
-        "no node answers ({each}); check that the servers are running, and list them in --endpoints or \
-         UNDERSTUDY_ENDPOINTS"
-    )
 }
 
 fn table(history: &v1::HistoryResponse) -> String {
@@ -74,6 +65,8 @@ fn table(history: &v1::HistoryResponse) -> String {
 
 #[cfg(test)]
 mod tests {
+    use understudy_client::NodeAnswer;
+
     use super::*;
 
     fn entry(timeline: u32, parent: u32, node: &str, reason: &str) -> v1::TimelineEntry {
@@ -107,7 +100,7 @@ mod tests {
     fn the_error_lists_every_node_that_did_not_answer() {
         let silent =
             |address: &str| NodeAnswer::<()> { address: address.to_owned(), answer: Err("refused".to_owned()) };
-        let text = no_answer_text(&[silent("a:1"), silent("b:2")]);
+        let text = StatusError::no_answer(&[silent("a:1"), silent("b:2")]).to_string();
         assert!(text.contains("a:1: refused; b:2: refused") && text.contains("--endpoints"), "{text}");
     }
 

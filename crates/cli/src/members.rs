@@ -7,7 +7,6 @@ use understudy_client::Client;
 use crate::args::{MembersCommand, Output, ReplaceArgs};
 use crate::exit::Exit;
 use crate::output::{Grid, or_dash, print, print_json};
-use crate::status::preferred;
 
 pub async fn run(client: &Client, output: Output, command: MembersCommand) -> anyhow::Result<Exit> {
     let (text, json) = match command {
@@ -36,7 +35,7 @@ pub async fn run(client: &Client, output: Output, command: MembersCommand) -> an
 }
 
 async fn list(client: &Client, output: Output) -> anyhow::Result<Exit> {
-    let mut members = preferred(&client.status().await)?.members.clone();
+    let mut members = client.preferred_status().await?.members;
     members.sort_by(|first, second| first.name.cmp(&second.name));
     match output {
         Output::Table => print(&table(&members))?,

@@ -7,14 +7,13 @@ use understudy_client::Client;
 use crate::args::{Output, SwitchoverArgs};
 use crate::exit::Exit;
 use crate::output::{millis_text, print, print_json};
-use crate::restart::status;
 
 pub async fn run(client: &Client, output: Output, args: SwitchoverArgs) -> anyhow::Result<Exit> {
     let SwitchoverArgs { to, at, cancel } = args;
     if at.is_some() || cancel {
         return schedule(client, output, to, at).await;
     }
-    check_primary(&status(client).await?)?;
+    check_primary(&client.preferred_status().await?)?;
     let done = client.switchover(to).await?;
     anyhow::ensure!(
         done.to != done.from,
@@ -54,7 +53,7 @@ async fn schedule(
     to: Option<String>,
     at: Option<DateTime<Utc>>,
 ) -> anyhow::Result<Exit> {
-    let replaced = status(client).await?.scheduled;
+    let replaced = client.preferred_status().await?.scheduled;
     let scheduled = client.schedule_switchover(to, at.map(Into::into)).await?;
     match output {
         Output::Table if scheduled.is_empty() => print("no switchover is scheduled any more\n")?,
