@@ -12,7 +12,7 @@ use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use comfy_table::{Cell, CellAlignment, Table, presets};
 use serde::{Deserialize, Serialize};
-pub use understudy_types::text::one_line;
+pub use understudy_types::text::{bytes_text, one_line};
 use understudy_types::{Lsn, Position};
 
 use crate::exit::Exit;
@@ -116,18 +116,6 @@ impl From<Position> for JsonPosition {
 /// An LSN in a table; a dash for zero.
 pub fn lsn_text(lsn: u64) -> String {
     if lsn == 0 { "-".to_owned() } else { Lsn::new(lsn).to_string() }
-}
-
-/// A size with at most four digits and a unit.
-pub fn bytes_text(bytes: u64) -> String {
-    let mut rest = bytes;
-    for unit in ["B", "KiB", "MiB", "GiB"] {
-        if rest < 10_000 {
-            return format!("{rest} {unit}");
-        }
-        rest /= 1024;
-    }
-    format!("{rest} TiB")
 }
 
 /// A text in a table; a dash for an empty one.

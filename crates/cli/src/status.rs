@@ -11,15 +11,14 @@ use std::time::{Duration, SystemTime};
 
 use serde::Serialize;
 use tokio::time::{Instant, MissedTickBehavior};
+use understudy_api::status::{describe, is_healthy, not_working};
 use understudy_api::{convert, v1};
-use understudy_client::{Client, NodeAnswer};
+use understudy_client::{Client, NodeAnswer, preferred_status};
 use understudy_types::Position;
 
 use self::members::members;
 use crate::args::{Output, StatusArgs};
 use crate::exit::Exit;
-use crate::health::{describe, is_healthy, not_working};
-use crate::history::no_answer_text;
 use crate::output::{
     bytes_text, fields, json_line, lsn_text, millis_text, one_line, or_dash, print, print_bytes, print_note,
     value_or_dash,
@@ -44,9 +43,11 @@ pub async fn run(client: &Client, output: Output, deadline: Duration, args: Stat
 
 /// Waits until the member works and votes, or until a server without a cluster answers reads.
 async fn wait_for(client: &Client, name: &str, until: Instant) -> anyhow::Result<()> {
+    let began = Instant::now();
     loop {
-        let missing = match preferred(&client.status().await) {
-            Ok(status) => still_missing(status, name),
+        let (waited, answers) = (began.elapsed(), client.try_status().await?);
+        let missing = match preferred_status(&answers) {
+            Ok(status) => still_missing(status, name).or_else(|| outdated(status, &answers, name, waited)),
             Err(error) => Some(error.to_string()),
         };
         let Some(why) = missing else { return Ok(()) };
@@ -67,6 +68,24 @@ fn still_missing(status: &v1::StatusResponse, name: &str) -> Option<String> {
         (true, false) => Some(format!("{name} has no vote yet")),
         (false, _) => Some(describe(member)),
     }
+}
+
+/// Why the report of `name` in `status` may be that of a process which has crashed, because the other nodes need a moment to
+/// notice that. If the member does not answer itself, the report must be younger than the wait.
+fn outdated(
+    status: &v1::StatusResponse,
+    answers: &[NodeAnswer<v1::StatusResponse>],
+    name: &str,
+    waited: Duration,
+) -> Option<String> {
+    let is_named = |other: &str| other.eq_ignore_ascii_case(name);
+    let shown = status.members.iter().find(|member| is_named(&member.name))?;
+    let mut own = answers.iter().filter_map(|node| node.answer.as_ref().ok()).filter(|it| is_named(&it.answered_by));
+    let is_current = match own.next() {
+        Some(own) => own.members.iter().any(|it| is_named(&it.name) && it.incarnation == shown.incarnation),
+        None => shown.heard_ago.and_then(convert::duration).is_none_or(|ago| ago < waited),
+    };
+    (!is_current).then(|| format!("{} has no current report of {name} yet", status.answered_by))
 }
 
 /// Repeats the status until the process ends, also while no node answers.
@@ -96,8 +115,8 @@ fn now_text() -> String {
 
 /// After a wait, a server that is not meant to accept writes is no failure.
 async fn report(client: &Client, output: Output, has_waited: bool) -> anyhow::Result<(String, Exit)> {
-    let answers = client.status().await;
-    let status = preferred(&answers)?;
+    let answers = client.try_status().await?;
+    let status = preferred_status(&answers)?;
     let (silent, outside) = (silent(&answers), outside(&answers, status));
     let report = match output {
         Output::Table => text(status, &silent, &outside),
@@ -120,32 +139,6 @@ struct Outside<'a> {
     address: &'a str,
     name: &'a str,
     why: &'a str,
-}
-
-/// The answer of the node that knows most. Fails if no node answers, or if the nodes belong to several clusters.
-pub fn preferred(answers: &[NodeAnswer<v1::StatusResponse>]) -> anyhow::Result<&v1::StatusResponse> {
-    check_one_cluster(answers)?;
-    let is_primary = |status: &v1::StatusResponse| !status.primary.is_empty() && status.primary == status.answered_by;
-    let is_leader =
-        |status: &v1::StatusResponse| status.raft.as_ref().is_some_and(|raft| raft.leader == status.answered_by);
-    answers
-        .iter()
-        .filter_map(|node| node.answer.as_ref().ok())
-        .max_by_key(|status| (status.generation, is_primary(status), is_leader(status)))
-        .ok_or_else(|| anyhow::anyhow!(no_answer_text(answers)))
-}
-
-fn check_one_cluster(answers: &[NodeAnswer<v1::StatusResponse>]) -> anyhow::Result<()> {
-    let known = answers.iter().filter_map(|node| Some((&node.address, &node.answer.as_ref().ok()?.system_id)));
-    let mut known = known.filter(|(_, system_id)| !system_id.is_empty());
-    let Some((first, cluster)) = known.next() else { return Ok(()) };
-    if let Some((other, other_cluster)) = known.find(|(_, system_id)| *system_id != cluster) {
-        anyhow::bail!(
-            "the nodes belong to different clusters: {first} to cluster {cluster}, {other} to cluster {other_cluster}; give \
-             endpoints of one cluster"
-        );
-    }
-    Ok(())
 }
 
 fn silent(answers: &[NodeAnswer<v1::StatusResponse>]) -> Vec<Silent<'_>> {
@@ -199,7 +192,7 @@ fn text(status: &v1::StatusResponse, silent: &[Silent<'_>], outside: &[Outside<'
 
 fn problem(member: &v1::MemberStatus) -> String {
     let damaged =
-        if member.damaged { "its WAL may lack confirmed commits, so it does not count in elections" } else { "" };
+        if member.damaged { "its WAL may lack acknowledged commits, so it does not count in elections" } else { "" };
     let seed = seed_line(member);
     let parts: Vec<&str> =
         [damaged, member.problem.as_str(), seed.as_str()].into_iter().filter(|part| !part.is_empty()).collect();
@@ -234,6 +227,7 @@ fn recovery_header(status: &v1::StatusResponse, recovery: &v1::RecoveryStatus) -
         lines.push(("failing", recovery.problem.clone()));
     }
     lines.push(("writable", format!("no: {}", or_dash(&status.not_writable_reason))));
+    lines.extend(security_lines(status));
     fields(10, lines)
 }
 
@@ -285,7 +279,21 @@ fn header(status: &v1::StatusResponse) -> String {
         let leader = if raft.leader.is_empty() { "no leader".to_owned() } else { format!("leader {}", raft.leader) };
         lines.push(("raft", format!("{leader}, term {}, applied index {}", raft.term, raft.last_applied_index)));
     }
+    lines.extend(security_lines(status));
     fields(10, lines)
+}
+
+/// Empty if the servers are too old to report how they are protected.
+fn security_lines(status: &v1::StatusResponse) -> impl Iterator<Item = (&'static str, String)> {
+    let is_known = status.access_enabled || status.members.iter().any(|member| member.security.is_some());
+    let access = if status.access_enabled {
+        "controlled by users and roles"
+    } else {
+        "not controlled: whoever can connect may do everything"
+    };
+    let warnings =
+        status.security_warnings.iter().map(|warning| ("warning", format!("{warning}; see docs/security.md")));
+    is_known.then(|| ("access", access.to_owned())).into_iter().chain(warnings)
 }
 
 fn archive_line(archive: &v1::ArchiveStatus, has_primary: bool) -> String {

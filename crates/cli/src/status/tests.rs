@@ -101,6 +101,18 @@ fn the_archive_is_shown_with_its_problems() {
 }
 
 #[test]
+fn access_control_and_unprotected_ports_are_shown() {
+    let mut status = status();
+    status.members[0].security = Some(v1::NodeSecurity::default());
+    status.security_warnings = vec!["a listens beyond loopback without TLS".to_owned()];
+    let lines = "access    not controlled: whoever can connect may do everything\n\
+                 warning   a listens beyond loopback without TLS; see docs/security.md\n";
+    assert!(text(&status, &[], &[]).contains(lines), "{}", text(&status, &[], &[]));
+    status.access_enabled = true;
+    assert!(text(&status, &[], &[]).contains("access    controlled by users and roles\n"));
+}
+
+#[test]
 fn every_problem_is_listed() {
     let mut status = status();
     status.writable = false;
@@ -118,7 +130,7 @@ fn every_problem_is_listed() {
         "writable  no: a primary for timeline 4 is being elected",
         "election  for timeline 4: a is gone",
         "blocked   needs 2 sealed voters, has 1",
-        "ccc: its WAL may lack confirmed commits, so it does not count in elections; its store has applied too much",
+        "ccc: its WAL may lack acknowledged commits, so it does not count in elections; its store has applied too much",
         "127.0.0.1:7401 does not answer: connection refused",
     ] {
         assert!(text.lines().any(|found| found == line), "{line} is not in:\n{text}");
@@ -161,10 +173,10 @@ fn the_answer_with_the_latest_state_is_shown_preferably_of_the_primary() {
     };
     let down = NodeAnswer { address: "d:1".to_owned(), answer: Err("refused".to_owned()) };
     let answers = [answer("ccc", 12), answer("a", 12), answer("bb", 12), down];
-    assert_eq!(preferred(&answers).expect("a status").answered_by, "a");
+    assert_eq!(preferred_status(&answers).expect("a status").answered_by, "a");
     assert_eq!(silent(&answers).len(), 1);
     let answers = [answer("a", 12), answer("ccc", 13)];
-    assert_eq!(preferred(&answers).expect("a status").answered_by, "ccc");
+    assert_eq!(preferred_status(&answers).expect("a status").answered_by, "ccc");
 }
 
 #[test]
@@ -206,7 +218,7 @@ fn a_node_that_lost_its_disk_is_listed_with_the_command_to_run() {
     learning.not_writable_reason = "it waits".to_owned();
     let answer = |address: &str, status| NodeAnswer { address: address.to_owned(), answer: Ok(status) };
     let answers = [answer("a:1", status()), answer("c:1", empty.clone()), answer("d:1", learning)];
-    let shown = preferred(&answers).expect("a status");
+    let shown = preferred_status(&answers).expect("a status");
     let outside = outside(&answers, shown);
     let text = text(shown, &[], &outside);
     assert!(text.ends_with(&format!("\nccc at c:1: {why}\nddd at d:1: it waits\n")), "{text}");
@@ -215,7 +227,7 @@ fn a_node_that_lost_its_disk_is_listed_with_the_command_to_run() {
     assert_eq!(value["outside"][0], json!({"address": "c:1", "name": "ccc", "why": why}));
     // If it is the only node, its reason is in the header.
     let alone = [answer("c:1", empty)];
-    assert!(super::outside(&alone, preferred(&alone).expect("a status")).is_empty());
+    assert!(super::outside(&alone, preferred_status(&alone).expect("a status")).is_empty());
 }
 
 #[test]
@@ -236,4 +248,23 @@ fn a_server_without_a_cluster_is_shown_with_its_archive() {
         "data      of cluster 0123456789abcdef, up to 0/03000000@2; the last commit is from 2026-12-17T07:15:00Z, ";
     assert!(lines[1].starts_with(data), "{text}");
     assert_eq!(lines[2..], ["failing   the bucket is gone", "writable  no: this server follows the archive"]);
+}
+
+#[test]
+fn a_wait_does_not_end_on_the_report_of_a_process_that_has_crashed() {
+    let answer = |by: &str, incarnation: &str| {
+        let a = member("a", MemberRole::Primary, MemberState::Running, SyncState::Unspecified, 0);
+        let members = vec![v1::MemberStatus { incarnation: incarnation.to_owned(), ..a }];
+        v1::StatusResponse { answered_by: by.to_owned(), members, ..v1::StatusResponse::default() }
+    };
+    let is_outdated = |own: Result<v1::StatusResponse, String>, waited_ms| {
+        let answers = [NodeAnswer { address: String::new(), answer: own }];
+        outdated(&answer("b", "old"), &answers, "a", Duration::from_millis(waited_ms)).is_some()
+    };
+    assert!(!is_outdated(Ok(answer("a", "old")), 0));
+    assert!(is_outdated(Ok(answer("a", "new")), 100));
+    assert!(is_outdated(Ok(v1::StatusResponse { members: Vec::new(), ..answer("a", "") }), 100));
+    // The report is 42 ms old.
+    assert!(is_outdated(Err("refused".to_owned()), 0));
+    assert!(!is_outdated(Err("refused".to_owned()), 100));
 }

@@ -1,9 +1,9 @@
 //! Findings about the background tasks of a node: its archiver, backups and hook.
 
-use understudy_api::v1;
+use understudy_api::v1::{self, Finding};
 use understudy_types::RepositoryUrl;
 
-use super::{Finding, failure};
+use super::failure;
 
 /// Whether the cluster knows where its backups are. With `archive_command`, only the operator does.
 pub(super) fn has_backups(archive: &v1::ArchiveStatus) -> bool {
@@ -21,6 +21,8 @@ pub(super) fn of(node: &v1::StatusResponse, preferred: &v1::StatusResponse) -> V
     }
     for v1::TaskProblem { task, problem } in node.task_problems.iter().filter(|task| task.problem != error) {
         let advice = match task.as_str() {
+            "users" => format!("correct this; {name} tries again every few seconds"),
+            "shell_commands" => format!("remove the command, or start {name} with --allow-shell-commands=true"),
             "hook" => format!("correct the command, then run it again with: understudy restart {name}"),
             "backup" => format!("check the disk of {name} and the place to which the backup goes"),
             _ => "correct this; the primary checks the repository every minute".to_owned(),

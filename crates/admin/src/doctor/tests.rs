@@ -1,0 +1,111 @@
+use std::future::{pending, ready};
+
+use futures::FutureExt;
+
+use super::cluster::{of_nodes, of_settings};
+use super::*;
+
+fn member(name: &str, host: &str) -> v1::MemberStatus {
+    v1::MemberStatus {
+        name: name.to_owned(),
+        peer_address: format!("{host}:7500"),
+        voter: true,
+        state: v1::MemberState::Streaming.into(),
+        role: v1::MemberRole::Standby.into(),
+        ..v1::MemberStatus::default()
+    }
+}
+
+fn healthy() -> v1::StatusResponse {
+    v1::StatusResponse {
+        writable: true,
+        tolerates_for_writes: 1,
+        answered_by: "a".to_owned(),
+        members: vec![member("a", "h1"), member("b", "h2"), member("c", "h3")],
+        archive: Some(v1::ArchiveStatus::default()),
+        ..v1::StatusResponse::default()
+    }
+}
+
+/// The problems that are found after a change.
+fn found(change: impl FnOnce(&mut v1::StatusResponse)) -> String {
+    let mut status = healthy();
+    change(&mut status);
+    let findings = of_nodes(&status).into_iter().chain(of_settings(&status)).chain(of_disk(&status));
+    findings.map(|finding| finding.problem).collect::<Vec<_>>().join("; ")
+}
+
+#[test]
+fn each_problem_is_found_and_a_healthy_cluster_has_none() {
+    assert_eq!(found(|_| {}), "");
+    assert!(found(|status| status.members.truncate(1)).starts_with("there is one voter"));
+    assert!(found(|status| status.members.truncate(2)).starts_with("there are two voters"));
+    let one_host =
+        |status: &mut v1::StatusResponse| status.members = vec![member("a", "h"), member("b", "h"), member("c", "h")];
+    assert_eq!(found(one_host), "all nodes run on h, so its failure stops all of them");
+    let sites = |status: &mut v1::StatusResponse, sites: [&str; 3]| {
+        status.members.iter_mut().zip(sites).for_each(|(member, site)| site.clone_into(&mut member.site));
+    };
+    assert_eq!(found(|status| sites(status, ["east", "west", "north"])), "");
+    let two_sites = found(|status| sites(status, ["east", "west", "west"]));
+    assert_eq!(two_sites, "2 of 3 voters are on site west, so its failure stops writes");
+    assert_eq!(found(|status| status.members[1].state = v1::MemberState::Unreachable.into()), "b is unreachable");
+    assert_eq!(found(|status| status.members[1].lag_bytes = 65 << 20), "b is 65 MiB behind the primary");
+    let small = |status: &mut v1::StatusResponse| {
+        (status.members[2].disk_free_bytes, status.members[2].disk_reserve_bytes) = (Some(1 << 30), 1 << 30);
+    };
+    assert_eq!(found(small), "the disk of c has only 1024 MiB free");
+    let ms = |ms| Some(convert::duration_from_millis(ms));
+    assert_eq!(found(|status| status.flush_time = ms(100)), "");
+    assert_eq!(found(|status| status.flush_time = ms(250)), "the disk of a is slow: a flush takes 250 ms");
+    assert_eq!(found(|status| status.members[1].flush_stuck = ms(900)), "");
+    let stuck = found(|status| status.members[1].flush_stuck = ms(1_000));
+    assert_eq!(stuck, "the disk of b does not finish its writes");
+    assert_eq!(found(|status| status.sync_problem.push_str("too few standbys")), "too few standbys");
+    let stalled = v1::Handicap { problem: "its applier is stalled".to_owned(), ..v1::Handicap::default() };
+    assert_eq!(found(|status| status.members[1].handicaps.push(stalled)), "b: its applier is stalled");
+    assert_eq!(found(|status| status.tolerates_for_writes = 0), "the failure of one more node could stop writes");
+    assert_eq!(found(|status| status.failover_off = true), "automatic failover is off");
+    assert!(found(|status| status.archive = None).starts_with("WAL is not archived"));
+}
+
+#[test]
+fn clocks_are_compared_with_each_other() {
+    let at = |name: &str, ms: i64| v1::StatusResponse {
+        answered_by: name.to_owned(),
+        time: Some(convert::timestamp_from_millis(ms)),
+        ..v1::StatusResponse::default()
+    };
+    assert_eq!(of_clocks(&[&at("a", 10_000), &at("b", 10_900)]), None);
+    let found = of_clocks(&[&at("a", 10_000), &at("b", 14_000)]).expect("a finding");
+    assert_eq!(found.problem, "the clock of b is 4 s ahead of that of a");
+}
+
+#[test]
+fn only_what_is_needed_is_awaited_and_failures_come_first() {
+    let status = healthy();
+    let answer = examine(&status, &[&status], pending(), pending(), 0).now_or_never().expect("nothing is awaited");
+    assert_eq!(answer, v1::DoctorResponse { findings: Vec::new(), examined: vec!["a".to_owned()] });
+
+    let archive = Some(v1::ArchiveStatus { place: "file:///backups".to_owned(), ..v1::ArchiveStatus::default() });
+    let mut status = v1::StatusResponse { writable: false, archive, ..healthy() };
+    status.members.truncate(2);
+    let (explanation, backups) = (ready(Some("start c".to_owned())), ready(Err("it is gone".to_owned())));
+    let answer = examine(&status, &[&status], explanation, backups, 0).now_or_never().expect("all is ready");
+    let [no_writes, no_backups, two_voters] = answer.findings.as_slice() else { panic!("{answer:?}") };
+    assert_eq!((no_writes.failing, no_writes.advice.as_str()), (true, "start c"));
+    assert_eq!((no_backups.failing, no_backups.problem.as_str()), (true, "the backups cannot be listed: it is gone"));
+    assert!(!two_voters.failing);
+}
+
+#[test]
+fn old_or_missing_backups_are_reported() {
+    let now_ms = 100 * DAY_SECONDS * 1_000;
+    let backup = |days: i64| v1::BackupInfo {
+        end_time: Some(convert::timestamp_from_millis((100 - days) * DAY_SECONDS * 1_000)),
+        ..v1::BackupInfo::default()
+    };
+    assert!(of_backups(Ok(&[]), now_ms).is_some());
+    assert_eq!(of_backups(Ok(&[backup(9), backup(6)]), now_ms), None);
+    assert_eq!(of_backups(Ok(&[backup(9)]), now_ms).expect("old").problem, "the newest base backup is 9 days old");
+}

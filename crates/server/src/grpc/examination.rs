@@ -1,0 +1,20 @@
+//! The `Examination` service of the peer port, which translates to [`own_status`].
+
+use std::sync::Arc;
+
+use tonic::{Request, Response, Status};
+use understudy_admin::doctor::own_status;
+use understudy_api::internal::examination_server::Examination;
+use understudy_api::internal::{OwnStatusRequest, OwnStatusResponse};
+use understudy_member::node::NodeHandles;
+
+use super::caller::caller;
+
+pub struct ExaminationService(pub Arc<NodeHandles>);
+
+#[tonic::async_trait]
+impl Examination for ExaminationService {
+    async fn own_status(&self, request: Request<OwnStatusRequest>) -> Result<Response<OwnStatusResponse>, Status> {
+        Ok(Response::new(own_status(&self.0, &caller(&request)?, request.into_inner())?))
+    }
+}
