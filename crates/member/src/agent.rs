@@ -211,6 +211,7 @@ impl Agent {
         if !self.storage.takes_part() {
             // Without data a node plans no elections. A new cluster has nothing to plan yet.
             self.node.control.set_fit_to_lead(self.node.is_new && !self.publisher.has_published());
+            self.publish_users();
             self.open_data();
             self.publisher.repeat(&self.node.outgoing);
             return;

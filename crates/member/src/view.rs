@@ -4,15 +4,18 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
+use tokio::sync::watch;
 use understudy_api::error::{Reason, RpcError};
 use understudy_backup::archive::ArchiveStatus;
 use understudy_engine::Engine;
 use understudy_raft::Leadership;
-use understudy_rules::access::{self, Caller, Denied, Name, Need, User};
+use understudy_rules::access::{self, Caller, Credentials, Denied, Name, Need, User};
 use understudy_rules::assess::Assessment;
 use understudy_rules::observation::NodeReport;
 use understudy_rules::state::ClusterState;
-use understudy_types::{DurabilityLevel, NodeId, NodeName, TimelineId};
+use understudy_types::{DurabilityLevel, NodeId, NodeName, TimelineId, WatchReceiverExt};
+
+use crate::audit;
 
 /// The cluster as this node knows it.
 #[derive(Clone)]
@@ -20,6 +23,8 @@ pub struct NodeView {
     pub me: NodeId,
     /// The cluster state that this node has applied.
     pub cluster: Arc<ClusterState>,
+    /// This process is admitted, and the last cluster state that it has applied lists it as a member.
+    pub is_member: bool,
     pub leadership: Leadership,
     /// `None` while the data is not open: before the node is a member, and while seeded data replaces the old data.
     pub engine: Option<Engine>,
@@ -66,6 +71,29 @@ pub fn denial(operation: &str, denied: &Denied) -> RpcError {
     RpcError::new(reason, format!("{operation} is refused: {denied}"))
 }
 
+/// Returns when `caller` no longer has what a stream needs. A token that expires meanwhile does not end the stream.
+pub async fn until_denied(
+    mut view: watch::Receiver<Arc<NodeView>>,
+    caller: &Caller,
+    operation: &str,
+    need: Need<'_>,
+) -> RpcError {
+    let mut checked = None;
+    loop {
+        let access = Arc::clone(&view.get_and_update().cluster.access);
+        if checked.replace(access.revision) != Some(access.revision)
+            && let Err(denied) = access::check(&access, caller, need)
+        {
+            let error = denial(operation, &denied);
+            audit::refusal(caller, operation, &error);
+            return error;
+        }
+        if view.changed().await.is_err() {
+            return RpcError::not_ready(operation, "this node is stopping");
+        }
+    }
+}
+
 /// The last report of a node, and the connection to it.
 #[derive(Clone)]
 pub struct NodeSeen {
@@ -81,6 +109,7 @@ impl NodeView {
         Self {
             me,
             cluster: Arc::new(ClusterState::default()),
+            is_member: false,
             leadership: Leadership::default(),
             engine: None,
             primary_of: None,
@@ -95,13 +124,57 @@ impl NodeView {
 
     /// The one check of every method of the database and of the operators' interface. `operation` is for example "a commit".
     /// Returns the user; `None` if none was necessary.
+    ///
+    /// A node that does not [know the users](Self::knows_users) only tells about itself.
     pub fn authorize(
         &self,
         caller: &Caller,
         operation: &str,
         need: Need<'_>,
     ) -> Result<Option<(&Name, &User)>, RpcError> {
-        access::check(&self.cluster.access, caller, need).map_err(|denied| denial(operation, &denied))
+        if matches!(caller, Caller::Client(_)) && !matches!(need, Need::User | Need::Monitor) {
+            self.check_knows_users(operation)?;
+        }
+        self.authorize_by_last_known(caller, operation, need)
+    }
+
+    /// Goes by the users that this node has, even if the cluster may have others. Only for stopping the process, which must be
+    /// possible for a node that waits to join.
+    pub fn authorize_by_last_known(
+        &self,
+        caller: &Caller,
+        operation: &str,
+        need: Need<'_>,
+    ) -> Result<Option<(&Name, &User)>, RpcError> {
+        let user = access::check(&self.cluster.access, caller, need)
+            .map_err(|denied| self.refuse(caller, operation, &denied))?;
+        if user.is_some() && matches!(need, Need::Admin | Need::Replication) {
+            audit::admission(caller, operation);
+        }
+        Ok(user)
+    }
+
+    /// Logs a refusal, and returns its error.
+    pub fn refuse(&self, caller: &Caller, operation: &str, denied: &Denied) -> RpcError {
+        if let Caller::Client(Credentials { login: Some(Ok(login)), .. }) = caller
+            && login.password_epoch > self.cluster.access.revision
+        {
+            return RpcError::not_ready(operation, "it has not applied the last changes of the users yet");
+        }
+        let error = denial(operation, denied);
+        audit::refusal(caller, operation, &error);
+        error
+    }
+
+    /// Whether the users in this view are those of the cluster, apart from the usual lag. A new node has none, and receives the
+    /// Raft log from its beginning, when access control was off. Access control is turned on only while all members run, so a state
+    /// in which the node is a member is new enough.
+    pub fn knows_users(&self) -> bool {
+        if self.recovery.is_some() { self.cluster.is_bootstrapped() } else { self.is_member }
+    }
+
+    pub fn check_knows_users(&self, operation: &str) -> Result<(), RpcError> {
+        if self.knows_users() { Ok(()) } else { Err(RpcError::not_ready(operation, &self.no_primary_reason())) }
     }
 
     /// The id, name and address of the promoted primary; `None` during an election.
@@ -176,6 +249,49 @@ impl NodeView {
                 format!("an election for timeline {} is in progress ({}){blocked}", election.timeline, election.reason)
             }
             None => "no primary has been promoted yet".to_owned(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use understudy_rules::access::{Access, Login};
+
+    use super::*;
+
+    fn stranger() -> Credentials {
+        Credentials::anonymous(Ipv4Addr::LOCALHOST.into(), false)
+    }
+
+    fn reason(view: &NodeView, from: Credentials, need: Need<'_>) -> Option<Reason> {
+        view.authorize(&Caller::Client(from), "it", need).err().map(|error| error.reason)
+    }
+
+    #[test]
+    fn a_node_that_is_no_member_yet_only_tells_about_itself_and_stops() {
+        let starting = NodeView::starting(NodeId::new(1));
+        let recovery = Some(RecoveryState { url: String::new(), is_paused: true, problem: None });
+        for view in [NodeView { recovery, is_member: true, ..starting.clone() }, starting] {
+            for need in [Need::Keys(&[]), Need::Catalog, Need::Replication, Need::Admin] {
+                assert_eq!(reason(&view, stranger(), need), Some(Reason::NotReady), "{need:?}");
+            }
+            assert_eq!([Need::User, Need::Monitor].map(|need| reason(&view, stranger(), need)), [None, None]);
+            assert!(view.authorize_by_last_known(&Caller::Client(stranger()), "the stop", Need::Admin).is_ok());
+        }
+    }
+
+    #[test]
+    fn a_restarting_node_goes_by_the_users_on_its_disk_and_knows_when_a_token_is_newer() {
+        let mut view = NodeView::starting(NodeId::new(1));
+        let access = Arc::new(Access { enabled: true, revision: 2, ..Access::default() });
+        view.cluster = Arc::new(ClusterState { access, ..ClusterState::default() });
+        assert_eq!(reason(&view, stranger(), Need::User), Some(Reason::Unauthenticated));
+        assert!(view.authorize_by_last_known(&Caller::Client(stranger()), "the stop", Need::Admin).is_err());
+        for (password_epoch, expected) in [(2, Reason::Unauthenticated), (3, Reason::NotReady)] {
+            let login = Some(Ok(Login { user: "ann".parse().unwrap(), password_epoch }));
+            assert_eq!(reason(&view, Credentials { login, ..stranger() }, Need::User), Some(expected));
         }
     }
 }
