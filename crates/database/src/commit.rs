@@ -6,12 +6,14 @@
 use tokio::time::Instant;
 use understudy_api::error::{RpcError, UnknownWhy};
 use understudy_engine::{Commit, CommitError, Committed, Condition, Precondition, UnknownReason};
+use understudy_rules::access::Caller;
 use understudy_types::{Position, WatchExt};
 
 use crate::Database;
 
 impl Database {
-    pub async fn commit(&self, commit: Commit, deadline: Instant) -> Result<Committed, RpcError> {
+    pub async fn commit(&self, caller: &Caller, commit: Commit, deadline: Instant) -> Result<Committed, RpcError> {
+        self.guard.admit_commit(caller, &commit)?;
         let (engine, timeline) = self.reads.primary("a commit")?;
         let outcome = engine.commit(commit, deadline).await;
         if outcome.as_ref().is_err_and(depends_on_data) {
@@ -24,12 +26,14 @@ impl Database {
     }
 
     /// Commits each one by itself: results come in the order of `commits`. Fails as a whole only when this node is not
-    /// the primary.
+    /// the primary, or the caller is unknown or at a limit.
     pub async fn commit_batch(
         &self,
-        commits: Vec<Commit>,
+        caller: &Caller,
+        mut commits: Vec<Commit>,
         deadline: Instant,
     ) -> Result<Vec<Result<Committed, RpcError>>, RpcError> {
+        let refusals = self.guard.admit_batch(caller, &mut commits)?;
         let (engine, timeline) = self.reads.primary("a commit")?;
         let outcomes = engine.commit_batch(commits, deadline).await;
         if outcomes.contains(&Err(CommitError::NotPrimary)) {
@@ -40,13 +44,14 @@ impl Database {
             true => self.reads.confirm("a commit", timeline, deadline).await,
             false => Ok(()),
         };
-        let results = outcomes.into_iter().map(|outcome| {
+        let mut results = outcomes.into_iter().map(|outcome| {
             outcome.map_err(|error| match &confirmed {
                 Err(unconfirmed) if depends_on_data(&error) => unconfirmed.clone(),
                 Ok(()) | Err(_) => self.commit_error(error),
             })
         });
-        Ok(results.collect())
+        let mut next = || results.next().expect("one outcome for each commit that was handed over");
+        Ok(refusals.into_iter().map(|refusal| refusal.map_or_else(&mut next, Err)).collect())
     }
 
     pub(crate) fn commit_error(&self, error: CommitError) -> RpcError {

@@ -2,6 +2,7 @@
 //!
 //! | module | what it does |
 //! |---|---|
+//! | `access`, `quotas` | check the caller before anything else, and apply the caller's limits |
 //! | [`reads`] | decides whether this node may answer a read, at which position, and how long it waits for that |
 //! | [`scan`] | reads a range page by page, as fast as the caller takes the pages |
 //! | [`commit`] | hands commits to the engine, and returns their outcome |
@@ -10,8 +11,10 @@
 //! **Architecture invariant:** no protobuf and no HTTP. Errors are those of [`understudy_api::error`], which every
 //! front translates.
 
+mod access;
 pub mod commit;
 pub mod markers;
+mod quotas;
 pub mod reads;
 pub mod scan;
 
@@ -23,14 +26,17 @@ use tokio::time::Instant;
 use understudy_api::error::RpcError;
 use understudy_engine::ReadError;
 use understudy_member::view::NodeView;
+use understudy_rules::access::{Caller, KeyUse};
 use understudy_store::{KeyRange, VersionedValue};
 use understudy_types::{Position, SessionToken, WatchExt};
 
+use access::{Guard, Reader, keys_of};
 use reads::{Consistency, ReadParts, Reads};
 use scan::{IDLE_MAX, Pages, Scans};
 
 /// The database as this node serves it.
 pub struct Database {
+    guard: Guard,
     reads: Reads,
     scans: Scans,
     store_reads: StoreReads,
@@ -50,7 +56,7 @@ impl Database {
     pub fn new(parts: ReadParts) -> Self {
         let store_reads = StoreReads::new(parts.memory.store_reads);
         let scans = Scans::new(parts.memory.scan_bytes, store_reads.clone());
-        Self { reads: Reads::new(parts), scans, store_reads }
+        Self { guard: Guard::new(parts.view.clone()), reads: Reads::new(parts), scans, store_reads }
     }
 
     /// What this node knows of itself and the cluster.
@@ -58,24 +64,38 @@ impl Database {
         self.reads.view().get()
     }
 
-    pub async fn get(&self, key: Bytes, consistency: &Consistency, deadline: Instant) -> Result<Found, RpcError> {
+    pub async fn get(
+        &self,
+        caller: &Caller,
+        key: Bytes,
+        consistency: &Consistency,
+        deadline: Instant,
+    ) -> Result<Found, RpcError> {
+        let quota = self.guard.admit_read(caller, "the read", KeyUse::Read(&key), consistency.answered_by())?;
+        let key_bytes = key.len();
         let point = self.reads.point("the read", consistency, deadline).await?;
         let (engine, at) = (point.engine, point.position.lsn);
         let value = self.store_reads.run("the read", point.position, move || engine.get(&key, at)).await?;
+        if let Some(quota) = quota {
+            quota.charge(key_bytes + value.as_ref().map_or(0, |found| found.value.len()));
+        }
         Ok(Found { value, position: point.position, token: point.token })
     }
 
     /// At most `entries_max` entries; `None` for all. Pages are read while the caller takes them.
     pub async fn scan(
         &self,
+        caller: &Caller,
         range: KeyRange,
         entries_max: Option<u64>,
         consistency: &Consistency,
         deadline: Instant,
     ) -> Result<Pages, RpcError> {
+        self.guard.admit_read(caller, "the scan", keys_of(&range), consistency.answered_by())?;
         let slot = self.scans.slot()?;
         let point = self.reads.point("the scan", consistency, deadline).await?;
-        Ok(self.scans.start(point, range, entries_max, slot, IDLE_MAX))
+        let reader = Reader { guard: self.guard.clone(), caller: caller.clone() };
+        Ok(self.scans.start(reader, point, range, entries_max, slot, IDLE_MAX))
     }
 }
 

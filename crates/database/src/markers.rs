@@ -3,14 +3,22 @@
 use tokio::time::Instant;
 use understudy_api::error::{Reason, RpcError};
 use understudy_engine::{CommitError, RestorePoint};
+use understudy_rules::access::{Caller, Need};
 use understudy_types::{Feature, Position, RestorePointName};
 
 use crate::Database;
+use crate::access::For;
 
 impl Database {
     /// Writes a restore point, and returns when no failover can take it back.
-    pub async fn restore_point(&self, name: RestorePointName, deadline: Instant) -> Result<RestorePoint, RpcError> {
+    pub async fn restore_point(
+        &self,
+        caller: &Caller,
+        name: RestorePointName,
+        deadline: Instant,
+    ) -> Result<RestorePoint, RpcError> {
         const OPERATION: &str = "a restore point";
+        self.guard.authorize(caller, OPERATION, Need::Admin, For::Primary)?;
         let (engine, _) = self.reads.primary(OPERATION)?;
         self.check_version(OPERATION, Feature::RestorePoints)?;
         engine.restore_point(name, deadline).await.map_err(|error| self.marker_error(OPERATION, error))
@@ -18,8 +26,9 @@ impl Database {
 
     /// Ends the current WAL segment and returns the start of the next one. Afterwards, the WAL has a record with the present
     /// time, so that every earlier moment can be restored. `None` if the segment is empty and there is no archive.
-    pub async fn switch_segment(&self, deadline: Instant) -> Result<Option<Position>, RpcError> {
+    pub async fn switch_segment(&self, caller: &Caller, deadline: Instant) -> Result<Option<Position>, RpcError> {
         const OPERATION: &str = "the switch to a new WAL segment";
+        self.guard.authorize(caller, OPERATION, Need::Admin, For::Primary)?;
         let (engine, _) = self.reads.primary(OPERATION)?;
         self.check_version(OPERATION, Feature::Archive)?;
         let switching = async {

@@ -31,6 +31,8 @@ use understudy_rules::reading::{Verdict, Waiting, is_consistent, judge};
 use understudy_rules::staleness::Freshness;
 use understudy_types::{Position, SessionToken, TimelineHistory, TimelineId, WatchExt, WatchReceiverExt};
 
+use crate::access::For;
+
 /// How long a commit that was queued when this node stepped down waits for the next primary.
 const NEXT_PRIMARY_MAX: Duration = Duration::from_secs(1);
 
@@ -48,6 +50,10 @@ pub enum Consistency {
 }
 
 impl Consistency {
+    pub(crate) fn answered_by(&self) -> For {
+        if matches!(self, Self::Linearizable { .. }) { For::Primary } else { For::AnyNode }
+    }
+
     fn token(&self) -> Option<SessionToken> {
         match self {
             Self::Linearizable { token } | Self::Session { token, .. } => *token,
@@ -82,6 +88,7 @@ pub struct ReadPoint {
     pub token: SessionToken,
 }
 
+#[derive(Clone)]
 pub struct ReadParts {
     /// Published by the agent.
     pub view: watch::Receiver<Arc<NodeView>>,

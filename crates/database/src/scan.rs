@@ -4,7 +4,7 @@
 //! ends with an error, and its slot is free for another one. A scan never ends as if it were complete. It survives the
 //! promotion of the standby that it began on: what is visible stays visible. It ends when the node gives its data up,
 //! to replace it or to stop: it releases the engine at once, however slowly its caller reads, and the error comes after
-//! the pages that were queued.
+//! the pages that were queued. It ends in the same way when its caller loses the grant.
 //!
 //! The pages of all scans together have a limit. A scan that finds no room ends with `NODE_BUSY`, and its client continues
 //! it later.
@@ -22,6 +22,7 @@ use understudy_types::limits::SCANS_MAX;
 use understudy_types::{Position, SessionToken};
 
 use crate::StoreReads;
+use crate::access::Reader;
 use crate::reads::ReadPoint;
 
 /// Pages that wait for a caller that reads slowly.
@@ -29,6 +30,7 @@ const PAGES_QUEUED_MAX: usize = 2;
 const PAGE_ENTRIES_MAX: usize = 1_000;
 /// Keys and values of a page; one entry may go beyond.
 const PAGE_BYTES_MAX: usize = 256 << 10;
+const PACED_PAGES_PER_SECOND: u64 = 4;
 /// Smaller pages are not counted, so that short scans continue while slow callers hold all room.
 const COUNTED_BYTES_MIN: usize = 8 << 10;
 /// A caller that takes no page for this long has lost its scan.
@@ -68,8 +70,9 @@ impl Scans {
     }
 
     /// Begins a scan at `point`. A caller that takes no page for `idle_max` loses it.
-    pub fn start(
+    pub(crate) fn start(
         &self,
+        reader: Reader,
         point: ReadPoint,
         range: KeyRange,
         entries_max: Option<u64>,
@@ -81,7 +84,7 @@ impl Scans {
         let output = Output { pages, queued: Arc::downgrade(&queued), idle_max };
         let scans = self.clone();
         tokio::spawn(async move {
-            run_until_given_up(&scans, point, range, entries_max, &output).await;
+            run_until_given_up(&scans, &reader, point, range, entries_max, &output).await;
             drop(slot);
             output.finish().await;
         });
@@ -149,9 +152,10 @@ impl Output {
     }
 }
 
-/// Runs the scan until it ends or the engine shuts down.
+/// Runs the scan until it ends or the engine shuts down, or the caller loses the grant.
 async fn run_until_given_up(
     scans: &Scans,
+    reader: &Reader,
     point: ReadPoint,
     range: KeyRange,
     entries_max: Option<u64>,
@@ -159,25 +163,38 @@ async fn run_until_given_up(
 ) {
     let mut shutdown_requested = point.engine.shutdown_requested();
     // Dropping the scan releases the engine, before the caller is waited for.
-    let is_over = tokio::select! {
-        () = run(scans, point, range, entries_max, output) => false,
-        _ = shutdown_requested.wait_for(|shutdown_requested| *shutdown_requested) => true,
+    let error = tokio::select! {
+        biased;
+        error = reader.until_denied(&range) => error,
+        _ = shutdown_requested.wait_for(|shutdown_requested| *shutdown_requested) => {
+            let why = "it stops, or replaces the data that is read; go on from the last key that came";
+            RpcError::not_ready("the rest of the scan", why)
+        }
+        () = run(scans, reader, point, range.clone(), entries_max, output) => return,
     };
-    if is_over {
-        let why = "it stops, or replaces the data that is read; go on from the last key that came";
-        output.send(Err(RpcError::not_ready("the rest of the scan", why))).await;
-    }
+    output.send(Err(error)).await;
 }
 
 /// Reads page after page until the range, the limit or the caller ends.
-async fn run(scans: &Scans, point: ReadPoint, mut range: KeyRange, entries_max: Option<u64>, output: &Output) {
+async fn run(
+    scans: &Scans,
+    reader: &Reader,
+    point: ReadPoint,
+    mut range: KeyRange,
+    entries_max: Option<u64>,
+    output: &Output,
+) {
     let _history = point.engine.hold_history(point.position.lsn);
     let mut left = entries_max.unwrap_or(u64::MAX);
     let mut is_first = true;
     while left > 0 {
+        let quota = reader.pace().await;
+        // Small pages keep the pauses short, which the client would take for a stalled node.
+        let rate = quota.as_ref().map(|quota| quota.limits.bytes_per_second).filter(|rate| *rate > 0);
+        let paced_bytes = rate.and_then(|rate| usize::try_from(rate.div_ceil(PACED_PAGES_PER_SECOND)).ok());
         let limit = PageLimit {
             entries_max: usize::try_from(left).unwrap_or(usize::MAX).min(PAGE_ENTRIES_MAX),
-            bytes_max: PAGE_BYTES_MAX,
+            bytes_max: paced_bytes.unwrap_or(usize::MAX).min(PAGE_BYTES_MAX),
         };
         let (engine, at, part) = (point.engine.clone(), point.position.lsn, range.clone());
         let page = match scans.store_reads.run("the scan", point.position, move || engine.scan(&part, at, limit)).await
@@ -188,6 +205,9 @@ async fn run(scans: &Scans, point: ReadPoint, mut range: KeyRange, entries_max: 
                 return;
             }
         };
+        if let Some(quota) = quota {
+            quota.charge(page.entries.iter().map(|entry| entry.key.len() + entry.value.len()).sum());
+        }
         left -= page.entries.len() as u64;
         let is_sent = is_first || !page.entries.is_empty();
         is_first = false;

@@ -56,7 +56,12 @@ impl Node {
         let config = EngineConfig { segment_size: SIZE, ..EngineConfig::new(dir.path(), SYSTEM) };
         let engine = Engine::open(config, Arc::new(RealFiles), store, Arc::new(SystemClock)).unwrap();
         let cluster = ClusterState { system_id: SYSTEM, ..ClusterState::default() };
-        let view = NodeView { cluster: Arc::new(cluster), engine: Some(engine.clone()), ..NodeView::starting(ME) };
+        let view = NodeView {
+            cluster: Arc::new(cluster),
+            is_member: true,
+            engine: Some(engine.clone()),
+            ..NodeView::starting(ME)
+        };
         let view = watch::Sender::new(Arc::new(view));
         let history = watch::Sender::new(Arc::new(timelines(&[(1, SIZE.log_start())])));
         let stop = CancellationToken::new();
@@ -65,7 +70,7 @@ impl Node {
         let outgoing = watch::Sender::new(Outgoing::default());
         let confirmer = Confirmer::spawn(ME, outgoing, answers, fresh.clone(), Arc::new(SystemClock), stop.clone());
         let heard = Arc::new(Heard::default());
-        let reads = Reads::new(ReadParts {
+        let parts = ReadParts {
             hot_standby: true,
             memory: MemoryPlan::new(1 << 40),
             view: view.subscribe(),
@@ -75,7 +80,8 @@ impl Node {
             heard: Arc::clone(&heard),
             clock: Arc::new(SystemClock),
             stop: stop.clone(),
-        });
+        };
+        let reads = Reads::new(parts);
         Self {
             engine,
             reads: Arc::new(reads),
@@ -88,6 +94,14 @@ impl Node {
             _answers: answers_tx,
             _dir: dir,
         }
+    }
+
+    pub fn database(&self) -> crate::Database {
+        crate::Database::new(self.reads.parts.clone())
+    }
+
+    pub fn set_access(&self, access: understudy_rules::access::Access) {
+        self.view.send_modify(|view| Arc::make_mut(&mut Arc::make_mut(view).cluster).access = Arc::new(access));
     }
 
     /// A primary of timeline 1. Its flushed commits become safe when [`Node::make_safe`] is called.

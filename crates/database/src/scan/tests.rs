@@ -1,9 +1,11 @@
 use futures::StreamExt;
 use tokio::time::Instant;
 use understudy_api::error::Reason;
+use understudy_rules::access::Caller;
 use understudy_types::WatchExt;
 
 use super::*;
+use crate::access::Guard;
 use crate::reads::Consistency;
 use crate::reads::tests::Node;
 
@@ -28,7 +30,8 @@ async fn begin(node: &Node, scans: &Scans, idle_max: Duration) -> Pages {
     let eventual = Consistency::Eventual { max_staleness_ms: None };
     let deadline = Instant::now() + Duration::from_secs(60);
     let point = node.reads.point("the scan", &eventual, deadline).await.unwrap();
-    scans.start(point, KeyRange::default(), None, scans.slot().unwrap(), idle_max)
+    let reader = Reader { guard: Guard::new(node.reads.view().clone()), caller: Caller::Server };
+    scans.start(reader, point, KeyRange::default(), None, scans.slot().unwrap(), idle_max)
 }
 
 #[tokio::test]

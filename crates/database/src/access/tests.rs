@@ -1,0 +1,118 @@
+use std::net::Ipv4Addr;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::StreamExt;
+use tokio::time::Instant;
+use understudy_engine::Precondition;
+use understudy_rules::access::{Access, Change, Credentials, Grant, Name, Range, RateLimits};
+use understudy_types::DurabilityLevel;
+
+use super::*;
+use crate::Database;
+use crate::reads::Consistency;
+use crate::reads::tests::Node;
+
+const EVENTUAL: Consistency = Consistency::Eventual { max_staleness_ms: None };
+
+fn name(text: &str) -> Name {
+    text.parse().unwrap()
+}
+
+fn grant(start: &str, end: &str, read: bool) -> Grant {
+    Grant { range: Range { start: start.into(), end: Some(end.into()) }, read, write: true }
+}
+
+fn app() -> Caller {
+    Caller::Client(Credentials {
+        certified: Some(name("app")),
+        ..Credentials::anonymous(Ipv4Addr::LOCALHOST.into(), true)
+    })
+}
+
+fn deadline() -> Instant {
+    Instant::now() + Duration::from_secs(60)
+}
+
+/// The user `app` reads and writes the keys that begin with `a`, and only writes those that begin with `b`.
+fn database(node: &Node, limits: RateLimits) -> Database {
+    let role = Change::AddRole { name: name("r"), grants: vec![grant("a", "b", true), grant("b", "c", false)] };
+    let user = Change::AddUser { name: name("app"), password: None, roles: [name("r")].into(), limits };
+    node.set_access(Access { enabled: true, ..Access::default().changed(&role).unwrap().changed(&user).unwrap() });
+    node.database()
+}
+
+fn put(key: &'static str) -> Commit {
+    Commit {
+        ops: vec![Op::Put { key: key.into(), value: "v".into() }],
+        level: DurabilityLevel::Local,
+        ..Commit::default()
+    }
+}
+
+fn range(start: &'static str, end: &'static str) -> KeyRange {
+    KeyRange { start: start.into(), end: Some(end.into()) }
+}
+
+fn reason<T>(result: Result<T, RpcError>) -> Option<Reason> {
+    result.err().map(|error| error.reason)
+}
+
+async fn node_with_pages() -> Node {
+    let node = Node::primary();
+    for index in 0..20 {
+        node.put(&format!("a{index:02}"), vec![b'v'; 100 << 10]).await;
+    }
+    node.make_safe().await;
+    node
+}
+
+#[tokio::test]
+async fn each_commit_of_a_batch_is_refused_alone_and_a_precondition_needs_reading() {
+    let node = Node::primary();
+    let database = database(&node, RateLimits::default());
+    let absent = Precondition { key: "b".into(), condition: Condition::Absent };
+    let commits = vec![put("c"), put("a"), Commit { preconditions: vec![absent], ..put("b") }, put("b")];
+    let results = database.commit_batch(&app(), commits, deadline()).await.unwrap();
+    let denied = Some(Reason::PermissionDenied);
+    assert_eq!(results.into_iter().map(reason).collect::<Vec<_>>(), [denied, None, denied, None]);
+    node.make_safe().await;
+    assert!(database.get(&Caller::Server, "c".into(), &EVENTUAL, deadline()).await.unwrap().value.is_none());
+    assert_eq!(reason(database.get(&app(), "b".into(), &EVENTUAL, deadline()).await), denied);
+    assert_eq!(reason(database.scan(&app(), range("a", "b0"), None, &EVENTUAL, deadline()).await), denied);
+    assert_eq!(reason(database.switch_segment(&app(), deadline()).await), denied);
+}
+
+#[tokio::test]
+async fn a_standby_tells_a_stranger_nothing() {
+    let node = Node::standby();
+    let database = database(&node, RateLimits::default());
+    let stranger = Caller::Client(Credentials::anonymous(Ipv4Addr::LOCALHOST.into(), true));
+    let refused = Some(Reason::Unauthenticated);
+    assert_eq!(reason(database.commit(&stranger, put("a"), deadline()).await), refused);
+    assert_eq!(reason(database.commit_batch(&stranger, vec![put("a")], deadline()).await), refused);
+    assert_eq!(reason(database.get(&stranger, Bytes::from("a"), &EVENTUAL, deadline()).await), refused);
+}
+
+#[tokio::test]
+async fn a_scan_ends_with_an_error_when_its_grant_goes() {
+    let node = node_with_pages().await;
+    let database = database(&node, RateLimits::default());
+    let pages = database.scan(&app(), range("a", "b"), None, &EVENTUAL, deadline()).await.unwrap();
+    let access = Access { enabled: false, ..Access::clone(&database.view().cluster.access) };
+    node.set_access(Access { enabled: true, ..access.changed(&Change::RemoveRole { name: name("r") }).unwrap() });
+    assert_eq!(pages.map(reason).collect::<Vec<_>>().await, [Some(Reason::PermissionDenied)]);
+}
+
+#[tokio::test]
+async fn a_scan_is_paced_and_counts_against_other_requests() {
+    let node = node_with_pages().await;
+    let database = database(&node, RateLimits { requests_per_second: 0, bytes_per_second: 100 });
+    let mut pages = database.scan(&app(), range("a", "b"), None, &EVENTUAL, deadline()).await.unwrap();
+    assert_eq!(pages.next().await.unwrap().unwrap().entries.len(), 1);
+    assert_eq!(reason(database.commit(&app(), put("a"), deadline()).await), Some(Reason::RateLimited));
+    tokio::time::pause();
+    let began = Instant::now();
+    assert_eq!(pages.next().await.unwrap().unwrap().entries.len(), 1);
+    assert!(began.elapsed() > Duration::from_secs(900), "{:?}", began.elapsed());
+}
