@@ -1,18 +1,16 @@
 //! The gRPC port of a node: sets up all services and their limits.
 
-mod archive;
+mod access;
 mod backup;
 mod budget;
+mod caller;
 mod cluster;
-mod handicaps;
+mod examination;
 mod health;
 mod kv;
-mod members;
 mod metered;
-mod replication;
-mod settings;
-mod status;
-mod waiting;
+mod open_calls;
+mod peers;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,16 +20,18 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 use tonic::transport::Server;
+use understudy_admin::Admin;
+use understudy_admin::access::{Logins, Users};
+use understudy_admin::backups::Backups;
 use understudy_api::error::DETAILS_DESCRIPTOR_SET;
+use understudy_api::internal::examination_server::ExaminationServer;
 use understudy_api::internal::joining_server::JoiningServer;
 use understudy_api::internal::mesh_server::MeshServer;
 use understudy_api::v1;
 use understudy_backup::seed::SeedingService;
 use understudy_database::Database;
 use understudy_database::reads::ReadParts;
-use understudy_member::agent::upstream::Upstream;
 use understudy_member::node::{Ending, Node, NodeHandles};
-use understudy_member::view::NodeView;
 use understudy_net::Listener;
 use understudy_net::dial::{CONNECTION_WINDOW_BYTES, FRAME_BYTES_MAX, STREAM_WINDOW_BYTES};
 use understudy_net::listen::{self, PlacedLayer, Places};
@@ -40,14 +40,12 @@ use understudy_replication::ReplicationService;
 use understudy_types::WatchExt;
 use understudy_types::limits::{self, COMMIT_BYTES_MAX};
 
-use crate::config::ServerConfig;
+use crate::config::{RunningConfig, ServerConfig};
 use crate::telemetry::Telemetry;
 
-pub use archive::archive_status;
-pub use backup::{archives, backup_info, backup_list, backup_progress, expired_backups, expiry_rule};
 use budget::{Budget, Budgeted, Limits};
+use caller::CallerLayer;
 pub use health::Health;
-pub use status::{NOT_WRITABLE, member_statuses, not_writable, recovery_status};
 
 /// The maximum size of a client request: the largest commit and its protobuf overhead.
 const REQUEST_BYTES_MAX: usize = COMMIT_BYTES_MAX + (4 << 20);
@@ -55,8 +53,10 @@ const REQUEST_BYTES_MAX: usize = COMMIT_BYTES_MAX + (4 << 20);
 const OPERATOR_REQUEST_BYTES_MAX: usize = 1 << 20;
 /// The maximum size of a request for a backup. The SHA-256 of all files of the largest backup fit.
 const BACKUP_REQUEST_BYTES_MAX: usize = 8 << 20;
-/// The maximum size of a health or reflection request.
-const PROBE_BYTES_MAX: usize = 64 << 10;
+/// The maximum size of a request that needs no user. A name and the longest password fit.
+const LOGIN_BYTES_MAX: usize = 4 << 10;
+/// The maximum size of a health or reflection request. It has only a name, and needs neither a user nor a budget.
+const PROBE_BYTES_MAX: usize = 1 << 10;
 /// The maximum number of concurrent requests on a connection. Beyond it, a client waits or opens another connection.
 const STREAMS_PER_CONNECTION_MAX: u32 = limits::CONNECTION_REQUESTS_MAX;
 /// How many requests a client may cancel before the server has seen them. Beyond it, the connection is closed. While the server
@@ -64,17 +64,6 @@ const STREAMS_PER_CONNECTION_MAX: u32 = limits::CONNECTION_REQUESTS_MAX;
 const CANCELLED_STREAMS_MAX: usize = 64 * STREAMS_PER_CONNECTION_MAX as usize;
 /// h2 also closes a connection whose unread small frames, at 256 bytes each, exceed half of its window.
 const CONNECTION_WINDOW_BYTES_MIN: u32 = 2 * 256 * 64 * STREAMS_PER_CONNECTION_MAX;
-
-/// The state of replication; `None` if this node is not the primary.
-pub fn replication_of(view: &NodeView, upstream: &Upstream) -> Option<v1::ReplicationResponse> {
-    cluster::Primary::of(view, upstream).map(|primary| replication::replication(&primary))
-}
-
-/// Why a write would have to wait for standbys that are not connected. `None` if it would not, or if this node is not
-/// the primary.
-pub fn too_few_connected(view: &NodeView, upstream: &Upstream) -> Option<String> {
-    waiting::too_few_connected(&cluster::Primary::of(view, upstream)?)
-}
 
 /// The two gRPC ports, bound but not served yet.
 pub struct Ports {
@@ -91,6 +80,7 @@ pub type Serving = [JoinHandle<Result<(), tonic::transport::Error>>; 2];
 pub async fn spawn(
     node: &Node,
     ports: Ports,
+    logins: Arc<Logins>,
     config: watch::Receiver<Arc<ServerConfig>>,
     telemetry: &Telemetry,
     stop: &CancellationToken,
@@ -103,18 +93,20 @@ pub async fn spawn(
     let max_wal_senders = handles.upstream.sender_settings_watch();
     let slots = SenderSlots::new(move || max_wal_senders.with(|settings| settings.senders_max));
     let port = Ending::with(stop);
-    let backup = backup::BackupService::new(handles, slots.clone(), port.stop.clone(), stop.clone());
+    let backup = backup::BackupService(Backups::new(handles, slots.clone(), port.stop.clone(), stop.clone()));
     let clients = client_builder(handles.config.memory.client_window_bytes)
         .layer(metered::MeteredLayer::new(telemetry.clone()))
         .layer(PlacedLayer)
+        .layer(CallerLayer::Clients(Arc::clone(&logins)))
         .add_routes(
-            client_services(handles, backup.clone(), config, telemetry, stop)
+            client_services(handles, logins, backup.clone(), config, telemetry, stop)
                 .add_service(health_service.max_decoding_message_size(PROBE_BYTES_MAX))
                 .add_service(reflection_v1().max_decoding_message_size(PROBE_BYTES_MAX))
                 .add_service(reflection_v1alpha().max_decoding_message_size(PROBE_BYTES_MAX)),
         );
-    let peers = builder().layer(PlacedLayer).add_routes(peer_services(node, backup, slots, stop));
-    let incoming = listen::accept(ports.clients, ports.client_places, listen::PREFACE_TIMEOUT);
+    let peers = builder().layer(PlacedLayer).layer(peers::PeersLayer::new(handles.control.clone())).layer(CallerLayer::Peers).add_routes(peer_services(node, backup, slots, stop));
+    let tls = handles.machine.dialer.tls().cloned();
+    let incoming = listen::accept(ports.clients, ports.client_places, tls.clone(), listen::PREFACE_TIMEOUT);
     let clients = clients.serve_with_incoming_shutdown(incoming, port.stop.clone().cancelled_owned());
     let ended = port.ended.clone().drop_guard();
     let clients = async move {
@@ -122,7 +114,7 @@ pub async fn spawn(
         drop(ended);
         outcome
     };
-    let incoming = listen::accept(ports.peers, ports.peer_places, listen::PREFACE_TIMEOUT);
+    let incoming = listen::accept(ports.peers, ports.peer_places, tls, listen::PREFACE_TIMEOUT);
     let peers = peers.serve_with_incoming_shutdown(incoming, stop.clone().cancelled_owned());
     (health, port, [tokio::spawn(clients), tokio::spawn(peers)])
 }
@@ -148,6 +140,7 @@ fn client_builder(window_bytes: u32) -> Server {
 
 fn client_services(
     node: &Arc<NodeHandles>,
+    logins: Arc<Logins>,
     backup: backup::BackupService,
     config: watch::Receiver<Arc<ServerConfig>>,
     telemetry: &Telemetry,
@@ -166,18 +159,23 @@ fn client_services(
         stop: stop.clone(),
     }));
     let kv = kv::KvService::new(Arc::clone(&database), telemetry.clone());
-    let settings = settings::SettingsHandler::new(node.view.subscribe(), node.control.clone(), config);
-    let changes = cluster::Changes { node: Arc::clone(node), settings, database };
-    let (view, upstream) = (node.view.subscribe(), Arc::clone(&node.upstream));
-    let cluster = cluster::ClusterService::new(view, node.confirmer.clone(), upstream, changes);
+    let admin = Admin::new(Arc::clone(node), database, Arc::new(RunningConfig(config)));
+    let cluster = cluster::ClusterService { admin, backups: backup.0.clone(), view: node.view.subscribe() };
     // Operators have a budget of their own, because clients may exhaust theirs, and then an operator must still be able
     // to end the waits of commits.
-    let [budget, operators] = [Limits::for_clients(memory), Limits::for_operators(memory)]
+    let [budget, operators, strangers] = [Limits::for_clients(memory), Limits::for_operators(memory), Limits::for_logins(memory)]
         .map(|limits| Budget::new(limits, telemetry.instruments()));
     let kv = v1::kv_server::KvServer::new(kv).max_decoding_message_size(REQUEST_BYTES_MAX);
     let cluster = v1::cluster_server::ClusterServer::new(cluster).max_decoding_message_size(OPERATOR_REQUEST_BYTES_MAX);
     let backup = v1::backup_server::BackupServer::new(backup).max_decoding_message_size(BACKUP_REQUEST_BYTES_MAX);
+    let access = access::AccessService { users: Arc::new(Users::new(Arc::clone(node), Arc::clone(&logins))), logins };
+    let access = |budget: &Arc<Budget>, bytes_max: usize| {
+        let server = v1::access_server::AccessServer::new(access.clone()).max_decoding_message_size(bytes_max);
+        Budgeted::new(server, budget, bytes_max)
+    };
+    let (open, others) = (access(&strangers, LOGIN_BYTES_MAX), access(&operators, OPERATOR_REQUEST_BYTES_MAX));
     Routes::new(Budgeted::new(kv, &budget, REQUEST_BYTES_MAX))
+        .add_service(open_calls::OpenCalls::new(open, others))
         .add_service(Budgeted::new(cluster, &operators, OPERATOR_REQUEST_BYTES_MAX))
         .add_service(Budgeted::new(backup, &operators, BACKUP_REQUEST_BYTES_MAX))
 }
@@ -190,6 +188,7 @@ fn peer_services(node: &Node, backup: backup::BackupService, slots: SenderSlots,
     let seed_sender = Arc::clone(&node.handles().seed_sender);
     let seeding = SeedingService::new(Arc::clone(upstream), seed_sender, slots, stop.clone());
     Routes::new(MeshServer::new(node.mesh_service()))
+        .add_service(ExaminationServer::new(examination::ExaminationService(Arc::clone(node.handles()))))
         .add_service(JoiningServer::new(node.join_service()))
         .add_service(node.handles().control.service())
         .add_service(replication.into_server())
@@ -244,7 +243,7 @@ mod tests {
             let expiring = (0..80).map(|_| tokio::time::timeout(Duration::from_millis(30), check()));
             assert!(futures::future::join_all(expiring).await.iter().all(Result::is_err));
         }
-        let incoming = listen::accept(listener, Arc::new(Places::for_peers()), listen::PREFACE_TIMEOUT);
+        let incoming = listen::accept(listener, Arc::new(Places::for_peers()), None, listen::PREFACE_TIMEOUT);
         let mut smallest = client_builder(understudy_rules::memory::MemoryPlan::new(0).client_window_bytes);
         tokio::spawn(smallest.add_service(tonic_health::server::health_reporter().1).serve_with_incoming(incoming));
         patient.await.expect("no panic").expect("an answer");

@@ -3,17 +3,16 @@
 //! | module | contents |
 //! |---|---|
 //! | `allocator` | makes the allocator return large buffers |
-//! | [`backups`] | the base backups that the primary makes by itself |
 //! | [`server`], `stopping`, `systemd`, [`exit`] | start and stop the process |
 //! | [`config`] | the configuration from file, environment and flags |
-//! | [`grpc`] | the gRPC services, thin translations to [`understudy_database`] and [`understudy_member`] |
+//! | [`grpc`] | the gRPC services, thin translations to [`understudy_database`] and [`understudy_admin`] |
 //! | `hooks` | runs a command when the role of this node changes |
 //! | [`http`], `probes` | the HTTP port: metrics, and probes for load balancers |
 //! | [`telemetry`] | logs, metrics and traces |
 
 mod allocator;
-pub mod backups;
 pub mod config;
+mod credentials;
 pub mod exit;
 pub mod grpc;
 mod hooks;
@@ -25,6 +24,7 @@ mod systemd;
 pub mod telemetry;
 
 /// For the command line.
-pub use understudy_member::directory::survivor;
+pub use understudy_member::directory::{regain, survivor};
 /// The cluster settings, for crates that do not depend on `understudy_rules`.
+pub use understudy_rules::access::Name as UserName;
 pub use understudy_rules::settings;

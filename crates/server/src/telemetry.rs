@@ -14,6 +14,7 @@
 //! traces; spans are made only of recorded times, in [`spans`]. Telemetry never delays a commit.
 
 pub mod collect;
+mod collector_tls;
 pub mod exposition;
 pub mod handle;
 pub mod instruments;
@@ -60,7 +61,8 @@ pub fn parse_filter(filter: &str) -> Result<EnvFilter, FilterError> {
         return Err(invalid(format!("it is empty; expected {LEVELS}")));
     }
     // `openraft` logs an error for each message to an unreachable node. `understudy_raft` logs the relevant ones.
-    EnvFilter::try_new(format!("openraft=off,{filter}"))
+    // A lower level for everything does not hide the audit log; only a directive that names it does.
+    EnvFilter::try_new(format!("openraft=off,{}=info,{filter}", understudy_member::audit::TARGET))
         .map_err(|error| invalid(format!("{error}; expected {LEVELS}, or a filter like understudy_server=debug,info")))
 }
 
@@ -104,6 +106,15 @@ mod tests {
         }
         let printed = |filter| parse_filter(filter).expect("a filter").to_string();
         assert_eq!(printed("WARNING,understudy_wal=debug2"), printed("warn,understudy_wal=debug"));
+    }
+
+    #[test]
+    fn only_a_filter_that_names_the_audit_log_hides_it() {
+        for (filter, is_logged) in [("error", true), ("off", true), ("info,audit=off", false)] {
+            let subscriber = tracing_subscriber::fmt().with_env_filter(parse_filter(filter).expect("a filter")).finish();
+            let is_enabled = || tracing::enabled!(target: understudy_member::audit::TARGET, tracing::Level::INFO);
+            assert_eq!(tracing::subscriber::with_default(subscriber, is_enabled), is_logged, "{filter}");
+        }
     }
 
     #[test]

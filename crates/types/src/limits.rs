@@ -20,9 +20,17 @@ pub const HOST_RULES_MAX: usize = 1_000;
 /// Users, roles, grants and host rules together, as Raft stores them.
 pub const ACCESS_BYTES_MAX: usize = 2 << 20;
 pub const PASSWORD_BYTES_MAX: usize = 1_024;
-/// Unconfirmed commits on a primary: queued, or appended and not yet visible.
+/// Failed logins in a row of one user from one address, after which further attempts must wait.
+pub const LOGIN_FAILURES_MAX: u32 = 5;
+/// Logins on one node that wait for their password to be hashed.
+pub const WAITING_LOGINS_MAX: usize = 512;
+/// The same, from one address.
+pub const ADDRESS_LOGINS_MAX: usize = 64;
+/// A file with certificates, a key, or revocation lists.
+pub const TLS_FILE_BYTES_MAX: usize = 16 << 20;
+/// Pending commits on a primary: queued, or appended and not yet visible.
 pub const QUEUE_BYTES_MAX: u64 = 64 << 20;
-/// The number of unconfirmed commits on a primary, whatever their size.
+/// The number of pending commits on a primary, whatever their size.
 pub const QUEUE_COMMITS_MAX: usize = 65_536;
 /// Concurrent scans on one node.
 pub const SCANS_MAX: usize = 256;
@@ -113,7 +121,7 @@ pub struct Limit {
 }
 
 /// The limits that users may reach.
-pub const LIMITS: [Limit; 18] = [
+pub const LIMITS: [Limit; 22] = [
     Limit {
         what: "a key",
         most: Bound::Bytes(KEY_BYTES_MAX as u64),
@@ -136,12 +144,12 @@ pub const LIMITS: [Limit; 18] = [
         doc: "The keys and values of a batch together are limited like those of one commit",
     },
     Limit {
-        what: "bytes of unconfirmed commits on a primary",
+        what: "bytes of pending commits on a primary",
         most: Bound::Bytes(QUEUE_BYTES_MAX),
         doc: "Queued, or appended and not yet visible; beyond it `RESOURCE_EXHAUSTED`, retry later",
     },
     Limit {
-        what: "unconfirmed commits on a primary",
+        what: "pending commits on a primary",
         most: Bound::Count(QUEUE_COMMITS_MAX as u64),
         doc: "Whatever their size; beyond it `RESOURCE_EXHAUSTED`, retry later",
     },
@@ -189,6 +197,26 @@ pub const LIMITS: [Limit; 18] = [
         what: "reads on a node that wait for a position",
         most: Bound::Count(WAITING_READS_MAX as u64),
         doc: "Beyond it `RESOURCE_EXHAUSTED`, retry later",
+    },
+    Limit {
+        what: "failed logins in a row of a user from one address",
+        most: Bound::Count(LOGIN_FAILURES_MAX as u64),
+        doc: "Then `RATE_LIMITED` for a second, doubling with each failure up to 30 seconds",
+    },
+    Limit {
+        what: "logins on a node that wait for a hash",
+        most: Bound::Count(WAITING_LOGINS_MAX as u64),
+        doc: "A password that was right before needs no hash; beyond it `RATE_LIMITED`, retry later",
+    },
+    Limit {
+        what: "logins from one address that wait for a hash",
+        most: Bound::Count(ADDRESS_LOGINS_MAX as u64),
+        doc: "Logins of the same user count as one; beyond it `RATE_LIMITED`, retry later",
+    },
+    Limit {
+        what: "a file with certificates, a key or revocation lists",
+        most: Bound::Bytes(TLS_FILE_BYTES_MAX as u64),
+        doc: "A larger one is refused, and a running server keeps the earlier files",
     },
     Limit { what: "members of a cluster", most: Bound::Count(MEMBERS_MAX as u64), doc: "Further nodes cannot join" },
     Limit {

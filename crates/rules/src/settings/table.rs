@@ -43,7 +43,7 @@ const fn archive_row(name: &'static str, kind: Kind, doc: &'static str) -> Setti
 }
 
 /// All settings, in display order.
-pub const SETTINGS: [Setting; 25] = [
+pub const SETTINGS: [Setting; 26] = [
     row(
         "synchronous_standby_names",
         Kind::StandbyNames,
@@ -260,4 +260,13 @@ pub const SETTINGS: [Setting; 25] = [
         Kind::Count(number!(backup_keep, 1, 10_000, Some("all"))),
         "After a scheduled backup, all but this many of the newest backups are removed",
     ),
+    Setting {
+        feature: Some(Feature::Access),
+        ..row(
+            "token_lifetime",
+            Kind::Time(number!(token_lifetime_ms, SECOND_MS, 30 * DAY_MS)),
+            Takes::AtOnce,
+            "How long the token of a login is valid; tokens that were issued before keep their time",
+        )
+    },
 ];

@@ -111,6 +111,16 @@ impl Limits {
             ..Self::for_clients(plan)
         }
     }
+
+    /// For the small calls that need no user, so that strangers take nothing from the other budgets.
+    pub fn for_logins(plan: &MemoryPlan) -> Self {
+        Self {
+            others: RequestLimits { requests: 2 * limits::WAITING_LOGINS_MAX, small_bytes: 4 << 20 },
+            large_bytes: 0,
+            arrival: Duration::from_secs(3),
+            ..Self::for_operators(plan)
+        }
+    }
 }
 
 /// One limit and its current use.
@@ -169,7 +179,7 @@ impl Drop for Reservation {
     }
 }
 
-/// The use of all limits. The process has one budget for clients and one for operators.
+/// The use of all limits. The process has one budget each for clients, operators and logins.
 #[derive(Debug)]
 pub struct Budget {
     commits: Share,

@@ -18,6 +18,7 @@ use understudy_store::KeyRange;
 use understudy_types::{DurabilityLevel, Position, SessionToken, TimelineId, limits};
 use understudy_wal::Op;
 
+use super::caller::caller;
 use crate::telemetry::Telemetry;
 
 /// The longest time that a read waits for a majority, a position or fresher data.
@@ -171,12 +172,12 @@ impl v1::kv_server::Kv for KvService {
 
     async fn get(&self, request: Request<v1::GetRequest>) -> Result<Response<v1::GetResponse>, Status> {
         let deadline = deadline(&request, READ_DEADLINE);
-        let request = request.into_inner();
+        let (caller, request) = (caller(&request)?, request.into_inner());
         limits::check_key(&request.key).map_err(RpcError::from)?;
         let options = request.options.unwrap_or_default();
         let consistency = read_consistency(&options)?;
         let _timed = self.telemetry.read(options.consistency());
-        let found = self.database.get(request.key, &consistency, deadline).await?;
+        let found = self.database.get(&caller, request.key, &consistency, deadline).await?;
         let (value, version) = found.value.map(|found| (found.value, found.version.into())).unzip();
         let (read_position, token) = (Some(found.position.into()), convert::token_bytes(found.token));
         Ok(Response::new(v1::GetResponse { value, version, read_position, token }))
@@ -184,7 +185,7 @@ impl v1::kv_server::Kv for KvService {
 
     async fn scan(&self, request: Request<v1::ScanRequest>) -> Result<Response<Self::ScanStream>, Status> {
         let deadline = deadline(&request, READ_DEADLINE);
-        let request = request.into_inner();
+        let (caller, request) = (caller(&request)?, request.into_inner());
         for key in [&request.start, &request.end] {
             if !key.is_empty() {
                 limits::check_key(key).map_err(RpcError::from)?;
@@ -195,17 +196,18 @@ impl v1::kv_server::Kv for KvService {
         let _timed = self.telemetry.read(options.consistency());
         let range = KeyRange { start: request.start, end: (!request.end.is_empty()).then_some(request.end) };
         let entries_max = (request.limit != 0).then_some(request.limit);
-        let pages = self.database.scan(range, entries_max, &consistency, deadline).await?;
+        let pages = self.database.scan(&caller, range, entries_max, &consistency, deadline).await?;
         Ok(Response::new(Box::pin(pages.map(|page| page.map(page_to_wire).map_err(Status::from)))))
     }
 
     async fn commit(&self, request: Request<v1::CommitRequest>) -> Result<Response<v1::CommitResponse>, Status> {
+        let caller = caller(&request)?;
         let span = self.telemetry.commit_span(request.metadata());
         let view = self.database.view();
         let deadline = deadline(&request, commit_deadline(&view));
         let outcome = async {
             let commit = commit(request.into_inner(), view.default_durability())?;
-            let committed = self.database.commit(Commit { trace: span.trace(), ..commit }, deadline).await?;
+            let committed = self.database.commit(&caller, Commit { trace: span.trace(), ..commit }, deadline).await?;
             Ok(Response::new(committed_to_wire(&view, committed)))
         };
         let outcome = outcome.await;
@@ -219,7 +221,7 @@ impl v1::kv_server::Kv for KvService {
     ) -> Result<Response<v1::CommitBatchResponse>, Status> {
         let view = self.database.view();
         let deadline = deadline(&request, commit_deadline(&view));
-        let requests = request.into_inner().commits;
+        let (caller, requests) = (caller(&request)?, request.into_inner().commits);
         let entries = requests.iter().map(|request| convert::entries(&request.operations, &request.preconditions));
         limits::check_batch(entries).map_err(RpcError::from)?;
         // A malformed commit does not affect the others.
@@ -228,7 +230,7 @@ impl v1::kv_server::Kv for KvService {
         for parsed in parsed {
             malformed.push(parsed.map(|commit| commits.push(commit)).err());
         }
-        let mut outcomes = self.database.commit_batch(commits, deadline).await?.into_iter();
+        let mut outcomes = self.database.commit_batch(&caller, commits, deadline).await?.into_iter();
         let results = malformed.into_iter().map(|malformed| {
             let outcome = match malformed {
                 Some(error) => Err(error),

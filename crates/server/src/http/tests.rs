@@ -1,17 +1,20 @@
 use std::net::SocketAddr;
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::{mpsc, watch};
+use understudy_admin::access::{hash_password, token};
+use understudy_admin::tasks::BackupState;
 use understudy_member::mesh::confirmer::Confirmer;
 use understudy_member::mesh::{Answer, Outgoing};
 use understudy_member::view::NodeView;
 use understudy_net::Dialer;
 use understudy_net::listen::Places;
+use understudy_rules::access::{Access, Change, Login, Secret, parse_host_rules};
 use understudy_types::NodeId;
 
 use super::*;
-use crate::backups::BackupState;
 use crate::telemetry::Telemetry;
 use crate::telemetry::collect::CollectorParts;
 
@@ -20,7 +23,8 @@ struct Port {
     address: SocketAddr,
     telemetry: Telemetry,
     stop: CancellationToken,
-    _channels: (watch::Sender<Arc<NodeView>>, mpsc::Sender<Answer>),
+    view: watch::Sender<Arc<NodeView>>,
+    _answers: mpsc::Sender<Answer>,
 }
 
 async fn port() -> Port {
@@ -36,6 +40,7 @@ async fn port() -> Port {
     let places = [Places::for_clients(64), Places::for_peers()].map(Arc::new);
     let upstream = Arc::new(understudy_member::agent::upstream::Upstream::default());
     let backups = watch::channel(BackupState::default()).1;
+    let logins = Arc::new(Logins::new(view.subscribe(), Arc::new(understudy_engine::SystemClock)));
     let parts = CollectorParts {
         view: view_rx,
         problems: Default::default(),
@@ -45,9 +50,10 @@ async fn port() -> Port {
         upstream,
         backups,
         hot_standby: true,
+        tls: None,
     };
-    HttpPort::new(listener).serve(Collector::new("a".to_owned(), parts), stop.clone());
-    Port { address, telemetry, stop, _channels: (view, answers_tx) }
+    HttpPort::new(listener, None).serve(Collector::new("a".to_owned(), parts), logins, stop.clone());
+    Port { address, telemetry, stop, view, _answers: answers_tx }
 }
 
 async fn send(address: SocketAddr, request: &[u8]) -> String {
@@ -129,4 +135,41 @@ async fn idle_connections_are_limited_and_time_out() {
     }
     assert!(get(port.address, "/liveness").await.starts_with("HTTP/1.1 200"));
     port.stop.cancel();
+}
+
+#[tokio::test]
+async fn with_access_control_only_monitors_get_metrics_and_probes_stay_open() {
+    let (port, key, hash) = (port().await, Secret::new("key".to_owned()), hash_password("a:b").unwrap());
+    let mut access = Access::default();
+    for (name, role) in [("prometheus", "monitor"), ("app", "readwrite"), ("trusted", "monitor")] {
+        let (name, roles) = (name.parse().unwrap(), [role.parse().unwrap()].into());
+        let add = Change::AddUser { name, password: Some(hash.clone()), roles, limits: Default::default() };
+        access = access.changed(&add).unwrap();
+    }
+    let host_rules = parse_host_rules("host trusted all trust\nhost all all password").unwrap();
+    let access = Arc::new(Access { enabled: true, host_rules, token_key: Some(key.clone()), ..access });
+    port.view.send_modify(|view| {
+        let view = Arc::make_mut(view);
+        (view.is_member, Arc::make_mut(&mut view.cluster).access) = (true, access);
+    });
+    let basic = |text: &str| format!("Basic {}", BASE64_STANDARD.encode(text));
+    let login = Login { user: "prometheus".parse().unwrap(), password_epoch: 1 };
+    let bearer = |expires_at_ms| format!("bearer {}", token::sign(&key, &login, expires_at_ms));
+    for (authorization, status) in [
+        (basic("prometheus:a:b"), 200),
+        (basic("trusted:"), 200),
+        (bearer(u64::MAX), 200),
+        (basic("app:a:b"), 403),
+        (bearer(1), 401),
+        ("Basic !".to_owned(), 401),
+        (basic("prometheus:"), 401),
+        (basic("prometheus:wrong"), 401),
+    ] {
+        let request = format!("GET /metrics HTTP/1.1\r\nhost: a\r\nauthorization: {authorization}\r\n\r\n");
+        let answer = send(port.address, request.as_bytes()).await;
+        assert!(answer.starts_with(&format!("HTTP/1.1 {status}")), "{authorization}: {answer}");
+        assert_eq!(answer.contains("understudy_info"), status == 200);
+    }
+    assert!(get(port.address, "/metrics").await.contains("www-authenticate: Basic"));
+    assert!(get(port.address, "/liveness").await.starts_with("HTTP/1.1 200"));
 }

@@ -1,0 +1,250 @@
+//! Shows and changes users, roles and host rules.
+//!
+//! A change is checked against one revision of the users, and Raft applies it only to that revision. It is answered when all running
+//! members have applied it, so that a new token works everywhere at once and a revocation holds.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::Mutex;
+use tokio::time::{Instant, timeout, timeout_at};
+use understudy_api::error::{Reason, RpcError};
+use understudy_member::directory::users::new_token_key;
+use understudy_member::facts::security_of;
+use understudy_member::node::NodeHandles;
+use understudy_member::view::NodeView;
+use understudy_raft::ProposeError;
+use understudy_rules::access::{self, Access, Caller, Change, ChangeError, Name, Need, RateLimits, Secret};
+use understudy_rules::command::{Command, Outcome, Rejection};
+use understudy_types::{NodeId, WatchExt, WatchReceiverExt};
+use zeroize::Zeroizing;
+
+use super::Logins;
+use crate::permit::{Door, Permit};
+
+const CHANGE: &str = "a change of users, roles or host rules";
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// How long the answer waits for members that run but do not apply the change.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Each change returns the members that have not applied it yet.
+pub struct Users {
+    node: Arc<NodeHandles>,
+    door: Door,
+    logins: Arc<Logins>,
+    /// Concurrent changes would make each other stale.
+    proposing: Mutex<()>,
+}
+
+impl Users {
+    pub fn new(node: Arc<NodeHandles>, logins: Arc<Logins>) -> Self {
+        Self { door: Door::of(&node), node, logins, proposing: Mutex::new(()) }
+    }
+
+    /// The result contains the hashes and the key for tokens, which a front must not pass on.
+    pub fn show(&self, caller: &Caller) -> Result<Arc<Access>, RpcError> {
+        self.door.admit(caller, "listing the users", Need::Admin)?;
+        Ok(self.node.view.with(|view| Arc::clone(&view.cluster.access)))
+    }
+
+    /// For changes without a password. `parse` runs after the check of the caller.
+    pub async fn change(
+        &self,
+        caller: &Caller,
+        parse: impl FnOnce() -> Result<Change, RpcError>,
+    ) -> Result<Vec<String>, RpcError> {
+        let permit = self.door.admit(caller, CHANGE, Need::Admin)?;
+        self.carry_out(caller, &permit, parse()?).await
+    }
+
+    pub async fn add_user(
+        &self,
+        caller: &Caller,
+        name: &str,
+        password: Option<Zeroizing<String>>,
+        roles: &[String],
+        limits: RateLimits,
+    ) -> Result<Vec<String>, RpcError> {
+        let permit = self.door.admit(caller, CHANGE, Need::Admin)?;
+        let (name, roles) = (parse_name(name)?, parse_names(roles)?);
+        let password = self.hash(password).await?;
+        self.carry_out(caller, &permit, Change::AddUser { name, password, roles, limits }).await
+    }
+
+    /// Users who have logged in may set their own password. Others may not: it would outlive the revocation of their certificate.
+    pub async fn set_password(
+        &self,
+        caller: &Caller,
+        name: &str,
+        password: Option<Zeroizing<String>>,
+    ) -> Result<Vec<String>, RpcError> {
+        const OPERATION: &str = "a change of a password";
+        let is_admin = self.node.view.with(|view| access::check(&view.cluster.access, caller, Need::Admin).is_ok());
+        let own_address = match caller {
+            Caller::Client(from)
+                if !is_admin && from.login.is_some() && from.name().map(Name::as_str) == Some(name) =>
+            {
+                Some(from.address)
+            }
+            Caller::Client(_) | Caller::Server => None,
+        };
+        let permit =
+            self.door.admit(caller, OPERATION, if own_address.is_some() { Need::User } else { Need::Admin })?;
+        if let Some(address) = own_address {
+            self.node.view.get().check_knows_users(OPERATION)?;
+            // Every command makes the plans of an election stale, so users must not send them without a pause.
+            self.logins.passwords.address_turn(address).await?;
+        }
+        let (name, password) = (parse_name(name)?, self.hash(password).await?);
+        self.carry_out(caller, &permit, Change::SetPassword { name, password }).await
+    }
+
+    async fn hash(&self, password: Option<Zeroizing<String>>) -> Result<Option<Secret>, RpcError> {
+        match password {
+            Some(password) => self.logins.passwords.hash(password).await.map(Some),
+            None => Ok(None),
+        }
+    }
+
+    async fn carry_out(&self, caller: &Caller, permit: &Permit, change: Change) -> Result<Vec<String>, RpcError> {
+        let revision = permit.audited(&change, self.propose(caller, permit, &change).await)?;
+        let mut views = self.node.view.subscribe();
+        let is_everywhere =
+            |view: &Arc<NodeView>| pending(view, revision).all(|id| id != view.me && !view.health.runs(id));
+        if timeout(APPLY_TIMEOUT, views.wait_for(is_everywhere)).await.is_err() {
+            tracing::warn!(revision, "a running member has not applied a change of the users");
+        }
+        let view = views.get();
+        Ok(names(&view, pending(&view, revision)))
+    }
+
+    /// Returns the revision that has the change.
+    async fn propose(&self, caller: &Caller, permit: &Permit, change: &Change) -> Result<u64, RpcError> {
+        if let Some(recovery) = self.node.view.with(|view| view.recovery.clone()) {
+            return Err(RpcError::refused(CHANGE, &recovery.to_string()));
+        }
+        let token_key = new_token_key().map_err(|error| RpcError::internal(error.to_string()))?;
+        let deadline = Instant::now() + PROPOSAL_TIMEOUT;
+        let busy = |_| RpcError::not_ready(CHANGE, "earlier changes wait for a majority of the voters");
+        let _turn = timeout_at(deadline, self.proposing.lock()).await.map_err(busy)?;
+        let mut states = self.node.control.state();
+        // The result of a proposal whose outcome is unknown.
+        let mut unsure: Option<Access> = None;
+        loop {
+            let applied = states.get_and_update();
+            let present = &applied.state.access;
+            if let Some(proposed) = unsure.take_if(|proposed| proposed.revision <= present.revision) {
+                if proposed.revision < present.revision {
+                    return Err(outcome_unknown("other changes have followed"));
+                }
+                if (Access { token_key: present.token_key.clone(), ..proposed }) == **present {
+                    return Ok(present.revision);
+                }
+            }
+            permit.check(&applied.state)?;
+            let next = present.changed(change).map_err(change_error)?;
+            present.check_author_remains(&next, caller).map_err(change_error)?;
+            if next.enabled && !present.enabled && unsure.is_none() {
+                check_members_are_ready(&self.node.view.get())?;
+            }
+            let (revision, author) = (present.revision, caller.to_string());
+            let command =
+                Command::ChangeAccess { revision, change: change.clone(), author, token_key: token_key.clone() };
+            let why = match self.node.control.propose(command).await {
+                Ok(Outcome::Applied { .. }) => return Ok(next.revision),
+                Ok(Outcome::Rejected { reason: Rejection::Access(error) }) if error != ChangeError::Stale => {
+                    return Err(change_error(error));
+                }
+                Ok(Outcome::Rejected { reason }) => reason.to_string(),
+                Err(error @ (ProposeError::Refused { .. } | ProposeError::NotAllowedYet(_))) => {
+                    return Err(RpcError::refused(CHANGE, &error.to_string()));
+                }
+                Err(error @ (ProposeError::NoLeader | ProposeError::NotLeader { .. })) => error.to_string(),
+                Err(ProposeError::Unknown { why }) => {
+                    unsure = Some(next);
+                    why
+                }
+            };
+            if Instant::now() >= deadline {
+                return Err(if unsure.is_some() { outcome_unknown(&why) } else { RpcError::not_ready(CHANGE, &why) });
+            }
+            drop(timeout(RETRY_INTERVAL, states.changed()).await);
+        }
+    }
+}
+
+pub fn parse_name(text: &str) -> Result<Name, RpcError> {
+    text.parse::<Name>().map_err(|error| RpcError::invalid_argument(error.to_string()))
+}
+
+pub fn parse_names(texts: &[String]) -> Result<BTreeSet<Name>, RpcError> {
+    texts.iter().map(|text| parse_name(text)).collect()
+}
+
+/// Its reason makes no client send the change again, because a second attempt could fail on the result of the first.
+fn outcome_unknown(why: &str) -> RpcError {
+    RpcError::new(
+        Reason::Internal,
+        format!(
+            "the change may have been made: {why}; when a majority of the voters runs, check with `understudy access show`"
+        ),
+    )
+}
+
+fn change_error(error: ChangeError) -> RpcError {
+    let reason = match error {
+        ChangeError::Stale => Reason::NotReady,
+        ChangeError::NoUser(_) | ChangeError::NoRole(_) | ChangeError::BuiltIn(_) | ChangeError::EmptyGrant => {
+            Reason::InvalidArgument
+        }
+        ChangeError::UserExists(_)
+        | ChangeError::RoleExists(_)
+        | ChangeError::TooMany { .. }
+        | ChangeError::NoAdmin
+        | ChangeError::LockedOut(_) => Reason::Refused,
+    };
+    RpcError::new(reason, error.to_string())
+}
+
+/// The members that are not known to have applied `revision`.
+fn pending(view: &NodeView, revision: u64) -> impl Iterator<Item = NodeId> {
+    let applied = move |id: NodeId| match id == view.me {
+        true => view.cluster.access.revision,
+        false => security_of(view, id).map_or(0, |security| security.access_revision),
+    };
+    // The view of a node that opens its data lists no members.
+    let members: BTreeSet<NodeId> = view.cluster.members.keys().copied().chain([view.me]).collect();
+    members.into_iter().filter(move |id| applied(*id) < revision)
+}
+
+fn names(view: &NodeView, members: impl Iterator<Item = NodeId>) -> Vec<String> {
+    let mut names: Vec<String> = members.map(|id| view.cluster.name_of(id)).collect();
+    names.sort_unstable();
+    names
+}
+
+/// A member that missed the change would stay open, and an open peer port is a way around all users.
+fn check_members_are_ready(view: &NodeView) -> Result<(), RpcError> {
+    const OPERATION: &str = "turning access control on";
+    if view.cluster.members.is_empty() {
+        return Err(RpcError::not_ready(OPERATION, &view.no_primary_reason()));
+    }
+    let members = || view.cluster.members.keys().copied();
+    let silent = names(view, members().filter(|id| !view.health.runs(*id))).join(", ");
+    if !silent.is_empty() {
+        return Err(RpcError::refused(OPERATION, &format!("all members must run; start or remove {silent}")));
+    }
+    let is_open =
+        |id: &NodeId| security_of(view, *id).is_none_or(|ports| ports.peer_port_open && !ports.allow_open_peer_port);
+    let open = names(view, members().filter(is_open)).join(", ");
+    if !open.is_empty() {
+        let why = format!(
+            "whoever reaches the peer port of {open} could act as a member; require TLS there (--tls-cert, --tls-mode require), \
+             or insist with --allow-open-peer-port"
+        );
+        return Err(RpcError::refused(OPERATION, &why));
+    }
+    Ok(())
+}

@@ -1,0 +1,34 @@
+//! What a request on the client port or the HTTP port shows about its sender.
+
+use http::Request;
+use http::header::AUTHORIZATION;
+use understudy_admin::access::Logins;
+use understudy_member::view::NodeView;
+use understudy_net::listen::Remote;
+use understudy_net::tls::Subject;
+use understudy_rules::access::Credentials;
+
+/// Names a user without a proof, for host rules with the method `trust`.
+const USER_HEADER: &str = "understudy-user";
+
+/// `None` if the connection is unknown.
+pub fn credentials<B>(logins: &Logins, view: &NodeView, request: &Request<B>) -> Option<Credentials> {
+    let remote = request.extensions().get::<Remote>()?;
+    let certified = match &remote.subject {
+        Some(Subject::User(name)) => name.parse().ok(),
+        // A member is no user.
+        Some(Subject::Member(_)) | None => None,
+    };
+    Some(Credentials {
+        login: authorization(request, "Bearer").map(|token| logins.verify_token(view, token)),
+        certified,
+        claimed: request.headers().get(USER_HEADER).and_then(|name| name.to_str().ok()?.parse().ok()),
+        ..Credentials::anonymous(remote.address.ip(), remote.is_tls)
+    })
+}
+
+/// The value of the header `authorization`, if it has this scheme.
+pub fn authorization<'a, B>(request: &'a Request<B>, scheme: &str) -> Option<&'a str> {
+    let (given, value) = request.headers().get(AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
+    given.eq_ignore_ascii_case(scheme).then(|| value.trim())
+}

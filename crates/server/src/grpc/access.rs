@@ -1,0 +1,193 @@
+//! The `Access` service: translates between protobuf and [`understudy_admin::access`].
+
+use std::sync::Arc;
+
+use tonic::{Request, Response, Status};
+use understudy_admin::access::{Logins, Users, parse_name, parse_names};
+use understudy_api::error::RpcError;
+use understudy_api::{convert, v1};
+use understudy_rules::access::{
+    Access, BuiltIn, Caller, Change, Credentials, Grant, Name, Range, RateLimits, Role, parse_host_rules,
+};
+use understudy_types::limits;
+use zeroize::Zeroizing;
+
+use super::caller::caller;
+
+#[derive(Clone)]
+pub struct AccessService {
+    pub logins: Arc<Logins>,
+    pub users: Arc<Users>,
+}
+
+type Changed = Result<Response<v1::AccessChanged>, Status>;
+
+fn changed(pending_members: Vec<String>) -> Response<v1::AccessChanged> {
+    Response::new(v1::AccessChanged { pending_members })
+}
+
+fn credentials<T>(request: &Request<T>) -> Result<Credentials, Status> {
+    match caller(request)? {
+        Caller::Client(credentials) => Ok(credentials),
+        Caller::Server => Err(RpcError::invalid_argument("this call is for the client port").into()),
+    }
+}
+
+fn password(text: String) -> Option<Zeroizing<String>> {
+    Some(Zeroizing::new(text)).filter(|text| !text.is_empty())
+}
+
+fn grants(grants: Vec<v1::Grant>) -> Result<Vec<Grant>, RpcError> {
+    let grant = |v1::Grant { start, end, read, write }| {
+        [&start, &end].into_iter().filter(|key| !key.is_empty()).try_for_each(|key| limits::check_key(key))?;
+        Ok(Grant { range: Range { start: start.to_vec(), end: (!end.is_empty()).then(|| end.to_vec()) }, read, write })
+    };
+    grants.into_iter().map(grant).collect()
+}
+
+fn grant_to_wire(range: &Range, read: bool, write: bool) -> v1::Grant {
+    v1::Grant { start: range.start.clone().into(), end: range.end.clone().unwrap_or_default().into(), read, write }
+}
+
+/// A range that is both readable and writable becomes one grant.
+fn grants_to_wire(role: &Role) -> Vec<v1::Grant> {
+    let (read, write) = (role.read.as_slice(), role.write.as_slice());
+    let has = |sorted: &[Range], range: &Range| {
+        sorted.binary_search_by(|other| other.start.cmp(&range.start)).is_ok_and(|at| sorted[at] == *range)
+    };
+    let readable = read.iter().map(|range| grant_to_wire(range, true, has(write, range)));
+    let others = write.iter().filter(|range| !has(read, range)).map(|range| grant_to_wire(range, false, true));
+    let mut grants: Vec<v1::Grant> = readable.chain(others).collect();
+    grants.sort_by(|one, other| one.start.cmp(&other.start));
+    grants
+}
+
+fn access_to_wire(access: &Access) -> v1::ShowAccessResponse {
+    let users = access.users.iter().map(|(name, user)| {
+        let RateLimits { requests_per_second, bytes_per_second } = user.limits;
+        v1::User {
+            name: name.to_string(),
+            roles: user.roles.iter().map(Name::to_string).collect(),
+            has_password: user.password.is_some(),
+            limits: Some(v1::RateLimits { requests_per_second, bytes_per_second }),
+        }
+    });
+    let built_in = BuiltIn::ALL.map(|role| {
+        let all_keys = role.reads_all_keys().then(|| grant_to_wire(&Range::default(), true, role.writes_all_keys()));
+        v1::Role { name: role.as_str().to_owned(), built_in: true, grants: all_keys.into_iter().collect() }
+    });
+    let own = access.roles.iter().map(|(name, role)| v1::Role {
+        name: name.to_string(),
+        built_in: false,
+        grants: grants_to_wire(role),
+    });
+    v1::ShowAccessResponse {
+        enabled: access.enabled,
+        users: users.collect(),
+        roles: built_in.into_iter().chain(own).collect(),
+        host_rules: access.effective_host_rules().iter().map(ToString::to_string).collect(),
+    }
+}
+
+impl AccessService {
+    async fn change<T>(&self, request: Request<T>, parse: impl FnOnce(T) -> Result<Change, RpcError>) -> Changed {
+        let caller = caller(&request)?;
+        Ok(changed(self.users.change(&caller, || parse(request.into_inner())).await?))
+    }
+}
+
+#[tonic::async_trait]
+impl v1::access_server::Access for AccessService {
+    async fn login(&self, request: Request<v1::LoginRequest>) -> Result<Response<v1::LoginResponse>, Status> {
+        let (from, v1::LoginRequest { user, password }) = (credentials(&request)?, request.into_inner());
+        let (token, valid_for) = self.logins.log_in(&from, &user, Zeroizing::new(password)).await?;
+        let valid_for = Some(convert::duration_message(valid_for));
+        Ok(Response::new(v1::LoginResponse { token: token.expose().to_owned(), valid_for }))
+    }
+
+    async fn who_am_i(&self, request: Request<v1::WhoAmIRequest>) -> Result<Response<v1::WhoAmIResponse>, Status> {
+        let from = credentials(&request)?;
+        let mut response = v1::WhoAmIResponse {
+            address: from.address.to_string(),
+            tls: from.is_tls,
+            enabled: self.logins.view().cluster.access.enabled,
+            ..v1::WhoAmIResponse::default()
+        };
+        if let Some(identity) = self.logins.identify(&from)? {
+            response.user = identity.user.into();
+            response.roles = identity.roles.into_iter().map(String::from).collect();
+            response.method = identity.method.as_str().to_owned();
+        }
+        Ok(Response::new(response))
+    }
+
+    async fn show_access(
+        &self,
+        request: Request<v1::ShowAccessRequest>,
+    ) -> Result<Response<v1::ShowAccessResponse>, Status> {
+        let access = self.users.show(&caller(&request)?)?;
+        Ok(Response::new(access_to_wire(&access)))
+    }
+
+    async fn enable_access(&self, request: Request<v1::EnableAccessRequest>) -> Changed {
+        self.change(request, |request| Ok(Change::Enable(request.enabled))).await
+    }
+
+    async fn add_user(&self, request: Request<v1::AddUserRequest>) -> Changed {
+        let (caller, request) = (caller(&request)?, request.into_inner());
+        let v1::RateLimits { requests_per_second, bytes_per_second } = request.limits.unwrap_or_default();
+        let limits = RateLimits { requests_per_second, bytes_per_second };
+        Ok(changed(
+            self.users.add_user(&caller, &request.name, password(request.password), &request.roles, limits).await?,
+        ))
+    }
+
+    async fn remove_user(&self, request: Request<v1::RemoveUserRequest>) -> Changed {
+        self.change(request, |request| Ok(Change::RemoveUser { name: parse_name(&request.name)? })).await
+    }
+
+    async fn set_password(&self, request: Request<v1::SetPasswordRequest>) -> Changed {
+        let (caller, request) = (caller(&request)?, request.into_inner());
+        Ok(changed(self.users.set_password(&caller, &request.name, password(request.password)).await?))
+    }
+
+    async fn change_user(&self, request: Request<v1::ChangeUserRequest>) -> Changed {
+        let parse = |request: v1::ChangeUserRequest| {
+            Ok(Change::ChangeUser {
+                name: parse_name(&request.name)?,
+                add_roles: parse_names(&request.add_roles)?,
+                remove_roles: parse_names(&request.remove_roles)?,
+                requests_per_second: request.requests_per_second,
+                bytes_per_second: request.bytes_per_second,
+            })
+        };
+        self.change(request, parse).await
+    }
+
+    async fn add_role(&self, request: Request<v1::AddRoleRequest>) -> Changed {
+        self.change(request, |request| {
+            Ok(Change::AddRole { name: parse_name(&request.name)?, grants: grants(request.grants)? })
+        })
+        .await
+    }
+
+    async fn remove_role(&self, request: Request<v1::RemoveRoleRequest>) -> Changed {
+        self.change(request, |request| Ok(Change::RemoveRole { name: parse_name(&request.name)? })).await
+    }
+
+    async fn change_role(&self, request: Request<v1::ChangeRoleRequest>) -> Changed {
+        let parse = |request: v1::ChangeRoleRequest| {
+            let (grant, revoke) = (grants(request.grant)?, grants(request.revoke)?);
+            Ok(Change::ChangeRole { name: parse_name(&request.name)?, grant, revoke })
+        };
+        self.change(request, parse).await
+    }
+
+    async fn set_host_rules(&self, request: Request<v1::SetHostRulesRequest>) -> Changed {
+        let parse = |request: v1::SetHostRulesRequest| match parse_host_rules(&request.rules) {
+            Ok(rules) => Ok(Change::SetHostRules { rules }),
+            Err(error) => Err(RpcError::invalid_argument(error.to_string())),
+        };
+        self.change(request, parse).await
+    }
+}
