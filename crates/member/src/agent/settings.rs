@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use understudy_engine::Engine;
 use understudy_replication::ReceiverTiming;
-use understudy_rules::settings::{SETTINGS, Settings};
+use understudy_rules::settings::{SETTINGS, Settings, for_log};
 use understudy_rules::state::ClusterState;
 
 use crate::node::NodeHandles;
@@ -36,8 +36,8 @@ impl AppliedSettings {
                 let (before, after) = (setting.get(old), setting.get(new));
                 tracing::info!(
                     name = setting.name,
-                    before,
-                    after,
+                    before = for_log(setting.name, &before),
+                    after = for_log(setting.name, &after),
                     takes_effect = setting.takes.as_str(),
                     "a setting was changed"
                 );
