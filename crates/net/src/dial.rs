@@ -2,15 +2,17 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use http::Uri;
 use hyper_util::rt::TokioIo;
 use tonic::transport::{Channel, Endpoint};
+use understudy_types::NodeName;
 use understudy_types::text::{causes, with_causes};
 
+use crate::tls::{self, ClientTls, Dialing, ServerTls, TlsMode};
 use crate::transport::{Listener, SocketOptions, Tcp, Transport};
 
 /// The size of HTTP/2 frames on both ends. With the windows below, bulk transfers are twice as fast as with the
@@ -21,6 +23,9 @@ pub const FRAME_BYTES_MAX: u32 = 1 << 20;
 pub const STREAM_WINDOW_BYTES: u32 = 16 << 20;
 /// The same for all streams of a connection together.
 pub const CONNECTION_WINDOW_BYTES: u32 = 32 << 20;
+
+/// The time limit of a TLS handshake is this many times that of connecting. Unlike connecting, it needs the other process to run.
+const HANDSHAKE_TIMEOUT_FACTOR: u32 = 4;
 
 /// The timeouts of a channel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -64,6 +69,9 @@ pub struct Dialer {
     transport: Arc<dyn Transport>,
     /// Zero until it is set.
     round_trip_ms_max: Arc<AtomicU64>,
+    tls: Option<Dialing>,
+    /// The name that the certificate of the other end must have. If it is empty, the first connection sets it.
+    member: Option<Arc<OnceLock<NodeName>>>,
 }
 
 impl Default for Dialer {
@@ -74,7 +82,55 @@ impl Default for Dialer {
 
 impl Dialer {
     pub fn over(transport: Arc<dyn Transport>) -> Self {
-        Self { transport, round_trip_ms_max: Arc::default() }
+        Self { transport, round_trip_ms_max: Arc::default(), tls: None, member: None }
+    }
+
+    /// Connects with TLS to client ports, or to other gRPC servers.
+    #[must_use]
+    pub fn with_client_tls(self, tls: ClientTls) -> Self {
+        Self { tls: Some(Dialing::Client(tls)), ..self }
+    }
+
+    /// Connects as a member to peer ports; with TLS, unless the mode is [`TlsMode::Allow`].
+    #[must_use]
+    pub fn with_server_tls(self, tls: ServerTls) -> Self {
+        Self { tls: Some(Dialing::Member(tls)), ..self }
+    }
+
+    /// `None` unless this is the dialer of a server with a certificate.
+    pub fn tls(&self) -> Option<&ServerTls> {
+        match self.tls.as_ref()? {
+            Dialing::Member(tls) => Some(tls),
+            Dialing::Client(_) => None,
+        }
+    }
+
+    /// With TLS, the result accepts only the certificate of this member.
+    #[must_use]
+    pub fn to_member(&self, name: &NodeName) -> Self {
+        Self { member: Some(Arc::new(name.clone().into())), ..self.clone() }
+    }
+
+    /// With TLS, the result stays with the member that it reaches first. [`Self::may_be`] then checks who that is.
+    #[must_use]
+    pub fn to_one_member(&self) -> Self {
+        Self { member: Some(self.member.clone().unwrap_or_default()), ..self.clone() }
+    }
+
+    /// False if the certificate of the other end names another member.
+    pub fn may_be(&self, name: &str) -> bool {
+        let certified = self.dialing().and(self.member.as_deref()).and_then(OnceLock::get);
+        certified.is_none_or(|certified| certified.matches(name))
+    }
+
+    /// How many round trips TLS adds to a new connection.
+    pub fn handshake_round_trips(&self) -> u32 {
+        self.dialing().is_some().into()
+    }
+
+    /// `None` if connections are opened without TLS.
+    fn dialing(&self) -> Option<&Dialing> {
+        self.tls.as_ref().filter(|_| self.tls().is_none_or(|tls| tls.mode() != TlsMode::Allow))
     }
 
     /// The longest round trip to another node that must work. Short time limits between nodes are multiples of it.
@@ -93,16 +149,31 @@ impl Dialer {
 
     /// A channel that connects when it is first used, and reconnects after an error.
     pub fn channel(&self, address: &str, tuning: &Tuning) -> Result<Channel, DialError> {
-        Ok(endpoint(address, tuning)?.connect_with_connector_lazy(self.connector(tuning)))
+        Ok(self.endpoint(address, tuning)?.connect_with_connector_lazy(self.connector(tuning)))
+    }
+
+    /// Like [`Self::channel`], for code that sets no time limit on its calls.
+    pub fn channel_with_timeout(&self, address: &str, tuning: &Tuning, timeout: Duration) -> Result<Channel, DialError> {
+        Ok(self.endpoint(address, tuning)?.timeout(timeout).connect_with_connector_lazy(self.connector(tuning)))
     }
 
     /// Connects immediately.
     pub async fn connect(&self, address: &str, tuning: &Tuning) -> Result<Channel, DialError> {
-        let endpoint = endpoint(address, tuning)?;
+        let endpoint = self.endpoint(address, tuning)?;
         endpoint.connect_with_connector(self.connector(tuning)).await.map_err(|error| match is_refused(&error) {
             true => DialError::Refused(address.to_owned()),
             false => DialError::Failed { address: address.to_owned(), reason: with_causes(&error) },
         })
+    }
+
+    fn endpoint(&self, address: &str, tuning: &Tuning) -> Result<Endpoint, DialError> {
+        let endpoint = endpoint(address, tuning)?;
+        if self.dialing().is_none() {
+            return Ok(endpoint);
+        }
+        // Only the requests name the scheme, because the connector adds TLS and not the library.
+        let origin = format!("https://{address}").parse().map_err(|_| DialError::Address(address.to_owned()))?;
+        Ok(endpoint.origin(origin))
     }
 
     fn connector(
@@ -116,15 +187,26 @@ impl Dialer {
     > + Clone
     + Send
     + 'static {
-        let Self { transport, round_trip_ms_max } = self.clone();
+        let Self { transport, round_trip_ms_max, member, .. } = self.clone();
+        let dialing = self.dialing().cloned();
         // The transport applies the timeout. With a timeout of the endpoint, a caller could not recognize that its
         // request was never sent.
         let Tuning { connect_timeout, unacknowledged_max, .. } = *tuning;
         tower::service_fn(move |address: Uri| {
             let round_trip = Duration::from_millis(round_trip_ms_max.load(Ordering::Relaxed));
             let options = SocketOptions { connect_timeout: connect_timeout.max(round_trip), unacknowledged_max };
-            let connecting = transport.connect(address, options);
-            async move { connecting.await.map(TokioIo::new) }
+            let connecting = transport.connect(address.clone(), options);
+            let (dialing, member) = (dialing.clone(), member.clone());
+            async move {
+                let Some(dialing) = dialing else { return connecting.await.map(TokioIo::new) };
+                // A channel polls this only while a request waits. The task lets the handshake outlast an impatient one.
+                let securing = tokio::spawn(async move {
+                    let address = address.authority().map_or("", |authority| authority.as_str());
+                    let limit = options.connect_timeout.saturating_mul(HANDSHAKE_TIMEOUT_FACTOR);
+                    io::Result::Ok(tls::connect(&dialing, connecting.await?, address, member.as_deref(), limit).await?)
+                });
+                securing.await.map_err(io::Error::other)?.map(TokioIo::new)
+            }
         })
     }
 }

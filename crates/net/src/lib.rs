@@ -2,16 +2,23 @@
 //!
 //! | module | what it does |
 //! |---|---|
+//! | [`cert`] | makes certificates and revocation lists |
 //! | [`dial`] | opens gRPC channels to other nodes |
 //! | [`listen`] | accepts connections to the gRPC port, up to a limit, with reserved places for members and operators |
 //! | `names` | looks up host names |
 //! | [`transport`] | the byte streams that both use: TCP, or a replacement in simulations |
+//! | [`tls`] | encrypts these streams, and checks certificates |
+//! | [`speaker`] | ties the node id in a request to the certificate of its connection |
 //! | [`slots`] | limits the number of WAL streams and seeds that a node serves at a time |
 
+pub mod cert;
 pub mod dial;
 pub mod listen;
+mod log_limit;
 mod names;
 pub mod slots;
+pub mod speaker;
+pub mod tls;
 pub mod transport;
 
 pub use dial::{DialError, Dialer, Tuning};

@@ -5,51 +5,64 @@
 //! so that they reach a node whose other places are all taken. A connection is closed
 //!
 //! - when there is no place for it, or when another one displaces it from the places for operators,
-//! - when it has not sent the HTTP/2 preface within [`PREFACE_TIMEOUT`]. After that, the server's HTTP/2 pings detect a dead
-//!   connection.
+//! - when it has not completed the TLS handshake and sent the HTTP/2 preface within [`PREFACE_TIMEOUT`]. After that, the
+//!   server's HTTP/2 pings detect a dead connection.
+//! - when its handshake fails. Each handshake has a task of its own, and already holds the place of its connection.
+//! - when it lacks the TLS that the port requires. It stays for [`PREFACE_TIMEOUT`], and every request is told why.
 //!
 //! If a client sends a request over a connection in a place for operators, the answer is `NODE_BUSY`, and the request
-//! is not read. Closed connections are counted in `understudy_grpc_connections_refused_total`, and logged at most once
-//! per [`LOG_INTERVAL`].
+//! is not read. Closed connections are counted in `understudy_grpc_connections_refused_total`, and some of them
+//! are logged.
 
+mod layer;
 mod places;
 
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use futures::future::{Either, Ready, ready};
-use futures::{FutureExt, Stream};
-use http::{Request, Response};
+use futures::future::{poll_fn, ready};
+use futures::{FutureExt, Stream, StreamExt};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::time::{Instant, Sleep};
+use tokio::time::Sleep;
 use tokio_util::sync::WaitForCancellationFutureOwned;
-use tonic::Status;
-use tonic::transport::server::{Connected, TcpConnectInfo};
-use tower::{Layer, Service};
-use understudy_api::error::RpcError;
+use tonic::transport::server::Connected;
 
+use crate::log_limit::LogLimit;
+use crate::tls::{ServerTls, Subject};
 use crate::{ByteStream, Listener};
+pub use layer::{Placed, PlacedLayer};
 use places::Place;
 pub use places::Places;
 
-/// The minimum time between two log messages about closed connections.
-const LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// The pause after a failed accept, for example because there are no free file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// The length of the HTTP/2 preface.
 const PREFACE_BYTES: usize = 24;
-/// Services for operators and their tools, and for the health probes of orchestrators and load balancers.
-const OPERATORS_SERVICES: [&str; 3] = ["/understudy.v1.Cluster/", "/understudy.v1.Backup/", "/grpc.health.v1.Health/"];
 /// Open files that are not connections of clients: those of the store, the WAL, the Raft log, the other ports, and
 /// outgoing connections.
 const OTHER_FILES: u64 = 1024;
 
-/// How long a new connection may take to send the HTTP/2 preface.
+/// How long a new connection may take to complete its handshake and send the HTTP/2 preface.
 pub const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The other end of a connection. Every request has it among its extensions.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Remote {
+    pub address: SocketAddr,
+    pub is_tls: bool,
+    /// Whom the verified certificate of the other end names.
+    pub subject: Option<Subject>,
+}
+
+impl Remote {
+    pub fn plain(address: SocketAddr) -> Self {
+        Self { address, is_tls: false, subject: None }
+    }
+}
 
 /// Raises the limit of open files to its maximum. Returns the possible number of connections: `wanted`, or fewer, with
 /// a warning in the log.
@@ -87,16 +100,19 @@ enum CloseReason {
     Displaced,
     /// The HTTP/2 preface is missing.
     Silent,
+    /// The handshake was refused, or the port requires TLS and the connection has none.
+    Tls,
 }
 
 impl CloseReason {
-    const ALL: [Self; 3] = [Self::Full, Self::Displaced, Self::Silent];
+    const ALL: [Self; 4] = [Self::Full, Self::Displaced, Self::Silent, Self::Tls];
 
     const fn as_str(self) -> &'static str {
         match self {
             Self::Full => "full",
             Self::Displaced => "displaced",
             Self::Silent => "silent",
+            Self::Tls => "tls",
         }
     }
 }
@@ -106,33 +122,23 @@ impl CloseReason {
 struct Shared {
     places: Arc<Places>,
     preface_timeout: Duration,
-    log_limit: Mutex<LogLimit>,
-}
-
-#[derive(Debug, Default)]
-struct LogLimit {
-    last_at: Option<Instant>,
-    /// Connections that were closed since the last message.
-    closed: u64,
+    log_limit: LogLimit,
 }
 
 impl Shared {
     fn on_closed(&self, why: CloseReason) {
         self.places.count_closed(why);
-        let mut limit = self.log_limit.lock().unwrap_or_else(PoisonError::into_inner);
-        limit.closed += 1;
-        if limit.last_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
+        if let Some(closed) = self.log_limit.count() {
             let (open, reserve) = self.places.taken();
             tracing::warn!(
                 port = self.places.name(),
                 why = why.as_str(),
-                closed = limit.closed,
+                closed,
                 open,
                 reserve,
                 max = self.places.max(),
                 "closed connections to a grpc port; max_connections limits those of clients"
             );
-            *limit = LogLimit { last_at: Some(Instant::now()), closed: 0 };
         }
     }
 }
@@ -141,13 +147,18 @@ impl Shared {
 pub fn accept(
     listener: Box<dyn Listener>,
     places: Arc<Places>,
+    tls: Option<ServerTls>,
     preface_timeout: Duration,
 ) -> impl Stream<Item = io::Result<Connection>> + use<> {
-    let shared = Arc::new(Shared { places, preface_timeout, log_limit: Mutex::default() });
-    futures::stream::unfold((listener, shared), |(listener, shared)| async move {
+    let shared = Arc::new(Shared { places, preface_timeout, log_limit: LogLimit::default() });
+    let admitted = futures::stream::unfold((listener, shared), |(listener, shared)| async move {
         let connection = next(&*listener, &shared).await;
-        Some((Ok(connection), (listener, shared)))
-    })
+        Some((connection, (listener, shared)))
+    });
+    let Some(tls) = tls else { return admitted.map(Ok).left_stream() };
+    // The places limit the number of handshakes.
+    let handshakes = admitted.map(move |connection| tokio::spawn(connection.secure(tls.clone())));
+    handshakes.buffer_unordered(usize::MAX).filter_map(|secured| ready(secured.ok().flatten().map(Ok))).right_stream()
 }
 
 async fn next(listener: &dyn Listener, shared: &Arc<Shared>) -> Connection {
@@ -168,7 +179,8 @@ async fn next(listener: &dyn Listener, shared: &Arc<Shared>) -> Connection {
 /// A connection that has a place.
 pub struct Connection {
     stream: Box<dyn ByteStream>,
-    remote: SocketAddr,
+    remote: Remote,
+    lacks_tls: bool,
     place: Arc<Place>,
     shared: Arc<Shared>,
     displaced: Pin<Box<WaitForCancellationFutureOwned>>,
@@ -182,7 +194,27 @@ impl Connection {
     fn new(stream: Box<dyn ByteStream>, remote: SocketAddr, place: Arc<Place>, shared: Arc<Shared>) -> Self {
         let displaced = Box::pin(place.displaced().clone().cancelled_owned());
         let deadline = Some(Box::pin(tokio::time::sleep(shared.preface_timeout)));
-        Self { stream, remote, place, shared, displaced, deadline, preface_missing: PREFACE_BYTES }
+        let remote = Remote::plain(remote);
+        Self { stream, remote, lacks_tls: false, place, shared, displaced, deadline, preface_missing: PREFACE_BYTES }
+    }
+
+    /// Completes the handshake, if the other end begins one. Returns `None` if the connection is closed.
+    async fn secure(mut self, tls: ServerTls) -> Option<Self> {
+        let stream = std::mem::replace(&mut self.stream, Box::new(tokio::io::empty()));
+        let accepting = tls.accept(stream, self.remote.address, self.shared.places.port());
+        let accepted = tokio::select! {
+            accepted = accepting => accepted,
+            why = poll_fn(|context| self.poll_close(context)) => {
+                self.shared.on_closed(why);
+                return None;
+            }
+        };
+        if accepted.as_ref().map_or_else(|error| error.is_lasting(), |accepted| accepted.lacks_tls) {
+            self.shared.places.count_closed(CloseReason::Tls);
+        }
+        let accepted = accepted.ok()?;
+        (self.stream, self.remote, self.lacks_tls) = (accepted.stream, accepted.remote, accepted.lacks_tls);
+        Some(self)
     }
 
     /// Ready when the connection must be closed.
@@ -209,12 +241,14 @@ impl AsyncRead for Connection {
     ) -> Poll<io::Result<()>> {
         let this = &mut *self;
         if let Poll::Ready(why) = this.poll_close(context) {
-            this.shared.on_closed(why);
+            if !this.lacks_tls {
+                this.shared.on_closed(why);
+            }
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
         }
         let before = buffer.filled().len();
         let read = Pin::new(&mut this.stream).poll_read(context, buffer);
-        if this.preface_missing > 0 {
+        if this.preface_missing > 0 && !this.lacks_tls {
             this.preface_missing = this.preface_missing.saturating_sub(buffer.filled().len() - before);
             if this.preface_missing == 0 {
                 this.deadline = None;
@@ -255,63 +289,16 @@ impl AsyncWrite for Connection {
 pub struct ConnectionInfo {
     place: Arc<Place>,
     shared: Arc<Shared>,
-    tcp: TcpConnectInfo,
+    remote: Remote,
+    lacks_tls: bool,
 }
 
 impl Connected for Connection {
     type ConnectInfo = ConnectionInfo;
 
     fn connect_info(&self) -> ConnectionInfo {
-        let tcp = TcpConnectInfo { local_addr: None, remote_addr: Some(self.remote) };
-        ConnectionInfo { place: Arc::clone(&self.place), shared: Arc::clone(&self.shared), tcp }
-    }
-}
-
-/// Refuses requests for which the connection has no place.
-#[derive(Clone, Copy)]
-pub struct PlacedLayer;
-
-impl<S> Layer<S> for PlacedLayer {
-    type Service = Placed<S>;
-
-    fn layer(&self, inner: S) -> Placed<S> {
-        Placed { inner }
-    }
-}
-
-/// The service that [`PlacedLayer`] creates.
-#[derive(Clone)]
-pub struct Placed<S> {
-    inner: S,
-}
-
-impl<S, B, R> Service<Request<B>> for Placed<S>
-where
-    S: Service<Request<B>, Response = Response<R>>,
-    R: Default,
-{
-    type Response = S::Response;
-    type Error = S::Error;
-    type Future = Either<S::Future, Ready<Result<S::Response, S::Error>>>;
-
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
-        self.inner.poll_ready(context)
-    }
-
-    fn call(&mut self, mut request: Request<B>) -> Self::Future {
-        if let Some(connection) = request.extensions().get::<ConnectionInfo>() {
-            let path = request.uri().path();
-            let is_operators = OPERATORS_SERVICES.iter().any(|service| path.starts_with(service));
-            if !connection.shared.places.request(&connection.place, is_operators) {
-                let max = connection.shared.places.max();
-                let refusal = RpcError::node_busy("the request", max, "connections are open");
-                return Either::Right(ready(Ok(Status::from(refusal).into_http())));
-            }
-            // Some services use the remote address.
-            let tcp = connection.tcp.clone();
-            request.extensions_mut().insert(tcp);
-        }
-        Either::Left(self.inner.call(request))
+        let (place, shared) = (Arc::clone(&self.place), Arc::clone(&self.shared));
+        ConnectionInfo { place, shared, remote: self.remote.clone(), lacks_tls: self.lacks_tls }
     }
 }
 

@@ -16,6 +16,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio_util::sync::CancellationToken;
 
 use super::CloseReason;
+use crate::tls::Port;
 
 /// The places for operators and health probes.
 const OPERATORS_MAX: usize = 32;
@@ -60,33 +61,37 @@ impl Taken {
 /// The places of one port.
 #[derive(Debug)]
 pub struct Places {
-    name: &'static str,
+    port: Port,
     ordinary_max: usize,
     operators_max: usize,
     taken: Mutex<Taken>,
     /// Closed connections by [`CloseReason`].
-    closed: [AtomicU64; 3],
+    closed: [AtomicU64; CloseReason::ALL.len()],
 }
 
 impl Places {
     /// For the port of clients and operators.
     pub fn for_clients(max_connections: usize) -> Self {
-        Self::new("client", max_connections, OPERATORS_MAX)
+        Self::new(Port::Client, max_connections, OPERATORS_MAX)
     }
 
     /// For the port of the other nodes.
     pub fn for_peers() -> Self {
         // Each of the other nodes has up to four: beats, Raft, WAL, and seeds. As many again may be dead and not closed
         // yet.
-        Self::new("peer", 8 * understudy_types::limits::MEMBERS_MAX, 0)
+        Self::new(Port::Peer, 8 * understudy_types::limits::MEMBERS_MAX, 0)
     }
 
-    fn new(name: &'static str, ordinary_max: usize, operators_max: usize) -> Self {
-        Self { name, ordinary_max, operators_max, taken: Mutex::default(), closed: Default::default() }
+    fn new(port: Port, ordinary_max: usize, operators_max: usize) -> Self {
+        Self { port, ordinary_max, operators_max, taken: Mutex::default(), closed: Default::default() }
     }
 
     pub fn name(&self) -> &'static str {
-        self.name
+        if self.port == Port::Peer { "peer" } else { "client" }
+    }
+
+    pub(super) fn port(&self) -> Port {
+        self.port
     }
 
     pub fn max(&self) -> usize {
@@ -100,7 +105,7 @@ impl Places {
     }
 
     /// The connections that were closed without being served, by reason.
-    pub fn closed(&self) -> [(&'static str, u64); 3] {
+    pub fn closed(&self) -> [(&'static str, u64); CloseReason::ALL.len()] {
         CloseReason::ALL.map(|why| (why.as_str(), self.closed[why as usize].load(Ordering::Relaxed)))
     }
 
@@ -171,14 +176,14 @@ mod tests {
     use super::*;
 
     fn full() -> (Places, Vec<Arc<Place>>) {
-        let places = Places::new("client", 10, 4);
+        let places = Places::new(Port::Client, 10, 4);
         let ordinary = (0..10).map(|_| places.admit().expect("a place")).collect();
         (places, ordinary)
     }
 
     #[test]
     fn a_port_without_places_for_operators_refuses_what_exceeds_its_limit() {
-        let places = Places::new("peer", 2, 0);
+        let places = Places::new(Port::Peer, 2, 0);
         let first = places.admit().expect("a place");
         assert!(places.admit().is_some() && places.admit().is_none());
         places.release(&first);

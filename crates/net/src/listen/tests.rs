@@ -2,7 +2,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream as RawStream;
 use tonic::Code;
 use tonic::transport::{Channel, Server};
-use understudy_api::error::Reason;
+use understudy_api::error::{Reason, RpcError};
 use understudy_api::v1;
 use understudy_api::v1::cluster_client::ClusterClient;
 use understudy_api::v1::kv_client::KvClient;
@@ -30,7 +30,7 @@ impl Port {
         let listener = Dialer::default().bind("127.0.0.1:0".parse().expect("an address")).await.expect("a port");
         let address = listener.local_address().expect("an address");
         let places = Arc::new(Places::for_clients(CLIENTS_MAX));
-        let incoming = accept(listener, Arc::clone(&places), preface_timeout);
+        let incoming = accept(listener, Arc::clone(&places), None, preface_timeout);
         let router = Server::builder()
             .http2_keepalive_interval(Some(ping_interval))
             .http2_keepalive_timeout(Some(ping_timeout))

@@ -1,0 +1,46 @@
+//! Ties the node id in a request of the peer port to the certificate of its connection.
+
+use std::sync::Arc;
+
+use tonic::{Request, Status};
+use understudy_types::{NodeId, NodeName};
+
+use crate::listen::Remote;
+
+/// Knows the members. It decides whether the holder of a certificate may speak for a node.
+pub trait Claims: Send + Sync + 'static {
+    fn check(&self, certified: &NodeName, node: NodeId) -> Result<(), Status>;
+}
+
+/// The other end of a request on the peer port. A layer of that port puts it into the extensions.
+#[derive(Clone)]
+pub struct Speaker {
+    /// `None` without TLS, where every claim is believed.
+    certified: Option<(NodeName, Arc<dyn Claims>)>,
+}
+
+impl Speaker {
+    pub fn certified(name: NodeName, claims: Arc<dyn Claims>) -> Self {
+        Self { certified: Some((name, claims)) }
+    }
+
+    /// Fails if the connection has TLS and the layer has not seen the request.
+    pub fn of<T>(request: &Request<T>) -> Result<Self, Status> {
+        let is_tls = request.extensions().get::<Remote>().is_some_and(|remote| remote.is_tls);
+        match request.extensions().get::<Self>() {
+            Some(speaker) => Ok(speaker.clone()),
+            None if is_tls => Err(Status::permission_denied("only members may make this call, on the peer port")),
+            None => Ok(Self { certified: None }),
+        }
+    }
+
+    /// The name in the certificate; `None` without TLS.
+    pub fn name(&self) -> Option<&NodeName> {
+        self.certified.as_ref().map(|(name, _)| name)
+    }
+
+    /// Checks that the other end may speak for `node`.
+    pub fn check(&self, node: NodeId) -> Result<(), Status> {
+        self.certified.as_ref().map_or(Ok(()), |(name, claims)| claims.check(name, node))
+    }
+}
