@@ -8,14 +8,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::error::Fatal;
+use openraft::{Instant as _, ServerState};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use understudy_types::{NodeId, WatchExt, WatchReceiverExt};
 
-use crate::control::Core;
+use crate::control::{Control, Core};
 use crate::error::ControlError;
 use crate::timing;
 use crate::wire::{Metrics, WatchedMetrics};
@@ -45,6 +45,23 @@ impl Leadership {
             last_applied: metrics.last_applied.map_or(0, |log_id| log_id.index),
             voters: membership.membership().voter_ids().map(NodeId::new).collect(),
         }
+    }
+}
+
+impl Control {
+    /// Whether this node has just heard from a leader that is not `node`, or leads with the answers of a majority.
+    pub fn has_leader_other_than(&self, node: NodeId) -> bool {
+        let (leader, acknowledged) = {
+            let metrics = self.core.raft.metrics();
+            let metrics = metrics.borrow_watched();
+            (metrics.current_leader.map(NodeId::new), metrics.last_quorum_acked)
+        };
+        let silence = match leader.filter(|leader| *leader != node) {
+            Some(leader) if leader == self.core.me => acknowledged.map(|at| at.elapsed()),
+            Some(_) => Some(self.core.last_leader_contact.get().elapsed()),
+            None => None,
+        };
+        silence.is_some_and(|silence| silence < timing::ELECTION_TIMEOUT_MIN)
     }
 }
 

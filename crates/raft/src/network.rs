@@ -23,7 +23,7 @@ use tonic::{Code, Request, Response, Status};
 use understudy_api::internal::RaftMessage;
 use understudy_api::internal::raft_client::RaftClient;
 use understudy_net::{DialError, Dialer, Tuning};
-use understudy_types::{NodeId, WatchExt};
+use understudy_types::{NodeId, NodeName, WatchExt};
 
 use crate::gate::Gate;
 use crate::heartbeats::Heartbeats;
@@ -49,12 +49,18 @@ struct Shared {
     /// This node supports no candidate with a shorter log; see [`crate::recall`].
     required_log: Mutex<Option<LogId>>,
     applied: watch::Receiver<Arc<Applied>>,
-    /// By target, with the address that it was made for.
-    channels: Mutex<BTreeMap<NodeId, (String, Channel)>>,
+    channels: Mutex<BTreeMap<NodeId, Opened>>,
     /// See [`crate::Control::redirect`]: the old and the new address of members.
     redirects: Mutex<BTreeMap<NodeId, (String, String)>>,
     /// The last refusal of each node, so that the log has it once and not with every heartbeat.
     refusals: Mutex<BTreeMap<NodeId, String>>,
+}
+
+struct Opened {
+    address: String,
+    /// The name that the certificate must have; `None` if the target was not in the cluster state yet.
+    name: Option<NodeName>,
+    channel: Channel,
 }
 
 /// A message did not bring an answer.
@@ -146,20 +152,28 @@ impl Network {
     }
 
     fn channel(&self, target: NodeId, address: &str) -> Result<Channel, CallError> {
+        let name = self.certified_name_of(target);
         let mut channels = self.shared.channels.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((made_for, channel)) = channels.get(&target)
-            && made_for == address
-        {
-            return Ok(channel.clone());
+        if let Some(opened) = channels.get(&target).filter(|opened| opened.address == address && opened.name == name) {
+            return Ok(opened.channel.clone());
         }
-        let channel = self.shared.dialer.channel(address, &Tuning::PEER).map_err(CallError::Address)?;
-        channels.insert(target, (address.to_owned(), channel.clone()));
+        let dialer =
+            name.as_ref().map_or_else(|| self.shared.dialer.clone(), |name| self.shared.dialer.to_member(name));
+        let channel = dialer.channel(address, &Tuning::PEER).map_err(CallError::Address)?;
+        channels.insert(target, Opened { address: address.to_owned(), name, channel: channel.clone() });
         Ok(channel)
+    }
+
+    /// The name in the certificate of `node`; `None` without TLS, and if the cluster state does not have the node.
+    pub(crate) fn certified_name_of(&self, node: NodeId) -> Option<NodeName> {
+        self.shared.dialer.tls()?;
+        let state = &self.shared.applied.get().state;
+        state.members.get(&node).map(|member| &member.name).or_else(|| state.former_members.get(&node)).cloned()
     }
 
     fn note_refusal(&self, target: NodeId, address: &str, status: &Status) {
         let mut refusals = self.shared.refusals.lock().unwrap_or_else(PoisonError::into_inner);
-        if status.code() != Code::FailedPrecondition {
+        if !matches!(status.code(), Code::FailedPrecondition | Code::PermissionDenied | Code::Unauthenticated) {
             return;
         }
         if refusals.get(&target).is_none_or(|text| text != status.message()) {

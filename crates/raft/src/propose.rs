@@ -109,7 +109,12 @@ fn error_from_status(leader: NodeId, status: &Status) -> ProposeError {
     }
     let definite = matches!(
         status.code(),
-        Code::FailedPrecondition | Code::InvalidArgument | Code::OutOfRange | Code::Unimplemented
+        Code::FailedPrecondition
+            | Code::InvalidArgument
+            | Code::OutOfRange
+            | Code::Unimplemented
+            | Code::PermissionDenied
+            | Code::Unauthenticated
     );
     if definite {
         return ProposeError::Refused { leader, why: status.message().to_owned() };

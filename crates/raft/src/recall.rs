@@ -69,13 +69,15 @@ impl Core {
 
     /// Returns `None` if no member of this node's group answers at `address`.
     async fn ask_for_account(&self, address: &str) -> Option<Account> {
+        let dialer = self.network.dialer().to_one_member();
         let asking = async {
-            let channel = self.network.dialer().connect(address, &Tuning::PEER).await.ok()?;
+            let channel = dialer.connect(address, &Tuning::PEER).await.ok()?;
             let answer = RaftClient::new(channel).recall(RecallRequest {}).await.ok()?;
             decode::<Account>(&answer.into_inner().account).ok()
         };
         let account = timeout(self.network.answer_timeout(), asking).await.ok()??;
-        (account.node != self.me && account.addresses.contains_key(&self.me)).then_some(account)
+        let is_own = self.network.certified_name_of(account.node).is_none_or(|name| dialer.may_be(name.as_str()));
+        (is_own && account.node != self.me && account.addresses.contains_key(&self.me)).then_some(account)
     }
 }
 

@@ -15,6 +15,7 @@ use tokio::time::timeout;
 use tonic::{Request, Response, Status, Streaming};
 use understudy_api::internal::raft_server::{Raft, RaftServer};
 use understudy_api::internal::{ProposeRequest, ProposeResponse, RaftMessage, RecallRequest, RecallResponse};
+use understudy_net::speaker::Speaker;
 use understudy_rules::command::Command;
 use understudy_types::{ClusterVersion, NodeId, SystemId, WatchExt};
 
@@ -61,7 +62,9 @@ impl RaftService {
         }
     }
 
-    fn check_envelope(&self, message: &RaftMessage) -> Result<(), Status> {
+    fn check_envelope(&self, speaker: &Speaker, message: &RaftMessage) -> Result<(), Status> {
+        speaker.check(NodeId::new(message.source_node_id))?;
+        message.greeting.as_ref().map_or(Ok(()), |greeting| speaker.check(NodeId::new(greeting.node_id)))?;
         self.check_target(message.source_node_id, message.target_node_id)?;
         self.check_source(message.source_node_id)?;
         let theirs = SystemId::new(message.system_id);
@@ -118,8 +121,8 @@ impl RaftService {
         A: Serialize,
         F: Future<Output = Result<A, Status>> + Send,
     {
-        let message = request.into_inner();
-        self.check_envelope(&message)?;
+        let (speaker, message) = (Speaker::of(&request)?, request.into_inner());
+        self.check_envelope(&speaker, &message)?;
         let query = decode(&message.payload).map_err(|error| malformed(message.source_node_id, &error))?;
         let answer = timeout(limit, handler(query)).await;
         let answer = answer.map_err(|_| {
@@ -134,10 +137,14 @@ impl RaftService {
     }
 
     /// Receives the whole snapshot and passes it to the library.
-    async fn receive_snapshot(&self, mut messages: Streaming<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
+    async fn receive_snapshot(
+        &self,
+        request: Request<Streaming<RaftMessage>>,
+    ) -> Result<Response<RaftMessage>, Status> {
+        let (speaker, mut messages) = (Speaker::of(&request)?, request.into_inner());
         let incomplete = || Status::invalid_argument("the snapshot is not complete");
         let first = messages.message().await?.ok_or_else(incomplete)?;
-        self.check_envelope(&first)?;
+        self.check_envelope(&speaker, &first)?;
         let head: SnapshotHead = decode(&first.payload).map_err(|error| malformed(first.source_node_id, &error))?;
         if head.data_bytes > timing::SNAPSHOT_BYTES_MAX {
             let limit = timing::SNAPSHOT_BYTES_MAX;
@@ -214,7 +221,7 @@ impl Raft for RaftService {
         request: Request<Streaming<RaftMessage>>,
     ) -> Result<Response<RaftMessage>, Status> {
         let limit = timing::SNAPSHOT_TIMEOUT;
-        let received = timeout(limit, self.receive_snapshot(request.into_inner())).await;
+        let received = timeout(limit, self.receive_snapshot(request)).await;
         let reply = received
             .map_err(|_| Status::deadline_exceeded(format!("the snapshot was not installed within {limit:?}")))??;
         self.core.record_leader_contact();
@@ -222,7 +229,8 @@ impl Raft for RaftService {
     }
 
     async fn propose(&self, request: Request<ProposeRequest>) -> Result<Response<ProposeResponse>, Status> {
-        let message = request.into_inner();
+        let (speaker, message) = (Speaker::of(&request)?, request.into_inner());
+        speaker.check(NodeId::new(message.source_node_id))?;
         self.check_target(message.source_node_id, message.target_node_id)?;
         let command: Command = decode(&message.command).map_err(|error| malformed(message.source_node_id, &error))?;
         let outcome = self.core.write(command).await.map_err(|error| Self::propose_status(&error))?;

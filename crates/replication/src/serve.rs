@@ -19,6 +19,7 @@ use understudy_api::error::RpcError;
 use understudy_api::internal;
 use understudy_api::internal::replication_server::ReplicationServer;
 use understudy_net::slots::{SenderSlot, SenderSlots};
+use understudy_net::speaker::Speaker;
 use understudy_rules::settings::Settings;
 use understudy_types::{Lsn, NodeId, TimelineHistory, WatchExt, WatchReceiverExt};
 use understudy_wal::Decoder;
@@ -159,6 +160,10 @@ impl<H: UpstreamHooks> ReplicationService<H> {
     }
 }
 
+pub(crate) fn not_a_member(node: NodeId) -> Status {
+    Status::failed_precondition(format!("node {node} {NOT_IN_MEMBER_LIST}; if this lasts, it was replaced or removed"))
+}
+
 #[tonic::async_trait]
 impl<H: UpstreamHooks> internal::replication_server::Replication for ReplicationService<H> {
     type StreamStream = ReceiverStream<Result<internal::FromUpstream, Status>>;
@@ -167,17 +172,15 @@ impl<H: UpstreamHooks> internal::replication_server::Replication for Replication
         &self,
         request: Request<Streaming<internal::FromStandby>>,
     ) -> Result<Response<Self::StreamStream>, Status> {
-        let address = request.remote_addr();
+        let (address, speaker) = (request.remote_addr(), Speaker::of(&request)?);
         let mut inbound = request.into_inner();
         let start = self.read_start(&mut inbound).await?;
         // This comes before the check of the members, because a node that has just started does not know them yet.
         let (source, history, ended) = self.served_wal(&start)?;
         if !self.hooks.is_member(start.node) {
-            return Err(Status::failed_precondition(format!(
-                "node {} {NOT_IN_MEMBER_LIST}; if this lasts, it was replaced or removed",
-                start.node
-            )));
+            return Err(not_a_member(start.node));
         }
+        speaker.check(start.node)?;
         if self.hooks.has_rival(start.node, start.incarnation) {
             return Err(Status::unavailable(format!("another process runs as {}", self.hooks.name_of(start.node))));
         }

@@ -29,7 +29,7 @@ use crate::hooks::{StandbyInfo, UpstreamHooks};
 use crate::link::{changed, elapsed_ms, next_poll, wait_until};
 use crate::message::{FromStandby, FromUpstream};
 use crate::sender::{Transmit, WalSender};
-use crate::serve::Admission;
+use crate::serve::{Admission, not_a_member};
 
 /// How long the last message of a stream waits for a standby that does not read. If the standby has connected again,
 /// there is no wait, because its new stream starts only after the end of this one.
@@ -183,6 +183,7 @@ impl<H: UpstreamHooks> Session<H> {
                         return Ok(());
                     }
                 }
+                Event::Room(_) if !self.hooks.is_member(self.standby) => return Err(not_a_member(self.standby)),
                 Event::Room(permit) => {
                     if let Some(message) = self.next_message(now_ms).await? {
                         permit.send(Ok(message.into()));

@@ -11,6 +11,7 @@ use tonic::{Request, Response, Status, Streaming};
 use understudy_api::internal;
 use understudy_api::internal::seeding_server::{Seeding, SeedingServer};
 use understudy_net::slots::SenderSlots;
+use understudy_net::speaker::Speaker;
 use understudy_types::{NodeId, SystemId};
 use understudy_wal::segment::FORMAT_VERSION;
 
@@ -69,7 +70,7 @@ impl<H: SeedHooks> Seeding for SeedingService<H> {
         &self,
         request: Request<Streaming<internal::FromSeeded>>,
     ) -> Result<Response<Self::SeedStream>, Status> {
-        let mut inbound = request.into_inner();
+        let (speaker, mut inbound) = (Speaker::of(&request)?, request.into_inner());
         let start = self.read_start(&mut inbound).await?;
         let node = NodeId::new(start.node_id);
         if !self.hooks.is_member(node) {
@@ -77,6 +78,7 @@ impl<H: SeedHooks> Seeding for SeedingService<H> {
                 "node {node} is not in the member list of the source; if this lasts, it was replaced or removed"
             )));
         }
+        speaker.check(node)?;
         let Some(source) = self.hooks.data_source() else {
             return Err(Status::unavailable("the source has no data yet that it could send"));
         };

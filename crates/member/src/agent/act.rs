@@ -10,6 +10,7 @@ use understudy_replication::{FetchRange, ReceiverConfig, StreamConfig, WalFormat
 use understudy_rules::command::{Command, Outcome, Rejection};
 use understudy_rules::observation::FetchOrder;
 use understudy_rules::reconcile::{Following, NodeAction};
+use understudy_rules::state::Member;
 use understudy_types::{Generation, Lsn, TimelineHistory, TimelineId, WatchExt};
 
 use super::done::{Done, Promised};
@@ -161,13 +162,13 @@ impl Agent {
     }
 
     fn fetch(&mut self, engine: &Engine, order: FetchOrder) {
-        let Some(source) = self.cluster.members.get(&order.source).map(|member| member.address.clone()) else { return };
+        let Some(source) = self.cluster.members.get(&order.source).cloned() else { return };
         if let Err(error) = engine.allow_fetch(order.until) {
             tracing::warn!(%error, "cannot fetch the missing wal");
             return;
         }
         let cancel = self.tasks.begin(Some(order));
-        let config = self.stream_config(engine, source, TimelineId::NONE);
+        let config = self.stream_config(engine, &source, TimelineId::NONE);
         let range = FetchRange { election: order.election, until: order.until };
         let (log, history) = (engine.clone(), self.cluster.timeline_history());
         self.tasks.spawn(async move {
@@ -188,7 +189,7 @@ impl Agent {
         let Some(member) = self.cluster.members.get(&relay.unwrap_or(following.primary)) else {
             return;
         };
-        let config = self.stream_config(engine, member.address.clone(), following.timeline);
+        let config = self.stream_config(engine, member, following.timeline);
         tracing::info!(upstream = %member.name, timeline = %following.timeline, wal_end = %engine.wal().end(), "following");
         self.pledges.is_seal_complete = false;
         self.node.upstream.set_sealed_for(TimelineId::NONE);
@@ -200,7 +201,7 @@ impl Agent {
     }
 
     /// `timeline` is that of the primary to follow.
-    fn stream_config(&self, engine: &Engine, address: String, timeline: TimelineId) -> StreamConfig {
+    fn stream_config(&self, engine: &Engine, source: &Member, timeline: TimelineId) -> StreamConfig {
         let receiver = ReceiverConfig {
             system_id: self.cluster.system_id,
             format: WalFormat::of(engine),
@@ -212,7 +213,11 @@ impl Agent {
             fetch: None,
             timing: self.settings.receiver_timing.get(),
         };
-        StreamConfig { dialer: self.node.machine.dialer.clone(), address, receiver }
+        StreamConfig {
+            dialer: self.node.machine.dialer.to_member(&source.name),
+            address: source.address.clone(),
+            receiver,
+        }
     }
 
     /// Stops the walreceiver. Returns its task, which ends soon.

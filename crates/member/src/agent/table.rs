@@ -55,7 +55,9 @@ impl Table {
         for (id, member) in cluster.members.iter().filter(|(id, _)| **id != node.me.node_id) {
             self.dialers.entry(*id).or_insert_with(|| {
                 let stop = node.stop.child_token();
-                spawn_dialer(node.mesh.clone(), *id, member.address.clone(), stop.clone());
+                let mut handles = node.mesh.clone();
+                handles.machine.dialer = node.machine.dialer.to_member(&member.name);
+                spawn_dialer(handles, *id, member.address.clone(), stop.clone());
                 (member.address.clone(), stop.drop_guard())
             });
         }

@@ -24,6 +24,7 @@ use futures::future::join_all;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 use understudy_rules::roster::{Marks, PREDECESSOR_MS_MAX};
+use understudy_rules::state::Member;
 use understudy_types::{NodeId, WatchExt, run_blocking};
 
 pub(crate) use self::files::{Revert, keep_marks, read_marks};
@@ -105,13 +106,14 @@ async fn ask_until_sure(node: &NodeHandles) -> Option<Objection> {
 async fn ask_all(node: &NodeHandles) {
     node.gate.forget_rival();
     let applied = node.control.state().get();
-    let ask = async |member: NodeId, address: &str| {
-        let answer = identify_with(&node.machine.dialer, address, node.gate.greeting(member)).await;
+    let ask = async |id: NodeId, member: &Member| {
+        let dialer = node.machine.dialer.to_member(&member.name);
+        let answer = identify_with(&dialer, &member.address, node.gate.greeting(id)).await;
         if let Some(greeting) = answer.and_then(|answer| answer.greeting) {
             node.gate.take_answer(&greeting);
         }
     };
-    join_all(applied.state.members.iter().map(|(id, member)| ask(*id, &member.address))).await;
+    join_all(applied.state.members.iter().map(|(id, member)| ask(*id, member))).await;
 }
 
 /// Waits until the other process has ended and the members reach this one instead. A copy at another address therefore

@@ -27,7 +27,8 @@ const ATTEMPT_INTERVAL: Duration = Duration::from_millis(200);
 /// The pause after the first command was rejected. Each attempt is a record in the Raft log.
 const REJECTED_PAUSE: Duration = Duration::from_secs(10);
 
-/// Returns the identity of the node at `address`; `None` if it does not answer in time.
+/// Returns the identity of the node at `address`; `None` if it does not answer in time, or with another name than its
+/// certificate has.
 pub async fn identify(dialer: &Dialer, address: &str) -> Option<IdentifyResponse> {
     identify_with(dialer, address, None).await
 }
@@ -37,11 +38,13 @@ pub(crate) async fn identify_with(
     address: &str,
     greeting: Option<Greeting>,
 ) -> Option<IdentifyResponse> {
+    let dialer = dialer.to_one_member();
     let ask = async {
         let mut client = MeshClient::new(dialer.connect(address, &Tuning::PEER).await.ok()?);
         Some(client.identify(IdentifyRequest { greeting }).await.ok()?.into_inner())
     };
-    tokio::time::timeout(dialer.round_trip_max() * ATTEMPT_ROUND_TRIPS, ask).await.ok().flatten()
+    let limit = dialer.round_trip_max() * (ATTEMPT_ROUND_TRIPS + dialer.handshake_round_trips());
+    tokio::time::timeout(limit, ask).await.ok().flatten().filter(|answer| dialer.may_be(&answer.name))
 }
 
 pub async fn runs_at(dialer: &Dialer, node: NodeId, address: &str) -> bool {

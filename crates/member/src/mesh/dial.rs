@@ -9,6 +9,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 use understudy_api::internal::mesh_client::MeshClient;
 use understudy_api::internal::mesh_message::Kind;
+use understudy_net::dial::describe;
 use understudy_net::{DialError, Tuning};
 use understudy_types::{NodeId, WatchReceiverExt};
 
@@ -50,7 +51,7 @@ impl Dialer {
             let link = match self.connect().await {
                 Ok(channel) => match self.exchange_beats(channel).await {
                     Ok(()) => Link::Down { why: "the stream ended".to_owned() },
-                    Err(status) => Link::Down { why: status.message().to_owned() },
+                    Err(status) => Link::Down { why: describe(&status) },
                 },
                 Err(link) => link,
             };

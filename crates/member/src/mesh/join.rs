@@ -23,6 +23,7 @@ use tonic::Code;
 use understudy_api::internal::JoinRequest;
 use understudy_api::internal::joining_client::JoiningClient;
 use understudy_net::Tuning;
+use understudy_net::dial::describe;
 use understudy_types::SystemId;
 
 pub use self::service::JoinService;
@@ -87,7 +88,7 @@ async fn ask(node: &NodeHandles, address: &str) -> Result<SystemId, Refusal> {
                         .to_owned(),
                 )
             } else {
-                Refusal::ForNow(status.message().to_owned())
+                Refusal::ForNow(describe(&status))
             }
         })?;
         Ok(SystemId::new(answer.into_inner().system_id))

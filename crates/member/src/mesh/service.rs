@@ -11,6 +11,7 @@ use tonic::{Request, Response, Status, Streaming};
 use understudy_api::internal::mesh_message::Kind;
 use understudy_api::internal::mesh_server::Mesh;
 use understudy_api::internal::{Beat, IdentifyRequest, IdentifyResponse, MeshMessage};
+use understudy_net::speaker::Speaker;
 use understudy_types::{NodeId, WatchExt, WatchReceiverExt};
 
 use super::exchange::{Exchange, MESSAGES_QUEUED_MAX};
@@ -72,14 +73,21 @@ async fn receive_first_beat(inbound: &mut Streaming<MeshMessage>) -> Result<Beat
 type Outbound = mpsc::Sender<Result<MeshMessage, Status>>;
 
 /// Serves one stream until it ends.
-async fn serve(handles: MeshHandles, name: String, mut inbound: Streaming<MeshMessage>, outbound: Outbound) {
+async fn serve(
+    handles: MeshHandles,
+    name: String,
+    speaker: Speaker,
+    mut inbound: Streaming<MeshMessage>,
+    outbound: Outbound,
+) {
     let served = async {
         let beat = receive_first_beat(&mut inbound).await?;
-        check(&handles, &name, &beat)?;
         let from = NodeId::new(beat.node_id);
+        speaker.check(from)?;
+        check(&handles, &name, &beat)?;
         let gone = |_| Status::unavailable("this node is stopping");
         handles.events.send(MeshEvent::Opened { from }).await.map_err(gone)?;
-        let exchanged = exchange_with(from, beat, &handles, &name, &mut inbound, &outbound).await;
+        let exchanged = exchange_with(from, beat, &handles, &name, &speaker, &mut inbound, &outbound).await;
         handles.events.send(MeshEvent::Closed { from }).await.map_err(gone)?;
         exchanged
     };
@@ -95,6 +103,7 @@ async fn exchange_with(
     first: Beat,
     handles: &MeshHandles,
     name: &str,
+    speaker: &Speaker,
     inbound: &mut Streaming<MeshMessage>,
     outbound: &Outbound,
 ) -> Result<(), Status> {
@@ -114,6 +123,8 @@ async fn exchange_with(
             }
             message = inbound.message() => {
                 let Some(message) = message? else { return Ok(()) };
+                // This node may have learned the name of the peer since the last message.
+                speaker.check(peer)?;
                 if let Some(Kind::Beat(beat)) = &message.kind {
                     check(handles, name, beat)?;
                 }
@@ -128,20 +139,23 @@ impl Mesh for MeshService {
     type BeatsStream = Pin<Box<dyn Stream<Item = Result<MeshMessage, Status>> + Send>>;
 
     async fn beats(&self, request: Request<Streaming<MeshMessage>>) -> Result<Response<Self::BeatsStream>, Status> {
+        let speaker = Speaker::of(&request)?;
         let (outbound, queued) = mpsc::channel(MESSAGES_QUEUED_MAX);
         let (handles, stop, inbound) = (self.handles.clone(), self.stop.clone(), request.into_inner());
         let name = (self.identify)().name;
         tokio::spawn(async move {
             tokio::select! {
                 () = stop.cancelled() => {}
-                () = serve(handles, name, inbound, outbound) => {}
+                () = serve(handles, name, speaker, inbound, outbound) => {}
             }
         });
         Ok(Response::new(Box::pin(ReceiverStream::new(queued))))
     }
 
     async fn identify(&self, request: Request<IdentifyRequest>) -> Result<Response<IdentifyResponse>, Status> {
-        let greeting = request.into_inner().greeting.and_then(|greeting| self.handles.gate.answer(&greeting));
+        let (speaker, greeting) = (Speaker::of(&request)?, request.into_inner().greeting);
+        let greeting = greeting.filter(|greeting| speaker.check(NodeId::new(greeting.node_id)).is_ok());
+        let greeting = greeting.and_then(|greeting| self.handles.gate.answer(&greeting));
         Ok(Response::new(IdentifyResponse { greeting, ..(self.identify)() }))
     }
 }
