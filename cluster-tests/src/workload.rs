@@ -104,37 +104,50 @@ impl Workload {
         let progress = recorder.progress();
         let stop = watch::Sender::new(false);
         let mut workload = Workload { recorder, load, progress, stop, clients: JoinSet::new(), sessions: 0 };
-        let (names, load) = (cluster.names(), workload.load.clone());
+        workload.start_clients(cluster);
+        workload
+    }
+
+    /// Continues the same history with new clients, which connect as those of `cluster` do now.
+    pub async fn replace_clients(&mut self, cluster: &Cluster) -> Result<()> {
+        self.stop_clients().await?;
+        self.stop.send_replace(false);
+        self.start_clients(cluster);
+        Ok(())
+    }
+
+    fn start_clients(&mut self, cluster: &Cluster) {
+        let (names, load) = (cluster.names(), self.load.clone());
+        let is_first = self.sessions == 0;
         for _ in 0..load.writers {
-            let session = workload.session(cluster, &names);
-            workload.clients.spawn(session.write_forever(load.clone()));
+            let session = self.session(cluster, &names);
+            self.clients.spawn(session.write_forever(load.clone()));
         }
         for _ in 0..load.incrementers {
-            let session = workload.session(cluster, &names);
-            workload.clients.spawn(session.increment_forever(load.clone()));
+            let session = self.session(cluster, &names);
+            self.clients.spawn(session.increment_forever(load.clone()));
         }
         for _ in 0..load.readers {
-            let session = workload.session(cluster, &names);
-            workload.clients.spawn(session.read_forever(load.clone()));
+            let session = self.session(cluster, &names);
+            self.clients.spawn(session.read_forever(load.clone()));
         }
         for node in 0..names.len() {
-            let (reader, counter) = (workload.session(cluster, &names), workload.session(cluster, &names));
-            workload.clients.spawn(reader.read_eventually_forever(node, load.clone()));
-            workload.clients.spawn(counter.scan_accounts_forever(Some(node)));
+            let (reader, counter) = (self.session(cluster, &names), self.session(cluster, &names));
+            self.clients.spawn(reader.read_eventually_forever(node, load.clone()));
+            self.clients.spawn(counter.scan_accounts_forever(Some(node)));
         }
         for number in 0..load.tellers {
-            let mut session = workload.session(cluster, &names);
+            let mut session = self.session(cluster, &names);
             let accounts = load.accounts;
-            workload.clients.spawn(async move {
-                if number == 0 {
+            self.clients.spawn(async move {
+                if is_first && number == 0 {
                     session.open_accounts(accounts).await;
                 }
                 session.transfer_forever(accounts).await;
             });
         }
-        let session = workload.session(cluster, &names);
-        workload.clients.spawn(session.scan_accounts_forever(None));
-        workload
+        let session = self.session(cluster, &names);
+        self.clients.spawn(session.scan_accounts_forever(None));
     }
 
     /// Adds a writer, a reader and a transfer client that only use this node, like clients on the same side of a
@@ -204,11 +217,16 @@ impl Workload {
 
     /// Waits for the operations in progress, stops the clients and returns the recorded history.
     pub async fn stop(mut self) -> Result<History> {
+        self.stop_clients().await?;
+        Ok(self.recorder.with(std::mem::take))
+    }
+
+    async fn stop_clients(&mut self) -> Result<()> {
         self.stop.send_replace(true);
         while let Some(ended) = self.clients.join_next().await {
             ended.context("a client of the workload panicked")?;
         }
-        Ok(self.recorder.with(std::mem::take))
+        Ok(())
     }
 }
 

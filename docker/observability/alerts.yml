@@ -66,6 +66,15 @@ groups:
         for: 1h
         labels: {severity: ticket}
         annotations: {summary: "There is no recent base backup", what_to_do: "understudy backup create"}
+      - alert: UnderstudyCertificateExpires
+        expr: understudy_tls_expiry_time_seconds - time() < 14 * 86400
+        labels: {severity: ticket}
+        annotations: {summary: "The certificate of {{ $labels.instance }}, or its CA, expires within 14 days", what_to_do: "Replace the files; no restart is needed"}
+      - alert: UnderstudyTlsFilesUnusable
+        expr: understudy_tls_failing == 1
+        for: 5m
+        labels: {severity: ticket}
+        annotations: {summary: "{{ $labels.instance }} cannot use its TLS files, and would not start again", what_to_do: "understudy doctor"}
       - alert: UnderstudyLogDropped
         expr: rate(understudy_log_dropped_lines_total[5m]) > 0
         labels: {severity: ticket}

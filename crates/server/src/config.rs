@@ -13,7 +13,9 @@ mod load;
 mod memory;
 mod origin;
 mod paths;
+mod running;
 mod table;
+mod tls;
 
 use std::path::PathBuf;
 
@@ -23,9 +25,10 @@ use understudy_types::text::shown;
 use understudy_types::{NodeName, address};
 
 pub use listen::ListenAddress;
-pub use load::{Checked, ConfigErrors, Sources, check_file, load, misspelt_variables, setting_names};
+pub use load::{Checked, ConfigErrors, Sources, check_file, load, load_settings, misspelt_variables, setting_names};
 pub use origin::{Origin, flag, variable};
 pub use paths::{directory_repository, expand_home, repository};
+pub(crate) use running::RunningConfig;
 pub use table::{SERVER_SETTINGS, ServerConfig, ServerKind, ServerSetting};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -47,7 +50,7 @@ impl LogFormat {
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigError {
-    #[error("{setting} must be host:port, for example 10.0.0.1:7400, but is \"{text}\"{}", address::hint(.text))]
+    #[error("{}", address::refusal(.setting, .text))]
     Address {
         setting: String,
         /// Truncated if it is long.
@@ -116,6 +119,8 @@ pub enum ConfigError {
     TooManyMembers { count: usize },
     #[error(transparent)]
     Setting(#[from] SettingError),
+    #[error(transparent)]
+    Tls(#[from] understudy_net::tls::TlsError),
     #[error("cannot read the configuration file {}: {why}", .path.display())]
     File { path: PathBuf, why: String },
     /// The file is no TOML, or a key is unknown, is in the wrong table, or has a value of the wrong type.
@@ -169,7 +174,8 @@ impl ServerConfig {
         if self.upstream.as_ref() == Some(&self.name) {
             return Err(ConfigError::OwnUpstream { name: self.name.clone() });
         }
-        self.check_initial_cluster()
+        self.check_initial_cluster()?;
+        self.check_tls_is_complete()
     }
 
     pub fn origin_of(&self, name: &str) -> &Origin {

@@ -2,7 +2,7 @@
 //!
 //! | path | response |
 //! |---|---|
-//! | `/metrics` | Prometheus' text format |
+//! | `/metrics` | Prometheus' text format; with access control, only for monitors |
 //! | `/liveness` | 200 as long as the process answers |
 //! | all others | 200, or 503 with a reason: see [`crate::probes`] |
 //!
@@ -10,19 +10,26 @@
 //! [`CONNECTIONS_MAX`] are open, each carries one request with at most [`HEADER_BYTES_MAX`] of headers, and everything
 //! ends within [`CONNECTION_TIMEOUT`]. Request bodies are not read, and no request changes anything.
 
+mod access;
+
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::Router;
 use axum::extract::{RawQuery, State};
 use axum::http::{StatusCode, header};
+use axum::middleware::from_fn_with_state;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodFilter, MethodRouter, get, on};
+use axum::{Extension, Router};
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
+use understudy_admin::access::Logins;
+use understudy_net::listen::Remote;
+use understudy_net::tls::{Accepted, Port, ServerTls};
 use understudy_net::{ByteStream, Listener};
 
 use crate::probes::{self, Probe};
@@ -35,7 +42,7 @@ pub const CONNECTIONS_MAX: usize = 64;
 pub const HEADER_BYTES_MAX: usize = 16 << 10;
 /// The number of headers of a request.
 const HEADERS_MAX: usize = 64;
-/// The time within which the headers of a request must arrive.
+/// The time within which the TLS handshake must end, and then the headers of a request must arrive.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum duration of a connection, including the response.
 pub const CONNECTION_TIMEOUT: Duration = Duration::from_secs(15);
@@ -48,17 +55,18 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 #[derive(Debug)]
 pub struct HttpPort {
     listener: Box<dyn Listener>,
+    tls: Option<ServerTls>,
 }
 
 impl HttpPort {
-    pub fn new(listener: Box<dyn Listener>) -> Self {
-        Self { listener }
+    pub fn new(listener: Box<dyn Listener>, tls: Option<ServerTls>) -> Self {
+        Self { listener, tls }
     }
 
     /// Serves in the background until `stop`.
-    pub fn serve(self, collector: Collector, stop: CancellationToken) {
+    pub fn serve(self, collector: Collector, logins: Arc<Logins>, stop: CancellationToken) {
         let router = Router::new()
-            .route("/metrics", get(metrics))
+            .route("/metrics", get(metrics).route_layer(from_fn_with_state(logins, access::monitors_only)))
             .route("/liveness", on(PROBE_METHODS, liveness))
             .route("/health", probe_route(Probe::Health))
             .route("/readiness", probe_route(Probe::Readiness))
@@ -71,19 +79,22 @@ impl HttpPort {
         tokio::spawn(async move {
             tokio::select! {
                 () = stop.cancelled() => {}
-                () = accept(&*self.listener, &router, &collector, &stop) => {}
+                () = accept(&self, &router, &collector, &stop) => {}
             }
         });
     }
 }
 
-async fn accept(listener: &dyn Listener, router: &Router, collector: &Collector, stop: &CancellationToken) {
+async fn accept(port: &HttpPort, router: &Router, collector: &Collector, stop: &CancellationToken) {
     let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     loop {
-        match listener.accept().await {
-            Ok((stream, _)) => match Arc::clone(&permits).try_acquire_owned() {
+        match port.listener.accept().await {
+            Ok((stream, address)) => match Arc::clone(&permits).try_acquire_owned() {
                 Ok(permit) => {
-                    tokio::spawn(serve_connection(stream, router.clone(), permit, stop.clone()));
+                    let serving = serve_connection(stream, address, port.tls.clone(), router.clone(), permit);
+                    tokio::spawn(
+                        stop.clone().run_until_cancelled_owned(tokio::time::timeout(CONNECTION_TIMEOUT, serving)),
+                    );
                 }
                 Err(_) => collector.instruments().http_refused.increment(),
             },
@@ -97,10 +108,19 @@ async fn accept(listener: &dyn Listener, router: &Router, collector: &Collector,
 
 async fn serve_connection(
     stream: Box<dyn ByteStream>,
+    address: SocketAddr,
+    tls: Option<ServerTls>,
     router: Router,
-    permit: OwnedSemaphorePermit,
-    stop: CancellationToken,
+    _permit: OwnedSemaphorePermit,
 ) {
+    let Accepted { stream, remote, lacks_tls } = match tls {
+        None => Accepted { stream, remote: Remote::plain(address), lacks_tls: false },
+        Some(tls) => match tokio::time::timeout(HEADER_TIMEOUT, tls.accept(stream, address, Port::Http)).await {
+            Ok(Ok(accepted)) => accepted,
+            Ok(Err(_)) | Err(_) => return,
+        },
+    };
+    let router = if lacks_tls { Router::new().fallback(needs_tls) } else { router.layer(Extension(remote)) };
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(HEADER_TIMEOUT)
@@ -108,15 +128,13 @@ async fn serve_connection(
         .max_buf_size(HEADER_BYTES_MAX)
         .keep_alive(false)
         .serve_connection(TokioIo::new(stream), TowerToHyperService::new(router));
-    tokio::select! {
-        () = stop.cancelled() => {}
-        ended = tokio::time::timeout(CONNECTION_TIMEOUT, connection) => match ended {
-            Ok(Ok(())) => {}
-            Ok(Err(error)) => tracing::debug!(%error, "a connection to the http port failed"),
-            Err(_) => tracing::debug!("a connection to the http port timed out"),
-        },
+    if let Err(error) = connection.await {
+        tracing::debug!(%error, "a connection to the http port failed");
     }
-    drop(permit);
+}
+
+async fn needs_tls() -> Response {
+    json(StatusCode::BAD_REQUEST, &serde_json::json!({ "reason": "this port requires TLS; use https://" }))
 }
 
 async fn metrics(State(collector): State<Collector>) -> Response {

@@ -8,17 +8,21 @@ use std::time::{Duration, Instant};
 use futures::future::join_all;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
+use understudy_admin::access::Logins;
+use understudy_admin::tasks::{BackupState, make_scheduled_backups, run_scheduled_switchovers};
 use understudy_engine::{Engine, Mark};
 use understudy_member::directory::recovery::StandbyOf;
+use understudy_member::exposure::{Exposure, is_beyond_loopback};
 use understudy_member::machine::Machine;
 use understudy_member::node::{Ended, Node, NodeConfig, NodeDir, NodeError, NodeHandles, NodeObserver};
 use understudy_net::listen::{Places, raise_open_files_limit};
+use understudy_net::tls::TlsError;
 use understudy_net::{Dialer, Listener};
 use understudy_rules::memory::MemoryPlan;
+use understudy_rules::settings::for_log;
 use understudy_rules::state::Tags;
 use understudy_types::{Lsn, NodeId, SystemId, WatchExt, run_blocking};
 
-use crate::backups::{self, BackupState};
 use crate::config::{ListenAddress, ServerConfig, flag, misspelt_variables};
 use crate::exit;
 use crate::grpc::{self, Health, Ports, Serving};
@@ -39,6 +43,8 @@ pub enum ServerError {
     Listen { flag: String, address: ListenAddress, source: std::io::Error },
     #[error(transparent)]
     Node(#[from] NodeError),
+    #[error(transparent)]
+    Tls(#[from] TlsError),
     #[error("the server cannot start again by itself: {0}; start it with the same command")]
     StartAgain(std::io::Error),
 }
@@ -97,11 +103,15 @@ impl Server {
     /// `signal` stops the server, and `reload` makes it read its configuration again.
     pub async fn start(
         config: ServerConfig,
-        machine: Machine,
+        mut machine: Machine,
         signal: CancellationToken,
         reload: Arc<Notify>,
     ) -> Result<Self, ServerError> {
-        let node_config = node_config(&config);
+        let tls = config.load_tls()?;
+        if let Some(tls) = &tls {
+            tracing::info!(mode = %tls.mode(), "using tls");
+            machine.dialer = machine.dialer.with_server_tls(tls.clone());
+        }
         let dialer = machine.dialer.clone();
         // Before anything is written, so that a port in use leaves no trace.
         let ports = Ports {
@@ -111,9 +121,17 @@ impl Server {
             peer_places: Arc::new(Places::for_peers()),
         };
         let http = match &config.http_listen {
-            Some(address) => Some(HttpPort::new(bind(&dialer, "http_listen", address).await?)),
+            Some(address) => Some(bind(&dialer, "http_listen", address).await?),
             None => None,
         };
+        let exposure = Exposure {
+            client_port: is_exposed(&*ports.clients),
+            peer_port: is_exposed(&*ports.peers),
+            http_port: http.as_deref().is_some_and(is_exposed),
+            allow_open_peer_port: config.allow_open_peer_port,
+        };
+        let http = http.map(|listener| HttpPort::new(listener, tls.clone()));
+        let node_config = node_config(&config, exposure);
         let for_dir = node_config.clone();
         let dir = run_blocking(move || NodeDir::open(&for_dir, machine)).await?;
         let telemetry = Telemetry::start(config.name.as_str(), dir.node_id(), http.is_some());
@@ -121,11 +139,16 @@ impl Server {
         let observer = Arc::new(telemetry.clone());
         let stop = CancellationToken::new();
         let node = Node::start(node_config, dir, observer, stop.clone(), stop_serving.clone()).await?;
+        if let Some(tls) = tls.clone() {
+            tokio::spawn(stop_serving.clone().run_until_cancelled_owned(tls.follow_files()));
+        }
         tokio::spawn(warn_about_ignored_settings(config.clone(), node.handles().control.clone()));
         let backups = watch::Sender::new(BackupState::default());
         let backup_state = backups.subscribe();
-        tokio::spawn(backups::run(Arc::clone(node.handles()), backups, stop_serving.clone()));
+        tokio::spawn(make_scheduled_backups(Arc::clone(node.handles()), backups, stop_serving.clone()));
+        tokio::spawn(run_scheduled_switchovers(Arc::clone(node.handles())));
 
+        let logins = Arc::new(Logins::new(node.handles().view.subscribe(), Arc::clone(&node.handles().machine.clock)));
         if let Some(http) = http {
             let parts = CollectorParts {
                 view: node.handles().view.subscribe(),
@@ -136,14 +159,15 @@ impl Server {
                 backups: backup_state,
                 problems: node.handles().problems.clone(),
                 hot_standby: config.hot_standby,
+                tls,
             };
-            http.serve(Collector::new(config.name.to_string(), parts), stop_serving.clone());
+            http.serve(Collector::new(config.name.to_string(), parts), Arc::clone(&logins), stop_serving.clone());
         }
         let command = Some(config.on_role_change.clone()).filter(|command| !command.is_empty());
-        let hooks = command.map(|command| Hooks::start(node.handles(), command));
+        let hooks = Hooks::start(node.handles(), command);
         let (running, config) = watch::channel(Arc::new(config));
         tokio::spawn(reload_settings(Arc::clone(node.handles()), running, reload));
-        let (health, clients, serving) = grpc::spawn(&node, ports, config, &telemetry, &stop_serving).await;
+        let (health, clients, serving) = grpc::spawn(&node, ports, logins, config, &telemetry, &stop_serving).await;
         tokio::spawn(stop_in_order(Arc::clone(node.handles()), health.clone(), clients, hooks, signal, stop));
         Ok(Self { node, health, serving, telemetry, stop_serving })
     }
@@ -183,7 +207,12 @@ async fn bind(dialer: &Dialer, setting: &str, address: &ListenAddress) -> Result
     bound.map_err(|source| ServerError::Listen { flag: flag(setting), address: address.clone(), source })
 }
 
-fn node_config(config: &ServerConfig) -> NodeConfig {
+/// A port whose address is unknown counts as exposed.
+fn is_exposed(listener: &dyn Listener) -> bool {
+    listener.local_address().map_or(true, is_beyond_loopback)
+}
+
+fn node_config(config: &ServerConfig, exposure: Exposure) -> NodeConfig {
     NodeConfig {
         name: config.name.clone(),
         data_dir: config.data_dir.clone(),
@@ -197,9 +226,11 @@ fn node_config(config: &ServerConfig) -> NodeConfig {
         segment_size: config.wal_segment_size,
         settings: config.settings.clone(),
         witness: config.witness,
+        allow_shell_commands: config.allow_shell_commands,
         disk_reserve: config.disk_reserve,
         memory: MemoryPlan::new(config.memory),
         tags: tags(config),
+        exposure,
     }
 }
 
@@ -220,14 +251,17 @@ async fn reload_settings(node: Arc<NodeHandles>, running: watch::Sender<Arc<Serv
             () = node.stop.cancelled() => return,
             () = reload.notified() => {}
         }
-        match running.get().reload() {
+        if let Some(tls) = node.machine.dialer.tls().cloned() {
+            run_blocking(move || tls.reload()).await;
+        }
+        match crate::config::load_settings(running.get().sources.clone()) {
             Ok(new) => {
                 let config = running.get().with_reloaded(&new);
                 node.tags.send_replace(tags(&config));
                 running.send_replace(Arc::new(config));
                 tracing::info!("read the configuration again; understudy config show lists what needs a restart");
             }
-            Err(errors) => tracing::error!(%errors, "cannot read the configuration again, so nothing was changed"),
+            Err(errors) => tracing::error!(%errors, "cannot read the configuration again, so no setting was changed"),
         }
     }
 }
@@ -255,6 +289,7 @@ async fn warn_about_ignored_settings(config: ServerConfig, control: understudy_r
     let Ok(applied) = states.wait_for(|applied| applied.state.system_id != SystemId::default()).await else { return };
     for (name, given, current) in config.ignored_cluster_settings(&applied.state.settings) {
         let origin = config.origin_of(name);
+        let (given, current) = (for_log(name, &given), for_log(name, &current));
         tracing::warn!(name, given, %origin, current, "ignored a cluster setting, because the cluster already exists; \
             to change it, run \"understudy config set {name}=...\"");
     }

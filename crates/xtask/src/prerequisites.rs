@@ -33,8 +33,8 @@ pub fn for_building() -> Result<()> {
     rocksdb::build()
 }
 
-/// Installs what the tests need: rustfmt, clippy, cargo-nextest, Python, HAProxy, Prometheus, lintian, and the tools of
-/// [`for_networks`].
+/// Installs what the tests need: rustfmt, clippy, cargo-nextest, Python, HAProxy, Prometheus, lintian, openssl, sslscan,
+/// and the tools of [`for_networks`].
 pub fn for_testing() -> Result<()> {
     for (component, subcommand) in [("rustfmt", "fmt"), ("clippy", "clippy")] {
         if !answers_cargo(subcommand) {
@@ -47,7 +47,14 @@ pub fn for_testing() -> Result<()> {
     if !answers("python3", &["-c", "import ensurepip"]) {
         install_packages(&["python3-venv"])?;
     }
-    let programs = [("haproxy", "-v"), ("prometheus", "--version"), ("lintian", "--version")];
+    let programs = [
+        ("haproxy", "-v"),
+        ("prometheus", "--version"),
+        ("lintian", "--version"),
+        ("openssl", "version"),
+        ("sslscan", "--version"),
+        ("curl", "--version"),
+    ];
     let missing: Vec<&str> =
         programs.iter().filter(|(name, flag)| !answers(name, &[flag])).map(|(name, _)| *name).collect();
     if !missing.is_empty() && user_id()? == 0 {

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
+use understudy_net::tls::TlsMode;
 use understudy_rules::settings::{SETTINGS, counterpart, nearest};
 use understudy_types::text::one_line;
 
@@ -22,7 +23,7 @@ const PREFIX: &str = "UNDERSTUDY_";
 /// Variables that are not settings.
 const OTHER_VARIABLES: [&str; 2] = [FILE_VARIABLE, "UNDERSTUDY_ENDPOINTS"];
 /// The settings whose value may begin with `~`.
-const PATHS: [&str; 3] = ["data_dir", "standby_of", "archive_url"];
+const PATHS: [&str; 7] = ["data_dir", "standby_of", "archive_url", "tls_cert", "tls_key", "tls_ca", "tls_crl"];
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Sources {
@@ -47,8 +48,15 @@ impl fmt::Display for ConfigErrors {
 
 impl std::error::Error for ConfigErrors {}
 
-/// Loads and checks the configuration.
+/// Loads and checks the configuration, and the TLS files that it names.
 pub fn load(sources: Sources) -> Result<ServerConfig, ConfigErrors> {
+    let mut config = load_settings(sources)?;
+    config.warnings.extend(config.check_tls_files().map_err(|error| ConfigErrors(vec![error]))?);
+    Ok(config)
+}
+
+/// For a running server, which keeps its TLS files if the new ones cannot be used.
+pub fn load_settings(sources: Sources) -> Result<ServerConfig, ConfigErrors> {
     let mut checked = Checked::default();
     let given = merge_sources(&sources, &mut checked);
     let config = assemble(sources, given, checked.errors)?;
@@ -67,6 +75,7 @@ pub fn check_file(path: &Path) -> Checked {
     let sources = Sources { file: Some(path.to_owned()), ..Sources::default() };
     let mut checked = Checked::default();
     let mut given = merge_sources(&sources, &mut checked);
+    let tls = super::tls::check_given(&given);
     let assumed = |text: String| Given { text, origin: Origin::Default };
     given.entry("data_dir".to_owned()).or_insert_with(|| assumed(".".to_owned()));
     // The initial cluster is checked against this node. If the file does not name the node, assume the first member.
@@ -77,6 +86,7 @@ pub fn check_file(path: &Path) -> Checked {
     }
     let mut errors = assemble(sources, given, checked.errors).err().map_or_else(Vec::new, |errors| errors.0);
     errors.retain(|error| !matches!(error, ConfigError::Missing { .. }));
+    errors.extend(tls.err());
     Checked { errors, warnings: checked.warnings }
 }
 
@@ -85,6 +95,7 @@ pub fn check_file(path: &Path) -> Checked {
 pub fn misspelt_variables(environment: &BTreeMap<String, String>) -> Vec<(String, String)> {
     let known: Vec<String> = setting_names().map(variable).chain(OTHER_VARIABLES.map(str::to_owned)).collect();
     let ours = environment.keys().filter(|name| name.starts_with(PREFIX) && !known.contains(*name));
+    let ours = ours.filter(|name| !understudy_types::variable::OF_CLIENTS.contains(&name.as_str()));
     let meant = |name: &String| {
         let bare = name.strip_prefix(PREFIX)?;
         if let Some(ours) = counterpart(bare) {
@@ -158,6 +169,9 @@ fn assemble(
                 let listed = config.initial_cluster.iter().find(|(name, _)| *name == config.name);
                 config.peer_advertise =
                     listed.map_or_else(|| config.peer_listen.to_string(), |(_, address)| address.clone());
+            }
+            if config.tls_cert.is_some() {
+                config.tls_mode.get_or_insert(TlsMode::Require);
             }
             config.check().map_err(|error| ConfigErrors(vec![error]))?;
             Ok(config)

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 use understudy_backup::base_backup::schedule::Schedule;
+use understudy_net::tls::TlsMode;
 use understudy_rules::memory::MEMORY_BYTES_MIN;
 use understudy_rules::settings::{self, SETTINGS, SettingError, Settings, format_bytes, parse_bytes};
 use understudy_types::keyword::{choose, parse_bool};
@@ -150,6 +151,34 @@ server_settings! {
         |text| optional(text, listen_address),
         |address| address.as_ref().map_or_else(String::new, ToString::to_string);
 
+    /// Whether this server runs with access control although its peer port listens beyond loopback without requiring TLS, so that
+    /// whoever reaches this port bypasses users and roles
+    allow_open_peer_port: bool = "false", Switch, "true or false",
+        switch, ToString::to_string;
+
+    /// The certificate of this member for all ports, followed by those of intermediate CAs; without it there is no TLS; the
+    /// contents of all TLS files are read again when they change
+    tls_cert: Option<PathBuf> = "", Text, "a PEM file",
+        file, print_file;
+
+    /// The private key of tls_cert; by default it is in the same file
+    tls_key: Option<PathBuf> = "", Text, "a PEM file that is not encrypted",
+        file, print_file;
+
+    /// The CAs whose certificates of members and users are trusted; required with tls_cert
+    tls_ca: Option<PathBuf> = "", Text, "a PEM file",
+        file, print_file;
+
+    /// The revocation lists of these CAs
+    tls_crl: Option<PathBuf> = "", Text, "a PEM or DER file",
+        file, print_file;
+
+    /// With require, the default with tls_cert, every connection needs TLS; allow and prefer also accept connections without
+    /// it, and allow does not use it to connect to other members
+    tls_mode: Option<TlsMode> = "", Text, "allow, prefer or require",
+        |text| optional(text, |text| choose(text, &TlsMode::ALL, TlsMode::as_str).ok_or(None)),
+        |mode| mode.map_or_else(String::new, |mode| mode.to_string());
+
     /// The maximum number of connections of clients; a few more are reserved for operators and health probes
     max_connections: usize = "2000", Number, "a number from 1 to 100000",
         |text| plain(text).ok().filter(|number: &usize| (1..=100_000).contains(number)).ok_or(None),
@@ -215,6 +244,10 @@ server_settings! {
     /// node, %t the timeline; it is ended after 30 s
     on_role_change: String = "", Text, "a shell command, such as logger \"%n is %r\"",
         |text| Ok(text.to_owned()), String::clone;
+
+    /// Whether this server runs archive_command and on_role_change; if not, it reports such a command as a problem, and refuses to set one
+    allow_shell_commands: bool = "true", Switch, "true or false",
+        switch, ToString::to_string;
 
     /// Commits never wait for this node
     no_sync: bool = "false", Switch, "true or false",
@@ -287,6 +320,7 @@ fn value_error(name: &str, given: &Given, why: String) -> ConfigError {
     // A URL may contain a password.
     let is_url = matches!(name, "archive_url" | "standby_of");
     let text = if is_url { RepositoryUrl::shown(&given.text) } else { given.text.clone() };
+    let text = if text.contains("PRIVATE KEY") { "...".to_owned() } else { text };
     ConfigError::Value { name: name.to_owned(), origin: given.origin.clone(), text: cut(&text, 200), why }
 }
 
@@ -303,6 +337,18 @@ fn switch(text: &str) -> Parsed<bool> {
 
 fn optional<T>(text: &str, parse: fn(&str) -> Parsed<T>) -> Parsed<Option<T>> {
     if text.is_empty() { Ok(None) } else { parse(text).map(Some) }
+}
+
+pub(super) fn file(text: &str) -> Parsed<Option<PathBuf>> {
+    // An error about the file would show the path, and with it the key.
+    if text.contains("-----BEGIN") {
+        return Err(Some("expected the path of a file, not its contents".to_owned()));
+    }
+    optional(text, |text| Ok(PathBuf::from(text)))
+}
+
+fn print_file(path: &Option<PathBuf>) -> String {
+    path.as_ref().map_or_else(String::new, |path| path.display().to_string())
 }
 
 fn listen_address(text: &str) -> Parsed<ListenAddress> {

@@ -4,16 +4,23 @@
 //! [`super::table`] and a call to the function here that has the value.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::UNIX_EPOCH;
 
 use tokio::sync::watch;
+use understudy_admin::status::{
+    NOT_WRITABLE, archive_status, member_statuses, not_writable, recovery_status, replication_of, too_few_connected,
+};
+use understudy_admin::tasks::BackupState;
 use understudy_api::{convert, v1};
 use understudy_engine::{Engine, Role};
 use understudy_member::agent::upstream::Upstream;
+use understudy_member::audit;
 use understudy_member::mesh::confirmer::Confirmer;
 use understudy_member::tasks::{Task, TaskProblems};
 use understudy_member::view::NodeView;
 use understudy_net::listen::Places;
+use understudy_net::tls::ServerTls;
 use understudy_rules::assess::Handicap;
 use understudy_types::{NodeId, WatchExt};
 
@@ -21,10 +28,6 @@ use super::Telemetry;
 use super::exposition::Exposition;
 use super::instruments::Instruments;
 use super::table;
-use crate::backups::BackupState;
-use crate::grpc::{
-    NOT_WRITABLE, archive_status, member_statuses, not_writable, recovery_status, replication_of, too_few_connected,
-};
 use crate::probes::Condition;
 
 const ROLES: [&str; 5] = ["starting", "standby", "sealed", "primary", "witness"];
@@ -41,6 +44,7 @@ pub struct Collector {
     backups: watch::Receiver<BackupState>,
     problems: TaskProblems,
     hot_standby: bool,
+    tls: Option<ServerTls>,
 }
 
 pub struct CollectorParts {
@@ -54,13 +58,14 @@ pub struct CollectorParts {
     pub backups: watch::Receiver<BackupState>,
     pub problems: TaskProblems,
     pub hot_standby: bool,
+    pub tls: Option<ServerTls>,
 }
 
 impl Collector {
     /// `name` is the name of this node.
     pub fn new(name: String, parts: CollectorParts) -> Self {
-        let CollectorParts { view, confirmer, telemetry, places, upstream, backups, problems, hot_standby } = parts;
-        Self { name, view, confirmer, telemetry, places, upstream, backups, problems, hot_standby }
+        let CollectorParts { view, confirmer, telemetry, places, upstream, backups, problems, hot_standby, tls } = parts;
+        Self { name, view, confirmer, telemetry, places, upstream, backups, problems, hot_standby, tls }
     }
 
     pub fn instruments(&self) -> &Instruments {
@@ -121,6 +126,10 @@ impl Collector {
         }
         counters_and_histograms(&mut out, self.telemetry.instruments());
         self.places.iter().for_each(|places| connections(&mut out, places));
+        if let Some(tls) = &self.tls {
+            out.count(&table::TLS_EXPIRY, &[], u64::try_from(tls.expires_at_ms() / 1000).unwrap_or_default());
+            out.count(&table::TLS_FAILING, &[], tls.problem().is_some().into());
+        }
         process(&mut out, &self.telemetry);
         out.render()
     }
@@ -277,6 +286,15 @@ fn counters_and_histograms(out: &mut Exposition, instruments: &Instruments) {
     });
     out.count(&table::ANSWERS_REFUSED, &[], instruments.answers_refused.get());
     out.count(&table::HTTP_REFUSED, &[], instruments.http_refused.get());
+    for (metric, label, counter) in [
+        (&table::LOGINS, "ok", &audit::COUNTS.logins),
+        (&table::LOGINS, "failed", &audit::COUNTS.failed_logins),
+        (&table::REFUSALS, "unauthenticated", &audit::COUNTS.unauthenticated),
+        (&table::REFUSALS, "permission_denied", &audit::COUNTS.permission_denied),
+        (&table::REFUSALS, "rate_limited", &audit::COUNTS.rate_limited),
+    ] {
+        out.count(metric, &[label], counter.load(Ordering::Relaxed));
+    }
     out.count(&table::LOG_DROPPED, &[], super::log::dropped_lines());
     out.count(&table::TRACE_DROPPED, &["mark"], instruments.marks_dropped.get());
     out.count(&table::TRACE_DROPPED, &["span"], instruments.spans_dropped.get());

@@ -1,4 +1,4 @@
-//! Exports spans over OTLP (gRPC, without TLS), configured by the standard `OTEL_*` environment variables.
+//! Exports spans over OTLP (gRPC), configured by the standard `OTEL_*` environment variables.
 //!
 //! Without an endpoint, nothing is set up. The SDK keeps spans in a bounded queue and exports them in batches from its
 //! own thread. If the collector is unreachable, the spans are dropped, and the log reports this once.
@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use opentelemetry::KeyValue;
 use opentelemetry::trace::TracerProvider;
-use opentelemetry_otlp::SpanExporter;
+use opentelemetry_otlp::{SpanExporter, WithTonicConfig};
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::error::OTelSdkResult;
 use opentelemetry_sdk::trace::{BatchConfigBuilder, BatchSpanProcessor, SdkTracer, SdkTracerProvider, SpanData};
@@ -25,8 +25,8 @@ const LAST_EXPORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The `OTEL_*` environment variables name no collector that can be used.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "cannot export traces to {endpoint}: {why}; set OTEL_EXPORTER_OTLP_ENDPOINT to http://host:port, the gRPC \
-     port of an OTLP collector, or unset it"
+    "cannot export traces to {endpoint}: {why}; set OTEL_EXPORTER_OTLP_ENDPOINT to http://host:port or \
+     https://host:port, the gRPC port of an OTLP collector, or unset it"
 )]
 pub struct ExportError {
     endpoint: String,
@@ -80,8 +80,12 @@ impl Export {
         instruments: &Arc<Instruments>,
     ) -> Result<Option<Self>, ExportError> {
         let Some(endpoint) = endpoint() else { return Ok(None) };
-        let exporter = SpanExporter::builder().with_tonic().build();
-        let exporter = exporter.map_err(|error| ExportError { endpoint: endpoint.clone(), why: error.to_string() })?;
+        let unusable = |why: String| ExportError { endpoint: endpoint.clone(), why };
+        let mut exporter = SpanExporter::builder().with_tonic();
+        if let Some(channel) = super::collector_tls::channel(&endpoint, variable).map_err(unusable)? {
+            exporter = exporter.with_channel(channel);
+        }
+        let exporter = exporter.build().map_err(|error| unusable(error.to_string()))?;
         let exporter = Counted { exporter, instruments: Arc::clone(instruments), failing: AtomicBool::new(false) };
         // The SDK reads the sampler and its limits from the environment.
         let batches = batch_config(variable("OTEL_BSP_MAX_QUEUE_SIZE").as_deref()).build();

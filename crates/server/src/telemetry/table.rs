@@ -82,7 +82,7 @@ metrics! {
     CHECKPOINT_TIME = Gauge "understudy_checkpoint_time_seconds" [] "The Unix time of the last checkpoint; absent until this process has made one.";
     BACKUP_TIME = Gauge "understudy_backup_time_seconds" [] "On the primary: the Unix time at which the newest base backup began; absent without a backup.";
     BACKUP_FAILURES = Gauge "understudy_backup_failures" [] "On the primary: how often a scheduled base backup, or the removal of old ones, has failed since the last success.";
-    TASK_FAILING = Gauge "understudy_task_failing" ["task"] "1 while a task of this node fails or hangs: backup, repository (its checks, scheduled backups and expiries) or hook (on_role_change).";
+    TASK_FAILING = Gauge "understudy_task_failing" ["task"] "1 while a task of this node fails or hangs: backup, repository (its checks, scheduled backups and expiries), hook (on_role_change), users (storing them in the repository) or shell_commands (a command is set, but not allowed).";
     WAL_FSYNC = Histogram "understudy_wal_fsync_seconds" [] "Duration of fdatasync on the WAL.";
     MEMBER_POSITION = Gauge "understudy_member_position_bytes" ["member", "position"] "The LSNs that each member last reported to this node: appended, flushed, safe and applied.";
     MEMBER_LAG = Gauge "understudy_member_lag_bytes" ["member"] "How far the applied LSN of a member is behind the end of the primary's WAL.";
@@ -109,9 +109,13 @@ metrics! {
     GRPC_REQUESTS = Counter "understudy_grpc_requests_total" ["method", "code"] "Answered gRPC requests, by method and status; for a stream, the status with which it began.";
     GRPC_CONNECTIONS = Gauge "understudy_grpc_connections" ["port"] "Open gRPC connections: on the client port, on the peer port, and of operators beyond the limit of the client port.";
     GRPC_CONNECTIONS_MAX = Gauge "understudy_grpc_connections_max" ["port"] "The maximum number of connections to the port.";
-    GRPC_REFUSED = Counter "understudy_grpc_connections_refused_total" ["port", "why"] "Closed gRPC connections: full (the limit is reached), displaced (by an operator), or silent (no HTTP/2 preface).";
+    GRPC_REFUSED = Counter "understudy_grpc_connections_refused_total" ["port", "why"] "Closed gRPC connections: full (the limit is reached), displaced (by an operator), tls (a refused handshake, or none), or silent (no HTTP/2 preface).";
+    TLS_EXPIRY = Gauge "understudy_tls_expiry_time_seconds" [] "The Unix time at which the certificate of this node or its CA expires; absent without TLS.";
+    TLS_FAILING = Gauge "understudy_tls_failing" [] "1 while the TLS files on disk cannot be used, or the certificate is no longer valid; absent without TLS.";
     ANSWERS_REFUSED = Counter "understudy_answers_refused_total" [] "Answers to reads that ended early, because clients did not take what they had asked for.";
     HTTP_REFUSED = Counter "understudy_http_refused_total" [] "Connections to the HTTP port that were closed because too many were open.";
+    LOGINS = Counter "understudy_logins_total" ["outcome"] "Logins with a password on this node, by outcome (ok or failed).";
+    REFUSALS = Counter "understudy_access_refusals_total" ["reason"] "Requests and logins that were refused because of their caller (unauthenticated, permission_denied or rate_limited).";
     LOG_DROPPED = Counter "understudy_log_dropped_lines_total" [] "Log lines that were dropped because standard error did not take them.";
     TRACE_DROPPED = Counter "understudy_trace_dropped_total" ["what"] "Traced commits (mark) and spans (span) that were dropped because too many were waiting.";
     TRACE_EXPORTS = Counter "understudy_trace_exports_total" ["result"] "Batches of spans that the collector accepted (ok) or that could not be exported (failed).";
