@@ -78,6 +78,25 @@ async fn a_command_runs_whenever_the_role_changes() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_password_in_a_command_is_neither_logged_nor_shown() -> Result<()> {
+    let command = "true ftp://me:hunter2@localhost";
+    let mut options = Options::default();
+    options.arguments.extend(["--on-role-change", command, "--archive-command", command].map(str::to_owned));
+    let cluster = Cluster::start(&options).await?;
+    let primary = cluster.wait_settled().await?;
+    let change = format!("archive_command={command}/wal");
+    for arguments in [&["config", "set", &change][..], &["config", "show"], &["status"], &["events"]] {
+        let shown = at(&cluster, arguments).await?;
+        ensure!(!shown.contains("hunter2"), "{shown}");
+    }
+    let has_logged = |_: &View| cluster.log(&primary).contains("a setting was changed").then_some(());
+    cluster.wait_for("the change in the log", WAIT_MAX, has_logged).await?;
+    let log = cluster.log(&primary);
+    ensure!(!log.contains("hunter2"), "{log}");
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_server_goes_on_if_its_log_cannot_be_written() -> Result<()> {
     let (dir, ports) = (tempfile::tempdir()?, ports::free(2)?);
     let [listen, peers] = [0, 1].map(|index| format!("127.0.0.1:{}", ports[index]));
