@@ -44,6 +44,7 @@ async fn update_with_failovers(scenario: &mut Scenario) -> Result<()> {
     let version = |view: &View| view.latest().map(|status| status.cluster_version);
     let released = scenario.cluster.wait_for("a version", WAIT_MAX, version).await?;
     let first = Roles::of(&scenario.cluster).await?.follower;
+    crate::doctor::gives_findings(&scenario.cluster).await?;
     update(scenario, &first).await?;
     let primary = scenario.primary().await?;
     crash(scenario, &primary).await?;
@@ -58,9 +59,21 @@ async fn update_with_failovers(scenario: &mut Scenario) -> Result<()> {
     let primary = Roles::of(&scenario.cluster).await?.follower;
     switch_over(&scenario.cluster, &primary).await?;
     crash(scenario, &primary).await?;
+    crate::doctor::gives_findings(&scenario.cluster).await?;
     // A Raft election between the versions.
     let roles = Roles::of(&scenario.cluster).await?;
     crash(scenario, if roles.leader == old { &roles.primary } else { &roles.leader }).await?;
+
+    // The old server must be able to apply a value that only the new one can parse.
+    let (new, old_client) =
+        (scenario.cluster.client(&first, ANSWER_TIMEOUT), scenario.cluster.client(&old, ANSWER_TIMEOUT));
+    new.set_settings(&[("history_retention", "1.5 hours")]).await?;
+    let generation = new.status().await?.generation;
+    let has_applied = |view: &View| (view.answer(&old)?.generation >= generation).then_some(());
+    scenario.cluster.wait_for("the old server to apply the setting", WAIT_MAX, has_applied).await?;
+    let settings = old_client.show_settings().await?.settings;
+    let retention = settings.iter().find(|setting| setting.name == "history_retention").context("no such setting")?;
+    ensure!(retention.value == "90min", "{retention:?}");
 
     let present = scenario.cluster.wait_for("a version", WAIT_MAX, version).await?;
     ensure!(present == released, "the version rose from {released} to {present} while {old} ran the old binary");
