@@ -11,7 +11,7 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::io::AsyncReadExt;
 use tokio::process::{Child, ChildStderr, Command};
 use tokio::time::timeout;
-use understudy_types::text::cut;
+use understudy_types::text::{cut, without_credentials};
 
 use self::placeholders::{Expanded, expand};
 
@@ -19,6 +19,8 @@ use self::placeholders::{Expanded, expand};
 const OUTPUT_TIME: Duration = Duration::from_secs(1);
 /// How much of the output of a command is shown.
 const OUTPUT_CHARS_MAX: usize = 200;
+/// More is kept than shown, because the credentials of a URL are recognized by their end.
+const OUTPUT_BYTES_READ_MAX: usize = 8 << 10;
 
 /// How a command has ended. Displayed with the beginning of its error output.
 pub struct Ended {
@@ -64,6 +66,9 @@ fn shell(command: &str, values: &[(char, &str)]) -> Command {
     let mut shell = Command::new("/bin/sh");
     let Expanded { script, variables } = expand(command, values);
     shell.arg("-c").arg(script).envs(variables);
+    for secret in understudy_types::variable::SECRETS {
+        shell.env_remove(secret);
+    }
     shell.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
     shell
 }
@@ -80,7 +85,7 @@ async fn wait(child: &mut Child) -> io::Result<Ended> {
     }
     let output = beginning.lock().unwrap_or_else(PoisonError::into_inner).clone();
     let output = String::from_utf8_lossy(&output).split_whitespace().collect::<Vec<_>>().join(" ");
-    Ok(Ended { status, output: cut(&output, OUTPUT_CHARS_MAX) })
+    Ok(Ended { status, output: cut(&without_credentials(&output), OUTPUT_CHARS_MAX) })
 }
 
 /// Reads everything, because the command must be able to write it, and keeps the beginning.
@@ -88,7 +93,7 @@ async fn read(mut stderr: ChildStderr, beginning: Arc<Mutex<Vec<u8>>>) {
     let mut buffer = [0; 4096];
     while let Ok(count @ 1..) = stderr.read(&mut buffer).await {
         let mut beginning = beginning.lock().unwrap_or_else(PoisonError::into_inner);
-        let room = OUTPUT_CHARS_MAX.saturating_sub(beginning.len());
+        let room = OUTPUT_BYTES_READ_MAX.saturating_sub(beginning.len());
         beginning.extend_from_slice(&buffer[..count.min(room)]);
     }
 }
@@ -96,6 +101,12 @@ async fn read(mut stderr: ChildStderr, beginning: Arc<Mutex<Vec<u8>>>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_command_does_not_inherit_a_password() {
+        let shell = shell("true", &[]);
+        assert!(shell.as_std().get_envs().any(|(name, value)| name == "UNDERSTUDY_PASSWORD" && value.is_none()));
+    }
 
     #[tokio::test]
     async fn a_command_that_takes_too_long_ends_with_all_its_processes() {

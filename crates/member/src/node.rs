@@ -25,7 +25,7 @@ use understudy_rules::disk::DiskSpace;
 use understudy_rules::lease::Grants;
 use understudy_rules::memory::MemoryPlan;
 use understudy_rules::settings::Settings;
-use understudy_rules::state::Tags;
+use understudy_rules::state::{ClusterState, Tags};
 use understudy_types::text::with_causes;
 use understudy_types::{Incarnation, Lsn, NodeId, NodeName, SegmentSize, SystemId, WatchExt, run_blocking};
 
@@ -37,8 +37,9 @@ use crate::directory::identity::{DataDir, DataDirError, random_u64};
 use crate::directory::opening::DataOpener;
 use crate::directory::promises::PromiseFile;
 use crate::directory::recovery::{Promoter, RecoveryTask, StandbyOf};
-use crate::directory::vanish;
+use crate::directory::{users, vanish};
 pub use crate::error::NodeError;
+use crate::exposure::Exposure;
 use crate::machine::Machine;
 use crate::mesh::admission::{self, Gate, Sources, Verdict};
 use crate::mesh::bootstrap::InitialCluster;
@@ -77,10 +78,13 @@ pub struct NodeConfig {
     pub settings: Settings,
     /// The node votes and holds no data.
     pub witness: bool,
+    /// Whether this node runs the shell commands that settings give.
+    pub allow_shell_commands: bool,
     /// Free space that is kept for recovery, in bytes; `None` for what suits the disk.
     pub disk_reserve: Option<u64>,
     pub memory: MemoryPlan,
     pub tags: Tags,
+    pub exposure: Exposure,
 }
 
 /// Sees what the engine does, for metrics and traces.
@@ -218,7 +222,9 @@ impl Node {
         let sending = Arc::clone(&observer);
         let on_send = move |standby, piece, read_began| sending.sending(standby, piece, read_began);
         let is_recovering = recovery_state.is_some();
+        let access = users::at_start(&config, &data_dir, &control).await?;
         let view = NodeView {
+            cluster: Arc::new(ClusterState { access, ..ClusterState::default() }),
             leadership: control.leadership().get(),
             recovery: recovery_state,
             ..NodeView::starting(me.node_id)
@@ -290,6 +296,8 @@ impl Node {
         let recovery = self.recovery.take();
         let (node, agent, events) = (&self.handles, &mut self.agent, &mut self.events);
         let vanished = vanish::watch_data_dir(self.handles.config.data_dir.clone(), self.handles.vanished.clone());
+        let stored = node.control.state().with(|applied| applied.state.clone());
+        let exposed = node.config.exposure.guard(&node.machine.dialer, &stored, node.view.subscribe());
         let running = async {
             match node.stop.run_until_cancelled(admission::admit(node, events)).await.transpose()? {
                 None => return Ok(Ended::Stopped),
@@ -316,6 +324,7 @@ impl Node {
             }
             ended = running => ended,
             error = vanished => Err(error),
+            error = exposed => Err(error.into()),
             Some(why) = first_failure(&mut raft_failure) => Err(NodeError::Failed(why)),
             Ok(why) = data_failure.wait_for(Option::is_some) => Err(NodeError::Failed(why.clone().unwrap_or_default())),
         };

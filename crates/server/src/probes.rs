@@ -3,13 +3,13 @@
 //! A probe uses only what this node knows at that moment. If that is not enough, the answer is negative, for example
 //! when a lag limit is requested but the primary is unreachable.
 
+use understudy_admin::status::{not_writable, too_few_connected};
 use understudy_engine::Engine;
 use understudy_member::agent::upstream::Upstream;
 use understudy_member::view::NodeView;
 use understudy_rules::settings::parse_bytes;
 use understudy_types::{Lsn, WatchExt};
 
-use crate::grpc::{not_writable, too_few_connected};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Probe {
