@@ -8,15 +8,15 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
-use tonic::transport::Channel;
 use understudy_api::v1;
 use understudy_api::v1::cancel_waiting_request::Which;
 use understudy_api::v1::cluster_client::ClusterClient;
 use understudy_types::{Position, RequestId, RestorePointName};
 
-use crate::classify::{Next, classify};
+use crate::classify::{Next, classify, denial};
 use crate::client::{Client, NodeAnswer};
 use crate::error::ClientError;
+use crate::link::Link;
 
 /// The pause before the nodes are asked again.
 pub(crate) const PAUSE: Duration = Duration::from_millis(100);
@@ -112,7 +112,7 @@ impl Client {
         // The request is sent only once, so this waits until the server answers.
         while self.options().wait_for_nodes
             && Instant::now() < deadline
-            && self.status().await.iter().all(|node| node.answer.is_err())
+            && self.try_status().await?.iter().all(|node| node.answer.is_err())
         {
             sleep(PAUSE).await;
         }
@@ -130,7 +130,7 @@ impl Client {
 
     async fn ask_primary<T, F>(&self, call: F) -> Result<T, ClientError>
     where
-        F: Fn(ClusterClient<Channel>) -> BoxFuture<'static, Result<T, Status>>,
+        F: Fn(ClusterClient<Link>) -> BoxFuture<'static, Result<T, Status>>,
     {
         self.ask_primary_within(self.options().attempt_timeout, call).await
     }
@@ -138,13 +138,13 @@ impl Client {
     /// `attempt_timeout` is the time for one answer.
     async fn ask_primary_within<T, F>(&self, attempt_timeout: Duration, call: F) -> Result<T, ClientError>
     where
-        F: Fn(ClusterClient<Channel>) -> BoxFuture<'static, Result<T, Status>>,
+        F: Fn(ClusterClient<Link>) -> BoxFuture<'static, Result<T, Status>>,
     {
         let deadline = Instant::now() + self.options().deadline;
         loop {
             let mut why = "no node knows a primary".to_owned();
             let (mut answers, mut silent) = (Vec::new(), Vec::new());
-            for NodeAnswer { address, answer } in self.status().await {
+            for NodeAnswer { address, answer } in self.try_status().await? {
                 match answer {
                     Ok(status) => answers.push(status),
                     Err(why) => silent.push(format!("{address}: {why}")),
@@ -165,6 +165,9 @@ impl Client {
                     Ok(Ok(answer)) => return Ok(answer),
                     Ok(Err(status)) => {
                         let failed = classify(&status);
+                        if let Some(error) = denial(address, &status) {
+                            return Err(ClientError::refused(error));
+                        }
                         if let Next::Reject(error) = failed.next {
                             return Err(ClientError::Invalid { message: error.message });
                         }

@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
-use tonic::transport::Channel;
-use tonic::{Status, Streaming};
+use tonic::{Code, Status, Streaming};
 use understudy_api::convert::duration_message;
 use understudy_api::error::{Reason, RpcError};
 use understudy_api::v1;
@@ -12,9 +11,10 @@ use understudy_api::v1::backup_client::BackupClient;
 use understudy_types::{Position, SystemId};
 
 use crate::admin::PAUSE;
-use crate::classify::describe;
+use crate::classify::{denial, describe};
 use crate::client::{Client, NodeAnswer};
 use crate::error::ClientError;
+use crate::link::Link;
 
 /// The messages of a call that takes long. The call ends when this is dropped.
 #[derive(Debug)]
@@ -31,7 +31,11 @@ impl<T> BackupStream<T> {
 
     /// `None` at the end.
     pub async fn next(&mut self) -> Result<Option<T>, ClientError> {
-        self.messages.message().await.map_err(|status| backup_error(&self.address, &status))
+        self.messages.message().await.map_err(|status| match status.code() == Code::Unauthenticated {
+            // The token has ended during the call. The next call logs in again.
+            true => ClientError::Unavailable { why: format!("{}: {}", self.address, describe(&status)) },
+            false => backup_error(&self.address, &status),
+        })
     }
 }
 
@@ -137,7 +141,7 @@ impl Client {
     /// notices when the node is gone.
     async fn first_backup_answer<T>(
         &self,
-        ask: impl AsyncFn(BackupClient<Channel>) -> Result<tonic::Response<T>, Status>,
+        ask: impl AsyncFn(BackupClient<Link>) -> Result<tonic::Response<T>, Status>,
     ) -> Result<(String, T), ClientError> {
         let mut whys = Vec::new();
         for address in self.nodes().seeds() {
@@ -154,15 +158,12 @@ impl Client {
     }
 
     /// The node that makes the next backup, and the address at which it answers.
-    async fn backup_source(&self, previous: Option<&str>) -> Result<(String, BackupClient<Channel>), ClientError> {
+    async fn backup_source(&self, previous: Option<&str>) -> Result<(String, BackupClient<Link>), ClientError> {
         Ok(self.backup_sources(previous).await?.remove(0))
     }
 
     /// The nodes that can make a backup, at least one.
-    async fn backup_sources(
-        &self,
-        previous: Option<&str>,
-    ) -> Result<Vec<(String, BackupClient<Channel>)>, ClientError> {
+    async fn backup_sources(&self, previous: Option<&str>) -> Result<Vec<(String, BackupClient<Link>)>, ClientError> {
         let select = |status: &v1::StatusResponse| {
             let sources = status.backup_sources(previous);
             let located = sources.iter().map(|source| (source.name.clone(), source.address.clone()));
@@ -199,7 +200,7 @@ impl Client {
     ) -> Result<(Vec<NodeAnswer<v1::StatusResponse>>, T), ClientError> {
         let deadline = Instant::now() + self.options().deadline;
         loop {
-            let answers = self.status().await;
+            let answers = self.try_status().await?;
             let known = answers.iter().filter_map(|node| node.answer.as_ref().ok());
             let age = |status: &v1::StatusResponse| (status.timeline, status.generation);
             let latest = known.clone().map(age).max();
@@ -222,6 +223,9 @@ impl Client {
 }
 
 fn backup_error(address: &str, status: &Status) -> ClientError {
+    if let Some(error) = denial(address, status) {
+        return ClientError::refused(error);
+    }
     match RpcError::from_status(status) {
         Some(error) if error.reason == Reason::InvalidArgument => ClientError::Invalid { message: error.message },
         Some(_) | None => ClientError::Unavailable { why: format!("{address}: {}", describe(status)) },

@@ -11,7 +11,6 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::time::{Instant, sleep};
 use tonic::Status;
-use tonic::transport::Channel;
 use understudy_api::error::RpcError;
 use understudy_api::v1;
 use understudy_api::v1::kv_client::KvClient;
@@ -21,6 +20,7 @@ use crate::classify::{Next, classify};
 use crate::client::{Client, with_timeout};
 use crate::commit::{Commit, CommitOutcome, commit_error};
 use crate::error::ClientError;
+use crate::link::Link;
 use crate::route::{Failure, RESEND_TIME};
 
 /// The pause before unsettled commits are sent again. It grows by half each time.
@@ -45,6 +45,8 @@ struct Open {
     maybe_applied: bool,
     position: Option<Position>,
     why: String,
+    /// The pause that the node has asked for.
+    retry_after: Duration,
 }
 
 impl Open {
@@ -67,7 +69,7 @@ impl Open {
         let failed = classify(&failure);
         self.maybe_applied |= failed.maybe_applied;
         self.position = failed.position.or(self.position);
-        self.why = failed.why;
+        (self.why, self.retry_after) = (failed.why, failed.retry_after);
         match failed.next {
             Next::Reject(error) => {
                 let (index, outcome) = self.give_up(Some(error));
@@ -106,7 +108,15 @@ impl Client {
             }
             let (request_id, maybe_applied) = (commit.id(), commit.is_repeated());
             let request = commit.into_wire(self.options().durability);
-            open.push(Open { index, request_id, request, maybe_applied, position: None, why: String::new() });
+            open.push(Open {
+                index,
+                request_id,
+                request,
+                maybe_applied,
+                position: None,
+                why: String::new(),
+                retry_after: Duration::ZERO,
+            });
         }
         if open.iter().any(|commit| commit.maybe_applied) {
             // An earlier call may have made them.
@@ -123,6 +133,7 @@ impl Client {
             if let Some(sent) = sent.get().filter(|_| open.iter().any(|commit| commit.maybe_applied)) {
                 deadline = deadline.min(*sent + RESEND_TIME);
             }
+            pause = open.iter().map(|commit| commit.retry_after).fold(pause, Duration::max);
             if !open.is_empty() && Instant::now() + pause >= deadline {
                 for (index, outcome) in open.drain(..).map(|commit| commit.give_up(None)) {
                     outcomes[index] = Some(outcome);
@@ -147,7 +158,7 @@ impl Client {
         let mut settled = Vec::new();
         let mut again = Vec::new();
         let sent = Arc::clone(sent);
-        let send = move |kv: KvClient<Channel>, left: Duration| {
+        let send = move |kv: KvClient<Link>, left: Duration| {
             sent.get_or_init(Instant::now);
             batch_at(kv, request.clone(), left)
         };
@@ -174,7 +185,7 @@ impl Client {
 }
 
 fn batch_at(
-    mut kv: KvClient<Channel>,
+    mut kv: KvClient<Link>,
     request: v1::CommitBatchRequest,
     left: Duration,
 ) -> BoxFuture<'static, Result<v1::CommitBatchResponse, Status>> {
@@ -190,7 +201,15 @@ mod tests {
     fn open() -> Open {
         let commit = Commit::new().put("k", "v");
         let (request_id, request) = (commit.id(), commit.into_wire(None));
-        Open { index: 3, request_id, request, maybe_applied: false, position: None, why: String::new() }
+        Open {
+            index: 3,
+            request_id,
+            request,
+            maybe_applied: false,
+            position: None,
+            why: String::new(),
+            retry_after: Duration::ZERO,
+        }
     }
 
     fn failed(error: RpcError) -> v1::CommitResult {

@@ -5,11 +5,18 @@
 //! other cases it may have, or may still do so.
 
 use std::error::Error;
+use std::time::Duration;
 
 use tonic::{Code, Status};
 use understudy_api::error::{RETRY_ADVICE, Reason, RpcError};
+use understudy_net::tls::HandshakeError;
 use understudy_types::text::causes;
 use understudy_types::{Lsn, Position, TimelineId};
+
+use crate::link::NotSent;
+
+/// A longer pause that a node asks for is cut to this.
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(60 * 60);
 
 /// What to do after a failed attempt.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,12 +40,27 @@ pub(crate) struct Failed {
     pub(crate) why: String,
     /// The position of the commit in the node's log, if the node reported it.
     pub(crate) position: Option<Position>,
+    /// The pause that the node has asked for, or zero.
+    pub(crate) retry_after: Duration,
 }
 
 pub(crate) fn classify(status: &Status) -> Failed {
-    match RpcError::from_status(status) {
+    let failed = match RpcError::from_status(status) {
         Some(error) => classify_refusal(error),
         None => classify_transport(status),
+    };
+    let is_of_login = causes(status).any(|cause| cause.is::<NotSent>());
+    Failed { maybe_applied: failed.maybe_applied && !is_of_login, ..failed }
+}
+
+/// The reason if the node at `address` does not admit this client: its credentials, its permissions or its TLS settings. Waiting
+/// does not help then, but another node may be ahead of this one.
+pub(crate) fn denial(address: &str, status: &Status) -> Option<RpcError> {
+    match RpcError::from_status(status) {
+        Some(error) => matches!(error.reason, Reason::Unauthenticated | Reason::PermissionDenied).then_some(error),
+        None => HandshakeError::find(status)
+            .filter(|error| error.is_lasting())
+            .map(|error| RpcError::invalid_argument(format!("{address}: {error}"))),
     }
 }
 
@@ -64,6 +86,7 @@ fn classify_refusal(error: RpcError) -> Failed {
         | Reason::PositionNotReached
         | Reason::TooStale
         | Reason::TooManyReads
+        | Reason::RateLimited
         | Reason::NodeBusy => Next::Pause,
         Reason::PreconditionFailed
         | Reason::RequestIdReused
@@ -75,10 +98,14 @@ fn classify_refusal(error: RpcError) -> Failed {
         | Reason::WrongCluster
         | Reason::WalRemoved
         | Reason::WalDamaged
+        | Reason::Unauthenticated
+        | Reason::PermissionDenied
         | Reason::WrongNode => Next::Reject(error.clone()),
     };
     let (position, maybe_applied) = (position_of(&error), error.reason.may_have_taken_effect());
-    Failed { next, maybe_applied, why: error.message.trim_end_matches(RETRY_ADVICE).to_owned(), position }
+    let retry_after_ms = error.get("retry_after_ms").and_then(|ms| ms.parse().ok()).unwrap_or(0);
+    let retry_after = Duration::from_millis(retry_after_ms).min(RETRY_AFTER_MAX);
+    Failed { next, maybe_applied, why: error.message.trim_end_matches(RETRY_ADVICE).to_owned(), position, retry_after }
 }
 
 fn position_of(error: &RpcError) -> Option<Position> {
@@ -89,7 +116,13 @@ fn position_of(error: &RpcError) -> Option<Position> {
 
 fn classify_transport(status: &Status) -> Failed {
     let why = describe(status);
-    let failed = |next, maybe_applied| Failed { next, maybe_applied, why: why.clone(), position: None };
+    let failed = |next, maybe_applied| Failed {
+        next,
+        maybe_applied,
+        why: why.clone(),
+        position: None,
+        retry_after: Duration::ZERO,
+    };
     if never_sent(status) {
         return failed(Next::Find, false);
     }
@@ -112,6 +145,11 @@ fn classify_transport(status: &Status) -> Failed {
         | Code::Unavailable
         | Code::DataLoss => failed(Next::Find, true),
     }
+}
+
+/// Whether a server has answered, even if only to say that it does not know the call.
+pub(crate) fn is_answer(status: &Status) -> bool {
+    status.code() == Code::Unimplemented || RpcError::from_status(status).is_some()
 }
 
 /// Why a node did not do what was asked, for people.

@@ -10,21 +10,23 @@ use futures::FutureExt;
 use futures::future::{BoxFuture, join_all};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
-use tonic::transport::Channel;
 use tonic::{Request, Status};
 use understudy_api::v1;
+use understudy_api::v1::cluster_client::ClusterClient;
 use understudy_api::v1::kv_client::KvClient;
 use understudy_types::{Position, SessionToken, limits};
 
-use crate::classify::describe;
+use crate::classify::{denial, describe};
 use crate::commit::{Commit, CommitOutcome, commit_error};
 use crate::error::ClientError;
+use crate::link::Link;
 use crate::locate::{self, Locator};
 use crate::nodes::Nodes;
-use crate::options::Options;
+use crate::options::{EndpointError, Options, parse_endpoint};
 use crate::read::{ReadOptions, ReadPreference, parse_token};
 use crate::route::{Failure, RESEND_TIME, route};
 use crate::scan::{Part, Scan, ScanStream};
+use crate::security::Security;
 use crate::session::Session;
 use crate::spread::Spread;
 
@@ -94,8 +96,31 @@ impl Client {
         E: IntoIterator,
         E::Item: Into<String>,
     {
+        // This function has always refused `https://`.
+        let endpoints: Result<Vec<_>, _> = endpoints.into_iter().map(|text| parse_endpoint(&text.into())).collect();
+        Self::connect_with(endpoints?, options, Security::new()).await
+    }
+
+    /// Like [`Client::connect`], with TLS and credentials. An endpoint may begin with `https://`, which means TLS for all nodes.
+    ///
+    /// # Errors
+    /// Also [`ClientError::Invalid`] when a certificate or a key cannot be read. A wrong password shows with the first call.
+    ///
+    /// ```no_run
+    /// # use understudy_client::{Client, ClientError, Options, Security};
+    /// # async fn example(password: String) -> Result<(), ClientError> {
+    /// let security = Security::new().ca("certs/ca.crt").password("shop", password);
+    /// let client = Client::connect_with(["10.0.0.1:7400"], Options::default(), security).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn connect_with<E>(endpoints: E, options: Options, security: Security) -> Result<Self, ClientError>
+    where
+        E: IntoIterator,
+        E::Item: Into<String>,
+    {
         let endpoints: Vec<String> = endpoints.into_iter().map(Into::into).collect();
-        let locator = Arc::new(Locator::new(Nodes::new(&endpoints, &options)?, &options));
+        let locator = Arc::new(Locator::new(Nodes::new(endpoints, &options, security)?, &options));
         let task = tokio::spawn(locate::run(Arc::clone(&locator)));
         Ok(Self { inner: Arc::new(Inner { locator, options, spread: Arc::default(), task }) })
     }
@@ -127,7 +152,7 @@ impl Client {
     /// and [`ClientError::Invalid`] when the history no longer reaches back to the position.
     pub async fn read(&self, key: impl Into<Bytes>, options: ReadOptions) -> Result<Read, ClientError> {
         let request = get_request(key.into(), options)?;
-        let send = move |kv: KvClient<Channel>, left: Duration| get_from(kv, request.clone(), left);
+        let send = move |kv: KvClient<Link>, left: Duration| get_from(kv, request.clone(), left);
         match options.needs_primary() {
             true => self.read_at_primary(send).await,
             false => self.at_any_node(options.preference, send).await,
@@ -157,7 +182,7 @@ impl Client {
 
     pub(crate) async fn begin_scan(&self, scan: &Scan) -> Result<Part, ClientError> {
         let request = scan.to_wire();
-        let send = move |kv: KvClient<Channel>, left: Duration| scan_from(kv, request.clone(), left);
+        let send = move |kv: KvClient<Link>, left: Duration| scan_from(kv, request.clone(), left);
         match scan.options.needs_primary() {
             true => self.read_at_primary(send).await,
             false => self.at_any_node(scan.options.preference, send).await,
@@ -190,7 +215,7 @@ impl Client {
             deadline = deadline.min(RESEND_TIME);
         }
         let request = commit.into_wire(self.inner.options.durability);
-        let send = move |kv: KvClient<Channel>, left: Duration| commit_at(kv, request.clone(), left);
+        let send = move |kv: KvClient<Link>, left: Duration| commit_at(kv, request.clone(), left);
         let answer = self.at_primary(deadline, RESEND_TIME, send).await;
         answer.map(|response| CommitOutcome::from_wire(response, request_id)).map_err(|failure| {
             commit_error(Failure { maybe_applied: failure.maybe_applied || is_repeated, ..failure }, request_id)
@@ -200,53 +225,69 @@ impl Client {
     /// The status of the cluster as each known node reports it: the given endpoints, and the members that they report.
     /// A member that has answered is not asked again at its advertised address, which may not be reachable from here.
     pub async fn status(&self) -> Vec<NodeAnswer<v1::StatusResponse>> {
+        self.status_and_denial().await.0
+    }
+
+    /// Like [`Client::status`], for callers that would ask again while no node answers.
+    ///
+    /// # Errors
+    /// [`ClientError::Invalid`] when no node tells its status, and one refuses the credentials or the TLS settings.
+    pub async fn try_status(&self) -> Result<Vec<NodeAnswer<v1::StatusResponse>>, ClientError> {
+        match self.status_and_denial().await {
+            (answers, Some(denied)) if answers.iter().all(|node| node.answer.is_err()) => Err(denied),
+            (answers, _) => Ok(answers),
+        }
+    }
+
+    async fn status_and_denial(&self) -> (Vec<NodeAnswer<v1::StatusResponse>>, Option<ClientError>) {
         let mut answers: Vec<NodeAnswer<v1::StatusResponse>> = Vec::new();
+        let mut denied = None;
         loop {
             let known = self.inner.locator.nodes.addresses();
             let new = known.into_iter().filter(|address| !is_answered(&answers, address));
             let round = join_all(new.map(|address| self.status_of(address))).await;
             if round.is_empty() {
-                return answers;
+                return (answers, denied);
             }
-            answers.extend(round);
+            for (address, answer) in round {
+                denied = denied.or_else(|| denial(&address, answer.as_ref().err()?).map(ClientError::refused));
+                answers.push(NodeAnswer { address, answer: answer.map_err(|status| describe(&status)) });
+            }
         }
     }
 
-    async fn status_of(&self, address: String) -> NodeAnswer<v1::StatusResponse> {
+    async fn status_of(&self, address: String) -> (String, Result<v1::StatusResponse, Status>) {
         let nodes = &self.inner.locator.nodes;
-        let answer = match nodes.cluster(&address) {
-            Ok(mut client) => self.with_attempt_timeout(client.status(v1::StatusRequest {})).await,
-            Err(error) => Err(error.to_string()),
-        };
+        let answer = self.ask_once(&address, |mut node| async move { node.status(v1::StatusRequest {}).await }).await;
         if let Ok(status) = &answer {
             nodes.learn(status.generation, status.members.iter().map(|member| member.address.as_str()));
         }
-        NodeAnswer { address, answer }
+        (address, answer)
     }
 
     /// Every timeline of the cluster, as each of the given endpoints reports it.
     pub async fn history(&self) -> Vec<NodeAnswer<v1::HistoryResponse>> {
         let seeds = self.inner.locator.nodes.seeds().iter().cloned();
         join_all(seeds.map(|address| async move {
-            let answer = match self.inner.locator.nodes.cluster(&address) {
-                Ok(mut client) => self.with_attempt_timeout(client.history(v1::HistoryRequest {})).await,
-                Err(error) => Err(error.to_string()),
-            };
+            let answer = self.ask_once(&address, |mut node| async move { node.history(v1::HistoryRequest {}).await });
+            let answer = answer.await.map_err(|status| describe(&status));
             NodeAnswer { address, answer }
         }))
         .await
     }
 
-    async fn with_attempt_timeout<T>(
+    /// Asks one node, which has the attempt timeout to answer.
+    async fn ask_once<T, F: Future<Output = Result<tonic::Response<T>, Status>>>(
         &self,
-        call: impl Future<Output = Result<tonic::Response<T>, Status>>,
-    ) -> Result<T, String> {
+        address: &str,
+        call: impl FnOnce(ClusterClient<Link>) -> F,
+    ) -> Result<T, Status> {
+        let malformed = |error: EndpointError| Status::invalid_argument(error.to_string());
+        self.nodes().link(address).map_err(malformed)?.prepare().await?;
         let limit = self.inner.options.attempt_timeout;
-        match timeout(limit, call).await {
-            Ok(Ok(response)) => Ok(response.into_inner()),
-            Ok(Err(status)) => Err(describe(&status)),
-            Err(_) => Err(format!("no answer within {limit:?}")),
-        }
+        let late = |_| Status::deadline_exceeded(format!("no answer within {limit:?}"));
+        let answer = timeout(limit, call(self.nodes().cluster(address).map_err(malformed)?)).await;
+        answer.map_err(late)?.map(tonic::Response::into_inner)
     }
 
     pub(crate) fn options(&self) -> &Options {
@@ -265,7 +306,7 @@ impl Client {
         send: F,
     ) -> Result<T, Failure>
     where
-        F: Fn(KvClient<Channel>, Duration) -> BoxFuture<'static, Result<T, Status>>,
+        F: Fn(KvClient<Link>, Duration) -> BoxFuture<'static, Result<T, Status>>,
     {
         let Inner { locator, options, .. } = &*self.inner;
         route(locator, options.attempt_timeout, Instant::now() + deadline, resend_time, send).await
@@ -274,7 +315,7 @@ impl Client {
     /// Sends a read that only the primary answers.
     async fn read_at_primary<T, F>(&self, send: F) -> Result<T, ClientError>
     where
-        F: Fn(KvClient<Channel>, Duration) -> BoxFuture<'static, Result<T, Status>>,
+        F: Fn(KvClient<Link>, Duration) -> BoxFuture<'static, Result<T, Status>>,
     {
         let deadline = self.inner.options.deadline;
         self.at_primary(deadline, deadline, send).await.map_err(read_error)
@@ -283,7 +324,7 @@ impl Client {
     /// Sends a read that standbys may answer, too.
     async fn at_any_node<T, F>(&self, preference: ReadPreference, send: F) -> Result<T, ClientError>
     where
-        F: Fn(KvClient<Channel>, Duration) -> BoxFuture<'static, Result<T, Status>>,
+        F: Fn(KvClient<Link>, Duration) -> BoxFuture<'static, Result<T, Status>>,
     {
         let Inner { locator, options, spread, .. } = &*self.inner;
         spread.read(locator, options, preference, send).await
@@ -311,7 +352,7 @@ pub(crate) fn with_timeout<T>(message: T, left: Duration) -> Request<T> {
 }
 
 fn get_from(
-    mut kv: KvClient<Channel>,
+    mut kv: KvClient<Link>,
     request: v1::GetRequest,
     left: Duration,
 ) -> BoxFuture<'static, Result<Read, Status>> {
@@ -326,7 +367,7 @@ fn get_from(
 }
 
 fn scan_from(
-    mut kv: KvClient<Channel>,
+    mut kv: KvClient<Link>,
     request: v1::ScanRequest,
     left: Duration,
 ) -> BoxFuture<'static, Result<Part, Status>> {
@@ -334,7 +375,7 @@ fn scan_from(
 }
 
 fn commit_at(
-    mut kv: KvClient<Channel>,
+    mut kv: KvClient<Link>,
     request: v1::CommitRequest,
     left: Duration,
 ) -> BoxFuture<'static, Result<v1::CommitResponse, Status>> {

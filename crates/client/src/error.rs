@@ -33,7 +33,8 @@ pub enum ClientError {
         /// A complete statement: what failed, with the result of the last attempts.
         why: String,
     },
-    /// The request can never succeed: it exceeds a limit, has a malformed argument, or is for another cluster.
+    /// The request can never succeed: it exceeds a limit, has a malformed argument, or is for another cluster. Also a
+    /// wrong password, a missing permission, and TLS settings that do not fit the server's.
     #[error("{message}")]
     Invalid { message: String },
     /// A failover lost the position of a token or of a read; it was never acknowledged at a level that survives
@@ -43,6 +44,10 @@ pub enum ClientError {
 }
 
 impl ClientError {
+    pub(crate) fn invalid(message: impl ToString) -> Self {
+        Self::Invalid { message: message.to_string() }
+    }
+
     /// Converts a refusal that retries cannot change.
     pub(crate) fn refused(error: RpcError) -> Self {
         let message = error.message;

@@ -32,8 +32,11 @@
 //! | `batch` | many commits in one call |
 //! | `session` | reads that never return an older state |
 //! | `admin` | calls for operators that only the primary answers |
+//! | `restart`, `preferred` | stops and rolling restarts, and the status by which they go |
+//! | `access` | users, roles and host rules |
 //! | `backup` | base backups |
 //! | `nodes` | one multiplexed connection per node |
+//! | `security`, `link`, `login` | TLS and credentials: what the caller gives, what a request carries, and the token |
 //! | `locate` | the background task that finds the primary |
 //! | `reached` | the addresses at which members answer |
 //! | `route` | one call to the primary: attempts, races and backoff until the deadline |
@@ -41,6 +44,7 @@
 //! | `trace` | passes the caller's trace context to the server |
 //! | `classify` | what a gRPC status means for the next attempt |
 
+mod access;
 mod admin;
 mod backup;
 mod batch;
@@ -48,13 +52,18 @@ mod classify;
 mod client;
 mod commit;
 mod error;
+mod link;
 mod locate;
+mod login;
 mod nodes;
 mod options;
+mod preferred;
 mod reached;
 mod read;
+mod restart;
 mod route;
 mod scan;
+mod security;
 mod session;
 mod spread;
 mod trace;
@@ -64,7 +73,10 @@ pub use client::{Client, NodeAnswer, Read, Versioned};
 pub use commit::{Commit, CommitOutcome};
 pub use error::ClientError;
 pub use options::{EndpointError, Options, parse_endpoint};
+pub use preferred::{StatusError, preferred_status};
 pub use read::{Consistency, ReadOptions, ReadPreference};
+pub use restart::{RestartError, Restarted, RollingRestart, Stopped};
 pub use scan::{Entry, Scan, ScanStream};
+pub use security::Security;
 pub use session::Session;
 pub use understudy_types::{DurabilityLevel, Position, RequestId, SessionToken};

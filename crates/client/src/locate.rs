@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
+use understudy_api::error::RpcError;
 use understudy_api::v1;
 use understudy_types::WatchExt;
 
@@ -48,11 +49,13 @@ pub(crate) struct View {
     /// Set when no node can be reached, or when the only endpoint belongs to no cluster: the time of the oldest failed
     /// attempt, and the reason. Only set if calls fail in this case.
     pub(crate) unreachable: Option<(Instant, String)>,
+    /// Set when a search has ended because the cluster does not admit this client: the time, and the reason.
+    pub(crate) denied: Option<(Instant, RpcError)>,
 }
 
 impl View {
     fn of(epoch: u64, primary: Option<Primary>) -> Self {
-        Self { epoch, primary, unreachable: None }
+        Self { epoch, primary, unreachable: None, denied: None }
     }
 }
 
@@ -132,6 +135,11 @@ impl Locator {
             let why = format!("no node answers ({})", each.join("; "));
             self.view.send_modify(|view| view.unreachable = Some((oldest, why)));
         }
+    }
+
+    /// Fails the calls that wait for a primary.
+    fn note_denied(&self, denied: RpcError) {
+        self.view.send_modify(|view| view.denied = Some((Instant::now(), denied)));
     }
 
     /// Records that the only endpoint has no primary until an operator promotes it.

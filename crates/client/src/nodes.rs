@@ -14,13 +14,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use tonic::transport::Channel;
+use understudy_api::v1::access_client::AccessClient;
 use understudy_api::v1::backup_client::BackupClient;
 use understudy_api::v1::cluster_client::ClusterClient;
 use understudy_api::v1::kv_client::KvClient;
 use understudy_net::{Dialer, Tuning};
 
+use crate::error::ClientError;
+use crate::link::{Credentials, Link};
 use crate::options::{EndpointError, Options, parse_endpoint};
+use crate::security::Security;
 
 /// The largest message either way, in bytes: a commit of 12 MiB with its framing.
 const MESSAGE_BYTES_MAX: usize = 16 << 20;
@@ -39,6 +42,7 @@ pub(crate) struct Nodes {
     seeds: Vec<String>,
     dialer: Dialer,
     tuning: Tuning,
+    credentials: Credentials,
     inner: Mutex<Inner>,
 }
 
@@ -46,21 +50,22 @@ pub(crate) struct Nodes {
 struct Inner {
     learnt: BTreeSet<String>,
     generation: u64,
-    channels: BTreeMap<String, Channel>,
+    links: BTreeMap<String, Link>,
 }
 
 impl Nodes {
     /// Knows `endpoints`, which must not be empty. Makes no connection yet.
-    pub(crate) fn new(endpoints: &[String], options: &Options) -> Result<Self, EndpointError> {
+    pub(crate) fn new(mut endpoints: Vec<String>, options: &Options, security: Security) -> Result<Self, ClientError> {
+        let security = security.take_schemes(&mut endpoints)?;
         let mut seeds: Vec<String> = Vec::with_capacity(endpoints.len());
-        for text in endpoints {
+        for text in &endpoints {
             let address = parse_endpoint(text)?;
             if !seeds.contains(&address) {
                 seeds.push(address);
             }
         }
         if seeds.is_empty() {
-            return Err(EndpointError { text: String::new() });
+            return Err(EndpointError { text: String::new() }.into());
         }
         let tuning = Tuning {
             connect_timeout: options.connect_timeout,
@@ -69,7 +74,12 @@ impl Nodes {
             ping_while_idle: false,
             unacknowledged_max: Some(UNACKNOWLEDGED_MAX),
         };
-        Ok(Self { seeds, dialer: Dialer::default(), tuning, inner: Mutex::default() })
+        let (dialer, credentials) = (security.dialer()?, Credentials::new(security, options)?);
+        Ok(Self { seeds, dialer, tuning, credentials, inner: Mutex::default() })
+    }
+
+    pub(crate) fn credentials(&self) -> &Credentials {
+        &self.credentials
     }
 
     /// The addresses that the caller gave, in their order.
@@ -95,8 +105,8 @@ impl Nodes {
         }
         inner.generation = generation;
         inner.learnt = learnt;
-        let Inner { learnt, channels, .. } = &mut *inner;
-        channels.retain(|address, _| learnt.contains(address) || self.seeds.contains(address));
+        let Inner { learnt, links, .. } = &mut *inner;
+        links.retain(|address, _| learnt.contains(address) || self.seeds.contains(address));
     }
 
     /// Adds one address, from a redirect.
@@ -110,32 +120,37 @@ impl Nodes {
     }
 
     /// For reading and writing at `address`.
-    pub(crate) fn kv(&self, address: &str) -> Result<KvClient<Channel>, EndpointError> {
-        let channel = self.channel(address)?;
-        Ok(KvClient::new(channel)
+    pub(crate) fn kv(&self, address: &str) -> Result<KvClient<Link>, EndpointError> {
+        Ok(KvClient::new(self.link(address)?)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX))
     }
 
     /// For asking `address` about the cluster.
-    pub(crate) fn cluster(&self, address: &str) -> Result<ClusterClient<Channel>, EndpointError> {
-        Ok(ClusterClient::new(self.channel(address)?).max_decoding_message_size(MESSAGE_BYTES_MAX))
+    pub(crate) fn cluster(&self, address: &str) -> Result<ClusterClient<Link>, EndpointError> {
+        Ok(ClusterClient::new(self.link(address)?).max_decoding_message_size(MESSAGE_BYTES_MAX))
     }
 
     /// For backups of `address`.
-    pub(crate) fn backup(&self, address: &str) -> Result<BackupClient<Channel>, EndpointError> {
-        Ok(BackupClient::new(self.channel(address)?).max_decoding_message_size(RECORDS_BYTES_MAX))
+    pub(crate) fn backup(&self, address: &str) -> Result<BackupClient<Link>, EndpointError> {
+        Ok(BackupClient::new(self.link(address)?).max_decoding_message_size(RECORDS_BYTES_MAX))
     }
 
-    fn channel(&self, address: &str) -> Result<Channel, EndpointError> {
+    /// For users and roles at `address`.
+    pub(crate) fn access(&self, address: &str) -> Result<AccessClient<Link>, EndpointError> {
+        Ok(AccessClient::new(self.link(address)?).max_decoding_message_size(MESSAGE_BYTES_MAX))
+    }
+
+    pub(crate) fn link(&self, address: &str) -> Result<Link, EndpointError> {
         let mut inner = self.lock();
-        if let Some(channel) = inner.channels.get(address) {
-            return Ok(channel.clone());
+        if let Some(link) = inner.links.get(address) {
+            return Ok(link.clone());
         }
         let channel = self.dialer.channel(address, &self.tuning);
         let channel = channel.map_err(|_| EndpointError { text: address.to_owned() })?;
-        inner.channels.insert(address.to_owned(), channel.clone());
-        Ok(channel)
+        let link = Link::new(channel, address, &self.credentials);
+        inner.links.insert(address.to_owned(), link.clone());
+        Ok(link)
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, Inner> {
@@ -149,7 +164,7 @@ mod tests {
 
     fn nodes(endpoints: &[&str]) -> Nodes {
         let endpoints: Vec<String> = endpoints.iter().map(|&text| text.to_owned()).collect();
-        Nodes::new(&endpoints, &Options::default()).expect("endpoints")
+        Nodes::new(endpoints, &Options::default(), Security::new()).expect("endpoints")
     }
 
     fn known(nodes: &Nodes) -> Vec<String> {
@@ -170,6 +185,6 @@ mod tests {
 
     #[test]
     fn no_endpoint_is_refused() {
-        assert!(Nodes::new(&[], &Options::default()).is_err());
+        assert!(Nodes::new(Vec::new(), &Options::default(), Security::new()).is_err());
     }
 }

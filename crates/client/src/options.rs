@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use understudy_types::keyword::strip_prefix;
 use understudy_types::{DurabilityLevel, address};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,9 +34,13 @@ impl Default for Options {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("\"{text}\" is not an endpoint; give host:port, for example 127.0.0.1:7400{}", address::hint(.text))]
+#[error("\"{text}\" is not an endpoint; give host:port, for example 127.0.0.1:7400{}", hint(.text))]
 pub struct EndpointError {
     pub text: String,
+}
+
+fn hint(text: &str) -> &'static str {
+    if strip_prefix(text.trim(), "https://").is_some() { "; for TLS, use Client::connect_with" } else { "" }
 }
 
 /// Parses `host:port` or `http://host:port` into `host:port`. A numeric IPv6 host is in brackets.

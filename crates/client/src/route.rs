@@ -15,12 +15,12 @@ use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use tokio::time::{Instant, sleep_until};
 use tonic::Status;
-use tonic::transport::Channel;
 use understudy_api::error::RpcError;
 use understudy_api::v1::kv_client::KvClient;
 use understudy_types::{Position, WatchReceiverExt};
 
 use crate::classify::{Failed, Next, classify};
+use crate::link::Link;
 use crate::locate::{Locator, Primary, View};
 
 /// The pause after a refusal that named no other node. It grows by half each time.
@@ -86,7 +86,7 @@ impl Progress {
         self.maybe_applied |= failed.maybe_applied;
         self.position = failed.position.or(self.position);
         self.last = Some(format!("{address}: {}", failed.why));
-        self.not_before = Instant::now() + self.pause;
+        self.not_before = Instant::now() + self.pause.max(failed.retry_after);
         self.pause = (self.pause * 3 / 2).min(pause_max);
     }
 }
@@ -101,7 +101,7 @@ pub(crate) async fn route<T, F>(
     send: F,
 ) -> Result<T, Failure>
 where
-    F: Fn(KvClient<Channel>, Duration) -> BoxFuture<'static, Result<T, Status>>,
+    F: Fn(KvClient<Link>, Duration) -> BoxFuture<'static, Result<T, Status>>,
 {
     let mut views = locator.subscribe();
     let mut attempts = FuturesUnordered::new();
@@ -118,11 +118,15 @@ where
     };
     let mut doubt_at = now + attempt_timeout;
     loop {
-        let View { epoch, primary, unreachable } = views.get_and_update();
+        let View { epoch, primary, unreachable, denied } = views.get_and_update();
         if let Some(conflict) = locator.conflict() {
             let outstanding = targets.first().map(String::as_str);
             let rejected = Some(RpcError::invalid_argument(conflict));
             return Err(progress.failure(rejected, outstanding, || locator.no_primary_reason()));
+        }
+        if let Some((_, denied)) = denied.filter(|(at, _)| *at >= now) {
+            progress.last = Some(denied.message.clone());
+            return Err(progress.failure(Some(denied), targets.first().map(String::as_str), String::new));
         }
         if let Some((_, why)) = unreachable.filter(|(at, _)| *at >= now) {
             return Err(progress.failure(None, None, || why));

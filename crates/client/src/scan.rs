@@ -7,6 +7,7 @@ use bytes::Bytes;
 use futures::stream::{BoxStream, StreamExt};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Status, Streaming};
+use understudy_api::error::Reason;
 use understudy_api::v1;
 use understudy_types::{Position, SessionToken};
 
@@ -46,6 +47,11 @@ impl Scan {
         let start = prefix.into();
         let end = after_prefix(&start);
         Self { start, end, ..Self::default() }
+    }
+
+    /// The first key after the range; empty if there is no upper bound.
+    pub fn end(&self) -> &Bytes {
+        &self.end
     }
 
     /// The maximum number of entries; zero means no limit.
@@ -193,7 +199,10 @@ impl ScanStream {
     /// Requests the rest from another node, or from the same one once it answers again.
     async fn resume(&mut self, status: &Status) -> Result<(), ClientError> {
         let failed = classify(status);
-        if let Next::Reject(error) = failed.next {
+        // If the token has ended during the scan, the next request logs in again.
+        if let Next::Reject(error) = failed.next
+            && error.reason != Reason::Unauthenticated
+        {
             return Err(ClientError::refused(error));
         }
         let failing_since = *self.failing_since.get_or_insert_with(Instant::now);

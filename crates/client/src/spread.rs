@@ -22,12 +22,12 @@ use futures::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
 use tonic::Status;
-use tonic::transport::Channel;
 use understudy_api::v1::kv_client::KvClient;
 use understudy_api::v1::{self, MemberRole, MemberState};
 use understudy_types::WatchExt;
 
 use crate::error::ClientError;
+use crate::link::Link;
 use crate::locate::Locator;
 use crate::options::Options;
 use crate::read::ReadPreference;
@@ -158,7 +158,7 @@ impl Spread {
         send: F,
     ) -> Result<T, ClientError>
     where
-        F: Fn(KvClient<Channel>, Duration) -> BoxFuture<'static, Result<T, Status>>,
+        F: Fn(KvClient<Link>, Duration) -> BoxFuture<'static, Result<T, Status>>,
     {
         let deadline = Instant::now() + options.deadline;
         let mut attempts = FuturesUnordered::new();
@@ -187,11 +187,12 @@ impl Spread {
                         Ok(value) => return Ok(value),
                         Err(status) => status,
                     };
-                    if progress.waiting.last() == Some(&address) {
-                        let pause = if progress.left.is_empty() { PAUSE } else { Duration::ZERO };
-                        next_at = Instant::now() + pause;
-                    }
+                    let is_latest = progress.waiting.last() == Some(&address);
                     progress.note_failure(&address, &status)?;
+                    if is_latest {
+                        let pause = PAUSE.max(progress.retry_after.unwrap_or_default());
+                        next_at = Instant::now() + if progress.left.is_empty() { pause } else { Duration::ZERO };
+                    }
                     tracing::debug!(address, why = progress.why(), "a node did not answer the read");
                     self.avoid(address);
                     if progress.is_unreachable() && locator.fails_if_unreachable() {

@@ -1,17 +1,20 @@
 //! Calls for operators that any node answers.
 
 use std::cmp::Reverse;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep, timeout_at};
 use tonic::Status;
 use understudy_api::error::{Reason, RpcError};
+use understudy_api::status::{is_from_leader, knowledge};
 use understudy_api::v1;
 
 use super::{Client, NodeAnswer};
 use crate::admin::PAUSE;
-use crate::classify::describe;
+use crate::classify::{classify, denial, describe};
 use crate::error::ClientError;
+use crate::link::Link;
+use crate::nodes::Nodes;
 
 impl Client {
     /// The settings of the cluster, and those of the server that answers, which is the first of the given endpoints
@@ -71,14 +74,25 @@ impl Client {
     pub async fn explain(&self) -> Result<v1::ExplainResponse, ClientError> {
         // During an election, the Raft leader knows most.
         let answers = self.status().await;
-        let is_leader = |node: &NodeAnswer<v1::StatusResponse>| {
-            let status = node.answer.as_ref().ok();
-            status.is_some_and(|status| status.raft.as_ref().is_some_and(|raft| raft.leader == status.answered_by))
-        };
+        let is_leader = |node: &NodeAnswer<v1::StatusResponse>| node.answer.as_ref().is_ok_and(is_from_leader);
         let (first, others): (Vec<_>, Vec<_>) = answers.into_iter().partition(is_leader);
         let addresses = first.into_iter().chain(others).map(|node| node.address);
         let ask = async |mut node: ClusterClient| Ok(node.explain(v1::ExplainRequest {}).await?.into_inner());
         self.first_answer(addresses, ask).await
+    }
+
+    /// What is failing or could be safer, as the node that knows most finds it. `None` if that server is too old for this call.
+    ///
+    /// # Errors
+    /// [`ClientError::Unavailable`] when no node answers.
+    pub async fn doctor(&self) -> Result<Option<v1::DoctorResponse>, ClientError> {
+        let mut answers = self.status().await;
+        answers.sort_by_key(|node| Reverse(node.answer.as_ref().ok().map(knowledge)));
+        let ask = async |mut node: ClusterClient| match node.doctor(v1::DoctorRequest {}).await {
+            Err(status) if status.code() == tonic::Code::Unimplemented => Ok(None),
+            answer => Ok(Some(answer?.into_inner())),
+        };
+        self.first_answer(answers.into_iter().map(|node| node.address), ask).await
     }
 
     /// Adds the empty node at this peer address, `host:port`. Returns its name.
@@ -145,7 +159,8 @@ impl Client {
     /// # Errors
     /// [`ClientError::Invalid`] when no such server answers, or when it refuses.
     pub async fn stop(&self, name: &str, request: v1::StopRequest) -> Result<String, ClientError> {
-        let address = address_of(&self.status().await, name).map_err(|message| ClientError::Invalid { message })?;
+        let address =
+            address_of(&self.try_status().await?, name).map_err(|message| ClientError::Invalid { message })?;
         let ask = async |mut node: ClusterClient| node.stop(request).await.map(drop);
         self.first_answer([address.clone()], ask).await?;
         Ok(address)
@@ -167,41 +182,60 @@ impl Client {
         addresses: impl IntoIterator<Item = String>,
         ask: impl AsyncFn(ClusterClient) -> Result<T, Status>,
     ) -> Result<T, ClientError> {
-        let addresses: Vec<String> = addresses.into_iter().collect();
+        self.first_answer_of(
+            addresses.into_iter().collect(),
+            |nodes, address| Ok(nodes.cluster(address)?),
+            |node| ask(node),
+        )
+        .await
+    }
+
+    /// The same for any service, whose client `open` makes.
+    pub(crate) async fn first_answer_of<N, T, F: Future<Output = Result<T, Status>>>(
+        &self,
+        addresses: Vec<String>,
+        open: impl Fn(&Nodes, &str) -> Result<N, ClientError>,
+        ask: impl Fn(N) -> F,
+    ) -> Result<T, ClientError> {
         let (nodes, options) = (&self.inner.locator.nodes, &self.inner.options);
         let deadline = Instant::now() + options.deadline;
-        let round = async || {
-            let mut whys = Vec::new();
-            for address in &addresses {
-                let node = nodes.cluster(address)?;
-                match ask(node).await {
-                    Ok(answer) => return Ok(answer),
-                    Err(status) if is_refused(&status) => {
-                        return Err(ClientError::Invalid { message: status.message().to_owned() });
-                    }
-                    Err(status) => whys.push(format!("{address}: {}", describe(&status))),
-                }
-            }
-            Err(ClientError::Unavailable { why: whys.join("; ") })
-        };
-        let mut last_why = format!("no answer within {:?}", options.deadline);
+        let mut why = format!("no answer within {:?}", options.deadline);
         loop {
-            match tokio::time::timeout_at(deadline, round()).await {
-                Ok(Err(ClientError::Unavailable { why })) if options.wait_for_nodes => last_why = why,
-                Ok(outcome) => return outcome,
-                Err(_) => return Err(ClientError::Unavailable { why: last_why }),
+            let (mut whys, mut denied, mut retry_after) = (Vec::new(), None, Duration::ZERO);
+            for address in &addresses {
+                let status = match timeout_at(deadline, ask(open(nodes, address)?)).await {
+                    Ok(Ok(answer)) => return Ok(answer),
+                    Ok(Err(status)) if is_refused(&status) => return Err(ClientError::invalid(status.message())),
+                    Ok(Err(status)) => status,
+                    Err(_) => return Err(ClientError::Unavailable { why }),
+                };
+                denied = denied.or_else(|| denial(address, &status));
+                retry_after = retry_after.max(classify(&status).retry_after);
+                whys.push(format!("{address}: {}", describe(&status)));
             }
-            tokio::time::sleep(PAUSE).await;
+            if let Some(denied) = denied {
+                return Err(ClientError::refused(denied));
+            }
+            why = whys.join("; ");
+            let pause = retry_after.max(PAUSE);
+            if (retry_after.is_zero() && !options.wait_for_nodes) || Instant::now() + pause >= deadline {
+                return Err(ClientError::Unavailable { why });
+            }
+            sleep(pause).await;
         }
     }
 }
 
-type ClusterClient = v1::cluster_client::ClusterClient<tonic::transport::Channel>;
+type ClusterClient = v1::cluster_client::ClusterClient<Link>;
 
 /// Whether every other node would refuse the request, too.
 fn is_refused(status: &Status) -> bool {
-    RpcError::from_status(status)
-        .is_some_and(|error| matches!(error.reason, Reason::InvalidArgument | Reason::LimitExceeded | Reason::Refused))
+    RpcError::from_status(status).is_some_and(|error| {
+        matches!(
+            error.reason,
+            Reason::InvalidArgument | Reason::LimitExceeded | Reason::Refused | Reason::PermissionDenied
+        )
+    })
 }
 
 /// Finds the server with this name. One that was replaced may still run, and believe that it has its old name.

@@ -7,11 +7,13 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
+use understudy_api::error::RpcError;
 use understudy_api::v1;
 use understudy_types::WatchExt;
 
 use super::{Locator, Primary};
-use crate::classify::{describe, is_unreachable};
+use crate::classify::{denial, describe, is_unreachable};
+use crate::link::Link;
 
 /// The pause between two status requests to the same node during a search.
 const PAUSE_MIN: Duration = Duration::from_millis(10);
@@ -53,6 +55,37 @@ struct NoStatus {
     why: String,
     /// No server listens at the address.
     unreachable: bool,
+    denied: Option<RpcError>,
+}
+
+/// The last answer at each address, which shows whether a search is futile because the cluster does not admit this client.
+#[derive(Default)]
+struct Denials {
+    denied: BTreeMap<String, RpcError>,
+    admitted: BTreeMap<String, v1::StatusResponse>,
+}
+
+impl Denials {
+    fn note(&mut self, Answer { address, status }: &Answer) {
+        self.denied.remove(address);
+        self.admitted.remove(address);
+        match status {
+            // A node that belongs to no cluster yet knows no users, and admits everybody.
+            Ok(status) if status.system_id.is_empty() => {}
+            Ok(status) => drop(self.admitted.insert(address.clone(), status.clone())),
+            Err(failed) => self.denied.extend(failed.denied.clone().map(|denied| (address.clone(), denied))),
+        }
+    }
+
+    /// The denial of the primary, or of any node if none tells who the primary is.
+    fn decisive(&self) -> Option<&RpcError> {
+        let Some(latest) = self.admitted.values().max_by_key(|status| (status.timeline, status.generation)) else {
+            return self.denied.values().next();
+        };
+        let admits_elsewhere =
+            self.admitted.values().any(|status| status.answered_by.eq_ignore_ascii_case(&latest.primary));
+        self.denied.get(&latest.primary_address).filter(|_| !admits_elsewhere)
+    }
 }
 
 /// Requests the status of all nodes until a primary is found. If one is known already, asks every node once for a newer
@@ -63,6 +96,7 @@ async fn search(locator: &Locator, reported: &mut Reported) {
     let mut probed = BTreeSet::new();
     let mut answered = BTreeSet::new();
     let mut absent = BTreeMap::new();
+    let mut denials = Denials::default();
     let began = Instant::now();
     loop {
         for address in locator.nodes.addresses() {
@@ -76,16 +110,18 @@ async fn search(locator: &Locator, reported: &mut Reported) {
                 }
             }
         }
-        let Some(Answer { address, status }) = inbox.recv().await else { return };
+        let Some(answer) = inbox.recv().await else { return };
+        denials.note(&answer);
+        let Answer { address, status } = answer;
         absent.remove(&address);
         match status {
             Ok(status) => on_status(locator, reported, &address, &status, began.elapsed() >= WRITABLE_WAIT),
-            Err(NoStatus { why, unreachable }) => {
+            Err(NoStatus { why, unreachable, denied }) => {
                 reported.seeds.insert(address.clone());
                 if reported.timeline == 0 {
                     locator.set_no_primary_reason(format!("{address}: {why}"));
                 }
-                if unreachable {
+                if unreachable && denied.is_none() {
                     absent.insert(address.clone(), (Instant::now(), why));
                 }
             }
@@ -97,6 +133,10 @@ async fn search(locator: &Locator, reported: &mut Reported) {
         let found = locator.view.with(|view| view.primary.is_some());
         if (found && answered.is_superset(&probed)) || locator.conflict().is_some() {
             return;
+        }
+        if let Some(denied) = denials.decisive().filter(|_| !found && answered.is_superset(&locator.nodes.addresses()))
+        {
+            return locator.note_denied(denied.clone());
         }
     }
 }
@@ -169,19 +209,19 @@ pub(super) fn no_primary_reason(status: &v1::StatusResponse) -> String {
     }
 }
 
-async fn probe(
-    mut client: v1::cluster_client::ClusterClient<tonic::transport::Channel>,
-    address: String,
-    answers: mpsc::Sender<Answer>,
-) {
+async fn probe(mut client: v1::cluster_client::ClusterClient<Link>, address: String, answers: mpsc::Sender<Answer>) {
     let mut pause = PAUSE_MIN;
     loop {
         let status = match timeout(STATUS_TIMEOUT, client.status(v1::StatusRequest {})).await {
             Ok(Ok(response)) => Ok(response.into_inner()),
-            Ok(Err(status)) => Err(NoStatus { why: describe(&status), unreachable: is_unreachable(&status) }),
+            Ok(Err(status)) => Err(NoStatus {
+                why: describe(&status),
+                unreachable: is_unreachable(&status),
+                denied: denial(&address, &status),
+            }),
             Err(_) => {
                 let why = format!("no answer within {} ms", STATUS_TIMEOUT.as_millis());
-                Err(NoStatus { why, unreachable: false })
+                Err(NoStatus { why, unreachable: false, denied: None })
             }
         };
         if answers.send(Answer { address: address.clone(), status }).await.is_err() {
@@ -189,5 +229,41 @@ async fn probe(
         }
         sleep(pause).await;
         pause = (pause * 3 / 2).min(PAUSE_MAX);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn admitted(node: &str, primary: &str) -> Answer {
+        let status = v1::StatusResponse {
+            system_id: "1".to_owned(),
+            answered_by: node.to_owned(),
+            primary: primary.to_owned(),
+            primary_address: primary.to_owned(),
+            ..Default::default()
+        };
+        Answer { address: node.to_owned(), status: Ok(status) }
+    }
+
+    fn denied(node: &str) -> Answer {
+        let failed =
+            NoStatus { why: String::new(), unreachable: false, denied: Some(RpcError::invalid_argument(node)) };
+        Answer { address: node.to_owned(), status: Err(failed) }
+    }
+
+    fn decisive<const N: usize>(answers: [Answer; N]) -> Option<String> {
+        let mut denials = Denials::default();
+        answers.iter().for_each(|answer| denials.note(answer));
+        denials.decisive().map(|denied| denied.message.clone())
+    }
+
+    #[test]
+    fn only_the_last_answer_of_each_node_decides_whether_a_search_is_futile() {
+        assert_eq!(decisive([denied("b"), admitted("c", "a")]), None, "a standby may be behind");
+        assert_eq!(decisive([denied("a"), admitted("c", "a")]).as_deref(), Some("a"));
+        assert_eq!(decisive([admitted("b", "a"), denied("b")]).as_deref(), Some("b"));
+        assert_eq!(decisive([denied("a"), admitted("a", "a")]), None);
     }
 }

@@ -1,11 +1,12 @@
 //! What the attempts of one read have shown so far.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use tonic::Status;
-use understudy_api::error::Reason;
+use understudy_api::error::{Reason, RpcError};
 
-use crate::classify::{Next, classify, is_unreachable, timed_out};
+use crate::classify::{Next, classify, denial, is_unreachable, timed_out};
 use crate::error::ClientError;
 
 /// In each round, every node is asked once, except those that have not answered an earlier attempt.
@@ -18,6 +19,10 @@ pub(super) struct Progress {
     /// The number of nodes that refused the read in this round.
     refusals: usize,
     is_any_reachable: bool,
+    /// Why a node did not admit the client in this round.
+    denied: Option<RpcError>,
+    /// The shortest pause that the reachable nodes have asked for in this round.
+    pub(super) retry_after: Option<Duration>,
     /// The nodes without an answer, in the order in which they were asked.
     pub(super) waiting: Vec<String>,
     /// The last error that a node returned.
@@ -27,22 +32,33 @@ pub(super) struct Progress {
 impl Progress {
     pub(super) fn begin_round(&mut self, candidates: Vec<String>) {
         (self.count, self.refusals, self.is_any_reachable) = (candidates.len(), 0, false);
+        (self.denied, self.retry_after) = (None, None);
         self.left = candidates.into_iter().filter(|address| !self.waiting.contains(address)).collect();
     }
 
     /// Returns the error if the read must not be tried again.
     pub(super) fn note_failure(&mut self, address: &str, status: &Status) -> Result<(), ClientError> {
         self.waiting.retain(|waiting| waiting != address);
-        self.is_any_reachable |= !is_unreachable(status);
+        let denied = denial(address, status);
+        let is_reachable = denied.is_none() && !is_unreachable(status);
+        self.is_any_reachable |= is_reachable;
+        self.denied = self.denied.take().or(denied.clone());
+        if let Some(denied) = self.denied.as_ref().filter(|_| self.is_unreachable()) {
+            return Err(ClientError::refused(denied.clone()));
+        }
         if timed_out(status) {
             self.last.get_or_insert_with(|| format!("{address} did not answer"));
             return Ok(());
         }
         let failed = classify(status);
+        if is_reachable {
+            self.retry_after = Some(self.retry_after.map_or(failed.retry_after, |other| other.min(failed.retry_after)));
+        }
         if let Next::Reject(error) = failed.next {
-            // A witness refuses every read, but another node may answer it.
-            self.refusals += usize::from(error.reason == Reason::Refused);
-            if error.reason != Reason::Refused || self.refusals == self.count {
+            // A witness refuses every read, and a node that is behind may not know the user. Another node may answer.
+            let is_of_node = matches!(error.reason, Reason::Refused | Reason::Unauthenticated);
+            self.refusals += usize::from(is_of_node);
+            if !is_of_node || self.refusals == self.count {
                 return Err(ClientError::refused(error));
             }
         }
@@ -50,7 +66,7 @@ impl Progress {
         Ok(())
     }
 
-    /// Whether no node could be reached in this round.
+    /// Whether no node could be reached, or admitted the client, in this round.
     pub(super) fn is_unreachable(&self) -> bool {
         self.left.is_empty() && self.waiting.is_empty() && !self.is_any_reachable
     }

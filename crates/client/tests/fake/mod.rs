@@ -3,6 +3,8 @@
 //! Each node has its own runtime, so that killing it closes its connections, as for a killed process. Freezing it
 //! leaves the connections open without answers.
 
+pub mod users;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
@@ -16,7 +18,9 @@ use tokio_stream::wrappers::TcpListenerStream;
 use tonic::{Request, Response, Status};
 use understudy_api::convert;
 use understudy_api::error::RpcError;
-use understudy_api::v1::{self, MemberRole, MemberState, cluster_server, kv_server, operation, precondition};
+use understudy_api::v1::{
+    self, MemberRole, MemberState, access_server, cluster_server, kv_server, operation, precondition,
+};
 use understudy_types::{SessionToken, SystemId};
 
 /// How a node treats the next commit, instead of the normal way.
@@ -74,6 +78,7 @@ struct NodeState {
 
 pub struct Cluster {
     world: Arc<Mutex<World>>,
+    users: Arc<Mutex<users::State>>,
     runtimes: Vec<Option<Runtime>>,
     /// The number of status requests to all nodes.
     pub status_requests: watch::Receiver<u64>,
@@ -135,7 +140,8 @@ impl Cluster {
     pub fn start(count: usize, primary: Option<usize>) -> Self {
         let world = Arc::new(Mutex::new(World { primary, timeline: 1, lsn: 1 << 24, ..World::default() }));
         let (status_request_sender, status_requests) = watch::channel(0);
-        let mut cluster = Self { world, runtimes: Vec::new(), status_requests, status_request_sender };
+        let mut cluster =
+            Self { world, users: Arc::default(), runtimes: Vec::new(), status_requests, status_request_sender };
         for me in 0..count {
             let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
             let address = listener.local_addr().expect("an address").to_string();
@@ -155,14 +161,20 @@ impl Cluster {
         let runtime =
             tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("a runtime");
         let node = || Node { me, world: Arc::clone(&self.world), status_requests: self.status_request_sender.clone() };
+        let users = users::Users { me, state: Arc::clone(&self.users) };
         let server = tonic::transport::Server::builder()
-            .add_service(kv_server::KvServer::new(node()))
-            .add_service(cluster_server::ClusterServer::new(node()));
+            .add_service(kv_server::KvServer::with_interceptor(node(), users.clone()))
+            .add_service(cluster_server::ClusterServer::with_interceptor(node(), users.clone()))
+            .add_service(access_server::AccessServer::new(users));
         runtime.spawn(async move {
             let listener = tokio::net::TcpListener::from_std(listener).expect("a listener");
             server.serve_with_incoming(TcpListenerStream::new(listener)).await.expect("a server");
         });
         runtime
+    }
+
+    pub fn users(&self) -> std::sync::MutexGuard<'_, users::State> {
+        self.users.lock().expect("the users")
     }
 
     pub fn address(&self, node: usize) -> String {
@@ -572,6 +584,10 @@ impl cluster_server::Cluster for Node {
 
     async fn events(&self, _: Request<v1::EventsRequest>) -> Result<Response<v1::EventsResponse>, Status> {
         Ok(Response::new(v1::EventsResponse::default()))
+    }
+
+    async fn doctor(&self, _: Request<v1::DoctorRequest>) -> Result<Response<v1::DoctorResponse>, Status> {
+        Err(Status::unimplemented("released servers lack this call"))
     }
 
     async fn explain(&self, _: Request<v1::ExplainRequest>) -> Result<Response<v1::ExplainResponse>, Status> {

@@ -1,0 +1,203 @@
+//! The connection to one node. It adds the credentials to every request.
+//!
+//! A request that is refused as `UNAUTHENTICATED` had no effect. It is sent once more after a new login, so no caller has to know
+//! about tokens.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use http::header::AUTHORIZATION;
+use http::{HeaderValue, Request, Response};
+use http_body_util::{BodyExt, Full};
+use tonic::body::Body;
+use tonic::transport::Channel;
+use tonic::{Code, Status};
+use tower::{BoxError, Service, ServiceExt};
+use understudy_api::error::{Reason, RpcError};
+use understudy_types::text::{one_line, shown};
+
+use crate::error::ClientError;
+use crate::login::{Account, Login, bearer};
+use crate::options::Options;
+use crate::security::{Identity, Security};
+
+const USER_HEADER: &str = "understudy-user";
+
+/// The status of a failed login, because of which the request itself was not carried out.
+#[derive(Debug, thiserror::Error)]
+#[error("{}", .0.message())]
+pub(crate) struct NotSent(#[source] Status);
+
+/// What all links of a client know about its user.
+#[derive(Default)]
+pub(crate) struct Credentials {
+    /// Sent while there is no token.
+    name: Option<HeaderValue>,
+    given_token: Option<HeaderValue>,
+    pub(crate) account: Option<Arc<Account>>,
+    /// Secrets may be sent to every address.
+    is_private: bool,
+}
+
+impl Credentials {
+    pub(crate) fn new(security: Security, options: &Options) -> Result<Self, ClientError> {
+        let name = |user: &str| {
+            let header = HeaderValue::from_str(user).ok().filter(|_| !user.is_empty() && user.is_ascii());
+            header.ok_or_else(|| ClientError::invalid(format!("\"{}\" is not a user name", one_line(&shown(user)))))
+        };
+        let mut credentials = Self { is_private: security.is_tls() || security.allows_cleartext, ..Self::default() };
+        match security.identity {
+            None => {}
+            Some(Identity::Claimed(user)) => credentials.name = Some(name(&user)?),
+            Some(Identity::Token(token)) => {
+                let malformed = || ClientError::invalid("the token is malformed; `understudy login` prints one");
+                credentials.given_token = Some(bearer(&token).ok_or_else(malformed)?);
+            }
+            Some(Identity::Password { user, password }) => {
+                credentials.name = Some(name(&user)?);
+                credentials.account = Some(Arc::new(Account::new(user, password, options)));
+            }
+        }
+        Ok(credentials)
+    }
+
+    /// Fails if others could read a password or a token on its way to `address`.
+    pub(crate) fn check_private(&self, address: &str) -> Result<(), Status> {
+        let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
+        let is_loopback = host.parse::<IpAddr>().is_ok_and(|ip| ip.to_canonical().is_loopback());
+        if self.is_private || is_loopback || host.eq_ignore_ascii_case("localhost") {
+            return Ok(());
+        }
+        let message = "a password or token is not sent over the network without TLS; give the cluster's CA (--tls-ca), or \
+                       accept the risk (--allow-cleartext-password)";
+        Err(RpcError::new(Reason::Unauthenticated, message).into())
+    }
+}
+
+#[derive(Clone)]
+pub(crate) struct Link {
+    channel: Channel,
+    name: Option<HeaderValue>,
+    proof: Proof,
+}
+
+/// The secret that proves the user to one node.
+#[derive(Clone)]
+enum Proof {
+    None,
+    Token(HeaderValue),
+    Login(Arc<Login>),
+    /// There is one, but the connection is not private. The status says so, if the node turns out to need a user.
+    Withheld(Status),
+}
+
+impl Link {
+    pub(crate) fn new(channel: Channel, address: &str, credentials: &Credentials) -> Self {
+        let login = |account: &Arc<Account>| Proof::Login(Arc::new(Login::new(Arc::clone(account), channel.clone())));
+        let proof = credentials.account.as_ref().map(login).or(credentials.given_token.clone().map(Proof::Token));
+        let proof = proof.map_or(Proof::None, |proof| match credentials.check_private(address) {
+            Ok(()) => proof,
+            Err(status) => Proof::Withheld(status),
+        });
+        Self { channel, name: credentials.name.clone(), proof }
+    }
+
+    /// Logs in if that is due. A password takes long to check, which a short time limit of a request must not include.
+    pub(crate) async fn prepare(&self) -> Result<(), Status> {
+        match &self.proof {
+            Proof::Login(login) => login.token().await.map(drop),
+            Proof::None | Proof::Token(_) | Proof::Withheld(_) => Ok(()),
+        }
+    }
+
+    async fn send(self, request: Request<Body>) -> Result<Response<Body>, BoxError> {
+        match &self.proof {
+            Proof::None => self.send_with(None, request).await,
+            Proof::Token(token) => self.send_with(Some(token.clone()), request).await,
+            Proof::Withheld(why) => match self.send_with(None, request).await? {
+                response if is_unauthenticated(&response) => Err(NotSent(why.clone()).into()),
+                response => Ok(response),
+            },
+            Proof::Login(login) => {
+                // Every request of the API is one message.
+                let (head, body) = request.into_parts();
+                let message = body.collect().await?.to_bytes();
+                let request = |head| Request::from_parts(head, Body::new(Full::new(message.clone())));
+                let token = login.token().await.map_err(NotSent)?;
+                let response = self.send_with(token.clone(), request(head.clone())).await?;
+                if !is_unauthenticated(&response) {
+                    return Ok(response);
+                }
+                let token = login.replace(token).await.map_err(NotSent)?;
+                self.send_with(token, request(head)).await
+            }
+        }
+    }
+
+    async fn send_with(
+        &self,
+        token: Option<HeaderValue>,
+        mut request: Request<Body>,
+    ) -> Result<Response<Body>, BoxError> {
+        match (token, &self.name) {
+            (Some(token), _) => request.headers_mut().insert(AUTHORIZATION, token),
+            (None, Some(name)) => request.headers_mut().insert(USER_HEADER, name.clone()),
+            (None, None) => None,
+        };
+        Ok(self.channel.clone().oneshot(request).await?)
+    }
+}
+
+/// A call that fails before its first message has its status in the headers.
+fn is_unauthenticated(response: &Response<Body>) -> bool {
+    let code = response.headers().get(Status::GRPC_STATUS);
+    code.is_some_and(|code| Code::from_bytes(code.as_bytes()) == Code::Unauthenticated)
+}
+
+impl Service<Request<Body>> for Link {
+    type Response = Response<Body>;
+    type Error = BoxError;
+    type Future = BoxFuture<'static, Result<Response<Body>, BoxError>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), BoxError>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
+        self.clone().send(request).boxed()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn credentials(security: Security) -> Result<Credentials, ClientError> {
+        Credentials::new(security, &Options::default())
+    }
+
+    #[test]
+    fn secrets_go_beyond_loopback_only_with_tls_or_by_consent() {
+        let plain = credentials(Security::new()).unwrap();
+        for address in ["127.0.0.1:1", "127.1.2.3:1", "[::1]:1", "[::ffff:127.0.0.1]:1", "LocalHost:1"] {
+            plain.check_private(address).expect(address);
+        }
+        for address in ["192.0.2.1:1", "db:1", "127.0.0.1.example:1", "localhost.example:1", "[::]:1"] {
+            plain.check_private(address).expect_err(address);
+            for security in [Security::new().tls(), Security::new().allow_cleartext_password()] {
+                credentials(security).unwrap().check_private(address).expect(address);
+            }
+        }
+    }
+
+    #[test]
+    fn a_malformed_name_or_token_is_refused_at_once() {
+        for security in [Security::new().user(""), Security::new().password("a\nb", "x"), Security::new().token("x\ny")]
+        {
+            assert!(matches!(credentials(security), Err(ClientError::Invalid { .. })));
+        }
+    }
+}
