@@ -10,7 +10,11 @@ use clap_complete::Shell;
 use understudy_client::Options;
 use understudy_types::{RequestId, RestorePointName};
 
+pub use self::access::{
+    AccessCommand, GrantArgs, NewPasswordArgs, RegainArgs, RoleCommand, SecurityArgs, UserCommand, UserRolesArgs,
+};
 pub use self::backup::{BackupCommand, CreateBackupArgs, RepositoryArgs, RestoreArgs};
+pub use self::cert::{CertCommand, IssueArgs, NodeHosts};
 pub use self::demo::DemoArgs;
 pub use self::dump_load::{DumpArgs, Format, LoadArgs};
 pub use self::kv::{CommitArgs, DeleteArgs, GetArgs, KeyArgs, PutArgs, RangeArgs, ReadArgs, ReadFrom, ScanArgs};
@@ -51,7 +55,8 @@ Examples:
 /// Options of every command that connects to a cluster.
 #[derive(Debug, Clone, Args)]
 pub struct Global {
-    /// Addresses of nodes, host:port, comma separated; one is enough, except from outside a container network
+    /// Addresses of nodes, host:port, comma separated; one is enough, except from outside a container network; https://
+    /// before one means TLS
     #[arg(
         long,
         global = true,
@@ -68,6 +73,8 @@ pub struct Global {
     /// this option
     #[arg(long, global = true, value_name = "DURATION")]
     pub timeout: Option<Span>,
+    #[command(flatten)]
+    pub security: SecurityArgs,
 }
 
 impl Global {
@@ -123,7 +130,7 @@ pub enum Command {
     Members(MembersCommand),
     /// Show the replication state of every standby: sent, written, flushed and applied positions, and the lag
     Replication,
-    /// Show which standbys confirm commits, and list or cancel waiting commits
+    /// Show which standbys acknowledge commits, and list or cancel waiting commits
     Sync(SyncArgs),
     /// Make, list, verify and remove base backups
     #[command(subcommand)]
@@ -158,6 +165,24 @@ pub enum Command {
     Dump(DumpArgs),
     /// Load dumps, JSON lines or Debian control files, with many commits in parallel
     Load(LoadArgs),
+    /// Make a certificate authority, and certificates for nodes and users
+    #[command(subcommand)]
+    Cert(CertCommand),
+    /// List or change users
+    #[command(subcommand)]
+    User(UserCommand),
+    /// List or change roles, which may read or write ranges of keys
+    #[command(subcommand)]
+    Role(RoleCommand),
+    /// Turn access control on or off, and show or change the host rules
+    #[command(subcommand)]
+    Access(AccessCommand),
+    /// Print a token for the user of --user, for grpcurl or UNDERSTUDY_TOKEN; other commands log in automatically
+    Login,
+    /// Show as which user, and from which address, a node sees this command
+    Whoami,
+    /// Check that a server answers at each endpoint; this needs no user, and a refusal counts as an answer
+    Ping,
     /// Print the version of this binary
     Version,
     /// Print a script that completes the arguments of this command in a shell
@@ -352,7 +377,9 @@ pub enum ConfigCommand {
     },
 }
 
+mod access;
 mod backup;
+mod cert;
 mod demo;
 mod dump_load;
 mod foreign;

@@ -16,7 +16,7 @@ use crate::output::{Grid, fields, one_line, print, print_json, print_note};
 pub async fn run(
     command: ConfigCommand,
     output: Output,
-    connect: impl AsyncFnOnce() -> Result<Client, ClientError>,
+    connect: impl AsyncFnOnce() -> anyhow::Result<Client>,
 ) -> anyhow::Result<Exit> {
     match command {
         ConfigCommand::Show { name } => show(&connect().await?, output, name.as_deref()).await,

@@ -4,23 +4,27 @@
 
 #![deny(clippy::print_stdout, clippy::print_stderr, reason = "the module output escapes what it prints")]
 
+mod access;
 mod args;
 mod backup;
+mod cert;
 mod config;
+mod connect;
 mod demo;
 mod doctor;
 mod dump;
 mod events;
 mod exit;
 mod failover;
-mod health;
 mod history;
+mod input;
 mod kv;
 mod load;
 mod members;
 mod output;
 mod promote;
 mod recover;
+mod regain;
 mod replication;
 mod restart;
 mod restore;
@@ -34,7 +38,7 @@ mod wal;
 
 use anyhow::Context as _;
 use clap::CommandFactory;
-use understudy_client::{Client, ClientError};
+use understudy_client::ClientError;
 use understudy_server::config::ConfigErrors;
 use understudy_server::telemetry::{handle, log};
 
@@ -88,11 +92,10 @@ fn error_text(error: &anyhow::Error) -> String {
 
 async fn run(cli: Cli) -> anyhow::Result<Exit> {
     let output = cli.global.output;
-    let options = cli.global.options();
-    let deadline = options.deadline;
-    let connect = || Client::connect(cli.global.endpoints.clone(), options);
+    let deadline = cli.global.options().deadline;
+    let connect = || connect::client(&cli.global);
     let connect_to_read = async |read: &mut ReadArgs| {
-        let client = Client::connect(cli.global.endpoints.clone(), cli.global.options()).await?;
+        let client = connect().await?;
         history::complete(&client, &mut read.at).await.map(|()| client)
     };
     match cli.command {
@@ -131,6 +134,13 @@ async fn run(cli: Cli) -> anyhow::Result<Exit> {
         Command::Scan(mut args) => kv::scan(&connect_to_read(&mut args.read).await?, output, args).await,
         Command::Dump(mut args) => dump::run(connect_to_read(&mut args.read).await?, args).await,
         Command::Load(args) => load::run(connect().await?, output, args).await,
+        Command::Cert(command) => cert::run(output, command),
+        Command::User(command) => access::user::run(&connect().await?, output, command).await,
+        Command::Role(command) => access::role::run(&connect().await?, output, command).await,
+        Command::Access(command) => access::run(&cli.global, command).await,
+        Command::Login => access::login(&cli.global).await,
+        Command::Whoami => access::who_am_i(&connect().await?, output).await,
+        Command::Ping => access::ping(&cli.global).await,
         Command::Version => version::run(output),
         Command::Completion { shell } => {
             let mut script = Vec::new();

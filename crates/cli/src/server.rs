@@ -204,6 +204,13 @@ mod tests {
     }
 
     #[test]
+    fn the_tls_flags_of_a_server_are_its_settings() {
+        let words = ["understudy", "server", "--tls-ca", "ca", "--tls-cert", "cert", "--tls-key", "key"];
+        let Command::Server(args) = Cli::try_parse_from(words).unwrap().command else { panic!("not a server") };
+        assert_eq!(["tls_ca", "tls_cert", "tls_key"].map(|name| args.flags[name].as_str()), ["ca", "cert", "key"]);
+    }
+
+    #[test]
     fn flags_override_the_environment() {
         let environment = [("UNDERSTUDY_NAME", "z"), ("UNDERSTUDY_SYNC_MODE", "async"), ("RUST_LOG", "warn")];
         let config = config_of(&["--sync-mode", "required"], &environment).expect("a configuration");

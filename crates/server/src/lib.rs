@@ -25,6 +25,7 @@ pub mod telemetry;
 
 /// For the command line.
 pub use understudy_member::directory::{regain, survivor};
-/// The cluster settings, for crates that do not depend on `understudy_rules`.
+/// For crates that do not depend on `understudy_rules`.
 pub use understudy_rules::access::Name as UserName;
+/// The cluster settings, for the same crates.
 pub use understudy_rules::settings;

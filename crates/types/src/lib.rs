@@ -18,6 +18,7 @@ pub mod text;
 mod timeline;
 mod token;
 mod url;
+pub mod variable;
 mod version;
 mod watch;
 

@@ -7,11 +7,12 @@ use understudy_server::config::flag;
 use understudy_server::settings::{counterpart, instead_of};
 
 /// Their commands, and what follows `understudy` in ours.
-pub(super) const COMMANDS: [(&[&str], &str); 20] = [
+pub(super) const COMMANDS: [(&[&str], &str); 25] = [
     (&["del", "rm"], "delete"),
     (&["range", "ls"], "scan"),
     (&["member"], "members"),
-    (&["endpoint", "health", "list", "topology", "isready", "pg_isready"], "status"),
+    (&["endpoint", "health", "list", "topology"], "status"),
+    (&["isready", "pg_isready"], "ping"),
     (&["alarm", "check"], "doctor"),
     (&["move-leader"], "switchover"),
     (&["snapshot", "basebackup", "pg_basebackup"], "backup create"),
@@ -28,10 +29,14 @@ pub(super) const COMMANDS: [(&[&str], &str); 20] = [
     (&["show", "show-config"], "config show"),
     (&["edit-config"], "config set"),
     (&["reinit"], "members replace"),
+    (&["auth"], "access"),
+    (&["createuser"], "user add"),
+    (&["dropuser"], "user remove"),
+    (&["hba", "pg_hba"], "access set-hosts"),
 ];
 
 /// Their flags, and ours. The flags of servers are found among the settings.
-pub(super) const FLAGS: [(&[&str], &str); 15] = [
+pub(super) const FLAGS: [(&[&str], &str); 20] = [
     (&["--host", "--port", "-p", "--endpoint"], "--endpoints"),
     (&["--write-out", "-w"], "--output"),
     (&["--command-timeout", "--dial-timeout"], "--timeout"),
@@ -47,10 +52,15 @@ pub(super) const FLAGS: [(&[&str], &str); 15] = [
     (&["--target-lsn", "--recovery-target-lsn"], "--to-lsn"),
     (&["--target-name", "--recovery-target-name"], "--to-name"),
     (&["--target-timeline", "--recovery-target-timeline"], "--timeline"),
+    (&["--cacert", "--sslrootcert"], "--tls-ca"),
+    (&["--cert", "--sslcert"], "--tls-cert"),
+    (&["--key", "--sslkey"], "--tls-key"),
+    (&["--username", "-U"], "--user"),
+    (&["--new-user-password", "--pwfile"], "--new-password-file"),
 ];
 
 /// Their commands and flags without a direct counterpart.
-pub(super) const OTHERS: [(&[&str], &str); 9] = [
+pub(super) const OTHERS: [(&[&str], &str); 10] = [
     (&["txn"], "put and delete take --if-version, and put takes --if-absent; a commit of several keys needs the API"),
     (&["--prefix", "--from-key", "--keys-only"], "scan reads a range of keys; get and delete take one key"),
     (&["--print-value-only"], "get always prints only the value"),
@@ -60,19 +70,32 @@ pub(super) const OTHERS: [(&[&str], &str); 9] = [
     (&["--force-new-cluster"], "understudy recover makes a new cluster of one surviving node"),
     (&["watch", "lease", "lock", "elect", "--lease"], "there are no watches, leases or locks"),
     (
-        &["auth", "user", "role", "--user", "--username", "-U", "--password", "--cacert", "--cert"],
-        "there is no TLS and no authentication, so use a private network",
+        &["--password", "-W"],
+        "a password comes from a prompt, --password-file or UNDERSTUDY_PASSWORD, never from a flag",
+    ),
+    (
+        &["--sslmode", "--insecure-transport", "--insecure-skip-tls-verify"],
+        "--tls-ca or an https:// endpoint turns TLS on, and the server's certificate is always checked",
     ),
 ];
 
 /// Subcommands that mean something else at the top level: our command, their subcommand, and what we have for it.
-const SUBCOMMANDS: [(&str, &str, &str); 6] = [
+const SUBCOMMANDS: [(&str, &str, &str); 15] = [
     ("members", "update", "members set-address"),
     ("members", "ls", "members list"),
     ("config", "list", "config show"),
     ("backup", "save", "backup create"),
     ("backup", "restore", "restore"),
     ("backup", "ls", "backup list"),
+    ("user", "delete", "user remove"),
+    ("user", "get", "user list"),
+    ("user", "grant-role", "user grant"),
+    ("user", "revoke-role", "user revoke"),
+    ("role", "delete", "role remove"),
+    ("role", "get", "role list"),
+    ("role", "grant-permission", "role grant"),
+    ("role", "revoke-permission", "role revoke"),
+    ("access", "status", "access show"),
 ];
 
 /// Replaces the tips of `clap`, which only compares letters, if the unknown word belongs to another system. `words` is the
@@ -145,6 +168,10 @@ mod tests {
             ("understudy server --port 1", "flag is --listen"),
             ("understudy server -D x", "flag is --data-dir"),
             ("understudy server --wal-level=replica", "leave it out"),
+            ("understudy auth enable", "\"understudy access\""),
+            ("understudy user grant-role ann admin", "\"understudy user grant\""),
+            ("understudy status --cacert ca.crt", "flag is --tls-ca"),
+            ("understudy status --password=x", "never from a flag"),
             ("understudy stauts", "similar subcommand"),
         ] {
             let error = Cli::from_words(line.split(' ').map(Into::into).collect()).expect_err(line);

@@ -1,0 +1,80 @@
+//! `understudy user`.
+
+use anyhow::ensure;
+use understudy_api::v1;
+use understudy_client::Client;
+
+use super::{changed, report};
+use crate::args::{Output, UserCommand, UserRolesArgs};
+use crate::connect::password::new_password;
+use crate::exit::{Exit, UsageError};
+use crate::output::{Grid, bytes_text, or_dash, value_or_dash};
+
+pub async fn run(client: &Client, output: Output, command: UserCommand) -> anyhow::Result<Exit> {
+    let change = v1::ChangeUserRequest::default();
+    let (what, done) = match command {
+        UserCommand::List => {
+            let users = client.show_access().await?.users;
+            return report(output, &table(&users), &users);
+        }
+        UserCommand::Add { name, roles, password } => {
+            ensure!(
+                !name.contains(':'),
+                UsageError("give only the name; the command asks for the password".to_owned())
+            );
+            let password = new_password(&name, password)?.as_str().to_owned();
+            let what = match roles.is_empty() {
+                true => format!("added user {name}, who has no role yet; see understudy user grant"),
+                false => format!("added user {name} with {}", listed(&roles)),
+            };
+            (what, client.add_user(v1::AddUserRequest { name, password, roles, limits: None }).await?)
+        }
+        UserCommand::Remove { name } => (format!("removed user {name}"), client.remove_user(&name).await?),
+        UserCommand::Passwd { name, password } => {
+            let name = match name {
+                Some(name) => name,
+                None => client.who_am_i().await?.user,
+            };
+            ensure!(!name.is_empty(), UsageError("give the name of the user".to_owned()));
+            let password = new_password(&name, password)?;
+            let which = if password.is_empty() { "no" } else { "a new" };
+            let what = format!("user {name} has {which} password now, and earlier tokens have ended");
+            (what, client.set_password(&name, &password).await?)
+        }
+        UserCommand::Grant(UserRolesArgs { name, roles }) => {
+            let what = format!("user {name} has {} now", listed(&roles));
+            (what, client.change_user(v1::ChangeUserRequest { name, add_roles: roles, ..change }).await?)
+        }
+        UserCommand::Revoke(UserRolesArgs { name, roles }) => {
+            let what = format!("user {name} no longer has {}", listed(&roles));
+            (what, client.change_user(v1::ChangeUserRequest { name, remove_roles: roles, ..change }).await?)
+        }
+        UserCommand::Limit { name, requests, bytes } => {
+            let what = format!("changed the limits of user {name}");
+            let request =
+                v1::ChangeUserRequest { name, requests_per_second: requests, bytes_per_second: bytes, ..change };
+            (what, client.change_user(request).await?)
+        }
+    };
+    changed(output, &what, &done)
+}
+
+fn listed(roles: &[String]) -> String {
+    format!("the role{} {}", if roles.len() == 1 { "" } else { "s" }, roles.join(", "))
+}
+
+pub(super) fn table(users: &[v1::User]) -> String {
+    let mut grid = Grid::new(&["USER", "ROLES", "PASSWORD", ">REQUESTS/S", ">BYTES/S"]);
+    for user in users {
+        let limits = user.limits.unwrap_or_default();
+        let set = |limit: u64| Some(limit).filter(|limit| *limit > 0);
+        grid.row(vec![
+            user.name.clone(),
+            or_dash(&user.roles.join(",")),
+            if user.has_password { "yes" } else { "no" }.to_owned(),
+            value_or_dash(set(limits.requests_per_second)),
+            value_or_dash(set(limits.bytes_per_second).map(bytes_text)),
+        ]);
+    }
+    grid.render()
+}
