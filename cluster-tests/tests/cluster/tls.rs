@@ -258,8 +258,13 @@ async fn all_ports_have_strong_tls_and_a_restart_needs_usable_files() -> Result<
     ensure!(answer.starts_with("HTTP/1.1 400") && answer.contains("use https://"), "{answer}");
 
     if requires::require("sslscan", process::run(Command::new("sslscan").arg("--version")).map(drop))? {
-        for address in [cluster.address("n1"), cluster.peer_address("n1"), &http] {
-            let report = process::run(Command::new("sslscan").args(["--xml=-", "--no-heartbleed", address]))?;
+        let scans = [cluster.address("n1"), cluster.peer_address("n1"), &http].map(|address| {
+            let mut sslscan = Command::new("sslscan");
+            sslscan.args(["--xml=-", "--no-heartbleed", address]);
+            tokio::task::spawn_blocking(move || process::run(&mut sslscan))
+        });
+        for scan in scans {
+            let report = scan.await??;
             let lines = |tag: &'static str| report.lines().filter(move |line| line.trim_start().starts_with(tag));
             let is_modern = |line: &str| ["version=\"1.2\"", "version=\"1.3\""].iter().any(|tls| line.contains(tls));
             let is_strong = |line: &str| ["GCM", "CHACHA20"].iter().any(|aead| line.contains(aead));
