@@ -19,8 +19,8 @@ VOLUME /var/lib/understudy
 WORKDIR /var/lib/understudy
 EXPOSE 7400 7480 7500
 ENV UNDERSTUDY_ENDPOINTS=127.0.0.1:7400
-# `history` asks only this node, and succeeds if the node answers, with or without a primary.
-HEALTHCHECK --interval=5s --timeout=4s --start-period=30s --retries=3 CMD ["understudy", "history"]
+# `ping` asks only this node, and succeeds if the node answers: with or without a primary, TLS or users.
+HEALTHCHECK --interval=5s --timeout=4s --start-period=30s --retries=3 CMD ["understudy", "ping"]
 STOPSIGNAL SIGTERM
 # tini passes signals on, and reaps the processes that archive_command and on_role_change leave behind. With -s, it also works
 # below `docker run --init`.

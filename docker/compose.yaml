@@ -6,7 +6,7 @@
 # From this machine they are 127.0.0.1:7401, 7402 and 7403, with metrics and probes on 7481, 7482 and 7483; inside the
 # network a:7400, b:7400 and c:7400. The nodes reach each other on port 7500.
 #
-# There are no passwords. To let other machines reach node a, set UNDERSTUDY_PORT_A=7401.
+# There is no TLS and there are no users; secure.yaml adds both. To let other machines reach node a, set UNDERSTUDY_PORT_A=7401.
 
 x-node: &node
   image: ${UNDERSTUDY_IMAGE:-understudy:dev}
