@@ -133,8 +133,8 @@ async fn the_example_configuration_is_valid() -> Result<()> {
     let (_, rest) = text.split_once("```toml\n").context("no configuration file")?;
     let (file, _) = rest.split_once("```").context("the block has no end")?;
     let folder = tempfile::tempdir()?;
-    std::fs::write(folder.path().join("understudy.toml"), file)?;
-    run_lines("understudy config check understudy.toml", folder.path(), Vec::new()).await.map(drop)
+    std::fs::write(folder.path().join("understudy.toml"), file.replace("/etc/understudy/", "certs/"))?;
+    run_lines("understudy cert node a=10.0.0.1; understudy config check understudy.toml", folder.path(), Vec::new()).await.map(drop)
 }
 
 #[tokio::test]

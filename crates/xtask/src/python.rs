@@ -36,7 +36,9 @@ pub fn check() -> Result<()> {
     std::fs::create_dir_all(&stubs).with_context(|| format!("cannot create {}", stubs.display()))?;
     let outputs = ["--pyi_out", "--grpc_python_out"].map(|flag| format!("{flag}={}", stubs.display()));
     let mut protoc = module(&python, "grpc_tools.protoc");
-    cargo::checked(protoc.args(outputs).args(["-I", "../../proto", "understudy/v1/kv.proto"]))?;
+    cargo::checked(
+        protoc.args(outputs).args(["-I", "../../proto"]).args(["understudy/v1/kv.proto", "understudy/v1/access.proto"]),
+    )?;
     let mut mypy = module(&python, "mypy");
     cargo::checked(mypy.arg(".").env("MYPYPATH", stubs).env("MYPY_CACHE_DIR", environment().join("mypy-cache")))
 }
