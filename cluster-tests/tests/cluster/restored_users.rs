@@ -121,3 +121,28 @@ async fn copies_of_a_cluster_have_its_newest_users() -> Result<()> {
     ensure_refused(&a, "ann").await?;
     ensure_refused(&a, "").await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_promotion_without_the_newest_users_keeps_the_archived_commits() -> Result<()> {
+    let cluster = Cluster::start(&Options { names: vec!["a".to_owned()], ..Options::default() }).await?;
+    let (a, archive) = (cluster.address("a"), Archive::begin(&cluster).await?);
+    run(a, "", &["backup", "create"]).await?;
+    let mut entries = std::fs::read_dir(archive.url().trim_start_matches("file://"))?.flatten();
+    let of_cluster = entries.find(|entry| entry.path().join("backups").exists()).context("a repository")?.path();
+    let mut standby = elsewhere(&["--standby-of", &archive.url()])?;
+    let s = standby.address("s").to_owned();
+    standby.start_node("s")?;
+    eventually("the standby to open its data", async || run(&s, "", &["scan", "--eventual"]).await.map(drop)).await?;
+
+    std::fs::create_dir_all(of_cluster.join("access"))?;
+    std::fs::write(of_cluster.join(format!("access/{:020}.json", 9)), "damaged")?;
+    eventually("the standby to lock its data", async || ensure_refused(&s, "").await).await?;
+    run(a, "", &["put", "key", "value"]).await?;
+    archive.wait_complete(&cluster).await?;
+    regain(standby.data_dir("s"), "local").await?;
+    let refusal = run(&s, "local", &["promote"]).await.err().context("a promotion without the users")?.to_string();
+    ensure!(refusal.contains("with older users"), "{refusal}");
+    let said = run(&s, "local", &["promote", "--allow-data-loss"]).await?;
+    ensure!(said.contains("the users may be outdated"), "{said}");
+    read(&s, "local").await
+}

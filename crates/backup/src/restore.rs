@@ -38,6 +38,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use understudy_engine::{Engine, EngineConfig, RetentionSettings, SystemClock};
+use understudy_rules::access::Change;
 use understudy_store::{RocksConfig, RocksStore};
 use understudy_types::{Lsn, NodeName, Position, SegmentSize, SystemId, TimelineId, run_blocking};
 use understudy_wal::files::RealFiles;
@@ -163,6 +164,8 @@ struct Start {
     request: Request,
     interrupted: Option<Journal>,
     paused: Option<NewCluster>,
+    /// See [`Journal::regained`].
+    regained: Vec<Change>,
 }
 
 impl Start {
@@ -177,13 +180,14 @@ impl Start {
             let wanted = vec![repository.system_id()];
             return Err(RestoreError::OtherCluster { path: path.to_owned(), found, wanted });
         }
+        let regained = begun.as_ref().map(|(_, journal)| journal.regained.clone()).unwrap_or_default();
         let (interrupted, paused) = match begun.map(|(_, journal)| journal) {
             Some(journal) if journal.stage == Stage::Restoring => {
                 (Some(Journal { request: request.stored(), ..journal }), None)
             }
             paused => (None, paused.map(|journal| journal.data)),
         };
-        Ok(Self { repository, request, interrupted, paused })
+        Ok(Self { repository, request, interrupted, paused, regained })
     }
 
     async fn plan(&self) -> Result<Plan, RestoreError> {
@@ -243,19 +247,21 @@ pub async fn restore(
     let start = Start::new(request, begun.map(|journal| (data_dir, journal))).await?;
     let (mut plan, absent) = start.collect_and_plan(data_dir, progress).await?;
     let _lock = held.map_or_else(|| lock(data_dir), Ok)?;
-    let Start { request, interrupted, paused, .. } = start;
-    let mut journal = interrupted.map_or_else(|| begin(data_dir, &request, &plan, Stage::Restoring), Ok)?;
+    let Start { request, interrupted, paused, regained, .. } = start;
+    let mut journal = interrupted.map_or_else(|| begin(data_dir, &request, &plan, Stage::Restoring, &regained), Ok)?;
     if !is_fetched(data_dir) {
         fetch_any(&mut plan, &mut journal, &request, data_dir, progress).await?;
     }
     let mut restored = recover(&plan, &journal, data_dir, progress).await?;
     // The users may have changed since the restore began, which may have been in an earlier run.
-    let known = [users::newest(&plan.repository).await?, restored.access].into_iter();
+    let known = [users::newest(&plan.repository).await?, journal.data.access.clone()].into_iter();
     let known = known.chain(paused.as_ref().map(|paused| paused.access.clone()));
     restored.access = known.max_by_key(|access| (access.revision, !users::is_locked(access))).unwrap_or_default();
     plan.warnings.extend(users::warnings(&plan.repository, &restored.access).await?);
+    journal.data = restored.clone();
+    restored.access = journal.access();
     match then {
-        Then::Pause => write_journal(data_dir, &Journal { stage: Stage::Paused, data: restored.clone(), ..journal })?,
+        Then::Pause => write_journal(data_dir, &Journal { stage: Stage::Paused, ..journal })?,
         Then::Promote => {
             progress.send_replace(Progress { phase: Phase::Finishing, ..Progress::default() });
             let (dir, created) = (data_dir.to_owned(), restored.clone());
@@ -280,7 +286,7 @@ pub async fn dry_run(request: &Request, data_dir: Option<&Path>) -> Result<Resto
     let Plan { archive, backup, limit, .. } = &plan;
     let last = archive.last_record(backup, archive.locate(backup.at.lsn).await?, limit.lsn).await?;
     let timeline = archive.history.timeline_at(Lsn::new(last.lsn.get().saturating_sub(1))).unwrap_or_default();
-    let journal = Journal::new(&start.request, &plan, Stage::Restoring)?;
+    let journal = Journal::new(&start.request, &plan, Stage::Restoring, &start.regained)?;
     let cluster = journal.cluster_at(Position::new(timeline, last.lsn), last.time_us)?;
     Ok(Restored::new(cluster, plan, start.paused.is_some(), &Absent::new()))
 }

@@ -51,8 +51,9 @@ fn text(promoted: &v1::PromoteResponse, before: Option<&v1::RecoveryStatus>, sta
         status.primary
     );
     if !problem.is_empty() {
-        text +=
-            &format!("the archive may contain later commits, because it could not be replayed to its end: {problem}\n");
+        text += &format!(
+            "the archive may contain later commits or users, because a part of it could not be used: {problem}\n"
+        );
     } else if let Some(before) = before {
         text += match before.paused {
             true => "the WAL ends there because the restore has paused there\n",
@@ -60,6 +61,9 @@ fn text(promoted: &v1::PromoteResponse, before: Option<&v1::RecoveryStatus>, sta
         };
     }
     text += match status.access_enabled {
+        true if !problem.is_empty() => {
+            "access control is on, but the users may be outdated: check \"understudy user list\"; all must log in again\n"
+        }
         true => "access control is on, with the newest users; all must log in again\n",
         false => "access control is off, so the cluster is open to everybody who can connect\n",
     };

@@ -34,6 +34,22 @@ impl Facts {
         }
     }
 
+    fn users_may_be_outdated(&self, gain: &ArchiveGain) -> bool {
+        gain.users_unchecked && !self.others.is_empty()
+    }
+
+    /// Empty if the users are known to be the newest.
+    fn users_warning(&self, gain: &ArchiveGain) -> String {
+        if !self.users_may_be_outdated(gain) {
+            return String::new();
+        }
+        format!(
+            "warning: the users could not be compared with a repository, so a change that {} has missed is undone; check \
+             \"understudy user list\" in the new cluster\n",
+            self.name
+        )
+    }
+
     /// Empty if a restore has nothing more.
     fn restore_advice(&self, gain: &ArchiveGain) -> String {
         let advice = |(problem, restore)| {
@@ -87,6 +103,7 @@ async fn preview(output: Output, survivor: &Survivor, facts: &Facts, dir: &str) 
         return print_json(&json!({
             "name": name, "others": others, "complete": facts.is_complete(&gain), "end_lsn": lsn, "end_time": time,
             "archive_end_lsn": gain.until.map(|until| until.lsn), "archive_problem": gain.problem,
+            "users_may_be_outdated": facts.users_may_be_outdated(&gain),
         }));
     }
     let reach = match lsn.zip(time) {
@@ -106,11 +123,12 @@ async fn preview(output: Output, survivor: &Survivor, facts: &Facts, dir: &str) 
     });
     let with_others = if others.is_empty() { String::new() } else { format!(" with {}", others.join(", ")) };
     let (system_id, loss, advice) = (survivor.identity().system_id, facts.loss(&gain), facts.restore_advice(&gain));
+    let users = facts.users_warning(&gain);
     Ok(print(&format!(
         "{dir} is the data of {name}, a member of cluster {system_id}{with_others}.\n\
          If a majority of them can still be started, do that instead: nothing is lost then.\n\n\
          {reach}\n{archived}\
-         A new cluster with the data of {name} {source}: {loss}.\n{damage}{advice}\n\
+         A new cluster with the data of {name} {source}: {loss}.\n{users}{damage}{advice}\n\
          To make the new cluster, repeat the command with --yes. Never start the other nodes with their old data again.\n"
     ))?)
 }
@@ -128,6 +146,7 @@ async fn recover(output: Output, survivor: Survivor, facts: &Facts) -> anyhow::R
         return print_json(&json!({
             "name": name, "system_id": new.system_id.to_string(), "complete": facts.is_complete(&gain),
             "end_lsn": new.end.lsn, "archive_problem": gain.problem, "access": access_word(&new),
+            "users_may_be_outdated": facts.users_may_be_outdated(&gain),
         }));
     }
     let next = others.first().map_or("NAME", String::as_str);
@@ -142,7 +161,7 @@ async fn recover(output: Output, survivor: Survivor, facts: &Facts) -> anyhow::R
         new.end,
         new.system_id,
         facts.loss(&gain),
-        access_note(&new),
+        access_note(&new, !facts.users_may_be_outdated(&gain)) + &facts.users_warning(&gain),
         archive_note(&new.settings.archive_url, new.old_system_id),
         facts.restore_advice(&gain),
         archive_command_note(&new.old_archive_command)
@@ -163,12 +182,24 @@ mod tests {
         let unusable = ArchiveGain { problem: Some("it is away".to_owned()), ..ArchiveGain::default() };
         assert_eq!(facts.loss(&unusable), "it may lack commits of b");
         assert!(facts.restore_advice(&unusable).ends_with("\n  understudy restore\n"));
-        let used =
-            ArchiveGain { until: Some(Reachable { lsn: Lsn::new(8), time_us: 0 }), problem: None, is_behind: true };
+        let used = ArchiveGain {
+            until: Some(Reachable { lsn: Lsn::new(8), time_us: 0 }),
+            is_behind: true,
+            ..ArchiveGain::default()
+        };
         let former_primary = Facts { has_everything: true, ..facts };
         assert!(former_primary.loss(&used).contains("that are not in the archive"));
         assert_eq!(former_primary.restore_advice(&used), "");
         assert!(former_primary.is_complete(&unusable));
         assert!(!former_primary.is_complete(&ArchiveGain { is_behind: true, ..unusable }));
+    }
+
+    #[test]
+    fn users_may_be_outdated_only_if_another_member_could_have_changed_them() {
+        let facts = Facts { name: "a".to_owned(), others: vec!["b".to_owned()], has_everything: true, restore: None };
+        let unchecked = ArchiveGain { users_unchecked: true, ..ArchiveGain::default() };
+        assert!(facts.users_warning(&unchecked).contains("a change that a has missed"));
+        assert_eq!(facts.users_warning(&ArchiveGain::default()), "");
+        assert_eq!(Facts { others: Vec::new(), ..facts }.users_warning(&unchecked), "");
     }
 }

@@ -50,7 +50,7 @@ pub(super) async fn fetch_any(
         fs::remove_dir_all(&store).map_err(RestoreError::io("remove", &store))?;
         remove_if_present(&prefix)?;
         RealFiles.sync_dir(data_dir).map_err(RestoreError::io("sync", data_dir))?;
-        *journal = begin(data_dir, request, plan, journal.stage)?;
+        *journal = begin(data_dir, request, plan, journal.stage, &journal.regained)?;
     }
 }
 

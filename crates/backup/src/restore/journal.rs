@@ -110,7 +110,7 @@ fn random_system_id() -> Result<SystemId, RestoreError> {
 }
 
 impl Journal {
-    pub fn new(request: &Request, plan: &Plan, stage: Stage) -> Result<Self, RestoreError> {
+    pub fn new(request: &Request, plan: &Plan, stage: Stage, regained: &[Change]) -> Result<Self, RestoreError> {
         let backup = &plan.backup;
         let data = NewCluster {
             former_members: BTreeMap::new(),
@@ -133,7 +133,7 @@ impl Journal {
             limit,
             stage,
             data,
-            regained: Vec::new(),
+            regained: regained.to_vec(),
         })
     }
 
@@ -167,8 +167,14 @@ impl Journal {
     }
 }
 
-pub(super) fn begin(data_dir: &Path, request: &Request, plan: &Plan, stage: Stage) -> Result<Journal, RestoreError> {
-    let journal = Journal::new(request, plan, stage)?;
+pub(super) fn begin(
+    data_dir: &Path,
+    request: &Request,
+    plan: &Plan,
+    stage: Stage,
+    regained: &[Change],
+) -> Result<Journal, RestoreError> {
+    let journal = Journal::new(request, plan, stage, regained)?;
     write_journal(data_dir, &journal)?;
     Ok(journal)
 }

@@ -10,6 +10,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -28,6 +29,9 @@ use super::{Progress, Request, describe, users};
 use crate::new_cluster::{self, NewCluster};
 use crate::repository::{Conflict, Repository, RepositoryError, latest_of};
 
+/// How often the manifests are read, to learn of users that the repository lacks.
+const MANIFESTS_INTERVAL: Duration = Duration::from_secs(60);
+
 /// See the module.
 #[derive(Debug, Clone)]
 pub struct Recovery {
@@ -35,6 +39,7 @@ pub struct Recovery {
     journal: Journal,
     /// See [`ArchivedHistory::unusable_wal`].
     unusable_wal: Option<String>,
+    manifests_read_at: Option<Instant>,
 }
 
 impl Recovery {
@@ -42,7 +47,7 @@ impl Recovery {
     /// neither does one whose file `restoring` is damaged.
     pub fn find(data_dir: &Path) -> Option<Self> {
         let journal = read_journal(data_dir).ok().filter(|journal| journal.stage != Stage::Restoring)?;
-        Some(Self { data_dir: data_dir.to_owned(), journal, unusable_wal: None })
+        Some(Self { data_dir: data_dir.to_owned(), journal, unusable_wal: None, manifests_read_at: None })
     }
 
     /// Begins a standby in `data_dir`, which must be empty and locked.
@@ -50,8 +55,8 @@ impl Recovery {
         let request = Request { system_id, ..Request::everything(url.to_owned()) };
         let repository = Repository::of_cluster(url, system_id).await?;
         let plan = plan_standby(&repository, &request).await?;
-        let journal = begin(data_dir, &request, &plan, Stage::Following)?;
-        Ok(Self { data_dir: data_dir.to_owned(), journal, unusable_wal: None })
+        let journal = begin(data_dir, &request, &plan, Stage::Following, &[])?;
+        Ok(Self { data_dir: data_dir.to_owned(), journal, unusable_wal: None, manifests_read_at: None })
     }
 
     /// From now on, the data follows the archive at `url`.
@@ -96,15 +101,33 @@ impl Recovery {
         self.journal.access()
     }
 
-    /// Takes newer users from the repository. After an error the known users stay; but data that was open is locked if the newest
-    /// users are damaged, because they may have protected it.
+    /// Makes the next [`Recovery::update_access`] read the manifests, which it otherwise does once a minute.
+    pub fn forget_manifests(&mut self) {
+        self.manifests_read_at = None;
+    }
+
+    /// Takes newer users from the repository, and locks the data if a backup had users that the repository lacks. After an error the
+    /// known users stay; but data that was open is locked if users that cannot be read may have protected it.
     pub async fn update_access(&mut self) -> Result<(), RestoreError> {
-        let known = &self.journal.data.access;
-        let (access, outcome) = match users::newer(&self.repository()?, known).await {
+        let (repository, known, mut needed) = (self.repository()?, &self.journal.data.access, None);
+        let is_due = self.manifests_read_at.is_none_or(|at| at.elapsed() >= MANIFESTS_INTERVAL);
+        let newer = async {
+            if is_due {
+                needed = users::needed(&repository).await?.filter(|needed| *needed > known.revision);
+            }
+            users::newer(&repository, known, needed).await
+        };
+        let newer = newer.await;
+        if is_due && newer.is_ok() {
+            self.manifests_read_at = Some(Instant::now());
+        }
+        let (access, outcome) = match newer {
             Ok(Some(newer)) => (newer, Ok(())),
             Ok(None) => return Ok(()),
-            Err(error @ RepositoryError::DamagedAccess { .. }) if !known.enabled => {
-                (users::locked(known.revision), Err(error.into()))
+            Err(error)
+                if !known.enabled && (needed.is_some() || matches!(error, RepositoryError::DamagedAccess { .. })) =>
+            {
+                (users::locked(needed.unwrap_or(known.revision)), Err(error.into()))
             }
             // A paused restore of a cluster without users does not need its repository any more.
             Err(_) if self.is_paused() && known.is_unused() => return Ok(()),

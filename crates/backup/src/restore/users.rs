@@ -19,15 +19,24 @@ pub fn is_locked(access: &Access) -> bool {
 /// The users for data of the cluster of `repository`.
 pub async fn newest(repository: &Repository) -> Result<Access, RepositoryError> {
     // In this order, because users are stored before the manifest that names them.
-    let backups = repository.backups().await?.readable;
-    let needed = backups.iter().filter_map(|backup| backup.access_revision).max();
+    let needed = needed(repository).await?;
     let stored = repository.access(needed.unwrap_or(0)).await?;
     Ok(stored.or(needed.map(locked)).unwrap_or_default())
 }
 
-/// The users in the repository if they replace `known`.
-pub(super) async fn newer(repository: &Repository, known: &Access) -> Result<Option<Access>, RepositoryError> {
-    repository.access(known.revision.saturating_add(u64::from(!is_locked(known)))).await
+/// The highest revision of the users that have protected a backup. Reads all manifests.
+pub(super) async fn needed(repository: &Repository) -> Result<Option<u64>, RepositoryError> {
+    Ok(repository.backups().await?.readable.iter().filter_map(|backup| backup.access_revision).max())
+}
+
+/// What replaces `known`, if anything does. `needed` is the result of [`needed`] if it is above the revision of `known`.
+pub(super) async fn newer(
+    repository: &Repository,
+    known: &Access,
+    needed: Option<u64>,
+) -> Result<Option<Access>, RepositoryError> {
+    let revision_min = needed.unwrap_or(known.revision.saturating_add(u64::from(!is_locked(known))));
+    Ok(repository.access(revision_min).await?.or(needed.map(locked)))
 }
 
 /// Says where later changes than those in `access` may be. The users of a descendant are never taken, because it may be a test

@@ -137,4 +137,29 @@ async fn a_paused_restore_follows_the_users_and_keeps_who_has_regained_access() 
     fs::remove_file(&stored(&cluster)[0]).unwrap();
     recovery.update_access().await.unwrap();
     assert_eq!(names(&Recovery::find(dir.path()).unwrap().access()), ["ann", "root"]);
+
+    // The regained admin does not hide the next revision, and outlasts further restores.
+    assert_eq!(names(&run(&cluster, Then::Pause, dir.path()).await.unwrap().cluster.access), ["ann", "root"]);
+    cluster.repository.put_access(&access(4, &["eve"])).await.unwrap();
+    run(&cluster, Then::Promote, dir.path()).await.unwrap();
+    assert_eq!(names(&new_cluster::find(dir.path()).unwrap().unwrap().access), ["eve", "root"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_standby_is_locked_when_a_later_backup_had_users_that_the_repository_lacks() {
+    let (mut cluster, dir) = (cluster(None).await, tempfile::tempdir().unwrap());
+    let mut recovery = Recovery::begin_standby(&cluster.url(), Some(SYSTEM), dir.path()).await.unwrap();
+    recovery.update_access().await.unwrap();
+    assert!(recovery.access().is_unused());
+    for (revision, name) in [(2, "bob"), (3, "ann")] {
+        cluster.access_revision = Some(revision);
+        cluster.commit("key", Some(name.to_owned()), None).await;
+        cluster.back_up().await;
+        recovery.forget_manifests();
+        recovery.update_access().await.unwrap();
+        assert!(is_locked(&recovery.access()));
+        cluster.repository.put_access(&access(revision, &[name])).await.unwrap();
+        recovery.update_access().await.unwrap();
+        assert_eq!(names(&recovery.access()), [name]);
+    }
 }

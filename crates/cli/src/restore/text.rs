@@ -39,14 +39,13 @@ pub fn archive_note(url: &str, old_system_id: impl Display) -> String {
     )
 }
 
-/// Who may use the data.
-pub fn access_note(cluster: &NewCluster) -> String {
+/// Who may use the data. `is_newest` is whether the old cluster is known to have no later users.
+pub fn access_note(cluster: &NewCluster, is_newest: bool) -> String {
+    let which = if is_newest { "the newest users" } else { "the users that are known here" };
     let (count, revision) = (cluster.access.users.len(), cluster.access.revision);
     match access_word(cluster) {
         AccessWord::Protected => {
-            format!(
-                "access control is on, with the newest users ({count}, revision {revision}); all must log in again\n"
-            )
+            format!("access control is on, with {which} ({count}, revision {revision}); all must log in again\n")
         }
         AccessWord::Locked => {
             "the cluster was protected, but its users are not here, so the data admits nobody; to get in, run:\n  \
@@ -87,7 +86,7 @@ fn reach(verb: &str, restored: &Restored) -> String {
         text += &format!("from backup {id} ({}) and the WAL after it\n", bytes_text(*bytes));
     }
     text += &format!("the WAL ends there because {}\n", one_line(&wal_end.to_string()));
-    text += &access_note(&restored.cluster);
+    text += &access_note(&restored.cluster, true);
     text.extend(warnings.iter().map(|warning| format!("warning: {}\n", one_line(warning))));
     text
 }

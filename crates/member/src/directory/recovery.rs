@@ -223,16 +223,26 @@ impl RecoveryTask {
                     node.publish_users(recovery, true);
                     inbox.end(&request, outcome).await;
                 }
-                let problem = node.catch_up(recovery, engine).await.err();
+                if requested.is_some() {
+                    recovery.forget_manifests();
+                }
+                // The users come first, so that no commit is shown to somebody who was revoked before it. An operator who goes on
+                // without them still gets the commits.
+                let of_users = node.update_users(recovery).await.err();
+                let replays = of_users.is_none() || requested.as_ref().is_some_and(|request| request.accepts_loss);
+                let of_wal = if replays { node.catch_up(recovery, engine).await.err() } else { None };
+                let problem = of_users.into_iter().chain(of_wal).reduce(|users, wal| format!("{users}; {wal}"));
                 node.show_problem(problem.clone());
                 // What was archived before the request is replayed.
                 if let Some(request) = requested.take() {
                     let Some(problem) = problem.as_ref().filter(|_| !request.accepts_loss) else {
                         return (request, problem);
                     };
+                    let loss =
+                        if replays { "without them" } else { "with older users and the commits that can be read" };
                     let why = format!(
                         "the archive may have commits after {}, but cannot be replayed: {problem}; correct this, or add \
-                         --allow-data-loss to go on without them",
+                         --allow-data-loss to go on {loss}",
                         engine.wal().end()
                     );
                     request.answer(Err(RpcError::refused("the promotion", &why)));
@@ -257,12 +267,15 @@ impl RecoveryTask {
 }
 
 impl NodeHandles {
-    /// Replays what is archived. The error is a text for users.
-    async fn catch_up(&self, recovery: &mut Recovery, engine: &Engine) -> Result<(), String> {
-        // The users come first, so that no commit is shown to somebody who was revoked before it.
+    /// Puts the newest users of the archive in force. The error is a text for people.
+    async fn update_users(&self, recovery: &mut Recovery) -> Result<(), String> {
         let updated = recovery.update_access().await;
         self.publish_users(recovery, false);
-        updated.map_err(|error| format!("the users cannot be read: {}", with_causes(&error)))?;
+        updated.map_err(|error| format!("the users cannot be read: {}", with_causes(&error)))
+    }
+
+    /// Replays what is archived. The error is a text for users.
+    async fn catch_up(&self, recovery: &mut Recovery, engine: &Engine) -> Result<(), String> {
         if recovery.is_paused() {
             return Ok(());
         }

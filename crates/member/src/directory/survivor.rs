@@ -105,7 +105,7 @@ impl Survivor {
                 ..ArchiveGain::default()
             },
         };
-        Preview { last, gain }
+        Preview { last, gain: ArchiveGain { users_unchecked: archive.users_unchecked, ..gain } }
     }
 
     /// What was found damaged in its data, some of which may be unreadable.
@@ -182,7 +182,7 @@ impl Survivor {
             Ok::<_, NodeError>(())
         })
         .await?;
-        Ok((new, gain))
+        Ok((new, ArchiveGain { users_unchecked: archive.users_unchecked, ..gain }))
     }
 }
 

@@ -22,6 +22,8 @@ pub struct ArchiveGain {
     pub problem: Option<String>,
     /// The repository shows that the cluster went on without the survivor, whether its commits can be replayed or not.
     pub is_behind: bool,
+    /// The cluster may have changed its users without the survivor, and no repository has shown whether it did.
+    pub users_unchecked: bool,
 }
 
 pub(super) struct OldArchive {
@@ -34,6 +36,8 @@ pub(super) struct OldArchive {
     problem: Option<String>,
     /// The users in the repository, if they are newer than those of the survivor. The error is about a damaged copy.
     pub access: Result<Option<Access>, String>,
+    /// See [`ArchiveGain::users_unchecked`].
+    pub users_unchecked: bool,
 }
 
 impl OldArchive {
@@ -44,6 +48,7 @@ impl OldArchive {
             backup: None,
             problem: None,
             access: Ok(None),
+            users_unchecked: !state.access.is_unused(),
         };
         if !state.settings.archive_url.is_empty() {
             if let Err(error) = old.read(state).await {
@@ -58,13 +63,20 @@ impl OldArchive {
 
     async fn read(&mut self, state: &ClusterState) -> Result<(), RepositoryError> {
         let repository = Repository::open(&state.settings.archive_url, state.system_id)?;
-        repository.check_undisputed().await?;
-        self.access = match repository.access(state.access.revision + 1).await {
+        let newer = repository.access(state.access.revision + 1).await;
+        let has_read_users = newer.is_ok();
+        self.access = match newer {
             Err(RepositoryError::DamagedAccess { object, reason }) => Err(format!(
                 "{object} has newer users than this node and is damaged: {reason}; put a copy back, or remove it to accept the older users"
             )),
-            found => Ok(found?),
+            Ok(found) => Ok(found),
+            // The WAL may be readable all the same.
+            Err(error) => {
+                (self.users_unchecked, self.problem) = (true, Some(error.to_string()));
+                Ok(None)
+            }
         };
+        repository.check_undisputed().await?;
         let with_data = state.members.values().filter(|member| !member.witness);
         let mut places: Vec<_> =
             with_data.filter_map(|member| ArchivePlace::of(&state.settings, state.system_id, &member.name)).collect();
@@ -89,6 +101,8 @@ impl OldArchive {
         }
         if self.archives.is_empty() {
             self.problem.get_or_insert_with(|| format!("{} has no archive of the cluster", repository.url()));
+        } else if has_read_users {
+            self.users_unchecked = false;
         }
         let timelines = self.timelines();
         let backups = repository.backups().await?.readable.into_iter();
@@ -113,7 +127,12 @@ impl OldArchive {
             let is_behind = until.is_some() || matches!(problem, Some(RestoreError::Gap { .. }));
             found.push((
                 Some(archive),
-                ArchiveGain { until, is_behind, problem: problem.as_ref().map(RestoreError::without_advice) },
+                ArchiveGain {
+                    until,
+                    is_behind,
+                    problem: problem.as_ref().map(RestoreError::without_advice),
+                    ..ArchiveGain::default()
+                },
             ));
         }
         let reach = |(_, gain): &(_, ArchiveGain)| (gain.until.map(|until| until.lsn), gain.problem.is_some());
@@ -131,12 +150,28 @@ impl OldArchive {
         if history.len() < self.history.len() && !self.archives.is_empty() {
             let problem =
                 "this node has applied commits that a failover took back, so the archive does not fit its data";
-            return ArchiveGain { until: None, is_behind: true, problem: Some(problem.to_owned()) };
+            return ArchiveGain { is_behind: true, problem: Some(problem.to_owned()), ..ArchiveGain::default() };
         }
         let (archive, gain) = self.furthest(engine.wal().end().lsn, engine.wal().segment_size()).await;
         let Some(archive) = archive.filter(|_| gain.until.is_some()) else { return gain };
         engine.set_retention(REPLAY_RETENTION);
         let replayed = catch_up(engine, archive.clone(), Arc::new(self.timelines()), &CancellationToken::new()).await;
         ArchiveGain { problem: replayed.as_ref().err().map(RestoreError::without_advice).or(gain.problem), ..gain }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn users_are_unchecked_without_a_repository_that_has_the_archive() {
+        let (dir, mut state) = (tempfile::tempdir().unwrap(), ClusterState::default());
+        assert!(!OldArchive::open(&state).await.users_unchecked, "a cluster without users");
+        state.access = Arc::new(Access { revision: 1, ..Access::default() });
+        for url in [String::new(), format!("file://{}", dir.path().display())] {
+            state.settings.archive_url = url;
+            assert!(OldArchive::open(&state).await.users_unchecked, "{}", state.settings.archive_url);
+        }
     }
 }
