@@ -153,7 +153,12 @@ impl Dialer {
     }
 
     /// Like [`Self::channel`], for code that sets no time limit on its calls.
-    pub fn channel_with_timeout(&self, address: &str, tuning: &Tuning, timeout: Duration) -> Result<Channel, DialError> {
+    pub fn channel_with_timeout(
+        &self,
+        address: &str,
+        tuning: &Tuning,
+        timeout: Duration,
+    ) -> Result<Channel, DialError> {
         Ok(self.endpoint(address, tuning)?.timeout(timeout).connect_with_connector_lazy(self.connector(tuning)))
     }
 

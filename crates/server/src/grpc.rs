@@ -104,7 +104,11 @@ pub async fn spawn(
                 .add_service(reflection_v1().max_decoding_message_size(PROBE_BYTES_MAX))
                 .add_service(reflection_v1alpha().max_decoding_message_size(PROBE_BYTES_MAX)),
         );
-    let peers = builder().layer(PlacedLayer).layer(peers::PeersLayer::new(handles.control.clone())).layer(CallerLayer::Peers).add_routes(peer_services(node, backup, slots, stop));
+    let peers = builder()
+        .layer(PlacedLayer)
+        .layer(peers::PeersLayer::new(handles.control.clone()))
+        .layer(CallerLayer::Peers)
+        .add_routes(peer_services(node, backup, slots, stop));
     let tls = handles.machine.dialer.tls().cloned();
     let incoming = listen::accept(ports.clients, ports.client_places, tls.clone(), listen::PREFACE_TIMEOUT);
     let clients = clients.serve_with_incoming_shutdown(incoming, port.stop.clone().cancelled_owned());
@@ -163,8 +167,9 @@ fn client_services(
     let cluster = cluster::ClusterService { admin, backups: backup.0.clone(), view: node.view.subscribe() };
     // Operators have a budget of their own, because clients may exhaust theirs, and then an operator must still be able
     // to end the waits of commits.
-    let [budget, operators, strangers] = [Limits::for_clients(memory), Limits::for_operators(memory), Limits::for_logins(memory)]
-        .map(|limits| Budget::new(limits, telemetry.instruments()));
+    let [budget, operators, strangers] =
+        [Limits::for_clients(memory), Limits::for_operators(memory), Limits::for_logins(memory)]
+            .map(|limits| Budget::new(limits, telemetry.instruments()));
     let kv = v1::kv_server::KvServer::new(kv).max_decoding_message_size(REQUEST_BYTES_MAX);
     let cluster = v1::cluster_server::ClusterServer::new(cluster).max_decoding_message_size(OPERATOR_REQUEST_BYTES_MAX);
     let backup = v1::backup_server::BackupServer::new(backup).max_decoding_message_size(BACKUP_REQUEST_BYTES_MAX);

@@ -10,7 +10,6 @@ use understudy_member::view::NodeView;
 use understudy_rules::settings::parse_bytes;
 use understudy_types::{Lsn, WatchExt};
 
-
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Probe {
     /// The data is open, or the node is a witness and needs none.

@@ -111,7 +111,8 @@ mod tests {
     #[test]
     fn only_a_filter_that_names_the_audit_log_hides_it() {
         for (filter, is_logged) in [("error", true), ("off", true), ("info,audit=off", false)] {
-            let subscriber = tracing_subscriber::fmt().with_env_filter(parse_filter(filter).expect("a filter")).finish();
+            let subscriber =
+                tracing_subscriber::fmt().with_env_filter(parse_filter(filter).expect("a filter")).finish();
             let is_enabled = || tracing::enabled!(target: understudy_member::audit::TARGET, tracing::Level::INFO);
             assert_eq!(tracing::subscriber::with_default(subscriber, is_enabled), is_logged, "{filter}");
         }

@@ -348,14 +348,20 @@ fn the_primary_and_sync_standbys_cannot_be_replaced() {
     assert_eq!(rejected(&state, &replace(&state, 3, 4)), known);
     let command = replace(&state, 3, 9);
     apply_ok(&mut state, &command);
-    assert_eq!(rejected(&state, &replace(&state, 4, 10)), "n3 is joining; the next change can follow when it has joined");
+    assert_eq!(
+        rejected(&state, &replace(&state, 4, 10)),
+        "n3 is joining; the next change can follow when it has joined"
+    );
     let not_joining = Command::AddVoter { generation: state.generation, node: id(4) };
     assert_eq!(rejected(&state, &not_joining), "node 0000000000000004 is not joining");
     let early = Command::FinishJoin { generation: state.generation, node: id(9) };
     assert_eq!(rejected(&state, &early), "node 0000000000000009 is not joining");
     let add = Command::AddVoter { generation: state.generation, node: id(9) };
     apply_ok(&mut state, &add);
-    assert_eq!(rejected(&state, &replace(&state, 4, 10)), "n3 is joining; the next change can follow when it has joined");
+    assert_eq!(
+        rejected(&state, &replace(&state, 4, 10)),
+        "n3 is joining; the next change can follow when it has joined"
+    );
     let finish = Command::FinishJoin { generation: state.generation, node: id(9) };
     apply_ok(&mut state, &finish);
     let back = "node 0000000000000003 is or was a member of the cluster; start it with an empty data directory";

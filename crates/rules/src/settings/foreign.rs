@@ -3,7 +3,11 @@
 use understudy_types::keyword::spells;
 
 /// Our setting, and the names that other systems have for it.
-const RENAMED: [(&str, &[&str]); 20] = [
+const RENAMED: [(&str, &[&str]); 24] = [
+    ("tls_cert", &["ssl", "ssl_cert_file", "cert_file", "peer_cert_file"]),
+    ("tls_key", &["ssl_key_file", "key_file", "peer_key_file"]),
+    ("tls_ca", &["ssl_ca_file", "trusted_ca_file", "peer_trusted_ca_file"]),
+    ("tls_crl", &["ssl_crl_file", "client_crl_file", "peer_crl_file"]),
     ("default_durability", &["synchronous_commit"]),
     ("sync_mode", &["synchronous_mode", "synchronous_mode_strict"]),
     ("synchronous_standby_names", &["synchronous_node_count"]),
@@ -47,10 +51,7 @@ const ABSENT: [(&str, &[&str]); 6] = [
         ],
     ),
     ("the log goes to standard error", &["log_destination", "log_directory", "logging_collector", "log_outputs"]),
-    (
-        "there is no TLS and no authentication, so use a private network",
-        &["ssl", "ssl_cert_file", "hba_file", "cert_file", "key_file", "trusted_ca_file", "client_cert_auth"],
-    ),
+    ("the command `understudy access set-hosts` sets the host rules", &["hba_file", "client_cert_auth"]),
 ];
 
 fn find(table: &[(&'static str, &[&str])], name: &str) -> Option<&'static str> {

@@ -64,7 +64,8 @@ pub struct CollectorParts {
 impl Collector {
     /// `name` is the name of this node.
     pub fn new(name: String, parts: CollectorParts) -> Self {
-        let CollectorParts { view, confirmer, telemetry, places, upstream, backups, problems, hot_standby, tls } = parts;
+        let CollectorParts { view, confirmer, telemetry, places, upstream, backups, problems, hot_standby, tls } =
+            parts;
         Self { name, view, confirmer, telemetry, places, upstream, backups, problems, hot_standby, tls }
     }
 

@@ -33,7 +33,8 @@ pub(super) fn channel(endpoint: &str, variable: impl Fn(&str) -> Option<String>)
     let files =
         TlsFiles { cert: path("CLIENT_CERTIFICATE"), key: path("CLIENT_KEY"), ca: path("CERTIFICATE"), crl: None };
     let tls = ClientTls::load(files).map_err(|error| error.to_string())?;
-    let timeout = setting("TIMEOUT").and_then(|ms| ms.trim().parse().ok()).map_or(EXPORT_TIMEOUT, Duration::from_millis);
+    let timeout =
+        setting("TIMEOUT").and_then(|ms| ms.trim().parse().ok()).map_or(EXPORT_TIMEOUT, Duration::from_millis);
     let channel = Dialer::default().with_client_tls(tls).channel_with_timeout(&address, &TUNING, timeout);
     channel.map(Some).map_err(|error| error.to_string())
 }

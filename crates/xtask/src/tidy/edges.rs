@@ -58,7 +58,7 @@ const ALLOWED: [(&str, &[&str]); 20] = [
         ],
     ),
     ("client", &["types", "api", "net"]),
-    ("cli", &["types", "wal", "api", "net", "client", "backup", "admin", "server"]),
+    ("cli", &["types", "rules", "wal", "api", "net", "client", "backup", "admin", "server"]),
     ("sim", &["types", "rules", "wal", "engine", "net", "member", "server", "cluster-tests"]),
     ("xtask", &[]),
     ("cluster-tests", &["types", "wal", "store", "api", "net", "backup", "client"]),
@@ -81,7 +81,7 @@ const FENCED: [(&str, &[&str]); 6] = [
 const CONNECTIONS: [&str; 4] = ["TcpListener", "TcpStream", "UdpSocket", "transport::Endpoint"];
 
 /// The external libraries that `rules` may use. None of them reads a clock, generates random numbers or does IO.
-const RULES_LIBRARIES: [&str; 6] = ["ipnet", "serde", "thiserror", "proptest", "insta", "serde_json"];
+const RULES_LIBRARIES: [&str; 7] = ["base64", "ipnet", "serde", "thiserror", "proptest", "insta", "serde_json"];
 
 #[derive(Deserialize)]
 struct Metadata {

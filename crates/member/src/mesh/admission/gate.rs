@@ -212,6 +212,10 @@ impl Gate {
         route: Route,
         is_answer: bool,
     ) -> bool {
+        // A removed member must not be able to make this one doubt its own disk.
+        let is_former =
+            |sources: &Sources| sources.applied.with(|applied| applied.state.former_members.contains_key(&node));
+        let greeting = greeting.filter(|_| !self.sources.get().is_some_and(is_former));
         let (mut state, now_ms) = (self.lock(), self.now_ms());
         let counts = node != self.me.node_id && state.roster.admit(node, incarnation, route, now_ms);
         if counts {

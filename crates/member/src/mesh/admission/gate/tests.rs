@@ -6,12 +6,14 @@ use super::*;
 
 const A: NodeId = NodeId::new(1);
 const B: NodeId = NodeId::new(2);
+const REMOVED: NodeId = NodeId::new(9);
 
 /// A process that has sealed a timeline, and whose agent has reported `applied_lsn`, if any.
 fn process(node_id: NodeId, incarnation: u64, sealed: u32, applied_lsn: Option<u64>) -> Gate {
     let gate = Gate::new(Me { node_id, incarnation: Incarnation::new(incarnation) }, BTreeMap::new());
     let mut applied = Applied::default();
     applied.state.version = ClusterVersion::NEWEST;
+    applied.state.former_members.insert(REMOVED, "removed".parse().expect("a name"));
     let report = applied_lsn.map(|lsn| {
         let mut report = NodeReport::default();
         report.wal.apply_lsn = Lsn::new(lsn);
@@ -46,6 +48,18 @@ fn observer_of_ended_process() -> Gate {
     let (a, stream) = observer();
     a.end_stream(B, stream);
     a
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_member_can_claim_that_a_disk_has_gone_back() {
+    let high = process(A, 11, 7, None);
+    high.open().expect("admitted");
+    let target_marks = high.greeting(B).expect("connected").marks;
+    for (sender, is_believed) in [(B, true), (REMOVED, false)] {
+        let (a, greeting) = (process(A, 10, 2, None), process(sender, 20, 2, None).greeting(A).expect("connected"));
+        a.answer(&Greeting { target_marks, ..greeting });
+        assert_eq!(a.open().is_err(), is_believed);
+    }
 }
 
 #[tokio::test(start_paused = true)]
