@@ -4,6 +4,7 @@
 //! the last lines of every log are then printed, and the data is kept.
 
 mod copies;
+mod tls;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -256,6 +257,11 @@ impl Cluster {
 
     pub fn log(&self, name: &str) -> String {
         tail(&self.node(name).launch.log, usize::MAX)
+    }
+
+    /// Clients that are made from now on connect with this dialer.
+    pub fn set_dialer(&mut self, dialer: Dialer) {
+        self.dialer = dialer;
     }
 
     /// A client that sends requests to this node only and waits at most `timeout` for each response.

@@ -11,6 +11,7 @@
 //! | [`compose`] | the containers of `docker/compose.yaml` |
 //! | [`requires`] | skips a test if the machine lacks something that it needs |
 //! | [`view`] | the status of all nodes, and whether the cluster is settled |
+//! | [`certificates`] | a CA, and certificates for servers and users |
 //! | [`node_client`] | a gRPC client for one node, without routing or retries |
 //! | [`workload`], [`recorder`] | clients that write and read all the time and record every answer |
 //! | [`history`], [`checker`] | the recorded operations, and the check that they satisfy the invariants |
@@ -23,6 +24,7 @@
 
 pub mod audit;
 pub mod availability;
+pub mod certificates;
 pub mod checker;
 pub mod cluster;
 pub mod comeback;

@@ -2,6 +2,7 @@
 //!
 //! The tests need the `understudy` binary; `cargo xtask test` builds it and sets `UNDERSTUDY_BIN`.
 
+mod access;
 mod archive;
 mod backups;
 mod bad_input;
@@ -12,6 +13,7 @@ mod copies;
 mod damage;
 mod demo;
 mod disks;
+mod doctor;
 mod dump;
 mod emptied;
 mod freeze;
@@ -33,13 +35,16 @@ mod recovery;
 mod released;
 mod restart;
 mod restore;
+mod restored_users;
 mod reverted;
+mod secure_start;
 mod seeding;
 mod servers;
 mod settings;
 mod silence;
 mod soak;
 mod switchover;
+mod tls;
 mod tracing;
 mod update;
 mod wal;

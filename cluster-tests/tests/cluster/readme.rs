@@ -134,7 +134,9 @@ async fn the_example_configuration_is_valid() -> Result<()> {
     let (file, _) = rest.split_once("```").context("the block has no end")?;
     let folder = tempfile::tempdir()?;
     std::fs::write(folder.path().join("understudy.toml"), file.replace("/etc/understudy/", "certs/"))?;
-    run_lines("understudy cert node a=10.0.0.1; understudy config check understudy.toml", folder.path(), Vec::new()).await.map(drop)
+    run_lines("understudy cert node a=10.0.0.1; understudy config check understudy.toml", folder.path(), Vec::new())
+        .await
+        .map(drop)
 }
 
 #[tokio::test]

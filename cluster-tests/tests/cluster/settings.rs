@@ -19,6 +19,8 @@ use cluster_tests::scenario::{SOME, Scenario};
 use cluster_tests::view::{View, member};
 use understudy_api::v1::MemberState;
 
+use crate::members::at;
+
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
 
 async fn set(cluster: &Cluster, node: &str, settings: &[(&str, &str)]) -> Result<String> {
@@ -126,6 +128,10 @@ async fn an_empty_rule_releases_waiting_commits_and_settings_survive_a_restart()
         // The segment size is fixed when the cluster is created, and is shown as the server was given it.
         ensure!(value(&cluster, &name, "wal_segment_size").await? == "1MiB", "{name} has another segment size");
     }
+    ensure!(at(&cluster, &["config", "get", "commit_deadline"]).await? == "50s\n");
+    let members = at(&cluster, &["members", "list"]).await?;
+    ensure!(cluster.names().iter().all(|name| members.contains(cluster.peer_address(name))), "{members}");
+    ensure!(at(&cluster, &["version"]).await?.starts_with(concat!("understudy ", env!("CARGO_PKG_VERSION"))));
     cluster.finish().await
 }
 
