@@ -10,6 +10,7 @@
 //! | [`archive`] | what archiving costs |
 //! | [`recovery`] | a standby that catches up, and one that is seeded |
 //! | [`planned`], [`etcd`] | the pauses during switchovers and restarts, and how long a new member takes |
+//! | [`security`] | what TLS and tokens cost |
 //! | [`lasting`] | whether the rates hold under minutes of load and with many keys |
 //! | [`scrape`], [`cpu`] | read `/metrics` and `/proc` |
 //! | [`figures`] | rates and percentiles |
@@ -34,4 +35,5 @@ pub mod recovery;
 pub mod report;
 pub mod run;
 pub mod scrape;
+pub mod security;
 pub mod workloads;

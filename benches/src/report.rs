@@ -20,6 +20,7 @@ use crate::planned::{Joining, Pauses, Planned};
 use crate::probes::Probes;
 use crate::profile::{CLIENTS, Profile};
 use crate::recovery::{CatchUp, Seeding};
+use crate::security::{self, SecurityCost};
 use crate::workloads::{BATCH_COMMITS, Case, VALUE_BYTES};
 
 /// The results of a run. Missing parts were not measured.
@@ -43,6 +44,7 @@ pub struct Report {
     pub catch_up: Option<CatchUp>,
     pub seeding: Option<Seeding>,
     pub planned: Option<Planned>,
+    pub security: Option<SecurityCost>,
     pub lasting: Option<Lasting>,
     /// The error that ended the run early.
     pub error: Option<String>,
@@ -184,6 +186,19 @@ impl Report {
         row(f, &[rates.to_vec(), vec![format!("{ratio:.3}"), segments.to_string()]].concat())
     }
 
+    fn security(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Some(cost) = &self.security else { return Ok(()) };
+        let title = format!("TLS and tokens: medians of {} turns", cost.turns);
+        head(f, &title, &["measurement", "open", "protected", "comparison"])?;
+        let what = format!("commits per second, {} clients", security::CLIENTS);
+        row(
+            f,
+            &[what, count(cost.open_per_second), count(cost.protected_per_second), format!("{:.2} times", cost.ratio)],
+        )?;
+        let (open, protected) = (cost.open_failover_ms, cost.protected_failover_ms);
+        row(f, &["failover, ms".to_owned(), count(open), count(protected), format!("{:+.0} ms", protected - open)])
+    }
+
     fn profile(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Some(Profile { seen, had_failover, commits, stages, cpu }) = &self.profile else { return Ok(()) };
         let (commits, mark) = (count(*commits as f64), if *had_failover { FAILOVER } else { "" });
@@ -272,6 +287,7 @@ impl fmt::Display for Report {
         self.profile(f)?;
         self.recovery(f)?;
         self.planned(f)?;
+        self.security(f)?;
         self.lasting.iter().try_for_each(|lasting| write!(f, "{lasting}"))?;
         match &self.error {
             Some(error) => writeln!(f, "\nThe run ended early: {error}."),

@@ -24,7 +24,7 @@ use crate::probes::Probes;
 use crate::recovery;
 use crate::report::Report;
 use crate::workloads::{self, Case, Clients, ReadKind};
-use crate::{archive, null_server, planned, profile, scrape};
+use crate::{archive, null_server, planned, profile, scrape, security};
 
 const CLIENTS: [usize; 4] = [1, 16, 64, 256];
 const QUICK_CLIENTS: [usize; 2] = [1, 64];
@@ -50,6 +50,8 @@ pub enum Part {
     Recovery,
     /// Pauses during switchovers and rolling restarts, compared with etcd's leader changes, and new members
     Planned,
+    /// Commits and failovers without and with TLS and tokens
+    Security,
     /// Whether the rates hold under minutes of load and with many keys; takes about 20 minutes and 15 GB of disk
     Lasting,
 }
@@ -71,7 +73,7 @@ pub struct Options {
     /// Amount of data that a standby misses before it catches up or is seeded
     #[arg(long, value_name = "MIB", default_value_t = 128, value_parser = clap::value_parser!(u64).range(48..=200))]
     pub recovery_mib: u64,
-    /// How often the changes of the part `planned` are repeated; it takes about a minute for each
+    /// How often the parts `planned` and `security` repeat their measurements
     #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u16).range(1..=1000))]
     pub runs: u16,
     /// Amount of data that new members get
@@ -97,9 +99,10 @@ pub struct Options {
 }
 
 impl Options {
-    /// The planned changes and the lasting load take long, so they are measured only on request.
+    /// The parts that take long are measured only on request.
     fn wants(&self, part: Part) -> bool {
-        (self.only.is_empty() && !matches!(part, Part::Planned | Part::Lasting)) || self.only.contains(&part)
+        (self.only.is_empty() && !matches!(part, Part::Planned | Part::Security | Part::Lasting))
+            || self.only.contains(&part)
     }
 
     fn window(&self) -> Duration {
@@ -185,6 +188,12 @@ async fn measure(options: &Options, report: &mut Report) -> Result<()> {
         let cluster_options = cluster::Options { dir: Some(dir.clone()), ..cluster_options };
         let (runs, mib) = (usize::from(options.runs), options.member_mib);
         report.planned = Some(planned::measure(&cluster_options, &dir, runs, mib).await?);
+    }
+    if options.wants(Part::Security) {
+        let servers =
+            cluster::Options { segment_size: None, binary: options.server.clone(), ..cluster::Options::default() };
+        report.security =
+            Some(security::measure(&servers, folder.path(), options.runs.into(), options.window()).await?);
     }
     if options.wants(Part::Lasting) {
         let (binary, dir) = (options.server.clone(), Some(folder.path().to_owned()));

@@ -9,7 +9,7 @@ use anyhow::{Context, Result};
 use bytes::Bytes;
 use cluster_tests::cluster::Cluster;
 use serde::Serialize;
-use understudy_client::{Client, Commit, Options, ReadOptions, ReadPreference};
+use understudy_client::{Client, Commit, Options, ReadOptions, ReadPreference, Security};
 use understudy_types::{DurabilityLevel, SessionToken};
 
 use crate::figures::Figures;
@@ -60,10 +60,14 @@ pub struct Clients {
 
 impl Clients {
     pub async fn connect(cluster: &Cluster, clients: usize) -> Result<Clients> {
+        Self::connect_with(cluster, clients, &Security::new()).await
+    }
+
+    pub async fn connect_with(cluster: &Cluster, clients: usize, security: &Security) -> Result<Clients> {
         let mut handles = Vec::new();
         for _ in 0..clients.clamp(1, CONNECTIONS_MAX) {
             handles.push(
-                Client::connect(cluster.endpoints(), Options::default())
+                Client::connect_with(cluster.endpoints(), Options::default(), security.clone())
                     .await
                     .context("cannot connect to the cluster")?,
             );
