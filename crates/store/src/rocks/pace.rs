@@ -18,6 +18,7 @@ const BYTES_PER_SECOND_FIRST: u64 = 64 << 20;
 const BYTES_PER_SECOND_MIN: u64 = 256 << 10;
 /// Far below the time after which an applier counts as stalled.
 const PAUSE_MAX: Duration = Duration::from_secs(4);
+const PAUSED_PER_WARNING: Duration = Duration::from_secs(10);
 /// Counting the files takes a lock that compactions also take, so it is done only once for this many bytes.
 const BYTES_PER_CHECK: u64 = 64 << 10;
 
@@ -25,6 +26,8 @@ const BYTES_PER_CHECK: u64 = 64 << 10;
 pub(super) struct Pace {
     /// What was written since the last check.
     bytes: u64,
+    /// The pauses since the last warning.
+    paused: Duration,
 }
 
 impl Pace {
@@ -39,7 +42,17 @@ impl Pace {
             let family = db.cf_handle(name).expect("opened with the store");
             unmerged = unmerged.max(db.property_int_value_cf(&family, num_files_at_level(0))?.unwrap_or(0));
         }
-        Ok(pause(unmerged, std::mem::take(&mut self.bytes)))
+        let pause = pause(unmerged, std::mem::take(&mut self.bytes));
+        self.paused += pause;
+        if self.paused >= PAUSED_PER_WARNING {
+            let paused_ms = std::mem::take(&mut self.paused).as_millis();
+            tracing::warn!(
+                unmerged,
+                paused_ms,
+                "writes are slowed down, because compactions are behind; check the disk and the processors"
+            );
+        }
+        Ok(pause)
     }
 }
 
