@@ -19,7 +19,7 @@ use understudy_member::mesh::join::JoinService;
 use understudy_member::node::NodeHandles;
 use understudy_member::view::NodeView;
 use understudy_raft::ProposeError;
-use understudy_rules::access::{Caller, Need};
+use understudy_rules::access::Caller;
 use understudy_rules::command::{Command, Outcome, Rejection, StillCounted, apply};
 use understudy_rules::state::{ClusterState, majority};
 use understudy_types::text::shown;
@@ -46,7 +46,7 @@ impl Admin {
         caller: &Caller,
         peer_address: &str,
     ) -> Result<v1::AddMemberResponse, tonic::Status> {
-        let permit = self.door.admit(caller, "the addition of a member", Need::Admin)?;
+        let permit = self.door.admit_change(caller, "the addition of a member").await?;
         let address = address::bare(peer_address);
         let added = JoinService::new(Arc::clone(&self.node)).add_at(address, |state| permit.check(state)).await;
         permit.audited_status(audit_details("", address), added).map(|name| v1::AddMemberResponse { name })
@@ -57,7 +57,7 @@ impl Admin {
         caller: &Caller,
         request: v1::ReplaceMemberRequest,
     ) -> Result<v1::ReplaceMemberResponse, RpcError> {
-        let permit = self.door.admit(caller, REPLACEMENT, Need::Admin)?;
+        let permit = self.door.admit_change(caller, REPLACEMENT).await?;
         permit.audited(audit_details(&request.name, &request.peer_address), replace(&self.node, &permit, request).await)
     }
 
@@ -66,7 +66,7 @@ impl Admin {
         caller: &Caller,
         request: v1::RemoveMemberRequest,
     ) -> Result<v1::RemoveMemberResponse, RpcError> {
-        let permit = self.door.admit(caller, REMOVAL, Need::Admin)?;
+        let permit = self.door.admit_change(caller, REMOVAL).await?;
         permit.audited(shown(&request.name), remove(&self.node, &permit, request).await)
     }
 
@@ -75,7 +75,7 @@ impl Admin {
         caller: &Caller,
         request: v1::SetMemberAddressRequest,
     ) -> Result<v1::SetMemberAddressResponse, RpcError> {
-        let permit = self.door.admit(caller, MOVE, Need::Admin)?;
+        let permit = self.door.admit_change(caller, MOVE).await?;
         let details = audit_details(&request.name, &request.peer_address);
         permit.audited(details, set_address(&self.node, &permit, request).await)
     }

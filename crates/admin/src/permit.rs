@@ -6,8 +6,10 @@
 
 use std::fmt::Display;
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::watch;
+use tokio::time::timeout;
 use understudy_api::error::RpcError;
 use understudy_member::audit;
 use understudy_member::node::NodeHandles;
@@ -16,6 +18,9 @@ use understudy_raft::Applied;
 use understudy_rules::access::{self, Caller, Need};
 use understudy_rules::state::ClusterState;
 use understudy_types::WatchExt;
+
+/// A member begins to take part when it has met the others, or has given up on them.
+const START_WAIT: Duration = Duration::from_secs(5);
 
 /// Admits callers. The agent publishes no view while it opens the data, so the state in Raft is checked, too.
 #[derive(Clone)]
@@ -33,6 +38,21 @@ impl Door {
     pub fn admit(&self, caller: &Caller, operation: &'static str, need: Need<'static>) -> Result<Permit, RpcError> {
         self.view.get().authorize(caller, operation, need)?;
         self.permit(caller, operation, need)
+    }
+
+    /// For changes through Raft, which wait a moment for a member that is still starting.
+    pub async fn admit_change(&self, caller: &Caller, operation: &'static str) -> Result<Permit, RpcError> {
+        if self.is_listed() {
+            let mut views = self.view.clone();
+            drop(timeout(START_WAIT, views.wait_for(|view| view.knows_users())).await);
+        }
+        self.admit(caller, operation, Need::Admin)
+    }
+
+    /// Whether the state in Raft has this node as a member. A new node that replays the log has not come so far.
+    fn is_listed(&self) -> bool {
+        let me = self.view.with(|view| view.me);
+        self.applied.with(|applied| applied.state.members.contains_key(&me))
     }
 
     /// A server can be stopped even if it does not know the users of its cluster, as while it waits to join.
@@ -64,7 +84,7 @@ impl Door {
     pub fn shows_commands(&self, caller: &Caller) -> bool {
         let (view, applied) = (self.view.get(), self.applied.get());
         let is_admin = |state: &ClusterState| access::check(&state.access, caller, Need::Admin).is_ok();
-        let is_replaying = applied.state.is_bootstrapped() && !view.knows_users();
+        let is_replaying = applied.state.is_bootstrapped() && !view.knows_users() && !self.is_listed();
         !is_replaying && is_admin(&view.cluster) && is_admin(&applied.state)
     }
 }

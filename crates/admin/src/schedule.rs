@@ -10,7 +10,7 @@ use understudy_api::error::RpcError;
 use understudy_api::v1;
 use understudy_member::node::NodeHandles;
 use understudy_raft::ProposeError;
-use understudy_rules::access::{Caller, Need};
+use understudy_rules::access::Caller;
 use understudy_rules::command::{Command, Outcome, Rejection};
 use understudy_rules::state::{ClusterState, ScheduledSwitchover};
 use understudy_types::{NodeName, WatchExt, WatchReceiverExt};
@@ -35,7 +35,7 @@ impl Admin {
         caller: &Caller,
         request: v1::ScheduleSwitchoverRequest,
     ) -> Result<v1::ScheduleSwitchoverResponse, RpcError> {
-        let permit = self.door.admit(caller, ASKED, Need::Admin)?;
+        let permit = self.door.admit_change(caller, ASKED).await?;
         let to = optional_name(&request.to)?;
         let scheduled = match request.at {
             Some(at) => {

@@ -89,7 +89,7 @@ impl Admin {
         caller: &Caller,
         request: v1::SetSettingsRequest,
     ) -> Result<v1::SetSettingsResponse, RpcError> {
-        let permit = self.door.admit(caller, CHANGE, Need::Admin)?;
+        let permit = self.door.admit_change(caller, CHANGE).await?;
         let changes = changes(request, &self.server.names())?;
         // An unknown name may be a misplaced password.
         let known = changes.keys().filter_map(|name| Some(Setting::find(name).ok()?.name));
@@ -105,6 +105,7 @@ impl Admin {
         if !self.node.config.allow_shell_commands {
             check_no_command(&changes)?;
         }
+        check_nothing_hidden(&changes)?;
         let deadline = Instant::now() + SET_TIMEOUT;
         let mut states = self.node.control.state();
         let mut is_first_attempt = true;
@@ -210,6 +211,16 @@ fn check_no_command(changes: &BTreeMap<String, String>) -> Result<(), RpcError> 
     })
 }
 
+/// A script that saves and restores settings must not replace a command by what was shown of it.
+fn check_nothing_hidden(changes: &BTreeMap<String, String>) -> Result<(), RpcError> {
+    let is_masked = |text: &str| text == HIDDEN || text.contains("://***@");
+    changes.iter().find(|(name, text)| is_shell_command(name) && is_masked(text)).map_or(Ok(()), |(name, _)| {
+        Err(RpcError::invalid_argument(format!(
+            "no setting was changed: {name} is as it was shown, with its secrets hidden; give the real command"
+        )))
+    })
+}
+
 /// Only an admin sees commands, and nobody sees the credentials of a URL in one.
 fn hide_secrets(setting: &mut v1::Setting, shows_commands: bool) {
     if is_shell_command(&setting.name) && !setting.value.is_empty() {
@@ -311,6 +322,14 @@ fn cluster_rows(state: &ClusterState) -> Vec<v1::Setting> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_command_cannot_be_replaced_by_what_was_shown_of_it() {
+        let real = "rsync %p rsync://backup@host/%f";
+        let accepts =
+            |text: &str| check_nothing_hidden(&[("archive_command".to_owned(), text.to_owned())].into()).is_ok();
+        assert_eq!([real, &without_credentials(real), HIDDEN].map(accepts), [true, false, false]);
+    }
 
     #[test]
     fn only_an_admin_sees_a_command_and_nobody_its_credentials() {

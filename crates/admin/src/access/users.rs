@@ -55,7 +55,7 @@ impl Users {
         caller: &Caller,
         parse: impl FnOnce() -> Result<Change, RpcError>,
     ) -> Result<Vec<String>, RpcError> {
-        let permit = self.door.admit(caller, CHANGE, Need::Admin)?;
+        let permit = self.door.admit_change(caller, CHANGE).await?;
         self.carry_out(caller, &permit, parse()?).await
     }
 
@@ -67,7 +67,7 @@ impl Users {
         roles: &[String],
         limits: RateLimits,
     ) -> Result<Vec<String>, RpcError> {
-        let permit = self.door.admit(caller, CHANGE, Need::Admin)?;
+        let permit = self.door.admit_change(caller, CHANGE).await?;
         let (name, roles) = (parse_name(name)?, parse_names(roles)?);
         let password = self.hash(password).await?;
         self.carry_out(caller, &permit, Change::AddUser { name, password, roles, limits }).await
