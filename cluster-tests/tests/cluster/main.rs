@@ -3,6 +3,7 @@
 //! The tests need the `understudy` binary; `cargo xtask test` builds it and sets `UNDERSTUDY_BIN`.
 
 mod access;
+mod access_on;
 mod archive;
 mod backups;
 mod bad_input;
