@@ -283,6 +283,8 @@ fn printed_arguments(printed: &str, cluster: &Cluster, name: &str) -> Result<Vec
     let line = line.replace("ADDRESS", cluster.peer_address("a"));
     let line = line.replace("./b", &cluster.data_dir("b").display().to_string());
     let (address, peer_address) = (cluster.address(name), cluster.peer_address(name));
+    // The first node is printed with the default ports.
+    let line = line.replace("--listen HOST:PORT --peer-listen HOST:PORT", "");
     let own = ["--listen", address, "--peer-listen", peer_address, "--disk-reserve", "16MiB"];
     Ok(line.split_whitespace().skip(1).chain(own).map(str::to_owned).collect())
 }

@@ -384,7 +384,7 @@ async fn a_used_http_port_prevents_the_start_and_an_unusable_collector_does_not(
     let taken = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
     let address = taken.local_addr()?.to_string();
     let dir = tempfile::tempdir()?;
-    let binary = with_environment(dir.path(), &[("OTEL_EXPORTER_OTLP_ENDPOINT", "https://127.0.0.1:1")])?;
+    let binary = with_environment(dir.path(), &[("OTEL_EXPORTER_OTLP_ENDPOINT", "no address")])?;
     let options = Options::default().node("n1", &["--http-listen", &address]);
     let mut cluster = Cluster::prepare(&options)?;
     cluster.start_node("n1")?;
@@ -395,7 +395,7 @@ async fn a_used_http_port_prevents_the_start_and_an_unusable_collector_does_not(
     let options = Options { names: vec!["n1".to_owned()], binary: Some(binary), ..Options::default() };
     let other = Cluster::start(&options).await?;
     let log = other.log("n1");
-    assert!(log.lines().any(|line| line.contains("WARN") && line.contains("https://127.0.0.1:1")), "{log}");
+    assert!(log.lines().any(|line| line.contains("WARN") && line.contains("no address")), "{log}");
     for endpoint in ["https://127.0.0.1:1", "no address", &format!("http://{address}")] {
         let mut put = tokio::process::Command::new(cluster_tests::process::server_binary()?);
         put.args(["put", "k", "v", "--endpoints", other.address("n1")]).env("OTEL_EXPORTER_OTLP_ENDPOINT", endpoint);

@@ -13,8 +13,18 @@ fn run(first: u64, seeds: u64) {
 }
 
 #[test]
-fn known_seeds() {
-    run(1, 30);
+fn known_seeds_1_to_10() {
+    run(1, 10);
+}
+
+#[test]
+fn known_seeds_11_to_20() {
+    run(11, 10);
+}
+
+#[test]
+fn known_seeds_21_to_30() {
+    run(21, 10);
 }
 
 #[test]
