@@ -104,7 +104,7 @@ impl Security {
         self.is_tls
     }
 
-    /// Reads the files.
+    /// With TLS, this reads the files of the CA, the certificate and the key.
     pub(crate) fn dialer(&self) -> Result<Dialer, ClientError> {
         if !self.is_tls {
             return Ok(Dialer::default());

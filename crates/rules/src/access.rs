@@ -40,7 +40,7 @@ pub struct Access {
     pub users: BTreeMap<Name, User>,
     /// Without the built-in roles.
     pub roles: BTreeMap<Name, Role>,
-    /// Empty for [`default_host_rules`].
+    /// If it is empty, [`default_host_rules`] apply.
     pub host_rules: Vec<HostRule>,
     /// Signs tokens. The first change sets it. It never leaves the cluster, so a restored copy accepts no token of the original.
     pub token_key: Option<Secret>,

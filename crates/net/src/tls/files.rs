@@ -135,7 +135,7 @@ impl Content {
         self.bytes.windows(part.len()).any(|window| window == part.as_bytes())
     }
 
-    /// At least one.
+    /// Fails if there is no certificate.
     pub fn certificates(&self) -> Result<Vec<CertificateDer<'static>>, TlsError> {
         let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(self.text()).collect();
         match all {

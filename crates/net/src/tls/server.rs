@@ -48,7 +48,7 @@ pub(super) struct Loaded {
     /// See [`Trust::validities`].
     validities: Vec<RangeInclusive<u64>>,
     pub trust: Arc<Trust>,
-    /// By [`Port`].
+    /// One configuration for each [`Port`].
     pub accepting: [Arc<ServerConfig>; 3],
     pub dialing: Arc<ClientConfig>,
 }

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use super::ranges::{cover, quoted};
 use super::{Access, BuiltIn, Method, Name, Password, Range, Ranges, Role, User};
 
-/// Who asks.
+/// The sender of a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Caller {
     /// This server or another member, for example for a scheduled backup. It may do everything.

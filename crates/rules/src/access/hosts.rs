@@ -46,7 +46,7 @@ enum Who {
 pub enum Method {
     Password,
     Cert,
-    /// Either one.
+    /// A client certificate or a password is enough.
     CertOrPassword,
     /// The name is enough.
     Trust,
