@@ -33,7 +33,7 @@ struct Log {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Findings {
-    /// The number of commit records.
+    /// The number of commit records with a request id. The others come from expiry and the cluster clock.
     pub commits: u64,
     /// Request ids with two commit records, and the end positions of these records.
     pub duplicated: Vec<(RequestId, Lsn, Lsn)>,
@@ -127,8 +127,8 @@ impl Log {
                 | Record::GcHorizon(_)
                 | Record::RestorePoint(_) => continue,
             };
-            findings.commits += 1;
             let Some(request_id) = commit.request_id else { continue };
+            findings.commits += 1;
             if let Some(before) = seen.insert(request_id, record.end) {
                 findings.duplicated.push((request_id, before, record.end));
             }
@@ -206,9 +206,10 @@ mod tests {
 
     const SIZE: SegmentSize = SegmentSize::MIN;
 
+    /// Number 0 has no request id.
     fn commit(number: u8, value_bytes: usize) -> Record {
-        let op = Op::Put { key: Bytes::from_static(b"k"), value: vec![number; value_bytes].into() };
-        Record::Commit(CommitRecord { request_id: Some(RequestId::new([number; 16])), ops: vec![op] })
+        let op = Op::put(Bytes::from_static(b"k"), vec![number; value_bytes].into());
+        Record::Commit(CommitRecord::new((number > 0).then_some(RequestId::new([number; 16])), vec![op]))
     }
 
     /// Writes a WAL with these commits to `folder`.
@@ -258,6 +259,13 @@ mod tests {
         let findings = log.audit(&folders).expect("readable");
         assert_eq!(findings.duplicated.len(), 1);
         assert_eq!(findings.duplicated[0].0, RequestId::new([1; 16]));
+    }
+
+    #[test]
+    fn commits_of_the_server_itself_do_not_make_up_for_lost_ones() {
+        let (_dirs, folders, log) = folders(1, &[0, 1, 0]);
+        let findings = log.audit(&folders).expect("readable");
+        assert_eq!((findings.commits, findings.duplicated.len()), (1, 0));
     }
 
     #[test]

@@ -1,12 +1,12 @@
 //! The CA of a test cluster, and the files of its certificates.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use anyhow::{Context, Result};
 use understudy_net::Dialer;
 use understudy_net::cert::{Ca, Issued, Validity};
-use understudy_net::tls::{ClientTls, TlsFiles};
+use understudy_net::tls::{ClientTls, ServerTls, TlsFiles, TlsMode};
 
 pub struct Certificates {
     ca: Ca,
@@ -19,6 +19,7 @@ impl Certificates {
         fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
         let made = Self { ca: Ca::new(Validity::days(1_000))?, dir };
         fs::write(made.ca_file(), made.ca.cert_pem())?;
+        made.revoke(&[])?;
         Ok(made)
     }
 
@@ -26,12 +27,30 @@ impl Certificates {
         self.dir.join("ca.pem")
     }
 
-    /// The flags with which the server `name` uses TLS on loopback.
-    pub fn server_arguments(&self, name: &str) -> Result<Vec<String>> {
+    /// The certificate and the key of a server.
+    pub fn node_file(&self, name: &str) -> PathBuf {
+        self.dir.join(format!("node-{name}.pem"))
+    }
+
+    /// Writes a new certificate for loopback to [`Self::node_file`].
+    pub fn issue_node(&self, name: &str) -> Result<()> {
         let issued = self.ca.node(&name.parse()?, &["127.0.0.1"], Validity::days(365))?;
-        let (cert, key) = self.store(&format!("node-{name}"), &issued)?;
-        let flag = |flag: &str, file: &Path| [flag.to_owned(), file.display().to_string()];
-        Ok([flag("--tls-cert", &cert), flag("--tls-key", &key), flag("--tls-ca", &self.ca_file())].concat())
+        Ok(fs::write(self.node_file(name), issued.cert + issued.key.as_str())?)
+    }
+
+    pub fn crl_file(&self) -> PathBuf {
+        self.dir.join("crl.pem")
+    }
+
+    /// Replaces the revocation list.
+    pub fn revoke(&self, certs: &[&str]) -> Result<()> {
+        Ok(fs::write(self.crl_file(), self.ca.revoke(None, certs, Validity::days(1))?)?)
+    }
+
+    /// Connects to peer ports with the certificate in [`Self::node_file`].
+    pub fn member_dialer(&self, name: &str) -> Result<Dialer> {
+        let files = TlsFiles { cert: Some(self.node_file(name)), ca: Some(self.ca_file()), ..TlsFiles::default() };
+        Ok(Dialer::default().with_server_tls(ServerTls::load(files, TlsMode::Require, &name.parse()?)?))
     }
 
     /// The files of a new certificate and its key.

@@ -195,7 +195,7 @@ impl<'a> Checker<'a> {
     /// timeline of the first attempt, not that of the node that answers, and is ignored here. The recorded times are
     /// those at which clients noticed a response, not those at which it was sent. An acknowledgement on an old timeline
     /// is therefore a violation only if its request was sent after the first acknowledgement on the new timeline, or if
-    /// the client noticed it more than [`CLIENT_DELAY_MAX`] later.
+    /// the client noticed it more than [`CLIENT_DELAY_MAX`] later. A node that forwards may delay a response for any time.
     fn check_timelines(&mut self) {
         let mut fresh: Vec<_> =
             self.history.writes.iter().filter_map(|write| Some((write, write.acknowledgement()?))).collect();
@@ -211,9 +211,10 @@ impl<'a> Checker<'a> {
                 self.violations.push(Violation::TwoPrimaries { timeline, nodes });
             }
             let (later, since) = latest;
+            let is_late = !self.history.any_node && write.returned - since > CLIENT_DELAY_MAX;
             if timeline > later {
                 latest = (timeline, write.returned);
-            } else if timeline < later && (acknowledgement.sent >= since || write.returned - since > CLIENT_DELAY_MAX) {
+            } else if timeline < later && (acknowledgement.sent >= since || is_late) {
                 let after = write.returned - since;
                 self.violations.push(Violation::OldTimeline { value: write.value.clone(), timeline, later, after });
             }
@@ -225,6 +226,7 @@ impl<'a> Checker<'a> {
         let linearizable = |read: &&Read| read.consistency == Consistency::Linearizable;
         let acknowledged =
             self.history.writes.iter().filter_map(|w| Some((w.returned, w.acknowledgement()?.position.lsn)));
+        let acknowledged = acknowledged.chain(self.history.applications.completed());
         let written = Floor::new(acknowledged.clone());
         let confirmed = self.all_reads().filter(linearizable).map(|read| (read.returned, read.read_position.lsn));
         let required_of_reads = Floor::new(acknowledged.chain(confirmed));
@@ -303,7 +305,7 @@ impl<'a> Checker<'a> {
 }
 
 /// Whether the record that ends at `position` is on the chain.
-fn on_chain(timelines: &TimelineHistory, position: Position) -> bool {
+pub(crate) fn on_chain(timelines: &TimelineHistory, position: Position) -> bool {
     let spans = timelines.spans();
     let span = spans.iter().find(|span| span.timeline == position.timeline);
     span.is_some_and(|span| span.begin < position.lsn && span.end.is_none_or(|end| position.lsn <= end))

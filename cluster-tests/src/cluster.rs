@@ -185,6 +185,10 @@ impl Cluster {
         self.listed = listed;
     }
 
+    pub fn is_simulated(&self) -> bool {
+        self.control.is_some()
+    }
+
     /// The `host:port` of every node, sorted by node name.
     pub fn endpoints(&self) -> Vec<String> {
         self.nodes.values().map(|node| node.address.clone()).collect()

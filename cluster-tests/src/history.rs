@@ -5,6 +5,7 @@
 
 use understudy_types::{Lsn, Position, TimelineHistory};
 
+use crate::applications::Applications;
 use crate::ledger::Ledger;
 
 /// Nanoseconds since the start of the recording.
@@ -20,6 +21,9 @@ pub struct History {
     /// Reads of every key on every node after all clients had stopped and all nodes had caught up.
     pub finals: Vec<Read>,
     pub ledger: Ledger,
+    pub applications: Applications,
+    /// Whether answers may have come by way of another node.
+    pub any_node: bool,
     /// The timeline history at the end of the test.
     pub timelines: TimelineHistory,
 }
@@ -104,12 +108,13 @@ impl History {
     pub fn highest(&self) -> Lsn {
         let acknowledged = self.writes.iter().filter_map(Write::acknowledgement);
         let transferred = self.ledger.acknowledged().map(|(_, acknowledgement)| acknowledgement);
-        acknowledged.chain(transferred).map(|done| done.position.lsn).max().unwrap_or(Lsn::INVALID)
+        let positions = acknowledged.chain(transferred).map(|done| done.position).chain(self.applications.commits());
+        positions.map(|position| position.lsn).max().unwrap_or(Lsn::INVALID)
     }
 
-    /// The number of acknowledged writes and transfers.
+    /// The number of acknowledged writes, transfers and transactions.
     pub fn acknowledged(&self) -> usize {
         let writes = self.writes.iter().filter(|write| write.acknowledgement().is_some()).count();
-        writes + self.ledger.acknowledged().count()
+        writes + self.ledger.acknowledged().count() + self.applications.commits().count()
     }
 }

@@ -11,17 +11,20 @@
 //! | [`compose`] | the containers of `docker/compose.yaml` |
 //! | [`requires`] | skips a test if the machine lacks something that it needs |
 //! | [`view`] | the status of all nodes, and whether the cluster is settled |
+//! | [`wait`] | waits for conditions that the status does not show |
 //! | [`certificates`] | a CA, and certificates for servers and users |
 //! | [`node_client`] | a gRPC client for one node, without routing or retries |
 //! | [`workload`], [`recorder`] | clients that write and read all the time and record every answer |
 //! | [`history`], [`checker`] | the recorded operations, and the check that they satisfy the invariants |
 //! | [`transfers`], [`ledger`] | transfers between accounts, and the check that the total stays the same |
+//! | [`applications`] | clients with transactions, watches, expiry, locks and two-phase commit, and their checks |
 //! | [`availability`] | the share of time in which commits were acknowledged |
 //! | [`scenario`] | a cluster under a workload, from the start to the final checks |
 //! | [`comeback`] | scenarios in which an invariant was once violated |
 //! | [`audit`] | reads the WAL files: finds duplicate commits and segments that differ |
 //! | [`soak`] | `cargo xtask soak` |
 
+pub mod applications;
 pub mod audit;
 pub mod availability;
 pub mod certificates;
@@ -44,4 +47,5 @@ pub mod scenario;
 pub mod soak;
 pub mod transfers;
 pub mod view;
+pub mod wait;
 pub mod workload;

@@ -7,11 +7,13 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::Result;
 use tonic::transport::Channel;
-use tonic::{Code, Request, Status};
+use tonic::{Code, Request, Status, Streaming};
 use understudy_api::error::RpcError;
 use understudy_api::v1;
 use understudy_api::v1::cluster_client::ClusterClient;
 use understudy_api::v1::kv_client::KvClient;
+use understudy_api::v1::leases_client::LeasesClient;
+use understudy_api::v1::two_phase_client::TwoPhaseClient;
 use understudy_net::{Dialer, Tuning};
 use understudy_types::Position;
 
@@ -23,6 +25,8 @@ const MESSAGE_BYTES_MAX: usize = 64 << 20;
 #[derive(Debug, Clone)]
 pub struct NodeClient {
     kv: KvClient<Channel>,
+    leases: LeasesClient<Channel>,
+    two_phase: TwoPhaseClient<Channel>,
     cluster: ClusterClient<Channel>,
     timeout: Duration,
 }
@@ -32,7 +36,8 @@ impl NodeClient {
     pub fn new(dialer: &Dialer, address: &str, timeout: Duration) -> Result<NodeClient> {
         let channel = dialer.channel(address, &TUNING)?;
         let kv = KvClient::new(channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
-        Ok(NodeClient { kv, cluster: ClusterClient::new(channel), timeout })
+        let (leases, two_phase) = (LeasesClient::new(channel.clone()), TwoPhaseClient::new(channel.clone()));
+        Ok(NodeClient { kv, leases, two_phase, cluster: ClusterClient::new(channel), timeout })
     }
 
     pub async fn status(&self) -> Result<v1::StatusResponse, Status> {
@@ -140,6 +145,61 @@ impl NodeClient {
         self.bounded(v1::CommitBatchRequest { commits }, async |request| kv.commit_batch(request).await).await
     }
 
+    pub async fn txn(&self, request: v1::TxnRequest) -> Result<v1::TxnResponse, Status> {
+        let mut kv = self.kv.clone();
+        self.bounded(request, async |request| kv.txn(request).await).await
+    }
+
+    /// The timeout holds only for the start of the stream.
+    pub async fn watch(&self, request: v1::WatchRequest) -> Result<Streaming<v1::WatchResponse>, Status> {
+        let started = tokio::time::timeout(self.timeout, self.kv.clone().watch(request)).await;
+        started.map_err(|_| self.late())?.map(tonic::Response::into_inner)
+    }
+
+    pub async fn grant_lease(&self, request: v1::GrantLeaseRequest) -> Result<v1::GrantLeaseResponse, Status> {
+        let mut leases = self.leases.clone();
+        self.bounded(request, async |request| leases.grant(request).await).await
+    }
+
+    pub async fn keep_alive(&self, lease: u64) -> Result<v1::KeepAliveResponse, Status> {
+        let mut leases = self.leases.clone();
+        self.bounded(v1::KeepAliveRequest { lease }, async |request| leases.keep_alive(request).await).await
+    }
+
+    pub async fn revoke_lease(&self, request: v1::RevokeLeaseRequest) -> Result<v1::RevokeLeaseResponse, Status> {
+        let mut leases = self.leases.clone();
+        self.bounded(request, async |request| leases.revoke(request).await).await
+    }
+
+    /// The first page of the leases.
+    pub async fn leases(&self) -> Result<v1::ListLeasesResponse, Status> {
+        let mut leases = self.leases.clone();
+        self.bounded(v1::ListLeasesRequest::default(), async |request| leases.list(request).await).await
+    }
+
+    pub async fn prepare(&self, request: v1::PrepareRequest) -> Result<v1::TxnResponse, Status> {
+        let mut two_phase = self.two_phase.clone();
+        self.bounded(request, async |request| two_phase.prepare(request).await).await
+    }
+
+    /// Commits a prepared transaction, or else rolls it back.
+    pub async fn finish_prepared(
+        &self,
+        request: v1::FinishPreparedRequest,
+        commit: bool,
+    ) -> Result<v1::CommitResponse, Status> {
+        let mut two_phase = self.two_phase.clone();
+        match commit {
+            true => self.bounded(request, async |request| two_phase.commit_prepared(request).await).await,
+            false => self.bounded(request, async |request| two_phase.rollback_prepared(request).await).await,
+        }
+    }
+
+    pub async fn prepared(&self) -> Result<v1::ListPreparedResponse, Status> {
+        let mut two_phase = self.two_phase.clone();
+        self.bounded(v1::ListPreparedRequest {}, async |request| two_phase.list_prepared(request).await).await
+    }
+
     /// The state of the standbys; only the primary answers.
     pub async fn replication(&self) -> Result<v1::ReplicationResponse, Status> {
         let mut cluster = self.cluster.clone();
@@ -168,7 +228,13 @@ impl NodeClient {
     ) -> Result<(Vec<v1::Entry>, Position), Status> {
         let mut kv = self.kv.clone();
         let (start, end) = (start.to_vec().into(), end.to_vec().into());
-        let request = v1::ScanRequest { start, end, limit: 0, options: Some(read_options(consistency)) };
+        let request = v1::ScanRequest {
+            start,
+            end,
+            limit: 0,
+            options: Some(read_options(consistency)),
+            ..v1::ScanRequest::default()
+        };
         let all = async {
             let mut stream = kv.scan(request).await?.into_inner();
             let (mut entries, mut position) = (Vec::new(), Position::default());
@@ -186,7 +252,7 @@ impl NodeClient {
         let mut kv = self.kv.clone();
         let (start, end) = (start.to_vec().into(), end.to_vec().into());
         let options = Some(read_options(v1::Consistency::Eventual));
-        let request = v1::ScanRequest { start, end, limit, options };
+        let request = v1::ScanRequest { start, end, limit, options, ..v1::ScanRequest::default() };
         let page = async {
             let mut stream = kv.scan(request).await?.into_inner();
             let mut entries = Vec::new();

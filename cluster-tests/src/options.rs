@@ -63,6 +63,12 @@ impl Options {
         self
     }
 
+    /// Sets `--forward-to-primary`.
+    pub fn forwarding(mut self) -> Self {
+        self.arguments.extend(["--forward-to-primary", "on"].map(str::to_owned));
+        self
+    }
+
     /// Runs every server in its own namespace of this network.
     pub fn network(mut self, network: &Arc<Network>) -> Self {
         self.network = Some(Arc::clone(network));

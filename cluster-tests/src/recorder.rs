@@ -66,6 +66,10 @@ impl Recorder {
         change(&mut self.history.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
+    pub(crate) fn count(&self, event: &'static str) {
+        self.with(|history| *history.applications.events.entry(event).or_default() += 1);
+    }
+
     pub(crate) fn write(&self, write: Write) {
         if let Some(acknowledgement) = write.acknowledgement() {
             let (position, returned) = (acknowledgement.position, write.returned);

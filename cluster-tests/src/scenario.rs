@@ -10,7 +10,6 @@ use anyhow::{Context, Result, ensure};
 use tokio::time::Instant;
 use understudy_types::Lsn;
 
-use crate::audit;
 use crate::checker::{self, Violation};
 use crate::cluster::{Cluster, Options, WAIT_MAX};
 use crate::history::{Consistency, History, Read};
@@ -18,6 +17,7 @@ use crate::ledger::LedgerViolation;
 use crate::recorder::read;
 use crate::transfers::count;
 use crate::workload::{Load, Workload};
+use crate::{applications, audit};
 
 /// The number of operations that tests usually wait for before and after a fault, so that the load is running again.
 pub const SOME: u64 = 200;
@@ -163,7 +163,7 @@ impl Verdict {
     fn of(history: History, audit: audit::Findings, wal_may_be_removed: bool) -> Verdict {
         let broken = checker::check(&history);
         let others = history.writes.iter().filter_map(|w| Some((w.returned, w.acknowledgement()?.position.lsn)));
-        let money = history.ledger.check(others);
+        let money = history.ledger.check(others.chain(history.applications.completed()));
         let lost = broken.iter().filter(|violation| matches!(violation, Violation::Lost { .. })).count()
             + money.iter().filter(|violation| matches!(violation, LedgerViolation::Lost { .. })).count();
         let twice = broken.iter().filter(|violation| matches!(violation, Violation::AppliedTwice { .. })).count()
@@ -171,6 +171,7 @@ impl Verdict {
         let duplicated = audit.duplicated.len() + twice;
         let mut violations: Vec<String> = broken.iter().map(ToString::to_string).collect();
         violations.extend(money.iter().map(ToString::to_string));
+        violations.extend(applications::check(&history).iter().map(ToString::to_string));
         violations.extend(audit.duplicated.iter().map(|commit| format!("the WAL contains a commit twice: {commit:?}")));
         if !audit.identical() {
             violations.push(format!("the WAL files differ: {:?}", audit.differences));

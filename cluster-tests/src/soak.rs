@@ -85,6 +85,8 @@ pub struct Plan {
     /// Writes must resume within this time.
     pub bound: Duration,
     pub kinds: Vec<Kind>,
+    /// Whether `forward_to_primary` is on, and clients use any node.
+    pub any_node: bool,
     /// Describes the number of nodes and the settings in the output.
     pub text: String,
     /// The clock of the servers' logs.
@@ -98,6 +100,8 @@ pub struct Report {
     pub failovers: u32,
     /// Changes of the members, reverts, clones, pauses, and seeds during which a fault began.
     pub operations: BTreeMap<String, u32>,
+    /// What the clients of [`crate::applications`] did, and the commits that a node forwarded.
+    pub requests: BTreeMap<String, u64>,
     /// The longest time without a write during faults that the cluster must tolerate.
     pub longest_during: Duration,
     /// The longest time without a write while no fault was active.
@@ -119,6 +123,9 @@ impl Report {
         for (operation, count) in other.operations {
             *self.operations.entry(operation).or_default() += count;
         }
+        for (request, count) in other.requests {
+            *self.requests.entry(request).or_default() += count;
+        }
         self.failovers += other.failovers;
         self.longest_during = self.longest_during.max(other.longest_during);
         self.longest_after = self.longest_after.max(other.longest_after);
@@ -128,12 +135,14 @@ impl Report {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Report { faults, failovers, operations, longest_during, longest_after, violations } = self;
+        let Report { faults, failovers, operations, requests, longest_during, longest_after, violations } = self;
         let kinds =
             faults.iter().map(|(kind, count)| format!("{} {count}", kind.name())).collect::<Vec<_>>().join(", ");
         writeln!(f, "faults                 {} ({kinds})", faults.values().sum::<u32>())?;
         let names: Vec<String> = operations.iter().map(|(name, count)| format!("{name} {count}")).collect();
         writeln!(f, "operations             {} ({})", operations.values().sum::<u32>(), names.join(", "))?;
+        let names: Vec<String> = requests.iter().map(|(name, count)| format!("{name} {count}")).collect();
+        writeln!(f, "clients                {}", names.join(", "))?;
         writeln!(f, "failovers              {failovers}")?;
         writeln!(
             f,
@@ -174,10 +183,20 @@ impl Plan {
             servers = servers.node("n5", &["--upstream", "n4"]);
             settings += ", n5 streams from n4";
         }
+        // At least one of any three rounds in a row.
+        let any_node = matches!(seed % 5, 1 | 4);
+        if any_node {
+            settings += ", forward_to_primary = on";
+        }
         let kinds = options.faults.iter().copied().filter(|kind| nodes > 1 || kind.stops_nodes()).collect();
         let more = if servers.joining.is_empty() { "" } else { ", later one more" };
         let text = format!("{nodes} node{}{more}, {settings}", if nodes == 1 { "" } else { "s" });
-        Plan { seed, options: servers, bound, kinds, text, time: SystemTime::now }
+        Plan { seed, options: servers, bound, kinds, any_node, text, time: SystemTime::now }
+    }
+
+    /// Adds the clients that every round has.
+    pub fn load(&self, load: Load) -> Load {
+        Load { applications: Some(self.seed), any_node: self.any_node, ..load }
     }
 }
 
@@ -209,7 +228,7 @@ async fn rounds(options: &Options) -> Result<Option<Report>> {
         let names: Vec<&str> = plan.options.names.iter().map(String::as_str).collect();
         let Some(network) = Network::for_test(&names)? else { return Ok(None) };
         network.mark_traffic()?;
-        let load = Load { pause: Duration::from_millis(options.pause_ms), ..Load::default() };
+        let load = plan.load(Load { pause: Duration::from_millis(options.pause_ms), ..Load::default() });
         if let Err(violation) = round(plan, load, &network, end, &mut report).await {
             let (violation, again) = (format!("seed {seed}: {violation:#}"), options.repeat_command(seed));
             println!("{violation}");

@@ -82,7 +82,7 @@ impl Session {
                 let amount = i64::try_from(1 + self.sequence % AMOUNT_MAX).unwrap_or(1).min(giver.balance);
                 self.transfer(id, [giver, getter], amount).await;
             }
-            tokio::time::sleep(self.pause).await;
+            self.rest().await;
         }
     }
 

@@ -8,12 +8,15 @@
 //! | eventual reader | reads a key from a given node; there is one such reader per node |
 //! | transfer client | moves money between two accounts ([`crate::transfers`]) |
 //! | scan client | reads all accounts; one client uses the primary, and there is one more per node |
+//! | applications | transactions, watches, expiry, locks and two-phase commit ([`crate::applications`]) |
 //! | pinned client | one of the above that always uses the same node ([`Workload::pin_clients_to`]) |
 //!
 //! A client sends a request to the node that it assumes to be the primary. If there is no response in time, it tries
 //! another node with the same request id, so that a commit takes effect only once. These clients do not use the Rust
 //! client library, because the tests must record exactly when each request was sent and answered. The test of
 //! `understudy demo` covers the library.
+
+mod session;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,14 +25,15 @@ use anyhow::{Context, Result};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
-use understudy_api::error::{Reason, RpcError};
 use understudy_api::v1;
 use understudy_types::{TimelineId, WatchExt};
 
+pub(crate) use self::session::Session;
+use crate::applications::clients::Clients;
 use crate::cluster::Cluster;
-use crate::history::{Consistency, Expected, History, Read, Write, WriteOutcome};
-use crate::node_client::{NodeClient, put_request, random_request_id, refusal};
-use crate::recorder::{Progress, Recorder, acknowledged};
+use crate::history::{Consistency, Expected, History, Read, Write};
+use crate::node_client::{put_request, random_request_id, refusal};
+use crate::recorder::{Progress, Recorder};
 
 /// The timeout of one attempt. It is shorter than any freeze in the tests: when a frozen node continues, no client
 /// waits for its old responses any more.
@@ -56,6 +60,11 @@ pub struct Load {
     pub accounts: usize,
     /// The pause of a client between two operations.
     pub pause: Duration,
+    /// Adds the clients of [`crate::applications`], whose random choices this seed determines. They need cluster version
+    /// 8, and a healthy cluster when they stop.
+    pub applications: Option<u64>,
+    /// Clients move from node to node, as is possible with the setting `forward_to_primary`.
+    pub any_node: bool,
 }
 
 impl Default for Load {
@@ -70,6 +79,8 @@ impl Default for Load {
             accounts: 6,
             // The tests need a steady load, not a high one.
             pause: Duration::from_millis(3),
+            applications: None,
+            any_node: false,
         }
     }
 }
@@ -93,6 +104,7 @@ pub struct Workload {
     progress: watch::Receiver<Progress>,
     stop: watch::Sender<bool>,
     clients: JoinSet<()>,
+    applications: Option<Clients>,
     /// The number of clients that were started.
     sessions: usize,
 }
@@ -100,10 +112,11 @@ pub struct Workload {
 impl Workload {
     pub fn start(cluster: &Cluster, load: Load) -> Workload {
         let recorder = Arc::new(Recorder::new());
-        recorder.with(|history| history.ledger.accounts = load.accounts);
+        recorder.with(|history| (history.ledger.accounts, history.any_node) = (load.accounts, load.any_node));
         let progress = recorder.progress();
         let stop = watch::Sender::new(false);
-        let mut workload = Workload { recorder, load, progress, stop, clients: JoinSet::new(), sessions: 0 };
+        let mut workload =
+            Workload { recorder, load, progress, stop, clients: JoinSet::new(), applications: None, sessions: 0 };
         workload.start_clients(cluster);
         workload
     }
@@ -148,6 +161,9 @@ impl Workload {
         }
         let session = self.session(cluster, &names);
         self.clients.spawn(session.scan_accounts_forever(None));
+        self.applications = load
+            .applications
+            .map(|seed| Clients::start(seed, cluster.is_simulated(), || self.session(cluster, &names)));
     }
 
     /// Adds a writer, a reader and a transfer client that only use this node, like clients on the same side of a
@@ -163,21 +179,8 @@ impl Workload {
     }
 
     fn session(&mut self, cluster: &Cluster, names: &[String]) -> Session {
-        let with_client = |name: &String| (name.clone(), cluster.client(name, ATTEMPT_TIMEOUT));
-        let number = self.sessions;
         self.sessions += 1;
-        Session {
-            number,
-            recorder: Arc::clone(&self.recorder),
-            nodes: names.iter().map(with_client).collect(),
-            addresses: names.iter().map(|name| cluster.address(name).to_owned()).collect(),
-            believed: number % names.len(),
-            followed: false,
-            tried: number % names.len(),
-            sequence: 0,
-            pause: self.load.pause,
-            stopped: self.stop.subscribe(),
-        }
+        Session::new(self, self.sessions - 1, cluster, names)
     }
 
     pub fn progress(&self) -> Progress {
@@ -226,44 +229,20 @@ impl Workload {
         while let Some(ended) = self.clients.join_next().await {
             ended.context("a client of the workload panicked")?;
         }
+        if let Some(applications) = self.applications.take() {
+            applications.finish().await?;
+        }
         Ok(())
     }
 }
 
-/// The state of one client.
-pub(crate) struct Session {
-    pub(crate) number: usize,
-    pub(crate) recorder: Arc<Recorder>,
-    pub(crate) nodes: Vec<(String, NodeClient)>,
-    addresses: Vec<String>,
-    /// The index of the node that the client assumes to be the primary.
-    pub(crate) believed: usize,
-    /// Whether `believed` was named by the node before it.
-    followed: bool,
-    /// The last node that was not named by another one.
-    tried: usize,
-    pub(crate) sequence: u64,
-    pub(crate) pause: Duration,
-    stopped: watch::Receiver<bool>,
-}
-
 impl Session {
-    pub(crate) fn should_run(&self) -> bool {
-        !self.stopped.get()
-    }
-
-    /// Returns a value that no other client writes.
-    pub(crate) fn value(&mut self) -> String {
-        self.sequence += 1;
-        format!("{}-{}", self.number, self.sequence)
-    }
-
     async fn write_forever(mut self, load: Load) {
         while self.should_run() {
             let value = self.value();
             let key = format!("register/{}", (self.number + self.sequence as usize) % load.registers);
             self.commit(&key, value, Expected::Anything).await;
-            tokio::time::sleep(self.pause).await;
+            self.rest().await;
         }
     }
 
@@ -278,7 +257,7 @@ impl Session {
                 };
                 self.commit(&key, format!("{}:{unique}", count + 1), expected).await;
             }
-            tokio::time::sleep(self.pause).await;
+            self.rest().await;
         }
     }
 
@@ -288,7 +267,7 @@ impl Session {
             self.sequence += 1;
             let key = &keys[(self.number + self.sequence as usize) % keys.len()];
             self.read(key).await;
-            tokio::time::sleep(self.pause).await;
+            self.rest().await;
         }
     }
 
@@ -325,43 +304,6 @@ impl Session {
         let outcome = self.outcome_of(request).await;
         let returned = self.recorder.now();
         self.recorder.write(Write { invoked, returned, key: key.to_owned(), value, expected, outcome });
-    }
-
-    pub(crate) async fn outcome_of(&mut self, request: v1::CommitRequest) -> WriteOutcome {
-        let deadline = Instant::now() + OPERATION_TIMEOUT;
-        // Whether an attempt may have taken effect or may still do so. The refusal of a later attempt then does not
-        // mean that the commit was refused.
-        let mut loose = false;
-        loop {
-            let sent = self.recorder.now();
-            let status = match self.nodes[self.believed].1.commit(request.clone()).await {
-                Ok(response) => return acknowledged(&response, sent),
-                Err(status) => status,
-            };
-            let refusal = refusal(&status);
-            loose |= refusal.as_ref().is_none_or(|error| error.reason.may_have_taken_effect());
-            let final_word = refusal.as_ref().is_some_and(|error| !error.reason.is_retryable());
-            if final_word || Instant::now() >= deadline || !self.should_run() {
-                return if loose { WriteOutcome::Unknown } else { WriteOutcome::Refused };
-            }
-            self.try_next_node(refusal.as_ref()).await;
-        }
-    }
-
-    pub(crate) async fn try_next_node(&mut self, refusal: Option<&RpcError>) {
-        let named =
-            refusal.filter(|error| error.reason == Reason::NotPrimary).and_then(|error| error.get("primary_address"));
-        // Two nodes with an old state may name each other, so the client does not follow twice in a row.
-        let named = named.filter(|_| !self.followed);
-        let named = named.and_then(|address| self.addresses.iter().position(|known| known == address));
-        self.followed = named.is_some();
-        self.believed = named.unwrap_or_else(|| {
-            // Not the one after `believed`: a deposed primary and the node after it could name each other forever.
-            self.tried = (self.tried + 1) % self.nodes.len();
-            self.tried
-        });
-        // A light load stays light while no node answers.
-        tokio::time::sleep(if self.followed { RETRY_PAUSE } else { RETRY_PAUSE.max(self.pause / 2) }).await;
     }
 }
 

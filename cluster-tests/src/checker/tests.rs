@@ -71,8 +71,8 @@ fn correct_history() -> History {
             read((100, 101), "x", Some(("x3", at(2, 500))), at(2, 500)),
             read((100, 101), "y", Some(("y1", at(1, 400))), at(2, 500)),
         ],
-        ledger: crate::ledger::Ledger::default(),
         timelines: timelines(&[(1, 100), (2, 400)]),
+        ..History::default()
     }
 }
 
@@ -164,6 +164,9 @@ fn fenced_the_old_timeline_acknowledges_nothing_after_the_new_one_has() {
     assert_only(&old(30, 70 + CLIENT_DELAY_MAX + 1), is_old);
     // Possibly acknowledged before that, and noticed by the client a moment later.
     assert_eq!(check(&old(30, 75)), vec![]);
+    // A node that forwards may hold a response back, but gets none for a late request.
+    assert_eq!(check(&History { any_node: true, ..old(30, 70 + CLIENT_DELAY_MAX + 1) }), vec![]);
+    assert_only(&History { any_node: true, ..old(72, 75) }, is_old);
 }
 
 #[test]

@@ -8,7 +8,7 @@ use crate::cluster::Cluster;
 use crate::node_client::NodeClient;
 
 /// The possible changes of settings.
-const SETTINGS: [(&str, &str); 10] = [
+const SETTINGS: [(&str, &str); 11] = [
     ("linearizable_reads", "lease"),
     ("linearizable_reads", "quorum"),
     ("sync_mode", "required"),
@@ -17,6 +17,7 @@ const SETTINGS: [(&str, &str); 10] = [
     ("synchronous_standby_names", "ANY 2 (*)"),
     ("default_durability", "remote_apply"),
     ("wal_keep_size", "0"),
+    ("max_slot_wal_keep_size", "0"),
     ("max_wal_size", "2MiB"),
     ("history_retention", "1s"),
 ];

@@ -100,12 +100,19 @@ impl<'a> Round<'a> {
         };
         self.report.failovers += self.scenario.workload.progress().timeline().get() - first.get();
         outcome?;
-        self.scenario.check_history().await?.ensure_no_violations()
+        let verdict = self.scenario.check_history().await?;
+        for (request, count) in verdict.history.applications.counts() {
+            *self.report.requests.entry(request.to_owned()).or_default() += count;
+        }
+        verdict.ensure_no_violations()
     }
 
     async fn inject_faults(&mut self, end: Instant) -> Result<()> {
         let mut joining = self.plan.options.joining.clone();
         let mut is_settled = true;
+        if self.plan.any_node {
+            self.turn("forward_to_primary", "on").await?;
+        }
         while Instant::now() < end {
             match self.random.pick(&[0, 1, 2, 3, 4, 5, 6, 7, 8, 9]) {
                 // Two nodes cannot replace each other, because a majority is needed.
@@ -213,17 +220,22 @@ impl<'a> Round<'a> {
     }
 
     /// A majority must work.
-    async fn set_automatic_failover(&mut self, is_on: bool) -> Result<()> {
-        let value = if is_on { "on" } else { "off" };
+    async fn turn(&mut self, setting: &str, value: &str) -> Result<()> {
         let names = self.scenario.cluster.expected();
         let deadline = Instant::now() + WAIT_MAX;
         for name in names.iter().cycle() {
             let client = self.scenario.cluster.client(name, MEMBERS_TIMEOUT);
-            let Err(refusal) = client.set_settings(&[("automatic_failover", value)]).await else { break };
-            ensure!(Instant::now() < deadline, "automatic_failover cannot be turned {value}: {refusal}");
+            let Err(refusal) = client.set_settings(&[(setting, value)]).await else { break };
+            ensure!(Instant::now() < deadline, "{setting} cannot be turned {value}: {refusal}");
             self.check_writes().await?;
             tokio::time::sleep(POLL).await;
         }
+        Ok(())
+    }
+
+    async fn set_automatic_failover(&mut self, is_on: bool) -> Result<()> {
+        let value = if is_on { "on" } else { "off" };
+        self.turn("automatic_failover", value).await?;
         if is_on {
             // Nobody had to replace the primary until now.
             self.last_change = self.scenario.workload.recorder.now();

@@ -69,7 +69,9 @@ pub fn run(options: &soak::Options, seed: u64, time: Duration, settle: Settle) -
     println!("seed {seed}: {}; steps of {step:?}; writes must resume within {} s", plan.text, plan.bound.as_secs());
     let test = async move {
         cluster.start_all()?;
-        let scenario = Scenario::with_load(cluster, load(step), SOME).await?;
+        // The clients of `applications` take the place of some others, so that a seed stays cheap.
+        let load = plan.load(Load { writers: 3, readers: 1, tellers: 1, ..load(step) });
+        let scenario = Scenario::with_load(cluster, load, SOME).await?;
         let mut report = Report::default();
         let (disks, end) = (BTreeMap::new(), Instant::now() + time);
         Round::new(&plan, &mut report, &disks, scenario).run(end).await?;

@@ -13,7 +13,8 @@ use crate::node_client::{NodeClient, put_request, random_request_id};
 use crate::view::member;
 
 /// With these settings, the values below make all nodes remove their first WAL.
-const LITTLE_WAL: [(&str, &str); 2] = [("wal_keep_size", "0"), ("max_wal_size", "2MiB")];
+const LITTLE_WAL: [(&str, &str); 3] =
+    [("wal_keep_size", "0"), ("max_slot_wal_keep_size", "0"), ("max_wal_size", "2MiB")];
 const VALUES: usize = 6;
 const VALUE_BYTES: usize = 400_000;
 /// How long a fault waits for a seed to begin.
