@@ -7,14 +7,17 @@ use prost_types::field_descriptor_proto::Type;
 use prost_types::{FieldDescriptorProto, FileDescriptorSet};
 
 /// The API for clients and operators. Only these files are visible in gRPC reflection.
-const PUBLIC: [&str; 4] = [
+const PUBLIC: [&str; 6] = [
     "understudy/v1/access.proto",
     "understudy/v1/kv.proto",
+    "understudy/v1/lease.proto",
+    "understudy/v1/two_phase.proto",
     "understudy/v1/cluster.proto",
     "understudy/v1/backup.proto",
 ];
 /// The protocols between nodes.
-const INTERNAL: [&str; 6] = [
+const INTERNAL: [&str; 7] = [
+    "understudy/internal/v1/forwarding.proto",
     "understudy/internal/v1/greeting.proto",
     "understudy/internal/v1/joining.proto",
     "understudy/internal/v1/mesh.proto",
@@ -56,7 +59,10 @@ fn json_attributes(files: &FileDescriptorSet) -> Vec<(String, String)> {
         }
         for message in &file.message_type {
             for field in &message.field {
-                let path = format!(".{}.{}.{}", file.package(), message.name(), field.name());
+                let oneof = field.oneof_index.filter(|_| !field.proto3_optional());
+                let oneof = oneof.and_then(|index| message.oneof_decl.get(usize::try_from(index).ok()?));
+                let oneof = oneof.map_or_else(String::new, |oneof| format!("{}.", oneof.name()));
+                let path = format!(".{}.{}.{oneof}{}", file.package(), message.name(), field.name());
                 attributes.extend(field_attribute(field).map(|attribute| (path, attribute)));
             }
         }

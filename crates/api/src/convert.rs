@@ -110,11 +110,12 @@ pub(crate) fn serialize_time<S: Serializer>(time: &Option<Timestamp>, serializer
     time.map(|time| time.to_string()).serialize(serializer)
 }
 
+/// The duration is optional in a message, but not in a `oneof`.
 pub(crate) fn serialize_millis<S: Serializer>(
-    message: &Option<prost_types::Duration>,
+    message: &(impl Into<Option<prost_types::Duration>> + Copy),
     serializer: S,
 ) -> Result<S::Ok, S::Error> {
-    message.and_then(duration).map(|duration| duration.as_millis()).serialize(serializer)
+    (*message).into().and_then(duration).map(|duration| duration.as_millis()).serialize(serializer)
 }
 
 pub(crate) fn serialize_micros<S: Serializer>(

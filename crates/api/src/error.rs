@@ -7,6 +7,7 @@
 
 mod reason;
 mod status;
+mod txn;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -16,6 +17,7 @@ use understudy_types::limits::LimitError;
 use understudy_types::{Lsn, Position, RequestId, TimelineId};
 
 pub use self::reason::{Reason, UnknownWhy};
+pub use self::txn::RESULTS_EXPIRED;
 use crate::convert::escape;
 
 /// The domain of every `ErrorInfo` that Understudy sends.
@@ -121,6 +123,7 @@ impl RpcError {
             UnknownWhy::StepDown => "this node stepped down because of an election",
             UnknownWhy::Stopping => "this node stopped",
             UnknownWhy::Cancelled => "an administrator ended the wait",
+            UnknownWhy::Busy => "this node had no memory for the answer",
         };
         let place = position.map_or_else(String::new, |position| format!(" at {position}"));
         let message = format!("the commit{place} is unconfirmed: {cause}{RETRY_ADVICE}");

@@ -1,4 +1,4 @@
-//! Ids of clusters, nodes, processes and requests, and the version of the cluster state.
+//! Ids of clusters, nodes, processes, leases and requests, and the version of the cluster state.
 
 use std::fmt;
 use std::str::FromStr;
@@ -80,6 +80,11 @@ random_id!(
     /// WAL.
     SystemId,
     "system identifier"
+);
+random_id!(
+    /// Identifies a lease: a random number below 2^63, so that it fits the signed integers of other languages.
+    LeaseId,
+    "lease id"
 );
 
 /// The version of the cluster state; every command that changes the state increments it.

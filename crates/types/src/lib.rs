@@ -6,6 +6,7 @@
 
 pub mod address;
 mod blocking;
+mod global_id;
 mod id;
 pub mod keyword;
 mod level;
@@ -23,7 +24,8 @@ mod version;
 mod watch;
 
 pub use blocking::run_blocking;
-pub use id::{Generation, Incarnation, NodeId, ParseIdError, RequestId, SystemId};
+pub use global_id::{GlobalId, GlobalIdError};
+pub use id::{Generation, Incarnation, LeaseId, NodeId, ParseIdError, RequestId, SystemId};
 pub use level::{DurabilityLevel, ParseLevelError, ParseModeError, SyncMode};
 pub use lsn::{Lsn, ParseLsnError, Position};
 pub use name::{NameError, NodeName};

@@ -1,5 +1,7 @@
 //! Limits that are the same on every node and cannot be configured.
 
+use std::time::Duration;
+
 use crate::NodeName;
 
 /// A key has at least one byte.
@@ -12,6 +14,24 @@ pub const COMMIT_BYTES_MAX: usize = 12 << 20;
 pub const COMMIT_OPERATIONS_MAX: usize = 100_000;
 /// The keys and values of a batch together are limited by [`COMMIT_BYTES_MAX`], as those of one commit.
 pub const BATCH_COMMITS_MAX: usize = 1_000;
+/// Compares and steps of a transaction together, in all of its branches.
+pub const TXN_STEPS_MAX: usize = 10_000;
+/// Transactions inside each other, the outermost one included.
+pub const TXN_DEPTH_MAX: usize = 16;
+/// Keys that the ranges of a transaction visit. No other commit is sequenced meanwhile.
+pub const TXN_KEYS_MAX: usize = 100_000;
+/// Reads of the store for the ranges of a transaction. Each one covers up to 1,000 keys, 1 MiB, or 4,096 deleted keys.
+pub const TXN_PAGES_MAX: usize = 2_048;
+/// Keys and values that a transaction returns.
+pub const TXN_RESULT_BYTES_MAX: usize = 12 << 20;
+pub const LEASE_TTL_MIN: Duration = Duration::from_secs(1);
+/// For keys and leases: 100 years.
+pub const TTL_MAX: Duration = Duration::from_secs(36_525 * 24 * 60 * 60);
+pub const PREPARED_MAX: usize = 1_000;
+/// The stored size of all prepared transactions, plus 64 bytes for each locked key.
+pub const PREPARED_BYTES_MAX: usize = 64 << 20;
+/// Ranges that all prepared transactions lock. Each write is compared with all of them.
+pub const LOCKED_RANGES_MAX: usize = 1_000;
 /// Nodes in one cluster.
 pub const MEMBERS_MAX: usize = 64;
 pub const USERS_MAX: usize = 2_000;
@@ -34,6 +54,17 @@ pub const QUEUE_BYTES_MAX: u64 = 64 << 20;
 pub const QUEUE_COMMITS_MAX: usize = 65_536;
 /// Concurrent scans on one node.
 pub const SCANS_MAX: usize = 256;
+/// Open watches on one node.
+pub const WATCHES_MAX: usize = 20_000;
+/// A watch counts once more for each time that its keys need this much memory.
+pub const WATCH_KEY_BYTES_PER_SLOT: usize = 4 << 10;
+/// Keys, prefixes and ranges of one watch.
+pub const WATCH_KEYS_MAX: usize = 1_000;
+pub const WATCH_REQUEST_BYTES_MAX: usize = 256 << 10;
+/// The previous entries that a watch sends with one commit.
+pub const WATCH_PREVIOUS_BYTES_MAX: usize = 8 << 20;
+/// The largest commit, its previous entries, and their framing.
+pub const WATCH_MESSAGE_BYTES_MAX: usize = COMMIT_BYTES_MAX + WATCH_PREVIOUS_BYTES_MAX + (4 << 20);
 /// Reads on one node that wait until a position is applied.
 pub const WAITING_READS_MAX: usize = 4_096;
 /// Client requests with commits in progress on one node, including those that wait for a standby. A batch counts
@@ -100,7 +131,7 @@ pub fn check_batch<'a>(
     at_most("the batch", bytes, COMMIT_BYTES_MAX, "bytes of keys and values")
 }
 
-fn at_most(what: &'static str, found: usize, max: usize, unit: &'static str) -> Result<(), LimitError> {
+pub fn at_most(what: &'static str, found: usize, max: usize, unit: &'static str) -> Result<(), LimitError> {
     let exceeded = LimitError::Exceeded { what, found: found as u64, max: max as u64, unit };
     if found > max { Err(exceeded) } else { Ok(()) }
 }
@@ -121,7 +152,7 @@ pub struct Limit {
 }
 
 /// The limits that users may reach.
-pub const LIMITS: [Limit; 22] = [
+pub const LIMITS: &[Limit] = &[
     Limit {
         what: "a key",
         most: Bound::Bytes(KEY_BYTES_MAX as u64),
@@ -142,6 +173,46 @@ pub const LIMITS: [Limit; 22] = [
         what: "commits of a batch",
         most: Bound::Count(BATCH_COMMITS_MAX as u64),
         doc: "The keys and values of a batch together are limited like those of one commit",
+    },
+    Limit {
+        what: "compares and steps of a transaction",
+        most: Bound::Count(TXN_STEPS_MAX as u64),
+        doc: "In all branches together; its keys and values, and what it writes, are limited like those of a commit",
+    },
+    Limit {
+        what: "nesting of transactions",
+        most: Bound::Count(TXN_DEPTH_MAX as u64),
+        doc: "Including the outermost one",
+    },
+    Limit {
+        what: "keys that the ranges of a transaction visit",
+        most: Bound::Count(TXN_KEYS_MAX as u64),
+        doc: "In compares, reads and deletes together; beyond it `LIMIT_EXCEEDED`, set a `limit` or scan",
+    },
+    Limit {
+        what: "pages that the ranges of a transaction read",
+        most: Bound::Count(TXN_PAGES_MAX as u64),
+        doc: "One for each range, and for each 1,000 keys, 1MiB, or 4,096 recently deleted keys in it",
+    },
+    Limit {
+        what: "keys and values that a transaction returns",
+        most: Bound::Bytes(TXN_RESULT_BYTES_MAX as u64),
+        doc: "Each entry counts 64 bytes more; beyond it `LIMIT_EXCEEDED`, and nothing is written",
+    },
+    Limit {
+        what: "prepared transactions",
+        most: Bound::Count(PREPARED_MAX as u64),
+        doc: "Beyond it `TOO_MANY_PREPARED`; finish some",
+    },
+    Limit {
+        what: "bytes of all prepared transactions",
+        most: Bound::Bytes(PREPARED_BYTES_MAX as u64),
+        doc: "Each locked key counts 64 bytes more; beyond it `TOO_MANY_PREPARED`",
+    },
+    Limit {
+        what: "ranges that prepared transactions lock",
+        most: Bound::Count(LOCKED_RANGES_MAX as u64),
+        doc: "Beyond it `TOO_MANY_PREPARED`",
     },
     Limit {
         what: "bytes of pending commits on a primary",
@@ -181,7 +252,7 @@ pub const LIMITS: [Limit; 22] = [
     Limit {
         what: "bytes of answers that clients have not taken yet, on a node",
         most: Bound::Bytes(ANSWER_BYTES_MAX as u64),
-        doc: "Reads and scans; one connection gets at most half; beyond it `NODE_BUSY`, also within a scan, retry later",
+        doc: "Reads, scans and watches; one connection gets at most half; beyond it `NODE_BUSY`, also within a scan, retry later",
     },
     Limit {
         what: "requests in progress on a connection",
@@ -192,6 +263,31 @@ pub const LIMITS: [Limit; 22] = [
         what: "scans in progress on a node",
         most: Bound::Count(SCANS_MAX as u64),
         doc: "Beyond it `RESOURCE_EXHAUSTED`, retry later",
+    },
+    Limit {
+        what: "watches on a node",
+        most: Bound::Count(WATCHES_MAX as u64),
+        doc: "A watch counts once more for each 4KiB of its keys, and each key as 256 bytes more; beyond it `TOO_MANY_WATCHERS`",
+    },
+    Limit {
+        what: "keys, prefixes and ranges of a watch",
+        most: Bound::Count(WATCH_KEYS_MAX as u64),
+        doc: "Beyond it `LIMIT_EXCEEDED`",
+    },
+    Limit {
+        what: "the request for a watch",
+        most: Bound::Bytes(WATCH_REQUEST_BYTES_MAX as u64),
+        doc: "A larger one is rejected with `OUT_OF_RANGE`",
+    },
+    Limit {
+        what: "previous entries in a message of a watch",
+        most: Bound::Bytes(WATCH_PREVIOUS_BYTES_MAX as u64),
+        doc: "Each entry counts 64 bytes more; further changes have `previous_omitted`",
+    },
+    Limit {
+        what: "a message of a watch",
+        most: Bound::Bytes(WATCH_MESSAGE_BYTES_MAX as u64),
+        doc: "One commit with its previous entries; let the gRPC client accept this size",
     },
     Limit {
         what: "reads on a node that wait for a position",

@@ -9,8 +9,20 @@ pub const PASSWORD_FILE: &str = "UNDERSTUDY_PASSWORD_FILE";
 pub const NEW_PASSWORD: &str = "UNDERSTUDY_NEW_PASSWORD";
 pub const TOKEN: &str = "UNDERSTUDY_TOKEN";
 pub const ALLOW_CLEARTEXT_PASSWORD: &str = "UNDERSTUDY_ALLOW_CLEARTEXT_PASSWORD";
+/// `understudy lock` sets it for its command, which may be a server.
+pub const FENCING_TOKEN: &str = "UNDERSTUDY_FENCING_TOKEN";
 
-pub const OF_CLIENTS: [&str; 9] =
-    [CLIENT_CA, CLIENT_CERT, CLIENT_KEY, USER, PASSWORD, PASSWORD_FILE, NEW_PASSWORD, TOKEN, ALLOW_CLEARTEXT_PASSWORD];
+pub const OF_CLIENTS: [&str; 10] = [
+    CLIENT_CA,
+    CLIENT_CERT,
+    CLIENT_KEY,
+    USER,
+    PASSWORD,
+    PASSWORD_FILE,
+    NEW_PASSWORD,
+    TOKEN,
+    ALLOW_CLEARTEXT_PASSWORD,
+    FENCING_TOKEN,
+];
 /// Child processes do not inherit these.
 pub const SECRETS: [&str; 3] = [PASSWORD, NEW_PASSWORD, TOKEN];

@@ -13,6 +13,7 @@
 //! | 5 | [`Feature::Repairs`] |
 //! | 6 | [`Feature::Cascading`], [`Feature::MovesInElections`] |
 //! | 7 | [`Feature::Marks`], [`Feature::Access`] |
+//! | 8 | [`Feature::Transactions`], [`Feature::Forwarding`] |
 //!
 //! To add something that older programs cannot read: add a [`Feature`] (with a new version, if a program with the newest
 //! version was released), and write the new kind only after [`ClusterVersion::check`] on the version in the cluster
@@ -49,6 +50,10 @@ pub enum Feature {
     Marks,
     /// Users, roles and host rules.
     Access,
+    /// Commits with metadata and system keys: transactions, expiry, leases and two-phase commit.
+    Transactions,
+    /// Members pass requests of clients on to the primary.
+    Forwarding,
 }
 
 /// Some member may not be able to read a new format yet.
@@ -76,7 +81,7 @@ pub struct ProgramTooOld {
 impl ClusterVersion {
     pub const FIRST: Self = Self(1);
     /// The newest version that this program supports. It supports all older ones, too.
-    pub const NEWEST: Self = Self(7);
+    pub const NEWEST: Self = Self(8);
 
     /// Zero stands for a node or a message from before there were cluster versions.
     pub const fn new(number: u32) -> Self {
@@ -108,6 +113,7 @@ impl Feature {
             Self::Repairs => ClusterVersion(5),
             Self::Cascading | Self::MovesInElections => ClusterVersion(6),
             Self::Marks | Self::Access => ClusterVersion(7),
+            Self::Transactions | Self::Forwarding => ClusterVersion(8),
         }
     }
 }
@@ -139,6 +145,8 @@ impl fmt::Display for Feature {
             Self::MovesInElections => "a new address during an election",
             Self::Marks => "the check for reverted disks",
             Self::Access => "access control",
+            Self::Transactions => "a transaction or lease",
+            Self::Forwarding => "forwarding",
         })
     }
 }
@@ -166,6 +174,6 @@ mod tests {
         assert_eq!(ClusterVersion::NEWEST.check_supported(), Ok(()));
         let next = ClusterVersion::new(ClusterVersion::NEWEST.get() + 1);
         let refused = next.check_supported().expect_err("too new").to_string();
-        assert!(refused.contains("version 8") && refused.contains("up to 7"), "{refused}");
+        assert!(refused.contains("version 9") && refused.contains("up to 8"), "{refused}");
     }
 }

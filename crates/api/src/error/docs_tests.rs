@@ -21,13 +21,13 @@ fn explanation(reason: Reason) -> (&'static str, &'static str) {
         Reason::PreconditionFailed => ("A precondition does not hold.", "read again, and make a new commit"),
         Reason::RequestIdReused => ("A commit with other operations has this request id.", "use a new id"),
         Reason::CommitOutcomeUnknown => (
-            "The wait for the commit ended early. `why` is `deadline`, `step_down`, `stopping` or `cancelled` (by an \
-             operator).",
+            "The wait for the commit ended early. `why` is `deadline`, `step_down`, `stopping`, `cancelled` (by an \
+             operator) or `busy` (no memory for the results).",
             "with the same request id",
         ),
         Reason::QueueFull => ("Too many commits wait on the primary.", "after a pause"),
         Reason::NoSpace => ("The disk of the primary is full.", "after a pause"),
-        Reason::LimitExceeded => ("A key, a value, a commit or a batch is too large.", "split the request"),
+        Reason::LimitExceeded => ("A key, a value, a request or its result is too large.", "split the request"),
         Reason::InvalidArgument => ("The request is malformed or contradictory.", "correct the request"),
         Reason::Refused => ("The state of the cluster does not allow an operator's request.", "read the message"),
         Reason::WrongCluster => ("The request or its token is for another cluster.", "check the addresses"),
@@ -47,6 +47,14 @@ fn explanation(reason: Reason) -> (&'static str, &'static str) {
         }
         Reason::PermissionDenied => ("The user's roles or the host rules do not allow the request.", "ask an admin"),
         Reason::RateLimited => ("The user is at a limit, or has tried too many passwords.", "after `retry_after_ms`"),
+        Reason::NotANumber => ("An increment met a value that is not a decimal integer.", "correct the value"),
+        Reason::NumberOverflow => ("The result of an increment does not fit into 64 bits.", "reset the value"),
+        Reason::UnknownLease => ("The lease has expired, was revoked, or never existed.", "ask for a new lease"),
+        Reason::KeyLocked => ("A prepared transaction kept a key locked until the deadline.", "after a pause"),
+        Reason::GlobalIdInUse => ("Another prepared transaction has this global id.", "use a new id"),
+        Reason::UnknownGlobalId => ("No prepared transaction has this global id.", "it may be finished already"),
+        Reason::TooManyPrepared => ("The cluster is at a limit for prepared transactions.", "after finishing some"),
+        Reason::TooManyWatchers => ("The node is at its limit of watches.", "at another node"),
         Reason::Internal => ("An unexpected failure; the log of the node has more.", "with the same request id"),
     }
 }

@@ -56,12 +56,28 @@ pub enum Reason {
     PermissionDenied,
     /// The user has reached a limit of requests or bytes a second, or has tried too many passwords.
     RateLimited,
+    /// An increment met a value that is not a decimal integer.
+    NotANumber,
+    /// The result of an increment does not fit into 64 bits.
+    NumberOverflow,
+    /// The lease has expired, was revoked, or never existed.
+    UnknownLease,
+    /// A prepared transaction kept a key locked until the deadline.
+    KeyLocked,
+    /// Another prepared transaction has this global id.
+    GlobalIdInUse,
+    /// No prepared transaction has this global id.
+    UnknownGlobalId,
+    /// The cluster has reached a limit for prepared transactions.
+    TooManyPrepared,
+    /// The node has reached its limit of watches.
+    TooManyWatchers,
     /// An unexpected failure.
     Internal,
 }
 
 impl Reason {
-    pub const ALL: [Reason; 28] = [
+    pub const ALL: [Reason; 36] = [
         Self::NotPrimary,
         Self::NoPrimary,
         Self::NotReady,
@@ -89,6 +105,14 @@ impl Reason {
         Self::Unauthenticated,
         Self::PermissionDenied,
         Self::RateLimited,
+        Self::NotANumber,
+        Self::NumberOverflow,
+        Self::UnknownLease,
+        Self::KeyLocked,
+        Self::GlobalIdInUse,
+        Self::UnknownGlobalId,
+        Self::TooManyPrepared,
+        Self::TooManyWatchers,
         Self::Internal,
     ];
 
@@ -121,6 +145,14 @@ impl Reason {
             Self::Unauthenticated => "UNAUTHENTICATED",
             Self::PermissionDenied => "PERMISSION_DENIED",
             Self::RateLimited => "RATE_LIMITED",
+            Self::NotANumber => "NOT_A_NUMBER",
+            Self::NumberOverflow => "NUMBER_OVERFLOW",
+            Self::UnknownLease => "UNKNOWN_LEASE",
+            Self::KeyLocked => "KEY_LOCKED",
+            Self::GlobalIdInUse => "GLOBAL_ID_IN_USE",
+            Self::UnknownGlobalId => "UNKNOWN_GLOBAL_ID",
+            Self::TooManyPrepared => "TOO_MANY_PREPARED",
+            Self::TooManyWatchers => "TOO_MANY_WATCHERS",
             Self::Internal => "INTERNAL",
         }
     }
@@ -148,8 +180,16 @@ impl Reason {
             | Self::ScanExpired
             | Self::NotLeader
             | Self::RateLimited
+            | Self::KeyLocked
+            | Self::TooManyPrepared
+            | Self::TooManyWatchers
             | Self::Internal => true,
-            Self::PositionAbandoned
+            Self::NotANumber
+            | Self::NumberOverflow
+            | Self::UnknownLease
+            | Self::GlobalIdInUse
+            | Self::UnknownGlobalId
+            | Self::PositionAbandoned
             | Self::PositionTooOld
             | Self::PreconditionFailed
             | Self::RequestIdReused
@@ -194,6 +234,14 @@ impl Reason {
             | Self::Unauthenticated
             | Self::PermissionDenied
             | Self::RateLimited
+            | Self::NotANumber
+            | Self::NumberOverflow
+            | Self::UnknownLease
+            | Self::KeyLocked
+            | Self::GlobalIdInUse
+            | Self::UnknownGlobalId
+            | Self::TooManyPrepared
+            | Self::TooManyWatchers
             | Self::WalDamaged => false,
         }
     }
@@ -214,6 +262,8 @@ pub enum UnknownWhy {
     StepDown,
     Stopping,
     Cancelled,
+    /// The node had no memory for the answer.
+    Busy,
 }
 
 impl UnknownWhy {
@@ -223,6 +273,7 @@ impl UnknownWhy {
             Self::StepDown => "step_down",
             Self::Stopping => "stopping",
             Self::Cancelled => "cancelled",
+            Self::Busy => "busy",
         }
     }
 }

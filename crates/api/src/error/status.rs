@@ -42,6 +42,12 @@ impl RpcError {
             Reason::CommitOutcomeUnknown => Code::Unavailable,
             Reason::QueueFull | Reason::NoSpace => Code::ResourceExhausted,
             Reason::LimitExceeded | Reason::InvalidArgument | Reason::RequestIdReused => Code::InvalidArgument,
+            Reason::NotANumber => Code::FailedPrecondition,
+            Reason::NumberOverflow => Code::OutOfRange,
+            Reason::UnknownLease | Reason::UnknownGlobalId => Code::NotFound,
+            Reason::KeyLocked => Code::Aborted,
+            Reason::GlobalIdInUse => Code::AlreadyExists,
+            Reason::TooManyPrepared | Reason::TooManyWatchers => Code::ResourceExhausted,
             Reason::Internal => Code::Internal,
         }
     }
@@ -76,6 +82,17 @@ impl From<RpcError> for v1::CommitFailure {
             message: error.message,
             metadata: error.metadata.into_iter().collect(),
         }
+    }
+}
+
+/// Keeps a reason that this version does not know.
+impl From<Status> for v1::CommitFailure {
+    fn from(status: Status) -> Self {
+        let (reason, metadata) = match status.get_details_error_info() {
+            Some(info) => (info.reason, info.metadata),
+            None => (Reason::Internal.as_str().to_owned(), HashMap::new()),
+        };
+        Self { code: status.code().into(), reason, message: status.message().to_owned(), metadata }
     }
 }
 
