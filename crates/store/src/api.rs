@@ -4,19 +4,59 @@
 //! versions whose commit ends at or below it. As long as that LSN is not above the applied position, the answer never
 //! changes, so reads need neither snapshots nor locks.
 
+use std::ops::Bound;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use bytes::Bytes;
 use understudy_types::{Lsn, Position, RequestId, SystemId};
-use understudy_wal::{DecodedRecord, GcHorizon};
+use understudy_wal::{CommitRecord, DecodedRecord, GcHorizon, KeyMeta, Op};
 
 /// The use of a request id by a commit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct UsedRequest {
     /// The version that the commit wrote.
     pub position: Position,
-    /// [`understudy_wal::ops_digest`] of that commit; `None` if an earlier program version applied it.
+    /// The digest of the request; `None` if an earlier program version applied the commit.
     pub digest: Option<u64>,
+    /// Whether the compares of the request held.
+    pub succeeded: bool,
+}
+
+impl UsedRequest {
+    pub fn by(commit: &CommitRecord, position: Position) -> Self {
+        let outcome = commit.request_outcome();
+        Self { position, digest: Some(outcome.digest), succeeded: outcome.succeeded }
+    }
+}
+
+/// The keys of users and those of the engine's hidden tables are separate: no read sees both.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Space {
+    User,
+    System,
+}
+
+impl Space {
+    /// All operations of a commit, each with its space.
+    pub fn ops_of(commit: &CommitRecord) -> impl Iterator<Item = (Space, &Op)> {
+        commit.ops.iter().map(|op| (Self::User, op)).chain(commit.system.iter().map(|op| (Self::System, op)))
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Values {
+    #[default]
+    Read,
+    /// Values are returned empty, which saves copying them.
+    Omit,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Order {
+    #[default]
+    Ascending,
+    Descending,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -24,6 +64,7 @@ pub struct VersionedValue {
     pub value: Bytes,
     /// The end of the commit that wrote the value, with its timeline.
     pub version: Position,
+    pub meta: KeyMeta,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -32,6 +73,68 @@ pub struct KeyRange {
     pub start: Bytes,
     /// Exclusive; `None` for no limit.
     pub end: Option<Bytes>,
+}
+
+impl KeyRange {
+    /// All keys that begin with `prefix`.
+    pub fn prefix(prefix: Bytes) -> Self {
+        let end = prefix.iter().rposition(|byte| *byte != u8::MAX).map(|last| {
+            let mut end = prefix[..=last].to_vec();
+            end[last] += 1;
+            end.into()
+        });
+        Self { start: prefix, end }
+    }
+
+    /// The range that contains only `key`.
+    pub fn single(key: Bytes) -> Self {
+        Self { end: Some([&key[..], &[0]].concat().into()), start: key }
+    }
+
+    /// The key, if the range can contain no other.
+    pub fn as_single(&self) -> Option<&Bytes> {
+        let is_single = self.end.as_ref()?.strip_suffix(&[0])? == self.start;
+        is_single.then_some(&self.start)
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.end.as_ref().is_some_and(|end| *end <= self.start)
+    }
+
+    pub fn contains(&self, key: &[u8]) -> bool {
+        *self.start <= *key && self.end.as_ref().is_none_or(|end| *key < **end)
+    }
+
+    /// For `BTreeMap::range`. The bounds of an empty range are equal, because that function panics if they cross.
+    pub fn bounds(&self) -> (Bound<&[u8]>, Bound<&[u8]>) {
+        let end = self.end.as_ref().map(|end| &end.max(&self.start)[..]);
+        (Bound::Included(&self.start[..]), end.map_or(Bound::Unbounded, Bound::Excluded))
+    }
+}
+
+/// Asks for one page of a range.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Scan {
+    pub space: Space,
+    pub range: KeyRange,
+    pub order: Order,
+    pub values: Values,
+    pub limit: PageLimit,
+}
+
+impl Scan {
+    /// The keys and values of users, in ascending order.
+    pub fn new(range: KeyRange, limit: PageLimit) -> Self {
+        Self { space: Space::User, range, order: Order::Ascending, values: Values::Read, limit }
+    }
+
+    /// Narrows the range to what follows a page with this [`ScanPage::next`].
+    pub fn continue_at(&mut self, next: Bytes) {
+        match self.order {
+            Order::Ascending => self.range.start = next,
+            Order::Descending => self.range.end = KeyRange::single(next).end,
+        }
+    }
 }
 
 /// The maximum size of a scan page.
@@ -49,15 +152,22 @@ pub struct ScanEntry {
     pub value: Bytes,
     /// The end of the commit that wrote the value, with its timeline.
     pub version: Position,
+    pub meta: KeyMeta,
+}
+
+impl ScanEntry {
+    pub fn new(key: Bytes, VersionedValue { value, version, meta }: VersionedValue) -> Self {
+        Self { key, value, version, meta }
+    }
 }
 
 /// A part of the result of a scan.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ScanPage {
-    /// In key order. May be empty although `next` is set, because a page also limits the number of deleted keys that
+    /// In the order of the scan. May be empty although `next` is set, because a page also limits the number of deleted keys that
     /// it reads.
     pub entries: Vec<ScanEntry>,
-    /// The start of the next page; `None` at the end of the range.
+    /// The first key of the next page; `None` at the end of the range.
     pub next: Option<Bytes>,
 }
 
@@ -85,8 +195,11 @@ pub enum StoreError {
     },
     #[error("store {path} is damaged, {what} is malformed; this node must be seeded again")]
     Corrupt { path: PathBuf, what: &'static str },
+    /// The engine cannot decode one of its system keys.
+    #[error("the store is damaged, {what} is malformed; this node must be seeded again")]
+    Malformed { what: &'static str },
     /// A different version of this program created the store.
-    #[error("store {path} has format version {found}, this program supports version {expected}")]
+    #[error("store {path} has format version {found}, this program supports versions up to {expected}")]
     Format { path: PathBuf, found: u32, expected: u32 },
     #[error("store {path} belongs to cluster {found}, not to {expected}: start the node with its own data directory")]
     Foreign { path: PathBuf, found: SystemId, expected: SystemId },
@@ -127,7 +240,7 @@ impl StoreError {
     pub fn is_damage(&self) -> bool {
         match self {
             Self::Rocks { source, .. } => source.kind() == rocksdb::ErrorKind::Corruption,
-            Self::Corrupt { .. } => true,
+            Self::Corrupt { .. } | Self::Malformed { .. } => true,
             Self::NoFiles
             | Self::Thread { .. }
             | Self::Format { .. }
@@ -159,6 +272,16 @@ pub(crate) fn raised_horizon(present: GcHorizon, to: GcHorizon, end: Lsn) -> GcH
     present.max(bounded)
 }
 
+/// The store as of one LSN. Several reads through one snapshot are cheaper than single ones. It keeps files and memory
+/// of the store alive, so it should be dropped soon.
+pub trait Snapshot {
+    /// `None` if the key had no value.
+    fn get(&mut self, space: Space, key: &[u8], values: Values) -> Result<Option<VersionedValue>, StoreError>;
+
+    /// The first keys of the range that had a value. The limit and a fixed number of keys without a value bound the work.
+    fn scan(&mut self, scan: &Scan) -> Result<ScanPage, StoreError>;
+}
+
 /// The data of one node, see the module documentation.
 pub trait Store: Send + Sync + 'static {
     /// The position up to which the log is applied; the default position if nothing was. After a crash, only the part
@@ -178,16 +301,30 @@ pub trait Store: Send + Sync + 'static {
     /// After any error but [`StoreError::OutOfOrder`] and a full disk, the store must not be used any more.
     fn apply(&self, records: &[DecodedRecord]) -> Result<(), StoreError>;
 
+    /// How long the next [`Store::apply`] should wait, so that background work keeps up. Ignoring it does no harm to the data.
+    fn pause(&self) -> Duration {
+        Duration::ZERO
+    }
+
     /// The current horizon. Reads at or above `versions_below` are complete. A read below it may miss versions, so a
     /// reader must check the horizon after the read.
     fn horizon(&self) -> GcHorizon;
 
-    /// The value of `key` as of `at`; `None` if it had none.
-    fn get(&self, key: &[u8], at: Lsn) -> Result<Option<VersionedValue>, StoreError>;
+    /// Whether a commit with metadata was applied, so that binaries before cluster version 8 cannot open the store.
+    fn has_metadata(&self) -> bool;
 
-    /// The first keys of `range` that had a value as of `at`, in key order. `limit` and a fixed number of keys
-    /// without a value bound the work.
-    fn scan(&self, range: &KeyRange, at: Lsn, limit: PageLimit) -> Result<ScanPage, StoreError>;
+    /// `at` must be applied already.
+    fn snapshot(&self, at: Lsn) -> Box<dyn Snapshot + '_>;
+
+    /// The value of a user's key as of `at`.
+    fn get(&self, key: &[u8], at: Lsn) -> Result<Option<VersionedValue>, StoreError> {
+        self.snapshot(at).get(Space::User, key, Values::Read)
+    }
+
+    /// The first keys of users in `range` as of `at`, in ascending order.
+    fn scan(&self, range: &KeyRange, at: Lsn, limit: PageLimit) -> Result<ScanPage, StoreError> {
+        self.snapshot(at).scan(&Scan::new(range.clone(), limit))
+    }
 
     /// The last use of a request id; `None` if no applied commit used it, or if that commit ends below the horizon.
     fn request(&self, id: &RequestId) -> Result<Option<UsedRequest>, StoreError>;

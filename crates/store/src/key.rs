@@ -11,9 +11,13 @@
 //! * The complement sorts the newest version first. A read at LSN `L` seeks to `(key, L)` and finds the newest
 //!   version at or below `L`.
 //!
+//! A system key begins with `00 00`, which no user key does, and continues like one. System keys sort first.
+//!
 //! A request id always has 16 bytes, so it needs no escape: `id | complement of the LSN`.
 
 use understudy_types::{Lsn, RequestId};
+
+use crate::api::Space;
 
 /// The length of the version at the end of an encoded key.
 pub const VERSION_BYTES: usize = 8;
@@ -23,11 +27,24 @@ const TERMINATOR: [u8; 2] = [0x00, 0x01];
 /// Sorts after every version of the key and before every other key.
 const AFTER_TERMINATOR: u8 = 0x02;
 
+/// What the encoded keys of a space begin with.
+pub(crate) fn lead(space: Space) -> &'static [u8] {
+    match space {
+        Space::User => &[],
+        Space::System => &[0x00, 0x00],
+    }
+}
+
 /// The common prefix of all versions of `user_key`.
 pub fn encode_prefix(user_key: &[u8]) -> Vec<u8> {
-    let zeros = user_key.iter().filter(|byte| **byte == 0).count();
-    let mut out = Vec::with_capacity(user_key.len() + zeros + TERMINATOR.len() + VERSION_BYTES);
-    for byte in user_key {
+    encode_prefix_in(Space::User, user_key)
+}
+
+pub(crate) fn encode_prefix_in(space: Space, key: &[u8]) -> Vec<u8> {
+    let (lead, zeros) = (lead(space), key.iter().filter(|byte| **byte == 0).count());
+    let mut out = Vec::with_capacity(lead.len() + key.len() + zeros + TERMINATOR.len() + VERSION_BYTES);
+    out.extend_from_slice(lead);
+    for byte in key {
         match byte {
             0 => out.extend_from_slice(&ESCAPED_ZERO),
             other => out.push(*other),
@@ -114,6 +131,11 @@ mod tests {
         ) {
             let by_meaning = a.cmp(&b).then(bt.cmp(&at));
             prop_assert_eq!(encode(&a, Lsn::new(at)).cmp(&encode(&b, Lsn::new(bt))), by_meaning);
+        }
+
+        #[test]
+        fn system_keys_sort_before_all_keys_of_users(system in user_key(), user in user_key(), lsn in any::<u64>()) {
+            prop_assert!(with_version(encode_prefix_in(Space::System, &system), Lsn::new(lsn)) < encode_prefix(&user));
         }
 
         #[test]

@@ -17,7 +17,8 @@ pub mod memory;
 pub mod rocks;
 
 pub use api::{
-    CheckpointFile, KeyRange, PageLimit, ScanEntry, ScanPage, Store, StoreError, UsedRequest, VersionedValue,
+    CheckpointFile, KeyRange, Order, PageLimit, Scan, ScanEntry, ScanPage, Snapshot, Space, Store, StoreError,
+    UsedRequest, Values, VersionedValue,
 };
 pub use memory::MemoryStore;
 pub use rocks::{RocksConfig, RocksStore, checkpoint_files};

@@ -5,24 +5,23 @@
 //! one, like a killed process.
 
 use std::collections::BTreeMap;
-use std::ops::Bound;
 use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use understudy_types::{Lsn, Position, RequestId, TimelineId};
-use understudy_wal::{DecodedRecord, GcHorizon, Op, Record, ops_digest};
+use understudy_wal::{DecodedRecord, GcHorizon, KeyMeta, Op, Record};
 
 use crate::api::{
-    KeyRange, PageLimit, ScanEntry, ScanPage, Store, StoreError, UsedRequest, VersionedValue, check_order,
-    raised_horizon,
+    Order, Scan, ScanEntry, ScanPage, Snapshot, Space, Store, StoreError, UsedRequest, Values, VersionedValue,
+    check_order, raised_horizon,
 };
 
 /// The value is `None` for a deletion.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Version {
     timeline: TimelineId,
-    value: Option<Bytes>,
+    value: Option<(Bytes, KeyMeta)>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -30,7 +29,9 @@ struct Content {
     applied: Position,
     last_time_us: Option<i64>,
     horizon: GcHorizon,
-    versions: BTreeMap<Bytes, BTreeMap<Lsn, Version>>,
+    has_metadata: bool,
+    /// By [`Space`].
+    versions: [BTreeMap<Bytes, BTreeMap<Lsn, Version>>; 2],
     requests: BTreeMap<RequestId, BTreeMap<Lsn, UsedRequest>>,
 }
 
@@ -70,10 +71,11 @@ impl MemoryStore {
 }
 
 impl Content {
-    fn get(&self, key: &[u8], at: Lsn) -> Option<VersionedValue> {
-        let (lsn, version) = self.versions.get(key)?.range(..=at).next_back()?;
-        let value = version.value.clone()?;
-        Some(VersionedValue { value, version: Position::new(version.timeline, *lsn) })
+    fn get(&self, space: Space, key: &[u8], at: Lsn, values: Values) -> Option<VersionedValue> {
+        let (lsn, version) = self.versions[space as usize].get(key)?.range(..=at).next_back()?;
+        let (value, meta) = version.value.clone()?;
+        let value = if values == Values::Read { value } else { Bytes::new() };
+        Some(VersionedValue { value, version: Position::new(version.timeline, *lsn), meta: meta.written_at(*lsn) })
     }
 
     fn apply(&mut self, record: &DecodedRecord) {
@@ -88,16 +90,17 @@ impl Content {
             }
             Record::EndOfRecovery { .. } | Record::Filler | Record::Noop | Record::RestorePoint(_) => return,
         };
-        for op in &commit.ops {
+        self.has_metadata |= commit.has_metadata();
+        for (space, op) in Space::ops_of(commit) {
             let (key, value) = match op {
-                Op::Put { key, value } => (key, Some(value.clone())),
+                Op::Put { key, value, meta } => (key, Some((value.clone(), *meta))),
                 Op::Delete { key } => (key, None),
             };
             let version = Version { timeline: record.timeline, value };
-            self.versions.entry(key.clone()).or_default().insert(record.end, version);
+            self.versions[space as usize].entry(key.clone()).or_default().insert(record.end, version);
         }
         if let Some(id) = commit.request_id {
-            let used = UsedRequest { position: record.position(), digest: Some(ops_digest(&commit.ops)) };
+            let used = UsedRequest::by(commit, record.position());
             self.requests.entry(id).or_default().insert(record.end, used);
         }
     }
@@ -105,14 +108,15 @@ impl Content {
     /// Drops everything below the horizon at once. RocksDB does this later, during compactions.
     fn collect(&mut self) {
         let GcHorizon { versions_below, requests_below } = self.horizon;
-        self.versions.retain(|_, versions| {
+        let is_kept = |_: &Bytes, versions: &mut BTreeMap<Lsn, Version>| {
             let kept =
                 versions.range(..=versions_below).next_back().map(|(lsn, version)| (*lsn, version.value.is_some()));
             if let Some((newest, is_put)) = kept {
                 versions.retain(|lsn, _| *lsn > newest || (*lsn == newest && is_put));
             }
             !versions.is_empty()
-        });
+        };
+        self.versions.iter_mut().for_each(|space| space.retain(is_kept));
         self.requests.retain(|_, made| {
             made.retain(|lsn, _| *lsn >= requests_below);
             !made.is_empty()
@@ -144,30 +148,12 @@ impl Store for MemoryStore {
         self.lock().live.horizon
     }
 
-    fn get(&self, key: &[u8], at: Lsn) -> Result<Option<VersionedValue>, StoreError> {
-        Ok(self.lock().live.get(key, at))
+    fn has_metadata(&self) -> bool {
+        self.lock().live.has_metadata
     }
 
-    fn scan(&self, range: &KeyRange, at: Lsn, limit: PageLimit) -> Result<ScanPage, StoreError> {
-        let state = self.lock();
-        let mut page = ScanPage::default();
-        if range.end.as_ref().is_some_and(|end| *end <= range.start) {
-            return Ok(page);
-        }
-        let bounds =
-            (Bound::Included(range.start.clone()), range.end.clone().map_or(Bound::Unbounded, Bound::Excluded));
-        let mut bytes = 0;
-        for key in state.live.versions.range(bounds).map(|(key, _)| key) {
-            let Some(VersionedValue { value, version }) = state.live.get(key, at) else { continue };
-            bytes += key.len() + value.len();
-            let full = page.entries.len() >= limit.entries_max || bytes > limit.bytes_max;
-            if full && !page.entries.is_empty() {
-                page.next = Some(key.clone());
-                break;
-            }
-            page.entries.push(ScanEntry { key: key.clone(), value, version });
-        }
-        Ok(page)
+    fn snapshot(&self, at: Lsn) -> Box<dyn Snapshot + '_> {
+        Box::new(MemorySnapshot { store: self, at })
     }
 
     fn request(&self, id: &RequestId) -> Result<Option<UsedRequest>, StoreError> {
@@ -184,5 +170,33 @@ impl Store for MemoryStore {
 
     fn checkpoint(&self, _dir: &Path) -> Result<Position, StoreError> {
         Err(StoreError::NoFiles)
+    }
+}
+
+struct MemorySnapshot<'a> {
+    store: &'a MemoryStore,
+    at: Lsn,
+}
+
+impl Snapshot for MemorySnapshot<'_> {
+    fn get(&mut self, space: Space, key: &[u8], values: Values) -> Result<Option<VersionedValue>, StoreError> {
+        Ok(self.store.lock().live.get(space, key, self.at, values))
+    }
+
+    fn scan(&mut self, scan: &Scan) -> Result<ScanPage, StoreError> {
+        let state = self.store.lock();
+        let mut keys = state.live.versions[scan.space as usize].range::<[u8], _>(scan.range.bounds());
+        let (mut page, mut bytes) = (ScanPage::default(), 0);
+        while let Some((key, _)) = if scan.order == Order::Ascending { keys.next() } else { keys.next_back() } {
+            let Some(found) = state.live.get(scan.space, key, self.at, scan.values) else { continue };
+            bytes += key.len() + found.value.len();
+            let full = page.entries.len() >= scan.limit.entries_max || bytes > scan.limit.bytes_max;
+            if full && !page.entries.is_empty() {
+                page.next = Some(key.clone());
+                break;
+            }
+            page.entries.push(ScanEntry::new(key.clone(), found));
+        }
+        Ok(page)
     }
 }

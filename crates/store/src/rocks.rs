@@ -6,7 +6,8 @@
 //! family would break this; `clippy.toml` of this crate forbids the calls.
 //!
 //! ```text
-//! data      encoded user key | complement of the LSN  ->  tag (1 put, 0 deletion) | timeline u32 LE | value
+//! data      encoded key      | complement of the LSN  ->  tag (0 deletion, 1 put, 2 put with metadata) |
+//!                                                         timeline u32 LE | metadata (tag 2) | value
 //! requests  request id       | complement of the LSN  ->  see the module `requests`
 //! meta      "applied"                                 ->  LSN u64 LE | timeline u32 LE
 //!           "horizon"                                 ->  versions below u64 LE | requests below u64 LE
@@ -23,6 +24,7 @@ mod parts;
 mod requests;
 mod rounds;
 mod samples;
+mod snapshot;
 mod survey;
 mod sweeper;
 mod writable;
@@ -30,37 +32,32 @@ mod writable;
 pub use checkpoint::checkpoint_files;
 
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::{Duration, Instant};
 
-use bytes::Bytes;
-use rocksdb::{BoundColumnFamily, DB, DBRawIteratorWithThreadMode, ReadTier, WriteBatch};
-use understudy_types::{Lsn, Position, RequestId, SystemId, TimelineId};
-use understudy_wal::{DecodedRecord, GcHorizon, Op, Record};
+use rocksdb::{BoundColumnFamily, DB, ReadTier, WriteBatch};
+use understudy_types::{Lsn, Position, RequestId, SystemId};
+use understudy_wal::{DecodedRecord, GcHorizon, Record};
 
 use self::collect::Collection;
-use self::encoding::{
-    TAG_DELETION, TAG_PUT, decode_horizon, decode_position, encode_horizon, encode_position, encode_value,
-};
+use self::encoding::{TAG_DELETION, decode_horizon, decode_position, encode_horizon, encode_position, encode_value};
 use self::id_filter::IdFilters;
 use self::pace::Pace;
 use self::samples::Kind;
+use self::snapshot::RocksSnapshot;
 use self::sweeper::Sweeper;
 use self::writable::write;
-use crate::api::{
-    KeyRange, PageLimit, ScanEntry, ScanPage, Store, StoreError, UsedRequest, VersionedValue, check_order,
-    raised_horizon,
-};
+use crate::api::{Snapshot, Space, Store, StoreError, UsedRequest, check_order, raised_horizon};
 use crate::key;
 
-const FORMAT_VERSION: u32 = 1;
+const FORMAT_PLAIN: u32 = 1;
+/// From the first commit with metadata on. Until then, an older binary can still open the store.
+const FORMAT_WITH_METADATA: u32 = 2;
 const META_APPLIED: &[u8] = b"applied";
 const META_LAST_TIME: &[u8] = b"last time";
 const META_HORIZON: &[u8] = b"horizon";
 const META_FORMAT: &[u8] = b"format";
-/// A scan steps over this many older versions of a key before it seeks to the next key.
-const VERSIONS_STEPPED_OVER_MAX: usize = 8;
-/// The number of keys that one page of a scan reads. Many deleted keys in a row end the page early.
-const PAGE_KEYS_MAX: usize = 4_096;
 
 #[derive(Debug, Clone)]
 pub struct RocksConfig {
@@ -86,6 +83,8 @@ pub struct RocksStore {
     _sweeper: Option<Sweeper>,
     db: Arc<DB>,
     dir: PathBuf,
+    system_id: SystemId,
+    has_metadata: AtomicBool,
     collection: Arc<Collection>,
     /// Locked while a batch is written, so that batches are written one after the other.
     applied: Mutex<Position>,
@@ -105,8 +104,6 @@ impl std::fmt::Debug for RocksStore {
     }
 }
 
-type RawIterator<'a> = DBRawIteratorWithThreadMode<'a, DB>;
-
 impl RocksStore {
     /// Can be upgraded for as long as any file of the store is open.
     pub fn held(&self) -> Weak<()> {
@@ -122,8 +119,9 @@ impl RocksStore {
             .map_err(|source| StoreError::Rocks { path: dir.clone(), action: "open it", source })?;
         let db = Arc::new(db);
         let applied = Mutex::new(Position::default());
-        let (pace, last_time_us, held) = Default::default();
-        let mut store = Self { _sweeper: None, db, dir, collection, applied, pace, last_time_us, held };
+        let (system_id, (has_metadata, pace, last_time_us, held)) = (config.system_id, Default::default());
+        let mut store =
+            Self { _sweeper: None, db, dir, system_id, has_metadata, collection, applied, pace, last_time_us, held };
         store.check_format(config.system_id)?;
         store.collection.applied.raise(store.read_horizon(ReadTier::All)?);
         store.refresh_durable_horizon()?;
@@ -160,9 +158,10 @@ impl RocksStore {
         };
         let (version, system) = stored.split_first_chunk::<4>().ok_or_else(|| self.corrupt("the format"))?;
         let found = u32::from_le_bytes(*version);
-        if found != FORMAT_VERSION {
-            return Err(StoreError::Format { path: self.dir.clone(), found, expected: FORMAT_VERSION });
+        if !(FORMAT_PLAIN..=FORMAT_WITH_METADATA).contains(&found) {
+            return Err(StoreError::Format { path: self.dir.clone(), found, expected: FORMAT_WITH_METADATA });
         }
+        self.has_metadata.store(found == FORMAT_WITH_METADATA, Ordering::Release);
         let system: [u8; 8] = system.try_into().map_err(|_| self.corrupt("the format"))?;
         let found = SystemId::new(u64::from_le_bytes(system));
         if found != system_id {
@@ -173,9 +172,7 @@ impl RocksStore {
 
     fn write_format(&self, system_id: SystemId) -> Result<(), StoreError> {
         let mut batch = WriteBatch::default();
-        let mut value = FORMAT_VERSION.to_le_bytes().to_vec();
-        value.extend_from_slice(&system_id.get().to_le_bytes());
-        batch.put_cf(&self.family(options::META), META_FORMAT, value);
+        batch.put_cf(&self.family(options::META), META_FORMAT, encode_format(self.has_metadata(), system_id));
         write(&self.db, batch).map_err(self.failed("write the format"))?;
         self.flush().map(|_| ())
     }
@@ -218,6 +215,10 @@ impl RocksStore {
         sweeper::compact_all(&self.db, &self.collection);
     }
 
+    fn pace(&self) -> MutexGuard<'_, Pace> {
+        self.pace.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn family(&self, name: &'static str) -> Arc<BoundColumnFamily<'_>> {
         self.db.cf_handle(name).expect("every column family is opened with the store")
     }
@@ -239,45 +240,11 @@ impl RocksStore {
     fn applied_lock(&self) -> MutexGuard<'_, Position> {
         self.applied.lock().unwrap_or_else(PoisonError::into_inner)
     }
-
-    /// The version at the iterator's position; `None` if it is a deletion or not a version of `prefix`.
-    fn version_at(&self, iterator: &RawIterator<'_>, prefix: &[u8]) -> Result<Option<VersionedValue>, StoreError> {
-        let Some((encoded, stored)) = iterator.item() else {
-            iterator.status().map_err(self.failed("read"))?;
-            return Ok(None);
-        };
-        let (found, lsn) = key::split_version(encoded).ok_or_else(|| self.corrupt("a key"))?;
-        if found != prefix {
-            return Ok(None);
-        }
-        let (tag, rest) = stored.split_first().ok_or_else(|| self.corrupt("a value"))?;
-        let (timeline, value) = rest.split_first_chunk::<4>().ok_or_else(|| self.corrupt("a value"))?;
-        match *tag {
-            TAG_DELETION => Ok(None),
-            TAG_PUT => {
-                let version = Position::new(TimelineId::new(u32::from_le_bytes(*timeline)), lsn);
-                Ok(Some(VersionedValue { value: Bytes::copy_from_slice(value), version }))
-            }
-            _ => Err(self.corrupt("a value")),
-        }
-    }
-
-    /// Moves from any version of `prefix` to the next key.
-    fn skip_key(iterator: &mut RawIterator<'_>, prefix: &[u8]) {
-        for _ in 0..VERSIONS_STEPPED_OVER_MAX {
-            if !is_at(iterator, prefix) {
-                return;
-            }
-            iterator.next();
-        }
-        if is_at(iterator, prefix) {
-            iterator.seek(key::after_prefix(prefix));
-        }
-    }
 }
 
-fn is_at(iterator: &RawIterator<'_>, prefix: &[u8]) -> bool {
-    iterator.key().and_then(key::split_version).is_some_and(|(found, _)| found == prefix)
+fn encode_format(has_metadata: bool, system_id: SystemId) -> Vec<u8> {
+    let version = if has_metadata { FORMAT_WITH_METADATA } else { FORMAT_PLAIN };
+    [&version.to_le_bytes()[..], &system_id.get().to_le_bytes()].concat()
 }
 
 impl Store for RocksStore {
@@ -300,7 +267,7 @@ impl Store for RocksStore {
         self.check_sweeper()?;
         let [data, request_ids, meta] = [options::DATA, options::REQUESTS, options::META].map(|name| self.family(name));
         let mut batch = WriteBatch::default();
-        let mut horizon = None;
+        let (mut horizon, mut has_metadata) = (None, self.has_metadata());
         let mut samples = self.collection.samples();
         for DecodedRecord { end, timeline, time_us, record, .. } in records {
             let commit = match record {
@@ -311,12 +278,13 @@ impl Store for RocksStore {
                 }
                 Record::EndOfRecovery { .. } | Record::Filler | Record::Noop | Record::RestorePoint(_) => continue,
             };
-            for op in &commit.ops {
-                let (user_key, stored) = match op {
-                    Op::Put { key, value } => (key, encode_value(TAG_PUT, *timeline, value)),
-                    Op::Delete { key } => (key, encode_value(TAG_DELETION, *timeline, &[])),
-                };
-                let encoded = key::encode(user_key, *end);
+            if !has_metadata && commit.has_metadata() {
+                has_metadata = true;
+                batch.put_cf(&meta, META_FORMAT, encode_format(has_metadata, self.system_id));
+            }
+            for (space, op) in Space::ops_of(commit) {
+                let encoded = key::with_version(key::encode_prefix_in(space, op.key()), *end);
+                let stored = encode_value(op, *timeline);
                 samples.offer(Kind::of_version(&stored), &encoded);
                 // Several operations of one commit on one key write the same entry, so the last one wins.
                 batch.put_cf(&data, encoded, stored);
@@ -325,7 +293,7 @@ impl Store for RocksStore {
                 let encoded = key::encode_request(id, *end);
                 samples.offer(Kind::Request, &encoded);
                 self.collection.id_filters().insert(id, *end);
-                batch.put_cf(&request_ids, encoded, requests::encode(*timeline, *time_us, &commit.ops));
+                batch.put_cf(&request_ids, encoded, requests::encode(*timeline, *time_us, commit.request_outcome()));
             }
         }
         drop(samples);
@@ -334,10 +302,11 @@ impl Store for RocksStore {
         }
         batch.put_cf(&meta, META_APPLIED, encode_position(last.position()));
         batch.put_cf(&meta, META_LAST_TIME, last.time_us.to_le_bytes());
-        let pause = self.pace.lock().unwrap_or_else(PoisonError::into_inner).pause_for(&self.db, batch.size_in_bytes());
-        std::thread::sleep(pause.map_err(self.failed("count the unmerged files"))?);
+        let counted = self.pace().count_write(&self.db, batch.size_in_bytes(), Instant::now());
+        counted.map_err(self.failed("count the unmerged files"))?;
         write(&self.db, batch).map_err(self.failed("apply records"))?;
         *present = last.position();
+        self.has_metadata.store(has_metadata, Ordering::Release);
         *self.last_time_us.lock().unwrap_or_else(PoisonError::into_inner) = Some(last.time_us);
         let Some(horizon) = horizon else { return Ok(()) };
         self.collection.applied.raise(horizon);
@@ -346,52 +315,20 @@ impl Store for RocksStore {
         self.refresh_durable_horizon()
     }
 
+    fn pause(&self) -> Duration {
+        self.pace().pause(Instant::now())
+    }
+
     fn horizon(&self) -> GcHorizon {
         self.collection.applied.get()
     }
 
-    fn get(&self, user_key: &[u8], at: Lsn) -> Result<Option<VersionedValue>, StoreError> {
-        let prefix = key::encode_prefix(user_key);
-        let mut iterator = self.db.raw_iterator_cf_opt(&self.family(options::DATA), options::single_key());
-        iterator.seek(key::with_version(prefix.clone(), at));
-        self.version_at(&iterator, &prefix)
+    fn has_metadata(&self) -> bool {
+        self.has_metadata.load(Ordering::Acquire)
     }
 
-    fn scan(&self, range: &KeyRange, at: Lsn, limit: PageLimit) -> Result<ScanPage, StoreError> {
-        let mut page = ScanPage::default();
-        if range.end.as_ref().is_some_and(|end| *end <= range.start) {
-            return Ok(page);
-        }
-        let end = range.end.as_ref().map(|end| key::encode_prefix(end));
-        let mut iterator = self.db.raw_iterator_cf_opt(&self.family(options::DATA), options::key_range(end));
-        iterator.seek(key::encode_prefix(&range.start));
-        let (mut bytes, mut keys_read) = (0, 0);
-        // Each iteration begins at the newest version of a key.
-        while let Some(encoded) = iterator.key() {
-            let (prefix, newest) = key::split_version(encoded).ok_or_else(|| self.corrupt("a key"))?;
-            let prefix = prefix.to_vec();
-            let user_key = Bytes::from(key::decode_prefix(&prefix).ok_or_else(|| self.corrupt("a key"))?);
-            keys_read += 1;
-            if keys_read > PAGE_KEYS_MAX {
-                page.next = Some(user_key);
-                return Ok(page);
-            }
-            if newest > at {
-                iterator.seek(key::with_version(prefix.clone(), at));
-            }
-            if let Some(VersionedValue { value, version }) = self.version_at(&iterator, &prefix)? {
-                bytes += user_key.len() + value.len();
-                let full = page.entries.len() >= limit.entries_max || bytes > limit.bytes_max;
-                if full && !page.entries.is_empty() {
-                    page.next = Some(user_key);
-                    return Ok(page);
-                }
-                page.entries.push(ScanEntry { key: user_key, value, version });
-            }
-            Self::skip_key(&mut iterator, &prefix);
-        }
-        iterator.status().map_err(self.failed("read"))?;
-        Ok(page)
+    fn snapshot(&self, at: Lsn) -> Box<dyn Snapshot + '_> {
+        Box::new(RocksSnapshot::new(self, at))
     }
 
     fn request(&self, id: &RequestId) -> Result<Option<UsedRequest>, StoreError> {

@@ -49,7 +49,7 @@ fn key() -> impl Strategy<Value = Bytes> {
 
 fn op() -> impl Strategy<Value = Op> {
     prop_oneof![
-        3 => (key(), any::<u8>()).prop_map(|(key, byte)| Op::Put { key, value: Bytes::from(vec![byte; 3]) }),
+        3 => (key(), any::<u8>()).prop_map(|(key, byte)| Op::put(key, Bytes::from(vec![byte; 3]))),
         2 => key().prop_map(|key| Op::Delete { key }),
     ]
 }
@@ -150,7 +150,8 @@ impl Node {
             let id = RequestId::new([byte; 16]);
             let made = self.log.iter().rev().find_map(|record| {
                 let Record::Commit(commit) = &record.record else { return None };
-                let used = UsedRequest { position: record.position(), digest: Some(ops_digest(&commit.ops)) };
+                let used =
+                    UsedRequest { position: record.position(), digest: Some(ops_digest(&commit.ops)), succeeded: true };
                 (commit.request_id == Some(id) && record.end <= applied.lsn).then_some(used)
             });
             assert_eq!(store.request(&id).unwrap(), made.filter(|made| made.position.lsn >= requests_below));

@@ -7,9 +7,11 @@ mod common;
 use bytes::Bytes;
 use common::*;
 use proptest::prelude::*;
-use understudy_store::{KeyRange, MemoryStore, PageLimit, RocksConfig, RocksStore, ScanEntry, Store, StoreError};
+use understudy_store::{
+    KeyRange, MemoryStore, Order, PageLimit, RocksConfig, RocksStore, Scan, ScanEntry, Space, Store, StoreError, Values,
+};
 use understudy_types::{Lsn, Position, RequestId, SystemId, TimelineId};
-use understudy_wal::{DecodedRecord, Op, Record};
+use understudy_wal::{CommitRecord, DecodedRecord, Expiry, KeyMeta, Op, Record};
 
 fn keys(entries: &[ScanEntry]) -> Vec<&[u8]> {
     entries.iter().map(|entry| &entry.key[..]).collect()
@@ -30,7 +32,11 @@ fn user_key() -> impl Strategy<Value = Bytes> {
 fn op() -> impl Strategy<Value = Op> {
     let value = proptest::collection::vec(any::<u8>(), 0..20).prop_map(Bytes::from);
     prop_oneof![
-        3 => (user_key(), value).prop_map(|(key, value)| Op::Put { key, value }),
+        1 => (user_key(), 1_u64..99, 0_u64..3).prop_map(|(key, created, deadline)| {
+            let expiry = if deadline == 0 { Expiry::Never } else { Expiry::At(deadline) };
+            Op::Put { key, value: "v".into(), meta: KeyMeta { created: Lsn::new(created), writes: 2, expiry } }
+        }),
+        3 => (user_key(), value).prop_map(|(key, value)| Op::put(key, value)),
         1 => user_key().prop_map(|key| Op::Delete { key }),
     ]
 }
@@ -49,7 +55,9 @@ fn commits_of(batch: Vec<(Vec<Op>, Option<u8>)>, lsn: &mut u64) -> Vec<DecodedRe
         *lsn += 7;
         let request_id = request.map(|byte| RequestId::new([byte; 16]));
         let timeline = TimelineId::new(1 + u32::try_from(*lsn / 70).unwrap());
-        DecodedRecord { timeline, time_us: lsn.cast_signed(), ..commit_as(request_id, *lsn, ops) }
+        let (system, ops) = ops.into_iter().partition(|op| op.value().len() % 4 == 3);
+        let commit = Record::Commit(CommitRecord { request_id, ops, system, outcome: None });
+        DecodedRecord { timeline, time_us: lsn.cast_signed(), ..record(*lsn, commit) }
     };
     batch.into_iter().map(next).collect()
 }
@@ -83,6 +91,7 @@ proptest! {
             }
             let rocks = store.as_ref().unwrap();
             prop_assert_eq!(rocks.applied(), model.applied());
+            prop_assert_eq!(rocks.has_metadata(), model.has_metadata());
             prop_assert_eq!(rocks.last_time_us().unwrap(), model.last_time_us().unwrap());
         }
         let rocks = store.as_ref().unwrap();
@@ -92,6 +101,17 @@ proptest! {
             prop_assert_eq!(rocks.get(&start, at).unwrap(), model.get(&start, at).unwrap());
             let range = KeyRange { start, end };
             prop_assert_eq!(scan_all(rocks, &range, at, limit), scan_all(&model, &range, at, limit));
+            let mut snapshot = rocks.snapshot(at);
+            for (space, values) in [(Space::System, Values::Read), (Space::User, Values::Omit)] {
+                prop_assert_eq!(snapshot.get(space, &range.start, values).unwrap(), model.snapshot(at).get(space, &range.start, values).unwrap());
+                let scan = Scan { space, values, ..Scan::new(range.clone(), limit) };
+                let mut expected = pages_of(&model, scan.clone(), at);
+                prop_assert_eq!(&pages_of(rocks, scan.clone(), at), &expected);
+                expected.reverse();
+                for store in [rocks as &dyn Store, &model] {
+                    prop_assert_eq!(&pages_of(store, Scan { order: Order::Descending, ..scan.clone() }, at), &expected);
+                }
+            }
         }
         for byte in 0..20 {
             let id = RequestId::new([byte; 16]);

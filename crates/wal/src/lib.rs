@@ -48,12 +48,12 @@ mod writer;
 
 pub use appender::{Appender, RecordTooLarge, max_commit_bytes};
 pub use cut::DIVERGED_BYTES_MAX;
-pub use decoder::{DecodeError, DecodedRecord, Decoder, Records};
+pub use decoder::{DecodeError, DecodedRecord, Decoder, Records, TooNew};
 pub use error::WalError;
 pub use files::{File, Files, ReadOnlyFiles, RealFiles, read_file, replace_file};
 pub use offline::{LogEnd, OfflineLog, OfflineSegment};
 pub use reader::{Chunk, WalReader};
-pub use record::{CommitRecord, GcHorizon, Op, Record, ops_digest};
+pub use record::{CommitRecord, Expiry, GcHorizon, KeyMeta, Op, Outcome, Record, ops_digest};
 pub use recovery::{Recovery, Truncated};
 pub use removal::Removal;
 pub use wal::{Wal, WalConfig};

@@ -4,7 +4,8 @@
 //! offset  bytes  what
 //!      0      4  total length in bytes: this header, the body and the padding; a multiple of 8
 //!      4      4  CRC32C, see below
-//!      8      1  kind: 1 commit, 2 end of recovery, 3 filler, 4 no-op, 5 GC horizon, 6 restore point
+//!      8      1  kind: 1 commit, 2 end of recovery, 3 filler, 4 no-op, 5 GC horizon, 6 restore point,
+//!                7 commit with metadata
 //!      9      1  flags, zero
 //!     10      1  padding: the number of padding bytes at the end, at most 23
 //!     11      5  zeros
@@ -19,15 +20,7 @@
 //! Bodies (all integers little-endian):
 //!
 //! ```text
-//! commit            4  number of operations
-//!                   1  1 if a request id follows, else 0
-//!                   3  zeros
-//!               0, 16  request id
-//!                      operations, each:
-//!                      1  1 put, 2 delete
-//!                      4  length of the key
-//!                      4  length of the value (put only)
-//!                         key, value
+//! commit               see [`commit`], for both kinds
 //! end of recovery   4  the previous timeline
 //! filler               zeros, to the end of the segment or up to 1 MiB with the header
 //! no-op                nothing
@@ -36,12 +29,17 @@
 //! restore point        the name: 1 to 63 bytes of UTF-8
 //! ```
 //!
-//! Programs of the first cluster version know neither restore points nor fillers that end before their segment. Both
-//! are written only when the cluster version allows it.
+//! Programs of the first cluster version know neither restore points nor fillers that end before their segment. These
+//! and commits with metadata are written only when the cluster version allows it.
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
-use understudy_types::{Lsn, RequestId, RestorePointName, TimelineId};
+pub mod commit;
+mod meta;
 
+use bytes::{BufMut, Bytes, BytesMut};
+use understudy_types::{Lsn, RestorePointName, TimelineId};
+
+pub use self::commit::{CommitRecord, Op, Outcome, ops_digest};
+pub use self::meta::{Expiry, KeyMeta};
 use crate::segment::{u32_at, u64_at};
 
 pub const RECORD_HEADER_BYTES: u64 = 24;
@@ -51,95 +49,7 @@ pub(crate) const PADDING_BYTES_MAX: u64 = 23;
 /// no record is too large for memory or for a message.
 pub(crate) const FILLER_BYTES_MAX: u64 = 1 << 20;
 
-const OP_PUT: u8 = 1;
-const OP_DELETE: u8 = 2;
-/// A delete of an empty key: operation and key length.
-const OP_BYTES_MIN: usize = 5;
-/// The fixed part of a put: operation, key length and value length.
-const OP_HEAD_BYTES_MAX: usize = 9;
-const COMMIT_HEAD_BYTES: usize = 8;
 const GC_HORIZON_BYTES: usize = 16;
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Op {
-    Put { key: Bytes, value: Bytes },
-    Delete { key: Bytes },
-}
-
-impl Op {
-    pub fn key(&self) -> &Bytes {
-        match self {
-            Op::Put { key, .. } | Op::Delete { key } => key,
-        }
-    }
-
-    fn encoded_bytes(&self) -> u64 {
-        match self {
-            Op::Put { key, value } => 9 + key.len() as u64 + value.len() as u64,
-            Op::Delete { key } => 5 + key.len() as u64,
-        }
-    }
-
-    /// The part before the key and the value.
-    fn encode_head(&self, out: &mut impl BufMut) {
-        let length = |bytes: &Bytes| u32::try_from(bytes.len()).expect("shorter than a segment");
-        match self {
-            Op::Put { key, value } => {
-                out.put_u8(OP_PUT);
-                out.put_u32_le(length(key));
-                out.put_u32_le(length(value));
-            }
-            Op::Delete { key } => {
-                out.put_u8(OP_DELETE);
-                out.put_u32_le(length(key));
-            }
-        }
-    }
-
-    /// Empty for a delete.
-    pub fn value(&self) -> &[u8] {
-        match self {
-            Op::Put { value, .. } => value,
-            Op::Delete { .. } => &[],
-        }
-    }
-}
-
-/// A digest of operations, for checking that a repeated request id comes with the same operations. The upper 32
-/// bits are the encoded length in bytes, the lower 32 bits the CRC32C of the encoded bytes.
-///
-/// Stores keep the digest together with the request id, so it must stay the same in every version. Different
-/// operations of the same length have the same digest with a probability of 1 in 4 billion.
-pub fn ops_digest(ops: &[Op]) -> u64 {
-    let (mut bytes, mut crc) = (0, 0);
-    for op in ops {
-        let mut head = [0; OP_HEAD_BYTES_MAX];
-        let mut rest = &mut head[..];
-        op.encode_head(&mut rest);
-        let unused = rest.len();
-        for part in [&head[..OP_HEAD_BYTES_MAX - unused], &op.key()[..], op.value()] {
-            crc = crc32c::crc32c_append(crc, part);
-        }
-        bytes += op.encoded_bytes();
-    }
-    (bytes << 32) | u64::from(crc)
-}
-
-/// The operations of one transaction.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct CommitRecord {
-    /// `None` if the client sent none; the commit is then not protected against being applied twice.
-    pub request_id: Option<RequestId>,
-    pub ops: Vec<Op>,
-}
-
-impl CommitRecord {
-    /// The length of the body in bytes; at most [`crate::max_commit_bytes`].
-    pub fn encoded_bytes(&self) -> u64 {
-        let request_id = if self.request_id.is_some() { 16 } else { 0 };
-        COMMIT_HEAD_BYTES as u64 + request_id + self.ops.iter().map(Op::encoded_bytes).sum::<u64>()
-    }
-}
 
 /// Determines how much history is kept. Once a node has applied it, the node answers no reads below
 /// `versions_below`, whether it has already dropped the versions or not.
@@ -188,11 +98,19 @@ pub(crate) enum Kind {
     Noop = 4,
     GcHorizon = 5,
     RestorePoint = 6,
+    CommitWithMetadata = 7,
 }
 
 impl Kind {
-    pub(crate) const ALL: [Self; 6] =
-        [Self::Commit, Self::EndOfRecovery, Self::Filler, Self::Noop, Self::GcHorizon, Self::RestorePoint];
+    pub(crate) const ALL: [Self; 7] = [
+        Self::Commit,
+        Self::EndOfRecovery,
+        Self::Filler,
+        Self::Noop,
+        Self::GcHorizon,
+        Self::RestorePoint,
+        Self::CommitWithMetadata,
+    ];
 
     fn parse(kind: u8) -> Option<Self> {
         Self::ALL.into_iter().find(|known| *known as u8 == kind)
@@ -202,6 +120,7 @@ impl Kind {
 impl Record {
     pub(crate) fn kind(&self) -> Kind {
         match self {
+            Record::Commit(commit) if commit.has_metadata() => Kind::CommitWithMetadata,
             Record::Commit(_) => Kind::Commit,
             Record::EndOfRecovery { .. } => Kind::EndOfRecovery,
             Record::Filler => Kind::Filler,
@@ -224,7 +143,7 @@ impl Record {
 
     pub(crate) fn encode_body(&self, out: &mut BytesMut) {
         match self {
-            Record::Commit(commit) => encode_commit(commit, out),
+            Record::Commit(commit) => commit.encode(out),
             Record::EndOfRecovery { previous } => out.put_u32_le(previous.get()),
             Record::Filler | Record::Noop => {}
             Record::GcHorizon(horizon) => {
@@ -238,7 +157,9 @@ impl Record {
     /// The error describes what is wrong with the body.
     pub(crate) fn decode(kind: Kind, body: Bytes) -> Result<Record, &'static str> {
         match kind {
-            Kind::Commit => decode_commit(body).map(Record::Commit),
+            Kind::Commit | Kind::CommitWithMetadata => {
+                CommitRecord::decode(body, kind == Kind::CommitWithMetadata).map(Record::Commit)
+            }
             Kind::EndOfRecovery if body.len() == 4 => {
                 Ok(Record::EndOfRecovery { previous: TimelineId::new(u32_at(&body, 0)) })
             }
@@ -256,72 +177,6 @@ impl Record {
                 name.map(Record::RestorePoint).ok_or("a restore point with an invalid name")
             }
         }
-    }
-}
-
-fn encode_commit(commit: &CommitRecord, out: &mut BytesMut) {
-    out.put_u32_le(u32::try_from(commit.ops.len()).expect("fewer operations than bytes in a segment"));
-    out.put_u8(u8::from(commit.request_id.is_some()));
-    out.put_bytes(0, 3);
-    if let Some(request_id) = &commit.request_id {
-        out.put_slice(request_id.as_bytes());
-    }
-    for op in &commit.ops {
-        op.encode_head(out);
-        out.put_slice(op.key());
-        out.put_slice(op.value());
-    }
-}
-
-/// Compares every length with the available bytes before it allocates anything.
-fn decode_commit(mut body: Bytes) -> Result<CommitRecord, &'static str> {
-    if body.len() < COMMIT_HEAD_BYTES {
-        return Err("a commit record shorter than its head");
-    }
-    let count = body.get_u32_le() as usize;
-    let has_request_id = body.get_u8();
-    if has_request_id > 1 || body.split_to(3).iter().any(|byte| *byte != 0) {
-        return Err("a commit record with unknown flags");
-    }
-    let request_id = if has_request_id == 1 {
-        if body.len() < 16 {
-            return Err("a commit record that ends in its request id");
-        }
-        Some(RequestId::new(body.split_to(16).as_ref().try_into().expect("16 bytes")))
-    } else {
-        None
-    };
-    if count > body.len() / OP_BYTES_MIN {
-        return Err("a commit record whose number of operations exceeds its length");
-    }
-    let mut ops = Vec::with_capacity(count);
-    for _ in 0..count {
-        ops.push(decode_op(&mut body)?);
-    }
-    if !body.is_empty() {
-        return Err("a commit record with bytes after its last operation");
-    }
-    Ok(CommitRecord { request_id, ops })
-}
-
-fn decode_op(body: &mut Bytes) -> Result<Op, &'static str> {
-    const CUT: &str = "a commit record that ends in an operation";
-    let length = |body: &mut Bytes| if body.len() < 4 { Err(CUT) } else { Ok(body.get_u32_le() as usize) };
-    let take = |body: &mut Bytes, count: usize| if body.len() < count { Err(CUT) } else { Ok(body.split_to(count)) };
-    if body.is_empty() {
-        return Err(CUT);
-    }
-    match body.get_u8() {
-        OP_PUT => {
-            let (key_bytes, value_bytes) = (length(body)?, length(body)?);
-            let key = take(body, key_bytes)?;
-            Ok(Op::Put { key, value: take(body, value_bytes)? })
-        }
-        OP_DELETE => {
-            let key_bytes = length(body)?;
-            Ok(Op::Delete { key: take(body, key_bytes)? })
-        }
-        _ => Err("a commit record with an unknown kind of operation"),
     }
 }
 
@@ -366,7 +221,7 @@ impl RecordHeader {
             return Err((expected, total.to_string()));
         }
         let Some(kind) = Kind::parse(bytes[8]) else {
-            return Err(("a record of kind 1 to 6".to_owned(), format!("kind {}", bytes[8])));
+            return Err(("a record of kind 1 to 7".to_owned(), format!("kind {}", bytes[8])));
         };
         if bytes[9] != 0 || bytes[11..16].iter().any(|byte| *byte != 0) {
             return Err(("zeros in the reserved fields".to_owned(), format!("{:02x?}", &bytes[8..16])));
@@ -381,7 +236,12 @@ impl RecordHeader {
     pub(crate) fn checksum(kind: Kind, record: &[u8], start: Lsn, timeline: TimelineId) -> u32 {
         let covered = match kind {
             Kind::Filler => &record[8..RECORD_HEADER_BYTES as usize],
-            Kind::Commit | Kind::EndOfRecovery | Kind::Noop | Kind::GcHorizon | Kind::RestorePoint => &record[8..],
+            Kind::Commit
+            | Kind::CommitWithMetadata
+            | Kind::EndOfRecovery
+            | Kind::Noop
+            | Kind::GcHorizon
+            | Kind::RestorePoint => &record[8..],
         };
         let crc = crc32c::crc32c(&record[0..4]);
         let crc = crc32c::crc32c_append(crc, covered);

@@ -36,12 +36,12 @@ pub(crate) fn history(switches: &[(u32, Lsn)]) -> TimelineHistory {
 pub(crate) fn commit(number: u64, bytes: usize) -> Record {
     let key = Bytes::copy_from_slice(&number.to_le_bytes()[..1]);
     let value = Bytes::from(vec![u8::try_from(number % 251).expect("small") | 1; bytes - 18]);
-    Record::Commit(CommitRecord { request_id: None, ops: vec![Op::Put { key, value }] })
+    Record::Commit(CommitRecord::new(None, vec![Op::put(key, value)]))
 }
 
 pub(crate) fn request_commit(number: u8) -> Record {
     let request_id = Some(RequestId::new([number; 16]));
-    Record::Commit(CommitRecord { request_id, ops: vec![Op::Delete { key: Bytes::from_static(b"key") }] })
+    Record::Commit(CommitRecord::new(request_id, vec![Op::Delete { key: Bytes::from_static(b"key") }]))
 }
 
 pub(crate) fn config(ring_bytes_max: usize) -> WalConfig {

@@ -1,10 +1,11 @@
 //! The stored form of positions, horizons and values; the table in [`super`] describes it.
 
 use understudy_types::{Lsn, Position, TimelineId};
-use understudy_wal::GcHorizon;
+use understudy_wal::{GcHorizon, KeyMeta, Op};
 
 pub(super) const TAG_DELETION: u8 = 0;
-pub(super) const TAG_PUT: u8 = 1;
+const TAG_PUT: u8 = 1;
+const TAG_PUT_WITH_METADATA: u8 = 2;
 
 pub(super) fn encode_position(position: Position) -> Vec<u8> {
     let mut out = position.lsn.get().to_le_bytes().to_vec();
@@ -29,10 +30,38 @@ pub(super) fn decode_horizon(stored: &[u8]) -> Option<GcHorizon> {
     Some(GcHorizon { versions_below: lsn(*versions), requests_below: lsn(requests) })
 }
 
-pub(super) fn encode_value(tag: u8, timeline: TimelineId, value: &[u8]) -> Vec<u8> {
-    let mut out = Vec::with_capacity(5 + value.len());
+/// The version that an operation writes.
+pub(super) fn encode_value(op: &Op, timeline: TimelineId) -> Vec<u8> {
+    let (tag, meta) = match op {
+        Op::Delete { .. } => (TAG_DELETION, None),
+        Op::Put { meta, .. } if meta.is_plain() => (TAG_PUT, None),
+        Op::Put { meta, .. } => (TAG_PUT_WITH_METADATA, Some(meta)),
+    };
+    // The operation with its key is longer than the version.
+    let mut out = Vec::with_capacity(usize::try_from(op.encoded_bytes()).unwrap_or_default());
     out.push(tag);
     out.extend_from_slice(&timeline.get().to_le_bytes());
-    out.extend_from_slice(value);
+    if let Some(meta) = meta {
+        meta.encode(&mut out);
+    }
+    out.extend_from_slice(op.value());
     out
+}
+
+pub(super) enum Stored<'a> {
+    Deletion,
+    Put { timeline: TimelineId, meta: KeyMeta, value: &'a [u8] },
+}
+
+/// `None` if the version is malformed.
+pub(super) fn decode_value(stored: &[u8]) -> Option<Stored<'_>> {
+    let (tag, rest) = stored.split_first()?;
+    let (timeline, mut value) = rest.split_first_chunk::<4>()?;
+    let meta = match *tag {
+        TAG_DELETION => return Some(Stored::Deletion),
+        TAG_PUT => KeyMeta::default(),
+        TAG_PUT_WITH_METADATA => KeyMeta::decode(&mut value)?,
+        _ => return None,
+    };
+    Some(Stored::Put { timeline: TimelineId::new(u32::from_le_bytes(*timeline)), meta, value })
 }

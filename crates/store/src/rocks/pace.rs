@@ -4,8 +4,10 @@
 //! than that done, for example on a busy machine, it soon stops all writes until the compaction ends. That can take minutes,
 //! and looks like a stalled applier. Here the rate is halved with each further unmerged file, so writes settle at the rate of
 //! the compactions and always make progress.
+//!
+//! The store itself never waits. It names the [pause](crate::Store::pause), which the applier makes without holding a lock.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rocksdb::DB;
 use rocksdb::properties::num_files_at_level;
@@ -26,24 +28,30 @@ const BYTES_PER_CHECK: u64 = 64 << 10;
 pub(super) struct Pace {
     /// What was written since the last check.
     bytes: u64,
+    /// The time of the last check, or the end of the pause that it began.
+    resumes_at: Option<Instant>,
     /// The pauses since the last warning.
     paused: Duration,
 }
 
 impl Pace {
-    /// Returns how long to wait before `bytes` are written.
-    pub(super) fn pause_for(&mut self, db: &DB, bytes: usize) -> Result<Duration, rocksdb::Error> {
+    /// How long to wait before the next write.
+    pub(super) fn pause(&self, now: Instant) -> Duration {
+        self.resumes_at.map_or(Duration::ZERO, |at| at.saturating_duration_since(now))
+    }
+
+    pub(super) fn count_write(&mut self, db: &DB, bytes: usize, now: Instant) -> Result<(), rocksdb::Error> {
         self.bytes += bytes as u64;
         if self.bytes < BYTES_PER_CHECK {
-            return Ok(Duration::ZERO);
+            return Ok(());
         }
         let mut unmerged = 0;
         for name in [DATA, REQUESTS] {
             let family = db.cf_handle(name).expect("opened with the store");
             unmerged = unmerged.max(db.property_int_value_cf(&family, num_files_at_level(0))?.unwrap_or(0));
         }
-        let pause = pause(unmerged, std::mem::take(&mut self.bytes));
-        self.paused += pause;
+        let bytes = std::mem::take(&mut self.bytes);
+        self.charge(time_for(unmerged, bytes), now);
         if self.paused >= PAUSED_PER_WARNING {
             let paused_ms = std::mem::take(&mut self.paused).as_millis();
             tracing::warn!(
@@ -52,14 +60,22 @@ impl Pace {
                 "writes are slowed down, because compactions are behind; check the disk and the processors"
             );
         }
-        Ok(pause)
+        Ok(())
+    }
+
+    /// The writes since the last check should have taken `time`. The pause is what they have not taken of it.
+    fn charge(&mut self, time: Duration, now: Instant) {
+        let before = self.pause(now);
+        self.resumes_at = Some((self.resumes_at.unwrap_or(now) + time).clamp(now, now + PAUSE_MAX));
+        self.paused += self.pause(now).saturating_sub(before);
     }
 }
 
-fn pause(unmerged_files: u64, bytes: u64) -> Duration {
+/// How long `bytes` take at the rate that is allowed.
+fn time_for(unmerged_files: u64, bytes: u64) -> Duration {
     let Some(halvings) = unmerged_files.checked_sub(UNMERGED_FILES_PACED) else { return Duration::ZERO };
     let rate = (BYTES_PER_SECOND_FIRST >> halvings.min(63)).max(BYTES_PER_SECOND_MIN);
-    Duration::from_secs_f64(bytes as f64 / rate as f64).min(PAUSE_MAX)
+    Duration::from_secs_f64(bytes as f64 / rate as f64)
 }
 
 #[cfg(test)]
@@ -72,9 +88,24 @@ mod tests {
 
     #[test]
     fn each_further_file_halves_the_rate_but_writes_never_stop() {
-        let millis = [11, 12, 16, 18, 20, 1_000].map(|files| pause(files, 1 << 20).as_millis());
+        let millis = [11, 12, 16, 18, 20, 1_000].map(|files| time_for(files, 1 << 20).as_millis());
         assert_eq!(millis, [0, 15, 250, 1_000, 4_000, 4_000]);
-        assert_eq!(pause(1_000, 16 << 20), PAUSE_MAX);
+    }
+
+    #[test]
+    fn the_time_between_writes_counts_but_cannot_be_saved_up() {
+        let (mut pace, mut now) = (Pace::default(), Instant::now());
+        let mut write_after = |elapsed_ms, time_ms| {
+            now += Duration::from_millis(elapsed_ms);
+            pace.charge(Duration::from_millis(time_ms), now);
+            pace.pause(now).as_millis()
+        };
+        assert_eq!(write_after(0, 100), 100);
+        assert_eq!(write_after(100 + 30, 100), 70);
+        assert_eq!(write_after(60_000, 100), 0);
+        assert_eq!(write_after(0, 100), 100);
+        assert_eq!(write_after(0, 100), 200, "a pause that was skipped is still owed");
+        assert_eq!(write_after(0, 60_000), PAUSE_MAX.as_millis());
     }
 
     #[test]
@@ -89,9 +120,16 @@ mod tests {
             store.db.write_without_wal(batch).unwrap();
             store.flush().unwrap();
         }
-        assert_eq!(pace.pause_for(&store.db, 1 << 10).unwrap(), Duration::ZERO);
-        assert_eq!(pace.pause_for(&store.db, 1_023 << 10).unwrap(), Duration::from_millis(250));
+        let mut now = Instant::now();
+        let mut pause_after = |bytes| {
+            pace.count_write(&store.db, bytes, now).unwrap();
+            let pause = pace.pause(now);
+            now += pause;
+            pause
+        };
+        assert_eq!(pause_after(1 << 10), Duration::ZERO);
+        assert_eq!(pause_after(1_023 << 10), Duration::from_millis(250));
         store.compact();
-        assert_eq!(pace.pause_for(&store.db, 1 << 20).unwrap(), Duration::ZERO);
+        assert_eq!(pause_after(1 << 20), Duration::ZERO);
     }
 }

@@ -113,7 +113,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let open = || RocksStore::open(&RocksConfig::new(dir.path(), SystemId::new(7))).unwrap();
         let ops = vec![Op::Delete { key: Bytes::from_static(b"a") }];
-        apply(&open(), 100, Record::Commit(CommitRecord { request_id: None, ops }));
+        apply(&open(), 100, Record::Commit(CommitRecord::new(None, ops)));
         let store = open();
         run_round(&store);
         let horizon = GcHorizon { versions_below: Lsn::new(100), requests_below: Lsn::INVALID };
@@ -125,8 +125,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let store = RocksStore::open(&RocksConfig::new(dir.path(), SystemId::new(7))).unwrap();
         let put = |number: u64, end: u64| {
-            let op = Op::Put { key: number.to_be_bytes().to_vec().into(), value: noise(end) };
-            apply(&store, end, Record::Commit(CommitRecord { request_id: None, ops: vec![op] }));
+            let op = Op::put(number.to_be_bytes().to_vec().into(), noise(end));
+            apply(&store, end, Record::Commit(CommitRecord::new(None, vec![op])));
         };
         (0..2_000).for_each(|number| put(number, 100 + number));
         store.flush().unwrap();

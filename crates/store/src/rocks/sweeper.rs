@@ -118,7 +118,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let open = || RocksStore::open(&RocksConfig::new(dir.path(), SystemId::new(7))).unwrap();
         let [used, new] = [1, 2].map(|byte| RequestId::new([byte; 16]));
-        let record = Record::Commit(CommitRecord { request_id: Some(used), ops: Vec::new() });
+        let record = Record::Commit(CommitRecord::new(Some(used), Vec::new()));
         let (start, end, timeline) = (Lsn::new(8), Lsn::new(9), TimelineId::FIRST);
         open().apply(&[DecodedRecord { start, end, timeline, time_us: 0, record }]).unwrap();
         let store = open();
@@ -141,8 +141,8 @@ mod tests {
         };
         let key = |number: u64| number.to_be_bytes().repeat(50);
         for number in 1..=2_000 {
-            let op = Op::Put { key: key(number).into(), value: bytes::Bytes::new() };
-            apply(number + 1, Record::Commit(CommitRecord { request_id: None, ops: vec![op] }));
+            let op = Op::put(key(number).into(), bytes::Bytes::new());
+            apply(number + 1, Record::Commit(CommitRecord::new(None, vec![op])));
         }
         store.flush().unwrap();
         for entry in std::fs::read_dir(dir.path()).unwrap() {

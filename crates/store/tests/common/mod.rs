@@ -8,7 +8,7 @@ use std::ffi::OsString;
 use std::path::Path;
 
 use bytes::Bytes;
-use understudy_store::{KeyRange, PageLimit, RocksConfig, RocksStore, ScanEntry, Store};
+use understudy_store::{KeyRange, PageLimit, RocksConfig, RocksStore, Scan, ScanEntry, Store};
 use understudy_types::{Lsn, RequestId, SystemId, TimelineId};
 use understudy_wal::{CommitRecord, DecodedRecord, Op, Record};
 
@@ -21,7 +21,7 @@ pub fn open(dir: &Path) -> RocksStore {
 }
 
 pub fn put(key: &[u8], value: &[u8]) -> Op {
-    Op::Put { key: Bytes::copy_from_slice(key), value: Bytes::copy_from_slice(value) }
+    Op::put(Bytes::copy_from_slice(key), Bytes::copy_from_slice(value))
 }
 
 pub fn delete(key: &[u8]) -> Op {
@@ -39,7 +39,7 @@ pub fn commit(lsn: u64, ops: Vec<Op>) -> DecodedRecord {
 }
 
 pub fn commit_as(request_id: Option<RequestId>, lsn: u64, ops: Vec<Op>) -> DecodedRecord {
-    record(lsn, Record::Commit(CommitRecord { request_id, ops }))
+    record(lsn, Record::Commit(CommitRecord::new(request_id, ops)))
 }
 
 /// Incompressible bytes.
@@ -56,15 +56,19 @@ pub fn noise(seed: u64, bytes: usize) -> Vec<u8> {
 
 /// All entries of a scan, read page by page.
 pub fn scan_all(store: &dyn Store, range: &KeyRange, at: Lsn, limit: PageLimit) -> Vec<ScanEntry> {
-    let (mut range, mut entries) = (range.clone(), Vec::new());
+    pages_of(store, Scan::new(range.clone(), limit), at)
+}
+
+pub fn pages_of(store: &dyn Store, mut scan: Scan, at: Lsn) -> Vec<ScanEntry> {
+    let (limit, mut entries) = (scan.limit, Vec::new());
     loop {
-        let page = store.scan(&range, at, limit).unwrap();
+        let page = store.snapshot(at).scan(&scan).unwrap();
         assert!(page.entries.len() <= limit.entries_max.max(1));
         let bytes: usize = page.entries.iter().map(|entry| entry.key.len() + entry.value.len()).sum();
         assert!(bytes <= limit.bytes_max || page.entries.len() == 1);
         entries.extend(page.entries);
         match page.next {
-            Some(next) => range.start = next,
+            Some(next) => scan.continue_at(next),
             None => return entries,
         }
     }

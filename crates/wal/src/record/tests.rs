@@ -3,7 +3,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::appender::Appender;
 use crate::segment::SegmentHeader;
-use understudy_types::{SegmentNo, SegmentSize, SystemId};
+use understudy_types::{LeaseId, RequestId, SegmentNo, SegmentSize, SystemId};
 
 fn fixture(hex: &str) -> Vec<u8> {
     let digits: Vec<char> = hex.chars().filter(|c| !c.is_whitespace()).collect();
@@ -17,13 +17,13 @@ fn encoded_bytes_match_the_fixtures() {
     let size = SegmentSize::DEFAULT;
     let timeline = TimelineId::new(3);
     let mut appender = Appender::new(system_id, size, timeline, size.log_start());
-    let commit = CommitRecord {
-        request_id: Some(RequestId::new(*b"0123456789abcdef")),
-        ops: vec![
-            Op::Put { key: Bytes::from_static(b"key"), value: Bytes::from_static(b"value") },
+    let commit = CommitRecord::new(
+        Some(RequestId::new(*b"0123456789abcdef")),
+        vec![
+            Op::put(Bytes::from_static(b"key"), Bytes::from_static(b"value")),
             Op::Delete { key: Bytes::from_static(b"gone") },
         ],
-    };
+    );
     let mut out = BytesMut::new();
     let end = appender.append(&mut out, &Record::Commit(commit), 1_700_000_000_000_001).expect("fits");
     assert_eq!(out[64..], fixture(include_str!("../../fixtures/commit-v1.hex")));
@@ -31,9 +31,7 @@ fn encoded_bytes_match_the_fixtures() {
 
     let mut appender = Appender::new(system_id, size, timeline, Lsn::new((32 << 20) - 40));
     let mut out = BytesMut::new();
-    appender
-        .append(&mut out, &Record::Commit(CommitRecord { request_id: None, ops: vec![delete(40)] }), 5)
-        .expect("fits");
+    appender.append(&mut out, &Record::Commit(CommitRecord::new(None, vec![delete(40)])), 5).expect("fits");
     assert_eq!(out[..40], fixture(include_str!("../../fixtures/filler-v1.hex")));
 
     let mut appender = Appender::new(system_id, size, timeline, size.log_start());
@@ -53,11 +51,11 @@ fn encoded_bytes_match_the_fixtures() {
 /// Stores persist digests, so they must never change.
 #[test]
 fn a_digest_is_length_and_checksum_of_the_encoded_operations() {
-    let put = |key, value| Op::Put { key: Bytes::from_static(key), value: Bytes::from_static(value) };
+    let put = |key, value| Op::put(Bytes::from_static(key), Bytes::from_static(value));
     let ops = vec![put(b"key", b"value"), Op::Delete { key: Bytes::from_static(b"gone") }];
     let mut body = BytesMut::new();
-    Record::Commit(CommitRecord { request_id: None, ops: ops.clone() }).encode_body(&mut body);
-    let encoded = &body[COMMIT_HEAD_BYTES..];
+    Record::Commit(CommitRecord::new(None, ops.clone())).encode_body(&mut body);
+    let encoded = &body[8..];
     assert_eq!(ops_digest(&ops), (encoded.len() as u64) << 32 | u64::from(crc32c::crc32c(encoded)));
     assert_eq!(ops_digest(&[]), 0);
     assert_ne!(ops_digest(&[put(b"a", b"bc")]), ops_digest(&[put(b"ab", b"c")]));
@@ -105,15 +103,46 @@ fn delete(bytes: usize) -> Op {
 
 fn op() -> impl Strategy<Value = Op> {
     let bytes = |max| proptest::collection::vec(any::<u8>(), 0..max).prop_map(Bytes::from);
+    let expiry = prop_oneof![
+        Just(Expiry::Never),
+        any::<u64>().prop_map(Expiry::At),
+        any::<u64>().prop_map(|id| Expiry::Lease(LeaseId::new(id))),
+    ];
+    let meta = (proptest::option::of((1..u64::MAX, any::<u64>())), expiry).prop_map(|(history, expiry)| {
+        let (created, writes) = history.unwrap_or((0, 1));
+        KeyMeta { created: Lsn::new(created), writes, expiry }
+    });
     prop_oneof![
-        (bytes(20), bytes(100)).prop_map(|(key, value)| Op::Put { key, value }),
+        (bytes(20), bytes(100), meta).prop_map(|(key, value, meta)| Op::Put { key, value, meta }),
+        (bytes(20), bytes(100)).prop_map(|(key, value)| Op::put(key, value)),
         bytes(20).prop_map(|key| Op::Delete { key }),
     ]
 }
 
 fn commit() -> impl Strategy<Value = CommitRecord> {
-    (proptest::option::of(any::<[u8; 16]>()), proptest::collection::vec(op(), 0..8))
-        .prop_map(|(id, ops)| CommitRecord { request_id: id.map(RequestId::new), ops })
+    let outcome =
+        proptest::option::of(any::<(u64, bool)>().prop_map(|(digest, succeeded)| Outcome { digest, succeeded }));
+    let ops = |max| proptest::collection::vec(op(), 0..max);
+    (proptest::option::of(any::<[u8; 16]>()), ops(8), ops(2), outcome).prop_map(|(id, ops, system, outcome)| {
+        CommitRecord { request_id: id.map(RequestId::new), ops, system, outcome }
+    })
+}
+
+#[test]
+fn the_format_of_a_commit_with_metadata_is_fixed() {
+    let meta = KeyMeta { created: Lsn::new(0x20), writes: 3, expiry: Expiry::At(9) };
+    let record = Record::Commit(CommitRecord {
+        request_id: Some(RequestId::new([0x11; 16])),
+        ops: vec![Op::Put { key: "k".into(), value: "v".into(), meta }],
+        system: vec![Op::Delete { key: "s".into() }],
+        outcome: Some(Outcome { digest: 0xD1, succeeded: false }),
+    });
+    let mut body = BytesMut::new();
+    record.encode_body(&mut body);
+    let expected = "01000000 07000000 01000000 11111111111111111111111111111111 d100000000000000
+                    03 01000000 01000000 03 2000000000000000 0300000000000000 0900000000000000 6b 76
+                    02 01000000 73";
+    assert_eq!((record.kind() as u8, body.to_vec()), (7, fixture(expected)));
 }
 
 proptest! {
@@ -123,16 +152,17 @@ proptest! {
         let mut body = BytesMut::new();
         record.encode_body(&mut body);
         prop_assert_eq!(body.len() as u64, commit.encoded_bytes());
-        prop_assert_eq!(Record::decode(Kind::Commit, body.freeze()), Ok(record));
+        prop_assert_eq!(Record::decode(record.kind(), body.freeze()), Ok(record));
     }
 
     #[test]
     fn rejects_commits_of_a_wrong_length(commit in commit(), cut in 1_usize..40, more: bool) {
         let mut body = BytesMut::new();
-        Record::Commit(commit).encode_body(&mut body);
+        let record = Record::Commit(commit);
+        record.encode_body(&mut body);
         let length = if more { body.len() + cut } else { body.len().saturating_sub(cut) };
         body.resize(length, 0);
-        prop_assert!(Record::decode(Kind::Commit, body.freeze()).is_err());
+        prop_assert!(Record::decode(record.kind(), body.freeze()).is_err());
     }
 
     #[test]

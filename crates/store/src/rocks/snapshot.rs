@@ -1,0 +1,134 @@
+//! Reads of keys and ranges as of one LSN.
+
+use bytes::Bytes;
+use rocksdb::{DB, DBRawIteratorWithThreadMode};
+use understudy_types::{Lsn, Position};
+
+use super::encoding::{Stored, decode_value};
+use super::{RocksStore, options};
+use crate::api::{Order, Scan, ScanEntry, ScanPage, Snapshot, Space, StoreError, Values, VersionedValue};
+use crate::key;
+
+/// A scan steps over this many older versions of a key before it seeks to the next key.
+const VERSIONS_STEPPED_OVER_MAX: usize = 8;
+/// The number of keys that one page of a scan reads. Many deleted keys in a row end the page early.
+const PAGE_KEYS_MAX: usize = 4_096;
+
+type RawIterator<'a> = DBRawIteratorWithThreadMode<'a, DB>;
+
+pub(super) struct RocksSnapshot<'a> {
+    store: &'a RocksStore,
+    at: Lsn,
+    /// Shared by the reads of single keys, because creating it costs more than a lookup.
+    lookups: Option<RawIterator<'a>>,
+}
+
+impl<'a> RocksSnapshot<'a> {
+    pub(super) fn new(store: &'a RocksStore, at: Lsn) -> Self {
+        Self { store, at, lookups: None }
+    }
+}
+
+impl Snapshot for RocksSnapshot<'_> {
+    fn get(&mut self, space: Space, key: &[u8], values: Values) -> Result<Option<VersionedValue>, StoreError> {
+        let store = self.store;
+        let create = || store.db.raw_iterator_cf_opt(&store.family(options::DATA), options::single_key());
+        let iterator = self.lookups.get_or_insert_with(create);
+        let encoded = key::with_version(key::encode_prefix_in(space, key), self.at);
+        iterator.seek(&encoded);
+        version_at(store, iterator, &encoded[..encoded.len() - key::VERSION_BYTES], values)
+    }
+
+    fn scan(&mut self, scan: &Scan) -> Result<ScanPage, StoreError> {
+        let (store, mut page) = (self.store, ScanPage::default());
+        if scan.range.is_empty() {
+            return Ok(page);
+        }
+        let start = key::encode_prefix_in(scan.space, &scan.range.start);
+        let end = match (&scan.range.end, scan.space) {
+            (Some(end), space) => Some(key::encode_prefix_in(space, end)),
+            (None, Space::System) => Some(key::encode_prefix(&[])),
+            (None, Space::User) => None,
+        };
+        let mut bounds = options::key_range(end);
+        bounds.set_iterate_lower_bound(start);
+        let mut iterator = store.db.raw_iterator_cf_opt(&store.family(options::DATA), bounds);
+        match scan.order {
+            Order::Ascending => iterator.seek_to_first(),
+            Order::Descending => iterator.seek_to_last(),
+        }
+        let (mut bytes, mut keys_read) = (0, 0);
+        // Each iteration begins at the newest version of a key, or in descending order at its oldest one.
+        while let Some(encoded) = iterator.key() {
+            let (prefix, first) = key::split_version(encoded).ok_or_else(|| store.corrupt("a key"))?;
+            let prefix = prefix.to_vec();
+            let decoded = prefix.strip_prefix(key::lead(scan.space)).and_then(key::decode_prefix);
+            let key = Bytes::from(decoded.ok_or_else(|| store.corrupt("a key"))?);
+            keys_read += 1;
+            if keys_read > PAGE_KEYS_MAX {
+                page.next = Some(key);
+                return Ok(page);
+            }
+            if first > self.at || scan.order == Order::Descending {
+                iterator.seek(key::with_version(prefix.clone(), self.at));
+            }
+            if let Some(found) = version_at(store, &iterator, &prefix, scan.values)? {
+                bytes += key.len() + found.value.len();
+                let full = page.entries.len() >= scan.limit.entries_max || bytes > scan.limit.bytes_max;
+                if full && !page.entries.is_empty() {
+                    page.next = Some(key);
+                    return Ok(page);
+                }
+                page.entries.push(ScanEntry::new(key, found));
+            }
+            match scan.order {
+                Order::Ascending => skip_key(&mut iterator, &prefix),
+                // A prefix sorts before all versions of its key.
+                Order::Descending => iterator.seek_for_prev(&prefix),
+            }
+        }
+        iterator.status().map_err(store.failed("read"))?;
+        Ok(page)
+    }
+}
+
+/// The version at the iterator's position; `None` if it is a deletion or not a version of `prefix`.
+fn version_at(
+    store: &RocksStore,
+    iterator: &RawIterator<'_>,
+    prefix: &[u8],
+    values: Values,
+) -> Result<Option<VersionedValue>, StoreError> {
+    let Some((encoded, stored)) = iterator.item() else {
+        iterator.status().map_err(store.failed("read"))?;
+        return Ok(None);
+    };
+    let (found, lsn) = key::split_version(encoded).ok_or_else(|| store.corrupt("a key"))?;
+    if found != prefix {
+        return Ok(None);
+    }
+    Ok(match decode_value(stored).ok_or_else(|| store.corrupt("a value"))? {
+        Stored::Deletion => None,
+        Stored::Put { timeline, meta, value } => {
+            let value = if values == Values::Read { Bytes::copy_from_slice(value) } else { Bytes::new() };
+            Some(VersionedValue { value, version: Position::new(timeline, lsn), meta: meta.written_at(lsn) })
+        }
+    })
+}
+
+/// Moves from any version of `prefix` to the next key.
+fn skip_key(iterator: &mut RawIterator<'_>, prefix: &[u8]) {
+    for _ in 0..VERSIONS_STEPPED_OVER_MAX {
+        if !is_at(iterator, prefix) {
+            return;
+        }
+        iterator.next();
+    }
+    if is_at(iterator, prefix) {
+        iterator.seek(key::after_prefix(prefix));
+    }
+}
+
+fn is_at(iterator: &RawIterator<'_>, prefix: &[u8]) -> bool {
+    iterator.key().and_then(key::split_version).is_some_and(|(found, _)| found == prefix)
+}
