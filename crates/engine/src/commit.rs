@@ -9,13 +9,14 @@ use understudy_types::{DurabilityLevel, Position, RequestId, SegmentSize};
 use understudy_wal::{CommitRecord, Op, max_commit_bytes};
 
 use crate::observe::TraceContext;
+use crate::request::Refusal;
 
 /// Operations that take effect together, and only if every precondition holds.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Commit {
     /// Makes the commit take effect only once, however often it is sent. `None` for a commit that is never retried.
     pub request_id: Option<RequestId>,
-    /// If several operations write the same key, the last one counts.
+    /// If several operations write the same key, the last one counts. Their metadata must be the default.
     pub ops: Vec<Op>,
     /// Checked against the state just before this commit.
     pub preconditions: Vec<Precondition>,
@@ -77,6 +78,8 @@ pub enum CommitError {
         /// The version of the present value; `None` if the key has no value.
         found: Option<Position>,
     },
+    #[error("not written: {0}")]
+    Refused(Refusal),
     /// The request id belongs to an earlier commit with other operations, which ends at `position`.
     #[error("not written: request id {request_id} belongs to another commit, at {position}; use a new id")]
     RequestIdReused { request_id: RequestId, position: Position },
@@ -127,7 +130,7 @@ impl Commit {
         segment_size: SegmentSize,
     ) -> Result<(CommitRecord, Vec<Precondition>), LimitError> {
         limits::check_commit(self.entries())?;
-        let record = CommitRecord { request_id: self.request_id, ops: self.ops };
+        let record = CommitRecord::new(self.request_id, self.ops);
         let (found, max) = (record.encoded_bytes(), max_commit_bytes(segment_size));
         if found > max {
             return Err(LimitError::Exceeded { what: "the commit", found, max, unit: "bytes of keys and values" });
@@ -144,7 +147,7 @@ mod tests {
     fn a_commit_must_fit_into_a_segment() {
         let (size, max) = (SegmentSize::MIN, max_commit_bytes(SegmentSize::MIN));
         let check = |value_bytes: usize| {
-            let op = Op::Put { key: Bytes::from_static(b"k"), value: Bytes::from(vec![b'v'; value_bytes]) };
+            let op = Op::put(Bytes::from_static(b"k"), Bytes::from(vec![b'v'; value_bytes]));
             Commit { ops: vec![op], ..Commit::default() }.into_checked(size).map(|_| ())
         };
         let room = usize::try_from(max).unwrap() - 8 - 9;

@@ -1,6 +1,7 @@
-//! The handle of an engine: opening, reads, and the inputs from the rest of the node. Commits are in `submit`.
+//! The handle of an engine: opening, and the inputs from the rest of the node. Commits are in `submit`, reads in `read`.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -8,7 +9,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use understudy_rules::disk::DiskSpace;
-use understudy_store::{KeyRange, PageLimit, ScanPage, Store, StoreError, VersionedValue};
+use understudy_store::Store;
 use understudy_types::{Lsn, Position, TimelineHistory, TimelineId, WatchExt};
 use understudy_wal::{Files, Recovery, Wal, WalConfig};
 
@@ -18,11 +19,12 @@ use crate::clock::Clock;
 use crate::commit::UnknownReason;
 use crate::config::EngineConfig;
 use crate::error::{
-    BeginTimelineError, EngineFailure, OpenError, OpenPrimaryError, ReadError, ReceiveError, RejoinError, RoleError,
-    SealError, StopError,
+    BeginTimelineError, EngineFailure, OpenError, OpenPrimaryError, ReceiveError, RejoinError, RoleError, SealError,
+    StopError,
 };
 use crate::hold::Hold;
-use crate::observe::{Mark, Observer};
+use crate::locks::PreparedSummary;
+use crate::observe::{Mark, Observer, TxnStats};
 use crate::roles::{self, Rejoined, Role};
 use crate::session::Session;
 use crate::shared::Shared;
@@ -165,6 +167,20 @@ impl Engine {
     /// Sets how long a request id is remembered, so that a repeated commit takes effect only once (default 1 hour).
     pub fn set_request_id_retention(&self, retention: Duration) {
         self.shared().history_retention.set_request_ids(retention);
+    }
+
+    /// Lets commits record the metadata of their keys, once the cluster version allows it.
+    pub fn allow_metadata(&self) {
+        self.shared().metadata_allowed.store(true, Ordering::Relaxed);
+    }
+
+    pub fn txn_stats(&self) -> TxnStats {
+        *self.shared().stats.lock()
+    }
+
+    /// `None` if this node is not the primary. Never blocks.
+    pub fn prepared_summary(&self) -> Option<PreparedSummary> {
+        self.shared().session().map(|session| session.prepared.lock().clone())
     }
 
     /// The first fatal error; `None` while there is none. After it the process must exit.
@@ -316,42 +332,6 @@ impl Engine {
         shared.store.flush()?;
         shared.wal.close()?;
         Ok(())
-    }
-
-    /// The value of `key` as of `at`, which must be visible and not below the horizon. Blocks on reads of the store.
-    pub fn get(&self, key: &[u8], at: Lsn) -> Result<Option<VersionedValue>, ReadError> {
-        self.check_visible(at)?;
-        self.shared().check_horizon(at)?;
-        let found = self.fail_on_damage(self.shared().store.get(key, at))?;
-        self.shared().check_horizon(at)?;
-        Ok(found)
-    }
-
-    /// A page of the keys in `range` as of `at`, which must be visible and not below the horizon. Blocks on reads of
-    /// the store. Each page checks the horizon, so a scan that outlasts the history fails instead of missing keys.
-    pub fn scan(&self, range: &KeyRange, at: Lsn, limit: PageLimit) -> Result<ScanPage, ReadError> {
-        self.check_visible(at)?;
-        self.shared().check_horizon(at)?;
-        let page = self.fail_on_damage(self.shared().store.scan(range, at, limit))?;
-        self.shared().check_horizon(at)?;
-        Ok(page)
-    }
-
-    /// Ends the engine if a read finds damage, because another node can still read the data. An IO error is not damage:
-    /// the next read may succeed.
-    fn fail_on_damage<T>(&self, read: Result<T, StoreError>) -> Result<T, ReadError> {
-        read.map_err(|source| {
-            let source = Arc::new(source);
-            if source.is_damage() {
-                self.shared().fail(EngineFailure::Store(Arc::clone(&source)));
-            }
-            ReadError::Store(source)
-        })
-    }
-
-    fn check_visible(&self, at: Lsn) -> Result<(), ReadError> {
-        let visible = self.shared().visible_now();
-        if at > visible.lsn { Err(ReadError::NotVisible { at, visible }) } else { Ok(()) }
     }
 }
 

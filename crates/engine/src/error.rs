@@ -6,6 +6,7 @@ use understudy_store::StoreError;
 use understudy_types::{Lsn, Position, TimelineId};
 use understudy_wal::{DecodeError, WalError};
 
+use crate::request::Refusal;
 use crate::roles::Role;
 
 /// The engine cannot continue: the process must exit and recover from the disk.
@@ -102,6 +103,9 @@ pub enum ReadError {
     /// The history at this position is dropped for good.
     #[error("cannot read at {at}: the history starts at {horizon} (see history_retention); read at a later position")]
     BelowHorizon { at: Lsn, horizon: Lsn },
+    /// A transaction exceeds a limit.
+    #[error(transparent)]
+    Refused(Refusal),
     /// If the store is damaged, the engine has failed, too: see [`EngineFailure::is_damage`].
     #[error("cannot read the store")]
     Store(#[source] Arc<StoreError>),

@@ -12,7 +12,12 @@
 //! | [`Engine`] | the handle: opening, reads, commits | any thread |
 //! | `roles` | role changes (primary, standby, sealed) | the node's agent, one change at a time |
 //! | `queue`, `sequencer`, `pending` | ordering of commits | the sequencer thread of one timeline |
+//! | `decider`, `draft` | what a request writes, given the latest state | the sequencer thread |
+//! | `txn`, `evaluate` | transactions and their meaning | the sequencer thread, and readers |
+//! | `tables`, `leases`, `expiry`, `two_phase`, `locks` | system keys, and the features that they carry | the sequencer thread |
+//! | `read` | reads at a position | a thread that may block |
 //! | `applier` | makes safe commits visible | the applier thread |
+//! | `changes` | reads committed changes from the WAL | any thread that may block |
 //! | `checkpointer` | flushes the store, removes old WAL | the checkpointer thread |
 //! | `gc` | how much history is kept | the sequencer thread |
 //! | `submit` | a commit from its call to its answer | the caller's task |
@@ -28,27 +33,41 @@
 //! confirms the primary, and the role. The engine refuses calls that do not fit its current role (INV-FENCED).
 
 mod applier;
+mod changes;
 mod checkpointer;
 mod clock;
 mod commit;
 mod config;
+mod decider;
+mod digest;
+mod draft;
 mod engine;
 mod error;
+mod evaluate;
+mod expiry;
 mod gc;
 mod hold;
+mod leases;
+mod locks;
 mod markers;
 mod observe;
 mod pending;
 mod queue;
+mod read;
+mod request;
 mod roles;
 mod sequencer;
 mod session;
 mod shared;
 mod submit;
+mod tables;
 mod threads;
+mod two_phase;
+mod txn;
 mod waiters;
 mod waiting;
 
+pub use changes::{Changes, ChangesError, CommitChanges};
 pub use checkpointer::{Retention, RetentionSettings};
 pub use clock::{Clock, RECORD_TIME_AHEAD_US_MAX, SystemClock};
 pub use commit::{Commit, CommitError, Committed, Condition, Precondition, UnknownReason};
@@ -59,7 +78,11 @@ pub use error::{
     SealError, StopError,
 };
 pub use hold::Hold;
+pub use locks::PreparedSummary;
 pub use markers::RestorePoint;
-pub use observe::{Finished, Mark, Observer, TraceContext};
+pub use observe::{Finished, Mark, Observer, TraceContext, TxnStats};
+pub use read::{ItemPage, Lease, LeaseKeys, PreparedTxn};
+pub use request::{Action, Author, Executed, Output, Refusal, Request};
 pub use roles::{Rejoined, Role};
+pub use txn::{Compare, Deleted, Item, Lifetime, Relation, Step, StepResult, Target, Txn, TxnResult, TxnSize};
 pub use waiting::{CancelWaiting, WAITING_COMMITS_MAX, WaitStage, Waiting, WaitingCommit};

@@ -27,8 +27,8 @@ impl Engine {
     /// whose version allows restore points.
     pub async fn restore_point(&self, name: RestorePointName, deadline: Instant) -> Result<RestorePoint, CommitError> {
         match self.append(Entry::RestorePoint(name), deadline).await? {
-            Decision::Appended { position, time_us } => Ok(RestorePoint { position, time_us }),
-            other @ (Decision::AlreadyDone(_) | Decision::Rejected { .. }) => {
+            Decision::Appended { position, time_us, .. } => Ok(RestorePoint { position, time_us }),
+            other @ (Decision::AlreadyDone { .. } | Decision::Unwritten { .. } | Decision::Rejected { .. }) => {
                 unreachable!("a restore point has no request id and no precondition: {other:?}")
             }
         }
@@ -50,8 +50,10 @@ impl Engine {
         loop {
             let (position, is_idle) = match self.append(Entry::Filler { until }, deadline).await? {
                 Decision::Appended { position, .. } => (position, false),
-                Decision::AlreadyDone(position) => (position, true),
-                other @ Decision::Rejected { .. } => unreachable!("a filler has no precondition: {other:?}"),
+                Decision::AlreadyDone { position, .. } => (position, true),
+                other @ (Decision::Unwritten { .. } | Decision::Rejected { .. }) => {
+                    unreachable!("a filler has no precondition: {other:?}")
+                }
             };
             if position.lsn >= until {
                 return Ok(Some(Position::new(position.timeline, until)));
@@ -89,7 +91,7 @@ impl Engine {
         let queued = Queued { entry, bytes: 0, reply, queued: None, trace: None };
         self.enqueue(&session, queued)?;
         let decision = decided(answer, deadline).await?;
-        if let Decision::Appended { position, .. } | Decision::AlreadyDone(position) = decision {
+        if let Decision::Appended { position, .. } | Decision::AlreadyDone { position, .. } = decision {
             let waiter = Waiter { position, since, ..Waiter::placeholder() };
             self.wait_for_acknowledgement(&session, waiter, false, deadline).await?;
         }

@@ -75,6 +75,21 @@ pub trait Observer: FlushObserver {
     fn finished(&self, finished: &Finished<'_>);
 }
 
+/// What this engine has done as a primary since it was opened.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct TxnStats {
+    /// Transactions that were written or prepared.
+    pub transactions: u64,
+    /// Those of them whose compares did not hold.
+    pub failed_compares: u64,
+    /// Keys that expiry deleted, also with their lease.
+    pub expired_keys: u64,
+    pub expired_leases: u64,
+    pub keep_alives: u64,
+    /// Attempts that met a lock of a prepared transaction.
+    pub lock_conflicts: u64,
+}
+
 /// Reports the end of a commit to the observer, even if the call is dropped.
 pub(crate) struct ObservedCommit<'a> {
     observer: &'a dyn Observer,

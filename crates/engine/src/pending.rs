@@ -4,25 +4,26 @@
 //! contains the commit before that LSN is published. So the latest state of a key is always either here, or in the
 //! store at the visible LSN that the sequencer has seen. No commit is missed while it moves from one to the other.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, HashMap, VecDeque};
 
 use bytes::Bytes;
-use understudy_store::UsedRequest;
+use understudy_store::{Space, UsedRequest, VersionedValue};
 use understudy_types::{Lsn, Position, RequestId};
-use understudy_wal::{CommitRecord, Op, ops_digest};
+use understudy_wal::{CommitRecord, Op};
 
 /// The latest pending write to a key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct PendingKey {
-    pub version: Position,
+    pub lsn: Lsn,
     /// `None` if the key was deleted.
-    pub value: Option<Bytes>,
+    pub entry: Option<VersionedValue>,
 }
 
 #[derive(Debug)]
 struct PendingCommit {
     lsn: Lsn,
-    keys: Vec<Bytes>,
+    keys: Vec<(Space, Bytes)>,
     request_id: Option<RequestId>,
 }
 
@@ -30,7 +31,8 @@ struct PendingCommit {
 pub(crate) struct Pending {
     /// In LSN order.
     commits: VecDeque<PendingCommit>,
-    keys: HashMap<Bytes, PendingKey>,
+    /// By [`Space`].
+    keys: [BTreeMap<Bytes, PendingKey>; 2],
     requests: HashMap<RequestId, UsedRequest>,
     /// Operations of all commits, plus one for each commit.
     operations: usize,
@@ -39,34 +41,38 @@ pub(crate) struct Pending {
 impl Pending {
     /// Adds a commit, which must end above all others.
     pub(crate) fn add(&mut self, version: Position, commit: &CommitRecord) {
-        assert!(self.commits.back().is_none_or(|last| last.lsn < version.lsn), "commits are appended in LSN order");
-        let mut keys = Vec::with_capacity(commit.ops.len());
+        let lsn = version.lsn;
+        assert!(self.commits.back().is_none_or(|last| last.lsn < lsn), "commits are appended in LSN order");
+        let mut keys = Vec::with_capacity(commit.ops.len() + commit.system.len());
         // The bytes are copied, because they would keep the much larger receive buffer of their request alive.
-        for op in &commit.ops {
-            let value = match op {
-                Op::Put { value, .. } => Some(Bytes::copy_from_slice(value)),
+        for (space, op) in Space::ops_of(commit) {
+            let entry = match op {
+                Op::Put { value, meta, .. } => {
+                    Some(VersionedValue { value: Bytes::copy_from_slice(value), version, meta: meta.written_at(lsn) })
+                }
                 Op::Delete { .. } => None,
             };
             let key = Bytes::copy_from_slice(op.key());
-            keys.push(key.clone());
-            self.keys.insert(key, PendingKey { version, value });
+            keys.push((space, key.clone()));
+            self.keys[space as usize].insert(key, PendingKey { lsn, entry });
         }
         if let Some(id) = commit.request_id {
-            let used = UsedRequest { position: version, digest: Some(ops_digest(&commit.ops)) };
-            self.requests.insert(id, used);
+            self.requests.insert(id, UsedRequest::by(commit, version));
         }
-        self.operations += 1 + commit.ops.len();
-        self.commits.push_back(PendingCommit { lsn: version.lsn, keys, request_id: commit.request_id });
+        self.operations += 1 + keys.len();
+        self.commits.push_back(PendingCommit { lsn, keys, request_id: commit.request_id });
     }
 
     pub(crate) fn prune(&mut self, visible: Lsn) {
         while self.commits.front().is_some_and(|first| first.lsn <= visible) {
             let Some(commit) = self.commits.pop_front() else { return };
             self.operations -= 1 + commit.keys.len();
-            for key in commit.keys {
+            for (space, key) in commit.keys {
                 // A later commit may have written the key again.
-                if self.keys.get(&key).is_some_and(|pending| pending.version.lsn <= visible) {
-                    self.keys.remove(&key);
+                if let Entry::Occupied(pending) = self.keys[space as usize].entry(key)
+                    && pending.get().lsn <= visible
+                {
+                    pending.remove();
                 }
             }
             if let Some(id) = commit.request_id {
@@ -75,9 +81,9 @@ impl Pending {
         }
     }
 
-    /// The latest pending write to `key`; `None` if no pending commit wrote it.
-    pub(crate) fn key(&self, key: &Bytes) -> Option<&PendingKey> {
-        self.keys.get(key)
+    /// The latest pending write to each key that has one.
+    pub(crate) fn keys(&self, space: Space) -> &BTreeMap<Bytes, PendingKey> {
+        &self.keys[space as usize]
     }
 
     pub(crate) fn request(&self, id: &RequestId) -> Option<UsedRequest> {
@@ -101,19 +107,19 @@ mod tests {
     }
 
     fn put(key: &'static str, value: &'static str) -> Op {
-        Op::Put { key: key.into(), value: value.into() }
+        Op::put(key.into(), value.into())
     }
 
     fn value_of(pending: &Pending, key: &'static str) -> Option<Option<Bytes>> {
-        pending.key(&key.into()).map(|pending| pending.value.clone())
+        pending.keys(Space::User).get(key.as_bytes()).map(|pending| pending.entry.clone().map(|entry| entry.value))
     }
 
     #[test]
     fn a_pending_commit_does_not_keep_its_receive_buffer() {
         let buffer = Bytes::from(vec![7; 8 << 10]);
-        let ops = vec![Op::Put { key: buffer.slice(..1), value: buffer.slice(1..3) }];
+        let ops = vec![Op::put(buffer.slice(..1), buffer.slice(1..3))];
         let mut pending = Pending::default();
-        pending.add(at(10), &CommitRecord { request_id: None, ops });
+        pending.add(at(10), &CommitRecord::new(None, ops));
         assert!(buffer.is_unique());
     }
 
@@ -121,9 +127,9 @@ mod tests {
     fn the_latest_pending_write_counts_until_it_is_visible() {
         let id = RequestId::new([1; 16]);
         let mut pending = Pending::default();
-        pending.add(at(10), &CommitRecord { request_id: Some(id), ops: vec![put("a", "1"), put("b", "1")] });
+        pending.add(at(10), &CommitRecord::new(Some(id), vec![put("a", "1"), put("b", "1")]));
         let ops = vec![put("a", "2"), Op::Delete { key: "a".into() }];
-        pending.add(at(20), &CommitRecord { request_id: None, ops });
+        pending.add(at(20), &CommitRecord::new(None, ops));
         assert_eq!(value_of(&pending, "a"), Some(None));
         assert_eq!(value_of(&pending, "b"), Some(Some("1".into())));
         assert_eq!(pending.request(&id).map(|used| used.position), Some(at(10)));
@@ -134,6 +140,6 @@ mod tests {
         assert_eq!(value_of(&pending, "b"), None);
         assert_eq!(pending.request(&id), None);
         pending.prune(Lsn::new(20));
-        assert_eq!((pending.operations(), pending.keys.len(), pending.requests.len()), (0, 0, 0));
+        assert_eq!((pending.operations(), pending.keys(Space::User).len(), pending.requests.len()), (0, 0, 0));
     }
 }

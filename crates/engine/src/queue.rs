@@ -11,12 +11,11 @@ use understudy_wal::CommitRecord;
 
 use crate::commit::{CommitError, Precondition};
 use crate::observe::TraceContext;
+use crate::request::{Output, Request};
 
 /// Fixed cost of a commit and of each of its operations and preconditions, in addition to keys and values. It bounds
 /// the memory for queue and index, and the reads of the store for one batch.
 pub(crate) const OVERHEAD_BYTES: u64 = 64;
-/// How long the sequencer waits for commits before it checks for time-dependent work.
-const IDLE_WAIT: Duration = Duration::from_secs(1);
 
 /// The sequencer's decision on a commit.
 #[derive(Debug)]
@@ -25,10 +24,14 @@ pub(crate) enum Decision {
         position: Position,
         /// Commit time.
         time_us: i64,
+        succeeded: bool,
+        output: Output,
     },
     /// An earlier request with the same id made this commit; or the segment needs no filler, and its end or the end of
     /// the WAL is here.
-    AlreadyDone(Position),
+    AlreadyDone { position: Position, succeeded: bool },
+    /// The request needed no record. The client may learn this once `basis` is visible.
+    Unwritten { output: Output, basis: Lsn },
     /// The commit is refused because of another commit, which ends at `basis`. The client may learn this once `basis`
     /// is visible.
     Rejected {
@@ -46,6 +49,12 @@ pub(crate) enum Entry {
     Commit {
         record: CommitRecord,
         preconditions: Vec<Precondition>,
+    },
+    Request {
+        request: Request,
+        digest: u64,
+        /// Compares and steps.
+        parts: usize,
     },
     RestorePoint(RestorePointName),
     Noop,
@@ -71,6 +80,7 @@ impl Queued {
     fn charge(&self) -> u64 {
         let parts = match &self.entry {
             Entry::Commit { record, preconditions } => 1 + record.ops.len() + preconditions.len(),
+            Entry::Request { parts, .. } => 1 + parts,
             Entry::RestorePoint(_) | Entry::Noop | Entry::Filler { .. } => 1,
         };
         self.bytes + OVERHEAD_BYTES * parts as u64
@@ -156,12 +166,16 @@ impl CommitQueue {
         self.arrived.notify_all();
     }
 
+    pub(crate) fn is_paused(&self) -> bool {
+        self.state.lock().paused
+    }
+
     /// Waits for commits and takes up to `bytes_max` of them, but at least one. Returns an empty batch if there is none to
-    /// take within [`IDLE_WAIT`], and `None` once the queue is closed.
-    pub(crate) fn take(&self, bytes_max: u64) -> Option<Batch> {
+    /// take within `wait`, and `None` once the queue is closed.
+    pub(crate) fn take(&self, bytes_max: u64, wait: Duration) -> Option<Batch> {
         let idle = |state: &mut State| (state.waiting.is_empty() || state.paused) && !state.closed;
         let mut state = self.state.lock();
-        self.arrived.wait_while_for(&mut state, idle, IDLE_WAIT);
+        self.arrived.wait_while_for(&mut state, idle, wait);
         if state.closed {
             return None;
         }
@@ -235,12 +249,12 @@ mod tests {
         assert_eq!(queue.push(commit(400).0, 0), Ok(()));
         assert_eq!(queue.push(commit(400).0, 536), Err(Refused::Full { bytes: 464 + 464 + 536 }));
         assert_eq!(queue.push(commit(400).0, 535), Ok(()));
-        let batch = queue.take(500).expect("open");
+        let batch = queue.take(500, Duration::ZERO).expect("open");
         assert_eq!((batch.commits.len(), batch.charge()), (1, 464));
         assert_eq!(queue.push(commit(400).0, 72), Err(Refused::Full { bytes: 3 * 464 + 72 }));
         queue.release(batch.charge());
         assert_eq!(queue.push(commit(400).0, 72), Ok(()));
-        assert_eq!(queue.take(10_000).expect("open").commits.len(), 2);
+        assert_eq!(queue.take(10_000, Duration::ZERO).expect("open").commits.len(), 2);
     }
 
     #[test]
@@ -256,7 +270,7 @@ mod tests {
         let full = Err(Refused::Full { bytes: 464 * 2 + 164 + 65 });
         let many = [400, 400, 100, 1].map(|bytes| commit(bytes).0).into();
         assert_eq!(queue.push_all(many, 0), [Ok(()), Ok(()), Ok(()), full]);
-        assert_eq!(queue.take(10_000).expect("open").commits.len(), 3);
+        assert_eq!(queue.take(10_000, Duration::ZERO).expect("open").commits.len(), 3);
         queue.close();
         assert_eq!(queue.push_all(vec![commit(1).0], 0), [Err(Refused::Closed)]);
     }
@@ -267,9 +281,9 @@ mod tests {
         queue.push(commit(1).0, 0).unwrap();
         queue.set_paused(true);
         queue.push(commit(1).0, 0).unwrap();
-        assert_eq!(queue.take(1_000).expect("open").commits.len(), 0);
+        assert_eq!(queue.take(1_000, Duration::ZERO).expect("open").commits.len(), 0);
         queue.set_paused(false);
-        assert_eq!(queue.take(1_000).expect("open").commits.len(), 2);
+        assert_eq!(queue.take(1_000, Duration::ZERO).expect("open").commits.len(), 2);
     }
 
     #[test]
@@ -280,6 +294,6 @@ mod tests {
         queue.close();
         assert!(matches!(answer.try_recv(), Ok(Err(CommitError::NotPrimary))));
         assert_eq!(queue.push(commit(1).0, 0), Err(Refused::Closed));
-        assert!(queue.take(1).is_none());
+        assert!(queue.take(1, Duration::ZERO).is_none());
     }
 }

@@ -34,14 +34,18 @@ use understudy_wal::{Appender, Decoder, Record};
 
 use crate::clock::next_record_time;
 use crate::commit::UnknownReason;
+use crate::decider::Decider;
+use crate::draft::{Draft, Halt};
 use crate::error::{
     BeginTimelineError, EngineFailure, OpenPrimaryError, ReceiveError, RejoinError, RoleError, SealError,
 };
+use crate::leases::Timers;
+use crate::locks::Locks;
 use crate::pending::Pending;
 use crate::sequencer::Sequencer;
 use crate::session::Session;
 use crate::shared::Shared;
-use crate::threads;
+use crate::{threads, two_phase};
 
 /// WAL that is read at once when the pending commits are rebuilt, in bytes.
 const REBUILD_BYTES_MAX: usize = 1 << 20;
@@ -280,9 +284,15 @@ fn open_timeline(
     shared.wal.flush()?;
     // Every commit that may have been acknowledged must be visible before the first read.
     shared.wait_visible(safe_lsn)?;
-    let pending = rebuild_pending(shared)?;
-    let session = Arc::new(Session::new(timeline, config.queue_bytes_max));
-    let sequencer = Sequencer::new(Arc::clone(shared), Arc::clone(&session), appender, pending, time_us);
+    let visible = shared.visible_now().lsn;
+    let (pending, pending_has_metadata) = rebuild_pending(shared, visible)?;
+    let has_metadata = pending_has_metadata || shared.store.has_metadata();
+    let (clock_ms, locks) =
+        read_tables(shared, visible, &pending).map_err(|halt| EngineFailure::from(halt.into_store_error()))?;
+    let session =
+        Arc::new(Session::new(timeline, config.queue_bytes_max, Timers::new(clock_ms, shared.clock.monotonic())));
+    let decider = Decider::new(Arc::clone(shared), Arc::clone(&session), pending, locks, has_metadata);
+    let sequencer = Sequencer::new(Arc::clone(shared), Arc::clone(&session), appender, decider, time_us);
     Ok((session, sequencer))
 }
 
@@ -294,18 +304,21 @@ fn time_after_wal(shared: &Shared) -> Result<i64, EngineFailure> {
 }
 
 /// Collects the commits in the WAL that are not visible. Earlier primaries appended them, and they may still become
-/// safe.
-fn rebuild_pending(shared: &Shared) -> Result<Pending, EngineFailure> {
-    let (config, visible) = (&shared.config, shared.visible_now().lsn);
+/// safe. Also returns whether any of them has metadata.
+fn rebuild_pending(shared: &Shared, visible: Lsn) -> Result<(Pending, bool), EngineFailure> {
+    let config = &shared.config;
     let decoder = Decoder::new(config.system_id, config.segment_size, &shared.wal.history());
     let mut reader = shared.wal.reader(visible);
-    let mut pending = Pending::default();
+    let (mut pending, mut has_metadata) = (Pending::default(), false);
     while let Some(chunk) = reader.read(Lsn::MAX, REBUILD_BYTES_MAX)? {
         for decoded in decoder.decode(chunk.start, &chunk.bytes) {
             let decoded =
                 decoded.map_err(|source| EngineFailure::Damaged { lsn: chunk.start, source: Arc::new(source) })?;
             match &decoded.record {
-                Record::Commit(commit) => pending.add(Position::new(decoded.timeline, decoded.end), commit),
+                Record::Commit(commit) => {
+                    pending.add(decoded.position(), commit);
+                    has_metadata |= commit.has_metadata();
+                }
                 Record::EndOfRecovery { .. }
                 | Record::Filler
                 | Record::Noop
@@ -314,5 +327,14 @@ fn rebuild_pending(shared: &Shared) -> Result<Pending, EngineFailure> {
             }
         }
     }
-    Ok(pending)
+    Ok((pending, has_metadata))
+}
+
+/// The cluster clock and the locks at the end of the WAL.
+fn read_tables(shared: &Shared, visible: Lsn, pending: &Pending) -> Result<(u64, Locks), Halt> {
+    let mut snapshot = shared.store.snapshot(visible);
+    let mut draft = Draft::new(&mut *snapshot, pending, &|| false);
+    let mut locks = Locks::default();
+    two_phase::visit_all(&mut draft, |id, position, prepared, bytes| locks.add(id, position.lsn, prepared, bytes))?;
+    Ok((draft.clock_ms()?, locks))
 }

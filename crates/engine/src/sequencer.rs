@@ -1,54 +1,52 @@
 //! The sequencer: the thread that puts the commits of one timeline in order and appends them to the WAL.
 //!
-//! It takes a batch from the queue. For each commit it looks up the request id, checks the preconditions against the
-//! latest state (first the pending commits, then the store) and encodes the record. Then it appends the whole batch at
+//! It takes a batch from the queue. The [decider](crate::decider) turns each request into a record or a refusal, by the
+//! latest state: first the pending commits, then the store. The sequencer encodes the records, and appends them at
 //! once. It blocks only on reads of the store. The flush, the acknowledgements and the visibility come later; the
-//! callers wait for them.
+//! callers wait for them. Between batches it appends what time has made due: expiry, and the GC horizon.
 //!
 //! A commit is never missed while it moves from the pending commits to the store: see [`crate::pending`]. A decision
 //! may depend on commits that are not safe yet. Every answer except "appended" therefore names the LSN that must be
 //! visible before the client gets the answer (INV-VISIBLE).
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use bytes::{Bytes, BytesMut};
-use understudy_store::{StoreError, UsedRequest};
-use understudy_types::{Lsn, Position, RequestId, WatchExt};
-use understudy_wal::{Appender, CommitRecord, Record, ops_digest};
+use bytes::BytesMut;
+use understudy_store::Snapshot;
+use understudy_types::{Lsn, Position, WatchExt};
+use understudy_wal::{Appender, CommitRecord, Record, WalError};
 
 use crate::clock::next_record_time;
-use crate::commit::{CommitError, Condition, Precondition, UnknownReason};
+use crate::commit::{CommitError, UnknownReason};
+use crate::decider::{Decider, Verdict};
 use crate::error::EngineFailure;
 use crate::gc::Horizons;
-use crate::pending::Pending;
 use crate::queue::{Decision, Entry, OVERHEAD_BYTES, Queued, Reply};
+use crate::request::Output;
 use crate::session::Session;
 use crate::shared::Shared;
 
 /// Bytes of commits that are appended at once, unless a single commit is larger.
-const BATCH_BYTES_MAX: u64 = 1 << 20;
+const BATCH_BYTES_MAX: usize = 1 << 20;
+/// How long the sequencer waits for commits before it checks for time-dependent work.
+const IDLE_WAIT: Duration = Duration::from_secs(1);
+/// How often it checks for expiry while commits are paused.
+const PAUSED_WAIT: Duration = Duration::from_millis(10);
 
 pub(crate) struct Sequencer {
     shared: Arc<Shared>,
     session: Arc<Session>,
     appender: Appender,
-    pending: Pending,
+    decider: Decider,
     horizons: Horizons,
     /// Time of the last record.
     time_us: i64,
+    /// Records that are encoded, but not appended yet.
+    encoded: BytesMut,
 }
 
 type Answer = Result<Decision, CommitError>;
-
-/// The latest value of a key.
-struct Latest {
-    value: Option<Bytes>,
-    /// The commit that wrote or deleted the value; invalid if none is known.
-    version: Position,
-    /// Must be visible before a client may learn of this value; invalid if the value is visible already.
-    basis: Lsn,
-}
 
 impl Sequencer {
     /// `time_us` is the commit time of the last record before the first commit.
@@ -56,17 +54,17 @@ impl Sequencer {
         shared: Arc<Shared>,
         session: Arc<Session>,
         appender: Appender,
-        pending: Pending,
+        decider: Decider,
         time_us: i64,
     ) -> Self {
         // Assume that no horizon covers the commits of earlier primaries yet.
         let horizons = Horizons::new(shared.store.horizon(), appender.next());
-        Self { shared, session, appender, pending, horizons, time_us }
+        Self { shared, session, appender, decider, horizons, time_us, encoded: BytesMut::new() }
     }
 
     /// Runs until the session is closed.
     pub(crate) fn run(mut self) {
-        while let Some(batch) = self.session.queue.take(BATCH_BYTES_MAX) {
+        while let Some(batch) = self.session.queue.take(BATCH_BYTES_MAX as u64, self.expiry_wait().min(IDLE_WAIT)) {
             let charge = batch.charge();
             let (answers, failure) = self.sequence(batch.commits);
             let failure = failure.or_else(|| self.advance_horizon().err().map(EngineFailure::from));
@@ -77,22 +75,27 @@ impl Sequencer {
                 // This fails if the caller has gone away.
                 reply.send(answer).ok();
             }
-            if let Some(failure) = failure {
+            if let Some(failure) = failure.or_else(|| self.expire().err()) {
                 self.shared.fail(failure);
                 self.session.close(UnknownReason::Failed);
             }
         }
     }
 
+    /// Drops the pending commits that the store has now, and returns the LSN at which to read it.
+    fn begin(&mut self) -> Lsn {
+        let visible = self.shared.visible_now().lsn;
+        self.decider.pending.prune(visible);
+        self.time_us = next_record_time(self.time_us, self.shared.clock.now_us());
+        visible
+    }
+
     /// Decides on a batch of commits and appends those that are accepted. If the store or the WAL fails, their outcome
     /// is unknown.
     fn sequence(&mut self, commits: Vec<Queued>) -> (Vec<(Reply, Answer)>, Option<EngineFailure>) {
-        let visible = self.shared.visible_now().lsn;
-        self.pending.prune(visible);
-        self.time_us = next_record_time(self.time_us, self.shared.clock.now_us());
+        let (visible, store) = (self.begin(), Arc::clone(&self.shared.store));
+        let mut snapshot = store.snapshot(visible);
         let taken = self.shared.observer().map(|_| Instant::now());
-        let start = self.appender.next();
-        let mut bytes = BytesMut::new();
         let mut answers = Vec::with_capacity(commits.len());
         let mut failure = None;
         for commit in commits {
@@ -105,7 +108,7 @@ impl Sequencer {
             let over = failure.is_some() || self.session.closed().is_some();
             let answer = match over {
                 true => Err(CommitError::NotPrimary),
-                false => self.decide(entry, visible, &mut bytes).unwrap_or_else(|error| {
+                false => self.decide(entry, &mut *snapshot).unwrap_or_else(|error| {
                     failure = Some(error);
                     Err(CommitError::NotDecided { why: UnknownReason::Failed })
                 }),
@@ -116,9 +119,13 @@ impl Sequencer {
                 observer.sequenced(queued, taken, position.lsn, trace);
             }
             answers.push((reply, answer));
+            // A small request may produce a large record.
+            if failure.is_none() && self.encoded.len() >= BATCH_BYTES_MAX {
+                failure = self.append(taken).err().map(EngineFailure::from);
+            }
         }
         if failure.is_none() {
-            failure = self.append(taken, start, bytes).err().map(EngineFailure::from);
+            failure = self.append(taken).err().map(EngineFailure::from);
         }
         if failure.is_some() {
             answers.iter_mut().for_each(|(_, answer)| unknown_if_appended(answer));
@@ -127,58 +134,108 @@ impl Sequencer {
     }
 
     /// Appends a GC horizon if one is due.
-    fn advance_horizon(&mut self) -> Result<(), understudy_wal::WalError> {
+    fn advance_horizon(&mut self) -> Result<(), WalError> {
         let (now, visible) = (self.shared.clock.monotonic(), self.shared.visible_now().lsn);
         if self.session.closed().is_some() {
             return Ok(());
         }
         let Some(horizon) = self.horizons.next(now, visible, &self.shared.history_retention) else { return Ok(()) };
-        let start = self.appender.next();
-        let mut bytes = BytesMut::new();
-        let record = Record::GcHorizon(horizon);
-        self.appender.append(&mut bytes, &record, self.time_us).expect("a horizon record fits into a segment");
-        self.append(None, start, bytes)
+        self.encode(&Record::GcHorizon(horizon));
+        self.append(None)
     }
 
-    fn append(&self, taken: Option<Instant>, start: Lsn, bytes: BytesMut) -> Result<(), understudy_wal::WalError> {
-        if bytes.is_empty() {
+    /// The time until expiry has work. It pauses with the commits, because a switchover waits for the end of the WAL.
+    fn expiry_wait(&self) -> Duration {
+        match self.decider.expiry_wait() {
+            Some(wait) if wait < PAUSED_WAIT && self.session.queue.is_paused() => PAUSED_WAIT,
+            wait => wait.unwrap_or(Duration::MAX),
+        }
+    }
+
+    /// Appends a commit of expiry if one is due.
+    fn expire(&mut self) -> Result<(), EngineFailure> {
+        if !self.expiry_wait().is_zero() || self.session.closed().is_some() {
             return Ok(());
         }
+        let (visible, store) = (self.begin(), Arc::clone(&self.shared.store));
+        let has_space = self.check_space().is_ok();
+        if let Some(record) = self.decider.expire(&mut *store.snapshot(visible), has_space)? {
+            let end = self.encode_commit(record).lsn;
+            self.decider.expirer.appended(end);
+            self.append(None)?;
+        }
+        Ok(())
+    }
+
+    fn append(&mut self, taken: Option<Instant>) -> Result<(), WalError> {
+        if self.encoded.is_empty() {
+            return Ok(());
+        }
+        let bytes = std::mem::take(&mut self.encoded).freeze();
+        let start = Lsn::new(self.appender.next().get() - bytes.len() as u64);
         if let (Some(observer), Some(taken)) = (self.shared.observer(), taken) {
             // Observed before the append: the WAL writer may flush the batch before this thread continues.
             observer.appended(taken, start, self.appender.next(), Instant::now());
         }
-        let end = self.shared.wal.append(start, bytes.freeze())?;
+        let end = self.shared.wal.append(start, bytes)?;
         assert!(end == self.appender.next(), "the WAL must end where the appender ends");
         Ok(())
     }
 
-    /// Encodes an entry into `bytes`, unless it is refused or unnecessary.
-    fn decide(&mut self, entry: Entry, visible: Lsn, bytes: &mut BytesMut) -> Result<Answer, EngineFailure> {
-        match entry {
+    /// Encodes an entry, unless it is refused or unnecessary.
+    fn decide(&mut self, entry: Entry, snapshot: &mut dyn Snapshot) -> Result<Answer, EngineFailure> {
+        Ok(match entry {
             Entry::Commit { record, preconditions } => {
-                Ok(self.decide_commit(record, &preconditions, visible, bytes)?)
+                let verdict = self.decider.commit(snapshot, record, &preconditions)?;
+                self.carry_out(verdict, true)
             }
-            Entry::RestorePoint(name) => Ok(self.check_space().map(|()| {
-                let position = self.encode(&Record::RestorePoint(name), bytes);
-                self.appended(position)
-            })),
-            Entry::Noop => Ok(self.check_space().map(|()| {
-                let position = self.encode(&Record::Noop, bytes);
-                self.appended(position)
-            })),
-            Entry::Filler { until } => {
-                let next = Position::new(self.session.timeline, self.appender.next());
-                let is_empty = self.shared.config.segment_size.offset_of(next.lsn) == 0;
-                if next.lsn >= until || is_empty {
-                    return Ok(Ok(Decision::AlreadyDone(next)));
+            Entry::Request { request, digest, .. } => {
+                let verdict = self.decider.request(snapshot, &request, digest, self.time_us)?;
+                let answer = self.carry_out(verdict, request.action.needs_space());
+                if let (Ok(Decision::Appended { succeeded, .. }), Some(_)) = (&answer, request.action.txn()) {
+                    self.shared.count(|stats| {
+                        stats.transactions += 1;
+                        stats.failed_compares += u64::from(!succeeded);
+                    });
                 }
-                Ok(self.check_space().map(|()| {
-                    let end = self.appender.fill(bytes, self.time_us);
-                    self.appended(Position::new(self.session.timeline, end))
-                }))
+                answer
             }
+            Entry::RestorePoint(name) => self.encode_marker(&Record::RestorePoint(name)),
+            Entry::Noop => self.encode_marker(&Record::Noop),
+            Entry::Filler { until } => {
+                let position = Position::new(self.session.timeline, self.appender.next());
+                let is_empty = self.shared.config.segment_size.offset_of(position.lsn) == 0;
+                if position.lsn >= until || is_empty {
+                    return Ok(Ok(Decision::AlreadyDone { position, succeeded: true }));
+                }
+                self.check_space().map(|()| {
+                    let end = self.appender.fill(&mut self.encoded, self.time_us);
+                    self.marked(Position::new(self.session.timeline, end))
+                })
+            }
+        })
+    }
+
+    /// The limits are checked last, so that repeated requests and failed preconditions always get their usual answers.
+    fn carry_out(&mut self, verdict: Verdict, needs_space: bool) -> Answer {
+        let (record, succeeded, mut output) = match verdict {
+            Verdict::Append { record, succeeded, output } => (record, succeeded, output),
+            Verdict::Answer(decision) => return Ok(decision),
+        };
+        if needs_space {
+            self.check_space()?;
         }
+        // The queue has admitted the requests by their size. This limits what they produce: the index of pending
+        // commits, however small their operations are in the WAL, and the WAL of range deletions.
+        let (bytes, bytes_max) = (self.shared.unconfirmed_bytes(), self.shared.config.queue_bytes_max);
+        if self.decider.pending.operations() as u64 * OVERHEAD_BYTES >= bytes_max || bytes / 2 >= bytes_max {
+            return Err(CommitError::QueueFull { bytes, bytes_max });
+        }
+        let position = self.encode_commit(record);
+        if let Output::Results(results) = &mut output {
+            results.written_at(position);
+        }
+        Ok(Decision::Appended { position, time_us: self.time_us, succeeded, output })
     }
 
     /// On a full disk, nothing is written.
@@ -188,93 +245,35 @@ impl Sequencer {
         if space.refuses_writes { Err(CommitError::NoSpace { free_bytes, needed_bytes }) } else { Ok(()) }
     }
 
-    fn encode(&mut self, record: &Record, bytes: &mut BytesMut) -> Position {
-        let end = self.appender.append(bytes, record, self.time_us).expect("checked before it was queued");
+    fn encode(&mut self, record: &Record) -> Position {
+        let end = self.appender.append(&mut self.encoded, record, self.time_us).expect("its size was checked");
         Position::new(self.session.timeline, end)
     }
 
-    fn appended(&self, position: Position) -> Decision {
-        Decision::Appended { position, time_us: self.time_us }
-    }
-
-    /// Checks one commit and, if it is accepted, encodes it into `bytes`.
-    fn decide_commit(
-        &mut self,
-        record: CommitRecord,
-        preconditions: &[Precondition],
-        visible: Lsn,
-        bytes: &mut BytesMut,
-    ) -> Result<Answer, StoreError> {
-        if let Some(id) = &record.request_id {
-            let used = match self.pending.request(id) {
-                Some(used) => Some(used),
-                None => self.shared.store.request(id)?,
-            };
-            if let Some(used) = used {
-                return Ok(Ok(answer_repeated(*id, &record, used)));
-            }
-        }
-        for precondition in preconditions {
-            let latest = self.latest(&precondition.key, visible)?;
-            if !holds(&precondition.condition, &latest) {
-                let found = latest.value.is_some().then_some(latest.version);
-                let error = CommitError::PreconditionFailed { precondition: precondition.clone(), found };
-                return Ok(Ok(Decision::Rejected { error, basis: latest.basis }));
-            }
-        }
-        // The space check comes last: on a full disk, repeated requests and failed preconditions still get their usual
-        // answers.
-        if let Err(error) = self.check_space() {
-            return Ok(Err(error));
-        }
-        // Limits the index of pending commits, however small their operations are in the WAL.
-        let bytes_max = self.shared.config.queue_bytes_max;
-        if self.pending.operations() as u64 * OVERHEAD_BYTES >= bytes_max {
-            return Ok(Err(CommitError::QueueFull { bytes: self.shared.unconfirmed_bytes(), bytes_max }));
-        }
-        let record = Record::Commit(record);
-        let position = self.encode(&record, bytes);
+    fn encode_commit(&mut self, commit: CommitRecord) -> Position {
+        let record = Record::Commit(commit);
+        let position = self.encode(&record);
         if let Record::Commit(commit) = &record {
-            self.pending.add(position, commit);
+            self.decider.note(position, commit);
             self.horizons.note_commit(position.lsn);
         }
-        Ok(Ok(self.appended(position)))
+        position
     }
 
-    /// The latest state of `key`, including pending commits.
-    fn latest(&self, key: &Bytes, visible: Lsn) -> Result<Latest, StoreError> {
-        if let Some(pending) = self.pending.key(key) {
-            return Ok(Latest { value: pending.value.clone(), version: pending.version, basis: pending.version.lsn });
-        }
-        // No pending commit wrote the key, so the visible value is the latest.
-        let stored = self.shared.store.get(key, visible)?;
-        let (value, version) = stored.map_or((None, Position::default()), |found| (Some(found.value), found.version));
-        Ok(Latest { value, version, basis: Lsn::INVALID })
+    fn encode_marker(&mut self, record: &Record) -> Answer {
+        self.check_space()?;
+        let position = self.encode(record);
+        Ok(self.marked(position))
     }
-}
 
-/// Answers a commit with a known request id: either it is the same commit, or the id is misused.
-fn answer_repeated(request_id: RequestId, record: &CommitRecord, used: UsedRequest) -> Decision {
-    let UsedRequest { position, digest } = used;
-    if digest.is_none_or(|digest| digest == ops_digest(&record.ops)) {
-        return Decision::AlreadyDone(position);
+    fn marked(&self, position: Position) -> Decision {
+        Decision::Appended { position, time_us: self.time_us, succeeded: true, output: Output::None }
     }
-    Decision::Rejected { error: CommitError::RequestIdReused { request_id, position }, basis: position.lsn }
 }
 
 /// The WAL took an unknown part of the batch.
 fn unknown_if_appended(answer: &mut Answer) {
     if let Ok(Decision::Appended { position, .. }) = *answer {
         *answer = Err(CommitError::Unknown { position: Some(position), why: UnknownReason::Failed });
-    }
-}
-
-fn holds(condition: &Condition, latest: &Latest) -> bool {
-    match (condition, &latest.value) {
-        (Condition::Absent, value) => value.is_none(),
-        (Condition::Present, value) => value.is_some(),
-        (Condition::ValueEquals(expected), Some(value)) => expected == value,
-        (Condition::VersionEquals(expected), Some(_)) => *expected == latest.version,
-        (Condition::ValueEquals(_) | Condition::VersionEquals(_), None) => false,
     }
 }

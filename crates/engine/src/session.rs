@@ -1,10 +1,13 @@
 //! State of a node while it is the primary of one timeline. Opening a timeline creates a session, and sealing closes it
 //! for good: a closed session acknowledges nothing (INV-FENCED).
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use understudy_types::{TimelineId, WatchExt};
 
 use crate::commit::UnknownReason;
+use crate::leases::Timers;
+use crate::locks::PreparedSummary;
 use crate::queue::CommitQueue;
 use crate::waiters::LsnWaiters;
 
@@ -23,11 +26,14 @@ pub(crate) struct Session {
     /// Commits that have reached their level but lack a majority's confirmation of this primary. This list never
     /// releases them: each commit watches the confirmation itself.
     pub unconfirmed: LsnWaiters,
+    pub timers: Timers,
+    /// Only the sequencer changes it.
+    pub prepared: Mutex<PreparedSummary>,
     closed: watch::Sender<Option<UnknownReason>>,
 }
 
 impl Session {
-    pub(crate) fn new(timeline: TimelineId, queue_bytes_max: u64) -> Self {
+    pub(crate) fn new(timeline: TimelineId, queue_bytes_max: u64, timers: Timers) -> Self {
         Self {
             timeline,
             queue: CommitQueue::new(queue_bytes_max),
@@ -36,6 +42,8 @@ impl Session {
             visible: LsnWaiters::default(),
             remote_apply: LsnWaiters::default(),
             unconfirmed: LsnWaiters::default(),
+            timers,
+            prepared: Mutex::default(),
             closed: watch::Sender::new(None),
         }
     }

@@ -1,8 +1,9 @@
 //! State that the threads of an engine share.
 //!
-//! Lock order: `role`, then `reader`, then `safe_gate`, then `session`. The applier takes only `reader` and `session`,
-//! and the sequencer only `session`, so a role change may wait for both threads while it holds `role`.
+//! Lock order: `role`, then `reader`, then `safe_gate`, then `session`. The applier never takes `role`,
+//! and the sequencer takes only `session`, so a role change may wait for both threads while it holds `role`.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -21,7 +22,7 @@ use crate::config::EngineConfig;
 use crate::error::{EngineFailure, ReadError};
 use crate::gc;
 use crate::hold::Holds;
-use crate::observe::Observer;
+use crate::observe::{Observer, TxnStats};
 use crate::roles::{Role, RoleState};
 use crate::session::Session;
 
@@ -67,6 +68,9 @@ pub(crate) struct Shared {
     pub shutdown_requested: watch::Sender<bool>,
     /// Ends the applier and the checkpointer.
     pub stopping: watch::Sender<bool>,
+    /// See [`crate::Engine::allow_metadata`].
+    pub metadata_allowed: AtomicBool,
+    pub stats: Mutex<TxnStats>,
     observer: OnceLock<Arc<dyn Observer>>,
     /// Used with `progressed` by threads that wait for the visible LSN. Async code uses `visible`.
     progress: Mutex<()>,
@@ -107,6 +111,8 @@ impl Shared {
             retention: watch::Sender::new(Retention::default()),
             shutdown_requested: watch::Sender::new(false),
             stopping: watch::Sender::new(false),
+            metadata_allowed: AtomicBool::new(false),
+            stats: Mutex::default(),
             observer: OnceLock::new(),
             progress: Mutex::new(()),
             progressed: Condvar::new(),
@@ -121,6 +127,14 @@ impl Shared {
 
     pub(crate) fn observer(&self) -> Option<&dyn Observer> {
         self.observer.get().map(|observer| &**observer)
+    }
+
+    pub(crate) fn allows_metadata(&self) -> bool {
+        self.metadata_allowed.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn count(&self, change: impl FnOnce(&mut TxnStats)) {
+        change(&mut self.stats.lock());
     }
 
     /// Blocks other role changes while the guard lives.
@@ -209,6 +223,11 @@ impl Shared {
                 moves
             });
         }
+    }
+
+    /// False while the node is sealed or opens a timeline.
+    pub(crate) fn is_safe_gate_open(&self) -> bool {
+        *self.safe_gate.lock()
     }
 
     /// Sets whether the safe LSN may rise.

@@ -19,12 +19,14 @@
 use futures::future::join_all;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
-use understudy_types::{DurabilityLevel, Position, WatchExt};
+use understudy_types::{DurabilityLevel, Lsn, Position, WatchExt};
 
 use crate::commit::{Commit, CommitError, Committed, UnknownReason};
+use crate::digest::digest;
 use crate::engine::Engine;
-use crate::observe::ObservedCommit;
+use crate::observe::{ObservedCommit, TraceContext};
 use crate::queue::{Decision, Entry, Queued, Refused};
+use crate::request::{Action, Executed, Output, Request, at_least_on};
 use crate::session::Session;
 use crate::waiting::Waiter;
 
@@ -52,7 +54,30 @@ impl Engine {
         let session = self.shared().session().ok_or(CommitError::NotPrimary)?;
         let (queued, submitted) = self.prepare(commit)?;
         self.enqueue(&session, queued)?;
-        self.wait_for_outcome(&session, submitted, deadline).await
+        Ok(self.wait_for_outcome(&session, submitted, deadline).await?.committed)
+    }
+
+    /// Has the sequencer evaluate a request, and returns when it is acknowledged. See [`Engine::commit`].
+    pub async fn execute(&self, request: Request, deadline: Instant) -> Result<Executed, CommitError> {
+        let level = request.effective_level();
+        // Keep-alives would distort the statistics of commits.
+        let observer = self.shared().observer().filter(|_| !matches!(request.action, Action::KeepAlive(_)));
+        let observed = observer.map(|observer| ObservedCommit::begin(observer, level, request.trace));
+        let outcome = async {
+            let session = self.shared().session().ok_or(CommitError::NotPrimary)?;
+            let (size, trace) = (request.action.check()?, request.trace);
+            let waiter = Waiter { level, request_id: request.request_id, ..Waiter::placeholder() };
+            let digest = request.request_id.map_or(0, |_| digest(&request.action));
+            let entry = Entry::Request { request, digest, parts: size.parts };
+            let (queued, submitted) = self.queued(entry, size.bytes as u64, waiter, trace);
+            self.enqueue(&session, queued)?;
+            self.wait_for_outcome(&session, submitted, deadline).await
+        };
+        let outcome = outcome.await;
+        if let Some(observed) = observed {
+            observed.end(&outcome.as_ref().map(|executed| executed.committed).map_err(CommitError::clone));
+        }
+        outcome
     }
 
     pub(crate) fn enqueue(&self, session: &Session, queued: Queued) -> Result<(), CommitError> {
@@ -84,7 +109,7 @@ impl Engine {
                 match (taken, refused) {
                     (Err(error), _) => Err(error),
                     (Ok(_), Some(refused)) => Err(self.refusal_error(&refused)),
-                    (Ok(submitted), None) => self.wait_for_outcome(session, submitted, deadline).await,
+                    (Ok(submitted), None) => Ok(self.wait_for_outcome(session, submitted, deadline).await?.committed),
                 }
             }
         });
@@ -93,16 +118,20 @@ impl Engine {
 
     /// Checks the limits and builds the entry for the queue.
     fn prepare(&self, commit: Commit) -> Result<(Queued, Submitted), CommitError> {
-        let shared = self.shared();
         let (bytes, trace) = (commit.bytes(), commit.trace);
-        let since = shared.clock.monotonic();
-        let waiter =
-            Waiter { level: commit.level, request_id: commit.request_id, since: Some(since), ..Waiter::placeholder() };
-        let (record, preconditions) = commit.into_checked(shared.config.segment_size)?;
+        let waiter = Waiter { level: commit.level, request_id: commit.request_id, ..Waiter::placeholder() };
+        let (record, preconditions) = commit.into_checked(self.shared().config.segment_size)?;
+        Ok(self.queued(Entry::Commit { record, preconditions }, bytes, waiter, trace))
+    }
+
+    fn queued(&self, entry: Entry, bytes: u64, waiter: Waiter, trace: Option<TraceContext>) -> (Queued, Submitted) {
+        let since = self.shared().clock.monotonic();
         let (reply, answer) = oneshot::channel();
-        let queued = shared.observer().map(|_| since);
-        let entry = Entry::Commit { record, preconditions };
-        Ok((Queued { entry, bytes, reply, queued, trace }, Submitted { answer, waiter }))
+        let queued = self.shared().observer().map(|_| since);
+        (
+            Queued { entry, bytes, reply, queued, trace },
+            Submitted { answer, waiter: Waiter { since: Some(since), ..waiter } },
+        )
     }
 
     fn refusal_error(&self, refused: &Refused) -> CommitError {
@@ -119,32 +148,26 @@ impl Engine {
         session: &Session,
         submitted: Submitted,
         deadline: Instant,
-    ) -> Result<Committed, CommitError> {
-        let Submitted { answer, mut waiter } = submitted;
-        match decided(answer, deadline).await? {
+    ) -> Result<Executed, CommitError> {
+        let Submitted { answer, waiter } = submitted;
+        let (waiter, already_done, succeeded, output) = match decided(answer, deadline).await? {
             Decision::Rejected { error, basis } => {
-                waiter.position = Position::new(session.timeline, basis);
-                match with_deadline(deadline, session.visible.wait(basis, &waiter)).await {
-                    Ok(()) => Err(error),
-                    Err(why) => Err(CommitError::NotDecided { why }),
-                }
+                return wait_for_basis(session, basis, waiter, deadline).await.and(Err(error));
             }
-            Decision::Appended { position, .. } => {
-                waiter.position = position;
-                self.wait_for_acknowledgement(session, waiter, false, deadline).await
+            Decision::Unwritten { output, basis } => {
+                wait_for_basis(session, basis, waiter, deadline).await?;
+                let committed = Committed { position: self.shared().visible_now(), already_done: false };
+                return Ok(Executed { committed, succeeded: true, output });
             }
-            Decision::AlreadyDone(position) => {
-                waiter.position = position;
-                waiter.level = match waiter.level {
-                    DurabilityLevel::RemoteApply => DurabilityLevel::RemoteApply,
-                    DurabilityLevel::Off
-                    | DurabilityLevel::Local
-                    | DurabilityLevel::RemoteWrite
-                    | DurabilityLevel::On => DurabilityLevel::On,
-                };
-                self.wait_for_acknowledgement(session, waiter, true, deadline).await
+            Decision::Appended { position, succeeded, output, .. } => {
+                (Waiter { position, ..waiter }, false, succeeded, output)
             }
-        }
+            Decision::AlreadyDone { position, succeeded } => {
+                (Waiter { position, level: at_least_on(waiter.level), ..waiter }, true, succeeded, Output::None)
+            }
+        };
+        let committed = self.wait_for_acknowledgement(session, waiter, already_done, deadline).await?;
+        Ok(Executed { committed, succeeded, output })
     }
 
     pub(crate) async fn wait_for_acknowledgement(
@@ -191,6 +214,12 @@ pub(crate) async fn decided(answer: Answer, deadline: Instant) -> Result<Decisio
         Err(_) => UnknownReason::Deadline,
     };
     Err(CommitError::Unknown { position: None, why })
+}
+
+/// Waits until the commits on which an answer without a write depends are visible.
+async fn wait_for_basis(session: &Session, basis: Lsn, waiter: Waiter, deadline: Instant) -> Result<(), CommitError> {
+    let waiter = Waiter { position: Position::new(session.timeline, basis), ..waiter };
+    with_deadline(deadline, session.visible.wait(basis, &waiter)).await.map_err(|why| CommitError::NotDecided { why })
 }
 
 async fn wait_for_level(session: &Session, waiter: &Waiter) -> Result<(), UnknownReason> {

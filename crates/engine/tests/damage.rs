@@ -9,7 +9,10 @@ use std::sync::Arc;
 
 use common::*;
 use understudy_engine::{Engine, ReadError, SystemClock};
-use understudy_store::{KeyRange, MemoryStore, PageLimit, ScanPage, Store, StoreError, UsedRequest, VersionedValue};
+use understudy_store::{
+    KeyRange, MemoryStore, PageLimit, Scan, ScanPage, Snapshot, Space, Store, StoreError, UsedRequest, Values,
+    VersionedValue,
+};
 use understudy_types::{Lsn, Position, RequestId, WatchExt};
 use understudy_wal::{DecodedRecord, GcHorizon};
 
@@ -26,6 +29,19 @@ fn damaged() -> StoreError {
 fn io_error() -> StoreError {
     let source = std::io::Error::from_raw_os_error(5);
     StoreError::List { path: PathBuf::from("/node/store"), source }
+}
+
+/// Fails for the keys of users.
+struct FailingSnapshot(fn() -> StoreError);
+
+impl Snapshot for FailingSnapshot {
+    fn get(&mut self, space: Space, _key: &[u8], _values: Values) -> Result<Option<VersionedValue>, StoreError> {
+        if space == Space::User { Err((self.0)()) } else { Ok(None) }
+    }
+
+    fn scan(&mut self, scan: &Scan) -> Result<ScanPage, StoreError> {
+        if scan.space == Space::User { Err((self.0)()) } else { Ok(ScanPage::default()) }
+    }
 }
 
 impl Store for FailingStore {
@@ -49,12 +65,12 @@ impl Store for FailingStore {
         self.inner.horizon()
     }
 
-    fn get(&self, _key: &[u8], _at: Lsn) -> Result<Option<VersionedValue>, StoreError> {
-        Err((self.error)())
+    fn has_metadata(&self) -> bool {
+        self.inner.has_metadata()
     }
 
-    fn scan(&self, _range: &KeyRange, _at: Lsn, _limit: PageLimit) -> Result<ScanPage, StoreError> {
-        Err((self.error)())
+    fn snapshot(&self, _at: Lsn) -> Box<dyn Snapshot + '_> {
+        Box::new(FailingSnapshot(self.error))
     }
 
     fn request(&self, id: &RequestId) -> Result<Option<UsedRequest>, StoreError> {
@@ -79,7 +95,7 @@ fn read(engine: &Engine, kind: usize) -> ReadError {
     let at = engine.visible().get().lsn;
     match kind {
         0 => engine.get(b"a", at).unwrap_err(),
-        _ => engine.scan(&KeyRange::default(), at, PageLimit { entries_max: 1, bytes_max: 1 }).unwrap_err(),
+        _ => engine.scan(&Scan::new(KeyRange::default(), PageLimit { entries_max: 1, bytes_max: 1 }), at).unwrap_err(),
     }
 }
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use common::*;
 use understudy_engine::{Commit, CommitError, Condition, Engine, ReadError};
-use understudy_store::{KeyRange, PageLimit, Store};
+use understudy_store::{KeyRange, PageLimit, Scan, Store};
 use understudy_types::{Lsn, Position, WatchExt};
 use understudy_wal::{Decoder, GcHorizon, Record};
 
@@ -43,7 +43,7 @@ fn assert_refused(engine: &Engine, at: Lsn, expected: Lsn) {
         matches!(error, ReadError::BelowHorizon { at: asked, horizon } if asked == at && horizon == expected)
     };
     assert!(is_refused(engine.get(b"a", at).unwrap_err()));
-    assert!(is_refused(engine.scan(&KeyRange::default(), at, LIMIT).unwrap_err()));
+    assert!(is_refused(engine.scan(&Scan::new(KeyRange::default(), LIMIT), at).unwrap_err()));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -72,7 +72,7 @@ async fn every_node_refuses_reads_below_the_horizon() {
     standby.advance_safe(primary.visible().get().lsn);
     assert_eq!(wait_horizon(&standby, dropped_below).await, dropped_below);
     assert_refused(&standby, old.lsn, dropped_below);
-    assert_eq!(standby.scan(&KeyRange::default(), dropped_below, LIMIT).unwrap().entries.len(), 2);
+    assert_eq!(standby.scan(&Scan::new(KeyRange::default(), LIMIT), dropped_below).unwrap().entries.len(), 2);
     for (horizon, end) in horizons(&primary) {
         assert!(horizon.versions_below < end.lsn && !horizon.requests_below.is_valid(), "{horizon:?}");
     }
@@ -104,7 +104,7 @@ async fn a_read_fails_if_the_horizon_passes_it() {
         assert_eq!(engine.get(key.as_bytes(), old.lsn).unwrap().unwrap().value, "1");
         raise_horizon.store(true, Ordering::SeqCst);
         let error = match scans {
-            true => engine.scan(&KeyRange::default(), old.lsn, LIMIT).unwrap_err(),
+            true => engine.scan(&Scan::new(KeyRange::default(), LIMIT), old.lsn).unwrap_err(),
             false => engine.get(key.as_bytes(), old.lsn).unwrap_err(),
         };
         assert!(matches!(error, ReadError::BelowHorizon { horizon, .. } if horizon == end.lsn), "{error}");

@@ -11,7 +11,7 @@ use common::*;
 use understudy_engine::{
     Clock, Commit, CommitError, Committed, Condition, EngineConfig, Precondition, ReadError, SystemClock, UnknownReason,
 };
-use understudy_store::{KeyRange, PageLimit};
+use understudy_store::{KeyRange, PageLimit, Scan};
 use understudy_types::limits::LimitError;
 use understudy_types::{DurabilityLevel, Lsn, Position, TimelineId, WatchExt};
 use understudy_wal::Op;
@@ -32,7 +32,7 @@ async fn a_commit_is_read_at_its_position_and_not_before() {
     assert_eq!(read("c", second.position), None);
     assert_eq!(engine.get(b"a", Lsn::new(first.position.lsn.get() - 1)).unwrap(), None);
     let limit = PageLimit { entries_max: 10, bytes_max: 100 };
-    let page = engine.scan(&KeyRange::default(), first.position.lsn, limit).unwrap();
+    let page = engine.scan(&Scan::new(KeyRange::default(), limit), first.position.lsn).unwrap();
     assert_eq!(page.entries.len(), 2);
 }
 
@@ -47,7 +47,10 @@ async fn commits_above_the_safe_lsn_are_not_visible() {
     let error = engine.get(b"a", made.position.lsn).unwrap_err();
     assert!(matches!(error, ReadError::NotVisible { at, .. } if at == made.position.lsn), "{error}");
     let limit = PageLimit { entries_max: 1, bytes_max: 1 };
-    assert!(matches!(engine.scan(&KeyRange::default(), made.position.lsn, limit), Err(ReadError::NotVisible { .. })));
+    assert!(matches!(
+        engine.scan(&Scan::new(KeyRange::default(), limit), made.position.lsn),
+        Err(ReadError::NotVisible { .. })
+    ));
     // The first LSN lies within the record and makes nothing visible. A lower LSN is ignored.
     engine.advance_safe(Lsn::new(made.position.lsn.get() - 8));
     engine.advance_safe(made.position.lsn);
@@ -338,7 +341,7 @@ async fn concurrent_increments_lose_nothing() {
             let visible = engine.visible().get().lsn;
             let found = engine.get(b"n", visible).unwrap().unwrap();
             let number: u64 = std::str::from_utf8(&found.value).unwrap().parse().unwrap();
-            let next = Op::Put { key: "n".into(), value: (number + 1).to_string().into() };
+            let next = Op::put("n".into(), (number + 1).to_string().into());
             let preconditions = requires("n", Condition::VersionEquals(found.version));
             match commit(&engine, Commit { preconditions, ..at(DurabilityLevel::On, vec![next]) }).await {
                 Ok(_) => done += 1,

@@ -10,7 +10,7 @@ use common::*;
 use understudy_engine::{
     Commit, CommitError, Committed, Engine, EngineConfig, EngineFailure, OpenError, SystemClock, UnknownReason,
 };
-use understudy_store::{KeyRange, MemoryStore, PageLimit, RocksConfig, RocksStore, Store};
+use understudy_store::{KeyRange, MemoryStore, PageLimit, RocksConfig, RocksStore, Scan, Store};
 use understudy_types::{DurabilityLevel, Lsn, Position, TimelineHistory, TimelineId, WatchExt};
 use understudy_wal::{DecodedRecord, RealFiles, Record};
 
@@ -216,7 +216,7 @@ async fn real_files_and_rocksdb_survive_a_stop_and_a_failover() {
         assert!(matches!(commit(&engine, other).await, Err(CommitError::RequestIdReused { .. })));
     }
     let limit = PageLimit { entries_max: 1_000, bytes_max: 1 << 30 };
-    let page = engine.scan(&KeyRange::default(), end.lsn, limit).unwrap();
+    let page = engine.scan(&Scan::new(KeyRange::default(), limit), end.lsn).unwrap();
     assert_eq!(page.entries.len(), 50);
     assert!(page.entries.iter().all(|entry| entry.value == value && entry.version.lsn <= end.lsn));
     assert_eq!(engine.get(b"key-00", Lsn::new(SIZE.get())).unwrap(), None);

@@ -20,7 +20,7 @@ use understudy_backup::seed::{
 };
 use understudy_engine::{Engine, EngineConfig, SystemClock};
 use understudy_replication::{SenderSettings, ServingTimeline, Source};
-use understudy_store::{KeyRange, MemoryStore, PageLimit, ScanPage, Store, StoreError, UsedRequest, VersionedValue};
+use understudy_store::{MemoryStore, Store, StoreError, UsedRequest, Snapshot};
 use understudy_types::{Lsn, NodeId, Position, RequestId, TimelineHistory, TimelineId, TimelineSwitch};
 use understudy_wal::{DecodedRecord, GcHorizon, RealFiles};
 
@@ -51,12 +51,12 @@ impl Store for GiantStore {
         self.0.horizon()
     }
 
-    fn get(&self, key: &[u8], at: Lsn) -> Result<Option<VersionedValue>, StoreError> {
-        self.0.get(key, at)
+    fn has_metadata(&self) -> bool {
+        self.0.has_metadata()
     }
 
-    fn scan(&self, range: &KeyRange, at: Lsn, limit: PageLimit) -> Result<ScanPage, StoreError> {
-        self.0.scan(range, at, limit)
+    fn snapshot(&self, at: Lsn) -> Box<dyn Snapshot + '_> {
+        self.0.snapshot(at)
     }
 
     fn request(&self, id: &RequestId) -> Result<Option<UsedRequest>, StoreError> {

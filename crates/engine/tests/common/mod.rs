@@ -11,7 +11,9 @@ use understudy_engine::{
     Clock, Commit, CommitError, Committed, Condition, Engine, EngineConfig, OpenError, Precondition, SystemClock,
     UnknownReason,
 };
-use understudy_store::{KeyRange, MemoryStore, PageLimit, ScanPage, Store, StoreError, UsedRequest, VersionedValue};
+use understudy_store::{
+    MemoryStore, Scan, ScanPage, Snapshot, Space, Store, StoreError, UsedRequest, Values, VersionedValue,
+};
 use understudy_types::TimelineSwitch;
 use understudy_types::{
     DurabilityLevel, Lsn, Position, RequestId, SegmentSize, SystemId, TimelineHistory, TimelineId, WatchExt,
@@ -79,13 +81,18 @@ impl Disk {
 
     fn watched(&self) -> WatchedStore {
         let (before_apply, before_read, before_flush) = (Box::new(|_| Ok(())), Box::new(|| ()), Box::new(|| ()));
-        WatchedStore { inner: Arc::clone(&self.store), before_apply, before_read, before_flush }
+        WatchedStore { inner: Arc::clone(&self.store), before_apply, before_read, before_flush, pause: Duration::ZERO }
     }
 
     /// Calls `before_read` before each read of the store.
     pub fn open_read_watched(&self, before_read: impl Fn() + Send + Sync + 'static) -> Engine {
         self.open_with(config(), Arc::new(WatchedStore { before_read: Box::new(before_read), ..self.watched() }))
             .unwrap()
+    }
+
+    /// The store asks for a pause that never ends.
+    pub fn open_paused(&self) -> Engine {
+        self.open_with(config(), Arc::new(WatchedStore { pause: NEVER, ..self.watched() })).unwrap()
     }
 
     pub fn open(&self) -> Engine {
@@ -117,6 +124,28 @@ struct WatchedStore {
     before_apply: Box<dyn Fn(Position) -> Result<(), StoreError> + Send + Sync>,
     before_read: Box<dyn Fn() + Send + Sync>,
     before_flush: Box<dyn Fn() + Send + Sync>,
+    pause: Duration,
+}
+
+struct WatchedSnapshot<'a> {
+    inner: Box<dyn Snapshot + 'a>,
+    store: &'a WatchedStore,
+}
+
+impl Snapshot for WatchedSnapshot<'_> {
+    fn get(&mut self, space: Space, key: &[u8], values: Values) -> Result<Option<VersionedValue>, StoreError> {
+        if space == Space::User {
+            (self.store.before_read)();
+        }
+        self.inner.get(space, key, values)
+    }
+
+    fn scan(&mut self, scan: &Scan) -> Result<ScanPage, StoreError> {
+        if scan.space == Space::User {
+            (self.store.before_read)();
+        }
+        self.inner.scan(scan)
+    }
 }
 
 impl Store for WatchedStore {
@@ -137,18 +166,20 @@ impl Store for WatchedStore {
         self.inner.apply(records)
     }
 
+    fn pause(&self) -> Duration {
+        self.pause
+    }
+
     fn horizon(&self) -> GcHorizon {
         self.inner.horizon()
     }
 
-    fn get(&self, key: &[u8], at: Lsn) -> Result<Option<VersionedValue>, StoreError> {
-        (self.before_read)();
-        self.inner.get(key, at)
+    fn has_metadata(&self) -> bool {
+        self.inner.has_metadata()
     }
 
-    fn scan(&self, range: &KeyRange, at: Lsn, limit: PageLimit) -> Result<ScanPage, StoreError> {
-        (self.before_read)();
-        self.inner.scan(range, at, limit)
+    fn snapshot(&self, at: Lsn) -> Box<dyn Snapshot + '_> {
+        Box::new(WatchedSnapshot { inner: self.inner.snapshot(at), store: self })
     }
 
     fn request(&self, id: &RequestId) -> Result<Option<UsedRequest>, StoreError> {
@@ -186,7 +217,7 @@ pub fn history(switches: &[(u32, Lsn)]) -> TimelineHistory {
 }
 
 pub fn put(key: &str, value: &str) -> Op {
-    Op::Put { key: Bytes::from(key.to_owned()), value: Bytes::from(value.to_owned()) }
+    Op::put(Bytes::from(key.to_owned()), Bytes::from(value.to_owned()))
 }
 
 pub fn delete(key: &str) -> Op {

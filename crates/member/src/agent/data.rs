@@ -15,7 +15,7 @@ use understudy_types::{NodeId, run_blocking};
 use super::done::Done;
 use super::observe::Progress;
 use super::role::Role;
-use super::settings::apply_to_engine;
+use super::settings::{apply_to_engine, apply_version};
 use super::{Agent, AgentError};
 pub(crate) use crate::directory::opening::{Data, DataOpener};
 use crate::directory::promises::PromiseFile;
@@ -111,6 +111,7 @@ impl Agent {
         // Before the settings, with which the engine begins to remove WAL.
         self.archiving.open(&engine, WalSource::of(&engine, wal_dir.clone()));
         apply_to_engine(&self.cluster.settings, &engine);
+        apply_version(&self.cluster, &engine);
         self.node.upstream.set_source(Source::of(&engine, node));
         self.node.upstream.set_data_source(Some(DataSource { engine, node, wal_dir }));
         self.progress = Progress::default();

@@ -1,0 +1,114 @@
+//! The digest of a request, for checking that a repeated request id comes with the same request.
+//!
+//! Stores keep digests, so the bytes that are hashed here must stay the same in every version.
+
+use std::time::Duration;
+
+use understudy_store::{KeyRange, Order, Values};
+
+use crate::request::Action;
+use crate::tables::millis;
+use crate::txn::{Compare, Lifetime, Step, Target, Txn};
+
+pub(crate) fn digest(action: &Action) -> u64 {
+    let mut digest = Digest(blake3::Hasher::new());
+    match action {
+        Action::Txn(txn) => digest.add(1, &[], &[]).txn(txn),
+        Action::Grant { lease, ttl } => digest.add(2, &[], &[lease.get(), millis(*ttl)]),
+        Action::KeepAlive(lease) => digest.add(3, &[], &[lease.get()]),
+        Action::Revoke(lease) => digest.add(4, &[], &[lease.get()]),
+        Action::Prepare { id, txn } => digest.add(5, &[id.as_str().as_bytes()], &[]).txn(txn),
+        Action::Finish { id, commit } => digest.add(6, &[id.as_str().as_bytes()], &[u64::from(*commit)]),
+    };
+    u64::from_le_bytes(*digest.0.finalize().as_bytes().first_chunk().expect("32 bytes"))
+}
+
+struct Digest(blake3::Hasher);
+
+impl Digest {
+    /// The tag determines how many texts and numbers follow.
+    fn add(&mut self, tag: u8, texts: &[&[u8]], numbers: &[u64]) -> &mut Self {
+        self.0.update(&[tag]);
+        for text in texts {
+            self.0.update(&(text.len() as u64).to_le_bytes()).update(text);
+        }
+        for number in numbers {
+            self.0.update(&number.to_le_bytes());
+        }
+        self
+    }
+
+    fn txn(&mut self, Txn { compares, then, otherwise }: &Txn) -> &mut Self {
+        self.add(10, &[], &[compares.len() as u64, then.len() as u64, otherwise.len() as u64]);
+        for compare in compares {
+            self.compare(compare);
+        }
+        for step in then.iter().chain(otherwise) {
+            self.step(step);
+        }
+        self
+    }
+
+    fn range(&mut self, KeyRange { start, end }: &KeyRange) -> &mut Self {
+        match end {
+            Some(end) => self.add(11, &[start, end], &[]),
+            None => self.add(12, &[start], &[]),
+        }
+    }
+
+    fn compare(&mut self, Compare { keys, relation, target }: &Compare) -> &mut Self {
+        self.range(keys).add(13, &[], &[*relation as u64]);
+        match target {
+            Target::Value(value) => self.add(20, &[value], &[]),
+            Target::Number(number) => self.add(21, &[], &[number.cast_unsigned()]),
+            Target::Version(version) => self.add(22, &[], &[version.timeline.get().into(), version.lsn.get()]),
+            Target::Created(lsn) => self.add(23, &[], &[lsn.get()]),
+            Target::Writes(writes) => self.add(24, &[], &[*writes]),
+            Target::Lease(lease) => self.add(25, &[], &[lease.get()]),
+            Target::Exists(exists) => self.add(26, &[], &[u64::from(*exists)]),
+            Target::KeyCount(count) => self.add(27, &[], &[*count]),
+        }
+    }
+
+    fn step(&mut self, step: &Step) -> &mut Self {
+        match step {
+            Step::Get { key } => self.add(40, &[key], &[]),
+            Step::Range { keys, limit, order, values, count_only } => {
+                let [reverse, keys_only, count_only] =
+                    [*order == Order::Descending, *values == Values::Omit, *count_only].map(u64::from);
+                self.add(41, &[], &[limit.unwrap_or(u64::MAX), reverse, keys_only, count_only]).range(keys)
+            }
+            Step::Put { key, value, lifetime, previous } => {
+                let (kind, number) = match lifetime {
+                    Lifetime::Unlimited => (0, 0),
+                    Lifetime::Ttl(ttl) => (1, millis(*ttl)),
+                    Lifetime::Lease(lease) => (2, lease.get()),
+                    Lifetime::Unchanged => (3, 0),
+                };
+                self.add(42, &[key, value], &[kind, number, u64::from(*previous)])
+            }
+            Step::Delete { key, previous } => self.add(43, &[key], &[u64::from(*previous)]),
+            Step::DeleteRange { keys, limit, previous } => {
+                self.add(44, &[], &[limit.unwrap_or(u64::MAX), u64::from(*previous)]).range(keys)
+            }
+            Step::Increment { key, by, ttl } => {
+                self.add(45, &[key], &[by.cast_unsigned(), millis(ttl.unwrap_or(Duration::ZERO))])
+            }
+            Step::Txn(txn) => self.txn(txn),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_digest_never_changes_and_separates_fields() {
+        let of = |then, otherwise| digest(&Action::Txn(Txn { compares: Vec::new(), then, otherwise }.into()));
+        let put = of(vec![Step::put("a", "bc")], Vec::new());
+        assert_eq!(put, 0x28D9_2B96_2555_B0DE);
+        assert_ne!(put, of(vec![Step::put("ab", "c")], Vec::new()));
+        assert_ne!(put, of(Vec::new(), vec![Step::put("a", "bc")]));
+    }
+}

@@ -1,0 +1,168 @@
+//! Expiry: the commits by which the primary deletes keys and leases whose deadline has passed.
+//!
+//! Reads never look at a clock, so all nodes agree, and watchers see a deletion. The sequencer walks through the table of
+//! deadlines between its batches. Each step is small, and waits until the previous one is visible, so that expiry
+//! neither delays other commits nor fills the queue while a standby is missing.
+//!
+//! While anything can expire, a step also stores the cluster clock from time to time. A failover delays every deadline
+//! by the time since then.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use understudy_store::{Space, Values};
+use understudy_types::Lsn;
+use understudy_wal::{CommitRecord, Op};
+
+use crate::draft::{Draft, Halt, Visit};
+use crate::leases::{self, Ended, Timers};
+use crate::locks::Locks;
+use crate::tables::{self, Due};
+
+/// The least time between steps, unless there is a backlog. It gathers deadlines into fewer commits.
+const STEP_INTERVAL_MS: u64 = 10;
+/// How often to look whether the last step is visible.
+const VISIBLE_POLL: Duration = Duration::from_millis(2);
+/// The clock is stored this many times until the next deadline, or since the promotion if that is shorter.
+const TICKS: u64 = 60;
+const TICK_MS: (u64, u64) = (1_000, 60_000);
+/// Entries that the first page of a step reads, unless there is a backlog.
+const FIRST_PAGE_ENTRIES: usize = 32;
+
+#[derive(Debug)]
+pub(crate) struct Expirer {
+    /// The table of deadlines has nothing before this key, apart from `blocked`; `None` if it has nothing at all.
+    next: Option<Bytes>,
+    /// The first entry that was passed over because of a prepared transaction.
+    blocked: Option<Bytes>,
+    has_backlog: bool,
+    stepped_ms: u64,
+    clock_stored_ms: u64,
+    /// The end of the last commit of expiry.
+    last_commit: Lsn,
+}
+
+/// What a step has deleted.
+#[derive(Debug, Default)]
+pub(crate) struct Expired {
+    pub leases: u64,
+}
+
+impl Expirer {
+    pub(crate) fn new(timers: &Timers, has_tables: bool) -> Self {
+        let (next, began_ms) = (has_tables.then(tables::first_deadline_key), timers.began_ms());
+        Self {
+            next,
+            blocked: None,
+            has_backlog: false,
+            stepped_ms: began_ms,
+            clock_stored_ms: began_ms,
+            last_commit: Lsn::INVALID,
+        }
+    }
+
+    /// Must see every commit that is appended.
+    pub(crate) fn note(&mut self, commit: &CommitRecord, now_ms: u64) {
+        for op in &commit.system {
+            match op {
+                Op::Put { key, .. } if *key == tables::CLOCK_KEY => self.clock_stored_ms = now_ms,
+                Op::Put { key, .. } if tables::deadline_of(key).is_some() => lower(&mut self.next, key),
+                Op::Delete { key } if tables::global_id_of(key).is_some() => {
+                    self.blocked.take().into_iter().for_each(|blocked| lower(&mut self.next, &blocked));
+                }
+                Op::Put { .. } | Op::Delete { .. } => {}
+            }
+        }
+    }
+
+    pub(crate) fn appended(&mut self, end: Lsn) {
+        self.last_commit = end;
+    }
+
+    /// The time until the next step; `None` if nothing can expire.
+    pub(crate) fn wait(&self, timers: &Timers, now_ms: u64, visible: Lsn) -> Option<Duration> {
+        let deadline_ms = self.next.as_ref().and_then(tables::deadline_of)?;
+        let due_ms = deadline_ms.saturating_add(1).min(self.tick_due_ms(timers, deadline_ms));
+        let earliest_ms = if self.has_backlog { 0 } else { self.stepped_ms + STEP_INTERVAL_MS };
+        let wait = Duration::from_millis(due_ms.max(earliest_ms).saturating_sub(now_ms));
+        Some(if visible < self.last_commit { wait.max(VISIBLE_POLL) } else { wait })
+    }
+
+    fn tick_due_ms(&self, timers: &Timers, deadline_ms: u64) -> u64 {
+        let stored_ms = self.clock_stored_ms;
+        let span_ms = deadline_ms.saturating_sub(stored_ms).min(stored_ms - timers.began_ms());
+        stored_ms + (span_ms / TICKS).clamp(TICK_MS.0, TICK_MS.1)
+    }
+
+    /// Writes into the draft what is due. On a full disk, the clock alone is not worth a commit.
+    pub(crate) fn step(
+        &mut self,
+        draft: &mut Draft<'_>,
+        (timers, locks): (&Timers, &Locks),
+        now_ms: u64,
+        has_space: bool,
+    ) -> Result<Expired, Halt> {
+        let mut expired = Expired::default();
+        let Some(start) = self.next.clone() else { return Ok(expired) };
+        let is_tick = tables::deadline_of(&start).is_some_and(|next_ms| now_ms >= self.tick_due_ms(timers, next_ms));
+        let is_due = |entry: &Bytes| tables::deadline_of(entry).is_some_and(|deadline_ms| deadline_ms < now_ms);
+        let range = tables::rest_of_table(start);
+        let expected = if self.has_backlog { usize::MAX } else { FIRST_PAGE_ENTRIES };
+        let (due, next) =
+            leases::first_keys(draft, &Visit { expected, ..Visit::system(&range, Values::Omit) }, is_due)?;
+        self.next = next;
+        for entry in due {
+            if leases::is_full(draft) || !self.expire(draft, (timers, locks), &entry, now_ms, &mut expired)? {
+                self.next = Some(entry);
+                break;
+            }
+        }
+        (self.stepped_ms, self.has_backlog) = (now_ms, self.next.as_ref().is_some_and(is_due));
+        if is_tick {
+            self.clock_stored_ms = now_ms;
+        }
+        if draft.written().0 > 0 || (is_tick && has_space && self.next.is_some()) {
+            draft.store_clock(now_ms)?;
+        }
+        Ok(expired)
+    }
+
+    /// Returns false if the entry needs a further step.
+    fn expire(
+        &mut self,
+        draft: &mut Draft<'_>,
+        (timers, locks): (&Timers, &Locks),
+        entry: &Bytes,
+        now_ms: u64,
+        expired: &mut Expired,
+    ) -> Result<bool, Halt> {
+        match Due::decode(entry).ok_or_else(|| Halt::malformed("a deadline"))? {
+            Due::Key(key, _) if locks.against_write(&key, draft).is_some() => lower(&mut self.blocked, entry),
+            Due::Key(key, expiry) => match draft.get(Space::User, &key, Values::Omit)? {
+                Some(found) if found.meta.expiry == expiry => draft.set(&key, Some(found.meta), None),
+                Some(_) | None => draft.set_system(entry.clone(), None),
+            },
+            Due::Lease(id) => {
+                let lease = leases::read(draft, id)?.ok_or_else(|| Halt::malformed("the deadline of a lease"))?;
+                let deadline_ms = timers.deadline_ms(id, &lease);
+                if lease.ending.is_none() && deadline_ms >= now_ms {
+                    leases::store_deadline(draft, id, &lease, deadline_ms);
+                    return Ok(true);
+                }
+                expired.leases += u64::from(lease.ending.is_none());
+                match leases::end(draft, locks, id, &lease, now_ms)? {
+                    Ended::Gone => {}
+                    Ended::Partly => return Ok(false),
+                    Ended::Locked(..) => lower(&mut self.blocked, entry),
+                }
+            }
+        }
+        Ok(true)
+    }
+}
+
+fn lower(bound: &mut Option<Bytes>, key: &Bytes) {
+    if bound.as_ref().is_none_or(|bound| key < bound) {
+        *bound = Some(key.clone());
+    }
+}

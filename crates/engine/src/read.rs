@@ -1,0 +1,199 @@
+//! Reads at a position, which must be visible and not below the horizon. All of them block on reads of the store.
+
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use understudy_store::{Scan, ScanEntry, Snapshot, Space, Values};
+use understudy_types::limits::TXN_PAGES_MAX;
+use understudy_types::{GlobalId, LeaseId, Lsn, Position};
+
+use crate::draft::{Draft, Halt, Visit};
+use crate::engine::Engine;
+use crate::error::{EngineFailure, ReadError};
+use crate::evaluate::{Evaluation, item};
+use crate::pending::Pending;
+use crate::request::Author;
+use crate::tables::{self, StoredLease};
+use crate::txn::{Item, Txn, TxnResult};
+use crate::{leases, two_phase};
+
+/// The leases of one page.
+const LEASES_MAX: usize = 1_000;
+const LEASE_PAGES_MAX: usize = 16;
+const LEASE_KEYS_BYTES_MAX: usize = 1 << 20;
+
+/// A part of the result of a scan, as in [`understudy_store::ScanPage`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ItemPage {
+    pub entries: Vec<Item>,
+    pub next: Option<Bytes>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Lease {
+    pub id: LeaseId,
+    pub ttl: Duration,
+    /// Exact on the primary, and an upper bound elsewhere.
+    pub remaining: Duration,
+    pub user: String,
+}
+
+/// Some of the keys that are attached to a lease.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LeaseKeys {
+    pub keys: Vec<Bytes>,
+    /// Where the next page begins.
+    pub next: Option<Bytes>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PreparedTxn {
+    pub id: GlobalId,
+    pub user: String,
+    pub position: Position,
+    /// When it was prepared, in microseconds since 1970.
+    pub time_us: i64,
+    /// The number of keys that it writes.
+    pub writes: usize,
+    /// The number of keys and ranges that it has read.
+    pub reads: usize,
+}
+
+impl Engine {
+    pub fn get(&self, key: &[u8], at: Lsn) -> Result<Option<Item>, ReadError> {
+        self.read(at, |draft| {
+            let found = draft.get(Space::User, key, Values::Read)?;
+            found.map(|found| item(draft, ScanEntry::new(Bytes::copy_from_slice(key), found))).transpose()
+        })
+    }
+
+    /// Reads one page. Each page checks the horizon, so a scan that outlasts the history fails instead of missing keys.
+    pub fn scan(&self, scan: &Scan, at: Lsn) -> Result<ItemPage, ReadError> {
+        self.read_snapshot(at, |snapshot| {
+            let (page, none) = (snapshot.scan(scan)?, Pending::default());
+            let mut draft = Draft::new(snapshot, &none, &|| false);
+            let entries = page.entries.into_iter().map(|entry| item(&mut draft, entry)).collect::<Result<_, _>>()?;
+            Ok(ItemPage { entries, next: page.next })
+        })
+    }
+
+    /// Runs a transaction that cannot write.
+    pub fn evaluate(&self, txn: &Txn, at: Lsn) -> Result<TxnResult, ReadError> {
+        self.read(at, |draft| {
+            draft.pages_left = TXN_PAGES_MAX;
+            Evaluation::new(draft, &Author::ANYONE, 0).run(txn)
+        })
+    }
+
+    /// The results of the transaction that was committed or prepared at `position`.
+    pub fn replay(&self, txn: &Txn, position: Position) -> Result<TxnResult, ReadError> {
+        // A commit that sets a deadline stores the clock by which it did so.
+        let now_ms = self.read(position.lsn, |draft| draft.clock_ms())?;
+        let before = Lsn::new(position.lsn.get().saturating_sub(1));
+        let mut result = self.read(before, |draft| Evaluation::new(draft, &Author::ANYONE, now_ms).run(txn))?;
+        result.written_at(position);
+        Ok(result)
+    }
+
+    /// A lease that has not ended, and its keys from `start` on.
+    pub fn lease(&self, id: LeaseId, start: &[u8], at: Lsn) -> Result<Option<(Lease, LeaseKeys)>, ReadError> {
+        self.read(at, |draft| {
+            let Some(stored) = leases::read(draft, id)?.filter(|lease| lease.ending.is_none()) else { return Ok(None) };
+            let (mut entries, mut bytes, mut next) = (Vec::new(), 0, None);
+            draft.pages_left = LEASE_PAGES_MAX;
+            let unread = draft.visit(&Visit::system(&tables::attached_from(id, start), Values::Omit), |entry| {
+                if entries.len() >= LEASES_MAX || bytes >= LEASE_KEYS_BYTES_MAX {
+                    next = Some(entry.key);
+                    return ControlFlow::Break(());
+                }
+                bytes += entry.key.len();
+                entries.push(entry.key);
+                ControlFlow::Continue(())
+            })?;
+            let keys = entries.iter().map(leases::attached_key).collect::<Result<_, _>>()?;
+            let next = next.or(unread).as_ref().map(leases::attached_key).transpose()?;
+            Ok(Some((self.describe_lease(draft, id, stored)?, LeaseKeys { keys, next })))
+        })
+    }
+
+    /// The first leases from `start` on that have not ended, and where the next page begins.
+    pub fn leases(&self, start: LeaseId, at: Lsn) -> Result<(Vec<Lease>, Option<LeaseId>), ReadError> {
+        self.read(at, |draft| {
+            let (range, mut entries) = (tables::rest_of_table(tables::lease_key(start)), Vec::new());
+            draft.pages_left = LEASE_PAGES_MAX;
+            let unread = draft.visit(&Visit::system(&range, Values::Read), |entry| {
+                entries.push(entry);
+                if entries.len() > LEASES_MAX { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            })?;
+            let next = entries.get(LEASES_MAX).map(|entry| entry.key.clone()).or(unread);
+            let id_of = |key: &Bytes| tables::lease_of(key).ok_or_else(|| Halt::malformed("a lease"));
+            let mut found = Vec::new();
+            for entry in entries.into_iter().take(LEASES_MAX) {
+                let stored = leases::decode(entry.value)?;
+                if stored.ending.is_none() {
+                    found.push(self.describe_lease(draft, id_of(&entry.key)?, stored)?);
+                }
+            }
+            Ok((found, next.as_ref().map(id_of).transpose()?))
+        })
+    }
+
+    fn describe_lease(&self, draft: &mut Draft<'_>, id: LeaseId, stored: StoredLease) -> Result<Lease, Halt> {
+        let remaining_ms = match self.shared().session() {
+            Some(session) => {
+                let now_ms = session.timers.clock_ms(self.shared().clock.monotonic());
+                session.timers.deadline_ms(id, &stored).saturating_sub(now_ms)
+            }
+            None => leases::left_at_most_ms(draft, &stored)?,
+        };
+        let [ttl, remaining] = [stored.ttl_ms, remaining_ms].map(Duration::from_millis);
+        Ok(Lease { id, ttl, remaining, user: stored.user })
+    }
+
+    /// The prepared transactions, the oldest first.
+    pub fn prepared(&self, at: Lsn) -> Result<Vec<PreparedTxn>, ReadError> {
+        let mut all = Vec::new();
+        self.read(at, |draft| {
+            two_phase::visit_all(draft, |id, position, stored, _| {
+                let (user, writes, reads) = (stored.user.clone(), stored.writes.len(), stored.reads.len());
+                all.push(PreparedTxn { id, user, position, time_us: stored.time_us, writes, reads });
+            })
+        })?;
+        all.sort_unstable_by_key(|prepared| prepared.position.lsn);
+        Ok(all)
+    }
+
+    fn read<T>(&self, at: Lsn, read: impl FnOnce(&mut Draft<'_>) -> Result<T, Halt>) -> Result<T, ReadError> {
+        self.read_snapshot(at, |snapshot| read(&mut Draft::new(snapshot, &Pending::default(), &|| false)))
+    }
+
+    /// Ends the engine if the read finds damage, because another node can still read the data. An IO error is not damage:
+    /// the next read may succeed.
+    fn read_snapshot<T>(
+        &self,
+        at: Lsn,
+        read: impl FnOnce(&mut dyn Snapshot) -> Result<T, Halt>,
+    ) -> Result<T, ReadError> {
+        let shared = self.shared();
+        let visible = shared.visible_now();
+        if at > visible.lsn {
+            return Err(ReadError::NotVisible { at, visible });
+        }
+        shared.check_horizon(at)?;
+        let found = read(&mut *shared.store.snapshot(at));
+        // A refusal may also come from versions that were dropped meanwhile.
+        shared.check_horizon(at)?;
+        found.map_err(|halt| {
+            if let Halt::Refused(refusal) = halt {
+                return ReadError::Refused(refusal);
+            }
+            let source = Arc::new(halt.into_store_error());
+            if source.is_damage() {
+                shared.fail(EngineFailure::Store(Arc::clone(&source)));
+            }
+            ReadError::Store(source)
+        })
+    }
+}

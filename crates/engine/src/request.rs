@@ -1,0 +1,146 @@
+//! Requests that the sequencer evaluates: transactions, and the steps of leases and of two-phase commit.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use understudy_types::limits::LimitError;
+use understudy_types::{DurabilityLevel, GlobalId, LeaseId, RequestId};
+
+use crate::commit::Committed;
+use crate::observe::TraceContext;
+use crate::txn::{Txn, TxnResult, TxnSize};
+
+/// Only for clusters whose version allows transactions.
+#[derive(Debug, Clone)]
+pub struct Request {
+    /// Makes the request take effect only once, however often it is sent.
+    pub request_id: Option<RequestId>,
+    pub action: Action,
+    pub author: Author,
+    /// Raised to `on` unless the answer tells nothing about the data.
+    pub level: DurabilityLevel,
+    pub trace: Option<TraceContext>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Action {
+    Txn(Arc<Txn>),
+    Grant {
+        lease: LeaseId,
+        ttl: Duration,
+    },
+    /// May write nothing. The caller must then have this node confirmed as the primary before it answers.
+    KeepAlive(LeaseId),
+    /// Succeeds if the lease is gone. Otherwise it had too many keys for one commit: it has ended, and the rest of its
+    /// keys go with further requests, or automatically.
+    Revoke(LeaseId),
+    /// Prepares nothing unless the compares hold. The outermost `otherwise` must not write, and no put may name a lease.
+    Prepare {
+        id: GlobalId,
+        txn: Arc<Txn>,
+    },
+    Finish {
+        id: GlobalId,
+        commit: bool,
+    },
+}
+
+impl Action {
+    pub fn txn(&self) -> Option<&Arc<Txn>> {
+        match self {
+            Self::Txn(txn) | Self::Prepare { txn, .. } => Some(txn),
+            Self::Grant { .. } | Self::KeepAlive(_) | Self::Revoke(_) | Self::Finish { .. } => None,
+        }
+    }
+
+    pub(crate) fn check(&self) -> Result<TxnSize, LimitError> {
+        self.txn().map_or(Ok(TxnSize::default()), |txn| txn.check())
+    }
+
+    /// Whether a full disk refuses it. The others release keys, or keep a client from losing them.
+    pub(crate) fn needs_space(&self) -> bool {
+        matches!(self, Self::Txn(_) | Self::Grant { .. } | Self::Prepare { .. })
+    }
+}
+
+impl Request {
+    pub(crate) fn effective_level(&self) -> DurabilityLevel {
+        let is_blind = matches!(&self.action, Action::Txn(txn) if !txn.tells_of_data());
+        if is_blind { self.level } else { at_least_on(self.level) }
+    }
+}
+
+pub(crate) fn at_least_on(level: DurabilityLevel) -> DurabilityLevel {
+    match level {
+        DurabilityLevel::RemoteApply => DurabilityLevel::RemoteApply,
+        DurabilityLevel::Off | DurabilityLevel::Local | DurabilityLevel::RemoteWrite | DurabilityLevel::On => {
+            DurabilityLevel::On
+        }
+    }
+}
+
+/// Who makes a request. Leases and prepared transactions belong to their author.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Author {
+    /// Empty while access control is off.
+    pub user: String,
+    pub is_admin: bool,
+}
+
+impl Author {
+    /// The author of every request while access control is off.
+    pub const ANYONE: Self = Self { user: String::new(), is_admin: true };
+
+    /// What has no owner stays usable when access control is turned on.
+    pub fn may_use(&self, owner: &str) -> bool {
+        self.is_admin || owner.is_empty() || owner == self.user
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Executed {
+    /// For a request that wrote nothing, the position that was visible afterwards.
+    pub committed: Committed,
+    /// Whether the compares held; see also [`Action::Revoke`].
+    pub succeeded: bool,
+    pub output: Output,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Output {
+    /// For a transaction: its results are large, or it was done earlier. [`crate::Engine::replay`] gives them.
+    None,
+    Results(TxnResult),
+    /// Of the lease that was kept alive.
+    Ttl(Duration),
+}
+
+/// Why the present data does not allow a request. Nothing was written.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Refusal {
+    #[error(transparent)]
+    TooLarge(#[from] LimitError),
+    /// The evaluation ended at the limit, so the whole size is not known.
+    #[error("the transaction has more than {max} {unit}")]
+    TooMuch { max: usize, unit: &'static str },
+    #[error("the value of an incremented key is not a number")]
+    NotANumber { key: Bytes },
+    #[error("{value} + {by} exceeds 64 bits")]
+    Overflow { key: Bytes, value: i64, by: i64 },
+    #[error("there is no lease {0}")]
+    UnknownLease(LeaseId),
+    #[error("lease {0} exists already")]
+    LeaseExists(LeaseId),
+    /// `what` is for example `lease 00000000000000a1`.
+    #[error("{what} belongs to another user")]
+    NotOwner { what: String },
+    #[error("the prepared transaction \"{holder}\" locks a key")]
+    Locked { key: Bytes, holder: GlobalId },
+    #[error("a transaction \"{0}\" is prepared already")]
+    GlobalIdInUse(GlobalId),
+    #[error("no transaction \"{0}\" is prepared")]
+    UnknownGlobalId(GlobalId),
+    #[error("the limit is {limit} {unit}")]
+    TooManyPrepared { limit: usize, unit: &'static str },
+}

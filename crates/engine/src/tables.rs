@@ -1,0 +1,246 @@
+//! The hidden tables. They are system keys in the store, written by ordinary commits, so that failover, seeding, backups
+//! and restores carry them. A key begins with the number of its table. Numbers in keys are big-endian, so that they sort;
+//! those in values are little-endian.
+//!
+//! | table | rest of the key | value |
+//! |---|---|---|
+//! | 1 clock | nothing | the cluster clock in ms, 8 bytes |
+//! | 2 leases | lease | see [`StoredLease`] |
+//! | 3 keys of leases | lease, key | nothing |
+//! | 4 deadlines | deadline in ms; then 0 and a key, or 1 and a lease | nothing |
+//! | 5 prepared transactions | global id | see [`StoredPrepared`] |
+
+use std::time::Duration;
+
+use bytes::{Buf, BufMut, Bytes};
+use understudy_store::KeyRange;
+use understudy_types::{GlobalId, LeaseId};
+use understudy_wal::{Expiry, Op};
+
+const CLOCK: u8 = 1;
+const LEASES: u8 = 2;
+const LEASE_KEYS: u8 = 3;
+const DEADLINES: u8 = 4;
+const PREPARED: u8 = 5;
+
+const DUE_KEY: u8 = 0;
+const DUE_LEASE: u8 = 1;
+
+pub(crate) const CLOCK_KEY: Bytes = Bytes::from_static(&[CLOCK]);
+
+/// Rounds up, so that nothing expires early.
+pub(crate) fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
+}
+
+fn key_of(table: u8, number: u64, rest: &[&[u8]]) -> Bytes {
+    let mut key = Vec::with_capacity(9 + rest.iter().map(|part| part.len()).sum::<usize>());
+    key.push(table);
+    key.put_u64(number);
+    rest.iter().for_each(|part| key.extend_from_slice(part));
+    key.into()
+}
+
+/// The number after the table, and the rest.
+fn split(table: u8, key: &Bytes) -> Option<(u64, Bytes)> {
+    let mut rest = key.clone();
+    (rest.try_get_u8().ok()? == table).then_some(())?;
+    Some((rest.try_get_u64().ok()?, rest))
+}
+
+/// The keys from `start` to the end of its table.
+pub(crate) fn rest_of_table(start: Bytes) -> KeyRange {
+    KeyRange { end: KeyRange::prefix(start.slice(..1)).end, start }
+}
+
+pub(crate) fn lease_key(lease: LeaseId) -> Bytes {
+    key_of(LEASES, lease.get(), &[])
+}
+
+pub(crate) fn lease_of(key: &Bytes) -> Option<LeaseId> {
+    split(LEASES, key).map(|(lease, _)| LeaseId::new(lease))
+}
+
+/// The entries of the keys that are attached to `lease`, from the key `start` on.
+pub(crate) fn attached_from(lease: LeaseId, start: &[u8]) -> KeyRange {
+    let all = KeyRange::prefix(key_of(LEASE_KEYS, lease.get(), &[]));
+    KeyRange { start: key_of(LEASE_KEYS, lease.get(), &[start]), ..all }
+}
+
+pub(crate) fn attached_key(entry: &Bytes) -> Option<Bytes> {
+    split(LEASE_KEYS, entry).map(|(_, key)| key)
+}
+
+/// The entry by which a key with this expiry is found.
+pub(crate) fn index_key(key: &[u8], expiry: Expiry) -> Option<Bytes> {
+    match expiry {
+        Expiry::Never => None,
+        Expiry::At(deadline_ms) => Some(key_of(DEADLINES, deadline_ms, &[&[DUE_KEY], key])),
+        Expiry::Lease(lease) => Some(key_of(LEASE_KEYS, lease.get(), &[key])),
+    }
+}
+
+pub(crate) fn lease_deadline_key(lease: LeaseId, deadline_ms: u64) -> Bytes {
+    key_of(DEADLINES, deadline_ms, &[&[DUE_LEASE], &lease.get().to_be_bytes()])
+}
+
+pub(crate) fn first_deadline_key() -> Bytes {
+    key_of(DEADLINES, 0, &[])
+}
+
+/// `None` for a key of another table.
+pub(crate) fn deadline_of(entry: &Bytes) -> Option<u64> {
+    split(DEADLINES, entry).map(|(deadline_ms, _)| deadline_ms)
+}
+
+/// What an entry of the deadlines stands for.
+pub(crate) enum Due {
+    Key(Bytes, Expiry),
+    Lease(LeaseId),
+}
+
+impl Due {
+    pub(crate) fn decode(entry: &Bytes) -> Option<Self> {
+        let (deadline_ms, mut rest) = split(DEADLINES, entry)?;
+        match rest.try_get_u8().ok()? {
+            DUE_KEY => Some(Self::Key(rest, Expiry::At(deadline_ms))),
+            DUE_LEASE => Some(Self::Lease(LeaseId::new(rest.try_get_u64().ok()?))),
+            _ => None,
+        }
+    }
+}
+
+pub(crate) fn prepared_key(id: &GlobalId) -> Bytes {
+    [&[PREPARED], id.as_str().as_bytes()].concat().into()
+}
+
+pub(crate) fn all_prepared() -> KeyRange {
+    KeyRange::prefix(Bytes::from_static(&[PREPARED]))
+}
+
+pub(crate) fn global_id_of(key: &[u8]) -> Option<GlobalId> {
+    std::str::from_utf8(key.strip_prefix(&[PREPARED])?).ok()?.parse().ok()
+}
+
+fn put_text(out: &mut Vec<u8>, text: &[u8]) {
+    out.put_u32_le(u32::try_from(text.len()).expect("a key or a name"));
+    out.put_slice(text);
+}
+
+fn take_text(stored: &mut Bytes) -> Option<Bytes> {
+    let length = stored.try_get_u32_le().ok()? as usize;
+    (length <= stored.len()).then(|| stored.split_to(length))
+}
+
+fn take_user(stored: &mut Bytes) -> Option<String> {
+    String::from_utf8(take_text(stored)?.into()).ok()
+}
+
+/// `ttl (8) | deadline (8) | user | ending, if it has ended`. A text is its length (4) and its bytes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct StoredLease {
+    pub ttl_ms: u64,
+    pub deadline_ms: u64,
+    pub user: String,
+    /// Set once the lease has ended: its keys from this one on are not deleted yet.
+    pub ending: Option<Bytes>,
+}
+
+impl StoredLease {
+    pub(crate) fn encode(&self) -> Bytes {
+        let mut out = Vec::new();
+        out.put_u64_le(self.ttl_ms);
+        out.put_u64_le(self.deadline_ms);
+        put_text(&mut out, self.user.as_bytes());
+        if let Some(ending) = &self.ending {
+            put_text(&mut out, ending);
+        }
+        out.into()
+    }
+
+    pub(crate) fn decode(mut stored: Bytes) -> Option<Self> {
+        let (ttl_ms, deadline_ms) = (stored.try_get_u64_le().ok()?, stored.try_get_u64_le().ok()?);
+        let user = take_user(&mut stored)?;
+        let ending = if stored.is_empty() { None } else { Some(take_text(&mut stored)?) };
+        Some(Self { ttl_ms, deadline_ms, user, ending })
+    }
+}
+
+/// `cluster clock (8) | time (8) | user | number of writes (4) | writes, as in the WAL | reads`. A read is 0 and a key,
+/// 1 and a start, or 2, a start and an end.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct StoredPrepared {
+    pub clock_ms: u64,
+    /// Unix time in microseconds.
+    pub time_us: i64,
+    pub user: String,
+    pub writes: Vec<Op>,
+    pub reads: Vec<KeyRange>,
+}
+
+impl StoredPrepared {
+    pub(crate) fn encode(&self) -> Bytes {
+        let mut out = Vec::new();
+        out.put_u64_le(self.clock_ms);
+        out.put_i64_le(self.time_us);
+        put_text(&mut out, self.user.as_bytes());
+        out.put_u32_le(u32::try_from(self.writes.len()).expect("the writes of one commit"));
+        self.writes.iter().for_each(|op| op.encode(&mut out));
+        for range in &self.reads {
+            let (kind, end) = match (range.as_single(), &range.end) {
+                (Some(_), _) => (0, None),
+                (None, None) => (1, None),
+                (None, Some(end)) => (2, Some(end)),
+            };
+            out.put_u8(kind);
+            [&range.start].into_iter().chain(end).for_each(|text| put_text(&mut out, text));
+        }
+        out.into()
+    }
+
+    pub(crate) fn decode(mut stored: Bytes) -> Option<Self> {
+        let (clock_ms, time_us) = (stored.try_get_u64_le().ok()?, stored.try_get_i64_le().ok()?);
+        let user = take_user(&mut stored)?;
+        let count = stored.try_get_u32_le().ok()?;
+        let writes = (0..count).map(|_| Op::decode(&mut stored).ok()).collect::<Option<_>>()?;
+        let mut reads = Vec::new();
+        while let Ok(kind) = stored.try_get_u8() {
+            let start = take_text(&mut stored)?;
+            reads.push(match kind {
+                0 => KeyRange::single(start),
+                1 => KeyRange { start, end: None },
+                2 => KeyRange { start, end: Some(take_text(&mut stored)?) },
+                _ => return None,
+            });
+        }
+        Some(Self { clock_ms, time_us, user, writes, reads })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_formats_are_fixed() {
+        let lease = LeaseId::new(0x0A0B);
+        assert_eq!(index_key(b"k", Expiry::At(258)).unwrap(), &b"\x04\0\0\0\0\0\0\x01\x02\0k"[..]);
+        assert_eq!(index_key(b"k", Expiry::Lease(lease)).unwrap(), &b"\x03\0\0\0\0\0\0\x0A\x0Bk"[..]);
+        assert_eq!(lease_deadline_key(lease, 1), &b"\x04\0\0\0\0\0\0\0\x01\x01\0\0\0\0\0\0\x0A\x0B"[..]);
+
+        let stored = StoredLease { ttl_ms: 1, deadline_ms: 2, user: "u".into(), ending: Some(Bytes::new()) };
+        assert_eq!(stored.encode(), &b"\x01\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\x01\0\0\0u\0\0\0\0"[..]);
+        assert_eq!(StoredLease::decode(stored.encode()), Some(stored));
+
+        let reads = vec![KeyRange::single("a".into()), KeyRange::default(), KeyRange::prefix("b".into())];
+        let writes = vec![Op::Delete { key: "d".into() }];
+        let stored = StoredPrepared { clock_ms: 1, time_us: 2, user: String::new(), writes, reads };
+        let expected: [&[u8]; 3] = [
+            b"\x01\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\0\0\0\0",
+            b"\x01\0\0\0\x02\x01\0\0\0d",
+            b"\0\x01\0\0\0a\x01\0\0\0\0\x02\x01\0\0\0b\x01\0\0\0c",
+        ];
+        assert_eq!(stored.encode(), expected.concat());
+        assert_eq!(StoredPrepared::decode(stored.encode()), Some(stored));
+    }
+}

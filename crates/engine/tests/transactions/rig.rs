@@ -1,0 +1,140 @@
+//! A primary whose commits are safe as soon as they are flushed, with a clock that stands still.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use understudy_engine::{
+    Action, Author, Clock, CommitError, Engine, Executed, Item, Lifetime, Output, Refusal, Request, Step, StepResult,
+    SystemClock, Txn,
+};
+use understudy_types::{DurabilityLevel, Lsn, RequestId, WatchExt};
+
+use crate::common::*;
+
+pub struct StillClock {
+    began: Instant,
+    elapsed_ms: AtomicU64,
+}
+
+impl Clock for StillClock {
+    /// Runs backwards, which must not matter.
+    fn now_us(&self) -> i64 {
+        (1 << 50) - self.elapsed_ms.load(Ordering::SeqCst).cast_signed() * 1_000
+    }
+
+    fn monotonic(&self) -> Instant {
+        self.began + Duration::from_millis(self.elapsed_ms.load(Ordering::SeqCst))
+    }
+
+    fn boot_time(&self) -> Duration {
+        SystemClock.boot_time()
+    }
+}
+
+pub struct Rig {
+    pub engine: Engine,
+    pub disk: Disk,
+    clock: Arc<StillClock>,
+    timelines: Vec<(u32, Lsn)>,
+    following: tokio::task::JoinHandle<()>,
+}
+
+impl Rig {
+    pub fn new() -> Self {
+        let (disk, clock) =
+            (Disk::new(), Arc::new(StillClock { began: Instant::now(), elapsed_ms: AtomicU64::new(0) }));
+        let engine = disk.open_at(Arc::clone(&clock) as Arc<dyn Clock>);
+        promote(&engine);
+        engine.allow_metadata();
+        Self { following: follow_flush(&engine), engine, disk, clock, timelines: vec![(1, SIZE.log_start())] }
+    }
+
+    /// Further commits stay pending until [`Rig::release`].
+    pub async fn hold(&mut self) {
+        self.following.abort();
+        (&mut self.following).await.unwrap_err();
+    }
+
+    pub fn release(&mut self) {
+        self.following = follow_flush(&self.engine);
+    }
+
+    /// Opens the next timeline. What was pending stays so.
+    pub fn fail_over(&mut self) {
+        let end = self.engine.seal().unwrap().lsn;
+        self.timelines.push((u32::try_from(self.timelines.len()).unwrap() + 1, end));
+        self.engine.open_primary(&history(&self.timelines), self.engine.visible().get().lsn).unwrap();
+    }
+
+    pub fn move_clock_ms(&self, ms: u64) {
+        self.clock.elapsed_ms.fetch_add(ms, Ordering::SeqCst);
+    }
+
+    /// Moves the clock, and returns when the sequencer has had its turn to expire something, and that is visible.
+    pub async fn advance_ms(&self, ms: u64) {
+        self.move_clock_ms(ms);
+        // A step follows each batch.
+        for _ in 0..3 {
+            self.engine.mark_time(deadline()).await.unwrap();
+        }
+    }
+
+    pub async fn execute(&self, request_id: Option<RequestId>, action: Action) -> Result<Executed, CommitError> {
+        self.engine.execute(asked(request_id, action), deadline()).await
+    }
+
+    pub async fn run(&self, then: Vec<Step>) -> Result<Vec<StepResult>, CommitError> {
+        let txn = Arc::new(steps(then));
+        let executed = self.execute(None, Action::Txn(Arc::clone(&txn))).await?;
+        Ok(match executed.output {
+            Output::Results(result) => result.results,
+            Output::None | Output::Ttl(_) => self.engine.replay(&txn, executed.committed.position).unwrap().results,
+        })
+    }
+
+    pub fn get(&self, key: &str) -> Option<Item> {
+        self.engine.get(key.as_bytes(), self.visible()).unwrap()
+    }
+
+    pub fn visible(&self) -> Lsn {
+        self.engine.visible().get().lsn
+    }
+
+    pub async fn until_gone(&self, key: &str) {
+        self.engine.visible().wait_for(|visible| self.disk_lacks(key, visible.lsn)).await.unwrap();
+    }
+
+    fn disk_lacks(&self, key: &str, at: Lsn) -> bool {
+        self.engine.store().get(key.as_bytes(), at).unwrap().is_none()
+    }
+}
+
+pub fn asked(request_id: Option<RequestId>, action: Action) -> Request {
+    Request { request_id, action, author: Author::ANYONE, level: DurabilityLevel::On, trace: None }
+}
+
+pub fn steps(then: Vec<Step>) -> Txn {
+    Txn { then, ..Txn::default() }
+}
+
+pub fn put_for(key: &str, lifetime: Lifetime) -> Step {
+    Step::Put { key: Bytes::from(key.to_owned()), value: "1".into(), lifetime, previous: false }
+}
+
+pub fn ttl_ms(ms: u64) -> Lifetime {
+    Lifetime::Ttl(Duration::from_millis(ms))
+}
+
+pub fn increment(key: &'static str, by: i64) -> Step {
+    Step::Increment { key: key.into(), by, ttl: None }
+}
+
+#[track_caller]
+pub fn refusal<T: std::fmt::Debug>(outcome: Result<T, CommitError>) -> Refusal {
+    match outcome {
+        Err(CommitError::Refused(refusal)) => refusal,
+        other => panic!("not refused: {other:?}"),
+    }
+}
