@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 use understudy_api::error::{Reason, RpcError};
-use understudy_engine::{Commit, Condition};
+use understudy_engine::{Author, Commit, Condition, Step, Txn};
 use understudy_member::audit;
 use understudy_member::view::{NodeView, until_denied};
-use understudy_rules::access::{Caller, KeyUse, Need, check};
+use understudy_rules::access::{BuiltIn, Caller, KeyUse, Name, Need, User, check};
 use understudy_store::KeyRange;
 use understudy_types::WatchExt;
 use understudy_wal::Op;
@@ -52,13 +52,37 @@ impl Guard {
         need: Need<'_>,
         node: For,
     ) -> Result<Option<Quota>, RpcError> {
-        match view.authorize(caller, operation, need) {
-            Ok(user) => Ok(self.quotas.of(user)),
-            Err(error) if error.reason == Reason::NotReady && node == For::Primary && !view.knows_users() => {
-                Err(view.refusal(operation))
-            }
-            Err(error) => Err(error),
-        }
+        user_in(view, caller, operation, need, node).map(|user| self.quotas.of(user))
+    }
+
+    /// Changes whenever the users, roles or host rules do.
+    pub fn access_revision(&self) -> u64 {
+        self.view.with(|view| view.cluster.access.revision)
+    }
+
+    /// Admits a request that has `bytes` of keys and values.
+    pub fn admit(
+        &self,
+        caller: &Caller,
+        operation: &str,
+        need: Need<'_>,
+        node: For,
+        bytes: usize,
+    ) -> Result<Admitted, RpcError> {
+        let view = self.view.get();
+        let user = user_in(&view, caller, operation, need, node)?;
+        let quota = self.quotas.of(user);
+        admit(quota.as_ref(), caller, operation, 1, || bytes)?;
+        let author =
+            |(name, user): (&Name, &User)| Author { user: name.to_string(), is_admin: user.has(BuiltIn::Admin) };
+        let is_monitor = user.is_some_and(|(_, user)| user.has(BuiltIn::Monitor));
+        Ok(Admitted { author: user.map_or(Author::ANYONE, author), is_monitor, quota })
+    }
+
+    /// Every branch must be allowed, so that a refusal tells nothing about the data.
+    pub fn admit_txn(&self, caller: &Caller, operation: &str, txn: &Txn, node: For) -> Result<Admitted, RpcError> {
+        let bytes = txn.check()?.bytes;
+        self.admit(caller, operation, Need::Keys(&keys_of_txn(txn)), node, bytes)
     }
 
     pub fn admit_read(
@@ -105,6 +129,46 @@ impl Guard {
     }
 }
 
+pub(crate) struct Admitted {
+    pub author: Author,
+    pub is_monitor: bool,
+    pub quota: Option<Quota>,
+}
+
+fn user_in<'v>(
+    view: &'v NodeView,
+    caller: &Caller,
+    operation: &str,
+    need: Need<'_>,
+    node: For,
+) -> Result<Option<(&'v Name, &'v User)>, RpcError> {
+    view.authorize(caller, operation, need).map_err(|error| {
+        let is_outside = error.reason == Reason::NotReady && node == For::Primary && !view.knows_users();
+        if is_outside { view.refusal(operation) } else { error }
+    })
+}
+
+/// A step reads a key if it returns anything of it but whether it existed.
+fn keys_of_txn(txn: &Txn) -> Vec<KeyUse<'_>> {
+    fn read(range: &KeyRange) -> KeyUse<'_> {
+        range.as_single().map_or_else(|| keys_of(range), |key| KeyUse::Read(key))
+    }
+    let steps = txn.all_steps().flat_map(|step| match step {
+        Step::Get { key } => [Some(KeyUse::Read(key)), None],
+        Step::Range { keys, .. } => [Some(read(keys)), None],
+        Step::Put { key, previous, .. } | Step::Delete { key, previous } => {
+            [previous.then_some(KeyUse::Read(key)), Some(KeyUse::Write(key))]
+        }
+        Step::DeleteRange { keys, limit, previous } => {
+            let clear = KeyUse::Clear { start: &keys.start, end: keys.end.as_deref() };
+            [(*previous || limit.is_some()).then(|| read(keys)), Some(clear)]
+        }
+        Step::Increment { key, .. } => [Some(KeyUse::Read(key)), Some(KeyUse::Write(key))],
+        Step::Txn(_) => [None, None],
+    });
+    txn.all_compares().map(|compare| read(&compare.keys)).chain(steps.flatten()).collect()
+}
+
 const COMMIT: &str = "a commit";
 
 fn admit(
@@ -129,7 +193,7 @@ fn keys_of_commits<'a>(view: &NodeView, commits: &'a [Commit]) -> Vec<KeyUse<'a>
 
 fn bytes_of(commit: &Commit) -> usize {
     let ops = commit.ops.iter().map(|op| match op {
-        Op::Put { key, value } => key.len() + value.len(),
+        Op::Put { key, value, .. } => key.len() + value.len(),
         Op::Delete { key } => key.len(),
     });
     let preconditions = commit.preconditions.iter().map(|precondition| match &precondition.condition {

@@ -3,30 +3,61 @@
 //! A failed precondition depends on this node being the primary, as a linearizable read does, and is confirmed in the
 //! same way: a deposed primary must not report what its data no longer decides (INV-VISIBLE).
 
+use std::time::Duration;
+
 use tokio::time::Instant;
-use understudy_api::error::{RpcError, UnknownWhy};
-use understudy_engine::{Commit, CommitError, Committed, Condition, Precondition, UnknownReason};
+use understudy_api::error::{Reason, RpcError, UnknownWhy};
+use understudy_engine::{Commit, CommitError, Committed, Condition, Engine, Precondition, Refusal, UnknownReason};
 use understudy_rules::access::Caller;
 use understudy_types::{Position, WatchExt};
 
 use crate::Database;
 
+/// The pause after a request has met a lock. It doubles each time.
+const LOCK_PAUSES: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(32));
+/// No further attempt begins this close to the deadline, so that the client learns of the lock.
+const LOCK_MARGIN: Duration = Duration::from_millis(100);
+
 impl Database {
     pub async fn commit(&self, caller: &Caller, commit: Commit, deadline: Instant) -> Result<Committed, RpcError> {
         self.guard.admit_commit(caller, &commit)?;
-        let (engine, timeline) = self.reads.primary("a commit")?;
-        let outcome = engine.commit(commit, deadline).await;
-        if outcome.as_ref().is_err_and(depends_on_data) {
-            self.reads.confirm("a commit", timeline, deadline).await?;
+        let commit = &commit;
+        self.write("a commit", deadline, |engine| async move { engine.commit(commit.clone(), deadline).await }).await
+    }
+
+    /// Makes one write on the primary, and repeats it while a prepared transaction locks its keys.
+    pub(crate) async fn write<T, F: Future<Output = Result<T, CommitError>>>(
+        &self,
+        operation: &str,
+        deadline: Instant,
+        attempt: impl Fn(Engine) -> F,
+    ) -> Result<T, RpcError> {
+        let mut pause = LOCK_PAUSES.0;
+        loop {
+            let (engine, timeline) = self.reads.primary(operation)?;
+            let error = match attempt(engine).await {
+                Ok(done) => return Ok(done),
+                Err(error) => error,
+            };
+            let is_locked = matches!(error, CommitError::Refused(Refusal::Locked { .. }));
+            if is_locked && Instant::now() + pause + LOCK_MARGIN < deadline {
+                tokio::time::sleep(pause).await;
+                pause = LOCK_PAUSES.1.min(2 * pause);
+                continue;
+            }
+            if depends_on_data(&error) {
+                self.reads.confirm(operation, timeline, deadline).await?;
+            }
+            if error == CommitError::NotPrimary {
+                self.reads.wait_for_primary(deadline).await;
+            }
+            return Err(self.commit_error(error));
         }
-        if outcome.as_ref().is_err_and(|error| *error == CommitError::NotPrimary) {
-            self.reads.wait_for_primary(deadline).await;
-        }
-        outcome.map_err(|error| self.commit_error(error))
     }
 
     /// Commits each one by itself: results come in the order of `commits`. Fails as a whole only when this node is not
-    /// the primary, or the caller is unknown or at a limit.
+    /// the primary, or the caller is unknown or at a limit. A commit that meets a lock fails at once: a later attempt
+    /// would change the order of the batch.
     pub async fn commit_batch(
         &self,
         caller: &Caller,
@@ -60,6 +91,7 @@ impl Database {
             CommitError::PreconditionFailed { precondition: Precondition { key, condition }, found } => {
                 RpcError::precondition_failed(&key, &describe(&condition), &describe_found(found))
             }
+            CommitError::Refused(refusal) => refusal_error(&refusal),
             CommitError::RequestIdReused { request_id, position } => RpcError::request_id_reused(request_id, position),
             CommitError::QueueFull { bytes_max, .. } => {
                 RpcError::queue_full(usize::try_from(bytes_max).unwrap_or(usize::MAX))
@@ -85,7 +117,31 @@ impl Database {
 
 /// Whether the error depends on the present data, and not only on the commit itself.
 fn depends_on_data(error: &CommitError) -> bool {
-    matches!(error, CommitError::PreconditionFailed { .. } | CommitError::RequestIdReused { .. })
+    matches!(
+        error,
+        CommitError::PreconditionFailed { .. } | CommitError::RequestIdReused { .. } | CommitError::Refused(_)
+    )
+}
+
+pub(crate) fn refusal_error(refusal: &Refusal) -> RpcError {
+    match refusal {
+        Refusal::TooLarge(error) => (*error).into(),
+        Refusal::TooMuch { max, .. } => {
+            let message = format!("{refusal}, and nothing was done; give its ranges a limit, or split it");
+            RpcError::new(Reason::LimitExceeded, message).with("limit", max)
+        }
+        Refusal::NotANumber { key } => RpcError::not_a_number(key),
+        Refusal::Overflow { key, value, by } => RpcError::number_overflow(key, *value, *by),
+        Refusal::UnknownLease(lease) => RpcError::unknown_lease(*lease),
+        Refusal::LeaseExists(_) => RpcError::invalid_argument(format!("{refusal}; use a new request id")),
+        Refusal::NotOwner { .. } => {
+            RpcError::new(Reason::PermissionDenied, format!("{refusal}; only that user or an admin can use it"))
+        }
+        Refusal::Locked { key, holder } => RpcError::key_locked(key, holder),
+        Refusal::GlobalIdInUse(id) => RpcError::global_id_in_use(id),
+        Refusal::UnknownGlobalId(id) => RpcError::unknown_global_id(id),
+        Refusal::TooManyPrepared { limit, unit } => RpcError::too_many_prepared(*limit, unit),
+    }
 }
 
 fn describe(condition: &Condition) -> String {

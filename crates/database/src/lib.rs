@@ -5,7 +5,9 @@
 //! | `access`, `quotas` | check the caller before anything else, and apply the caller's limits |
 //! | [`reads`] | decides whether this node may answer a read, at which position, and how long it waits for that |
 //! | [`scan`] | reads a range page by page, as fast as the caller takes the pages |
+//! | [`watch`] | streams the committed changes of keys |
 //! | [`commit`] | hands commits to the engine, and returns their outcome |
+//! | [`txn`], `leases`, `two_phase` | transactions, leases and two-phase commit |
 //! | [`markers`] | restore points, and the early end of a WAL segment |
 //!
 //! **Architecture invariant:** no protobuf and no HTTP. Errors are those of [`understudy_api::error`], which every
@@ -13,10 +15,14 @@
 
 mod access;
 pub mod commit;
+mod leases;
 pub mod markers;
 mod quotas;
 pub mod reads;
 pub mod scan;
+mod two_phase;
+pub mod txn;
+pub mod watch;
 
 use std::sync::Arc;
 
@@ -24,28 +30,30 @@ use bytes::Bytes;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use understudy_api::error::RpcError;
-use understudy_engine::ReadError;
+use understudy_engine::{Item, ReadError};
 use understudy_member::view::NodeView;
 use understudy_rules::access::{Caller, KeyUse};
-use understudy_store::{KeyRange, VersionedValue};
+use understudy_store::{KeyRange, PageLimit, Scan, Values};
 use understudy_types::{Position, SessionToken, WatchExt};
 
 use access::{Guard, Reader, keys_of};
 use reads::{Consistency, ReadParts, Reads};
-use scan::{IDLE_MAX, Pages, Scans};
+use scan::{IDLE_MAX, Pages, ScanRequest, Scans};
+use watch::Watches;
 
 /// The database as this node serves it.
 pub struct Database {
     guard: Guard,
     reads: Reads,
     scans: Scans,
+    watches: Watches,
     store_reads: StoreReads,
 }
 
 /// The answer to a read of one key.
 #[derive(Debug, Clone)]
 pub struct Found {
-    pub value: Option<VersionedValue>,
+    pub value: Option<Item>,
     /// The read sees exactly what was written up to here.
     pub position: Position,
     /// Stands for `position`: a later read with it sees at least as much.
@@ -56,7 +64,8 @@ impl Database {
     pub fn new(parts: ReadParts) -> Self {
         let store_reads = StoreReads::new(parts.memory.store_reads);
         let scans = Scans::new(parts.memory.scan_bytes, store_reads.clone());
-        Self { guard: Guard::new(parts.view.clone()), reads: Reads::new(parts), scans, store_reads }
+        let watches = Watches::new(parts.clone());
+        Self { guard: Guard::new(parts.view.clone()), reads: Reads::new(parts), scans, watches, store_reads }
     }
 
     /// What this node knows of itself and the cluster.
@@ -82,20 +91,46 @@ impl Database {
         Ok(Found { value, position: point.position, token: point.token })
     }
 
-    /// At most `entries_max` entries; `None` for all. Pages are read while the caller takes them.
+    /// Pages are read while the caller takes them.
     pub async fn scan(
         &self,
         caller: &Caller,
-        range: KeyRange,
-        entries_max: Option<u64>,
+        request: ScanRequest,
         consistency: &Consistency,
         deadline: Instant,
     ) -> Result<Pages, RpcError> {
-        self.guard.admit_read(caller, "the scan", keys_of(&range), consistency.answered_by())?;
+        self.guard.admit_read(caller, "the scan", keys_of(&request.range), consistency.answered_by())?;
         let slot = self.scans.slot()?;
         let point = self.reads.point("the scan", consistency, deadline).await?;
         let reader = Reader { guard: self.guard.clone(), caller: caller.clone() };
-        Ok(self.scans.start(reader, point, range, entries_max, slot, IDLE_MAX))
+        Ok(self.scans.start(reader, point, request, slot, IDLE_MAX))
+    }
+
+    /// The number of keys in `range`, and the position at which they were counted. It takes the place of a scan.
+    pub async fn count(
+        &self,
+        caller: &Caller,
+        range: KeyRange,
+        consistency: &Consistency,
+        deadline: Instant,
+    ) -> Result<(u64, Position), RpcError> {
+        const OPERATION: &str = "the count";
+        const PAGE: PageLimit = PageLimit { entries_max: 4_000, bytes_max: 1 << 20 };
+        let quota = self.guard.admit_read(caller, OPERATION, keys_of(&range), consistency.answered_by())?;
+        let _slot = self.scans.slot()?;
+        let point = self.reads.point(OPERATION, consistency, deadline).await?;
+        let (at, shutdown_requested) = (point.position.lsn, point.engine.shutdown_requested());
+        let _history = point.engine.hold_history(at);
+        let (mut scan, mut count) = (Scan { values: Values::Omit, ..Scan::new(range, PAGE) }, 0);
+        while !shutdown_requested.get() {
+            let (engine, part) = (point.engine.clone(), scan.clone());
+            let page = self.store_reads.run(OPERATION, point.position, move || engine.scan(&part, at)).await?;
+            count += page.entries.len() as u64;
+            quota.iter().for_each(|quota| quota.charge(page.entries.iter().map(|entry| entry.key.len()).sum()));
+            let Some(next) = page.next else { return Ok((count, point.position)) };
+            scan.continue_at(next);
+        }
+        Err(RpcError::not_ready(OPERATION, "it stops, or replaces the data that is read"))
     }
 }
 
@@ -130,6 +165,7 @@ fn read_error(operation: &str, position: Position, error: &ReadError) -> RpcErro
             RpcError::position_not_reached(operation, position, *visible, "its data was replaced meanwhile")
         }
         ReadError::BelowHorizon { horizon, .. } => RpcError::position_too_old(operation, position, *horizon),
+        ReadError::Refused(refusal) => commit::refusal_error(refusal),
         ReadError::Store(source) => {
             RpcError::internal(format!("the store of this node cannot be read: {error}: {source}"))
         }

@@ -45,7 +45,7 @@ impl Database {
         switching.await.map_err(|error| self.marker_error(OPERATION, error))
     }
 
-    fn check_version(&self, operation: &str, feature: Feature) -> Result<(), RpcError> {
+    pub(crate) fn check_version(&self, operation: &str, feature: Feature) -> Result<(), RpcError> {
         let version = self.view().cluster.version;
         version.check(feature).map_err(|error| RpcError::not_ready(operation, &error.to_string()))
     }

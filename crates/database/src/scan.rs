@@ -17,7 +17,8 @@ use std::time::Duration;
 use futures::Stream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use understudy_api::error::RpcError;
-use understudy_store::{KeyRange, PageLimit, ScanEntry};
+use understudy_engine::Item;
+use understudy_store::{KeyRange, Order, PageLimit, Scan, Space, Values};
 use understudy_types::limits::SCANS_MAX;
 use understudy_types::{Position, SessionToken};
 
@@ -36,10 +37,26 @@ const COUNTED_BYTES_MIN: usize = 8 << 10;
 /// A caller that takes no page for this long has lost its scan.
 pub const IDLE_MAX: Duration = Duration::from_secs(60);
 
+#[derive(Debug, Clone, Default)]
+pub struct ScanRequest {
+    pub range: KeyRange,
+    /// `None` for all entries.
+    pub entries_max: Option<u64>,
+    pub order: Order,
+    pub values: Values,
+}
+
+/// All keys and values of the range, in ascending order.
+impl From<KeyRange> for ScanRequest {
+    fn from(range: KeyRange) -> Self {
+        Self { range, ..Self::default() }
+    }
+}
+
 /// A part of a scan. Only the first may be without entries: it tells at which position the range is empty.
 #[derive(Debug, Clone)]
 pub struct Page {
-    pub entries: Vec<ScanEntry>,
+    pub entries: Vec<Item>,
     /// The same for all pages of a scan.
     pub position: Position,
     pub token: SessionToken,
@@ -74,8 +91,7 @@ impl Scans {
         &self,
         reader: Reader,
         point: ReadPoint,
-        range: KeyRange,
-        entries_max: Option<u64>,
+        request: ScanRequest,
         slot: OwnedSemaphorePermit,
         idle_max: Duration,
     ) -> Pages {
@@ -84,7 +100,7 @@ impl Scans {
         let output = Output { pages, queued: Arc::downgrade(&queued), idle_max };
         let scans = self.clone();
         tokio::spawn(async move {
-            run_until_given_up(&scans, &reader, point, range, entries_max, &output).await;
+            run_until_given_up(&scans, &reader, point, request, &output).await;
             drop(slot);
             output.finish().await;
         });
@@ -92,7 +108,7 @@ impl Scans {
     }
 
     fn reserve(&self, page: Page) -> Queued {
-        let size = |entry: &ScanEntry| size_of::<ScanEntry>() + entry.key.len() + entry.value.len();
+        let size = |entry: &Item| size_of::<Item>() + entry.key.len() + entry.value.len();
         let bytes: usize = page.entries.iter().map(size).sum();
         let counted = if bytes < COUNTED_BYTES_MIN { 0 } else { u32::try_from(bytes).unwrap_or(u32::MAX) };
         let full = |_| RpcError::node_busy("the scan", self.bytes_max, "bytes of scans wait for their clients");
@@ -153,24 +169,17 @@ impl Output {
 }
 
 /// Runs the scan until it ends or the engine shuts down, or the caller loses the grant.
-async fn run_until_given_up(
-    scans: &Scans,
-    reader: &Reader,
-    point: ReadPoint,
-    range: KeyRange,
-    entries_max: Option<u64>,
-    output: &Output,
-) {
+async fn run_until_given_up(scans: &Scans, reader: &Reader, point: ReadPoint, request: ScanRequest, output: &Output) {
     let mut shutdown_requested = point.engine.shutdown_requested();
     // Dropping the scan releases the engine, before the caller is waited for.
     let error = tokio::select! {
         biased;
-        error = reader.until_denied(&range) => error,
+        error = reader.until_denied(&request.range) => error,
         _ = shutdown_requested.wait_for(|shutdown_requested| *shutdown_requested) => {
             let why = "it stops, or replaces the data that is read; go on from the last key that came";
             RpcError::not_ready("the rest of the scan", why)
         }
-        () = run(scans, reader, point, range.clone(), entries_max, output) => return,
+        () = run(scans, reader, point, request.clone(), output) => return,
     };
     output.send(Err(error)).await;
 }
@@ -180,25 +189,24 @@ async fn run(
     scans: &Scans,
     reader: &Reader,
     point: ReadPoint,
-    mut range: KeyRange,
-    entries_max: Option<u64>,
+    ScanRequest { range, entries_max, order, values }: ScanRequest,
     output: &Output,
 ) {
     let _history = point.engine.hold_history(point.position.lsn);
     let mut left = entries_max.unwrap_or(u64::MAX);
     let mut is_first = true;
+    let mut scan = Scan { space: Space::User, range, order, values, limit: PageLimit { entries_max: 0, bytes_max: 0 } };
     while left > 0 {
         let quota = reader.pace().await;
         // Small pages keep the pauses short, which the client would take for a stalled node.
         let rate = quota.as_ref().map(|quota| quota.limits.bytes_per_second).filter(|rate| *rate > 0);
         let paced_bytes = rate.and_then(|rate| usize::try_from(rate.div_ceil(PACED_PAGES_PER_SECOND)).ok());
-        let limit = PageLimit {
+        scan.limit = PageLimit {
             entries_max: usize::try_from(left).unwrap_or(usize::MAX).min(PAGE_ENTRIES_MAX),
             bytes_max: paced_bytes.unwrap_or(usize::MAX).min(PAGE_BYTES_MAX),
         };
-        let (engine, at, part) = (point.engine.clone(), point.position.lsn, range.clone());
-        let page = match scans.store_reads.run("the scan", point.position, move || engine.scan(&part, at, limit)).await
-        {
+        let (engine, at, part) = (point.engine.clone(), point.position.lsn, scan.clone());
+        let page = match scans.store_reads.run("the scan", point.position, move || engine.scan(&part, at)).await {
             Ok(page) => page,
             Err(error) => {
                 output.send(Err(error)).await;
@@ -221,7 +229,7 @@ async fn run(
             }
         }
         match next {
-            Some(key) => range.start = key,
+            Some(key) => scan.continue_at(key),
             None => return,
         }
     }

@@ -43,11 +43,7 @@ fn database(node: &Node, limits: RateLimits) -> Database {
 }
 
 fn put(key: &'static str) -> Commit {
-    Commit {
-        ops: vec![Op::Put { key: key.into(), value: "v".into() }],
-        level: DurabilityLevel::Local,
-        ..Commit::default()
-    }
+    Commit { ops: vec![Op::put(key.into(), "v".into())], level: DurabilityLevel::Local, ..Commit::default() }
 }
 
 fn range(start: &'static str, end: &'static str) -> KeyRange {
@@ -79,7 +75,7 @@ async fn each_commit_of_a_batch_is_refused_alone_and_a_precondition_needs_readin
     node.make_safe().await;
     assert!(database.get(&Caller::Server, "c".into(), &EVENTUAL, deadline()).await.unwrap().value.is_none());
     assert_eq!(reason(database.get(&app(), "b".into(), &EVENTUAL, deadline()).await), denied);
-    assert_eq!(reason(database.scan(&app(), range("a", "b0"), None, &EVENTUAL, deadline()).await), denied);
+    assert_eq!(reason(database.scan(&app(), range("a", "b0").into(), &EVENTUAL, deadline()).await), denied);
     assert_eq!(reason(database.switch_segment(&app(), deadline()).await), denied);
 }
 
@@ -98,7 +94,7 @@ async fn a_standby_tells_a_stranger_nothing() {
 async fn a_scan_ends_with_an_error_when_its_grant_goes() {
     let node = node_with_pages().await;
     let database = database(&node, RateLimits::default());
-    let pages = database.scan(&app(), range("a", "b"), None, &EVENTUAL, deadline()).await.unwrap();
+    let pages = database.scan(&app(), range("a", "b").into(), &EVENTUAL, deadline()).await.unwrap();
     let access = Access { enabled: false, ..Access::clone(&database.view().cluster.access) };
     node.set_access(Access { enabled: true, ..access.changed(&Change::RemoveRole { name: name("r") }).unwrap() });
     assert_eq!(pages.map(reason).collect::<Vec<_>>().await, [Some(Reason::PermissionDenied)]);
@@ -108,7 +104,7 @@ async fn a_scan_ends_with_an_error_when_its_grant_goes() {
 async fn a_scan_is_paced_and_counts_against_other_requests() {
     let node = node_with_pages().await;
     let database = database(&node, RateLimits { requests_per_second: 0, bytes_per_second: 100 });
-    let mut pages = database.scan(&app(), range("a", "b"), None, &EVENTUAL, deadline()).await.unwrap();
+    let mut pages = database.scan(&app(), range("a", "b").into(), &EVENTUAL, deadline()).await.unwrap();
     assert_eq!(pages.next().await.unwrap().unwrap().entries.len(), 1);
     assert_eq!(reason(database.commit(&app(), put("a"), deadline()).await), Some(Reason::RateLimited));
     tokio::time::pause();

@@ -31,7 +31,7 @@ async fn begin(node: &Node, scans: &Scans, idle_max: Duration) -> Pages {
     let deadline = Instant::now() + Duration::from_secs(60);
     let point = node.reads.point("the scan", &eventual, deadline).await.unwrap();
     let reader = Reader { guard: Guard::new(node.reads.view().clone()), caller: Caller::Server };
-    scans.start(reader, point, KeyRange::default(), None, scans.slot().unwrap(), idle_max)
+    scans.start(reader, point, KeyRange::default().into(), scans.slot().unwrap(), idle_max)
 }
 
 #[tokio::test]

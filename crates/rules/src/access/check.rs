@@ -52,6 +52,8 @@ pub enum Need<'a> {
     /// Any user, for example to find the primary.
     User,
     Keys(&'a [KeyUse<'a>]),
+    /// To write any key at all: for leases and prepared transactions, which take space.
+    Writer,
     Monitor,
     /// To list backups: `monitor` or `replication`.
     Catalog,
@@ -67,6 +69,11 @@ pub enum KeyUse<'a> {
     Write(&'a [u8]),
     /// All keys of the range must be granted, whether they exist or not.
     Scan {
+        start: &'a [u8],
+        end: Option<&'a [u8]>,
+    },
+    /// Like `Scan`, for deleting the keys.
+    Clear {
         start: &'a [u8],
         end: Option<&'a [u8]>,
     },
@@ -114,6 +121,12 @@ pub fn check<'a>(access: &'a Access, caller: &Caller, need: Need<'_>) -> Result<
     match need {
         Need::User => {}
         Need::Keys(uses) => check_keys(access, name, user, uses)?,
+        Need::Writer => {
+            let mut roles = user.roles.iter().filter_map(|role| access.roles.get(role));
+            if roles.all(|role| role.write.as_slice().is_empty()) {
+                any_of(&[BuiltIn::ReadWrite], "readwrite, or another one that may write")?;
+            }
+        }
         Need::Monitor => any_of(&[BuiltIn::Monitor], "monitor")?,
         Need::Catalog => any_of(&[BuiltIn::Monitor, BuiltIn::Replication], "monitor or replication")?,
         Need::Replication => any_of(&[BuiltIn::Replication], "replication")?,
@@ -211,7 +224,10 @@ fn check_keys(access: &Access, name: &Name, user: &User, uses: &[KeyUse<'_>]) ->
             KeyUse::Scan { start, end } if !reads_all && !cover(readable(), start, end) => {
                 format!("read {}", Range { start: start.to_vec(), end: end.map(<[u8]>::to_vec) })
             }
-            KeyUse::Read(_) | KeyUse::Write(_) | KeyUse::Scan { .. } => continue,
+            KeyUse::Clear { start, end } if !writes_all && !cover(roles.iter().map(|role| &role.write), start, end) => {
+                format!("write {}", Range { start: start.to_vec(), end: end.map(<[u8]>::to_vec) })
+            }
+            KeyUse::Read(_) | KeyUse::Write(_) | KeyUse::Scan { .. } | KeyUse::Clear { .. } => continue,
         };
         return Err(Denied::Keys { user: name.clone(), what });
     }

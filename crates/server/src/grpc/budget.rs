@@ -5,13 +5,13 @@
 //! announced length is counted, from the moment it arrives until the request is answered. If a commit has many small
 //! [`fields`], these are counted before they are decoded, because they then need more memory.
 //!
-//! | what | limit for commits ([`COMMIT_PATHS`]) | limit for other requests (reads and scans) | if exceeded |
+//! | what | limit for commits (see [`calls`]) | limit for other requests (reads and scans) | if exceeded |
 //! |---|---|---|---|
 //! | requests in progress | [`Limits::commits`] | [`Limits::others`] | refused |
 //! | bytes of messages up to [`SMALL_BYTES_MAX`] | [`Limits::commits`] | [`Limits::others`] | refused |
 //! | bytes of larger messages | [`Limits::large_bytes`] | the same, shared with commits | refused |
 //! | time until a message has arrived | [`Limits::arrival`], plus [`ARRIVAL_BYTES_PER_SECOND`] | the same | aborted |
-//! | bytes of [`answers`] that are not sent yet | none | [`Limits::answer_bytes`], for [`READ_PATHS`] | refused |
+//! | bytes of [`answers`] that are not sent yet | [`Limits::answer_bytes`], for transactions | the same, shared | refused |
 //!
 //! A refused request gets `NODE_BUSY`: nothing was done, and it can be repeated a moment later. Small messages have
 //! limits of their own, so reads and ordinary commits continue while large messages exhaust theirs. A client that
@@ -26,6 +26,7 @@
 //! further requests back.
 
 mod answers;
+mod calls;
 mod fields;
 
 use std::pin::Pin;
@@ -50,6 +51,7 @@ use understudy_rules::memory::MemoryPlan;
 use understudy_types::limits;
 
 use answers::{AnswerBody, Answers};
+use calls::{Answer, Call};
 use fields::{FIELD_BYTES, Fields};
 
 use crate::telemetry::instruments::Instruments;
@@ -62,11 +64,6 @@ const ARRIVAL_BYTES_PER_SECOND: usize = 128 << 10;
 const REQUEST_BYTES: usize = 16 << 10;
 /// Precede each message: a compression flag, and the length in four bytes.
 const HEADER_BYTES: usize = 5;
-
-/// The requests that may wait for a standby.
-const COMMIT_PATHS: [&str; 2] = ["/understudy.v1.Kv/Commit", "/understudy.v1.Kv/CommitBatch"];
-/// The requests that change nothing, so that even their answers can be refused.
-const READ_PATHS: [&str; 2] = ["/understudy.v1.Kv/Get", "/understudy.v1.Kv/Scan"];
 
 /// The limits for one kind of requests.
 #[derive(Debug, Clone, Copy)]
@@ -146,10 +143,6 @@ enum Kind {
 }
 
 impl Kind {
-    fn of(path: &str) -> Self {
-        if COMMIT_PATHS.contains(&path) { Self::Commit } else { Self::Other }
-    }
-
     fn requests(self) -> fn(&Budget) -> &Share {
         match self {
             Self::Commit => |budget| &budget.commits,
@@ -267,30 +260,33 @@ where
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let kind = Kind::of(request.uri().path());
+        let Call { kind, shape, answer } = Call::of(request.uri().path());
         let slot = match self.budget.reserve(kind.requests(), 1) {
             Ok(slot) => slot,
             Err(refusal) => return Either::Right(ready(Ok(Status::from(refusal).into_http()))),
         };
         let connection = request.extensions().get::<TcpConnectInfo>().and_then(TcpConnectInfo::remote_addr);
-        let answers = READ_PATHS.contains(&request.uri().path()).then(|| Arc::clone(&self.budget.answers));
+        let answers = (answer != Answer::Small).then(|| Arc::clone(&self.budget.answers));
         let held: Reservations = Arc::new(Mutex::new(vec![slot]));
         let counted = Counted {
             budget: Arc::clone(&self.budget),
             kind,
-            fields: (kind == Kind::Commit).then(|| Fields::new(request.uri().path() == COMMIT_PATHS[1])),
+            fields: shape.map(Fields::new),
             held: Arc::clone(&held),
             message_bytes_max: self.message_bytes_max,
             progress: Progress::Header { seen: 0, length: 0 },
             until: Instant::now() + self.budget.arrival,
             waiting: None,
         };
+        let may_have_written = answer == Answer::Txn;
         let answer = self.inner.call(request.map(|body| Body::new(CountedBody { inner: body, counted })));
         let answered = async move {
             let answer = answer.await;
             drop(std::mem::take(&mut *held.lock().unwrap_or_else(PoisonError::into_inner)));
             let Some(answers) = answers else { return answer };
-            answer.map(|answer| answer.map(|inner| Body::new(AnswerBody { inner, connection, answers })))
+            answer.map(|answer| {
+                answer.map(|inner| Body::new(AnswerBody { inner, connection, answers, may_have_written }))
+            })
         };
         Either::Left(answered.boxed())
     }
@@ -376,6 +372,7 @@ impl Counted {
 
     /// Reserves the memory of the decoded fields, if they are many.
     fn reserve_fields(&mut self) -> Result<(), Status> {
+        self.fields.as_ref().map_or(Ok(()), Fields::check).map_err(RpcError::from)?;
         let count = self.fields.as_ref().map_or(0, |fields| fields.count);
         // A large message shares the limit with its own fields. Beyond it, a retry could never succeed.
         let held = self.held.lock().unwrap_or_else(PoisonError::into_inner).last().map(|message| message.amount);

@@ -4,6 +4,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::{Stream, StreamExt};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
@@ -11,18 +12,21 @@ use understudy_api::error::RpcError;
 use understudy_api::{convert, v1};
 use understudy_database::Database;
 use understudy_database::reads::Consistency;
-use understudy_database::scan::Page;
+use understudy_database::scan::{Page, ScanRequest};
+use understudy_database::txn::WriteOptions;
 use understudy_engine::{Commit, Committed, Condition, Precondition};
 use understudy_member::view::NodeView;
-use understudy_store::KeyRange;
+use understudy_store::Order;
 use understudy_types::{DurabilityLevel, Position, SessionToken, TimelineId, limits};
 use understudy_wal::Op;
 
 use super::caller::caller;
+use super::txn::{self, entry_to_wire, info_to_wire, keys_range};
+use super::watch;
 use crate::telemetry::Telemetry;
 
 /// The longest time that a read waits for a majority, a position or fresher data.
-const READ_DEADLINE: Duration = Duration::from_secs(10);
+pub(super) const READ_DEADLINE: Duration = Duration::from_secs(10);
 
 /// The smallest limit for the age of data.
 const STALENESS_MIN: Duration = Duration::from_millis(1);
@@ -39,15 +43,18 @@ impl KvService {
 }
 
 /// The response to an acknowledged commit.
-fn committed_to_wire(view: &NodeView, committed: Committed) -> v1::CommitResponse {
-    let token = SessionToken::new(view.cluster.system_id, committed.position);
+pub(super) fn committed_to_wire(view: &NodeView, committed: Committed) -> v1::CommitResponse {
     v1::CommitResponse {
         position: Some(committed.position.into()),
         already_done: committed.already_done,
         node_id: view.me.to_string(),
-        token: convert::token_bytes(token),
+        token: token_at(view, committed.position),
         node_name: view.cluster.name_of(view.me),
     }
+}
+
+pub(super) fn token_at(view: &NodeView, position: Position) -> Bytes {
+    convert::token_bytes(SessionToken::new(view.cluster.system_id, position))
 }
 
 /// Time reserved for the response: the transport aborts the call at its deadline, and an unknown outcome with its
@@ -79,7 +86,7 @@ fn parse_timeout(text: &str) -> Option<Duration> {
 
 fn operation(operation: v1::Operation) -> Result<Op, RpcError> {
     match operation.operation {
-        Some(v1::operation::Operation::Put(v1::Put { key, value })) => Ok(Op::Put { key, value }),
+        Some(v1::operation::Operation::Put(v1::Put { key, value })) => Ok(Op::put(key, value)),
         Some(v1::operation::Operation::Delete(v1::Delete { key })) => Ok(Op::Delete { key }),
         None => {
             Err(RpcError::invalid_argument("an operation of the commit is neither put nor delete; set one of them"))
@@ -153,14 +160,10 @@ fn read_consistency(options: &v1::ReadOptions) -> Result<Consistency, RpcError> 
     }
 }
 
-fn page_to_wire(page: Page) -> v1::ScanResponse {
-    let entries = page.entries.into_iter().map(|entry| v1::Entry {
-        key: entry.key,
-        value: entry.value,
-        version: Some(entry.version.into()),
-    });
+fn page_to_wire(page: Page, order: Order) -> v1::ScanResponse {
     v1::ScanResponse {
-        entries: entries.collect(),
+        entries: page.entries.into_iter().map(entry_to_wire).collect(),
+        reverse: order == Order::Descending,
         read_position: Some(page.position.into()),
         token: convert::token_bytes(page.token),
     }
@@ -169,6 +172,7 @@ fn page_to_wire(page: Page) -> v1::ScanResponse {
 #[tonic::async_trait]
 impl v1::kv_server::Kv for KvService {
     type ScanStream = Pin<Box<dyn Stream<Item = Result<v1::ScanResponse, Status>> + Send>>;
+    type WatchStream = watch::WatchStream;
 
     async fn get(&self, request: Request<v1::GetRequest>) -> Result<Response<v1::GetResponse>, Status> {
         let deadline = deadline(&request, READ_DEADLINE);
@@ -178,9 +182,10 @@ impl v1::kv_server::Kv for KvService {
         let consistency = read_consistency(&options)?;
         let _timed = self.telemetry.read(options.consistency());
         let found = self.database.get(&caller, request.key, &consistency, deadline).await?;
+        let info = found.value.as_ref().map(|item| info_to_wire(item.meta, item.ttl));
         let (value, version) = found.value.map(|found| (found.value, found.version.into())).unzip();
         let (read_position, token) = (Some(found.position.into()), convert::token_bytes(found.token));
-        Ok(Response::new(v1::GetResponse { value, version, read_position, token }))
+        Ok(Response::new(v1::GetResponse { value, version, read_position, token, info }))
     }
 
     async fn scan(&self, request: Request<v1::ScanRequest>) -> Result<Response<Self::ScanStream>, Status> {
@@ -194,10 +199,53 @@ impl v1::kv_server::Kv for KvService {
         let options = request.options.unwrap_or_default();
         let consistency = read_consistency(&options)?;
         let _timed = self.telemetry.read(options.consistency());
-        let range = KeyRange { start: request.start, end: (!request.end.is_empty()).then_some(request.end) };
-        let entries_max = (request.limit != 0).then_some(request.limit);
-        let pages = self.database.scan(&caller, range, entries_max, &consistency, deadline).await?;
-        Ok(Response::new(Box::pin(pages.map(|page| page.map(page_to_wire).map_err(Status::from)))))
+        let (order, values) = (txn::order(request.reverse), txn::values(request.keys_only));
+        let (range, entries_max) = (txn::range(request.start, request.end), txn::limit(request.limit));
+        let pages = self
+            .database
+            .scan(&caller, ScanRequest { range, entries_max, order, values }, &consistency, deadline)
+            .await?;
+        Ok(Response::new(Box::pin(pages.map(move |page| Ok(page_to_wire(page?, order))))))
+    }
+
+    async fn count(&self, request: Request<v1::CountRequest>) -> Result<Response<v1::CountResponse>, Status> {
+        let deadline = deadline(&request, READ_DEADLINE);
+        let (caller, request) = (caller(&request)?, request.into_inner());
+        let (range, options) = (keys_range(request.keys)?, request.options.unwrap_or_default());
+        let consistency = read_consistency(&options)?;
+        let _timed = self.telemetry.read(options.consistency());
+        let (count, position) = self.database.count(&caller, range, &consistency, deadline).await?;
+        let token = token_at(&self.database.view(), position);
+        Ok(Response::new(v1::CountResponse { count, read_position: Some(position.into()), token }))
+    }
+
+    async fn txn(&self, mut request: Request<v1::TxnRequest>) -> Result<Response<v1::TxnResponse>, Status> {
+        let (caller, view) = (caller(&request)?, self.database.view());
+        let txn = txn::from_wire(request.get_mut().txn.take())?;
+        let v1::TxnRequest { request_id, durability, options, .. } = request.get_ref();
+        let write = txn::write_options(&view, request_id, *durability)?;
+        let options = options.clone().unwrap_or_default();
+        let consistency = read_consistency(&options)?;
+        if !txn.can_write() {
+            let _timed = self.telemetry.read(options.consistency());
+            let answer = self.database.read_txn(&caller, txn, &consistency, deadline(&request, READ_DEADLINE)).await?;
+            return Ok(Response::new(txn::answer_to_wire(&view, answer)));
+        }
+        if !matches!(consistency, Consistency::Linearizable { .. }) {
+            let why = "a transaction that can write always reads the latest data; omit the read options";
+            return Err(RpcError::invalid_argument(why).into());
+        }
+        let span = self.telemetry.commit_span(request.metadata());
+        let (write, deadline) =
+            (WriteOptions { trace: span.trace(), ..write }, deadline(&request, commit_deadline(&view)));
+        let answer = self.database.txn(&caller, txn, write, deadline).await;
+        let outcome = answer.map(|answer| Response::new(txn::answer_to_wire(&view, answer))).map_err(Status::from);
+        span.end(&outcome);
+        outcome
+    }
+
+    async fn watch(&self, request: Request<v1::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
+        watch::watch(&self.database, request).await
     }
 
     async fn commit(&self, request: Request<v1::CommitRequest>) -> Result<Response<v1::CommitResponse>, Status> {

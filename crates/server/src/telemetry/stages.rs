@@ -313,6 +313,7 @@ fn result(outcome: Option<&Result<understudy_engine::Committed, CommitError>>) -
         Some(Err(CommitError::NotPrimary)) => "not_primary",
         Some(Err(CommitError::Invalid(_))) => "invalid",
         Some(Err(CommitError::PreconditionFailed { .. })) => "precondition_failed",
+        Some(Err(CommitError::Refused(_))) => "refused",
         Some(Err(CommitError::RequestIdReused { .. })) => "request_id_reused",
         Some(Err(CommitError::QueueFull { .. })) => "queue_full",
         Some(Err(CommitError::NoSpace { .. })) => "no_space",

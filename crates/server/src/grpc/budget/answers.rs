@@ -19,7 +19,7 @@ use http::HeaderMap;
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
 use tonic::Status;
 use tonic::body::Body;
-use understudy_api::error::RpcError;
+use understudy_api::error::{RpcError, UnknownWhy};
 
 use crate::telemetry::instruments::Instruments;
 
@@ -101,6 +101,7 @@ pub(super) struct AnswerBody {
     pub(super) inner: Body,
     pub(super) connection: Option<SocketAddr>,
     pub(super) answers: Arc<Answers>,
+    pub(super) may_have_written: bool,
 }
 
 impl HttpBody for AnswerBody {
@@ -120,6 +121,8 @@ impl HttpBody for AnswerBody {
             Ok(data) => Ok(Frame::data(data)),
             Err(refusal) => {
                 self.inner = Body::empty();
+                let unknown = || RpcError::commit_outcome_unknown(None, UnknownWhy::Busy);
+                let refusal = if self.may_have_written { unknown() } else { refusal };
                 let mut trailers = HeaderMap::new();
                 Status::from(refusal).add_header(&mut trailers).map(|()| Frame::trailers(trailers))
             }

@@ -1,27 +1,58 @@
-//! Counts the fields of a commit or a batch while it arrives. A field of two bytes takes [`FIELD_BYTES`] once it is
+//! Counts the repeated fields of a request while it arrives. A field of two bytes takes [`FIELD_BYTES`] once it is
 //! decoded, so the length of a message does not tell how much memory it needs.
 
 use understudy_api::v1;
+use understudy_types::limits::{LimitError, TXN_DEPTH_MAX, TXN_STEPS_MAX, at_most};
 
-/// The memory of the largest decoded field, which is a commit of a batch.
+/// The memory of the largest field that a request may have in great numbers, which is a commit of a batch.
 pub(super) const FIELD_BYTES: usize = size_of::<v1::CommitRequest>();
+
+/// The type of a message, as far as it matters here.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Shape {
+    /// Its fields have no repeated fields.
+    Flat,
+    Batch,
+    /// Has a transaction in the field with this number.
+    WithTxn(u64),
+    Txn,
+    Step,
+}
+
+impl Shape {
+    /// `None` for a field whose content is not counted.
+    fn of_field(self, number: u64) -> Option<Self> {
+        match (self, number) {
+            (Self::Batch, _) => Some(Self::Flat),
+            (Self::WithTxn(field), _) if field == number => Some(Self::Txn),
+            (Self::Txn, 2 | 3) => Some(Self::Step),
+            (Self::Step, 7) => Some(Self::Txn),
+            (Self::Flat | Self::WithTxn(_) | Self::Txn | Self::Step, _) => None,
+        }
+    }
+}
 
 /// What the next number in the message means.
 #[derive(Debug, Clone, Copy)]
 enum Next {
     /// The number and the type of a field.
     Key,
-    Length,
+    /// Of the field with this number.
+    Length(u64),
     Value,
 }
 
-/// Reads the protobuf encoding of a message, in parts of any size. Counts the fields that have a length: the commits of
-/// a batch, and the operations and preconditions of each commit.
+/// Reads the protobuf encoding of a message, in parts of any size, and counts the fields that have a length.
 #[derive(Debug)]
 pub(super) struct Fields {
     pub(super) count: usize,
-    /// The missing bytes of the present commit. Zero between the commits of a batch.
-    commit_left: usize,
+    /// The compares and steps of transactions.
+    steps: usize,
+    is_too_deep: bool,
+    outermost: Shape,
+    /// The messages around the present byte, each with the offset at which it ends.
+    inside: Vec<(Shape, usize)>,
+    offset: usize,
     /// The missing bytes of the present field.
     field_left: usize,
     next: Next,
@@ -31,51 +62,83 @@ pub(super) struct Fields {
 }
 
 impl Fields {
-    pub(super) fn new(is_batch: bool) -> Self {
-        let commit_left = if is_batch { 0 } else { usize::MAX };
-        Self { count: 0, commit_left, field_left: 0, next: Next::Key, number: 0, bits: 0 }
+    pub(super) fn new(outermost: Shape) -> Self {
+        let (inside, next) = (Vec::new(), Next::Key);
+        Self {
+            count: 0,
+            steps: 0,
+            is_too_deep: false,
+            outermost,
+            inside,
+            offset: 0,
+            field_left: 0,
+            next,
+            number: 0,
+            bits: 0,
+        }
+    }
+
+    /// Refuses a transaction that is too large to be decoded.
+    pub(super) fn check(&self) -> Result<(), LimitError> {
+        let depth = TXN_DEPTH_MAX + usize::from(self.is_too_deep);
+        at_most("the transaction", depth, TXN_DEPTH_MAX, "or more levels of nesting")?;
+        at_most("the transaction", self.steps, TXN_STEPS_MAX, "compares and steps")
     }
 
     pub(super) fn inspect(&mut self, mut bytes: &[u8]) {
         loop {
             let skipped = self.field_left.min(bytes.len());
             self.field_left -= skipped;
+            self.offset += skipped;
             let [byte, rest @ ..] = &bytes[skipped..] else { return };
+            while self.inside.last().is_some_and(|(_, end)| *end <= self.offset) {
+                self.inside.pop();
+            }
             bytes = rest;
+            self.offset += 1;
             self.number |= u64::from(byte & 0x7f) << self.bits;
             self.bits += 7;
-            let is_in_commit = self.commit_left > 0;
-            self.commit_left = self.commit_left.saturating_sub(1);
             if byte & 0x80 == 0 || self.bits > 63 {
-                self.on_number(is_in_commit);
+                self.on_number();
             }
         }
     }
 
-    fn on_number(&mut self, is_in_commit: bool) {
+    fn on_number(&mut self) {
         let number = std::mem::take(&mut self.number);
         self.bits = 0;
         (self.next, self.field_left) = match (self.next, number & 7) {
             (Next::Key, 0) => (Next::Value, 0),
             (Next::Key, 1) => (Next::Key, 8),
-            (Next::Key, 2) => (Next::Length, 0),
+            (Next::Key, 2) => (Next::Length(number >> 3), 0),
             (Next::Key, 5) => (Next::Key, 4),
             (Next::Key | Next::Value, _) => (Next::Key, 0),
-            (Next::Length, _) => {
-                self.count += 1;
-                let length = usize::try_from(number).unwrap_or(usize::MAX);
-                if !is_in_commit {
-                    self.commit_left = length;
-                }
-                (Next::Key, if is_in_commit { length } else { 0 })
+            (Next::Length(field), _) => {
+                (Next::Key, self.on_field(field, usize::try_from(number).unwrap_or(usize::MAX)))
             }
         };
-        self.commit_left = self.commit_left.saturating_sub(self.field_left);
+    }
+
+    /// Returns the number of bytes to skip.
+    fn on_field(&mut self, field: u64, length: usize) -> usize {
+        let around = self.inside.last().map_or(self.outermost, |(shape, _)| *shape);
+        self.count += 1;
+        self.steps += usize::from(around == Shape::Txn);
+        let Some(shape) = around.of_field(field) else { return length };
+        // Each level has a transaction and a step.
+        if self.inside.len() >= 2 * TXN_DEPTH_MAX {
+            self.is_too_deep = true;
+            return length;
+        }
+        self.inside.push((shape, self.offset.saturating_add(length)));
+        0
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use prost::Message;
+
     use super::*;
 
     /// Two commits: one with a request id, a durability and two operations, and an empty one.
@@ -84,12 +147,32 @@ mod tests {
     #[test]
     fn the_fields_of_each_commit_are_counted_however_the_message_is_split() {
         for size in 1..=BATCH.len() {
-            let mut fields = Fields::new(true);
+            let mut fields = Fields::new(Shape::Batch);
             BATCH.chunks(size).for_each(|part| fields.inspect(part));
             assert_eq!(fields.count, 5, "parts of {size} bytes");
         }
-        let mut fields = Fields::new(false);
+        let mut fields = Fields::new(Shape::Flat);
         fields.inspect(&BATCH[2..15]);
         assert_eq!(fields.count, 3);
+    }
+
+    #[test]
+    fn a_transaction_is_refused_for_its_depth_or_steps_before_it_is_decoded() {
+        let check = |depth: usize, compares: usize| {
+            let mut txn = v1::Txn { compares: vec![v1::Compare::default(); compares], ..v1::Txn::default() };
+            for _ in 1..depth {
+                txn = v1::Txn {
+                    otherwise: vec![v1::Step { step: Some(v1::step::Step::Txn(txn)) }],
+                    ..v1::Txn::default()
+                };
+            }
+            let mut fields = Fields::new(Shape::WithTxn(2));
+            let request = v1::TxnRequest { txn: Some(txn), ..v1::TxnRequest::default() };
+            request.encode_to_vec().chunks(7).for_each(|part| fields.inspect(part));
+            fields.check().map_err(|error| error.to_string())
+        };
+        assert_eq!(check(TXN_DEPTH_MAX, TXN_STEPS_MAX - (TXN_DEPTH_MAX - 1)), Ok(()));
+        assert!(check(TXN_DEPTH_MAX + 1, 0).unwrap_err().contains("17 or more levels of nesting"));
+        assert!(check(2, TXN_STEPS_MAX).unwrap_err().contains("10001 compares and steps"));
     }
 }

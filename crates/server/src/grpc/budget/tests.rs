@@ -279,7 +279,12 @@ async fn a_scan_ends_if_there_is_no_room_for_its_next_page() {
     let instruments = Arc::<Instruments>::default();
     let answers = Answers::new(3 * MIB, Arc::clone(&instruments));
     let pages = Incomplete { header: None, chunk: vec![1; MIB].into(), left: 5 };
-    let mut scan = AnswerBody { inner: Body::new(pages), connection: None, answers: Arc::clone(&answers) };
+    let mut scan = AnswerBody {
+        inner: Body::new(pages),
+        connection: None,
+        answers: Arc::clone(&answers),
+        may_have_written: false,
+    };
     let mut next = async || std::future::poll_fn(|context| Pin::new(&mut scan).poll_frame(context)).await;
     let mut waiting = Vec::new();
     let trailers = loop {
@@ -301,7 +306,7 @@ fn counted(budget: &Arc<Budget>) -> Counted {
     Counted {
         budget: Arc::clone(budget),
         kind: Kind::Commit,
-        fields: Some(Fields::new(true)),
+        fields: Some(Fields::new(fields::Shape::Batch)),
         held: Arc::default(),
         message_bytes_max: MESSAGE_BYTES_MAX,
         progress: Progress::Header { seen: 0, length: 0 },

@@ -1,0 +1,130 @@
+//! Transactions: those that can write go to the sequencer, the others are reads.
+
+use std::sync::Arc;
+
+use tokio::time::Instant;
+use understudy_api::error::{Reason, RpcError, UnknownWhy};
+use understudy_engine::{Action, Author, Executed, Item, Output, Request, StepResult, TraceContext, Txn, TxnResult};
+use understudy_rules::access::Caller;
+use understudy_types::{DurabilityLevel, Feature, Position, RequestId};
+
+use crate::Database;
+use crate::access::{Admitted, For};
+use crate::reads::Consistency;
+
+const OPERATION: &str = "a transaction";
+
+/// How a write is made.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct WriteOptions {
+    pub request_id: Option<RequestId>,
+    pub level: DurabilityLevel,
+    pub trace: Option<TraceContext>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TxnAnswer {
+    pub succeeded: bool,
+    /// `None` for a retry after `history_retention`.
+    pub results: Option<Vec<StepResult>>,
+    /// The end of the commit, or the position of the read.
+    pub position: Position,
+    pub already_done: bool,
+}
+
+impl Database {
+    /// Runs a transaction that can write.
+    pub async fn txn(
+        &self,
+        caller: &Caller,
+        txn: Txn,
+        options: WriteOptions,
+        deadline: Instant,
+    ) -> Result<TxnAnswer, RpcError> {
+        let admitted = self.guard.admit_txn(caller, OPERATION, &txn, For::Primary)?;
+        self.execute_txn(OPERATION, admitted, Action::Txn(Arc::new(txn)), options, deadline).await
+    }
+
+    /// Runs a transaction that cannot write.
+    pub async fn read_txn(
+        &self,
+        caller: &Caller,
+        txn: Txn,
+        consistency: &Consistency,
+        deadline: Instant,
+    ) -> Result<TxnAnswer, RpcError> {
+        assert!(!txn.can_write(), "the writes would be dropped");
+        let admitted = self.guard.admit_txn(caller, OPERATION, &txn, consistency.answered_by())?;
+        let point = self.reads.point(OPERATION, consistency, deadline).await?;
+        let (engine, position) = (point.engine, point.position);
+        let result = self.store_reads.run(OPERATION, position, move || engine.evaluate(&txn, position.lsn)).await?;
+        charge(&admitted, &result.results);
+        Ok(TxnAnswer { succeeded: result.succeeded, results: Some(result.results), position, already_done: false })
+    }
+
+    pub(crate) async fn execute(
+        &self,
+        operation: &str,
+        author: &Author,
+        action: &Action,
+        WriteOptions { request_id, level, trace }: WriteOptions,
+        deadline: Instant,
+    ) -> Result<Executed, RpcError> {
+        self.reads.primary(operation)?;
+        self.check_version(operation, Feature::Transactions)?;
+        let request = || Request { request_id, action: action.clone(), author: author.clone(), level, trace };
+        self.write(operation, deadline, |engine| async move { engine.execute(request(), deadline).await }).await
+    }
+
+    /// Executes an action that has a transaction, and gets its results.
+    pub(crate) async fn execute_txn(
+        &self,
+        operation: &str,
+        admitted: Admitted,
+        action: Action,
+        options: WriteOptions,
+        deadline: Instant,
+    ) -> Result<TxnAnswer, RpcError> {
+        let Executed { committed, succeeded, output } =
+            self.execute(operation, &admitted.author, &action, options, deadline).await?;
+        let results = match (output, action.txn()) {
+            (Output::Results(result), _) => Some(result.results),
+            (Output::None, Some(txn)) => self.replay(txn, committed.position).await?.map(|result| result.results),
+            (Output::None | Output::Ttl(_), _) => Some(Vec::new()),
+        };
+        charge(&admitted, results.as_deref().unwrap_or_default());
+        Ok(TxnAnswer { succeeded, results, position: committed.position, already_done: committed.already_done })
+    }
+
+    /// `None` if the history is gone. The commit was made, so no error may say that nothing was written.
+    async fn replay(&self, txn: &Arc<Txn>, position: Position) -> Result<Option<TxnResult>, RpcError> {
+        let replayed = async {
+            let (engine, txn) = (self.reads.primary(OPERATION)?.0, Arc::clone(txn));
+            self.store_reads.run(OPERATION, position, move || engine.replay(&txn, position)).await
+        };
+        match replayed.await {
+            Ok(result) => Ok(Some(result)),
+            Err(error) if error.reason == Reason::PositionTooOld => Ok(None),
+            Err(error) if error.reason.may_have_taken_effect() => Err(error),
+            Err(_) => Err(RpcError::commit_outcome_unknown(Some(position), UnknownWhy::StepDown)),
+        }
+    }
+}
+
+fn charge(admitted: &Admitted, results: &[StepResult]) {
+    if let Some(quota) = &admitted.quota {
+        quota.charge(bytes_of(results));
+    }
+}
+
+fn bytes_of(results: &[StepResult]) -> usize {
+    let of_items = |items: &[Item]| items.iter().map(|item| item.key.len() + item.value.len()).sum();
+    let of_result = |result: &StepResult| match result {
+        StepResult::Get(item) | StepResult::Put { previous: item } => of_items(item.as_slice()),
+        StepResult::Range { items, .. } => of_items(items),
+        StepResult::Delete(deleted) | StepResult::DeleteRange(deleted) => of_items(&deleted.previous),
+        StepResult::Increment(_) => 0,
+        StepResult::Txn(nested) => bytes_of(&nested.results),
+    };
+    results.iter().map(of_result).sum()
+}

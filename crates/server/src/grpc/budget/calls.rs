@@ -1,0 +1,41 @@
+//! How each call is counted.
+
+use super::Kind;
+use super::fields::Shape;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Answer {
+    /// Not counted here.
+    Small,
+    /// The request has changed nothing, so even its answer can be refused.
+    Read,
+    /// A refused answer leaves the outcome unknown.
+    Txn,
+}
+
+pub(super) struct Call {
+    pub kind: Kind,
+    /// `None` for a request without repeated fields.
+    pub shape: Option<Shape>,
+    pub answer: Answer,
+}
+
+impl Call {
+    /// Keep-alives and the ends of prepared transactions do not count as commits: the commits that fill that limit may
+    /// be waiting for them.
+    pub(super) fn of(path: &str) -> Self {
+        let (kind, shape, answer) = match path.strip_prefix("/understudy.v1.").unwrap_or_default() {
+            "Kv/Commit" => (Kind::Commit, Some(Shape::Flat), Answer::Small),
+            "Kv/CommitBatch" => (Kind::Commit, Some(Shape::Batch), Answer::Small),
+            "Kv/Txn" => (Kind::Commit, Some(Shape::WithTxn(2)), Answer::Txn),
+            "TwoPhase/Prepare" => (Kind::Commit, Some(Shape::WithTxn(3)), Answer::Txn),
+            "Leases/Grant" | "Leases/Revoke" => (Kind::Commit, None, Answer::Small),
+            "Kv/Get" | "Kv/Scan" | "Leases/Show" | "Leases/List" | "TwoPhase/ListPrepared" => {
+                (Kind::Other, None, Answer::Read)
+            }
+            "Kv/Watch" => (Kind::Other, Some(Shape::Flat), Answer::Read),
+            _ => (Kind::Other, None, Answer::Small),
+        };
+        Self { kind, shape, answer }
+    }
+}
