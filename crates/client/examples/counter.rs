@@ -4,31 +4,28 @@
 
 use std::error::Error;
 
-use understudy_client::{Client, ClientError, Commit, Options};
+use understudy_client::{Client, ClientError, Options};
 
 type Result<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
 
 /// Adds 1 once for `call`, however often this function runs, and returns the new value.
 pub async fn increment(client: &Client, call: &str) -> Result<u64> {
     let receipt = format!("receipt/{call}");
+    let number = |value: &[u8]| -> Result<u64> { Ok(str::from_utf8(value)?.parse()?) };
     loop {
-        if let Some(found) = client.get(receipt.clone()).await?.found {
-            return Ok(str::from_utf8(&found.value)?.parse()?);
-        }
-        let commit = Commit::new().if_absent(receipt.clone());
-        let (value, commit) = match client.get("counter").await?.found {
-            Some(found) => {
-                let old: u64 = str::from_utf8(&found.value)?.parse()?;
-                (old + 1, commit.if_version("counter", found.version))
+        let counted = client.transact(async |tx| {
+            if let Some(value) = tx.get(receipt.clone()).await? {
+                return number(&value);
             }
-            None => (1, commit.if_absent("counter")),
-        };
-        let commit = commit.put("counter", value.to_string()).put(receipt.clone(), value.to_string());
-        match client.commit(commit).await {
-            Ok(_) => return Ok(value),
+            let value = number(&tx.get("counter").await?.unwrap_or("0".into()))? + 1;
+            tx.put("counter", value.to_string());
+            tx.put(receipt.clone(), value.to_string());
+            Ok(value)
+        });
+        match counted.await {
             // The receipt tells whether the commit took effect, and prevents a second one.
-            Err(ClientError::Aborted { .. } | ClientError::Unknown { .. }) => {}
-            Err(error) => return Err(error.into()),
+            Err(error) if matches!(error.downcast_ref(), Some(ClientError::Unknown { .. })) => {}
+            result => return result,
         }
     }
 }

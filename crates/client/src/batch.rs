@@ -8,19 +8,19 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures::FutureExt;
-use futures::future::BoxFuture;
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 use understudy_api::error::RpcError;
 use understudy_api::v1;
-use understudy_api::v1::kv_client::KvClient;
 use understudy_types::{Position, RequestId, limits};
 
+use crate::call::Attempt;
 use crate::classify::{Next, classify};
 use crate::client::{Client, with_timeout};
 use crate::commit::{Commit, CommitOutcome, commit_error};
 use crate::error::ClientError;
 use crate::link::Link;
+use crate::nodes::kv;
 use crate::route::{Failure, RESEND_TIME};
 
 /// The pause before unsettled commits are sent again. It grows by half each time.
@@ -106,7 +106,7 @@ impl Client {
                 outcomes[index] = Some(Err(error));
                 continue;
             }
-            let (request_id, maybe_applied) = (commit.id(), commit.is_repeated());
+            let (request_id, maybe_applied) = (commit.id(), commit.delivery.is_repeated);
             let request = commit.into_wire(self.options().durability);
             open.push(Open {
                 index,
@@ -158,9 +158,9 @@ impl Client {
         let mut settled = Vec::new();
         let mut again = Vec::new();
         let sent = Arc::clone(sent);
-        let send = move |kv: KvClient<Link>, left: Duration| {
+        let send = move |link: Link, left: Duration| {
             sent.get_or_init(Instant::now);
-            batch_at(kv, request.clone(), left)
+            batch_at(link, request.clone(), left)
         };
         match self.at_primary(left, RESEND_TIME, send).await {
             Ok(response) => {
@@ -184,12 +184,8 @@ impl Client {
     }
 }
 
-fn batch_at(
-    mut kv: KvClient<Link>,
-    request: v1::CommitBatchRequest,
-    left: Duration,
-) -> BoxFuture<'static, Result<v1::CommitBatchResponse, Status>> {
-    async move { Ok(kv.commit_batch(with_timeout(request, left)).await?.into_inner()) }.boxed()
+fn batch_at(link: Link, request: v1::CommitBatchRequest, left: Duration) -> Attempt<v1::CommitBatchResponse> {
+    async move { Ok(kv(link).commit_batch(with_timeout(request, left)).await?.into_inner()) }.boxed()
 }
 
 #[cfg(test)]

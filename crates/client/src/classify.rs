@@ -87,7 +87,10 @@ fn classify_refusal(error: RpcError) -> Failed {
         | Reason::TooStale
         | Reason::TooManyReads
         | Reason::RateLimited
+        | Reason::TooManyWatchers
         | Reason::NodeBusy => Next::Pause,
+        // These end only when someone finishes a prepared transaction, and the primary has already waited for the lock.
+        Reason::KeyLocked | Reason::TooManyPrepared => Next::Reject(error.clone()),
         Reason::PreconditionFailed
         | Reason::RequestIdReused
         | Reason::LimitExceeded
@@ -100,6 +103,11 @@ fn classify_refusal(error: RpcError) -> Failed {
         | Reason::WalDamaged
         | Reason::Unauthenticated
         | Reason::PermissionDenied
+        | Reason::NotANumber
+        | Reason::NumberOverflow
+        | Reason::UnknownLease
+        | Reason::GlobalIdInUse
+        | Reason::UnknownGlobalId
         | Reason::WrongNode => Next::Reject(error.clone()),
     };
     let (position, maybe_applied) = (position_of(&error), error.reason.may_have_taken_effect());

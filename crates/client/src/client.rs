@@ -7,28 +7,32 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt;
-use futures::future::{BoxFuture, join_all};
+use futures::future::join_all;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 use tonic::{Request, Status};
 use understudy_api::v1;
 use understudy_api::v1::cluster_client::ClusterClient;
-use understudy_api::v1::kv_client::KvClient;
 use understudy_types::{Position, SessionToken, limits};
 
+use crate::call::{Attempt, position};
 use crate::classify::{denial, describe};
-use crate::commit::{Commit, CommitOutcome, commit_error};
+use crate::commit::{Commit, CommitOutcome};
 use crate::error::ClientError;
+use crate::keys::KeyInfo;
 use crate::link::Link;
 use crate::locate::{self, Locator};
-use crate::nodes::Nodes;
+use crate::nodes::{Nodes, kv};
 use crate::options::{EndpointError, Options, parse_endpoint};
 use crate::read::{ReadOptions, ReadPreference, parse_token};
-use crate::route::{Failure, RESEND_TIME, route};
+use crate::route::{Failure, route};
 use crate::scan::{Part, Scan, ScanStream};
 use crate::security::Security;
 use crate::session::Session;
-use crate::spread::Spread;
+use crate::spread::{Spread, Wanted};
+
+/// Keeps the arithmetic with times in range: ten years.
+const DEADLINE_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60);
 
 /// A handle on a cluster. Clones share the connections and the known primary.
 #[derive(Clone)]
@@ -151,12 +155,19 @@ impl Client {
     /// As [`Client::get`]. Also [`ClientError::Abandoned`] when a failover lost the position of a token or of the read,
     /// and [`ClientError::Invalid`] when the history no longer reaches back to the position.
     pub async fn read(&self, key: impl Into<Bytes>, options: ReadOptions) -> Result<Read, ClientError> {
-        let request = get_request(key.into(), options)?;
-        let send = move |kv: KvClient<Link>, left: Duration| get_from(kv, request.clone(), left);
-        match options.needs_primary() {
-            true => self.read_at_primary(send).await,
-            false => self.at_any_node(options.preference, send).await,
-        }
+        Ok(self.read_with_info(key, options).await?.0)
+    }
+
+    /// Like [`Client::read`]. The info is `None` if the key does not exist, or the server is too old to send it.
+    pub async fn read_with_info(
+        &self,
+        key: impl Into<Bytes>,
+        options: ReadOptions,
+    ) -> Result<(Read, Option<KeyInfo>), ClientError> {
+        let request = v1::GetRequest { key: key.into(), options: Some(options.to_wire()) };
+        limits::check_key(&request.key)?;
+        self.read_within(self.options().deadline, options, move |link, left| get_from(link, request.clone(), left))
+            .await
     }
 
     /// Reads a range of keys in byte order. All entries are read at one position, also when the scan continues at
@@ -182,11 +193,8 @@ impl Client {
 
     pub(crate) async fn begin_scan(&self, scan: &Scan) -> Result<Part, ClientError> {
         let request = scan.to_wire();
-        let send = move |kv: KvClient<Link>, left: Duration| scan_from(kv, request.clone(), left);
-        match scan.options.needs_primary() {
-            true => self.read_at_primary(send).await,
-            false => self.at_any_node(scan.options.preference, send).await,
-        }
+        let send = move |link, left| Part::begin(link, request.clone(), left).boxed();
+        self.read_within(self.options().deadline, scan.options, send).await
     }
 
     /// Sets `key` to `value`.
@@ -208,18 +216,9 @@ impl Client {
     /// [`Commit::request_id`].
     pub async fn commit(&self, commit: Commit) -> Result<CommitOutcome, ClientError> {
         commit.check()?;
-        let (request_id, is_repeated) = (commit.id(), commit.is_repeated());
-        let mut deadline = commit.deadline_or(self.inner.options.deadline);
-        if is_repeated {
-            // An earlier call may have made the commit.
-            deadline = deadline.min(RESEND_TIME);
-        }
-        let request = commit.into_wire(self.inner.options.durability);
-        let send = move |kv: KvClient<Link>, left: Duration| commit_at(kv, request.clone(), left);
-        let answer = self.at_primary(deadline, RESEND_TIME, send).await;
-        answer.map(|response| CommitOutcome::from_wire(response, request_id)).map_err(|failure| {
-            commit_error(Failure { maybe_applied: failure.maybe_applied || is_repeated, ..failure }, request_id)
-        })
+        let (delivery, request) = (commit.delivery, commit.into_wire(self.inner.options.durability));
+        let response = self.write(delivery, move |link, left| commit_at(link, request.clone(), left)).await?;
+        Ok(CommitOutcome::from_wire(response, delivery.request_id))
     }
 
     /// The status of the cluster as each known node reports it: the given endpoints, and the members that they report.
@@ -299,35 +298,61 @@ impl Client {
     }
 
     /// Sends a request that only the primary answers; see [`route`].
-    pub(crate) async fn at_primary<T, F>(
+    pub(crate) async fn at_primary<T>(
         &self,
         deadline: Duration,
         resend_time: Duration,
-        send: F,
-    ) -> Result<T, Failure>
-    where
-        F: Fn(KvClient<Link>, Duration) -> BoxFuture<'static, Result<T, Status>>,
-    {
+        send: impl Fn(Link, Duration) -> Attempt<T>,
+    ) -> Result<T, Failure> {
         let Inner { locator, options, .. } = &*self.inner;
-        route(locator, options.attempt_timeout, Instant::now() + deadline, resend_time, send).await
+        route(locator, options.attempt_timeout, Instant::now() + deadline.min(DEADLINE_MAX), resend_time, send).await
     }
 
     /// Sends a read that only the primary answers.
-    async fn read_at_primary<T, F>(&self, send: F) -> Result<T, ClientError>
-    where
-        F: Fn(KvClient<Link>, Duration) -> BoxFuture<'static, Result<T, Status>>,
-    {
-        let deadline = self.inner.options.deadline;
-        self.at_primary(deadline, deadline, send).await.map_err(read_error)
+    pub(crate) async fn read_at_primary<T>(
+        &self,
+        send: impl Fn(Link, Duration) -> Attempt<T>,
+    ) -> Result<T, ClientError> {
+        self.read_within(self.options().deadline, ReadOptions::linearizable(), send).await
     }
 
-    /// Sends a read that standbys may answer, too.
-    async fn at_any_node<T, F>(&self, preference: ReadPreference, send: F) -> Result<T, ClientError>
-    where
-        F: Fn(KvClient<Link>, Duration) -> BoxFuture<'static, Result<T, Status>>,
-    {
+    /// Sends a read to the nodes that `options` allow.
+    pub(crate) async fn read_within<T>(
+        &self,
+        deadline: Duration,
+        options: ReadOptions,
+        send: impl Fn(Link, Duration) -> Attempt<T>,
+    ) -> Result<T, ClientError> {
+        if options.needs_primary() {
+            return self.at_primary(deadline, deadline, send).await.map_err(read_error);
+        }
+        let send = move |address: &str, left| Ok(send(self.nodes().link(address)?, left));
+        self.at_any_node(deadline, options.preference, Wanted::Data, send).await
+    }
+
+    /// Sends a read that standbys may answer, too; see [`Spread::read`].
+    pub(crate) async fn at_any_node<T>(
+        &self,
+        deadline: Duration,
+        preference: ReadPreference,
+        wanted: Wanted,
+        send: impl Fn(&str, Duration) -> Result<Attempt<T>, EndpointError>,
+    ) -> Result<T, ClientError> {
         let Inner { locator, options, spread, .. } = &*self.inner;
-        spread.read(locator, options, preference, send).await
+        spread
+            .read(
+                locator,
+                &Options { deadline: deadline.min(DEADLINE_MAX), ..options.clone() },
+                preference,
+                wanted,
+                send,
+            )
+            .await
+    }
+
+    /// Makes reads ask the node at `address` last, for a short time.
+    pub(crate) fn avoid(&self, address: String) {
+        self.inner.spread.avoid(address);
     }
 }
 
@@ -339,11 +364,6 @@ fn is_answered(answers: &[NodeAnswer<v1::StatusResponse>], address: &str) -> boo
     answers.iter().any(|answer| answer.address == address) || at.is_some_and(has_answered)
 }
 
-fn get_request(key: Bytes, options: ReadOptions) -> Result<v1::GetRequest, ClientError> {
-    limits::check_key(&key)?;
-    Ok(v1::GetRequest { key, options: Some(options.to_wire()) })
-}
-
 pub(crate) fn with_timeout<T>(message: T, left: Duration) -> Request<T> {
     let mut request = Request::new(message);
     request.set_timeout(left);
@@ -351,36 +371,19 @@ pub(crate) fn with_timeout<T>(message: T, left: Duration) -> Request<T> {
     request
 }
 
-fn get_from(
-    mut kv: KvClient<Link>,
-    request: v1::GetRequest,
-    left: Duration,
-) -> BoxFuture<'static, Result<Read, Status>> {
+fn get_from(link: Link, request: v1::GetRequest, left: Duration) -> Attempt<(Read, Option<KeyInfo>)> {
     async move {
-        let response = kv.get(with_timeout(request, left)).await?.into_inner();
-        let version = response.version.map(Position::from).unwrap_or_default();
-        let found = response.value.map(|value| Versioned { value, version });
-        let position = response.read_position.map(Position::from).unwrap_or_default();
-        Ok(Read { found, position, token: parse_token(&response.token) })
+        let response = kv(link).get(with_timeout(request, left)).await?.into_inner();
+        let found = response.value.map(|value| Versioned { value, version: position(response.version) });
+        let read = Read { found, position: position(response.read_position), token: parse_token(&response.token) };
+        Ok((read, response.info.map(KeyInfo::from_wire)))
     }
     .boxed()
 }
 
-fn scan_from(
-    mut kv: KvClient<Link>,
-    request: v1::ScanRequest,
-    left: Duration,
-) -> BoxFuture<'static, Result<Part, Status>> {
-    async move { Part::begin(kv.scan(with_timeout(request, left)).await?.into_inner()).await }.boxed()
-}
-
-fn commit_at(
-    mut kv: KvClient<Link>,
-    request: v1::CommitRequest,
-    left: Duration,
-) -> BoxFuture<'static, Result<v1::CommitResponse, Status>> {
+fn commit_at(link: Link, request: v1::CommitRequest, left: Duration) -> Attempt<v1::CommitResponse> {
     async move {
-        let response = kv.commit(with_timeout(request, left)).await?.into_inner();
+        let response = kv(link).commit(with_timeout(request, left)).await?.into_inner();
         match response.position {
             Some(_) => Ok(response),
             None => Err(Status::internal("the node acknowledged the commit without a position")),

@@ -8,6 +8,7 @@ use understudy_api::error::Reason;
 use understudy_api::v1::{self, operation, precondition};
 use understudy_types::{DurabilityLevel, NodeId, Position, RequestId, SessionToken, limits};
 
+use crate::call::Delivery;
 use crate::error::ClientError;
 use crate::read::parse_token;
 use crate::route::Failure;
@@ -24,11 +25,7 @@ use crate::route::Failure;
 pub struct Commit {
     operations: Vec<v1::Operation>,
     preconditions: Vec<v1::Precondition>,
-    level: Option<DurabilityLevel>,
-    request_id: RequestId,
-    /// Set by [`Commit::request_id`]: an earlier attempt may have taken effect, or may still do so.
-    is_repeated: bool,
-    deadline: Option<Duration>,
+    pub(crate) delivery: Delivery,
 }
 
 impl Default for Commit {
@@ -40,14 +37,7 @@ impl Default for Commit {
 impl Commit {
     /// An empty commit with a random request id.
     pub fn new() -> Self {
-        Self {
-            operations: Vec::new(),
-            preconditions: Vec::new(),
-            level: None,
-            request_id: random_request_id(),
-            is_repeated: false,
-            deadline: None,
-        }
+        Self { operations: Vec::new(), preconditions: Vec::new(), delivery: Delivery::new() }
     }
 
     /// Sets `key` to `value`. Operations are applied in the order in which they were added.
@@ -92,7 +82,7 @@ impl Commit {
     /// Determines when the commit is acknowledged. The default is [`crate::Options::durability`], or else the cluster's
     /// default.
     pub fn level(mut self, level: DurabilityLevel) -> Self {
-        self.level = Some(level);
+        self.delivery.level = Some(level);
         self
     }
 
@@ -102,23 +92,19 @@ impl Commit {
     /// The operations must be the same; otherwise the commit is refused. Any other refusal, for example by a precondition,
     /// says nothing about the earlier attempts and is returned as [`ClientError::Unknown`].
     pub fn request_id(mut self, request_id: RequestId) -> Self {
-        (self.request_id, self.is_repeated) = (request_id, true);
+        self.delivery.repeat(request_id);
         self
     }
 
     /// Overrides [`crate::Options::deadline`].
     pub fn deadline(mut self, deadline: Duration) -> Self {
-        self.deadline = Some(deadline);
+        self.delivery.deadline = Some(deadline);
         self
     }
 
     /// The request id: a commit that is sent several times under one id takes effect once.
     pub fn id(&self) -> RequestId {
-        self.request_id
-    }
-
-    pub(crate) fn is_repeated(&self) -> bool {
-        self.is_repeated
+        self.delivery.request_id
     }
 
     pub fn len(&self) -> usize {
@@ -128,10 +114,6 @@ impl Commit {
     /// Whether there are no operations; such a commit is refused.
     pub fn is_empty(&self) -> bool {
         self.operations.is_empty()
-    }
-
-    pub(crate) fn deadline_or(&self, default: Duration) -> Duration {
-        self.deadline.unwrap_or(default)
     }
 
     /// Checks the limits without a request to the server, which checks them again.
@@ -150,18 +132,12 @@ impl Commit {
 
     pub(crate) fn into_wire(self, default_level: Option<DurabilityLevel>) -> v1::CommitRequest {
         v1::CommitRequest {
-            request_id: Bytes::copy_from_slice(self.request_id.as_bytes()),
+            request_id: self.delivery.id_to_wire(),
             operations: self.operations,
             preconditions: self.preconditions,
-            durability: self.level.or(default_level).map_or(v1::Durability::Unspecified, v1::Durability::from).into(),
+            durability: self.delivery.level_to_wire(default_level),
         }
     }
-}
-
-fn random_request_id() -> RequestId {
-    let mut bytes = [0; 16];
-    getrandom::fill(&mut bytes).expect("the operating system provides random bytes");
-    RequestId::new(bytes)
 }
 
 /// The result of a successful commit.
@@ -210,12 +186,6 @@ pub(crate) fn commit_error(failure: Failure, request_id: RequestId) -> ClientErr
     }
     match rejected {
         None => ClientError::Unavailable { why },
-        Some(error) if error.reason == Reason::PreconditionFailed => ClientError::Aborted {
-            key: error.get("key").unwrap_or_default().to_owned(),
-            precondition: error.get("required").unwrap_or_default().to_owned(),
-            found: error.get("found").unwrap_or_default().into(),
-            message: error.message,
-        },
         Some(error) => ClientError::refused(error),
     }
 }

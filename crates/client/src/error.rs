@@ -4,15 +4,27 @@ use understudy_api::error::{Reason, RpcError};
 use understudy_types::limits::LimitError;
 use understudy_types::{Position, RequestId};
 
+/// The refusals, besides a failed precondition, that depend on the data and not on the request alone.
+const REASONS_OF_DATA: [Reason; 7] = [
+    Reason::KeyLocked,
+    Reason::NotANumber,
+    Reason::NumberOverflow,
+    Reason::UnknownLease,
+    Reason::GlobalIdInUse,
+    Reason::UnknownGlobalId,
+    Reason::TooManyPrepared,
+];
+
 /// An error of a call. Only [`ClientError::Unknown`] leaves open whether a commit takes effect.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ClientError {
-    /// A precondition did not hold. The commit did not take effect, and will not.
+    /// A precondition did not hold, or the data does not allow the request for another [`ClientError::reason`]. The
+    /// commit did not take effect, and will not.
     #[error("{message}")]
     Aborted {
-        /// The key of the precondition, escaped for printing.
+        /// The key of the precondition, escaped for printing; empty if the reason concerns no single key.
         key: String,
-        /// What the precondition requires, for example `no value`.
+        /// What the precondition requires, for example `no value`; or else the name of the reason, for example `KEY_LOCKED`.
         precondition: String,
         /// What was found instead: `no value`, or the version of the value.
         found: Box<str>,
@@ -38,20 +50,44 @@ pub enum ClientError {
     #[error("{message}")]
     Invalid { message: String },
     /// A failover lost the position of a token or of a read; it was never acknowledged at a level that survives
-    /// failovers. A session continues after [`crate::Session::reset`].
+    /// failovers. A session continues after [`crate::Session::reset`]. For a watch, also: the nodes no longer keep the
+    /// changes after its position.
     #[error("{message}")]
     Abandoned { message: String },
 }
 
 impl ClientError {
+    /// Why the request was [`ClientError::Aborted`]; `None` for all other errors. Besides a failed precondition or a
+    /// conflict ([`Reason::PreconditionFailed`]), it is one of `KeyLocked`, `NotANumber`, `NumberOverflow`,
+    /// `UnknownLease`, `GlobalIdInUse`, `UnknownGlobalId` and `TooManyPrepared`.
+    pub fn reason(&self) -> Option<Reason> {
+        let Self::Aborted { precondition, .. } = self else { return None };
+        Some(Reason::from_name(precondition).unwrap_or(Reason::PreconditionFailed))
+    }
+
+    /// The variants are released and cannot gain a field, so `precondition` carries the stable name of the reason.
+    pub(crate) fn aborted(reason: Reason, key: &str, message: String) -> Self {
+        Self::Aborted { key: key.to_owned(), precondition: reason.to_string(), found: "".into(), message }
+    }
+
     pub(crate) fn invalid(message: impl ToString) -> Self {
         Self::Invalid { message: message.to_string() }
     }
 
     /// Converts a refusal that retries cannot change.
     pub(crate) fn refused(error: RpcError) -> Self {
-        let message = error.message;
-        if error.reason == Reason::PositionAbandoned { Self::Abandoned { message } } else { Self::Invalid { message } }
+        let key = error.get("key").unwrap_or_default().to_owned();
+        if error.reason == Reason::PreconditionFailed {
+            let precondition = error.get("required").unwrap_or_default().to_owned();
+            let found = error.get("found").unwrap_or_default().into();
+            Self::Aborted { key, precondition, found, message: error.message }
+        } else if REASONS_OF_DATA.contains(&error.reason) {
+            Self::aborted(error.reason, &key, error.message)
+        } else if error.reason == Reason::PositionAbandoned {
+            Self::Abandoned { message: error.message }
+        } else {
+            Self::Invalid { message: error.message }
+        }
     }
 }
 

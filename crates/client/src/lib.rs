@@ -18,7 +18,7 @@
 //! # }
 //! ```
 //!
-//! The result of a commit is one of these:
+//! The result of a commit or a [`Txn`] is one of these:
 //! - `Ok`: it was made, exactly once, whatever failed in between.
 //! - [`ClientError::Aborted`] or [`ClientError::Invalid`]: it was refused.
 //! - [`ClientError::Unavailable`]: no node accepted it.
@@ -28,7 +28,13 @@
 //! | module | what it does |
 //! |---|---|
 //! | `client` | [`Client`] and its calls |
-//! | `commit`, `scan`, `read` | requests, options and results |
+//! | `commit`, `scan`, `read`, `keys` | requests, options and results |
+//! | `txn` | transactions that the server evaluates |
+//! | `transact` | transactions that run the application's code, and retry after a conflict |
+//! | `two_phase` | prepared transactions |
+//! | `watch` | streams of changes that continue over failovers |
+//! | `lease`, `lock`, `election` | keys that last as long as their client, and what is built on them |
+//! | `call` | the request id and the outcome of every write |
 //! | `batch` | many commits in one call |
 //! | `session` | reads that never return an older state |
 //! | `admin` | calls for operators that only the primary answers |
@@ -48,12 +54,17 @@ mod access;
 mod admin;
 mod backup;
 mod batch;
+mod call;
 mod classify;
 mod client;
 mod commit;
+mod election;
 mod error;
+mod keys;
+mod lease;
 mod link;
 mod locate;
+mod lock;
 mod login;
 mod nodes;
 mod options;
@@ -67,11 +78,19 @@ mod security;
 mod session;
 mod spread;
 mod trace;
+mod transact;
+mod two_phase;
+mod txn;
+mod watch;
 
 pub use backup::BackupStream;
 pub use client::{Client, NodeAnswer, Read, Versioned};
 pub use commit::{Commit, CommitOutcome};
+pub use election::{Election, Leader, LeaderStream, Leadership};
 pub use error::ClientError;
+pub use keys::{Item, KeyInfo, Keys};
+pub use lease::{LeaseHandle, LeaseInfo, Revoked};
+pub use lock::Lock;
 pub use options::{EndpointError, Options, parse_endpoint};
 pub use preferred::{StatusError, preferred_status};
 pub use read::{Consistency, ReadOptions, ReadPreference};
@@ -79,4 +98,12 @@ pub use restart::{RestartError, Restarted, RollingRestart, Stopped};
 pub use scan::{Entry, Scan, ScanStream};
 pub use security::Security;
 pub use session::Session;
-pub use understudy_types::{DurabilityLevel, Position, RequestId, SessionToken};
+pub use transact::{TransactOptions, Transacted, Transaction};
+pub use two_phase::{Finish, Prepared};
+pub use txn::{
+    Compare, Counted, DeleteRangeStep, DeleteStep, Deleted, IncrementStep, PutStep, RangeStep, Relation, Step,
+    StepResult, Txn, TxnOutcome,
+};
+pub use understudy_api::error::Reason;
+pub use understudy_types::{DurabilityLevel, GlobalId, LeaseId, Lsn, Position, RequestId, SessionToken};
+pub use watch::{Change, Watch, WatchEvent, WatchStream};

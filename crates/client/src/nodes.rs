@@ -1,4 +1,4 @@
-//! The nodes that the client knows, with one multiplexed connection to each.
+//! The nodes that the client knows, with one multiplexed connection to each, and further ones for watches.
 //!
 //! Two kinds of addresses: those that the caller gave, which stay, and those learnt from the members of the
 //! cluster, which follow the latest list. A connection is made when it is first used and again after it
@@ -11,7 +11,7 @@
 //! see [`crate::locate`].
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use understudy_api::v1::access_client::AccessClient;
@@ -24,9 +24,13 @@ use crate::error::ClientError;
 use crate::link::{Credentials, Link};
 use crate::options::{EndpointError, Options, parse_endpoint};
 use crate::security::Security;
+use crate::watch::links::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES, WatchLinks};
 
 /// The largest message either way, in bytes: a commit of 12 MiB with its framing.
 const MESSAGE_BYTES_MAX: usize = 16 << 20;
+/// The largest answer with keys and values. Results of 12 MiB grow with their framing and with the key at which each range
+/// delete has stopped. The limit must never be reached, because the commit of such an answer would seem refused.
+pub(crate) const ANSWER_BYTES_MAX: usize = 256 << 20;
 /// A WAL record may be a little larger than the request that made it.
 const RECORDS_BYTES_MAX: usize = 2 * MESSAGE_BYTES_MAX;
 /// Between two HTTP/2 pings while a request is under way and nothing arrives.
@@ -51,6 +55,7 @@ struct Inner {
     learnt: BTreeSet<String>,
     generation: u64,
     links: BTreeMap<String, Link>,
+    watch_links: BTreeMap<String, WatchLinks>,
 }
 
 impl Nodes {
@@ -105,8 +110,9 @@ impl Nodes {
         }
         inner.generation = generation;
         inner.learnt = learnt;
-        let Inner { learnt, links, .. } = &mut *inner;
+        let Inner { learnt, links, watch_links, .. } = &mut *inner;
         links.retain(|address, _| learnt.contains(address) || self.seeds.contains(address));
+        watch_links.retain(|address, _| learnt.contains(address) || self.seeds.contains(address));
     }
 
     /// Adds one address, from a redirect.
@@ -117,13 +123,6 @@ impl Nodes {
             inner.learnt.insert(address.clone());
         }
         Ok(address)
-    }
-
-    /// For reading and writing at `address`.
-    pub(crate) fn kv(&self, address: &str) -> Result<KvClient<Link>, EndpointError> {
-        Ok(KvClient::new(self.link(address)?)
-            .max_decoding_message_size(MESSAGE_BYTES_MAX)
-            .max_encoding_message_size(MESSAGE_BYTES_MAX))
     }
 
     /// For asking `address` about the cluster.
@@ -153,9 +152,24 @@ impl Nodes {
         Ok(link)
     }
 
+    /// A connection for one watch at `address`. The watch must hold the result while it lasts.
+    pub(crate) fn watch_link(&self, address: &str) -> Result<Arc<Link>, EndpointError> {
+        self.lock().watch_links.entry(address.to_owned()).or_default().take(|| {
+            let channel =
+                self.dialer.channel_with_windows(address, &self.tuning, STREAM_WINDOW_BYTES, CONNECTION_WINDOW_BYTES);
+            let channel = channel.map_err(|_| EndpointError { text: address.to_owned() })?;
+            Ok(Link::new(channel, address, &self.credentials))
+        })
+    }
+
     fn lock(&self) -> std::sync::MutexGuard<'_, Inner> {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// For reading and writing.
+pub(crate) fn kv(link: Link) -> KvClient<Link> {
+    KvClient::new(link).max_decoding_message_size(ANSWER_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX)
 }
 
 #[cfg(test)]

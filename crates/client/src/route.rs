@@ -11,14 +11,12 @@
 
 use std::time::Duration;
 
-use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use tokio::time::{Instant, sleep_until};
-use tonic::Status;
 use understudy_api::error::RpcError;
-use understudy_api::v1::kv_client::KvClient;
 use understudy_types::{Position, WatchReceiverExt};
 
+use crate::call::Attempt;
 use crate::classify::{Failed, Next, classify};
 use crate::link::Link;
 use crate::locate::{Locator, Primary, View};
@@ -101,7 +99,7 @@ pub(crate) async fn route<T, F>(
     send: F,
 ) -> Result<T, Failure>
 where
-    F: Fn(KvClient<Link>, Duration) -> BoxFuture<'static, Result<T, Status>>,
+    F: Fn(Link, Duration) -> Attempt<T>,
 {
     let mut views = locator.subscribe();
     let mut attempts = FuturesUnordered::new();
@@ -136,12 +134,12 @@ where
         match primary {
             None => locator.lost(epoch),
             Some(Primary { name, address, .. }) if !paused && !is_too_late && !targets.contains(&name) => {
-                match locator.nodes.kv(&address) {
-                    Ok(client) => {
+                match locator.nodes.link(&address) {
+                    Ok(link) => {
                         targets.push(name.clone());
                         doubt_at = Instant::now() + attempt_timeout;
                         progress.send_until = progress.send_until.min(Instant::now() + resend_time);
-                        let answer = send(client, deadline.saturating_duration_since(Instant::now()));
+                        let answer = send(link, deadline.saturating_duration_since(Instant::now()));
                         attempts.push(async move { (Target { epoch, name, address }, answer.await) });
                     }
                     Err(_) => locator.lost(epoch),

@@ -11,9 +11,13 @@ use understudy_api::error::Reason;
 use understudy_api::v1;
 use understudy_types::{Position, SessionToken};
 
+use crate::call::{position, server_too_old};
 use crate::classify::{Next, classify};
-use crate::client::Client;
+use crate::client::{Client, with_timeout};
 use crate::error::ClientError;
+use crate::keys::{Item, after_prefix};
+use crate::link::Link;
+use crate::nodes::kv;
 use crate::read::{ReadOptions, ReadPreference, parse_token};
 
 /// A scan continues at another node when its node sends nothing for this long.
@@ -26,9 +30,11 @@ const RESUME_PAUSE: Duration = Duration::from_millis(50);
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 #[must_use]
 pub struct Scan {
-    start: Bytes,
-    end: Bytes,
-    limit: u64,
+    pub(crate) start: Bytes,
+    pub(crate) end: Bytes,
+    pub(crate) limit: u64,
+    pub(crate) reverse: bool,
+    pub(crate) keys_only: bool,
     pub(crate) options: ReadOptions,
 }
 
@@ -60,6 +66,22 @@ impl Scan {
         self
     }
 
+    /// Begins with the last key of the range.
+    pub fn reverse(mut self) -> Self {
+        self.reverse = true;
+        self
+    }
+
+    /// Leaves the values empty.
+    pub fn keys_only(mut self) -> Self {
+        self.keys_only = true;
+        self
+    }
+
+    pub(crate) fn contains(&self, key: &[u8]) -> bool {
+        self.start[..] <= *key && (self.end.is_empty() || *key < self.end[..])
+    }
+
     /// Reads what one of the given endpoints has applied, instead of a linearizable read at the primary.
     pub fn eventual(self) -> Self {
         self.read(ReadOptions::eventual().preference(ReadPreference::Endpoints))
@@ -76,18 +98,10 @@ impl Scan {
             end: self.end.clone(),
             limit: self.limit,
             options: Some(self.options.to_wire()),
+            reverse: self.reverse,
+            keys_only: self.keys_only,
         }
     }
-}
-
-/// The first key after all keys that begin with `prefix`; empty when there is none.
-fn after_prefix(prefix: &[u8]) -> Bytes {
-    let kept = prefix.iter().rposition(|byte| *byte != 0xff).map_or(0, |last| last + 1);
-    let mut end = prefix[..kept].to_vec();
-    if let Some(last) = end.last_mut() {
-        *last += 1;
-    }
-    end.into()
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -109,9 +123,14 @@ pub(crate) struct Part {
 
 impl Part {
     /// Waits for the first message, so that a refusal can be retried.
-    pub(crate) async fn begin(mut stream: Streaming<v1::ScanResponse>) -> Result<Self, Status> {
-        let first = receive(&mut stream).await?.unwrap_or_default();
-        let position = first.read_position.map(Position::from).unwrap_or_default();
+    pub(crate) async fn begin(link: Link, request: v1::ScanRequest, left: Duration) -> Result<Self, Status> {
+        let reverse = request.reverse;
+        let mut stream = kv(link).scan(with_timeout(request, left)).await?.into_inner();
+        let first = receive(&mut stream).await?.unwrap_or(v1::ScanResponse { reverse, ..v1::ScanResponse::default() });
+        if first.reverse != reverse {
+            return Err(server_too_old("a scan in reverse order"));
+        }
+        let position = position(first.read_position);
         Ok(Self { stream, entries: first.entries.into(), position, token: parse_token(&first.token) })
     }
 }
@@ -127,10 +146,10 @@ async fn receive(stream: &mut Streaming<v1::ScanResponse>) -> Result<Option<v1::
 pub struct ScanStream {
     client: Client,
     part: Part,
-    /// What to request if the node fails: the entries after those of `part`. Its first key was already received, unless
-    /// none was.
+    /// What to request if the node fails: the entries after those of `part`.
     rest: Scan,
-    has_received: bool,
+    /// The first key of `rest` was already received.
+    repeats_first: bool,
     /// Since when nodes have failed without sending a new entry.
     failing_since: Option<Instant>,
     ended: bool,
@@ -140,7 +159,7 @@ impl ScanStream {
     pub(crate) fn new(client: Client, scan: Scan, part: Part) -> Self {
         let options = ReadOptions::at(part.position).preference(scan.options.preference);
         let rest = scan.read(options);
-        let mut stream = Self { client, part, rest, has_received: false, failing_since: None, ended: false };
+        let mut stream = Self { client, part, rest, repeats_first: false, failing_since: None, ended: false };
         stream.note_entries();
         stream
     }
@@ -161,10 +180,18 @@ impl ScanStream {
     /// [`ClientError::Unavailable`] when no node could continue the scan until the deadline, and
     /// [`ClientError::Invalid`] when the history no longer reaches back to the position of the scan.
     pub async fn next(&mut self) -> Option<Result<Entry, ClientError>> {
+        Some(self.next_item().await?.map(|Item { key, value, version, .. }| Entry { key, value, version }))
+    }
+
+    /// Like [`ScanStream::next`], with the [`crate::KeyInfo`] of the entry.
+    pub async fn next_item(&mut self) -> Option<Result<Item, ClientError>> {
         loop {
-            if let Some(v1::Entry { key, value, version }) = self.part.entries.pop_front() {
-                let version = version.map(Position::from).unwrap_or_default();
-                return Some(Ok(Entry { key, value, version }));
+            if let Some(mut entry) = self.part.entries.pop_front() {
+                if self.rest.keys_only {
+                    // Servers before cluster version 8 send the values anyway.
+                    entry.value.clear();
+                }
+                return Some(Ok(Item::from_wire(entry)));
             }
             if self.ended {
                 return None;
@@ -188,8 +215,11 @@ impl ScanStream {
     /// Shortens the rest by the entries that have just arrived.
     fn note_entries(&mut self) {
         let Some(last) = self.part.entries.back() else { return };
-        self.rest.start = last.key.clone();
-        (self.has_received, self.failing_since) = (true, None);
+        match self.rest.reverse {
+            true => self.rest.end = last.key.clone(),
+            false => (self.rest.start, self.repeats_first) = (last.key.clone(), true),
+        }
+        self.failing_since = None;
         if self.rest.limit > 0 {
             self.rest.limit = self.rest.limit.saturating_sub(self.part.entries.len() as u64);
             self.ended = self.rest.limit == 0;
@@ -212,12 +242,12 @@ impl ScanStream {
         tracing::debug!(why = failed.why, "continuing a scan at another node");
         sleep(RESUME_PAUSE).await;
         let mut rest = self.rest.clone();
-        if self.has_received && rest.limit > 0 {
-            rest.limit += 1;
+        if self.repeats_first && rest.limit > 0 {
+            rest.limit = rest.limit.saturating_add(1);
         }
         self.part = self.client.begin_scan(&rest).await?;
         // The last received key comes again: the next possible key, one byte longer, may exceed the limit of keys.
-        if self.has_received {
+        if self.repeats_first {
             self.part.entries.pop_front();
         }
         self.note_entries();
@@ -232,17 +262,4 @@ impl ScanStream {
 
 fn idle() -> Status {
     Status::unavailable(format!("the node sent nothing for {} s", IDLE_MAX.as_secs()))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_range_of_a_prefix_ends_before_the_next_prefix() {
-        assert_eq!(after_prefix(b"pkg/"), Bytes::from_static(b"pkg0"));
-        assert_eq!(after_prefix(b"a\xff\xff"), Bytes::from_static(b"b"));
-        assert_eq!(after_prefix(b"\xff"), Bytes::new());
-        assert_eq!(after_prefix(b""), Bytes::new());
-    }
 }

@@ -14,8 +14,11 @@ use understudy_types::{SessionToken, TimelineId};
 use crate::client::{Client, Read};
 use crate::commit::{Commit, CommitOutcome};
 use crate::error::ClientError;
+use crate::keys::{KeyInfo, Keys};
 use crate::read::{ReadOptions, ReadPreference};
 use crate::scan::{Scan, ScanStream};
+use crate::transact::{TransactOptions, Transaction};
+use crate::txn::{Counted, Txn, TxnOutcome};
 
 /// The number of timelines for which tokens are kept. A session that only writes, through more failovers than this,
 /// forgets the oldest token.
@@ -115,38 +118,71 @@ impl Session {
     /// # Errors
     /// As [`Client::get`], and [`ClientError::Abandoned`] when a failover lost a commit of the session.
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Read, ClientError> {
-        let (key, goal) = (key.into(), self.token());
-        loop {
-            let asked = self.lock().oldest();
-            let read = self.client.read(key.clone(), ReadOptions::session(asked).preference(self.preference)).await?;
-            self.lock().on_answer(asked, read.token);
-            if covers(asked, read.token, goal) {
-                return Ok(read);
-            }
-        }
+        Ok(self.get_with_info(key).await?.0)
+    }
+
+    /// Like [`Session::get`]; see [`Client::read_with_info`].
+    pub async fn get_with_info(&self, key: impl Into<Bytes>) -> Result<(Read, Option<KeyInfo>), ClientError> {
+        let key = key.into();
+        self.read(|options| self.client.read_with_info(key.clone(), options), |(read, _)| read.token).await
     }
 
     /// Reads a range of keys. The read sees at least what the session has already read or written.
     pub async fn scan(&self, scan: Scan) -> Result<ScanStream, ClientError> {
+        self.read(|options| self.client.scan(scan.clone().read(options)), ScanStream::token).await
+    }
+
+    /// Counts keys. The read sees at least what the session has already read or written.
+    pub async fn count(&self, keys: impl Into<Keys>) -> Result<Counted, ClientError> {
+        let keys = keys.into();
+        self.read(|options| self.client.count(keys.clone(), options), |counted| counted.token).await
+    }
+
+    /// Repeats `read` until its answer has reached every token of the session.
+    async fn read<T, F: Future<Output = Result<T, ClientError>>>(
+        &self,
+        read: impl Fn(ReadOptions) -> F,
+        token_of: fn(&T) -> Option<SessionToken>,
+    ) -> Result<T, ClientError> {
         let goal = self.token();
         loop {
             let asked = self.lock().oldest();
-            let options = ReadOptions::session(asked).preference(self.preference);
-            let stream = self.client.scan(scan.clone().read(options)).await?;
-            self.lock().on_answer(asked, stream.token());
-            if covers(asked, stream.token(), goal) {
-                return Ok(stream);
+            let answer = read(ReadOptions::session(asked).preference(self.preference)).await?;
+            self.lock().on_answer(asked, token_of(&answer));
+            if covers(asked, token_of(&answer), goal) {
+                return Ok(answer);
             }
+        }
+    }
+
+    fn note(&self, token: Option<SessionToken>) {
+        if let Some(token) = token {
+            self.lock().add(token);
         }
     }
 
     /// As [`Client::commit`]. Later reads of the session see the commit, whatever its level.
     pub async fn commit(&self, commit: Commit) -> Result<CommitOutcome, ClientError> {
-        let outcome = self.client.commit(commit).await?;
-        if let Some(token) = outcome.token {
-            self.lock().add(token);
+        self.client.commit(commit).await.inspect(|outcome| self.note(outcome.token))
+    }
+
+    /// As [`Client::txn`]. Later reads of the session see the transaction. One that cannot write is a read of the
+    /// session, whatever its own read options are.
+    pub async fn txn(&self, txn: Txn) -> Result<TxnOutcome, ClientError> {
+        match txn.can_write() {
+            true => self.client.txn(txn).await.inspect(|outcome| self.note(outcome.token)),
+            false => self.read(|options| self.client.txn(txn.clone().read(options)), |outcome| outcome.token).await,
         }
-        Ok(outcome)
+    }
+
+    /// As [`Client::transact`]. The transaction sees the commits of the session, and later reads see the transaction.
+    pub async fn transact<T, E: From<ClientError>>(
+        &self,
+        body: impl AsyncFnOnce(&mut Transaction) -> Result<T, E> + Clone,
+    ) -> Result<T, E> {
+        let done = self.client.transact_with(TransactOptions::seeing(self.token()), body).await?;
+        self.note(done.token);
+        Ok(done.value)
     }
 
     /// As [`Client::put`].

@@ -17,21 +17,19 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
-use tonic::Status;
-use understudy_api::v1::kv_client::KvClient;
 use understudy_api::v1::{self, MemberRole, MemberState};
 use understudy_types::WatchExt;
 
+use crate::call::Attempt;
 use crate::error::ClientError;
-use crate::link::Link;
 use crate::locate::Locator;
-use crate::options::Options;
+use crate::options::{EndpointError, Options};
 use crate::read::ReadPreference;
 use progress::Progress;
+pub(crate) use progress::Wanted;
 
 /// The pause before the nodes are tried again after none of them answered the read.
 const PAUSE: Duration = Duration::from_millis(50);
@@ -155,14 +153,15 @@ impl Spread {
         locator: &Arc<Locator>,
         options: &Options,
         preference: ReadPreference,
+        wanted: Wanted,
         send: F,
     ) -> Result<T, ClientError>
     where
-        F: Fn(KvClient<Link>, Duration) -> BoxFuture<'static, Result<T, Status>>,
+        F: Fn(&str, Duration) -> Result<Attempt<T>, EndpointError>,
     {
         let deadline = Instant::now() + options.deadline;
         let mut attempts = FuturesUnordered::new();
-        let mut progress = Progress::default();
+        let mut progress = Progress::new(wanted);
         let mut next_at = Instant::now();
         loop {
             if let Some(conflict) = locator.conflict() {
@@ -173,8 +172,7 @@ impl Spread {
                     progress.begin_round(self.candidates(locator, options, preference).await);
                 }
                 if let Some(address) = progress.left.pop_front() {
-                    let client = locator.nodes.kv(&address)?;
-                    let answer = send(client, deadline.saturating_duration_since(Instant::now()));
+                    let answer = send(&address, deadline.saturating_duration_since(Instant::now()))?;
                     progress.waiting.push(address.clone());
                     attempts.push(async move { (address, answer.await) });
                 }
@@ -211,7 +209,7 @@ impl Spread {
         }
     }
 
-    fn avoid(&self, address: String) {
+    pub(crate) fn avoid(&self, address: String) {
         let now = Instant::now();
         let mut avoided = self.avoided.lock().unwrap_or_else(PoisonError::into_inner);
         avoided.retain(|_, until| *until > now);

@@ -162,6 +162,20 @@ impl Dialer {
         Ok(self.endpoint(address, tuning)?.timeout(timeout).connect_with_connector_lazy(self.connector(tuning)))
     }
 
+    /// Like [`Self::channel`], with other flow-control windows for each stream and for all streams together.
+    pub fn channel_with_windows(
+        &self,
+        address: &str,
+        tuning: &Tuning,
+        stream_bytes: u32,
+        connection_bytes: u32,
+    ) -> Result<Channel, DialError> {
+        let endpoint = self.endpoint(address, tuning)?.initial_stream_window_size(stream_bytes);
+        Ok(endpoint
+            .initial_connection_window_size(connection_bytes)
+            .connect_with_connector_lazy(self.connector(tuning)))
+    }
+
     /// Connects immediately.
     pub async fn connect(&self, address: &str, tuning: &Tuning) -> Result<Channel, DialError> {
         let endpoint = self.endpoint(address, tuning)?;

@@ -9,9 +9,39 @@ use understudy_api::error::{Reason, RpcError};
 use crate::classify::{Next, classify, denial, is_unreachable, timed_out};
 use crate::error::ClientError;
 
+/// What a read asks for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) enum Wanted {
+    #[default]
+    Data,
+    /// The changes after a position. Nodes keep them for different times.
+    Changes,
+}
+
+impl Wanted {
+    fn is_gone(self, error: &RpcError) -> bool {
+        self == Self::Changes
+            && matches!(error.reason, Reason::PositionTooOld | Reason::WalRemoved | Reason::WalDamaged)
+    }
+
+    /// Converts a final refusal.
+    pub(crate) fn refused(self, error: RpcError) -> ClientError {
+        if self.is_gone(&error) {
+            ClientError::Abandoned { message: error.message }
+        } else {
+            ClientError::refused(error)
+        }
+    }
+}
+
 /// In each round, every node is asked once, except those that have not answered an earlier attempt.
 #[derive(Debug, Default)]
 pub(super) struct Progress {
+    wanted: Wanted,
+    /// A node no longer has the changes, in this round.
+    gone: Option<RpcError>,
+    /// A node has answered in this round that it may send them later.
+    is_any_busy: bool,
     /// The nodes that are still to be asked in this round.
     pub(super) left: VecDeque<String>,
     /// The number of nodes in this round.
@@ -30,9 +60,13 @@ pub(super) struct Progress {
 }
 
 impl Progress {
+    pub(super) fn new(wanted: Wanted) -> Self {
+        Self { wanted, ..Self::default() }
+    }
+
     pub(super) fn begin_round(&mut self, candidates: Vec<String>) {
         (self.count, self.refusals, self.is_any_reachable) = (candidates.len(), 0, false);
-        (self.denied, self.retry_after) = (None, None);
+        (self.denied, self.retry_after, self.gone, self.is_any_busy) = (None, None, None, false);
         self.left = candidates.into_iter().filter(|address| !self.waiting.contains(address)).collect();
     }
 
@@ -54,13 +88,21 @@ impl Progress {
         if is_reachable {
             self.retry_after = Some(self.retry_after.map_or(failed.retry_after, |other| other.min(failed.retry_after)));
         }
-        if let Next::Reject(error) = failed.next {
-            // A witness refuses every read, and a node that is behind may not know the user. Another node may answer.
-            let is_of_node = matches!(error.reason, Reason::Refused | Reason::Unauthenticated);
-            self.refusals += usize::from(is_of_node);
-            if !is_of_node || self.refusals == self.count {
-                return Err(ClientError::refused(error));
+        match failed.next {
+            Next::Reject(error) if self.wanted.is_gone(&error) => self.gone = Some(error),
+            Next::Reject(error) => {
+                // A witness refuses every read, and a node that is behind may not know the user. Another node may answer.
+                let is_of_node = matches!(error.reason, Reason::Refused | Reason::Unauthenticated);
+                self.refusals += usize::from(is_of_node);
+                if !is_of_node || self.refusals == self.count {
+                    return Err(ClientError::refused(error));
+                }
             }
+            Next::Pause => self.is_any_busy = true,
+            Next::Redirect { .. } | Next::Find => {}
+        }
+        if let Some(gone) = self.gone.take_if(|_| self.left.is_empty() && !self.is_any_busy) {
+            return Err(self.wanted.refused(gone));
         }
         self.last = Some(format!("{address}: {}", failed.why));
         Ok(())

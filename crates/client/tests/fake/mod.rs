@@ -3,6 +3,8 @@
 //! Each node has its own runtime, so that killing it closes its connections, as for a killed process. Freezing it
 //! leaves the connections open without answers.
 
+mod changes;
+mod leases;
 pub mod users;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -19,9 +21,10 @@ use tonic::{Request, Response, Status};
 use understudy_api::convert;
 use understudy_api::error::RpcError;
 use understudy_api::v1::{
-    self, MemberRole, MemberState, access_server, cluster_server, kv_server, operation, precondition,
+    self, MemberRole, MemberState, access_server, cluster_server, kv_server, leases_server, operation, precondition,
 };
-use understudy_types::{SessionToken, SystemId};
+use understudy_types::limits::CONNECTION_REQUESTS_MAX;
+use understudy_types::{SessionToken, SystemId, WatchExt};
 
 /// How a node treats the next commit, instead of the normal way.
 pub enum Step {
@@ -46,6 +49,11 @@ struct World {
     names: Vec<(String, String)>,
     /// The number of commits that all nodes have received.
     commit_requests: watch::Sender<usize>,
+    /// The changes of all commits.
+    log: watch::Sender<Vec<v1::WatchResponse>>,
+    leases: leases::Leases,
+    /// The nodes know nothing that came with cluster version 8.
+    is_old: bool,
 }
 
 #[derive(Default)]
@@ -72,6 +80,9 @@ struct NodeState {
     commits: Vec<Bytes>,
     status_requests: usize,
     gets: usize,
+    watches: usize,
+    /// The number of commits after which each watch ends, and the error.
+    watch_ends: Option<(usize, RpcError)>,
     /// The options of the read requests, in the order of arrival.
     reads: Vec<v1::ReadOptions>,
 }
@@ -163,6 +174,8 @@ impl Cluster {
         let node = || Node { me, world: Arc::clone(&self.world), status_requests: self.status_request_sender.clone() };
         let users = users::Users { me, state: Arc::clone(&self.users) };
         let server = tonic::transport::Server::builder()
+            .max_concurrent_streams(CONNECTION_REQUESTS_MAX)
+            .add_service(leases_server::LeasesServer::with_interceptor(node(), users.clone()))
             .add_service(kv_server::KvServer::with_interceptor(node(), users.clone()))
             .add_service(cluster_server::ClusterServer::with_interceptor(node(), users.clone()))
             .add_service(access_server::AccessServer::new(users));
@@ -298,6 +311,11 @@ impl Cluster {
         self.lock().nodes[node].advertised = Some(address.to_owned());
     }
 
+    /// From now on the nodes know nothing that came with cluster version 8.
+    pub fn run_old_servers(&self) {
+        self.lock().is_old = true;
+    }
+
     /// The number of commits that took effect.
     pub fn commit_count(&self) -> usize {
         self.lock().done.len()
@@ -346,12 +364,19 @@ impl World {
         }
         self.lsn += 100;
         let position = v1::Position { timeline: self.timeline, lsn: self.lsn };
+        let mut changes = Vec::new();
         for operation in &request.operations {
-            match operation.operation.clone().expect("an operation") {
-                operation::Operation::Put(put) => drop(self.data.insert(put.key, (put.value, position))),
-                operation::Operation::Delete(delete) => drop(self.data.remove(&delete.key)),
-            }
+            let (key, value) = match operation.operation.clone().expect("an operation") {
+                operation::Operation::Put(put) => (put.key, Some(put.value)),
+                operation::Operation::Delete(delete) => (delete.key, None),
+            };
+            match value.clone() {
+                Some(value) => self.data.insert(key.clone(), (value, position)),
+                None => self.data.remove(&key),
+            };
+            changes.push(v1::Change { key, value, ..v1::Change::default() });
         }
+        self.log.send_modify(|log| log.push(v1::WatchResponse { position: Some(position), changes, time: None }));
         self.done.insert(request.request_id.clone(), position);
         Ok((position, false))
     }
@@ -369,10 +394,56 @@ impl Node {
         }
         self.world.lock().expect("the world")
     }
+
+    /// The shared state, for a call that old servers do not know.
+    async fn new_world(&self) -> Result<std::sync::MutexGuard<'_, World>, Status> {
+        Some(self.world().await).filter(|world| !world.is_old).ok_or_else(|| Status::unimplemented(""))
+    }
 }
 
 #[tonic::async_trait]
 impl kv_server::Kv for Node {
+    /// Knows only a single increment, and makes it like a commit.
+    async fn txn(&self, request: Request<v1::TxnRequest>) -> Result<Response<v1::TxnResponse>, Status> {
+        let number = |value: &[u8]| String::from_utf8_lossy(value).parse::<i64>().expect("a number");
+        let v1::TxnRequest { request_id, txn, .. } = request.into_inner();
+        let put = {
+            let world = self.new_world().await?;
+            let Some(v1::step::Step::Increment(step)) = txn.expect("a transaction").then.remove(0).step else {
+                panic!("not an increment")
+            };
+            let sum = world.data.get(&step.key).map_or(0, |(value, _)| number(value)) + step.by;
+            v1::Put { key: step.key, value: sum.to_string().into() }
+        };
+        let operations = vec![v1::Operation { operation: Some(operation::Operation::Put(put)) }];
+        let commit = v1::CommitRequest { request_id, operations, ..v1::CommitRequest::default() };
+        let v1::CommitResponse { position, token, already_done, .. } =
+            self.commit(Request::new(commit)).await?.into_inner();
+        let made = self.world().await.log.with(|log| log.iter().find(|commit| commit.position == position).cloned());
+        let value = number(made.expect("the commit").changes[0].value());
+        let results =
+            vec![v1::StepResult { result: Some(v1::step_result::Result::Increment(v1::IncrementResult { value })) }];
+        let no_results_reason = String::new();
+        Ok(Response::new(v1::TxnResponse {
+            succeeded: true,
+            results,
+            position,
+            token,
+            already_done,
+            no_results_reason,
+        }))
+    }
+
+    async fn count(&self, _: Request<v1::CountRequest>) -> Result<Response<v1::CountResponse>, Status> {
+        Err(Status::unimplemented("released servers lack this call"))
+    }
+
+    type WatchStream = Pin<Box<dyn Stream<Item = Result<v1::WatchResponse, Status>> + Send>>;
+
+    async fn watch(&self, request: Request<v1::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
+        self.changes(request.into_inner()).await.map(Response::new)
+    }
+
     async fn get(&self, request: Request<v1::GetRequest>) -> Result<Response<v1::GetResponse>, Status> {
         let takes = {
             let mut world = self.world().await;
@@ -405,6 +476,7 @@ impl kv_server::Kv for Node {
             version: found.map(|(_, version)| version),
             read_position: Some(position),
             token: token_bytes(position),
+            info: None,
         }))
     }
 
@@ -425,21 +497,26 @@ impl kv_server::Kv for Node {
         let position = options.at.unwrap_or(v1::Position { timeline: world.timeline, lsn: world.lsn });
         let within = |key: &Bytes| *key >= request.start && (request.end.is_empty() || *key < request.end);
         let limit = if request.limit == 0 { usize::MAX } else { usize::try_from(request.limit).expect("small") };
-        let mut messages: Vec<Result<v1::ScanResponse, Status>> = world
-            .data
-            .iter()
+        let (reverse, mut data) = (request.reverse && !world.is_old, Vec::from_iter(&world.data));
+        if reverse {
+            data.reverse();
+        }
+        let mut messages: Vec<Result<v1::ScanResponse, Status>> = data
+            .into_iter()
             .filter(|(key, (_, version))| within(key) && version.lsn <= position.lsn)
             .take(limit)
             .map(|(key, (value, version))| v1::Entry {
                 key: key.clone(),
                 value: value.clone(),
                 version: Some(*version),
+                info: None,
             })
             .map(|entry| {
                 Ok(v1::ScanResponse {
                     entries: vec![entry],
                     read_position: Some(position),
                     token: token_bytes(position),
+                    reverse,
                 })
             })
             .collect();

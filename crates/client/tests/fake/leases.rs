@@ -1,0 +1,74 @@
+//! The leases of a fake cluster. They have no keys, and never expire.
+
+use std::collections::BTreeMap;
+
+use tokio::sync::watch;
+use tonic::{Request, Response, Status};
+use understudy_api::error::RpcError;
+use understudy_api::v1::{self, leases_server};
+use understudy_types::LeaseId;
+
+use super::{Cluster, Node};
+
+/// The number of keep-alives of each lease that exists.
+pub type Leases = watch::Sender<BTreeMap<LeaseId, usize>>;
+
+impl Cluster {
+    pub fn leases(&self) -> Leases {
+        self.lock().leases.clone()
+    }
+}
+
+impl Node {
+    /// Lets `change` decide whether the lease is known.
+    async fn change_lease(
+        &self,
+        lease: u64,
+        change: impl FnOnce(&mut BTreeMap<LeaseId, usize>, LeaseId) -> bool,
+    ) -> Result<(), Status> {
+        let (world, lease) = (self.new_world().await?, LeaseId::new(lease));
+        if !world.is_primary(self.me) {
+            return Err(world.refusal("a lease").into());
+        }
+        let is_known = world.leases.send_if_modified(|leases| change(leases, lease));
+        if is_known { Ok(()) } else { Err(RpcError::unknown_lease(lease).into()) }
+    }
+}
+
+#[tonic::async_trait]
+impl leases_server::Leases for Node {
+    async fn grant(&self, request: Request<v1::GrantLeaseRequest>) -> Result<Response<v1::GrantLeaseResponse>, Status> {
+        let lease = u64::from_le_bytes(request.get_ref().request_id[..8].try_into().expect("8 bytes"));
+        let grant = |leases: &mut BTreeMap<_, _>, lease| {
+            leases.entry(lease).or_default();
+            true
+        };
+        self.change_lease(lease, grant).await?;
+        Ok(Response::new(v1::GrantLeaseResponse { lease, position: None }))
+    }
+
+    async fn keep_alive(
+        &self,
+        request: Request<v1::KeepAliveRequest>,
+    ) -> Result<Response<v1::KeepAliveResponse>, Status> {
+        let count = |leases: &mut BTreeMap<_, usize>, lease| leases.get_mut(&lease).map(|count| *count += 1).is_some();
+        self.change_lease(request.get_ref().lease, count).await?;
+        Ok(Response::new(v1::KeepAliveResponse::default()))
+    }
+
+    async fn revoke(
+        &self,
+        request: Request<v1::RevokeLeaseRequest>,
+    ) -> Result<Response<v1::RevokeLeaseResponse>, Status> {
+        self.change_lease(request.get_ref().lease, |leases, lease| leases.remove(&lease).is_some()).await?;
+        Ok(Response::new(v1::RevokeLeaseResponse::default()))
+    }
+
+    async fn show(&self, _: Request<v1::ShowLeaseRequest>) -> Result<Response<v1::ShowLeaseResponse>, Status> {
+        Err(Status::unimplemented("the fake does not show leases"))
+    }
+
+    async fn list(&self, _: Request<v1::ListLeasesRequest>) -> Result<Response<v1::ListLeasesResponse>, Status> {
+        Err(Status::unimplemented("the fake does not list leases"))
+    }
+}
