@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use cluster_tests::cluster::{Cluster, Options};
+use cluster_tests::scenario::caught_up;
 use serde::Serialize;
 use understudy_api::v1;
 use understudy_client::{Client, Security};
@@ -45,7 +46,8 @@ impl Side {
 
     async fn fail_over(&mut self) -> Result<()> {
         let (primary, client) = (self.cluster.wait_settled().await?, self.clients.of(0));
-        client.put("put/failover", "before").await?;
+        // A node that still replays its WAL after the last kill would take CPU time from this failover.
+        caught_up(&self.cluster, client.put("put/failover", "before").await?.position.lsn).await?;
         let killed = Instant::now();
         self.cluster.kill9(&primary)?;
         client.put("put/failover", "after").await?;

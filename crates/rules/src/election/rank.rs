@@ -84,6 +84,8 @@ pub enum Criterion {
     Priority,
     /// Prefers nodes without the tag `upstream`, which get new WAL sooner.
     Cascading,
+    /// Prefers nodes that can open the timeline much sooner. A node that has just restarted streams while it still replays its WAL.
+    LessToApply,
     /// Prefers nodes that are not the Raft leader, because the Raft leader should not be the primary.
     RaftLeader,
     /// Prefers the higher position, which leaves less WAL to fetch.
@@ -94,6 +96,8 @@ pub enum Criterion {
 
 /// A node applies this much in about a second.
 const APPLY_BYTES_MAX: u64 = 64 << 20;
+/// A node applies this much in a small part of a failover, and a standby under load may be this far behind.
+const APPLY_BYTES_NEGLIGIBLE: u64 = 1 << 20;
 
 /// A candidate as a sort key, with one field for each [`Criterion`], in the same order. The smallest is the best.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -105,6 +109,8 @@ struct Candidate {
     requested: u8,
     priority: Reverse<u32>,
     is_cascading: bool,
+    /// The binary logarithm of the WAL to apply, so that small differences seldom count. `None` if it is negligible.
+    apply_magnitude: Option<u32>,
     is_raft_leader: bool,
     position: Reverse<Lsn>,
     node: NodeId,
@@ -126,16 +132,18 @@ pub fn rank(
                 let handicaps = || nodes.of(*node).into_iter().flat_map(|health| health.handicaps.iter().copied());
                 // A node that is being removed wins only if there is no other.
                 let is_leaving = state.leaving == Some(*node);
+                let to_apply = qualified.safe_lsn.saturating_since(report.wal.apply_lsn);
                 let candidate = Candidate {
                     handicap: handicaps()
                         .find(|handicap| handicap.hinders() && *handicap != Handicap::DiskFull)
                         .map(Reverse),
                     could_not_fetch: source.is_some() && report.health.could_not_fetch == Some(state.fence()),
                     disk_full: handicaps().any(|handicap| handicap == Handicap::DiskFull),
-                    much_to_apply: qualified.safe_lsn.saturating_since(report.wal.apply_lsn) > APPLY_BYTES_MAX,
+                    much_to_apply: to_apply > APPLY_BYTES_MAX,
                     requested: place_by_request(state, *node),
                     priority: Reverse(if is_leaving { 0 } else { member.tags.failover_priority }),
                     is_cascading: member.tags.upstream.is_some(),
+                    apply_magnitude: (to_apply / APPLY_BYTES_NEGLIGIBLE).checked_ilog2(),
                     is_raft_leader: nodes.raft_leader == Some(*node),
                     position: Reverse(position),
                     node: *node,
@@ -223,6 +231,7 @@ fn criterion(best: &Candidate, other: &Candidate) -> Criterion {
         () if best.requested != other.requested => Criterion::Requested,
         () if best.priority != other.priority => Criterion::Priority,
         () if best.is_cascading != other.is_cascading => Criterion::Cascading,
+        () if best.apply_magnitude != other.apply_magnitude => Criterion::LessToApply,
         () if best.is_raft_leader != other.is_raft_leader => Criterion::RaftLeader,
         () if best.position != other.position => Criterion::Position,
         () => Criterion::NodeId,
@@ -265,6 +274,7 @@ impl fmt::Display for Criterion {
             Self::Requested => "a switchover to the winner was requested",
             Self::Priority => "the winner has a higher failover_priority",
             Self::Cascading => "it is a cascading standby",
+            Self::LessToApply => "the winner has less WAL to apply",
             Self::RaftLeader => "it is the Raft leader, and the primary should be another node",
             Self::Position => "the winner has more WAL",
             Self::NodeId => "the winner has the smaller node id, and everything else is equal",

@@ -587,6 +587,20 @@ fn a_node_with_much_wal_to_apply_is_ranked_lower() {
 }
 
 #[test]
+fn the_raft_leader_wins_against_a_restarted_node_that_still_replays_its_wal() {
+    const END: u64 = 900 << 20;
+    let behind = |bytes| move |report: &mut NodeReport| report.wal.apply_lsn = Lsn::new(END - bytes);
+    let scenario = three().sealed(2, END).sealed(3, END).leader(3).report(3, behind(0));
+    let replaying = scenario.report(2, behind(60 << 20));
+    assert!(replaying.decide().starts_with("n3 opens"), "{}", replaying.decide());
+    assert_eq!(replaying.rejected(2), Some(NotWinner::Outranked { by: Criterion::LessToApply }));
+    let under_load = replaying.report(2, behind(500 << 10));
+    assert_eq!(under_load.rejected(3), Some(NotWinner::Outranked { by: Criterion::RaftLeader }));
+    let preferred = under_load.report(2, behind(60 << 20)).member(2, |n2| n2.tags.failover_priority += 1);
+    assert_eq!(preferred.rejected(3), Some(NotWinner::Outranked { by: Criterion::Priority }));
+}
+
+#[test]
 fn wal_that_no_candidate_can_fetch_does_not_block_an_election_for_ever() {
     // INV-ALIVE: only the witness n5, which leads Raft, hears n3.
     let scenario = Scenario::new(5).list(&[2, 3, 4], 2).member(5, |n5| n5.witness = true);
