@@ -364,7 +364,6 @@ impl RaftNetworkV2<TypeConfig> for Peer {
     }
 
     fn backoff(&self) -> Option<Backoff> {
-        let doubled = |pause: &Duration| Some((*pause * 2).min(timing::BACKOFF_MAX));
-        Some(Backoff::new(std::iter::successors(Some(timing::BACKOFF_FIRST), doubled)))
+        Some(Backoff::new(std::iter::repeat(timing::BACKOFF)))
     }
 }

@@ -51,10 +51,9 @@ pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Limit for sending, receiving, installing and syncing a snapshot.
 pub(crate) const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The first pause before an unreachable node is tried again. The pauses double up to [`BACKOFF_MAX`]. A node that
-/// comes back therefore gets a message from the leader well before its election timeout ends.
-pub(crate) const BACKOFF_FIRST: Duration = Duration::from_millis(50);
-pub(crate) const BACKOFF_MAX: Duration = Duration::from_millis(400);
+/// The pause before an unreachable node is tried again. It does not grow, because a node that has restarted refuses messages until
+/// it is admitted, and then cannot rejoin before it has the log.
+pub(crate) const BACKOFF: Duration = Duration::from_millis(50);
 
 /// Limit for each step of a handover, in round trips: the target receives the complete log, accepts, and is elected.
 pub(crate) const HANDOVER_ROUND_TRIPS: u32 = 2;
@@ -106,6 +105,6 @@ mod tests {
         let config = raft_config().validate().expect("valid");
         assert!(config.election_timeout_max >= 5 * config.heartbeat_interval * 3 / 2);
         assert!(UNFIT_CANDIDATE_DELAY >= 3 * ELECTION_TIMEOUT_MAX);
-        assert!(BACKOFF_MAX < ELECTION_TIMEOUT_MIN);
+        assert!(BACKOFF < ELECTION_TIMEOUT_MIN);
     }
 }
