@@ -56,6 +56,9 @@ pub trait UpstreamHooks: Send + Sync + 'static {
     /// The timeline that this node serves; `None` if it has neither opened one nor follows one.
     fn serving(&self) -> Option<ServingTimeline>;
 
+    /// Changes when this node begins to serve a timeline.
+    fn serving_begins(&self) -> watch::Receiver<()>;
+
     /// The timeline for which this node is completely sealed, so that its WAL no longer changes; zero without a seal.
     fn sealed_for(&self) -> TimelineId;
 

@@ -36,6 +36,8 @@ const OUTBOUND_MESSAGES_MAX: usize = 4;
 /// The time limit for the first message. It does not depend on `wal_sender_timeout`, which may be very long or
 /// disabled, because any client can open a stream.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a standby may wait here for a timeline to be served, before it is told why it gets no stream.
+const SERVING_WAIT: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SenderSettings {
@@ -145,6 +147,14 @@ impl<H: UpstreamHooks> ReplicationService<H> {
         streams
     }
 
+    /// Standbys learn of a promotion before the winner has opened its timeline. A refusal would make them pause, while the first
+    /// commits wait for them.
+    async fn wait_until_serving(&self) {
+        let mut begins = self.hooks.serving_begins();
+        let serving = tokio::time::timeout(SERVING_WAIT, begins.wait_for(|()| self.hooks.serving().is_some()));
+        self.stop.run_until_cancelled(serving).await;
+    }
+
     /// The WAL and the history to stream, with the token that ends the stream.
     fn served_wal(&self, start: &Start) -> Result<(Source, TimelineHistory, CancellationToken), Status> {
         let no_source = || Status::unavailable("the upstream is starting, stopping or being seeded");
@@ -175,6 +185,9 @@ impl<H: UpstreamHooks> internal::replication_server::Replication for Replication
         let (address, speaker) = (request.remote_addr(), Speaker::of(&request)?);
         let mut inbound = request.into_inner();
         let start = self.read_start(&mut inbound).await?;
+        if start.fetch.is_none() {
+            self.wait_until_serving().await;
+        }
         // This comes before the check of the members, because a node that has just started does not know them yet.
         let (source, history, ended) = self.served_wal(&start)?;
         if !self.hooks.is_member(start.node) {

@@ -56,7 +56,7 @@ impl Node {
     }
 
     async fn put(&self, key: String, value: Vec<u8>, level: DurabilityLevel) -> Committed {
-        let op = Op::Put { key: key.into(), value: value.into() };
+        let op = Op::put(key.into(), value.into());
         let commit = Commit { ops: vec![op], level, ..Commit::default() };
         self.engine.commit(commit, tokio::time::Instant::now() + TIMEOUT).await.expect("a commit")
     }

@@ -90,6 +90,16 @@ async fn refused(server: &Server, first: Option<Up>) -> Status {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_standby_that_comes_before_the_timeline_is_open_needs_no_second_attempt() {
+    let (_node, hooks, server, _) = primary().await;
+    hooks.open_late();
+    let mut standby =
+        RawStandby::connect(&server, Some(Up::Start(start(1, SIZE.log_start())))).await.expect("a stream");
+    assert!(matches!(standby.next().await, Ok(Some(Down::Started(_)))));
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_mismatched_start_is_refused_with_both_values() {
     let (node, hooks, server, _) = primary().await;
     let begin = SIZE.log_start();

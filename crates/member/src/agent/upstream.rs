@@ -46,6 +46,7 @@ pub type SendObserver = Box<dyn Fn(NodeId, Range<Lsn>, Instant) -> Vec<Mark> + S
 
 pub struct Upstream {
     state: Mutex<State>,
+    serving_begins: watch::Sender<()>,
     history: watch::Sender<Arc<TimelineHistory>>,
     sender_settings: watch::Sender<SenderSettings>,
     on_send: SendObserver,
@@ -63,6 +64,7 @@ impl Upstream {
     pub fn new(on_send: SendObserver, gate: Option<Arc<Gate>>) -> Self {
         Self {
             state: Mutex::default(),
+            serving_begins: watch::Sender::default(),
             history: watch::Sender::default(),
             sender_settings: watch::Sender::new(SenderSettings::default()),
             on_send,
@@ -119,6 +121,7 @@ impl Upstream {
         self.stop_serving();
         let timeline = ServingTimeline { history, ended: CancellationToken::new() };
         self.lock().served = Some(Served { timeline, sync });
+        self.serving_begins.send_replace(());
     }
 
     /// Stops serving the timeline and ends all its streams.
@@ -146,6 +149,10 @@ impl UpstreamHooks for Upstream {
 
     fn serving(&self) -> Option<ServingTimeline> {
         self.lock().served.as_ref().map(|served| served.timeline.clone())
+    }
+
+    fn serving_begins(&self) -> watch::Receiver<()> {
+        self.serving_begins.subscribe()
     }
 
     fn sealed_for(&self) -> TimelineId {

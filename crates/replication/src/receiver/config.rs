@@ -46,7 +46,7 @@ impl From<&Settings> for ReceiverTiming {
             timeout_ms: settings.wal_receiver_timeout_ms,
             status_interval_ms: settings.wal_receiver_status_interval_ms,
             connect_timeout_ms: 3_000,
-            // A new primary needs a few milliseconds to open its timeline, and commits wait for its first standby.
+            // Commits may wait for this standby.
             pause_min_ms: 4,
             pause_max_ms: 1_000,
         }

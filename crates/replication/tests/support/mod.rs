@@ -100,8 +100,8 @@ impl TestNode {
     }
 
     pub fn put(&self, key: &str, value: impl Into<Bytes>) -> Lsn {
-        let op = Op::Put { key: Bytes::copy_from_slice(key.as_bytes()), value: value.into() };
-        self.append(&Record::Commit(CommitRecord { request_id: None, ops: vec![op] }))
+        let op = Op::put(Bytes::copy_from_slice(key.as_bytes()), value.into());
+        self.append(&Record::Commit(CommitRecord::new(None, vec![op])))
     }
 }
 

@@ -31,6 +31,9 @@ pub struct Connection {
 pub struct TestUpstream {
     source: Mutex<Option<Source>>,
     serving: Mutex<Option<ServingTimeline>>,
+    serving_begins: watch::Sender<()>,
+    /// Served as soon as a standby has found that nothing is served.
+    opening: Mutex<Option<ServingTimeline>>,
     sealed: Mutex<TimelineId>,
     history: Mutex<TimelineHistory>,
     connections: watch::Sender<BTreeMap<u64, Connection>>,
@@ -60,6 +63,8 @@ impl TestUpstream {
         Arc::new(Self {
             source: Mutex::new(Some(source)),
             serving: Mutex::new(serving),
+            serving_begins: watch::Sender::default(),
+            opening: Mutex::new(None),
             sealed: Mutex::new(sealed),
             history: Mutex::new(history.clone()),
             connections: watch::Sender::new(BTreeMap::new()),
@@ -92,6 +97,11 @@ impl TestUpstream {
         if let Some(serving) = self.serving.lock().expect("unpoisoned").take() {
             serving.ended.cancel();
         }
+    }
+
+    /// Serves the timeline only after a standby has asked for it in vain.
+    pub fn open_late(&self) {
+        *self.opening.lock().expect("unpoisoned") = self.serving.lock().expect("unpoisoned").take();
     }
 
     pub fn connections(&self) -> watch::Receiver<BTreeMap<u64, Connection>> {
@@ -130,7 +140,17 @@ impl UpstreamHooks for TestUpstream {
     }
 
     fn serving(&self) -> Option<ServingTimeline> {
-        self.serving.lock().expect("unpoisoned").clone()
+        let serving = self.serving.lock().expect("unpoisoned").clone();
+        if let Some(opened) = self.opening.lock().expect("unpoisoned").take() {
+            *self.serving.lock().expect("unpoisoned") = Some(opened);
+            let begins = self.serving_begins.clone();
+            tokio::spawn(async move { begins.send_replace(()) });
+        }
+        serving
+    }
+
+    fn serving_begins(&self) -> watch::Receiver<()> {
+        self.serving_begins.subscribe()
     }
 
     fn sealed_for(&self) -> TimelineId {
