@@ -11,6 +11,16 @@ use understudy_server::server::ServerError;
 #[error("{0}")]
 pub struct UsageError(pub String);
 
+/// The outcome of a write is unknown, and its command needs no request id to be repeated.
+#[derive(Debug, thiserror::Error)]
+#[error("not known whether it was written: {0}; run the command again")]
+struct RepeatableError(String);
+
+/// The error of a command that has no `--request-id`, because it can simply be repeated.
+pub fn repeatable(error: ClientError) -> anyhow::Error {
+    if let ClientError::Unknown { why, .. } = error { RepeatableError(why).into() } else { error.into() }
+}
+
 /// The exit codes, in order from 0.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Exit {
@@ -22,6 +32,8 @@ pub enum Exit {
     Negative,
     /// The outcome of a commit is unknown.
     Unknown,
+    /// That of the command that `lock` has run.
+    Command(u8),
 }
 
 impl Exit {
@@ -35,6 +47,9 @@ impl Exit {
                     Self::Failed
                 }
             };
+        }
+        if error.is::<RepeatableError>() {
+            return Self::Unknown;
         }
         let wrong_setting = error.is::<ConfigErrors>()
             || error.is::<UsageError>()
@@ -52,6 +67,7 @@ impl Exit {
             Self::Usage => 2,
             Self::Negative => 3,
             Self::Unknown => 4,
+            Self::Command(code) => code,
         })
     }
 }

@@ -12,12 +12,16 @@ const TEXT_BYTES_MAX: u64 = 4 << 20;
 
 /// `-` is standard input.
 pub fn read_text(path: &Path) -> anyhow::Result<String> {
+    read_text_up_to(path, TEXT_BYTES_MAX)
+}
+
+pub fn read_text_up_to(path: &Path, bytes_max: u64) -> anyhow::Result<String> {
     let read = || {
         let input: Box<dyn Read> =
             if path == Path::new("-") { Box::new(io::stdin()) } else { Box::new(File::open(path)?) };
         let mut bytes = Vec::new();
-        input.take(TEXT_BYTES_MAX + 1).read_to_end(&mut bytes)?;
-        ensure!(bytes.len() as u64 <= TEXT_BYTES_MAX, "it is larger than {} MiB", TEXT_BYTES_MAX >> 20);
+        input.take(bytes_max + 1).read_to_end(&mut bytes)?;
+        ensure!(bytes.len() as u64 <= bytes_max, "it is larger than {} MiB", bytes_max >> 20);
         decode_text(&bytes)
     };
     read().with_context(|| format!("cannot read {}", path.display()))

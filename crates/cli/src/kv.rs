@@ -1,22 +1,30 @@
 //! `get`, `put`, `delete` and `scan`.
 
+pub mod item;
+pub mod outcome;
+
 use std::io::{IsTerminal, Read as _, stdout};
 use std::path::Path;
 
 use anyhow::Context;
 use bytes::Bytes;
-use serde::Serialize;
 use serde_json::{Map, Value, json};
 use understudy_api::convert::escape;
-use understudy_client::{Client, ClientError, Commit, CommitOutcome, Entry, Scan};
+use understudy_api::error::RpcError;
+use understudy_client::{
+    Client, ClientError, Commit, Compare, Entry, Keys, PutStep, Reason, Relation, Scan, Step, Txn,
+};
 use understudy_types::limits::VALUE_BYTES_MAX;
 
+use self::item::{info_json, info_text};
+use self::outcome::{already_text, print_commit, reported};
 use crate::args::{CommitArgs, DeleteArgs, GetArgs, KeyArgs, Output, PutArgs, RangeArgs, ScanArgs};
-use crate::exit::{Exit, UsageError};
-use crate::output::{Grid, JsonPosition, insert_bytes, print, print_bytes, print_json, print_note};
+use crate::exit::{Exit, UsageError, repeatable};
+use crate::output::{Grid, JsonPosition, insert_bytes, json_line, print, print_bytes, print_json, print_note};
+use crate::txn;
 
 /// The maximum length of a key in a message or in a table on a terminal, and of a value in any table, in characters.
-const KEY_CHARS_MAX: usize = 60;
+pub const KEY_CHARS_MAX: usize = 60;
 const VALUE_CHARS_MAX: usize = 40;
 /// The number of rows of a scan that are formatted together. Longer scans are printed in several parts, to limit the
 /// memory.
@@ -25,7 +33,7 @@ const ROWS_MAX: usize = 500;
 /// Prints the bare value, or all details as JSON.
 pub async fn get(client: &Client, output: Output, args: GetArgs) -> anyhow::Result<Exit> {
     let key = key_of(args.key, args.keys)?;
-    let read = client.read(key.clone(), args.read.options()).await?;
+    let (read, info) = client.read_with_info(key.clone(), args.read.options()).await?;
     match (output, &read.found) {
         (Output::Json, found) => {
             let mut object = Map::new();
@@ -35,10 +43,12 @@ pub async fn get(client: &Client, output: Output, args: GetArgs) -> anyhow::Resu
                 insert_bytes(&mut object, "value", &found.value);
                 object.insert("version".to_owned(), json!(JsonPosition::from(found.version)));
             }
+            object.extend(info.map(|info| ("info".to_owned(), info_json(info))));
             object.insert("read_position".to_owned(), json!(JsonPosition::from(read.position)));
             object.insert("token".to_owned(), json!(read.token.map(|token| token.to_string())));
             print_json(&object)?;
         }
+        (Output::Table, Some(found)) if args.info => print(&info_text(&key, found, info))?,
         (Output::Table, Some(found)) => {
             print_bytes(&found.value)?;
             if stdout().is_terminal() && !found.value.ends_with(b"\n") {
@@ -73,124 +83,116 @@ pub fn key_of(text: String, keys: KeyArgs) -> Result<Bytes, UsageError> {
     Ok(pairs.map(|pair| pair[0] << 4 | pair[1]).collect())
 }
 
-pub async fn put(client: &Client, output: Output, args: PutArgs) -> anyhow::Result<Exit> {
-    let value = match (args.value, args.file) {
+pub async fn put(client: &Client, output: Output, mut args: PutArgs) -> anyhow::Result<Exit> {
+    let value = match (args.value.take(), &args.file) {
         (Some(text), None) => Bytes::from(text),
-        (None | Some(_), Some(path)) => read_value(&path)?,
+        (None | Some(_), Some(path)) => read_value(path)?,
         (None, None) => Bytes::new(),
     };
-    let key = key_of(args.key, args.keys)?;
+    let key = key_of(args.key.clone(), args.keys)?;
+    let step = || Step::put(key.clone(), value.clone());
+    if let Some(step) = args.ttl.map(|ttl| step().ttl(ttl.0)).or(args.lease.map(|lease| step().lease(lease))) {
+        return put_with_expiry(client, output, key, step, &args).await;
+    }
     let mut commit = Commit::new().put(key.clone(), value);
     if args.if_absent {
         commit = commit.if_absent(key.clone());
     }
     let outcome = client.commit(apply_args(commit, key, &args.commit)).await;
-    print_outcome(output, outcome, false)
+    print_commit(output, reported(output, outcome)?, "committed", None)
+}
+
+/// Only a transaction can set an expiry. A compare that does not hold is reported like the precondition of a commit.
+async fn put_with_expiry(
+    client: &Client,
+    output: Output,
+    key: Bytes,
+    step: PutStep,
+    args: &PutArgs,
+) -> anyhow::Result<Exit> {
+    let (compare, required) = match args.commit.if_version {
+        Some(version) => (Some(Compare::version(key.clone(), Relation::Equal, version)), format!("version {version}")),
+        None => (args.if_absent.then(|| Compare::absent(key.clone())), "no value".to_owned()),
+    };
+    let mut put = txn::with_args(Txn::new().then(step), args.commit.write);
+    if let Some(compare) = compare {
+        put = put.when(compare).otherwise(Step::range(key.clone()).keys_only());
+    }
+    let outcome = client.txn(put).await.and_then(|outcome| {
+        let found = match outcome.results.first().map(|result| result.items()) {
+            _ if outcome.succeeded => return Ok(outcome),
+            Some([item, ..]) => format!("version {}", item.version),
+            Some([]) => "no value".to_owned(),
+            None => "another state".to_owned(),
+        };
+        let message = RpcError::precondition_failed(&key, &required, &found).message;
+        Err(ClientError::Aborted {
+            key: escape(&key, KEY_CHARS_MAX),
+            precondition: required,
+            found: found.into(),
+            message,
+        })
+    });
+    let outcome = reported(output, outcome)?;
+    match output {
+        Output::Table => print(&format!("committed at {}{}\n", outcome.position, already_text(outcome.already_done)))?,
+        Output::Json => print_json(&txn::outcome_json(&outcome))?,
+    }
+    Ok(Exit::Done)
 }
 
 /// Deletes a key, and reports whether it existed. The commit requires that the key exists, so the report is correct
 /// even with concurrent writes. Deleting a key that does not exist counts as success.
 pub async fn delete(client: &Client, output: Output, args: DeleteArgs) -> anyhow::Result<Exit> {
     let key = key_of(args.key, args.keys)?;
+    if args.prefix {
+        return delete_prefix(client, output, key, args.yes).await;
+    }
     let mut commit = apply_args(Commit::new().delete(key.clone()), key.clone(), &args.commit);
     let is_conditional = args.commit.if_version.is_some();
     if !is_conditional {
         commit = commit.if_present(key.clone());
     }
-    match (client.commit(commit).await, output) {
-        (Err(ClientError::Aborted { .. }), Output::Table) if !is_conditional => {
-            print(&format!("nothing to delete: key \"{}\" does not exist\n", escape(&key, KEY_CHARS_MAX)))?;
-            Ok(Exit::Done)
-        }
-        (Err(ClientError::Aborted { .. }), Output::Json) if !is_conditional => {
-            print_json(&json!({ "existed": false }))?;
-            Ok(Exit::Done)
-        }
-        (outcome, _) => print_outcome(output, outcome, true),
+    let outcome = client.commit(commit).await;
+    if is_conditional || outcome.as_ref().err().and_then(ClientError::reason) != Some(Reason::PreconditionFailed) {
+        return print_commit(output, reported(output, outcome)?, "deleted, committed", Some(true));
     }
-}
-
-fn apply_args(commit: Commit, key: Bytes, args: &CommitArgs) -> Commit {
-    let mut commit = match args.durability {
-        Some(level) => commit.level(level),
-        None => commit,
-    };
-    if let Some(version) = args.if_version {
-        commit = commit.if_version(key, version);
-    }
-    match args.request_id {
-        Some(request_id) => commit.request_id(request_id),
-        None => commit,
-    }
-}
-
-fn print_outcome(
-    output: Output,
-    outcome: Result<CommitOutcome, ClientError>,
-    is_deletion: bool,
-) -> anyhow::Result<Exit> {
-    let outcome = match outcome {
-        Ok(outcome) => outcome,
-        Err(error) => {
-            if let (Output::Json, Some(value)) = (output, not_committed(&error)) {
-                print_json(&value)?;
-            }
-            return Err(error.into());
-        }
-    };
     match output {
-        Output::Table if is_deletion => print(&format!("deleted, {}", committed_text(&outcome)))?,
-        Output::Table => print(&committed_text(&outcome))?,
-        Output::Json => print_json(&JsonCommit {
-            position: outcome.position.into(),
-            already_done: outcome.already_done,
-            node_id: outcome.node_id.to_string(),
-            node_name: outcome.node_name,
-            request_id: outcome.request_id.to_string(),
-            token: outcome.token.map(|token| token.to_string()),
-            existed: is_deletion.then_some(true),
-        })?,
+        Output::Table => {
+            print(&format!("nothing to delete: key \"{}\" does not exist\n", escape(&key, KEY_CHARS_MAX)))?
+        }
+        Output::Json => print_json(&json!({ "existed": false }))?,
     }
     Ok(Exit::Done)
 }
 
-/// The JSON output for a commit that was aborted, or whose outcome is unknown. The error message goes to standard error
-/// in any case.
-fn not_committed(error: &ClientError) -> Option<Value> {
-    match error {
-        ClientError::Aborted { key, precondition, found, .. } => {
-            Some(json!({ "outcome": "aborted", "key": key, "required": precondition, "found": found }))
-        }
-        ClientError::Unknown { request_id, position, why } => Some(json!({
-            "outcome": "unknown",
-            "request_id": request_id.to_string(),
-            "position": position.map(JsonPosition::from),
-            "why": why,
-        })),
-        ClientError::Unavailable { .. } | ClientError::Invalid { .. } | ClientError::Abandoned { .. } => None,
+async fn delete_prefix(client: &Client, output: Output, prefix: Bytes, may_delete_all: bool) -> anyhow::Result<Exit> {
+    if prefix.is_empty() && !may_delete_all {
+        return Err(UsageError("an empty prefix deletes all keys; if you mean that, add --yes".to_owned()).into());
     }
+    let deleted = client.delete_prefix(prefix).await.map_err(repeatable);
+    let deleted = deleted.context("the deletion has not finished, and may have deleted some keys")?;
+    match output {
+        Output::Table => print(&format!("deleted {}, committed at {}\n", keys_text(deleted.count), deleted.position))?,
+        Output::Json => print_json(&json!({
+            "deleted": deleted.count,
+            "position": JsonPosition::from(deleted.position),
+            "token": deleted.token.map(|token| token.to_string()),
+        }))?,
+    }
+    Ok(Exit::Done)
 }
 
-fn committed_text(outcome: &CommitOutcome) -> String {
-    let already = if outcome.already_done { "; it was already made by an earlier attempt" } else { "" };
-    let by = match outcome.node_name.as_str() {
-        "" => format!("node {}", outcome.node_id),
-        name => name.to_owned(),
-    };
-    format!("committed at {}, acknowledged by {by}{already}\n", outcome.position)
+pub fn keys_text(count: u64) -> String {
+    if count == 1 { "1 key".to_owned() } else { format!("{count} keys") }
 }
 
-#[derive(Serialize)]
-struct JsonCommit {
-    position: JsonPosition,
-    already_done: bool,
-    node_id: String,
-    node_name: String,
-    request_id: String,
-    token: Option<String>,
-    /// Whether the deleted key existed; only for deletions.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    existed: Option<bool>,
+fn apply_args(commit: Commit, key: Bytes, args: &CommitArgs) -> Commit {
+    let mut commit = args.write.durability.into_iter().fold(commit, Commit::level);
+    if let Some(version) = args.if_version {
+        commit = commit.if_version(key, version);
+    }
+    args.write.request_id.into_iter().fold(commit, Commit::request_id)
 }
 
 /// Reads a value from a file or standard input. Stops reading at the size limit of values.
@@ -223,8 +225,12 @@ pub fn range_of(args: RangeArgs) -> Result<Scan, UsageError> {
 
 /// Lists keys as a table, or as one JSON object per line.
 pub async fn scan(client: &Client, output: Output, args: ScanArgs) -> anyhow::Result<Exit> {
-    let range = range_of(args.range)?;
-    let mut scan = client.scan(range.limit(args.limit).read(args.read.options())).await?;
+    if args.count {
+        return count(client, output, args).await;
+    }
+    let range = range_of(args.range)?.limit(args.limit).read(args.read.options());
+    let range = if args.reverse { range.reverse() } else { range };
+    let mut scan = client.scan(if args.keys_only { range.keys_only() } else { range }).await?;
     // Other programs may process the keys, so they are only truncated on a terminal.
     let key_chars_max = if stdout().is_terminal() { KEY_CHARS_MAX } else { usize::MAX };
     let mut rows: Vec<Entry> = Vec::new();
@@ -233,7 +239,10 @@ pub async fn scan(client: &Client, output: Output, args: ScanArgs) -> anyhow::Re
         let entry = scan.next().await;
         let ended = !matches!(entry, Some(Ok(_)));
         if ended || rows.len() == ROWS_MAX {
-            print(&rows_text(output, &rows, first, key_chars_max)?)?;
+            print(&match args.keys_only {
+                true => keys_lines(output, &rows)?,
+                false => rows_text(output, &rows, first, key_chars_max)?,
+            })?;
             first = false;
             rows.clear();
         }
@@ -242,6 +251,36 @@ pub async fn scan(client: &Client, output: Output, args: ScanArgs) -> anyhow::Re
             None => return Ok(Exit::Done),
         }
     }
+}
+
+async fn count(client: &Client, output: Output, args: ScanArgs) -> anyhow::Result<Exit> {
+    let RangeArgs { prefix, start, end, keys } = args.range;
+    let key = |text: Option<String>| key_of(text.unwrap_or_default(), keys);
+    let keys = if prefix.is_some() { Keys::prefix(key(prefix)?) } else { Keys::range(key(start)?, key(end)?) };
+    let counted = client.count(keys, args.read.options()).await?;
+    match output {
+        Output::Table => print(&format!("{}\n", counted.count))?,
+        Output::Json => print_json(&json!({
+            "count": counted.count,
+            "read_position": JsonPosition::from(counted.position),
+            "token": counted.token.map(|token| token.to_string()),
+        }))?,
+    }
+    Ok(Exit::Done)
+}
+
+/// One whole key on each line, without a header.
+fn keys_lines(output: Output, rows: &[Entry]) -> anyhow::Result<String> {
+    let line = |entry: &Entry| match output {
+        Output::Table => Ok(format!("{}\n", escape(&entry.key, usize::MAX))),
+        Output::Json => {
+            let mut object = Map::new();
+            insert_bytes(&mut object, "key", &entry.key);
+            object.insert("version".to_owned(), json!(JsonPosition::from(entry.version)));
+            json_line(&object)
+        }
+    };
+    rows.iter().map(line).collect()
 }
 
 fn rows_text(output: Output, rows: &[Entry], first: bool, key_chars_max: usize) -> anyhow::Result<String> {

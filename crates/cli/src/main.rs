@@ -19,9 +19,12 @@ mod failover;
 mod history;
 mod input;
 mod kv;
+mod lease;
 mod load;
+mod lock;
 mod members;
 mod output;
+mod prepared;
 mod promote;
 mod recover;
 mod regain;
@@ -33,8 +36,10 @@ mod server;
 mod status;
 mod switchover;
 mod sync;
+mod txn;
 mod version;
 mod wal;
+mod watch;
 
 use anyhow::Context as _;
 use clap::CommandFactory;
@@ -132,6 +137,13 @@ async fn run(cli: Cli) -> anyhow::Result<Exit> {
         Command::Put(args) => traced("put", async { kv::put(&connect().await?, output, args).await }).await,
         Command::Delete(args) => traced("delete", async { kv::delete(&connect().await?, output, args).await }).await,
         Command::Scan(mut args) => kv::scan(&connect_to_read(&mut args.read).await?, output, args).await,
+        Command::Incr(args) => traced("incr", async { txn::increment(&connect().await?, output, args).await }).await,
+        Command::Txn(args) => traced("txn", txn::run(connect, output, args, None)).await,
+        Command::Watch(args) => watch::run(&connect().await?, output, args).await,
+        Command::Lease(command) => lease::run(&connect().await?, output, command).await,
+        Command::Lock(args) => lock::run(&connect().await?, args).await,
+        Command::Prepare(args) => traced("prepare", txn::run(connect, output, args.txn, Some(args.global_id))).await,
+        Command::Prepared(command) => prepared::run(&connect().await?, output, command).await,
         Command::Dump(mut args) => dump::run(connect_to_read(&mut args.read).await?, args).await,
         Command::Load(args) => load::run(connect().await?, output, args).await,
         Command::Cert(command) => cert::run(output, command),

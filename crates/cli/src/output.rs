@@ -5,13 +5,15 @@
 
 use std::fmt::Display;
 use std::io::{self, Write};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use comfy_table::{Cell, CellAlignment, Table, presets};
 use serde::{Deserialize, Serialize};
+use understudy_api::convert::timestamp_from_millis;
+use understudy_server::settings::format_ms;
 pub use understudy_types::text::{bytes_text, one_line};
 use understudy_types::{Lsn, Position};
 
@@ -132,9 +134,41 @@ pub fn millis_text(duration: Duration) -> String {
     format!("{} ms", duration.as_millis())
 }
 
+/// A duration in JSON.
+pub fn millis(duration: Duration) -> u64 {
+    duration.as_millis().try_into().unwrap_or(u64::MAX)
+}
+
+/// A duration in its two largest units, as commands accept it.
+pub fn duration_text(duration: Duration) -> String {
+    const UNITS_MS: [u64; 5] = [86_400_000, 3_600_000, 60_000, 1_000, 1];
+    let ms = millis(duration);
+    match UNITS_MS.windows(2).find(|units| ms >= units[0]) {
+        None => format!("{ms}ms"),
+        Some(_) if ms < 60_000 => format!("{}s", Duration::from_millis(ms - ms % 100).as_secs_f64()),
+        Some(units) => {
+            let parts = [ms - ms % units[0], ms % units[0] - ms % units[1]];
+            parts.into_iter().filter(|part| *part > 0).map(format_ms).collect()
+        }
+    }
+}
+
+/// A time in RFC 3339.
+pub fn time_text(time: SystemTime) -> String {
+    let unix_ms = millis(time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default());
+    timestamp_from_millis(unix_ms.try_into().unwrap_or(i64::MAX)).to_string()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn durations_are_short() {
+        let texts =
+            [0, 999, 1_000, 29_987, 60_000, 3_599_999, 90_061_000].map(Duration::from_millis).map(duration_text);
+        assert_eq!(texts, ["0ms", "999ms", "1s", "29.9s", "1min", "59min59s", "1d1h"]);
+    }
 
     #[test]
     fn numbers_are_aligned_to_the_right() {

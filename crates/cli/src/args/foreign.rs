@@ -7,9 +7,12 @@ use understudy_server::config::flag;
 use understudy_server::settings::{counterpart, instead_of};
 
 /// Their commands, and what follows `understudy` in ours.
-pub(super) const COMMANDS: [(&[&str], &str); 25] = [
+pub(super) const COMMANDS: [(&[&str], &str); 28] = [
     (&["del", "rm"], "delete"),
     (&["range", "ls"], "scan"),
+    (&["increment", "incrby", "decr"], "incr"),
+    (&["elect"], "lock"),
+    (&["pg_prepared_xacts"], "prepared list"),
     (&["member"], "members"),
     (&["endpoint", "health", "list", "topology"], "status"),
     (&["isready", "pg_isready"], "ping"),
@@ -36,13 +39,17 @@ pub(super) const COMMANDS: [(&[&str], &str); 25] = [
 ];
 
 /// Their flags, and ours. The flags of servers are found among the settings.
-pub(super) const FLAGS: [(&[&str], &str); 20] = [
+pub(super) const FLAGS: [(&[&str], &str); 24] = [
     (&["--host", "--port", "-p", "--endpoint"], "--endpoints"),
     (&["--write-out", "-w"], "--output"),
     (&["--command-timeout", "--dial-timeout"], "--timeout"),
     (&["--pgdata", "-D"], "--data-dir"),
     (&["--config-file"], "--config"),
     (&["--rev"], "--at"),
+    (&["--prev-kv"], "--previous"),
+    (&["--count-only"], "--count"),
+    (&["--order"], "--reverse"),
+    (&["--nonblock"], "--try"),
     (&["--hex"], "--hex-key"),
     (&["--peer-urls"], "--peer-address"),
     (&["--candidate"], "--to"),
@@ -60,15 +67,19 @@ pub(super) const FLAGS: [(&[&str], &str); 20] = [
 ];
 
 /// Their commands and flags without a direct counterpart.
-pub(super) const OTHERS: [(&[&str], &str); 10] = [
-    (&["txn"], "put and delete take --if-version, and put takes --if-absent; a commit of several keys needs the API"),
-    (&["--prefix", "--from-key", "--keys-only"], "scan reads a range of keys; get and delete take one key"),
+pub(super) const OTHERS: [(&[&str], &str); 11] = [
+    (&["--interactive", "-i"], "txn takes its compares and steps as arguments, or with --file"),
+    (
+        &["--prefix", "--from-key", "--keys-only"],
+        "scan reads a range of keys, and get only one; delete takes --prefix, and watch always a prefix",
+    ),
     (&["--print-value-only"], "get always prints only the value"),
     (&["compact", "compaction", "defrag", "vacuum"], "old versions are removed automatically after history_retention"),
     (&["rewind", "pg_rewind"], "a former primary rejoins automatically"),
     (&["reload"], "a server reads its configuration again after SIGHUP"),
     (&["--force-new-cluster"], "understudy recover makes a new cluster of one surviving node"),
-    (&["watch", "lease", "lock", "elect", "--lease"], "there are no watches, leases or locks"),
+    (&["--ignore-lease"], "a put in understudy txn can have keep-expiry"),
+    (&["--json"], "-o json prints JSON"),
     (
         &["--password", "-W"],
         "a password comes from a prompt, --password-file or UNDERSTUDY_PASSWORD, never from a flag",
@@ -80,7 +91,8 @@ pub(super) const OTHERS: [(&[&str], &str); 10] = [
 ];
 
 /// Subcommands that mean something else at the top level: our command, their subcommand, and what we have for it.
-const SUBCOMMANDS: [(&str, &str, &str); 15] = [
+const SUBCOMMANDS: [(&str, &str, &str); 16] = [
+    ("lease", "timetolive", "lease show"),
     ("members", "update", "members set-address"),
     ("members", "ls", "members list"),
     ("config", "list", "config show"),
@@ -122,9 +134,11 @@ fn pointer(word: &str, words: &[OsString]) -> Option<String> {
         let name = word.strip_prefix("--").filter(|_| has("server"))?;
         counterpart(name).map(|ours| format!("the corresponding flag is {}", flag(ours))).or_else(|| instead_of(name))
     };
+    let of_watch = || (word == "--rev" && has("watch")).then(|| "the corresponding flag is --from".to_owned());
     let subcommand = SUBCOMMANDS.iter().find(|(command, theirs, _)| has(command) && *theirs == word);
     let command = subcommand.map(|(_, _, ours)| *ours).or_else(|| find(&COMMANDS));
     of_server()
+        .or_else(of_watch)
         .or_else(|| command.map(|ours| format!("the corresponding command is \"understudy {ours}\"")))
         .or_else(|| find(&FLAGS).map(|ours| format!("the corresponding flag is {ours}")))
         .or_else(|| find(&OTHERS).map(str::to_owned))
@@ -163,6 +177,8 @@ mod tests {
             ("understudy snapshot save x", "\"understudy backup create\""),
             ("understudy config list", "\"understudy config show\""),
             ("understudy get k --prefix", "scan reads a range"),
+            ("understudy watch k --rev 7", "flag is --from"),
+            ("understudy lease timetolive 1", "\"understudy lease show\""),
             ("understudy get k --write-out=json", "flag is --output"),
             ("understudy status --port 1", "flag is --endpoints"),
             ("understudy server --port 1", "flag is --listen"),

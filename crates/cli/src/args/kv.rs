@@ -4,14 +4,17 @@ use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
 use understudy_client::{ReadOptions, ReadPreference};
-use understudy_types::{DurabilityLevel, Position, RequestId, SessionToken};
+use understudy_types::{DurabilityLevel, LeaseId, Position, RequestId, SessionToken};
 
-use super::values::{Span, parse_position, parse_request_id, parse_token, parse_version};
+use super::values::{Span, Ttl, parse_lease, parse_position, parse_request_id, parse_token, parse_version};
 
 #[derive(Debug, Args)]
 pub struct GetArgs {
     /// The key to read
     pub key: String,
+    /// Show the version, the creation, the number of writes, the lease and the remaining time; -o json always does
+    #[arg(long)]
+    pub info: bool,
     #[command(flatten)]
     pub keys: KeyArgs,
     #[command(flatten)]
@@ -121,6 +124,12 @@ pub struct PutArgs {
     /// Only if the key does not exist
     #[arg(long, conflicts_with = "if_version")]
     pub if_absent: bool,
+    /// Delete the key after this time [default: never, even if its previous value would have expired]
+    #[arg(long, value_name = "DURATION")]
+    pub ttl: Option<Ttl>,
+    /// Delete the key when this lease ends
+    #[arg(long, value_name = "ID", value_parser = parse_lease, conflicts_with = "ttl")]
+    pub lease: Option<LeaseId>,
     #[command(flatten)]
     pub keys: KeyArgs,
     #[command(flatten)]
@@ -131,6 +140,12 @@ pub struct PutArgs {
 pub struct DeleteArgs {
     /// The key to delete
     pub key: String,
+    /// Delete all keys that begin with KEY; many keys take several commits
+    #[arg(long, conflicts_with_all = ["if_version", "durability", "request_id"])]
+    pub prefix: bool,
+    /// Allow an empty prefix, which deletes all keys
+    #[arg(long, requires = "prefix")]
+    pub yes: bool,
     #[command(flatten)]
     pub keys: KeyArgs,
     #[command(flatten)]
@@ -142,6 +157,13 @@ pub struct CommitArgs {
     /// Only if the key has this version, LSN@TIMELINE, as put and scan print it
     #[arg(long, value_name = "VERSION", value_parser = parse_version)]
     pub if_version: Option<Position>,
+    #[command(flatten)]
+    pub write: WriteArgs,
+}
+
+/// Options of every write.
+#[derive(Debug, Clone, Copy, Args)]
+pub struct WriteArgs {
     /// Durability level: off, local, remote_write, on or remote_apply [default: the cluster's]
     #[arg(long, value_name = "LEVEL")]
     pub durability: Option<DurabilityLevel>,
@@ -173,6 +195,36 @@ pub struct ScanArgs {
     /// Maximum number of keys; 0 means no limit
     #[arg(long, default_value_t = 0)]
     pub limit: u64,
+    /// Begin with the last key
+    #[arg(long)]
+    pub reverse: bool,
+    /// Print only the keys, one on each line
+    #[arg(long)]
+    pub keys_only: bool,
+    /// Print only the number of keys
+    #[arg(long, conflicts_with_all = ["limit", "reverse", "keys_only"])]
+    pub count: bool,
     #[command(flatten)]
     pub read: ReadArgs,
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Each change is one line that begins with the position of its commit. To continue later, give --from the last
+position of which you have processed all lines. With -o json, each commit is one line, and a line without
+changes tells how far the watch has come.")]
+pub struct WatchArgs {
+    /// Watch the keys that begin with this; '' for all keys
+    pub prefix: String,
+    /// Begin after this position, as this or another command has printed it [default: now]
+    #[arg(long, value_name = "POSITION", value_parser = parse_position)]
+    pub from: Option<Position>,
+    /// Also print the value that each change has replaced
+    #[arg(long)]
+    pub previous: bool,
+    /// Exit after this number of commits [default: no limit]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    pub limit: Option<u64>,
+    #[command(flatten)]
+    pub keys: KeyArgs,
 }

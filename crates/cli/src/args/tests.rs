@@ -65,6 +65,19 @@ fn invalid_arguments_are_refused_with_a_hint() {
         ("understudy wal dump x --from 17", "16/B374D848"),
         ("understudy wal dump x --kind abort", "restore-point"),
         ("understudy scan --prefix a --start b", "cannot be used"),
+        ("understudy scan --count --limit 1", "cannot be used"),
+        ("understudy put k v --ttl 30", "30s"),
+        ("understudy put k v --ttl 0s", "1ms to 100 years"),
+        ("understudy put k v --lease 17", "16 hexadecimal digits"),
+        ("understudy put k v --ttl 1s --lease 00000000000000ff", "cannot be used"),
+        ("understudy delete --prefix", "KEY"),
+        ("understudy delete --prefix a --if-version 0/1@1", "cannot be used"),
+        ("understudy incr k 1.5", "invalid digit"),
+        ("understudy txn", "WORD"),
+        ("understudy txn get k --file x", "cannot be used"),
+        ("understudy lease grant 999ms", "from 1s"),
+        ("understudy lock l", "COMMAND"),
+        ("understudy lock l --try --wait 1s -- true", "cannot be used"),
         ("understudy frobnicate", "unrecognized"),
         ("understudy status --frobnicate", "unexpected"),
     ] {
@@ -72,6 +85,13 @@ fn invalid_arguments_are_refused_with_a_hint() {
         assert_eq!(error.exit_code(), 2, "{line}");
         assert!(error.to_string().contains(hint), "{line}: {error}");
     }
+}
+
+#[test]
+fn a_transaction_has_negative_numbers_and_flags_anywhere() {
+    let cli = parse("understudy txn incr k -1 -o json get k -- put k -v").expect("a command line");
+    let Command::Txn(args) = cli.command else { panic!("{cli:?}") };
+    assert_eq!((args.words.join(" ").as_str(), cli.global.output), ("incr k -1 get k put k -v", Output::Json));
 }
 
 #[test]

@@ -13,8 +13,9 @@ use clap::{Arg, Command};
 use serde_json::Value;
 use understudy_server::config::{expand_home, repository};
 use understudy_server::settings::{parse_bytes, parse_ms};
+use understudy_types::limits::{LEASE_TTL_MIN, TTL_MAX};
 use understudy_types::text::shown;
-use understudy_types::{Lsn, Position, RequestId, SegmentSize, SessionToken, TimelineId};
+use understudy_types::{LeaseId, Lsn, Position, RequestId, SegmentSize, SessionToken, TimelineId};
 
 use crate::output::print_note;
 
@@ -63,6 +64,31 @@ impl FromStr for Span {
     }
 }
 
+/// How long a key or a lease lasts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Ttl(pub Duration);
+
+impl FromStr for Ttl {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let ttl = parse_ms(text).map(Duration::from_millis).filter(|ttl| !ttl.is_zero() && *ttl <= TTL_MAX);
+        ttl.map(Self).ok_or("expected a duration from 1ms to 100 years, with a unit such as 250ms, 30s, 5min or 7d")
+    }
+}
+
+pub(super) fn parse_lease_ttl(text: &str) -> Result<Ttl, &'static str> {
+    let ttl = text.parse().ok().filter(|Ttl(ttl)| *ttl >= LEASE_TTL_MIN);
+    ttl.ok_or("expected a duration from 1s to 100 years, with a unit such as 30s, 5min or 7d")
+}
+
+/// Also accepts the decimal number that grpcurl prints, which nearly always has more than 16 digits.
+pub fn parse_lease(text: &str) -> Result<LeaseId, &'static str> {
+    let text = text.trim();
+    let decimal = || text.parse().ok().filter(|number| text.len() > 16 && *number > 0).map(LeaseId::new);
+    text.parse().ok().or_else(decimal).ok_or("expected 16 hexadecimal digits, as `understudy lease grant` prints them")
+}
+
 pub(super) fn parse_size(text: &str) -> Result<u64, &'static str> {
     parse_bytes(text).filter(|bytes| *bytes > 0).ok_or("expected a size such as 64kB, 50MB or 1.5GiB")
 }
@@ -77,12 +103,12 @@ pub(super) fn parse_position(text: &str) -> Result<Position, &'static str> {
     position(text.trim()).ok_or("expected an LSN such as 16/B374D848, its number from -o json, or LSN@TIMELINE")
 }
 
-pub(super) fn parse_lsn(text: &str) -> Result<Lsn, &'static str> {
+pub fn parse_lsn(text: &str) -> Result<Lsn, &'static str> {
     parse_position(text).map(|position| position.lsn)
 }
 
 /// A version needs its timeline: after a failover, another write may have the same LSN.
-pub(super) fn parse_version(text: &str) -> Result<Position, &'static str> {
+pub fn parse_version(text: &str) -> Result<Position, &'static str> {
     let version = position(text.trim()).filter(|version| version.timeline != TimelineId::NONE);
     version.ok_or("expected LSN@TIMELINE such as 0/010000A0@1, or the whole version from -o json")
 }
@@ -144,6 +170,15 @@ mod tests {
         }
         for text in ["", "17", "02000000", "1/A0@", "1/A0@0", "1/A0@1@2", r#"{"lsn": 4294967456}"#] {
             assert!(parse_position(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_lease_is_accepted_as_commands_and_grpcurl_print_it() {
+        let lease = LeaseId::new(0x1234_5678_9012_3456);
+        assert_eq!([parse_lease("1234567890123456\n"), parse_lease(&lease.get().to_string())], [Ok(lease); 2]);
+        for text in ["", "17", "0000000000000000", "00000000000000000", "123456789012345g"] {
+            assert!(parse_lease(text).is_err(), "{text}");
         }
     }
 

@@ -1,0 +1,106 @@
+//! `understudy lock`: runs a command while a lock is held.
+
+mod process;
+
+use std::io::ErrorKind;
+use std::pin::pin;
+use std::time::Duration;
+
+use anyhow::bail;
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep, timeout};
+use understudy_client::{Client, Lock};
+use understudy_types::text::shown;
+
+use self::process::{Process, Signals, code_of_signal};
+use crate::args::LockArgs;
+use crate::exit::Exit;
+use crate::output::print_note;
+
+/// The time between SIGTERM and SIGKILL is this fraction of the ttl, and at most [`GRACE_MAX`].
+const GRACE_DIVISOR: u32 = 5;
+const GRACE_MAX: Duration = Duration::from_secs(10);
+/// How long the command tries to release the lock or to leave its queue. Otherwise that happens after the ttl.
+const RELEASE_TIME: Duration = Duration::from_secs(5);
+/// Timers stand still while the machine is suspended, so the remaining time is checked this often.
+const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(1);
+
+pub async fn run(client: &Client, args: LockArgs) -> anyhow::Result<Exit> {
+    let mut signals = Signals::catch()?;
+    let lock = match acquire(client, &args, &mut signals).await? {
+        Ok(lock) => lock,
+        Err(exit) => return Ok(exit),
+    };
+    let outcome = supervise(&lock, &args, &mut signals).await;
+    let is_released = timeout(RELEASE_TIME, lock.unlock()).await.is_ok_and(|released| released.is_ok());
+    if !is_released && outcome.is_ok() {
+        print_note(format!("warning: cannot release lock \"{}\"; it ends after its ttl", shown(&args.name)));
+    }
+    outcome
+}
+
+/// Returns the lock, or the exit code if the wait has ended without it.
+async fn acquire(client: &Client, args: &LockArgs, signals: &mut Signals) -> anyhow::Result<Result<Lock, Exit>> {
+    let interrupted = Notify::new();
+    let give_up = async {
+        tokio::select! {
+            () = interrupted.notified() => {}
+            () = sleep(args.wait.map_or(Duration::MAX, |wait| wait.0)) => {}
+        }
+    };
+    let mut acquired = pin!(async {
+        match args.only_try {
+            true => client.try_lock(args.name.clone(), args.ttl.0).await,
+            false => client.lock_until(args.name.clone(), args.ttl.0, give_up).await,
+        }
+    });
+    tokio::select! {
+        lock = &mut acquired => Ok(lock?.ok_or_else(|| {
+            let name = shown(&args.name);
+            print_note(format!("error: somebody else has lock \"{name}\"; the command was not run"));
+            Exit::Negative
+        })),
+        signal = signals.next() => {
+            // A place that stays in the queue would hold up the others for its ttl.
+            interrupted.notify_one();
+            timeout(RELEASE_TIME, async { acquired.await.ok()??.unlock().await.ok() }).await.ok();
+            Ok(Err(Exit::Command(code_of_signal(signal.as_raw()))))
+        }
+    }
+}
+
+async fn supervise(lock: &Lock, args: &LockArgs, signals: &mut Signals) -> anyhow::Result<Exit> {
+    let Some((binary, arguments)) = args.command.split_first() else { bail!("give a command after --") };
+    let mut process = match Process::start(binary, arguments, lock.token()) {
+        Ok(process) => process,
+        Err(error) => {
+            let binary = binary.to_string_lossy();
+            let hint = if binary.contains(' ') { "; for a shell, write sh -c before it" } else { "" };
+            print_note(format!("error: cannot run \"{}\": {error}{hint}", shown(&binary)));
+            return Ok(Exit::Command(if error.kind() == ErrorKind::NotFound { 127 } else { 126 }));
+        }
+    };
+    let (name, grace) = (shown(&args.name), (args.ttl.0 / GRACE_DIVISOR).min(GRACE_MAX));
+    let (mut lost, mut running_out) = (pin!(lock.lost()), pin!(running_out(lock, grace)));
+    let why = loop {
+        tokio::select! {
+            biased;
+            code = process.wait() => match lock.is_held() {
+                true => return Ok(Exit::Command(code?)),
+                false => bail!("lock \"{name}\" may have been lost before the command ended with exit code {}", code?),
+            },
+            () = &mut lost => break "its lease has ended, or its key was deleted",
+            () = &mut running_out => break "the cluster does not renew its lease",
+            signal = signals.next() => process.pass_on(signal),
+        }
+    };
+    process.stop(Instant::now() + lock.lease().remaining().min(grace)).await;
+    bail!("the command was stopped, because lock \"{name}\" may be lost: {why}")
+}
+
+/// Returns when the lock is certain to last only for `grace`.
+async fn running_out(lock: &Lock, grace: Duration) {
+    while let Some(left) = lock.lease().remaining().checked_sub(grace).filter(|left| !left.is_zero()) {
+        sleep(left.min(CHECK_INTERVAL_MAX)).await;
+    }
+}

@@ -1,0 +1,182 @@
+//! The command that runs under a lock, and its signals.
+//!
+//! The command stays in our process group, so that it can use the terminal. Its descendants are therefore found in `/proc`.
+
+use std::collections::BTreeSet;
+use std::ffi::OsString;
+use std::io;
+use std::os::unix::process::ExitStatusExt as _;
+use std::process::ExitStatus;
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use futures::stream::{self, BoxStream, SelectAll};
+use rustix::process::{Pid, Signal, getpid, getppid, kill_process, set_parent_process_death_signal};
+use tokio::process::{Child, Command};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::{Instant, sleep};
+use understudy_types::variable;
+
+const PASSED_ON: [Signal; 6] = [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM, Signal::USR1, Signal::USR2];
+const POLL: Duration = Duration::from_millis(10);
+
+/// The signals that this process receives.
+pub struct Signals(SelectAll<BoxStream<'static, Signal>>);
+
+impl Signals {
+    /// A signal that is ignored, for example by `nohup`, gets no handler, so that the command ignores it, too.
+    pub fn catch() -> io::Result<Self> {
+        let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+        let mask = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
+        let mut streams = SelectAll::new();
+        for kind in PASSED_ON.into_iter().filter(|kind| mask.unwrap_or(0) & (1 << (kind.as_raw() - 1)) == 0) {
+            let mut received = signal(SignalKind::from_raw(kind.as_raw()))?;
+            streams.push(stream::poll_fn(move |context| received.poll_recv(context)).map(move |()| kind).boxed());
+        }
+        Ok(Self(streams))
+    }
+
+    pub async fn next(&mut self) -> Signal {
+        match self.0.next().await {
+            Some(signal) => signal,
+            None => std::future::pending().await,
+        }
+    }
+}
+
+/// The exit code by which a shell reports a death by this signal.
+pub fn code_of_signal(number: i32) -> u8 {
+    u8::try_from(128 + number).unwrap_or(u8::MAX)
+}
+
+pub struct Process(Child);
+
+impl Process {
+    /// Must be called on the main thread: the kernel kills the command when the thread that has started it ends.
+    pub fn start(binary: &OsString, arguments: &[OsString], fencing_token: u64) -> io::Result<Self> {
+        let mut command = Command::new(binary);
+        command.args(arguments).env(variable::FENCING_TOKEN, fencing_token.to_string());
+        let parent = getpid();
+        let die_with_parent = move || {
+            set_parent_process_death_signal(Some(Signal::KILL))?;
+            if getppid() == Some(parent) { Ok(()) } else { Err(rustix::io::Errno::SRCH.into()) }
+        };
+        #[expect(unsafe_code, reason = "the function makes two system calls, and neither allocates nor locks")]
+        unsafe {
+            command.pre_exec(die_with_parent);
+        }
+        command.spawn().map(Self)
+    }
+
+    /// Waits for the end, and returns the exit code as a shell reports it.
+    pub async fn wait(&mut self) -> io::Result<u8> {
+        let code = |status: ExitStatus| status.code().and_then(|code| u8::try_from(code).ok());
+        let status = self.0.wait().await?;
+        Ok(code(status).or_else(|| status.signal().map(code_of_signal)).unwrap_or(u8::MAX))
+    }
+
+    pub fn pass_on(&self, signal: Signal) {
+        // The terminal sends these to the whole foreground group, and many commands take a second one as "abort".
+        let is_from_terminal =
+            [Signal::INT, Signal::QUIT].contains(&signal) && Stat::of(getpid()).is_some_and(|stat| stat.is_foreground);
+        if !is_from_terminal {
+            send(self.pid(), signal);
+        }
+    }
+
+    /// Sends SIGTERM to the command and its descendants, and SIGKILL to those that still run at `deadline`.
+    pub async fn stop(self, deadline: Instant) {
+        let mut running = with_descendants(self.pid().into_iter().collect());
+        send(running.iter().copied().chain(self.pid().filter(|pid| !running.contains(pid))), Signal::TERM);
+        while !running.is_empty() && Instant::now() + POLL < deadline {
+            sleep(POLL).await;
+            running = with_descendants(running);
+        }
+        send(running.into_iter().chain(self.pid()), Signal::KILL);
+    }
+
+    fn pid(&self) -> Option<Pid> {
+        Pid::from_raw(self.0.id()?.try_into().ok()?)
+    }
+}
+
+fn send(pids: impl IntoIterator<Item = Pid>, signal: Signal) {
+    for pid in pids {
+        // The process may have ended just now.
+        kill_process(pid, signal).ok();
+    }
+}
+
+/// Those of `roots` that still run, and their descendants.
+fn with_descendants(roots: Vec<Pid>) -> Vec<Pid> {
+    let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
+    let pids = entries.filter_map(|entry| Pid::from_raw(entry.file_name().to_str()?.parse().ok()?));
+    let all: Vec<(Pid, Stat)> = pids.filter_map(|pid| Some((pid, Stat::of(pid).filter(|it| !it.has_ended)?))).collect();
+    let mut found: BTreeSet<i32> = roots.iter().map(|pid| pid.as_raw_pid()).collect();
+    while let Some((child, _)) =
+        all.iter().find(|(pid, stat)| found.contains(&stat.parent) && !found.contains(&pid.as_raw_pid()))
+    {
+        found.insert(child.as_raw_pid());
+    }
+    all.into_iter().map(|(pid, _)| pid).filter(|pid| found.contains(&pid.as_raw_pid())).collect()
+}
+
+/// A part of `/proc/PID/stat`.
+#[derive(Debug, PartialEq, Eq)]
+struct Stat {
+    has_ended: bool,
+    parent: i32,
+    is_foreground: bool,
+}
+
+impl Stat {
+    fn of(pid: Pid) -> Option<Self> {
+        Self::parse(&String::from_utf8_lossy(&std::fs::read(format!("/proc/{}/stat", pid.as_raw_pid())).ok()?))
+    }
+
+    /// The name of the process comes first, in parentheses, and may contain any character.
+    fn parse(text: &str) -> Option<Self> {
+        let fields: Vec<&str> = text.rsplit_once(')')?.1.split_whitespace().collect();
+        let [state, parent, group, _session, _terminal, foreground, ..] = fields[..] else { return None };
+        Some(Self { has_ended: state == "Z", parent: parent.parse().ok()?, is_foreground: group == foreground })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_name_of_a_process_does_not_confuse_its_fields() {
+        let stat = Stat::parse("41 (a) Z 1 (b) S 7 40 40 34816 40 4194304");
+        assert_eq!(stat, Some(Stat { has_ended: false, parent: 7, is_foreground: true }));
+        let stat = Stat::parse("41 (sh) Z 7 40 40 0 -1 4194304");
+        assert_eq!(stat, Some(Stat { has_ended: true, parent: 7, is_foreground: false }));
+    }
+
+    #[tokio::test]
+    async fn the_exit_code_is_that_of_a_shell() {
+        for (script, code) in [("exit $UNDERSTUDY_FENCING_TOKEN", 42), ("kill -TERM $$", 143)] {
+            let mut process = Process::start(&"sh".into(), &["-c".into(), script.into()], 42).unwrap();
+            assert_eq!(process.wait().await.unwrap(), code);
+        }
+    }
+
+    #[tokio::test]
+    async fn descendants_that_ignore_sigterm_are_killed() {
+        let script = "trap '' TERM; sleep 600 & wait";
+        let process = Process::start(&"sh".into(), &["-c".into(), script.into()], 1).unwrap();
+        let mut running = Vec::new();
+        while running.len() < 2 {
+            sleep(POLL).await;
+            running = with_descendants(process.pid().into_iter().collect());
+        }
+        process.stop(Instant::now()).await;
+        let ended = async {
+            while !with_descendants(running.clone()).is_empty() {
+                sleep(POLL).await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(60), ended).await.unwrap();
+    }
+}
