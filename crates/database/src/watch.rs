@@ -1,0 +1,279 @@
+//! Watches: the committed changes of some keys, in order, on any node.
+//!
+//! ```text
+//! visible WAL -> dispatcher: decodes a page once, finds the watchers of its keys in the index, wakes them
+//!                   -> the newest pages, shared and limited in size
+//!                         -> a watcher takes its changes when its caller asks for them
+//! older WAL   ------------------^ if the pages that it needs are gone
+//! ```
+//!
+//! A watcher has no queue and no task. Between two calls it holds only its keys and its position, however far it is
+//! behind. It reads the WAL itself until it reaches the kept pages again.
+//!
+//! Every position that a watch reports is visible, and comes after all changes up to it. A failover takes none of them
+//! back (INV-VISIBLE), so a new watch after that position continues on any node without a hole or a repeat. Where a
+//! failover may lose data, the position is then refused as abandoned.
+
+mod condition;
+mod dispatcher;
+mod index;
+mod page;
+mod ranges;
+
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+
+use futures::FutureExt;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::Instant;
+use understudy_api::error::RpcError;
+use understudy_engine::{ChangesError, Engine, Item};
+use understudy_rules::access::{Caller, KeyUse, Need};
+use understudy_store::KeyRange;
+use understudy_types::limits::{self, WATCH_KEY_BYTES_PER_SLOT, WATCH_KEYS_MAX, WATCHES_MAX};
+use understudy_types::{Position, TimelineId};
+use understudy_wal::Op;
+
+use crate::access::{For, Reader, keys_of};
+use crate::reads::{Consistency, ReadParts};
+use crate::{Database, StoreReads, read_error};
+use condition::Condition;
+use dispatcher::{Dispatcher, Subscription, Work};
+use page::{Batch, PAGE_BYTES, Page};
+use ranges::Ranges;
+
+const OPERATION: &str = "the watch";
+/// Small batches keep the pauses of a user with a limit short.
+const PACED_BATCHES_PER_SECOND: u64 = 4;
+
+#[derive(Debug, Clone, Default)]
+pub struct WatchRequest {
+    /// They may overlap.
+    pub ranges: Vec<KeyRange>,
+    /// `None` to begin at the visible position of this node.
+    pub after: Option<Position>,
+    pub with_previous: bool,
+}
+
+#[derive(Debug, Clone)]
+pub enum Event {
+    /// All changes up to this position have been returned.
+    Progress(Position),
+    /// The changes of one commit: at least one, and each key once.
+    Commit { position: Position, time_us: i64, changes: Vec<Change> },
+}
+
+#[derive(Debug, Clone)]
+pub struct Change {
+    pub op: Op,
+    pub previous: Previous,
+}
+
+/// What a key had before a commit.
+#[derive(Debug, Clone)]
+pub enum Previous {
+    /// It was not asked for, or the key did not exist.
+    None,
+    Entry(Box<Item>),
+    /// The previous entries of the commit have reached their limit.
+    Omitted,
+}
+
+/// The watches of one node.
+pub(crate) struct Watches {
+    slots: Arc<Semaphore>,
+    condition: Condition,
+    dispatcher: Mutex<Weak<Dispatcher>>,
+    pages_bytes_max: usize,
+    /// Apart from those of reads, which would otherwise wait behind thousands of watchers.
+    disk_reads: StoreReads,
+}
+
+impl Watches {
+    pub(crate) fn new(parts: ReadParts) -> Self {
+        Self {
+            slots: Arc::new(Semaphore::new(WATCHES_MAX)),
+            dispatcher: Mutex::default(),
+            pages_bytes_max: parts.memory.wal_ring_bytes,
+            disk_reads: StoreReads::new(parts.memory.store_reads.div_ceil(4).max(2)),
+            condition: Condition::new(parts),
+        }
+    }
+
+    fn slot(&self, ranges: &Ranges) -> Result<OwnedSemaphorePermit, RpcError> {
+        let count = u32::try_from(1 + ranges.memory_bytes() / WATCH_KEY_BYTES_PER_SLOT).unwrap_or(u32::MAX);
+        Arc::clone(&self.slots).try_acquire_many_owned(count).map_err(|_| RpcError::too_many_watchers(WATCHES_MAX))
+    }
+
+    /// The running dispatcher, or a new one. A node opens an engine only after the last one has shut down, so a
+    /// dispatcher that passes the check belongs to `engine` if that passes it afterwards.
+    fn dispatcher(&self, engine: &Engine) -> Result<Arc<Dispatcher>, RpcError> {
+        let mut present = self.dispatcher.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_running =
+            |dispatcher: &Arc<Dispatcher>| dispatcher.engine().is_ok_and(|its| self.condition.check(&its).is_ok());
+        let running = present.upgrade().filter(is_running);
+        self.condition.check(engine)?;
+        let dispatcher =
+            running.unwrap_or_else(|| Dispatcher::start(engine.clone(), self.condition.clone(), self.pages_bytes_max));
+        *present = Arc::downgrade(&dispatcher);
+        Ok(dispatcher)
+    }
+}
+
+impl Database {
+    /// Begins a watch. If its position is not visible on this node yet, waits for it until `deadline`.
+    pub async fn watch(&self, caller: &Caller, request: WatchRequest, deadline: Instant) -> Result<Watch, RpcError> {
+        let WatchRequest { ranges, after, with_previous } = request;
+        let access_revision = self.guard.access_revision();
+
+        check_request(&ranges, after)?;
+        let keys: Vec<KeyUse<'_>> = ranges.iter().map(keys_of).collect();
+        self.guard.admit(caller, OPERATION, Need::Keys(&keys), For::AnyNode, 0)?;
+        let ranges = Arc::new(Ranges::new(&ranges));
+        let slot = self.watches.slot(&ranges)?;
+        let consistency = after.map_or(Consistency::Eventual { max_staleness_ms: None }, Consistency::At);
+        let point = self.reads.point(OPERATION, &consistency, deadline).await?;
+        let position = point.position;
+        point.engine.check_changes_kept(position.lsn).map_err(|error| changes_error(position, &error))?;
+        Ok(Watch {
+            subscription: self.watches.dispatcher(&point.engine)?.subscribe(ranges, position),
+            position,
+            has_begun: false,
+            with_previous,
+            reader: Reader { guard: self.guard.clone(), caller: caller.clone() },
+            access_revision,
+            disk_reads: self.watches.disk_reads.clone(),
+            _slot: slot,
+        })
+    }
+}
+
+fn check_request(ranges: &[KeyRange], after: Option<Position>) -> Result<(), RpcError> {
+    if ranges.is_empty() {
+        return Err(RpcError::invalid_argument("the watch has no keys; give a key, a prefix or a range"));
+    }
+    limits::at_most(OPERATION, ranges.len(), WATCH_KEYS_MAX, "keys, prefixes and ranges")?;
+    if after.is_some_and(|after| after.timeline == TimelineId::NONE || !after.lsn.is_valid()) {
+        return Err(RpcError::invalid_argument(
+            "the position of a watch needs a timeline of at least 1 and an LSN that is not 0; omit it to begin now",
+        ));
+    }
+    Ok(())
+}
+
+/// An open watch. Dropping it ends it.
+pub struct Watch {
+    subscription: Subscription,
+    /// All changes up to here have been returned.
+    position: Position,
+    has_begun: bool,
+    with_previous: bool,
+    reader: Reader,
+    /// The revision of the users and roles that last allowed this watch.
+    access_revision: u64,
+    disk_reads: StoreReads,
+    _slot: OwnedSemaphorePermit,
+}
+
+impl Watch {
+    /// Waits for the next events: at least one. The first event is progress with the position at which the watch
+    /// begins, and further progress comes about once a second. After an error the watch is over.
+    ///
+    /// Dropping the future loses no change. It must not be left pending, because it may hold a turn to read the disk.
+    pub async fn next(&mut self) -> Result<Vec<Event>, RpcError> {
+        if !std::mem::replace(&mut self.has_begun, true) {
+            return Ok(vec![Event::Progress(self.position)]);
+        }
+        loop {
+            let batch = self.next_batch().await?;
+            if batch.events.is_empty() {
+                self.advance(batch.position);
+                tokio::task::yield_now().await;
+                continue;
+            }
+            self.check_access()?;
+            self.advance(batch.position);
+            return Ok(batch.events);
+        }
+    }
+
+    fn advance(&mut self, position: Position) {
+        self.position = position;
+        self.subscription.took(position.lsn);
+    }
+
+    async fn next_batch(&self) -> Result<Batch, RpcError> {
+        // A user who is at the limit of bytes still gets progress.
+        let paced = self.reader.pace().now_or_never();
+        let work = match paced {
+            Some(_) => self.subscription.work(self.position, true).await?,
+            None => tokio::select! {
+                biased;
+                progress = self.subscription.work(self.position, false) => progress?,
+                _ = self.reader.pace() => return Ok(Batch::new(self.position, 0)),
+            },
+        };
+        let (after, pages) = match work {
+            Work::Progress(position) => return Ok(Batch::progress(position)),
+            Work::Read { after, pages } => (after, pages),
+        };
+        let quota = paced.flatten();
+        let rate = quota.as_ref().map(|quota| quota.limits.bytes_per_second).filter(|rate| *rate > 0);
+        let paced_bytes = rate.and_then(|rate| usize::try_from(rate.div_ceil(PACED_BATCHES_PER_SECOND)).ok());
+        let batch = self.read(Batch::new(after, paced_bytes.unwrap_or(usize::MAX).min(PAGE_BYTES)), pages).await?;
+        if let Some(quota) = quota {
+            quota.charge(batch.bytes);
+        }
+        Ok(batch)
+    }
+
+    /// Fills the batch from `pages`, or from the WAL if there are none.
+    async fn read(&self, batch: Batch, pages: Vec<Arc<Page>>) -> Result<Batch, RpcError> {
+        let (after, with_previous) = (batch.position, self.with_previous);
+        let too_old = move |error| read_error("a watch with previous values", after, &error);
+        if !pages.is_empty() && !with_previous {
+            return batch.fill(pages.iter().map(|page| &**page), &self.subscription.ranges, None).map_err(too_old);
+        }
+        let (dispatcher, ranges) = (Arc::clone(&self.subscription.dispatcher), Arc::clone(&self.subscription.ranges));
+        // Watchers that wait for their turn do not keep pages beyond the limit of the dispatcher.
+        let pages: Vec<Weak<Page>> = pages.into_iter().map(|page| Arc::downgrade(&page)).collect();
+        let read = move || {
+            let engine = dispatcher.engine()?;
+            let mut pages: Vec<Arc<Page>> = pages.iter().map_while(Weak::upgrade).collect();
+            if pages.is_empty() {
+                let changes = engine.changes(after.lsn, PAGE_BYTES).map_err(|error| changes_error(after, &error))?;
+                pages.extend(changes.map(|changes| Arc::new(Page::new(after.lsn, changes))));
+            }
+            batch.fill(pages.iter().map(|page| &**page), &ranges, with_previous.then_some(&engine)).map_err(too_old)
+        };
+        self.disk_reads.run(OPERATION, after, move || Ok(read())).await?
+    }
+
+    /// Runs before anything is returned, so at least once a second. Waiting for changes of the view instead would wake
+    /// every watcher at each beat.
+    fn check_access(&mut self) -> Result<(), RpcError> {
+        let revision = self.reader.guard.access_revision();
+        if revision != self.access_revision {
+            let keys: Vec<KeyUse<'_>> = self.subscription.ranges.iter().map(keys_of).collect();
+            self.reader.guard.authorize(
+                &self.reader.caller,
+                "the rest of the watch",
+                Need::Keys(&keys),
+                For::AnyNode,
+            )?;
+            self.access_revision = revision;
+        }
+        Ok(())
+    }
+}
+
+fn changes_error(after: Position, error: &ChangesError) -> RpcError {
+    match error {
+        ChangesError::Removed { first } => RpcError::changes_removed(after, *first),
+        ChangesError::Wal(_) | ChangesError::Decode(_) => {
+            RpcError::internal(format!("the watch cannot continue after {after}: {error}; ask another node"))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,140 @@
+//! The changes in a stretch of the WAL, and the selection of those that one watcher wants.
+
+use bytes::Bytes;
+use understudy_engine::{Changes, CommitChanges, Engine, ReadError};
+use understudy_types::limits::WATCH_PREVIOUS_BYTES_MAX;
+use understudy_types::{Lsn, Position};
+use understudy_wal::Op;
+
+use super::ranges::Ranges;
+use super::{Change, Event, Previous};
+
+/// The WAL of one page, and about the keys and values of one batch, unless a single commit is larger.
+pub(super) const PAGE_BYTES: usize = 64 << 10;
+/// What a change or a previous entry counts besides its key and value.
+const ENTRY_BYTES: usize = 64;
+
+/// The numbers of a commit in its page, and of an operation in that commit.
+type Place = (usize, usize);
+
+pub(super) struct Page {
+    /// The page has all commits that end after this LSN and at or before `end`.
+    pub after: Lsn,
+    pub end: Position,
+    pub memory_bytes: usize,
+    commits: Vec<CommitChanges>,
+    /// In the order of the keys. Of several operations of one commit on a key, only the last one is here.
+    by_key: Vec<Place>,
+}
+
+impl Page {
+    pub fn new(after: Lsn, changes: Changes) -> Self {
+        let Changes { commits, end, wal_bytes } = changes;
+        let places = commits.iter().enumerate().flat_map(|(at, commit)| (0..commit.ops.len()).map(move |op| (at, op)));
+        let mut by_key: Vec<Place> = places.rev().collect();
+        let memory_bytes = wal_bytes
+            + size_of::<Self>()
+            + commits.capacity() * size_of::<CommitChanges>()
+            + by_key.len() * (size_of::<Op>() + size_of::<Place>());
+        let key = |(commit, op): Place| commits[commit].ops[op].key();
+        by_key.sort_by(|a, b| key(*a).cmp(key(*b)));
+        by_key.dedup_by(|a, b| a.0 == b.0 && key(*a) == key(*b));
+        Self { after, end, memory_bytes, commits, by_key }
+    }
+
+    fn op(&self, (commit, op): Place) -> &Op {
+        &self.commits[commit].ops[op]
+    }
+
+    /// In ascending order.
+    pub fn keys(&self) -> Vec<&[u8]> {
+        self.by_key.iter().map(|place| &self.op(*place).key()[..]).collect()
+    }
+
+    /// The changes of `ranges` in the commits after `after`, in the order of the WAL.
+    fn select(&self, ranges: &Ranges, after: Lsn) -> Vec<Place> {
+        let below = |bound: &Bytes| self.by_key.partition_point(|place| self.op(*place).key() < bound);
+        let within = ranges
+            .iter()
+            .flat_map(|range| &self.by_key[below(&range.start)..range.end.as_ref().map_or(self.by_key.len(), below)]);
+        let mut places: Vec<Place> =
+            within.copied().filter(|(commit, _)| self.commits[*commit].position.lsn > after).collect();
+        places.sort_unstable();
+        places
+    }
+}
+
+/// Collects the next events of one watcher.
+pub(super) struct Batch {
+    pub events: Vec<Event>,
+    /// All changes up to here are in `events`, or in earlier batches.
+    pub position: Position,
+    /// Of keys and values.
+    pub bytes: usize,
+    /// The batch takes no further commit once it has this many bytes.
+    bytes_max: usize,
+}
+
+impl Batch {
+    pub fn new(position: Position, bytes_max: usize) -> Self {
+        Self { events: Vec::new(), position, bytes: 0, bytes_max }
+    }
+
+    pub fn progress(position: Position) -> Self {
+        Self { events: vec![Event::Progress(position)], ..Self::new(position, 0) }
+    }
+
+    /// Adds the changes of `ranges` until the batch is full. No change between the position and the first page may
+    /// match. With `previous_from`, this blocks on reads of the store.
+    pub fn fill<'a>(
+        mut self,
+        pages: impl IntoIterator<Item = &'a Page>,
+        ranges: &Ranges,
+        previous_from: Option<&Engine>,
+    ) -> Result<Self, ReadError> {
+        for page in pages {
+            for places in page.select(ranges, self.position.lsn).chunk_by(|a, b| a.0 == b.0) {
+                let CommitChanges { position, time_us, .. } = page.commits[places[0].0];
+                let ops = places.iter().map(|place| page.op(*place));
+                let mut changes: Vec<Change> =
+                    ops.map(|op| Change { op: op.clone(), previous: Previous::None }).collect();
+                self.bytes +=
+                    changes.iter().map(|change| change.op.key().len() + change.op.value().len()).sum::<usize>();
+                if let Some(engine) = previous_from {
+                    self.bytes += add_previous(engine, position.lsn, &mut changes)?;
+                }
+                self.events.push(Event::Commit { position, time_us, changes });
+                self.position = position;
+                if self.bytes >= self.bytes_max {
+                    return Ok(self);
+                }
+            }
+            if page.end.lsn > self.position.lsn {
+                self.position = page.end;
+            }
+        }
+        Ok(self)
+    }
+}
+
+/// Reads the entries that the commit at `lsn` has replaced, as many as the limit allows. Returns the size of their values.
+fn add_previous(engine: &Engine, lsn: Lsn, changes: &mut [Change]) -> Result<usize, ReadError> {
+    let before = Lsn::new(lsn.get() - 1);
+    let (mut counted, mut value_bytes) = (0, 0);
+    for change in changes {
+        change.previous = Previous::Omitted;
+        if counted > WATCH_PREVIOUS_BYTES_MAX {
+            continue;
+        }
+        let Some(item) = engine.get(change.op.key(), before)? else {
+            change.previous = Previous::None;
+            continue;
+        };
+        counted += ENTRY_BYTES + item.key.len() + item.value.len();
+        if counted <= WATCH_PREVIOUS_BYTES_MAX {
+            value_bytes += item.value.len();
+            change.previous = Previous::Entry(Box::new(item));
+        }
+    }
+    Ok(value_bytes)
+}
