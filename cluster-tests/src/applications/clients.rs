@@ -128,7 +128,7 @@ impl Client {
                 return Err(Unanswered::UnknownLease);
             }
             let is_late = !self.session.should_run() && stopped.get_or_insert_with(Instant::now).elapsed() > WAIT_MAX;
-            if is_late || reason.is_some_and(|reason| !reason.is_retryable()) {
+            if is_late || reason.is_some_and(is_final) {
                 self.notice(Rule::Answered, format!("{name} answers {:?} to {request:?}", status.message()));
                 return Err(Unanswered::Violation);
             }
@@ -178,6 +178,11 @@ impl Client {
     fn count(&self, event: &'static str) {
         self.session.recorder.count(event);
     }
+}
+
+/// A witness refuses reads, which another node answers.
+fn is_final(reason: Reason) -> bool {
+    !reason.is_retryable() && reason != Reason::Refused
 }
 
 fn position(wire: Option<v1::Position>) -> Position {

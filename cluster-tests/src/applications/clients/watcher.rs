@@ -9,7 +9,7 @@ use understudy_api::error::Reason;
 use understudy_api::v1;
 use understudy_types::{Lsn, WatchExt};
 
-use super::{Client, position};
+use super::{Client, is_final, position};
 use crate::applications::generate::{COUNTER, key, prefix};
 use crate::applications::watches::{Message, Stream};
 use crate::applications::{EXPIRING, MODELLED, Rule};
@@ -65,11 +65,11 @@ impl Client {
             };
             match refusal(&status).map(|error| error.reason) {
                 // Another node may have kept more.
-                Some(Reason::PositionTooOld | Reason::WalRemoved) if refusals + 1 < self.session.nodes.len() => {
+                Some(Reason::PositionTooOld) if refusals + 1 < self.session.nodes.len() => {
                     refusals += 1;
                 }
-                Some(Reason::PositionTooOld | Reason::WalRemoved) => return false,
-                Some(reason) if !reason.is_retryable() => {
+                Some(Reason::PositionTooOld) => return false,
+                Some(reason) if is_final(reason) => {
                     let text = format!("a watch after {} is refused: {:?}", stream.end(), status.message());
                     self.notice(Rule::Answered, text);
                     return false;
