@@ -5,6 +5,7 @@
 mod backup;
 pub mod convert;
 pub mod error;
+pub mod forwarding;
 pub mod status;
 
 /// The public API, `understudy.v1`: generated code.

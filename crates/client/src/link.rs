@@ -17,6 +17,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 use tower::{BoxError, Service, ServiceExt};
 use understudy_api::error::{Reason, RpcError};
+use understudy_api::forwarding::NO_FORWARD_HEADER;
 use understudy_types::text::{one_line, shown};
 
 use crate::error::ClientError;
@@ -147,6 +148,8 @@ impl Link {
             (None, Some(name)) => request.headers_mut().insert(USER_HEADER, name.clone()),
             (None, None) => None,
         };
+        // A former primary would pass requests on forever. Its refusal leads this client to the new one.
+        request.headers_mut().insert(NO_FORWARD_HEADER, HeaderValue::from_static("1"));
         Ok(self.channel.clone().oneshot(request).await?)
     }
 }

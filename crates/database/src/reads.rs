@@ -3,6 +3,7 @@
 //! | consistency level | answered by | waits for |
 //! |---|---|---|
 //! | linearizable | the primary | a majority to confirm the primary after the read arrived (INV-LINEAR), or a lease |
+//! | linearizable, with `forward_to_primary` | a standby, too | such a confirmed position of the primary, and that position to be visible |
 //! | session | any node | the position of the token to be visible |
 //! | at a position | any node | the position to be visible |
 //! | eventual | any node | nothing |
@@ -14,6 +15,9 @@
 //! judged again whenever the visible position, the timeline history or the freshness of the node changes, so that it
 //! notices a failover. It holds no engine while it waits, because the node may replace its data in the meantime. A node
 //! whose data is not on the history of the cluster refuses every read (INV-VISIBLE).
+
+mod rounds;
+mod standby;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,6 +36,8 @@ use understudy_rules::staleness::Freshness;
 use understudy_types::{Position, SessionToken, TimelineHistory, TimelineId, WatchExt, WatchReceiverExt};
 
 use crate::access::For;
+pub use rounds::PrimaryLink;
+use rounds::Rounds;
 
 /// How long a commit that was queued when this node stepped down waits for the next primary.
 const NEXT_PRIMARY_MAX: Duration = Duration::from_secs(1);
@@ -96,6 +102,8 @@ pub struct ReadParts {
     pub history: watch::Receiver<Arc<TimelineHistory>>,
     /// Confirms linearizable reads.
     pub confirmer: Confirmer,
+    /// Gives a standby the positions of linearizable reads.
+    pub primary: Arc<dyn PrimaryLink>,
     /// When a majority last confirmed this node as the primary.
     pub confirmed: watch::Receiver<Option<Confirmed>>,
     /// The freshness of this node as a standby.
@@ -112,6 +120,7 @@ pub struct ReadParts {
 pub struct Reads {
     parts: ReadParts,
     waiting: Semaphore,
+    rounds: Rounds,
 }
 
 /// What a read has to do now.
@@ -126,7 +135,13 @@ enum NextStep {
 
 impl Reads {
     pub fn new(parts: ReadParts) -> Self {
-        Self { waiting: Semaphore::new(parts.memory.waiting_reads), parts }
+        let rounds = Rounds::new(Arc::clone(&parts.primary));
+        Self { waiting: Semaphore::new(parts.memory.waiting_reads), rounds, parts }
+    }
+
+    fn begin_waiting(&self, operation: &str) -> Result<SemaphorePermit<'_>, RpcError> {
+        let full = |_| RpcError::too_many_reads(operation, self.parts.memory.waiting_reads, "reads wait");
+        self.waiting.try_acquire().map_err(full)
     }
 
     pub fn view(&self) -> &watch::Receiver<Arc<NodeView>> {
@@ -203,8 +218,14 @@ impl Reads {
         deadline: Instant,
     ) -> Result<ReadPoint, RpcError> {
         let linearizable = matches!(consistency, Consistency::Linearizable { .. });
+        let mut asks_primary = false;
         if linearizable {
-            self.primary(operation)?;
+            if let Err(refusal) = self.primary(operation) {
+                asks_primary = self.parts.view.with(|view| view.forwards()) && self.engine(operation).is_ok();
+                if !asks_primary {
+                    return Err(refusal);
+                }
+            }
         } else if self.engine(operation)?.visible().get().timeline == TimelineId::NONE
             && consistency.position().is_none()
         {
@@ -218,6 +239,7 @@ impl Reads {
             }
         }
         let (engine, position) = match linearizable {
+            true if asks_primary => self.linearizable_on_standby(operation, consistency, deadline).await?,
             true => self.linearizable(operation, consistency, deadline).await?,
             false => self.wait(operation, consistency, deadline).await?,
         };
@@ -263,9 +285,7 @@ impl Reads {
                 NextStep::Wait(visible, error) => (visible, error),
             };
             if waiting.is_none() {
-                let permit = self.waiting.try_acquire();
-                let full = |_| RpcError::too_many_reads(operation, self.parts.memory.waiting_reads, "reads wait");
-                waiting = Some(permit.map_err(full)?);
+                waiting = Some(self.begin_waiting(operation)?);
             }
             let changed = tokio::select! {
                 changed = visible.changed() => changed.is_ok(),

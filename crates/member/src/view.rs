@@ -217,6 +217,11 @@ impl NodeView {
         })
     }
 
+    /// Whether this node takes writes and linearizable reads even if it is not the primary.
+    pub fn forwards(&self) -> bool {
+        self.cluster.settings.forward_to_primary && self.is_member && self.recovery.is_none()
+    }
+
     /// The level of commits that do not specify one.
     pub fn default_durability(&self) -> DurabilityLevel {
         self.cluster.settings.default_durability

@@ -44,6 +44,8 @@ pub struct Settings {
     pub default_durability: DurabilityLevel,
     /// How long a commit waits at most, whatever its own deadline is.
     pub commit_deadline_ms: u64,
+    /// Whether every member takes writes and linearizable reads.
+    pub forward_to_primary: bool,
     /// How long the primary may be unreachable before it is replaced, and unconfirmed before it stops acknowledging
     /// commits.
     pub primary_timeout_ms: u64,
@@ -67,6 +69,8 @@ pub struct Settings {
     pub max_wal_senders: u64,
     /// WAL that is kept even if no node needs it.
     pub wal_keep_size_bytes: u64,
+    /// The limit for the WAL that is kept for watches.
+    pub max_slot_wal_keep_size_bytes: u64,
     /// The amount of WAL after which a checkpoint starts.
     pub max_wal_size_bytes: u64,
     /// The time after which a checkpoint starts.
@@ -97,6 +101,7 @@ impl Default for Settings {
             sync_mode: SyncMode::Preferred,
             default_durability: DurabilityLevel::On,
             commit_deadline_ms: 30_000,
+            forward_to_primary: false,
             primary_timeout_ms: 1_000,
             automatic_failover: true,
             linearizable_reads: LinearizableReads::Quorum,
@@ -108,6 +113,7 @@ impl Default for Settings {
             wal_receiver_status_interval_ms: 1_000,
             max_wal_senders: 10,
             wal_keep_size_bytes: 256 << 20,
+            max_slot_wal_keep_size_bytes: 1 << 30,
             max_wal_size_bytes: 1 << 30,
             checkpoint_timeout_ms: 300_000,
             history_retention_ms: 300_000,

@@ -1,21 +1,27 @@
 //! The gRPC port of a node: sets up all services and their limits.
 
 mod access;
+mod applications;
 mod backup;
 mod budget;
 mod caller;
 mod cluster;
 mod examination;
+mod forward;
 mod health;
 mod kv;
+mod leases;
 mod metered;
 mod open_calls;
 mod peers;
+mod two_phase;
+mod txn;
+mod watch;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::watch;
+use tokio::sync::watch::Receiver;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
@@ -30,7 +36,6 @@ use understudy_api::internal::mesh_server::MeshServer;
 use understudy_api::v1;
 use understudy_backup::seed::SeedingService;
 use understudy_database::Database;
-use understudy_database::reads::ReadParts;
 use understudy_member::node::{Ending, Node, NodeHandles};
 use understudy_net::Listener;
 use understudy_net::dial::{CONNECTION_WINDOW_BYTES, FRAME_BYTES_MAX, STREAM_WINDOW_BYTES};
@@ -43,6 +48,7 @@ use understudy_types::limits::{self, COMMIT_BYTES_MAX};
 use crate::config::{RunningConfig, ServerConfig};
 use crate::telemetry::Telemetry;
 
+use applications::Applications;
 use budget::{Budget, Budgeted, Limits};
 use caller::CallerLayer;
 pub use health::Health;
@@ -59,6 +65,9 @@ const LOGIN_BYTES_MAX: usize = 4 << 10;
 const PROBE_BYTES_MAX: usize = 1 << 10;
 /// The maximum number of concurrent requests on a connection. Beyond it, a client waits or opens another connection.
 const STREAMS_PER_CONNECTION_MAX: u32 = limits::CONNECTION_REQUESTS_MAX;
+/// A member forwards the requests of all its clients over one connection. None may wait there for a place: the others may
+/// be waiting for it, as for the end of a prepared transaction.
+const PEER_STREAMS_MAX: u32 = (limits::COMMIT_REQUESTS_MAX + limits::OTHER_REQUESTS_MAX) as u32;
 /// How many requests a client may cancel before the server has seen them. Beyond it, the connection is closed. While the server
 /// stalls, every request that expires counts, and the client sends another one in its place.
 const CANCELLED_STREAMS_MAX: usize = 64 * STREAMS_PER_CONNECTION_MAX as usize;
@@ -81,7 +90,7 @@ pub async fn spawn(
     node: &Node,
     ports: Ports,
     logins: Arc<Logins>,
-    config: watch::Receiver<Arc<ServerConfig>>,
+    config: Receiver<Arc<ServerConfig>>,
     telemetry: &Telemetry,
     stop: &CancellationToken,
 ) -> (Health, Ending, Serving) {
@@ -94,21 +103,24 @@ pub async fn spawn(
     let slots = SenderSlots::new(move || max_wal_senders.with(|settings| settings.senders_max));
     let port = Ending::with(stop);
     let backup = backup::BackupService(Backups::new(handles, slots.clone(), port.stop.clone(), stop.clone()));
+    let Applications { database, for_clients, for_members } =
+        Applications::new(handles, hot_standby, telemetry, stop, &port.stop);
     let clients = client_builder(handles.config.memory.client_window_bytes)
         .layer(metered::MeteredLayer::new(telemetry.clone()))
         .layer(PlacedLayer)
         .layer(CallerLayer::Clients(Arc::clone(&logins)))
         .add_routes(
-            client_services(handles, logins, backup.clone(), config, telemetry, stop)
+            client_services(handles, logins, backup.clone(), config, telemetry, database, for_clients)
                 .add_service(health_service.max_decoding_message_size(PROBE_BYTES_MAX))
                 .add_service(reflection_v1().max_decoding_message_size(PROBE_BYTES_MAX))
                 .add_service(reflection_v1alpha().max_decoding_message_size(PROBE_BYTES_MAX)),
         );
     let peers = builder()
+        .max_concurrent_streams(PEER_STREAMS_MAX)
         .layer(PlacedLayer)
         .layer(peers::PeersLayer::new(handles.control.clone()))
         .layer(CallerLayer::Peers)
-        .add_routes(peer_services(node, backup, slots, stop));
+        .add_routes(peer_services(node, for_members, backup, slots, stop));
     let tls = handles.machine.dialer.tls().cloned();
     let incoming = listen::accept(ports.clients, ports.client_places, tls.clone(), listen::PREFACE_TIMEOUT);
     let clients = clients.serve_with_incoming_shutdown(incoming, port.stop.clone().cancelled_owned());
@@ -146,31 +158,18 @@ fn client_services(
     node: &Arc<NodeHandles>,
     logins: Arc<Logins>,
     backup: backup::BackupService,
-    config: watch::Receiver<Arc<ServerConfig>>,
+    config: Receiver<Arc<ServerConfig>>,
     telemetry: &Telemetry,
-    stop: &CancellationToken,
+    database: Arc<Database>,
+    applications: Routes,
 ) -> Routes {
     let memory = &node.config.memory;
-    let database = Arc::new(Database::new(ReadParts {
-        view: node.view.subscribe(),
-        history: node.upstream.history_watch(),
-        confirmer: node.confirmer.clone(),
-        confirmed: node.mesh.confirmed.clone(),
-        heard: Arc::clone(&node.mesh.heard),
-        clock: Arc::clone(&node.machine.clock),
-        hot_standby: config.with(|config| config.hot_standby),
-        memory: *memory,
-        stop: stop.clone(),
-    }));
-    let kv = kv::KvService::new(Arc::clone(&database), telemetry.clone());
     let admin = Admin::new(Arc::clone(node), database, Arc::new(RunningConfig(config)));
     let cluster = cluster::ClusterService { admin, backups: backup.0.clone(), view: node.view.subscribe() };
     // Operators have a budget of their own, because clients may exhaust theirs, and then an operator must still be able
     // to end the waits of commits.
-    let [budget, operators, strangers] =
-        [Limits::for_clients(memory), Limits::for_operators(memory), Limits::for_logins(memory)]
+    let [operators, strangers] = [Limits::for_operators(memory), Limits::for_logins(memory)]
             .map(|limits| Budget::new(limits, telemetry.instruments()));
-    let kv = v1::kv_server::KvServer::new(kv).max_decoding_message_size(REQUEST_BYTES_MAX);
     let cluster = v1::cluster_server::ClusterServer::new(cluster).max_decoding_message_size(OPERATOR_REQUEST_BYTES_MAX);
     let backup = v1::backup_server::BackupServer::new(backup).max_decoding_message_size(BACKUP_REQUEST_BYTES_MAX);
     let access = access::AccessService { users: Arc::new(Users::new(Arc::clone(node), Arc::clone(&logins))), logins };
@@ -179,20 +178,21 @@ fn client_services(
         Budgeted::new(server, budget, bytes_max)
     };
     let (open, others) = (access(&strangers, LOGIN_BYTES_MAX), access(&operators, OPERATOR_REQUEST_BYTES_MAX));
-    Routes::new(Budgeted::new(kv, &budget, REQUEST_BYTES_MAX))
+    applications
         .add_service(open_calls::OpenCalls::new(open, others))
         .add_service(Budgeted::new(cluster, &operators, OPERATOR_REQUEST_BYTES_MAX))
         .add_service(Budgeted::new(backup, &operators, BACKUP_REQUEST_BYTES_MAX))
 }
 
 /// The primary starts scheduled backups on other nodes through the `Backup` service.
-fn peer_services(node: &Node, backup: backup::BackupService, slots: SenderSlots, stop: &CancellationToken) -> Routes {
+fn peer_services(node: &Node, forwarded: Routes, backup: backup::BackupService, slots: SenderSlots, stop: &CancellationToken) -> Routes {
     let upstream = &node.handles().upstream;
     let sender_settings = upstream.sender_settings_watch();
     let replication = ReplicationService::new(Arc::clone(upstream), sender_settings, slots.clone(), stop.clone());
     let seed_sender = Arc::clone(&node.handles().seed_sender);
     let seeding = SeedingService::new(Arc::clone(upstream), seed_sender, slots, stop.clone());
-    Routes::new(MeshServer::new(node.mesh_service()))
+    forwarded
+        .add_service(MeshServer::new(node.mesh_service()))
         .add_service(ExaminationServer::new(examination::ExaminationService(Arc::clone(node.handles()))))
         .add_service(JoiningServer::new(node.join_service()))
         .add_service(node.handles().control.service())

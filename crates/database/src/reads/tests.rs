@@ -1,3 +1,5 @@
+mod standby;
+
 use std::time::Duration;
 
 use understudy_api::error::Reason;
@@ -11,6 +13,7 @@ use understudy_types::{DurabilityLevel, Lsn, NodeId, SegmentSize, SystemId, Time
 use understudy_wal::Op;
 use understudy_wal::files::RealFiles;
 
+use super::rounds::tests::Questions;
 use super::*;
 
 const SYSTEM: SystemId = SystemId::new(7);
@@ -30,6 +33,7 @@ pub struct Node {
     confirmer: Confirmer,
     fresh: watch::Sender<Option<Confirmed>>,
     heard: Arc<Heard>,
+    questions: Arc<Questions>,
     stop: CancellationToken,
     /// Sends the answers of other voters. There are none, but without the sender the confirmer would end.
     _answers: tokio::sync::mpsc::Sender<Answer>,
@@ -70,7 +74,9 @@ impl Node {
         let outgoing = watch::Sender::new(Outgoing::default());
         let confirmer = Confirmer::spawn(ME, outgoing, answers, fresh.clone(), Arc::new(SystemClock), stop.clone());
         let heard = Arc::new(Heard::default());
+        let questions = Arc::new(Questions::default());
         let parts = ReadParts {
+            primary: questions.clone(),
             hot_standby: true,
             memory: MemoryPlan::new(1 << 40),
             view: view.subscribe(),
@@ -90,6 +96,7 @@ impl Node {
             confirmer,
             fresh,
             heard,
+            questions,
             stop,
             _answers: answers_tx,
             _dir: dir,
@@ -97,7 +104,11 @@ impl Node {
     }
 
     pub fn database(&self) -> crate::Database {
-        crate::Database::new(self.reads.parts.clone())
+        crate::Database::new(self.parts())
+    }
+
+    pub fn parts(&self) -> ReadParts {
+        self.reads.parts.clone()
     }
 
     pub fn set_access(&self, access: understudy_rules::access::Access) {
@@ -119,7 +130,7 @@ impl Node {
 
     /// Commits at level `local`, and returns the position.
     pub async fn put(&self, key: &str, value: impl Into<bytes::Bytes>) -> Position {
-        let ops = vec![Op::Put { key: bytes::Bytes::from(key.to_owned()), value: value.into() }];
+        let ops = vec![Op::put(bytes::Bytes::from(key.to_owned()), value.into())];
         let commit = Commit { ops, level: DurabilityLevel::Local, ..Commit::default() };
         self.engine.commit(commit, Instant::now() + NEVER).await.unwrap().position
     }
@@ -150,7 +161,7 @@ impl Node {
         to.make_safe().await
     }
 
-    fn set_history(&self, switches: &[(u32, Lsn)]) {
+    pub fn set_history(&self, switches: &[(u32, Lsn)]) {
         self.history.send_replace(Arc::new(timelines(switches)));
     }
 
@@ -373,7 +384,13 @@ async fn a_scan_on_a_standby_continues_after_its_promotion() {
     let point = standby.reads.point("the scan", &eventual, Instant::now() + NEVER).await.unwrap();
     let page = |start: bytes::Bytes| {
         let range = KeyRange { start, end: None };
-        point.engine.scan(&range, point.position.lsn, PageLimit { entries_max: 4, bytes_max: 1 << 20 }).unwrap()
+        point
+            .engine
+            .scan(
+                &understudy_store::Scan::new(range.clone(), PageLimit { entries_max: 4, bytes_max: 1 << 20 }),
+                point.position.lsn,
+            )
+            .unwrap()
     };
     let mut found = page(bytes::Bytes::new());
 

@@ -77,8 +77,8 @@ impl Places {
 
     /// For the port of the other nodes.
     pub fn for_peers() -> Self {
-        // Each of the other nodes has up to four: beats, Raft, WAL, and seeds. As many again may be dead and not closed
-        // yet.
+        // Each of the other nodes has up to six: beats, Raft, WAL, seeds, and two for forwarding. Some more may be dead and
+        // not closed yet.
         Self::new(Port::Peer, 8 * understudy_types::limits::MEMBERS_MAX, 0)
     }
 

@@ -33,6 +33,17 @@ macro_rules! number {
     };
 }
 
+/// A choice of `on` and `off` over one field of [`Settings`].
+macro_rules! switch {
+    ($field:ident) => {
+        Kind::Choice {
+            words: &["on", "off"],
+            get: |settings| if settings.$field { "on" } else { "off" },
+            set: |settings, word| matches!(word, "on" | "off").then(|| settings.$field = word == "on").is_some(),
+        }
+    };
+}
+
 const fn row(name: &'static str, kind: Kind, takes: Takes, doc: &'static str) -> Setting {
     Setting { name, kind, takes, feature: None, doc }
 }
@@ -43,7 +54,7 @@ const fn archive_row(name: &'static str, kind: Kind, doc: &'static str) -> Setti
 }
 
 /// All settings, in display order.
-pub const SETTINGS: [Setting; 26] = [
+pub const SETTINGS: [Setting; 28] = [
     row(
         "synchronous_standby_names",
         Kind::StandbyNames,
@@ -78,6 +89,16 @@ pub const SETTINGS: [Setting; 26] = [
         "The longest time that a commit waits for its acknowledgement before its outcome is unknown; it also caps a longer \
          deadline of the client",
     ),
+    Setting {
+        feature: Some(Feature::Forwarding),
+        ..row(
+            "forward_to_primary",
+            switch!(forward_to_primary),
+            Takes::AtOnce,
+            "Whether every node passes writes on to the primary, answers linearizable reads, and repeats both over a \
+             failover; while it is off, only the primary accepts them",
+        )
+    },
     row(
         "primary_timeout",
         Kind::Time(number!(primary_timeout_ms, FIVE_BEATS_MS, HOUR_MS)),
@@ -89,15 +110,7 @@ pub const SETTINGS: [Setting; 26] = [
         feature: Some(Feature::Operation),
         ..row(
             "automatic_failover",
-            Kind::Choice {
-                words: &["on", "off"],
-                get: |settings| if settings.automatic_failover { "on" } else { "off" },
-                set: |settings, word| {
-                    let is_known = matches!(word, "on" | "off");
-                    settings.automatic_failover = if is_known { word == "on" } else { settings.automatic_failover };
-                    is_known
-                },
-            },
+            switch!(automatic_failover),
             Takes::AtOnce,
             "Whether the cluster replaces a failed primary automatically; while it is off, a primary that has crashed \
              continues after its restart, and only an operator can promote another node",
@@ -168,6 +181,16 @@ pub const SETTINGS: [Setting; 26] = [
         Takes::AtOnce,
         "How much WAL is kept even if no node is known to need it",
     ),
+    Setting {
+        feature: Some(Feature::Transactions),
+        ..row(
+            "max_slot_wal_keep_size",
+            Kind::Size(number!(max_slot_wal_keep_size_bytes, 0, TIB)),
+            Takes::AtOnce,
+            "At most this much WAL is kept so that watches can begin anywhere within history_retention; a node whose disk \
+             is nearly full keeps none for them",
+        )
+    },
     row(
         "max_wal_size",
         Kind::Size(number!(max_wal_size_bytes, 2 * MIB, TIB)),

@@ -20,7 +20,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const PROCESS: &str = "";
 /// Serving while this node answers eventual reads.
 const KV_READ: &str = "kv.read";
-/// Serving while this node accepts commits and linearizable reads, so while it is a confirmed primary.
+/// Serving while this node is a confirmed primary. Forwarding does not change it.
 const KV_WRITE: &str = "kv.write";
 /// Serving while standbys can stream from this node.
 const REPLICATION: &str = "replication";

@@ -21,7 +21,9 @@ use understudy_rules::state::ClusterState;
 use understudy_types::{NodeId, NodeName, WatchExt};
 
 const INTERNAL: &str = "/understudy.internal.v1.";
-/// The only public call that members make on each other, for scheduled backups.
+/// The public services in which members pass on the requests of their clients.
+const FORWARDED: [&str; 3] = ["/understudy.v1.Kv/", "/understudy.v1.Leases/", "/understudy.v1.TwoPhase/"];
+/// The only other public call that members make on each other, for scheduled backups.
 const CREATE_BACKUP: &str = "/understudy.v1.Backup/CreateBackup";
 /// The services of these calls decide about a name that is not a member's. All other calls refuse it here.
 const OPEN_TO_STRANGERS: [&str; 10] = [
@@ -40,7 +42,7 @@ const OPEN_TO_STRANGERS: [&str; 10] = [
 fn check_call(state: &ClusterState, certified: &NodeName, path: &str) -> Result<(), Status> {
     match path.strip_prefix(INTERNAL) {
         Some(call) if OPEN_TO_STRANGERS.contains(&call) => Ok(()),
-        None if path != CREATE_BACKUP => {
+        None if path != CREATE_BACKUP && !FORWARDED.iter().any(|service| path.starts_with(service)) => {
             Err(Status::permission_denied("this is the peer port; send this call to the port for clients"))
         }
         Some(_) | None if state.member_named(certified).is_some() => Ok(()),
@@ -174,7 +176,8 @@ mod tests {
     fn a_call_needs_a_member_unless_it_is_listed() {
         let passes = |state: &ClusterState, certified, path: &str| check_call(state, &name(certified), path).is_ok();
         let internal = ["Raft/Propose", "Raft/Recall", "Examination/OwnStatus", "Future/Call"];
-        for path in internal.map(|call| format!("{INTERNAL}{call}")).into_iter().chain([CREATE_BACKUP.to_owned()]) {
+        let public = [CREATE_BACKUP, "/understudy.v1.Kv/Commit"].map(str::to_owned);
+        for path in internal.map(|call| format!("{INTERNAL}{call}")).into_iter().chain(public) {
             assert!(passes(&state(), "a", &path), "{path}");
             assert!(!passes(&state(), "b", &path) && !passes(&state(), "x", &path), "{path}");
             assert!(!passes(&ClusterState::default(), "a", &path), "{path}");

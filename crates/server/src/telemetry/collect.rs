@@ -9,7 +9,8 @@ use std::time::UNIX_EPOCH;
 
 use tokio::sync::watch;
 use understudy_admin::status::{
-    NOT_WRITABLE, archive_status, member_statuses, not_writable, recovery_status, replication_of, too_few_connected,
+    NOT_WRITABLE, archive_status, member_statuses, not_writable, prepared_status, recovery_status, replication_of,
+    too_few_connected,
 };
 use understudy_admin::tasks::BackupState;
 use understudy_api::{convert, v1};
@@ -98,6 +99,7 @@ impl Collector {
         }
         if let Some(engine) = &view.engine {
             wal(&mut out, engine);
+            transactions(&mut out, engine);
         }
         if let Some(status) = archive_status(&view) {
             archive(&mut out, &status);
@@ -261,6 +263,25 @@ fn wal(out: &mut Exposition, engine: &Engine) {
     out.set(&table::COMMITS_OLDEST, &[], waiting.oldest().as_secs_f64());
 }
 
+fn transactions(out: &mut Exposition, engine: &Engine) {
+    let stats = engine.txn_stats();
+    for (metric, count) in [
+        (&table::TRANSACTIONS, stats.transactions),
+        (&table::FAILED_COMPARES, stats.failed_compares),
+        (&table::EXPIRED_KEYS, stats.expired_keys),
+        (&table::EXPIRED_LEASES, stats.expired_leases),
+        (&table::KEEP_ALIVES, stats.keep_alives),
+        (&table::LOCK_CONFLICTS, stats.lock_conflicts),
+    ] {
+        out.count(metric, &[], count);
+    }
+    if let Some(prepared) = prepared_status(engine) {
+        let age = prepared.oldest_age.and_then(convert::duration).unwrap_or_default();
+        out.count(&table::PREPARED, &[], prepared.count);
+        out.set(&table::PREPARED_OLDEST, &[], age.as_secs_f64());
+    }
+}
+
 fn archive(out: &mut Exposition, archive: &v1::ArchiveStatus) {
     if archive.reached_lsn > 0 {
         out.count(&table::ARCHIVE_POSITION, &[], archive.reached_lsn);
@@ -285,6 +306,13 @@ fn counters_and_histograms(out: &mut Exposition, instruments: &Instruments) {
     instruments.requests.each(|method, code, count| {
         out.count(&table::GRPC_REQUESTS, &[method, &code.to_string()], count);
     });
+    out.count(&table::WATCHES, &[], instruments.watches.load(Ordering::Relaxed));
+    out.count(&table::WATCH_CHANGES, &[], instruments.watch_changes.get());
+    instruments.watches_failed.each(|labels, counter| out.count(&table::WATCHES_FAILED, labels, counter.get()));
+    for kind in ["write", "read", "position"] {
+        out.count(&table::FORWARDED, &[kind], instruments.forwarded.with([kind]).get());
+    }
+    out.count(&table::FORWARD_RETRIES, &[], instruments.forward_retries.get());
     out.count(&table::ANSWERS_REFUSED, &[], instruments.answers_refused.get());
     out.count(&table::HTTP_REFUSED, &[], instruments.http_refused.get());
     for (metric, label, counter) in [

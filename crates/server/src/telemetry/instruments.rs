@@ -174,8 +174,17 @@ pub struct Instruments {
     /// Of the WAL.
     pub fsync: Histogram,
     pub requests: Requests,
+    /// Attempts that this node has sent to the primary, by kind.
+    pub forwarded: Family<Counter, 1>,
+    pub forward_retries: Counter,
     /// Answers to reads that were ended, because too much waited for clients.
     pub answers_refused: Counter,
+    /// Open watches.
+    pub watches: AtomicU64,
+    /// Changes of keys that were sent to watchers.
+    pub watch_changes: Counter,
+    /// Watches that this node has ended, by reason.
+    pub watches_failed: Family<Counter, 1>,
     /// Connections to the HTTP port.
     pub http_refused: Counter,
     /// Traced commits that were dropped.

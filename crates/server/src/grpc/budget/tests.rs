@@ -32,6 +32,19 @@ struct Sink {
 #[tonic::async_trait]
 impl Kv for Sink {
     type ScanStream = futures::stream::Empty<Result<v1::ScanResponse, Status>>;
+    type WatchStream = futures::stream::Empty<Result<v1::WatchResponse, Status>>;
+
+    async fn count(&self, _: tonic::Request<v1::CountRequest>) -> Result<Answer<v1::CountResponse>, Status> {
+        Err(Status::unimplemented("no counts"))
+    }
+
+    async fn txn(&self, _: tonic::Request<v1::TxnRequest>) -> Result<Answer<v1::TxnResponse>, Status> {
+        Err(Status::unimplemented("no transactions"))
+    }
+
+    async fn watch(&self, _: tonic::Request<v1::WatchRequest>) -> Result<Answer<Self::WatchStream>, Status> {
+        Err(Status::unimplemented("no watches"))
+    }
 
     async fn get(&self, _: tonic::Request<v1::GetRequest>) -> Result<Answer<v1::GetResponse>, Status> {
         Ok(Answer::new(v1::GetResponse { value: Some(self.value.clone()), ..v1::GetResponse::default() }))

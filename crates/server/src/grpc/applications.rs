@@ -1,0 +1,85 @@
+//! Sets up the services for applications: `Kv`, `Leases` and `TwoPhase`, on both ports.
+
+use std::sync::Arc;
+
+use tokio_util::sync::CancellationToken;
+use tonic::service::Routes;
+use understudy_api::internal::forwarding_server::ForwardingServer;
+use understudy_api::v1::kv_server::KvServer;
+use understudy_api::v1::leases_server::LeasesServer;
+use understudy_api::v1::two_phase_server::TwoPhaseServer;
+use understudy_database::Database;
+use understudy_database::reads::ReadParts;
+use understudy_member::node::NodeHandles;
+
+use super::REQUEST_BYTES_MAX;
+use super::budget::{Budget, Budgeted, Limits, SMALL_BYTES_MAX};
+use super::forward::peer::{FromMember, PositionService};
+use super::forward::route::{Positions, Route};
+use super::forward::{Forwarder, Forwarding};
+use super::kv::KvService;
+use super::leases::LeasesService;
+use super::two_phase::TwoPhaseService;
+use super::watch::WatchRoute;
+use crate::telemetry::Telemetry;
+
+/// The requests of clients share one budget, whether they come directly or through a member.
+pub struct Applications {
+    pub database: Arc<Database>,
+    pub for_clients: Routes,
+    pub for_members: Routes,
+}
+
+impl Applications {
+    /// `port_stop` is cancelled when the port for clients takes no more requests, which may be before `stop`.
+    pub fn new(
+        node: &NodeHandles,
+        hot_standby: bool,
+        telemetry: &Telemetry,
+        stop: &CancellationToken,
+        port_stop: &CancellationToken,
+    ) -> Self {
+        let instruments = || Arc::clone(telemetry.instruments());
+        let route = Route::follow(node.view.subscribe(), node.machine.dialer.clone(), stop);
+        let database = Arc::new(Database::new(ReadParts {
+            view: node.view.subscribe(),
+            history: node.upstream.history_watch(),
+            confirmer: node.confirmer.clone(),
+            primary: Arc::new(Positions { route: route.clone(), instruments: instruments() }),
+            confirmed: node.mesh.confirmed.clone(),
+            heard: Arc::clone(&node.mesh.heard),
+            clock: Arc::clone(&node.machine.clock),
+            hot_standby,
+            memory: node.config.memory,
+            stop: stop.clone(),
+        }));
+        let budget = Budget::new(Limits::for_clients(&node.config.memory), telemetry.instruments());
+        macro_rules! budgeted {
+            ($server:expr, $bytes_max:expr) => {
+                Budgeted::new($server.max_decoding_message_size($bytes_max), &budget, $bytes_max)
+            };
+        }
+        let kv = Arc::new(KvService::new(Arc::clone(&database), telemetry.clone()));
+        let leases = Arc::new(LeasesService(Arc::clone(&database)));
+        let two_phase =
+            Arc::new(TwoPhaseService { database: Arc::clone(&database), clock: Arc::clone(&node.machine.clock) });
+
+        let forwarder = Forwarder::new(route, Arc::clone(&database), instruments());
+        let others = KvServer::new(Forwarding::new(&kv, &forwarder)).max_decoding_message_size(REQUEST_BYTES_MAX);
+        let with_watches =
+            WatchRoute { kv: Arc::clone(&kv), others, instruments: instruments(), stop: port_stop.clone() };
+        let for_clients = Routes::new(Budgeted::new(with_watches, &budget, REQUEST_BYTES_MAX))
+            .add_service(budgeted!(LeasesServer::new(Forwarding::new(&leases, &forwarder)), SMALL_BYTES_MAX))
+            .add_service(budgeted!(TwoPhaseServer::new(Forwarding::new(&two_phase, &forwarder)), REQUEST_BYTES_MAX));
+
+        let view = || node.view.subscribe();
+        let for_members = Routes::new(ForwardingServer::new(PositionService(Arc::clone(&database))))
+            .add_service(FromMember { inner: budgeted!(KvServer::from_arc(kv), REQUEST_BYTES_MAX), view: view() })
+            .add_service(FromMember { inner: budgeted!(LeasesServer::from_arc(leases), SMALL_BYTES_MAX), view: view() })
+            .add_service(FromMember {
+                inner: budgeted!(TwoPhaseServer::from_arc(two_phase), REQUEST_BYTES_MAX),
+                view: view(),
+            });
+        Self { database, for_clients, for_members }
+    }
+}

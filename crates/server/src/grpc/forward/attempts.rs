@@ -1,0 +1,194 @@
+//! What the failed attempts of one request mean together.
+//!
+//! A refusal says that *its attempt* has written nothing. The client sees only one error, so after an attempt with an
+//! unknown outcome a refusal is passed on only if it also rules that attempt out. It does so if the primary of a later
+//! timeline has looked up the request id and then judged the request: the earlier attempt is not on its history, and
+//! can never get there. On the same timeline, the earlier attempt may still be on its way.
+
+use bytes::Bytes;
+use tonic::Status;
+use understudy_api::error::{RETRY_ADVICE, Reason, RpcError, UnknownWhy};
+use understudy_types::{RequestId, TimelineId};
+
+use super::OPERATION;
+use crate::grpc::leases::random_request_id;
+
+/// Refusals of a node that is not, or no longer, the primary.
+const NOT_THE_PRIMARY: [Reason; 4] = [Reason::NotPrimary, Reason::NoPrimary, Reason::NotReady, Reason::NotConfirmed];
+/// Refusals that an attempt which took effect would have prevented.
+const JUDGED: [Reason; 10] = [
+    Reason::PreconditionFailed,
+    Reason::RequestIdReused,
+    Reason::InvalidArgument,
+    Reason::NotANumber,
+    Reason::NumberOverflow,
+    Reason::UnknownLease,
+    Reason::KeyLocked,
+    Reason::GlobalIdInUse,
+    Reason::UnknownGlobalId,
+    Reason::TooManyPrepared,
+];
+
+/// The default is for a request that may be carried out twice.
+#[derive(Debug, Default)]
+pub(super) struct Attempts {
+    is_write: bool,
+    /// The id that the forwarder has given to a write without one.
+    own_id: Option<RequestId>,
+    /// The latest timeline on which an attempt may have taken effect.
+    unknown_on: Option<TimelineId>,
+    last: Option<RpcError>,
+}
+
+impl Attempts {
+    /// Fills `request_id` in if it is empty.
+    pub fn of_write(request_id: &mut Bytes) -> Result<Self, RpcError> {
+        let mut own_id = None;
+        if request_id.is_empty() {
+            let id = random_request_id()?;
+            (*request_id, own_id) = (Bytes::copy_from_slice(id.as_bytes()), Some(id));
+        }
+        Ok(Self { is_write: true, own_id, ..Self::default() })
+    }
+
+    pub fn has_own_id(&self) -> bool {
+        self.own_id.is_some()
+    }
+
+    /// Records an attempt at the primary of `timeline`. Returns the error for the client, or `None` for another attempt.
+    pub fn failed(&mut self, status: Status, timeline: TimelineId) -> Option<Status> {
+        let Some(error) = RpcError::from_status(&status) else {
+            // The reason comes from a newer server.
+            return Some(if self.unknown_on.is_some() { self.unknown(UnknownWhy::StepDown) } else { status });
+        };
+        let reason = error.reason;
+        if reason.may_have_taken_effect() {
+            let is_lost = [UnknownWhy::StepDown, UnknownWhy::Stopping].map(|why| Some(why.as_str()));
+            if !is_lost.contains(&error.get("why")) {
+                return Some(self.with_own_id(error));
+            }
+            self.unknown_on = self.is_write.then_some(timeline);
+        } else if !NOT_THE_PRIMARY.contains(&reason) {
+            let Some(unknown_on) = self.unknown_on else { return Some(status) };
+            if JUDGED.contains(&reason) && unknown_on < timeline {
+                return Some(status);
+            }
+            if !reason.is_retryable() {
+                self.last = Some(error);
+                return Some(self.unknown(UnknownWhy::StepDown));
+            }
+        }
+        self.last = Some(error);
+        None
+    }
+
+    /// The error when no further attempt is made. `no_route` says why there is no primary to ask, if there is none.
+    pub fn give_up(self, is_late: bool, no_route: Option<RpcError>) -> Status {
+        if self.unknown_on.is_some() {
+            return self.unknown(if is_late { UnknownWhy::Deadline } else { UnknownWhy::StepDown });
+        }
+        let refusal = no_route.or(self.last.filter(|last| !last.reason.may_have_taken_effect()));
+        refusal.unwrap_or_else(|| RpcError::no_primary(OPERATION, "none has answered before the deadline")).into()
+    }
+
+    fn unknown(&self, why: UnknownWhy) -> Status {
+        let refusal = self.last.as_ref().map(|last| last.reason).filter(|reason| !reason.may_have_taken_effect());
+        let then = refusal.map_or_else(String::new, |reason| format!(", and a retry got {reason}"));
+        let message =
+            format!("the commit is unconfirmed: this node got no outcome from the primary{then}{RETRY_ADVICE}");
+        self.with_own_id(RpcError::new(Reason::CommitOutcomeUnknown, message).with("why", why.as_str()))
+    }
+
+    /// A client without a request id can find out the outcome only with that of the forwarder.
+    fn with_own_id(&self, mut error: RpcError) -> Status {
+        let Some(id) = self.own_id else { return error.into() };
+        let cause = error.message.trim_end_matches(RETRY_ADVICE);
+        error.message = format!("{cause}; to find out whether it was written, send it again with the request id {id}");
+        error.with("request_id", id).into()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FIRST: TimelineId = TimelineId::FIRST;
+    const SECOND: TimelineId = TimelineId::new(2);
+
+    fn error(reason: Reason) -> Status {
+        RpcError::new(reason, "nothing was written").into()
+    }
+
+    fn unknown(why: UnknownWhy) -> Status {
+        RpcError::commit_outcome_unknown(None, why).into()
+    }
+
+    fn read(status: &Status) -> RpcError {
+        RpcError::from_status(status).unwrap()
+    }
+
+    fn write() -> Attempts {
+        Attempts::of_write(&mut Bytes::from_static(b"0123456789abcdef")).unwrap()
+    }
+
+    fn after_unknown() -> Attempts {
+        let mut attempts = write();
+        assert!(attempts.failed(unknown(UnknownWhy::StepDown), FIRST).is_none());
+        attempts
+    }
+
+    #[test]
+    fn a_refusal_of_the_primary_is_passed_on_at_once_and_that_of_another_node_is_retried() {
+        for reason in Reason::ALL {
+            let passed = write().failed(error(reason), FIRST).map(|status| read(&status).reason);
+            assert_eq!(passed, (!NOT_THE_PRIMARY.contains(&reason)).then_some(reason));
+        }
+    }
+
+    #[test]
+    fn after_an_unknown_outcome_only_the_judgment_of_a_later_primary_says_that_nothing_was_written() {
+        let no_primary = RpcError::no_primary("it", "an election");
+        for (reason, timeline) in Reason::ALL.into_iter().flat_map(|reason| [(reason, FIRST), (reason, SECOND)]) {
+            let mut attempts = after_unknown();
+            let last = attempts.failed(error(reason), timeline);
+            let last = read(&last.unwrap_or_else(|| attempts.give_up(true, Some(no_primary.clone()))));
+            let is_ruled_out = timeline == SECOND && JUDGED.contains(&reason);
+            assert_eq!(last.reason.may_have_taken_effect(), !is_ruled_out, "{reason} on {timeline}");
+            assert!(last.reason == reason || !last.message.contains("nothing"), "{last}");
+        }
+        let of_newer_server = after_unknown().failed(Status::aborted("new"), SECOND).unwrap();
+        assert_eq!(read(&of_newer_server).reason, Reason::CommitOutcomeUnknown);
+    }
+
+    #[test]
+    fn an_overloaded_primary_is_asked_again_while_the_outcome_is_unknown() {
+        for reason in [Reason::NodeBusy, Reason::QueueFull, Reason::RateLimited] {
+            assert!(after_unknown().failed(error(reason), SECOND).is_none());
+        }
+    }
+
+    #[test]
+    fn a_wait_that_an_operator_or_the_deadline_has_ended_is_not_begun_again() {
+        for why in [UnknownWhy::Cancelled, UnknownWhy::Deadline] {
+            assert_eq!(read(&write().failed(unknown(why), FIRST).unwrap()).get("why"), Some(why.as_str()));
+        }
+    }
+
+    #[test]
+    fn a_client_without_a_request_id_learns_that_of_the_forwarder() {
+        let mut id = Bytes::new();
+        let mut attempts = Attempts::of_write(&mut id).unwrap();
+        let id = RequestId::new(id[..].try_into().unwrap()).to_string();
+        let error = read(&attempts.failed(unknown(UnknownWhy::Deadline), FIRST).unwrap());
+        assert_eq!(error.get("request_id"), Some(id.as_str()));
+        assert!(error.message.ends_with(&id) && !error.message.contains("same"), "{error}");
+        assert_eq!(read(&write().failed(unknown(UnknownWhy::Deadline), FIRST).unwrap()).get("request_id"), None);
+    }
+
+    #[test]
+    fn a_read_whose_answer_was_lost_has_no_unknown_outcome() {
+        let mut attempts = Attempts::default();
+        assert!(attempts.failed(unknown(UnknownWhy::StepDown), FIRST).is_none());
+        assert_eq!(read(&attempts.give_up(true, None)).reason, Reason::NoPrimary);
+    }
+}
