@@ -14,6 +14,9 @@ x-node: &node
   # The primary finishes what it has; a standby needs less.
   stop_grace_period: 90s
   networks: [cluster]
+  environment:
+    # Every node takes every request. This is the first value of a cluster setting: see docs/any-node.md.
+    UNDERSTUDY_FORWARD_TO_PRIMARY: "on"
 
 # The volumes have the long syntax, because Compose 2 reads "a:/var" as a path on the Windows drive A.
 services:

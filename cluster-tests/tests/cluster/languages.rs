@@ -37,7 +37,7 @@ kv.Commit(CommitRequest(request_id=b'0123456789abcdef', operations=[Operation(pu
 print(len(kv.Get(GetRequest(key=b'large'), timeout=60).value))
 ";
 
-fn page(name: &str) -> Result<String> {
+pub fn page(name: &str) -> Result<String> {
     std::fs::read_to_string(workspace().join("docs").join(name)).with_context(|| format!("cannot read {name}"))
 }
 
@@ -52,12 +52,23 @@ fn files(folder: &str) -> Result<Vec<PathBuf>> {
 }
 
 /// Runs shell lines in `folder`, with `binary` on the path and the endpoints of `cluster` in the environment.
-fn shell(lines: &str, folder: &Path, binary: &Path, cluster: &Cluster) -> Result<String> {
+pub fn shell(lines: &str, folder: &Path, binary: &Path, cluster: &Cluster) -> Result<String> {
     let binaries = binary.parent().context("the folder of the binary")?;
     let path = format!("{}:{}", binaries.display(), std::env::var("PATH").unwrap_or_default());
     let mut shell = Command::new("sh");
     shell.args(["-e", "-c", lines]).current_dir(folder).env("PATH", path);
     run(shell.env("UNDERSTUDY_ENDPOINTS", cluster.endpoints().join(",")))
+}
+
+/// Copies the Python examples, so that the stubs can be generated beside them.
+fn copy_examples(cluster: &Cluster) -> Result<PathBuf> {
+    let folder = cluster.dir().join("examples/python");
+    std::fs::create_dir_all(&folder)?;
+    std::os::unix::fs::symlink(workspace().join("proto"), cluster.dir().join("proto"))?;
+    for file in files("examples/python")? {
+        std::fs::copy(&file, folder.join(file.file_name().context("a file")?))?;
+    }
+    Ok(folder)
 }
 
 /// A Python example that prints one line for each line of its input.
@@ -95,6 +106,7 @@ fn the_code_on_the_pages_is_that_of_the_examples() -> Result<()> {
         ("rust.md", "rust", "crates/client/examples"),
         ("grpc.md", "python", "examples/python"),
         ("grpc.md", "json", "examples/python"),
+        ("any-node.md", "python", "examples/python"),
     ] {
         let examples = files(folder)?.into_iter().map(std::fs::read_to_string).collect::<Result<Vec<_>, _>>()?;
         let text = page(name)?;
@@ -139,13 +151,7 @@ async fn the_examples_follow_the_primary_and_count_each_call_once() -> Result<()
     // The largest value must fit into a segment.
     let mut cluster = Cluster::start(&Options { segment_size: Some(8 << 20), ..Options::default() }).await?;
     let endpoints = cluster.endpoints().join(",");
-    // The stubs are generated in a copy of the examples.
-    let folder = cluster.dir().join("examples/python");
-    std::fs::create_dir_all(&folder)?;
-    std::os::unix::fs::symlink(workspace().join("proto"), cluster.dir().join("proto"))?;
-    for file in files("examples/python")? {
-        std::fs::copy(&file, folder.join(file.file_name().context("a file")?))?;
-    }
+    let folder = copy_examples(&cluster)?;
     let printed = shell(&blocks(&page("grpc.md")?, None).concat(), &folder, &python, &cluster)?;
     ensure!(printed.ends_with("\n1\n2\n3\n"), "{printed}");
     let length = run(Command::new(&python).args(["-c", LARGEST_VALUE, &endpoints]).current_dir(&folder))?;
@@ -183,6 +189,30 @@ async fn the_examples_follow_the_primary_and_count_each_call_once() -> Result<()
     assert_eq!(stored.value, values.len().to_string());
     cluster.wait_settled().await?;
     drop((follower, counters));
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_plain_python_stub_on_a_node_that_survives_sees_no_error_through_a_failover() -> Result<()> {
+    let Some(python) = tool("Python with gRPC", "UNDERSTUDY_PYTHON")? else { return Ok(()) };
+    let mut cluster = Cluster::start(&Options::default().forwarding()).await?;
+    let folder = copy_examples(&cluster)?;
+    let generate = "-m grpc_tools.protoc -I ../../proto --python_out=. --grpc_python_out=. understudy/v1/kv.proto";
+    run(Command::new(&python).args(generate.split(' ')).current_dir(&folder))?;
+    let primary = cluster.wait_settled().await?;
+    let standby = cluster.names().into_iter().find(|name| *name != primary).context("a standby")?;
+    let mut counter = Script::start(&python, &folder.join("any_node.py"), cluster.address(&standby))?;
+    // The primary dies while the script works through the first lines.
+    counter.send(CALLS * 10).await?;
+    for expected in 1..=CALLS * 10 {
+        assert_eq!(counter.receive().await?, expected.to_string());
+        if expected == CALLS {
+            cluster.kill9(&primary)?;
+        }
+    }
+    assert_eq!(counter.call().await?, (CALLS * 10 + 1).to_string());
+    cluster.start_node(&primary)?;
+    cluster.wait_settled().await?;
     cluster.finish().await
 }
 

@@ -66,6 +66,7 @@ impl Cluster {
             ["--peer-listen", &node.peer_address],
             ["--initial-cluster", &members],
             ["--disk-reserve", DISK_RESERVE],
+            ["--forward-to-primary", "on"],
         ];
         let mut arguments = vec![OsStr::new("server"), OsStr::new("--data-dir"), data_dir.as_os_str()];
         arguments.extend(flags.concat().into_iter().map(OsStr::new));
