@@ -13,21 +13,17 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use clap::Args;
-use cluster_tests::cluster::{self, Cluster};
-use futures::future::try_join_all;
+use cluster_tests::cluster;
 use serde::Serialize;
 use understudy_client::{Client, Commit, ReadOptions};
 
 use crate::cpu;
 use crate::figures::Figures;
 use crate::load::closed_loop;
-use crate::run::timeline;
-use crate::workloads::{CONNECTIONS_MAX, Clients, VALUE_BYTES};
+use crate::scratch::{Scratch, key, memory_bytes, scramble, value};
 
 pub const WRITERS: usize = 256;
 pub const CLIENTS: usize = 64;
-const KEYS_PER_COMMIT: u64 = 2_000;
-const LOADERS: usize = 4;
 const TURNS: u32 = 6;
 /// Compaction has ended when the stores' threads use less than this share of a core.
 const QUIET_CORES: f64 = 0.02;
@@ -96,13 +92,13 @@ pub async fn measure(
         eprintln!("bench: minute {number}: {:.0} commits per second", point.per_second);
         result.minutes.push(point);
     }
-    result.failovers += run.finish().await?;
+    result.failovers += run.scratch.finish().await?;
 
     let large = Run::start(options, servers, "many-keys").await?;
-    large.load(options.many_keys).await?;
+    large.scratch.load(options.many_keys).await?;
     result.just_loaded = Some(large.rates(options.many_keys, window).await?);
     let small = Run::start(options, servers, "keys").await?;
-    small.load(options.keys).await?;
+    small.scratch.load(options.keys).await?;
     large.wait_for_compaction().await?;
     small.wait_for_compaction().await?;
     let turns = if quick { 1 } else { TURNS };
@@ -112,7 +108,7 @@ pub async fn measure(
         many.push(large.rates(options.many_keys, window / turns).await?);
     }
     (result.small, result.compacted) = (Rates::mean(&few), Rates::mean(&many));
-    result.failovers += small.finish().await? + large.finish().await?;
+    result.failovers += small.scratch.finish().await? + large.scratch.finish().await?;
     Ok(())
 }
 
@@ -131,50 +127,16 @@ impl Rates {
 }
 
 struct Run {
-    cluster: Cluster,
-    clients: Clients,
-    first_timeline: u32,
+    scratch: Scratch,
     /// Counts the calls of all measurements, so that none repeats the keys of an earlier one.
     calls: Arc<AtomicU64>,
-    _dir: tempfile::TempDir,
 }
 
 impl Run {
     async fn start(options: &LastingOptions, servers: &cluster::Options, name: &str) -> Result<Self> {
-        let base = servers.dir.clone().unwrap_or_else(std::env::temp_dir);
-        let dir = tempfile::Builder::new().prefix(name).tempdir_in(base).context("cannot create a directory")?;
-        let mut servers = cluster::Options { dir: Some(dir.path().to_owned()), ..servers.clone() };
+        let mut servers = servers.clone();
         servers.arguments.extend(options.memory.iter().map(|memory| format!("--memory={memory}")));
-        let cluster = Cluster::start(&servers).await?;
-        cluster.wait_settled().await?;
-        let clients = Clients::connect(&cluster, CONNECTIONS_MAX).await?;
-        let first_timeline = timeline(&cluster).await?;
-        Ok(Self { cluster, clients, first_timeline, calls: Arc::default(), _dir: dir })
-    }
-
-    /// Returns the number of failovers.
-    async fn finish(self) -> Result<u32> {
-        let failovers = timeline(&self.cluster).await?.saturating_sub(self.first_timeline);
-        drop(self.clients);
-        self.cluster.finish().await.map(|()| failovers)
-    }
-
-    /// Writes the keys with the numbers below `to`, in large commits.
-    async fn load(&self, to: u64) -> Result<()> {
-        eprintln!("bench: loading {to} keys");
-        let (next, began) = (AtomicU64::new(0), Instant::now());
-        let loader = async |client| loop {
-            let first = next.fetch_add(KEYS_PER_COMMIT, Ordering::Relaxed);
-            if first >= to {
-                return anyhow::Ok(());
-            }
-            let numbers = first..to.min(first + KEYS_PER_COMMIT);
-            let commit = numbers.fold(Commit::new(), |commit, number| commit.put(key(number), value(number)));
-            self.clients.of(client).commit(commit).await.context("cannot load the keys")?;
-        };
-        try_join_all((0..LOADERS).map(loader)).await?;
-        eprintln!("bench: loaded in {} s", began.elapsed().as_secs());
-        Ok(())
+        Ok(Self { scratch: Scratch::start(&servers, name).await?, calls: Arc::default() })
     }
 
     async fn wait_for_compaction(&self) -> Result<()> {
@@ -195,7 +157,7 @@ impl Run {
     /// Includes the appliers, because a standby may still be catching up.
     fn store_cpu_seconds(&self) -> Result<f64> {
         let mut seconds = 0.0;
-        for process in self.cluster.process_ids().into_values() {
+        for process in self.scratch.cluster.process_ids().into_values() {
             let is_store = |name: &str| ["rocksdb", "store", "applier"].iter().any(|start| name.starts_with(start));
             seconds +=
                 cpu::by_thread(process)?.iter().filter(|(name, _)| is_store(name)).map(|(_, used)| used).sum::<f64>();
@@ -236,37 +198,16 @@ impl Run {
         window: Duration,
         call: impl Fn(Client, u64) -> F + Clone + Send + 'static,
     ) -> Result<Point> {
-        let (clients, calls) = (self.clients.clone(), Arc::clone(&self.calls));
+        let (clients, calls) = (self.scratch.clients.clone(), Arc::clone(&self.calls));
         let call = move |client, _| call(clients.of(client).clone(), calls.fetch_add(1, Ordering::Relaxed));
         let Figures { per_second, p99_us, failed, .. } = closed_loop(count, window, call).await?;
         let mut point = Point { per_second, p99_us, failed, ..Point::default() };
-        for (name, process) in self.cluster.process_ids() {
-            point.memory_bytes = point.memory_bytes.max(peak_memory_bytes(process)?);
-            point.disk_bytes = point.disk_bytes.max(disk_bytes(self.cluster.data_dir(&name)));
+        for (name, process) in self.scratch.cluster.process_ids() {
+            point.memory_bytes = point.memory_bytes.max(memory_bytes(process, "VmHWM")?);
+            point.disk_bytes = point.disk_bytes.max(disk_bytes(self.scratch.cluster.data_dir(&name)));
         }
         Ok(point)
     }
-}
-
-/// Maps numbers one to one to numbers that look random.
-fn scramble(number: u64) -> u64 {
-    const ODD: u64 = 0x9E37_79B9_7F4A_7C15;
-    [32, 29, 32].iter().fold(number, |bits, shift| (bits ^ (bits >> shift)).wrapping_mul(ODD))
-}
-
-fn key(number: u64) -> String {
-    format!("key/{:016x}", scramble(number))
-}
-
-fn value(seed: u64) -> Vec<u8> {
-    let words = (0..).map(|index| scramble(scramble(seed).wrapping_add(index)));
-    words.flat_map(u64::to_le_bytes).take(VALUE_BYTES).collect()
-}
-
-fn peak_memory_bytes(process: u32) -> Result<u64> {
-    let status = std::fs::read_to_string(format!("/proc/{process}/status")).context("a server has ended")?;
-    let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).context("a server has ended")?;
-    Ok(line.trim().trim_end_matches(" kB").parse::<u64>()? << 10)
 }
 
 /// Skips files that are removed meanwhile.

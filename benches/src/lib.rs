@@ -11,7 +11,9 @@
 //! | [`recovery`] | a standby that catches up, and one that is seeded |
 //! | [`planned`], [`etcd`] | the pauses during switchovers and restarts, and how long a new member takes |
 //! | [`security`] | what TLS and tokens cost |
+//! | [`applications`] | what transactions, watches, expiry and forwarding cost |
 //! | [`lasting`] | whether the rates hold under minutes of load and with many keys |
+//! | [`scratch`] | a cluster for one measurement |
 //! | [`scrape`], [`cpu`] | read `/metrics` and `/proc` |
 //! | [`figures`] | rates and percentiles |
 //! | [`report`] | prints the results as tables |
@@ -21,6 +23,7 @@
 //!
 //! `benches/wal.rs` is a micro benchmark of the WAL alone.
 
+pub mod applications;
 pub mod archive;
 pub mod cpu;
 pub mod etcd;
@@ -35,5 +38,6 @@ pub mod recovery;
 pub mod report;
 pub mod run;
 pub mod scrape;
+pub mod scratch;
 pub mod security;
 pub mod workloads;

@@ -7,12 +7,14 @@
 //!
 //! If a run ended early, the report contains the results so far and the error.
 
+mod applications;
 mod lasting;
 
 use std::fmt;
 
 use serde::Serialize;
 
+use crate::applications::Applications;
 use crate::archive::Archiving;
 use crate::figures::Figures;
 use crate::lasting::Lasting;
@@ -45,6 +47,7 @@ pub struct Report {
     pub seeding: Option<Seeding>,
     pub planned: Option<Planned>,
     pub security: Option<SecurityCost>,
+    pub applications: Option<Applications>,
     pub lasting: Option<Lasting>,
     /// The error that ended the run early.
     pub error: Option<String>,
@@ -288,6 +291,7 @@ impl fmt::Display for Report {
         self.recovery(f)?;
         self.planned(f)?;
         self.security(f)?;
+        self.applications.iter().try_for_each(|applications| write!(f, "{applications}"))?;
         self.lasting.iter().try_for_each(|lasting| write!(f, "{lasting}"))?;
         match &self.error {
             Some(error) => writeln!(f, "\nThe run ended early: {error}."),

@@ -18,6 +18,7 @@ use cluster_tests::cluster::{self, Cluster, WAIT_MAX};
 use cluster_tests::ports;
 use understudy_types::DurabilityLevel;
 
+use crate::applications::{self, ApplicationsOptions};
 use crate::figures::Figures;
 use crate::lasting::{self, LastingOptions};
 use crate::probes::Probes;
@@ -52,6 +53,8 @@ pub enum Part {
     Planned,
     /// Commits and failovers without and with TLS and tokens
     Security,
+    /// Transactions, watches, expiry and forwarding; takes about 4 minutes
+    Applications,
     /// Whether the rates hold under minutes of load and with many keys; takes about 20 minutes and 15 GB of disk
     Lasting,
 }
@@ -95,13 +98,15 @@ pub struct Options {
     #[arg(long, value_name = "ADDRESS", hide = true)]
     pub null_server: Option<SocketAddr>,
     #[command(flatten)]
+    pub applications: ApplicationsOptions,
+    #[command(flatten)]
     pub lasting: LastingOptions,
 }
 
 impl Options {
     /// The parts that take long are measured only on request.
     fn wants(&self, part: Part) -> bool {
-        (self.only.is_empty() && !matches!(part, Part::Planned | Part::Security | Part::Lasting))
+        (self.only.is_empty() && !matches!(part, Part::Planned | Part::Security | Part::Applications | Part::Lasting))
             || self.only.contains(&part)
     }
 
@@ -150,6 +155,9 @@ pub async fn main(options: &Options) -> Result<()> {
 async fn measure(options: &Options, report: &mut Report) -> Result<()> {
     let LastingOptions { keys, many_keys, .. } = options.lasting;
     anyhow::ensure!(keys <= many_keys, "--keys {keys} is more than --many-keys {many_keys}; give both options");
+    if let Some(baseline) = &options.applications.baseline {
+        anyhow::ensure!(baseline.is_file(), "--baseline {} is not a file; name a server binary", baseline.display());
+    }
     let folder = folder(options.dir.as_deref())?;
     let most = options.clients().iter().copied().max().unwrap_or(1);
     eprintln!("bench: probes");
@@ -195,9 +203,13 @@ async fn measure(options: &Options, report: &mut Report) -> Result<()> {
         report.security =
             Some(security::measure(&servers, folder.path(), options.runs.into(), options.window()).await?);
     }
+    let (binary, dir) = (options.server.clone(), Some(folder.path().to_owned()));
+    let servers = cluster::Options { segment_size: None, binary, dir, ..cluster::Options::default() };
+    if options.wants(Part::Applications) {
+        let result = report.applications.insert(Default::default());
+        applications::measure(&options.applications, options.quick, options.window(), &servers, result).await?;
+    }
     if options.wants(Part::Lasting) {
-        let (binary, dir) = (options.server.clone(), Some(folder.path().to_owned()));
-        let servers = cluster::Options { segment_size: None, binary, dir, ..cluster::Options::default() };
         lasting::measure(&options.lasting, options.quick, &servers, report.lasting.insert(Default::default())).await?;
     }
 
