@@ -323,8 +323,11 @@ impl Cluster {
 
     /// Kills all nodes with SIGKILL, as close to simultaneously as possible.
     pub fn kill9_all(&mut self) -> Result<()> {
-        for node in self.nodes.values().filter_map(|node| node.server.as_ref()) {
-            node.signal(Signal::KILL)?;
+        for server in self.nodes.values_mut().filter_map(|node| node.server.as_mut()) {
+            // The id of a process that has ended may belong to another one by now.
+            if server.is_running() {
+                server.signal(Signal::KILL)?;
+            }
         }
         self.nodes.values_mut().filter_map(|node| node.server.as_mut()).try_for_each(Server::kill9)
     }
