@@ -103,7 +103,9 @@ impl NodeReport {
             || old.wal.needed_from != self.wal.needed_from
             || old.peers.raft_leader != self.peers.raft_leader
             || (old.lease_left_ms == 0) != (self.lease_left_ms == 0)
-            || (self.seal.is_some_and(|seal| seal.complete) && old.wal.end != self.wal.end)
+            // An election waits until fetched WAL is flushed.
+            || (self.seal.is_some_and(|seal| seal.complete)
+                && (old.wal.end, old.wal.flush_lsn) != (self.wal.end, self.wal.flush_lsn))
     }
 }
 
@@ -235,4 +237,19 @@ pub struct FetchOrder {
     pub source: NodeId,
     /// The end of the WAL to fetch (S).
     pub until: Lsn,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_flush_is_urgent_only_on_a_sealed_node() {
+        for complete in [true, false] {
+            let old =
+                NodeReport { seal: Some(Seal { timeline: TimelineId::FIRST, complete }), ..NodeReport::default() };
+            let flushed = NodeReport { wal: WalReport { flush_lsn: Lsn::new(9), ..old.wal.clone() }, ..old.clone() };
+            assert_eq!(flushed.differs_urgently_from(&old), complete);
+        }
+    }
 }

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use understudy_rules::assess::{Assessment, Handicap};
 use understudy_rules::observation::{FetchOrder, NodeReport};
 use understudy_rules::state::ClusterState;
-use understudy_types::NodeId;
+use understudy_types::{NodeId, WatchExt};
 
 use crate::mesh::{BEAT_INTERVAL, Outgoing};
 
@@ -25,9 +25,10 @@ impl Publisher {
         self.last.is_some()
     }
 
-    /// Publishes the report with every beat, and immediately after an urgent change.
+    /// Publishes the report with every beat, and immediately after an urgent change or with a new fetch order.
     pub fn publish(&mut self, outgoing: &watch::Sender<Outgoing>, report: Arc<NodeReport>, order: Option<FetchOrder>) {
-        let is_urgent = self.last.as_ref().is_none_or(|(last, _)| report.differs_urgently_from(last));
+        let is_urgent = self.last.as_ref().is_none_or(|(last, _)| report.differs_urgently_from(last))
+            || outgoing.with(|outgoing| outgoing.fetch_order != order);
         if !is_urgent && self.last.as_ref().is_some_and(|(_, at)| at.elapsed() < BEAT_INTERVAL) {
             return;
         }
@@ -69,5 +70,24 @@ impl Publisher {
                 tracing::warn!(%node, handicap = handicap.name(), problem, "a node is not healthy");
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use understudy_types::{Lsn, TimelineId};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_fetch_order_does_not_wait_for_the_next_beat() {
+        let (mut publisher, outgoing) = (Publisher::default(), watch::Sender::new(Outgoing::default()));
+        let (winner, source) = (NodeId::new(2), NodeId::new(3));
+        let order = Some(FetchOrder { election: TimelineId::new(2), winner, source, until: Lsn::new(9) });
+        let sent = [None, None, order, order].map(|order| {
+            publisher.publish(&outgoing, Arc::default(), order);
+            outgoing.with(|outgoing| (outgoing.report_seq, outgoing.fetch_order))
+        });
+        assert_eq!(sent, [(1, None), (1, None), (2, order), (2, order)]);
     }
 }
