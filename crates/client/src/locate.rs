@@ -1,7 +1,7 @@
 //! Finds the primary. One background task per client searches, and all calls share the result.
 //!
 //! The task sleeps until a call reports that an attempt failed (the primary is lost) or has no answer (the primary is
-//! in doubt). It then requests the status of every known node, in one loop per node with a pause of 10 to 50 ms, so
+//! in doubt). It then requests the status of every known node, in one loop per node with a pause of 5 to 50 ms, so
 //! that a dead or frozen node does not delay the others. The search ends when a node reports that it is itself the
 //! primary and accepts writes. Reports about another node are not enough: after a crash the nodes still name the dead
 //! primary for a while. A node whose timeline is below the latest reported one is ignored.

@@ -16,7 +16,7 @@ use crate::classify::{denial, describe, is_unreachable};
 use crate::link::Link;
 
 /// The pause between two status requests to the same node during a search.
-const PAUSE_MIN: Duration = Duration::from_millis(10);
+const PAUSE_MIN: Duration = Duration::from_millis(5);
 const PAUSE_MAX: Duration = Duration::from_millis(50);
 /// After this time without an answer, a node is asked again.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
@@ -210,7 +210,7 @@ pub(super) fn no_primary_reason(status: &v1::StatusResponse) -> String {
 }
 
 async fn probe(mut client: v1::cluster_client::ClusterClient<Link>, address: String, answers: mpsc::Sender<Answer>) {
-    let mut pause = PAUSE_MIN;
+    let began = Instant::now();
     loop {
         let status = match timeout(STATUS_TIMEOUT, client.status(v1::StatusRequest {})).await {
             Ok(Ok(response)) => Ok(response.into_inner()),
@@ -227,9 +227,13 @@ async fn probe(mut client: v1::cluster_client::ClusterClient<Link>, address: Str
         if answers.send(Answer { address: address.clone(), status }).await.is_err() {
             return;
         }
-        sleep(pause).await;
-        pause = (pause * 3 / 2).min(PAUSE_MAX);
+        sleep(pause_after(began.elapsed())).await;
     }
+}
+
+/// A pause delays the first commit after a failover, so it is only a small part of the time that the search has taken.
+fn pause_after(searched: Duration) -> Duration {
+    (searched / 10).clamp(PAUSE_MIN, PAUSE_MAX)
 }
 
 #[cfg(test)]
@@ -257,6 +261,12 @@ mod tests {
         let mut denials = Denials::default();
         answers.iter().for_each(|answer| denials.note(answer));
         denials.decisive().map(|denied| denied.message.clone())
+    }
+
+    #[test]
+    fn pauses_add_little_to_a_quick_failover_and_spare_the_nodes_in_a_long_outage() {
+        let pauses = [0, 80, 300, 60_000].map(|ms| pause_after(Duration::from_millis(ms)).as_millis());
+        assert_eq!(pauses, [5, 8, 30, 50]);
     }
 
     #[test]
