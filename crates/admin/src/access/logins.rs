@@ -24,6 +24,7 @@ pub struct Logins {
     view: watch::Receiver<Arc<NodeView>>,
     clock: Arc<dyn Clock>,
     pub(super) passwords: Passwords,
+    tokens: token::Verifier,
 }
 
 /// A user whom a request has proved.
@@ -35,7 +36,7 @@ pub struct Identity {
 
 impl Logins {
     pub fn new(view: watch::Receiver<Arc<NodeView>>, clock: Arc<dyn Clock>) -> Self {
-        Self { view, clock, passwords: Passwords::new() }
+        Self { view, clock, passwords: Passwords::new(), tokens: token::Verifier::default() }
     }
 
     pub fn view(&self) -> Arc<NodeView> {
@@ -48,7 +49,7 @@ impl Logins {
 
     pub fn verify_token(&self, view: &NodeView, token: &str) -> Result<Login, TokenProblem> {
         let key = view.cluster.access.token_key.as_ref().ok_or(TokenProblem::Invalid)?;
-        token::verify(key, token, self.now_ms())
+        self.tokens.verify(key, token, self.now_ms())
     }
 
     /// Returns a token and how long it is valid.

@@ -1,7 +1,13 @@
-//! Signs and verifies tokens, with an HMAC-SHA-256 and the cluster's key. Every member can verify a token, and none stores it.
+//! Signs and verifies tokens, with an HMAC-SHA-256 and the cluster's key. Every member can verify a token, and none stores it on disk.
+
+use std::collections::HashMap;
+use std::sync::{PoisonError, RwLock};
 
 use aws_lc_rs::hmac;
 use understudy_rules::access::{Login, Secret, TokenProblem, token};
+
+/// The number of tokens that are remembered. When it is reached, all are forgotten.
+const REMEMBERED_MAX: usize = 4_096;
 
 fn signing_key(key: &Secret) -> hmac::Key {
     hmac::Key::new(hmac::HMAC_SHA256, key.expose().as_bytes())
@@ -12,11 +18,44 @@ pub fn sign(key: &Secret, login: &Login, expires_at_ms: u64) -> String {
     token::format(login, expires_at_ms, |signed| hmac::sign(&signing_key(key), signed))
 }
 
-/// Accepts any text. Whether the user and the password still exist is decided with each call.
-pub fn verify(key: &Secret, token: &str, now_ms: u64) -> Result<Login, TokenProblem> {
-    let is_signed = |signed: &[u8], signature: &[u8]| hmac::verify(&signing_key(key), signed, signature).is_ok();
-    let (login, expires_at_ms) = token::parse(token, is_signed).ok_or(TokenProblem::Invalid)?;
-    if now_ms < expires_at_ms { Ok(login) } else { Err(TokenProblem::Expired) }
+/// A login and its expiry.
+type Claims = (Login, u64);
+
+/// Remembers the tokens whose signature was right, because a client sends the same one with each request. The table hashes with a
+/// random key, so the time of a lookup does not tell how much of a guess is right.
+#[derive(Default)]
+pub(super) struct Verifier(RwLock<Remembered>);
+
+#[derive(Default)]
+struct Remembered {
+    /// The key that has signed the tokens.
+    key: Option<Secret>,
+    tokens: HashMap<Box<str>, Claims>,
+}
+
+impl Verifier {
+    /// Accepts any text. Whether the user and the password still exist is decided with each call.
+    pub fn verify(&self, key: &Secret, token: &str, now_ms: u64) -> Result<Login, TokenProblem> {
+        let claims = self.recall(key, token).or_else(|| self.learn(key, token));
+        let (login, expires_at_ms) = claims.ok_or(TokenProblem::Invalid)?;
+        if now_ms < expires_at_ms { Ok(login) } else { Err(TokenProblem::Expired) }
+    }
+
+    fn recall(&self, key: &Secret, token: &str) -> Option<Claims> {
+        let remembered = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        remembered.tokens.get(token).filter(|_| remembered.key.as_ref() == Some(key)).cloned()
+    }
+
+    fn learn(&self, key: &Secret, token: &str) -> Option<Claims> {
+        let claims =
+            token::parse(token, |signed, signature| hmac::verify(&signing_key(key), signed, signature).is_ok())?;
+        let mut remembered = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        if remembered.key.as_ref() != Some(key) || remembered.tokens.len() >= REMEMBERED_MAX {
+            *remembered = Remembered { key: Some(key.clone()), tokens: HashMap::new() };
+        }
+        remembered.tokens.insert(token.into(), claims.clone());
+        Some(claims)
+    }
 }
 
 #[cfg(test)]
@@ -31,9 +70,30 @@ mod tests {
         Secret::new("a key".to_owned())
     }
 
+    fn verify(key: &Secret, token: &str, now_ms: u64) -> Result<Login, TokenProblem> {
+        Verifier::default().verify(key, token, now_ms)
+    }
+
     fn login() -> impl Strategy<Value = Login> {
         ("[b-z0-9][a-zA-Z0-9_.@-]{0,63}", any::<u64>())
             .prop_map(|(name, password_epoch)| Login { user: name.parse().unwrap(), password_epoch })
+    }
+
+    #[test]
+    fn a_remembered_token_still_expires_and_needs_its_key() {
+        let (verifier, login) = (Verifier::default(), Login { user: "ann".parse().unwrap(), password_epoch: 1 });
+        let (token, other_key) = (sign(&key(), &login, 10), Secret::new("another".to_owned()));
+        assert_eq!(verifier.verify(&key(), &token, 9), Ok(login.clone()));
+        assert_eq!(verifier.recall(&key(), &token), Some((login.clone(), 10)));
+        assert_eq!(verifier.verify(&key(), &token, 10), Err(TokenProblem::Expired));
+        assert_eq!(verifier.verify(&other_key, &token, 9), Err(TokenProblem::Invalid));
+        assert_eq!(verifier.verify(&other_key, &sign(&other_key, &login, 10), 9), Ok(login.clone()));
+        assert_eq!(verifier.verify(&other_key, &token, 9), Err(TokenProblem::Invalid));
+
+        for expiry in (1..).take(REMEMBERED_MAX + 1) {
+            verifier.verify(&key(), &sign(&key(), &login, expiry), 0).unwrap();
+        }
+        assert_eq!(verifier.0.read().unwrap().tokens.len(), 1);
     }
 
     proptest! {
