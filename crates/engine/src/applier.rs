@@ -8,6 +8,9 @@
 //! The applier wakes up at every flush, so it also releases the commits that wait for the local flush. Its batches are
 //! small enough that these commits do not wait long.
 //!
+//! While compactions are behind, the store asks for pauses. The applier holds no lock during them, and skips them while the node is
+//! sealed or opens a timeline, so that they do not delay a failover.
+//!
 //! An error of the WAL or the store is recorded, and the process exits. A full disk is the only exception: the store
 //! refuses the batch, and the applier retries. Meanwhile the WAL keeps the data, and reads go on. If the store does not
 //! recover although the disk has space, the process exits as well: the node would look healthy and finish no commit.
@@ -37,6 +40,8 @@ enum Progress {
     Applied,
     /// Everything safe is applied.
     Idle,
+    /// The store takes the next batch after this time.
+    Paused(Duration),
     /// The disk is full.
     Full,
 }
@@ -61,7 +66,7 @@ impl Applier {
             stopping: shared.stopping.subscribe(),
             wal_failure: shared.wal.failure(),
             refused_since: None,
-            runtime: tokio::runtime::Builder::new_current_thread().build()?,
+            runtime: tokio::runtime::Builder::new_current_thread().enable_time().build()?,
             shared,
         })
     }
@@ -76,12 +81,13 @@ impl Applier {
             }
             self.shared.applying_since.lock().get_or_insert_with(|| self.shared.clock.monotonic());
             let progress = self.apply_next();
-            if matches!(progress, Ok(Progress::Applied | Progress::Idle)) {
+            if matches!(progress, Ok(Progress::Applied | Progress::Idle | Progress::Paused(_))) {
                 *self.shared.applying_since.lock() = None;
             }
             match progress {
                 Ok(Progress::Applied) => {}
-                Ok(Progress::Idle) => self.wait(),
+                Ok(Progress::Idle) => self.wait(None),
+                Ok(Progress::Paused(pause)) => self.wait(Some(pause)),
                 Ok(Progress::Full) => std::thread::sleep(FULL_INTERVAL),
                 Err(failure) => {
                     self.shared.fail(failure);
@@ -101,6 +107,10 @@ impl Applier {
         let safe = self.safe.get_and_update();
         if let Some(session) = session {
             session.flushed.release(flushed);
+        }
+        let pause = self.shared.store.pause();
+        if !pause.is_zero() && self.shared.is_safe_gate_open() {
+            return Ok(Progress::Paused(pause));
         }
         let Some(chunk) = reader.read(safe.min(flushed), BATCH_BYTES_MAX)? else { return Ok(Progress::Idle) };
         let observed = self.shared.observer().map(|observer| (observer, Instant::now()));
@@ -127,7 +137,7 @@ impl Applier {
         Ok(Progress::Applied)
     }
 
-    fn wait(&mut self) {
+    fn wait(&mut self, limit: Option<Duration>) {
         let Self { flushed, safe, stopping, wal_failure, runtime, .. } = self;
         // Any change wakes the thread; the next step reads all of them. The senders outlive this thread.
         runtime.block_on(async {
@@ -136,6 +146,7 @@ impl Applier {
                 _ = safe.changed() => {}
                 _ = stopping.changed() => {}
                 _ = wal_failure.changed() => {}
+                () = async { tokio::time::sleep(limit.unwrap_or_default()).await }, if limit.is_some() => {}
             }
         });
     }

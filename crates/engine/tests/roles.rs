@@ -87,6 +87,27 @@ async fn a_standby_with_all_wal_is_identical_to_the_primary() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_pause_of_the_store_holds_back_the_applier_but_not_a_promotion() {
+    let (first, second) = (Disk::new(), Disk::new());
+    let (primary, standby) = (first.open_primary(), second.open_paused());
+    standby.begin_timeline(&primary.wal().history()).unwrap();
+    let end = commit(&primary, local(vec![put("a", "1")])).await.unwrap().position.lsn;
+    replicate(&primary, &standby);
+    tokio::task::block_in_place(|| {
+        standby.seal().unwrap();
+        standby.open_primary(&history(&[(1, SIZE.log_start()), (2, end)]), end).unwrap();
+    });
+    assert_eq!(value(&standby, "a").as_deref(), Some("1"));
+
+    // The applier releases these commits. It has made a whole step between the two.
+    confirm(&standby);
+    standby.advance_safe(barrier(&standby).await.lsn);
+    barrier(&standby).await;
+    barrier(&standby).await;
+    assert_eq!(standby.visible().get().lsn, end);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_standby_applies_only_safe_and_flushed_wal() {
     let (first, second) = (Disk::new(), Disk::new());
     let (primary, standby) = (first.open_primary(), second.open());
