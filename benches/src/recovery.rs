@@ -27,8 +27,8 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout for the removal of old WAL, and for the recovery of the standby.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
 /// The lowest possible values, so that old WAL is removed quickly.
-const SHORT_RETENTION: [(&str, &str); 3] =
-    [("wal_keep_size", "0"), ("max_wal_size", "2MiB"), ("checkpoint_timeout", "1s")];
+const SHORT_RETENTION: [(&str, &str); 4] =
+    [("wal_keep_size", "0"), ("max_slot_wal_keep_size", "0"), ("max_wal_size", "2MiB"), ("checkpoint_timeout", "1s")];
 /// The length of a segment's file name.
 const SEGMENT_NAME_LEN: usize = 24;
 

@@ -180,7 +180,7 @@ async fn a_standbys_volume_is_removed() -> Result<()> {
     let lost = NODES.iter().copied().find(|name| *name != case.primary).context("a standby")?;
     let endpoints = case.compose.address(&case.primary);
     // The WAL is removed early, so that the new node must be seeded.
-    understudy(&endpoints, &["config", "set", "wal_keep_size=0", "max_wal_size=32MiB"])?;
+    understudy(&endpoints, &["config", "set", "wal_keep_size=0", "max_slot_wal_keep_size=0", "max_wal_size=32MiB"])?;
     case.scenario.wal_may_be_removed = true;
     case.compose.lose_volume(lost)?;
     case.scenario.workload.wait_more(SOME, SOME, WAIT_MAX).await?;

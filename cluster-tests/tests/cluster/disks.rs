@@ -97,7 +97,8 @@ async fn writes_resume_when_equally_full_disks_have_space_again() -> Result<()> 
 async fn wal_that_waits_for_the_archive_is_kept_until_the_disks_are_full() -> Result<()> {
     // INV-RETAIN.
     let mut options = Options::default();
-    options.arguments.extend(["--wal-keep-size", "0", "--max-wal-size", "8MiB"].map(str::to_owned));
+    let little_wal = ["--wal-keep-size", "0", "--max-slot-wal-keep-size", "0", "--max-wal-size", "8MiB"];
+    options.arguments.extend(little_wal.map(str::to_owned));
     let Some((disks, options)) = Disks::mount(options)? else { return Ok(()) };
     let mut scenario = Scenario::start_with(&options).await?;
     scenario.wal_may_be_removed = true;

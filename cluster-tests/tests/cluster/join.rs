@@ -31,7 +31,8 @@ fn is_voter(view: &View, name: &str) -> bool {
 async fn a_cluster_grows_from_one_node_to_three_under_load_and_loses_nothing_when_its_primary_is_killed() -> Result<()>
 {
     let mut options = options();
-    options.arguments.extend(["--wal-keep-size", "0", "--max-wal-size", "2MiB"].map(str::to_owned));
+    let little_wal = ["--wal-keep-size", "0", "--max-slot-wal-keep-size", "0", "--max-wal-size", "2MiB"];
+    options.arguments.extend(little_wal.map(str::to_owned));
     let mut cluster = start_alone(&options).await?;
     // A joining node uses the segment size of the cluster, whatever its own setting is.
     set(&mut cluster.launch_mut("n3").arguments, "--wal-segment-size", "4MiB");

@@ -5,7 +5,7 @@
 //! |---|---|
 //! | half of `max_wal_size`, or a quarter of the free space, applied since the last checkpoint | checkpoint |
 //! | `checkpoint_timeout` after the last checkpoint, if anything was applied since | checkpoint |
-//! | a setting or the needs of other nodes have changed, or the disk is nearly full | removal |
+//! | a setting, the GC horizon or the needs of other nodes have changed, or the disk is getting full | removal |
 //!
 //! A checkpoint flushes the store, so that redo starts at the position applied by then. A removal of old WAL follows.
 //! On a standby this is PostgreSQL's restartpoint. Both work the same way here, because a checkpoint writes nothing
@@ -37,7 +37,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 use understudy_rules::disk::DiskSpace;
-use understudy_rules::retention::{RetentionNeeds, retention_floor};
+use understudy_rules::retention::{RetentionNeeds, retention_floor, watch_floor};
 use understudy_rules::settings::Settings;
 use understudy_types::{Lsn, SegmentNo, SegmentSize, WatchExt, WatchReceiverExt};
 
@@ -55,6 +55,8 @@ const TRIGGER_BYTES_MIN: u64 = 1 << 20;
 pub struct RetentionSettings {
     /// `wal_keep_size`: at least this much of the end of the WAL is kept.
     pub wal_keep_size_bytes: u64,
+    /// `max_slot_wal_keep_size`: at most this much WAL is kept for watches.
+    pub max_slot_wal_keep_size_bytes: u64,
     /// `max_wal_size`: once half of it was applied since the last checkpoint, the next one starts.
     pub max_wal_size_bytes: u64,
     /// `checkpoint_timeout`: the longest time between two checkpoints while anything is written.
@@ -65,6 +67,7 @@ impl From<&Settings> for RetentionSettings {
     fn from(settings: &Settings) -> Self {
         Self {
             wal_keep_size_bytes: settings.wal_keep_size_bytes,
+            max_slot_wal_keep_size_bytes: settings.max_slot_wal_keep_size_bytes,
             max_wal_size_bytes: settings.max_wal_size_bytes,
             checkpoint_timeout: Duration::from_millis(settings.checkpoint_timeout_ms),
         }
@@ -93,12 +96,15 @@ pub struct Retention {
     pub oldest: Lsn,
     /// Size of the WAL from `oldest` to the flush LSN.
     pub wal_bytes: u64,
+    /// WAL is kept for watches from here on, as far as this node has it; `None` if none is kept for them.
+    pub watch_floor: Option<Lsn>,
 }
 
 pub(crate) struct Checkpointer {
     shared: Arc<Shared>,
     settings: watch::Receiver<Option<RetentionSettings>>,
     holds: watch::Receiver<BTreeMap<u64, Lsn>>,
+    horizon: watch::Receiver<Lsn>,
     space: watch::Receiver<DiskSpace>,
     stopping: watch::Receiver<bool>,
     segment: watch::Receiver<SegmentNo>,
@@ -117,6 +123,7 @@ impl Checkpointer {
         Ok(Self {
             settings: shared.retention_settings.subscribe(),
             holds: shared.wal_holds.subscribe(),
+            horizon: shared.horizon.subscribe(),
             space: shared.space.subscribe(),
             stopping: shared.stopping.subscribe(),
             segment: wal.segment(),
@@ -142,20 +149,22 @@ impl Checkpointer {
         let given = self.settings.get_and_update();
         let settings = given.unwrap_or_default();
         self.segment.mark_unchanged();
-        let is_full = self.space.get().refuses_writes;
         let is_done = !self.is_due(&settings) || self.checkpoint()?;
         // Read only now, because a checkpoint may take long.
         let held_from = self.holds.get_and_update().values().min().copied();
+        let (horizon, seen) = (self.horizon.get_and_update(), self.space.get());
         if given.is_some() {
-            self.remove_wal(&settings, held_from, is_full)?;
+            self.remove_wal(&settings, held_from, horizon, &seen)?;
         }
         let wait = if is_done { self.sleep_time(&settings) } else { BEHIND_INTERVAL };
-        let Self { settings, holds, space, stopping, segment, runtime, .. } = self;
+        let Self { settings, holds, horizon, space, stopping, segment, runtime, .. } = self;
+        let limits = |space: &DiskSpace| (space.refuses_writes, space.allows_wal_for_watches());
         runtime.block_on(async {
             tokio::select! {
                 _ = settings.changed() => {}
                 _ = holds.changed() => {}
-                _ = space.wait_for(|space| space.refuses_writes != is_full) => {}
+                _ = horizon.changed() => {}
+                _ = space.wait_for(|space| limits(space) != limits(&seen)) => {}
                 _ = stopping.changed() => {}
                 _ = segment.changed() => {}
                 () = tokio::time::sleep(wait) => {}
@@ -223,33 +232,36 @@ impl Checkpointer {
         &self,
         settings: &RetentionSettings,
         others: Option<Lsn>,
-        is_full: bool,
+        horizon: Lsn,
+        space: &DiskSpace,
     ) -> Result<(), EngineFailure> {
         let Shared { wal, config, .. } = &*self.shared;
-        let size = config.segment_size;
+        let (size, is_full) = (config.segment_size, space.refuses_writes);
         let redo = self.shared.retention.get().checkpoint_lsn;
         let wal_end = wal.flushed().get();
-        let needs = RetentionNeeds { redo, wal_end, wal_keep_size_bytes: settings.wal_keep_size_bytes, others };
+        let watches = watch_floor(horizon, wal_end, settings.max_slot_wal_keep_size_bytes, space);
+        let wal_keep_size_bytes = settings.wal_keep_size_bytes;
+        let needs = RetentionNeeds { redo, wal_end, wal_keep_size_bytes, watches, others };
         let floor = retention_floor(&needs);
         // On a full disk, the files kept for reuse are removed, too.
         if !is_full && size.segment_of(floor) <= size.segment_of(wal.first()) {
-            self.publish();
+            self.publish(watches);
             return Ok(());
         }
         let spares_max = if is_full { 0 } else { spares_max(size, self.trigger_bytes(settings), self.distances) };
         let removal = wal.remove_before(floor, spares_max)?;
         let count = removal.removed + removal.recycled;
         self.shared.retention.send_modify(|retention| retention.segments_removed += count as u64);
-        self.publish();
+        self.publish(watches);
         Ok(())
     }
 
-    fn publish(&self) {
+    fn publish(&self, watch_floor: Option<Lsn>) {
         let wal = &self.shared.wal;
         let (oldest, end) = (wal.first(), wal.flushed().get());
         self.shared.retention.send_if_modified(|retention| {
-            let moved = retention.oldest != oldest;
-            retention.oldest = oldest;
+            let moved = (retention.oldest, retention.watch_floor) != (oldest, watch_floor);
+            (retention.oldest, retention.watch_floor) = (oldest, watch_floor);
             retention.wal_bytes = end.saturating_since(oldest);
             moved
         });

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use common::*;
 use understudy_engine::{Engine, EngineFailure, Retention, RetentionSettings};
+use understudy_rules::disk::DiskSpace;
 use understudy_store::Store;
 use understudy_types::{Lsn, SegmentNo};
 use understudy_wal::WalError;
@@ -16,7 +17,12 @@ use understudy_wal::WalError;
 const MIB: u64 = 1 << 20;
 
 fn settings() -> RetentionSettings {
-    RetentionSettings { wal_keep_size_bytes: MIB, max_wal_size_bytes: 6 * MIB, checkpoint_timeout: NEVER }
+    RetentionSettings {
+        wal_keep_size_bytes: MIB,
+        max_slot_wal_keep_size_bytes: 0,
+        max_wal_size_bytes: 6 * MIB,
+        checkpoint_timeout: NEVER,
+    }
 }
 
 /// Writes about `bytes` and waits until they are visible.
@@ -94,6 +100,50 @@ async fn wal_that_other_nodes_need_is_kept_until_released() {
     assert_eq!(kept.oldest, boundary(2));
     drop(hold);
     wait_for_retention(&engine, "the rest gone", |retention| retention.oldest >= boundary(6)).await;
+}
+
+/// A primary that has kept seven segments only for watches.
+async fn keeping_wal_for_watches(disk: &Disk) -> (Engine, RetentionSettings) {
+    let engine = disk.open_primary();
+    let end = fill(&engine, 8 * MIB).await;
+    let settings = RetentionSettings { max_slot_wal_keep_size_bytes: 64 * MIB, ..settings() };
+    engine.set_retention(settings);
+    let kept = wait_for_retention(&engine, "a pass", |retention| retention.watch_floor.is_some()).await;
+    assert_eq!((kept.checkpoint_lsn, kept.oldest), (end, SIZE.log_start()));
+    (engine, settings)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn wal_for_watches_is_kept_within_its_limit_until_the_horizon_passes_it() {
+    // INV-RETAIN.
+    let disk = Disk::new();
+    let (engine, settings) = keeping_wal_for_watches(&disk).await;
+    engine.set_retention(RetentionSettings { max_slot_wal_keep_size_bytes: 5 * MIB, ..settings });
+    let kept = wait_for_retention(&engine, "a removal", |retention| retention.oldest > SIZE.log_start()).await;
+    assert!((5 * MIB..6 * MIB).contains(&kept.wal_bytes), "{kept:?}");
+    engine.set_history_retention(Duration::from_millis(1));
+    let mut flushed = engine.wal().flushed();
+    let applying_horizons = async {
+        loop {
+            engine.advance_safe(*flushed.borrow_and_update());
+            flushed.changed().await.unwrap();
+        }
+    };
+    tokio::select! {
+        _ = wait_for_retention(&engine, "the rest gone", |retention| retention.oldest >= boundary(7)) => {}
+        () = applying_horizons => {}
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn wal_for_watches_is_given_up_before_writes_are_refused() {
+    let disk = Disk::new();
+    let (engine, _) = keeping_wal_for_watches(&disk).await;
+    let space = DiskSpace::with_reserve(100 * MIB).measured(190 * MIB);
+    assert!(!space.refuses_writes);
+    engine.set_space(space);
+    let kept = wait_for_retention(&engine, "a removal", |retention| retention.oldest >= boundary(7)).await;
+    assert_eq!(kept.watch_floor, None);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -47,8 +47,12 @@ async fn without_space_only_writes_are_refused() {
 async fn low_disk_space_triggers_a_checkpoint_and_a_removal() {
     let disk = Disk::new();
     let engine = disk.open_primary();
-    let settings =
-        RetentionSettings { wal_keep_size_bytes: MIB, max_wal_size_bytes: 1024 * MIB, checkpoint_timeout: NEVER };
+    let settings = RetentionSettings {
+        wal_keep_size_bytes: MIB,
+        max_slot_wal_keep_size_bytes: 0,
+        max_wal_size_bytes: 1024 * MIB,
+        checkpoint_timeout: NEVER,
+    };
     engine.set_retention(settings);
     engine.set_space(DiskSpace::with_reserve(MIB).measured(12 * MIB));
     let value = "v".repeat(50_000);

@@ -2,13 +2,14 @@
 //!
 //! | free space | effect |
 //! |---|---|
+//! | below twice the reserve | no WAL is kept for watches |
 //! | below the reserve and a quarter | backups end, because they keep files that the store has removed |
 //! | below the reserve | a primary refuses writes; every node removes its reserve file |
 //! | below half of the reserve | a standby stops receiving WAL and cannot be seeded |
 //!
-//! Each state ends only when the free space is a quarter above its limit, so that a node does not switch back and forth
-//! at the limit. The reserve is for what the node itself has to write: the end of the WAL, checkpoints, compactions,
-//! seals and the Raft log.
+//! Each of the last two states ends only when the free space is a quarter above its limit, so that a node does not
+//! switch back and forth at the limit. The reserve is for what the node itself has to write: the end of the WAL,
+//! checkpoints, compactions, seals and the Raft log.
 //!
 //! The primary stops first. Disks of equal size become full at the same time, and a standby that stopped together with
 //! the primary would leave the sync list although there are no more writes.
@@ -77,6 +78,11 @@ impl DiskSpace {
         self.free_bytes >= self.needed_for_backups()
     }
 
+    /// Whether there is room for WAL that only watches need. That WAL goes well before writes are refused.
+    pub fn allows_wal_for_watches(&self) -> bool {
+        self.free_bytes / 2 >= self.reserve_bytes
+    }
+
     /// Whether this node has clearly more space than `other` and could accept writes for a while. The margin prevents
     /// two nearly full nodes from handing the primary role back and forth.
     pub fn has_clearly_more_than(&self, other: &DiskSpace) -> bool {
@@ -140,6 +146,13 @@ mod tests {
 1000: nothing
 ";
         assert_eq!(refusals(&[101, 100, 99, 124, 125, 100, 50, 49, 62, 63, 124, 125, 0, 1000]), expected);
+    }
+
+    #[test]
+    fn watches_lose_their_wal_before_anything_else_is_refused() {
+        let space = |free_mib: u64| DiskSpace::with_reserve(100 * MIB).measured(free_mib * MIB);
+        assert!(DiskSpace::default().allows_wal_for_watches() && space(200).allows_wal_for_watches());
+        assert!(!space(199).allows_wal_for_watches() && space(199).allows_backups());
     }
 
     #[test]

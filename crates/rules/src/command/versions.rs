@@ -112,6 +112,18 @@ mod tests {
     }
 
     #[test]
+    fn the_limit_for_watches_has_its_default_until_all_members_know_it() {
+        let changes = [("max_slot_wal_keep_size".to_owned(), "0".to_owned())].into();
+        let command = Command::Configure { generation: new_cluster(3).generation, changes };
+        assert!(command.check_version(ClusterVersion::new(7)).is_err());
+        assert_eq!(command.check_version(ClusterVersion::new(8)), Ok(()));
+        assert_eq!(features_of(&Settings::default()), []);
+        let mut stored = serde_json::to_value(Settings::default()).expect("json");
+        assert!(stored.as_object_mut().expect("an object").remove("max_slot_wal_keep_size_bytes").is_some());
+        assert_eq!(serde_json::from_value::<Settings>(stored).expect("settings"), Settings::default());
+    }
+
+    #[test]
     fn what_an_older_program_wrote_has_the_first_version() {
         // Programs of the first version know neither field.
         let without = |mut value: Value| {

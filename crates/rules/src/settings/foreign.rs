@@ -36,7 +36,7 @@ const ABSENT: [(&str, &[&str]); 6] = [
     ("the WAL is always flushed; default_durability decides whether commits wait for that", &["fsync"]),
     (
         "there are no replication slots; wal_keep_size keeps WAL, and a standby that needs more is seeded again",
-        &["max_replication_slots", "primary_slot_name", "max_slot_wal_keep_size", "use_slots"],
+        &["max_replication_slots", "primary_slot_name", "use_slots"],
     ),
     (
         "it corresponds to a flag of \"understudy restore\"",

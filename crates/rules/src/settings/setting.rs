@@ -146,7 +146,8 @@ impl Setting {
 
     /// A warning if `text` is valid, but probably does not mean what its author thinks.
     pub fn warning(&self, text: &str) -> Option<String> {
-        let is_in_megabytes_elsewhere = matches!(self.name, "wal_keep_size" | "max_wal_size");
+        let is_in_megabytes_elsewhere =
+            matches!(self.name, "wal_keep_size" | "max_slot_wal_keep_size" | "max_wal_size");
         // As megabytes, a larger number would be out of bounds.
         let number = text.trim().parse::<u64>().ok().filter(|number| (1..1 << 20).contains(number))?;
         is_in_megabytes_elsewhere.then(|| {
