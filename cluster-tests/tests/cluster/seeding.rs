@@ -15,7 +15,7 @@ use cluster_tests::scenario::{SOME, Scenario};
 use cluster_tests::view::{View, member};
 use understudy_api::internal::seeding_client::SeedingClient;
 use understudy_api::{internal, v1};
-use understudy_types::{NodeId, SystemId};
+use understudy_types::{ClusterVersion, NodeId, SystemId};
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 const VALUE_BYTES: usize = 400_000;
@@ -89,7 +89,8 @@ fn primary_and_standby(view: &View) -> Option<()> {
 /// The nodes keep only little WAL.
 pub fn options_with_little_wal() -> Options {
     let mut options = Options { segment_size: Some(1 << 20), ..options() };
-    options.arguments.extend(["--wal-keep-size", "0", "--max-wal-size", "2MiB"].map(str::to_owned));
+    let little_wal = ["--wal-keep-size", "0", "--max-slot-wal-keep-size", "0", "--max-wal-size", "2MiB"];
+    options.arguments.extend(little_wal.map(str::to_owned));
     options
 }
 
@@ -270,13 +271,13 @@ async fn the_source_and_the_primary_are_killed_while_a_node_is_seeded() -> Resul
 }
 
 /// A seed that was requested but is not read. It occupies a walsender slot until it is dropped.
-struct HeldSlot {
+pub struct HeldSlot {
     _asks: futures::channel::mpsc::Sender<internal::FromSeeded>,
     _answers: tonic::Streaming<internal::FromSeeder>,
 }
 
-/// Requests a seed from `from` on behalf of `node`.
-async fn hold_slot(cluster: &Cluster, from: &str, node: &str) -> Result<HeldSlot> {
+/// Requests a seed from `from` on behalf of `node`, whose binary supports `version`.
+pub async fn hold_slot(cluster: &Cluster, from: &str, node: &str, version: ClusterVersion) -> Result<HeldSlot> {
     let status = cluster.client(from, ANSWER_TIMEOUT).status().await.context("the status")?;
     let node_id: NodeId = member(&status, node).with_context(|| format!("{node} is no member"))?.node_id.parse()?;
     let system_id: SystemId = status.system_id.parse()?;
@@ -288,6 +289,7 @@ async fn hold_slot(cluster: &Cluster, from: &str, node: &str) -> Result<HeldSlot
         resume_lsn: 0,
         // A node with an earlier program does not know it.
         blake3: false,
+        newest_version: version.get(),
     };
     let start = internal::FromSeeded { message: Some(internal::from_seeded::Message::Start(start)) };
     let (mut asks, messages) = futures::channel::mpsc::channel(1);
@@ -308,8 +310,8 @@ async fn a_node_that_leads_raft_hands_leadership_over_before_its_data_is_replace
     // The node waits while all walsender slots of the sources are in use.
     let mut cluster = Cluster::start(&options()).await?;
     make_n3_need_a_seed(&mut cluster, "leads", 20).await?;
-    let held_there = hold_slot(&cluster, "n2", "n1").await?;
-    let held = hold_slot(&cluster, "n1", "n2").await?;
+    let held_there = hold_slot(&cluster, "n2", "n1", ClusterVersion::NEWEST).await?;
+    let held = hold_slot(&cluster, "n1", "n2", ClusterVersion::NEWEST).await?;
     cluster.client("n1", ANSWER_TIMEOUT).set_settings(&[("max_wal_senders", "1")]).await?;
     cluster.start_node(SEEDED)?;
     let refused = |_: &View| cluster.log(SEEDED).contains("walsenders (max_wal_senders)").then_some(());

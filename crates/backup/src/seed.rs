@@ -8,6 +8,8 @@
 //!   SeedWant, once per missing file -------->
 //!   <------------------------- SeedChunk ...    the start of the WAL segment of the position, then the files
 //!   verifies and syncs them, creates seed/new
+//!   SeedWantWal, once per older segment ---->
+//!   <--------------------------- SeedWal ...    the WAL that it keeps for watches
 //!   SeedFinished --------------------------->   removes the checkpoint
 //! ```
 //!
@@ -20,10 +22,11 @@
 //! | [`receive`] | one attempt to receive a seed | the seeded node |
 //! | [`writer`] | writes received files to disk and verifies them | the seeded node, on a blocking thread |
 //! | [`objects`] | the files that are already there, by digest, for the next attempt | the seeded node |
+//! | [`older_wal`] | the WAL from before the checkpoint, for watches | both |
 //! | [`swap`] | replaces the old data with the new, crash-safe | the seeded node, with a closed engine |
 //!
 //! The node keeps its old data until the new data is complete and synced (INV-REDO). The caller chooses the source, and
-//! persists that the node is damaged before the first attempt. The new WAL starts with the complete segment of the
+//! persists that the node is damaged before the first attempt. The new WAL has the complete segment of the
 //! checkpoint's position, so that the segment files remain identical on all nodes (INV-BYTES). The WAL after the
 //! checkpoint must be kept until the seeded node streams (INV-RETAIN): see
 //! [`Engine::hold_wal`](understudy_engine::Engine::hold_wal). Other nodes
@@ -36,6 +39,7 @@ pub mod digest;
 mod error;
 pub mod manifest;
 mod objects;
+mod older_wal;
 pub mod receive;
 pub mod service;
 pub mod source;

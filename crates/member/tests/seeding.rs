@@ -18,7 +18,7 @@ use understudy_backup::checkpoint::{Checkpoints, DataSource};
 use understudy_backup::seed::{
     SeedConfig, SeedError, SeedSender, SeedSenderSettings, Seeded, SeedingStatus, receive_seed, swap,
 };
-use understudy_engine::{Clock, Commit, Engine, EngineConfig, SystemClock};
+use understudy_engine::{Clock, Commit, Engine, EngineConfig, RetentionSettings, SystemClock};
 use understudy_replication::{SenderSettings, ServingTimeline, Source};
 use understudy_store::{RocksConfig, RocksStore};
 use understudy_types::{DurabilityLevel, Lsn, NodeId, SystemId, TimelineHistory, TimelineId, TimelineSwitch, WatchExt};
@@ -82,7 +82,7 @@ impl Primary {
         for _ in 0..tables {
             for _ in 0..64 {
                 self.written += 1;
-                let op = Op::Put { key: format!("key-{:08}", self.written).into(), value: noise(self.written).into() };
+                let op = Op::put(format!("key-{:08}", self.written).into(), noise(self.written).into());
                 let commit = Commit { ops: vec![op], level: DurabilityLevel::Local, ..Commit::default() };
                 let committed = self.engine.commit(commit, tokio::time::Instant::now() + TIMEOUT).await;
                 end = committed.expect("a commit").position.lsn;
@@ -173,6 +173,48 @@ async fn a_seeded_node_has_all_data_and_streams() {
     // The new WAL starts with the segment that contains the position of the seed.
     let compared = compare_segments(&primary.history, &primary.dir.path().join("wal"), &dir.path().join("wal"), end);
     assert!(compared >= 2, "{compared} segments compared");
+    primary.server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_seed_copies_exactly_the_wal_that_the_source_keeps_for_watches() {
+    // INV-BYTES.
+    let mut primary = Primary::start(SeedSenderSettings::default()).await;
+    let end = primary.fill(2).await;
+    for bytes_max in [0, 2 << 20, 1 << 30] {
+        let settings = RetentionSettings { max_slot_wal_keep_size_bytes: bytes_max, ..RetentionSettings::default() };
+        primary.engine.set_retention(settings);
+        let floor = (bytes_max > 0).then(|| Lsn::new(end.get().saturating_sub(bytes_max)));
+        until("the setting", &mut primary.engine.watch_retention(), |kept| kept.watch_floor == floor).await;
+        let dir = tempfile::tempdir().unwrap();
+        let seeded = primary.seed(dir.path()).await.unwrap();
+        let engine = primary.assert_complete(dir.path(), &seeded).await;
+        let first = SIZE.start_of(SIZE.segment_of(floor.unwrap_or(end))).max(SIZE.log_start());
+        assert_eq!(engine.wal().first(), first, "with a limit of {bytes_max} bytes");
+        let read = |engine: &Engine| {
+            let mut reader = engine.wal().reader(first);
+            std::iter::from_fn(|| reader.read(end, 1 << 20).unwrap())
+                .map(|chunk| chunk.bytes)
+                .collect::<Vec<_>>()
+                .concat()
+        };
+        assert!(read(&engine) == read(&primary.engine));
+    }
+    primary.server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_seed_is_complete_although_older_wal_cannot_be_read() {
+    let mut primary = Primary::start(SeedSenderSettings::default()).await;
+    // More than the source has in memory.
+    primary.fill(8).await;
+    primary.engine.set_retention(RetentionSettings::default());
+    until("the setting", &mut primary.engine.watch_retention(), |kept| kept.watch_floor.is_some()).await;
+    std::fs::write(primary.dir.path().join("wal/000000010000000000000002"), "damaged").unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let seeded = primary.seed(dir.path()).await.unwrap();
+    let engine = primary.assert_complete(dir.path(), &seeded).await;
+    assert_eq!(SIZE.segment_of(engine.wal().first()).get(), 3);
     primary.server.stop().await;
 }
 

@@ -16,19 +16,23 @@
 //!
 //! The bytes must be identical to the cluster's log (INV-BYTES). They are decoded before the watermark is created, so
 //! that a wrong or torn copy is detected here and not when a standby reads it.
+//!
+//! [`prepend`] then adds older segments, the newest first, so that the log has no hole wherever this ends.
 
 use std::io;
 use std::sync::Arc;
 
-use understudy_types::{Lsn, Position, TimelineHistory, TimelineId};
+use understudy_types::{Lsn, Position, SegmentNo, TimelineHistory, TimelineId};
 
 use crate::chain::Chain;
 use crate::cut::is_record_end;
+use crate::decoder::Decoder;
 use crate::directory::{COPY_BYTES, Directory, SegmentFile, pieces};
 use crate::error::WalError;
 use crate::files::Files;
 use crate::history;
 use crate::recovery::check_identity;
+use crate::scan::not_a_record;
 use crate::segment::SEGMENT_HEADER_BYTES;
 use crate::wal::WalConfig;
 use crate::watermark::{Watermark, peek};
@@ -67,6 +71,39 @@ pub fn prepare(
         return Err(WalError::NotARecordEnd { lsn: at.lsn });
     }
     Watermark::create(&directory, at)
+}
+
+/// Adds a whole segment before the first one of a log that [`prepare`] has created with `history`. `content` is the peer's
+/// segment in the wire format. Nothing is written unless all its records are valid. Blocks on IO.
+pub fn prepend(
+    files: Arc<dyn Files>,
+    config: &WalConfig,
+    history: &TimelineHistory,
+    segment: SegmentNo,
+    content: &[u8],
+) -> Result<(), WalError> {
+    let size = config.segment_size;
+    let directory = Directory { files, path: config.dir.clone(), system_id: config.system_id, segment_size: size };
+    let (chain, start) = (Arc::new(Chain::new(history.clone())), size.start_of(segment));
+    if content.len() as u64 != size.get() {
+        return Err(WalError::NotWholeRecords { start });
+    }
+    let file = SegmentFile { timeline: chain.timeline_of_file(segment, size), segment };
+    let decoder = Decoder::of_chain(config.system_id, size, chain);
+    let mut at = start;
+    while at < size.start_of(segment.next()) {
+        let rest = &content[usize::try_from(at.saturating_since(start)).expect("within the content")..];
+        at = decoder
+            .check(at, rest)
+            .map_err(|error| not_a_record(&directory.segment_name(file), error).into_wal_error())?
+            .end;
+    }
+    directory.create(file, None, |made, path| {
+        made.write_all_at(0, content).map_err(WalError::io("write", path))?;
+        made.write_all_at(0, &directory.header_of(file).encode()).map_err(WalError::io("write", path))?;
+        Ok(size.get())
+    })?;
+    Ok(())
 }
 
 /// The part of `history` that a log contains which ends at `at`.

@@ -4,7 +4,7 @@
 //! there, the attempt creates a new store and a new WAL in `seed/new`. The caller then replaces the old data with them
 //! ([`super::swap`]).
 
-mod attempt;
+pub(super) mod attempt;
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -24,6 +24,7 @@ use self::attempt::Attempt;
 use super::error::SeedError;
 use super::manifest::Manifest;
 use super::objects::{Objects, sync_dir};
+use super::older_wal;
 use super::swap::SEED_DIR;
 
 #[derive(Debug, Clone)]
@@ -97,7 +98,11 @@ pub async fn receive_seed(
         objects
     };
     let (config, at) = (attempt.config.clone(), manifest.at);
-    blocking(move || create_data(&config, &manifest, &objects)).await?;
+    let listed = Arc::clone(&manifest);
+    let wal = blocking(move || create_data(&config, &listed, &objects)).await?;
+    if attempt.offers_older_wal {
+        older_wal::receive(&mut attempt, &manifest, &wal).await?;
+    }
     let status = attempt.status.get();
     let elapsed_ms = began.elapsed().as_millis();
     attempt.finish().await;
@@ -142,7 +147,7 @@ fn rate(bytes: u64, elapsed: Duration) -> u64 {
 }
 
 /// Creates the store and the WAL in `seed/new` from the received files. Blocks on IO.
-fn create_data(config: &SeedConfig, manifest: &Manifest, objects: &Objects) -> Result<(), SeedError> {
+fn create_data(config: &SeedConfig, manifest: &Manifest, objects: &Objects) -> Result<WalConfig, SeedError> {
     let seed_dir = config.data_dir.join(SEED_DIR);
     let new = seed_dir.join("new");
     if new.exists() {
@@ -160,7 +165,8 @@ fn create_data(config: &SeedConfig, manifest: &Manifest, objects: &Objects) -> R
     })?;
     sync_dir(&new)?;
     sync_dir(&seed_dir)?;
-    sync_dir(&config.data_dir)
+    sync_dir(&config.data_dir)?;
+    Ok(wal)
 }
 
 fn segment_path(seed_dir: &Path) -> PathBuf {

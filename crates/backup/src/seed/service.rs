@@ -12,7 +12,7 @@ use understudy_api::internal;
 use understudy_api::internal::seeding_server::{Seeding, SeedingServer};
 use understudy_net::slots::SenderSlots;
 use understudy_net::speaker::Speaker;
-use understudy_types::{NodeId, SystemId};
+use understudy_types::{ClusterVersion, Feature, NodeId, SystemId};
 use understudy_wal::segment::FORMAT_VERSION;
 
 use super::source::{OUTBOUND_MESSAGES_MAX, SeedSender};
@@ -53,12 +53,11 @@ impl<H: SeedHooks> SeedingService<H> {
         };
         let late =
             |_| Status::deadline_exceeded(format!("no SeedStart message within {} ms", START_TIMEOUT.as_millis()));
-        match first.map_err(late)??.and_then(|first| first.message) {
-            Some(internal::from_seeded::Message::Start(start)) => Ok(start),
-            Some(internal::from_seeded::Message::Want(_) | internal::from_seeded::Message::Finished(_)) | None => {
-                Err(Status::invalid_argument("expected SeedStart"))
-            }
-        }
+        let Some(internal::from_seeded::Message::Start(start)) = first.map_err(late)??.and_then(|first| first.message)
+        else {
+            return Err(Status::invalid_argument("expected SeedStart"));
+        };
+        Ok(start)
     }
 }
 
@@ -103,6 +102,12 @@ fn check_start(source: &DataSource, start: &internal::SeedStart) -> Result<(), S
     if theirs != ours {
         return Err(Status::failed_precondition(format!(
             "the node's WAL format is version {theirs}, the source's is version {ours}: run the same release on both"
+        )));
+    }
+    let needed = Feature::Transactions.since();
+    if ClusterVersion::new(start.newest_version) < needed && source.engine.store().has_metadata() {
+        return Err(Status::failed_precondition(format!(
+            "the node's binary is too old for the data of the source, which needs cluster version {needed}: update it"
         )));
     }
     let (theirs, ours) = (start.segment_size, wal.segment_size().get());

@@ -26,12 +26,13 @@ use understudy_api::internal;
 use understudy_api::internal::{from_seeded, from_seeder};
 use understudy_net::slots::{SenderSlot, SenderSlots};
 use understudy_types::text::with_causes;
-use understudy_types::{Lsn, NodeId, WatchExt};
+use understudy_types::{Lsn, NodeId, SegmentNo, WatchExt};
 use understudy_wal::segment::FORMAT_VERSION;
 
 use super::CHUNK_BYTES;
 use super::digest::Algorithm;
 use super::manifest::{FILES_PER_MESSAGE_MAX, FileEntry, Manifest, history_to_wire};
+use super::older_wal::send_segment;
 use crate::checkpoint::{Checkpoint, Checkpoints, DataSource, drop_in_background};
 
 /// The maximum number of messages that wait for the connection, per stream.
@@ -82,7 +83,7 @@ struct Admission {
     _ended: DropGuard,
 }
 
-type Outbound = mpsc::Sender<Result<internal::FromSeeder, Status>>;
+pub(super) type Outbound = mpsc::Sender<Result<internal::FromSeeder, Status>>;
 
 impl SeedSender {
     pub fn new(checkpoints: Arc<Checkpoints>, settings: SeedSenderSettings) -> Self {
@@ -223,9 +224,12 @@ impl SeedSender {
             let Ok(Some(message)) = inbound.message().await else { return Ok(false) };
             match message.message {
                 Some(from_seeded::Message::Want(want)) => self.send_file(source, &checkpoint, want, outbound).await?,
+                Some(from_seeded::Message::WantWal(want)) => {
+                    send_segment(&source.engine, manifest.at.lsn, SegmentNo::new(want.segment), outbound).await?;
+                }
                 Some(from_seeded::Message::Finished(_)) => return Ok(true),
                 Some(from_seeded::Message::Start(_)) | None => {
-                    return Err(Status::invalid_argument("expected SeedWant or SeedFinished"));
+                    return Err(Status::invalid_argument("expected SeedWant, SeedWantWal or SeedFinished"));
                 }
             }
         }
@@ -323,6 +327,7 @@ fn begun(source: &DataSource, manifest: &Manifest) -> internal::SeedBegun {
         file_count: u32::try_from(manifest.files.len()).unwrap_or(u32::MAX),
         bytes_total: manifest.bytes(),
         blake3: manifest.algorithm == Algorithm::Blake3,
+        older_wal: true,
     }
 }
 
@@ -330,7 +335,7 @@ fn file_to_wire(file: &FileEntry) -> internal::SeedFile {
     internal::SeedFile { name: file.name.clone(), size: file.size, digest: Bytes::copy_from_slice(&file.digest.0) }
 }
 
-async fn send(outbound: &Outbound, message: from_seeder::Message) -> Result<(), Status> {
+pub(super) async fn send(outbound: &Outbound, message: from_seeder::Message) -> Result<(), Status> {
     let sending = outbound.send(Ok(internal::FromSeeder { message: Some(message) }));
     match tokio::time::timeout(SEND_TIMEOUT, sending).await {
         Ok(Ok(())) => Ok(()),

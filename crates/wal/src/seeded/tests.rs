@@ -84,6 +84,27 @@ fn a_seeded_log_continues_with_identical_bytes() {
 }
 
 #[test]
+fn older_segments_are_added_before_a_seeded_log() {
+    // INV-BYTES: also for the segment with the timeline switch.
+    let (log, history, ends) = peer();
+    let (files, at) = (SimFiles::new(), ends[25]);
+    seed(&files, &history, at, &log.content).expect("laid out");
+    let add = |segment, content: &[u8]| prepend(Arc::new(files.clone()), &config(0), &history, segment, content);
+    for segment in (1..SIZE.segment_of(at.lsn).get()).rev().map(SegmentNo::new) {
+        let content = &log.content[offset(SIZE.start_of(segment))..offset(SIZE.start_of(segment.next()))];
+        let (mut damaged, before) = (content.to_vec(), files.paths());
+        damaged[500_000] ^= 1;
+        assert!(matches!(add(segment, &damaged), Err(WalError::Corrupt { .. })));
+        assert!(matches!(add(segment, &content[..100]), Err(WalError::NotWholeRecords { .. })));
+        assert_eq!(files.paths(), before);
+        add(segment, content).expect("added");
+    }
+    let (wal, recovery) = open(&files, at.lsn).expect("a log");
+    assert_eq!((recovery.end, wal.first()), (at, start()));
+    assert!(read_all(&wal, start(), 100_000) == log.content[..offset(at.lsn)]);
+}
+
+#[test]
 fn a_log_can_be_seeded_at_a_segment_boundary() {
     let mut log = Log::new();
     let boundary = SIZE.start_of(SegmentNo::new(3));

@@ -4,6 +4,7 @@
 //! the disk.
 
 use std::collections::{BTreeSet, VecDeque};
+use std::path::Path;
 use std::time::Duration;
 
 use tokio::sync::{mpsc, watch};
@@ -17,7 +18,7 @@ use understudy_api::internal::seeding_client::SeedingClient;
 use understudy_api::internal::{from_seeded, from_seeder};
 use understudy_net::Tuning;
 use understudy_net::dial::describe;
-use understudy_types::{Lsn, Position, SystemId, TimelineHistory, TimelineId, WatchExt};
+use understudy_types::{ClusterVersion, Lsn, Position, SystemId, TimelineHistory, TimelineId, WatchExt};
 use understudy_wal::segment::FORMAT_VERSION;
 
 use super::{SeedConfig, SeedingStatus, rate, segment_path};
@@ -38,10 +39,12 @@ const RESERVE_BYTES: u64 = 32 << 20;
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// An open stream.
-pub(super) struct Attempt {
+pub(in crate::seed) struct Attempt {
     pub config: SeedConfig,
     pub cancel: CancellationToken,
     pub status: watch::Sender<SeedingStatus>,
+    /// False for a source from before cluster version 8, and until the list of files has begun.
+    pub offers_older_wal: bool,
     outbound: mpsc::Sender<internal::FromSeeded>,
     inbound: Streaming<internal::FromSeeder>,
 }
@@ -95,7 +98,9 @@ impl Attempt {
         };
         let address = config.source_address.clone();
         match opened {
-            Ok(Ok((outbound, inbound))) => Ok(Self { config, cancel, status, outbound, inbound }),
+            Ok(Ok((outbound, inbound))) => {
+                Ok(Self { config, cancel, status, offers_older_wal: false, outbound, inbound })
+            }
             Ok(Err(reason)) => Err(SeedError::Refused { address, reason }),
             Err(_) => Err(SeedError::Silent { address, silent_ms: config.timeout_ms }),
         }
@@ -117,6 +122,7 @@ impl Attempt {
             node_id: config.node.get(),
             resume_lsn: resume.get(),
             blake3: true,
+            newest_version: ClusterVersion::NEWEST.get(),
         });
         outbound.send(internal::FromSeeded { message: Some(start) }).await.map_err(|error| error.to_string())?;
         let answer = SeedingClient::new(channel).seed(ReceiverStream::new(messages)).await;
@@ -127,12 +133,12 @@ impl Attempt {
         self.config.source_address.clone()
     }
 
-    fn malformed(&self, what: impl Into<String>) -> SeedError {
+    pub fn malformed(&self, what: impl Into<String>) -> SeedError {
         SeedError::Malformed { address: self.address(), what: what.into() }
     }
 
     /// The next message except `Preparing`.
-    async fn next(&mut self) -> Result<from_seeder::Message, SeedError> {
+    pub async fn next(&mut self) -> Result<from_seeder::Message, SeedError> {
         loop {
             let timeout = Duration::from_millis(self.config.timeout_ms);
             let message = tokio::select! {
@@ -156,25 +162,18 @@ impl Attempt {
 
     /// Receives and checks the list of files.
     pub async fn manifest(&mut self) -> Result<Manifest, SeedError> {
-        let begun = match self.next().await? {
-            from_seeder::Message::Begun(begun) => begun,
-            from_seeder::Message::Preparing(_) | from_seeder::Message::Files(_) | from_seeder::Message::Chunk(_) => {
-                return Err(self.malformed("another message before SeedBegun"));
-            }
+        let from_seeder::Message::Begun(begun) = self.next().await? else {
+            return Err(self.malformed("another message before SeedBegun"));
         };
+        self.offers_older_wal = begun.older_wal;
         let (at, history) = self.check_begun(&begun)?;
         self.status.send_modify(|status| status.at = Some(at));
         let algorithm = if begun.blake3 { Algorithm::Blake3 } else { Algorithm::Sha256 };
         let mut listing =
             Listing::announced(begun.file_count, begun.bytes_total).map_err(|what| self.malformed(what))?;
         loop {
-            let piece = match self.next().await? {
-                from_seeder::Message::Files(piece) => piece,
-                from_seeder::Message::Preparing(_)
-                | from_seeder::Message::Begun(_)
-                | from_seeder::Message::Chunk(_) => {
-                    return Err(self.malformed("another message before the end of its list of files"));
-                }
+            let from_seeder::Message::Files(piece) = self.next().await? else {
+                return Err(self.malformed("another message before the end of its list of files"));
             };
             let last = piece.last;
             listing.add(piece.files).map_err(|what| self.malformed(what))?;
@@ -212,9 +211,7 @@ impl Attempt {
     /// Checks the free disk space, and publishes the size of the seed.
     pub fn check_space(&mut self, manifest: &Manifest, plan: &Plan) -> Result<(), SeedError> {
         let path = &self.config.data_dir;
-        let stat =
-            rustix::fs::statvfs(path).map_err(|error| SeedError::io("get the free space of", path)(error.into()))?;
-        let free_bytes = stat.f_bavail.saturating_mul(stat.f_frsize);
+        let free_bytes = free_bytes(path)?;
         let needed_bytes = plan.bytes_missing() + self.config.segment_size.get() + RESERVE_BYTES;
         if needed_bytes > free_bytes {
             return Err(SeedError::Space { path: path.clone(), needed_bytes, free_bytes });
@@ -322,7 +319,7 @@ impl Attempt {
         }
     }
 
-    async fn send(&mut self, message: from_seeded::Message) -> Result<(), SeedError> {
+    pub async fn send(&mut self, message: from_seeded::Message) -> Result<(), SeedError> {
         let sending = self.outbound.send(internal::FromSeeded { message: Some(message) });
         tokio::select! {
             () = self.cancel.cancelled() => Err(SeedError::Cancelled),
@@ -342,6 +339,11 @@ impl Attempt {
             tracing::debug!("could not tell the source that the seed is complete");
         }
     }
+}
+
+pub(in crate::seed) fn free_bytes(path: &Path) -> Result<u64, SeedError> {
+    let stat = rustix::fs::statvfs(path).map_err(|error| SeedError::io("get the free space of", path)(error.into()))?;
+    Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
 }
 
 /// The name and size of a requested file. The size is zero for the WAL segment.
