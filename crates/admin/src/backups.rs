@@ -138,6 +138,7 @@ impl Backups {
             label: cut(label, LABEL_CHARS_MAX),
             node: view.cluster.members.get(&view.me).map(|member| member.name.clone()).ok_or(BackupError::NotMember)?,
             history: view.cluster.history.clone(),
+            version: view.cluster.version,
             access: Arc::clone(&view.cluster.access),
             settings: view.cluster.settings.clone(),
         };

@@ -37,10 +37,10 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
-use understudy_engine::{Engine, EngineConfig, RetentionSettings, SystemClock};
+use understudy_engine::{Engine, EngineConfig, PreparedTxn, RetentionSettings, SystemClock};
 use understudy_rules::access::Change;
 use understudy_store::{RocksConfig, RocksStore};
-use understudy_types::{Lsn, NodeName, Position, SegmentSize, SystemId, TimelineId, run_blocking};
+use understudy_types::{Lsn, NodeName, Position, SegmentSize, SystemId, TimelineId, WatchExt, run_blocking};
 use understudy_wal::files::RealFiles;
 
 pub use self::catalog::ArchivedHistory;
@@ -62,6 +62,7 @@ use crate::repository::Repository;
 /// A new cluster needs only the end of the replayed WAL.
 pub const REPLAY_RETENTION: RetentionSettings = RetentionSettings {
     wal_keep_size_bytes: 0,
+    max_slot_wal_keep_size_bytes: 0,
     max_wal_size_bytes: 512 << 20,
     checkpoint_timeout: Duration::from_secs(300),
 };
@@ -240,8 +241,10 @@ pub async fn restore(
     if begun.is_some() {
         new_cluster::complete(data_dir)?;
         if let Some(cluster) = new_cluster::find(data_dir)? {
+            let (dir, system_id, segment_size) = (data_dir.to_owned(), cluster.system_id, cluster.segment_size);
+            let prepared = Some(run_blocking(move || close(open_engine(&dir, system_id, segment_size)?)).await?);
             remove_journal(data_dir)?;
-            return Ok(Restored { cluster, backup: None, wal_end: WalEnd::EarlierRun, warnings: Vec::new() });
+            return Ok(Restored { cluster, backup: None, wal_end: WalEnd::EarlierRun, warnings: Vec::new(), prepared });
         }
     }
     let start = Start::new(request, begun.map(|journal| (data_dir, journal))).await?;
@@ -252,7 +255,7 @@ pub async fn restore(
     if !is_fetched(data_dir) {
         fetch_any(&mut plan, &mut journal, &request, data_dir, progress).await?;
     }
-    let mut restored = recover(&plan, &journal, data_dir, progress).await?;
+    let (mut restored, prepared) = recover(&plan, &journal, data_dir, progress).await?;
     // The users may have changed since the restore began, which may have been in an earlier run.
     let known = [users::newest(&plan.repository).await?, journal.data.access.clone()].into_iter();
     let known = known.chain(paused.as_ref().map(|paused| paused.access.clone()));
@@ -269,7 +272,7 @@ pub async fn restore(
             remove_journal(data_dir)?;
         }
     }
-    Ok(Restored::new(restored, plan, paused.is_some(), &absent))
+    Ok(Restored { prepared: Some(prepared), ..Restored::new(restored, plan, paused.is_some(), &absent) })
 }
 
 /// Finds out what [`restore`] would do, and writes nothing. Reads all WAL that would be replayed, but only the names of the
@@ -297,7 +300,7 @@ async fn recover(
     journal: &Journal,
     data_dir: &Path,
     progress: &watch::Sender<Progress>,
-) -> Result<NewCluster, RestoreError> {
+) -> Result<(NewCluster, Vec<PreparedTxn>), RestoreError> {
     let Plan { backup, archive, limit, .. } = plan;
     let (dir, system_id, segment_size) = (data_dir.to_owned(), backup.system_id, backup.segment_size);
     let engine = run_blocking(move || open_engine(&dir, system_id, segment_size)).await?;
@@ -310,7 +313,7 @@ async fn recover(
     let on_progress = |applied: Lsn| progress.send_modify(|progress| progress.done = applied.saturating_since(begin));
     let is_complete = replay(&engine, archive, stretch, *limit, &CancellationToken::new(), on_progress).await?;
     let restored = describe(journal, &engine)?;
-    run_blocking(move || engine.stop()).await?;
+    let prepared = run_blocking(move || close(engine)).await?;
     // The archive may have changed since the plan was made, which may have been in an earlier run.
     if !is_complete && (!has_all || limit.time_us < i64::MAX) {
         let (target, end) =
@@ -320,7 +323,14 @@ async fn recover(
             None => RestoreError::TooLate { target, end, why: Late::NotArchived },
         });
     }
-    Ok(restored)
+    Ok((restored, prepared))
+}
+
+/// Stops the engine, and returns the prepared transactions in its data. Blocks on IO.
+fn close(engine: Engine) -> Result<Vec<PreparedTxn>, RestoreError> {
+    let prepared = engine.prepared(engine.visible().get().lsn);
+    engine.stop()?;
+    prepared.map_err(RestoreError::Prepared)
 }
 
 /// The cluster that the data in `engine` becomes. All its WAL must be applied.

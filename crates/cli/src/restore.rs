@@ -37,6 +37,16 @@ struct RestoredJson {
     archive_url: String,
     access: AccessWord,
     dry_run: bool,
+    /// `None` after a dry run.
+    prepared: Option<Vec<PreparedJson>>,
+}
+
+#[derive(Debug, Serialize)]
+struct PreparedJson {
+    global_id: String,
+    user: String,
+    position: JsonPosition,
+    time: String,
 }
 
 pub async fn run(output: Output, args: RestoreArgs) -> anyhow::Result<Exit> {
@@ -55,7 +65,16 @@ pub async fn run(output: Output, args: RestoreArgs) -> anyhow::Result<Exit> {
         (Output::Table, Some(dir)) => print(&summary(&restored, args.then, dir))?,
         (Output::Table, None) => print(&dry_run_summary(&restored))?,
         (Output::Json, _) => {
-            let Restored { cluster, backup, wal_end, warnings } = restored;
+            let Restored { cluster, backup, wal_end, warnings, prepared } = restored;
+            let prepared = prepared.map(|all| {
+                let each = all.into_iter().map(|txn| PreparedJson {
+                    global_id: txn.id.to_string(),
+                    user: txn.user,
+                    position: txn.position.into(),
+                    time: time_text(txn.time_us),
+                });
+                each.collect()
+            });
             print_json(&RestoredJson {
                 access: access_word(&cluster),
                 from_system_id: cluster.old_system_id.to_string(),
@@ -69,6 +88,7 @@ pub async fn run(output: Output, args: RestoreArgs) -> anyhow::Result<Exit> {
                 warnings,
                 archive_url: cluster.settings.archive_url,
                 dry_run: args.dry_run,
+                prepared,
             })?;
         }
     }

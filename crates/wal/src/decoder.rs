@@ -14,6 +14,9 @@ use crate::chain::Chain;
 use crate::record::{FILLER_BYTES_MAX, Kind, RECORD_HEADER_BYTES, Record, RecordHeader, time_us_of};
 use crate::segment::{HeaderError, SEGMENT_HEADER_BYTES, SegmentHeader, u32_at};
 
+/// The place of the kind in a record header.
+const KIND_OFFSET: usize = 8;
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DecodedRecord {
     /// The position of the record's header. In a new segment, the segment header lies before it.
@@ -51,6 +54,16 @@ pub enum DecodeError {
     SegmentHeader { lsn: Lsn, source: HeaderError },
     #[error("record at {lsn}: expected {expected}, found {found}")]
     Bad { lsn: Lsn, expected: String, found: String },
+    #[error(transparent)]
+    TooNew(TooNew),
+}
+
+/// A record of an unknown kind whose checksum is correct. It is not damaged: a newer version has written it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("this binary is too old for the WAL record of kind {kind} at {lsn}; update it")]
+pub struct TooNew {
+    pub lsn: Lsn,
+    pub kind: u8,
 }
 
 /// Checks and decodes the records of one chain.
@@ -104,6 +117,13 @@ impl Decoder {
             self.header_at(at).check(head).map_err(|source| DecodeError::SegmentHeader { lsn: at, source })?;
         }
         let room = self.segment_size.get() - self.segment_size.offset_of(start);
+        if let Some(total) = newer_record_bytes(rest, room) {
+            let Some(record) = rest.get(..total) else { return Err(incomplete(lead + total as u64)) };
+            // Only the checksum of a filler leaves out the body.
+            if RecordHeader::checksum(Kind::Commit, record, start, span.timeline) == u32_at(record, 4) {
+                return Err(DecodeError::TooNew(TooNew { lsn: start, kind: record[KIND_OFFSET] }));
+            }
+        }
         let header = RecordHeader::parse(rest, room).map_err(|(expected, found)| bad(expected, found))?;
         let total = u64::from(header.total);
         let end = start.advance(total);
@@ -136,6 +156,13 @@ impl Decoder {
             segment_size: self.segment_size,
         }
     }
+}
+
+/// The length of the record with the header `bytes`, if its kind is higher than all known ones and the length is possible.
+fn newer_record_bytes(bytes: &[u8], room: u64) -> Option<usize> {
+    let is_newer = Kind::ALL.iter().all(|known| (*known as u8) < bytes[KIND_OFFSET]);
+    let total = u32_at(bytes, 0);
+    (is_newer && (RECORD_HEADER_BYTES..=room).contains(&u64::from(total))).then_some(total as usize)
 }
 
 /// A filler extends to the end of its segment, or it has a fixed length and another record follows. It contains only

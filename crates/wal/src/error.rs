@@ -13,6 +13,7 @@ use understudy_types::{Lsn, TimelineHistory, TimelineId};
 /// | `Io`, `Failed`, `WriterGone` | exit: nothing is flushed any more, and recovery starts again from the disk |
 /// | `Corrupt`, `CorruptFile` | refuse to start; the node counts as damaged and is seeded from a peer |
 /// | `Mismatch` | refuse to start: the directory belongs to another cluster, format or configuration |
+/// | `TooNew` | refuse to start: a newer binary has written the log |
 /// | `OutOfRange`, `NotARecordEnd`, `NotAtEnd`, `NotWholeRecords` | reject the request: its arguments are invalid |
 /// | `BadHistory`, `NoTimeline` | reject the request, as above |
 /// | `Truncated` | create a new reader |
@@ -53,6 +54,8 @@ pub enum WalError {
     /// The files belong to another cluster, format or configuration.
     #[error("{} belongs to another log: the {what} is {found}, expected {expected}", path.display())]
     Mismatch { path: PathBuf, what: &'static str, expected: String, found: String },
+    #[error(transparent)]
+    TooNew(#[from] crate::TooNew),
     #[error("{lsn} is outside the WAL, which covers {begin} to {end}")]
     OutOfRange { lsn: Lsn, begin: Lsn, end: Lsn },
     #[error("no WAL record ends at {lsn}")]
@@ -101,6 +104,7 @@ impl WalError {
             WalError::Io { .. }
             | WalError::WriterGone
             | WalError::Mismatch { .. }
+            | WalError::TooNew(_)
             | WalError::OutOfRange { .. }
             | WalError::NotARecordEnd { .. }
             | WalError::NotAtEnd { .. }
@@ -123,7 +127,8 @@ impl WalError {
             | WalError::WriterGone
             | WalError::Corrupt { .. }
             | WalError::CorruptFile { .. }
-            | WalError::Mismatch { .. } => true,
+            | WalError::Mismatch { .. }
+            | WalError::TooNew(_) => true,
             WalError::OutOfRange { .. }
             | WalError::NotARecordEnd { .. }
             | WalError::NotAtEnd { .. }

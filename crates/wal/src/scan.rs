@@ -91,7 +91,7 @@ impl Scan {
         let segment_end = self.directory.segment_size.start_of(segment.next());
         let to_limit = limit.min(segment_end).saturating_since(at);
         let decoder = Decoder::of_chain(self.directory.system_id, self.directory.segment_size, Arc::clone(chain));
-        let bad = |error| ScanError::Bad(bad_record(&name, error));
+        let bad = |error| not_a_record(&name, error);
         let mut want = to_limit.min(bytes_max as u64);
         loop {
             let bytes = self.window(&*file, &decoder, at, want, &name)?;
@@ -173,9 +173,11 @@ impl Scan {
     }
 }
 
-fn bad_record(segment: &str, error: DecodeError) -> BadRecord {
+pub(crate) fn not_a_record(segment: &str, error: DecodeError) -> ScanError {
     let segment = segment.to_owned();
-    match error {
+    ScanError::Bad(match error {
+        // This is neither damage nor a torn tail, so the log must stay as it is.
+        DecodeError::TooNew(record) => return ScanError::Wal(record.into()),
         DecodeError::Incomplete { lsn, needed, available } => BadRecord {
             segment,
             lsn,
@@ -186,5 +188,5 @@ fn bad_record(segment: &str, error: DecodeError) -> BadRecord {
             BadRecord { segment, lsn, expected: "the segment's header".to_owned(), found: source.to_string() }
         }
         DecodeError::Bad { lsn, expected, found } => BadRecord { segment, lsn, expected, found },
-    }
+    })
 }

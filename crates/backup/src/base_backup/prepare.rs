@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 use understudy_rules::access::Access;
 use understudy_rules::settings::Settings;
 use understudy_rules::state::HistoryEntry;
-use understudy_types::{Lsn, NodeName, Position, TimelineHistory};
+use understudy_types::{ClusterVersion, Lsn, NodeName, Position, TimelineHistory};
 use understudy_wal::Decoder;
 
 use super::error::BackupError;
@@ -30,6 +30,7 @@ pub struct BackupDetails {
     pub node: NodeName,
     /// From the cluster state.
     pub history: Vec<HistoryEntry>,
+    pub version: ClusterVersion,
     pub settings: Settings,
     pub access: Arc<Access>,
 }
@@ -71,7 +72,7 @@ impl Prepared {
         checkpoint.wal = None;
         let wal = source.engine.wal();
         let manifest = BackupManifest {
-            format_version: BackupManifest::FORMAT_VERSION,
+            format_version: BackupManifest::format_for(details.version, source.engine.store().has_metadata()),
             id: backup_id(now_us),
             label: details.label,
             system_id: wal.system_id(),

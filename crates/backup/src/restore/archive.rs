@@ -94,14 +94,17 @@ impl Chunk {
     pub fn records(&self) -> impl Iterator<Item = Result<DecodedRecord, RestoreError>> {
         self.decoder
             .decode(self.start, &self.bytes)
-            .map(|record| record.map_err(|error| damaged(&self.segment, &error)))
+            .map(|record| record.map_err(|error| unreadable(&self.segment, &error)))
     }
 }
 
-fn damaged(segment: &str, error: &DecodeError) -> RestoreError {
-    let (DecodeError::Incomplete { lsn, .. } | DecodeError::SegmentHeader { lsn, .. } | DecodeError::Bad { lsn, .. }) =
-        error;
-    RestoreError::DamagedSegment { segment: segment.to_owned(), lsn: *lsn, reason: error.to_string() }
+fn unreadable(segment: &str, error: &DecodeError) -> RestoreError {
+    match error {
+        DecodeError::TooNew(record) => RestoreError::TooNew(*record),
+        DecodeError::Incomplete { lsn, .. } | DecodeError::SegmentHeader { lsn, .. } | DecodeError::Bad { lsn, .. } => {
+            RestoreError::DamagedSegment { segment: segment.to_owned(), lsn: *lsn, reason: error.to_string() }
+        }
+    }
 }
 
 impl Archive {
@@ -214,8 +217,10 @@ impl Archive {
         let segment = Segment { name, number, timeline, end, is_received: false };
         let chunk = self.chunk(&segment, content.clone(), begin)?;
         // A damaged file must not get into the repository, so a restore can only end before it.
-        let checked = run_blocking(move || chunk.check()).await;
-        checked.map_err(|error| self.damaged(&segment, begin, error.to_string()))?;
+        match run_blocking(move || chunk.check()).await {
+            Err(DecodeError::TooNew(record)) => return Err(RestoreError::TooNew(record)),
+            checked => checked.map_err(|error| self.damaged(&segment, begin, error.to_string()))?,
+        }
         self.repository.put_segment(timeline, &segment.name, content).await?;
         on_progress();
         Ok(true)

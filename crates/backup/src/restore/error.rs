@@ -3,11 +3,11 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use understudy_engine::{BeginTimelineError, EngineFailure, OpenError, ReceiveError, StopError};
+use understudy_engine::{BeginTimelineError, EngineFailure, OpenError, ReadError, ReceiveError, StopError};
 use understudy_store::StoreError;
 use understudy_types::text::with_causes;
 use understudy_types::{Lsn, NodeName, RestorePointName, SystemId, TimelineId};
-use understudy_wal::WalError;
+use understudy_wal::{TooNew, WalError};
 
 use super::target::{Target, time_text};
 use crate::new_cluster::NewClusterError;
@@ -108,6 +108,8 @@ pub enum RestoreError {
         "WAL segment {segment} is damaged at {lsn}: {reason}; in an empty directory, a restore is possible with --to-lsn {lsn}"
     )]
     DamagedSegment { segment: String, lsn: Lsn, reason: String },
+    #[error(transparent)]
+    TooNew(TooNew),
     #[error("{why}. To restore the history of this archive anyway, add --timeline {timeline}")]
     TwoHistories { why: Box<RepositoryError>, timeline: TimelineId },
     #[error(
@@ -194,6 +196,8 @@ pub enum RestoreError {
     Timeline(#[from] BeginTimelineError),
     #[error("cannot replay the archive")]
     Failed(#[source] std::sync::Arc<EngineFailure>),
+    #[error("cannot read the prepared transactions in the restored data")]
+    Prepared(#[source] ReadError),
     #[error("cannot close the restored data")]
     Stop(#[from] StopError),
     #[error(transparent)]

@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use understudy_engine::PreparedTxn;
 use understudy_types::{Lsn, TimelineId};
 use understudy_wal::segment::segment_file_name_at;
 
@@ -20,6 +21,8 @@ pub struct Restored {
     pub wal_end: WalEnd,
     /// What was wrong in the repository, and where later commits may be.
     pub warnings: Vec<String>,
+    /// The prepared transactions in the data, the oldest first. `None` after a dry run, which reads no store.
+    pub prepared: Option<Vec<PreparedTxn>>,
 }
 
 /// Why no more WAL was restored.
@@ -83,7 +86,7 @@ impl Restored {
             format!("timeline {timeline} began at {lsn}, so the cluster had WAL after {end} that is not in the archive")
         }));
         let bytes = backup.contents().map(|file| file.size).sum();
-        Self { cluster, backup: (!is_continued).then_some((backup.id, bytes)), wal_end, warnings }
+        Self { cluster, backup: (!is_continued).then_some((backup.id, bytes)), wal_end, warnings, prepared: None }
     }
 }
 

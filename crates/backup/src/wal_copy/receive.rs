@@ -7,7 +7,7 @@ use understudy_rules::state::{HistoryEntry, timeline_history};
 use understudy_types::{Lsn, Position, SystemId, TimelineHistory, TimelineId, run_blocking};
 use understudy_wal::files::RealFiles;
 use understudy_wal::segment::{parse_segment_file_name, segment_file_name_at};
-use understudy_wal::{Decoder, OfflineLog, Wal, WalConfig, seeded};
+use understudy_wal::{DecodeError, Decoder, OfflineLog, Wal, WalConfig, WalError, seeded};
 
 use super::{Beginning, WalCopyError};
 use crate::repository::Repository;
@@ -111,7 +111,11 @@ impl Log {
         let Self { wal, history } = self;
         let decoder = Decoder::new(wal.system_id(), wal.segment_size(), history);
         for record in decoder.decode(start, &records) {
-            record.map_err(|error| WalCopyError::Malformed(error.to_string()))?;
+            match record {
+                Ok(_) => {}
+                Err(DecodeError::TooNew(record)) => return Err(WalError::from(record).into()),
+                Err(error) => return Err(WalCopyError::Malformed(error.to_string())),
+            }
         }
         let mut at = start;
         while !records.is_empty() {

@@ -170,7 +170,7 @@ impl Cluster {
     pub async fn commit(&mut self, key: &str, value: Option<String>, request_id: Option<RequestId>) {
         let name = Bytes::from(key.to_owned());
         let op = match &value {
-            Some(value) => Op::Put { key: name, value: value.clone().into() },
+            Some(value) => Op::put(name, value.clone().into()),
             None => Op::Delete { key: name },
         };
         let commit = Commit { ops: vec![op], level: DurabilityLevel::Local, request_id, ..Commit::default() };
@@ -381,7 +381,7 @@ pub fn read(engine: &Engine) -> Content {
     let at = engine.visible().get().lsn;
     let (mut range, mut content) = (KeyRange::default(), Content::new());
     loop {
-        let page = engine.scan(&range, at, PageLimit { entries_max: 1_000, bytes_max: 16 << 20 }).unwrap();
+        let page = engine.scan(&understudy_store::Scan::new(range.clone(), PageLimit { entries_max: 1_000, bytes_max: 16 << 20 }), at).unwrap();
         for entry in page.entries {
             let text = |bytes: &Bytes| String::from_utf8(bytes.to_vec()).unwrap();
             content.insert(text(&entry.key), (text(&entry.value), entry.version));

@@ -11,5 +11,6 @@ mod outcome;
 mod received;
 mod recovery;
 mod refused;
+mod too_new;
 mod two_histories;
 mod users;

@@ -80,15 +80,33 @@ pub fn access_word(cluster: &NewCluster) -> AccessWord {
 
 /// How far the data reaches, and why. `verb` begins the text.
 fn reach(verb: &str, restored: &Restored) -> String {
-    let Restored { cluster: NewCluster { old_system_id, end, last_time_us, .. }, backup, wal_end, warnings } = restored;
+    let Restored { cluster: NewCluster { old_system_id, end, last_time_us, .. }, backup, wal_end, warnings, .. } =
+        restored;
     let mut text = format!("{verb} cluster {old_system_id} up to {end}, {}\n", time_text(*last_time_us));
     if let Some((id, bytes)) = backup {
         text += &format!("from backup {id} ({}) and the WAL after it\n", bytes_text(*bytes));
     }
     text += &format!("the WAL ends there because {}\n", one_line(&wal_end.to_string()));
     text += &access_note(&restored.cluster, true);
+    text += &prepared_note(restored);
     text.extend(warnings.iter().map(|warning| format!("warning: {}\n", one_line(warning))));
     text
+}
+
+/// Empty without prepared transactions.
+fn prepared_note(restored: &Restored) -> String {
+    let mut lines = String::new();
+    for txn in restored.prepared.iter().flatten() {
+        let user = if txn.user.is_empty() { String::new() } else { format!(" by {}", one_line(&txn.user)) };
+        lines += &format!("  {}, prepared at {}{user}\n", shell_word(txn.id.as_str()), time_text(txn.time_us));
+    }
+    if lines.is_empty() {
+        return lines;
+    }
+    format!(
+        "these transactions are prepared, and lock their keys:\n{lines}\
+         find out how each one has ended elsewhere, and run in the new cluster: understudy prepared commit ID, or rollback ID\n"
+    )
 }
 
 fn archiving(cluster: &NewCluster) -> String {
@@ -148,7 +166,7 @@ mod tests {
             reason: String::new(),
             access: Default::default(),
         };
-        Restored { cluster, backup: None, wal_end: WalEnd::Target, warnings: Vec::new() }
+        Restored { cluster, backup: None, wal_end: WalEnd::Target, warnings: Vec::new(), prepared: None }
     }
 
     #[test]

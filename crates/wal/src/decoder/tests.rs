@@ -189,3 +189,20 @@ fn every_kind_of_record_decodes() {
     assert!(decoded.iter().map(|record| &record.record).eq(&records));
     assert!(decoded.iter().all(|record| record.time_us == -1));
 }
+
+#[test]
+fn an_unknown_kind_is_too_new_only_with_a_correct_checksum() {
+    let size = SegmentSize::MIN;
+    let (bytes, ends) = encode(size, size.log_start(), &[100, 100]);
+    let mut bytes = bytes.to_vec();
+    let begin = usize::try_from(ends[0].saturating_since(size.log_start())).expect("small");
+    bytes[begin + KIND_OFFSET] = 200;
+    let error = |bytes: &[u8]| {
+        decode(size, &timeline_1(size), size.log_start(), &Bytes::copy_from_slice(bytes)).expect_err("an unknown kind")
+    };
+    assert!(matches!(error(&bytes), DecodeError::Bad { lsn, .. } if lsn == ends[0]));
+    let checksum = RecordHeader::checksum(Kind::Commit, &bytes[begin..], ends[0], TimelineId::FIRST);
+    bytes[begin + 4..begin + 8].copy_from_slice(&checksum.to_le_bytes());
+    assert_eq!(error(&bytes), DecodeError::TooNew(TooNew { lsn: ends[0], kind: 200 }));
+    assert!(matches!(error(&bytes[..bytes.len() - 1]), DecodeError::Incomplete { .. }));
+}
