@@ -14,7 +14,7 @@ use serde::Serialize;
 use understudy_client::{Client, ScanStream};
 
 use crate::args::{DumpArgs, ReadArgs, ReadFrom};
-use crate::dump::format::{FORMAT, Header, Record, Trailer};
+use crate::dump::format::{Expiring, FORMAT, Header, Record, Trailer};
 use crate::exit::Exit;
 use crate::kv::range_of;
 use crate::output::print_bytes;
@@ -44,9 +44,13 @@ async fn write(mut scan: ScanStream) -> anyhow::Result<()> {
         time: Utc::now().to_rfc3339_opts(SecondsFormat::Millis, true),
     })?;
     let mut records = 0;
-    while let Some(entry) = scan.next().await {
+    while let Some(entry) = scan.next_item().await {
         let entry = entry?;
-        output.line(&Record::new(&entry.key, &entry.value))?;
+        let record = Record::new(&entry.key, &entry.value);
+        match entry.info.and_then(|info| info.ttl) {
+            Some(remaining) => output.line(&Expiring::new(record, remaining))?,
+            None => output.line(&record)?,
+        }
         records += 1;
         if output.part.len() >= PART_BYTES {
             output.flush(std::mem::take(&mut records))?;

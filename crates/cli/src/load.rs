@@ -8,6 +8,7 @@
 //! | `json`, `csv`, `deb822` | parse the text into records, and check dumps | reader thread |
 //! | `source` | reads the files and groups records into batches | reader thread |
 //! | `pump` | sends the commits, limited in number and bytes | main task |
+//! | `write` | turns a batch into commits or a transaction | a task for each batch |
 //! | `account` | counts the results of all records | main task |
 //! | `acks` | writes a line per acknowledged record | main task |
 //!
@@ -27,6 +28,7 @@ mod progress;
 mod pump;
 mod source;
 mod unpack;
+mod write;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;

@@ -21,7 +21,7 @@ The dump has every key with its value at one position, however long it takes. By
 acknowledged before it began, and standbys are read. If a node fails, the dump continues at another one.
 
 The format is JSON lines. The first line describes the dump. The last one has the number of records and a checksum, by
-which load notices that a dump is incomplete or damaged.
+which load notices that a dump is incomplete or damaged. A key with a TTL or a lease has its remaining time in ttl_ms.
 
 Examples:
   understudy dump | zstd > data.jsonl.zst
@@ -70,6 +70,8 @@ Formats:
   deb822  Debian control files: the key of a stanza is pkg/<Package>/<Version>/<Architecture>, with - for a missing
           field; the value is the stanza without comments
 
+A JSON record with ttl_ms expires that many milliseconds after it is loaded.
+
 Use key_base64 or value_base64 for bytes that are not text. A file may be UTF-8 or UTF-16, and compressed by gzip or
 zstd. Dumps and compressed files are checked before anything is loaded, or at their end if they come through a pipe.
 
@@ -80,7 +82,8 @@ The load ends at the first record that is invalid or refused. Records acknowledg
 summary at the end counts them exactly. SIGINT and SIGTERM end the load in the same way.
 
 A line of --acks has key, value_crc32c, request_id, node_id, timeline, lsn, already_done and t_ms (Unix time). If
-already_done is true, the position is that of an earlier attempt, which may be on an earlier timeline.";
+already_done is true, the position is that of an earlier attempt, which may be on an earlier timeline. node_id
+is null if the commit has set a TTL.";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Format {

@@ -4,14 +4,19 @@
 //! {"dump_format":1,"system_id":"69d5e2c04c1bd6e1","position":{"timeline":1,"lsn":16780712},"time":"2026-12-17T07:15:00.000Z"}
 //! {"key":"greeting","value":"hello"}
 //! {"key_base64":"/w==","value":""}
-//! {"records":2,"crc32c":3808858755}
+//! {"key":"session","value":"ada","ttl_ms":29500}
+//! {"records":3,"crc32c":3808858755}
 //! ```
 //!
-//! Header and trailer are recognized by the names of their fields.
+//! Header and trailer are recognized by the names of their fields. `ttl_ms` needs no format number of its own: a version that
+//! does not know this field refuses the record.
+
+use std::time::Duration;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use serde::{Deserialize, Serialize};
+use understudy_types::limits::TTL_MAX;
 
 use crate::output::JsonPosition;
 
@@ -57,6 +62,26 @@ impl Record<String> {
     }
 }
 
+/// The record of a key that has a TTL or a lease.
+#[derive(Debug, Serialize)]
+pub struct Expiring<'a> {
+    #[serde(flatten)]
+    record: Record<&'a str>,
+    ttl_ms: u128,
+}
+
+impl<'a> Expiring<'a> {
+    /// The time is rounded up to a TTL that a load accepts: a key may still exist when none of it remains.
+    pub fn new(record: Record<&'a str>, remaining: Duration) -> Self {
+        Self { record, ttl_ms: remaining.as_nanos().div_ceil(1_000_000).clamp(1, TTL_MAX.as_millis()) }
+    }
+}
+
+/// Reads the JSON text of the field `ttl_ms`.
+pub fn parse_ttl(text: &str) -> Option<Duration> {
+    text.parse().ok().map(Duration::from_millis).filter(|ttl| !ttl.is_zero() && *ttl <= TTL_MAX)
+}
+
 fn encode(bytes: &[u8]) -> (Option<&str>, Option<String>) {
     match std::str::from_utf8(bytes) {
         Ok(text) => (Some(text), None),
@@ -87,5 +112,21 @@ impl Trailer {
     pub fn add(&mut self, records: u64, text: &[u8]) {
         self.records += records;
         self.crc32c = crc32c::crc32c_append(self.crc32c, text);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_remaining_time_is_written_as_a_ttl_that_can_be_loaded() {
+        let ms = Duration::from_millis;
+        for (remaining, ttl) in [(ms(0), ms(1)), (Duration::from_micros(1_001), ms(2)), (TTL_MAX + ms(5), TTL_MAX)] {
+            let line = serde_json::to_string(&Expiring::new(Record::new(b"k", b"v"), remaining)).expect("JSON");
+            let written =
+                line.strip_prefix(r#"{"key":"k","value":"v","ttl_ms":"#).and_then(|rest| rest.strip_suffix('}'));
+            assert_eq!(written.and_then(parse_ttl), Some(ttl), "{line}");
+        }
     }
 }

@@ -6,10 +6,10 @@ use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use serde_json::{Map, json};
-use understudy_client::CommitOutcome;
 
 use crate::load::LoadError;
 use crate::load::source::Record;
+use crate::load::write::Written;
 use crate::output::insert_bytes;
 
 /// The file is not buffered, so that other programs can follow the acknowledgements.
@@ -35,13 +35,13 @@ impl Acks {
     }
 
     /// Writes the records of a commit that was acknowledged at `at_us`.
-    pub fn note(&mut self, records: &[Record], outcome: &CommitOutcome, at_us: u64) -> Result<(), LoadError> {
+    pub fn note(&mut self, records: &[Record], outcome: &Written, at_us: u64) -> Result<(), LoadError> {
         let mut text = Vec::new();
         for record in records {
             let mut line = Map::new();
             insert_bytes(&mut line, "key", &record.key);
             line.insert("request_id".to_owned(), outcome.request_id.to_string().into());
-            line.insert("node_id".to_owned(), outcome.node_id.to_string().into());
+            line.insert("node_id".to_owned(), outcome.node_id.map(|id| id.to_string()).into());
             line.insert("timeline".to_owned(), outcome.position.timeline.get().into());
             line.insert("lsn".to_owned(), outcome.position.lsn.get().into());
             line.insert("already_done".to_owned(), outcome.already_done.into());

@@ -107,7 +107,7 @@ impl Csv {
             if cells.get(0).is_some_and(|cell| cell.starts_with('#')) {
                 input.warn(line, "rows below the header that begin with # are loaded as records");
             }
-            return Ok(Some(Parsed { key, value: value.into(), line }));
+            return Ok(Some(Parsed { key, value: value.into(), ttl: None, line }));
         }
         Ok(None)
     }

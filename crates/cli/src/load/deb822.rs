@@ -113,7 +113,7 @@ impl Stanza {
         };
         let or_dash = |field: Option<Vec<u8>>| field.unwrap_or_else(|| b"-".to_vec());
         let key = [b"pkg".to_vec(), package, or_dash(version), or_dash(architecture)].join(&b'/');
-        Ok(Parsed { key, value: Bytes::from(self.text), line: self.line })
+        Ok(Parsed { key, value: Bytes::from(self.text), ttl: None, line: self.line })
     }
 }
 

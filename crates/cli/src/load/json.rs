@@ -2,7 +2,7 @@
 //!
 //! | text | meaning |
 //! |---|---|
-//! | `{"key": ..., "value": ...}` | a record |
+//! | `{"key": ..., "value": ...}` | a record, which may also have `ttl_ms` |
 //! | `[..., ...]` | an array of records |
 //! | `{"header": ..., "kvs": [...]}` | the output of `etcdctl get -w json` |
 //! | `{"dump_format": ...}`, `{"records": ...}` | the header and the trailer of a dump, see [`crate::dump::format`] |
@@ -15,7 +15,7 @@ use understudy_types::text::shown;
 use crate::dump::format::{FORMAT, Header, Record, Trailer};
 use crate::load::LoadError;
 use crate::load::input::Input;
-use crate::load::json::record::{Pair, parse};
+use crate::load::json::record::{Fields, Pair, parse};
 use crate::load::json::scanner::{Object, Place, Scanner, compact, expected};
 use crate::load::source::Parsed;
 
@@ -88,7 +88,7 @@ impl Json {
     /// The next record; `None` at the end.
     pub fn next(&mut self, input: &mut Input) -> Result<Option<Parsed>, LoadError> {
         loop {
-            let pair = if let Some(list) = &mut self.etcd_records {
+            let fields = if let Some(list) = &mut self.etcd_records {
                 let has_record = list.advance(input)?;
                 self.place = Place::of(input);
                 if !has_record {
@@ -96,7 +96,7 @@ impl Json {
                     self.etcd_output(&rest, input).map_err(|what| self.refuse(input, &what))?;
                     continue;
                 }
-                Some(self.etcd_record(input)?)
+                Some((self.etcd_record(input)?, None))
             } else if let Some(list) = &mut self.array {
                 if !list.advance(input)? {
                     self.array = None;
@@ -105,14 +105,14 @@ impl Json {
                 self.object(input)?
             } else {
                 match skip_space(input)? {
-                    Some(b'[') => self.begin_array(input)?,
+                    Some(b'[') => self.begin_array(input)?.map(|pair| (pair, None)),
                     Some(_) => self.object(input)?,
                     None if self.is_in_dump() => return Err(self.refuse(input, INCOMPLETE_DUMP)),
                     None => return Ok(None),
                 }
             };
-            if let Some((key, value)) = pair {
-                return Ok(Some(Parsed { key, value: value.into(), line: self.place.line }));
+            if let Some(((key, value), ttl)) = fields {
+                return Ok(Some(Parsed { key, value: value.into(), ttl, line: self.place.line }));
             }
         }
     }
@@ -134,7 +134,7 @@ impl Json {
     }
 
     /// Reads an object, and returns it if it is a record.
-    fn object(&mut self, input: &mut Input) -> Result<Option<Pair>, LoadError> {
+    fn object(&mut self, input: &mut Input) -> Result<Option<Fields>, LoadError> {
         self.place = Place::of(input);
         let object = Scanner::new(input).object()?;
         let result = if object.get("dump_format").is_some() {

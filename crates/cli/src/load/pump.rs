@@ -11,8 +11,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
-use understudy_client::{Client, ClientError, Commit, CommitOutcome};
-use understudy_types::DurabilityLevel;
+use understudy_client::{Client, ClientError};
 
 use crate::args::LoadArgs;
 use crate::load::LoadError;
@@ -20,11 +19,10 @@ use crate::load::account::Account;
 use crate::load::acks::{Acks, unix_us};
 use crate::load::progress::{Progress, REDRAW_INTERVAL};
 use crate::load::source::{Batch, Record};
+use crate::load::write::{Mode, Outcome};
 
 /// The maximum size of keys and values in flight, in bytes. A larger commit is sent when no other one is in flight.
 const IN_FLIGHT_BYTES_MAX: usize = 64 << 20;
-
-type Outcome = Result<CommitOutcome, ClientError>;
 
 /// A batch with the results of its commits: one for all records, or one for each.
 struct Answered {
@@ -33,25 +31,9 @@ struct Answered {
     at_us: u64,
 }
 
-fn new_commit(level: Option<DurabilityLevel>) -> Commit {
-    level.map_or_else(Commit::new, |level| Commit::new().level(level))
-}
-
-fn put(commit: Commit, record: &Record) -> Commit {
-    commit.put(record.key.clone(), record.value.clone())
-}
-
-/// An existing key must not prevent the other records, so each record is a commit.
-fn commits_if_absent(records: &[Record], level: Option<DurabilityLevel>) -> Vec<Commit> {
-    records.iter().map(|record| put(new_commit(level), record).if_absent(record.key.clone())).collect()
-}
-
 pub struct Pump {
     client: Client,
-    /// `None` means the cluster's default.
-    level: Option<DurabilityLevel>,
-    /// Whether existing keys are skipped.
-    if_absent: bool,
+    mode: Mode,
     in_flight_max: usize,
     acks: Option<Acks>,
     progress: Progress,
@@ -67,8 +49,7 @@ impl Pump {
     pub fn new(client: Client, args: &LoadArgs, acks: Option<Acks>, progress: Progress) -> Self {
         Self {
             client,
-            level: args.durability,
-            if_absent: args.if_absent,
+            mode: Mode { level: args.durability, if_absent: args.if_absent },
             in_flight_max: usize::from(args.in_flight),
             acks,
             progress,
@@ -143,20 +124,11 @@ impl Pump {
         self.bytes += batch.bytes;
         self.records += batch.records.len() as u64;
         self.keys.extend(batch.records.iter().map(|record| record.key.clone()));
-        let client = self.client.clone();
-        if self.if_absent {
-            let commits = commits_if_absent(&batch.records, self.level);
-            self.in_flight.spawn(async move {
-                let results = client.commit_batch(commits).await.unwrap_or_else(|error| vec![Err(error)]);
-                Answered { batch, results, at_us: unix_us() }
-            });
-        } else {
-            let commit = batch.records.iter().fold(new_commit(self.level), put);
-            self.in_flight.spawn(async move {
-                let results = vec![client.commit(commit).await];
-                Answered { batch, results, at_us: unix_us() }
-            });
-        }
+        let (client, mode) = (self.client.clone(), self.mode);
+        self.in_flight.spawn(async move {
+            let results = mode.write(&client, &batch).await;
+            Answered { batch, results, at_us: unix_us() }
+        });
     }
 
     fn settle(&mut self, answered: Answered) {
@@ -175,7 +147,7 @@ impl Pump {
     fn settle_commit(&mut self, batch: &Batch, records: &[Record], result: Outcome, at_us: u64) {
         let count = records.len() as u64;
         match result {
-            Ok(outcome) => {
+            Ok(Some(outcome)) => {
                 self.account.acknowledged += count;
                 self.account.already_done += if outcome.already_done { count } else { 0 };
                 self.account.commits += 1;
@@ -185,7 +157,7 @@ impl Pump {
                     self.problem.get_or_insert(error);
                 }
             }
-            Err(ClientError::Aborted { .. }) if self.if_absent => self.account.skipped += count,
+            Ok(None) => self.account.skipped += count,
             Err(error) => {
                 match &error {
                     ClientError::Unknown { .. } => self.account.unknown += count,
@@ -198,18 +170,5 @@ impl Pump {
                 self.problem.get_or_insert(LoadError::NotAcknowledged { file, line: batch.line, source: error });
             }
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn each_record_that_must_be_absent_has_a_request_id_of_its_own() {
-        let record = |key: &str| Record { key: key.to_owned().into(), value: Bytes::new() };
-        let commits = commits_if_absent(&["a", "b", "c"].map(record), None);
-        let ids: HashSet<_> = commits.iter().map(Commit::id).collect();
-        assert_eq!(ids.len(), 3);
     }
 }

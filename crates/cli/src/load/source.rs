@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use tokio::sync::mpsc;
-use understudy_types::limits::{self, BATCH_COMMITS_MAX};
+use understudy_types::limits::{self, BATCH_COMMITS_MAX, TXN_STEPS_MAX};
 
 use crate::args::{Format, LoadArgs};
 use crate::load::LoadError;
@@ -23,6 +23,8 @@ const DUMP_BATCH: usize = BATCH_COMMITS_MAX;
 /// The maximum size of a batch in bytes, unless it is a single record. A commit must fit into a WAL segment, which may be
 /// as small as 1 MiB.
 const BATCH_BYTES_MAX: usize = 512 << 10;
+/// What a TTL adds to a commit, besides the key in the index of deadlines.
+const TTL_BYTES: usize = 128;
 /// The number of batches that are read ahead.
 const BATCHES_MAX: usize = 8;
 /// After an outage, a load with a limited rate catches up on at most this much of the missed time.
@@ -33,6 +35,7 @@ const CATCH_UP: Duration = Duration::from_millis(100);
 pub struct Parsed {
     pub key: Vec<u8>,
     pub value: Bytes,
+    pub ttl: Option<Duration>,
     pub line: u64,
 }
 
@@ -41,11 +44,17 @@ pub struct Parsed {
 pub struct Record {
     pub key: Bytes,
     pub value: Bytes,
+    pub ttl: Option<Duration>,
 }
 
 impl Record {
     pub fn bytes(&self) -> usize {
         self.key.len() + self.value.len()
+    }
+
+    /// A put with a TTL also writes the key to the index of deadlines, and may delete an earlier entry there.
+    fn commit_bytes(&self) -> usize {
+        self.bytes() + self.ttl.map_or(0, |_| 2 * self.key.len() + TTL_BYTES)
     }
 }
 
@@ -53,8 +62,10 @@ impl Record {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Batch {
     pub records: Vec<Record>,
-    /// The size of all keys and values.
+    /// The size of all keys and values, and of what their TTLs add.
     pub bytes: usize,
+    /// Only a transaction can set a TTL. With `--if-absent`, such a batch has one record.
+    pub has_ttl: bool,
     /// The file and the line of the first record.
     pub file: Arc<str>,
     pub line: u64,
@@ -68,6 +79,7 @@ pub struct Source {
     passes: u64,
     /// `None` means the default of the format.
     batch: Option<usize>,
+    if_absent: bool,
     /// The time between two records; zero for no limit.
     interval: Duration,
 }
@@ -101,6 +113,7 @@ impl Source {
                 true => Some(DUMP_BATCH),
                 false => args.batch.map(|batch| usize::try_from(batch).unwrap_or(usize::MAX)),
             },
+            if_absent: args.if_absent,
             interval: Duration::from_secs(1).checked_div(args.rate).unwrap_or_default(),
         })
     }
@@ -178,7 +191,7 @@ impl Source {
             limits::check_commit(std::iter::once((&key[..], &parsed.value[..])))
                 .map_err(|error| parser.refuse(parsed.line, &error.to_string()))?;
             out.records_max = self.batch.unwrap_or(if parser.is_in_dump() { DUMP_BATCH } else { 1 });
-            out.push(Record { key: key.into(), value: parsed.value }, &name, parsed.line);
+            out.push(Record { key: key.into(), value: parsed.value, ttl: parsed.ttl }, &name, parsed.line);
             records += 1;
         }
         if records == 0 {
@@ -219,6 +232,7 @@ impl Read for Counted {
 struct Batcher {
     sender: mpsc::Sender<Result<Batch, LoadError>>,
     records_max: usize,
+    if_absent: bool,
     interval: Duration,
     /// When the next batch may be sent.
     due: Instant,
@@ -229,15 +243,20 @@ struct Batcher {
 
 impl Batcher {
     fn push(&mut self, record: Record, file: &Arc<str>, line: u64) {
-        let bytes = record.bytes();
-        if self.open.as_ref().is_some_and(|open| open.bytes + bytes > BATCH_BYTES_MAX) {
+        let (bytes, has_ttl) = (record.commit_bytes(), record.ttl.is_some());
+        let is_alone = has_ttl && self.if_absent;
+        let is_full = |open: &Batch| {
+            open.bytes + bytes > BATCH_BYTES_MAX || ((has_ttl || open.has_ttl) && open.records.len() >= TXN_STEPS_MAX)
+        };
+        if is_alone || self.open.as_ref().is_some_and(is_full) {
             self.flush();
         }
-        let open =
-            self.open.get_or_insert_with(|| Batch { records: Vec::new(), bytes: 0, file: Arc::clone(file), line });
+        let empty = || Batch { records: Vec::new(), bytes: 0, has_ttl: false, file: Arc::clone(file), line };
+        let open = self.open.get_or_insert_with(empty);
+        open.has_ttl |= has_ttl;
         open.records.push(record);
         open.bytes += bytes;
-        if open.records.len() >= self.records_max {
+        if is_alone || open.records.len() >= self.records_max {
             self.flush();
         }
     }
@@ -268,8 +287,8 @@ pub fn batches(
 ) -> mpsc::Receiver<Result<Batch, LoadError>> {
     let (sender, receiver) = mpsc::channel(BATCHES_MAX);
     std::thread::spawn(move || {
-        let (interval, due) = (source.interval, Instant::now());
-        let mut out = Batcher { sender, records_max: 1, interval, due, open: None, closed: false };
+        let (if_absent, interval, due) = (source.if_absent, source.interval, Instant::now());
+        let mut out = Batcher { sender, records_max: 1, if_absent, interval, due, open: None, closed: false };
         let result = source.read(&bytes_read, &mut out, &warn);
         out.flush();
         if let Err(error) = result {

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use anyhow::{Context, bail};
 use bytes::Bytes;
 use understudy_types::{Lsn, RequestId, SegmentSize};
-use understudy_wal::{DecodedRecord, OfflineLog, OfflineSegment, Op, ReadOnlyFiles, Record};
+use understudy_wal::{DecodeError, DecodedRecord, OfflineLog, OfflineSegment, Op, ReadOnlyFiles, Record};
 
 use self::print::Printer;
 use crate::args::{Output, RecordKind, WalDumpArgs};
@@ -70,6 +70,7 @@ impl Filter {
             let other_request = self.request_id.is_some() && self.request_id != commit.request_id;
             if let Some(prefix) = &self.prefix {
                 commit.ops.retain(|op: &Op| op.key().starts_with(prefix));
+                commit.system.clear();
             }
             let is_selected = !other_request && (self.prefix.is_none() || !commit.ops.is_empty());
             return is_selected.then_some(record);
@@ -157,6 +158,7 @@ fn dump_file(path: &Path, filter: &Filter, printer: &mut Printer) -> anyhow::Res
                     printer.print(&record)?;
                 }
             }
+            Err(DecodeError::TooNew(record)) => bail!("cannot read {shown}: {record}"),
             Err(error) if is_unflushed(path, segment.position()) => {
                 note_torn_tail(path, segment.position(), &error.to_string());
             }

@@ -1,14 +1,18 @@
 //! Takes the key and the value from a JSON object.
 
+use std::time::Duration;
+
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use serde::de::DeserializeOwned;
 use understudy_types::text::shown;
 
-use crate::dump::format::Record;
+use crate::dump::format::{Record, parse_ttl};
 use crate::load::json::scanner::{Object, compact, not_json};
 
 pub type Pair = (Vec<u8>, Vec<u8>);
+/// A key and its value, and the TTL if the key expires.
+pub type Fields = (Pair, Option<Duration>);
 
 /// What `etcdctl get -w json` prints about a key besides its value.
 const ETCD_METADATA: [&str; 4] = ["create_revision", "mod_revision", "version", "lease"];
@@ -19,16 +23,16 @@ pub fn parse<T: DeserializeOwned>(text: &str) -> Result<T, String> {
 
 /// Reads `{"key": ..., "value": ...}`. Unknown fields are refused: they may be data that would be lost, or belong to a
 /// format that encodes its values.
-pub fn plain(object: &Object) -> Result<Pair, String> {
+pub fn plain(object: &Object) -> Result<Fields, String> {
     if object.get("mod_revision").is_some() {
         return Err("this is a record of etcd without its list; load the whole output of `etcdctl get -w json`".into());
     }
     // `scan -o json` prints the version, which a load cannot set.
-    let [key, key_base64, value, value_base64] =
-        select(object, ["key", "key_base64", "value", "value_base64"], &["version"])?;
+    let [key, key_base64, value, value_base64, ttl_ms] =
+        select(object, ["key", "key_base64", "value", "value_base64", "ttl_ms"], &["version"])?;
     // Exports of tables have null in the column that they do not use.
-    let [key, key_base64, value_base64] =
-        [key, key_base64, value_base64].map(|text| text.filter(|text| *text != "null"));
+    let [key, key_base64, value_base64, ttl_ms] =
+        [key, key_base64, value_base64, ttl_ms].map(|text| text.filter(|text| *text != "null"));
     let value = value.filter(|text| *text != "null" || value_base64.is_none());
     if let Some(key) = key.filter(|key| !matches!(key.as_bytes(), [b'"' | b'-' | b'0'..=b'9', ..])) {
         return Err(format!("the key {} is neither a string nor a number", shown(key)));
@@ -39,7 +43,11 @@ pub fn plain(object: &Object) -> Result<Pair, String> {
         value: value.map(stored_text).transpose()?,
         value_base64: value_base64.map(parse).transpose()?,
     };
-    record.decode()
+    let ttl = ttl_ms.map(|text| {
+        parse_ttl(text)
+            .ok_or_else(|| format!("ttl_ms is {}; expected whole milliseconds, from 1 to 100 years", shown(text)))
+    });
+    Ok((record.decode()?, ttl.transpose()?))
 }
 
 /// Reads an element of etcdctl's `kvs`, which has no field for an empty value.

@@ -175,3 +175,19 @@ fn a_named_pipe_is_opened_only_once() {
     std::fs::write(&pipe, JSON).expect("the pipe has a reader");
     assert_eq!(std::iter::from_fn(|| receiver.blocking_recv()).flatten().count(), 3);
 }
+
+#[test]
+fn records_with_a_ttl_keep_their_order_and_fit_into_transactions() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let expiring = |ttl: &str| format!("{{\"key\":\"t\",\"value\":\"\",\"ttl_ms\":{ttl}}}\n");
+    let mixed = file(&dir, "mixed", format!("{JSON}{}{JSON}", expiring("5")));
+    assert_eq!(read(&[&mixed, "--batch", "100"]).0, [["a", "b", "c", "t", "a", "b", "c"]]);
+    assert_eq!(read(&[&mixed, "--if-absent"]).0, [vec!["a", "b", "c"], vec!["t"], vec!["a", "b", "c"]]);
+    let many = file(&dir, "many", expiring("5") + &JSON.repeat(4_000));
+    let sizes: Vec<usize> = read(&[&many, "--batch", "100000"]).0.iter().map(Vec::len).collect();
+    assert_eq!(sizes, [TXN_STEPS_MAX, 2_001]);
+    for ttl in ["0", "-1", "1.5", "\"30s\"", "3155760000001", "99999999999999999999"] {
+        let error = read(&[&file(&dir, "bad", expiring(ttl))]).1.expect("a refusal");
+        assert!(error.contains("line 1: ttl_ms is") && error.contains("whole milliseconds"), "{error}");
+    }
+}

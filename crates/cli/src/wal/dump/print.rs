@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use clap::ValueEnum;
 use serde_json::{Map, Value, json};
 use understudy_api::convert::escape;
-use understudy_wal::{CommitRecord, DecodedRecord, Op, Record};
+use understudy_wal::{CommitRecord, DecodedRecord, Expiry, KeyMeta, Op, Record};
 
 use super::kind_of;
 use crate::args::{Output, RecordKind};
@@ -73,29 +73,42 @@ fn name_of(kind: RecordKind) -> String {
 fn text(record: &DecodedRecord, values: bool) -> String {
     let bytes = bytes_text(record.end.saturating_since(record.start));
     let (position, time) = (record.position().to_string(), time_text(record.time_us));
-    let (details, ops) = match &record.record {
-        Record::Commit(CommitRecord { request_id, ops }) => {
-            (request_id.map_or_else(String::new, |id| format!("request {id}")), ops.as_slice())
+    let details = match &record.record {
+        Record::Commit(CommitRecord { request_id, outcome, .. }) => {
+            let outcome =
+                outcome.map_or("", |outcome| if outcome.succeeded { ", succeeded" } else { ", compares failed" });
+            request_id.map_or_else(String::new, |id| format!("request {id}{outcome}"))
         }
-        Record::RestorePoint(name) => (format!("\"{name}\""), &[][..]),
-        Record::EndOfRecovery { previous } => (format!("after timeline {previous}"), &[][..]),
+        Record::RestorePoint(name) => format!("\"{name}\""),
+        Record::EndOfRecovery { previous } => format!("after timeline {previous}"),
         Record::GcHorizon(horizon) => {
-            (format!("reads from {}, request ids from {}", horizon.versions_below, horizon.requests_below), &[][..])
+            format!("reads from {}, request ids from {}", horizon.versions_below, horizon.requests_below)
         }
-        Record::Filler | Record::Noop => (String::new(), &[][..]),
+        Record::Filler | Record::Noop => String::new(),
     };
     let kind = name_of(kind_of(&record.record));
     let line = format!("{position:<15} {time}  {kind:<15} {bytes:>8}  {details}");
     let mut out = format!("{}\n", line.trim_end());
-    for op in ops {
-        let key = escape(op.key(), usize::MAX);
-        out += &match op {
-            Op::Put { value, .. } if values => format!("  put \"{key}\" = \"{}\"\n", escape(value, usize::MAX)),
-            Op::Put { value, .. } => format!("  put \"{key}\" = {}\n", bytes_text(value.len() as u64)),
-            Op::Delete { .. } => format!("  delete \"{key}\"\n"),
-        };
+    if let Record::Commit(commit) = &record.record {
+        out.extend(commit.ops.iter().map(|op| format!("  {}\n", operation_text(op, values))));
+        out.extend(commit.system.iter().map(|op| format!("  system {}\n", operation_text(op, values))));
     }
     out
+}
+
+fn operation_text(op: &Op, values: bool) -> String {
+    let key = escape(op.key(), usize::MAX);
+    let Op::Put { value, meta: KeyMeta { created, writes, expiry }, .. } = op else {
+        return format!("delete \"{key}\"");
+    };
+    let value = if values { format!("\"{}\"", escape(value, usize::MAX)) } else { bytes_text(value.len() as u64) };
+    let history = if created.is_valid() { format!(", write {writes} since {created}") } else { String::new() };
+    let expiry = match expiry {
+        Expiry::Never => String::new(),
+        Expiry::At(ms) => format!(", expires at {ms} ms of the cluster clock"),
+        Expiry::Lease(lease) => format!(", lease {lease}"),
+    };
+    format!("put \"{key}\" = {value}{history}{expiry}")
 }
 
 fn object(record: &DecodedRecord, values: bool) -> Value {
@@ -107,9 +120,16 @@ fn object(record: &DecodedRecord, values: bool) -> Value {
     set("kind", name_of(kind_of(&record.record)).into());
     set("bytes", record.end.saturating_since(record.start).into());
     match &record.record {
-        Record::Commit(CommitRecord { request_id, ops }) => {
+        Record::Commit(CommitRecord { request_id, ops, system, outcome }) => {
             set("request_id", json!(request_id.map(|id| id.to_string())));
             set("operations", ops.iter().map(|op| operation(op, values)).collect());
+            if !system.is_empty() {
+                set("system_operations", system.iter().map(|op| operation(op, values)).collect());
+            }
+            if let Some(outcome) = outcome {
+                set("succeeded", outcome.succeeded.into());
+                set("request_digest", format!("{:016x}", outcome.digest).into());
+            }
         }
         Record::RestorePoint(name) => drop(set("name", name.as_str().into())),
         Record::EndOfRecovery { previous } => drop(set("previous_timeline", previous.get().into())),
@@ -127,10 +147,19 @@ fn operation(op: &Op, values: bool) -> Value {
     let name = if matches!(op, Op::Put { .. }) { "put" } else { "delete" };
     object.insert("operation".to_owned(), name.into());
     insert_bytes(&mut object, "key", op.key());
-    if let Op::Put { value, .. } = op {
+    if let Op::Put { value, meta, .. } = op {
         object.insert("value_bytes".to_owned(), value.len().into());
         if values {
             insert_bytes(&mut object, "value", value);
+        }
+        if meta.created.is_valid() {
+            object.insert("created_lsn".to_owned(), meta.created.get().into());
+            object.insert("write_count".to_owned(), meta.writes.into());
+        }
+        match meta.expiry {
+            Expiry::Never => {}
+            Expiry::At(ms) => drop(object.insert("expires_at_cluster_ms".to_owned(), ms.into())),
+            Expiry::Lease(lease) => drop(object.insert("lease".to_owned(), lease.to_string().into())),
         }
     }
     object.into()
@@ -161,7 +190,8 @@ fn counts_json(counts: &BTreeMap<RecordKind, Count>) -> anyhow::Result<String> {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use understudy_types::{Lsn, RequestId, TimelineId};
+    use understudy_types::{LeaseId, Lsn, RequestId, TimelineId};
+    use understudy_wal::Outcome;
 
     use super::*;
 
@@ -171,9 +201,9 @@ mod tests {
     }
 
     fn commit() -> DecodedRecord {
-        let put = Op::Put { key: Bytes::from_static(b"a b"), value: Bytes::from_static(b"v\xff") };
+        let put = Op::put(Bytes::from_static(b"a b"), Bytes::from_static(b"v\xff"));
         let ops = vec![put, Op::Delete { key: Bytes::from_static(b"c") }];
-        record(Record::Commit(CommitRecord { request_id: Some(RequestId::new([0x11; 16])), ops }))
+        record(Record::Commit(CommitRecord::new(Some(RequestId::new([0x11; 16])), ops)))
     }
 
     #[test]
@@ -210,6 +240,36 @@ mod tests {
             object(&commit(), false)["operations"][0],
             json!({ "operation": "put", "key": "a b", "value_bytes": 2 })
         );
+    }
+
+    #[test]
+    fn metadata_the_outcome_and_system_operations_are_shown() {
+        let put = |meta| Op::Put { key: "k".into(), value: "v".into(), meta };
+        let record = record(Record::Commit(CommitRecord {
+            request_id: Some(RequestId::new([0x11; 16])),
+            ops: vec![
+                put(KeyMeta { created: Lsn::new(0x0100_0040), writes: 3, expiry: Expiry::At(5_000) }),
+                put(KeyMeta { expiry: Expiry::Lease(LeaseId::new(0xab)), ..KeyMeta::default() }),
+            ],
+            system: vec![Op::Delete { key: "\x01\n".into() }],
+            outcome: Some(Outcome { digest: 0xcd, succeeded: false }),
+        }));
+        let expected = "\
+11111111111111111111111111111111, compares failed
+  put \"k\" = 1 B, write 3 since 0/01000040, expires at 5000 ms of the cluster clock
+  put \"k\" = 1 B, lease 00000000000000ab
+  system delete \"\\x01\\n\"
+";
+        assert!(text(&record, false).ends_with(expected), "{}", text(&record, false));
+        let object = object(&record, false);
+        let expected = json!([
+            { "operation": "put", "key": "k", "value_bytes": 1, "created_lsn": 0x0100_0040, "write_count": 3,
+              "expires_at_cluster_ms": 5_000 },
+            { "operation": "put", "key": "k", "value_bytes": 1, "lease": "00000000000000ab" },
+        ]);
+        assert_eq!(object["operations"], expected);
+        assert_eq!(object["system_operations"], json!([{ "operation": "delete", "key": "\u{1}\n" }]));
+        assert_eq!((&object["succeeded"], &object["request_digest"]), (&json!(false), &json!("00000000000000cd")));
     }
 
     #[test]
