@@ -37,6 +37,10 @@ groups:
         for: 30s
         labels: {severity: page}
         annotations: {summary: "Commits wait for standbys", what_to_do: "understudy sync waiting"}
+      - alert: UnderstudyPreparedTransactionOld
+        expr: max(understudy_prepared_oldest_seconds) > 600
+        labels: {severity: page}
+        annotations: {summary: "A prepared transaction is not finished, so its keys cannot be written", what_to_do: "understudy prepared list"}
       - alert: UnderstudyDiskNearlyFull
         expr: min by (member) (understudy_member_disk_free_bytes / understudy_member_disk_reserve_bytes) < 2
         for: 5m

@@ -19,6 +19,8 @@ pub(crate) use self::security::warnings as security_warnings;
 const CLOCK_MS_MAX: i64 = 1_000;
 /// A disk is slow if most of its last flushes took longer, in milliseconds.
 const FLUSH_MS_MAX: u128 = 100;
+/// A coordinator that works finishes a prepared transaction long before this time.
+const PREPARED_MINUTES_MAX: u64 = 10;
 const BACKUP_DAYS_MAX: i64 = 7;
 const DAY_SECONDS: i64 = 86_400;
 
@@ -61,6 +63,7 @@ pub async fn examine(
     findings.extend(security::of(status, now_ms));
     findings.extend(nodes.iter().copied().filter_map(of_disk));
     findings.extend(of_clocks(nodes));
+    findings.extend(nodes.iter().find_map(|node| of_prepared(node.prepared.as_ref()?)));
     findings.extend(nodes.iter().flat_map(|node| tasks::of(node, status)));
     if status.archive.as_ref().is_some_and(tasks::has_backups) {
         let backups = backups.await;
@@ -79,6 +82,19 @@ fn of_disk(status: &v1::StatusResponse) -> Option<Finding> {
         risk(
             format!("the disk of {} is slow: a flush takes {flush_ms} ms", status.answered_by),
             "commits wait for flushes; check the disk, and what else uses it",
+        )
+    })
+}
+
+fn of_prepared(prepared: &v1::PreparedStatus) -> Option<Finding> {
+    let minutes = convert::duration(prepared.oldest_age?)?.as_secs() / 60;
+    let id = convert::escape(prepared.oldest_global_id.as_bytes(), usize::MAX);
+    let others = if prepared.count > 1 { format!(" (the oldest of {})", prepared.count) } else { String::new() };
+    (minutes >= PREPARED_MINUTES_MAX).then(|| {
+        failure(
+            format!("the prepared transaction \"{id}\"{others} has locked its keys for {minutes} min"),
+            "find out what its coordinator has decided, and run: understudy prepared commit ID, or understudy prepared \
+             rollback ID",
         )
     })
 }

@@ -79,6 +79,12 @@ impl Door {
         is_admin(&self.view.get().cluster) && is_admin(&self.applied.get().state)
     }
 
+    /// Whether the caller may see the prepared transactions of other users.
+    pub fn shows_prepared(&self, caller: &Caller) -> bool {
+        let is_monitor = |state: &ClusterState| access::check(&state.access, caller, Need::Monitor).is_ok();
+        is_monitor(&self.view.get().cluster) && is_monitor(&self.applied.get().state)
+    }
+
     /// Whether the caller may see shell commands and their output, which may contain passwords. A node that still replays the Raft
     /// log shows them to nobody.
     pub fn shows_commands(&self, caller: &Caller) -> bool {

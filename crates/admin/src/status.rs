@@ -5,6 +5,7 @@
 
 mod archive;
 mod handicaps;
+mod prepared;
 mod primary;
 mod replication;
 mod waiting;
@@ -25,6 +26,7 @@ use understudy_types::{ClusterVersion, Lsn, NodeId, NodeName, WatchExt, unix_ms}
 pub use self::archive::archive_status;
 pub(crate) use self::archive::hide_commands;
 use self::archive::{kept_for_archive, task_problems};
+pub use self::prepared::prepared_status;
 use self::primary::Primary;
 pub use self::primary::{replication_of, too_few_connected};
 use crate::doctor::security_warnings;
@@ -39,6 +41,7 @@ impl Admin {
         if !self.door.shows_commands(caller) {
             hide_commands(&mut status);
         }
+        status.prepared = status.prepared.filter(|_| self.door.shows_prepared(caller));
         Ok(status)
     }
 }
@@ -48,6 +51,7 @@ pub(crate) fn whole_status(node: &NodeHandles) -> v1::StatusResponse {
     let (confirmed_here, view) = (node.confirmer.is_confirmed(), node.view.get());
     let mut status = status(&view, &node.config.name, confirmed_here);
     status.task_problems = task_problems(&node.problems);
+    status.prepared = view.engine.as_ref().and_then(prepared_status).filter(|prepared| prepared.count > 0);
     if let Some(primary) = Primary::of(&view, &node.upstream) {
         if let Some(why) = waiting::too_few_connected(&primary).filter(|_| status.writable) {
             (status.writable, status.not_writable_reason) = (false, why);
@@ -290,6 +294,7 @@ fn status(view: &NodeView, configured_name: &NodeName, confirmed_here: bool) -> 
         waiting_commits: 0,
         oldest_waiting: None,
         waiting_for: String::new(),
+        prepared: None,
         archive: archive_status(view),
         task_problems: Vec::new(),
         access_enabled: cluster.access.enabled,

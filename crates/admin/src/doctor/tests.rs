@@ -109,3 +109,18 @@ fn old_or_missing_backups_are_reported() {
     assert_eq!(of_backups(Ok(&[backup(9), backup(6)]), now_ms), None);
     assert_eq!(of_backups(Ok(&[backup(9)]), now_ms).expect("old").problem, "the newest base backup is 9 days old");
 }
+
+#[test]
+fn an_old_prepared_transaction_is_named_although_another_node_knows_most() {
+    let found = |count, age_ms| {
+        let oldest_age = Some(convert::duration_from_millis(age_ms));
+        let prepared = v1::PreparedStatus { count, oldest_global_id: "transfer-1".to_owned(), oldest_age };
+        let (best, primary) = (healthy(), v1::StatusResponse { prepared: Some(prepared), ..healthy() });
+        examine(&best, &[&best, &primary], pending(), pending(), 0).now_or_never().expect("nothing is awaited").findings
+    };
+    assert_eq!(found(1, 599_999), []);
+    assert_eq!(found(1, 600_000)[0].problem, "the prepared transaction \"transfer-1\" has locked its keys for 10 min");
+    let [finding] = &found(3, 7_200_000)[..] else { panic!("not exactly one finding") };
+    assert!(finding.failing && finding.problem.contains("(the oldest of 3)"), "{finding:?}");
+    assert!(finding.advice.contains("understudy prepared rollback"), "{finding:?}");
+}
