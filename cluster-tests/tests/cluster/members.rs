@@ -241,7 +241,7 @@ async fn a_survivor_with_data_of_an_abandoned_timeline_becomes_a_new_cluster() -
 }
 
 /// Makes a new cluster of the survivor, and starts it.
-async fn recover(cluster: &mut Cluster, survivor: &str) -> Result<()> {
+pub async fn recover(cluster: &mut Cluster, survivor: &str) -> Result<()> {
     let data_dir = cluster.data_dir(survivor).display().to_string();
     println!("{}", understudy(&["recover", "--data-dir", &data_dir, "--yes"]).await?);
     let arguments = &mut cluster.launch_mut(survivor).arguments;

@@ -238,12 +238,12 @@ pub async fn http(address: &str, request: &str) -> Result<(u16, String)> {
     Ok((status, body.to_owned()))
 }
 
-async fn get(address: &str, path: &str) -> Result<(u16, String)> {
+pub async fn get(address: &str, path: &str) -> Result<(u16, String)> {
     http(address, &format!("GET {path} HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n\r\n")).await
 }
 
 /// Returns the value of a metric sample.
-fn sample(text: &str, name: &str) -> Option<f64> {
+pub fn sample(text: &str, name: &str) -> Option<f64> {
     text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok())
 }
 
