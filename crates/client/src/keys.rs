@@ -57,7 +57,9 @@ one_key_from!(&'static str, String, &'static [u8], Vec<u8>, Bytes);
 
 /// Checks the limits of a selection, and returns its size in bytes.
 pub(crate) fn check_keys(keys: Option<&v1::Keys>) -> Result<usize, LimitError> {
-    let bound = |key: &Bytes| limits::at_most("a key", key.len(), KEY_BYTES_MAX, "bytes").map(|()| key.len());
+    // A range that begins or ends after a key has a bound that is one byte longer.
+    let bound =
+        |key: &Bytes| limits::at_most("a bound of a range", key.len(), KEY_BYTES_MAX + 1, "bytes").map(|()| key.len());
     match keys.and_then(|keys| keys.keys.as_ref()) {
         None => Err(LimitError::EmptyKey),
         Some(keys::Keys::Key(key)) => limits::check_key(key).map(|()| key.len()),
