@@ -1,4 +1,6 @@
 //! The records that operators write into the WAL.
+//!
+//! The database is called as the server, after the check here, so that the audit log has one admission for each call.
 
 use tokio::time::Instant;
 use understudy_api::error::RpcError;
@@ -24,7 +26,7 @@ impl Admin {
         let writing = async {
             require_majority(self.node.view.subscribe(), OPERATION).await?;
             permit.check_now()?;
-            self.database.restore_point(caller, name, deadline).await
+            self.database.restore_point(&Caller::Server, name, deadline).await
         };
         let RestorePoint { position, time_us } = permit.audited(details, writing.await)?;
         Ok(v1::CreateRestorePointResponse {
@@ -43,7 +45,7 @@ impl Admin {
         let switching = async {
             require_majority(self.node.view.subscribe(), OPERATION).await?;
             permit.check_now()?;
-            self.database.switch_segment(caller, deadline).await
+            self.database.switch_segment(&Caller::Server, deadline).await
         };
         let position = permit.audited("", switching.await)?;
         Ok(v1::SwitchSegmentResponse { position: position.map(Into::into) })
