@@ -61,7 +61,7 @@ async fn an_open_peer_port_is_reported_and_with_users_needs_the_operator_to_insi
     let Some(network) = Network::for_test(&["n1", "n2"])? else { return Ok(()) };
     let dir = tempfile::tempdir()?;
     let [config, hosts] = ["n1.toml", "hosts"].map(|name| dir.path().join(name).display().to_string());
-    std::fs::write(&config, "allow_open_peer_port = true")?;
+    std::fs::write(&config, "")?;
     std::fs::write(&hosts, "host all,+admin all password")?;
     let names = vec!["n1".to_owned(), "n2".to_owned()];
     let options = Options { names, joining: vec!["n2".to_owned()], ..Options::default() };
@@ -78,6 +78,12 @@ async fn an_open_peer_port_is_reported_and_with_users_needs_the_operator_to_insi
 
     succeeds(&cluster, "user add root --role admin").await?;
     succeeds(&cluster, &format!("access set-hosts {hosts}")).await?;
+    let refused = String::from_utf8(understudy(&cluster, "--user root access enable").await?.stderr)?;
+    ensure!(refused.contains("the peer port of n1") && refused.contains(REFUSAL), "{refused}");
+    std::fs::write(&config, "allow_open_peer_port = true")?;
+    cluster.stop_node("n1").await?;
+    cluster.start_node("n1")?;
+    cluster.wait_settled().await?;
     succeeds(&cluster, "--user root access enable").await?;
     let out = succeeds(&cluster, "--user root doctor").await?;
     ensure!(out.contains("the peer port is open on n1"), "{out}");

@@ -2,13 +2,12 @@
 
 use std::path::Path;
 use std::process::Stdio;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use cluster_tests::cluster::{Cluster, Options, WAIT_MAX};
+use cluster_tests::cluster::{Cluster, Options};
 use cluster_tests::process::server_binary;
+use cluster_tests::wait::eventually;
 use tokio::process::Command;
-use tokio::time::{Instant, sleep};
 
 use crate::archive::Archive;
 use crate::recovery::{elsewhere, understudy};
@@ -22,16 +21,6 @@ async fn run(endpoint: &str, user: &str, arguments: &[&str]) -> Result<String> {
     let output = command.args(["--endpoints", endpoint]).args(arguments).stdin(Stdio::null()).output().await?;
     ensure!(output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
     Ok(String::from_utf8(output.stdout)?)
-}
-
-async fn eventually(what: &str, mut condition: impl AsyncFnMut() -> Result<()>) -> Result<()> {
-    let until = Instant::now() + WAIT_MAX;
-    loop {
-        match condition().await {
-            Err(_) if Instant::now() < until => sleep(Duration::from_millis(100)).await,
-            outcome => return outcome.with_context(|| format!("waiting for {what}")),
-        }
-    }
 }
 
 async fn read(endpoint: &str, user: &str) -> Result<()> {

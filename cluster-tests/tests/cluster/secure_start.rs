@@ -4,21 +4,19 @@ use std::collections::BTreeSet;
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use cluster_tests::cluster::WAIT_MAX;
 use cluster_tests::compose::{Compose, workspace};
 use cluster_tests::lines::blocks;
 use cluster_tests::ports;
 use cluster_tests::process::{run, server_binary, tail};
 use cluster_tests::requires::tool;
+use cluster_tests::wait::until;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tempfile::TempDir;
 use understudy_api::v1::{StopMode, StopRequest};
 use understudy_client::{Client, ClientError, Options, Security};
 
-const POLL: Duration = Duration::from_millis(50);
 const PORTS: [u16; 6] = [7401, 7402, 7403, 7501, 7502, 7503];
 const AS_ADMIN: &str =
     "export UNDERSTUDY_CLIENT_CERT=certs/user-admin.crt UNDERSTUDY_CLIENT_KEY=certs/user-admin.key\n";
@@ -120,21 +118,17 @@ async fn the_security_page_leads_to_a_cluster_that_applications_follow() -> Resu
         reader.client(Security::new().certificate(certs.join("user-admin.crt"), certs.join("user-admin.key"))).await?;
     let crash = StopRequest { mode: StopMode::Immediate.into(), force: true, ..StopRequest::default() };
     admin.stop(primaries.first().context("a primary")?, crash).await?;
-    let both = async {
-        loop {
-            primaries.insert(shop.put("shop/k", "v").await?.node_name);
-            match fixed.get("shop/k").await {
-                Err(ClientError::Invalid { message }) if message.contains("expired") => {
-                    if primaries.len() > 1 {
-                        return shop.put("shop/k", "with a later token").await;
-                    }
-                }
-                read => drop(read?),
+    let both = async || {
+        primaries.insert(shop.put("shop/k", "v").await?.node_name);
+        match fixed.get("shop/k").await {
+            Err(ClientError::Invalid { message }) if message.contains("expired") => {
+                Ok((primaries.len() > 1).then_some(()))
             }
-            tokio::time::sleep(POLL).await;
+            read => Ok(read.map(|_| None)?),
         }
     };
-    tokio::time::timeout(WAIT_MAX, both).await?.with_context(|| reader.logs())?;
+    until("a failover and the expiry of the token", both).await.with_context(|| reader.logs())?;
+    shop.put("shop/k", "with a later token").await?;
     for log in ["a.log", "b.log", "c.log"] {
         let text = std::fs::read_to_string(reader.dir.path().join(log))?;
         ensure!(!text.contains(&password) && !text.contains("UNDERSTUDY_CLIENT"), "{text}");
@@ -187,17 +181,11 @@ async fn the_secure_compose_file_makes_a_cluster_with_an_admin() -> Result<()> {
     let inspect = |service: &str, format: &str| {
         run(Command::new("docker").args(["inspect", "--format", format, &compose.container(service)]))
     };
-    let is_ready = || {
+    let is_ready = async || {
         let is_set_up = inspect("setup", "{{.State.Status}} {{.State.ExitCode}}")?.trim() == "exited 0";
-        anyhow::Ok(is_set_up && inspect("a", "{{.State.Health.Status}}")?.trim() == "healthy")
+        Ok((is_set_up && inspect("a", "{{.State.Health.Status}}")?.trim() == "healthy").then_some(()))
     };
-    let ready = async {
-        while !is_ready()? {
-            tokio::time::sleep(4 * POLL).await;
-        }
-        anyhow::Ok(())
-    };
-    tokio::time::timeout(WAIT_MAX, ready).await.with_context(|| compose.logs())??;
+    until("the set-up and a healthy node", is_ready).await.with_context(|| compose.logs())?;
     compose.compose(&["run", "--rm", "-T", "admin", "put", "greeting", "hello"])?;
     compose.compose(&["exec", "-T", "a", "understudy", "ping"])?;
     let refused = compose.compose(&["exec", "-T", "a", "understudy", "get", "greeting"]);

@@ -1,9 +1,9 @@
 //! Clusters with TLS. The tests of `understudy_net::tls` cover single connections and the files.
 
-use std::path::PathBuf;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
+use cluster_tests::certificates::Certificates;
 use cluster_tests::cluster::{Cluster, Options, WAIT_MAX};
 use cluster_tests::node_client::{put_request, random_request_id};
 use cluster_tests::scenario::{SOME, Scenario};
@@ -20,68 +20,15 @@ use understudy_api::internal::replication_client::ReplicationClient;
 use understudy_api::internal::seeding_client::SeedingClient;
 use understudy_api::v1::backup_client::BackupClient;
 use understudy_api::{internal, v1};
-use understudy_net::cert::{Ca, Validity};
-use understudy_net::tls::{ClientTls, ServerTls, TlsFiles, TlsMode};
-use understudy_net::{Dialer, Tuning};
+use understudy_net::Tuning;
+use understudy_net::tls::TlsMode;
 use understudy_types::NodeId;
 
 use crate::recovery::understudy;
 
-/// A CA, and the files of all nodes.
-struct Pki {
-    ca: Ca,
-    dir: PathBuf,
-}
-
-impl Pki {
-    /// Takes effect at the next start of each node. The clients of the cluster do not use TLS yet.
-    fn install(cluster: &mut Cluster) -> Result<Self> {
-        let pki = Self { ca: Ca::new(Validity::days(90))?, dir: cluster.dir().to_owned() };
-        std::fs::write(pki.path("ca"), pki.ca.cert_pem())?;
-        pki.revoke(&[])?;
-        for name in cluster.names() {
-            pki.issue(&name, 30)?;
-            for (flag, file) in [("--tls-cert", name.as_str()), ("--tls-ca", "ca"), ("--tls-crl", "crl")] {
-                cluster.launch_mut(&name).set_flag(flag, &pki.path(file).to_string_lossy());
-            }
-        }
-        Ok(pki)
-    }
-
-    fn path(&self, file: &str) -> PathBuf {
-        self.dir.join(format!("{file}.pem"))
-    }
-
-    fn issue(&self, name: &str, days: u32) -> Result<()> {
-        let issued = self.ca.node(&name.parse()?, &["127.0.0.1"], Validity::days(days))?;
-        Ok(std::fs::write(self.path(name), issued.cert + issued.key.as_str())?)
-    }
-
-    fn revoke(&self, certs: &[&str]) -> Result<()> {
-        Ok(std::fs::write(self.path("crl"), self.ca.revoke(None, certs, Validity::days(1))?)?)
-    }
-
-    fn client(&self) -> Result<Dialer> {
-        let files = TlsFiles { ca: Some(self.path("ca")), ..TlsFiles::default() };
-        Ok(Dialer::default().with_client_tls(ClientTls::load(files)?))
-    }
-
-    /// Connects to a peer port with the certificate of `name`.
-    async fn connect_as(&self, name: &str, address: &str) -> Result<Channel> {
-        let files = TlsFiles { cert: Some(self.path(name)), ca: Some(self.path("ca")), ..TlsFiles::default() };
-        let tls = ServerTls::load(files, TlsMode::Require, &name.parse()?)?;
-        let tuning = Tuning { connect_timeout: WAIT_MAX, ping_timeout: WAIT_MAX, ..Tuning::PEER };
-        Ok(Dialer::default().with_server_tls(tls).connect(address, &tuning).await?)
-    }
-}
-
-async fn start(options: &Options) -> Result<(Cluster, Pki)> {
-    let mut cluster = Cluster::prepare(options)?;
-    let pki = Pki::install(&mut cluster)?;
-    cluster.set_dialer(pki.client()?);
-    cluster.start_all()?;
-    cluster.wait_settled().await?;
-    Ok((cluster, pki))
+async fn connect_as(certificates: &Certificates, name: &str, address: &str) -> Result<Channel> {
+    let tuning = Tuning { connect_timeout: WAIT_MAX, ping_timeout: WAIT_MAX, ..Tuning::PEER };
+    Ok(certificates.member_dialer(name)?.connect(address, &tuning).await?)
 }
 
 async fn wait_for_log(cluster: &Cluster, name: &str, text: &str) -> Result<()> {
@@ -92,7 +39,7 @@ async fn wait_for_log(cluster: &Cluster, name: &str, text: &str) -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_moves_to_tls_and_to_new_certificates_under_load() -> Result<()> {
     let mut scenario = Scenario::start().await?;
-    let pki = Pki::install(&mut scenario.cluster)?;
+    let certificates = scenario.cluster.install_certificates()?;
     let names = scenario.cluster.names();
     for mode in TlsMode::ALL {
         for name in &names {
@@ -103,7 +50,7 @@ async fn a_cluster_moves_to_tls_and_to_new_certificates_under_load() -> Result<(
             scenario.workload.wait_more(SOME, SOME, WAIT_MAX).await?;
         }
         if mode == TlsMode::Allow {
-            scenario.cluster.set_dialer(pki.client()?);
+            scenario.cluster.set_dialer(certificates.dialer(None)?);
             scenario.workload.replace_clients(&scenario.cluster).await?;
         }
     }
@@ -114,11 +61,11 @@ async fn a_cluster_moves_to_tls_and_to_new_certificates_under_load() -> Result<(
     // The open connections have the old certificates, so the revocation ends all of them.
     let mut old = Vec::new();
     for name in &names {
-        old.push(std::fs::read_to_string(pki.path(name))?);
-        pki.issue(name, 60)?;
+        old.push(std::fs::read_to_string(certificates.node_file(name))?);
+        certificates.issue_node(name)?;
         wait_for_log(&scenario.cluster, name, "read the changed tls files").await?;
     }
-    pki.revoke(&old.iter().map(String::as_str).collect::<Vec<_>>())?;
+    certificates.revoke(&old.iter().map(String::as_str).collect::<Vec<_>>())?;
     for name in &names {
         scenario.cluster.reload(name)?;
     }
@@ -167,7 +114,8 @@ fn is_denied(status: &Option<Status>) -> bool {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_certificate_speaks_for_its_member_only_and_not_after_a_removal() -> Result<()> {
     let names = ["n1", "n2", "n3", "n4"].map(str::to_owned).to_vec();
-    let (mut cluster, pki) = start(&Options { names, joining: vec!["n4".to_owned()], ..Options::default() }).await?;
+    let (mut cluster, certificates) =
+        Cluster::start_with_tls(&Options { names, joining: vec!["n4".to_owned()], ..Options::default() }).await?;
     let has_joined = |name: &'static str| {
         move |view: &View| member(view.primary()?, name).filter(|member| member.voter && !member.joining).map(drop)
     };
@@ -181,9 +129,9 @@ async fn a_certificate_speaks_for_its_member_only_and_not_after_a_removal() -> R
     cluster.wait_for("n4 to learn of its removal", WAIT_MAX, is_told).await?;
 
     let id: NodeId = member(&client.status().await?, other).context("a member")?.node_id.parse()?;
-    pki.issue("stranger", 1)?;
+    certificates.issue_node("stranger")?;
     for name in [primary.as_str(), "n4", "stranger"] {
-        let channel = pki.connect_as(name, &address).await?;
+        let channel = connect_as(&certificates, name, &address).await?;
         for (call, status) in speak_for(&channel, id.get()).await {
             ensure!(is_denied(&status), "{call} of {name} for {other}: {status:?}");
         }
@@ -194,7 +142,7 @@ async fn a_certificate_speaks_for_its_member_only_and_not_after_a_removal() -> R
         }
     }
     // A made-up id does not help while the cluster has a leader.
-    let channel = pki.connect_as("n4", &address).await?;
+    let channel = connect_as(&certificates, "n4", &address).await?;
     let answers = speak_for(&channel, 1).await;
     for (call, status) in &answers {
         let is_unknown = status.as_ref().is_some_and(|status| status.code() == Code::FailedPrecondition);
@@ -224,7 +172,8 @@ async fn a_certificate_speaks_for_its_member_only_and_not_after_a_removal() -> R
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_was_down_follows_members_that_it_has_never_heard_of() -> Result<()> {
     let names = ["n1", "n2", "n3", "n4", "n5"].map(str::to_owned).to_vec();
-    let (mut cluster, _pki) = start(&Options { joining: names[3..].to_vec(), names, ..Options::default() }).await?;
+    let (mut cluster, _) =
+        Cluster::start_with_tls(&Options { joining: names[3..].to_vec(), names, ..Options::default() }).await?;
     cluster.stop_node("n3").await?;
     cluster.exclude("n3");
     for name in ["n4", "n5"] {
@@ -247,7 +196,7 @@ async fn a_node_that_was_down_follows_members_that_it_has_never_heard_of() -> Re
 async fn all_ports_have_strong_tls_and_a_restart_needs_usable_files() -> Result<()> {
     let http = format!("127.0.0.1:{}", ports::free(1)?[0]);
     let options = Options { names: vec!["n1".to_owned()], ..Options::default() }.node("n1", &["--http-listen", &http]);
-    let (cluster, pki) = start(&options).await?;
+    let (cluster, certificates) = Cluster::start_with_tls(&options).await?;
     let client = cluster.client("n1", WAIT_MAX);
     client.commit(put_request(random_request_id(), b"a", b"1")).await?;
 
@@ -273,15 +222,18 @@ async fn all_ports_have_strong_tls_and_a_restart_needs_usable_files() -> Result<
         }
     }
 
-    std::fs::write(pki.path("n1"), "")?;
+    std::fs::write(certificates.node_file("n1"), "")?;
     wait_for_log(&cluster, "n1", "the earlier files stay in use").await?;
     let refusal = cluster.client("n1", WAIT_MAX).restart().await.err().context("the restart is refused")?;
     ensure!(refusal.message().contains("contains no certificate"), "{refusal}");
     let file = cluster.dir().join("check.toml");
-    std::fs::write(&file, format!("tls_cert = {:?}\ntls_ca = {:?}\n", pki.path("n1"), pki.path("ca")))?;
+    std::fs::write(
+        &file,
+        format!("tls_cert = {:?}\ntls_ca = {:?}\n", certificates.node_file("n1"), certificates.ca_file()),
+    )?;
     let check = ["config", "check", &file.to_string_lossy()];
     ensure!(understudy(&check).await.is_err_and(|error| error.to_string().contains("contains no certificate")));
-    pki.issue("n1", 30)?;
+    certificates.issue_node("n1")?;
     understudy(&check).await?;
     cluster.finish().await
 }
