@@ -18,7 +18,8 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 use understudy_api::v1;
 use understudy_client::{Client, Security};
-use understudy_net::Tuning;
+
+use crate::steps::{self, delete_range, exists, get, increment, key, nested, prefix, range, read, request, then, when};
 
 /// The columns. Each user has the role of the same name, and `app` may read and write the keys from `a` to before `b`.
 const USERS: [Option<&str>; 7] =
@@ -29,6 +30,9 @@ const ANYBODY: &str = "xxxxxxx";
 const USER: &str = "xxxxx?x";
 const READER: &str = "-xxx-?x";
 const WRITER: &str = "--x--?x";
+/// For keys within the range of `app`, and for calls that need a grant for any key.
+const APP_READER: &str = "-xxxx?x";
+const APP_WRITER: &str = "--x-x?x";
 const MONITOR: &str = "x----?x";
 const CATALOG: &str = "xx---?x";
 const REPLICATION: &str = "-x---?x";
@@ -75,20 +79,85 @@ fn put_if_absent(key: &str, absent: &'static str) -> v1::CommitRequest {
     v1::CommitRequest { preconditions: vec![v1::Precondition { key: absent.into(), condition }], ..put(key) }
 }
 
-/// The requests are well-formed, and leave the cluster working. The last one stops the server.
+fn count(keys: v1::Keys) -> v1::CountRequest {
+    v1::CountRequest { keys: Some(keys), options: None }
+}
+
+fn watch(keys: &[v1::Keys]) -> v1::WatchRequest {
+    v1::WatchRequest { keys: keys.to_vec(), ..v1::WatchRequest::default() }
+}
+
+/// Every compare and step counts, also in a branch that does not run.
+fn transactions() -> Vec<(&'static str, v1::Txn)> {
+    let put = |key| steps::put(key, "1");
+    let never = |step| v1::Txn { otherwise: vec![step], ..then([put("a1")]) };
+    vec![
+        (APP_READER, when(exists(prefix("a"), true), read(range("a", "b")))),
+        (READER, then([get("a1"), get("z")])),
+        (READER, then([read(range("a", "b1"))])),
+        (READER, then([read(range("a", ""))])),
+        (READER, when(exists(key("b"), true), get("a1"))),
+        (APP_WRITER, when(exists(prefix("a"), true), put("a1"))),
+        (APP_WRITER, then([increment("a3", 1), delete_range(prefix("a")), nested(never(get("a2")))])),
+        (WRITER, then([put("a1"), put("z")])),
+        (WRITER, then([put("a1"), get("z")])),
+        (WRITER, then([increment("z1", 1)])),
+        (WRITER, then([delete_range(range("a", "b1"))])),
+        (WRITER, then([delete_range(prefix(""))])),
+        (WRITER, when(exists(key("z"), true), put("a1"))),
+        (WRITER, when(exists(prefix(""), true), put("a1"))),
+        (WRITER, never(put("z"))),
+        (WRITER, then([nested(then([nested(never(put("z")))]))])),
+        (WRITER, then([nested(when(exists(key("z"), true), put("a1")))])),
+    ]
+}
+
 fn calls() -> Vec<Row> {
+    let transactions = transactions().into_iter().map(|(expected, txn)| row("Kv/Txn", expected, request(txn)));
+    transactions.chain(application_calls()).chain(other_calls()).collect()
+}
+
+/// The module `owners` tests the calls on leases and prepared transactions that exist.
+fn application_calls() -> Vec<Row> {
+    let put = |key| steps::put(key, "1");
+    vec![
+        row("Kv/Count", APP_READER, count(prefix("a"))),
+        row("Kv/Count", READER, count(prefix(""))),
+        row("Kv/Count", READER, count(range("a", "b1"))),
+        row("Kv/Watch", APP_READER, watch(&[key("a1"), prefix("a")])),
+        row("Kv/Watch", READER, watch(&[key("a1"), key("z")])),
+        row("Kv/Watch", READER, watch(&[range("a", "")])),
+        row("Leases/Grant", APP_WRITER, steps::grant(Duration::from_secs(3600))),
+        row("Leases/KeepAlive", APP_WRITER, v1::KeepAliveRequest { lease: 1 }),
+        row("Leases/Revoke", APP_WRITER, steps::revoke(1)),
+        row("Leases/Show", APP_WRITER, steps::show(1)),
+        row("Leases/List", APP_WRITER, ()),
+        // These keys stay locked, so no later row writes them.
+        row("TwoPhase/Prepare", APP_WRITER, steps::prepare("inside", then([put("a-locked")]))),
+        row("TwoPhase/Prepare", WRITER, steps::prepare("outside", then([put("z-locked")]))),
+        row("TwoPhase/Prepare", WRITER, steps::prepare("compare", when(exists(key("y"), true), put("a-other")))),
+        // Reads take locks, too.
+        row("TwoPhase/Prepare", APP_WRITER, steps::prepare("read", then([get("a-read")]))),
+        row("TwoPhase/CommitPrepared", APP_WRITER, steps::finish("absent")),
+        row("TwoPhase/RollbackPrepared", APP_WRITER, steps::finish("absent")),
+        row("TwoPhase/ListPrepared", USER, ()),
+    ]
+}
+
+/// The requests are well-formed, and leave the cluster working. The last one stops the server.
+fn other_calls() -> Vec<Row> {
     let nowhere = "127.0.0.1:1".to_owned();
     let cancel = v1::CancelWaitingRequest { which: Some(v1::cancel_waiting_request::Which::All(true)) };
     let setting = [("history_retention".to_owned(), "10min".to_owned())].into();
     let grant = vec![v1::Grant { read: true, ..v1::Grant::default() }];
     vec![
         row("Kv/Get", READER, named("z")),
-        row("Kv/Get", "-xxxx?x", named("a1")),
+        row("Kv/Get", APP_READER, named("a1")),
         row("Kv/Scan", READER, scan("", "")),
-        row("Kv/Scan", "-xxxx?x", scan("a", "b")),
+        row("Kv/Scan", APP_READER, scan("a", "b")),
         row("Kv/Scan", READER, scan("a", "b1")),
         row("Kv/Commit", WRITER, put("z")),
-        row("Kv/Commit", "--x-x?x", put_if_absent("a1", "a2")),
+        row("Kv/Commit", APP_WRITER, put_if_absent("a1", "a2")),
         row("Kv/Commit", WRITER, put_if_absent("a1", "z")),
         row("Kv/CommitBatch", WRITER, v1::CommitBatchRequest { commits: vec![put("z")] }),
         row("Cluster/Status", USER, ()),
@@ -183,15 +252,15 @@ async fn each_role_gets_the_answers_of_the_table() -> Result<()> {
         }
         wrong.extend((found != expected).then(|| format!("{path}: {found} instead of {expected}")));
     }
-    let tuning = Tuning { connect_timeout: WAIT_MAX, ping_timeout: WAIT_MAX, ..Tuning::PEER };
-    let channel = |user| anyhow::Ok(certificates.dialer(user)?.channel(cluster.address("n1"), &tuning)?);
+    let channel = |user| steps::channel(&certificates.dialer(user)?, cluster.address("n1"));
     let channels = USERS.into_iter().map(channel).collect::<Result<Vec<_>>>()?;
-    for row in calls() {
+    for (index, row) in calls().into_iter().enumerate() {
         let mut found = String::new();
         for channel in &channels {
             found.push(ask(channel, &row).await.with_context(|| row.call.clone())?);
         }
-        wrong.extend((found != row.expected).then(|| format!("{}: {found} instead of {}", row.call, row.expected)));
+        let Row { call, expected, .. } = row;
+        wrong.extend((found != expected).then(|| format!("row {index}, {call}: {found} instead of {expected}")));
     }
     ensure!(wrong.is_empty(), "{USERS:?}\n{}", wrong.join("\n"));
 
