@@ -104,8 +104,12 @@ fn next_step(data_dir: &Path) -> Option<Step> {
     new.exists().then_some(Step::RemoveDir(new))
 }
 
+/// For a relative path of one name, [`Path::parent`] returns an empty path, which cannot be opened.
+fn parent(path: &Path) -> PathBuf {
+    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new(".")).to_owned()
+}
+
 fn perform(step: &Step) -> Result<(), SeedError> {
-    let parent = |path: &Path| path.parent().unwrap_or(Path::new(".")).to_owned();
     match step {
         Step::Move { from, to } => {
             let (left, entered) = (parent(from), parent(to));
@@ -197,6 +201,12 @@ mod tests {
             }
             assert!(steps >= if with_old { 6 } else { 4 }, "{steps} steps");
         }
+    }
+
+    #[test]
+    fn the_parent_of_a_relative_data_directory_can_be_synced() {
+        assert_eq!(parent(Path::new("data/store")), Path::new("data"));
+        sync_dir(&parent(Path::new("data"))).unwrap();
     }
 
     #[test]
