@@ -85,6 +85,17 @@ impl Guard {
         self.admit(caller, operation, Need::Keys(&keys_of_txn(txn)), node, bytes)
     }
 
+    /// A prepared transaction keeps others from writing what it has read, so it needs the grant to write that, too.
+    pub fn authorize_locks(&self, caller: &Caller, operation: &str, txn: &Txn) -> Result<(), RpcError> {
+        let as_write = |key_use| match key_use {
+            KeyUse::Read(key) | KeyUse::Write(key) => KeyUse::Write(key),
+            KeyUse::Scan { start, end } | KeyUse::Clear { start, end } => KeyUse::Clear { start, end },
+        };
+        let locked: Vec<KeyUse<'_>> = keys_of_txn(txn).into_iter().map(as_write).collect();
+        self.authorize(caller, operation, Need::Writer, For::Primary)?;
+        self.authorize(caller, operation, Need::Keys(&locked), For::Primary).map(drop)
+    }
+
     pub fn admit_read(
         &self,
         caller: &Caller,

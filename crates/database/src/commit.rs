@@ -13,8 +13,8 @@ use understudy_types::{Position, WatchExt};
 
 use crate::Database;
 
-/// The pause after a request has met a lock. It doubles each time.
-const LOCK_PAUSES: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(32));
+/// A request that has met a lock waits until any prepared transaction is finished, and at least for a pause that doubles.
+const LOCK_PAUSES: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(128));
 /// No further attempt begins this close to the deadline, so that the client learns of the lock.
 const LOCK_MARGIN: Duration = Duration::from_millis(100);
 
@@ -35,13 +35,15 @@ impl Database {
         let mut pause = LOCK_PAUSES.0;
         loop {
             let (engine, timeline) = self.reads.primary(operation)?;
+            let mut released = engine.locks_released();
             let error = match attempt(engine).await {
                 Ok(done) => return Ok(done),
                 Err(error) => error,
             };
             let is_locked = matches!(error, CommitError::Refused(Refusal::Locked { .. }));
-            if is_locked && Instant::now() + pause + LOCK_MARGIN < deadline {
-                tokio::time::sleep(pause).await;
+            let left = deadline.saturating_duration_since(Instant::now()).saturating_sub(LOCK_MARGIN);
+            let may_be_free = async { tokio::join!(tokio::time::sleep(pause), released.changed()) };
+            if is_locked && !left.is_zero() && tokio::time::timeout(left, may_be_free).await.is_ok() {
                 pause = LOCK_PAUSES.1.min(2 * pause);
                 continue;
             }

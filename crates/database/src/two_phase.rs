@@ -24,8 +24,7 @@ impl Database {
         deadline: Instant,
     ) -> Result<TxnAnswer, RpcError> {
         const OPERATION: &str = "preparing a transaction";
-        // Even a transaction that only reads keeps others from writing.
-        self.guard.authorize(caller, OPERATION, Need::Writer, For::Primary)?;
+        self.guard.authorize_locks(caller, OPERATION, &txn)?;
         let admitted = self.guard.admit_txn(caller, OPERATION, &txn, For::Primary)?;
         if txn.otherwise.iter().any(Step::can_write) {
             let why =

@@ -4,9 +4,11 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 use understudy_api::error::{Reason, RpcError, UnknownWhy};
-use understudy_engine::{Action, Author, Executed, Item, Output, Request, StepResult, TraceContext, Txn, TxnResult};
+use understudy_engine::{
+    Action, Author, Executed, Item, Output, Request, Step, StepResult, TraceContext, Txn, TxnResult,
+};
 use understudy_rules::access::Caller;
-use understudy_types::{DurabilityLevel, Feature, Position, RequestId};
+use understudy_types::{DurabilityLevel, Feature, Position, RequestId, WatchExt};
 
 use crate::Database;
 use crate::access::{Admitted, For};
@@ -85,6 +87,11 @@ impl Database {
         options: WriteOptions,
         deadline: Instant,
     ) -> Result<TxnAnswer, RpcError> {
+        // Large results are read after the wait for the standbys, which may outlast `history_retention`.
+        let _history = match action.txn().is_some_and(|txn| txn.all_steps().any(Step::returns_items)) {
+            true => self.reads.primary(operation).map(|(engine, _)| engine.hold_history(engine.visible().get().lsn))?,
+            false => None,
+        };
         let Executed { committed, succeeded, output } =
             self.execute(operation, &admitted.author, &action, options, deadline).await?;
         let results = match (output, action.txn()) {

@@ -209,7 +209,7 @@ impl Decider {
         }
         self.expirer.note(commit, self.now_ms());
         for op in &commit.system {
-            if let Some(lease) = tables::lease_of(op.key()) {
+            if let (Op::Delete { .. }, Some(lease)) = (op, tables::lease_of(op.key())) {
                 self.session.timers.forget(lease);
             }
             let Some(id) = tables::global_id_of(op.key()) else { continue };
@@ -218,7 +218,10 @@ impl Decider {
                     let prepared = StoredPrepared::decode(value.clone()).expect("it was just encoded");
                     self.locks.add(id, position.lsn, &prepared, value.len());
                 }
-                Op::Delete { .. } => self.locks.remove(&id),
+                Op::Delete { .. } => {
+                    self.locks.remove(&id);
+                    self.shared.locks_released.send_replace(());
+                }
             }
             *self.session.prepared.lock() = self.locks.summary();
         }

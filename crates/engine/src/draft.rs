@@ -137,6 +137,9 @@ impl<'a> Draft<'a> {
             ScanEntry::new(key.clone(), VersionedValue { value, ..found })
         };
         if let Some(key) = range.as_single() {
+            if (self.is_interrupted)() {
+                return Err(Halt::Interrupted);
+            }
             let _finished = self.get(space, key, values)?.map(|found| visitor(entry(key, found)));
             return Ok(None);
         }

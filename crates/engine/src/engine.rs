@@ -174,6 +174,12 @@ impl Engine {
         self.shared().metadata_allowed.store(true, Ordering::Relaxed);
     }
 
+    /// Changes when a request that has met a lock may get another answer: a prepared transaction was finished, or the
+    /// role has changed.
+    pub fn locks_released(&self) -> watch::Receiver<()> {
+        self.shared().locks_released.subscribe()
+    }
+
     pub fn txn_stats(&self) -> TxnStats {
         *self.shared().stats.lock()
     }

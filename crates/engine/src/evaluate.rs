@@ -9,7 +9,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use understudy_store::{KeyRange, Order, ScanEntry, Space, Values, VersionedValue};
-use understudy_types::limits::{COMMIT_OPERATIONS_MAX, TXN_KEYS_MAX, TXN_PAGES_MAX, TXN_RESULT_BYTES_MAX, at_most};
+use understudy_types::limits::{
+    COMMIT_OPERATIONS_MAX, TXN_KEYS_MAX, TXN_PAGES_MAX, TXN_READ_BYTES_MAX, TXN_RESULT_BYTES_MAX, at_most,
+};
 use understudy_types::{LeaseId, Lsn, Position};
 use understudy_wal::Expiry;
 
@@ -30,6 +32,8 @@ pub(crate) struct Evaluation<'a, 'd> {
     /// The cluster clock, from which TTLs count.
     now_ms: u64,
     keys_visited: usize,
+    /// The values that compares and ranges have read.
+    bytes_visited: usize,
     /// The size of the results so far.
     pub result_bytes: usize,
     /// Collects what the outcome depends on, if it is set.
@@ -67,7 +71,7 @@ pub(crate) fn item(draft: &mut Draft<'_>, entry: ScanEntry) -> Result<Item, Halt
 
 impl<'a, 'd> Evaluation<'a, 'd> {
     pub(crate) fn new(draft: &'a mut Draft<'d>, author: &'a Author, now_ms: u64) -> Self {
-        Self { draft, author, now_ms, keys_visited: 0, result_bytes: 0, reads: None }
+        Self { draft, author, now_ms, keys_visited: 0, bytes_visited: 0, result_bytes: 0, reads: None }
     }
 
     /// Leaves the writes in the draft.
@@ -168,13 +172,16 @@ impl<'a, 'd> Evaluation<'a, 'd> {
     ) -> Result<(), Halt> {
         self.reads.iter_mut().for_each(|reads| reads.push(range.clone()));
         let expected = usize::try_from(expected).unwrap_or(usize::MAX);
-        let visited = &mut self.keys_visited;
+        let (keys, bytes) = (&mut self.keys_visited, &mut self.bytes_visited);
         let unread = self.draft.visit(&Visit { space: Space::User, range, order, values, expected }, |entry| {
-            *visited += 1;
-            if *visited > TXN_KEYS_MAX { ControlFlow::Break(()) } else { visitor(entry) }
+            (*keys, *bytes) = (*keys + 1, *bytes + entry.value.len());
+            if *keys > TXN_KEYS_MAX || *bytes > TXN_READ_BYTES_MAX { ControlFlow::Break(()) } else { visitor(entry) }
         })?;
         if self.keys_visited > TXN_KEYS_MAX {
             return Err(too_much(TXN_KEYS_MAX, "keys in its ranges"));
+        }
+        if self.bytes_visited > TXN_READ_BYTES_MAX {
+            return Err(too_much(TXN_READ_BYTES_MAX, "bytes of values to read"));
         }
         unread.map_or(Ok(()), |_| Err(too_much(TXN_PAGES_MAX, "pages of ranges and of recently deleted keys to read")))
     }

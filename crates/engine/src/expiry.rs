@@ -7,11 +7,12 @@
 //! While anything can expire, a step also stores the cluster clock from time to time. A failover delays every deadline
 //! by the time since then.
 
+use std::collections::HashMap;
 use std::time::Duration;
 
 use bytes::Bytes;
 use understudy_store::{Space, Values};
-use understudy_types::Lsn;
+use understudy_types::{GlobalId, Lsn};
 use understudy_wal::{CommitRecord, Op};
 
 use crate::draft::{Draft, Halt, Visit};
@@ -33,8 +34,8 @@ const FIRST_PAGE_ENTRIES: usize = 32;
 pub(crate) struct Expirer {
     /// The table of deadlines has nothing before this key, apart from `blocked`; `None` if it has nothing at all.
     next: Option<Bytes>,
-    /// The first entry that was passed over because of a prepared transaction.
-    blocked: Option<Bytes>,
+    /// The first entry that was passed over because of each prepared transaction.
+    blocked: HashMap<GlobalId, Option<Bytes>>,
     has_backlog: bool,
     stepped_ms: u64,
     clock_stored_ms: u64,
@@ -53,7 +54,7 @@ impl Expirer {
         let (next, began_ms) = (has_tables.then(tables::first_deadline_key), timers.began_ms());
         Self {
             next,
-            blocked: None,
+            blocked: HashMap::new(),
             has_backlog: false,
             stepped_ms: began_ms,
             clock_stored_ms: began_ms,
@@ -67,10 +68,12 @@ impl Expirer {
             match op {
                 Op::Put { key, .. } if *key == tables::CLOCK_KEY => self.clock_stored_ms = now_ms,
                 Op::Put { key, .. } if tables::deadline_of(key).is_some() => lower(&mut self.next, key),
-                Op::Delete { key } if tables::global_id_of(key).is_some() => {
-                    self.blocked.take().into_iter().for_each(|blocked| lower(&mut self.next, &blocked));
+                Op::Put { .. } => {}
+                Op::Delete { key } => {
+                    if let Some(blocked) = tables::global_id_of(key).and_then(|id| self.blocked.remove(&id)?) {
+                        lower(&mut self.next, &blocked);
+                    }
                 }
-                Op::Put { .. } | Op::Delete { .. } => {}
             }
         }
     }
@@ -137,11 +140,13 @@ impl Expirer {
         expired: &mut Expired,
     ) -> Result<bool, Halt> {
         match Due::decode(entry).ok_or_else(|| Halt::malformed("a deadline"))? {
-            Due::Key(key, _) if locks.against_write(&key, draft).is_some() => lower(&mut self.blocked, entry),
-            Due::Key(key, expiry) => match draft.get(Space::User, &key, Values::Omit)? {
-                Some(found) if found.meta.expiry == expiry => draft.set(&key, Some(found.meta), None),
-                Some(_) | None => draft.set_system(entry.clone(), None),
-            },
+            Due::Key(key, expiry) => {
+                match (locks.against_write(&key, draft), draft.get(Space::User, &key, Values::Omit)?) {
+                    (Some(holder), _) => lower(self.blocked.entry(holder).or_default(), entry),
+                    (None, Some(found)) if found.meta.expiry == expiry => draft.set(&key, Some(found.meta), None),
+                    (None, Some(_) | None) => draft.set_system(entry.clone(), None),
+                }
+            }
             Due::Lease(id) => {
                 let lease = leases::read(draft, id)?.ok_or_else(|| Halt::malformed("the deadline of a lease"))?;
                 let deadline_ms = timers.deadline_ms(id, &lease);
@@ -153,7 +158,7 @@ impl Expirer {
                 match leases::end(draft, locks, id, &lease, now_ms)? {
                     Ended::Gone => {}
                     Ended::Partly => return Ok(false),
-                    Ended::Locked(..) => lower(&mut self.blocked, entry),
+                    Ended::Locked(_, holder) => lower(self.blocked.entry(holder).or_default(), entry),
                 }
             }
         }

@@ -36,7 +36,7 @@ pub(crate) const EXPIRY_PAGES_MAX: usize = 2;
 pub(crate) struct Timers {
     began_ms: u64,
     began: Instant,
-    /// Deadlines that are later than the stored ones.
+    /// Deadlines that may be later than the stored ones.
     renewed: Mutex<HashMap<LeaseId, u64>>,
 }
 
@@ -61,7 +61,7 @@ impl Timers {
         lease.deadline_ms.max(restarted).max(self.renewed.lock().get(&id).copied().unwrap_or(0))
     }
 
-    /// Drops the keep-alive of a lease, after a commit has stored its deadline or ended it.
+    /// Drops the keep-alive of a lease, that was deleted.
     pub(crate) fn forget(&self, id: LeaseId) {
         self.renewed.lock().remove(&id);
     }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use understudy_store::KeyRange;
-use understudy_types::limits::{LOCKED_RANGES_MAX, PREPARED_BYTES_MAX, PREPARED_MAX};
+use understudy_types::limits::{LOCKED_RANGES_MAX, PREPARED_BYTES_MAX, PREPARED_MAX, at_most};
 use understudy_types::{GlobalId, Lsn};
 
 use crate::draft::Draft;
@@ -128,13 +128,17 @@ impl Locks {
             return Err(Refusal::Locked { key: key.clone(), holder: holder.met_by(draft) });
         }
         let ranges = prepared.reads.iter().filter(|range| range.as_single().is_none()).count();
+        at_most("the transaction", ranges, LOCKED_RANGES_MAX, "ranges to lock")?;
         let limits = [
             (self.holders.len() + 1, PREPARED_MAX, "prepared transactions"),
             (self.bytes + charge(prepared, stored_bytes), PREPARED_BYTES_MAX, "bytes of prepared transactions"),
             (self.ranges.len() + ranges, LOCKED_RANGES_MAX, "locked ranges"),
         ];
-        let exceeded = limits.into_iter().find(|(needed, limit, _)| needed > limit);
-        exceeded.map_or(Ok(()), |(_, limit, unit)| Err(Refusal::TooManyPrepared { limit, unit }))
+        let Some((_, limit, unit)) = limits.into_iter().find(|(needed, limit, _)| needed > limit) else {
+            return Ok(());
+        };
+        draft.basis = self.holders.values().map(|holder| holder.lsn).fold(draft.basis, Lsn::max);
+        Err(Refusal::TooManyPrepared { limit, unit })
     }
 
     pub(crate) fn summary(&self) -> PreparedSummary {

@@ -16,6 +16,8 @@ use crate::request::{Output, Request};
 /// Fixed cost of a commit and of each of its operations and preconditions, in addition to keys and values. It bounds
 /// the memory for queue and index, and the reads of the store for one batch.
 pub(crate) const OVERHEAD_BYTES: u64 = 64;
+/// Urgent requests have a limit that is this much higher, which other requests cannot reach.
+const URGENT_FACTOR: u64 = 4;
 
 /// The sequencer's decision on a commit.
 #[derive(Debug)]
@@ -117,6 +119,8 @@ impl State {
         // The size of this commit does not matter. Otherwise small commits would take every byte that becomes free, and a
         // large one would never get in.
         let held = self.bytes.saturating_add(unconfirmed);
+        let is_urgent = matches!(&commit.entry, Entry::Request { request, .. } if request.action.is_urgent());
+        let bytes_max = if is_urgent { bytes_max.saturating_mul(URGENT_FACTOR) } else { bytes_max };
         if held >= bytes_max || self.waiting.len() >= QUEUE_COMMITS_MAX {
             return Err(Refused::Full { bytes: held.saturating_add(commit.charge()) });
         }

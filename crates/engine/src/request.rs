@@ -62,6 +62,11 @@ impl Action {
     pub(crate) fn needs_space(&self) -> bool {
         matches!(self, Self::Txn(_) | Self::Grant { .. } | Self::Prepare { .. })
     }
+
+    /// Whether it gets in while the queue is full. A flood of commits must neither end a lease nor keep locks held.
+    pub(crate) fn is_urgent(&self) -> bool {
+        matches!(self, Self::KeepAlive(_) | Self::Finish { .. })
+    }
 }
 
 impl Request {

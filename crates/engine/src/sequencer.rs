@@ -23,7 +23,7 @@ use crate::decider::{Decider, Verdict};
 use crate::error::EngineFailure;
 use crate::gc::Horizons;
 use crate::queue::{Decision, Entry, OVERHEAD_BYTES, Queued, Reply};
-use crate::request::Output;
+use crate::request::{Action, Output};
 use crate::session::Session;
 use crate::shared::Shared;
 
@@ -187,11 +187,11 @@ impl Sequencer {
         Ok(match entry {
             Entry::Commit { record, preconditions } => {
                 let verdict = self.decider.commit(snapshot, record, &preconditions)?;
-                self.carry_out(verdict, true)
+                self.carry_out(verdict, None)
             }
             Entry::Request { request, digest, .. } => {
                 let verdict = self.decider.request(snapshot, &request, digest, self.time_us)?;
-                let answer = self.carry_out(verdict, request.action.needs_space());
+                let answer = self.carry_out(verdict, Some(&request.action));
                 if let (Ok(Decision::Appended { succeeded, .. }), Some(_)) = (&answer, request.action.txn()) {
                     self.shared.count(|stats| {
                         stats.transactions += 1;
@@ -217,18 +217,19 @@ impl Sequencer {
     }
 
     /// The limits are checked last, so that repeated requests and failed preconditions always get their usual answers.
-    fn carry_out(&mut self, verdict: Verdict, needs_space: bool) -> Answer {
+    fn carry_out(&mut self, verdict: Verdict, action: Option<&Action>) -> Answer {
         let (record, succeeded, mut output) = match verdict {
             Verdict::Append { record, succeeded, output } => (record, succeeded, output),
             Verdict::Answer(decision) => return Ok(decision),
         };
-        if needs_space {
+        if action.is_none_or(Action::needs_space) {
             self.check_space()?;
         }
         // The queue has admitted the requests by their size. This limits what they produce: the index of pending
         // commits, however small their operations are in the WAL, and the WAL of range deletions.
         let (bytes, bytes_max) = (self.shared.unconfirmed_bytes(), self.shared.config.queue_bytes_max);
-        if self.decider.pending.operations() as u64 * OVERHEAD_BYTES >= bytes_max || bytes / 2 >= bytes_max {
+        let is_full = self.decider.pending.operations() as u64 * OVERHEAD_BYTES >= bytes_max || bytes / 2 >= bytes_max;
+        if is_full && !action.is_some_and(Action::is_urgent) {
             return Err(CommitError::QueueFull { bytes, bytes_max });
         }
         let position = self.encode_commit(record);

@@ -71,6 +71,8 @@ pub(crate) struct Shared {
     /// See [`crate::Engine::allow_metadata`].
     pub metadata_allowed: AtomicBool,
     pub stats: Mutex<TxnStats>,
+    /// See [`crate::Engine::locks_released`].
+    pub locks_released: watch::Sender<()>,
     observer: OnceLock<Arc<dyn Observer>>,
     /// Used with `progressed` by threads that wait for the visible LSN. Async code uses `visible`.
     progress: Mutex<()>,
@@ -113,6 +115,7 @@ impl Shared {
             stopping: watch::Sender::new(false),
             metadata_allowed: AtomicBool::new(false),
             stats: Mutex::default(),
+            locks_released: watch::Sender::new(()),
             observer: OnceLock::new(),
             progress: Mutex::new(()),
             progressed: Condvar::new(),
@@ -162,7 +165,9 @@ impl Shared {
     }
 
     pub(crate) fn set_session(&self, session: Option<Arc<Session>>) -> Option<Arc<Session>> {
-        std::mem::replace(&mut *self.session.write(), session)
+        let previous = std::mem::replace(&mut *self.session.write(), session);
+        self.locks_released.send_replace(());
+        previous
     }
 
     pub(crate) fn visible_now(&self) -> Position {

@@ -123,6 +123,17 @@ impl Step {
         Self::Put { key: key.into(), value: value.into(), lifetime: Lifetime::Unlimited, previous: false }
     }
 
+    /// Nested steps do not count.
+    pub fn returns_items(&self) -> bool {
+        match self {
+            Self::Get { .. } | Self::Range { .. } => true,
+            Self::Put { previous, .. } | Self::Delete { previous, .. } | Self::DeleteRange { previous, .. } => {
+                *previous
+            }
+            Self::Increment { .. } | Self::Txn(_) => false,
+        }
+    }
+
     pub fn can_write(&self) -> bool {
         match self {
             Self::Get { .. } | Self::Range { .. } => false,

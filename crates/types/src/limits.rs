@@ -22,6 +22,8 @@ pub const TXN_DEPTH_MAX: usize = 16;
 pub const TXN_KEYS_MAX: usize = 100_000;
 /// Reads of the store for the ranges of a transaction. Each one covers up to 1,000 keys, 1 MiB, or 4,096 deleted keys.
 pub const TXN_PAGES_MAX: usize = 2_048;
+/// Values that the compares and ranges of a transaction read.
+pub const TXN_READ_BYTES_MAX: usize = 64 << 20;
 /// Keys and values that a transaction returns.
 pub const TXN_RESULT_BYTES_MAX: usize = 12 << 20;
 pub const LEASE_TTL_MIN: Duration = Duration::from_secs(1);
@@ -193,6 +195,11 @@ pub const LIMITS: &[Limit] = &[
         what: "pages that the ranges of a transaction read",
         most: Bound::Count(TXN_PAGES_MAX as u64),
         doc: "One for each range, and for each 1,000 keys, 1MiB, or 4,096 recently deleted keys in it",
+    },
+    Limit {
+        what: "values that a transaction reads",
+        most: Bound::Bytes(TXN_READ_BYTES_MAX as u64),
+        doc: "In compares and ranges together",
     },
     Limit {
         what: "keys and values that a transaction returns",

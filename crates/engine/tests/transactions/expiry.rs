@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use understudy_engine::{Action, Author, Lifetime, Refusal, Request, Step};
+use understudy_engine::{Action, Author, CommitError, EngineConfig, Lifetime, Refusal, Request, Step};
 use understudy_rules::disk::DiskSpace;
 use understudy_store::{KeyRange, PageLimit, Scan, Space, Store};
 use understudy_types::LeaseId;
@@ -138,4 +138,19 @@ async fn only_its_user_and_admins_use_a_lease() {
     }
     by("app", Action::KeepAlive(LEASE)).await.unwrap();
     assert!(by("root", Action::Revoke(LEASE)).await.unwrap().succeeded);
+}
+
+#[tokio::test]
+async fn a_full_queue_takes_a_keep_alive() {
+    let disk = Disk::new();
+    let engine = disk.try_open(EngineConfig { queue_bytes_max: 4_096, ..config() }).unwrap();
+    promote(&engine);
+    let following = follow_flush(&engine);
+    let grant = Action::Grant { lease: LEASE, ttl: Duration::from_secs(50) };
+    engine.execute(asked(None, grant), deadline()).await.unwrap();
+    following.abort();
+    following.await.unwrap_err();
+    commit(&engine, local(vec![put("a", &"x".repeat(5_000))])).await.unwrap();
+    assert!(matches!(commit(&engine, local(vec![put("b", "")])).await, Err(CommitError::QueueFull { .. })));
+    engine.execute(asked(None, Action::KeepAlive(LEASE)), deadline()).await.unwrap();
 }

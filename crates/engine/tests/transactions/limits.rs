@@ -3,9 +3,11 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use understudy_engine::{Action, Commit, CommitError, Deleted, Output, Refusal, Request, Step, StepResult, Txn};
+use understudy_engine::{
+    Action, Commit, CommitError, Compare, Deleted, Output, Refusal, Relation, Request, Step, StepResult, Target, Txn,
+};
 use understudy_store::{KeyRange, Order, Store, Values};
-use understudy_types::limits::{TXN_DEPTH_MAX, TXN_PAGES_MAX, TXN_RESULT_BYTES_MAX, TXN_STEPS_MAX};
+use understudy_types::limits::{TXN_DEPTH_MAX, TXN_PAGES_MAX, TXN_READ_BYTES_MAX, TXN_RESULT_BYTES_MAX, TXN_STEPS_MAX};
 use understudy_types::{DurabilityLevel, WatchExt};
 use understudy_wal::Record;
 
@@ -81,6 +83,13 @@ async fn a_transaction_beyond_a_limit_writes_nothing() {
 
     let gets = vec![Step::Get { key: "large".into() }; 14];
     assert!(matches!(refusal(after_put(gets).await), Refusal::TooMuch { max: TXN_RESULT_BYTES_MAX, .. }));
+    let differs = Compare {
+        keys: KeyRange::single("large".into()),
+        relation: Relation::NotEqual,
+        target: Target::Value("x".into()),
+    };
+    let compares = vec![Step::Txn(Txn { compares: vec![differs; 80], ..Txn::default() })];
+    assert!(matches!(refusal(after_put(compares).await), Refusal::TooMuch { max: TXN_READ_BYTES_MAX, .. }));
     let ranges = vec![range(Order::Ascending); TXN_PAGES_MAX + 1];
     assert!(matches!(refusal(after_put(ranges).await), Refusal::TooMuch { max: TXN_PAGES_MAX, .. }));
     let beyond_segment = vec![Step::put("a", vec![7; 900_000]), Step::put("b", vec![7; 900_000])];

@@ -134,3 +134,25 @@ async fn prepared_transactions_are_bounded() {
     finish(&rig, "0", true).await.unwrap();
     prepare(&rig, "t", Txn::default()).await.unwrap();
 }
+
+#[tokio::test]
+async fn a_forgotten_transaction_delays_only_the_expiry_of_its_keys() {
+    let rig = Rig::new();
+    let blocked = (0..3_000).map(|number| put_for(&format!("p/{number}"), ttl_ms(1_000)));
+    rig.run(blocked.chain([put_for("free", ttl_ms(2_000))]).collect()).await.unwrap();
+    let any = Compare { keys: KeyRange::prefix("p/".into()), relation: Relation::Equal, target: Target::Exists(true) };
+    prepare(&rig, "forgotten", Txn { compares: vec![any], ..Txn::default() }).await.unwrap();
+    rig.advance_ms(3_000).await;
+    rig.until_gone("free").await;
+
+    rig.run(vec![put_for("next", ttl_ms(1_000))]).await.unwrap();
+    prepare(&rig, "other", Txn::default()).await.unwrap();
+    let (released, before) = (rig.engine.locks_released(), rig.engine.txn_stats().expired_keys);
+    finish(&rig, "other", true).await.unwrap();
+    assert!(released.has_changed().unwrap());
+    rig.advance_ms(1_001).await;
+    assert_eq!((rig.get("next"), rig.engine.txn_stats().expired_keys), (None, before + 1));
+    finish(&rig, "forgotten", false).await.unwrap();
+    rig.advance_ms(20).await;
+    rig.until_gone("p/999").await;
+}

@@ -231,7 +231,7 @@ impl v1::kv_server::Kv for KvService {
             let answer = self.database.read_txn(&caller, txn, &consistency, deadline(&request, READ_DEADLINE)).await?;
             return Ok(Response::new(txn::answer_to_wire(&view, answer)));
         }
-        if !matches!(consistency, Consistency::Linearizable { .. }) {
+        if consistency != (Consistency::Linearizable { token: None }) {
             let why = "a transaction that can write always reads the latest data; omit the read options";
             return Err(RpcError::invalid_argument(why).into());
         }

@@ -73,7 +73,9 @@ impl Snapshot for RocksSnapshot<'_> {
                 iterator.seek(key::with_version(prefix.clone(), self.at));
             }
             if let Some(found) = version_at(store, &iterator, &prefix, scan.values)? {
-                bytes += key.len() + found.value.len();
+                // An omitted value was read from the disk all the same.
+                let omitted = iterator.value().filter(|_| scan.values == Values::Omit).map_or(0, <[u8]>::len);
+                bytes += key.len() + found.value.len() + omitted;
                 let full = page.entries.len() >= scan.limit.entries_max || bytes > scan.limit.bytes_max;
                 if full && !page.entries.is_empty() {
                     page.next = Some(key);
