@@ -20,7 +20,7 @@ use crate::output::print_note;
 /// The time between SIGTERM and SIGKILL is this fraction of the ttl, and at most [`GRACE_MAX`].
 const GRACE_DIVISOR: u32 = 5;
 const GRACE_MAX: Duration = Duration::from_secs(10);
-/// How long the command tries to release the lock or to leave its queue. Otherwise that happens after the ttl.
+/// How long the command tries to give up its key after a loss or a signal. Otherwise the key ends after the ttl.
 const RELEASE_TIME: Duration = Duration::from_secs(5);
 /// Timers stand still while the machine is suspended, so the remaining time is checked this often.
 const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(1);
@@ -32,7 +32,8 @@ pub async fn run(client: &Client, args: LockArgs) -> anyhow::Result<Exit> {
         Err(exit) => return Ok(exit),
     };
     let outcome = supervise(&lock, &args, &mut signals).await;
-    let is_released = timeout(RELEASE_TIME, lock.unlock()).await.is_ok_and(|released| released.is_ok());
+    let patience = if outcome.is_ok() { args.ttl.0.max(RELEASE_TIME) } else { RELEASE_TIME };
+    let is_released = timeout(patience, lock.unlock()).await.is_ok_and(|released| released.is_ok());
     if !is_released && outcome.is_ok() {
         print_note(format!("warning: cannot release lock \"{}\"; it ends after its ttl", shown(&args.name)));
     }

@@ -85,6 +85,14 @@ fn a_deletion_reports_whether_the_key_existed() {
 }
 
 #[test]
+fn a_locked_key_is_not_taken_for_a_missing_one() {
+    let cluster = Cluster::start(1, Some(0));
+    cluster.script(0, [Step::Refuse(RpcError::key_locked(b"k", &"g".parse().expect("a global id")))]);
+    let refused = run(&cluster.address(0), &["delete", "k", "-o", "json"]);
+    assert_eq!((refused.code, &json(&refused.out)["reason"]), (3, &Value::from("KEY_LOCKED")), "{}", refused.err);
+}
+
+#[test]
 fn a_read_accepts_the_token_of_an_earlier_commit() {
     let cluster = Cluster::start(2, Some(0));
     let endpoints = cluster.address(0);

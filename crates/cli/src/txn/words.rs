@@ -115,6 +115,8 @@ impl Words {
             Some(found) => format!("word {} of the transaction is \"{found}\"", self.taken + 1),
             None => "the transaction ends too early".to_owned(),
         };
-        UsageError(format!("{place}: expected {what}; see `understudy txn --help`"))
+        let has_blank = self.peek().is_some_and(|word| word.contains(' '));
+        let hint = if has_blank { "give each word separately" } else { "see `understudy txn --help`" };
+        UsageError(format!("{place}: expected {what}; {hint}"))
     }
 }

@@ -125,6 +125,8 @@ fn a_mistake_is_named_with_what_was_expected() {
         assert!(error.contains(hint), "{error}");
     }
     assert!(parse(words("delete-prefix ''"), true).is_ok());
+    let quoted = Words::new(vec!["put k v".to_owned()], TEXT_KEYS);
+    assert!(parse(quoted, false).unwrap_err().to_string().ends_with("give each word separately"));
 }
 
 proptest! {
