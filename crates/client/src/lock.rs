@@ -191,6 +191,8 @@ impl Queue {
         match self.client.txn(join).await {
             Ok(_) => {}
             // Dropping the lease deletes the key, if it was written.
+            // An outage that outlasts the lease also ends this way, because the retry is then refused.
+            Err(ClientError::Unknown { .. }) if waits => return Ok(None),
             Err(ClientError::Unknown { why, .. }) => return Err(ClientError::Unavailable { why }),
             Err(error) if waits && error.reason() == Some(Reason::UnknownLease) => return Ok(None),
             Err(error) => return Err(error),
