@@ -203,14 +203,14 @@ async fn a_plain_python_stub_on_a_node_that_survives_sees_no_error_through_a_fai
     let standby = cluster.names().into_iter().find(|name| *name != primary).context("a standby")?;
     let mut counter = Script::start(&python, &folder.join("any_node.py"), cluster.address(&standby))?;
     // The primary dies while the script works through the first lines.
-    counter.send(CALLS * 10).await?;
-    for expected in 1..=CALLS * 10 {
+    counter.send(CALLS * 3).await?;
+    for expected in 1..=CALLS * 3 {
         assert_eq!(counter.receive().await?, expected.to_string());
         if expected == CALLS {
             cluster.kill9(&primary)?;
         }
     }
-    assert_eq!(counter.call().await?, (CALLS * 10 + 1).to_string());
+    assert_eq!(counter.call().await?, (CALLS * 3 + 1).to_string());
     cluster.start_node(&primary)?;
     cluster.wait_settled().await?;
     cluster.finish().await

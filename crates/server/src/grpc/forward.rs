@@ -330,6 +330,10 @@ impl Forwarder {
     }
 }
 
+fn no_answer() -> RpcError {
+    RpcError::new(Reason::NoPrimary, "the primary has not answered this node in time; try again, or ask another node")
+}
+
 /// Whether a linearizable read has failed because of the state of this standby.
 fn primary_may_answer(status: &Status) -> bool {
     use Reason::{

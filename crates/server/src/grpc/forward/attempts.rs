@@ -10,7 +10,7 @@ use tonic::Status;
 use understudy_api::error::{RETRY_ADVICE, Reason, RpcError, UnknownWhy};
 use understudy_types::{RequestId, TimelineId};
 
-use super::OPERATION;
+use super::no_answer;
 use crate::grpc::leases::random_request_id;
 
 /// Refusals of a node that is not, or no longer, the primary.
@@ -88,7 +88,7 @@ impl Attempts {
             return self.unknown(if is_late { UnknownWhy::Deadline } else { UnknownWhy::StepDown });
         }
         let refusal = no_route.or(self.last.filter(|last| !last.reason.may_have_taken_effect()));
-        refusal.unwrap_or_else(|| RpcError::no_primary(OPERATION, "none has answered before the deadline")).into()
+        refusal.unwrap_or_else(no_answer).into()
     }
 
     fn unknown(&self, why: UnknownWhy) -> Status {

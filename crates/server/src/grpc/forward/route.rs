@@ -20,7 +20,7 @@ use understudy_net::{Dialer, Tuning};
 use understudy_types::text::causes;
 use understudy_types::{Lsn, NodeName, Position, TimelineId, WatchExt, WatchReceiverExt};
 
-use super::{Kind, OPERATION};
+use super::{Kind, no_answer};
 use crate::grpc::kv::READ_DEADLINE;
 use crate::telemetry::instruments::Instruments;
 
@@ -173,7 +173,6 @@ pub struct Positions {
 impl PrimaryLink for Positions {
     fn confirmed_position(&self) -> BoxFuture<'_, Result<Position, RpcError>> {
         async {
-            let no_answer = || RpcError::no_primary(OPERATION, "none has answered this node");
             let Route::Primary(link) = self.route.get() else { return Err(no_answer()) };
             self.instruments.forwarded.with(["position"]).increment();
             let mut client = ForwardingClient::new(link.channel(Kind::Read));
