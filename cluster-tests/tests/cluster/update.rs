@@ -1,6 +1,8 @@
 //! A cluster whose servers are updated one after the other. `UNDERSTUDY_EARLIER` names the server of the last release, which
 //! `cargo xtask test` builds. Without it, the old and the new server are the same.
 
+mod features;
+
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
@@ -22,9 +24,10 @@ async fn a_running_cluster_is_updated_and_fails_over_while_both_versions_run() -
     let earlier: Option<PathBuf> = std::env::var_os("UNDERSTUDY_EARLIER").map(Into::into);
     let mut scenario = Scenario::start_with(&Options { binary: earlier, ..Options::default() }).await?;
     let writer = Client::connect(scenario.cluster.endpoints(), ClientOptions::default()).await?;
+    let old = features::write_old_keys(&writer).await?;
     let writing = async {
         for number in 0_u64.. {
-            writer.put("updating", number.to_string()).await?;
+            writer.put(features::SEQUENCE, number.to_string()).await?;
         }
         anyhow::Ok(())
     };
@@ -34,7 +37,8 @@ async fn a_running_cluster_is_updated_and_fails_over_while_both_versions_run() -
     }
     let is_newest = |view: &View| view.latest().filter(|it| it.cluster_version == it.newest_version).map(drop);
     scenario.cluster.wait_for("the newest version", WAIT_MAX, is_newest).await?;
-    switch_over(&scenario.cluster, "").await?;
+    features::use_all(&writer, old).await?;
+    features::use_forwarding(&scenario.cluster).await?;
     scenario.verdict().await?;
     Ok(())
 }
@@ -45,6 +49,7 @@ async fn update_with_failovers(scenario: &mut Scenario) -> Result<()> {
     let released = scenario.cluster.wait_for("a version", WAIT_MAX, version).await?;
     let first = Roles::of(&scenario.cluster).await?.follower;
     crate::doctor::gives_findings(&scenario.cluster).await?;
+    features::check_refused(&scenario.cluster).await.context("with an old primary")?;
     update(scenario, &first).await?;
     let primary = scenario.primary().await?;
     crash(scenario, &primary).await?;
@@ -58,6 +63,7 @@ async fn update_with_failovers(scenario: &mut Scenario) -> Result<()> {
     switch_over(&scenario.cluster, &old).await?;
     let primary = Roles::of(&scenario.cluster).await?.follower;
     switch_over(&scenario.cluster, &primary).await?;
+    features::check_refused(&scenario.cluster).await.context("with a new primary")?;
     crash(scenario, &primary).await?;
     crate::doctor::gives_findings(&scenario.cluster).await?;
     // A Raft election between the versions.
@@ -123,7 +129,6 @@ async fn crash(scenario: &mut Scenario, name: &str) -> Result<()> {
     scenario.cluster.wait_settled().await.map(drop)
 }
 
-/// An empty `to` stands for the best standby.
 async fn switch_over(cluster: &Cluster, to: &str) -> Result<()> {
     let primary = cluster.wait_settled().await?;
     if primary != to {
