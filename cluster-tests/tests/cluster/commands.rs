@@ -168,6 +168,10 @@ async fn a_command_runs_only_while_its_lock_is_held() -> Result<()> {
     let (code, errors) = second.end().await?;
     ensure!(code == Some(1) && errors.contains("may be lost"), "{code:?}: {errors}");
 
+    // The output ends only when the orphan has ended, too.
+    let (mut parent, _) = hold(&cluster, "5s", "trap '' TERM; (sleep 600 &); echo 0").await?;
+    assert_eq!((parent.line().await?, parent.end().await?.0), (None, Some(0)));
+
     let (mut killed, _) = hold(&cluster, "1h", "echo 0; exec sleep 600").await?;
     killed.signal(Signal::KILL)?;
     assert_eq!(killed.line().await?, None);

@@ -83,20 +83,27 @@ async fn supervise(lock: &Lock, args: &LockArgs, signals: &mut Signals) -> anyho
     };
     let (name, grace) = (shown(&args.name), (args.ttl.0 / GRACE_DIVISOR).min(GRACE_MAX));
     let (mut lost, mut running_out) = (pin!(lock.lost()), pin!(running_out(lock, grace)));
-    let why = loop {
+    let ended = loop {
         tokio::select! {
             biased;
-            code = process.wait() => match lock.is_held() {
-                true => return Ok(Exit::Command(code?)),
-                false => bail!("lock \"{name}\" may have been lost before the command ended with exit code {}", code?),
-            },
-            () = &mut lost => break "its lease has ended, or its key was deleted",
-            () = &mut running_out => break "the cluster does not renew its lease",
+            code = process.wait() => break Ok(code),
+            () = &mut lost => break Err("its lease has ended, or its key was deleted"),
+            () = &mut running_out => break Err("the cluster does not renew its lease"),
             signal = signals.next() => process.pass_on(signal),
         }
     };
-    process.stop(Instant::now() + lock.lease().remaining().min(grace)).await;
-    bail!("the command was stopped, because lock \"{name}\" may be lost: {why}")
+    let was_held = lock.is_held();
+    // What the command has left behind must not run beside the next holder either.
+    let left = process.stop(Instant::now() + lock.lease().remaining().min(grace)).await;
+    if !left.is_empty() {
+        let pids: Vec<String> = left.iter().map(|pid| pid.as_raw_pid().to_string()).collect();
+        bail!("cannot end the processes {}, which now run without lock \"{name}\"; end them yourself", pids.join(", "));
+    }
+    match ended {
+        Ok(code) if was_held => Ok(Exit::Command(code?)),
+        Ok(code) => bail!("lock \"{name}\" may have been lost before the command ended with exit code {}", code?),
+        Err(why) => bail!("the command was stopped, because lock \"{name}\" may be lost: {why}"),
+    }
 }
 
 /// Returns when the lock is certain to last only for `grace`.

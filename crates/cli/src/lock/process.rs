@@ -1,6 +1,7 @@
 //! The command that runs under a lock, and its signals.
 //!
 //! The command stays in our process group, so that it can use the terminal. Its descendants are therefore found in `/proc`.
+//! This process adopts those whose parent ends, so that none escapes.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -11,14 +12,21 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::{self, BoxStream, SelectAll};
-use rustix::process::{Pid, Signal, getpid, getppid, kill_process, set_parent_process_death_signal};
+use rustix::process::{
+    Pid, Signal, WaitOptions, getpid, getppid, kill_process, set_child_subreaper, set_parent_process_death_signal,
+    waitpid,
+};
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use understudy_types::variable;
 
 const PASSED_ON: [Signal; 6] = [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM, Signal::USR1, Signal::USR2];
 const POLL: Duration = Duration::from_millis(10);
+/// How often adopted processes that have ended are removed.
+const REAP_INTERVAL: Duration = Duration::from_secs(5);
+/// How long SIGKILL is repeated, for processes that were just being started.
+const KILL_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// The signals that this process receives.
 pub struct Signals(SelectAll<BoxStream<'static, Signal>>);
@@ -49,7 +57,11 @@ pub fn code_of_signal(number: i32) -> u8 {
     u8::try_from(128 + number).unwrap_or(u8::MAX)
 }
 
-pub struct Process(Child);
+pub struct Process {
+    child: Child,
+    /// Children that this process had before, for example from the shell that it has replaced.
+    inherited: Vec<Pid>,
+}
 
 impl Process {
     /// Must be called on the main thread: the kernel kills the command when the thread that has started it ends.
@@ -57,6 +69,9 @@ impl Process {
         let mut command = Command::new(binary);
         command.args(arguments).env(variable::FENCING_TOKEN, fencing_token.to_string());
         let parent = getpid();
+        set_child_subreaper(Some(parent))?;
+        let inherited =
+            processes().filter(|(_, stat)| stat.parent == parent.as_raw_pid()).map(|(pid, _)| pid).collect();
         let die_with_parent = move || {
             set_parent_process_death_signal(Some(Signal::KILL))?;
             if getppid() == Some(parent) { Ok(()) } else { Err(rustix::io::Errno::SRCH.into()) }
@@ -65,13 +80,21 @@ impl Process {
         unsafe {
             command.pre_exec(die_with_parent);
         }
-        command.spawn().map(Self)
+        command.spawn().map(|child| Self { child, inherited })
     }
 
     /// Waits for the end, and returns the exit code as a shell reports it.
     pub async fn wait(&mut self) -> io::Result<u8> {
         let code = |status: ExitStatus| status.code().and_then(|code| u8::try_from(code).ok());
-        let status = self.0.wait().await?;
+        let status = loop {
+            if let Ok(status) = timeout(REAP_INTERVAL, self.child.wait()).await {
+                break status?;
+            }
+            let has_ended = |(pid, stat): &(Pid, Stat)| self.is_child(*pid, stat) && stat.has_ended;
+            for (pid, _) in processes().filter(has_ended).filter(|(pid, _)| Some(*pid) != self.pid()) {
+                waitpid(Some(pid), WaitOptions::NOHANG)?;
+            }
+        };
         Ok(code(status).or_else(|| status.signal().map(code_of_signal)).unwrap_or(u8::MAX))
     }
 
@@ -84,19 +107,43 @@ impl Process {
         }
     }
 
-    /// Sends SIGTERM to the command and its descendants, and SIGKILL to those that still run at `deadline`.
-    pub async fn stop(self, deadline: Instant) {
-        let mut running = with_descendants(self.pid().into_iter().collect());
-        send(running.iter().copied().chain(self.pid().filter(|pid| !running.contains(pid))), Signal::TERM);
-        while !running.is_empty() && Instant::now() + POLL < deadline {
+    /// Sends SIGTERM to the command and its descendants, and SIGKILL to those that still run at `deadline`. Returns
+    /// those that cannot be ended, for example because they belong to another user.
+    pub async fn stop(&self, deadline: Instant) -> Vec<Pid> {
+        let mut running = self.running();
+        send(running.iter().copied(), Signal::TERM);
+        let give_up = deadline.max(Instant::now()) + KILL_TIME_MAX;
+        while !running.is_empty() && Instant::now() < give_up {
+            if Instant::now() + POLL >= deadline {
+                send(running, Signal::KILL);
+            }
             sleep(POLL).await;
-            running = with_descendants(running);
+            running = self.running();
         }
-        send(running.into_iter().chain(self.pid()), Signal::KILL);
+        running
+    }
+
+    fn is_child(&self, pid: Pid, stat: &Stat) -> bool {
+        stat.parent == getpid().as_raw_pid() && !self.inherited.contains(&pid)
+    }
+
+    /// The command and its descendants, as far as they still run.
+    fn running(&self) -> Vec<Pid> {
+        let all: Vec<(Pid, Stat)> = processes().collect();
+        let mut found = BTreeSet::new();
+        while let Some((pid, _)) = all.iter().find(|(pid, stat)| {
+            (self.is_child(*pid, stat) || found.contains(&stat.parent)) && !found.contains(&pid.as_raw_pid())
+        }) {
+            found.insert(pid.as_raw_pid());
+        }
+        all.into_iter()
+            .filter(|(pid, stat)| found.contains(&pid.as_raw_pid()) && !stat.has_ended)
+            .map(|(pid, _)| pid)
+            .collect()
     }
 
     fn pid(&self) -> Option<Pid> {
-        Pid::from_raw(self.0.id()?.try_into().ok()?)
+        Pid::from_raw(self.child.id()?.try_into().ok()?)
     }
 }
 
@@ -107,18 +154,10 @@ fn send(pids: impl IntoIterator<Item = Pid>, signal: Signal) {
     }
 }
 
-/// Those of `roots` that still run, and their descendants.
-fn with_descendants(roots: Vec<Pid>) -> Vec<Pid> {
+fn processes() -> impl Iterator<Item = (Pid, Stat)> {
     let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
     let pids = entries.filter_map(|entry| Pid::from_raw(entry.file_name().to_str()?.parse().ok()?));
-    let all: Vec<(Pid, Stat)> = pids.filter_map(|pid| Some((pid, Stat::of(pid).filter(|it| !it.has_ended)?))).collect();
-    let mut found: BTreeSet<i32> = roots.iter().map(|pid| pid.as_raw_pid()).collect();
-    while let Some((child, _)) =
-        all.iter().find(|(pid, stat)| found.contains(&stat.parent) && !found.contains(&pid.as_raw_pid()))
-    {
-        found.insert(child.as_raw_pid());
-    }
-    all.into_iter().map(|(pid, _)| pid).filter(|pid| found.contains(&pid.as_raw_pid())).collect()
+    pids.filter_map(|pid| Some((pid, Stat::of(pid)?)))
 }
 
 /// A part of `/proc/PID/stat`.
@@ -160,23 +199,5 @@ mod tests {
             let mut process = Process::start(&"sh".into(), &["-c".into(), script.into()], 42).unwrap();
             assert_eq!(process.wait().await.unwrap(), code);
         }
-    }
-
-    #[tokio::test]
-    async fn descendants_that_ignore_sigterm_are_killed() {
-        let script = "trap '' TERM; sleep 600 & wait";
-        let process = Process::start(&"sh".into(), &["-c".into(), script.into()], 1).unwrap();
-        let mut running = Vec::new();
-        while running.len() < 2 {
-            sleep(POLL).await;
-            running = with_descendants(process.pid().into_iter().collect());
-        }
-        process.stop(Instant::now()).await;
-        let ended = async {
-            while !with_descendants(running.clone()).is_empty() {
-                sleep(POLL).await;
-            }
-        };
-        tokio::time::timeout(Duration::from_secs(60), ended).await.unwrap();
     }
 }
