@@ -108,6 +108,10 @@ async fn make_every_call(channel: Channel, name: &str, primary: &str) -> Result<
     assert_eq!(kv.get(get(&keys[0])).await?.into_inner().value.as_deref(), Some(&b"value"[..]));
     let count = v1::CountRequest { keys: Some(steps::prefix(name)), options: None };
     assert_eq!(kv.count(count).await?.into_inner().count, KEYS as u64);
+    // The first page of the scans ends among these deleted keys.
+    let operations = (0..5_000).flat_map(|number| put(&format!("{name}/-{number}")).operations).collect();
+    kv.commit(v1::CommitRequest { operations, ..put(name) }).await?;
+    kv.txn(txn(steps::delete_range(steps::prefix(&format!("{name}/-"))))).await?;
     for (reverse, limit) in [(false, 0), (true, KEYS - 1)] {
         let (start, end) = (format!("{name}/").into(), format!("{name}0").into());
         let scan = v1::ScanRequest { start, end, reverse, limit: limit as u64, ..Default::default() };

@@ -16,7 +16,7 @@ use crate::Database;
 /// A request that has met a lock waits until any prepared transaction is finished, and at least for a pause that doubles.
 const LOCK_PAUSES: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(128));
 /// No further attempt begins this close to the deadline, so that the client learns of the lock.
-const LOCK_MARGIN: Duration = Duration::from_millis(100);
+const LOCK_MARGIN: Duration = Duration::from_millis(250);
 
 impl Database {
     pub async fn commit(&self, caller: &Caller, commit: Commit, deadline: Instant) -> Result<Committed, RpcError> {

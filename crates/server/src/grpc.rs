@@ -169,7 +169,7 @@ fn client_services(
     // Operators have a budget of their own, because clients may exhaust theirs, and then an operator must still be able
     // to end the waits of commits.
     let [operators, strangers] = [Limits::for_operators(memory), Limits::for_logins(memory)]
-            .map(|limits| Budget::new(limits, telemetry.instruments()));
+        .map(|limits| Budget::new(limits, telemetry.instruments()));
     let cluster = v1::cluster_server::ClusterServer::new(cluster).max_decoding_message_size(OPERATOR_REQUEST_BYTES_MAX);
     let backup = v1::backup_server::BackupServer::new(backup).max_decoding_message_size(BACKUP_REQUEST_BYTES_MAX);
     let access = access::AccessService { users: Arc::new(Users::new(Arc::clone(node), Arc::clone(&logins))), logins };
@@ -185,7 +185,13 @@ fn client_services(
 }
 
 /// The primary starts scheduled backups on other nodes through the `Backup` service.
-fn peer_services(node: &Node, forwarded: Routes, backup: backup::BackupService, slots: SenderSlots, stop: &CancellationToken) -> Routes {
+fn peer_services(
+    node: &Node,
+    forwarded: Routes,
+    backup: backup::BackupService,
+    slots: SenderSlots,
+    stop: &CancellationToken,
+) -> Routes {
     let upstream = &node.handles().upstream;
     let sender_settings = upstream.sender_settings_watch();
     let replication = ReplicationService::new(Arc::clone(upstream), sender_settings, slots.clone(), stop.clone());

@@ -42,7 +42,7 @@ fn cluster_table() -> String {
 
 fn limits_table() -> String {
     let mut text = String::from("| what | at most | notes |\n|---|---|---|\n");
-    for limit in &LIMITS {
+    for limit in LIMITS {
         let most = match limit.most {
             Bound::Bytes(bytes) => format_bytes(bytes),
             Bound::Count(count) => group_digits(count),

@@ -278,15 +278,13 @@ where
             until: Instant::now() + self.budget.arrival,
             waiting: None,
         };
-        let may_have_written = answer == Answer::Txn;
+        let counted_as = answer;
         let answer = self.inner.call(request.map(|body| Body::new(CountedBody { inner: body, counted })));
         let answered = async move {
             let answer = answer.await;
             drop(std::mem::take(&mut *held.lock().unwrap_or_else(PoisonError::into_inner)));
             let Some(answers) = answers else { return answer };
-            answer.map(|answer| {
-                answer.map(|inner| Body::new(AnswerBody { inner, connection, answers, may_have_written }))
-            })
+            answer.map(|answer| answer.map(|inner| Body::new(AnswerBody { inner, connection, answers, counted_as })))
         };
         Either::Left(answered.boxed())
     }

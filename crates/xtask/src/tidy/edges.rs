@@ -70,8 +70,8 @@ const FENCED: [(&str, &[&str]); 6] = [
     ("openraft", &["raft"]),
     // The store keeps the data in RocksDB, and raft its log.
     ("rocksdb", &["store", "raft"]),
-    // The tests compare the descriptors of the API with the released ones.
-    ("prost", &["api", "cluster-tests"]),
+    // The server encodes the messages of watches itself. The tests compare the descriptors of the API with the released ones.
+    ("prost", &["api", "server", "cluster-tests"]),
     ("anyhow", &["cli", "sim", "xtask", "cluster-tests", "benches"]),
     ("etcd-client", &["benches"]),
     ("tokio-postgres", &["benches"]),

@@ -21,6 +21,7 @@ use tonic::Status;
 use tonic::body::Body;
 use understudy_api::error::{RpcError, UnknownWhy};
 
+use super::calls::Answer;
 use crate::telemetry::instruments::Instruments;
 
 /// Smaller parts are not counted. Each request needs about as much in any case.
@@ -101,7 +102,7 @@ pub(super) struct AnswerBody {
     pub(super) inner: Body,
     pub(super) connection: Option<SocketAddr>,
     pub(super) answers: Arc<Answers>,
-    pub(super) may_have_written: bool,
+    pub(super) counted_as: Answer,
 }
 
 impl HttpBody for AnswerBody {
@@ -111,7 +112,7 @@ impl HttpBody for AnswerBody {
     fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let data = match ready!(Pin::new(&mut self.inner).poll_frame(context)) {
             Some(Ok(frame)) => match frame.into_data() {
-                Ok(data) if data.len() >= COUNTED_BYTES_MIN => data,
+                Ok(data) if data.len() >= COUNTED_BYTES_MIN || self.counted_as == Answer::Watch => data,
                 Ok(small) => return Poll::Ready(Some(Ok(Frame::data(small)))),
                 Err(trailers) => return Poll::Ready(Some(Ok(trailers))),
             },
@@ -122,7 +123,7 @@ impl HttpBody for AnswerBody {
             Err(refusal) => {
                 self.inner = Body::empty();
                 let unknown = || RpcError::commit_outcome_unknown(None, UnknownWhy::Busy);
-                let refusal = if self.may_have_written { unknown() } else { refusal };
+                let refusal = if self.counted_as == Answer::Txn { unknown() } else { refusal };
                 let mut trailers = HeaderMap::new();
                 Status::from(refusal).add_header(&mut trailers).map(|()| Frame::trailers(trailers))
             }

@@ -11,6 +11,8 @@ pub(super) enum Answer {
     Read,
     /// A refused answer leaves the outcome unknown.
     Txn,
+    /// Like `Read`, but its parts are counted however small they are, because there is no end to them.
+    Watch,
 }
 
 pub(super) struct Call {
@@ -33,7 +35,7 @@ impl Call {
             "Kv/Get" | "Kv/Scan" | "Leases/Show" | "Leases/List" | "TwoPhase/ListPrepared" => {
                 (Kind::Other, None, Answer::Read)
             }
-            "Kv/Watch" => (Kind::Other, Some(Shape::Flat), Answer::Read),
+            "Kv/Watch" => (Kind::Other, Some(Shape::Flat), Answer::Watch),
             _ => (Kind::Other, None, Answer::Small),
         };
         Self { kind, shape, answer }

@@ -296,7 +296,7 @@ async fn a_scan_ends_if_there_is_no_room_for_its_next_page() {
         inner: Body::new(pages),
         connection: None,
         answers: Arc::clone(&answers),
-        may_have_written: false,
+        counted_as: super::Answer::Read,
     };
     let mut next = async || std::future::poll_fn(|context| Pin::new(&mut scan).poll_frame(context)).await;
     let mut waiting = Vec::new();

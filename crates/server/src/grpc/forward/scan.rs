@@ -6,12 +6,13 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt, TryStreamExt, stream};
 use tokio::time::Instant;
 use tonic::{Request, Status};
-use understudy_api::error::RpcError;
+use understudy_api::error::{Reason, RpcError};
 use understudy_api::v1::kv_client::KvClient;
 use understudy_api::v1::kv_server::Kv;
 use understudy_api::v1::{self, ScanRequest, ScanResponse};
@@ -40,15 +41,26 @@ pub(super) async fn scan<S: Kv>(
     let (forwarder, plain) = (forwarder.clone(), Arc::clone(plain));
     let later = stream::try_unfold(rest, move |rest| {
         let (forwarder, plain) = (forwarder.clone(), Arc::clone(&plain));
-        let origin = Origin { deadline: Instant::now() + READ_DEADLINE, ..origin.clone() };
+        let origin = origin.clone();
         async move {
             let Some(rest) = rest else { return Ok(None) };
-            let attempt = |target| attempt(&*plain, &origin, target, &rest);
-            forwarder.run_one(&origin, Attempts::default(), attempt).await.map(Some)
+            loop {
+                let origin = Origin { deadline: Instant::now() + READ_DEADLINE, ..origin.clone() };
+                let attempt = |target| attempt(&*plain, &origin, target, &rest);
+                let part = forwarder.run_one(&origin, Attempts::default(), attempt).await;
+                // A user's limit slows a scan down, and does not end it.
+                let Some(pause) = part.as_ref().err().and_then(rate_pause) else { return part.map(Some) };
+                tokio::time::sleep(pause).await;
+            }
         }
     });
     // Only the first page of a scan may be empty.
     Ok(Box::pin(first.chain(later.try_flatten().try_filter(|page| std::future::ready(!page.entries.is_empty())))))
+}
+
+fn rate_pause(status: &Status) -> Option<Duration> {
+    let error = RpcError::from_status(status).filter(|error| error.reason == Reason::RateLimited)?;
+    error.get("retry_after_ms")?.parse().ok().map(Duration::from_millis)
 }
 
 async fn attempt<S: Kv>(plain: &S, origin: &Origin, target: Target, scan: &ScanRequest) -> Result<Part, Status> {
@@ -58,8 +70,12 @@ async fn attempt<S: Kv>(plain: &S, origin: &Origin, target: Target, scan: &ScanR
     let limit = if scan.limit == 0 { PAGE_ENTRIES_MAX } else { scan.limit.min(PAGE_ENTRIES_MAX) };
     let request = origin.request_to(&link, ScanRequest { limit, ..scan.clone() })?;
     let mut client = KvClient::new(link.channel(Kind::Read)).max_decoding_message_size(ANSWER_BYTES_MAX);
-    let page = client.scan(request).await?.into_inner().message().await?;
-    let page = page.ok_or_else(|| RpcError::not_ready("the scan", "the primary sent no page"))?;
+    let mut pages = client.scan(request).await?.into_inner();
+    let mut page = pages.message().await?.ok_or_else(|| RpcError::not_ready("the scan", "the primary sent no page"))?;
+    // A first page without entries may have ended in a long run of deleted keys.
+    if page.entries.is_empty() {
+        page = pages.message().await?.unwrap_or(page);
+    }
     let rest = rest_after(scan, &page);
     Ok((Box::pin(stream::iter([Ok(page)])), rest))
 }
