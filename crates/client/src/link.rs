@@ -78,9 +78,18 @@ impl Credentials {
     }
 }
 
+/// These calls have a connection of their own, because writes that wait for them may have taken all streams of the other one.
+const URGENT_PATHS: [&str; 3] = [
+    "/understudy.v1.Leases/KeepAlive",
+    "/understudy.v1.TwoPhase/CommitPrepared",
+    "/understudy.v1.TwoPhase/RollbackPrepared",
+];
+
 #[derive(Clone)]
 pub(crate) struct Link {
     channel: Channel,
+    /// For [`URGENT_PATHS`]; `None` if the link makes no such calls.
+    urgent: Option<Channel>,
     name: Option<HeaderValue>,
     proof: Proof,
 }
@@ -103,7 +112,11 @@ impl Link {
             Ok(()) => proof,
             Err(status) => Proof::Withheld(status),
         });
-        Self { channel, name: credentials.name.clone(), proof }
+        Self { channel, urgent: None, name: credentials.name.clone(), proof }
+    }
+
+    pub(crate) fn with_urgent(self, urgent: Channel) -> Self {
+        Self { urgent: Some(urgent), ..self }
     }
 
     /// Logs in if that is due. A password takes long to check, which a short time limit of a request must not include.
@@ -150,7 +163,8 @@ impl Link {
         };
         // A former primary would pass requests on forever. Its refusal leads this client to the new one.
         request.headers_mut().insert(NO_FORWARD_HEADER, HeaderValue::from_static("1"));
-        Ok(self.channel.clone().oneshot(request).await?)
+        let urgent = self.urgent.as_ref().filter(|_| URGENT_PATHS.contains(&request.uri().path()));
+        Ok(urgent.unwrap_or(&self.channel).clone().oneshot(request).await?)
     }
 }
 

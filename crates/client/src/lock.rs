@@ -66,7 +66,8 @@ impl Lock {
         &self.lease
     }
 
-    /// False once the lock may be lost; see [`LeaseHandle::remaining`].
+    /// False once the lease of the lock may have ended; see [`LeaseHandle::remaining`]. That someone has deleted the key
+    /// is noticed only while [`Lock::lost`] is awaited.
     pub fn is_held(&self) -> bool {
         self.lease.is_alive()
     }

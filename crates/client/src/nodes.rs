@@ -1,4 +1,4 @@
-//! The nodes that the client knows, with one multiplexed connection to each, and further ones for watches.
+//! The nodes that the client knows, with one multiplexed connection to each, and further ones for watches and urgent calls.
 //!
 //! Two kinds of addresses: those that the caller gave, which stay, and those learnt from the members of the
 //! cluster, which follow the latest list. A connection is made when it is first used and again after it
@@ -145,9 +145,9 @@ impl Nodes {
         if let Some(link) = inner.links.get(address) {
             return Ok(link.clone());
         }
-        let channel = self.dialer.channel(address, &self.tuning);
-        let channel = channel.map_err(|_| EndpointError { text: address.to_owned() })?;
-        let link = Link::new(channel, address, &self.credentials);
+        let channel =
+            || self.dialer.channel(address, &self.tuning).map_err(|_| EndpointError { text: address.to_owned() });
+        let link = Link::new(channel()?, address, &self.credentials).with_urgent(channel()?);
         inner.links.insert(address.to_owned(), link.clone());
         Ok(link)
     }
