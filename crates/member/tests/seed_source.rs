@@ -20,7 +20,7 @@ use understudy_backup::seed::{
 };
 use understudy_engine::{Engine, EngineConfig, SystemClock};
 use understudy_replication::{SenderSettings, ServingTimeline, Source};
-use understudy_store::{MemoryStore, Store, StoreError, UsedRequest, Snapshot};
+use understudy_store::{MemoryStore, Snapshot, Store, StoreError, UsedRequest};
 use understudy_types::{Lsn, NodeId, Position, RequestId, TimelineHistory, TimelineId, TimelineSwitch};
 use understudy_wal::{DecodedRecord, GcHorizon, RealFiles};
 
@@ -120,6 +120,7 @@ impl Giant {
             node: NodeId::new(node),
             history: history(),
             data_dir: self.seeded.path().to_owned(),
+            reserve_bytes: 0,
             own_stores: Vec::new(),
             timeout_ms: 10_000,
         };

@@ -120,6 +120,7 @@ impl Primary {
             node: NodeId::new(2),
             history: self.history.clone(),
             data_dir: dir.to_owned(),
+            reserve_bytes: 0,
             own_stores: Vec::new(),
             timeout_ms: 10_000,
         }

@@ -100,7 +100,7 @@ impl Node {
     /// Writes until the WAL is in the segment with this number, and declares everything safe.
     async fn write_until(&self, segment: u64) {
         while self.engine.wal().end().lsn < start(segment) {
-            let put = Op::Put { key: Bytes::from_static(b"key"), value: vec![7; 60_000].into() };
+            let put = Op::put(Bytes::from_static(b"key"), vec![7; 60_000].into());
             let commit = Commit { ops: vec![put], level: DurabilityLevel::Local, ..Commit::default() };
             self.engine.commit(commit, tokio::time::Instant::now() + PATIENCE).await.expect("committed");
         }

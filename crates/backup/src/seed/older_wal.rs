@@ -76,7 +76,7 @@ pub(super) async fn receive(attempt: &mut Attempt, manifest: &Arc<Manifest>, wal
 
 async fn receive_segments(attempt: &mut Attempt, manifest: &Arc<Manifest>, wal: &WalConfig) -> Result<(), SeedError> {
     let size = wal.segment_size;
-    let segments_max = room_bytes(&attempt.config.data_dir)? / size.get();
+    let segments_max = room_bytes(&attempt.config.data_dir, attempt.config.reserve_bytes)? / size.get();
     let older = size.segment_of(size.log_start()).get()..size.segment_of(manifest.at.lsn).get();
     for segment in older.rev().take(usize::try_from(segments_max).unwrap_or(usize::MAX)) {
         attempt.send(from_seeded::Message::WantWal(internal::SeedWantWal { segment })).await?;
@@ -97,8 +97,9 @@ async fn receive_segments(attempt: &mut Attempt, manifest: &Arc<Manifest>, wal: 
 }
 
 /// The WAL is received in the data directory, and may then move to a disk of its own.
-fn room_bytes(data_dir: &Path) -> Result<u64, SeedError> {
+fn room_bytes(data_dir: &Path, reserve_bytes: u64) -> Result<u64, SeedError> {
     let wal_dir = data_dir.join("wal");
     let on_wal_disk = if wal_dir.exists() { free_bytes(&wal_dir)? } else { u64::MAX };
-    Ok(free_bytes(data_dir)?.min(on_wal_disk) / FREE_SPACE_DIVISOR)
+    // As in operation, no WAL is kept for watches while less than twice the reserve is free.
+    Ok(free_bytes(data_dir)?.min(on_wal_disk).saturating_sub(reserve_bytes.saturating_mul(2)) / FREE_SPACE_DIVISOR)
 }

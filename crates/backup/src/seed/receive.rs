@@ -40,6 +40,8 @@ pub struct SeedConfig {
     pub history: TimelineHistory,
     /// The directory that contains `store`, `wal` and `seed`.
     pub data_dir: PathBuf,
+    /// The server setting `disk_reserve`.
+    pub reserve_bytes: u64,
     /// Other stores of this node that may have some of the files.
     pub own_stores: Vec<PathBuf>,
     /// The attempt fails after this time without a message from the source.

@@ -381,7 +381,12 @@ pub fn read(engine: &Engine) -> Content {
     let at = engine.visible().get().lsn;
     let (mut range, mut content) = (KeyRange::default(), Content::new());
     loop {
-        let page = engine.scan(&understudy_store::Scan::new(range.clone(), PageLimit { entries_max: 1_000, bytes_max: 16 << 20 }), at).unwrap();
+        let page = engine
+            .scan(
+                &understudy_store::Scan::new(range.clone(), PageLimit { entries_max: 1_000, bytes_max: 16 << 20 }),
+                at,
+            )
+            .unwrap();
         for entry in page.entries {
             let text = |bytes: &Bytes| String::from_utf8(bytes.to_vec()).unwrap();
             content.insert(text(&entry.key), (text(&entry.value), entry.version));

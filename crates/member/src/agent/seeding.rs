@@ -182,6 +182,7 @@ impl Repair {
             node: node.me.node_id,
             history: cluster.timeline_history(),
             data_dir: node.config.data_dir.clone(),
+            reserve_bytes: node.space.get().reserve_bytes,
             own_stores: vec![damaged_dir(&node.config.data_dir).join("store")],
             timeout_ms: SOURCE_TIMEOUT_MS,
         };
