@@ -29,7 +29,7 @@ fn first_timeline() -> TimelineHistory {
 
 fn commit() -> Record {
     let (key, value) = (Bytes::from_static(b"pkg/understudy/1.0/amd64"), Bytes::from(vec![7; VALUE_BYTES]));
-    Record::Commit(CommitRecord { request_id: None, ops: vec![Op::Put { key, value }] })
+    Record::Commit(CommitRecord::new(None, vec![Op::put(key, value)]))
 }
 
 fn directory() -> TempDir {

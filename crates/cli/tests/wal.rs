@@ -27,8 +27,8 @@ fn log(dir: &Path, commits: u8) -> (Wal, Vec<Lsn>) {
     let mut appender = Appender::new(SYSTEM, SIZE, timeline, start);
     let mut ends = Vec::new();
     for number in 1..=commits {
-        let op = Op::Put { key: format!("key/{number}").into(), value: Bytes::from(vec![b'v'; 1_000]) };
-        let commit = CommitRecord { request_id: Some(RequestId::new([number; 16])), ops: vec![op] };
+        let op = Op::put(format!("key/{number}").into(), Bytes::from(vec![b'v'; 1_000]));
+        let commit = CommitRecord::new(Some(RequestId::new([number; 16])), vec![op]);
         let (start, mut bytes) = (appender.next(), BytesMut::new());
         let time_us = BEGIN_US + i64::from(number) * 1_000_000;
         ends.push(appender.append(&mut bytes, &Record::Commit(commit), time_us).expect("fits"));

@@ -125,7 +125,7 @@ async fn wal_for_watches_is_kept_within_its_limit_until_the_horizon_passes_it() 
     let mut flushed = engine.wal().flushed();
     let applying_horizons = async {
         loop {
-            engine.advance_safe(*flushed.borrow_and_update());
+            engine.advance_safe(understudy_types::WatchReceiverExt::get_and_update(&mut flushed));
             flushed.changed().await.unwrap();
         }
     };

@@ -23,7 +23,7 @@ async fn open_primary(dir: &std::path::Path, history: &[HistoryEntry]) -> Engine
     engine.open_primary(&timelines, history[0].safe_lsn).unwrap();
     let never = Duration::from_secs(600);
     engine.set_confirmed_until(Some(SystemClock.boot_time() + never));
-    let put = Op::Put { key: Bytes::from_static(b"key"), value: Bytes::new() };
+    let put = Op::put(Bytes::from_static(b"key"), Bytes::new());
     let commit = Commit { ops: vec![put], level: DurabilityLevel::Local, ..Commit::default() };
     engine.commit(commit, tokio::time::Instant::now() + never).await.unwrap();
     let end = engine.wal().flush().unwrap();

@@ -114,8 +114,8 @@ mod tests {
         let mut appender = Appender::new(SystemId::new(7), SIZE, TimelineId::FIRST, SIZE.log_start());
         let (mut bytes, mut end) = (BytesMut::new(), SIZE.log_start());
         for number in commits {
-            let ops = vec![Op::Put { key: "k".into(), value: vec![*number; 400_000].into() }];
-            let commit = Record::Commit(CommitRecord { request_id: Some(RequestId::new([*number; 16])), ops });
+            let ops = vec![Op::put("k".into(), vec![*number; 400_000].into())];
+            let commit = Record::Commit(CommitRecord::new(Some(RequestId::new([*number; 16])), ops));
             end = appender.append(&mut bytes, &commit, 0).expect("fits");
         }
         std::fs::create_dir(dir).expect("made");

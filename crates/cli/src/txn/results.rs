@@ -36,8 +36,10 @@ fn add_rows(grid: &mut Grid, indent: &str, labels: &[Label], results: &[StepResu
     for (label, result) in zip(labels, results) {
         let (text, listed) = match result {
             StepResult::Get(item) => (item.as_ref().map_or_else(|| "does not exist".to_owned(), value), &[][..]),
-            StepResult::Put { previous: None, .. } => ("written".to_owned(), &[][..]),
-            StepResult::Put { previous: Some(item), .. } => (format!("written, was {}", value(item)), &[][..]),
+            StepResult::Put { previous, .. } => (
+                previous.as_ref().map_or_else(|| "written".to_owned(), |item| format!("written, was {}", value(item))),
+                &[][..],
+            ),
             StepResult::Increment(number) => (number.to_string(), &[][..]),
             StepResult::Range { items, count, more, .. } => (keys_text(*count) + and_more(*more), &items[..]),
             StepResult::Delete { deleted, previous, next, .. } => {
