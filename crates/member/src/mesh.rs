@@ -37,8 +37,8 @@ use std::time::Duration;
 
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
-use understudy_rules::lease::Grants;
 use understudy_rules::observation::{FetchOrder, NodeReport};
+use understudy_rules::read_lease::Grants;
 use understudy_types::{Incarnation, NodeId, SystemId, TimelineId};
 
 use crate::machine::Machine;

@@ -111,7 +111,7 @@ impl Confirmation {
         self.drop_old_rounds();
     }
 
-    /// Records a lease that `voter` granted and that counts until `until_ms` ([`crate::lease::counted_until_ms`]). A
+    /// Records a lease that `voter` granted and that counts until `until_ms` ([`crate::read_lease::counted_until_ms`]). A
     /// shorter grant does not shorten an earlier one. Grants of nodes that are not voters are ignored.
     pub fn on_grant(&mut self, voter: NodeId, until_ms: u64) {
         if voter != self.me && self.voters.contains(&voter) {

@@ -21,7 +21,7 @@
 //! | [`membership`] | how a new member becomes a voter, and how a removed one leaves | the Raft leader |
 //! | [`roster`] | which process counts as a member, and whether its disk has gone back | every node |
 //! | [`confirm`] | whether a majority of voters confirms the primary | the primary |
-//! | [`lease`] | how long a voter is bound by the leases that it granted | every voter |
+//! | [`read_lease`] | how long a voter is bound by the read leases that it granted | every voter |
 //! | [`reading`] | whether a node may answer a read at a position | every node |
 //! | [`staleness`] | how old the data of a node may be | every standby |
 //! | [`tolerance`] | how many nodes may fail now, and which may be stopped | every node |
@@ -39,12 +39,12 @@ pub mod contact;
 pub mod disk;
 pub mod election;
 pub mod event;
-pub mod lease;
 pub mod membership;
 pub mod memory;
 pub mod observation;
 pub mod plan;
 pub mod progress;
+pub mod read_lease;
 pub mod reading;
 pub mod reconcile;
 pub mod retention;

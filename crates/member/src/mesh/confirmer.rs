@@ -7,7 +7,7 @@
 //! round, the reads that waited for it continue, and the engine may acknowledge commits until `primary_timeout` after
 //! the round was *sent*.
 //!
-//! With `linearizable_reads = lease`, each round also asks for a lease ([`understudy_rules::lease`]). A read first
+//! With `linearizable_reads = lease`, each round also asks for a lease ([`understudy_rules::read_lease`]). A read first
 //! determines its position and then checks [`Confirmer::holds_lease`]. Before this node seals, it drops the lease
 //! directly, not by a message to the task, so that the lease is gone immediately.
 
@@ -19,7 +19,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use understudy_engine::{Clock, Engine};
 use understudy_rules::confirm::Confirmation;
-use understudy_rules::lease::counted_until_ms;
+use understudy_rules::read_lease::counted_until_ms;
 use understudy_rules::settings::Settings;
 use understudy_types::{NodeId, TimelineId, WatchExt};
 
