@@ -22,6 +22,7 @@ const PORTS: usize = 2 * NAMES.len();
 const PORT_RANGE: std::ops::Range<u16> = 7_600..10_000;
 /// Less than the default, because all nodes share one disk.
 const DISK_RESERVE: &str = "16MiB";
+const FORWARD_FLAG: &str = "--forward-to-primary";
 
 struct Node {
     address: String,
@@ -35,6 +36,8 @@ pub struct Cluster {
     binary: PathBuf,
     dir: PathBuf,
     may_stay: bool,
+    /// False for a binary from before cluster version 8, which would refuse the flag.
+    can_forward: bool,
     nodes: BTreeMap<String, Node>,
     client: Client,
 }
@@ -51,7 +54,9 @@ impl Cluster {
         };
         let nodes = NAMES.map(str::to_owned).into_iter().zip(for_clients.iter().zip(for_peers).map(node)).collect();
         let client = Client::connect(for_clients, Options::default()).await?;
-        let mut cluster = Cluster { binary, dir: dir.to_owned(), may_stay, nodes, client };
+        let help = tokio::process::Command::new(&binary).args(["server", "--help"]).kill_on_drop(true).output().await;
+        let can_forward = help.is_ok_and(|help| String::from_utf8_lossy(&help.stdout).contains(FORWARD_FLAG));
+        let mut cluster = Cluster { binary, dir: dir.to_owned(), may_stay, can_forward, nodes, client };
         NAMES.iter().try_for_each(|name| cluster.start_node(name))?;
         Ok(cluster)
     }
@@ -66,10 +71,12 @@ impl Cluster {
             ["--peer-listen", &node.peer_address],
             ["--initial-cluster", &members],
             ["--disk-reserve", DISK_RESERVE],
-            ["--forward-to-primary", "on"],
         ];
         let mut arguments = vec![OsStr::new("server"), OsStr::new("--data-dir"), data_dir.as_os_str()];
         arguments.extend(flags.concat().into_iter().map(OsStr::new));
+        if self.can_forward {
+            arguments.extend([FORWARD_FLAG, "on"].map(OsStr::new));
+        }
         node.process = Some(Process::start(name, &self.binary, &arguments, &self.dir, self.may_stay)?);
         Ok(())
     }
