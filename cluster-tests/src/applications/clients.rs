@@ -29,7 +29,6 @@ const PAUSE_MIN: Duration = Duration::from_millis(20);
 const EXPIRY_WAIT: Duration = Duration::from_secs(20);
 const EXPIRY_POLL: Duration = Duration::from_millis(250);
 
-/// The running clients.
 pub(crate) struct Clients {
     writers: JoinSet<()>,
     watchers: JoinSet<()>,

@@ -24,7 +24,7 @@ pub struct Election {
 #[non_exhaustive]
 pub struct Leader {
     pub value: Bytes,
-    /// See [`Lock::token`].
+    /// The fencing token, which is larger than that of every earlier leader.
     pub token: u64,
 }
 
@@ -82,7 +82,7 @@ impl Election {
     }
 }
 
-/// See [`Election::observe`].
+/// The changes of the leader, as [`Election::observe`] reports them.
 pub struct LeaderStream {
     leaders: BoxStream<'static, Result<Option<Leader>, ClientError>>,
 }

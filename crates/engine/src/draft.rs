@@ -89,7 +89,7 @@ pub(crate) struct Draft<'a> {
     snapshot: &'a mut dyn Snapshot,
     pending: &'a Pending,
     is_interrupted: &'a dyn Fn() -> bool,
-    /// By [`Space`].
+    /// The index is the number of the [`Space`].
     writes: [BTreeMap<Bytes, Write>; 2],
     /// The size of all keys that were written.
     key_bytes: usize,

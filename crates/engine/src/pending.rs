@@ -31,7 +31,7 @@ struct PendingCommit {
 pub(crate) struct Pending {
     /// In LSN order.
     commits: VecDeque<PendingCommit>,
-    /// By [`Space`].
+    /// The index is the number of the [`Space`].
     keys: [BTreeMap<Bytes, PendingKey>; 2],
     requests: HashMap<RequestId, UsedRequest>,
     /// Operations of all commits, plus one for each commit.

@@ -55,7 +55,7 @@ pub(crate) enum Entry {
     Request {
         request: Request,
         digest: u64,
-        /// Compares and steps.
+        /// The number of compares and steps.
         parts: usize,
     },
     RestorePoint(RestorePointName),

@@ -215,9 +215,9 @@ impl Txn {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct TxnSize {
-    /// Compares and steps.
+    /// The number of compares and steps, in all branches.
     pub parts: usize,
-    /// Keys and values.
+    /// The size of all keys and values.
     pub bytes: usize,
 }
 

@@ -30,7 +30,7 @@ struct Content {
     last_time_us: Option<i64>,
     horizon: GcHorizon,
     has_metadata: bool,
-    /// By [`Space`].
+    /// The index is the number of the [`Space`].
     versions: [BTreeMap<Bytes, BTreeMap<Lsn, Version>>; 2],
     requests: BTreeMap<RequestId, BTreeMap<Lsn, UsedRequest>>,
 }

@@ -13,7 +13,6 @@ pub struct Mode {
     pub if_absent: bool,
 }
 
-/// An acknowledged commit.
 pub struct Written {
     pub request_id: RequestId,
     /// `None` for a transaction, whose answer does not name the node.

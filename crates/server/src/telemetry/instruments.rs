@@ -179,7 +179,7 @@ pub struct Instruments {
     pub forward_retries: Counter,
     /// Answers to reads that were ended, because too much waited for clients.
     pub answers_refused: Counter,
-    /// Open watches.
+    /// The number of watches that are open now.
     pub watches: AtomicU64,
     /// Changes of keys that were sent to watchers.
     pub watch_changes: Counter,

@@ -5,7 +5,7 @@ use super::fields::Shape;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Answer {
-    /// Not counted here.
+    /// The answer is too small to be worth counting.
     Small,
     /// The request has changed nothing, so even its answer can be refused.
     Read,
