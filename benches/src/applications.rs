@@ -1,7 +1,6 @@
 //! What transactions, watches, expiry and forwarding cost.
 //!
-//! Each measurement has a new cluster with default settings. Rates that are compared take turns in short measurements,
-//! because the speed of a machine changes.
+//! Each measurement has a new cluster with default settings.
 
 mod expiry;
 mod forwarding;
@@ -12,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use clap::Args;
 use cluster_tests::cluster;
 use serde::Serialize;
@@ -21,9 +20,10 @@ use understudy_types::DurabilityLevel;
 pub use self::expiry::Expiry;
 pub use self::forwarding::Forwarding;
 pub use self::watches::{CatchUp, IdleWatchers, WATCHERS};
-use crate::figures::{Figures, median};
+use crate::figures::Figures;
 use crate::load::closed_loop;
 use crate::scratch::{Scratch, key, scramble, value};
+use crate::turns::{Comparison, Turns};
 use crate::workloads;
 
 pub const CLIENTS: usize = 64;
@@ -44,17 +44,6 @@ pub struct ApplicationsOptions {
     /// How often each side of a comparison is measured, for half of --seconds
     #[arg(long, value_name = "N", default_value_t = 7, value_parser = clap::value_parser!(u16).range(1..=1000))]
     pub turns: u16,
-}
-
-/// Two rates of commits; medians of all turns.
-#[derive(Debug, Clone, Copy, Serialize)]
-pub struct Comparison {
-    pub reference_per_second: f64,
-    pub per_second: f64,
-    /// The median of the ratios of each turn.
-    pub ratio: f64,
-    pub ratio_min: f64,
-    pub ratio_max: f64,
 }
 
 /// Missing results were not measured.
@@ -78,51 +67,14 @@ pub struct Applications {
     pub failovers: u32,
 }
 
-/// How long and how often the sides of a comparison are measured.
-#[derive(Debug, Clone, Copy)]
-struct Turns {
-    count: usize,
-    window: Duration,
-}
-
-impl Turns {
-    /// Returns the figures of each side by turn. Each turn begins with another side.
-    async fn take<const SIDES: usize>(
-        self,
-        measure: impl AsyncFn(usize) -> Result<Figures>,
-    ) -> Result<[Vec<Figures>; SIDES]> {
-        let mut sides = [const { Vec::new() }; SIDES];
-        for side in (0..self.count).flat_map(|turn| (0..SIDES).map(move |place| (turn + place) % SIDES)) {
-            let figures = measure(side).await?;
-            ensure!(figures.failed == 0, "{} calls failed", figures.failed);
-            sides[side].push(figures);
-        }
-        Ok(sides)
-    }
-}
-
-impl Comparison {
-    fn new(reference: &[Figures], measured: &[Figures]) -> Self {
-        let rate = |turns: &[Figures]| median(turns.iter().map(|turn| turn.per_second).collect());
-        let ratios = || measured.iter().zip(reference).map(|(one, reference)| one.per_second / reference.per_second);
-        Self {
-            reference_per_second: rate(reference),
-            per_second: rate(measured),
-            ratio: median(ratios().collect()),
-            ratio_min: ratios().fold(f64::INFINITY, f64::min),
-            ratio_max: ratios().fold(0.0, f64::max),
-        }
-    }
-}
-
 pub async fn measure(
     options: &ApplicationsOptions,
     quick: bool,
-    window: Duration,
+    turns: Turns,
     servers: &cluster::Options,
     result: &mut Applications,
 ) -> Result<()> {
-    let turns = Turns { count: if quick { 1 } else { options.turns.into() }, window: window / 2 };
+    let turns = Turns { window: turns.window / 2, ..turns };
     let size = |full| if quick { full / QUICK_DIVISOR } else { full };
     result.turns = turns.count;
     if let Some(baseline) = &options.baseline {
@@ -208,25 +160,4 @@ async fn increments(scratch: &Scratch, turns: Turns) -> Result<Comparison> {
         .await
     };
     turns.take(measure).await.map(|[puts, increments]| Comparison::new(&puts, &increments))
-}
-
-#[cfg(test)]
-mod tests {
-    use std::cell::RefCell;
-
-    use super::*;
-
-    #[tokio::test]
-    async fn the_sides_take_turns_and_are_compared_within_each_turn() {
-        let rates = RefCell::new(vec![(0, 100.0), (1, 90.0), (1, 10.0), (0, 20.0), (0, 50.0), (1, 40.0)].into_iter());
-        let measure = async |side| {
-            let (expected, per_second) = rates.borrow_mut().next().expect("six measurements");
-            assert_eq!(side, expected);
-            Ok(Figures { count: 1, per_second, p50_us: 0.0, p99_us: 0.0, failed: 0 })
-        };
-        let [first, second] = Turns { count: 3, window: Duration::ZERO }.take(measure).await.expect("measured");
-        let Comparison { reference_per_second, per_second, ratio, ratio_min, ratio_max } =
-            Comparison::new(&first, &second);
-        assert_eq!([reference_per_second, per_second, ratio, ratio_min, ratio_max], [50.0, 40.0, 0.8, 0.5, 0.9]);
-    }
 }

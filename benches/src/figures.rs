@@ -27,6 +27,11 @@ impl Figures {
         let per_second = durations.len() as f64 / window.as_secs_f64();
         Figures { count: durations.len(), per_second, p50_us: at(50), p99_us: at(99), failed }
     }
+
+    /// Summarizes work that has no single calls, and thus no percentiles.
+    pub fn of_total(count: usize, took: Duration) -> Figures {
+        Figures { count, per_second: count as f64 / took.as_secs_f64(), p50_us: 0.0, p99_us: 0.0, failed: 0 }
+    }
 }
 
 /// Returns the smallest value that is greater than or equal to `percent` (1 to 100) percent of the sorted values;

@@ -86,7 +86,7 @@ pub async fn measure(
     result: &mut Lasting,
 ) -> Result<()> {
     let [minute, window] = if quick { [1, 1] } else { [60, 18] }.map(Duration::from_secs);
-    let run = Run::start(options, servers, "minutes").await?;
+    let run = Run::start(servers, "minutes").await?;
     for number in 1..=options.minutes {
         let point = run.commits(WRITERS, minute, |call| call).await?;
         eprintln!("bench: minute {number}: {:.0} commits per second", point.per_second);
@@ -94,10 +94,10 @@ pub async fn measure(
     }
     result.failovers += run.scratch.finish().await?;
 
-    let large = Run::start(options, servers, "many-keys").await?;
+    let large = Run::start(servers, "many-keys").await?;
     large.scratch.load(options.many_keys).await?;
     result.just_loaded = Some(large.rates(options.many_keys, window).await?);
-    let small = Run::start(options, servers, "keys").await?;
+    let small = Run::start(servers, "keys").await?;
     small.scratch.load(options.keys).await?;
     large.wait_for_compaction().await?;
     small.wait_for_compaction().await?;
@@ -133,10 +133,8 @@ struct Run {
 }
 
 impl Run {
-    async fn start(options: &LastingOptions, servers: &cluster::Options, name: &str) -> Result<Self> {
-        let mut servers = servers.clone();
-        servers.arguments.extend(options.memory.iter().map(|memory| format!("--memory={memory}")));
-        Ok(Self { scratch: Scratch::start(&servers, name).await?, calls: Arc::default() })
+    async fn start(servers: &cluster::Options, name: &str) -> Result<Self> {
+        Ok(Self { scratch: Scratch::start(servers, name).await?, calls: Arc::default() })
     }
 
     async fn wait_for_compaction(&self) -> Result<()> {

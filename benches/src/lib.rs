@@ -12,10 +12,11 @@
 //! | [`planned`], [`etcd`] | the pauses during switchovers and restarts, and how long a new member takes |
 //! | [`security`] | what TLS and tokens cost |
 //! | [`applications`] | what transactions, watches, expiry and forwarding cost |
+//! | [`logical`], [`postgres`] | how fast subscriptions are, and what slots cost |
 //! | [`lasting`] | whether the rates hold under minutes of load and with many keys |
 //! | [`scratch`] | a cluster for one measurement |
 //! | [`scrape`], [`cpu`] | read `/metrics` and `/proc` |
-//! | [`figures`] | rates and percentiles |
+//! | [`figures`], [`turns`] | rates and percentiles, and the comparison of two rates |
 //! | [`report`] | prints the results as tables |
 //!
 //! The servers and the clients share one machine. The results are therefore useful for comparing versions with each
@@ -30,8 +31,10 @@ pub mod etcd;
 pub mod figures;
 pub mod lasting;
 pub mod load;
+pub mod logical;
 pub mod null_server;
 pub mod planned;
+pub mod postgres;
 pub mod probes;
 pub mod profile;
 pub mod recovery;
@@ -40,4 +43,5 @@ pub mod run;
 pub mod scrape;
 pub mod scratch;
 pub mod security;
+pub mod turns;
 pub mod workloads;

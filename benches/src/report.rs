@@ -8,7 +8,9 @@
 //! If a run ended early, the report contains the results so far and the error.
 
 mod applications;
+mod bounds;
 mod lasting;
+mod logical;
 
 use std::fmt;
 
@@ -18,6 +20,7 @@ use crate::applications::Applications;
 use crate::archive::Archiving;
 use crate::figures::Figures;
 use crate::lasting::Lasting;
+use crate::logical::Logical;
 use crate::planned::{Joining, Pauses, Planned};
 use crate::probes::Probes;
 use crate::profile::{CLIENTS, Profile};
@@ -48,6 +51,7 @@ pub struct Report {
     pub planned: Option<Planned>,
     pub security: Option<SecurityCost>,
     pub applications: Option<Applications>,
+    pub logical: Option<Logical>,
     pub lasting: Option<Lasting>,
     /// The error that ended the run early.
     pub error: Option<String>,
@@ -292,6 +296,7 @@ impl fmt::Display for Report {
         self.planned(f)?;
         self.security(f)?;
         self.applications.iter().try_for_each(|applications| write!(f, "{applications}"))?;
+        self.logical.iter().try_for_each(|logical| write!(f, "{logical}"))?;
         self.lasting.iter().try_for_each(|lasting| write!(f, "{lasting}"))?;
         match &self.error {
             Some(error) => writeln!(f, "\nThe run ended early: {error}."),

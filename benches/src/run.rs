@@ -21,9 +21,11 @@ use understudy_types::DurabilityLevel;
 use crate::applications::{self, ApplicationsOptions};
 use crate::figures::Figures;
 use crate::lasting::{self, LastingOptions};
+use crate::logical::{self, LogicalOptions};
 use crate::probes::Probes;
 use crate::recovery;
 use crate::report::Report;
+use crate::turns::Turns;
 use crate::workloads::{self, Case, Clients, ReadKind};
 use crate::{archive, null_server, planned, profile, scrape, security};
 
@@ -55,6 +57,8 @@ pub enum Part {
     Security,
     /// Transactions, watches, expiry and forwarding; takes about 4 minutes
     Applications,
+    /// Subscriptions, compared with PostgreSQL and with `load`, and what slots cost; takes up to 4 minutes
+    Logical,
     /// Whether the rates hold under minutes of load and with many keys; takes about 20 minutes and 15 GB of disk
     Lasting,
 }
@@ -100,14 +104,16 @@ pub struct Options {
     #[command(flatten)]
     pub applications: ApplicationsOptions,
     #[command(flatten)]
+    pub logical: LogicalOptions,
+    #[command(flatten)]
     pub lasting: LastingOptions,
 }
 
 impl Options {
     /// The parts that take long are measured only on request.
     fn wants(&self, part: Part) -> bool {
-        (self.only.is_empty() && !matches!(part, Part::Planned | Part::Security | Part::Applications | Part::Lasting))
-            || self.only.contains(&part)
+        let is_long = [Part::Planned, Part::Security, Part::Applications, Part::Logical, Part::Lasting].contains(&part);
+        (self.only.is_empty() && !is_long) || self.only.contains(&part)
     }
 
     fn window(&self) -> Duration {
@@ -155,8 +161,10 @@ pub async fn main(options: &Options) -> Result<()> {
 async fn measure(options: &Options, report: &mut Report) -> Result<()> {
     let LastingOptions { keys, many_keys, .. } = options.lasting;
     anyhow::ensure!(keys <= many_keys, "--keys {keys} is more than --many-keys {many_keys}; give both options");
-    if let Some(baseline) = &options.applications.baseline {
-        anyhow::ensure!(baseline.is_file(), "--baseline {} is not a file; name a server binary", baseline.display());
+    for (flag, binary) in [("--baseline", &options.applications.baseline), ("--postgres", &options.logical.postgres)] {
+        if let Some(binary) = binary {
+            anyhow::ensure!(binary.is_file(), "{flag} {} is not a file; name a server binary", binary.display());
+        }
     }
     let folder = folder(options.dir.as_deref())?;
     let most = options.clients().iter().copied().max().unwrap_or(1);
@@ -204,10 +212,17 @@ async fn measure(options: &Options, report: &mut Report) -> Result<()> {
             Some(security::measure(&servers, folder.path(), options.runs.into(), options.window()).await?);
     }
     let (binary, dir) = (options.server.clone(), Some(folder.path().to_owned()));
-    let servers = cluster::Options { segment_size: None, binary, dir, ..cluster::Options::default() };
+    let mut servers = cluster::Options { segment_size: None, binary, dir, ..cluster::Options::default() };
+    let count = if options.quick { 1 } else { options.applications.turns.into() };
+    let turns = Turns { count, window: options.window() };
     if options.wants(Part::Applications) {
         let result = report.applications.insert(Default::default());
-        applications::measure(&options.applications, options.quick, options.window(), &servers, result).await?;
+        applications::measure(&options.applications, options.quick, turns, &servers, result).await?;
+    }
+    servers.arguments.extend(options.lasting.memory.iter().map(|memory| format!("--memory={memory}")));
+    if options.wants(Part::Logical) {
+        let result = report.logical.insert(Default::default());
+        logical::measure(&options.logical, options.quick, turns, &servers, result).await?;
     }
     if options.wants(Part::Lasting) {
         lasting::measure(&options.lasting, options.quick, &servers, report.lasting.insert(Default::default())).await?;

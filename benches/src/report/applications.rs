@@ -2,36 +2,14 @@
 
 use std::fmt;
 
-use super::{count, head, ms, row};
-use crate::applications::{Applications, CLIENTS, CatchUp, Comparison, Expiry, Forwarding, IdleWatchers, WATCHERS};
-
-#[derive(Clone, Copy)]
-enum Bound {
-    AtLeast(u32),
-    AtMost(u32),
-}
-
-fn verdict(holds: bool) -> String {
-    if holds { "yes" } else { "NO" }.to_owned()
-}
-
-fn bounded(f: &mut fmt::Formatter<'_>, what: String, figure: f64, bound: Bound) -> fmt::Result {
-    let (required, holds) = match bound {
-        Bound::AtLeast(least) => (format!("at least {}", count(least.into())), figure >= least.into()),
-        Bound::AtMost(most) => (format!("at most {}", count(most.into())), figure <= most.into()),
-    };
-    let shown = if figure < 10.0 { format!("{figure:.2}") } else { count(figure) };
-    row(f, &[what, shown, required, verdict(holds)])
-}
+use super::bounds::{BOUNDED, Bound, COMPARED, bounded, compared, invalid_after};
+use super::{count, head, ms};
+use crate::applications::{Applications, CLIENTS, CatchUp, Expiry, Forwarding, IdleWatchers, WATCHERS};
 
 impl Applications {
     fn comparisons(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let title = format!("Applications: commits per second of {CLIENTS} clients, medians of {} turns", self.turns);
-        head(
-            f,
-            &title,
-            &["measurement", "rate", "compared with", "its rate", "ratio", "in all turns", "must be", "holds"],
-        )?;
+        head(f, &title, &COMPARED)?;
         let watchers = count(WATCHERS as f64);
         for (what, reference, comparison, required) in [
             ("puts of new keys", "the baseline server", self.new_keys, 0.9),
@@ -40,18 +18,13 @@ impl Applications {
             (&format!("puts, {watchers} watchers of other keys"), "no watchers", self.unwatched_puts, 0.9),
             (&format!("puts that each reach one of {watchers} watchers"), "no watchers", self.watched_puts, 0.9),
         ] {
-            let Some(Comparison { reference_per_second, per_second, ratio, ratio_min, ratio_max }) = comparison else {
-                continue;
-            };
-            let rates = [what.to_owned(), count(per_second), reference.to_owned(), count(reference_per_second)];
-            let ratios = [format!("{ratio:.2}"), format!("{ratio_min:.2} to {ratio_max:.2}"), required.to_string()];
-            row(f, &[&rates[..], &ratios[..], &[verdict(ratio >= required)]].concat())?;
+            compared(f, what, reference, comparison, required)?;
         }
         Ok(())
     }
 
     fn bounds(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        head(f, "Applications: watches, expiry and forwarding", &["measurement", "result", "must be", "holds"])?;
+        head(f, "Applications: watches, expiry and forwarding", &BOUNDED)?;
         if let Some(IdleWatchers { watchers, memory_bytes }) = self.idle_watchers {
             let what = format!("MiB of server memory for {} idle watchers", count(watchers as f64));
             bounded(f, what, memory_bytes as f64 / f64::from(1 << 20), Bound::AtMost(100))?;
@@ -81,16 +54,14 @@ impl fmt::Display for Applications {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.comparisons(f)?;
         self.bounds(f)?;
-        match self.failovers {
-            0 => Ok(()),
-            failovers => writeln!(f, "\nThe results are not valid: {failovers} failovers."),
-        }
+        invalid_after(f, self.failovers)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::turns::Comparison;
 
     #[test]
     fn each_result_is_judged_by_its_own_bound() {

@@ -106,7 +106,7 @@ fn main() -> Result<ExitCode> {
         }
         Task::Bench { options } => {
             prerequisites::for_building()?;
-            run_with_server(&cargo::build_benchmark()?, &options)
+            bench(options)
         }
         Task::Soak { options } => {
             prerequisites::for_networks()?;
@@ -132,6 +132,18 @@ fn main() -> Result<ExitCode> {
 /// Runs a program that starts servers, with the server that was built together with it.
 fn run_with_server(program: &Path, options: &[OsString]) -> Result<ExitCode> {
     cargo::exit_code_of(Command::new(program).arg("--server").arg(program.with_file_name("understudy")).args(options))
+}
+
+fn bench(mut options: Vec<OsString>) -> Result<ExitCode> {
+    let has = |words: &[&str]| options.iter().any(|option| words.iter().any(|word| option == *word));
+    let names_postgres = options.iter().any(|option| option.to_string_lossy().starts_with("--postgres"));
+    if has(&["logical", "--only=logical"])
+        && !names_postgres
+        && let Some(postgres) = prerequisites::postgres()?
+    {
+        options.extend(["--postgres".into(), postgres.into()]);
+    }
+    run_with_server(&cargo::build_benchmark()?, &options)
 }
 
 fn simulate(options: &[OsString]) -> Result<ExitCode> {

@@ -33,7 +33,7 @@ pub fn for_building() -> Result<()> {
     rocksdb::build()
 }
 
-/// Installs what the tests need: rustfmt, clippy, cargo-nextest, Python, HAProxy, Prometheus, lintian, openssl, sslscan,
+/// Installs what the tests need: rustfmt, clippy, cargo-nextest, Python, HAProxy, Prometheus, lintian, openssl, sslscan, faketime,
 /// and the tools of [`for_networks`].
 pub fn for_testing() -> Result<()> {
     for (component, subcommand) in [("rustfmt", "fmt"), ("clippy", "clippy")] {
@@ -54,6 +54,7 @@ pub fn for_testing() -> Result<()> {
         ("openssl", "version"),
         ("sslscan", "--version"),
         ("curl", "--version"),
+        ("faketime", "--version"),
     ];
     let missing: Vec<&str> =
         programs.iter().filter(|(name, flag)| !answers(name, &[flag])).map(|(name, _)| *name).collect();
@@ -119,16 +120,27 @@ pub fn for_debootstrap() -> Result<()> {
 
 /// Installs grpcurl, for the tests of the documented commands. Returns its path, or `None` without micromamba.
 pub fn grpcurl() -> Result<Option<PathBuf>> {
-    from_conda_forge("grpcurl", "grpcurl")
+    from_conda_forge(&tools_dir(), "grpcurl", "grpcurl")
 }
 
 /// Installs MinIO, for the tests of repositories. Returns its path, or `None` without micromamba.
 pub fn minio() -> Result<Option<PathBuf>> {
-    from_conda_forge("minio", "minio-server")
+    from_conda_forge(&tools_dir(), "minio", "minio-server")
 }
 
-fn from_conda_forge(binary: &str, package: &str) -> Result<Option<PathBuf>> {
-    let root = cargo::target_dir().join("tools").join(binary);
+/// Installs PostgreSQL, with which the benchmark compares subscriptions. Returns its path, or `None` without micromamba.
+pub fn postgres() -> Result<Option<PathBuf>> {
+    // PostgreSQL does not run as root, and other users cannot read root's home directory.
+    let tools = if user_id()? == 0 { PathBuf::from("/var/cache/understudy") } else { tools_dir() };
+    from_conda_forge(&tools, "postgres", "postgresql=18")
+}
+
+fn tools_dir() -> PathBuf {
+    cargo::target_dir().join("tools")
+}
+
+fn from_conda_forge(tools: &Path, binary: &str, package: &str) -> Result<Option<PathBuf>> {
+    let root = tools.join(binary);
     let path = root.join("bin").join(binary);
     if !path.is_file() && answers("micromamba", &["--version"]) {
         let mut create = Command::new("micromamba");
@@ -140,7 +152,7 @@ fn from_conda_forge(binary: &str, package: &str) -> Result<Option<PathBuf>> {
 
 /// Builds a second S3 server if it is missing, which needs no micromamba. Returns its path.
 pub fn s3_server() -> Result<PathBuf> {
-    let root = cargo::target_dir().join("tools");
+    let root = tools_dir();
     let path = root.join("bin/s3s-fs");
     if !path.is_file() {
         let mut install = cargo::command(["install", "--locked", "--quiet", "s3s-fs@0.14.1", "--features", "binary"]);
