@@ -7,11 +7,13 @@ use prost_types::field_descriptor_proto::Type;
 use prost_types::{FieldDescriptorProto, FileDescriptorSet};
 
 /// The API for clients and operators. Only these files are visible in gRPC reflection.
-const PUBLIC: [&str; 6] = [
+const PUBLIC: [&str; 8] = [
     "understudy/v1/access.proto",
     "understudy/v1/kv.proto",
     "understudy/v1/lease.proto",
     "understudy/v1/two_phase.proto",
+    "understudy/v1/slot.proto",
+    "understudy/v1/subscription.proto",
     "understudy/v1/cluster.proto",
     "understudy/v1/backup.proto",
 ];

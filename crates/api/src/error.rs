@@ -6,6 +6,7 @@
 //! details. A test generates the table of all reasons in docs/grpc.md.
 
 mod reason;
+mod slots;
 mod status;
 mod txn;
 
@@ -251,6 +252,16 @@ impl RpcError {
         Self::new(Reason::PositionTooOld, message).at(position).with("horizon_lsn", horizon.get())
     }
 
+    /// Turns [`RpcError::position_too_old`] into the error of a scan on a standby that has lost its versions while it ran.
+    #[must_use]
+    pub fn conflict_with_replay(self, operation: &str, setting: &str, value: &str, remedy: &str) -> Self {
+        let message = format!(
+            "{operation} conflicts with replay on this standby, which has removed versions that it needs: {setting} is \
+             {value}; begin again, and if this recurs, {remedy} or increase history_retention"
+        );
+        Self { message, ..self }.with("setting", setting)
+    }
+
     /// `operation` allows data that is `max_ms` old. The data of this node is `staleness_ms` old, or of
     /// unknown age. `fresher` is the name and the address of the primary, if it is known.
     pub fn too_stale(operation: &str, max_ms: u64, staleness_ms: Option<u64>, fresher: Option<(&str, &str)>) -> Self {
@@ -300,7 +311,8 @@ impl RpcError {
         Self::new(Reason::ScanExpired, message)
     }
 
-    fn at(self, position: Position) -> Self {
+    /// Adds the position that the error is about.
+    pub fn at(self, position: Position) -> Self {
         self.with("timeline", position.timeline.get()).with("lsn", position.lsn.get())
     }
 

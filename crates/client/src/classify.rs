@@ -108,6 +108,11 @@ fn classify_refusal(error: RpcError) -> Failed {
         | Reason::UnknownLease
         | Reason::GlobalIdInUse
         | Reason::UnknownGlobalId
+        | Reason::UnknownSlot
+        | Reason::SlotActive
+        | Reason::SlotLost
+        | Reason::UnknownSubscription
+        | Reason::NameInUse
         | Reason::WrongNode => Next::Reject(error.clone()),
     };
     let (position, maybe_applied) = (position_of(&error), error.reason.may_have_taken_effect());

@@ -86,6 +86,11 @@ random_id!(
     LeaseId,
     "lease id"
 );
+random_id!(
+    /// Tells a subscription from an earlier one of the same name: a random number, drawn when it is created.
+    SubscriptionId,
+    "subscription id"
+);
 
 /// The version of the cluster state; every command that changes the state increments it.
 ///

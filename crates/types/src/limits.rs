@@ -35,6 +35,19 @@ pub const PREPARED_BYTES_MAX: usize = 64 << 20;
 /// Ranges that all prepared transactions lock. Each write is compared with all of them.
 pub const LOCKED_RANGES_MAX: usize = 1_000;
 /// Nodes in one cluster.
+/// The highest value of `max_replication_slots`.
+pub const SLOTS_MAX: usize = 256;
+pub const SUBSCRIPTIONS_MAX: usize = 32;
+/// Calls that wait for a position of a source, for all subscriptions together.
+pub const SUBSCRIPTION_WAITS_MAX: usize = 1_024;
+/// Keys, prefixes and ranges of a slot or a subscription.
+pub const REPLICATED_RANGES_MAX: usize = 100;
+/// The size of their bounds, together.
+pub const REPLICATED_RANGES_BYTES_MAX: usize = 8 << 10;
+/// Conflicts that a subscription keeps.
+pub const CONFLICTS_MAX: u64 = 1_000;
+/// The part of each value that a conflict keeps.
+pub const CONFLICT_VALUE_BYTES_MAX: usize = 16 << 10;
 pub const MEMBERS_MAX: usize = 64;
 pub const USERS_MAX: usize = 2_000;
 pub const ROLES_MAX: usize = 2_000;
@@ -295,6 +308,27 @@ pub const LIMITS: &[Limit] = &[
         what: "a message of a watch",
         most: Bound::Bytes(WATCH_MESSAGE_BYTES_MAX as u64),
         doc: "One commit with its previous entries; let the gRPC client accept this size",
+    },
+    Limit {
+        what: "slots",
+        most: Bound::Count(SLOTS_MAX as u64),
+        doc: "The highest value of `max_replication_slots`; beyond that setting `LIMIT_EXCEEDED`",
+    },
+    Limit { what: "subscriptions", most: Bound::Count(SUBSCRIPTIONS_MAX as u64), doc: "Beyond it `LIMIT_EXCEEDED`" },
+    Limit {
+        what: "keys, prefixes and ranges of a slot or subscription",
+        most: Bound::Count(REPLICATED_RANGES_MAX as u64),
+        doc: "Their first and last keys have at most 8KiB together; beyond it `LIMIT_EXCEEDED`",
+    },
+    Limit {
+        what: "calls that wait for a subscription",
+        most: Bound::Count(SUBSCRIPTION_WAITS_MAX as u64),
+        doc: "Each for at most a minute, after which the client asks again; beyond it `NODE_BUSY`",
+    },
+    Limit {
+        what: "conflicts that a subscription keeps",
+        most: Bound::Count(CONFLICTS_MAX),
+        doc: "With the first 16KiB of each value, and at most 256KiB from one commit; the others are only counted",
     },
     Limit {
         what: "reads on a node that wait for a position",

@@ -13,7 +13,7 @@
 //! | 5 | [`Feature::Repairs`] |
 //! | 6 | [`Feature::Cascading`], [`Feature::MovesInElections`] |
 //! | 7 | [`Feature::Marks`], [`Feature::Access`] |
-//! | 8 | [`Feature::Transactions`], [`Feature::Forwarding`] |
+//! | 8 | [`Feature::Transactions`], [`Feature::Forwarding`], [`Feature::Slots`], [`Feature::StandbySettings`] |
 //!
 //! To add something that older programs cannot read: add a [`Feature`] (with a new version, if a program with the newest
 //! version was released), and write the new kind only after [`ClusterVersion::check`] on the version in the cluster
@@ -54,6 +54,10 @@ pub enum Feature {
     Transactions,
     /// Members pass requests of clients on to the primary.
     Forwarding,
+    /// Slots and subscriptions.
+    Slots,
+    /// Delayed standbys, and the other settings that an older member would ignore.
+    StandbySettings,
 }
 
 /// Some member may not be able to read a new format yet.
@@ -113,7 +117,7 @@ impl Feature {
             Self::Repairs => ClusterVersion(5),
             Self::Cascading | Self::MovesInElections => ClusterVersion(6),
             Self::Marks | Self::Access => ClusterVersion(7),
-            Self::Transactions | Self::Forwarding => ClusterVersion(8),
+            Self::Transactions | Self::Forwarding | Self::Slots | Self::StandbySettings => ClusterVersion(8),
         }
     }
 }
@@ -147,6 +151,8 @@ impl fmt::Display for Feature {
             Self::Access => "access control",
             Self::Transactions => "a transaction or lease",
             Self::Forwarding => "forwarding",
+            Self::Slots => "a slot or subscription",
+            Self::StandbySettings => "this setting",
         })
     }
 }

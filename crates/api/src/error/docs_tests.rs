@@ -34,7 +34,10 @@ fn explanation(reason: Reason) -> (&'static str, &'static str) {
         Reason::WrongNode => ("Reserved: the request is for another node.", "check the addresses"),
         Reason::PositionAbandoned => ("A failover lost the position of the token or read.", "start a new session"),
         Reason::PositionNotReached => ("The node did not reach the position in time.", "at another node"),
-        Reason::PositionTooOld => ("The position is older than `history_retention`.", "read at a later position"),
+        Reason::PositionTooOld => (
+            "The position is older than `history_retention`, or a scan on a standby has [lost its versions](reading.md#long-scans-on-a-standby).",
+            "read at a later position",
+        ),
         Reason::TooStale => ("The node's data is older than `max_staleness`.", "at another node"),
         Reason::TooManyReads => ("Too many reads wait, or too many scans run.", "after a pause, or at another node"),
         Reason::NodeBusy => ("The node is at its limit of connections, requests or bytes.", "after a pause"),
@@ -55,6 +58,13 @@ fn explanation(reason: Reason) -> (&'static str, &'static str) {
         Reason::UnknownGlobalId => ("No prepared transaction has this global id.", "it may be finished already"),
         Reason::TooManyPrepared => ("The cluster is at a limit for prepared transactions.", "after finishing some"),
         Reason::TooManyWatchers => ("The node is at its limit of watches.", "at another node"),
+        Reason::UnknownSlot => ("No slot has this name.", "check the name"),
+        Reason::SlotActive => ("Another consumer has the slot.", "end that consumer first"),
+        Reason::SlotLost => {
+            ("The cluster no longer keeps the WAL of the slot.", "drop the slot, and copy the data again")
+        }
+        Reason::UnknownSubscription => ("No subscription has this name.", "check the name"),
+        Reason::NameInUse => ("Another slot or subscription has this name.", "use another name"),
         Reason::Internal => ("An unexpected failure; the log of the node has more.", "with the same request id"),
     }
 }

@@ -72,12 +72,22 @@ pub enum Reason {
     TooManyPrepared,
     /// The node has reached its limit of watches.
     TooManyWatchers,
+    /// No slot has this name.
+    UnknownSlot,
+    /// Another consumer has the slot.
+    SlotActive,
+    /// The cluster no longer keeps the WAL of the slot.
+    SlotLost,
+    /// No subscription has this name.
+    UnknownSubscription,
+    /// Another slot or subscription has this name.
+    NameInUse,
     /// An unexpected failure.
     Internal,
 }
 
 impl Reason {
-    pub const ALL: [Reason; 36] = [
+    pub const ALL: [Reason; 41] = [
         Self::NotPrimary,
         Self::NoPrimary,
         Self::NotReady,
@@ -113,6 +123,11 @@ impl Reason {
         Self::UnknownGlobalId,
         Self::TooManyPrepared,
         Self::TooManyWatchers,
+        Self::UnknownSlot,
+        Self::SlotActive,
+        Self::SlotLost,
+        Self::UnknownSubscription,
+        Self::NameInUse,
         Self::Internal,
     ];
 
@@ -153,6 +168,11 @@ impl Reason {
             Self::UnknownGlobalId => "UNKNOWN_GLOBAL_ID",
             Self::TooManyPrepared => "TOO_MANY_PREPARED",
             Self::TooManyWatchers => "TOO_MANY_WATCHERS",
+            Self::UnknownSlot => "UNKNOWN_SLOT",
+            Self::SlotActive => "SLOT_ACTIVE",
+            Self::SlotLost => "SLOT_LOST",
+            Self::UnknownSubscription => "UNKNOWN_SUBSCRIPTION",
+            Self::NameInUse => "NAME_IN_USE",
             Self::Internal => "INTERNAL",
         }
     }
@@ -201,6 +221,11 @@ impl Reason {
             | Self::WalRemoved
             | Self::Unauthenticated
             | Self::PermissionDenied
+            | Self::UnknownSlot
+            | Self::SlotActive
+            | Self::SlotLost
+            | Self::UnknownSubscription
+            | Self::NameInUse
             | Self::WalDamaged => false,
         }
     }
@@ -242,6 +267,11 @@ impl Reason {
             | Self::UnknownGlobalId
             | Self::TooManyPrepared
             | Self::TooManyWatchers
+            | Self::UnknownSlot
+            | Self::SlotActive
+            | Self::SlotLost
+            | Self::UnknownSubscription
+            | Self::NameInUse
             | Self::WalDamaged => false,
         }
     }

@@ -48,6 +48,9 @@ impl RpcError {
             Reason::KeyLocked => Code::Aborted,
             Reason::GlobalIdInUse => Code::AlreadyExists,
             Reason::TooManyPrepared | Reason::TooManyWatchers => Code::ResourceExhausted,
+            Reason::UnknownSlot | Reason::UnknownSubscription => Code::NotFound,
+            Reason::SlotActive | Reason::SlotLost => Code::FailedPrecondition,
+            Reason::NameInUse => Code::AlreadyExists,
             Reason::Internal => Code::Internal,
         }
     }
