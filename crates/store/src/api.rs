@@ -42,6 +42,12 @@ impl Space {
     pub fn ops_of(commit: &CommitRecord) -> impl Iterator<Item = (Space, &Op)> {
         commit.ops.iter().map(|op| (Self::User, op)).chain(commit.system.iter().map(|op| (Self::System, op)))
     }
+
+    /// The time by which a store completes the stamps of a commit, or 0. Only users' keys have stamps, and only in a store
+    /// that [has metadata](Store::has_metadata), because older binaries must be able to read any other.
+    pub(crate) fn stamp_time_us(self, has_metadata: bool, commit_time_us: i64) -> i64 {
+        if self == Self::User && has_metadata { commit_time_us } else { 0 }
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -280,6 +286,10 @@ pub trait Snapshot {
 
     /// The first keys of the range that had a value. The limit and a fixed number of keys without a value bound the work.
     fn scan(&mut self, scan: &Scan) -> Result<ScanPage, StoreError>;
+
+    /// Announces that these keys of users will be read with [`Values::Omit`], so that they need not wait for the disk one
+    /// after the other. It changes no result.
+    fn prefetch(&mut self, _keys: &[&Bytes]) {}
 }
 
 /// The data of one node, see the module documentation.

@@ -13,6 +13,7 @@
 
 mod api;
 pub mod key;
+mod key_set;
 pub mod memory;
 pub mod rocks;
 
@@ -20,5 +21,6 @@ pub use api::{
     CheckpointFile, KeyRange, Order, PageLimit, Scan, ScanEntry, ScanPage, Snapshot, Space, Store, StoreError,
     UsedRequest, Values, VersionedValue,
 };
+pub use key_set::KeySet;
 pub use memory::MemoryStore;
 pub use rocks::{RocksConfig, RocksStore, checkpoint_files};

@@ -92,8 +92,9 @@ impl Content {
         };
         self.has_metadata |= commit.has_metadata();
         for (space, op) in Space::ops_of(commit) {
+            let time_us = space.stamp_time_us(self.has_metadata, record.time_us);
             let (key, value) = match op {
-                Op::Put { key, value, meta } => (key, Some((value.clone(), *meta))),
+                Op::Put { key, value, meta } => (key, Some((value.clone(), meta.committed_at(time_us)))),
                 Op::Delete { key } => (key, None),
             };
             let version = Version { timeline: record.timeline, value };

@@ -21,6 +21,7 @@ mod id_filter;
 mod options;
 mod pace;
 mod parts;
+mod prefetch;
 mod requests;
 mod rounds;
 mod samples;
@@ -284,7 +285,7 @@ impl Store for RocksStore {
             }
             for (space, op) in Space::ops_of(commit) {
                 let encoded = key::with_version(key::encode_prefix_in(space, op.key()), *end);
-                let stored = encode_value(op, *timeline);
+                let stored = encode_value(op, *timeline, space.stamp_time_us(has_metadata, *time_us));
                 samples.offer(Kind::of_version(&stored), &encoded);
                 // Several operations of one commit on one key write the same entry, so the last one wins.
                 batch.put_cf(&data, encoded, stored);

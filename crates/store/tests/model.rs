@@ -34,7 +34,7 @@ fn op() -> impl Strategy<Value = Op> {
     prop_oneof![
         1 => (user_key(), 1_u64..99, 0_u64..3).prop_map(|(key, created, deadline)| {
             let expiry = if deadline == 0 { Expiry::Never } else { Expiry::At(deadline) };
-            Op::Put { key, value: "v".into(), meta: KeyMeta { created: Lsn::new(created), writes: 2, expiry } }
+            Op::Put { key, value: "v".into(), meta: KeyMeta { created: Lsn::new(created), writes: 2, expiry, ..KeyMeta::default() } }
         }),
         3 => (user_key(), value).prop_map(|(key, value)| Op::put(key, value)),
         1 => user_key().prop_map(|key| Op::Delete { key }),
@@ -102,6 +102,8 @@ proptest! {
             let range = KeyRange { start, end };
             prop_assert_eq!(scan_all(rocks, &range, at, limit), scan_all(&model, &range, at, limit));
             let mut snapshot = rocks.snapshot(at);
+            snapshot.prefetch(&[&range.start; 8]);
+            prop_assert_eq!(snapshot.get(Space::User, &range.start, Values::Read).unwrap(), model.get(&range.start, at).unwrap());
             for (space, values) in [(Space::System, Values::Read), (Space::User, Values::Omit)] {
                 prop_assert_eq!(snapshot.get(space, &range.start, values).unwrap(), model.snapshot(at).get(space, &range.start, values).unwrap());
                 let scan = Scan { space, values, ..Scan::new(range.clone(), limit) };

@@ -53,7 +53,7 @@ pub use error::WalError;
 pub use files::{File, Files, ReadOnlyFiles, RealFiles, read_file, replace_file};
 pub use offline::{LogEnd, OfflineLog, OfflineSegment};
 pub use reader::{Chunk, WalReader};
-pub use record::{CommitRecord, Expiry, GcHorizon, KeyMeta, Op, Outcome, Record, ops_digest};
+pub use record::{CommitRecord, Expiry, GcHorizon, KeyMeta, Op, Outcome, Record, Stamp, ops_digest};
 pub use recovery::{Recovery, Truncated};
 pub use removal::Removal;
 pub use wal::{Wal, WalConfig};

@@ -39,7 +39,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use understudy_types::{Lsn, RestorePointName, TimelineId};
 
 pub use self::commit::{CommitRecord, Op, Outcome, ops_digest};
-pub use self::meta::{Expiry, KeyMeta};
+pub use self::meta::{Expiry, KeyMeta, Stamp};
 use crate::segment::{u32_at, u64_at};
 
 pub const RECORD_HEADER_BYTES: u64 = 24;

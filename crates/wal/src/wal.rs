@@ -187,6 +187,11 @@ impl Wal {
         self.shared().spares.ready()
     }
 
+    /// The number of all spares, ready or not.
+    pub fn spares(&self) -> usize {
+        self.shared().spares.count()
+    }
+
     /// The size of the part of the log that is in memory.
     pub fn memory_bytes(&self) -> usize {
         self.shared().lock().ring.bytes()

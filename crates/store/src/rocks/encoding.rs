@@ -30,15 +30,15 @@ pub(super) fn decode_horizon(stored: &[u8]) -> Option<GcHorizon> {
     Some(GcHorizon { versions_below: lsn(*versions), requests_below: lsn(requests) })
 }
 
-/// The version that an operation writes.
-pub(super) fn encode_value(op: &Op, timeline: TimelineId) -> Vec<u8> {
+/// The version that an operation writes. `time_us` completes its stamp; with 0, a plain put stays plain.
+pub(super) fn encode_value(op: &Op, timeline: TimelineId, time_us: i64) -> Vec<u8> {
     let (tag, meta) = match op {
         Op::Delete { .. } => (TAG_DELETION, None),
-        Op::Put { meta, .. } if meta.is_plain() => (TAG_PUT, None),
-        Op::Put { meta, .. } => (TAG_PUT_WITH_METADATA, Some(meta)),
+        Op::Put { meta, .. } if meta.is_plain() && time_us == 0 => (TAG_PUT, None),
+        Op::Put { meta, .. } => (TAG_PUT_WITH_METADATA, Some(meta.committed_at(time_us))),
     };
-    // The operation with its key is longer than the version.
-    let mut out = Vec::with_capacity(usize::try_from(op.encoded_bytes()).unwrap_or_default());
+    let meta_bytes = meta.and_then(|meta| usize::try_from(meta.encoded_bytes()).ok()).unwrap_or_default();
+    let mut out = Vec::with_capacity(5 + meta_bytes + op.value().len());
     out.push(tag);
     out.extend_from_slice(&timeline.get().to_le_bytes());
     if let Some(meta) = meta {

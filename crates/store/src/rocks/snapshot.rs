@@ -1,11 +1,13 @@
 //! Reads of keys and ranges as of one LSN.
 
+use std::collections::HashMap;
+
 use bytes::Bytes;
 use rocksdb::{DB, DBRawIteratorWithThreadMode};
 use understudy_types::{Lsn, Position};
 
 use super::encoding::{Stored, decode_value};
-use super::{RocksStore, options};
+use super::{RocksStore, options, prefetch};
 use crate::api::{Order, Scan, ScanEntry, ScanPage, Snapshot, Space, StoreError, Values, VersionedValue};
 use crate::key;
 
@@ -21,22 +23,45 @@ pub(super) struct RocksSnapshot<'a> {
     at: Lsn,
     /// Shared by the reads of single keys, because creating it costs more than a lookup.
     lookups: Option<RawIterator<'a>>,
+    /// Keys of users, without their values.
+    prefetched: HashMap<Bytes, Option<VersionedValue>>,
 }
 
 impl<'a> RocksSnapshot<'a> {
     pub(super) fn new(store: &'a RocksStore, at: Lsn) -> Self {
-        Self { store, at, lookups: None }
+        Self { store, at, lookups: None, prefetched: HashMap::new() }
+    }
+
+    /// `None` after an error, which the read of the key will meet again.
+    fn prefetch_one(&mut self, key: &Bytes) -> Option<(Bytes, Option<VersionedValue>)> {
+        Some((key.clone(), self.get(Space::User, key, Values::Omit).ok()?))
     }
 }
 
 impl Snapshot for RocksSnapshot<'_> {
     fn get(&mut self, space: Space, key: &[u8], values: Values) -> Result<Option<VersionedValue>, StoreError> {
+        if let (Space::User, Values::Omit, Some(found)) = (space, values, self.prefetched.get(key)) {
+            return Ok(found.clone());
+        }
         let store = self.store;
         let create = || store.db.raw_iterator_cf_opt(&store.family(options::DATA), options::single_key());
         let iterator = self.lookups.get_or_insert_with(create);
         let encoded = key::with_version(key::encode_prefix_in(space, key), self.at);
         iterator.seek(&encoded);
         version_at(store, iterator, &encoded[..encoded.len() - key::VERSION_BYTES], values)
+    }
+
+    fn prefetch(&mut self, keys: &[&Bytes]) {
+        if keys.len() < 2 * prefetch::KEYS_PER_THREAD_MIN {
+            return;
+        }
+        let (store, at) = (self.store, self.at);
+        let open = || {
+            let mut snapshot = Self::new(store, at);
+            move |key: &&Bytes| snapshot.prefetch_one(key)
+        };
+        let found = prefetch::look_up(keys, |key| self.prefetch_one(key), open);
+        self.prefetched.extend(found);
     }
 
     fn scan(&mut self, scan: &Scan) -> Result<ScanPage, StoreError> {

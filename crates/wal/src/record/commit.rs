@@ -27,7 +27,7 @@ const OP_PUT_WITH_METADATA: u8 = 3;
 /// A delete of an empty key: operation and key length.
 const OP_BYTES_MIN: usize = 5;
 /// Operation, key length, value length and metadata.
-const OP_HEAD_BYTES_MAX: usize = 9 + 25;
+const OP_HEAD_BYTES_MAX: usize = 9 + 49;
 const HEAD_BYTES: u64 = 8;
 
 const HAS_REQUEST_ID: u8 = 1;

@@ -110,7 +110,7 @@ fn op() -> impl Strategy<Value = Op> {
     ];
     let meta = (proptest::option::of((1..u64::MAX, any::<u64>())), expiry).prop_map(|(history, expiry)| {
         let (created, writes) = history.unwrap_or((0, 1));
-        KeyMeta { created: Lsn::new(created), writes, expiry }
+        KeyMeta { created: Lsn::new(created), writes, expiry, ..KeyMeta::default() }
     });
     prop_oneof![
         (bytes(20), bytes(100), meta).prop_map(|(key, value, meta)| Op::Put { key, value, meta }),
@@ -130,7 +130,7 @@ fn commit() -> impl Strategy<Value = CommitRecord> {
 
 #[test]
 fn the_format_of_a_commit_with_metadata_is_fixed() {
-    let meta = KeyMeta { created: Lsn::new(0x20), writes: 3, expiry: Expiry::At(9) };
+    let meta = KeyMeta { created: Lsn::new(0x20), writes: 3, expiry: Expiry::At(9), ..KeyMeta::default() };
     let record = Record::Commit(CommitRecord {
         request_id: Some(RequestId::new([0x11; 16])),
         ops: vec![Op::Put { key: "k".into(), value: "v".into(), meta }],
