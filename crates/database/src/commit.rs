@@ -7,9 +7,12 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use understudy_api::error::{Reason, RpcError, UnknownWhy};
-use understudy_engine::{Commit, CommitError, Committed, Condition, Engine, Precondition, Refusal, UnknownReason};
+use understudy_engine::{
+    Commit, CommitError, Committed, Condition, Engine, Lost, Precondition, Refusal, UnknownReason,
+};
 use understudy_rules::access::Caller;
-use understudy_types::{Position, WatchExt};
+use understudy_types::limits::SUBSCRIPTIONS_MAX;
+use understudy_types::{Position, ReplicationName, WatchExt};
 
 use crate::Database;
 
@@ -143,7 +146,32 @@ pub(crate) fn refusal_error(refusal: &Refusal) -> RpcError {
         Refusal::GlobalIdInUse(id) => RpcError::global_id_in_use(id),
         Refusal::UnknownGlobalId(id) => RpcError::unknown_global_id(id),
         Refusal::TooManyPrepared { limit, unit } => RpcError::too_many_prepared(*limit, unit),
+        Refusal::NameInUse { kind, name } => RpcError::name_in_use(kind, name),
+        Refusal::UnknownSlot(name) => RpcError::unknown_slot(name),
+        Refusal::SlotLost { name, why } => slot_lost(name, *why),
+        Refusal::TooManySlots(limit) => {
+            let message = format!("not created: {refusal}; drop a slot, or raise that setting");
+            RpcError::new(Reason::LimitExceeded, message).with("limit", limit)
+        }
+        Refusal::UnknownSubscription(name) => RpcError::unknown_subscription(name),
+        Refusal::TooManySubscriptions => {
+            let message = format!("not created: {refusal}; drop one, or give one several prefixes");
+            RpcError::new(Reason::LimitExceeded, message).with("limit", SUBSCRIPTIONS_MAX)
+        }
+        Refusal::RestoredSubscription(_) => {
+            RpcError::new(Reason::Refused, format!("{refusal}; drop it, and create a new one"))
+        }
+        Refusal::CursorMoved(_) => RpcError::new(Reason::Refused, refusal.to_string()),
     }
+}
+
+pub(crate) fn slot_lost(name: &ReplicationName, why: Lost) -> RpcError {
+    let (why, cause) = match why {
+        Lost::WalRemoved => ("wal_removed", "its WAL exceeded max_slot_wal_keep_size or the free space"),
+        Lost::IdleTimeout => ("idle_timeout", "it had no consumer for idle_replication_slot_timeout"),
+        Lost::Restored => ("restored", "it belongs to the cluster from whose data this one was restored"),
+    };
+    RpcError::slot_lost(name, why, cause)
 }
 
 fn describe(condition: &Condition) -> String {

@@ -14,11 +14,9 @@
 //! back (INV-VISIBLE), so a new watch after that position continues on any node without a hole or a repeat. Where a
 //! failover may lose data, the position is then refused as abandoned.
 
-mod condition;
 mod dispatcher;
 mod index;
 mod page;
-mod ranges;
 
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
@@ -28,22 +26,22 @@ use tokio::time::Instant;
 use understudy_api::error::RpcError;
 use understudy_engine::{ChangesError, Engine, Item};
 use understudy_rules::access::{Caller, KeyUse, Need};
-use understudy_store::KeyRange;
+use understudy_store::{KeyRange, KeySet};
 use understudy_types::limits::{self, WATCH_KEY_BYTES_PER_SLOT, WATCH_KEYS_MAX, WATCHES_MAX};
 use understudy_types::{Position, TimelineId};
 use understudy_wal::Op;
 
 use crate::access::{For, Reader, keys_of};
+use crate::condition::Condition;
+use crate::quotas::paced_bytes;
 use crate::reads::{Consistency, ReadParts};
 use crate::{Database, StoreReads, read_error};
-use condition::Condition;
 use dispatcher::{Dispatcher, Subscription, Work};
 use page::{Batch, PAGE_BYTES, Page};
-use ranges::Ranges;
 
 const OPERATION: &str = "the watch";
-/// Small batches keep the pauses of a user with a limit short.
-const PACED_BATCHES_PER_SECOND: u64 = 4;
+/// What a range needs in the index and in its watcher, besides its keys.
+const RANGE_BYTES: usize = 256;
 
 #[derive(Debug, Clone, Default)]
 pub struct WatchRequest {
@@ -95,12 +93,13 @@ impl Watches {
             dispatcher: Mutex::default(),
             pages_bytes_max: parts.memory.wal_ring_bytes,
             disk_reads: StoreReads::new(parts.memory.store_reads.div_ceil(4).max(2)),
-            condition: Condition::new(parts),
+            condition: Condition::new(OPERATION, parts),
         }
     }
 
-    fn slot(&self, ranges: &Ranges) -> Result<OwnedSemaphorePermit, RpcError> {
-        let count = u32::try_from(1 + ranges.memory_bytes() / WATCH_KEY_BYTES_PER_SLOT).unwrap_or(u32::MAX);
+    fn slot(&self, ranges: &KeySet) -> Result<OwnedSemaphorePermit, RpcError> {
+        let bytes = RANGE_BYTES * ranges.iter().len() + ranges.key_bytes();
+        let count = u32::try_from(1 + bytes / WATCH_KEY_BYTES_PER_SLOT).unwrap_or(u32::MAX);
         Arc::clone(&self.slots).try_acquire_many_owned(count).map_err(|_| RpcError::too_many_watchers(WATCHES_MAX))
     }
 
@@ -128,7 +127,7 @@ impl Database {
         check_request(&ranges, after)?;
         let keys: Vec<KeyUse<'_>> = ranges.iter().map(keys_of).collect();
         self.guard.admit(caller, OPERATION, Need::Keys(&keys), For::AnyNode, 0)?;
-        let ranges = Arc::new(Ranges::new(&ranges));
+        let ranges = Arc::new(KeySet::new(&ranges));
         let slot = self.watches.slot(&ranges)?;
         let consistency = after.map_or(Consistency::Eventual { max_staleness_ms: None }, Consistency::At);
         let point = self.reads.point(OPERATION, &consistency, deadline).await?;
@@ -217,9 +216,7 @@ impl Watch {
             Work::Read { after, pages } => (after, pages),
         };
         let quota = paced.flatten();
-        let rate = quota.as_ref().map(|quota| quota.limits.bytes_per_second).filter(|rate| *rate > 0);
-        let paced_bytes = rate.and_then(|rate| usize::try_from(rate.div_ceil(PACED_BATCHES_PER_SECOND)).ok());
-        let batch = self.read(Batch::new(after, paced_bytes.unwrap_or(usize::MAX).min(PAGE_BYTES)), pages).await?;
+        let batch = self.read(Batch::new(after, paced_bytes(quota.as_ref(), PAGE_BYTES)), pages).await?;
         if let Some(quota) = quota {
             quota.charge(batch.bytes);
         }

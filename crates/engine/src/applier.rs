@@ -11,6 +11,8 @@
 //! While compactions are behind, the store asks for pauses. The applier holds no lock during them, and skips them while the node is
 //! sealed or opens a timeline, so that they do not delay a failover.
 //!
+//! A delayed standby applies only the records that are due ([`crate::delay`]). Waiting for one does not count as a stall.
+//!
 //! An error of the WAL or the store is recorded, and the process exits. A full disk is the only exception: the store
 //! refuses the batch, and the applier retries. Meanwhile the WAL keeps the data, and reads go on. If the store does not
 //! recover although the disk has space, the process exits as well: the node would look healthy and finish no commit.
@@ -19,9 +21,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
-use understudy_types::{Lsn, Position, WatchExt, WatchReceiverExt};
-use understudy_wal::{Chunk, Decoder, Record, WalError};
+use understudy_types::{Lsn, WatchExt, WatchReceiverExt};
+use understudy_wal::{Chunk, DecodedRecord, Decoder, Record, WalError};
 
+use crate::catalog::Catalog;
+use crate::delay::{Arrivals, DelaySetting};
+use crate::draft::Halt;
 use crate::error::EngineFailure;
 use crate::shared::Shared;
 
@@ -30,6 +35,9 @@ const BATCH_BYTES_MAX: usize = 1 << 20;
 
 /// How often to retry while the disk is full.
 const FULL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How often to read the clock while a record waits for the delay, because the clock may jump.
+const CLOCK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long the store may refuse writes while the disk has space. It checks every 5 seconds, and then has to flush.
 const RECOVERY_TIME_MAX: Duration = Duration::from_secs(15);
@@ -40,7 +48,7 @@ enum Progress {
     Applied,
     /// Everything safe is applied.
     Idle,
-    /// The store takes the next batch after this time.
+    /// The store takes the next batch after this time, or the next record is due then.
     Paused(Duration),
     /// The disk is full.
     Full,
@@ -50,6 +58,10 @@ pub(crate) struct Applier {
     shared: Arc<Shared>,
     flushed: watch::Receiver<Lsn>,
     safe: watch::Receiver<Lsn>,
+    delay: watch::Receiver<DelaySetting>,
+    arrivals: Arrivals,
+    /// At most one batch that was read, and waits for the delay or for space.
+    unapplied: Vec<DecodedRecord>,
     stopping: watch::Receiver<bool>,
     wal_failure: watch::Receiver<Option<Arc<WalError>>>,
     /// The boot time since which the store refuses writes although the disk has space.
@@ -63,6 +75,9 @@ impl Applier {
         Ok(Self {
             flushed: shared.wal.flushed(),
             safe: shared.safe.subscribe(),
+            delay: shared.apply_delay.subscribe(),
+            arrivals: Arrivals::default(),
+            unapplied: Vec::new(),
             stopping: shared.stopping.subscribe(),
             wal_failure: shared.wal.failure(),
             refused_since: None,
@@ -98,7 +113,8 @@ impl Applier {
     }
 
     fn apply_next(&mut self) -> Result<Progress, EngineFailure> {
-        let mut reader = self.shared.reader();
+        let shared = Arc::clone(&self.shared);
+        let mut reader = shared.reader();
         let session = self.shared.session();
         // Both LSNs are read while the reader is locked, because a truncation resets them before it releases this lock.
         // And they are read after the session: a flush LSN from before a truncation must not release commits of a
@@ -108,13 +124,29 @@ impl Applier {
         if let Some(session) = session {
             session.flushed.release(flushed);
         }
+        let delay = self.delay.get_and_update().in_effect();
         let pause = self.shared.store.pause();
         if !pause.is_zero() && self.shared.is_safe_gate_open() {
             return Ok(Progress::Paused(pause));
         }
-        let Some(chunk) = reader.read(safe.min(flushed), BATCH_BYTES_MAX)? else { return Ok(Progress::Idle) };
-        let observed = self.shared.observer().map(|observer| (observer, Instant::now()));
-        let visible = match apply(&self.shared, &chunk) {
+        let observed = self.shared.observer().map(|_| Instant::now());
+        let limit = safe.min(flushed);
+        // A truncation has moved the reader back.
+        if self.unapplied.last().is_some_and(|last| last.end != reader.position()) {
+            self.unapplied.clear();
+        }
+        if self.unapplied.is_empty()
+            && let Some(chunk) = reader.read(limit, BATCH_BYTES_MAX)?
+        {
+            self.unapplied = decode(&self.shared, &chunk)?;
+        }
+        let (count, wait) = self.count_due(limit, delay);
+        if count == 0 {
+            return Ok(wait.map_or(Progress::Idle, |wait| Progress::Paused(wait.min(CLOCK_INTERVAL))));
+        }
+        let start = self.shared.visible_now().lsn;
+        let visible = self.unapplied[count - 1].position();
+        match apply(&self.shared, &self.unapplied[..count]) {
             Err(failure) if failure.is_no_space() => {
                 let now = self.shared.clock.boot_time();
                 let has_space = !self.shared.space.get().refuses_writes;
@@ -122,28 +154,39 @@ impl Applier {
                 if self.refused_since.is_some_and(|since| now.saturating_sub(since) >= RECOVERY_TIME_MAX) {
                     return Err(failure);
                 }
-                // Nothing of the chunk was applied, so it is read again.
-                *reader = self.shared.wal.reader(self.shared.visible_now().lsn);
                 return Ok(Progress::Full);
             }
             applied => applied?,
-        };
+        }
+        self.unapplied.drain(..count);
         self.refused_since = None;
-        if let Some((observer, began)) = observed {
-            observer.applied(chunk.start, visible.lsn, began, Instant::now());
+        if let Some((observer, began)) = self.shared.observer().zip(observed) {
+            observer.applied(start, visible.lsn, began, Instant::now());
         }
         self.shared.publish_visible(visible);
         drop(reader);
         Ok(Progress::Applied)
     }
 
+    /// How many of the unapplied records are due, and how long the next one waits for the delay. The safe LSN, and with it `limit`,
+    /// may have gone back since they were read.
+    fn count_due(&mut self, limit: Lsn, delay: Duration) -> (usize, Option<Duration>) {
+        let due = self.arrivals.due(&self.shared, delay);
+        let safe = &self.unapplied[..self.unapplied.partition_point(|record| record.end <= limit)];
+        let waiting = safe.iter().enumerate().find_map(|(at, record)| Some((at, due.wait_of(record)?)));
+        let time_us = waiting.map(|(at, _)| safe[at].time_us);
+        self.shared.delayed_time_us.send_if_modified(|known| std::mem::replace(known, time_us) != time_us);
+        waiting.map_or((safe.len(), None), |(at, wait)| (at, Some(wait)))
+    }
+
     fn wait(&mut self, limit: Option<Duration>) {
-        let Self { flushed, safe, stopping, wal_failure, runtime, .. } = self;
+        let Self { flushed, safe, delay, stopping, wal_failure, runtime, .. } = self;
         // Any change wakes the thread; the next step reads all of them. The senders outlive this thread.
         runtime.block_on(async {
             tokio::select! {
                 _ = flushed.changed() => {}
                 _ = safe.changed() => {}
+                _ = delay.changed() => {}
                 _ = stopping.changed() => {}
                 _ = wal_failure.changed() => {}
                 () = async { tokio::time::sleep(limit.unwrap_or_default()).await }, if limit.is_some() => {}
@@ -152,19 +195,37 @@ impl Applier {
     }
 }
 
-fn apply(shared: &Shared, chunk: &Chunk) -> Result<Position, EngineFailure> {
+fn decode(shared: &Shared, chunk: &Chunk) -> Result<Vec<DecodedRecord>, EngineFailure> {
     let config = &shared.config;
     let decoder = Decoder::new(config.system_id, config.segment_size, &shared.wal.history());
-    let mut applied = shared.visible_now();
-    let mut records = Vec::new();
+    let mut records: Vec<DecodedRecord> = Vec::new();
     for decoded in decoder.decode(chunk.start, &chunk.bytes) {
-        let record = decoded.map_err(|source| EngineFailure::Damaged { lsn: applied.lsn, source: Arc::new(source) })?;
-        applied = record.position();
-        records.push(record);
+        let lsn = records.last().map_or(chunk.start, |last| last.end);
+        records.push(decoded.map_err(|source| EngineFailure::Damaged { lsn, source: Arc::new(source) })?);
     }
-    shared.store.apply(&records)?;
+    Ok(records)
+}
+
+fn apply(shared: &Shared, records: &[DecodedRecord]) -> Result<(), EngineFailure> {
+    shared.store.apply(records)?;
     if records.iter().any(|record| matches!(record.record, Record::GcHorizon(_))) {
         shared.horizon.send_replace(shared.store.horizon().versions_below);
     }
-    Ok(applied)
+    note_catalog(shared, records).map_err(Halt::into_store_error)?;
+    Ok(())
+}
+
+fn note_catalog(shared: &Shared, records: &[DecodedRecord]) -> Result<(), Halt> {
+    let mut changed = None;
+    for decoded in records {
+        if let Record::Commit(commit) = &decoded.record
+            && Catalog::is_changed_by(commit)
+        {
+            changed.get_or_insert_with(|| Catalog::clone(&shared.catalog.get())).note(decoded.position(), commit)?;
+        }
+    }
+    if let Some(changed) = changed {
+        shared.catalog.send_replace(Arc::new(changed));
+    }
+    Ok(())
 }

@@ -63,16 +63,21 @@ impl Engine {
     ///
     /// `after` may lie within a record, whose commit then comes first. Such a call reads the segment from its start.
     pub fn changes(&self, after: Lsn, bytes_max: usize) -> Result<Option<Changes>, ChangesError> {
+        Ok(changes_of(self.records_after(after, bytes_max)?))
+    }
+
+    /// The records that [`Engine::changes`] reads.
+    pub(crate) fn records_after(&self, after: Lsn, bytes_max: usize) -> Result<Vec<DecodedRecord>, ChangesError> {
         let size = self.wal().segment_size();
         let (after, visible) = (after.max(size.log_start()), self.shared().visible_now().lsn);
         if after >= visible {
-            return Ok(None);
+            return Ok(Vec::new());
         }
         self.check_changes_kept(after)?;
         // The checksum of a record covers its LSN, so this succeeds only if a record begins here. If the cause of a
         // failure is damage, the search finds it again.
         if let Ok(records) = self.records(after, visible, bytes_max) {
-            return Ok(changes_of(records));
+            return Ok(records);
         }
         let mut from = size.start_of(size.segment_of(after));
         loop {
@@ -81,7 +86,7 @@ impl Engine {
             let count = passed.clone().count();
             from = passed.last().map_or(from, |record| record.end);
             if count < records.len() {
-                return Ok(changes_of(self.records(from, visible, bytes_max)?));
+                return self.records(from, visible, bytes_max);
             }
         }
     }

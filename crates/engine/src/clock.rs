@@ -9,7 +9,7 @@ pub const RECORD_TIME_AHEAD_US_MAX: i64 = 1_000_000;
 
 pub trait Clock: Send + Sync + 'static {
     /// Wall-clock time in microseconds since 1970. It may jump back. WAL records contain it, for people and for recovery
-    /// up to a point in time; no decision of a running cluster depends on it.
+    /// up to a point in time. In a running cluster it decides only which of two concurrent writes wins a conflict.
     fn now_us(&self) -> i64;
 
     /// Measures how long commits wait and how long history is kept.

@@ -1,29 +1,31 @@
 //! What the sequencer makes of a request: a record to append, a refusal, or an answer without a write.
 //!
-//! The decider knows what the store does not know yet: the pending commits, the locks, and how far expiry has come. It
-//! changes these only in [`Decider::note`], when a record was really appended.
+//! The decider knows what the store does not know yet: the pending commits, the locks, the catalog, and how far expiry has
+//! come. It changes these only in [`Decider::note`], when a record was really appended.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use understudy_store::{Snapshot, Space, StoreError, UsedRequest, Values, VersionedValue};
 use understudy_types::limits::{LimitError, TXN_PAGES_MAX};
 use understudy_types::{Lsn, Position, RequestId};
 use understudy_wal::{CommitRecord, Expiry, Op, Outcome, max_commit_bytes, ops_digest};
 
+use crate::catalog::Catalog;
 use crate::commit::{CommitError, Condition, Precondition};
 use crate::draft::{Draft, Halt};
 use crate::evaluate::Evaluation;
 use crate::expiry::Expirer;
-use crate::leases;
 use crate::locks::Locks;
 use crate::pending::Pending;
 use crate::queue::Decision;
 use crate::request::{Action, Output, Refusal, Request};
 use crate::session::Session;
 use crate::shared::Shared;
+use crate::stamps::{self, Stamper};
 use crate::tables::{self, StoredPrepared, millis};
-use crate::two_phase;
+use crate::{leases, slots, subscriptions, two_phase};
 
 /// Larger results are read again by the caller, so that commits that wait for a standby hold little memory.
 const KEPT_RESULT_BYTES_MAX: usize = 16 << 10;
@@ -40,6 +42,9 @@ pub(crate) struct Decider {
     session: Arc<Session>,
     pub pending: Pending,
     locks: Locks,
+    catalog: Catalog,
+    /// No user's key has changed after this LSN.
+    keys_changed: Lsn,
     pub expirer: Expirer,
     /// Whether records may have metadata. Once one had, all must have it, whatever the cluster version says: the version
     /// of a restored cluster begins anew.
@@ -51,16 +56,31 @@ impl Decider {
         shared: Arc<Shared>,
         session: Arc<Session>,
         pending: Pending,
-        locks: Locks,
+        (locks, catalog): (Locks, Catalog),
         has_metadata: bool,
     ) -> Self {
         *session.prepared.lock() = locks.summary();
         let expirer = Expirer::new(&session.timers, has_metadata);
-        Self { shared, session, pending, locks, expirer, has_metadata }
+        let keys_changed = shared.wal.end().lsn;
+        Self { shared, session, pending, locks, catalog, keys_changed, expirer, has_metadata }
     }
 
     fn now_ms(&self) -> u64 {
         self.session.timers.clock_ms(self.shared.clock.monotonic())
+    }
+
+    /// Announces the keys whose previous versions a batch will read.
+    pub(crate) fn prefetch<'a>(&self, snapshot: &mut dyn Snapshot, written: impl Iterator<Item = &'a Bytes>) {
+        if self.has_metadata {
+            let pending = self.pending.keys(Space::User);
+            snapshot.prefetch(&written.filter(|key| !pending.contains_key(*key)).collect::<Vec<_>>());
+        }
+    }
+
+    /// Stamps and takes the writes of a client or of expiry.
+    fn finish(&self, draft: &mut Draft<'_>, time_us: i64) -> Result<CommitRecord, Halt> {
+        Stamper { catalog: &self.catalog, time_us, may_omit_time: self.shared.store.has_metadata() }.stamp(draft)?;
+        Ok(draft.finish())
     }
 
     /// The time until [`Decider::expire`] has work; `None` if nothing can expire.
@@ -68,12 +88,14 @@ impl Decider {
         self.expirer.wait(&self.session.timers, self.now_ms(), self.shared.visible_now().lsn)
     }
 
-    /// `snapshot` must be at the visible LSN to which the pending commits were pruned.
+    /// `snapshot` must be at the visible LSN to which the pending commits were pruned. `time_us` is the time that the
+    /// record gets.
     pub(crate) fn commit(
         &mut self,
         snapshot: &mut dyn Snapshot,
         asked: CommitRecord,
         preconditions: &[Precondition],
+        time_us: i64,
     ) -> Result<Verdict, StoreError> {
         if let Some(decision) = self.repeated(asked.request_id, || ops_digest(&asked.ops))? {
             return Ok(Verdict::Answer(decision));
@@ -90,12 +112,12 @@ impl Decider {
                     return Ok(Verdict::Answer(Decision::Rejected { error, basis: draft.basis }));
                 }
             }
-            let record = if self.has_metadata { self.with_metadata(draft, &asked)? } else { asked };
+            let record = if self.has_metadata { self.with_metadata(draft, &asked, time_us)? } else { asked };
             Ok(Verdict::Append { record, succeeded: true, output: Output::None })
         })
     }
 
-    fn with_metadata(&self, draft: &mut Draft<'_>, asked: &CommitRecord) -> Result<CommitRecord, Halt> {
+    fn with_metadata(&self, draft: &mut Draft<'_>, asked: &CommitRecord, time_us: i64) -> Result<CommitRecord, Halt> {
         for op in &asked.ops {
             let previous = draft.get(Space::User, op.key(), Values::Omit)?;
             match op {
@@ -103,7 +125,7 @@ impl Decider {
                 Op::Delete { key } => draft.set(key, previous.map(|previous| previous.meta), None),
             }
         }
-        let mut record = CommitRecord { request_id: asked.request_id, ..draft.finish() };
+        let mut record = CommitRecord { request_id: asked.request_id, ..self.finish(draft, time_us)? };
         if asked.request_id.is_some() && (record.ops.len() != asked.ops.len() || record.has_metadata()) {
             record.outcome = Some(asked.request_outcome());
         }
@@ -112,7 +134,7 @@ impl Decider {
         Ok(record)
     }
 
-    /// `time_us` is the time that the record gets. For `snapshot`, see [`Decider::commit`].
+    /// For `snapshot` and `time_us`, see [`Decider::commit`].
     pub(crate) fn request(
         &mut self,
         snapshot: &mut dyn Snapshot,
@@ -126,16 +148,18 @@ impl Decider {
         self.has_metadata = true;
         self.with_draft(snapshot, |draft| {
             let (succeeded, output) = self.run(draft, request, time_us)?;
-            let is_keep_alive = matches!(request.action, Action::KeepAlive(_));
-            if is_keep_alive {
+            if let Action::KeepAlive(_) = request.action {
                 self.shared.count(|stats| stats.keep_alives += 1);
             }
-            if is_keep_alive && draft.written().0 == 0 {
+            if request.action.may_be_unwritten() && draft.written().0 == 0 {
                 return Ok(Verdict::Answer(Decision::Unwritten { output, basis: draft.basis }));
             }
             let outcome = request.request_id.map(|_| Outcome { digest, succeeded });
-            let record = CommitRecord { request_id: request.request_id, outcome, ..draft.finish() };
-            if let Action::Txn(_) = request.action {
+            // A source's writes keep their stamps.
+            let is_merge = matches!(request.action, Action::Merge(_));
+            let writes = if is_merge { draft.finish() } else { self.finish(draft, time_us)? };
+            let record = CommitRecord { request_id: request.request_id, outcome, ..writes };
+            if let Action::Txn(_) | Action::Merge(_) = request.action {
                 self.locks.check_writes(record.ops.iter().map(Op::key), draft)?;
             }
             self.check_size(record.encoded_bytes())?;
@@ -161,6 +185,16 @@ impl Decider {
                 return Ok((leases::revoke(draft, &self.locks, *lease, author, now_ms)?, Output::None));
             }
             Action::Finish { id, commit } => return two_phase::finish(draft, id, *commit, author, now_ms).map(done),
+            Action::Slot(name, action) => {
+                return slots::run(draft, &self.catalog, name, action, self.keys_changed).map(done);
+            }
+            Action::Subscription(name, action) => {
+                return subscriptions::run(draft, &self.catalog, name, action).map(done);
+            }
+            Action::Merge(merge) => return merge.run(draft, &self.catalog, time_us, self.record_bytes_max()).map(done),
+            Action::Sweep { keys, written } => {
+                return stamps::sweep(draft, &self.catalog, keys, *written, time_us).map(done);
+            }
         };
         draft.pages_left = TXN_PAGES_MAX;
         let mut evaluation = Evaluation::new(draft, author, now_ms);
@@ -170,7 +204,8 @@ impl Decider {
         if let (Some(id), Some(reads)) = (id, evaluation.reads) {
             let writes = draft.finish();
             // Committing must not fail, so its size is checked now.
-            self.check_size(writes.encoded_bytes() + two_phase::FINISH_BYTES)?;
+            let stamp_bytes: u64 = writes.ops.iter().map(stamps::stamp_bytes_max).sum();
+            self.check_size(writes.encoded_bytes() + stamp_bytes + two_phase::FINISH_BYTES)?;
             if writes.system.iter().any(|op| *op.key() == tables::CLOCK_KEY) {
                 draft.store_clock(now_ms)?;
             }
@@ -188,12 +223,13 @@ impl Decider {
         &mut self,
         snapshot: &mut dyn Snapshot,
         has_space: bool,
+        time_us: i64,
     ) -> Result<Option<CommitRecord>, StoreError> {
         let now_ms = self.now_ms();
         let mut draft = Draft::new(snapshot, &self.pending, &|| false);
         let expired = self.expirer.step(&mut draft, (&self.session.timers, &self.locks), now_ms, has_space);
         let expired = expired.map_err(Halt::into_store_error)?;
-        let record = draft.finish();
+        let record = self.finish(&mut draft, time_us).map_err(Halt::into_store_error)?;
         self.shared.count(|stats| {
             stats.expired_keys += record.ops.len() as u64;
             stats.expired_leases += expired.leases;
@@ -202,11 +238,15 @@ impl Decider {
     }
 
     /// Must see every commit that is appended.
-    pub(crate) fn note(&mut self, position: Position, commit: &CommitRecord) {
-        self.pending.add(position, commit);
+    pub(crate) fn note(&mut self, position: Position, time_us: i64, commit: &CommitRecord) {
+        self.pending.add(position, time_us, commit);
+        if !commit.ops.is_empty() {
+            self.keys_changed = position.lsn;
+        }
         if commit.system.is_empty() {
             return;
         }
+        self.catalog.note(position, commit).expect("it was just encoded");
         self.expirer.note(commit, self.now_ms());
         for op in &commit.system {
             if let (Op::Delete { .. }, Some(lease)) = (op, tables::lease_of(op.key())) {
@@ -266,8 +306,12 @@ impl Decider {
         }))
     }
 
+    fn record_bytes_max(&self) -> u64 {
+        max_commit_bytes(self.shared.config.segment_size).min(RECORD_BYTES_MAX)
+    }
+
     fn check_size(&self, found: u64) -> Result<(), LimitError> {
-        let max = max_commit_bytes(self.shared.config.segment_size).min(RECORD_BYTES_MAX);
+        let max = self.record_bytes_max();
         let exceeded = LimitError::Exceeded { what: "the commit", found, max, unit: "bytes in the WAL" };
         if found > max { Err(exceeded) } else { Ok(()) }
     }

@@ -4,9 +4,11 @@
 
 use std::time::Duration;
 
-use understudy_store::{KeyRange, Order, Values};
+use understudy_store::{KeyRange, KeySet, Order, Values};
 
 use crate::request::Action;
+use crate::slots::SlotAction;
+use crate::subscriptions::SubscriptionAction;
 use crate::tables::millis;
 use crate::txn::{Compare, Lifetime, Step, Target, Txn};
 
@@ -19,6 +21,10 @@ pub(crate) fn digest(action: &Action) -> u64 {
         Action::Revoke(lease) => digest.add(4, &[], &[lease.get()]),
         Action::Prepare { id, txn } => digest.add(5, &[id.as_str().as_bytes()], &[]).txn(txn),
         Action::Finish { id, commit } => digest.add(6, &[id.as_str().as_bytes()], &[u64::from(*commit)]),
+        Action::Slot(name, action) => digest.add(7, &[name.as_str().as_bytes()], &[]).slot(action),
+        Action::Subscription(name, action) => digest.add(8, &[name.as_str().as_bytes()], &[]).subscription(action),
+        // These can be repeated without a request id.
+        Action::Merge(_) | Action::Sweep { .. } => digest.add(9, &[], &[]),
     };
     u64::from_le_bytes(*digest.0.finalize().as_bytes().first_chunk().expect("32 bytes"))
 }
@@ -53,6 +59,31 @@ impl Digest {
         match end {
             Some(end) => self.add(11, &[start, end], &[]),
             None => self.add(12, &[start], &[]),
+        }
+    }
+
+    fn key_set(&mut self, keys: &KeySet) -> &mut Self {
+        keys.iter().fold(self, Self::range)
+    }
+
+    fn slot(&mut self, action: &SlotAction) -> &mut Self {
+        match action {
+            SlotAction::Create { slot, .. } => {
+                let subscriber = slot.subscriber.unwrap_or_default().get();
+                slot.keys.iter().fold(self.add(50, &[], &[slot.is_temporary.into(), subscriber]), Self::key_set)
+            }
+            SlotAction::Advance { position, .. } => self.add(51, &[], &[position.lsn.get()]),
+            SlotAction::Lose { .. } => self.add(52, &[], &[]),
+            SlotAction::Drop => self.add(53, &[], &[]),
+        }
+    }
+
+    /// Leaves out what the server adds to a client's request, which may differ in a retry.
+    fn subscription(&mut self, action: &SubscriptionAction) -> &mut Self {
+        match action {
+            SubscriptionAction::Create { subscription, .. } => self.add(60, &[], &[]).key_set(&subscription.keys),
+            SubscriptionAction::Change { .. } => self.add(61, &[], &[]),
+            SubscriptionAction::Drop { .. } => self.add(62, &[], &[]),
         }
     }
 

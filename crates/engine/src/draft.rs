@@ -201,7 +201,9 @@ impl<'a> Draft<'a> {
             None => KeyMeta { expiry, ..KeyMeta::default() },
             // A commit counts as one write, however often it writes the key.
             Some(own) if !own.version.lsn.is_valid() => KeyMeta { expiry, ..own.meta },
-            Some(earlier) => KeyMeta { expiry, writes: earlier.meta.writes.saturating_add(1), ..earlier.meta },
+            Some(VersionedValue { meta: KeyMeta { created, writes, .. }, .. }) => {
+                KeyMeta { created: *created, writes: writes.saturating_add(1), expiry, ..KeyMeta::default() }
+            }
         };
         self.set(key, previous.map(|previous| previous.meta), Some((value, meta)));
     }
@@ -223,6 +225,21 @@ impl<'a> Draft<'a> {
         self.key_bytes += key.len();
         let after = after.map(|(value, meta)| VersionedValue { value, version: Position::default(), meta });
         writes.entry(key).or_insert(Write { after: None, before, order }).after = after;
+    }
+
+    /// Passes each user's key that the draft changes to `revise`, with its metadata before and after. `revise` may use the
+    /// draft for system keys.
+    pub(crate) fn revise_writes(
+        &mut self,
+        mut revise: impl FnMut(&mut Self, &Bytes, Option<&KeyMeta>, Option<&mut KeyMeta>) -> Result<(), Halt>,
+    ) -> Result<(), Halt> {
+        let mut writes = std::mem::take(&mut self.writes[Space::User as usize]);
+        let mut changed = writes.iter_mut().filter(|(_, write)| write.before.is_some() || write.after.is_some());
+        let outcome = changed.try_for_each(|(key, write)| {
+            revise(self, key, write.before.as_ref(), write.after.as_mut().map(|after| &mut after.meta))
+        });
+        self.writes[Space::User as usize] = writes;
+        outcome
     }
 
     /// The number of keys that were written, and their size.

@@ -8,16 +8,17 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use understudy_rules::disk::DiskSpace;
 use understudy_store::Store;
 use understudy_types::{Lsn, Position, TimelineHistory, TimelineId, WatchExt};
 use understudy_wal::{Files, Recovery, Wal, WalConfig};
 
 use crate::applier::Applier;
-use crate::checkpointer::{Checkpointer, Retention, RetentionSettings};
+use crate::catalog::Catalog;
+use crate::checkpointer::Checkpointer;
 use crate::clock::Clock;
 use crate::commit::UnknownReason;
 use crate::config::EngineConfig;
+use crate::draft::{Draft, Halt};
 use crate::error::{
     BeginTimelineError, EngineFailure, OpenError, OpenPrimaryError, ReceiveError, RejoinError, RoleError, SealError,
     StopError,
@@ -25,6 +26,7 @@ use crate::error::{
 use crate::hold::Hold;
 use crate::locks::PreparedSummary;
 use crate::observe::{Mark, Observer, TxnStats};
+use crate::pending::Pending;
 use crate::roles::{self, Rejoined, Role};
 use crate::session::Session;
 use crate::shared::Shared;
@@ -86,7 +88,12 @@ impl Engine {
         let durable = store.durable_applied()?.lsn;
         let (wal, recovery) = Wal::open(files, wal_config, durable)?;
         let visible = check_store(store.applied(), &recovery, config.segment_size.log_start())?;
-        let shared = Arc::new(Shared::new(config, wal, store, clock, visible));
+        let catalog = Catalog::read(
+            &mut Draft::new(&mut *store.snapshot(visible.lsn), &Pending::default(), &|| false),
+            config.system_id,
+        );
+        let catalog = catalog.map_err(Halt::into_store_error)?;
+        let shared = Arc::new(Shared::new(config, wal, store, clock, visible, catalog));
         let applier = Applier::new(Arc::clone(&shared))
             .map_err(|source| EngineFailure::Thread { name: "applier", source: Arc::new(source) })?;
         let thread = threads::spawn(&shared, "applier", move || applier.run())?;
@@ -140,6 +147,11 @@ impl Engine {
         self.shared().horizon.subscribe()
     }
 
+    /// The slots and subscriptions. They include every commit that is visible.
+    pub fn catalog(&self) -> watch::Receiver<Arc<Catalog>> {
+        self.shared().catalog.subscribe()
+    }
+
     /// Sets how long old versions can be read (default 5 minutes). Only the primary uses this setting; the standbys
     /// follow it through the WAL.
     pub fn set_history_retention(&self, retention: Duration) {
@@ -158,10 +170,15 @@ impl Engine {
         self.shared().history_holds.with(|holds| holds.values().min().copied())
     }
 
-    /// Sets the lowest position at which any node of the cluster is reading; `None` if there is none. The primary keeps
-    /// history from there on, but at most for a day.
-    pub fn set_history_needed(&self, from: Option<Lsn>) {
-        self.shared().history_retention.set_needed(from);
+    /// Sets the lowest positions at which this node and the standbys are reading; `None` if there is none. The primary
+    /// keeps history from there on: for its own reads at most for a day.
+    pub fn set_history_needed(&self, here: Option<Lsn>, by_standbys: Option<Lsn>) {
+        self.shared().history_retention.set_needed(here, by_standbys);
+    }
+
+    /// Sets how long history is kept for reads on standbys at most (default 1 day).
+    pub fn set_max_standby_delay(&self, delay: Duration) {
+        self.shared().history_retention.set_standby_delay(delay);
     }
 
     /// Sets how long a request id is remembered, so that a repeated commit takes effect only once (default 1 hour).
@@ -192,41 +209,6 @@ impl Engine {
     /// The first fatal error; `None` while there is none. After it the process must exit.
     pub fn failure(&self) -> watch::Receiver<Option<Arc<EngineFailure>>> {
         self.shared().failure.subscribe()
-    }
-
-    /// No WAL is removed before the first call: call [`Engine::hold_wal`] first.
-    pub fn set_retention(&self, settings: RetentionSettings) {
-        self.shared().retention_settings.send_replace(Some(settings));
-    }
-
-    /// Sets the free disk space, as last measured. New commits are refused while it is too low for writes, and
-    /// checkpoints run more often the lower it gets. Until the first call, the space counts as unlimited.
-    pub fn set_space(&self, space: DiskSpace) {
-        self.shared().space.send_if_modified(|present| std::mem::replace(present, space) != space);
-    }
-
-    /// Keeps the WAL from `from` on for `owner` until the hold is dropped. WAL that is already removed does not come
-    /// back: see [`Retention::oldest`].
-    pub fn hold_wal(&self, owner: &str, from: Lsn) -> Hold {
-        tracing::debug!(owner, %from, "holding wal");
-        Hold::new(&self.shared().wal_holds, from)
-    }
-
-    /// The first LSN that a hold keeps; `None` without holds.
-    pub fn held_wal(&self) -> Option<Lsn> {
-        self.shared().wal_holds.with(|holds| holds.values().min().copied())
-    }
-
-    /// The last checkpoint and the kept WAL, for status and metrics.
-    pub fn retention(&self) -> Retention {
-        let (wal, known) = (&self.shared().wal, self.shared().retention.get());
-        let oldest = wal.first();
-        Retention { oldest, wal_bytes: wal.flushed().get().saturating_since(oldest), ..known }
-    }
-
-    /// Like [`Engine::retention`], updated after each checkpoint and each removal of WAL.
-    pub fn watch_retention(&self) -> watch::Receiver<Retention> {
-        self.shared().retention.subscribe()
     }
 
     /// Registers the observer of commits. Only the first call has an effect.

@@ -13,7 +13,7 @@ use understudy_types::limits::{
     COMMIT_OPERATIONS_MAX, TXN_KEYS_MAX, TXN_PAGES_MAX, TXN_READ_BYTES_MAX, TXN_RESULT_BYTES_MAX, at_most,
 };
 use understudy_types::{LeaseId, Lsn, Position};
-use understudy_wal::Expiry;
+use understudy_wal::{Expiry, KeyMeta, Stamp};
 
 use crate::draft::{Draft, Halt, Visit};
 use crate::leases;
@@ -58,6 +58,8 @@ fn number(value: &[u8]) -> Option<i64> {
 /// What a reader sees of an entry.
 pub(crate) fn item(draft: &mut Draft<'_>, entry: ScanEntry) -> Result<Item, Halt> {
     let ScanEntry { key, value, version, meta } = entry;
+    // Stamps are only for replication, and a transaction's own writes have none yet.
+    let meta = KeyMeta { stamp: Stamp::default(), ..meta };
     let left_ms = match meta.expiry {
         Expiry::Never => None,
         Expiry::At(deadline_ms) => Some(deadline_ms.saturating_sub(draft.clock_ms()?)),

@@ -15,13 +15,16 @@
 //! | `decider`, `draft` | what a request writes, given the latest state | the sequencer thread |
 //! | `txn`, `evaluate` | transactions and their meaning | the sequencer thread, and readers |
 //! | `tables`, `leases`, `expiry`, `two_phase`, `locks` | system keys, and the features that they carry | the sequencer thread |
-//! | `read` | reads at a position | a thread that may block |
-//! | `applier` | makes safe commits visible | the applier thread |
+//! | `catalog`, `slots`, `subscriptions` | what is stored about replication to and from other systems | the sequencer thread, and the applier |
+//! | `stamps`, `merge` | which write wins across clusters; applying a source's commits | the sequencer thread |
+//! | `read`, `logical` | reads at a position; reads for slots and subscriptions | a thread that may block |
+//! | `applier`, `delay` | makes safe commits visible, on a delayed standby later | the applier thread |
 //! | `changes` | reads committed changes from the WAL | any thread that may block |
-//! | `checkpointer` | flushes the store, removes old WAL | the checkpointer thread |
+//! | `checkpointer`, `retention` | flushes the store, removes old WAL | the checkpointer thread |
 //! | `gc` | how much history is kept | the sequencer thread |
 //! | `submit` | a commit from its call to its answer | the caller's task |
 //! | `markers` | restore points, and the early end of a WAL segment | the caller's task |
+//! | `async_lag` | holds back acknowledgements for `max_async_lag` | the caller's task |
 //! | `waiters` | commits that wait for an LSN | the caller's task; released by the thread that moves the LSN |
 //! | `waiting` | lists and cancels waiting commits | the node's services |
 //!
@@ -33,12 +36,15 @@
 //! confirms the primary, and the role. The engine refuses calls that do not fit its current role (INV-FENCED).
 
 mod applier;
+mod async_lag;
+mod catalog;
 mod changes;
 mod checkpointer;
 mod clock;
 mod commit;
 mod config;
 mod decider;
+mod delay;
 mod digest;
 mod draft;
 mod engine;
@@ -49,17 +55,23 @@ mod gc;
 mod hold;
 mod leases;
 mod locks;
+mod logical;
 mod markers;
+mod merge;
 mod observe;
 mod pending;
 mod queue;
 mod read;
 mod request;
+mod retention;
 mod roles;
 mod sequencer;
 mod session;
 mod shared;
+mod slots;
+mod stamps;
 mod submit;
+mod subscriptions;
 mod tables;
 mod threads;
 mod two_phase;
@@ -67,6 +79,8 @@ mod txn;
 mod waiters;
 mod waiting;
 
+pub use async_lag::AsyncLagState;
+pub use catalog::Catalog;
 pub use changes::{Changes, ChangesError, CommitChanges};
 pub use checkpointer::{Retention, RetentionSettings};
 pub use clock::{Clock, RECORD_TIME_AHEAD_US_MAX, SystemClock};
@@ -79,10 +93,14 @@ pub use error::{
 };
 pub use hold::Hold;
 pub use locks::PreparedSummary;
+pub use logical::{Part, SlotChanges, SlotCommit};
 pub use markers::RestorePoint;
+pub use merge::{Conflict, ConflictWrite, KeyChange, Merge};
 pub use observe::{Finished, Mark, Observer, TraceContext, TxnStats};
 pub use read::{ItemPage, Lease, LeaseKeys, PreparedTxn};
 pub use request::{Action, Author, Executed, Output, Refusal, Request};
 pub use roles::{Rejoined, Role};
+pub use slots::{Lost, SLOT_STEP_BYTES, Slot, SlotAction};
+pub use subscriptions::{Connection, Cursor, FirstCopy, Progress, Subscription, SubscriptionAction, SubscriptionState};
 pub use txn::{Compare, Deleted, Item, Lifetime, Relation, Step, StepResult, Target, Txn, TxnResult, TxnSize};
 pub use waiting::{CancelWaiting, WAITING_COMMITS_MAX, WaitStage, Waiting, WaitingCommit};

@@ -40,7 +40,7 @@ pub(crate) struct Pending {
 
 impl Pending {
     /// Adds a commit, which must end above all others.
-    pub(crate) fn add(&mut self, version: Position, commit: &CommitRecord) {
+    pub(crate) fn add(&mut self, version: Position, time_us: i64, commit: &CommitRecord) {
         let lsn = version.lsn;
         assert!(self.commits.back().is_none_or(|last| last.lsn < lsn), "commits are appended in LSN order");
         let mut keys = Vec::with_capacity(commit.ops.len() + commit.system.len());
@@ -48,7 +48,8 @@ impl Pending {
         for (space, op) in Space::ops_of(commit) {
             let entry = match op {
                 Op::Put { value, meta, .. } => {
-                    Some(VersionedValue { value: Bytes::copy_from_slice(value), version, meta: meta.written_at(lsn) })
+                    let meta = meta.written_at(lsn).committed_at(time_us);
+                    Some(VersionedValue { value: Bytes::copy_from_slice(value), version, meta })
                 }
                 Op::Delete { .. } => None,
             };
@@ -119,7 +120,7 @@ mod tests {
         let buffer = Bytes::from(vec![7; 8 << 10]);
         let ops = vec![Op::put(buffer.slice(..1), buffer.slice(1..3))];
         let mut pending = Pending::default();
-        pending.add(at(10), &CommitRecord::new(None, ops));
+        pending.add(at(10), 0, &CommitRecord::new(None, ops));
         assert!(buffer.is_unique());
     }
 
@@ -127,9 +128,9 @@ mod tests {
     fn the_latest_pending_write_counts_until_it_is_visible() {
         let id = RequestId::new([1; 16]);
         let mut pending = Pending::default();
-        pending.add(at(10), &CommitRecord::new(Some(id), vec![put("a", "1"), put("b", "1")]));
+        pending.add(at(10), 0, &CommitRecord::new(Some(id), vec![put("a", "1"), put("b", "1")]));
         let ops = vec![put("a", "2"), Op::Delete { key: "a".into() }];
-        pending.add(at(20), &CommitRecord::new(None, ops));
+        pending.add(at(20), 0, &CommitRecord::new(None, ops));
         assert_eq!(value_of(&pending, "a"), Some(None));
         assert_eq!(value_of(&pending, "b"), Some(Some("1".into())));
         assert_eq!(pending.request(&id).map(|used| used.position), Some(at(10)));

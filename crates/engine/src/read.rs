@@ -165,13 +165,17 @@ impl Engine {
         Ok(all)
     }
 
-    fn read<T>(&self, at: Lsn, read: impl FnOnce(&mut Draft<'_>) -> Result<T, Halt>) -> Result<T, ReadError> {
+    pub(crate) fn read<T>(
+        &self,
+        at: Lsn,
+        read: impl FnOnce(&mut Draft<'_>) -> Result<T, Halt>,
+    ) -> Result<T, ReadError> {
         self.read_snapshot(at, |snapshot| read(&mut Draft::new(snapshot, &Pending::default(), &|| false)))
     }
 
     /// Ends the engine if the read finds damage, because another node can still read the data. An IO error is not damage:
     /// the next read may succeed.
-    fn read_snapshot<T>(
+    pub(crate) fn read_snapshot<T>(
         &self,
         at: Lsn,
         read: impl FnOnce(&mut dyn Snapshot) -> Result<T, Halt>,

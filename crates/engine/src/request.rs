@@ -1,14 +1,18 @@
-//! Requests that the sequencer evaluates: transactions, and the steps of leases and of two-phase commit.
+//! Requests that the sequencer evaluates: transactions, and the steps of leases, two-phase commit, slots and
+//! subscriptions.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use understudy_types::limits::LimitError;
-use understudy_types::{DurabilityLevel, GlobalId, LeaseId, RequestId};
+use understudy_types::limits::{LimitError, SUBSCRIPTIONS_MAX};
+use understudy_types::{DurabilityLevel, GlobalId, LeaseId, Lsn, ReplicationName, RequestId};
 
 use crate::commit::Committed;
+use crate::merge::Merge;
 use crate::observe::TraceContext;
+use crate::slots::{Lost, SlotAction};
+use crate::subscriptions::SubscriptionAction;
 use crate::txn::{Txn, TxnResult, TxnSize};
 
 /// Only for clusters whose version allows transactions.
@@ -44,23 +48,52 @@ pub enum Action {
         id: GlobalId,
         commit: bool,
     },
+    Slot(ReplicationName, Arc<SlotAction>),
+    Subscription(ReplicationName, Arc<SubscriptionAction>),
+    Merge(Arc<Merge>),
+    /// Forgets the deletions of these keys that were written up to `written`. The caller must know that no older write to
+    /// them can still arrive, and that every subscriber has them. May write nothing.
+    Sweep {
+        keys: Arc<[Bytes]>,
+        written: Lsn,
+    },
 }
 
 impl Action {
     pub fn txn(&self) -> Option<&Arc<Txn>> {
         match self {
             Self::Txn(txn) | Self::Prepare { txn, .. } => Some(txn),
-            Self::Grant { .. } | Self::KeepAlive(_) | Self::Revoke(_) | Self::Finish { .. } => None,
+            Self::Grant { .. }
+            | Self::KeepAlive(_)
+            | Self::Revoke(_)
+            | Self::Finish { .. }
+            | Self::Slot(..)
+            | Self::Subscription(..)
+            | Self::Merge(_)
+            | Self::Sweep { .. } => None,
         }
     }
 
     pub(crate) fn check(&self) -> Result<TxnSize, LimitError> {
+        if let Self::Merge(merge) = self {
+            return Ok(TxnSize { bytes: merge.check()?, parts: merge.changes.len() });
+        }
         self.txn().map_or(Ok(TxnSize::default()), |txn| txn.check())
     }
 
-    /// Whether a full disk refuses it. The others release keys, or keep a client from losing them.
+    /// Whether a full disk refuses it. The others release keys or WAL, or keep a client from losing keys.
     pub(crate) fn needs_space(&self) -> bool {
-        matches!(self, Self::Txn(_) | Self::Grant { .. } | Self::Prepare { .. })
+        match self {
+            Self::Txn(_) | Self::Grant { .. } | Self::Prepare { .. } | Self::Merge(_) => true,
+            Self::Slot(_, action) => matches!(**action, SlotAction::Create { .. }),
+            Self::Subscription(_, action) => matches!(**action, SubscriptionAction::Create { .. }),
+            Self::KeepAlive(_) | Self::Revoke(_) | Self::Finish { .. } | Self::Sweep { .. } => false,
+        }
+    }
+
+    /// Whether it leaves no record if it has nothing to write.
+    pub(crate) fn may_be_unwritten(&self) -> bool {
+        matches!(self, Self::KeepAlive(_) | Self::Slot(..) | Self::Sweep { .. })
     }
 
     /// Whether it gets in while the queue is full. A flood of commits must neither end a lease nor keep locks held.
@@ -148,4 +181,21 @@ pub enum Refusal {
     UnknownGlobalId(GlobalId),
     #[error("the limit is {limit} {unit}")]
     TooManyPrepared { limit: usize, unit: &'static str },
+    #[error("a {kind} {name} exists already")]
+    NameInUse { kind: &'static str, name: ReplicationName },
+    #[error("there is no slot {0}")]
+    UnknownSlot(ReplicationName),
+    #[error("slot {name} is lost")]
+    SlotLost { name: ReplicationName, why: Lost },
+    #[error("max_replication_slots is {0}")]
+    TooManySlots(usize),
+    #[error("there is no subscription {0}")]
+    UnknownSubscription(ReplicationName),
+    #[error("the limit is {SUBSCRIPTIONS_MAX} subscriptions")]
+    TooManySubscriptions,
+    #[error("subscription {0} belongs to the cluster from whose data this one was restored")]
+    RestoredSubscription(ReplicationName),
+    /// Also for every step that was queued behind a refused one.
+    #[error("subscription {0} is not enabled, or is at another position")]
+    CursorMoved(ReplicationName),
 }

@@ -32,6 +32,7 @@ use parking_lot::MutexGuard;
 use understudy_types::{Lsn, Position, TimelineHistory, TimelineId, WatchExt};
 use understudy_wal::{Appender, Decoder, Record};
 
+use crate::catalog::Catalog;
 use crate::clock::next_record_time;
 use crate::commit::UnknownReason;
 use crate::decider::Decider;
@@ -113,6 +114,7 @@ pub(crate) fn unseal(shared: &Shared) {
         // A safe LSN from an earlier timeline may be wrong for the WAL that follows. The next upstream sends a new one.
         let reader = shared.reader();
         shared.safe.send_replace(shared.visible_now().lsn);
+        shared.apply_delay.send_modify(|setting| setting.is_suspended = false);
         drop(reader);
         shared.set_safe_gate(true);
     }
@@ -272,6 +274,7 @@ fn open_timeline(
         let _applier_paused = shared.reader();
         let safe_lsn = safe_lsn.max(shared.visible_now().lsn);
         shared.safe.send_replace(safe_lsn);
+        shared.apply_delay.send_modify(|setting| setting.is_suspended = true);
         safe_lsn
     };
     shared.wal.begin_timeline(history)?;
@@ -287,11 +290,11 @@ fn open_timeline(
     let visible = shared.visible_now().lsn;
     let (pending, pending_has_metadata) = rebuild_pending(shared, visible)?;
     let has_metadata = pending_has_metadata || shared.store.has_metadata();
-    let (clock_ms, locks) =
+    let (clock_ms, locks, catalog) =
         read_tables(shared, visible, &pending).map_err(|halt| EngineFailure::from(halt.into_store_error()))?;
     let session =
         Arc::new(Session::new(timeline, config.queue_bytes_max, Timers::new(clock_ms, shared.clock.monotonic())));
-    let decider = Decider::new(Arc::clone(shared), Arc::clone(&session), pending, locks, has_metadata);
+    let decider = Decider::new(Arc::clone(shared), Arc::clone(&session), pending, (locks, catalog), has_metadata);
     let sequencer = Sequencer::new(Arc::clone(shared), Arc::clone(&session), appender, decider, time_us);
     Ok((session, sequencer))
 }
@@ -316,7 +319,7 @@ fn rebuild_pending(shared: &Shared, visible: Lsn) -> Result<(Pending, bool), Eng
                 decoded.map_err(|source| EngineFailure::Damaged { lsn: chunk.start, source: Arc::new(source) })?;
             match &decoded.record {
                 Record::Commit(commit) => {
-                    pending.add(decoded.position(), commit);
+                    pending.add(decoded.position(), decoded.time_us, commit);
                     has_metadata |= commit.has_metadata();
                 }
                 Record::EndOfRecovery { .. }
@@ -330,11 +333,11 @@ fn rebuild_pending(shared: &Shared, visible: Lsn) -> Result<(Pending, bool), Eng
     Ok((pending, has_metadata))
 }
 
-/// The cluster clock and the locks at the end of the WAL.
-fn read_tables(shared: &Shared, visible: Lsn, pending: &Pending) -> Result<(u64, Locks), Halt> {
+/// The cluster clock, the locks and the catalog at the end of the WAL.
+fn read_tables(shared: &Shared, visible: Lsn, pending: &Pending) -> Result<(u64, Locks, Catalog), Halt> {
     let mut snapshot = shared.store.snapshot(visible);
     let mut draft = Draft::new(&mut *snapshot, pending, &|| false);
     let mut locks = Locks::default();
     two_phase::visit_all(&mut draft, |id, position, prepared, bytes| locks.add(id, position.lsn, prepared, bytes))?;
-    Ok((draft.clock_ms()?, locks))
+    Ok((draft.clock_ms()?, locks, Catalog::read(&mut draft, shared.config.system_id)?))
 }

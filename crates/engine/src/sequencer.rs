@@ -96,6 +96,7 @@ impl Sequencer {
         let (visible, store) = (self.begin(), Arc::clone(&self.shared.store));
         let mut snapshot = store.snapshot(visible);
         let taken = self.shared.observer().map(|_| Instant::now());
+        self.decider.prefetch(&mut *snapshot, commits.iter().flat_map(|commit| commit.entry.written_keys()));
         let mut answers = Vec::with_capacity(commits.len());
         let mut failure = None;
         for commit in commits {
@@ -159,7 +160,7 @@ impl Sequencer {
         }
         let (visible, store) = (self.begin(), Arc::clone(&self.shared.store));
         let has_space = self.check_space().is_ok();
-        if let Some(record) = self.decider.expire(&mut *store.snapshot(visible), has_space)? {
+        if let Some(record) = self.decider.expire(&mut *store.snapshot(visible), has_space, self.time_us)? {
             let end = self.encode_commit(record).lsn;
             self.decider.expirer.appended(end);
             self.append(None)?;
@@ -186,7 +187,7 @@ impl Sequencer {
     fn decide(&mut self, entry: Entry, snapshot: &mut dyn Snapshot) -> Result<Answer, EngineFailure> {
         Ok(match entry {
             Entry::Commit { record, preconditions } => {
-                let verdict = self.decider.commit(snapshot, record, &preconditions)?;
+                let verdict = self.decider.commit(snapshot, record, &preconditions, self.time_us)?;
                 self.carry_out(verdict, None)
             }
             Entry::Request { request, digest, .. } => {
@@ -255,7 +256,7 @@ impl Sequencer {
         let record = Record::Commit(commit);
         let position = self.encode(&record);
         if let Record::Commit(commit) = &record {
-            self.decider.note(position, commit);
+            self.decider.note(position, self.time_us, commit);
             self.horizons.note_commit(position.lsn);
         }
         position

@@ -15,10 +15,12 @@ use understudy_types::{Lsn, Position, WatchExt};
 use understudy_wal::observe::FlushObserver;
 use understudy_wal::{Wal, WalReader};
 
+use crate::catalog::Catalog;
 use crate::checkpointer::{Retention, RetentionSettings};
 use crate::clock::Clock;
 use crate::commit::UnknownReason;
 use crate::config::EngineConfig;
+use crate::delay::DelaySetting;
 use crate::error::{EngineFailure, ReadError};
 use crate::gc;
 use crate::hold::Holds;
@@ -44,8 +46,13 @@ pub(crate) struct Shared {
     pub visible: watch::Sender<Position>,
     /// When the applier began its present batch, including all retries; `None` between batches.
     pub applying_since: Mutex<Option<Instant>>,
+    pub apply_delay: watch::Sender<DelaySetting>,
+    /// The time of the first record that waits for the delay. Only the applier changes it.
+    pub delayed_time_us: watch::Sender<Option<i64>>,
     /// Reads below it fail. Only the applier changes it.
     pub horizon: watch::Sender<Lsn>,
+    /// It changes just before `visible`. Only the applier changes it.
+    pub catalog: watch::Sender<Arc<Catalog>>,
     /// How long the primary keeps history and request ids.
     pub history_retention: gc::HistoryRetention,
     /// No failover takes back anything up to here.
@@ -60,6 +67,8 @@ pub(crate) struct Shared {
     pub space: watch::Sender<DiskSpace>,
     /// See [`crate::Engine::hold_wal`].
     pub wal_holds: Arc<watch::Sender<Holds>>,
+    /// See [`crate::Engine::set_members_need`].
+    pub members_need: watch::Sender<Option<Lsn>>,
     /// See [`crate::Engine::hold_history`].
     pub history_holds: Arc<watch::Sender<Holds>>,
     /// Only the checkpointer changes it.
@@ -86,6 +95,7 @@ impl Shared {
         store: Arc<dyn Store>,
         clock: Arc<dyn Clock>,
         visible: Position,
+        catalog: Catalog,
     ) -> Self {
         let reader = wal.reader(visible.lsn);
         let horizon = store.horizon().versions_below;
@@ -100,7 +110,10 @@ impl Shared {
             session: RwLock::new(None),
             visible: watch::Sender::new(visible),
             applying_since: Mutex::new(None),
+            apply_delay: watch::Sender::default(),
+            delayed_time_us: watch::Sender::new(None),
             horizon: watch::Sender::new(horizon),
+            catalog: watch::Sender::new(Arc::new(catalog)),
             history_retention: gc::HistoryRetention::default(),
             safe: watch::Sender::new(visible.lsn),
             safe_gate: Mutex::new(true),
@@ -109,6 +122,7 @@ impl Shared {
             retention_settings: watch::Sender::new(None),
             space: watch::Sender::new(DiskSpace::default()),
             wal_holds: Arc::default(),
+            members_need: watch::Sender::new(None),
             history_holds: Arc::default(),
             retention: watch::Sender::new(Retention::default()),
             shutdown_requested: watch::Sender::new(false),

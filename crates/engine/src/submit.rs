@@ -9,8 +9,8 @@
 //! | `remote_apply` | applies by the sync standbys, and visibility here |
 //!
 //! Every commit then waits for a majority's confirmation that this node is still the primary. Usually that is there
-//! already. If a wait ends early (deadline, disconnected caller, administrator, step-down, stop), the outcome is
-//! unknown: the commit stays in the WAL.
+//! already. With `max_async_lag`, it also waits until the standbys are close enough. If a wait ends early (deadline,
+//! disconnected caller, administrator, step-down, stop), the outcome is unknown: the commit stays in the WAL.
 //!
 //! A repeated request id waits at least as long as level `on`: a client may learn that a commit was made only when no
 //! failover can undo it (INV-VISIBLE). At `remote_apply` it waits for the standbys again, because that level promises
@@ -65,11 +65,7 @@ impl Engine {
         let observed = observer.map(|observer| ObservedCommit::begin(observer, level, request.trace));
         let outcome = async {
             let session = self.shared().session().ok_or(CommitError::NotPrimary)?;
-            let (size, trace) = (request.action.check()?, request.trace);
-            let waiter = Waiter { level, request_id: request.request_id, ..Waiter::placeholder() };
-            let digest = request.request_id.map_or(0, |_| digest(&request.action));
-            let entry = Entry::Request { request, digest, parts: size.parts };
-            let (queued, submitted) = self.queued(entry, size.bytes as u64, waiter, trace);
+            let (queued, submitted) = self.prepare_request(request)?;
             self.enqueue(&session, queued)?;
             self.wait_for_outcome(&session, submitted, deadline).await
         };
@@ -90,30 +86,60 @@ impl Engine {
     ///
     /// Dropping the future ends only the waits: the commits may still take effect.
     pub async fn commit_batch(&self, commits: Vec<Commit>, deadline: Instant) -> Vec<Result<Committed, CommitError>> {
-        let Some(session) = self.shared().session() else {
-            return commits.iter().map(|_| Err(CommitError::NotPrimary)).collect();
+        let outcomes =
+            self.submit_all(commits.into_iter().map(|commit| self.prepare(commit)).collect(), deadline).await;
+        outcomes.into_iter().map(|outcome| outcome.map(|executed| executed.committed)).collect()
+    }
+
+    /// Like [`Engine::commit_batch`], for requests. They are queued before this function returns, so a caller can queue
+    /// further ones behind them while it waits.
+    pub fn execute_all(
+        &self,
+        requests: Vec<Request>,
+        deadline: Instant,
+    ) -> impl Future<Output = Vec<Result<Executed, CommitError>>> + Send + use<> {
+        self.submit_all(requests.into_iter().map(|request| self.prepare_request(request)).collect(), deadline)
+    }
+
+    fn submit_all(
+        &self,
+        prepared: Vec<Result<(Queued, Submitted), CommitError>>,
+        deadline: Instant,
+    ) -> impl Future<Output = Vec<Result<Executed, CommitError>>> + Send + use<> {
+        let (engine, session) = (self.clone(), self.shared().session());
+        let mut queued = Vec::with_capacity(prepared.len());
+        let mut take = |(entry, submitted)| {
+            queued.push(entry);
+            submitted
         };
-        let mut taken = Vec::with_capacity(commits.len());
-        let mut queued = Vec::with_capacity(commits.len());
-        for commit in commits {
-            taken.push(self.prepare(commit).map(|(commit, submitted)| {
-                queued.push(commit);
-                submitted
-            }));
-        }
-        let mut refusals = session.queue.push_all(queued, self.shared().unconfirmed_bytes()).into_iter();
-        let outcomes = taken.into_iter().map(|taken| {
-            let refused = taken.is_ok().then(|| refusals.next()).flatten().and_then(Result::err);
-            let session = &session;
-            async move {
-                match (taken, refused) {
-                    (Err(error), _) => Err(error),
-                    (Ok(_), Some(refused)) => Err(self.refusal_error(&refused)),
-                    (Ok(submitted), None) => Ok(self.wait_for_outcome(session, submitted, deadline).await?.committed),
-                }
+        let taken: Vec<_> = prepared.into_iter().map(|prepared| prepared.map(&mut take)).collect();
+        let pushed =
+            session.map(|session| (session.queue.push_all(queued, self.shared().unconfirmed_bytes()), session));
+        async move {
+            let Some((refusals, session)) = pushed else {
+                return taken.iter().map(|_| Err(CommitError::NotPrimary)).collect();
+            };
+            let (engine, session, mut refusals) = (&engine, &session, refusals.into_iter());
+            let mut outcomes = Vec::with_capacity(taken.len());
+            for taken in taken {
+                let refused = taken.is_ok().then(|| refusals.next()).flatten().and_then(Result::err);
+                outcomes.push(async move {
+                    match refused {
+                        Some(refused) => Err(engine.refusal_error(&refused)),
+                        None => engine.wait_for_outcome(session, taken?, deadline).await,
+                    }
+                });
             }
-        });
-        join_all(outcomes).await
+            join_all(outcomes).await
+        }
+    }
+
+    fn prepare_request(&self, request: Request) -> Result<(Queued, Submitted), CommitError> {
+        let (size, trace) = (request.action.check()?, request.trace);
+        let waiter =
+            Waiter { level: request.effective_level(), request_id: request.request_id, ..Waiter::placeholder() };
+        let digest = request.request_id.map_or(0, |_| digest(&request.action));
+        Ok(self.queued(Entry::Request { request, digest, parts: size.parts }, size.bytes as u64, waiter, trace))
     }
 
     /// Checks the limits and builds the entry for the queue.
@@ -180,7 +206,12 @@ impl Engine {
         let position = waiter.position;
         let reached = async {
             wait_for_level(session, &waiter).await?;
-            self.wait_for_confirmation(session, &waiter).await
+            loop {
+                self.wait_for_confirmation(session, &waiter).await?;
+                // Nothing waits after the gate, because it counts the commit as acknowledged now.
+                let Err(awaited) = session.async_lag.admit(position.lsn, &*self.shared().clock) else { return Ok(()) };
+                session.async_lag.held.wait(awaited, &waiter).await?;
+            }
         };
         match with_deadline(deadline, reached).await {
             Ok(()) => Ok(Committed { position, already_done }),

@@ -9,12 +9,19 @@
 //! | 3 keys of leases | lease, key | nothing |
 //! | 4 deadlines | deadline in ms; then 0 and a key, or 1 and a lease | nothing |
 //! | 5 prepared transactions | global id | see [`StoredPrepared`] |
+//! | 6 slots | name | see [`crate::Slot`] |
+//! | 7 subscriptions | name | see [`crate::Subscription`] |
+//! | 8 swept | nothing | the highest time of a stamp that was removed from table 11, 8 bytes |
+//! | 9 progress | subscription | see [`crate::Progress`] |
+//! | 10 conflicts | subscription, number modulo `CONFLICTS_MAX` | see [`crate::Conflict`] |
+//! | 11 deletions | key | its [stamp](crate::stamps): time (8), origin or 0 (8), seen (8) |
 
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes};
-use understudy_store::KeyRange;
-use understudy_types::{GlobalId, LeaseId};
+use understudy_store::{KeyRange, KeySet};
+use understudy_types::limits::CONFLICTS_MAX;
+use understudy_types::{GlobalId, LeaseId, Lsn, Position, ReplicationName, SubscriptionId, SystemId, TimelineId};
 use understudy_wal::{Expiry, Op};
 
 const CLOCK: u8 = 1;
@@ -22,11 +29,18 @@ const LEASES: u8 = 2;
 const LEASE_KEYS: u8 = 3;
 const DEADLINES: u8 = 4;
 const PREPARED: u8 = 5;
+pub(crate) const SLOTS: u8 = 6;
+pub(crate) const SUBSCRIPTIONS: u8 = 7;
+pub(crate) const SWEPT: u8 = 8;
+const PROGRESS: u8 = 9;
+const CONFLICTS: u8 = 10;
+const DELETIONS: u8 = 11;
 
 const DUE_KEY: u8 = 0;
 const DUE_LEASE: u8 = 1;
 
 pub(crate) const CLOCK_KEY: Bytes = Bytes::from_static(&[CLOCK]);
+pub(crate) const SWEPT_KEY: Bytes = Bytes::from_static(&[SWEPT]);
 
 /// Rounds up, so that nothing expires early.
 pub(crate) fn millis(duration: Duration) -> u64 {
@@ -122,18 +136,99 @@ pub(crate) fn global_id_of(key: &[u8]) -> Option<GlobalId> {
     std::str::from_utf8(key.strip_prefix(&[PREPARED])?).ok()?.parse().ok()
 }
 
-fn put_text(out: &mut Vec<u8>, text: &[u8]) {
+/// `table` is [`SLOTS`] or [`SUBSCRIPTIONS`].
+pub(crate) fn named_key(table: u8, name: &ReplicationName) -> Bytes {
+    [&[table], name.as_str().as_bytes()].concat().into()
+}
+
+/// The tables of which the [catalog](crate::Catalog) is a copy.
+pub(crate) fn catalog() -> KeyRange {
+    KeyRange { start: Bytes::from_static(&[SLOTS]), end: Some(Bytes::from_static(&[PROGRESS])) }
+}
+
+pub(crate) fn progress_key(id: SubscriptionId) -> Bytes {
+    key_of(PROGRESS, id.get(), &[])
+}
+
+/// A conflict replaces the one that is [`CONFLICTS_MAX`] older.
+pub(crate) fn conflict_key(id: SubscriptionId, number: u64) -> Bytes {
+    key_of(CONFLICTS, id.get(), &[&(number % CONFLICTS_MAX).to_be_bytes()])
+}
+
+pub(crate) fn deletion_key(key: &[u8]) -> Bytes {
+    [&[DELETIONS], key].concat().into()
+}
+
+pub(crate) fn deletions_in(keys: &KeyRange) -> KeyRange {
+    let start = deletion_key(&keys.start);
+    match &keys.end {
+        Some(end) => KeyRange { start, end: Some(deletion_key(end)) },
+        None => rest_of_table(start),
+    }
+}
+
+/// `None` for a key of another table.
+pub(crate) fn deleted_key(entry: &Bytes) -> Option<Bytes> {
+    entry.starts_with(&[DELETIONS]).then(|| entry.slice(1..))
+}
+
+pub(crate) fn put_text(out: &mut Vec<u8>, text: &[u8]) {
     out.put_u32_le(u32::try_from(text.len()).expect("a key or a name"));
     out.put_slice(text);
 }
 
-fn take_text(stored: &mut Bytes) -> Option<Bytes> {
+pub(crate) fn take_text(stored: &mut Bytes) -> Option<Bytes> {
     let length = stored.try_get_u32_le().ok()? as usize;
     (length <= stored.len()).then(|| stored.split_to(length))
 }
 
-fn take_user(stored: &mut Bytes) -> Option<String> {
+pub(crate) fn take_string(stored: &mut Bytes) -> Option<String> {
     String::from_utf8(take_text(stored)?.into()).ok()
+}
+
+/// `timeline (4) | LSN (8)`
+pub(crate) fn put_position(out: &mut Vec<u8>, position: Position) {
+    out.put_u32_le(position.timeline.get());
+    out.put_u64_le(position.lsn.get());
+}
+
+pub(crate) fn take_position(stored: &mut Bytes) -> Option<Position> {
+    Some(Position::new(TimelineId::new(stored.try_get_u32_le().ok()?), Lsn::new(stored.try_get_u64_le().ok()?)))
+}
+
+pub(crate) fn take_system_id(stored: &mut Bytes) -> Option<SystemId> {
+    stored.try_get_u64_le().ok().map(SystemId::new)
+}
+
+/// Each range is 0 and a key, 1 and a start, or 2, a start and an end. They come last in a value.
+pub(crate) fn put_ranges<'a>(out: &mut Vec<u8>, ranges: impl Iterator<Item = &'a KeyRange>) {
+    for range in ranges {
+        let (kind, end) = match (range.as_single(), &range.end) {
+            (Some(_), _) => (0, None),
+            (None, None) => (1, None),
+            (None, Some(end)) => (2, Some(end)),
+        };
+        out.put_u8(kind);
+        [&range.start].into_iter().chain(end).for_each(|text| put_text(out, text));
+    }
+}
+
+fn take_ranges(mut stored: Bytes) -> Option<Vec<KeyRange>> {
+    let mut ranges = Vec::new();
+    while let Ok(kind) = stored.try_get_u8() {
+        let start = take_text(&mut stored)?;
+        ranges.push(match kind {
+            0 => KeyRange::single(start),
+            1 => KeyRange { start, end: None },
+            2 => KeyRange { start, end: Some(take_text(&mut stored)?) },
+            _ => return None,
+        });
+    }
+    Some(ranges)
+}
+
+pub(crate) fn take_key_set(stored: Bytes) -> Option<KeySet> {
+    Some(KeySet::new(&take_ranges(stored)?))
 }
 
 /// `ttl (8) | deadline (8) | user | ending, if it has ended`. A text is its length (4) and its bytes.
@@ -160,14 +255,13 @@ impl StoredLease {
 
     pub(crate) fn decode(mut stored: Bytes) -> Option<Self> {
         let (ttl_ms, deadline_ms) = (stored.try_get_u64_le().ok()?, stored.try_get_u64_le().ok()?);
-        let user = take_user(&mut stored)?;
+        let user = take_string(&mut stored)?;
         let ending = if stored.is_empty() { None } else { Some(take_text(&mut stored)?) };
         Some(Self { ttl_ms, deadline_ms, user, ending })
     }
 }
 
-/// `cluster clock (8) | time (8) | user | number of writes (4) | writes, as in the WAL | reads`. A read is 0 and a key,
-/// 1 and a start, or 2, a start and an end.
+/// `cluster clock (8) | time (8) | user | number of writes (4) | writes, as in the WAL | ranges that were read`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct StoredPrepared {
     pub clock_ms: u64,
@@ -186,34 +280,16 @@ impl StoredPrepared {
         put_text(&mut out, self.user.as_bytes());
         out.put_u32_le(u32::try_from(self.writes.len()).expect("the writes of one commit"));
         self.writes.iter().for_each(|op| op.encode(&mut out));
-        for range in &self.reads {
-            let (kind, end) = match (range.as_single(), &range.end) {
-                (Some(_), _) => (0, None),
-                (None, None) => (1, None),
-                (None, Some(end)) => (2, Some(end)),
-            };
-            out.put_u8(kind);
-            [&range.start].into_iter().chain(end).for_each(|text| put_text(&mut out, text));
-        }
+        put_ranges(&mut out, self.reads.iter());
         out.into()
     }
 
     pub(crate) fn decode(mut stored: Bytes) -> Option<Self> {
         let (clock_ms, time_us) = (stored.try_get_u64_le().ok()?, stored.try_get_i64_le().ok()?);
-        let user = take_user(&mut stored)?;
+        let user = take_string(&mut stored)?;
         let count = stored.try_get_u32_le().ok()?;
         let writes = (0..count).map(|_| Op::decode(&mut stored).ok()).collect::<Option<_>>()?;
-        let mut reads = Vec::new();
-        while let Ok(kind) = stored.try_get_u8() {
-            let start = take_text(&mut stored)?;
-            reads.push(match kind {
-                0 => KeyRange::single(start),
-                1 => KeyRange { start, end: None },
-                2 => KeyRange { start, end: Some(take_text(&mut stored)?) },
-                _ => return None,
-            });
-        }
-        Some(Self { clock_ms, time_us, user, writes, reads })
+        Some(Self { clock_ms, time_us, user, writes, reads: take_ranges(stored)? })
     }
 }
 

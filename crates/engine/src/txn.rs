@@ -118,6 +118,13 @@ pub enum Step {
 }
 
 impl Step {
+    pub(crate) fn written_key(&self) -> Option<&Bytes> {
+        match self {
+            Self::Put { key, .. } | Self::Delete { key, .. } | Self::Increment { key, .. } => Some(key),
+            Self::Get { .. } | Self::Range { .. } | Self::DeleteRange { .. } | Self::Txn(_) => None,
+        }
+    }
+
     /// A put that never expires, and returns nothing.
     pub fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
         Self::Put { key: key.into(), value: value.into(), lifetime: Lifetime::Unlimited, previous: false }

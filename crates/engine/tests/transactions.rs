@@ -1,4 +1,4 @@
-//! Transactions, expiry, leases and two-phase commit on one engine, whose clock the tests move.
+//! Transactions, expiry, leases, two-phase commit, slots and subscriptions on engines whose clocks the tests move.
 
 #![allow(clippy::unwrap_used, reason = "a test ends by a panic")]
 
@@ -7,7 +7,10 @@ mod common;
 mod transactions {
     mod expiry;
     mod limits;
+    mod link;
     mod model;
     mod rig;
+    mod slots;
+    mod subscriptions;
     mod two_phase;
 }

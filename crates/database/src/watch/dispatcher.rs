@@ -13,13 +13,13 @@ use tokio::time::MissedTickBehavior;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use understudy_api::error::RpcError;
 use understudy_engine::Engine;
+use understudy_store::KeySet;
 use understudy_types::{Lsn, Position, WatchExt, run_blocking};
 
-use super::changes_error;
-use super::condition::{Condition, given_up};
 use super::index::Index;
 use super::page::{PAGE_BYTES, Page};
-use super::ranges::Ranges;
+use super::{OPERATION, changes_error};
+use crate::condition::{Condition, given_up};
 
 /// The watchers get their progress in turns, each once in [`TURNS`] ticks, so that it does not delay commits in bursts.
 const TICK: Duration = Duration::from_millis(100);
@@ -107,7 +107,7 @@ impl Dispatcher {
     }
 
     /// Adds a watcher that wants the changes after `after`.
-    pub fn subscribe(self: Arc<Self>, ranges: Arc<Ranges>, after: Position) -> Subscription {
+    pub fn subscribe(self: Arc<Self>, ranges: Arc<KeySet>, after: Position) -> Subscription {
         let mut state = self.shared.lock();
         let id = state.next_id;
         state.next_id += 1;
@@ -130,7 +130,7 @@ impl Shared {
         loop {
             let dispatched = self.lock().dispatched;
             if visible.wait_for(|visible| visible.lsn > dispatched.lsn).await.is_err() {
-                return given_up();
+                return given_up(OPERATION);
             }
             let (shared, engine) = (Arc::clone(self), engine.clone());
             let outcome = run_blocking(move || {
@@ -200,7 +200,7 @@ impl Shared {
 pub(super) struct Subscription {
     pub dispatcher: Arc<Dispatcher>,
     id: WatcherId,
-    pub ranges: Arc<Ranges>,
+    pub ranges: Arc<KeySet>,
 }
 
 impl Subscription {

@@ -145,10 +145,19 @@ fn find(tree: &Tree, keys: &[&[u8]], found: &mut impl FnMut(WatcherId)) {
 mod tests {
     use proptest::collection::vec;
     use proptest::prelude::*;
+    use understudy_store::KeySet;
 
     use super::*;
-    use crate::watch::ranges::Ranges;
-    use crate::watch::ranges::tests::{any_key, any_range, contains};
+
+    fn any_key() -> impl Strategy<Value = Bytes> {
+        vec(prop_oneof![Just(0), Just(1), Just(7), Just(255)], 0..4).prop_map(Bytes::from)
+    }
+
+    fn any_range() -> impl Strategy<Value = KeyRange> {
+        let end = proptest::option::weighted(0.9, any_key());
+        let range = (any_key(), end).prop_map(|(start, end)| KeyRange { start, end });
+        prop_oneof![any_key().prop_map(KeyRange::single), range]
+    }
 
     fn depth(tree: &Tree) -> usize {
         tree.as_ref().map_or(0, |node| 1 + depth(&node.left).max(depth(&node.right)))
@@ -161,7 +170,7 @@ mod tests {
             mut keys in vec(any_key(), 0..4),
         ) {
             let mut index = Index::default();
-            let merged: Vec<Ranges> = watchers.iter().map(|(ranges, _)| Ranges::new(ranges)).collect();
+            let merged: Vec<KeySet> = watchers.iter().map(|(ranges, _)| KeySet::new(ranges)).collect();
             for (watcher, ranges) in (0..).zip(&merged) {
                 ranges.iter().for_each(|range| index.insert(watcher, range));
             }
@@ -169,7 +178,7 @@ mod tests {
             for (watcher, ((given, leaves), ranges)) in (0..).zip(watchers.iter().zip(&merged)) {
                 if *leaves {
                     ranges.iter().for_each(|range| index.remove(watcher, range));
-                } else if given.iter().any(|range| keys.iter().any(|key| contains(range, key))) {
+                } else if given.iter().any(|range| keys.iter().any(|key| range.contains(key))) {
                     expected.push(watcher);
                 }
             }

@@ -2,11 +2,11 @@
 
 use bytes::Bytes;
 use understudy_engine::{Changes, CommitChanges, Engine, ReadError};
+use understudy_store::KeySet;
 use understudy_types::limits::WATCH_PREVIOUS_BYTES_MAX;
 use understudy_types::{Lsn, Position};
 use understudy_wal::Op;
 
-use super::ranges::Ranges;
 use super::{Change, Event, Previous};
 
 /// The WAL of one page, and about the keys and values of one batch, unless a single commit is larger.
@@ -52,7 +52,7 @@ impl Page {
     }
 
     /// The changes of `ranges` in the commits after `after`, in the order of the WAL.
-    fn select(&self, ranges: &Ranges, after: Lsn) -> Vec<Place> {
+    fn select(&self, ranges: &KeySet, after: Lsn) -> Vec<Place> {
         let below = |bound: &Bytes| self.by_key.partition_point(|place| self.op(*place).key() < bound);
         let within = ranges
             .iter()
@@ -89,7 +89,7 @@ impl Batch {
     pub fn fill<'a>(
         mut self,
         pages: impl IntoIterator<Item = &'a Page>,
-        ranges: &Ranges,
+        ranges: &KeySet,
         previous_from: Option<&Engine>,
     ) -> Result<Self, ReadError> {
         for page in pages {

@@ -51,8 +51,12 @@ impl Disk {
     }
 
     pub fn open_at(&self, clock: Arc<dyn Clock>) -> Engine {
+        self.open_in(SYSTEM, clock)
+    }
+
+    pub fn open_in(&self, system_id: SystemId, clock: Arc<dyn Clock>) -> Engine {
         let store = Arc::clone(&self.store) as Arc<dyn Store>;
-        Engine::open(config(), Arc::new(self.files.clone()), store, clock).unwrap()
+        Engine::open(EngineConfig { system_id, ..config() }, Arc::new(self.files.clone()), store, clock).unwrap()
     }
 
     /// Calls `before_apply` with the new position before each apply to the store.

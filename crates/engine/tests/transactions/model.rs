@@ -121,6 +121,7 @@ impl Model {
             writes: old.map_or(1, |old| old.meta.writes + u64::from(old.version != at)),
             // The clock of the rig stands at zero.
             expiry: ttl.map_or(Expiry::Never, |ttl| Expiry::At(ttl.as_secs() * 1_000)),
+            ..KeyMeta::default()
         };
         self.0.insert(key.clone(), Item { key: key.clone(), value, version: at, meta, ttl })
     }

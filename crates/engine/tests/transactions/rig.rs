@@ -1,7 +1,7 @@
 //! A primary whose commits are safe as soon as they are flushed, with a clock that stands still.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -9,19 +9,20 @@ use understudy_engine::{
     Action, Author, Clock, CommitError, Engine, Executed, Item, Lifetime, Output, Refusal, Request, Step, StepResult,
     SystemClock, Txn,
 };
-use understudy_types::{DurabilityLevel, Lsn, RequestId, WatchExt};
+use understudy_types::{DurabilityLevel, Lsn, RequestId, SystemId, WatchExt};
 
 use crate::common::*;
 
 pub struct StillClock {
     began: Instant,
     elapsed_ms: AtomicU64,
+    wall_us: AtomicI64,
 }
 
 impl Clock for StillClock {
     /// Runs backwards, which must not matter.
     fn now_us(&self) -> i64 {
-        (1 << 50) - self.elapsed_ms.load(Ordering::SeqCst).cast_signed() * 1_000
+        self.wall_us.load(Ordering::SeqCst) - self.elapsed_ms.load(Ordering::SeqCst).cast_signed() * 1_000
     }
 
     fn monotonic(&self) -> Instant {
@@ -43,9 +44,14 @@ pub struct Rig {
 
 impl Rig {
     pub fn new() -> Self {
-        let (disk, clock) =
-            (Disk::new(), Arc::new(StillClock { began: Instant::now(), elapsed_ms: AtomicU64::new(0) }));
-        let engine = disk.open_at(Arc::clone(&clock) as Arc<dyn Clock>);
+        Self::in_cluster(SYSTEM)
+    }
+
+    pub fn in_cluster(system_id: SystemId) -> Self {
+        let clock =
+            StillClock { began: Instant::now(), elapsed_ms: AtomicU64::new(0), wall_us: AtomicI64::new(1 << 50) };
+        let (disk, clock) = (Disk::new(), Arc::new(clock));
+        let engine = disk.open_in(system_id, Arc::clone(&clock) as Arc<dyn Clock>);
         promote(&engine);
         engine.allow_metadata();
         Self { following: follow_flush(&engine), engine, disk, clock, timelines: vec![(1, SIZE.log_start())] }
@@ -70,6 +76,11 @@ impl Rig {
 
     pub fn move_clock_ms(&self, ms: u64) {
         self.clock.elapsed_ms.fetch_add(ms, Ordering::SeqCst);
+    }
+
+    /// Moves only the wall clock.
+    pub fn shift_wall_s(&self, seconds: i64) {
+        self.clock.wall_us.fetch_add(seconds * 1_000_000, Ordering::SeqCst);
     }
 
     /// Moves the clock, and returns when the sequencer has had its turn to expire something, and that is visible.

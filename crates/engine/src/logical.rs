@@ -1,0 +1,171 @@
+//! The reads of logical replication: what a slot sends, and what is stored about a subscription. All of them block on IO.
+
+use std::collections::{BTreeMap, HashMap};
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+use understudy_store::{KeyRange, KeySet, PageLimit, Scan, Space, Values};
+use understudy_types::limits::CONFLICTS_MAX;
+use understudy_types::{Lsn, Position, SubscriptionId, SystemId};
+use understudy_wal::{CommitRecord, KeyMeta, Op, Record, Stamp};
+
+use crate::changes::ChangesError;
+use crate::draft::{Halt, Visit};
+use crate::engine::Engine;
+use crate::error::ReadError;
+use crate::merge::{Conflict, KeyChange};
+use crate::subscriptions::Progress;
+use crate::{stamps, tables};
+
+/// A page of keys, and as much of deletions, fit into a commit of the smallest segment. So does one value that the
+/// subscriber could store at all.
+const COPY_PAGE: PageLimit = PageLimit { entries_max: 2_000, bytes_max: 128 << 10 };
+const CONFLICT_PAGE_BYTES: usize = 1 << 20;
+const SWEEP_KEYS_MAX: usize = 1_000;
+const SWEEP_BYTES_MAX: usize = 128 << 10;
+const SWEEP_PAGES_MAX: usize = 8;
+
+/// The changes of a slot's keys in one commit: at least one, and each key once.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SlotCommit {
+    pub position: Position,
+    pub time_us: i64,
+    pub changes: Vec<KeyChange>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SlotChanges {
+    pub commits: Vec<SlotCommit>,
+    /// The start of the first record that was read. It is below the requested LSN if that lies within a record.
+    pub start: Lsn,
+    /// The end of the last one.
+    pub end: Position,
+}
+
+/// A part of a longer result. It may be empty although `next` is set.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Part<T, Next> {
+    pub items: Vec<T>,
+    /// Where the next part begins.
+    pub next: Option<Next>,
+}
+
+impl Engine {
+    /// Like [`Engine::changes`], for a logical slot. A `subscriber` does not get its own writes back. It does get deletions
+    /// that came from a third cluster and found no key here, because it may have that key.
+    pub fn slot_changes(
+        &self,
+        keys: &KeySet,
+        subscriber: Option<SystemId>,
+        after: Lsn,
+        bytes_max: usize,
+    ) -> Result<Option<SlotChanges>, ChangesError> {
+        let records = self.records_after(after, bytes_max)?;
+        let Some((first, last)) = records.first().zip(records.last()) else { return Ok(None) };
+        let (start, end) = (first.start, last.position());
+        let commits = records.into_iter().filter_map(|decoded| {
+            let (position, time_us) = (decoded.position(), decoded.time_us);
+            let Record::Commit(commit) = decoded.record else { return None };
+            let mut changes = changes_of(commit, position.lsn, time_us, subscriber.is_some());
+            changes.retain(|it| keys.contains(&it.key) && (subscriber.is_none() || it.meta.stamp.origin != subscriber));
+            (!changes.is_empty()).then_some(SlotCommit { position, time_us, changes })
+        });
+        Ok(Some(SlotChanges { commits: commits.collect(), start, end }))
+    }
+
+    /// The first keys and remembered deletions of `keys` from `start` on, for the first copy of a subscriber.
+    pub fn copy_page(&self, keys: &KeySet, start: &Bytes, at: Lsn) -> Result<Part<KeyChange, Bytes>, ReadError> {
+        let Some(range) = keys.first_from(start) else { return Ok(Part { items: Vec::new(), next: None }) };
+        let range = KeyRange { start: start.max(&range.start).clone(), end: range.end.clone() };
+        self.read_snapshot(at, |snapshot| {
+            let existing = snapshot.scan(&Scan::new(range.clone(), COPY_PAGE))?;
+            let range = KeyRange { end: existing.next.or(range.end), ..range };
+            let deletions = Scan { space: Space::System, ..Scan::new(tables::deletions_in(&range), COPY_PAGE) };
+            let deletions = snapshot.scan(&deletions)?;
+            let range = KeyRange { end: deletions.next.as_ref().and_then(tables::deleted_key).or(range.end), ..range };
+            let mut changes = BTreeMap::new();
+            for entry in deletions.entries {
+                let key = tables::deleted_key(&entry.key).ok_or_else(|| Halt::malformed("a deletion"))?;
+                changes.insert(key.clone(), deletion(key, stamps::decode(&entry.value)?));
+            }
+            for entry in existing.entries.into_iter().filter(|entry| range.contains(&entry.key)) {
+                let meta = entry.meta.committed_at(1);
+                changes.insert(entry.key.clone(), KeyChange { key: entry.key, value: Some(entry.value), meta });
+            }
+            let next = range.end.filter(|end| keys.first_from(end).is_some());
+            Ok(Part { items: changes.into_values().collect(), next })
+        })
+    }
+
+    /// `None` if there is no such subscription.
+    pub fn progress(&self, id: SubscriptionId, at: Lsn) -> Result<Option<Progress>, ReadError> {
+        self.read(at, |draft| Progress::read(draft, id))
+    }
+
+    /// The kept conflicts whose number is below `before`, the newest first.
+    pub fn conflicts(&self, id: SubscriptionId, before: u64, at: Lsn) -> Result<Part<Conflict, u64>, ReadError> {
+        self.read(at, |draft| {
+            let total = Progress::read(draft, id)?.map_or(0, |progress| progress.conflicts);
+            let (mut items, mut bytes) = (Vec::new(), 0);
+            for number in (total.saturating_sub(CONFLICTS_MAX) + 1..before.min(total + 1)).rev() {
+                if bytes >= CONFLICT_PAGE_BYTES {
+                    return Ok(Part { items, next: Some(number + 1) });
+                }
+                let key = tables::conflict_key(id, number);
+                let Some(stored) = draft.get(Space::System, &key, Values::Read)? else { continue };
+                bytes += stored.value.len();
+                let conflict = Conflict::decode(stored.value).ok_or_else(|| Halt::malformed("a conflict"))?;
+                // A conflict that was only counted leaves an older one in its place.
+                items.extend(Some(conflict).filter(|conflict| conflict.number == number));
+            }
+            Ok(Part { items, next: None })
+        })
+    }
+
+    /// The keys from `start` on whose remembered deletion was written up to `written`, as many as one
+    /// [`Action::Sweep`](crate::Action::Sweep) takes.
+    pub fn deletions(&self, start: Bytes, written: Lsn, at: Lsn) -> Result<Part<Bytes, Bytes>, ReadError> {
+        self.read(at, |draft| {
+            let range = tables::deletions_in(&KeyRange { start, end: None });
+            let (mut items, mut bytes, mut next) = (Vec::new(), 0, None);
+            draft.pages_left = SWEEP_PAGES_MAX;
+            let unread = draft.visit(&Visit::system(&range, Values::Omit), |entry| {
+                if items.len() >= SWEEP_KEYS_MAX || bytes >= SWEEP_BYTES_MAX {
+                    next = Some(entry.key);
+                    return ControlFlow::Break(());
+                }
+                if entry.version.lsn <= written {
+                    bytes += entry.key.len();
+                    items.extend(tables::deleted_key(&entry.key));
+                }
+                ControlFlow::Continue(())
+            })?;
+            Ok(Part { items, next: next.or(unread).as_ref().and_then(tables::deleted_key) })
+        })
+    }
+}
+
+fn deletion(key: Bytes, stamp: Stamp) -> KeyChange {
+    KeyChange { key, value: None, meta: KeyMeta { stamp, ..KeyMeta::default() } }
+}
+
+fn changes_of(commit: CommitRecord, end: Lsn, time_us: i64, with_missing_keys: bool) -> Vec<KeyChange> {
+    let CommitRecord { ops, system, .. } = commit;
+    let remembered =
+        || system.iter().filter_map(|op| Some((tables::deleted_key(op.key())?, stamps::decode(op.value()).ok()?)));
+    let mut deleted: HashMap<Bytes, Stamp> = remembered().collect();
+    let change = |op| match op {
+        Op::Put { key, value, meta } => {
+            KeyChange { key, value: Some(value), meta: meta.written_at(end).committed_at(time_us) }
+        }
+        Op::Delete { key } => {
+            let stamp = deleted.remove(&key).unwrap_or_default().committed_at(time_us);
+            deletion(key, stamp)
+        }
+    };
+    let mut changes: Vec<KeyChange> = ops.into_iter().map(change).collect();
+    if with_missing_keys && !deleted.is_empty() {
+        changes.extend(remembered().filter(|(key, _)| deleted.contains_key(key)).map(|(key, it)| deletion(key, it)));
+    }
+    changes
+}

@@ -1,0 +1,115 @@
+//! Stamps, which let clusters that subscribe to each other agree on the last write to each key (INV-CONVERGE).
+//!
+//! A write gets the commit time, or a time just above that of the version it replaces. The stamps of a key therefore rise
+//! on every cluster, whatever the clocks say. A subscriber takes a change only if its stamp is higher than the one it has,
+//! so the order in which changes arrive does not matter. A change that arrives again is not written, and thus not passed
+//! on: no arrangement of subscriptions has a loop.
+//!
+//! A deleted key has no metadata, and the store forgets it after `history_retention`. The stamps of the deletions of
+//! [replicated](Catalog::replicated) keys are therefore kept in a hidden table, until they are [swept](sweep).
+
+use bytes::{Buf, BufMut, Bytes};
+use understudy_store::{Space, Values};
+use understudy_types::{Lsn, SystemId};
+use understudy_wal::{Op, Stamp};
+
+use crate::catalog::Catalog;
+use crate::draft::{Draft, Halt};
+use crate::tables;
+
+const DELETION_BYTES: usize = 24;
+
+/// Stamps the writes that clients and expiry make in this cluster.
+pub(crate) struct Stamper<'a> {
+    pub catalog: &'a Catalog,
+    /// The time of the commit.
+    pub time_us: i64,
+    /// Whether the store would take the commit time for a stamp without a time.
+    pub may_omit_time: bool,
+}
+
+impl Stamper<'_> {
+    pub(crate) fn stamp(&self, draft: &mut Draft<'_>) -> Result<(), Halt> {
+        draft.revise_writes(|draft, key, before, after| {
+            let is_replicated = self.catalog.replicated.contains(key);
+            let replaced = match before {
+                Some(before) => before.stamp,
+                None if is_replicated => {
+                    let deleted = deletion(draft, key)?;
+                    if deleted.is_some() {
+                        set_deletion(draft, key, None);
+                    }
+                    deleted.unwrap_or(Stamp { time_us: self.catalog.swept_us, ..Stamp::default() })
+                }
+                None => Stamp::default(),
+            };
+            let time_us = self.time_us.max(replaced.time_us.saturating_add(1));
+            let seen_us = if replaced.origin.is_some() { replaced.time_us } else { replaced.seen_us };
+            let stamp = Stamp { time_us, origin: None, seen_us };
+            match after {
+                Some(meta) if self.may_omit_time && time_us == self.time_us => {
+                    meta.stamp = Stamp { time_us: 0, ..stamp }
+                }
+                Some(meta) => meta.stamp = stamp,
+                None if is_replicated => set_deletion(draft, key, Some(stamp)),
+                None => {}
+            }
+            Ok(())
+        })
+    }
+}
+
+/// The most that stamping can add to a commit with this operation.
+pub(crate) fn stamp_bytes_max(op: &Op) -> u64 {
+    let entry = Op::put(tables::deletion_key(op.key()), Bytes::from_static(&[0; DELETION_BYTES]));
+    entry.encoded_bytes()
+}
+
+/// The stamp with which a key was deleted, if that is remembered. It counts only while the key does not exist.
+pub(crate) fn deletion(draft: &mut Draft<'_>, key: &[u8]) -> Result<Option<Stamp>, Halt> {
+    let stored = draft.get(Space::System, &tables::deletion_key(key), Values::Read)?;
+    stored.map(|stored| decode(&stored.value)).transpose()
+}
+
+pub(crate) fn set_deletion(draft: &mut Draft<'_>, key: &[u8], stamp: Option<Stamp>) {
+    let encode = |stamp: Stamp| {
+        let mut out = Vec::with_capacity(DELETION_BYTES);
+        out.put_i64_le(stamp.time_us);
+        out.put_u64_le(stamp.origin.map_or(0, SystemId::get));
+        out.put_i64_le(stamp.seen_us);
+        out.into()
+    };
+    draft.set_system(tables::deletion_key(key), stamp.map(encode));
+}
+
+pub(crate) fn decode(mut stored: &[u8]) -> Result<Stamp, Halt> {
+    if stored.len() != DELETION_BYTES {
+        return Err(Halt::malformed("the stamp of a deletion"));
+    }
+    let (time_us, origin, seen_us) = (stored.get_i64_le(), stored.get_u64_le(), stored.get_i64_le());
+    Ok(Stamp { time_us, origin: (origin != 0).then(|| SystemId::new(origin)), seen_us })
+}
+
+/// Forgets the deletions of `keys` that were written up to `written`. Those whose time has not come yet stay: they would
+/// move the stamps of all new keys into the future.
+pub(crate) fn sweep(
+    draft: &mut Draft<'_>,
+    catalog: &Catalog,
+    keys: &[Bytes],
+    written: Lsn,
+    now_us: i64,
+) -> Result<(), Halt> {
+    let mut swept_us = catalog.swept_us;
+    for key in keys {
+        let Some(stored) = draft.get(Space::System, &tables::deletion_key(key), Values::Read)? else { continue };
+        let time_us = decode(&stored.value)?.time_us;
+        if stored.version.lsn <= written && time_us < now_us {
+            set_deletion(draft, key, None);
+            swept_us = swept_us.max(time_us);
+        }
+    }
+    if swept_us > catalog.swept_us {
+        draft.set_system(tables::SWEPT_KEY, Some(Bytes::copy_from_slice(&swept_us.to_le_bytes())));
+    }
+    Ok(())
+}
