@@ -55,6 +55,10 @@ impl Guard {
         user_in(view, caller, operation, need, node).map(|user| self.quotas.of(user))
     }
 
+    pub fn view(&self) -> Arc<NodeView> {
+        self.view.get()
+    }
+
     /// Changes whenever the users, roles or host rules do.
     pub fn access_revision(&self) -> u64 {
         self.view.with(|view| view.cluster.access.revision)
@@ -77,6 +81,21 @@ impl Guard {
             |(name, user): (&Name, &User)| Author { user: name.to_string(), is_admin: user.has(BuiltIn::Admin) };
         let is_monitor = user.is_some_and(|(_, user)| user.has(BuiltIn::Monitor));
         Ok(Admitted { author: user.map_or(Author::ANYONE, author), is_monitor, quota })
+    }
+
+    /// For the calls that the consumer of a slot repeats all the time, which must not flood the audit log.
+    pub fn admit_repeated(&self, caller: &Caller, operation: &str) -> Result<Option<Quota>, RpcError> {
+        let view = self.view.get();
+        if matches!(caller, Caller::Client(_)) && !view.knows_users() {
+            return Err(view.refusal(operation));
+        }
+        let user = check(&view.cluster.access, caller, Need::Replication);
+        let user = user.map_err(|denied| view.refuse(caller, operation, &denied))?;
+        if user.is_some() {
+            audit::repeated_admission(caller, operation);
+        }
+        let quota = self.quotas.of(user);
+        admit(quota.as_ref(), caller, operation, 1, || 0).map(|()| quota)
     }
 
     /// Every branch must be allowed, so that a refusal tells nothing about the data.

@@ -6,6 +6,9 @@
 //! | [`reads`] | decides whether this node may answer a read, at which position, and how long it waits for that |
 //! | [`scan`] | reads a range page by page, as fast as the caller takes the pages |
 //! | [`watch`] | streams the committed changes of keys |
+//! | [`slots`] | replication slots and their consumers |
+//! | `subscriptions` | the commits and reads behind subscriptions |
+//! | `condition` | decides when this node must end its streams |
 //! | [`commit`] | hands commits to the engine, and returns their outcome |
 //! | [`txn`], `leases`, `two_phase` | transactions, leases and two-phase commit |
 //! | [`markers`] | restore points, and the early end of a WAL segment |
@@ -15,11 +18,14 @@
 
 mod access;
 pub mod commit;
+mod condition;
 mod leases;
 pub mod markers;
 mod quotas;
 pub mod reads;
 pub mod scan;
+pub mod slots;
+mod subscriptions;
 mod two_phase;
 pub mod txn;
 pub mod watch;
@@ -39,6 +45,7 @@ use understudy_types::{Position, SessionToken, WatchExt};
 use access::{Guard, Reader, keys_of};
 use reads::{Consistency, ReadParts, Reads};
 use scan::{IDLE_MAX, Pages, ScanRequest, Scans};
+use slots::Slots;
 use watch::Watches;
 
 /// The database as this node serves it.
@@ -47,6 +54,7 @@ pub struct Database {
     reads: Reads,
     scans: Scans,
     watches: Watches,
+    slots: Slots,
     store_reads: StoreReads,
 }
 
@@ -64,8 +72,8 @@ impl Database {
     pub fn new(parts: ReadParts) -> Self {
         let store_reads = StoreReads::new(parts.memory.store_reads);
         let scans = Scans::new(parts.memory.scan_bytes, store_reads.clone());
-        let watches = Watches::new(parts.clone());
-        Self { guard: Guard::new(parts.view.clone()), reads: Reads::new(parts), scans, watches, store_reads }
+        let (watches, slots) = (Watches::new(parts.clone()), Slots::new(parts.clone()));
+        Self { guard: Guard::new(parts.view.clone()), reads: Reads::new(parts), scans, watches, slots, store_reads }
     }
 
     /// What this node knows of itself and the cluster.
@@ -120,11 +128,13 @@ impl Database {
         let _slot = self.scans.slot()?;
         let point = self.reads.point(OPERATION, consistency, deadline).await?;
         let (at, shutdown_requested) = (point.position.lsn, point.engine.shutdown_requested());
-        let _history = point.engine.hold_history(at);
+        let history = point.engine.hold_history(at);
         let (mut scan, mut count) = (Scan { values: Values::Omit, ..Scan::new(range, PAGE) }, 0);
         while !shutdown_requested.get() {
             let (engine, part) = (point.engine.clone(), scan.clone());
-            let page = self.store_reads.run(OPERATION, point.position, move || engine.scan(&part, at)).await?;
+            let page = self.store_reads.run(OPERATION, point.position, move || engine.scan(&part, at)).await;
+            let page =
+                page.map_err(|error| scan::conflict::explain(error, OPERATION, history.as_ref(), &self.view()))?;
             count += page.entries.len() as u64;
             quota.iter().for_each(|quota| quota.charge(page.entries.iter().map(|entry| entry.key.len()).sum()));
             let Some(next) = page.next else { return Ok((count, point.position)) };

@@ -13,6 +13,8 @@ use understudy_rules::access::{Name, RateLimits, User};
 use understudy_types::limits::USERS_MAX;
 
 const BURST: Duration = Duration::from_secs(1);
+/// Small reads keep the pauses of a user with a limit short.
+const PACED_READS_PER_SECOND: u64 = 4;
 
 #[derive(Default)]
 pub(crate) struct Quotas(Mutex<BTreeMap<Name, Quota>>);
@@ -69,6 +71,13 @@ impl Quota {
     pub fn bytes_wait(&self) -> Option<Duration> {
         wait(self.full_at.lock().unwrap_or_else(PoisonError::into_inner)[1] + BURST / 2, Instant::now())
     }
+}
+
+/// How much a stream reads at once: `bytes_max`, or less for a user with a limit.
+pub(crate) fn paced_bytes(quota: Option<&Quota>, bytes_max: usize) -> usize {
+    let rate = quota.map(|quota| quota.limits.bytes_per_second).filter(|rate| *rate > 0);
+    let paced = rate.and_then(|rate| usize::try_from(rate.div_ceil(PACED_READS_PER_SECOND)).ok());
+    paced.map_or(bytes_max, |paced| paced.min(bytes_max))
 }
 
 fn wait(full_at: Instant, now: Instant) -> Option<Duration> {

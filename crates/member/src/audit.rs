@@ -23,6 +23,7 @@ const LINES_MAX: usize = 200;
 
 static REFUSALS: Mutex<Window> = Mutex::new(Window::new());
 static LOGINS: Mutex<Window> = Mutex::new(Window::new());
+static REPEATED: Mutex<Window> = Mutex::new(Window::new());
 
 /// What this process has counted since its start, including what the log left out.
 pub static COUNTS: Counts = Counts {
@@ -52,6 +53,18 @@ fn who(caller: &Caller) -> Option<(&str, IpAddr)> {
 pub(crate) fn admission(caller: &Caller, operation: &str) {
     if let Some((user, address)) = who(caller) {
         tracing::info!(target: TARGET, user, %address, operation, outcome = "admitted", "call");
+    }
+}
+
+/// Logs a call that its caller repeats all the time, once in each window.
+pub fn repeated_admission(caller: &Caller, operation: &str) {
+    let Some((user, address)) = who(caller) else { return };
+    let (mut window, now) = (lock(&REPEATED), Instant::now());
+    window.end_window(now);
+    let is_first = window.admit(now, address, format!("{user} {operation}"));
+    drop(window);
+    if is_first {
+        admission(caller, operation);
     }
 }
 

@@ -59,6 +59,8 @@ pub struct Settings {
     pub lease_drift_margin_percent: u64,
     /// In mode `async`: how far a standby may be behind the last known end of the primary's WAL and still be promoted.
     pub max_lag_on_failover_bytes: u64,
+    /// A [`crate::async_lag::LagLimit`]; empty if there is none.
+    pub max_async_lag: String,
     /// Zero disables the timeout.
     pub wal_sender_timeout_ms: u64,
     /// Zero disables the timeout.
@@ -69,14 +71,21 @@ pub struct Settings {
     pub max_wal_senders: u64,
     /// WAL that is kept even if no node needs it.
     pub wal_keep_size_bytes: u64,
-    /// The limit for the WAL that is kept for watches.
+    /// The limit for the WAL that is kept for watches, slots and other members.
     pub max_slot_wal_keep_size_bytes: u64,
+    pub max_replication_slots: u64,
+    /// Zero disables the timeout.
+    pub idle_replication_slot_timeout_ms: u64,
     /// The amount of WAL after which a checkpoint starts.
     pub max_wal_size_bytes: u64,
     /// The time after which a checkpoint starts.
     pub checkpoint_timeout_ms: u64,
     /// How long old versions of a key can be read.
     pub history_retention_ms: u64,
+    /// Whether the primary keeps old versions for scans on standbys.
+    pub hot_standby_feedback: bool,
+    /// How long it keeps them for such scans.
+    pub max_standby_streaming_delay_ms: u64,
     /// How long the outcome of a commit can be looked up by its request id.
     pub request_id_retention_ms: u64,
     /// A [`RepositoryUrl`]; empty if WAL is not archived there.
@@ -108,15 +117,20 @@ impl Default for Settings {
             primary_lease_ms: 1_000,
             lease_drift_margin_percent: 10,
             max_lag_on_failover_bytes: 1 << 20,
+            max_async_lag: String::new(),
             wal_sender_timeout_ms: 5_000,
             wal_receiver_timeout_ms: 10_000,
             wal_receiver_status_interval_ms: 1_000,
             max_wal_senders: 10,
             wal_keep_size_bytes: 256 << 20,
             max_slot_wal_keep_size_bytes: 1 << 30,
+            max_replication_slots: 32,
+            idle_replication_slot_timeout_ms: 0,
             max_wal_size_bytes: 1 << 30,
             checkpoint_timeout_ms: 300_000,
             history_retention_ms: 300_000,
+            hot_standby_feedback: true,
+            max_standby_streaming_delay_ms: 86_400_000,
             request_id_retention_ms: 3_600_000,
             archive_url: String::new(),
             archive_command: String::new(),
@@ -195,7 +209,7 @@ impl Settings {
 
 /// Whether the cluster or server setting `name` is a shell command. Such a value may contain a password.
 pub fn is_shell_command(name: &str) -> bool {
-    ["archive_command", "on_role_change"].iter().any(|command| spells(name, command))
+    ["archive_command", "archive_cleanup_command", "restore_command", "on_role_change"].iter().any(|command| spells(name, command))
 }
 
 /// The value of the setting `name` as a log may show it.

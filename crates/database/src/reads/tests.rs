@@ -115,6 +115,16 @@ impl Node {
         self.view.send_modify(|view| Arc::make_mut(&mut Arc::make_mut(view).cluster).access = Arc::new(access));
     }
 
+    pub fn change_cluster(&self, change: impl FnOnce(&mut ClusterState)) {
+        self.view.send_modify(|view| change(Arc::make_mut(&mut Arc::make_mut(view).cluster)));
+    }
+
+    /// Lets this node confirm itself as the primary of `timeline`, as the only voter.
+    pub async fn claim(&self, timeline: TimelineId) {
+        self.confirmer.set_primary_timeout(NEVER);
+        self.confirmer.claim(Some(Claim { timeline, voters: [ME].into(), engine: self.engine.clone() })).await;
+    }
+
     /// A primary of timeline 1. Its flushed commits become safe when [`Node::make_safe`] is called.
     pub fn primary() -> Self {
         Self::primary_with(Arc::new(MemoryStore::new()))
@@ -334,10 +344,7 @@ async fn a_primary_is_fresh_while_a_majority_confirms_it() {
     node.put("k", "1").await;
     let visible = node.make_safe().await;
     assert_eq!(reason(node.point(&at_most(1_000), SHORT).await), Reason::NoPrimary, "it claims nothing yet");
-    node.confirmer.set_primary_timeout(NEVER);
-    node.confirmer
-        .claim(Some(Claim { timeline: TimelineId::FIRST, voters: [ME].into(), engine: node.engine.clone() }))
-        .await;
+    node.claim(TimelineId::FIRST).await;
     assert_eq!(node.point(&at_most(1), NEVER).await, Ok(visible));
     let mut fresh = node.fresh.subscribe();
     fresh.wait_for(Option::is_some).await.unwrap();
@@ -348,10 +355,7 @@ async fn a_primary_is_fresh_while_a_majority_confirms_it() {
 #[tokio::test]
 async fn a_linearizable_read_waits_for_its_token_on_the_primary() {
     let node = Node::primary();
-    node.confirmer.set_primary_timeout(NEVER);
-    node.confirmer
-        .claim(Some(Claim { timeline: TimelineId::FIRST, voters: [ME].into(), engine: node.engine.clone() }))
-        .await;
+    node.claim(TimelineId::FIRST).await;
     let position = node.put("k", "1").await;
     let wanted = Consistency::Linearizable { token: Some(SessionToken::new(SYSTEM, position)) };
     let read = node.start_read(wanted).await;

@@ -35,13 +35,12 @@ const ABSENT: [(&str, &[&str]); 6] = [
     ("the WAL always serves standbys and the archive, so leave it out", &["wal_level"]),
     ("the WAL is always flushed; default_durability decides whether commits wait for that", &["fsync"]),
     (
-        "there are no replication slots; wal_keep_size keeps WAL, and a standby that needs more is seeded again",
-        &["max_replication_slots", "primary_slot_name", "use_slots"],
+        "members need no slots: WAL is kept for a member that is away, up to max_slot_wal_keep_size",
+        &["primary_slot_name", "use_slots"],
     ),
     (
         "it corresponds to a flag of \"understudy restore\"",
         &[
-            "restore_command",
             "recovery_target_time",
             "recovery_target_lsn",
             "recovery_target_name",

@@ -1,9 +1,11 @@
 //! The table of all cluster settings. Its texts also appear in docs/configuration.md.
 
+use understudy_types::limits::SLOTS_MAX;
 use understudy_types::{Feature, RepositoryUrl};
 
 use super::schedule::parse_schedule;
 use super::{ArchiveMode, Kind, LinearizableReads, Number, Setting, Settings, Takes};
+use crate::async_lag::LagLimit;
 
 const SECOND_MS: u64 = 1_000;
 const HOUR_MS: u64 = 3_600 * SECOND_MS;
@@ -53,8 +55,12 @@ const fn archive_row(name: &'static str, kind: Kind, doc: &'static str) -> Setti
     Setting { feature: Some(Feature::Archive), ..row(name, kind, Takes::AtOnce, doc) }
 }
 
+const fn standby_row(name: &'static str, kind: Kind, doc: &'static str) -> Setting {
+    Setting { feature: Some(Feature::StandbySettings), ..row(name, kind, Takes::AtOnce, doc) }
+}
+
 /// All settings, in display order.
-pub const SETTINGS: [Setting; 28] = [
+pub const SETTINGS: [Setting; 33] = [
     row(
         "synchronous_standby_names",
         Kind::StandbyNames,
@@ -80,7 +86,7 @@ pub const SETTINGS: [Setting; 28] = [
             set: |settings, word| word.parse().map(|level| settings.default_durability = level).is_ok(),
         },
         Takes::AtOnce,
-        "The durability level of commits that do not specify one",
+        "The durability level of commits that do not specify one, unless their user has a default",
     ),
     row(
         "commit_deadline",
@@ -151,6 +157,20 @@ pub const SETTINGS: [Setting; 28] = [
         Takes::AtOnce,
         "In mode async: how much WAL a standby may lack and still be promoted",
     ),
+    standby_row(
+        "max_async_lag",
+        Kind::Text {
+            get: |settings| &settings.max_async_lag,
+            set: |settings, text| {
+                let printed =
+                    LagLimit::parse(text).map(|limit| limit.as_ref().map_or_else(String::new, LagLimit::to_string));
+                printed.map(|printed| settings.max_async_lag = printed).is_some()
+            },
+            expected: LagLimit::EXPECTED,
+        },
+        "In mode async: commits are acknowledged only while a failover would lose at most this much of them, so they \
+         wait if no standby keeps up; empty or 0: no limit",
+    ),
     row(
         "wal_sender_timeout",
         Kind::Time(number!(wal_sender_timeout_ms, 100, DAY_MS, Some("never"))),
@@ -187,8 +207,26 @@ pub const SETTINGS: [Setting; 28] = [
             "max_slot_wal_keep_size",
             Kind::Size(number!(max_slot_wal_keep_size_bytes, 0, TIB)),
             Takes::AtOnce,
-            "At most this much WAL is kept so that watches can begin anywhere within history_retention; a node whose disk \
-             is nearly full keeps none for them",
+            "At most this much WAL is kept for slots, for watches, and for members that are away or behind; less on a node \
+             whose disk is nearly full",
+        )
+    },
+    Setting {
+        feature: Some(Feature::Slots),
+        ..row(
+            "max_replication_slots",
+            Kind::Count(number!(max_replication_slots, 0, SLOTS_MAX as u64)),
+            Takes::AtOnce,
+            "No slot is created while the cluster has this many, including lost ones",
+        )
+    },
+    Setting {
+        feature: Some(Feature::Slots),
+        ..row(
+            "idle_replication_slot_timeout",
+            Kind::Time(number!(idle_replication_slot_timeout_ms, SECOND_MS, 365 * DAY_MS, Some("never"))),
+            Takes::AtOnce,
+            "A slot that has not been used for this long is lost, and keeps no WAL; the time begins again at each promotion",
         )
     },
     row(
@@ -208,6 +246,17 @@ pub const SETTINGS: [Setting; 28] = [
         Kind::Time(number!(history_retention_ms, SECOND_MS, 30 * DAY_MS)),
         Takes::AtOnce,
         "How long old versions of a key can be read",
+    ),
+    standby_row(
+        "hot_standby_feedback",
+        switch!(hot_standby_feedback),
+        "Whether old versions are kept beyond history_retention for scans that run on standbys",
+    ),
+    standby_row(
+        "max_standby_streaming_delay",
+        Kind::Time(number!(max_standby_streaming_delay_ms, 0, 30 * DAY_MS)),
+        "With hot_standby_feedback: how long old versions are kept for a scan on a standby, also while the standby is \
+         unreachable; the scan then fails, because replay never waits",
     ),
     row(
         "request_id_retention",

@@ -1,0 +1,67 @@
+//! The state of each slot, for the list, the metrics and `doctor`.
+
+use tokio::time::Instant;
+use understudy_api::error::RpcError;
+use understudy_engine::{Engine, Slot};
+use understudy_member::view::NodeView;
+use understudy_rules::access::{Caller, Need, check};
+use understudy_rules::retention::{SlotStatus, WalStatus};
+use understudy_store::{KeyRange, KeySet};
+use understudy_types::{Position, ReplicationName, TimelineId, WatchExt};
+
+use super::{Consumers, Usage, why_lost};
+use crate::Database;
+use crate::access::{For, keys_of};
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SlotReport {
+    pub name: ReplicationName,
+    /// Its `lost` is set exactly if the status is [`WalStatus::Lost`].
+    pub slot: Slot,
+    pub status: SlotStatus,
+    pub usage: Usage,
+}
+
+/// In the order of the names; empty unless this node is the primary. Never blocks.
+pub fn slot_reports(view: &NodeView, consumers: &Consumers) -> Vec<SlotReport> {
+    let primary = view.engine.as_ref().and_then(|engine| Some((engine, engine.primary_timeline()?)));
+    primary.map_or_else(Vec::new, |(engine, timeline)| reports(engine, timeline, consumers))
+}
+
+fn reports(engine: &Engine, timeline: TimelineId, consumers: &Consumers) -> Vec<SlotReport> {
+    let report = |(name, slot): (&ReplicationName, &Slot)| {
+        let (mut status, lost) = (engine.slot_status(slot.confirmed.lsn), why_lost(engine, slot));
+        if lost.is_some() {
+            status = SlotStatus { wal_status: WalStatus::Lost, safe_bytes: 0, retained_bytes: 0 };
+        }
+        let usage = consumers.usage(name, timeline);
+        SlotReport { name: name.clone(), slot: Slot { lost, ..slot.clone() }, status, usage }
+    };
+    engine.catalog().get().slots.iter().map(report).collect()
+}
+
+impl Database {
+    /// For [`slot_reports`].
+    pub fn slot_consumers(&self) -> &Consumers {
+        &self.slots.consumers
+    }
+
+    /// Also returns the newest position. Only a caller who may read all keys gets the keys of the slots.
+    pub async fn list_slots(
+        &self,
+        caller: &Caller,
+        deadline: Instant,
+    ) -> Result<(Vec<SlotReport>, Position), RpcError> {
+        const OPERATION: &str = "the list of slots";
+        self.guard.admit(caller, OPERATION, Need::Catalog, For::Primary, 0)?;
+        let primary = self.confirmed_primary(OPERATION, None, None, deadline).await?;
+        let mut reports = reports(&primary.engine, primary.timeline, &self.slots.consumers);
+        if check(&self.view().cluster.access, caller, Need::Keys(&[keys_of(&KeyRange::default())])).is_err() {
+            reports
+                .iter_mut()
+                .filter_map(|report| report.slot.keys.as_mut())
+                .for_each(|keys| *keys = KeySet::default());
+        }
+        Ok((reports, primary.engine.visible().get()))
+    }
+}
