@@ -52,10 +52,24 @@ groups:
         labels: {severity: page}
         annotations: {summary: "The disk of {{ $labels.member }} does not finish its writes", what_to_do: "Check the disk"}
       - alert: UnderstudyStandbyBehind
-        expr: max by (member) (understudy_member_lag_bytes) > 64 * 1024 * 1024
+        expr: max by (member) (understudy_member_lag_bytes) > 64 * 1024 * 1024 unless on (member) understudy_member_data_age_seconds
         for: 5m
         labels: {severity: ticket}
         annotations: {summary: "{{ $labels.member }} is {{ $value | humanize1024 }}B behind", what_to_do: "understudy replication"}
+      - alert: UnderstudySlotNearlyLost
+        expr: max by (slot) (understudy_slot_retained_bytes > 3 * understudy_slot_safe_bytes)
+        for: 1m
+        labels: {severity: page}
+        annotations: {summary: "Slot {{ $labels.slot }} needs most of the WAL that can be kept for it", what_to_do: "Let its consumer catch up, or raise max_slot_wal_keep_size"}
+      - alert: UnderstudySlotLost
+        expr: max by (slot) (understudy_slot_wal_status{wal_status="lost"}) == 1
+        labels: {severity: ticket}
+        annotations: {summary: "Slot {{ $labels.slot }} is lost", what_to_do: "understudy doctor"}
+      - alert: UnderstudySubscriptionStuck
+        expr: max by (subscription) (understudy_subscription_state{state=~"waiting|stopped"}) == 1
+        for: 5m
+        labels: {severity: ticket}
+        annotations: {summary: "Subscription {{ $labels.subscription }} waits or has stopped", what_to_do: "understudy subscription list"}
       - alert: UnderstudyNotArchived
         expr: max(understudy_archive_failing) == 1
         for: 10m

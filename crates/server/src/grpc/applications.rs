@@ -1,4 +1,4 @@
-//! Sets up the services for applications: `Kv`, `Leases` and `TwoPhase`, on both ports.
+//! Sets up the services for applications: `Kv`, `Leases` and `TwoPhase` on both ports, and `Slots` on the port for clients.
 
 use std::sync::Arc;
 
@@ -7,6 +7,7 @@ use tonic::service::Routes;
 use understudy_api::internal::forwarding_server::ForwardingServer;
 use understudy_api::v1::kv_server::KvServer;
 use understudy_api::v1::leases_server::LeasesServer;
+use understudy_api::v1::slots_server::SlotsServer;
 use understudy_api::v1::two_phase_server::TwoPhaseServer;
 use understudy_database::Database;
 use understudy_database::reads::ReadParts;
@@ -19,6 +20,7 @@ use super::forward::route::{Positions, Route};
 use super::forward::{Forwarder, Forwarding};
 use super::kv::KvService;
 use super::leases::LeasesService;
+use super::slots::SlotsService;
 use super::two_phase::TwoPhaseService;
 use super::watch::WatchRoute;
 use crate::telemetry::Telemetry;
@@ -63,12 +65,20 @@ impl Applications {
         let leases = Arc::new(LeasesService(Arc::clone(&database)));
         let two_phase =
             Arc::new(TwoPhaseService { database: Arc::clone(&database), clock: Arc::clone(&node.machine.clock) });
+        let slots = SlotsService {
+            database: Arc::clone(&database),
+            clock: Arc::clone(&node.machine.clock),
+            stop: port_stop.clone(),
+        };
+        telemetry.instruments().slot_consumers.get_or_init(|| database.slot_consumers().clone());
+        tokio::spawn(Arc::clone(&database).keep_slots());
 
         let forwarder = Forwarder::new(route, Arc::clone(&database), instruments());
         let others = KvServer::new(Forwarding::new(&kv, &forwarder)).max_decoding_message_size(REQUEST_BYTES_MAX);
         let with_watches =
             WatchRoute { kv: Arc::clone(&kv), others, instruments: instruments(), stop: port_stop.clone() };
         let for_clients = Routes::new(Budgeted::new(with_watches, &budget, REQUEST_BYTES_MAX))
+            .add_service(budgeted!(SlotsServer::new(slots), SMALL_BYTES_MAX))
             .add_service(budgeted!(LeasesServer::new(Forwarding::new(&leases, &forwarder)), SMALL_BYTES_MAX))
             .add_service(budgeted!(TwoPhaseServer::new(Forwarding::new(&two_phase, &forwarder)), REQUEST_BYTES_MAX));
 

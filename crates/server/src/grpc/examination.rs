@@ -4,17 +4,19 @@ use std::sync::Arc;
 
 use tonic::{Request, Response, Status};
 use understudy_admin::doctor::own_status;
+use understudy_admin::subscriptions::Workers;
 use understudy_api::internal::examination_server::Examination;
 use understudy_api::internal::{OwnStatusRequest, OwnStatusResponse};
+use understudy_database::Database;
 use understudy_member::node::NodeHandles;
 
 use super::caller::caller;
 
-pub struct ExaminationService(pub Arc<NodeHandles>);
+pub struct ExaminationService(pub Arc<NodeHandles>, pub Arc<Database>, pub Workers);
 
 #[tonic::async_trait]
 impl Examination for ExaminationService {
     async fn own_status(&self, request: Request<OwnStatusRequest>) -> Result<Response<OwnStatusResponse>, Status> {
-        Ok(Response::new(own_status(&self.0, &caller(&request)?, request.into_inner())?))
+        Ok(Response::new(own_status(&self.0, &self.1, &self.2, &caller(&request)?, request.into_inner())?))
     }
 }

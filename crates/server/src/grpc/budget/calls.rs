@@ -24,7 +24,7 @@ pub(super) struct Call {
 
 impl Call {
     /// Keep-alives and the ends of prepared transactions do not count as commits: the commits that fill that limit may
-    /// be waiting for them.
+    /// be waiting for them. Nor do the calls that release the WAL of a slot.
     pub(super) fn of(path: &str) -> Self {
         let (kind, shape, answer) = match path.strip_prefix("/understudy.v1.").unwrap_or_default() {
             "Kv/Commit" => (Kind::Commit, Some(Shape::Flat), Answer::Small),
@@ -35,6 +35,13 @@ impl Call {
             "Kv/Get" | "Kv/Scan" | "Leases/Show" | "Leases/List" | "TwoPhase/ListPrepared" => {
                 (Kind::Other, None, Answer::Read)
             }
+            "Slots/CreateSlot" => (Kind::Commit, Some(Shape::Flat), Answer::Small),
+            "Slots/ListSlots" | "Slots/CopySlot" => (Kind::Other, None, Answer::Read),
+            "Slots/Consume" => (Kind::Other, None, Answer::Watch),
+            "Subscriptions/CreateSubscription" | "Subscriptions/ResumeSubscription" => {
+                (Kind::Other, Some(Shape::Batch), Answer::Small)
+            }
+            "Subscriptions/ListSubscriptions" | "Subscriptions/ListConflicts" => (Kind::Other, None, Answer::Read),
             "Kv/Watch" => (Kind::Other, Some(Shape::Flat), Answer::Watch),
             _ => (Kind::Other, None, Answer::Small),
         };
