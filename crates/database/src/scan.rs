@@ -9,6 +9,8 @@
 //! The pages of all scans together have a limit. A scan that finds no room ends with `NODE_BUSY`, and its client continues
 //! it later.
 
+pub(crate) mod conflict;
+
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::task::{Context, Poll};
@@ -24,6 +26,7 @@ use understudy_types::{Position, SessionToken};
 
 use crate::StoreReads;
 use crate::access::Reader;
+use crate::quotas::paced_bytes;
 use crate::reads::ReadPoint;
 
 /// Pages that wait for a caller that reads slowly.
@@ -31,7 +34,6 @@ const PAGES_QUEUED_MAX: usize = 2;
 const PAGE_ENTRIES_MAX: usize = 1_000;
 /// Keys and values of a page; one entry may go beyond.
 const PAGE_BYTES_MAX: usize = 256 << 10;
-const PACED_PAGES_PER_SECOND: u64 = 4;
 /// Smaller pages are not counted, so that short scans continue while slow callers hold all room.
 const COUNTED_BYTES_MIN: usize = 8 << 10;
 /// A caller that takes no page for this long has lost its scan.
@@ -192,23 +194,23 @@ async fn run(
     ScanRequest { range, entries_max, order, values }: ScanRequest,
     output: &Output,
 ) {
-    let _history = point.engine.hold_history(point.position.lsn);
+    let history = point.engine.hold_history(point.position.lsn);
     let mut left = entries_max.unwrap_or(u64::MAX);
     let mut is_first = true;
     let mut scan = Scan { space: Space::User, range, order, values, limit: PageLimit { entries_max: 0, bytes_max: 0 } };
     while left > 0 {
         let quota = reader.pace().await;
         // Small pages keep the pauses short, which the client would take for a stalled node.
-        let rate = quota.as_ref().map(|quota| quota.limits.bytes_per_second).filter(|rate| *rate > 0);
-        let paced_bytes = rate.and_then(|rate| usize::try_from(rate.div_ceil(PACED_PAGES_PER_SECOND)).ok());
         scan.limit = PageLimit {
             entries_max: usize::try_from(left).unwrap_or(usize::MAX).min(PAGE_ENTRIES_MAX),
-            bytes_max: paced_bytes.unwrap_or(usize::MAX).min(PAGE_BYTES_MAX),
+            bytes_max: paced_bytes(quota.as_ref(), PAGE_BYTES_MAX),
         };
         let (engine, at, part) = (point.engine.clone(), point.position.lsn, scan.clone());
         let page = match scans.store_reads.run("the scan", point.position, move || engine.scan(&part, at)).await {
             Ok(page) => page,
             Err(error) => {
+                let error = conflict::explain(error, "the scan", history.as_ref(), &reader.guard.view());
+                drop(history);
                 output.send(Err(error)).await;
                 return;
             }

@@ -54,12 +54,22 @@ impl Contact {
 
     pub fn on_closed(&mut self) {
         self.streams_in = self.streams_in.saturating_sub(1);
+        self.forget_ended_scans();
     }
 
     pub fn on_dialed(&mut self, dial: Dial, now_ms: u64) {
         self.was_open |= dial == Dial::Open;
         self.dial = Some(dial);
         self.update_lost(now_ms);
+        self.forget_ended_scans();
+    }
+
+    /// A process that has ended has no scans. That remains true when its machine no longer refuses connections.
+    fn forget_ended_scans(&mut self) {
+        let has_ended = self.is_refused();
+        if let Some(last) = self.last.as_mut().filter(|last| has_ended && last.report.wal.scans_from.is_some()) {
+            Arc::make_mut(&mut last.report).wal.scans_from = None;
+        }
     }
 
     /// A node that was never connected in either direction may not have started yet, so it is not lost.

@@ -141,3 +141,26 @@ async fn the_last_pages_of_a_scan_return_their_room_if_nobody_takes_them() {
     let reasons: Vec<_> = pages.map(|page| page.err().map(|error| error.reason)).collect().await;
     assert_eq!(reasons, [Some(Reason::ScanExpired)]);
 }
+
+#[tokio::test]
+async fn a_scan_that_replay_has_passed_names_the_conflict_and_the_setting() {
+    let (primary, standby, scans) = (node_with_data().await, Node::standby(), scans(1 << 30));
+    primary.send_wal(&standby).await;
+    let mut pages = begin(&standby, &scans, IDLE_MAX).await;
+    let at = pages.next().await.expect("a page").expect("a page").position;
+    primary.put("k00", "new").await;
+    primary.engine.set_history_retention(Duration::ZERO);
+    while primary.engine.horizon().get() <= at.lsn {
+        primary.make_safe().await;
+        tokio::task::yield_now().await;
+    }
+    primary.send_wal(&standby).await;
+    let error = pages.filter_map(|page| std::future::ready(page.err())).next().await.expect("an error");
+    assert_eq!((error.reason, error.get("setting")), (Reason::PositionTooOld, Some("max_standby_streaming_delay")));
+    assert!(error.message.contains("conflicts with replay") && error.get("horizon_lsn").is_some(), "{error:?}");
+
+    // A position that is too old from the beginning is no conflict.
+    let (database, deadline) = (standby.database(), Instant::now() + Duration::from_secs(60));
+    let error = database.count(&Caller::Server, KeyRange::default(), &Consistency::At(at), deadline).await.unwrap_err();
+    assert_eq!((error.reason, error.get("setting")), (Reason::PositionTooOld, None));
+}

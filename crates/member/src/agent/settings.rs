@@ -79,5 +79,6 @@ pub(super) fn apply_version(cluster: &ClusterState, engine: &Engine) {
 pub(super) fn apply_to_engine(settings: &Settings, engine: &Engine) {
     engine.set_retention(settings.into());
     engine.set_history_retention(Duration::from_millis(settings.history_retention_ms));
+    engine.set_max_standby_delay(Duration::from_millis(settings.max_standby_streaming_delay_ms));
     engine.set_request_id_retention(Duration::from_millis(settings.request_ids_kept_ms()));
 }
