@@ -5,6 +5,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use understudy_types::{TimelineId, WatchExt};
 
+use crate::async_lag::AsyncLag;
 use crate::commit::UnknownReason;
 use crate::leases::Timers;
 use crate::locks::PreparedSummary;
@@ -26,6 +27,7 @@ pub(crate) struct Session {
     /// Commits that have reached their level but lack a majority's confirmation of this primary. This list never
     /// releases them: each commit watches the confirmation itself.
     pub unconfirmed: LsnWaiters,
+    pub async_lag: AsyncLag,
     pub timers: Timers,
     /// Only the sequencer changes it.
     pub prepared: Mutex<PreparedSummary>,
@@ -42,6 +44,7 @@ impl Session {
             visible: LsnWaiters::default(),
             remote_apply: LsnWaiters::default(),
             unconfirmed: LsnWaiters::default(),
+            async_lag: AsyncLag::default(),
             timers,
             prepared: Mutex::default(),
             closed: watch::Sender::new(None),
@@ -65,5 +68,6 @@ impl Session {
         for waiters in [&self.flushed, &self.remote_write, &self.visible, &self.remote_apply, &self.unconfirmed] {
             waiters.close(why);
         }
+        self.async_lag.held.close(why);
     }
 }

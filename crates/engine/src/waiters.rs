@@ -84,6 +84,19 @@ impl LsnWaiters {
         }
     }
 
+    /// Releases all commits, so that they find out again what they wait for. From now on, exactly the LSNs up to
+    /// `released` count as reached.
+    pub(crate) fn restart(&self, released: Lsn) {
+        let waiting = {
+            let mut state = self.state.lock();
+            state.released = released;
+            std::mem::take(&mut state.waiting)
+        };
+        for (sender, _) in waiting.into_values() {
+            sender.send(Ok(())).ok();
+        }
+    }
+
     /// Ends all current and later waits.
     pub(crate) fn close(&self, why: UnknownReason) {
         let ended = {

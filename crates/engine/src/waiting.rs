@@ -27,6 +27,8 @@ pub enum WaitStage {
     RemoteApply,
     /// A majority's confirmation that this node is still the primary.
     Confirmation,
+    /// Flushes by the standbys, which are further behind than `max_async_lag`.
+    AsyncLag,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -134,12 +136,13 @@ impl Engine {
     }
 }
 
-fn stages(session: &Session) -> [(WaitStage, &crate::waiters::LsnWaiters); 5] {
+fn stages(session: &Session) -> [(WaitStage, &crate::waiters::LsnWaiters); 6] {
     [
         (WaitStage::Flush, &session.flushed),
         (WaitStage::RemoteWrite, &session.remote_write),
         (WaitStage::Visible, &session.visible),
         (WaitStage::RemoteApply, &session.remote_apply),
         (WaitStage::Confirmation, &session.unconfirmed),
+        (WaitStage::AsyncLag, &session.async_lag.held),
     ]
 }

@@ -9,7 +9,7 @@ use understudy_engine::{CancelWaiting, WaitStage, WaitingCommit};
 use understudy_rules::sync::WaitsFor;
 use understudy_types::{DurabilityLevel, Lsn, WatchExt};
 
-use super::Primary;
+use super::{Primary, async_lag};
 
 /// The time that standbys need to connect after a promotion.
 const STANDBYS_CONNECT_WITHIN: Duration = Duration::from_secs(2);
@@ -20,6 +20,10 @@ pub(super) fn waiting(primary: &Primary, limit: usize) -> v1::WaitingResponse {
     let oldest_waiting = (waiting.total > 0).then(|| convert::duration_from_millis(millis(waiting.oldest())));
     let commits: Vec<WaitingCommit> = waiting.commits.into_iter().take(limit).collect();
     let waits_for = primary.sync.waits_for(commits.iter().map(pending_rule));
+    let waits_for = commits.iter().zip(waits_for).map(|(commit, waits)| match commit.stage == WaitStage::AsyncLag {
+        true => primary.sync.async_lag_waits_for(commit.position.lsn),
+        false => waits,
+    });
     let commits = commits.iter().zip(waits_for).map(|(commit, waits)| v1::WaitingCommit {
         timeline: commit.position.timeline.get(),
         lsn: commit.position.lsn.get(),
@@ -28,9 +32,11 @@ pub(super) fn waiting(primary: &Primary, limit: usize) -> v1::WaitingResponse {
         waited: Some(convert::duration_from_millis(millis(commit.waited))),
         nodes: match commit.stage {
             WaitStage::Confirmation => Vec::new(),
-            WaitStage::Flush | WaitStage::RemoteWrite | WaitStage::Visible | WaitStage::RemoteApply => {
-                waits.nodes.iter().map(|node| primary.name_of(*node)).collect()
-            }
+            WaitStage::Flush
+            | WaitStage::RemoteWrite
+            | WaitStage::Visible
+            | WaitStage::RemoteApply
+            | WaitStage::AsyncLag => waits.nodes.iter().map(|node| primary.name_of(*node)).collect(),
         },
         why: why(primary, commit.stage, &waits),
     });
@@ -55,7 +61,10 @@ pub(super) fn too_few_connected(primary: &Primary) -> Option<String> {
     if primary.sync.age() < STANDBYS_CONNECT_WITHIN {
         return None;
     }
-    let next = (primary.view.default_durability(), Lsn::new(u64::MAX));
+    if let Some(why) = async_lag::lacks_standbys(primary) {
+        return Some(why);
+    }
+    let next = (primary.view.cluster.settings.default_durability, Lsn::new(u64::MAX));
     let waits = primary.sync.waits_for([next].into_iter()).into_iter().find(|waits| waits.too_few.is_some())?;
     Some(why(primary, WaitStage::Visible, &waits))
 }
@@ -82,7 +91,7 @@ fn millis(duration: Duration) -> u64 {
 /// waits for the safe LSN whatever its level.
 fn pending_rule(commit: &WaitingCommit) -> (DurabilityLevel, Lsn) {
     let level = match commit.stage {
-        WaitStage::Flush | WaitStage::Confirmation => DurabilityLevel::Local,
+        WaitStage::Flush | WaitStage::Confirmation | WaitStage::AsyncLag => DurabilityLevel::Local,
         WaitStage::RemoteWrite => DurabilityLevel::RemoteWrite,
         WaitStage::Visible => DurabilityLevel::On,
         WaitStage::RemoteApply => DurabilityLevel::RemoteApply,
@@ -98,6 +107,12 @@ fn why(primary: &Primary, stage: WaitStage, waits: &WaitsFor) -> String {
     let verb = match stage {
         WaitStage::Confirmation => {
             return "a majority of voters to confirm that this node is the primary".to_owned();
+        }
+        WaitStage::AsyncLag => {
+            let own = waits.own_flush.then_some(&primary.view.me);
+            let nodes: Vec<String> = own.into_iter().chain(&waits.nodes).map(|node| primary.name_of(*node)).collect();
+            let nodes = if nodes.is_empty() { "the standbys".to_owned() } else { nodes.join(", ") };
+            return format!("{nodes} to come within max_async_lag ({})", primary.view.cluster.settings.max_async_lag);
         }
         WaitStage::Flush | WaitStage::Visible => "flush",
         WaitStage::RemoteWrite => "write",

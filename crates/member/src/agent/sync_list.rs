@@ -13,11 +13,12 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use understudy_engine::Engine;
 use understudy_raft::Control;
+use understudy_replication::StandbyInfo;
 use understudy_rules::command::{Command, Outcome};
 use understudy_rules::observation::{HealthReport, NodeReport, StreamState};
 use understudy_rules::state::ClusterState;
 use understudy_rules::sync::{AckPosition, ConnectionId, Report, SyncManager, SyncStatus, WaitsFor};
-use understudy_types::{DurabilityLevel, Incarnation, Lsn, NodeId, TimelineId, WatchExt, WatchReceiverExt, unix_ms};
+use understudy_types::{DurabilityLevel, Lsn, NodeId, Position, TimelineId, WatchExt, WatchReceiverExt, unix_ms};
 
 use crate::agent::standby_stats::{StandbyStats, StreamStats};
 
@@ -53,6 +54,8 @@ impl SyncListHandle {
     ) -> Self {
         let safe_lsn = engine.safe().get();
         let manager = SyncManager::new(me, timeline, safe_lsn, cluster);
+        // The limit applies to the first commit, which can be acknowledged before the first event.
+        engine.set_async_lag(manager.async_lag());
         let shared = Arc::new(Shared {
             manager: Mutex::new(manager),
             stats: Mutex::default(),
@@ -87,8 +90,13 @@ impl SyncListHandle {
         if self.shared.stop.is_cancelled() {
             return;
         }
+        let had_lag_limit = manager.has_lag_limit();
         event(&mut manager);
         let engine = &self.shared.engine;
+        // This comes first: after a change to mode `async`, the positions below release commits without a standby.
+        if had_lag_limit || manager.has_lag_limit() {
+            engine.set_async_lag(manager.async_lag());
+        }
         engine.advance_remote_write(manager.remote_write_lsn());
         engine.advance_safe(manager.safe_lsn());
         engine.advance_remote_apply(manager.remote_apply_lsn());
@@ -103,15 +111,27 @@ impl SyncListHandle {
     /// Handles a report from a beat.
     pub fn heard(&self, node: NodeId, report: &NodeReport) {
         let &NodeReport { incarnation, no_sync, health: HealthReport { damaged, damage_epoch, .. }, .. } = report;
-        self.handle(|manager| manager.handle_report(node, Report { incarnation, damaged, damage_epoch, no_sync }));
+        let flushed = Position { lsn: report.wal.end.lsn.min(report.wal.flush_lsn), ..report.wal.end };
+        self.handle(|manager| {
+            manager.handle_report(node, Report { incarnation, damaged, damage_epoch, no_sync });
+            if report.health.stays_out.is_none() {
+                manager.handle_reported_flush(node, damage_epoch, flushed);
+            }
+        });
+    }
+
+    /// See [`SyncManager::async_lag_waits_for`].
+    pub fn async_lag_waits_for(&self, lsn: Lsn) -> WaitsFor {
+        self.lock().async_lag_waits_for(lsn)
     }
 
     pub fn learn_state(&self, cluster: &Arc<ClusterState>) {
         self.handle(|manager| manager.handle_cluster_state(cluster));
     }
 
-    pub fn connected(&self, id: ConnectionId, node: NodeId, incarnation: Incarnation, damage_epoch: u64) {
-        self.stats().connected(id, node, unix_ms());
+    pub fn connected(&self, id: ConnectionId, standby: StandbyInfo) {
+        let StandbyInfo { node, incarnation, damage_epoch, address, .. } = standby;
+        self.stats().connected(id, node, address, unix_ms());
         self.handle(|manager| manager.handle_connected(id, node, incarnation, damage_epoch));
     }
 

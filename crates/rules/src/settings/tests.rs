@@ -4,7 +4,11 @@ use super::*;
 
 /// A valid value of a setting of kind text.
 fn example(setting: &Setting) -> &'static str {
-    if setting.name == "backup_schedule" { "0 2 * * *" } else { "file:///mnt/backups" }
+    match setting.name {
+        "backup_schedule" => "0 2 * * *",
+        "max_async_lag" => "500ms",
+        _ => "file:///mnt/backups",
+    }
 }
 
 fn changes(of: &[(&str, &str)]) -> BTreeMap<String, String> {

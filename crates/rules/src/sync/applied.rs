@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use understudy_types::{Generation, NodeId, SyncMode, TimelineId};
 
 use super::names::{StandbyNames, StandbyNamesError, SyncMethod};
+use super::rule::SyncRule;
 use super::status::SyncState;
+use crate::async_lag::{LagLimit, surviving_rule};
 use crate::state::{ClusterState, Member, SyncList};
 
 #[derive(Debug, Clone)]
@@ -22,6 +24,8 @@ pub(super) struct Applied {
     /// The priority of every member with data except the primary. Zero: not named in the setting, or `no_sync`.
     pub candidates: BTreeMap<NodeId, u32>,
     pub damage_epochs: BTreeMap<NodeId, u64>,
+    /// The limit `max_async_lag` and the standbys that count for it; `None` if it is not in force.
+    pub async_lag: Option<(LagLimit, SyncRule)>,
 }
 
 /// Whether `me` is still the primary.
@@ -57,6 +61,7 @@ impl Applied {
                 .collect(),
             names,
             damage_epochs: state.damage_epochs.clone(),
+            async_lag: LagLimit::in_force(state).map(|limit| (limit, surviving_rule(state, me))),
         }
     }
 

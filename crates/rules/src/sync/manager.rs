@@ -60,6 +60,7 @@
 //! During an election the manager proposes nothing. It acknowledges under the rules in force, which F covers, until the
 //! node seals. When the applied state has another timeline or another primary, the positions no longer advance.
 
+mod async_lag;
 mod describe;
 
 use std::collections::BTreeMap;

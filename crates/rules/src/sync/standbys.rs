@@ -89,6 +89,8 @@ pub(super) struct Standby {
     pub report: Option<Report>,
     /// The last acknowledgement, for display. The one that counts is in [`AckedPositions`].
     pub ack: AckPosition,
+    /// The highest flush on this timeline and in this damage epoch that a beat has reported.
+    pub reported_flush: Lsn,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -208,11 +210,18 @@ impl Standbys {
         true
     }
 
+    pub fn reported_flush(&mut self, node: NodeId, damage_epoch: u64, flush: Lsn) {
+        if let Some(standby) = self.by_node.get_mut(&node).filter(|standby| standby.damage_epoch == damage_epoch) {
+            standby.reported_flush = standby.reported_flush.max(flush);
+        }
+    }
+
     pub fn learn_damage_epoch(&mut self, node: NodeId, damage_epoch: u64) {
         let standby = self.by_node.entry(node).or_default();
         if damage_epoch > standby.damage_epoch {
             standby.damage_epoch = damage_epoch;
             standby.ack = AckPosition::default();
+            standby.reported_flush = Lsn::INVALID;
             self.positions.retain(|other| other != node);
         }
     }
