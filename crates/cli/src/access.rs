@@ -11,7 +11,7 @@ use crate::args::{AccessCommand, Global, Output};
 use crate::connect::{self, Connection};
 use crate::exit::Exit;
 use crate::input::read_text;
-use crate::output::{fields, or_dash, print, print_json, print_note};
+use crate::output::{fields, or_dash, print_note, report};
 
 pub async fn run(global: &Global, command: AccessCommand) -> anyhow::Result<Exit> {
     let output = global.output;
@@ -66,6 +66,7 @@ pub async fn who_am_i(client: &Client, output: Output) -> anyhow::Result<Exit> {
             ("address", me.address.clone()),
             ("TLS", if me.tls { "yes" } else { "no" }.to_owned()),
             ("access control", if me.enabled { "on" } else { "off" }.to_owned()),
+            ("durability", user::level_text(me.default_durability())),
         ],
     );
     report(output, &text, &me)
@@ -86,14 +87,6 @@ pub async fn ping(global: &Global) -> anyhow::Result<Exit> {
     }
     report(global.output, &text, &json)?;
     Ok(if answers.iter().all(|node| node.answer.is_ok()) { Exit::Done } else { Exit::Failed })
-}
-
-fn report(output: Output, text: &str, json: &impl serde::Serialize) -> anyhow::Result<Exit> {
-    match output {
-        Output::Table => print(text)?,
-        Output::Json => print_json(json)?,
-    }
-    Ok(Exit::Done)
 }
 
 fn changed(output: Output, what: &str, done: &v1::AccessChanged) -> anyhow::Result<Exit> {

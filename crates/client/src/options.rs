@@ -14,7 +14,7 @@ pub struct Options {
     /// counts.
     pub attempt_timeout: Duration,
     pub connect_timeout: Duration,
-    /// The level of commits that do not set one. `None` means the cluster's default.
+    /// The level of commits that do not set one. `None` means the default of the user, or else of the cluster.
     pub durability: Option<DurabilityLevel>,
     /// Whether calls are retried until their deadline while no node can be reached. If `false`, they fail at once,
     /// unless this client has reached the cluster before: it follows a restart of the cluster in any case.

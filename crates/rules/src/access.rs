@@ -24,8 +24,9 @@ use std::fmt;
 use std::sync::Arc;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use understudy_types::DurabilityLevel;
 
-pub use self::change::{Change, ChangeError, Grant};
+pub use self::change::{Change, ChangeError, DefaultDurability, Grant};
 pub use self::check::{Caller, Credentials, Denied, KeyUse, Login, Need, TokenProblem, check, check_login};
 pub use self::hosts::{HostRule, HostRuleError, Method, default_host_rules, parse_host_rules};
 pub use self::name::{Name, NameError};
@@ -51,6 +52,9 @@ pub struct User {
     pub password: Option<Password>,
     pub roles: BTreeSet<Name>,
     pub limits: RateLimits,
+    /// The level of the user's commits that do not specify one; `None` for that of the cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub default_durability: Option<DurabilityLevel>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -122,6 +126,13 @@ impl Access {
     /// The host rules that are in force.
     pub fn effective_host_rules(&self) -> &[HostRule] {
         if self.host_rules.is_empty() { default_host_rules() } else { &self.host_rules }
+    }
+
+    /// The default level of the user that `caller` names; `None` if it has none, or access control is off. [`check`]
+    /// decides whether the caller is this user.
+    pub fn default_durability(&self, caller: &Caller) -> Option<DurabilityLevel> {
+        let (true, Caller::Client(credentials)) = (self.enabled, caller) else { return None };
+        self.users.get(credentials.name()?)?.default_durability
     }
 
     /// Whether nothing was ever changed.

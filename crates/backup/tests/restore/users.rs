@@ -13,7 +13,7 @@ use understudy_backup::restore::recovery::Recovery;
 use understudy_backup::restore::users::is_locked;
 use understudy_backup::restore::{Request, RestoreError, Restored, Target, Then, restore};
 use understudy_rules::access::{Access, Change, Secret};
-use understudy_types::Lsn;
+use understudy_types::{DurabilityLevel, Lsn};
 
 use crate::cluster::{Cluster, SYSTEM};
 
@@ -64,7 +64,8 @@ fn mode(path: &Path) -> u32 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_to_an_earlier_moment_gets_the_newest_users_and_no_key() {
-    let (cluster, newest) = (cluster(Some(9)).await, access(10, &["ann"]));
+    let (cluster, mut newest) = (cluster(Some(9)).await, access(10, &["ann"]));
+    newest.users.values_mut().for_each(|user| user.default_durability = Some(DurabilityLevel::Local));
     // The last one comes from a node that is behind.
     for access in [access(9, &["ann", "bob"]), newest.clone(), access(9, &["ann", "bob"])] {
         cluster.repository.put_access(&access).await.unwrap();
@@ -155,7 +156,7 @@ async fn a_standby_is_locked_when_a_later_backup_had_users_that_the_repository_l
         cluster.access_revision = Some(revision);
         cluster.commit("key", Some(name.to_owned()), None).await;
         cluster.back_up().await;
-        recovery.forget_manifests();
+        recovery.forget_checks();
         recovery.update_access().await.unwrap();
         assert!(is_locked(&recovery.access()));
         cluster.repository.put_access(&access(revision, &[name])).await.unwrap();

@@ -3,6 +3,7 @@
 use anyhow::ensure;
 use understudy_api::v1;
 use understudy_client::Client;
+use understudy_types::DurabilityLevel;
 
 use super::{changed, report};
 use crate::args::{Output, UserCommand, UserRolesArgs};
@@ -55,8 +56,38 @@ pub async fn run(client: &Client, output: Output, command: UserCommand) -> anyho
                 v1::ChangeUserRequest { name, requests_per_second: requests, bytes_per_second: bytes, ..change };
             (what, client.change_user(request).await?)
         }
+        UserCommand::Durability { name, level, .. } => {
+            let text = level.map_or("that of the cluster", DurabilityLevel::as_str);
+            (format!("the default durability of user {name} is {text} now"), set_durability(client, name, level).await?)
+        }
     };
     changed(output, &what, &done)
+}
+
+async fn set_durability(
+    client: &Client,
+    name: String,
+    level: Option<DurabilityLevel>,
+) -> anyhow::Result<v1::AccessChanged> {
+    let wanted = level.map_or(v1::Durability::Unspecified, Into::into);
+    let request = v1::ChangeUserRequest {
+        name: name.clone(),
+        default_durability: wanted.into(),
+        clear_default_durability: level.is_none(),
+        ..v1::ChangeUserRequest::default()
+    };
+    let done = client.change_user(request).await?;
+    // An older server ignores these fields, and reports success.
+    if done.pending_members.is_empty() {
+        let users = client.show_access().await?.users;
+        let is_ignored = users.iter().any(|user| user.name == name && user.default_durability() != wanted);
+        ensure!(!is_ignored, "the server has not stored the level of user {name}; update all servers, and try again");
+    }
+    Ok(done)
+}
+
+pub(super) fn level_text(level: v1::Durability) -> String {
+    value_or_dash(Some(level).filter(|level| *level != v1::Durability::Unspecified))
 }
 
 fn listed(roles: &[String]) -> String {
@@ -64,7 +95,7 @@ fn listed(roles: &[String]) -> String {
 }
 
 pub(super) fn table(users: &[v1::User]) -> String {
-    let mut grid = Grid::new(&["USER", "ROLES", "PASSWORD", ">REQUESTS/S", ">BYTES/S"]);
+    let mut grid = Grid::new(&["USER", "ROLES", "PASSWORD", ">REQUESTS/S", ">BYTES/S", "DURABILITY"]);
     for user in users {
         let limits = user.limits.unwrap_or_default();
         let set = |limit: u64| Some(limit).filter(|limit| *limit > 0);
@@ -74,6 +105,7 @@ pub(super) fn table(users: &[v1::User]) -> String {
             if user.has_password { "yes" } else { "no" }.to_owned(),
             value_or_dash(set(limits.requests_per_second)),
             value_or_dash(set(limits.bytes_per_second).map(bytes_text)),
+            level_text(user.default_durability()),
         ]);
     }
     grid.render()

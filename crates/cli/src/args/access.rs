@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{ArgGroup, Args, Subcommand};
 use understudy_server::settings::parse_bytes;
+use understudy_types::DurabilityLevel;
 
 use super::KeyArgs;
 
@@ -76,6 +77,17 @@ pub enum UserCommand {
         /// Keys and values a second, for example 10MB; 0 means no limit
         #[arg(long, value_name = "SIZE", group = "limit", value_parser = parse_limit)]
         bytes: Option<u64>,
+    },
+    /// Set the durability level of a user's writes that do not specify one
+    Durability {
+        /// Name of the user
+        name: String,
+        /// off, local, remote_write, on or remote_apply
+        #[arg(required_unless_present = "reset")]
+        level: Option<DurabilityLevel>,
+        /// Use the cluster's default_durability again
+        #[arg(long, conflicts_with = "level")]
+        reset: bool,
     },
 }
 

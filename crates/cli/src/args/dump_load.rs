@@ -57,7 +57,7 @@ pub struct LoadArgs {
     /// Write a JSON line to this file for each record when it is acknowledged
     #[arg(long, value_name = "PATH")]
     pub acks: Option<PathBuf>,
-    /// Durability level: off, local, remote_write, on or remote_apply [default: the cluster's]
+    /// Durability level: off, local, remote_write, on or remote_apply [default: the user's, or the cluster's]
     #[arg(long, value_name = "LEVEL")]
     pub durability: Option<DurabilityLevel>,
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
+use understudy_types::DurabilityLevel;
 use understudy_types::limits::{ACCESS_BYTES_MAX, ROLES_MAX, USERS_MAX};
 
 use super::{
@@ -27,13 +28,15 @@ pub enum Change {
         name: Name,
         password: Option<Secret>,
     },
-    /// A limit of `None` stays as it is.
+    /// A limit or a default of `None` stays as it is.
     ChangeUser {
         name: Name,
         add_roles: BTreeSet<Name>,
         remove_roles: BTreeSet<Name>,
         requests_per_second: Option<u64>,
         bytes_per_second: Option<u64>,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        default_durability: Option<DefaultDurability>,
     },
     AddRole {
         name: Name,
@@ -58,6 +61,12 @@ pub enum Change {
         password: Secret,
         rule: HostRule,
     },
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum DefaultDurability {
+    OfCluster,
+    Own(DurabilityLevel),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -141,20 +150,33 @@ impl Access {
             }
             Change::AddUser { name, password, roles, limits } => {
                 self.check_roles(roles)?;
-                let user = User { password: password.as_ref().map(password_of), roles: roles.clone(), limits: *limits };
+                let password = password.as_ref().map(password_of);
+                let user = User { password, roles: roles.clone(), limits: *limits, default_durability: None };
                 self.users.insert(name.clone(), user);
             }
             Change::RemoveUser { name } => {
                 self.users.remove(name).ok_or_else(|| ChangeError::NoUser(name.clone()))?;
             }
             Change::SetPassword { name, password } => self.user(name)?.password = password.as_ref().map(password_of),
-            Change::ChangeUser { name, add_roles, remove_roles, requests_per_second, bytes_per_second } => {
+            Change::ChangeUser {
+                name,
+                add_roles,
+                remove_roles,
+                requests_per_second,
+                bytes_per_second,
+                default_durability,
+            } => {
                 self.check_roles(add_roles)?;
                 self.check_roles(remove_roles)?;
-                let User { roles, limits, .. } = self.user(name)?;
+                let User { roles, limits, default_durability: level, .. } = self.user(name)?;
                 *roles = &(&*roles | add_roles) - remove_roles;
                 limits.requests_per_second = requests_per_second.unwrap_or(limits.requests_per_second);
                 limits.bytes_per_second = bytes_per_second.unwrap_or(limits.bytes_per_second);
+                *level = match default_durability {
+                    None => *level,
+                    Some(DefaultDurability::OfCluster) => None,
+                    Some(DefaultDurability::Own(own)) => Some(*own),
+                };
             }
             Change::AddRole { name, .. } if self.has_role(name) => return Err(ChangeError::RoleExists(name.clone())),
             Change::AddRole { name, grants } => {
@@ -219,7 +241,9 @@ impl Access {
     /// An upper bound of the size as JSON, in which a byte of a key takes up to four. A restore sends all of it in one Raft message.
     pub(super) fn stored_bytes(&self) -> usize {
         let name = |name: &Name| name.as_str().len() + 4;
-        let users = self.users.iter().map(|(key, user)| name(key) + 300 + user.roles.iter().map(name).sum::<usize>());
+        let users = self.users.iter().map(|(key, user)| {
+            name(key) + 300 + user.roles.iter().map(name).sum::<usize>() + user.default_durability.map_or(0, |_| 40)
+        });
         let range = |range: &Range| 24 + 4 * (range.start.len() + range.end.as_ref().map_or(0, Vec::len));
         let roles = self.roles.iter().map(|(key, role)| {
             name(key) + 24 + role.read.as_slice().iter().chain(role.write.as_slice()).map(range).sum::<usize>()
@@ -254,13 +278,24 @@ impl fmt::Display for Change {
             Self::RemoveUser { name } => write!(f, "removed user {name}"),
             Self::SetPassword { name, password: Some(_) } => write!(f, "set the password of user {name}"),
             Self::SetPassword { name, password: None } => write!(f, "removed the password of user {name}"),
-            Self::ChangeUser { name, add_roles, remove_roles, .. }
-                if add_roles.is_empty() && remove_roles.is_empty() =>
-            {
-                write!(f, "changed the limits of user {name}")
-            }
-            Self::ChangeUser { name, add_roles, remove_roles, .. } => {
-                write!(f, "changed user {name}: granted [{}], revoked [{}]", list(add_roles), list(remove_roles))
+            Self::ChangeUser { name, add_roles, remove_roles, default_durability, .. } => {
+                match (add_roles.is_empty() && remove_roles.is_empty(), default_durability) {
+                    (true, None) => write!(f, "changed the limits of user {name}")?,
+                    (true, Some(_)) => write!(f, "changed user {name}")?,
+                    (false, _) => {
+                        write!(
+                            f,
+                            "changed user {name}: granted [{}], revoked [{}]",
+                            list(add_roles),
+                            list(remove_roles)
+                        )?;
+                    }
+                }
+                match default_durability {
+                    None => Ok(()),
+                    Some(DefaultDurability::OfCluster) => f.write_str("; its default durability is the cluster's"),
+                    Some(DefaultDurability::Own(level)) => write!(f, "; its default durability is {level}"),
+                }
             }
             Self::AddRole { name, .. } => write!(f, "added role {name}"),
             Self::RemoveRole { name } => write!(f, "removed role {name}"),

@@ -1,3 +1,4 @@
+use understudy_types::ClusterVersion;
 use understudy_types::limits::{ACCESS_BYTES_MAX, USERS_MAX};
 
 use super::*;
@@ -168,6 +169,7 @@ fn nobody_can_lock_themselves_or_the_last_admin_out() {
         remove_roles: [name("admin")].into(),
         requests_per_second: None,
         bytes_per_second: None,
+        default_durability: None,
     };
     let no_password = Change::SetPassword { name: name("admin"), password: None };
     for change in [remove_admin(), demote, no_password, set_rules("hostssl all all cert")] {
@@ -235,4 +237,45 @@ fn a_command_applies_only_to_the_users_that_its_author_was_checked_against_and_s
         serde_json::from_str::<crate::state::ClusterState>(&serde_json::to_string(&state).unwrap()).unwrap(),
         state
     );
+}
+
+fn set_durability(default_durability: Option<DefaultDurability>) -> Change {
+    Change::ChangeUser {
+        name: name("app"),
+        add_roles: BTreeSet::new(),
+        remove_roles: BTreeSet::new(),
+        requests_per_second: None,
+        bytes_per_second: Some(1),
+        default_durability,
+    }
+}
+
+const LOCAL: Option<DefaultDurability> = Some(DefaultDurability::Own(DurabilityLevel::Local));
+
+#[test]
+fn a_default_durability_belongs_to_one_user_and_lasts_until_it_is_removed() {
+    let access = after(cluster(), [set_durability(LOCAL), set_durability(None)]);
+    let [app, admin] = ["app", "admin"].map(|user| logged_in(&access, user, from("10.0.0.1", true)));
+    assert_eq!(access.default_durability(&app), Some(DurabilityLevel::Local));
+    assert_eq!([access.default_durability(&admin), access.default_durability(&Caller::Server)], [None; 2]);
+    for change in [Change::Enable(false), set_durability(Some(DefaultDurability::OfCluster))] {
+        assert_eq!(after(access.clone(), [change]).default_durability(&app), None);
+    }
+    assert_eq!(set_durability(LOCAL).to_string(), "changed user app; its default durability is local");
+}
+
+#[test]
+fn older_members_never_see_a_default_durability() {
+    let command = |level| Command::ChangeAccess {
+        revision: 0,
+        change: set_durability(level),
+        author: String::new(),
+        token_key: hash(),
+    };
+    let allows = |level, version| command(level).check_version(ClusterVersion::new(version)).is_ok();
+    assert_eq!([allows(None, 7), allows(LOCAL, 7), allows(LOCAL, 8)], [true, false, true]);
+    let stored = serde_json::to_string(&(command(None), cluster())).unwrap();
+    assert!(!stored.contains("durability"), "{stored}");
+    let access = after(cluster(), [set_durability(LOCAL)]);
+    assert_eq!(serde_json::from_str::<Access>(&serde_json::to_string(&access).unwrap()).unwrap(), access);
 }

@@ -7,7 +7,8 @@ use understudy_admin::access::{Logins, Users, parse_name, parse_names};
 use understudy_api::error::RpcError;
 use understudy_api::{convert, v1};
 use understudy_rules::access::{
-    Access, BuiltIn, Caller, Change, Credentials, Grant, Name, Range, RateLimits, Role, parse_host_rules,
+    Access, BuiltIn, Caller, Change, Credentials, DefaultDurability, Grant, Name, Range, RateLimits, Role,
+    parse_host_rules,
 };
 use understudy_types::limits;
 use zeroize::Zeroizing;
@@ -45,6 +46,16 @@ fn grants(grants: Vec<v1::Grant>) -> Result<Vec<Grant>, RpcError> {
     grants.into_iter().map(grant).collect()
 }
 
+fn default_durability(request: &v1::ChangeUserRequest) -> Result<Option<DefaultDurability>, RpcError> {
+    match (convert::durability(request.default_durability)?, request.clear_default_durability) {
+        (Some(_), true) => {
+            Err(RpcError::invalid_argument("give default_durability or clear_default_durability, not both"))
+        }
+        (None, true) => Ok(Some(DefaultDurability::OfCluster)),
+        (level, false) => Ok(level.map(DefaultDurability::Own)),
+    }
+}
+
 fn grant_to_wire(range: &Range, read: bool, write: bool) -> v1::Grant {
     v1::Grant { start: range.start.clone().into(), end: range.end.clone().unwrap_or_default().into(), read, write }
 }
@@ -70,6 +81,7 @@ fn access_to_wire(access: &Access) -> v1::ShowAccessResponse {
             roles: user.roles.iter().map(Name::to_string).collect(),
             has_password: user.password.is_some(),
             limits: Some(v1::RateLimits { requests_per_second, bytes_per_second }),
+            default_durability: user.default_durability.map_or(v1::Durability::Unspecified, Into::into).into(),
         }
     });
     let built_in = BuiltIn::ALL.map(|role| {
@@ -106,11 +118,12 @@ impl v1::access_server::Access for AccessService {
     }
 
     async fn who_am_i(&self, request: Request<v1::WhoAmIRequest>) -> Result<Response<v1::WhoAmIResponse>, Status> {
-        let from = credentials(&request)?;
+        let (from, view) = (credentials(&request)?, self.logins.view());
         let mut response = v1::WhoAmIResponse {
             address: from.address.to_string(),
             tls: from.is_tls,
-            enabled: self.logins.view().cluster.access.enabled,
+            enabled: view.cluster.access.enabled,
+            default_durability: v1::Durability::from(view.default_durability(&Caller::Client(from.clone()))).into(),
             ..v1::WhoAmIResponse::default()
         };
         if let Some(identity) = self.logins.identify(&from)? {
@@ -159,6 +172,7 @@ impl v1::access_server::Access for AccessService {
                 remove_roles: parse_names(&request.remove_roles)?,
                 requests_per_second: request.requests_per_second,
                 bytes_per_second: request.bytes_per_second,
+                default_durability: default_durability(&request)?,
             })
         };
         self.change(request, parse).await

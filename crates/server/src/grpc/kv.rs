@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::{Stream, StreamExt};
+use futures::{Stream, StreamExt, TryStreamExt};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
-use understudy_api::error::RpcError;
+use understudy_api::error::{Reason, RpcError};
 use understudy_api::{convert, v1};
 use understudy_database::Database;
 use understudy_database::reads::Consistency;
@@ -24,6 +24,7 @@ use super::caller::caller;
 use super::txn::{self, entry_to_wire, info_to_wire, keys_range};
 use super::watch;
 use crate::telemetry::Telemetry;
+use crate::telemetry::instruments::Instruments;
 
 /// The longest time that a read waits for a majority, a position or fresher data.
 pub(super) const READ_DEADLINE: Duration = Duration::from_secs(10);
@@ -160,6 +161,12 @@ fn read_consistency(options: &v1::ReadOptions) -> Result<Consistency, RpcError> 
     }
 }
 
+fn count_conflict(instruments: &Instruments, error: &RpcError) {
+    if error.reason == Reason::PositionTooOld && error.get("setting").is_some() {
+        instruments.scan_conflicts.increment();
+    }
+}
+
 fn page_to_wire(page: Page, order: Order) -> v1::ScanResponse {
     v1::ScanResponse {
         entries: page.entries.into_iter().map(entry_to_wire).collect(),
@@ -205,6 +212,8 @@ impl v1::kv_server::Kv for KvService {
             .database
             .scan(&caller, ScanRequest { range, entries_max, order, values }, &consistency, deadline)
             .await?;
+        let instruments = Arc::clone(self.telemetry.instruments());
+        let pages = pages.inspect_err(move |error| count_conflict(&instruments, error));
         Ok(Response::new(Box::pin(pages.map(move |page| Ok(page_to_wire(page?, order))))))
     }
 
@@ -214,7 +223,8 @@ impl v1::kv_server::Kv for KvService {
         let (range, options) = (keys_range(request.keys)?, request.options.unwrap_or_default());
         let consistency = read_consistency(&options)?;
         let _timed = self.telemetry.read(options.consistency());
-        let (count, position) = self.database.count(&caller, range, &consistency, deadline).await?;
+        let counted = self.database.count(&caller, range, &consistency, deadline).await;
+        let (count, position) = counted.inspect_err(|error| count_conflict(self.telemetry.instruments(), error))?;
         let token = token_at(&self.database.view(), position);
         Ok(Response::new(v1::CountResponse { count, read_position: Some(position.into()), token }))
     }
@@ -223,7 +233,7 @@ impl v1::kv_server::Kv for KvService {
         let (caller, view) = (caller(&request)?, self.database.view());
         let txn = txn::from_wire(request.get_mut().txn.take())?;
         let v1::TxnRequest { request_id, durability, options, .. } = request.get_ref();
-        let write = txn::write_options(&view, request_id, *durability)?;
+        let write = txn::write_options(&view, &caller, request_id, *durability)?;
         let options = options.clone().unwrap_or_default();
         let consistency = read_consistency(&options)?;
         if !txn.can_write() {
@@ -254,7 +264,7 @@ impl v1::kv_server::Kv for KvService {
         let view = self.database.view();
         let deadline = deadline(&request, commit_deadline(&view));
         let outcome = async {
-            let commit = commit(request.into_inner(), view.default_durability())?;
+            let commit = commit(request.into_inner(), view.default_durability(&caller))?;
             let committed = self.database.commit(&caller, Commit { trace: span.trace(), ..commit }, deadline).await?;
             Ok(Response::new(committed_to_wire(&view, committed)))
         };
@@ -272,8 +282,9 @@ impl v1::kv_server::Kv for KvService {
         let (caller, requests) = (caller(&request)?, request.into_inner().commits);
         let entries = requests.iter().map(|request| convert::entries(&request.operations, &request.preconditions));
         limits::check_batch(entries).map_err(RpcError::from)?;
+        let default_level = view.default_durability(&caller);
         // A malformed commit does not affect the others.
-        let parsed = requests.into_iter().map(|request| commit(request, view.default_durability()));
+        let parsed = requests.into_iter().map(|request| commit(request, default_level));
         let (mut commits, mut malformed) = (Vec::new(), Vec::new());
         for parsed in parsed {
             malformed.push(parsed.map(|commit| commits.push(commit)).err());

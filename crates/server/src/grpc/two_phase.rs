@@ -45,8 +45,10 @@ impl TwoPhaseService {
         let view = self.database.view();
         let deadline = deadline(&request, commit_deadline(&view));
         let (caller, request) = (caller(&request)?, request.into_inner());
-        let (id, options) =
-            (global_id(&request.global_id)?, txn::write_options(&view, &request.request_id, request.durability)?);
+        let (id, options) = (
+            global_id(&request.global_id)?,
+            txn::write_options(&view, &caller, &request.request_id, request.durability)?,
+        );
         let committed = self.database.finish_prepared(&caller, id, commit, options, deadline).await?;
         Ok(Response::new(committed_to_wire(&view, committed)))
     }
@@ -58,8 +60,10 @@ impl v1::two_phase_server::TwoPhase for TwoPhaseService {
         let view = self.database.view();
         let deadline = deadline(&request, commit_deadline(&view));
         let (caller, request) = (caller(&request)?, request.into_inner());
-        let (id, options) =
-            (global_id(&request.global_id)?, txn::write_options(&view, &request.request_id, request.durability)?);
+        let (id, options) = (
+            global_id(&request.global_id)?,
+            txn::write_options(&view, &caller, &request.request_id, request.durability)?,
+        );
         let answer = self.database.prepare(&caller, id, txn::from_wire(request.txn)?, options, deadline).await?;
         Ok(Response::new(txn::answer_to_wire(&view, answer)))
     }
