@@ -31,7 +31,7 @@ const FAILOVERS: usize = 10;
 const PAUSE: Duration = Duration::from_millis(20);
 
 #[derive(Debug, Clone, Copy)]
-enum Failure {
+pub enum Failure {
     Kill,
     Freeze,
     /// Clients still reach the node.
@@ -40,7 +40,7 @@ enum Failure {
 
 /// Repeats the work of the applications until the last failover is over.
 #[derive(Default)]
-struct Rounds {
+pub struct Rounds {
     /// The completed rounds of each worker.
     done: RefCell<BTreeMap<String, u64>>,
     is_over: Cell<bool>,
@@ -48,7 +48,7 @@ struct Rounds {
 
 impl Rounds {
     /// Returns the results of all rounds. `round` gets its number.
-    async fn repeat<T>(&self, worker: &str, mut round: impl AsyncFnMut(u64) -> Result<T>) -> Result<Vec<T>> {
+    pub async fn repeat<T>(&self, worker: &str, mut round: impl AsyncFnMut(u64) -> Result<T>) -> Result<Vec<T>> {
         let mut results = Vec::new();
         while !self.is_over.get() {
             let number = results.len() as u64;
@@ -59,8 +59,13 @@ impl Rounds {
         Ok(results)
     }
 
+    /// Each worker stops after its present round.
+    pub fn end(&self) {
+        self.is_over.set(true);
+    }
+
     /// Waits until each worker has begun and completed another round.
-    async fn wait_more(&self) -> Result<()> {
+    pub async fn wait_more(&self) -> Result<()> {
         let before = self.done.borrow().clone();
         eventually("the applications to go on", async || {
             let done = self.done.borrow();
@@ -72,7 +77,7 @@ impl Rounds {
     }
 }
 
-async fn connect(endpoints: &[String]) -> Result<Client> {
+pub async fn connect(endpoints: &[String]) -> Result<Client> {
     Ok(Client::connect(endpoints, ClientOptions { deadline: WAIT_MAX, ..ClientOptions::default() }).await?)
 }
 
@@ -93,7 +98,7 @@ async fn applications_keep_their_promises() -> Result<()> {
                 fail_over(&mut second, Failure::Kill, &rounds).await?;
             }
         }
-        rounds.is_over.set(true);
+        rounds.end();
         anyhow::Ok(())
     };
     let applications = async {
@@ -112,10 +117,11 @@ async fn applications_keep_their_promises() -> Result<()> {
 }
 
 /// The failure of the primary lasts until all applications have continued without it.
-async fn fail_over(cluster: &mut Cluster, failure: Failure, rounds: &Rounds) -> Result<()> {
+pub async fn fail_over(cluster: &mut Cluster, failure: Failure, rounds: &Rounds) -> Result<()> {
     let primary = cluster.wait_settled().await?;
     println!("{failure:?} of {primary} at {}", cluster.address(&primary));
-    let others: Vec<&str> = NODES.into_iter().filter(|name| *name != primary).collect();
+    let names = cluster.names();
+    let others: Vec<&str> = names.iter().map(String::as_str).filter(|name| *name != primary).collect();
     let partition = Fault::isolated(&primary, &others);
     match failure {
         Failure::Kill => cluster.kill9(&primary)?,

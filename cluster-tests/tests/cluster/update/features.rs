@@ -1,6 +1,6 @@
 //! What cluster version 8 adds: it is refused during an update, and afterwards works with the data from before.
 
-use std::fmt::Debug;
+use std::fmt::{Debug, Display};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -9,7 +9,7 @@ use cluster_tests::node_client::{put_request, random_request_id};
 use cluster_tests::wait::{eventually, until};
 use understudy_api::v1;
 use understudy_client::{
-    Client, ClientError, Commit, Compare, GlobalId, Keys, Options, Position, ReadOptions, Relation, Step, Txn, Watch,
+    Client, Commit, Compare, GlobalId, Keys, Options, Position, ReadOptions, Relation, Step, Txn, Watch,
 };
 use understudy_types::{ClusterVersion, Feature};
 
@@ -38,6 +38,7 @@ pub async fn check_refused(cluster: &Cluster) -> Result<()> {
         expect_advice(async || client.increment("old/counter", 1).await),
         expect_advice(async || client.put_with_ttl("old/ttl", "early", TTL).await),
         expect_advice(async || client.grant_lease(TTL).await),
+        expect_advice(async || client.create_slot(slot()).await),
         expect_advice(async || client.prepare(&id, Txn::new().then(Step::delete("old/prepared"))).await),
     )?;
     let forwarding = primary.set_settings(&[("forward_to_primary", "on")]).await;
@@ -45,8 +46,12 @@ pub async fn check_refused(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
+fn slot() -> v1::CreateSlotRequest {
+    v1::CreateSlotRequest { name: "updated".to_owned(), keys: vec![Keys::key("old/ttl").into()], ..Default::default() }
+}
+
 /// Repeats a call until its error says what to do. A busy node may not answer within the short deadline.
-async fn expect_advice<T: Debug>(call: impl AsyncFn() -> Result<T, ClientError>) -> Result<()> {
+async fn expect_advice<T: Debug, E: Display>(call: impl AsyncFn() -> Result<T, E>) -> Result<()> {
     let attempt = async || {
         let message = match call().await {
             Ok(answer) => anyhow::bail!("not refused: {answer:?}"),
@@ -70,6 +75,7 @@ pub async fn use_all(client: &Client, old: Position) -> Result<()> {
 
     let id: GlobalId = "updated".parse()?;
     client.prepare(&id, Txn::new().then(Step::delete("old/prepared"))).await?;
+    client.create_slot(slot()).await?;
     client.put_with_ttl("old/ttl", "new", TTL).await?;
     let lease = client.grant_lease(WAIT_MAX).await?;
     client.txn(Txn::new().then(Step::put("old/lease", "new").lease(lease))).await?;
@@ -79,6 +85,14 @@ pub async fn use_all(client: &Client, old: Position) -> Result<()> {
     client.commit_prepared(&id).await?;
     let count = async || anyhow::Ok(client.count(Keys::prefix("old/"), ReadOptions::linearizable()).await?.count);
     until("only the counter to remain", async || Ok((count().await? == 1).then_some(()))).await?;
+    let mut consumer = client.consume(v1::ConsumeRequest { name: slot().name, ..Default::default() }).await?;
+    let mut values = Vec::new();
+    until("the put and the expiry in the slot", async || {
+        values.extend(consumer.next().await?.commits.into_iter().flat_map(|it| it.changes).map(|it| it.value));
+        Ok((values.len() >= 2).then_some(()))
+    })
+    .await?;
+    ensure!(values == [Some("new".into()), None], "the slot has sent {values:?}");
     tokio::time::timeout(WAIT_MAX, watch_the_update(client, old)).await.context("the watch does not catch up")?
 }
 
