@@ -1,11 +1,11 @@
-// Transactions, watches, leases, locks, elections and two-phase commit, each in a few lines.
+// Transactions, watches, slots, leases, locks, elections and two-phase commit, each in a few lines.
 //
 // cargo run -p understudy-client --example recipes -- HOST:PORT,HOST:PORT,HOST:PORT
 
 use std::error::Error;
 use std::time::Duration;
 
-use understudy_client::{Client, ClientError, Compare, Keys, Options, Relation, Scan, Step, Txn, Watch};
+use understudy_client::{Client, ClientError, Compare, Keys, Options, Relation, Scan, Step, Txn, Watch, v1};
 
 type Result<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
 
@@ -39,6 +39,20 @@ async fn follow(client: &Client) -> Result<()> {
     if let Some(event) = watch.next().await.transpose()? {
         println!("{:?} at {}", event.changes, event.position);
     }
+    Ok(())
+}
+
+async fn index(client: &Client) -> Result<()> {
+    let keys = vec![Keys::prefix("docs/").into()];
+    client.create_slot(v1::CreateSlotRequest { name: "search".into(), keys, ..Default::default() }).await?;
+    client.put("docs/intro", "hello").await?;
+    let mut consumer = client.consume(v1::ConsumeRequest { name: "search".into(), ..Default::default() }).await?;
+    for commit in consumer.next().await?.commits {
+        println!("{:?}", commit.changes);
+    }
+    consumer.confirm(consumer.position()).await?;
+    let consumer = consumer.start().consumer.clone();
+    client.drop_slot(v1::DropSlotRequest { name: "search".into(), consumer, ..Default::default() }).await?;
     Ok(())
 }
 
@@ -81,6 +95,7 @@ pub async fn recipes(client: &Client) -> Result<()> {
     sell(client).await?;
     take_job(client).await?;
     follow(client).await?;
+    index(client).await?;
     register(client).await?;
     report(client).await?;
     lead(client).await?;

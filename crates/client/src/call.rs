@@ -16,6 +16,9 @@ use crate::error::ClientError;
 use crate::link::Link;
 use crate::route::{Failure, RESEND_TIME};
 
+/// Marks the metadata of a refusal that [`server_too_old`] has made.
+pub(crate) const TOO_OLD_KEY: &str = "server_too_old";
+
 /// One attempt of a call at one node.
 pub(crate) type Attempt<T> = BoxFuture<'static, Result<T, Status>>;
 
@@ -97,7 +100,7 @@ pub(crate) fn explain_unknown_call(status: Status) -> Status {
 pub(crate) fn server_too_old(what: &str) -> Status {
     let message =
         format!("the server is too old for {what}; update the servers, and give the address of their --listen");
-    RpcError::new(Reason::Refused, message).into()
+    RpcError::new(Reason::Refused, message).with(TOO_OLD_KEY, true).into()
 }
 
 /// The position in an answer; zero when the node did not send one.

@@ -33,6 +33,7 @@
 //! | `transact` | transactions that run the application's code, and retry after a conflict |
 //! | `two_phase` | prepared transactions |
 //! | `watch` | streams of changes that continue over failovers |
+//! | `slots`, `subscriptions`, `call_error` | replication slots and their consumers, and copies between clusters |
 //! | `lease`, `lock`, `election` | keys that last as long as their client, and what is built on them |
 //! | `call` | the request id and the outcome of every write |
 //! | `batch` | many commits in one call |
@@ -55,6 +56,7 @@ mod admin;
 mod backup;
 mod batch;
 mod call;
+mod call_error;
 mod classify;
 mod client;
 mod commit;
@@ -76,7 +78,9 @@ mod route;
 mod scan;
 mod security;
 mod session;
+mod slots;
 mod spread;
+mod subscriptions;
 mod trace;
 mod transact;
 mod two_phase;
@@ -84,6 +88,7 @@ mod txn;
 mod watch;
 
 pub use backup::BackupStream;
+pub use call_error::CallError;
 pub use client::{Client, NodeAnswer, Read, Versioned};
 pub use commit::{Commit, CommitOutcome};
 pub use election::{Election, Leader, LeaderStream, Leadership};
@@ -98,12 +103,14 @@ pub use restart::{RestartError, Restarted, RollingRestart, Stopped};
 pub use scan::{Entry, Scan, ScanStream};
 pub use security::Security;
 pub use session::Session;
+pub use slots::{ConsumeStream, Consumer};
 pub use transact::{TransactOptions, Transacted, Transaction};
 pub use two_phase::{Finish, Prepared};
 pub use txn::{
     Compare, Counted, DeleteRangeStep, DeleteStep, Deleted, IncrementStep, PutStep, RangeStep, Relation, Step,
     StepResult, Txn, TxnOutcome,
 };
-pub use understudy_api::error::Reason;
+pub use understudy_api::error::{Reason, RpcError};
+pub use understudy_api::v1;
 pub use understudy_types::{DurabilityLevel, GlobalId, LeaseId, Lsn, Position, RequestId, SessionToken};
 pub use watch::{Change, Watch, WatchEvent, WatchStream};

@@ -87,6 +87,7 @@ const URGENT_PATHS: [&str; 3] = [
 
 #[derive(Clone)]
 pub(crate) struct Link {
+    address: Arc<str>,
     channel: Channel,
     /// For [`URGENT_PATHS`]; `None` if the link makes no such calls.
     urgent: Option<Channel>,
@@ -112,7 +113,11 @@ impl Link {
             Ok(()) => proof,
             Err(status) => Proof::Withheld(status),
         });
-        Self { channel, urgent: None, name: credentials.name.clone(), proof }
+        Self { address: address.into(), channel, urgent: None, name: credentials.name.clone(), proof }
+    }
+
+    pub(crate) fn address(&self) -> &str {
+        &self.address
     }
 
     pub(crate) fn with_urgent(self, urgent: Channel) -> Self {

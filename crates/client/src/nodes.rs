@@ -154,12 +154,21 @@ impl Nodes {
 
     /// A connection for one watch at `address`. The watch must hold the result while it lasts.
     pub(crate) fn watch_link(&self, address: &str) -> Result<Arc<Link>, EndpointError> {
-        self.lock().watch_links.entry(address.to_owned()).or_default().take(|| {
-            let channel =
-                self.dialer.channel_with_windows(address, &self.tuning, STREAM_WINDOW_BYTES, CONNECTION_WINDOW_BYTES);
-            let channel = channel.map_err(|_| EndpointError { text: address.to_owned() })?;
-            Ok(Link::new(channel, address, &self.credentials))
-        })
+        let open = || self.new_link(address, STREAM_WINDOW_BYTES, CONNECTION_WINDOW_BYTES);
+        self.lock().watch_links.entry(address.to_owned()).or_default().take(open)
+    }
+
+    /// A connection that no other call shares, with these flow-control windows.
+    pub(crate) fn new_link(
+        &self,
+        address: &str,
+        stream_window_bytes: u32,
+        connection_window_bytes: u32,
+    ) -> Result<Link, EndpointError> {
+        let channel =
+            self.dialer.channel_with_windows(address, &self.tuning, stream_window_bytes, connection_window_bytes);
+        let channel = channel.map_err(|_| EndpointError { text: address.to_owned() })?;
+        Ok(Link::new(channel, address, &self.credentials))
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, Inner> {

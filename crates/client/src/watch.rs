@@ -107,6 +107,14 @@ impl WatchEvent {
     }
 }
 
+impl From<v1::SlotCommit> for WatchEvent {
+    fn from(commit: v1::SlotCommit) -> Self {
+        let change = |v1::SlotChange { key, value, info, .. }| v1::Change { key, value, info, ..v1::Change::default() };
+        let changes = commit.changes.into_iter().map(change).collect();
+        Self::from_wire(v1::WatchResponse { position: commit.position, changes, time: commit.time })
+    }
+}
+
 /// The commits that change the watched keys, in order and each once. When its node fails or falls silent, the stream
 /// continues at another one. Dropping it ends the watch.
 pub struct WatchStream {

@@ -5,6 +5,7 @@
 
 mod changes;
 mod leases;
+mod slots;
 pub mod users;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -22,6 +23,7 @@ use understudy_api::convert;
 use understudy_api::error::RpcError;
 use understudy_api::v1::{
     self, MemberRole, MemberState, access_server, cluster_server, kv_server, leases_server, operation, precondition,
+    slots_server,
 };
 use understudy_types::limits::CONNECTION_REQUESTS_MAX;
 use understudy_types::{SessionToken, SystemId, WatchExt};
@@ -52,6 +54,7 @@ struct World {
     /// The changes of all commits.
     log: watch::Sender<Vec<v1::WatchResponse>>,
     leases: leases::Leases,
+    slot: slots::Slot,
     /// The nodes know nothing that came with cluster version 8.
     is_old: bool,
 }
@@ -176,6 +179,7 @@ impl Cluster {
         let server = tonic::transport::Server::builder()
             .max_concurrent_streams(CONNECTION_REQUESTS_MAX)
             .add_service(leases_server::LeasesServer::with_interceptor(node(), users.clone()))
+            .add_service(slots_server::SlotsServer::with_interceptor(node(), users.clone()))
             .add_service(kv_server::KvServer::with_interceptor(node(), users.clone()))
             .add_service(cluster_server::ClusterServer::with_interceptor(node(), users.clone()))
             .add_service(access_server::AccessServer::new(users));
