@@ -60,6 +60,7 @@ macro_rules! display {
 }
 
 display!(Durability, MemberRole, MemberState, RaftRole, SettingScope, SyncMode, SyncState, TakesEffect, TlsMode);
+display!(SlotKind, SubscriptionState, WalStatus);
 
 /// Serializes an enum field, which contains a number, as the word for it.
 pub(crate) fn serialize_enum<E, S>(number: &i32, serializer: S) -> Result<S::Ok, S::Error>
@@ -145,7 +146,7 @@ pub fn entries<'a>(
     operations.chain(preconditions)
 }
 
-/// Converts the durability level of a request. `None` means the cluster's default.
+/// Converts the durability level of a request. `None` means the default of the user or the cluster.
 pub fn durability(number: i32) -> Result<Option<DurabilityLevel>, RpcError> {
     match v1::Durability::try_from(number) {
         Ok(v1::Durability::Unspecified) => Ok(None),
@@ -156,7 +157,7 @@ pub fn durability(number: i32) -> Result<Option<DurabilityLevel>, RpcError> {
         Ok(v1::Durability::RemoteApply) => Ok(Some(DurabilityLevel::RemoteApply)),
         Err(_) => Err(RpcError::invalid_argument(format!(
             "unknown durability {number}; give 1 (off), 2 (local), 3 (remote_write), 4 (on), 5 (remote_apply), \
-             or 0 for the cluster's default"
+             or 0 for the default"
         ))),
     }
 }

@@ -23,6 +23,9 @@ pub use self::kv::{
     CommitArgs, DeleteArgs, GetArgs, KeyArgs, PutArgs, RangeArgs, ReadArgs, ReadFrom, ScanArgs, WatchArgs, WriteArgs,
 };
 pub use self::lease::{LeaseCommand, LockArgs};
+pub use self::slot::{
+    CreateSlotArgs, CreateSubscriptionArgs, KeySetArgs, SlotCommand, SourceArgs, SubscriptionCommand,
+};
 pub use self::txn::{IncrArgs, PrepareArgs, PreparedCommand, TxnArgs};
 use self::values::accept_spellings;
 pub use self::values::{Span, Ttl, parse_lease, parse_lsn, parse_version};
@@ -48,9 +51,9 @@ impl Cli {
 }
 
 const EXIT_CODES: &str = "\
-Exit codes: 0 success, 1 failure, 2 invalid arguments or settings, 3 the key or lease does not exist, a precondition
-or compare failed, the present data does not allow the write, the cluster accepts no writes (status), or
-something is failing (doctor), 4 the outcome of a commit is unknown.
+Exit codes: 0 success, 1 failure, 2 invalid arguments or settings, 3 the key, lease, slot or subscription does not
+exist, a name or slot is in use, a precondition or compare failed, the present data does not allow the write, the
+cluster accepts no writes (status), or something is failing (doctor), 4 the outcome of a commit is unknown.
 
 Examples:
   understudy server --name a --data-dir ./a --initial-cluster a=127.0.0.1:7500
@@ -138,6 +141,12 @@ pub enum Command {
     Replication,
     /// Show which standbys acknowledge commits, and list or cancel waiting commits
     Sync(SyncArgs),
+    /// Make, list, advance and drop slots, which keep the WAL that a consumer still needs
+    #[command(subcommand)]
+    Slot(SlotCommand),
+    /// Copy keys from another cluster, and follow their changes
+    #[command(subcommand)]
+    Subscription(SubscriptionCommand),
     /// Make, list, verify and remove base backups
     #[command(subcommand)]
     Backup(BackupCommand),
@@ -228,6 +237,7 @@ mod dump_load;
 mod foreign;
 mod kv;
 mod lease;
+mod slot;
 mod time;
 mod txn;
 mod values;

@@ -2,9 +2,18 @@
 
 use std::io::Write;
 
-use understudy_client::ClientError;
+use understudy_client::{CallError, ClientError, Reason};
 use understudy_server::config::ConfigErrors;
 use understudy_server::server::ServerError;
+
+/// The refusals about slots and subscriptions that are an answer rather than a failure.
+const NEGATIVE_REASONS: [Reason; 5] = [
+    Reason::UnknownSlot,
+    Reason::UnknownSubscription,
+    Reason::NameInUse,
+    Reason::SlotActive,
+    Reason::PositionNotReached,
+];
 
 /// An invalid argument that `clap` cannot detect.
 #[derive(Debug, thiserror::Error)]
@@ -48,7 +57,11 @@ impl Exit {
                 }
             };
         }
-        if error.is::<RepeatableError>() {
+        let call = error.downcast_ref::<CallError>();
+        if call.and_then(CallError::reason).is_some_and(|reason| NEGATIVE_REASONS.contains(&reason)) {
+            return Self::Negative;
+        }
+        if error.is::<RepeatableError>() || matches!(call, Some(CallError::Unknown { .. })) {
             return Self::Unknown;
         }
         let wrong_setting = error.is::<ConfigErrors>()

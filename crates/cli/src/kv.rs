@@ -2,6 +2,7 @@
 
 pub mod item;
 pub mod outcome;
+pub mod range;
 
 use std::io::{IsTerminal, Read as _, stdout};
 use std::path::Path;
@@ -25,7 +26,7 @@ use crate::txn;
 
 /// The maximum length of a key in a message or in a table on a terminal, and of a value in any table, in characters.
 pub const KEY_CHARS_MAX: usize = 60;
-const VALUE_CHARS_MAX: usize = 40;
+pub const VALUE_CHARS_MAX: usize = 40;
 /// The number of rows of a scan that are formatted together. Longer scans are printed in several parts, to limit the
 /// memory.
 const ROWS_MAX: usize = 500;

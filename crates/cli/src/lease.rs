@@ -9,9 +9,7 @@ use understudy_client::{Client, ClientError, LeaseId, LeaseInfo};
 
 use crate::args::{LeaseCommand, Output};
 use crate::exit::Exit;
-use crate::output::{
-    Grid, JsonPosition, duration_text, fields, insert_bytes, millis, or_dash, print, print_json, print_note,
-};
+use crate::output::{Grid, JsonPosition, duration_text, fields, insert_bytes, millis, or_dash, print_note, report};
 
 /// Keep-alives in one ttl.
 const RENEWALS: u32 = 3;
@@ -21,10 +19,7 @@ const RENEWAL_INTERVAL_MAX: Duration = Duration::from_secs(600);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 pub async fn run(client: &Client, output: Output, command: LeaseCommand) -> anyhow::Result<Exit> {
-    let show = |text: String, json: Value| match output {
-        Output::Table => Ok(print(&text)?),
-        Output::Json => print_json(&json),
-    };
+    let show = |text: String, json: Value| report(output, &text, &json);
     match command {
         LeaseCommand::Grant { ttl } => {
             let id = client.grant_lease(ttl.0).await?;

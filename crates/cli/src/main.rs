@@ -33,7 +33,9 @@ mod restart;
 mod restore;
 mod restore_point;
 mod server;
+mod slot;
 mod status;
+mod subscription;
 mod switchover;
 mod sync;
 mod txn;
@@ -43,7 +45,7 @@ mod watch;
 
 use anyhow::Context as _;
 use clap::CommandFactory;
-use understudy_client::ClientError;
+use understudy_client::{CallError, ClientError};
 use understudy_server::config::ConfigErrors;
 use understudy_server::telemetry::{handle, log};
 
@@ -92,7 +94,11 @@ fn error_text(error: &anyhow::Error) -> String {
             text = format!("{text}: {cause}");
         }
     }
-    text
+    match error.downcast_ref() {
+        Some(CallError::Unavailable { .. }) => format!("{text}; see `understudy status`"),
+        Some(CallError::Unknown { .. }) => format!("{text}; run the command again"),
+        Some(_) | None => text,
+    }
 }
 
 async fn run(cli: Cli) -> anyhow::Result<Exit> {
@@ -129,9 +135,11 @@ async fn run(cli: Cli) -> anyhow::Result<Exit> {
         }
         Command::Replication => replication::run(&connect().await?, output).await,
         Command::Sync(args) => sync::run(&connect().await?, output, args).await,
+        Command::Slot(command) => slot::run(&connect().await?, output, command).await,
+        Command::Subscription(command) => subscription::run(&connect().await?, &cli.global, command).await,
         Command::Wal(WalCommand::Dump(args)) => wal::dump(output, *args),
         Command::Wal(WalCommand::Switch) => wal::switch(&connect().await?, output).await,
-        Command::Wal(WalCommand::Receive { to }) => wal::receive(&connect().await?, &to).await,
+        Command::Wal(WalCommand::Receive { to, slot }) => wal::receive(&connect().await?, &to, slot.as_ref()).await,
         Command::RestorePoint { name } => restore_point::run(&connect().await?, output, name).await,
         Command::Get(mut args) => kv::get(&connect_to_read(&mut args.read).await?, output, args).await,
         Command::Put(args) => traced("put", async { kv::put(&connect().await?, output, args).await }).await,

@@ -13,10 +13,12 @@ use bytes::Bytes;
 use comfy_table::{Cell, CellAlignment, Table, presets};
 use serde::{Deserialize, Serialize};
 use understudy_api::convert::timestamp_from_millis;
+use understudy_api::v1;
 use understudy_server::settings::format_ms;
 pub use understudy_types::text::{bytes_text, one_line};
 use understudy_types::{Lsn, Position};
 
+use crate::args::Output;
 use crate::exit::Exit;
 
 /// A table without borders. Text is aligned to the left, numbers to the right.
@@ -91,6 +93,15 @@ pub fn print_json(value: &impl Serialize) -> anyhow::Result<()> {
     Ok(print(&json_line(value)?)?)
 }
 
+/// Prints a result in the format that was asked for.
+pub fn report(output: Output, text: &str, json: &impl Serialize) -> anyhow::Result<Exit> {
+    match output {
+        Output::Table => print(text)?,
+        Output::Json => print_json(json)?,
+    }
+    Ok(Exit::Done)
+}
+
 pub fn json_line(value: &impl Serialize) -> anyhow::Result<String> {
     Ok(format!("{}\n", serde_json::to_string(value)?))
 }
@@ -118,6 +129,11 @@ impl From<Position> for JsonPosition {
 /// An LSN in a table; a dash for zero.
 pub fn lsn_text(lsn: u64) -> String {
     if lsn == 0 { "-".to_owned() } else { Lsn::new(lsn).to_string() }
+}
+
+/// A position from an answer; a dash if there is none.
+pub fn position_text(position: Option<v1::Position>) -> String {
+    value_or_dash(position.map(Position::from))
 }
 
 /// A text in a table; a dash for an empty one.

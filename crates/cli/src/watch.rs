@@ -1,5 +1,7 @@
 //! `understudy watch`: prints the changes of keys. A signal ends it, as it ends `tail -f`.
 
+mod slot;
+
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
 use serde_json::{Map, Value, json};
@@ -14,15 +16,15 @@ use crate::kv::key_of;
 use crate::output::{JsonPosition, insert_bytes, print, print_json, print_note, time_text};
 
 pub async fn run(client: &Client, output: Output, mut args: WatchArgs) -> anyhow::Result<Exit> {
+    if let Some(name) = &args.slot {
+        return slot::run(client, output, name, args.limit).await;
+    }
     history::complete(client, &mut args.from).await?;
-    let watch = Watch::new(Keys::prefix(key_of(args.prefix, args.keys)?)).progress();
+    let watch = Watch::new(Keys::prefix(key_of(args.prefix.unwrap_or_default(), args.keys)?)).progress();
     let watch = args.from.into_iter().fold(watch, Watch::after);
     let mut events = client.watch(if args.previous { watch.previous() } else { watch }).await?;
     let mut printed = events.position();
-    match output {
-        Output::Table => print_note(format!("watching after {printed}")),
-        Output::Json => print_json(&event_json(printed, None))?,
-    }
+    announce(output, printed)?;
     let mut is_closed = tokio::task::spawn_blocking(wait_for_closed_output);
     let (mut commits, mut is_failing) = (0, false);
     while args.limit.is_none_or(|limit| commits < limit) {
@@ -53,6 +55,14 @@ pub async fn run(client: &Client, output: Output, mut args: WatchArgs) -> anyhow
         commits += u64::from(!event.changes.is_empty());
     }
     Ok(Exit::Done)
+}
+
+fn announce(output: Output, start: Position) -> anyhow::Result<()> {
+    match output {
+        Output::Table => print_note(format!("watching after {start}")),
+        Output::Json => print_json(&event_json(start, None))?,
+    }
+    Ok(())
 }
 
 /// Returns when the reader has closed the pipe. A write would notice that only with the next change.

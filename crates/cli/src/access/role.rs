@@ -1,14 +1,14 @@
 //! `understudy role`.
 
-use bytes::Bytes;
 use serde_json::{Map, Value, json};
 use understudy_api::v1;
-use understudy_client::{Client, Scan};
+use understudy_client::Client;
 
 use super::{changed, report};
 use crate::args::{GrantArgs, Output, RoleCommand};
 use crate::exit::{Exit, UsageError};
 use crate::kv::key_of;
+use crate::kv::range::{key_end, prefix_end};
 use crate::output::{Grid, insert_bytes};
 
 pub async fn run(client: &Client, output: Output, command: RoleCommand) -> anyhow::Result<Exit> {
@@ -64,14 +64,6 @@ fn grant_of(args: &GrantArgs) -> Result<v1::Grant, UsageError> {
         return usage("the range has no keys; --from must come before --to");
     }
     Ok(v1::Grant { start, end, read: args.read, write: args.write })
-}
-
-fn prefix_end(prefix: &Bytes) -> Bytes {
-    Scan::prefix(prefix.clone()).end().clone()
-}
-
-fn key_end(key: &[u8]) -> Bytes {
-    [key, &[0]].concat().into()
 }
 
 fn rights(grant: &v1::Grant) -> &'static str {

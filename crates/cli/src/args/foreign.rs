@@ -7,7 +7,7 @@ use understudy_server::config::flag;
 use understudy_server::settings::{counterpart, instead_of};
 
 /// Their commands, and what follows `understudy` in ours.
-pub(super) const COMMANDS: [(&[&str], &str); 28] = [
+pub(super) const COMMANDS: [(&[&str], &str); 32] = [
     (&["del", "rm"], "delete"),
     (&["range", "ls"], "scan"),
     (&["increment", "incrby", "decr"], "incr"),
@@ -27,7 +27,11 @@ pub(super) const COMMANDS: [(&[&str], &str); 28] = [
     (&["receivewal", "pg_receivewal"], "wal receive"),
     (&["pg_switch_wal"], "wal switch"),
     (&["pg_create_restore_point"], "restore-point"),
-    (&["pg_stat_replication"], "replication"),
+    (&["pg_stat_replication", "pg_stat_wal_receiver"], "replication"),
+    (&["pg_replication_slots"], "slot list"),
+    (&["recvlogical", "pg_recvlogical"], "watch"),
+    (&["publication", "make-mirror", "pg_createsubscriber"], "subscription create"),
+    (&["pg_stat_subscription"], "subscription list"),
     (&["init", "initdb", "start", "serve", "pg_ctl"], "server"),
     (&["show", "show-config"], "config show"),
     (&["edit-config"], "config set"),
@@ -91,8 +95,10 @@ pub(super) const OTHERS: [(&[&str], &str); 11] = [
 ];
 
 /// Subcommands that mean something else at the top level: our command, their subcommand, and what we have for it.
-const SUBCOMMANDS: [(&str, &str, &str); 16] = [
+const SUBCOMMANDS: [(&str, &str, &str); 18] = [
     ("lease", "timetolive", "lease show"),
+    ("subscription", "disable", "subscription pause"),
+    ("subscription", "enable", "subscription resume"),
     ("members", "update", "members set-address"),
     ("members", "ls", "members list"),
     ("config", "list", "config show"),

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
 use understudy_client::{ReadOptions, ReadPreference};
-use understudy_types::{DurabilityLevel, LeaseId, Position, RequestId, SessionToken};
+use understudy_types::{DurabilityLevel, LeaseId, Position, ReplicationName, RequestId, SessionToken};
 
 use super::values::{Span, Ttl, parse_lease, parse_position, parse_request_id, parse_token, parse_version};
 
@@ -164,7 +164,7 @@ pub struct CommitArgs {
 /// Options of every write.
 #[derive(Debug, Clone, Copy, Args)]
 pub struct WriteArgs {
-    /// Durability level: off, local, remote_write, on or remote_apply [default: the cluster's]
+    /// Durability level: off, local, remote_write, on or remote_apply [default: the user's, or the cluster's]
     #[arg(long, value_name = "LEVEL")]
     pub durability: Option<DurabilityLevel>,
     /// Find out the outcome of an earlier commit: repeat its command unchanged, with its request id
@@ -212,10 +212,21 @@ pub struct ScanArgs {
 #[command(after_help = "\
 Each change is one line that begins with the position of its commit. To continue later, give --from the last
 position of which you have processed all lines. With -o json, each commit is one line, and a line without
-changes tells how far the watch has come.")]
+changes tells how far the watch has come.
+
+With --slot, the cluster remembers the position. What is written to standard output is confirmed about once a
+second, and at the end. After a crash or a closed pipe, the next watch repeats what was not confirmed.
+
+Examples:
+  understudy watch config/
+  understudy slot create search --prefix shop/ && understudy watch --slot search -o json")]
 pub struct WatchArgs {
     /// Watch the keys that begin with this; '' for all keys
-    pub prefix: String,
+    #[arg(required_unless_present = "slot")]
+    pub prefix: Option<String>,
+    /// Watch the keys of this logical slot, and continue where its last watch has ended
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["prefix", "from", "previous", "hex_key"])]
+    pub slot: Option<ReplicationName>,
     /// Begin after this position, as this or another command has printed it [default: now]
     #[arg(long, value_name = "POSITION", value_parser = parse_position)]
     pub from: Option<Position>,

@@ -1,0 +1,183 @@
+//! The arguments of slots and subscriptions.
+
+use std::path::PathBuf;
+
+use clap::builder::NonEmptyStringValueParser;
+use clap::{ArgGroup, Args, Subcommand};
+use understudy_types::{Position, ReplicationName};
+
+use super::kv::KeyArgs;
+use super::values::{parse_position, parse_version};
+
+const KEY_FLAGS: [&str; 4] = ["prefix", "key", "start", "end"];
+
+/// The keys of a slot or a subscription.
+#[derive(Debug, Args)]
+pub struct KeySetArgs {
+    /// The keys that begin with this; '' for all keys; may be repeated
+    #[arg(long)]
+    pub prefix: Vec<String>,
+    /// One key; may be repeated
+    #[arg(long, value_parser = NonEmptyStringValueParser::new())]
+    pub key: Vec<String>,
+    /// First key of a range
+    #[arg(long, value_name = "KEY")]
+    pub start: Option<String>,
+    /// End of the range; this key is not included
+    #[arg(long, value_name = "KEY")]
+    pub end: Option<String>,
+    #[command(flatten)]
+    pub keys: KeyArgs,
+}
+
+#[derive(Debug, Subcommand)]
+pub enum SlotCommand {
+    /// Make a slot, which keeps the WAL from now on until its consumer confirms it
+    Create(CreateSlotArgs),
+    /// List the slots with their consumers, and the WAL that they keep
+    List,
+    /// Confirm a position instead of the consumer, which then never gets the commits up to there
+    Advance {
+        /// Name of the slot
+        name: ReplicationName,
+        /// As other commands print it [default: the newest position]
+        #[arg(value_parser = parse_position)]
+        position: Option<Position>,
+    },
+    /// Remove a slot that has no consumer, and release its WAL
+    Drop {
+        /// Name of the slot
+        name: ReplicationName,
+    },
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  understudy slot create search --prefix shop/ && understudy watch --slot search
+  understudy slot create vault && understudy wal receive --slot vault --to /mnt/vault")]
+pub struct CreateSlotArgs {
+    /// 1 to 63 characters of a-z, 0-9 and _
+    pub name: ReplicationName,
+    /// A slot for wal receive; this is the default without keys
+    #[arg(long, conflicts_with = "logical", conflicts_with_all = KEY_FLAGS)]
+    pub physical: bool,
+    /// A slot for watch; it has all keys unless some are given
+    #[arg(long)]
+    pub logical: bool,
+    #[command(flatten)]
+    pub keys: KeySetArgs,
+    /// Drop the slot when it has had no consumer for a minute
+    #[arg(long)]
+    pub temporary: bool,
+}
+
+#[derive(Debug, Subcommand)]
+pub enum SubscriptionCommand {
+    /// Copy keys from another cluster into this one, and then follow their changes
+    Create(Box<CreateSubscriptionArgs>),
+    /// List the subscriptions with their state, their lag, and why they wait or have stopped
+    List,
+    /// Wait until this cluster has applied a position of the source
+    #[command(after_help = WAIT_HELP)]
+    Wait {
+        /// A position of the source, LSN@TIMELINE, as put prints it [default: everything that the source has now]
+        #[arg(value_parser = parse_source_position)]
+        position: Option<Position>,
+        /// Name of the subscription, if there are several
+        #[arg(long)]
+        name: Option<ReplicationName>,
+    },
+    /// Show the keys that two clusters have written independently, with the value that won and the one that lost
+    Conflicts {
+        /// Name of the subscription, if there are several
+        name: Option<ReplicationName>,
+        /// Maximum number of conflicts, the newest ones
+        #[arg(long, value_name = "N", default_value_t = 50, value_parser = clap::value_parser!(u16).range(1..=1000))]
+        limit: u16,
+    },
+    /// Stop applying changes; the source keeps its WAL meanwhile, up to its max_slot_wal_keep_size
+    Pause {
+        /// Name of the subscription
+        name: ReplicationName,
+    },
+    /// Continue a subscription that is paused or has stopped, or change how it reaches its source
+    #[command(after_help = "With --from, the given flags replace all addresses and credentials of the source.")]
+    Resume {
+        /// Name of the subscription
+        name: ReplicationName,
+        #[command(flatten)]
+        source: Box<SourceArgs>,
+    },
+    /// Remove a subscription and its slot on the source; the copied keys stay
+    Drop {
+        /// Name of the subscription
+        name: ReplicationName,
+        /// Do not contact the source, for example because it is gone
+        #[arg(long)]
+        keep_slot: bool,
+    },
+}
+
+const WAIT_HELP: &str = "\
+The command also waits for the first copy. After --timeout, the exit code is 3.
+
+Example:
+  understudy subscription wait 0/010000A8@1 --timeout 5s";
+
+/// An LSN alone is not enough, because this cluster does not know the timelines of the source.
+fn parse_source_position(text: &str) -> Result<Position, &'static str> {
+    // In the line that `put` prints, a comma follows the position.
+    parse_version(text.trim().trim_end_matches(','))
+        .or(Err("expected LSN@TIMELINE such as 0/010000A0@1, as put prints it, or the position from -o json"))
+}
+
+#[derive(Debug, Args)]
+#[command(mut_arg("from", |from| from.required(true)))]
+#[command(group(ArgGroup::new("key_set").args(KEY_FLAGS).required(true).multiple(true)))]
+#[command(after_help = "\
+--endpoints names the cluster that gets the keys. Its primary reads the files, so they must exist under the
+same path on each of its data nodes; a relative path begins in the current directory. For writes on both sides,
+subscribe in both directions.
+
+Examples:
+  understudy subscription create shop --from 10.1.0.1:7400,10.1.0.2:7400 --prefix shop/ --wait
+  understudy subscription create all --from 10.1.0.1:7400 --prefix '' --from-tls-ca /etc/understudy/east.crt \\
+    --from-user west --from-password-file /etc/understudy/west.password")]
+pub struct CreateSubscriptionArgs {
+    /// 1 to 63 characters of a-z, 0-9 and _
+    pub name: ReplicationName,
+    #[command(flatten)]
+    pub keys: KeySetArgs,
+    #[command(flatten)]
+    pub source: SourceArgs,
+    /// Show the progress of the first copy, and return when it is complete, or after --timeout if that is given
+    #[arg(long)]
+    pub wait: bool,
+}
+
+/// How the subscriber's primary reaches the source.
+#[derive(Debug, Args)]
+pub struct SourceArgs {
+    /// Addresses of the source's nodes, comma separated
+    #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]
+    pub from: Vec<String>,
+    /// A user of the source with the role replication
+    #[arg(long, value_name = "NAME", requires = "from", value_parser = NonEmptyStringValueParser::new())]
+    pub from_user: Option<String>,
+    /// A file on the servers with the password of that user
+    #[arg(long, value_name = "FILE", requires = "from_user")]
+    pub from_password_file: Option<PathBuf>,
+    /// Use TLS, and trust the CAs of the servers' system
+    #[arg(long, requires = "from")]
+    pub from_tls: bool,
+    /// Use TLS, and trust the CA in this file on the servers
+    #[arg(long, value_name = "FILE", requires = "from")]
+    pub from_tls_ca: Option<PathBuf>,
+    /// A file on the servers with a client certificate, which names the user
+    #[arg(long, value_name = "FILE", requires = "from")]
+    pub from_tls_cert: Option<PathBuf>,
+    /// The key of that certificate [default: in the same file]
+    #[arg(long, value_name = "FILE", requires = "from_tls_cert")]
+    pub from_tls_key: Option<PathBuf>,
+}
