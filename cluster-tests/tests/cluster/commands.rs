@@ -1,4 +1,4 @@
-//! Runs the commands for transactions, watches, expiry and two-phase commit, and their examples in the manual.
+//! Runs the commands for transactions, watches, slots, expiry and two-phase commit, and their examples in the manual.
 
 use std::process::Stdio;
 
@@ -7,6 +7,7 @@ use cluster_tests::cluster::{Cluster, Options, WAIT_MAX};
 use cluster_tests::lines::blocks;
 use cluster_tests::process::server_binary;
 use cluster_tests::requires::tool;
+use cluster_tests::wait::until;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 use tokio::io::{AsyncBufReadExt, BufReader, Lines};
@@ -17,7 +18,7 @@ use crate::languages::{page, shell};
 use crate::wal::understudy;
 
 /// Checks that the texts occur in this order, whatever the blanks and line breaks.
-fn check_printed(printed: &str, expected: &[&str]) -> Result<()> {
+pub fn check_printed(printed: &str, expected: &[&str]) -> Result<()> {
     let printed = printed.split_whitespace().collect::<Vec<_>>().join(" ");
     let mut rest = printed.as_str();
     for text in expected {
@@ -101,10 +102,10 @@ async fn the_examples_for_transactions_expiry_and_two_phase_commit_work() -> Res
 
     if let Some(grpcurl) = tool("grpcurl", "UNDERSTUDY_GRPCURL")? {
         let text = page("grpcurl.md")?.replace("127.0.0.1:7402", "$PRIMARY");
-        let sections = ["Transactions", "Watches", "Leases", "Two-phase commit"];
+        let sections = ["Transactions", "Watches", "Leases", "Two-phase commit", "Slots"];
         let lines = sections.map(|heading| blocks(&text, Some(heading)).concat()).concat();
         let printed = shell(&format!("PRIMARY={primary}\n{lines}"), cluster.dir(), &grpcurl, &cluster)?;
-        check_printed(&printed, &["\"value\": \"8\"", "\"changes\"", "\"d2ViLTE=\"", "\"t1\"", "\"t2\""])?;
+        check_printed(&printed, &["\"value\": \"8\"", "\"changes\"", "\"d2ViLTE=\"", "\"t1\"", "\"t2\"", "bG9nLzE="])?;
         ensure!(understudy(&cluster, &["get", "ada"])?["value"] == "30");
     }
     cluster.finish().await
@@ -141,6 +142,63 @@ async fn scripts_can_rely_on_watches_and_refusals() -> Result<()> {
     }
     assert_eq!(understudy(&cluster, &["scan", "--count"])?["count"], 2);
     assert_eq!(understudy(&cluster, &["scan", "--reverse", "--keys-only", "--limit", "1"])?["key"], "other");
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_watch_of_a_slot_confirms_exactly_what_it_has_printed() -> Result<()> {
+    let cluster = Cluster::start(&Options::default()).await?;
+    let start = |line: &str| Running::start(&cluster, &line.split(' ').collect::<Vec<_>>());
+    let put = |key| understudy(&cluster, &["put", key, "v"]).map(|done| done["position"].clone());
+    let slot = || understudy(&cluster, &["slot", "list"]).map(|slots| slots[0].clone());
+    let released = async || until("a free slot", async || Ok(Some(slot()?).filter(|it| it["active"] == false))).await;
+    let expect = async |watch: &mut Running, key: &str| {
+        let line = watch.line().await?.context("a change")?;
+        ensure!(line.ends_with(&format!(" put \"{key}\" \"v\"")), "{line}");
+        Ok(())
+    };
+    understudy(&cluster, &["slot", "create", "keys", "--prefix", "k/"])?;
+    understudy(&cluster, &["slot", "create", "wal"])?;
+    let [first, _, second] = [put("k/1")?, put("other")?, put("k/2")?];
+
+    // Both commits arrive in one message.
+    let mut limited = start("watch --slot keys --limit 1")?;
+    expect(&mut limited, "k/1").await?;
+    assert_eq!((limited.line().await?, limited.end().await?.0), (None, Some(0)));
+    assert_eq!(released().await?["confirmed"], first);
+
+    let mut watch = start("watch --slot keys")?;
+    expect(&mut watch, "k/2").await?;
+    let is_confirmed = async || Ok((slot()?["confirmed"]["lsn"].as_u64() >= second["lsn"].as_u64()).then_some(()));
+    until("a confirmation", is_confirmed).await?;
+    for (line, code, error) in [
+        ("watch --slot keys", 3, "is in use"),
+        ("slot drop keys", 3, "is in use"),
+        ("slot create keys", 3, "exists already"),
+        ("watch --slot none", 3, "no slot none"),
+        ("watch --slot wal", 1, "is physical"),
+        ("slot advance wal 7/0@1", 1, "does not have"),
+        ("subscription pause none", 3, "no subscription none"),
+    ] {
+        let ended = start(line)?.end().await?;
+        ensure!(ended.0 == Some(code) && ended.1.contains(error), "{line}: {ended:?}");
+    }
+    let third = put("k/3")?;
+    expect(&mut watch, "k/3").await?;
+    watch.signal(Signal::TERM)?;
+    assert_eq!((watch.line().await?, watch.end().await?.0), (None, Some(0)));
+    let confirmed = released().await?["confirmed"]["lsn"].as_u64();
+    ensure!(confirmed >= third["lsn"].as_u64());
+
+    // Nobody reads the second line, which is longer than a pipe holds.
+    let value = "\u{1}".repeat(100_000);
+    understudy(&cluster, &["txn", "put", "k/4", "v", "put", "k/5", &value])?;
+    let mut blocked = start("watch --slot keys")?;
+    expect(&mut blocked, "k/4").await?;
+    blocked.signal(Signal::INT)?;
+    ensure!(timeout(WAIT_MAX, blocked.child.wait()).await??.success());
+    released().await?;
+    expect(&mut start("watch --slot keys")?, "k/4").await?;
     cluster.finish().await
 }
 

@@ -12,9 +12,11 @@ use cluster_tests::compose::{Compose, workspace};
 use cluster_tests::lines::blocks;
 use cluster_tests::ports;
 use cluster_tests::process::server_binary;
+use cluster_tests::requires::tool;
 use rustix::process::{Pid, Signal, kill_process_group};
 
 use crate::archive::Archive;
+use crate::commands::check_printed;
 use crate::wal::understudy;
 
 const POLL: Duration = Duration::from_millis(50);
@@ -125,6 +127,22 @@ async fn the_examples_for_members_work() -> Result<()> {
     let output = run_on_cluster(&blocks(&text, None).into_iter().map(prepared).collect::<String>()).await?;
     ensure!(output.trim_end().ends_with("hello"), "{output}");
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_examples_for_subscriptions_work() -> Result<()> {
+    let text = page("subscriptions")?;
+    let mut examples: Vec<String> = blocks(&text, None).into_iter().map(str::to_owned).collect();
+    if let Some(grpcurl) = tool("grpcurl", "UNDERSTUDY_GRPCURL")? {
+        let calls = blocks(&page("grpcurl")?.replace("```bash\n", "```sh\n"), Some("Subscriptions")).concat();
+        examples.insert(1, calls.replace("grpcurl ", &format!("{} ", grpcurl.display())));
+    }
+    let folder = tempfile::tempdir()?;
+    let output = run_lines(&with_free_ports(&examples.concat())?, folder.path(), Vec::new()).await?;
+    let one_way = ["copied 1 key ", "shop/apple", "shop/plum", "shop streaming", "paused", "resumed", "paid"];
+    let both_ways = ["salad", "salad", "won", "\"salad\" lost this one", "\"soup\""];
+    let afterwards = ["may no longer write", "applied", "dropped subscription shop", "deleted 1 key", "salad"];
+    check_printed(&output, &[&one_way[..], &both_ways, &afterwards].concat())
 }
 
 #[tokio::test]
