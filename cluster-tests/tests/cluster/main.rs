@@ -2,6 +2,7 @@
 //!
 //! The tests need the `understudy` binary; `cargo xtask test` builds it and sets `UNDERSTUDY_BIN`.
 
+mod absent;
 mod access;
 mod access_on;
 mod any_node;
@@ -13,10 +14,12 @@ mod carried;
 mod cascade;
 mod client_api;
 mod comeback;
+mod command_standby;
 mod commands;
 mod compose;
 mod copies;
 mod damage;
+mod delayed;
 mod demo;
 mod disks;
 mod doctor;
@@ -51,12 +54,17 @@ mod seeding;
 mod servers;
 mod settings;
 mod silence;
+mod slot_consumer;
+mod slots;
 mod soak;
+mod standby_settings;
 mod steps;
+mod subscriptions;
 mod switchover;
 mod ten_failovers;
 mod tls;
 mod tracing;
+mod two_clusters;
 mod update;
 mod wal;
 mod wal_disk;

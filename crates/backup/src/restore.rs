@@ -15,6 +15,7 @@
 mod archive;
 mod catalog;
 mod command;
+mod command_archive;
 mod error;
 mod fetch;
 mod journal;
@@ -37,7 +38,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
-use understudy_engine::{Engine, EngineConfig, PreparedTxn, RetentionSettings, SystemClock};
+use understudy_engine::{Engine, EngineConfig, RetentionSettings, SystemClock};
 use understudy_rules::access::Change;
 use understudy_store::{RocksConfig, RocksStore};
 use understudy_types::{Lsn, NodeName, Position, SegmentSize, SystemId, TimelineId, WatchExt, run_blocking};
@@ -46,11 +47,12 @@ use understudy_wal::files::RealFiles;
 pub use self::catalog::ArchivedHistory;
 pub use self::command::EXIT_CODE_MAX;
 use self::command::{Absent, Undelivered, fetch_wal};
+pub use self::command_archive::{CommandArchive, Replayed, oldest_needed};
 pub use self::error::{Late, Reachable, RestoreError};
 use self::fetch::{fetch_any, find_whole};
 use self::journal::{Journal, Stage, begin, find_begun, is_fetched, lock, write_journal};
 pub use self::journal::{is_begun, remove_journal};
-pub use self::outcome::{Restored, WalEnd};
+pub use self::outcome::{Leftovers, Restored, WalEnd};
 use self::plan::{Plan, plan, resume};
 pub use self::replay::catch_up;
 use self::replay::replay;
@@ -242,9 +244,15 @@ pub async fn restore(
         new_cluster::complete(data_dir)?;
         if let Some(cluster) = new_cluster::find(data_dir)? {
             let (dir, system_id, segment_size) = (data_dir.to_owned(), cluster.system_id, cluster.segment_size);
-            let prepared = Some(run_blocking(move || close(open_engine(&dir, system_id, segment_size)?)).await?);
+            let leftovers = Some(run_blocking(move || close(open_engine(&dir, system_id, segment_size)?)).await?);
             remove_journal(data_dir)?;
-            return Ok(Restored { cluster, backup: None, wal_end: WalEnd::EarlierRun, warnings: Vec::new(), prepared });
+            return Ok(Restored {
+                cluster,
+                backup: None,
+                wal_end: WalEnd::EarlierRun,
+                warnings: Vec::new(),
+                leftovers,
+            });
         }
     }
     let start = Start::new(request, begun.map(|journal| (data_dir, journal))).await?;
@@ -255,7 +263,7 @@ pub async fn restore(
     if !is_fetched(data_dir) {
         fetch_any(&mut plan, &mut journal, &request, data_dir, progress).await?;
     }
-    let (mut restored, prepared) = recover(&plan, &journal, data_dir, progress).await?;
+    let (mut restored, leftovers) = recover(&plan, &journal, data_dir, progress).await?;
     // The users may have changed since the restore began, which may have been in an earlier run.
     let known = [users::newest(&plan.repository).await?, journal.data.access.clone()].into_iter();
     let known = known.chain(paused.as_ref().map(|paused| paused.access.clone()));
@@ -272,7 +280,7 @@ pub async fn restore(
             remove_journal(data_dir)?;
         }
     }
-    Ok(Restored { prepared: Some(prepared), ..Restored::new(restored, plan, paused.is_some(), &absent) })
+    Ok(Restored { leftovers: Some(leftovers), ..Restored::new(restored, plan, paused.is_some(), &absent) })
 }
 
 /// Finds out what [`restore`] would do, and writes nothing. Reads all WAL that would be replayed, but only the names of the
@@ -300,7 +308,7 @@ async fn recover(
     journal: &Journal,
     data_dir: &Path,
     progress: &watch::Sender<Progress>,
-) -> Result<(NewCluster, Vec<PreparedTxn>), RestoreError> {
+) -> Result<(NewCluster, Leftovers), RestoreError> {
     let Plan { backup, archive, limit, .. } = plan;
     let (dir, system_id, segment_size) = (data_dir.to_owned(), backup.system_id, backup.segment_size);
     let engine = run_blocking(move || open_engine(&dir, system_id, segment_size)).await?;
@@ -313,7 +321,7 @@ async fn recover(
     let on_progress = |applied: Lsn| progress.send_modify(|progress| progress.done = applied.saturating_since(begin));
     let is_complete = replay(&engine, archive, stretch, *limit, &CancellationToken::new(), on_progress).await?;
     let restored = describe(journal, &engine)?;
-    let prepared = run_blocking(move || close(engine)).await?;
+    let leftovers = run_blocking(move || close(engine)).await?;
     // The archive may have changed since the plan was made, which may have been in an earlier run.
     if !is_complete && (!has_all || limit.time_us < i64::MAX) {
         let (target, end) =
@@ -323,14 +331,18 @@ async fn recover(
             None => RestoreError::TooLate { target, end, why: Late::NotArchived },
         });
     }
-    Ok((restored, prepared))
+    Ok((restored, leftovers))
 }
 
-/// Stops the engine, and returns the prepared transactions in its data. Blocks on IO.
-fn close(engine: Engine) -> Result<Vec<PreparedTxn>, RestoreError> {
-    let prepared = engine.prepared(engine.visible().get().lsn);
+/// Stops the engine. Blocks on IO.
+fn close(engine: Engine) -> Result<Leftovers, RestoreError> {
+    let (prepared, catalog) = (engine.prepared(engine.visible().get().lsn), engine.catalog().get());
     engine.stop()?;
-    prepared.map_err(RestoreError::Prepared)
+    Ok(Leftovers {
+        prepared: prepared.map_err(RestoreError::Prepared)?,
+        slots: catalog.slots.keys().cloned().collect(),
+        subscriptions: catalog.subscriptions.keys().cloned().collect(),
+    })
 }
 
 /// The cluster that the data in `engine` becomes. All its WAL must be applied.

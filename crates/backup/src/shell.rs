@@ -57,6 +57,20 @@ pub async fn run(command: &str, values: &[(char, &str)]) -> io::Result<Ended> {
     ended
 }
 
+/// Like [`run`], but ends the command after `time_max`. The error is the predicate of a sentence about the command.
+pub async fn run_within(command: &str, values: &[(char, &str)], time_max: Duration) -> Result<(), String> {
+    match timeout(time_max, run(command, values)).await {
+        Ok(Ok(ended)) if ended.status.success() => Ok(()),
+        Ok(Ok(ended)) => Err(format!("has failed ({ended})")),
+        Ok(Err(error)) => Err(format!("could not be started ({error})")),
+        Err(_) => Err(hanging(time_max)),
+    }
+}
+
+pub(crate) fn hanging(time_max: Duration) -> String {
+    format!("was ended after hanging for {} s", time_max.as_secs())
+}
+
 /// Like [`run`], but the command can ask the user something at the terminal, for example for a password.
 pub async fn run_at_terminal(command: &str, values: &[(char, &str)]) -> io::Result<Ended> {
     wait(&mut shell(command, values).kill_on_drop(true).spawn()?).await
@@ -106,6 +120,14 @@ mod tests {
     fn a_command_does_not_inherit_a_password() {
         let shell = shell("true", &[]);
         assert!(shell.as_std().get_envs().any(|(name, value)| name == "UNDERSTUDY_PASSWORD" && value.is_none()));
+    }
+
+    #[tokio::test]
+    async fn a_command_that_fails_or_hangs_is_a_problem() {
+        let long = Duration::from_secs(30);
+        assert_eq!(run_within("test %r = primary", &[('r', "primary")], long).await, Ok(()));
+        assert_eq!(run_within("echo no >&2; exit 2", &[], long).await.unwrap_err(), "has failed (exit status: 2: no)");
+        assert!(run_within("sleep 600", &[], Duration::ZERO).await.unwrap_err().contains("hanging"));
     }
 
     #[tokio::test]

@@ -17,10 +17,13 @@ pub enum Task {
     ShellCommands,
     /// Stores the users in the repository.
     Users,
+    /// The command `archive_cleanup_command`.
+    ArchiveCleanup,
 }
 
 impl Task {
-    pub const ALL: [Self; 5] = [Self::Backup, Self::Repository, Self::Hook, Self::ShellCommands, Self::Users];
+    pub const ALL: [Self; 6] =
+        [Self::Backup, Self::Repository, Self::Hook, Self::ShellCommands, Self::Users, Self::ArchiveCleanup];
 
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -29,6 +32,7 @@ impl Task {
             Self::Hook => "hook",
             Self::ShellCommands => "shell_commands",
             Self::Users => "users",
+            Self::ArchiveCleanup => "archive_cleanup",
         }
     }
 }

@@ -51,6 +51,8 @@ pub struct RecoveryState {
     pub url: String,
     /// Whether the data stays as it was restored. Otherwise it follows the archive.
     pub is_paused: bool,
+    /// Whether the WAL comes from `restore_command` instead of the repository.
+    pub has_restore_command: bool,
     /// Why the archive cannot be read or replayed now.
     pub problem: Option<String>,
 }
@@ -203,6 +205,11 @@ impl NodeView {
         self.waiting_for.is_none() && self.cluster.members.get(&self.me).is_some_and(|member| member.witness)
     }
 
+    /// Whether this node shows old data on purpose.
+    pub fn is_delayed(&self) -> bool {
+        self.cluster.is_delayed(self.me)
+    }
+
     /// The member with this name. The error lists the members.
     pub fn member_named(&self, name: &NodeName) -> Result<NodeId, RpcError> {
         let members = &self.cluster.members;
@@ -222,9 +229,9 @@ impl NodeView {
         self.cluster.settings.forward_to_primary && self.is_member && self.recovery.is_none()
     }
 
-    /// The level of commits that do not specify one.
-    pub fn default_durability(&self) -> DurabilityLevel {
-        self.cluster.settings.default_durability
+    /// The level of the caller's commits that do not specify one.
+    pub fn default_durability(&self, caller: &Caller) -> DurabilityLevel {
+        self.cluster.access.default_durability(caller).unwrap_or(self.cluster.settings.default_durability)
     }
 
     /// The error for `operation`, which needs the primary, while this node is not the primary.
@@ -277,7 +284,8 @@ mod tests {
     #[test]
     fn a_node_that_is_no_member_yet_only_tells_about_itself_and_stops() {
         let starting = NodeView::starting(NodeId::new(1));
-        let recovery = Some(RecoveryState { url: String::new(), is_paused: true, problem: None });
+        let recovery =
+            Some(RecoveryState { url: String::new(), is_paused: true, has_restore_command: false, problem: None });
         for view in [NodeView { recovery, is_member: true, ..starting.clone() }, starting] {
             for need in [Need::Keys(&[]), Need::Catalog, Need::Replication, Need::Admin] {
                 assert_eq!(reason(&view, stranger(), need), Some(Reason::NotReady), "{need:?}");

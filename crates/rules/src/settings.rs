@@ -209,7 +209,8 @@ impl Settings {
 
 /// Whether the cluster or server setting `name` is a shell command. Such a value may contain a password.
 pub fn is_shell_command(name: &str) -> bool {
-    ["archive_command", "archive_cleanup_command", "restore_command", "on_role_change"].iter().any(|command| spells(name, command))
+    let commands = ["archive_command", "archive_cleanup_command", "restore_command", "on_role_change"];
+    commands.iter().any(|command| spells(name, command))
 }
 
 /// The value of the setting `name` as a log may show it.

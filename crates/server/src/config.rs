@@ -111,10 +111,18 @@ pub enum ConfigError {
     },
     #[error("system_id is given without standby_of; it names the cluster that standby_of follows")]
     SystemIdAlone,
+    #[error("{name} is given without {needs}, so it would have no effect; add {needs}, or remove {name}")]
+    Alone { name: &'static str, needs: &'static str },
+    #[error("{name} is a shell command, but allow_shell_commands is false; remove one of the two")]
+    CommandForbidden { name: &'static str },
     #[error(
         "upstream is {name}, which is this node; give the name of another member, or none to stream from the primary"
     )]
     OwnUpstream { name: NodeName },
+    #[error(
+        "recovery_min_apply_delay needs a member that holds data, and cannot be combined with {other}; remove one of them"
+    )]
+    DelayWithoutStandby { other: &'static str },
     #[error("the initial cluster has {count} members, the limit is {MEMBERS_MAX}; start with fewer")]
     TooManyMembers { count: usize },
     #[error(transparent)]
@@ -149,7 +157,7 @@ pub enum ConfigError {
 }
 
 /// The settings that a running server reads again after SIGHUP.
-pub const RELOADED: [&str; 4] = ["failover_priority", "no_sync", "upstream", "site"];
+pub const RELOADED: [&str; 5] = ["failover_priority", "no_sync", "upstream", "recovery_min_apply_delay", "site"];
 
 impl ServerConfig {
     /// Checks the rules that involve several settings. Returns the first violation.
@@ -174,8 +182,27 @@ impl ServerConfig {
         if self.upstream.as_ref() == Some(&self.name) {
             return Err(ConfigError::OwnUpstream { name: self.name.clone() });
         }
+        self.check_archive_commands()?;
+        if self.recovery_min_apply_delay > 0 && (self.witness || self.standby_of.is_some()) {
+            return Err(ConfigError::DelayWithoutStandby {
+                other: if self.witness { "witness" } else { "standby_of" },
+            });
+        }
         self.check_initial_cluster()?;
         self.check_tls_is_complete()
+    }
+
+    fn check_archive_commands(&self) -> Result<(), ConfigError> {
+        if !self.absent_exit_codes.is_empty() && self.restore_command.is_none() {
+            return Err(ConfigError::Alone { name: "absent_exit_codes", needs: "restore_command" });
+        }
+        let commands =
+            [("restore_command", &self.restore_command), ("archive_cleanup_command", &self.archive_cleanup_command)];
+        match commands.into_iter().find(|(_, command)| command.is_some()) {
+            Some((name, _)) if self.standby_of.is_none() => Err(ConfigError::Alone { name, needs: "standby_of" }),
+            Some((name, _)) if !self.allow_shell_commands => Err(ConfigError::CommandForbidden { name }),
+            Some(_) | None => Ok(()),
+        }
     }
 
     pub fn origin_of(&self, name: &str) -> &Origin {
@@ -190,7 +217,7 @@ impl ServerConfig {
 
     /// This configuration with the values of `new` that need no restart.
     pub fn with_reloaded(&self, new: &ServerConfig) -> ServerConfig {
-        let &ServerConfig { failover_priority, no_sync, ref upstream, ref site, .. } = new;
+        let &ServerConfig { failover_priority, no_sync, ref upstream, recovery_min_apply_delay, ref site, .. } = new;
         let mut origins = self.origins.clone();
         for name in RELOADED {
             origins.remove(name);
@@ -200,6 +227,7 @@ impl ServerConfig {
             failover_priority,
             no_sync,
             upstream: upstream.clone(),
+            recovery_min_apply_delay,
             site: site.clone(),
             origins,
             ..self.clone()

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::task::JoinHandle;
-use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use understudy_backup::archive::COMMAND_FORBIDDEN;
 use understudy_backup::shell;
@@ -80,7 +79,7 @@ async fn run(node: Arc<NodeHandles>, command: String, stop: CancellationToken) {
             last = Some(role);
             let timeline = view.cluster.timeline().to_string();
             let values = [('r', role), ('n', node.config.name.as_str()), ('t', &timeline)];
-            match run_once(&command, &values, TIME_MAX).await {
+            match shell::run_within(&command, &values, TIME_MAX).await {
                 Ok(()) => {
                     tracing::info!(role, "on_role_change has run");
                     node.problems.clear(Task::Hook);
@@ -95,30 +94,5 @@ async fn run(node: Arc<NodeHandles>, command: String, stop: CancellationToken) {
             () = stop.cancelled() => {}
             changed = views.changed() => if changed.is_err() { return },
         }
-    }
-}
-
-/// The error is the predicate of a sentence.
-async fn run_once(command: &str, values: &[(char, &str)], limit: Duration) -> Result<(), String> {
-    match timeout(limit, shell::run(command, values)).await {
-        Ok(Ok(ended)) if ended.status.success() => Ok(()),
-        Ok(Ok(ended)) => Err(format!("has failed ({ended})")),
-        Ok(Err(error)) => Err(format!("could not be started ({error})")),
-        Err(_) => Err(format!("was ended after hanging for {} s", limit.as_secs())),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test]
-    async fn a_command_that_fails_or_hangs_is_a_problem() {
-        assert_eq!(run_once("test %r = primary", &[('r', "primary")], TIME_MAX).await, Ok(()));
-        assert_eq!(
-            run_once("echo no >&2; exit 2", &[], TIME_MAX).await.unwrap_err(),
-            "has failed (exit status: 2: no)"
-        );
-        assert!(run_once("sleep 600", &[], Duration::ZERO).await.unwrap_err().contains("hanging"));
     }
 }

@@ -219,10 +219,13 @@ fn node_config(config: &ServerConfig, exposure: Exposure) -> NodeConfig {
         address: config.peer_advertise.clone(),
         initial_cluster: config.initial_cluster.iter().cloned().collect(),
         join: config.join.clone(),
-        standby_of: config
-            .standby_of
-            .as_ref()
-            .map(|url| StandbyOf { url: url.to_string(), system_id: config.system_id }),
+        standby_of: config.standby_of.as_ref().map(|url| StandbyOf {
+            url: url.to_string(),
+            system_id: config.system_id,
+            restore_command: config.restore_command.clone(),
+            absent_codes: config.absent_exit_codes.clone(),
+            cleanup_command: config.archive_cleanup_command.clone(),
+        }),
         segment_size: config.wal_segment_size,
         settings: config.settings.clone(),
         witness: config.witness,
@@ -237,7 +240,8 @@ fn node_config(config: &ServerConfig, exposure: Exposure) -> NodeConfig {
 fn tags(config: &ServerConfig) -> Tags {
     Tags {
         failover_priority: config.failover_priority,
-        no_sync: config.no_sync || config.upstream.is_some(),
+        no_sync: config.no_sync || config.upstream.is_some() || config.recovery_min_apply_delay > 0,
+        apply_delay_ms: config.recovery_min_apply_delay,
         upstream: config.upstream.clone(),
         client_address: config.advertise.clone(),
         site: config.site.clone(),

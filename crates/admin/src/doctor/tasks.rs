@@ -24,6 +24,9 @@ pub(super) fn of(node: &v1::StatusResponse, preferred: &v1::StatusResponse) -> V
             "users" => format!("correct this; {name} tries again every few seconds"),
             "shell_commands" => format!("remove the command, or start {name} with --allow-shell-commands=true"),
             "hook" => format!("correct the command, then run it again with: understudy restart {name}"),
+            "archive_cleanup" => {
+                format!("correct the command before the archive is full; {name} runs it again every few seconds")
+            }
             "backup" => format!("check the disk of {name} and the place to which the backup goes"),
             _ => "correct this; the primary checks the repository every minute".to_owned(),
         };

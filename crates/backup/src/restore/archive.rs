@@ -24,7 +24,7 @@ use crate::wal_copy::ReceivedWal;
 const AHEAD_BYTES: u64 = 128 << 20;
 const AHEAD_SEGMENTS_MAX: u64 = 8;
 /// A restore command cannot list its archive. To tell a hole from the end, it is asked for this many later segments.
-const HOLE_SEGMENTS_MAX: usize = 8;
+pub(super) const HOLE_SEGMENTS_MAX: usize = 8;
 
 /// The archived WAL of one cluster.
 #[derive(Clone)]
@@ -151,6 +151,23 @@ impl Archive {
         segment_file_name_at(history, self.segment_size.start_of(number), self.segment_size)
     }
 
+    /// The name of a segment on the followed timelines.
+    pub fn name_of(&self, number: SegmentNo) -> String {
+        self.name(&self.history, number)
+    }
+
+    /// The file that has the whole segment on the followed timelines.
+    fn whole(&self, number: SegmentNo) -> Segment {
+        let (name, size) = (self.name_of(number), self.segment_size);
+        let timeline = parse_segment_file_name(&name, size).map_or(TimelineId::NONE, |(timeline, _)| timeline);
+        Segment { name, number, timeline, end: size.start_of(number.next()), is_received: false }
+    }
+
+    /// Converts the file that a restore command has delivered for a segment, from `from` on.
+    pub fn delivered(&self, number: SegmentNo, content: Bytes, from: Lsn) -> Result<Chunk, RestoreError> {
+        self.chunk(&self.whole(number), content, from)
+    }
+
     fn find(&self, stored: &BTreeSet<String>, number: SegmentNo) -> Option<Segment> {
         let (begin, end) = (self.segment_size.start_of(number), self.segment_size.start_of(number.next()));
         let found = |history: &TimelineHistory, end: Lsn| {
@@ -207,21 +224,18 @@ impl Archive {
         command: &RestoreCommand<'_>,
         on_progress: &impl Fn(),
     ) -> Result<bool, RestoreError> {
-        let name = self.name(&self.history, number);
-        let Some((timeline, _)) = parse_segment_file_name(&name, self.segment_size) else { return Ok(false) };
-        if self.repository.has_segment(timeline, &name).await? {
+        let (segment, begin) = (self.whole(number), self.segment_size.start_of(number));
+        if self.repository.has_segment(segment.timeline, &segment.name).await? {
             return Ok(true);
         }
-        let Some(content) = command.get(&name).await? else { return Ok(false) };
-        let (begin, end) = (self.segment_size.start_of(number), self.segment_size.start_of(number.next()));
-        let segment = Segment { name, number, timeline, end, is_received: false };
+        let Some(content) = command.get(&segment.name).await? else { return Ok(false) };
         let chunk = self.chunk(&segment, content.clone(), begin)?;
         // A damaged file must not get into the repository, so a restore can only end before it.
         match run_blocking(move || chunk.check()).await {
             Err(DecodeError::TooNew(record)) => return Err(RestoreError::TooNew(record)),
             checked => checked.map_err(|error| self.damaged(&segment, begin, error.to_string()))?,
         }
-        self.repository.put_segment(timeline, &segment.name, content).await?;
+        self.repository.put_segment(segment.timeline, &segment.name, content).await?;
         on_progress();
         Ok(true)
     }

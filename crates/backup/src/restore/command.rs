@@ -6,12 +6,15 @@
 //! Only exit code 1, and those that the user names, mean that the archive lacks a file. Anything else ends the restore:
 //! otherwise a network error would look like the end of the archive.
 
-use std::cell::{Cell, RefCell};
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
 
 use bytes::Bytes;
+use tokio::time::timeout;
 use understudy_rules::state::HistoryEntry;
 use understudy_types::{Lsn, TimelineId, run_blocking};
 use understudy_wal::segment::segment_file_name_at;
@@ -20,11 +23,11 @@ use understudy_wal::{RealFiles, read_file};
 use super::Request;
 use super::catalog::Catalog;
 use super::error::RestoreError;
-use crate::repository::{Repository, history_file_name};
+use crate::repository::{Repository, history_file_name, latest_of};
 use crate::shell;
 
 /// The archive may lack the history of a timeline, because its primary was lost soon. A later one contains it.
-const MISSING_TIMELINES_MAX: u32 = 8;
+pub(super) const MISSING_TIMELINES_MAX: u32 = 8;
 
 /// The highest exit code of a program. Higher ones come from the shell, or stand for a signal.
 pub const EXIT_CODE_MAX: u8 = 125;
@@ -44,11 +47,13 @@ pub(super) struct RestoreCommand<'a> {
     command: &'a str,
     /// See [`Request::absent_codes`].
     absent_codes: &'a [u8],
-    absent: RefCell<Absent>,
+    absent: Mutex<Absent>,
     /// Where the command puts what it is asked for.
     file: PathBuf,
     /// The name of the first segment that a restore may need.
     oldest: String,
+    /// `None` for a command that runs at a terminal, where the user can end it.
+    time_max: Option<Duration>,
 }
 
 /// Stores in `repository` what the restore command of `request` has, as far as the request may need it. `continued`
@@ -65,8 +70,7 @@ pub(super) async fn fetch_wal(
     let oldest = catalog.oldest();
     let history = catalog.archive(&oldest.history)?.history;
     let oldest = segment_file_name_at(&history, oldest.at.lsn, oldest.segment_size);
-    let (absent_codes, file) = (&request.absent_codes, data_dir.join("fetched.tmp"));
-    let command = RestoreCommand { command, absent_codes, absent: RefCell::default(), file, oldest };
+    let command = RestoreCommand::new(command, &request.absent_codes, data_dir, oldest, None);
     let missing = command.fetch_histories(repository, catalog.latest()).await?;
 
     let catalog = Catalog::read(repository, None, &[]).await?;
@@ -89,10 +93,20 @@ pub(super) async fn fetch_wal(
     }
     // Otherwise a command that never works would look like an archive without WAL.
     missing.filter(|_| found == 0 && damage.is_none()).map_or(Ok(()), Err)?;
-    Ok(Undelivered { absent: command.absent.into_inner(), damage })
+    Ok(Undelivered { absent: command.absent.into_inner().unwrap_or_else(PoisonError::into_inner), damage })
 }
 
-impl RestoreCommand<'_> {
+impl<'a> RestoreCommand<'a> {
+    pub fn new(
+        command: &'a str,
+        absent_codes: &'a [u8],
+        data_dir: &Path,
+        oldest: String,
+        time_max: Option<Duration>,
+    ) -> Self {
+        Self { command, absent_codes, absent: Mutex::default(), file: data_dir.join("fetched.tmp"), oldest, time_max }
+    }
+
     /// Stores the history of `known` and of later timelines. If the archive has none of them, returns the reason.
     async fn fetch_histories(
         &self,
@@ -101,20 +115,14 @@ impl RestoreCommand<'_> {
     ) -> Result<Option<RestoreError>, RestoreError> {
         let (mut asked, mut latest, mut missing) = (known, known, None);
         while asked.get() <= latest.get() + MISSING_TIMELINES_MAX {
-            let name = history_file_name(asked);
-            match self.run(&name).await? {
-                Ok(text) => {
-                    let history: Vec<HistoryEntry> =
-                        serde_json::from_slice(&text).map_err(|error| self.failed(&name, error.to_string()))?;
-                    if history.last().is_none_or(|entry| entry.switch.timeline != asked) {
-                        return Err(self.failed(&name, "it returned the history of another timeline".to_owned()));
-                    }
+            match self.history(asked).await? {
+                Ok(history) => {
                     repository.put_history(&history).await?;
                     (latest, missing) = (asked, None);
                 }
                 Err(reason) if asked == known => {
                     let hint = "without --restore-command, only what the repository has is restored";
-                    missing = Some(self.failed(&name, format!("{reason}; {hint}")));
+                    missing = Some(self.failed(&history_file_name(asked), format!("{reason}; {hint}")));
                 }
                 Err(_) => {}
             }
@@ -123,25 +131,47 @@ impl RestoreCommand<'_> {
         Ok(missing)
     }
 
+    /// Returns the history up to `timeline`, or why the archive does not have it.
+    pub async fn history(&self, timeline: TimelineId) -> Result<Result<Vec<HistoryEntry>, String>, RestoreError> {
+        let name = history_file_name(timeline);
+        let text = match self.run(&name).await? {
+            Ok(text) => text,
+            Err(why) => return Ok(Err(why)),
+        };
+        let history: Vec<HistoryEntry> =
+            serde_json::from_slice(&text).map_err(|error| self.failed(&name, error.to_string()))?;
+        if latest_of(&history) != timeline {
+            return Err(self.failed(&name, "it returned the history of another timeline".to_owned()));
+        }
+        Ok(Ok(history))
+    }
+
     /// Returns `None` if the archive does not have the file.
     pub async fn get(&self, name: &str) -> Result<Option<Bytes>, RestoreError> {
         let answer = self.run(name).await?;
-        Ok(answer.map_err(|why| self.absent.borrow_mut().insert(name.to_owned(), why)).ok())
+        let note = |why| self.absent.lock().unwrap_or_else(PoisonError::into_inner).insert(name.to_owned(), why);
+        Ok(answer.map_err(note).ok())
     }
 
     /// Returns the content of a file, or why the archive does not have it.
-    async fn run(&self, name: &str) -> Result<Result<Bytes, String>, RestoreError> {
+    pub async fn run(&self, name: &str) -> Result<Result<Bytes, String>, RestoreError> {
         let path = self.file.display().to_string();
         self.remove().map_err(RestoreError::io("remove", &self.file))?;
-        let ended = shell::run_at_terminal(self.command, &[('p', &path), ('f', name), ('r', &self.oldest)]).await;
+        let values = [('p', path.as_str()), ('f', name), ('r', self.oldest.as_str())];
+        let ended = match self.time_max {
+            Some(time_max) => timeout(time_max, shell::run(self.command, &values))
+                .await
+                .map_err(|_| self.failed(name, format!("it {}", shell::hanging(time_max))))?,
+            None => shell::run_at_terminal(self.command, &values).await,
+        };
         let ended = ended.map_err(|error| self.failed(name, error.to_string()))?;
         match ended.status.code().and_then(|code| u8::try_from(code).ok()) {
             Some(0) => {}
             Some(code) if code == 1 || self.absent_codes.contains(&code) => return Ok(Err(ended.to_string())),
             Some(code @ ..=EXIT_CODE_MAX) => {
+                let again = if self.time_max.is_none() { "run the restore again when the command works; " } else { "" };
                 let advice = format!(
-                    "run the restore again when the command works; only if this code always means that the archive lacks the \
-                     file, add --absent-exit-codes {code}"
+                    "{again}only if this code always means that the archive lacks the file, add --absent-exit-codes {code}"
                 );
                 return Err(self.failed(name, format!("{ended}; {advice}")));
             }

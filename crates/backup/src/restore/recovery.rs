@@ -17,14 +17,15 @@ use tokio_util::sync::CancellationToken;
 use understudy_engine::Engine;
 use understudy_rules::access::{Access, Change};
 use understudy_rules::state::{HistoryEntry, timeline_history};
-use understudy_types::{SystemId, TimelineHistory, run_blocking};
+use understudy_types::{SystemId, TimelineHistory, TimelineId, run_blocking};
 
 use super::catalog::ArchivedHistory;
+use super::command_archive::{CommandArchive, Replayed};
 use super::error::RestoreError;
 use super::fetch::fetch_any;
 use super::journal::{Journal, Stage, begin, is_fetched, read_journal, remove_journal, write_journal};
 use super::plan::{plan_standby, resume};
-use super::replay::{apply_all, catch_up};
+use super::replay::{apply_all, catch_up, continuation};
 use super::{Progress, Request, describe, users};
 use crate::new_cluster::{self, NewCluster};
 use crate::repository::{Conflict, Repository, RepositoryError, latest_of};
@@ -40,14 +41,20 @@ pub struct Recovery {
     /// See [`ArchivedHistory::unusable_wal`].
     unusable_wal: Option<String>,
     manifests_read_at: Option<Instant>,
+    /// `None` if the WAL is in the repository.
+    command: Option<CommandArchive>,
 }
 
 impl Recovery {
+    fn new(data_dir: &Path, journal: Journal) -> Self {
+        Self { data_dir: data_dir.to_owned(), journal, unusable_wal: None, manifests_read_at: None, command: None }
+    }
+
     /// Returns `None` if `data_dir` contains no such data. A restore that has not reached its target does not count, and
     /// neither does one whose file `restoring` is damaged.
     pub fn find(data_dir: &Path) -> Option<Self> {
         let journal = read_journal(data_dir).ok().filter(|journal| journal.stage != Stage::Restoring)?;
-        Some(Self { data_dir: data_dir.to_owned(), journal, unusable_wal: None, manifests_read_at: None })
+        Some(Self::new(data_dir, journal))
     }
 
     /// Begins a standby in `data_dir`, which must be empty and locked.
@@ -56,7 +63,7 @@ impl Recovery {
         let repository = Repository::of_cluster(url, system_id).await?;
         let plan = plan_standby(&repository, &request).await?;
         let journal = begin(data_dir, &request, &plan, Stage::Following, &[])?;
-        Ok(Self { data_dir: data_dir.to_owned(), journal, unusable_wal: None, manifests_read_at: None })
+        Ok(Self::new(data_dir, journal))
     }
 
     /// From now on, the data follows the archive at `url`.
@@ -81,6 +88,11 @@ impl Recovery {
         Ok(())
     }
 
+    /// From now on, the WAL and the timelines come from a restore command. The users still come from the repository.
+    pub fn take_wal_from(&mut self, command: CommandArchive) {
+        self.command = Some(command);
+    }
+
     /// Of the repository.
     pub fn url(&self) -> &str {
         &self.journal.request.url
@@ -101,9 +113,10 @@ impl Recovery {
         self.journal.access()
     }
 
-    /// Makes the next [`Recovery::update_access`] read the manifests, which it otherwise does once a minute.
-    pub fn forget_manifests(&mut self) {
+    /// Makes the next updates do what they otherwise do once a minute: read the manifests, and search ahead with the command.
+    pub fn forget_checks(&mut self) {
         self.manifests_read_at = None;
+        self.command.iter_mut().for_each(CommandArchive::search_in_next_round);
     }
 
     /// Takes newer users from the repository, and locks the data if a backup had users that the repository lacks. After an error the
@@ -154,7 +167,8 @@ impl Recovery {
         if is_fetched(&self.data_dir) {
             return Ok(());
         }
-        let request = self.journal.request.clone();
+        let restore_command = self.command.as_ref().map(|archive| archive.command.clone());
+        let request = Request { restore_command, ..self.journal.request.clone() };
         let mut plan = resume(&self.repository()?, &request, &self.journal).await?;
         fetch_any(&mut plan, &mut self.journal, &request, &self.data_dir, progress).await?;
         for warning in plan.warnings {
@@ -169,27 +183,40 @@ impl Recovery {
 
     /// Reads from the archive which timelines the old cluster has opened. Must precede [`Recovery::replay`], and the new
     /// history must be published in between, because reads need it.
-    pub async fn update_history(&mut self) -> Result<(), RestoreError> {
-        let repository = self.repository()?;
-        match repository.check_archive().await {
-            Err(RepositoryError::NoArchive { url }) => {
-                return Err(RestoreError::NoArchive { url, system_id: self.journal.data.old_system_id });
-            }
-            checked => checked?,
-        }
-        let ArchivedHistory { history: archived, unusable_wal } =
-            ArchivedHistory::read(&repository, latest_of(&self.journal.data.history)).await?;
-        self.unusable_wal = unusable_wal;
+    pub async fn update_history(&mut self, engine: &Engine) -> Result<(), RestoreError> {
+        let latest = latest_of(&self.journal.data.history);
+        let (archived, url) = match &mut self.command {
+            Some(command) => (command.history(engine, latest).await?, "the archive of restore_command".to_owned()),
+            None => (self.stored_history(latest).await?, self.url().to_owned()),
+        };
         let known = &self.journal.data.history;
         if let Some(conflict) = Conflict::between(&archived, known) {
-            return Err(RestoreError::OtherHistory { url: self.url().to_owned(), conflict });
+            return Err(RestoreError::OtherHistory { url, conflict });
         }
         // The backup may be newer than the archive.
         if archived.len() <= known.len() {
             return Ok(());
         }
+        self.timelines(&archived)?;
         self.journal.data.history = archived;
         write_journal(&self.data_dir, &self.journal)
+    }
+
+    async fn stored_history(&mut self, known: TimelineId) -> Result<Vec<HistoryEntry>, RestoreError> {
+        let (repository, data) = (self.repository()?, &self.journal.data);
+        match repository.check_archive().await {
+            Err(RepositoryError::NoArchive { .. }) if !data.old_archive_command.is_empty() => {
+                let why = "the cluster archives with archive_command; start this server with --restore-command";
+                return Err(RestoreError::Unfollowable { why: why.to_owned() });
+            }
+            Err(RepositoryError::NoArchive { url }) => {
+                return Err(RestoreError::NoArchive { url, system_id: data.old_system_id });
+            }
+            checked => checked?,
+        }
+        let ArchivedHistory { history, unusable_wal } = ArchivedHistory::read(&repository, known).await?;
+        self.unusable_wal = unusable_wal;
+        Ok(history)
     }
 
     fn timelines(&self, history: &[HistoryEntry]) -> Result<TimelineHistory, RestoreError> {
@@ -197,14 +224,18 @@ impl Recovery {
         timeline_history(history).map_err(|error| RestoreError::History { url, reason: error.to_string() })
     }
 
-    /// Replays everything that is archived after the WAL of `engine`. After that, it is an error if this history may be
-    /// abandoned.
-    pub async fn replay(&self, engine: &Engine) -> Result<(), RestoreError> {
+    /// Replays what is archived after the WAL of `engine`. After that, it is an error if this history may be abandoned.
+    pub async fn replay(&mut self, engine: &Engine) -> Result<Replayed, RestoreError> {
         let history = Arc::new(self.timelines(&self.journal.data.history)?);
         let repository = self.repository()?;
-        catch_up(engine, repository.clone(), history, &CancellationToken::new()).await?;
+        let replayed = match &mut self.command {
+            Some(command) => command.replay(engine, continuation(engine, repository.clone(), history)?).await?,
+            None => catch_up(engine, repository.clone(), history, &CancellationToken::new())
+                .await
+                .map(|()| Replayed::All)?,
+        };
         repository.check_undisputed().await?;
-        self.unusable_wal.clone().map_or(Ok(()), |why| Err(RestoreError::Unfollowable { why }))
+        self.unusable_wal.clone().map_or(Ok(replayed), |why| Err(RestoreError::Unfollowable { why }))
     }
 
     /// Applies all WAL that `engine` has, and returns the cluster that its data becomes.

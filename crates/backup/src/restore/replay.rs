@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures::StreamExt;
 use tokio_util::sync::CancellationToken;
 use understudy_engine::Engine;
-use understudy_types::{Lsn, TimelineHistory, TimelineId};
+use understudy_types::{Lsn, TimelineHistory, TimelineId, run_blocking};
 
 use super::archive::{Archive, Chunk, Stretch};
 use super::error::RestoreError;
@@ -81,22 +81,43 @@ pub(super) async fn replay(
         && !is_complete
     {
         let selected = selected?;
-        for piece in selected.pieces.into_iter().take_while(|_| !stop.is_cancelled()) {
-            begin_timeline(engine, &archive.history, piece.timeline).await?;
-            let end = engine.receive(piece.start, piece.bytes)?;
-            engine.advance_safe(end);
-            // A store on a full disk applies nothing until there is space.
-            let backlog_begin = Lsn::new(end.get().saturating_sub(BACKLOG_BYTES_MAX));
-            if let Some(applied) = stop.run_until_cancelled(wait_applied(engine, backlog_begin)).await {
-                on_progress(applied?);
-            }
-        }
+        receive(engine, &archive.history, selected.pieces, stop, &on_progress).await?;
         is_complete = selected.is_complete;
     }
     if let Some(applied) = stop.run_until_cancelled(apply_all(engine)).await {
         on_progress(applied?);
     }
     Ok(is_complete)
+}
+
+/// Passes all of `chunk`, which begins at the end of the engine's WAL, to the engine. Some of it may not be applied yet.
+pub(super) async fn replay_chunk(
+    engine: &Engine,
+    history: Arc<TimelineHistory>,
+    chunk: Chunk,
+) -> Result<(), RestoreError> {
+    let selected = run_blocking(move || select(&chunk, Limit::NONE)).await?;
+    receive(engine, &history, selected.pieces, &CancellationToken::new(), &|_| {}).await
+}
+
+async fn receive(
+    engine: &Engine,
+    history: &TimelineHistory,
+    pieces: Vec<Piece>,
+    stop: &CancellationToken,
+    on_progress: &impl Fn(Lsn),
+) -> Result<(), RestoreError> {
+    for piece in pieces.into_iter().take_while(|_| !stop.is_cancelled()) {
+        begin_timeline(engine, history, piece.timeline).await?;
+        let end = engine.receive(piece.start, piece.bytes)?;
+        engine.advance_safe(end);
+        // A store on a full disk applies nothing until there is space.
+        let backlog_begin = Lsn::new(end.get().saturating_sub(BACKLOG_BYTES_MAX));
+        if let Some(applied) = stop.run_until_cancelled(wait_applied(engine, backlog_begin)).await {
+            on_progress(applied?);
+        }
+    }
+    Ok(())
 }
 
 /// Applies all WAL that the engine has, and returns the applied position.
@@ -128,6 +149,21 @@ async fn wait_applied(engine: &Engine, lsn: Lsn) -> Result<Lsn, RestoreError> {
     }
 }
 
+/// The archive along `history`. It is an error if the WAL of `engine` has left that history.
+pub(super) fn continuation(
+    engine: &Engine,
+    repository: Repository,
+    history: Arc<TimelineHistory>,
+) -> Result<Archive, RestoreError> {
+    let end = engine.wal().end();
+    if let Some(switch) = history.next_after(end.timeline).filter(|switch| switch.switch_lsn < end.lsn) {
+        let (timeline, switch) = (switch.timeline, switch.switch_lsn);
+        return Err(RestoreError::Diverged { timeline, switch, end: end.lsn });
+    }
+    let segment_size = engine.wal().segment_size();
+    Ok(Archive { repository, segment_size, history: Arc::clone(&history), all: history, received: None })
+}
+
 /// Replays everything that `repository` has after the WAL of `engine`, along `history`. Ends early after `stop`.
 pub async fn catch_up(
     engine: &Engine,
@@ -135,13 +171,7 @@ pub async fn catch_up(
     history: Arc<TimelineHistory>,
     stop: &CancellationToken,
 ) -> Result<(), RestoreError> {
-    let end = engine.wal().end();
-    if let Some(switch) = history.next_after(end.timeline).filter(|switch| switch.switch_lsn < end.lsn) {
-        let (timeline, switch) = (switch.timeline, switch.switch_lsn);
-        return Err(RestoreError::Diverged { timeline, switch, end: end.lsn });
-    }
-    let segment_size = engine.wal().segment_size();
-    let archive = Archive { repository, segment_size, history: Arc::clone(&history), all: history, received: None };
+    let (end, archive) = (engine.wal().end(), continuation(engine, repository, history)?);
     let Some(stretch) = stop.run_until_cancelled(archive.locate(end.lsn)).await.transpose()? else { return Ok(()) };
     let missing = stretch.missing.clone();
     replay(engine, &archive, stretch, Limit::NONE, stop, |_| {}).await?;

@@ -239,11 +239,15 @@ impl Cluster {
         }
     }
 
+    /// The directory of [`Self::move_wal`].
+    pub fn moved_wal(&self) -> PathBuf {
+        self.dir.path().join("moved")
+    }
+
     /// Moves the archived WAL out of the repository, to where an `archive_command` could have copied it. Returns a command
     /// that reads it there.
     pub async fn move_wal(&self) -> String {
-        let (wal, moved) =
-            (self.repository_dir.path().join(SYSTEM.to_string()).join("wal"), self.dir.path().join("moved"));
+        let (wal, moved) = (self.stored("wal"), self.moved_wal());
         fs::create_dir(&moved).unwrap();
         for timeline in self.history.iter().map(|entry| entry.switch.timeline) {
             for name in self.repository.segments(timeline, None).await.unwrap() {
@@ -266,7 +270,7 @@ impl Cluster {
     /// Copies the timeline history, and the WAL that the copy lacks up to `end`.
     pub async fn receive_wal_until(&self, end: Lsn) {
         let mut receiver = WalReceiver::open(self.repository.clone()).await.unwrap();
-        let beginning = begin(self.engine.wal(), receiver.end(), &self.history).await.unwrap();
+        let beginning = begin(self.engine.wal(), receiver.end(), Lsn::INVALID, &self.history).await.unwrap();
         receiver.begin(beginning.clone()).await.unwrap();
         let hold = self.engine.hold_wal("a copy", SIZE.log_start());
         let (messages, mut received) = mpsc::channel::<Result<_, _>>(1);

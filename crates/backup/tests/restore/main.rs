@@ -4,6 +4,7 @@
 
 mod clocks;
 mod cluster;
+mod command_standby;
 mod damaged;
 mod exact;
 mod killed;

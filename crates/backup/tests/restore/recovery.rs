@@ -6,7 +6,7 @@ use std::sync::Arc;
 use tokio::sync::watch;
 use understudy_backup::new_cluster::{self, NewCluster};
 use understudy_backup::restore::recovery::Recovery;
-use understudy_backup::restore::{Progress, Request, RestoreError, Target, Then, restore};
+use understudy_backup::restore::{Progress, Replayed, Request, RestoreError, Target, Then, restore};
 use understudy_engine::{Engine, SystemClock};
 use understudy_types::{SystemId, TimelineId};
 
@@ -18,7 +18,7 @@ async fn run(cluster: &Cluster, target: Target, then: Then, dir: &Path) -> Resul
 }
 
 /// Large values, so that the commits fill several segments.
-async fn commit(cluster: &mut Cluster, count: usize) {
+pub async fn commit(cluster: &mut Cluster, count: usize) {
     for _ in 0..count {
         let number = cluster.made.len();
         cluster.move_clock(1_000);
@@ -62,14 +62,15 @@ async fn a_paused_restore_continues_only_to_a_later_target() {
     assert!(content_of(dir.to_owned(), restored.system_id, restored.history).await == expected);
 }
 
-async fn open_data(dir: &Path) -> Engine {
+pub async fn open_data(dir: &Path) -> Engine {
     let dir = dir.to_owned();
     tokio::task::spawn_blocking(move || open(&dir, SYSTEM, Arc::new(SystemClock))).await.unwrap()
 }
 
-async fn catch_up(recovery: &mut Recovery, engine: &Engine) -> Result<(), RestoreError> {
-    recovery.update_history().await?;
-    recovery.replay(engine).await
+pub async fn catch_up(recovery: &mut Recovery, engine: &Engine) -> Result<(), RestoreError> {
+    recovery.update_history(engine).await?;
+    while recovery.replay(engine).await? == Replayed::Part {}
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]

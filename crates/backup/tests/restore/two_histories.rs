@@ -57,5 +57,6 @@ async fn a_backup_is_never_continued_with_the_wal_of_another_history() {
 
     let dir = tempfile::tempdir().unwrap();
     let mut standby = Recovery::begin_standby(&cluster.url(), None, dir.path()).await.unwrap();
-    assert!(standby.update_history().await.unwrap_err().to_string().contains("holds another history than the data"));
+    let error = standby.update_history(&cluster.engine).await.unwrap_err().to_string();
+    assert!(error.contains("holds another history than the data"), "{error}");
 }

@@ -11,6 +11,8 @@
 //! [`NodeView`](crate::view::NodeView), as on a member. What the data is, and what happens with it, is in the data directory:
 //! see [`understudy_backup::restore::recovery`].
 
+mod cleanup;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +22,7 @@ use understudy_api::error::RpcError;
 use understudy_backup::new_cluster::NewCluster;
 use understudy_backup::repository::RepositoryError;
 use understudy_backup::restore::recovery::Recovery;
-use understudy_backup::restore::{Progress, RestoreError};
+use understudy_backup::restore::{CommandArchive, Progress, Replayed, RestoreError};
 use understudy_engine::Engine;
 use understudy_rules::assess::Assessment;
 use understudy_rules::observation::{HealthReport, NodeReport, WalReport};
@@ -29,6 +31,7 @@ use understudy_rules::state::{ClusterState, Member};
 use understudy_types::text::with_causes;
 use understudy_types::{ClusterVersion, SystemId, WatchExt, WatchReceiverExt, run_blocking};
 
+use self::cleanup::clean_up;
 use crate::agent::close;
 use crate::directory::disk::format_mib;
 use crate::directory::identity::DataDirError;
@@ -52,6 +55,11 @@ pub struct StandbyOf {
     pub url: String,
     /// The cluster. `None` if the repository contains only one.
     pub system_id: Option<SystemId>,
+    /// `None` if the WAL is in the repository.
+    pub restore_command: Option<String>,
+    /// The exit codes, besides 1, with which the restore command says that the archive lacks a file.
+    pub absent_codes: Vec<u8>,
+    pub cleanup_command: Option<String>,
 }
 
 #[derive(Debug, Clone)]
@@ -193,7 +201,7 @@ impl RecoveryTask {
     }
 
     async fn fetch(&mut self, progress: &watch::Sender<Progress>) -> Result<Recovery, RestoreError> {
-        if let Some(StandbyOf { url, system_id }) = &self.node.config.standby_of {
+        if let Some(StandbyOf { url, system_id, .. }) = &self.node.config.standby_of {
             match &mut self.recovery {
                 Some(recovery) => recovery.follow(url, *system_id).await?,
                 None => {
@@ -203,6 +211,9 @@ impl RecoveryTask {
             }
         }
         let recovery = self.recovery.as_mut().expect("without data, the configuration names an archive");
+        if let Some(StandbyOf { restore_command: Some(command), absent_codes, .. }) = &self.node.config.standby_of {
+            recovery.take_wal_from(CommandArchive::new(command, absent_codes, &self.node.config.data_dir));
+        }
         // A standby also answers while the archive is away. The error is shown when the replay begins.
         drop(tokio::time::timeout(CHECK_INTERVAL, recovery.update_access()).await);
         self.node.publish_users(recovery, false);
@@ -224,15 +235,19 @@ impl RecoveryTask {
                     inbox.end(&request, outcome).await;
                 }
                 if requested.is_some() {
-                    recovery.forget_manifests();
+                    recovery.forget_checks();
                 }
                 // The users come first, so that no commit is shown to somebody who was revoked before it. An operator who goes on
                 // without them still gets the commits.
                 let of_users = node.update_users(recovery).await.err();
                 let replays = of_users.is_none() || requested.as_ref().is_some_and(|request| request.accepts_loss);
-                let of_wal = if replays { node.catch_up(recovery, engine).await.err() } else { None };
-                let problem = of_users.into_iter().chain(of_wal).reduce(|users, wal| format!("{users}; {wal}"));
+                let replayed = if replays { node.catch_up(recovery, engine).await } else { Ok(Replayed::All) };
+                let has_more = replayed == Ok(Replayed::Part);
+                let problem = of_users.into_iter().chain(replayed.err()).reduce(|users, wal| format!("{users}; {wal}"));
                 node.show_problem(problem.clone());
+                if has_more {
+                    continue;
+                }
                 // What was archived before the request is replayed.
                 if let Some(request) = requested.take() {
                     let Some(problem) = problem.as_ref().filter(|_| !request.accepts_loss) else {
@@ -259,8 +274,10 @@ impl RecoveryTask {
                 tokio::time::sleep(BEAT_INTERVAL).await;
             }
         };
+        let cleanup_command = node.config.standby_of.as_ref().and_then(|archive| archive.cleanup_command.as_deref());
         tokio::select! {
             requested = replaying => requested,
+            never = clean_up(cleanup_command, engine, &node.problems) => match never {},
             () = publishing => unreachable!("it never ends"),
         }
     }
@@ -275,9 +292,9 @@ impl NodeHandles {
     }
 
     /// Replays what is archived. The error is a text for users.
-    async fn catch_up(&self, recovery: &mut Recovery, engine: &Engine) -> Result<(), String> {
+    async fn catch_up(&self, recovery: &mut Recovery, engine: &Engine) -> Result<Replayed, String> {
         if recovery.is_paused() {
-            return Ok(());
+            return Ok(Replayed::All);
         }
         let space = self.space.get();
         if space.refuses_wal {
@@ -285,7 +302,7 @@ impl NodeHandles {
             return Err(format!("the disk has {free} free: nothing is replayed until {needed} are free"));
         }
         let replaying = async {
-            recovery.update_history().await?;
+            recovery.update_history(engine).await?;
             self.publish_history(recovery);
             recovery.replay(engine).await
         };
@@ -359,7 +376,7 @@ impl NodeHandles {
                 ..WalReport::default()
             },
             health: HealthReport { space, apply_stuck_ms, ..HealthReport::default() },
-            facts: crate::facts::own(self, &self.view.get().cluster),
+            facts: crate::facts::own(self, &self.view.get().cluster, None, None),
             ..NodeReport::default()
         };
         let me = NodeSeen { heard_ms_ago: 0, report: Arc::new(report), problem: None };

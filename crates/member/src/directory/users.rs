@@ -51,7 +51,7 @@ pub(crate) async fn at_start(
     let restored = match (dir.new_cluster(), dir.recovery(), &config.standby_of) {
         (Some(new), ..) => new.access.clone(),
         (None, Some(recovery), _) => recovery.access(),
-        (None, None, Some(StandbyOf { url, system_id })) => {
+        (None, None, Some(StandbyOf { url, system_id, .. })) => {
             let reading = async { users::newest(&Repository::of_cluster(url, *system_id).await?).await };
             // Without the archive the server gets no data either, and its task reports the error.
             tokio::time::timeout(FIRST_READ_MAX, reading).await.ok().and_then(Result::ok).unwrap_or_default()

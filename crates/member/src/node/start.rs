@@ -41,7 +41,8 @@ pub(super) fn recovery_state(config: &mut NodeConfig, data_dir: &DataDir, contro
     let is_paused = config.standby_of.is_none() && restored?.is_paused();
     let url = config.standby_of.as_ref().map(|archive| archive.url.clone());
     let url = url.or_else(|| Some(restored?.url().to_owned()))?;
-    Some(RecoveryState { url, is_paused, problem: None })
+    let has_restore_command = config.standby_of.as_ref().is_some_and(|archive| archive.restore_command.is_some());
+    Some(RecoveryState { url, is_paused, has_restore_command, problem: None })
 }
 
 pub(super) async fn start_raft(

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 use understudy_backup::base_backup::schedule::Schedule;
+use understudy_backup::restore::EXIT_CODE_MAX;
 use understudy_net::tls::TlsMode;
 use understudy_rules::memory::MEMORY_BYTES_MIN;
 use understudy_rules::settings::{self, SETTINGS, SettingError, Settings, format_bytes, parse_bytes};
@@ -20,6 +21,8 @@ use understudy_types::{NodeName, RepositoryUrl, SegmentSize, SystemId, address};
 use super::file::Given;
 use super::{ConfigError, ListenAddress, LogFormat, Origin, Sources, parse_address, parse_member, repository};
 use crate::telemetry::parse_filter;
+
+const APPLY_DELAY_MS_MAX: u64 = 30 * 24 * 3_600_000;
 
 /// The type of a setting's value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -207,6 +210,21 @@ server_settings! {
         |text| optional(text, plain),
         |id| id.map_or_else(String::new, |id| id.to_string());
 
+    /// With standby_of, for a cluster with an archive_command: a shell command that copies the archived file %f to the path %p, and
+    /// returns 1 if the archive lacks that file
+    restore_command: Option<String> = "", Text, "a shell command, such as cp /mnt/archive/%f %p",
+        command, |command| command.clone().unwrap_or_default();
+
+    /// Exit codes besides 1 with which restore_command says that the archive lacks a file
+    absent_exit_codes: Vec<u8> = "", Text, "numbers from 1 to 125, separated by commas",
+        exit_codes,
+        |codes| codes.iter().map(u8::to_string).collect::<Vec<_>>().join(",");
+
+    /// With standby_of: a shell command that removes archived WAL; %r is the name of the oldest segment that this server still needs;
+    /// it is ended after 30 s
+    archive_cleanup_command: Option<String> = "", Text, "a shell command, such as remove-wal-before %r",
+        command, |command| command.clone().unwrap_or_default();
+
     /// The size of a WAL segment of a new cluster; ignored once the cluster exists
     wal_segment_size: SegmentSize = "16MiB", Size, "a power of two from 1MiB to 1GiB",
         |text| parse_bytes(text).and_then(|bytes| SegmentSize::new(bytes).ok()).ok_or(None),
@@ -245,7 +263,8 @@ server_settings! {
     on_role_change: String = "", Text, "a shell command, such as logger \"%n is %r\"",
         |text| Ok(text.to_owned()), String::clone;
 
-    /// Whether this server runs archive_command and on_role_change; if not, it reports such a command as a problem, and refuses to set one
+    /// Whether this server runs shell commands; if not, it reports archive_command and on_role_change as a problem, refuses to set
+    /// archive_command, and does not start with restore_command or archive_cleanup_command
     allow_shell_commands: bool = "true", Switch, "true or false",
         switch, ToString::to_string;
 
@@ -257,6 +276,11 @@ server_settings! {
     upstream: Option<NodeName> = "", Text, "the name of another member",
         |text| optional(text, plain),
         |name| name.as_ref().map_or_else(String::new, ToString::to_string);
+
+    /// As a standby, this node applies a commit only when it is this old, and is promoted only on request; includes no_sync
+    recovery_min_apply_delay: u64 = "0", Text, "a duration up to 30d, such as 1h",
+        |text| settings::parse_ms(text).filter(|ms| *ms <= APPLY_DELAY_MS_MAX).ok_or(None),
+        |ms| settings::format_ms(*ms);
 
     /// The data centre or zone in which this node runs. With the entry @other_site, synchronous_standby_names chooses standbys on
     /// another site than the primary
@@ -337,6 +361,15 @@ fn switch(text: &str) -> Parsed<bool> {
 
 fn optional<T>(text: &str, parse: fn(&str) -> Parsed<T>) -> Parsed<Option<T>> {
     if text.is_empty() { Ok(None) } else { parse(text).map(Some) }
+}
+
+fn command(text: &str) -> Parsed<Option<String>> {
+    optional(text.trim(), |text| Ok(text.to_owned()))
+}
+
+fn exit_codes(text: &str) -> Parsed<Vec<u8>> {
+    let all = text.split(',').filter(|code| !code.trim().is_empty());
+    all.map(|code| plain(code).ok().filter(|code| (1..=EXIT_CODE_MAX).contains(code)).ok_or(None)).collect()
 }
 
 pub(super) fn file(text: &str) -> Parsed<Option<PathBuf>> {

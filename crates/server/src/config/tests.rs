@@ -77,6 +77,22 @@ fn a_standby_of_an_archive_is_no_member() {
 }
 
 #[test]
+fn the_commands_of_a_standby_need_an_archive_and_a_shell() {
+    let error = |name, text| load_with(name, text).expect_err("an error").to_string();
+    for name in ["restore_command", "archive_cleanup_command"] {
+        assert!(error(name, "true").contains(&format!("{name} is given without standby_of")));
+    }
+    assert!(error("absent_exit_codes", "23, 24").contains("without restore_command"));
+    assert!(error("absent_exit_codes", "23,127").contains("1 to 125"));
+    let message = error_after(|c| {
+        c.initial_cluster.clear();
+        c.standby_of = Some("file:///mnt/backups".parse().expect("a URL"));
+        (c.restore_command, c.allow_shell_commands) = (Some("true".to_owned()), false);
+    });
+    assert!(message.contains("allow_shell_commands is false"), "{message}");
+}
+
+#[test]
 fn too_many_members_are_refused() {
     let message = error_after(|c| {
         c.initial_cluster = (0..=MEMBERS_MAX).map(|i| parse_member(&format!("n{i}=h{i}:7400")).expect("one")).collect();

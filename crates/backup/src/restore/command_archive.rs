@@ -1,0 +1,162 @@
+//! The archive of a standby whose WAL comes from `restore_command`.
+//!
+//! Unlike a restore, a standby stores nothing in the repository: it replays each segment as the command delivers it.
+//!
+//! A command cannot list its archive. Each round therefore asks for three files: the known history, which tells a lost mount
+//! from the end of the archive, the next history, and the next segment. From time to time, a round also searches further ahead,
+//! for a timeline after one that was skipped, and for segments after a hole.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use understudy_engine::Engine;
+use understudy_rules::state::HistoryEntry;
+use understudy_types::{SegmentNo, TimelineId, WatchExt};
+use understudy_wal::segment::segment_file_name_at;
+
+use super::archive::{Archive, HOLE_SEGMENTS_MAX};
+use super::command::{MISSING_TIMELINES_MAX, RestoreCommand};
+use super::error::RestoreError;
+use super::replay::{apply_all, replay_chunk};
+use crate::repository::history_file_name;
+
+/// A command is ended after this time, plus [`TIME_PER_MIB`] for a segment.
+const PATIENCE: Duration = Duration::from_secs(30);
+/// A bucket has the same minimum rate.
+const TIME_PER_MIB: Duration = Duration::from_secs(4);
+const SEARCH_INTERVAL: Duration = Duration::from_secs(60);
+/// A round fetches no further segment after this time, so that the caller can check its disk and the users.
+const ROUND_TIME: Duration = Duration::from_secs(30);
+
+/// How far a round has replayed the archive.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Replayed {
+    All,
+    /// The archive may have more, so the next round should follow at once.
+    Part,
+}
+
+/// The name of the oldest segment that the standby would ask for after a crash: `%r` in its commands.
+pub fn oldest_needed(engine: &Engine) -> String {
+    let wal = engine.wal();
+    segment_file_name_at(&wal.history(), wal.flushed().get(), wal.segment_size())
+}
+
+#[derive(Debug, Clone)]
+pub struct CommandArchive {
+    pub(super) command: String,
+    absent_codes: Vec<u8>,
+    data_dir: PathBuf,
+    patience: Duration,
+    /// When a round last searched ahead and found no problem.
+    searched_at: Option<Instant>,
+    /// Whether the current round searches ahead.
+    searches: bool,
+    /// The known timeline and the command's answer, if the archive has neither its history nor a later one.
+    missing_history: Option<(TimelineId, String)>,
+}
+
+impl CommandArchive {
+    /// `absent_codes` are the exit codes, besides 1, with which the command says that the archive lacks a file.
+    pub fn new(command: &str, absent_codes: &[u8], data_dir: &Path) -> Self {
+        Self {
+            command: command.to_owned(),
+            absent_codes: absent_codes.to_vec(),
+            data_dir: data_dir.to_owned(),
+            patience: PATIENCE,
+            searched_at: None,
+            searches: true,
+            missing_history: None,
+        }
+    }
+
+    /// Replaces the time after which a command is ended.
+    #[must_use]
+    pub fn with_patience(self, patience: Duration) -> Self {
+        Self { patience, ..self }
+    }
+
+    pub(super) fn search_in_next_round(&mut self) {
+        self.searched_at = None;
+    }
+
+    fn command(&self, engine: &Engine, file_mib: u64) -> RestoreCommand<'_> {
+        let time_max = self.patience + TIME_PER_MIB * u32::try_from(file_mib).expect("a segment has at most 1 GiB");
+        RestoreCommand::new(&self.command, &self.absent_codes, &self.data_dir, oldest_needed(engine), Some(time_max))
+    }
+
+    /// Begins a round. Returns the history of the latest archived timeline from `known` on; empty if there is none.
+    pub(super) async fn history(
+        &mut self,
+        engine: &Engine,
+        known: TimelineId,
+    ) -> Result<Vec<HistoryEntry>, RestoreError> {
+        self.searches = self.searched_at.is_none_or(|at| at.elapsed() >= SEARCH_INTERVAL);
+        let command = self.command(engine, 0);
+        let mut found = command.history(known).await?;
+        let ahead = if self.searches || found.is_err() { MISSING_TIMELINES_MAX } else { 1 };
+        let (mut asked, mut latest) = (known, known);
+        while asked.get() < latest.get().saturating_add(ahead) {
+            asked = asked.next();
+            if let Ok(history) = command.history(asked).await? {
+                (latest, found) = (asked, Ok(history));
+            }
+        }
+        self.missing_history = found.as_ref().err().map(|answer| (known, answer.clone()));
+        Ok(found.unwrap_or_default())
+    }
+
+    /// Ends a round: replays the segments that follow the WAL of `engine`.
+    pub(super) async fn replay(&mut self, engine: &Engine, archive: Archive) -> Result<Replayed, RestoreError> {
+        let began = Instant::now();
+        let replayed = loop {
+            if !self.replay_segment(engine, &archive).await? {
+                break Replayed::All;
+            }
+            if began.elapsed() >= ROUND_TIME {
+                break Replayed::Part;
+            }
+        };
+        apply_all(engine).await?;
+        if let Some((timeline, answer)) = &self.missing_history {
+            let reason = format!("{answer}; check the command, and keep the history files in the archive");
+            return Err(RestoreError::Command { name: history_file_name(*timeline), reason });
+        }
+        if self.searches && replayed == Replayed::All {
+            self.searched_at = Some(Instant::now());
+        }
+        Ok(replayed)
+    }
+
+    /// Returns false at the end of the archive.
+    async fn replay_segment(&self, engine: &Engine, archive: &Archive) -> Result<bool, RestoreError> {
+        let (size, from) = (archive.segment_size, engine.wal().end().lsn);
+        let (command, number) = (self.command(engine, size.get() >> 20), size.segment_of(from));
+        let name = archive.name_of(number);
+        let content = match command.run(&name).await? {
+            Ok(content) => content,
+            // The missing segment may have been archived during the search.
+            Err(_) if self.searches && has_later(&command, archive, number).await? => {
+                command.run(&name).await?.map_err(|_| RestoreError::Gap { segment: name.clone() })?
+            }
+            Err(_) => return Ok(false),
+        };
+        replay_chunk(engine, Arc::clone(&archive.history), archive.delivered(number, content, from)?).await?;
+        Ok(true)
+    }
+}
+
+async fn has_later(
+    command: &RestoreCommand<'_>,
+    archive: &Archive,
+    mut number: SegmentNo,
+) -> Result<bool, RestoreError> {
+    for _ in 0..HOLE_SEGMENTS_MAX {
+        number = number.next();
+        if command.run(&archive.name_of(number)).await?.is_ok() {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
