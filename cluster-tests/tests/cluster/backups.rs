@@ -7,6 +7,7 @@ use anyhow::{Context, Result, ensure};
 use cluster_tests::cluster::{Cluster, Options, WAIT_MAX};
 use cluster_tests::node_client::{put_request, random_request_id};
 use cluster_tests::process::server_binary;
+use cluster_tests::view::View;
 use serde_json::Value;
 use tokio::process::Command;
 
@@ -182,9 +183,14 @@ async fn a_backup_ends_with_its_client_and_occupies_a_walsender() -> Result<()> 
     };
     let begun = cluster.wait_for("the backup to begin", WAIT_MAX, |_| (checkpoints() == 1).then_some(()));
     begun.await?;
+    let running =
+        |view: &View| Some(view.primary()?.members.iter().flat_map(|it| it.backups.clone()).collect::<Vec<_>>());
+    let is_shown = |view: &View| running(view)?.into_iter().find(|backup| backup.bytes_done < backup.bytes_total);
+    ensure!(cluster.wait_for("the backup to be shown", WAIT_MAX, is_shown).await?.phase == "storing files");
     let (code, _, error) = backup(&cluster, &["create", "--to", "-"]).await?;
     ensure!(code == 1 && error.contains("max_wal_senders"), "{code}: {error}");
     client.kill().await?;
     cluster.wait_for("the checkpoint to be removed", WAIT_MAX, |_| (checkpoints() == 0).then_some(())).await?;
+    cluster.wait_for("the backup to be gone", WAIT_MAX, |view| running(view).filter(Vec::is_empty)).await?;
     cluster.finish().await
 }

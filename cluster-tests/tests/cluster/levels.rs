@@ -137,6 +137,7 @@ async fn waiting_commits_are_reported_and_a_cancelled_wait_is_unknown() -> Resul
         up.flush_lsn >= waiting_commit.lsn && up.sent_lsn >= up.write_lsn && up.write_lsn >= up.flush_lsn,
         "{up:?}"
     );
+    ensure!(up.remote_address.parse::<std::net::SocketAddr>().is_ok(), "{up:?}");
     let (since, reply_time) = (up.since.context("no connection")?, up.reply_time.context("no acknowledgement")?);
     ensure!(SystemTime::try_from(reply_time)? >= SystemTime::try_from(since)?, "{up:?}");
     let flush_lag = |standby: &v1::StandbyStatus| standby.flush_lag.and_then(convert::duration);

@@ -4,6 +4,7 @@
 //! functions describe a view for the metrics and probes of the server, which check their callers themselves.
 
 mod archive;
+mod async_lag;
 mod handicaps;
 mod prepared;
 mod primary;
@@ -17,6 +18,7 @@ use understudy_member::node::NodeHandles;
 use understudy_member::view::{NodeSeen, NodeView};
 use understudy_rules::access::{Caller, Need};
 use understudy_rules::assess::{Handicap, Health, Liveness};
+use understudy_rules::feedback::hold_of;
 use understudy_rules::observation::{NodeRole, StreamState};
 use understudy_rules::state::{ClusterState, Member};
 use understudy_rules::sync::{StandbyNames, SyncMethod, unsatisfiable_standby_names};
@@ -26,6 +28,7 @@ use understudy_types::{ClusterVersion, Lsn, NodeId, NodeName, WatchExt, unix_ms}
 pub use self::archive::archive_status;
 pub(crate) use self::archive::hide_commands;
 use self::archive::{kept_for_archive, task_problems};
+pub use self::async_lag::async_lag_status;
 pub use self::prepared::prepared_status;
 use self::primary::Primary;
 pub use self::primary::{replication_of, too_few_connected};
@@ -97,8 +100,8 @@ fn role(view: &NodeView, id: NodeId, member: &Member, seen: Option<&NodeSeen>) -
     if opened && named { v1::MemberRole::Primary } else { v1::MemberRole::Standby }
 }
 
-fn state(running: Option<&Health>) -> v1::MemberState {
-    let Some(Health { report, .. }) = running else { return v1::MemberState::Unreachable };
+fn state(view: &NodeView, id: NodeId) -> v1::MemberState {
+    let Some(Health { report, .. }) = view.health.running(id) else { return v1::MemberState::Unreachable };
     if report.seed.is_some() {
         return v1::MemberState::Seeding;
     }
@@ -109,7 +112,7 @@ fn state(running: Option<&Health>) -> v1::MemberState {
     match report.role {
         NodeRole::Primary | NodeRole::Witness => v1::MemberState::Running,
         NodeRole::Standby if is_sealed => v1::MemberState::Sealed,
-        NodeRole::Standby => replication::state(report.stream_state),
+        NodeRole::Standby => facts::stream_state(report.stream_state, view.cluster.is_delayed(id)),
     }
 }
 
@@ -146,8 +149,7 @@ fn member_status(view: &NodeView, id: NodeId, member: &Member, primary_end: Lsn)
         address: member.tags.client_address.clone(),
         peer_address: member.address.clone(),
         role: role.into(),
-        state: if view.recovery.is_some() { v1::MemberState::Recovering } else { state(view.health.running(id)) }
-            .into(),
+        state: if view.recovery.is_some() { v1::MemberState::Recovering } else { state(view, id) }.into(),
         sync_state: sync_state(&view.cluster, id, member, role).into(),
         voter: member.voter,
         raft_role: match (leader, member.voter) {
@@ -161,11 +163,14 @@ fn member_status(view: &NodeView, id: NodeId, member: &Member, primary_end: Lsn)
         site: member.tags.site.clone(),
         upstream: member.tags.upstream.as_ref().map_or_else(String::new, ToString::to_string),
         relayed: view.relayed_report(id).is_some(),
+        apply_delay: view.cluster.is_delayed(id).then(|| convert::duration_from_millis(member.tags.apply_delay_ms)),
         joining: view.cluster.joining == Some(id),
         problem: seen
             .map_or_else(|| "has not responded yet".to_owned(), |seen| seen.problem.clone().unwrap_or_default()),
         ..seen.map(|seen| facts::of(&seen.report)).unwrap_or_default()
     };
+    // Without a stream, a node does not know which commits it lacks.
+    status.data_age = status.data_age.filter(|_| status.state() == v1::MemberState::Delayed);
     if let Some(seen) = seen {
         let report = &seen.report;
         let (wal, health) = (&report.wal, &report.health);
@@ -176,6 +181,8 @@ fn member_status(view: &NodeView, id: NodeId, member: &Member, primary_end: Lsn)
         status.safe_lsn = wal.safe_lsn.get();
         status.lag_bytes = if member.witness { 0 } else { primary_end.saturating_since(wal.apply_lsn) };
         status.damaged = health.damaged;
+        let horizon = view.engine.as_ref().map_or(Lsn::INVALID, |engine| engine.horizon().get());
+        status.history_held_from_lsn = hold_of(id, &view.cluster, &view.health, horizon).map_or(0, Lsn::get);
         status.heard_ago = Some(convert::duration_from_millis(seen.heard_ms_ago));
         status.incarnation = report.incarnation.to_string();
         status.newest_version = report.newest_version.get();
@@ -296,6 +303,7 @@ fn status(view: &NodeView, configured_name: &NodeName, confirmed_here: bool) -> 
         waiting_for: String::new(),
         prepared: None,
         archive: archive_status(view),
+        async_lag: async_lag_status(view),
         task_problems: Vec::new(),
         access_enabled: cluster.access.enabled,
         security_warnings: Vec::new(),
@@ -327,6 +335,7 @@ pub fn recovery_status(view: &NodeView) -> Option<v1::RecoveryStatus> {
     Some(v1::RecoveryStatus {
         url: state.url.clone(),
         paused: state.is_paused,
+        has_restore_command: state.has_restore_command,
         position: applied.map(Into::into),
         last_commit_time: last_time_us.map(convert::timestamp_from_micros),
         problem: state.problem.clone().unwrap_or_default(),

@@ -16,11 +16,11 @@
 
 mod place;
 mod segment;
+mod status;
 
-use std::convert::Infallible;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -30,13 +30,17 @@ use understudy_rules::archive::{ArchiveDuty, ArchiveProgress, WalRange};
 use understudy_rules::state::HistoryEntry;
 use understudy_types::{
     Lsn, Position, SegmentSize, SystemId, TimelineHistory, TimelineId, WatchExt, WatchReceiverExt, run_blocking,
+    unix_ms,
 };
 use understudy_wal::{RealFiles, read_file, replace_file};
 
 use self::place::Archive;
 pub use self::place::{ArchivePlace, COMMAND_PLACE};
 pub(crate) use self::segment::Segment;
+pub use self::status::ArchiveStatus;
+use self::status::{clear_error, report_hang};
 use crate::own_history::{Checked, OwnHistory};
+use crate::repository::history_file_name;
 
 /// The error of a node that would have to run `archive_command`, and may not.
 pub const COMMAND_FORBIDDEN: &str =
@@ -118,46 +122,6 @@ pub struct ArchiveOrder {
     pub plan: ArchivePlan,
 }
 
-/// The columns of PostgreSQL's pg_stat_archiver, and how far the archive reaches. Counts begin at the start of the
-/// process.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct ArchiveStatus {
-    /// `None` if it is unknown, or if WAL is not archived.
-    pub progress: Option<ArchiveProgress>,
-    pub archived: u64,
-    /// The file name; empty if there is none.
-    pub last_archived: String,
-    /// Unix time in milliseconds; 0 if nothing was archived.
-    pub last_archived_ms: i64,
-    pub failed: u64,
-    /// Why the last attempt failed, or that the current one hangs; `None` if it succeeded.
-    pub error: Option<String>,
-    /// Unix time in milliseconds; 0 if nothing failed.
-    pub last_failed_ms: i64,
-}
-
-fn unix_ms() -> i64 {
-    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    i64::try_from(since.as_millis()).unwrap_or(i64::MAX)
-}
-
-fn clear_error(status: &mut ArchiveStatus) -> bool {
-    status.error.take().inspect(|_| tracing::info!("archiving works again")).is_some()
-}
-
-/// Shows from `patience` on how long the command has run. It is not ended, because it might leave a part of the file.
-async fn report_hang(status: watch::Sender<ArchiveStatus>, patience: Duration) -> Infallible {
-    let began = Instant::now();
-    tokio::time::sleep(patience).await;
-    tracing::warn!(running_s = patience.as_secs(), "archive_command hangs: the wal is kept until it ends");
-    loop {
-        let seconds = began.elapsed().as_secs();
-        let error = format!("archive_command hangs: it has run for {seconds} s; if you end it, it is run again");
-        status.send_modify(|status| status.error = Some(error));
-        tokio::time::sleep(RETRY_MAX).await;
-    }
-}
-
 /// The task that archives the WAL of this node.
 pub struct Archiver {
     data_dir: PathBuf,
@@ -165,6 +129,8 @@ pub struct Archiver {
     status: watch::Sender<ArchiveStatus>,
     /// The last timeline whose history is in the archive.
     history_of: TimelineId,
+    /// The name of the file that the current step is to store; empty if there is none.
+    due: String,
     checked: Checked,
     checked_at: Instant,
     command_patience: Duration,
@@ -181,11 +147,13 @@ impl Archiver {
         stop: CancellationToken,
     ) -> Self {
         let (history_of, checked, checked_at) = (TimelineId::NONE, Checked::default(), Instant::now());
+        status.send_modify(|status| status.since_ms = unix_ms());
         Self {
             data_dir,
             orders,
             status,
             history_of,
+            due: String::new(),
             checked,
             checked_at,
             command_patience: COMMAND_PATIENCE,
@@ -243,6 +211,7 @@ impl Archiver {
         let mut pause = RETRY_MIN;
         while !self.stop.is_cancelled() {
             let order = self.orders.get_and_update();
+            self.due.clear();
             let step = match &archive {
                 Ok(archive) => {
                     let segment_mib = order.source.as_ref().map_or(0, |source| source.segment_size.get() >> 20);
@@ -312,18 +281,20 @@ impl Archiver {
                 if !is_complete && !lacks_history && !has_failed && self.checked_at.elapsed() < CHECK_INTERVAL {
                     return Ok(false);
                 }
+                let segment = Segment::at(next, &history, source);
+                let due_segment = if is_complete { segment.name.clone() } else { String::new() };
+                self.due = if lacks_history { history_file_name(history.latest()) } else { due_segment.clone() };
                 archive.check().await?;
                 archive.check_history(own_history, &mut self.checked).await?;
                 self.checked_at = Instant::now();
                 if lacks_history {
                     archive.put_history(&plan.history, &self.data_dir).await?;
-                    self.history_of = history.latest();
+                    (self.history_of, self.due) = (history.latest(), due_segment);
                 }
                 if !is_complete {
                     self.status.send_if_modified(clear_error);
                     return Ok(false);
                 }
-                let segment = Segment::at(next, &history, source);
                 archive.put_segment(&segment, source, &history).await?;
                 self.record_success(&segment.name);
                 self.checked.segment = Some(segment.name);
@@ -374,6 +345,7 @@ impl Archiver {
             }
             status.failed += 1;
             status.last_failed_ms = unix_ms();
+            status.last_failed.clone_from(&self.due);
             status.error = Some(reason);
         });
     }

@@ -24,10 +24,11 @@ async fn list(client: &Client, output: Output) -> anyhow::Result<Exit> {
     match output {
         Output::Table if all.is_empty() => print("no prepared transactions\n")?,
         Output::Table => {
-            let mut grid = Grid::new(&["GLOBAL ID", ">AGE", "USER", "POSITION", ">WRITES", ">READS"]);
+            let mut grid = Grid::new(&["GLOBAL ID", ">AGE", "USER", "POSITION", ">WRITES", ">READS", "PREPARED"]);
             for it in &all {
                 let (id, age, position) = (it.global_id.to_string(), duration_text(it.age), it.position.to_string());
-                grid.row(vec![id, age, or_dash(&it.user), position, it.writes.to_string(), it.reads.to_string()]);
+                let (writes, reads) = (it.writes.to_string(), it.reads.to_string());
+                grid.row(vec![id, age, or_dash(&it.user), position, writes, reads, time_text(it.time)]);
             }
             print(&grid.render())?;
         }

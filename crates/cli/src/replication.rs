@@ -1,4 +1,4 @@
-//! `understudy replication`: shows the state of every standby, like PostgreSQL's `pg_stat_replication`.
+//! `understudy replication`: shows the state of every standby, like PostgreSQL's `pg_stat_replication` and `pg_stat_wal_receiver`.
 
 use std::time::Duration;
 
@@ -7,7 +7,9 @@ use understudy_client::Client;
 
 use crate::args::Output;
 use crate::exit::Exit;
-use crate::output::{Grid, bytes_text, lsn_text, millis_text, or_dash, print, print_json, value_or_dash};
+use crate::output::{
+    Grid, bytes_text, lsn_text, millis_text, one_line, or_dash, position_text, print, print_json, value_or_dash,
+};
 
 pub async fn run(client: &Client, output: Output) -> anyhow::Result<Exit> {
     let replication = client.replication().await?;
@@ -46,6 +48,8 @@ fn text(replication: &v1::ReplicationResponse) -> String {
         ">PRIORITY",
         "SINCE",
         "REPLY",
+        "CONNECTED FROM",
+        "SCANS FROM",
     ]);
     for standby in &replication.standbys {
         let lag = |bytes: u64, time: Option<Duration>| match (has_reported(standby), time) {
@@ -68,6 +72,8 @@ fn text(replication: &v1::ReplicationResponse) -> String {
             standby.sync_priority.to_string(),
             value_or_dash(standby.since),
             value_or_dash(standby.reply_time),
+            or_dash(&standby.remote_address),
+            lsn_text(standby.scans_from_lsn),
         ]);
     }
     out.push_str(&grid.render());
@@ -77,7 +83,32 @@ fn text(replication: &v1::ReplicationResponse) -> String {
             standby.name
         ));
     }
+    if !replication.receivers.is_empty() {
+        out.push('\n');
+        out.push_str(&receivers_text(&replication.receivers));
+    }
     out
+}
+
+fn receivers_text(receivers: &[v1::ReceiverStatus]) -> String {
+    let header = ["RECEIVER", "STATE", "SENDER", "ADDRESS", "START", "SENDER'S END", ">LAST MESSAGE", ">LAST REPLY"];
+    let mut grid = Grid::new(&header);
+    for receiver in receivers {
+        let [message, reply] = [receiver.last_message_ago, receiver.last_reply_ago]
+            .map(|ago| value_or_dash(ago.and_then(convert::duration).map(millis_text)));
+        grid.row(vec![
+            receiver.name.clone(),
+            receiver.state().to_string(),
+            receiver.sender.clone(),
+            or_dash(&receiver.sender_address),
+            position_text(receiver.start),
+            lsn_text(receiver.sender_end_lsn),
+            message,
+            reply,
+        ]);
+    }
+    let failing = receivers.iter().filter(|receiver| !receiver.problem.is_empty());
+    failing.fold(grid.render(), |out, receiver| format!("{out}{}: {}\n", receiver.name, one_line(&receiver.problem)))
 }
 
 /// Whether the standby has reported a position.
@@ -116,6 +147,8 @@ mod tests {
             sync_state: v1::SyncState::Quorum.into(),
             sync_priority: 1,
             reply_time: Some(convert::timestamp_from_millis(951_827_696_800)),
+            remote_address: "127.0.0.1:50123".to_owned(),
+            scans_from_lsn: 0x0100_0040,
             ..v1::StandbyStatus::default()
         };
         let gone = v1::StandbyStatus {
@@ -133,6 +166,17 @@ mod tests {
             flush_lsn: 0x0200_00A0,
             safe_lsn: 0x0200_00A0,
             standbys: vec![streaming, gone],
+            receivers: vec![v1::ReceiverStatus {
+                name: "d".to_owned(),
+                state: v1::MemberState::Startup.into(),
+                sender: "b".to_owned(),
+                sender_address: "127.0.0.1:7501".to_owned(),
+                start: Some(v1::Position { timeline: 3, lsn: 0x0100_0040 }),
+                sender_end_lsn: 0x0200_0000,
+                last_message_ago: micros(40_000),
+                last_reply_ago: None,
+                problem: "the stream has ended".to_owned(),
+            }],
             ..v1::ReplicationResponse::default()
         }
     }
@@ -143,10 +187,12 @@ mod tests {
         let rows: Vec<Vec<&str>> = text.lines().map(|line| line.split_whitespace().collect()).collect();
         assert_eq!(rows[0].join(" "), "primary a, timeline 3: end 0/020000A0, flushed 0/020000A0, safe 0/020000A0");
         let expected = "b 127.0.0.1:7401 streaming 0/020000A0 0/020000A0 0/020000A0 0/02000000 0 B, 0.3 ms 0 B, 1.2 ms \
-                        160 B, 12 ms quorum 1 2000-02-29T12:34:56.789Z 2000-02-29T12:34:56.800Z";
+                        160 B, 12 ms quorum 1 2000-02-29T12:34:56.789Z 2000-02-29T12:34:56.800Z 127.0.0.1:50123 0/01000040";
         assert_eq!(rows[2].join(" "), expected);
-        assert_eq!(rows[3].join(" "), "c 127.0.0.1:7402 not connected - - - - - - - potential 1 - -");
+        assert_eq!(rows[3].join(" "), "c 127.0.0.1:7402 not connected - - - - - - - potential 1 - - - -");
         assert!(rows[4].join(" ").starts_with("c: its WAL may lack acknowledged commits"));
+        assert_eq!(rows[7].join(" "), "d startup b 127.0.0.1:7501 0/01000040@3 0/02000000 40 ms -");
+        assert_eq!(rows[8].join(" "), "d: the stream has ended");
     }
 
     #[test]

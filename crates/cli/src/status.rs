@@ -4,6 +4,7 @@
 //! the latest cluster state, preferably the primary, which has the acknowledgements first-hand. Below the table are the
 //! nodes that did not answer, and the nodes that belong to no cluster, with the reason why they wait.
 
+mod archive;
 mod members;
 
 use std::io::{IsTerminal, stdout};
@@ -16,12 +17,12 @@ use understudy_api::{convert, v1};
 use understudy_client::{Client, NodeAnswer, preferred_status};
 use understudy_types::Position;
 
+use self::archive::{archive_line, archiver_line, backup_lines};
 use self::members::members;
 use crate::args::{Output, StatusArgs};
 use crate::exit::Exit;
 use crate::output::{
-    bytes_text, fields, json_line, lsn_text, millis_text, one_line, or_dash, print, print_bytes, print_note,
-    value_or_dash,
+    bytes_text, fields, json_line, millis_text, one_line, or_dash, print, print_bytes, print_note, value_or_dash,
 };
 
 const POLL: Duration = Duration::from_millis(100);
@@ -222,10 +223,12 @@ fn recovery_header(status: &v1::StatusResponse, recovery: &v1::RecoveryStatus) -
         }
         _ => "none yet".to_owned(),
     };
-    let mut lines = vec![("server", format!("{}, {way} {}", status.answered_by, recovery.url)), ("data", data)];
+    let wal = if recovery.has_restore_command { ", with WAL from restore_command" } else { "" };
+    let mut lines = vec![("server", format!("{}, {way} {}{wal}", status.answered_by, recovery.url)), ("data", data)];
     if !recovery.problem.is_empty() {
         lines.push(("failing", recovery.problem.clone()));
     }
+    lines.extend(status.task_problems.iter().map(|task| ("failing", task.problem.clone())));
     lines.push(("writable", format!("no: {}", or_dash(&status.not_writable_reason))));
     lines.extend(security_lines(status));
     fields(10, lines)
@@ -272,6 +275,8 @@ fn header(status: &v1::StatusResponse) -> String {
         lines.push(("", status.sync_problem.clone()));
     }
     lines.extend(status.archive.as_ref().map(|archive| ("archive", archive_line(archive, !status.primary.is_empty()))));
+    lines.extend(status.archive.as_ref().and_then(archiver_line).map(|line| ("archiver", line)));
+    lines.extend(backup_lines(status).map(|line| ("backup", line)));
     // The archive line may already show the problem of the repository.
     let is_new = |task: &&v1::TaskProblem| status.archive.as_ref().is_none_or(|archive| archive.error != task.problem);
     lines.extend(status.task_problems.iter().filter(is_new).map(|task| ("failing", task.problem.clone())));
@@ -294,23 +299,6 @@ fn security_lines(status: &v1::StatusResponse) -> impl Iterator<Item = (&'static
     let warnings =
         status.security_warnings.iter().map(|warning| ("warning", format!("{warning}; see docs/security.md")));
     is_known.then(|| ("access", access.to_owned())).into_iter().chain(warnings)
-}
-
-fn archive_line(archive: &v1::ArchiveStatus, has_primary: bool) -> String {
-    let reached = match archive.reached_lsn {
-        0 if has_primary => "not begun yet".to_owned(),
-        0 => "its end is not known without a primary".to_owned(),
-        lsn => format!("up to {}, {} not archived yet", lsn_text(lsn), bytes_text(archive.waiting_bytes)),
-    };
-    let mut line = format!("{}, {reached}", archive.place);
-    if archive.gap_until_lsn > 0 {
-        let (from, until) = (lsn_text(archive.gap_from_lsn), lsn_text(archive.gap_until_lsn));
-        line += &format!("; WAL from {from} to {until} is missing, make a new base backup");
-    }
-    if !archive.error.is_empty() {
-        line += &format!("; failing: {}", archive.error);
-    }
-    line
 }
 
 /// Why the cluster does not use the newest formats yet; `None` if it does.

@@ -3,8 +3,10 @@
 //! They are fields of [`v1::MemberStatus`]. Beats carry them encoded, the rules never read them, and `status` copies them whole.
 
 use understudy_api::status::{decode, encode};
-use understudy_api::v1;
-use understudy_rules::observation::NodeReport;
+use understudy_api::{convert, v1};
+use understudy_backup::base_backup::create::Progress;
+use understudy_engine::Engine;
+use understudy_rules::observation::{NodeReport, StreamState};
 use understudy_rules::state::ClusterState;
 use understudy_types::NodeId;
 
@@ -12,9 +14,31 @@ use crate::node::NodeHandles;
 use crate::view::NodeView;
 
 /// The value of [`NodeReport::facts`] on this node.
-pub(crate) fn own(node: &NodeHandles, cluster: &ClusterState) -> Vec<u8> {
+pub(crate) fn own(
+    node: &NodeHandles,
+    cluster: &ClusterState,
+    engine: Option<&Engine>,
+    receiver: Option<v1::ReceiverStatus>,
+) -> Vec<u8> {
     let security = node.config.exposure.security(&node.machine.dialer, &cluster.access);
-    encode(&v1::MemberStatus { security: Some(security), ..v1::MemberStatus::default() })
+    let delayed = engine.filter(|_| cluster.is_delayed(node.me.node_id));
+    let data_age = delayed.map(|engine| convert::duration_message(engine.delayed_data_age()));
+    let backups = node.upstream.backups().into_iter().map(running_backup).collect();
+    encode(&v1::MemberStatus { security: Some(security), data_age, receiver, backups, ..v1::MemberStatus::default() })
+}
+
+fn running_backup(Progress { phase, bytes_total, bytes_done, bytes_reused }: Progress) -> v1::RunningBackup {
+    v1::RunningBackup { phase: phase.as_str().to_owned(), bytes_total, bytes_done, bytes_reused }
+}
+
+/// The state of a standby that is connected to its upstream, or tries to be.
+pub fn stream_state(state: StreamState, is_delayed: bool) -> v1::MemberState {
+    match state {
+        StreamState::Startup => v1::MemberState::Startup,
+        StreamState::Catchup => v1::MemberState::Catchup,
+        StreamState::Streaming if is_delayed => v1::MemberState::Delayed,
+        StreamState::Streaming => v1::MemberState::Streaming,
+    }
 }
 
 /// The facts in a report. A field that the node's binary does not know has its default value.

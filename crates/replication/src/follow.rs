@@ -13,6 +13,7 @@ use tokio_util::sync::CancellationToken;
 use understudy_rules::observation::StreamState;
 use understudy_types::{Lsn, TimelineHistory, WatchReceiverExt};
 
+use crate::activity::Activity;
 use crate::error::NOT_IN_MEMBER_LIST;
 use crate::link::{Link, StreamConfig, changed};
 use crate::log::LogSink;
@@ -35,6 +36,7 @@ pub struct ReceiverStatus {
     /// The file name of the next segment if the upstream has removed it or found it damaged, so that this node must be
     /// seeded.
     pub wal_gone: Option<String>,
+    pub activity: Activity,
 }
 
 impl Default for ReceiverStatus {
@@ -45,6 +47,7 @@ impl Default for ReceiverStatus {
             last_received: None,
             problem: None,
             wal_gone: None,
+            activity: Activity::default(),
         }
     }
 }
@@ -98,6 +101,7 @@ fn status_of<L: LogSink>(link: &Link<L>) -> ReceiverStatus {
         last_received: link.last_data_at,
         problem: link.receiver.failure().map(ToString::to_string).or(waiting),
         wal_gone: link.receiver.wal_gone().map(str::to_owned),
+        activity: link.activity,
     }
 }
 

@@ -14,6 +14,7 @@
 //! This crate copies WAL between nodes whose WAL agrees, and reports how far each node is. It does not decide which
 //! node is the primary, which upstream a standby follows, or which LSN is safe.
 
+mod activity;
 mod engine_log;
 pub mod error;
 pub mod fetch;
@@ -31,6 +32,7 @@ mod wire;
 /// The size limit of a message, in both directions. It leaves room for the largest commit, which is sent as one record.
 pub const MESSAGE_BYTES_MAX: usize = 24 << 20;
 
+pub use activity::Activity;
 pub use fetch::{FetchError, fetch};
 pub use follow::{ReceiverStatus, follow};
 pub use hooks::{ServingTimeline, Source, StandbyInfo, UpstreamHooks};

@@ -23,6 +23,7 @@ use understudy_net::{Dialer, Tuning};
 use understudy_types::{Lsn, Position, TimelineHistory, WatchReceiverExt};
 
 use crate::MESSAGE_BYTES_MAX;
+use crate::activity::{Activity, note_time};
 use crate::log::{LogError, LogSink};
 use crate::message::{FromStandby, FromUpstream, Start};
 use crate::receiver::{Action, ReceiverConfig, ReceiverTiming, WalReceiver};
@@ -79,6 +80,7 @@ pub(crate) struct Link<L> {
     pub(crate) receiver: WalReceiver,
     /// When WAL arrived last.
     pub(crate) last_data_at: Option<Instant>,
+    pub(crate) activity: Activity,
     log: Arc<L>,
     dialer: Dialer,
     address: String,
@@ -106,6 +108,7 @@ impl<L: LogSink> Link<L> {
         Self {
             receiver,
             last_data_at: None,
+            activity: Activity::default(),
             log,
             dialer,
             address,
@@ -205,6 +208,7 @@ impl<L: LogSink> Link<L> {
     fn open(&mut self, start: Start) -> Opening {
         self.outbound = None;
         self.inbound = None;
+        self.activity.start = Some(Position::new(start.timeline, start.start_lsn));
         let within = Duration::from_millis(self.timing.connect_timeout_ms);
         let opening = open(self.channel.clone(), self.dialer.clone(), self.address.clone(), self.timing, start);
         let address = self.address.clone();
@@ -226,10 +230,10 @@ impl<L: LogSink> Link<L> {
     fn transmit(&mut self, now_ms: u64) {
         let Some(outbound) = &self.outbound else { return };
         // Only this task sends, so there is still room. A closed stream is detected by its inbound half.
-        if let Some(message) = self.receiver.poll_transmit(now_ms)
-            && let Err(error) = outbound.try_send(message.into())
-        {
-            tracing::debug!(%error, "could not send an acknowledgement");
+        let Some(message) = self.receiver.poll_transmit(now_ms) else { return };
+        match outbound.try_send(message.into()) {
+            Ok(()) => note_time(&mut self.activity.reply_at),
+            Err(error) => tracing::debug!(%error, "could not send an acknowledgement"),
         }
     }
 
@@ -257,6 +261,7 @@ impl<L: LogSink> Link<L> {
         let closed = match message {
             Ok(Some(message)) => match FromUpstream::try_from(message) {
                 Ok(message) => {
+                    note_time(&mut self.activity.message_at);
                     if let FromUpstream::Data(data) = &message
                         && !data.marks.is_empty()
                     {

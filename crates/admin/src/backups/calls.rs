@@ -68,7 +68,7 @@ impl Backups {
         let message = |event| v1::CreateBackupResponse { event: Some(event) };
         Ok(respond(permit, shown(&label), move |messages| async move {
             let _slot = slot;
-            let (engine, progress) = (source.engine.clone(), watch::Sender::new(Progress::default()));
+            let (engine, progress) = (source.engine.clone(), service.upstream.track_backup());
             let throttle = Throttle::new(rate_limit);
             let work = async {
                 // If the id is taken, the repository gives the backup the next free one.
@@ -102,7 +102,7 @@ impl Backups {
         let service = self.clone();
         Ok(respond(permit, shown(&label), move |messages| async move {
             let _slot = slot;
-            let (engine, progress) = (source.engine.clone(), watch::Sender::new(Progress::default()));
+            let (engine, progress) = (source.engine.clone(), service.upstream.track_backup());
             let throttle = Throttle::new(rate_limit);
             let work = async {
                 let mut prepared = service.prepare(source, &label, service.next_start().await).await?;
@@ -125,9 +125,9 @@ impl Backups {
         let permit = self.door.admit(caller, "a copy of the WAL", Need::Replication)?;
         let (DataSource { engine, .. }, slot) = self.reserve()?;
         let hold = engine.hold_wal("wal receive", Lsn::INVALID);
-        let from = request.from.map(Position::from);
+        let (from, needed) = (request.from.map(Position::from), Lsn::new(request.needed_lsn));
         let history = self.door.view.get().cluster.history.clone();
-        let beginning = begin(engine.wal(), from, &history).await.map_err(copy_refusal)?;
+        let beginning = begin(engine.wal(), from, needed, &history).await.map_err(copy_refusal)?;
         let service = self.clone();
         Ok(respond(permit, format!("from {}", beginning.from), move |messages| async move {
             let _slot = slot;

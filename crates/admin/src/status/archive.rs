@@ -27,6 +27,8 @@ pub fn archive_status(view: &NodeView) -> Option<v1::ArchiveStatus> {
         last_archived_time: time(archiver.last_archived_ms),
         failures: archiver.failed,
         last_failed_time: time(archiver.last_failed_ms),
+        last_failed: archiver.last_failed.clone(),
+        counted_since: time(archiver.since_ms),
         gap_from_lsn: gap.map_or(0, |gap| gap.from.get()),
         gap_until_lsn: gap.map_or(0, |gap| gap.until.get()),
     })
@@ -51,8 +53,13 @@ pub(crate) fn hide_commands(status: &mut v1::StatusResponse) {
             archive.error = hidden("archive_command");
         }
     }
-    for hook in status.task_problems.iter_mut().filter(|problem| problem.task == Task::Hook.as_str()) {
-        hook.problem = hidden("on_role_change");
+    if let Some(recovery) = status.recovery.as_mut().filter(|it| it.has_restore_command && !it.problem.is_empty()) {
+        recovery.problem = hidden("the replay with restore_command");
+    }
+    for (task, setting) in [(Task::Hook, "on_role_change"), (Task::ArchiveCleanup, "archive_cleanup_command")] {
+        for shown in status.task_problems.iter_mut().filter(|problem| problem.task == task.as_str()) {
+            shown.problem = hidden(setting);
+        }
     }
 }
 
@@ -89,7 +96,10 @@ mod tests {
     fn a_failing_command_is_shown_without_its_text_and_output() {
         let problems = TaskProblems::default();
         problems.set(Task::Hook, "on_role_change has failed (exit status: 1: hunter2)".to_owned());
+        problems.set(Task::ArchiveCleanup, "archive_cleanup_command has failed (hunter2)".to_owned());
         let mut shown = status("archive_command upload -p hunter2 %p", "archive_command failed for 1: hunter2");
+        let problem = "the restore command failed for 1: hunter2".to_owned();
+        shown.recovery = Some(v1::RecoveryStatus { has_restore_command: true, problem, ..Default::default() });
         shown.task_problems = task_problems(&problems);
         hide_commands(&mut shown);
         assert!(!format!("{shown:?}").contains("hunter2"), "{shown:?}");

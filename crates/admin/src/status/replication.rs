@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use understudy_api::{convert, v1};
-use understudy_rules::observation::StreamState;
+use understudy_member::facts;
 use understudy_rules::sync::{StandbySync, SyncState};
 use understudy_types::{Lsn, NodeId, WatchExt};
 
@@ -15,6 +15,7 @@ pub(super) fn replication(primary: &Primary) -> v1::ReplicationResponse {
     let end = primary.engine.wal().end();
     let direct = sync.standbys.iter().filter(|(node, _)| primary.view.relayed_report(**node).is_none());
     let standbys = direct.map(|(node, standby)| standby_status(primary, *node, standby, end.lsn));
+    let running = cluster.members.keys().filter_map(|node| primary.view.health.running(*node));
     v1::ReplicationResponse {
         primary: primary.name_of(primary.view.me),
         timeline: end.timeline.get(),
@@ -26,6 +27,7 @@ pub(super) fn replication(primary: &Primary) -> v1::ReplicationResponse {
         sync: Some(sync_status(cluster)),
         sync_waits: sync.waits.iter().map(|wait| with_names(primary, wait.to_string())).collect(),
         standbys: standbys.collect(),
+        receivers: running.filter_map(|health| facts::of(&health.report).receiver).collect(),
     }
 }
 
@@ -42,7 +44,9 @@ fn standby_status(primary: &Primary, node: NodeId, standby: &StandbySync, end: L
     let lag = stream.map(|stream| stream.lag).unwrap_or_default();
     let member = primary.view.cluster.members.get(&node);
     let behind = |lsn: Lsn| end.saturating_since(lsn);
+    let scans_from = primary.view.health.running(node).and_then(|health| health.report.wal.scans_from);
     let connected = standby.connection.is_some();
+    let is_delayed = primary.view.cluster.is_delayed(node);
     let time_lag = |us: Option<u64>| us.map(|us| convert::duration_message(Duration::from_micros(us)));
     v1::StandbyStatus {
         name: primary.name_of(node),
@@ -50,7 +54,10 @@ fn standby_status(primary: &Primary, node: NodeId, standby: &StandbySync, end: L
         address: member.map_or_else(String::new, |member| member.tags.client_address.clone()),
         connected,
         since: stream.map(|stream| convert::timestamp_from_millis(stream.since_ms)),
-        state: standby.connection.map_or(v1::MemberState::Unspecified, state).into(),
+        state: standby
+            .connection
+            .map_or(v1::MemberState::Unspecified, |stream| facts::stream_state(stream, is_delayed))
+            .into(),
         sent_lsn: stream.map_or(0, |stream| stream.sent.get()),
         write_lsn: standby.ack.write.get(),
         flush_lsn: standby.ack.flush.get(),
@@ -65,15 +72,10 @@ fn standby_status(primary: &Primary, node: NodeId, standby: &StandbySync, end: L
         sync_priority: standby.priority,
         reply_time: stream.and_then(|stream| stream.reply_time_ms).map(convert::timestamp_from_millis),
         damaged: standby.damaged,
-    }
-}
-
-/// The state of a standby that is connected to its upstream, or tries to be.
-pub(super) fn state(state: StreamState) -> v1::MemberState {
-    match state {
-        StreamState::Startup => v1::MemberState::Startup,
-        StreamState::Catchup => v1::MemberState::Catchup,
-        StreamState::Streaming => v1::MemberState::Streaming,
+        remote_address: stream
+            .and_then(|stream| stream.address)
+            .map_or_else(String::new, |address| address.to_string()),
+        scans_from_lsn: scans_from.map_or(0, Lsn::get),
     }
 }
 

@@ -144,6 +144,8 @@ async fn complete_segments_are_archived_in_order_while_the_store_fails_now_and_t
     node.write_until(4).await;
     let status = node.wait("a failure", |status| status.failed > 1).await;
     assert!(status.error.is_some_and(|error| error.contains("the store is away")));
+    assert_eq!(status.last_failed, "000000010000000000000003");
+    assert!(0 < status.since_ms && status.since_ms <= status.last_failed_ms);
     assert_eq!(status.progress.map(|progress| progress.reached.lsn), Some(start(3)), "nothing is skipped");
     store.set(Fault::None);
     assert_eq!(node.wait_reached(4).await.error, None);
@@ -257,6 +259,7 @@ async fn a_command_archives_until_it_succeeds() {
     let status = node.wait("a failure", |status| status.failed > 1).await;
     let error = status.error.expect("a reason");
     assert!(error.contains("archive_command failed for 00000001.history: exit status: 1: cp: "), "{error}");
+    assert_eq!(status.last_failed, "00000001.history");
     std::fs::create_dir(&target).expect("created");
     node.wait_reached(2).await;
     let copied = |name: &str| std::fs::read(Path::new(&target).join(name)).expect("copied");

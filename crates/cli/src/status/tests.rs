@@ -101,6 +101,25 @@ fn the_archive_is_shown_with_its_problems() {
 }
 
 #[test]
+fn the_work_of_the_archiver_and_running_backups_are_shown() {
+    let time = |second: i64| Some(convert::timestamp_from_millis(1_797_491_700_000 + second * 1_000));
+    let archive = v1::ArchiveStatus {
+        failures: 2,
+        last_failed: "00000001.history".to_owned(),
+        last_failed_time: time(9),
+        counted_since: time(0),
+        ..Default::default()
+    };
+    let mut status = v1::StatusResponse { archive: Some(archive), ..status() };
+    let phase = "storing files".to_owned();
+    status.members[0].backups = vec![v1::RunningBackup { phase, bytes_total: 90, bytes_done: 60, bytes_reused: 50 }];
+    let lines = "archiver  segments: 0; failures: 2, the last 00000001.history at 2026-12-17T07:15:09Z; counted since \
+                 2026-12-17T07:15:00Z\n\
+                 backup    of a, storing files: 60 B of 90 B complete, 50 B of that reused\n";
+    assert!(text(&status, &[], &[]).contains(lines), "{}", text(&status, &[], &[]));
+}
+
+#[test]
 fn access_control_and_unprotected_ports_are_shown() {
     let mut status = status();
     status.members[0].security = Some(v1::NodeSecurity::default());

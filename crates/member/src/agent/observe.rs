@@ -8,11 +8,13 @@ use tokio::time::Instant;
 use understudy_engine::Engine;
 use understudy_rules::assess::{Assessment, assess, raft_silence_ms};
 use understudy_rules::disk::hangs;
+use understudy_rules::feedback::lowest_hold;
 use understudy_rules::observation::{
     HealthReport, NodeReport, NodeRole, Observations, Observed, PeerReport, Seal, WalReport,
 };
 use understudy_rules::progress::ProgressWatch;
 use understudy_rules::reconcile::NodeState;
+use understudy_rules::retention::{HeardWal, members_need};
 use understudy_types::{ClusterVersion, Lsn, NodeId, TimelineId, WatchExt};
 
 use super::Agent;
@@ -40,12 +42,20 @@ impl Progress {
 }
 
 impl Agent {
-    /// Lets a primary keep history for the scans on all nodes. When a node falls silent, its scan can still continue
-    /// elsewhere, because the primary keeps the history for the retention time after that.
+    /// Lets a primary keep history for the scans on all nodes. When a node ends, its scan can still continue elsewhere,
+    /// because the primary keeps the history for the retention time after that.
     pub(super) fn hold_history_for_scans(&self, engine: &Engine) {
-        let others = self.health.all_running().filter(|(node, _)| *node != self.node.me.node_id);
-        let scans = others.filter_map(|(_, health)| health.report.wal.scans_from);
-        engine.set_history_needed(scans.chain(engine.held_history()).min());
+        let by_standbys = lowest_hold(&self.cluster, &self.health, engine.horizon().get());
+        engine.set_history_needed(engine.held_history(), by_standbys);
+    }
+
+    /// INV-RETAIN: a member that is away or behind can stream again.
+    pub(super) fn keep_wal_for_members(&self, engine: &Engine) {
+        let heard = |node| {
+            let (_, report) = self.table.reports().find(|(reporter, _)| *reporter == node)?;
+            Some(HeardWal { wal: &report.wal, is_away: !self.health.runs(node) })
+        };
+        engine.set_members_need(members_need(&self.cluster, self.node.me.node_id, engine.wal().first(), heard));
     }
 
     fn disk_refuses_wal(&self) -> bool {
@@ -114,13 +124,15 @@ impl Agent {
         let (timeout_ms, now_ms) = (self.cluster.settings.primary_timeout_ms, self.table.ms_of(now));
         let sealed = self.pledges.promises.sealed;
         let lost = self.table.lost(self.primary_timeout(), now);
+        let receiver = self.role.standby().map(|standby| standby.receiver_status(self.node.me.node_id, &self.cluster));
         let wal = engine.map(|engine| WalReport {
             end: engine.wal().end(),
             flush_lsn: engine.wal().flushed().get(),
             apply_lsn: engine.visible().get().lsn,
             safe_lsn: engine.safe().get(),
             needed_from: self.repair.needs_wal_from(),
-            scans_from: engine.held_history(),
+            // The horizon that ends a scan on a delayed standby is in the WAL already.
+            scans_from: engine.held_history().filter(|_| !self.cluster.is_delayed(self.node.me.node_id)),
         });
         NodeReport {
             incarnation: self.node.me.incarnation,
@@ -161,7 +173,7 @@ impl Agent {
             stream_state: self.role.standby().map(Standby::stream_state).unwrap_or_default(),
             is_relayed: self.role.standby().is_some_and(|standby| standby.relay.is_some()),
             seed: self.repair.progress(),
-            facts: crate::facts::own(&self.node, &self.cluster),
+            facts: crate::facts::own(&self.node, &self.cluster, engine, receiver),
         }
     }
 

@@ -6,6 +6,8 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use understudy_api::convert::duration_from_millis;
+use understudy_api::v1;
 use understudy_engine::Engine;
 use understudy_replication::ReceiverStatus;
 use understudy_rules::observation::StreamState;
@@ -14,7 +16,9 @@ use understudy_rules::state::ClusterState;
 use understudy_types::{NodeId, WatchExt};
 
 use super::follow::WalSources;
+use super::table::millis;
 use crate::agent::upstream::Upstream;
+use crate::facts;
 
 pub(super) struct Standby {
     pub following: Following,
@@ -48,6 +52,23 @@ impl Standby {
 
     pub fn stream_state(&self) -> StreamState {
         self.status.with(|status| status.state)
+    }
+
+    /// The state of the walreceiver, for display.
+    pub fn receiver_status(&self, me: NodeId, cluster: &ClusterState) -> v1::ReceiverStatus {
+        let (status, sender) = (self.status.get(), self.relay.unwrap_or(self.following.primary));
+        let ago = |at: Instant| duration_from_millis(millis(at.elapsed()));
+        v1::ReceiverStatus {
+            name: cluster.name_of(me),
+            state: facts::stream_state(status.state, cluster.is_delayed(me)).into(),
+            sender: cluster.name_of(sender),
+            sender_address: cluster.members.get(&sender).map_or_else(String::new, |member| member.address.clone()),
+            start: status.activity.start.map(Into::into),
+            sender_end_lsn: status.upstream_end.get(),
+            last_message_ago: status.activity.message_at.map(ago),
+            last_reply_ago: status.activity.reply_at.map(ago),
+            problem: status.problem.unwrap_or_default(),
+        }
     }
 
     /// Whether the upstream does not have the WAL that comes next.

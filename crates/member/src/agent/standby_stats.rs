@@ -1,6 +1,7 @@
 //! Statistics of the replication streams to the standbys, for monitoring only.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 
 use understudy_rules::sync::{AckPosition, ConnectionId, Lag, LagTracker};
 use understudy_types::{Lsn, NodeId};
@@ -14,6 +15,7 @@ pub struct StandbyStats {
 
 struct Stream {
     connection: ConnectionId,
+    address: Option<SocketAddr>,
     since_ms: i64,
     sent: Lsn,
     reply_time_ms: Option<i64>,
@@ -22,6 +24,8 @@ struct Stream {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct StreamStats {
+    /// From where the standby has connected; `None` if the transport does not tell.
+    pub address: Option<SocketAddr>,
     /// When the connection began, Unix time in milliseconds.
     pub since_ms: i64,
     /// The end of the WAL that was sent.
@@ -32,9 +36,9 @@ pub struct StreamStats {
 }
 
 impl StandbyStats {
-    pub fn connected(&mut self, connection: ConnectionId, node: NodeId, since_ms: i64) {
+    pub fn connected(&mut self, connection: ConnectionId, node: NodeId, address: Option<SocketAddr>, since_ms: i64) {
         let (sent, reply_time_ms, lag) = (Lsn::INVALID, None, LagTracker::default());
-        self.by_node.insert(node, Stream { connection, since_ms, sent, reply_time_ms, lag });
+        self.by_node.insert(node, Stream { connection, address, since_ms, sent, reply_time_ms, lag });
     }
 
     fn stream(&mut self, connection: ConnectionId) -> Option<&mut Stream> {
@@ -62,6 +66,7 @@ impl StandbyStats {
     /// The statistics of the last connection of `node`; `None` if it was never connected.
     pub fn of(&self, node: NodeId, now_us: u64) -> Option<StreamStats> {
         self.by_node.get(&node).map(|stream| StreamStats {
+            address: stream.address,
             since_ms: stream.since_ms,
             sent: stream.sent,
             reply_time_ms: stream.reply_time_ms,
@@ -80,13 +85,14 @@ mod tests {
             (NodeId::new(2), AckPosition { write: Lsn::new(90), flush: Lsn::new(80), apply: Lsn::new(70) });
         let mut stats = StandbyStats::default();
         assert_eq!(stats.of(node, 0), None);
-        stats.connected(ConnectionId::new(1), node, 1_000);
-        stats.connected(ConnectionId::new(2), node, 2_000);
+        stats.connected(ConnectionId::new(1), node, None, 1_000);
+        stats.connected(ConnectionId::new(2), node, None, 2_000);
         stats.sent(ConnectionId::new(1), Lsn::new(500), 10);
         stats.sent(ConnectionId::new(2), Lsn::new(90), 10);
         stats.acked(ConnectionId::new(2), ack, 25, 2_015);
         let lag = Lag { write_us: Some(15), flush_us: Some(20), apply_us: Some(20) };
-        let expected = StreamStats { since_ms: 2_000, sent: Lsn::new(90), reply_time_ms: Some(2_015), lag };
+        let expected =
+            StreamStats { address: None, since_ms: 2_000, sent: Lsn::new(90), reply_time_ms: Some(2_015), lag };
         assert_eq!(stats.of(node, 30), Some(expected));
     }
 }

@@ -11,6 +11,7 @@ use std::time::Instant;
 
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
+use understudy_backup::base_backup::create::Progress;
 use understudy_backup::checkpoint::DataSource;
 use understudy_backup::seed::SeedHooks;
 use understudy_engine::Mark;
@@ -38,6 +39,8 @@ struct State {
     /// Only members may connect.
     members: BTreeMap<NodeId, NodeName>,
     next_connection: u64,
+    /// A backup has ended when its sender is dropped.
+    backups: Vec<watch::Receiver<Progress>>,
 }
 
 /// Called before a piece of WAL is sent to a standby, with the time at which reading it began. Returns the traced
@@ -85,6 +88,20 @@ impl Upstream {
     /// Sets the data that other nodes and backups can copy; `None` if there is none.
     pub fn set_data_source(&self, source: Option<DataSource>) {
         self.lock().data_source = source;
+    }
+
+    /// Returns the progress of a new base backup, which this node reports until the sender is dropped.
+    pub fn track_backup(&self) -> watch::Sender<Progress> {
+        let (sender, progress) = watch::channel(Progress::default());
+        self.lock().backups.push(progress);
+        sender
+    }
+
+    /// The base backups that are running.
+    pub fn backups(&self) -> Vec<Progress> {
+        let mut state = self.lock();
+        state.backups.retain(|progress| progress.has_changed().is_ok());
+        state.backups.iter().map(WatchExt::get).collect()
     }
 
     /// Called before the engine is closed.
@@ -209,7 +226,7 @@ impl UpstreamHooks for Upstream {
         let id = ConnectionId::new(state.next_connection);
         drop(state);
         if let Some(sync) = sync {
-            sync.connected(id, standby.node, standby.incarnation, standby.damage_epoch);
+            sync.connected(id, standby);
         }
         Some(id)
     }

@@ -1,0 +1,49 @@
+//! What the archiver of a node tells about its work.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::Instant;
+use understudy_rules::archive::ArchiveProgress;
+
+use super::RETRY_MAX;
+
+/// The columns of PostgreSQL's pg_stat_archiver, and how far the archive reaches. Counts begin at the start of the
+/// process.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct ArchiveStatus {
+    /// `None` if it is unknown, or if WAL is not archived.
+    pub progress: Option<ArchiveProgress>,
+    pub archived: u64,
+    /// The file name; empty if there is none.
+    pub last_archived: String,
+    /// Unix time in milliseconds; 0 if nothing was archived.
+    pub last_archived_ms: i64,
+    pub failed: u64,
+    /// Why the last attempt failed, or that the current one hangs; `None` if it succeeded.
+    pub error: Option<String>,
+    /// Unix time in milliseconds; 0 if nothing failed.
+    pub last_failed_ms: i64,
+    /// The name of the file that was due at the last failure; empty if none was.
+    pub last_failed: String,
+    /// When the counts began, Unix time in milliseconds.
+    pub since_ms: i64,
+}
+
+pub(super) fn clear_error(status: &mut ArchiveStatus) -> bool {
+    status.error.take().inspect(|_| tracing::info!("archiving works again")).is_some()
+}
+
+/// Shows from `patience` on how long the command has run. It is not ended, because it might leave a part of the file.
+pub(super) async fn report_hang(status: watch::Sender<ArchiveStatus>, patience: Duration) -> Infallible {
+    let began = Instant::now();
+    tokio::time::sleep(patience).await;
+    tracing::warn!(running_s = patience.as_secs(), "archive_command hangs: the wal is kept until it ends");
+    loop {
+        let seconds = began.elapsed().as_secs();
+        let error = format!("archive_command hangs: it has run for {seconds} s; if you end it, it is run again");
+        status.send_modify(|status| status.error = Some(error));
+        tokio::time::sleep(RETRY_MAX).await;
+    }
+}
