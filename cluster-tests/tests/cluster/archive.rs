@@ -6,13 +6,12 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use cluster_tests::audit::{segment_size, timelines};
 use cluster_tests::cluster::{Cluster, Options, WAIT_MAX};
-use cluster_tests::network::{Fault, Network};
 use cluster_tests::scenario::Scenario;
 use cluster_tests::view::View;
 use understudy_api::v1;
 use understudy_wal::segment::{parse_segment_file_name, segment_file_name_at};
 
-use crate::seeding::{self, ASKED, SEEDED, fill, options_with_little_wal, stop_n3_until_its_wal_is_removed};
+use crate::seeding::{ASKED, SEEDED, fill, options_with_little_wal, stop_n3_until_its_wal_is_removed};
 use crate::wal::understudy;
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -218,22 +217,4 @@ async fn a_standby_reads_archived_wal_that_its_upstream_has_removed() -> Result<
     ensure!(log.contains("read wal from the archive") && !log.contains(ASKED), "n3 was seeded");
     scenario.verdict().await?;
     Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_standby_that_is_cut_off_follows_the_archive() -> Result<()> {
-    let nodes = ["n1", "n2", SEEDED];
-    let Some(network) = Network::for_test(&nodes)? else { return Ok(()) };
-    let cluster = Cluster::start(&seeding::options().network(&network)).await?;
-    let archive = Archive::begin(&cluster).await?;
-    let cut = Fault::isolated(SEEDED, &nodes[..2]);
-    network.apply(&cut)?;
-    fill(&cluster, "cut", 5).await?;
-    archive.wait_complete(&cluster).await?;
-    let reached = archive.status(&cluster).await?.reached_lsn;
-    let has_all = |view: &View| (view.applied().get(SEEDED)?.get() >= reached).then_some(());
-    cluster.wait_for("n3 to read the archive", WAIT_MAX, has_all).await?;
-    network.heal(&cut)?;
-    cluster.wait_rejoined(SEEDED, WAIT_MAX).await?;
-    cluster.finish().await
 }

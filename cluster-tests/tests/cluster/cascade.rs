@@ -1,13 +1,16 @@
 //! Standbys that stream from other standbys.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use cluster_tests::cluster::{Cluster, Options, WAIT_MAX};
+use cluster_tests::network::{Fault, Network};
 use cluster_tests::scenario::{SOME, Scenario, caught_up};
 use cluster_tests::view::{View, member};
 use understudy_api::v1::MemberState;
 use understudy_types::Lsn;
 
+use crate::archive::Archive;
 use crate::members::at;
+use crate::seeding::fill;
 
 async fn wait_source(cluster: &Cluster, is_relayed: bool) -> Result<()> {
     let streams = |view: &View| {
@@ -38,6 +41,11 @@ async fn a_cascading_standby_outlives_its_relay_and_the_primary_and_can_take_ove
     wait_commits(&scenario, true).await?;
     let status = at(&scenario.cluster, &["status"]).await?;
     ensure!(status.contains("streaming from n3"), "{status}");
+    let receivers = scenario.cluster.client(&scenario.primary().await?, WAIT_MAX).replication().await?.receivers;
+    let n4 = receivers.iter().find(|receiver| receiver.name == "n4").context("the receiver of n4")?;
+    ensure!(n4.sender == "n3" && n4.sender_address == scenario.cluster.peer_address("n3"), "{n4:?}");
+    ensure!(n4.start.is_some_and(|start| start.lsn < n4.sender_end_lsn), "{n4:?}");
+    ensure!(n4.last_message_ago.is_some() && n4.last_reply_ago.is_some() && n4.problem.is_empty(), "{n4:?}");
 
     scenario.cluster.freeze("n3")?;
     scenario.cluster.exclude("n3");
@@ -69,5 +77,31 @@ async fn commits_do_not_count_a_cascading_standby() -> Result<()> {
         |view: &View| view.primary().filter(|primary| !primary.writable && !primary.sync_problem.is_empty()).map(drop);
     cluster.wait_for("commits to wait", WAIT_MAX, waits).await?;
     ensure!(at(&cluster, &["put", "key", "value", "--timeout", "1s"]).await.is_err(), "it was acknowledged");
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_standby_that_is_cut_off_follows_the_archive_and_relays_its_wal() -> Result<()> {
+    let nodes = ["n1", "n2", "w", "relay", "leaf"];
+    let Some(network) = Network::for_test(&nodes)? else { return Ok(()) };
+    let never = &["--failover-priority", "0"];
+    let options = Options { names: nodes.map(str::to_owned).to_vec(), ..Options::default() }.network(&network);
+    let options = options.node("w", &["--witness"]).node("relay", never).node("leaf", never);
+    let cluster = Cluster::start(&options.node("leaf", &["--upstream", "relay"])).await?;
+    let archive = Archive::begin(&cluster).await?;
+    let cut = Fault::isolated("relay", &nodes[..3]).and(Fault::isolated("leaf", &nodes[..3]));
+    network.apply(&cut)?;
+    fill(&cluster, "cut", 5).await?;
+    archive.wait_complete(&cluster).await?;
+    let reached = archive.status(&cluster).await?.reached_lsn;
+    let has_all = |view: &View| {
+        let leaf = member(view.answer("leaf")?, "leaf")?;
+        (leaf.apply_lsn >= reached && leaf.receiver.as_ref()?.sender == "relay").then_some(())
+    };
+    cluster.wait_for("the leaf to have the archived WAL", WAIT_MAX, has_all).await?;
+    network.heal(&cut)?;
+    cluster.wait_settled().await?;
+    let has_read = |name| cluster.log(name).contains("read wal from the archive");
+    ensure!(has_read("relay") && !has_read("leaf"), "{}", cluster.log_ends());
     cluster.finish().await
 }
