@@ -2,53 +2,73 @@
 
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
+use std::pin::Pin;
 use std::process::{Command, Stdio};
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Wake, Waker};
 
 use tokio::sync::watch;
 use understudy_backup::new_cluster;
-use understudy_backup::restore::{Progress, Request, Target, Then, restore};
-use understudy_types::WatchReceiverExt;
+use understudy_backup::restore::{Progress, Request, Target, Then, is_begun, restore};
 
 use crate::cluster::{Cluster, content_of};
 
 const DIR: &str = "UNDERSTUDY_RESTORE_TEST_DIR";
 const REQUEST: &str = "UNDERSTUDY_RESTORE_TEST_REQUEST";
+const REPORTS: &str = "UNDERSTUDY_RESTORE_TEST_REPORTS";
+const KILL_ME: &str = "kill me";
 
-/// The process to kill. It does nothing unless the test below started it.
-#[tokio::test(flavor = "multi_thread")]
-async fn child() {
-    let (Ok(dir), Ok(request)) = (std::env::var(DIR), std::env::var(REQUEST)) else { return };
-    let request: Request = serde_json::from_str(&request).unwrap();
-    let (progress, mut seen) = watch::channel(Progress::default());
-    tokio::spawn(async move {
-        while seen.changed().await.is_ok() {
-            println!("\nprogress {:?}", seen.get_and_update().phase);
-        }
-    });
-    restore(&request, Then::Promote, &PathBuf::from(dir), &progress).await.unwrap();
+/// Polls a future on the thread that wakes it. The future so sees every value of a watch, and can hold up its sender.
+struct Inline(Mutex<Pin<Box<dyn Future<Output = ()> + Send>>>);
+
+impl Wake for Inline {
+    fn wake(self: Arc<Self>) {
+        let waker = Waker::from(Arc::clone(&self));
+        assert!(self.0.lock().unwrap().as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
+    }
 }
 
-/// Starts the child and kills it after `lines` reports of its progress. Returns whether it was complete before.
-fn run_and_kill(dir: &Path, request: &str, lines: usize) -> bool {
+/// The process to kill. It does nothing unless the test below started it.
+///
+/// After the given number of progress reports, it asks to be killed and continues. It does not pass the next report, so a kill that
+/// comes late still meets an unfinished restore.
+#[tokio::test(flavor = "multi_thread")]
+async fn child() {
+    let [Ok(dir), Ok(request), Ok(reports)] = [DIR, REQUEST, REPORTS].map(std::env::var) else { return };
+    let (request, reports): (Request, usize) = (serde_json::from_str(&request).unwrap(), reports.parse().unwrap());
+    let (progress, mut seen) = watch::channel(Progress::default());
+    let counting = async move {
+        for _ in 0..reports {
+            seen.changed().await.unwrap();
+        }
+        println!("\n{KILL_ME}");
+        seen.changed().await.unwrap();
+        // The input ends only if the test has ended.
+        std::io::stdin().read_line(&mut String::new()).unwrap();
+    };
+    Arc::new(Inline(Mutex::new(Box::pin(tokio::task::unconstrained(counting))))).wake();
+    restore(&request, Then::Promote, &PathBuf::from(dir), &progress).await.unwrap();
+    // Dropping the sender would wake the count.
+    std::mem::forget(progress);
+}
+
+/// Starts the child and kills it after `reports` reports of its progress. Returns whether the restore was complete before.
+fn run_and_kill(dir: &Path, request: &str, reports: usize) -> bool {
     let mut child = Command::new(std::env::current_exe().unwrap())
         .args(["--exact", "killed::child", "--nocapture"])
+        .envs([(REQUEST, request), (REPORTS, &reports.to_string())])
         .env(DIR, dir)
-        .env(REQUEST, request)
+        .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
-    let mut reported = 0;
-    for line in BufReader::new(child.stdout.take().unwrap()).lines() {
-        if line.unwrap().starts_with("progress") {
-            reported += 1;
-            if reported == lines {
-                child.kill().unwrap();
-            }
-        }
+    let mut output = BufReader::new(child.stdout.take().unwrap()).lines();
+    let asked = output.any(|line| line.unwrap() == KILL_ME);
+    if asked {
+        child.kill().unwrap();
     }
-    let ended = child.wait().unwrap().success();
-    assert!(ended || reported >= lines, "the child failed");
-    ended
+    assert!(child.wait().unwrap().success() || asked, "the child failed");
+    !is_begun(dir)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -75,7 +95,7 @@ async fn a_restore_that_is_killed_at_any_moment_continues() {
 
     let dir = tempfile::tempdir().unwrap();
     let mut kills = 0;
-    while !run_and_kill(dir.path(), &text, 1 + 2 * kills) {
+    while !run_and_kill(dir.path(), &text, 1 + kills) {
         kills += 1;
     }
     assert!(kills >= 5, "killed {kills} times");
