@@ -5,7 +5,7 @@
 //! |---|---|
 //! | half of `max_wal_size`, or a quarter of the free space, applied since the last checkpoint | checkpoint |
 //! | `checkpoint_timeout` after the last checkpoint, if anything was applied since | checkpoint |
-//! | a setting, the GC horizon or the needs of other nodes have changed, or the disk is getting full | removal |
+//! | a setting, the GC horizon, the oldest slot, the needs of other nodes or the free space have changed | removal |
 //!
 //! A checkpoint flushes the store, so that redo starts at the position applied by then. A removal of old WAL follows.
 //! On a standby this is PostgreSQL's restartpoint. Both work the same way here, because a checkpoint writes nothing
@@ -37,15 +37,16 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 use understudy_rules::disk::DiskSpace;
-use understudy_rules::retention::{RetentionNeeds, retention_floor, watch_floor};
+use understudy_rules::retention::{Bound, REMOVAL_MEASURED_MS, RetentionNeeds, WalUsage, retention_floor};
 use understudy_rules::settings::Settings;
 use understudy_types::{Lsn, SegmentNo, SegmentSize, WatchExt, WatchReceiverExt};
 
+use crate::catalog::Catalog;
 use crate::error::EngineFailure;
 use crate::shared::Shared;
 
-/// How often to check while much of the written WAL is not applied yet.
-const BEHIND_INTERVAL: Duration = Duration::from_secs(1);
+/// How often to check while much of the written WAL is not applied yet, or a removal is not measured yet.
+const BEHIND_INTERVAL: Duration = Duration::from_millis(REMOVAL_MEASURED_MS);
 
 /// The least amount of applied WAL that triggers a checkpoint, however little space is free.
 const TRIGGER_BYTES_MIN: u64 = 1 << 20;
@@ -55,7 +56,7 @@ const TRIGGER_BYTES_MIN: u64 = 1 << 20;
 pub struct RetentionSettings {
     /// `wal_keep_size`: at least this much of the end of the WAL is kept.
     pub wal_keep_size_bytes: u64,
-    /// `max_slot_wal_keep_size`: at most this much WAL is kept for watches.
+    /// `max_slot_wal_keep_size`: at most this much WAL is kept for watches, slots and other members.
     pub max_slot_wal_keep_size_bytes: u64,
     /// `max_wal_size`: once half of it was applied since the last checkpoint, the next one starts.
     pub max_wal_size_bytes: u64,
@@ -96,8 +97,11 @@ pub struct Retention {
     pub oldest: Lsn,
     /// Size of the WAL from `oldest` to the flush LSN.
     pub wal_bytes: u64,
-    /// WAL is kept for watches from here on, as far as this node has it; `None` if none is kept for them.
-    pub watch_floor: Option<Lsn>,
+    /// WAL is kept for watches, slots and other members from here on, as far as this node has it; `None` if none is kept
+    /// for them.
+    pub consumer_floor: Option<Lsn>,
+    /// How much WAL fits on the disk; `None` before the first removal was considered.
+    pub fitting_bytes: Option<u64>,
 }
 
 pub(crate) struct Checkpointer {
@@ -105,6 +109,8 @@ pub(crate) struct Checkpointer {
     settings: watch::Receiver<Option<RetentionSettings>>,
     holds: watch::Receiver<BTreeMap<u64, Lsn>>,
     horizon: watch::Receiver<Lsn>,
+    catalog: watch::Receiver<Arc<Catalog>>,
+    members: watch::Receiver<Option<Lsn>>,
     space: watch::Receiver<DiskSpace>,
     stopping: watch::Receiver<bool>,
     segment: watch::Receiver<SegmentNo>,
@@ -112,6 +118,8 @@ pub(crate) struct Checkpointer {
     last_at: Instant,
     /// Distances of the last two checkpoints from the one before each, in bytes.
     distances: [u64; 2],
+    usage: WalUsage,
+    started_at: Instant,
     runtime: tokio::runtime::Runtime,
 }
 
@@ -124,12 +132,16 @@ impl Checkpointer {
             settings: shared.retention_settings.subscribe(),
             holds: shared.wal_holds.subscribe(),
             horizon: shared.horizon.subscribe(),
+            catalog: shared.catalog.subscribe(),
+            members: shared.members_need.subscribe(),
             space: shared.space.subscribe(),
             stopping: shared.stopping.subscribe(),
             segment: wal.segment(),
             last: durable.max(shared.config.segment_size.log_start()),
             last_at: Instant::now(),
             distances: [0; 2],
+            usage: WalUsage::default(),
+            started_at: Instant::now(),
             runtime: tokio::runtime::Builder::new_current_thread().enable_time().build()?,
             shared,
         })
@@ -150,20 +162,32 @@ impl Checkpointer {
         let settings = given.unwrap_or_default();
         self.segment.mark_unchanged();
         let is_done = !self.is_due(&settings) || self.checkpoint()?;
-        // Read only now, because a checkpoint may take long.
+        // Read only now, because a checkpoint may take long. The store may be durable beyond the visible position for a
+        // moment, and only the slots up to that position are certain to be in the catalog that is read afterwards.
+        let redo = self.shared.retention.get().checkpoint_lsn.min(self.shared.visible_now().lsn);
+        let (slots, seen) = (self.catalog.with(|catalog| catalog.slots_need()), self.space.get());
         let held_from = self.holds.get_and_update().values().min().copied();
-        let (horizon, seen) = (self.horizon.get_and_update(), self.space.get());
+        let needed = slots.into_iter().chain(self.members.get_and_update());
+        let needed = needed.fold(self.horizon.get_and_update(), Lsn::min);
         if given.is_some() {
-            self.remove_wal(&settings, held_from, horizon, &seen)?;
+            self.remove_wal(&settings, redo, held_from, needed, &seen)?;
         }
-        let wait = if is_done { self.sleep_time(&settings) } else { BEHIND_INTERVAL };
-        let Self { settings, holds, horizon, space, stopping, segment, runtime, .. } = self;
-        let limits = |space: &DiskSpace| (space.refuses_writes, space.allows_wal_for_watches());
+        let mut wait = if is_done { self.sleep_time(&settings) } else { BEHIND_INTERVAL };
+        if self.usage.has_recent_removals() || redo < self.shared.retention.get().checkpoint_lsn {
+            wait = wait.min(BEHIND_INTERVAL);
+        }
+        let size = self.shared.config.segment_size;
+        let segment_of = |lsn: Option<Lsn>| lsn.map(|lsn| size.segment_of(lsn));
+        let room_segments = |space: &DiskSpace| space.room_for_wal().div_euclid(size.get().cast_signed());
+        let limits = |space: &DiskSpace| (space.refuses_writes, room_segments(space));
+        let Self { settings, holds, horizon, catalog, members, space, stopping, segment, runtime, .. } = self;
         runtime.block_on(async {
             tokio::select! {
                 _ = settings.changed() => {}
                 _ = holds.changed() => {}
                 _ = horizon.changed() => {}
+                _ = catalog.wait_for(|catalog| segment_of(catalog.slots_need()) != segment_of(slots)) => {}
+                _ = members.changed() => {}
                 _ = space.wait_for(|space| limits(space) != limits(&seen)) => {}
                 _ = stopping.changed() => {}
                 _ = segment.changed() => {}
@@ -228,43 +252,42 @@ impl Checkpointer {
         Ok(true)
     }
 
+    /// Consumers need the WAL from `needed` on.
     fn remove_wal(
-        &self,
+        &mut self,
         settings: &RetentionSettings,
-        others: Option<Lsn>,
-        horizon: Lsn,
+        redo: Lsn,
+        holds: Option<Lsn>,
+        needed: Lsn,
         space: &DiskSpace,
     ) -> Result<(), EngineFailure> {
-        let Shared { wal, config, .. } = &*self.shared;
-        let (size, is_full) = (config.segment_size, space.refuses_writes);
-        let redo = self.shared.retention.get().checkpoint_lsn;
-        let wal_end = wal.flushed().get();
-        let watches = watch_floor(horizon, wal_end, settings.max_slot_wal_keep_size_bytes, space);
+        let Shared { wal, config, retention, .. } = &*self.shared;
+        let (size, wal_end) = (config.segment_size, wal.flushed().get());
+        let now_ms = || u64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let removable_spares = wal.spares().saturating_sub(wal.spares_ready()) as u64;
+        let bytes = wal_end.saturating_since(wal.first()) + removable_spares * size.get();
+        let fitting_bytes = self.usage.fitting_bytes(bytes, space, now_ms());
+        let consumers = Bound::new(settings.max_slot_wal_keep_size_bytes, fitting_bytes, size).floor(needed, wal_end);
         let wal_keep_size_bytes = settings.wal_keep_size_bytes;
-        let needs = RetentionNeeds { redo, wal_end, wal_keep_size_bytes, watches, others };
-        let floor = retention_floor(&needs);
-        // On a full disk, the files kept for reuse are removed, too.
-        if !is_full && size.segment_of(floor) <= size.segment_of(wal.first()) {
-            self.publish(watches);
-            return Ok(());
+        let floor = retention_floor(&RetentionNeeds { redo, wal_end, wal_keep_size_bytes, consumers, holds });
+        // On a tight disk, the files kept for reuse go first.
+        let is_tight = space.room_for_wal() < 0;
+        let mut count = 0;
+        if size.segment_of(floor) > size.segment_of(wal.first()) || (is_tight && removable_spares > 0) {
+            let spares_max = if is_tight { 0 } else { spares_max(size, self.trigger_bytes(settings), self.distances) };
+            let removal = wal.remove_before(floor, spares_max)?;
+            self.usage.on_removed(bytes, now_ms());
+            count = removal.removed + removal.recycled;
         }
-        let spares_max = if is_full { 0 } else { spares_max(size, self.trigger_bytes(settings), self.distances) };
-        let removal = wal.remove_before(floor, spares_max)?;
-        let count = removal.removed + removal.recycled;
-        self.shared.retention.send_modify(|retention| retention.segments_removed += count as u64);
-        self.publish(watches);
-        Ok(())
-    }
-
-    fn publish(&self, watch_floor: Option<Lsn>) {
-        let wal = &self.shared.wal;
         let (oldest, end) = (wal.first(), wal.flushed().get());
-        self.shared.retention.send_if_modified(|retention| {
-            let moved = (retention.oldest, retention.watch_floor) != (oldest, watch_floor);
-            (retention.oldest, retention.watch_floor) = (oldest, watch_floor);
-            retention.wal_bytes = end.saturating_since(oldest);
+        retention.send_if_modified(|retention| {
+            let moved = count > 0 || (retention.oldest, retention.consumer_floor) != (oldest, consumers);
+            (retention.oldest, retention.consumer_floor) = (oldest, consumers);
+            (retention.wal_bytes, retention.fitting_bytes) = (end.saturating_since(oldest), Some(fitting_bytes));
+            retention.segments_removed += count as u64;
             moved
         });
+        Ok(())
     }
 }
 

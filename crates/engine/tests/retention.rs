@@ -8,10 +8,13 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use common::*;
-use understudy_engine::{Engine, EngineFailure, Retention, RetentionSettings};
+use understudy_engine::{
+    Action, Author, Engine, EngineFailure, Request, Retention, RetentionSettings, Slot, SlotAction,
+};
 use understudy_rules::disk::DiskSpace;
+use understudy_rules::retention::WalStatus;
 use understudy_store::Store;
-use understudy_types::{Lsn, SegmentNo};
+use understudy_types::{DurabilityLevel, Lsn, Position, SegmentNo, WatchExt};
 use understudy_wal::WalError;
 
 const MIB: u64 = 1 << 20;
@@ -108,7 +111,7 @@ async fn keeping_wal_for_watches(disk: &Disk) -> (Engine, RetentionSettings) {
     let end = fill(&engine, 8 * MIB).await;
     let settings = RetentionSettings { max_slot_wal_keep_size_bytes: 64 * MIB, ..settings() };
     engine.set_retention(settings);
-    let kept = wait_for_retention(&engine, "a pass", |retention| retention.watch_floor.is_some()).await;
+    let kept = wait_for_retention(&engine, "a pass", |retention| retention.consumer_floor.is_some()).await;
     assert_eq!((kept.checkpoint_lsn, kept.oldest), (end, SIZE.log_start()));
     (engine, settings)
 }
@@ -136,14 +139,97 @@ async fn wal_for_watches_is_kept_within_its_limit_until_the_horizon_passes_it() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn wal_for_watches_is_given_up_before_writes_are_refused() {
+async fn a_tight_disk_takes_only_the_missing_space_from_the_oldest_wal() {
     let disk = Disk::new();
     let (engine, _) = keeping_wal_for_watches(&disk).await;
-    let space = DiskSpace::with_reserve(100 * MIB).measured(190 * MIB);
+    let space = DiskSpace::with_reserve(100 * MIB).measured(198 * MIB);
     assert!(!space.refuses_writes);
     engine.set_space(space);
-    let kept = wait_for_retention(&engine, "a removal", |retention| retention.oldest >= boundary(7)).await;
-    assert_eq!(kept.watch_floor, None);
+    let kept = wait_for_retention(&engine, "a removal", |retention| retention.oldest > SIZE.log_start()).await;
+    assert_eq!(kept.oldest, boundary(3));
+    assert_eq!(engine.slot_status(boundary(2)).wal_status, WalStatus::Lost);
+    assert_eq!(engine.slot_status(boundary(8)).wal_status, WalStatus::Reserved);
+
+    // A full disk still keeps the last segments.
+    engine.set_space(space.measured(0));
+    wait_for_retention(&engine, "the rest gone", |retention| retention.oldest >= boundary(7)).await;
+    assert_eq!(engine.slot_status(engine.wal().end().lsn).wal_status, WalStatus::Reserved);
+}
+
+async fn change_slot(engine: &Engine, action: SlotAction) -> Position {
+    let action = Action::Slot("s".parse().unwrap(), Arc::new(action));
+    let request = Request { request_id: None, action, author: Author::ANYONE, level: DurabilityLevel::On, trace: None };
+    engine.execute(request, deadline()).await.unwrap().committed.position
+}
+
+/// Moves the GC horizon past the WAL so far, so that watches do not need it. The safe LSN must follow the flushes.
+async fn forget_history(engine: &Engine) {
+    let (end, mut horizon) = (engine.visible().get().lsn, engine.horizon());
+    engine.set_history_retention(Duration::from_millis(1));
+    tokio::time::timeout(NEVER, horizon.wait_for(|horizon| *horizon >= end)).await.unwrap().unwrap();
+}
+
+/// Waits for a checkpoint of all that is visible, after which the WAL is kept exactly from the segment of `from` on.
+async fn assert_kept_from(engine: &Engine, from: Lsn) {
+    let (end, start) = (engine.visible().get().lsn, SIZE.start_of(SIZE.segment_of(from)));
+    let kept = wait_for_retention(engine, "a removal", |kept| kept.checkpoint_lsn >= end && kept.oldest >= start).await;
+    assert_eq!(kept.oldest, start);
+}
+
+fn with_bound(max_slot_wal_keep_size_bytes: u64) -> RetentionSettings {
+    RetentionSettings { max_slot_wal_keep_size_bytes, checkpoint_timeout: Duration::from_millis(10), ..settings() }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_primary_and_a_standby_keep_the_wal_of_a_slot_until_it_moves_or_exceeds_the_bound() {
+    // INV-RETAIN.
+    let (upstream, disk) = (Disk::new(), Disk::new());
+    let (primary, standby) = (upstream.open_primary(), disk.open());
+    let _safe = follow_flush(&primary);
+    fill(&primary, MIB).await;
+    let created = change_slot(&primary, SlotAction::Create { slot: Slot::default(), slots_max: 1 }).await;
+    fill(&primary, 2 * MIB).await;
+    let later = primary.visible().get();
+    fill(&primary, 5 * MIB).await;
+    forget_history(&primary).await;
+    // The standby gets the slot and its WAL in one go, as it would from the archive.
+    standby.set_retention(with_bound(64 * MIB));
+    standby.begin_timeline(&primary.wal().history()).unwrap();
+    replicate(&primary, &standby);
+    make_all_safe(&standby).await;
+    primary.set_retention(with_bound(64 * MIB));
+    for engine in [&primary, &standby] {
+        assert_kept_from(engine, created.lsn).await;
+        assert_eq!(engine.slot_status(created.lsn).wal_status, WalStatus::Extended);
+    }
+
+    change_slot(&primary, SlotAction::Advance { position: later, is_lazy: false }).await;
+    assert_kept_from(&primary, later.lsn).await;
+    assert_eq!(primary.slot_status(later.lsn).wal_status, WalStatus::Reserved);
+
+    let hold = primary.hold_wal("a test", later.lsn);
+    primary.set_retention(with_bound(2 * MIB));
+    assert_eq!(primary.slot_status(later.lsn).wal_status, WalStatus::Unreserved);
+    drop(hold);
+    wait_for_retention(&primary, "the bound", |kept| kept.oldest > later.lsn).await;
+    assert_eq!(primary.slot_status(later.lsn).wal_status, WalStatus::Lost);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn wal_for_other_members_is_kept_within_the_bound() {
+    // INV-RETAIN.
+    let disk = Disk::new();
+    let engine = disk.open_primary();
+    let _safe = follow_flush(&engine);
+    let end = fill(&engine, 8 * MIB).await;
+    forget_history(&engine).await;
+    engine.set_members_need(Some(boundary(2).advance(100)));
+    engine.set_retention(with_bound(64 * MIB));
+    assert_kept_from(&engine, boundary(2)).await;
+    engine.set_retention(with_bound(end.saturating_since(boundary(4))));
+    assert_kept_from(&engine, boundary(4)).await;
+    engine.set_members_need(None);
+    wait_for_retention(&engine, "the rest gone", |retention| retention.oldest >= boundary(7)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

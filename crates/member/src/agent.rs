@@ -221,11 +221,14 @@ impl Agent {
         self.progress.check(engine, self.orders.leadership.last_applied, &self.health, self.table.now_ms());
         if let Some(engine) = engine {
             engine.set_space(self.node.space.get());
+            // Before this step lets the engine receive WAL.
+            engine.set_apply_delay(self.apply_delay());
             self.update_primary();
             self.update_standby(engine);
             // A fetch ends with its election, or when its order is replaced.
             self.tasks.cancel_fetch_unless(self.orders.fetch);
             self.repair.hold_wal_for_others(engine, &self.cluster, &self.table);
+            self.keep_wal_for_members(engine);
             self.update_archive(engine);
             self.hold_history_for_scans(engine);
             self.repair.continue_seeding(
@@ -259,6 +262,12 @@ impl Agent {
         self.publish_view(engine, Arc::clone(&report), now);
         self.publisher.publish(&self.node.outgoing, report, self.leader.as_ref().and_then(|leader| leader.order));
         self.swap_data_if_seeded();
+    }
+
+    fn apply_delay(&self) -> Duration {
+        let member = self.cluster.members.get(&self.node.me.node_id);
+        // A removed node keeps its delay.
+        self.node.tags.with(|own| member.map_or(own, |member| &member.tags).apply_delay_with(own))
     }
 
     fn update_primary(&mut self) {

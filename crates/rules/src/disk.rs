@@ -2,7 +2,7 @@
 //!
 //! | free space | effect |
 //! |---|---|
-//! | below twice the reserve | no WAL is kept for watches |
+//! | below twice the reserve | WAL for watches, slots and other members is given up, as far as space is missing |
 //! | below the reserve and a quarter | backups end, because they keep files that the store has removed |
 //! | below the reserve | a primary refuses writes; every node removes its reserve file |
 //! | below half of the reserve | a standby stops receiving WAL and cannot be seeded |
@@ -36,12 +36,20 @@ pub struct DiskSpace {
     pub refuses_writes: bool,
     /// There is too little space to receive WAL from a primary.
     pub refuses_wal: bool,
+    /// [`Self::room_for_wal`] of the WAL's own disk; `None` if it has none. Other nodes are not told.
+    pub wal_disk_room_bytes: Option<i64>,
 }
 
 impl Default for DiskSpace {
     /// Nothing is known yet, so nothing is refused.
     fn default() -> Self {
-        Self { free_bytes: u64::MAX, reserve_bytes: 0, refuses_writes: false, refuses_wal: false }
+        Self {
+            free_bytes: u64::MAX,
+            reserve_bytes: 0,
+            refuses_writes: false,
+            refuses_wal: false,
+            wal_disk_room_bytes: None,
+        }
     }
 }
 
@@ -78,9 +86,11 @@ impl DiskSpace {
         self.free_bytes >= self.needed_for_backups()
     }
 
-    /// Whether there is room for WAL that only watches need. That WAL goes well before writes are refused.
-    pub fn allows_wal_for_watches(&self) -> bool {
-        self.free_bytes / 2 >= self.reserve_bytes
+    /// How many more bytes of WAL may be kept for watches, slots and other members; negative if that many must go. This WAL
+    /// leaves twice the reserve free, so it goes well before writes are refused.
+    pub fn room_for_wal(&self) -> i64 {
+        let signed = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
+        self.wal_disk_room_bytes.unwrap_or(signed(self.free_bytes) - signed(self.reserve_bytes.saturating_mul(2)))
     }
 
     /// Whether this node has clearly more space than `other` and could accept writes for a while. The margin prevents
@@ -149,10 +159,11 @@ mod tests {
     }
 
     #[test]
-    fn watches_lose_their_wal_before_anything_else_is_refused() {
-        let space = |free_mib: u64| DiskSpace::with_reserve(100 * MIB).measured(free_mib * MIB);
-        assert!(DiskSpace::default().allows_wal_for_watches() && space(200).allows_wal_for_watches());
-        assert!(!space(199).allows_wal_for_watches() && space(199).allows_backups());
+    fn wal_for_consumers_goes_before_anything_is_refused() {
+        let space = |free_bytes| DiskSpace::with_reserve(100).measured(free_bytes);
+        assert_eq!([space(230), space(200), space(199)].map(|space| space.room_for_wal()), [30, 0, -1]);
+        assert!(space(199).allows_backups());
+        assert_eq!(DiskSpace::default().room_for_wal(), i64::MAX);
     }
 
     #[test]

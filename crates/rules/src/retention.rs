@@ -3,22 +3,29 @@
 //! | needed by | from |
 //! |---|---|
 //! | redo after a crash | the position up to which the store is durable |
-//! | `wal_keep_size` | this many bytes before the end, for standbys that return |
-//! | watches | the GC horizon, but at most `max_slot_wal_keep_size` before the end, and only while the disk has room |
-//! | others, such as nodes that are being seeded | the lowest LSN that they have requested |
+//! | `wal_keep_size` | this many bytes before the end |
+//! | holds: the archive, seeds, backups | the lowest LSN that they have requested |
+//! | consumers: watches, slots, other members | the GC horizon, the oldest slot and [`members_need`], within a [`Bound`] |
 //!
 //! ```text
-//! others need 0/05800000   redo 0/09000000   the WAL ends at 0/0A000000, 16 MiB are kept
+//! a hold at 0/05800000   redo 0/09000000   the WAL ends at 0/0A000000, 16 MiB are kept
 //! floor = min(0/05800000, 0/09000000, 0/0A000000 - 0/01000000) = 0/05800000
 //! ```
 //!
 //! The checkpointer of the engine runs this on every node, in every role. The WAL is removed in whole segments below
-//! the floor, so up to one segment more is kept. If the store has nothing durable, or another user requested an invalid
-//! LSN, all WAL is kept.
+//! the floor, so up to one segment more is kept. If the store has nothing durable, or a hold is at an invalid LSN, all
+//! WAL is kept.
 
-use understudy_types::Lsn;
+use std::collections::VecDeque;
+
+use understudy_types::{Lsn, NodeId, SegmentSize};
 
 use crate::disk::DiskSpace;
+use crate::observation::WalReport;
+use crate::state::ClusterState;
+
+/// After this time, the measured free space shows a removal of WAL.
+pub const REMOVAL_MEASURED_MS: u64 = 1_000;
 
 /// The input of [`retention_floor`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,86 +36,152 @@ pub struct RetentionNeeds {
     pub wal_end: Lsn,
     /// The setting `wal_keep_size`: at least this much WAL is kept.
     pub wal_keep_size_bytes: u64,
-    /// See [`watch_floor`].
-    pub watches: Option<Lsn>,
-    /// The lowest LSN from which others need WAL; `None` if there are none.
-    pub others: Option<Lsn>,
+    /// See [`Bound::floor`].
+    pub consumers: Option<Lsn>,
+    /// The lowest LSN of all holds; `None` if there are none.
+    pub holds: Option<Lsn>,
 }
 
 /// The lowest LSN that is still needed. All WAL from here on must be kept.
 pub fn retention_floor(needs: &RetentionNeeds) -> Lsn {
-    let RetentionNeeds { redo, wal_end, wal_keep_size_bytes, watches, others } = *needs;
+    let RetentionNeeds { redo, wal_end, wal_keep_size_bytes, consumers, holds } = *needs;
     let kept = Lsn::new(wal_end.get().saturating_sub(wal_keep_size_bytes));
-    watches.into_iter().chain(others).fold(redo.min(kept), Lsn::min)
+    consumers.into_iter().chain(holds).fold(redo.min(kept), Lsn::min)
 }
 
-/// The LSN from which WAL is kept for watches; `None` if none is kept. A client can read at any position from the GC
-/// horizon on, and must be able to watch what has changed since. `bytes_max` is the setting `max_slot_wal_keep_size`.
-pub fn watch_floor(horizon: Lsn, wal_end: Lsn, bytes_max: u64, space: &DiskSpace) -> Option<Lsn> {
-    let bound = Lsn::new(wal_end.get().saturating_sub(bytes_max));
-    (bytes_max > 0 && space.allows_wal_for_watches()).then_some(horizon.max(bound))
+/// How much of the end of the WAL is kept for consumers at most.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Bound {
+    pub bytes: u64,
+}
+
+impl Bound {
+    /// `fitting_bytes` is from [`WalUsage::fitting_bytes`]. Even a full disk keeps one segment, so that a consumer is
+    /// not lost only because a segment has just ended.
+    pub fn new(max_slot_wal_keep_size_bytes: u64, fitting_bytes: u64, segment_size: SegmentSize) -> Self {
+        Self { bytes: max_slot_wal_keep_size_bytes.min(fitting_bytes.max(segment_size.get())) }
+    }
+
+    /// The LSN from which WAL is kept for consumers that need it from `needed` on; `None` if none is kept.
+    pub fn floor(self, needed: Lsn, wal_end: Lsn) -> Option<Lsn> {
+        (self.bytes > 0).then(|| needed.max(Lsn::new(wal_end.get().saturating_sub(self.bytes))))
+    }
+}
+
+/// Tells how much WAL fits on the disk: what its files occupy, plus the room that is left or minus what is missing.
+///
+/// The free space is measured only from time to time. Until it shows a removal, the removed files count as present.
+/// Otherwise the same missing space would cause one removal after the other.
+#[derive(Debug, Clone, Default)]
+pub struct WalUsage {
+    /// The time of each recent removal, and the size of the files before it.
+    removals: VecDeque<(u64, u64)>,
+}
+
+impl WalUsage {
+    /// Called after a removal that began with files of `bytes_before`.
+    pub fn on_removed(&mut self, bytes_before: u64, now_ms: u64) {
+        self.removals.push_back((now_ms, bytes_before));
+    }
+
+    /// `bytes` is the present size of the files.
+    pub fn fitting_bytes(&mut self, bytes: u64, space: &DiskSpace, now_ms: u64) -> u64 {
+        self.removals.retain(|(at_ms, _)| now_ms.saturating_sub(*at_ms) < REMOVAL_MEASURED_MS);
+        let measured = self.removals.iter().map(|(_, before)| *before).fold(bytes, u64::max);
+        measured.saturating_add_signed(space.room_for_wal())
+    }
+
+    /// Whether [`Self::fitting_bytes`] may still fall as time passes.
+    pub fn has_recent_removals(&self) -> bool {
+        !self.removals.is_empty()
+    }
+}
+
+/// What a node last heard of the WAL of another member.
+#[derive(Debug, Clone, Copy)]
+pub struct HeardWal<'a> {
+    pub wal: &'a WalReport,
+    pub is_away: bool,
+}
+
+/// The lowest LSN at which another member may continue to stream; `None` if no member needs WAL from this node, whose own
+/// WAL begins at `oldest`. The LSN is invalid if the position of a member is unknown, for example after a restart.
+///
+/// Every data node keeps this WAL, because each may be the upstream after the next failover.
+pub fn members_need<'a>(
+    state: &ClusterState,
+    me: NodeId,
+    oldest: Lsn,
+    heard: impl Fn(NodeId) -> Option<HeardWal<'a>>,
+) -> Option<Lsn> {
+    if !state.members.contains_key(&me) {
+        // This node may not have learned the members yet.
+        return Some(Lsn::INVALID);
+    }
+    let need = |node| {
+        let Some(HeardWal { wal, is_away }) = heard(node) else { return Some(Lsn::INVALID) };
+        // A failover may take back what is not safe, and the member then streams from before its end.
+        let from = wal.needed_from.unwrap_or(wal.flush_lsn.min(wal.safe_lsn));
+        // A member that runs may still get the missing WAL elsewhere.
+        let is_beyond = is_away && from.is_valid() && from < oldest;
+        (!is_beyond).then_some(from)
+    };
+    let others = state.members.iter().filter(|(node, member)| **node != me && !member.witness);
+    others.filter_map(|(node, _)| need(*node)).min()
+}
+
+/// Whether a node has the WAL of a slot, like `pg_replication_slots.wal_status`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum WalStatus {
+    /// The slot needs at most `max_wal_size`.
+    Reserved,
+    /// It needs more, and that is kept for it.
+    Extended,
+    /// Its WAL still exists, but is not kept for it any more.
+    Unreserved,
+    Lost,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct SlotStatus {
+    pub wal_status: WalStatus,
+    /// How much more WAL can be written before the slot is unreserved; zero if it is unreserved or lost.
+    pub safe_bytes: u64,
+    /// The WAL after the position of the slot; zero if it is lost.
+    pub retained_bytes: u64,
+}
+
+/// The input of [`slot_status`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct KeptWal {
+    pub segment_size: SegmentSize,
+    /// The first LSN that is still in the WAL.
+    pub oldest: Lsn,
+    pub end: Lsn,
+    pub bound: Bound,
+    pub wal_keep_size_bytes: u64,
+    pub max_wal_size_bytes: u64,
+}
+
+/// The status of a slot whose consumer needs the WAL after `lsn`.
+pub fn slot_status(lsn: Lsn, kept: &KeptWal) -> SlotStatus {
+    let size = kept.segment_size;
+    let lsn = lsn.max(size.log_start());
+    if lsn < kept.oldest {
+        return SlotStatus { wal_status: WalStatus::Lost, safe_bytes: 0, retained_bytes: 0 };
+    }
+    // The segment of the slot is removed only when the floor has passed all of it.
+    let segment_end = size.start_of(size.segment_of(lsn).next());
+    let kept_bytes = kept.bound.bytes.max(kept.wal_keep_size_bytes);
+    let safe_bytes = segment_end.get().saturating_add(kept_bytes).saturating_sub(kept.end.get());
+    let retained_bytes = kept.end.saturating_since(lsn);
+    let wal_status = match () {
+        () if safe_bytes == 0 => WalStatus::Unreserved,
+        () if retained_bytes <= kept.max_wal_size_bytes => WalStatus::Reserved,
+        () => WalStatus::Extended,
+    };
+    SlotStatus { wal_status, safe_bytes, retained_bytes }
 }
 
 #[cfg(test)]
-mod tests {
-    use proptest::prelude::*;
-
-    use super::*;
-
-    /// The definition, for a single byte.
-    fn is_needed(byte: u64, needs: &RetentionNeeds) -> bool {
-        let for_redo = byte >= needs.redo.get();
-        let for_keep_size = byte + needs.wal_keep_size_bytes >= needs.wal_end.get();
-        let for_others = needs.others.is_some_and(|from| byte >= from.get());
-        let for_watches = needs.watches.is_some_and(|from| byte >= from.get());
-        for_redo || for_keep_size || for_watches || for_others
-    }
-
-    proptest! {
-        /// INV-RETAIN: exactly the needed WAL is kept.
-        #[test]
-        fn the_floor_separates_needed_from_unneeded_wal(
-            redo in 0_u64..200,
-            wal_end in 0_u64..200,
-            wal_keep_size_bytes in 0_u64..250,
-            watches in proptest::option::of(0_u64..250),
-            others in proptest::option::of(0_u64..250),
-        ) {
-            let (redo, wal_end) = (Lsn::new(redo), Lsn::new(wal_end));
-            let (watches, others) = (watches.map(Lsn::new), others.map(Lsn::new));
-            let needs = RetentionNeeds { redo, wal_end, wal_keep_size_bytes, watches, others };
-            let floor = retention_floor(&needs).get();
-            for byte in 0..300 {
-                prop_assert_eq!(is_needed(byte, &needs), byte >= floor, "byte {} of {:?}", byte, needs);
-            }
-        }
-    }
-
-    #[test]
-    fn watches_keep_wal_from_the_horizon_within_the_limit_and_the_free_space() {
-        let floor = |horizon, bytes_max, free_bytes| {
-            let space = DiskSpace::with_reserve(100).measured(free_bytes);
-            watch_floor(Lsn::new(horizon), Lsn::new(1_000), bytes_max, &space).map(Lsn::get)
-        };
-        assert_eq!(floor(700, 500, 200), Some(700));
-        assert_eq!(floor(300, 500, 200), Some(500));
-        assert_eq!(floor(0, 5_000, 200), Some(0), "a young cluster has no horizon yet");
-        assert_eq!((floor(700, 0, 200), floor(700, 500, 199)), (None, None));
-    }
-
-    #[test]
-    fn each_need_can_determine_the_floor() {
-        let needs = RetentionNeeds {
-            redo: Lsn::new(900),
-            wal_end: Lsn::new(1_000),
-            wal_keep_size_bytes: 50,
-            watches: Some(Lsn::new(910)),
-            others: Some(Lsn::new(920)),
-        };
-        assert_eq!(retention_floor(&needs), Lsn::new(900));
-        assert_eq!(retention_floor(&RetentionNeeds { wal_keep_size_bytes: 300, ..needs }), Lsn::new(700));
-        assert_eq!(retention_floor(&RetentionNeeds { others: Some(Lsn::new(10)), ..needs }), Lsn::new(10));
-        assert_eq!(retention_floor(&RetentionNeeds { redo: Lsn::INVALID, ..needs }), Lsn::INVALID);
-        assert_eq!(retention_floor(&RetentionNeeds { wal_keep_size_bytes: u64::MAX, ..needs }), Lsn::INVALID);
-    }
-}
+mod tests;

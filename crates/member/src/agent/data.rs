@@ -110,6 +110,7 @@ impl Agent {
         let (node, wal_dir) = (self.node.me.node_id, self.node.config.data_dir.join("wal"));
         // Before the settings, with which the engine begins to remove WAL.
         self.archiving.open(&engine, WalSource::of(&engine, wal_dir.clone()));
+        self.keep_wal_for_members(&engine);
         apply_to_engine(&self.cluster.settings, &engine);
         apply_version(&self.cluster, &engine);
         self.node.upstream.set_source(Source::of(&engine, node));

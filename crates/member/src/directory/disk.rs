@@ -52,7 +52,7 @@ pub fn watch_space(
         let reserve_bytes = reserve_bytes.min(default_reserve(files.space(&wal_dir)?.total, segment_size));
         disks.push(Disk::new(files, wal_dir, reserve_bytes));
     }
-    let mut update = move || disks.iter_mut().map(Disk::update).reduce(tighter).unwrap_or_default();
+    let mut update = move || disks.iter_mut().map(Disk::update).reduce(combined).unwrap_or_default();
     let (space_tx, space) = watch::channel(update());
     // The runtime sets the pace, so that the measurements keep up with simulated time.
     let (tick, mut ticks) = mpsc::channel(1);
@@ -71,6 +71,11 @@ pub fn watch_space(
         }
     })?;
     Ok(space)
+}
+
+/// The space of a node with two disks. Removing WAL helps only on the disk that has it.
+fn combined(data: DiskSpace, wal: DiskSpace) -> DiskSpace {
+    DiskSpace { wal_disk_room_bytes: Some(wal.room_for_wal()), ..tighter(data, wal) }
 }
 
 /// The space that refuses more, or else has less room in relation to its reserve.
@@ -207,6 +212,14 @@ mod tests {
         ] {
             assert_eq!((tighter(tight, other), tighter(other, tight)), (tight, tight));
         }
+    }
+
+    #[test]
+    fn only_the_disk_of_the_wal_decides_how_much_wal_is_kept() {
+        let disk = |free| DiskSpace::with_reserve(100).measured(free);
+        let (data_is_full, wal_is_tight) = (combined(disk(0), disk(900)), combined(disk(900), disk(150)));
+        assert_eq!((data_is_full.refuses_writes, data_is_full.room_for_wal()), (true, 700));
+        assert_eq!((wal_is_tight.refuses_writes, wal_is_tight.room_for_wal()), (false, -50));
     }
 
     #[tokio::test]

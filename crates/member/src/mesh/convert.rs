@@ -154,7 +154,7 @@ fn peers_from_wire(peers: internal::PeerReport) -> PeerReport {
 }
 
 fn health_to_wire(health: &HealthReport) -> internal::HealthReport {
-    let DiskSpace { free_bytes, reserve_bytes, refuses_writes, refuses_wal } = health.space;
+    let DiskSpace { free_bytes, reserve_bytes, refuses_writes, refuses_wal, wal_disk_room_bytes: _ } = health.space;
     internal::HealthReport {
         damaged: health.damaged,
         damage_epoch: health.damage_epoch,
@@ -174,7 +174,7 @@ fn health_to_wire(health: &HealthReport) -> internal::HealthReport {
 fn health_from_wire(health: internal::HealthReport) -> HealthReport {
     let space = health.space.map_or_else(DiskSpace::default, |space| {
         let internal::DiskSpace { free_bytes, reserve_bytes, refuses_writes, refuses_wal } = space;
-        DiskSpace { free_bytes, reserve_bytes, refuses_writes, refuses_wal }
+        DiskSpace { free_bytes, reserve_bytes, refuses_writes, refuses_wal, wal_disk_room_bytes: None }
     });
     HealthReport {
         damaged: health.damaged,
