@@ -9,7 +9,7 @@
 //!   <------------------------- SeedChunk ...    the start of the WAL segment of the position, then the files
 //!   verifies and syncs them, creates seed/new
 //!   SeedWantWal, once per older segment ---->
-//!   <--------------------------- SeedWal ...    the WAL that it keeps for watches
+//!   <--------------------------- SeedWal ...    the WAL that it keeps for slots, watches and members
 //!   SeedFinished --------------------------->   removes the checkpoint
 //! ```
 //!
@@ -22,7 +22,7 @@
 //! | [`receive`] | one attempt to receive a seed | the seeded node |
 //! | [`writer`] | writes received files to disk and verifies them | the seeded node, on a blocking thread |
 //! | [`objects`] | the files that are already there, by digest, for the next attempt | the seeded node |
-//! | [`older_wal`] | the WAL from before the checkpoint, for watches | both |
+//! | [`older_wal`] | the WAL from before the checkpoint, for slots, watches and members | both |
 //! | [`swap`] | replaces the old data with the new, crash-safe | the seeded node, with a closed engine |
 //!
 //! The node keeps its old data until the new data is complete and synced (INV-REDO). The caller chooses the source, and

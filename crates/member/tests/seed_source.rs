@@ -123,6 +123,7 @@ impl Giant {
             reserve_bytes: 0,
             own_stores: Vec::new(),
             timeout_ms: 10_000,
+            needs_older_wal: true,
         };
         let (status, _) = watch::channel(SeedingStatus::default());
         let cancel = CancellationToken::new();

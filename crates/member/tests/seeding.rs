@@ -18,10 +18,14 @@ use understudy_backup::checkpoint::{Checkpoints, DataSource};
 use understudy_backup::seed::{
     SeedConfig, SeedError, SeedSender, SeedSenderSettings, Seeded, SeedingStatus, receive_seed, swap,
 };
-use understudy_engine::{Clock, Commit, Engine, EngineConfig, RetentionSettings, SystemClock};
+use understudy_engine::{
+    Action, Author, Clock, Commit, Engine, EngineConfig, Request, RetentionSettings, Slot, SlotAction, SystemClock,
+};
 use understudy_replication::{SenderSettings, ServingTimeline, Source};
 use understudy_store::{RocksConfig, RocksStore};
-use understudy_types::{DurabilityLevel, Lsn, NodeId, SystemId, TimelineHistory, TimelineId, TimelineSwitch, WatchExt};
+use understudy_types::{
+    DurabilityLevel, Lsn, NodeId, SystemId, TimelineHistory, TimelineId, TimelineSwitch, WatchExt, WatchReceiverExt,
+};
 use understudy_wal::{Op, RealFiles};
 
 const VALUE_BYTES: usize = 40_000;
@@ -96,6 +100,35 @@ impl Primary {
         end
     }
 
+    /// Returns the position of the slot.
+    async fn create_slot(&self, name: &str) -> Lsn {
+        let create = SlotAction::Create { slot: Slot::default(), slots_max: 2 };
+        let action = Action::Slot(name.parse().expect("a name"), Arc::new(create));
+        let request =
+            Request { request_id: None, action, author: Author::ANYONE, level: DurabilityLevel::On, trace: None };
+        let created = self.confirming(self.engine.execute(request, tokio::time::Instant::now() + TIMEOUT)).await;
+        created.expect("a slot").committed.position.lsn
+    }
+
+    /// Moves the GC horizon past the WAL so far, so that watches do not need it.
+    async fn forget_history(&self) {
+        let (end, mut horizon) = (self.engine.visible().get().lsn, self.engine.horizon());
+        self.engine.set_history_retention(Duration::from_millis(1));
+        self.confirming(until("the horizon", &mut horizon, |horizon| *horizon >= end)).await;
+    }
+
+    /// Makes all flushed WAL safe while `work` runs.
+    async fn confirming<T>(&self, work: impl Future<Output = T>) -> T {
+        let (mut flushed, mut work) = (self.engine.wal().flushed(), std::pin::pin!(work));
+        loop {
+            self.engine.advance_safe(flushed.get_and_update());
+            tokio::select! {
+                done = &mut work => return done,
+                _ = flushed.changed() => {}
+            }
+        }
+    }
+
     fn checkpoints(&self) -> Vec<PathBuf> {
         let entries = std::fs::read_dir(self.dir.path().join("checkpoints"));
         entries.map(|entries| entries.map(|entry| entry.expect("readable").path()).collect()).unwrap_or_default()
@@ -123,6 +156,7 @@ impl Primary {
             reserve_bytes: 0,
             own_stores: Vec::new(),
             timeout_ms: 10_000,
+            needs_older_wal: true,
         }
     }
 
@@ -178,7 +212,7 @@ async fn a_seeded_node_has_all_data_and_streams() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_seed_copies_exactly_the_wal_that_the_source_keeps_for_watches() {
+async fn a_seed_copies_exactly_the_wal_that_the_source_keeps_for_consumers() {
     // INV-BYTES.
     let mut primary = Primary::start(SeedSenderSettings::default()).await;
     let end = primary.fill(2).await;
@@ -186,7 +220,7 @@ async fn a_seed_copies_exactly_the_wal_that_the_source_keeps_for_watches() {
         let settings = RetentionSettings { max_slot_wal_keep_size_bytes: bytes_max, ..RetentionSettings::default() };
         primary.engine.set_retention(settings);
         let floor = (bytes_max > 0).then(|| Lsn::new(end.get().saturating_sub(bytes_max)));
-        until("the setting", &mut primary.engine.watch_retention(), |kept| kept.watch_floor == floor).await;
+        until("the setting", &mut primary.engine.watch_retention(), |kept| kept.consumer_floor == floor).await;
         let dir = tempfile::tempdir().unwrap();
         let seeded = primary.seed(dir.path()).await.unwrap();
         let engine = primary.assert_complete(dir.path(), &seeded).await;
@@ -204,13 +238,98 @@ async fn a_seed_copies_exactly_the_wal_that_the_source_keeps_for_watches() {
     primary.server.stop().await;
 }
 
+/// Lets `engine` remove all WAL that nothing needs, and waits until it keeps the rest for the slot at `slot`.
+async fn keep_only_for_slot(engine: &Engine, slot: Lsn) {
+    let checkpoint_timeout = Duration::from_millis(10);
+    engine.set_retention(RetentionSettings { wal_keep_size_bytes: 0, checkpoint_timeout, ..Default::default() });
+    let end = engine.visible().get().lsn;
+    until("a checkpoint", &mut engine.watch_retention(), |kept| {
+        kept.checkpoint_lsn >= end
+            && kept.consumer_floor == Some(slot)
+            && kept.oldest >= SIZE.start_of(SIZE.segment_of(slot))
+    })
+    .await;
+    assert_eq!(engine.wal().first(), SIZE.start_of(SIZE.segment_of(slot)));
+}
+
+/// The number of commits with keys that `engine` can read after `after`.
+fn commits_after(engine: &Engine, mut after: Lsn) -> usize {
+    let mut count = 0;
+    while let Some(changes) = engine.changes(after, 1 << 20).expect("the WAL of the slot") {
+        (count, after) = (count + changes.commits.len(), changes.end.lsn);
+    }
+    count
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_wal_of_slots_passes_from_one_seeded_standby_to_the_next() {
+    // INV-RETAIN.
+    let mut primary = Primary::start(SeedSenderSettings::default()).await;
+    primary.fill(1).await;
+    let old = primary.create_slot("old").await;
+    primary.fill(1).await;
+    primary.forget_history().await;
+    keep_only_for_slot(&primary.engine, old).await;
+    let (first_dir, second_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let seeded = primary.seed(first_dir.path()).await.unwrap();
+    // The copy does not have this slot, like one that is created while the files are sent.
+    let new = primary.create_slot("new").await;
+    let first = Arc::new(primary.assert_complete(first_dir.path(), &seeded).await);
+    let following = Following::start(&first, NodeId::new(2), &primary.server.address(), &primary.history);
+    let end = primary.fill(1).await;
+    until("visibility", &mut first.visible(), |visible| visible.lsn >= end).await;
+    following.stop().await;
+    keep_only_for_slot(&first, old).await;
+
+    let wal_dir = first_dir.path().join("wal");
+    let seeds = Seeds::new(DataSource { engine: Engine::clone(&first), node: NodeId::new(3), wal_dir });
+    let sender = Arc::new(SeedSender::new(Arc::new(Checkpoints::new(first_dir.path())), SeedSenderSettings::default()));
+    let standby = serve(&primary.hooks, &seeds, &sender, SenderSettings::default()).await;
+    let config = primary.config(second_dir.path(), &standby.address());
+    let seeded = receive_seed(config, watch::Sender::default(), CancellationToken::new()).await.unwrap();
+    let second = primary.assert_complete(second_dir.path(), &seeded).await;
+    keep_only_for_slot(&second, old).await;
+    assert_eq!(second.catalog().get().slots.len(), 2);
+    assert_eq!([commits_after(&second, old), commits_after(&second, new)], [128, 64]);
+    standby.stop().await;
+    primary.server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_attempt_that_is_interrupted_in_the_older_wal_fails_unless_that_wal_is_optional() {
+    let mut primary = Primary::start(SeedSenderSettings::default()).await;
+    assert_eq!(SIZE.segment_of(primary.fill(2).await).get(), 5);
+    let dir = tempfile::tempdir().unwrap();
+    // Without retention settings, this fetches only the files, which the next attempts reuse.
+    primary.seed(dir.path()).await.unwrap();
+    primary.engine.set_retention(RetentionSettings::default());
+    until("the setting", &mut primary.engine.watch_retention(), |kept| kept.consumer_floor.is_some()).await;
+    let relay = Relay::start(primary.server.address).await;
+    relay.limit(Some(3 << 20));
+    let newest_older = dir.path().join("seed/new/wal/000000010000000000000004");
+    for needs_older_wal in [true, false] {
+        std::fs::remove_dir_all(dir.path().join("seed/new")).unwrap();
+        let config = SeedConfig { needs_older_wal, ..primary.config(dir.path(), &relay.address()) };
+        let cutting = async {
+            while !newest_older.exists() {
+                tokio::task::yield_now().await;
+            }
+            relay.cut();
+        };
+        let attempt = receive_seed(config, watch::Sender::default(), CancellationToken::new());
+        let (outcome, ()) = tokio::join!(attempt, within("an older segment", cutting));
+        assert_eq!(outcome.is_err(), needs_older_wal, "{outcome:?}");
+    }
+    primary.server.stop().await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_seed_is_complete_although_older_wal_cannot_be_read() {
     let mut primary = Primary::start(SeedSenderSettings::default()).await;
     // More than the source has in memory.
     primary.fill(8).await;
     primary.engine.set_retention(RetentionSettings::default());
-    until("the setting", &mut primary.engine.watch_retention(), |kept| kept.watch_floor.is_some()).await;
+    until("the setting", &mut primary.engine.watch_retention(), |kept| kept.consumer_floor.is_some()).await;
     std::fs::write(primary.dir.path().join("wal/000000010000000000000002"), "damaged").unwrap();
     let dir = tempfile::tempdir().unwrap();
     let seeded = primary.seed(dir.path()).await.unwrap();

@@ -1,10 +1,11 @@
-//! Copies the WAL from before the checkpoint, so that a seeded node can serve watches from older positions.
+//! Copies the WAL from before the checkpoint, so that a seeded node can serve slots, watches and members that are away.
 //!
-//! This is the last step of a seed, because the GC horizon moves on while the files are sent: after a long transfer,
-//! nothing is left to copy. The node asks for one segment after the other, the newest first, until the source no longer
-//! keeps the next one for watches.
+//! This is the last step of a seed, because these consumers move on while the files are sent. The node asks for one
+//! segment after the other, the newest first, until the source no longer keeps the next one for them. A slot that is
+//! created after the checkpoint needs only WAL that the node will stream.
 //!
-//! The node's data is complete without this WAL. The source therefore holds none of it, and a failure only ends this step.
+//! The node's data is complete without this WAL. The source therefore holds none of it beyond its own bound, and WAL that
+//! cannot be read or stored only ends this step.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -13,6 +14,7 @@ use bytes::Bytes;
 use tonic::Status;
 use understudy_api::internal::{self, from_seeded, from_seeder};
 use understudy_engine::Engine;
+use understudy_rules::disk::DiskSpace;
 use understudy_types::text::with_causes;
 use understudy_types::{Lsn, SegmentNo, run_blocking};
 use understudy_wal::files::RealFiles;
@@ -23,9 +25,6 @@ use super::error::SeedError;
 use super::manifest::Manifest;
 use super::receive::attempt::{Attempt, free_bytes};
 use super::source::{Outbound, send};
-
-/// The older WAL takes at most the free space divided by this.
-const FREE_SPACE_DIVISOR: u64 = 4;
 
 /// Answers a request for a segment, which must end at or before `checkpoint`.
 pub(super) async fn send_segment(
@@ -41,7 +40,7 @@ pub(super) async fn send_segment(
     let (start, end) = (size.start_of(segment), size.start_of(segment.next()));
     let send_bytes = |bytes| send(outbound, from_seeder::Message::Wal(internal::SeedWal { bytes }));
     let kept = engine.retention();
-    if start < kept.oldest || kept.watch_floor.is_none_or(|floor| floor >= end) {
+    if start < kept.oldest || kept.consumer_floor.is_none_or(|floor| floor >= end) {
         return send_bytes(Bytes::new()).await;
     }
     let mut reader = engine.wal().reader(start);
@@ -64,11 +63,14 @@ pub(super) async fn send_segment(
     }
 }
 
-/// Adds what the source keeps for watches to the new log `wal`. Fails only if the attempt is cancelled.
+/// Adds what the source keeps for consumers to the new log `wal`.
 pub(super) async fn receive(attempt: &mut Attempt, manifest: &Arc<Manifest>, wal: &WalConfig) -> Result<(), SeedError> {
     match receive_segments(attempt, manifest, wal).await {
         Err(SeedError::Cancelled) => return Err(SeedError::Cancelled),
-        Err(error) => tracing::warn!(why = with_causes(&error), "the seed lacks some older wal for watches"),
+        Err(error @ (SeedError::Broken { .. } | SeedError::Silent { .. })) if attempt.config.needs_older_wal => {
+            return Err(error);
+        }
+        Err(error) => tracing::warn!(why = with_causes(&error), "the seed lacks some older wal for slots and watches"),
         Ok(()) => {}
     }
     Ok(())
@@ -76,7 +78,8 @@ pub(super) async fn receive(attempt: &mut Attempt, manifest: &Arc<Manifest>, wal
 
 async fn receive_segments(attempt: &mut Attempt, manifest: &Arc<Manifest>, wal: &WalConfig) -> Result<(), SeedError> {
     let size = wal.segment_size;
-    let segments_max = room_bytes(&attempt.config.data_dir, attempt.config.reserve_bytes)? / size.get();
+    // As in operation, even a tight disk has one segment for consumers.
+    let segments_max = (room_bytes(&attempt.config.data_dir, attempt.config.reserve_bytes)? / size.get()).max(1);
     let older = size.segment_of(size.log_start()).get()..size.segment_of(manifest.at.lsn).get();
     for segment in older.rev().take(usize::try_from(segments_max).unwrap_or(usize::MAX)) {
         attempt.send(from_seeded::Message::WantWal(internal::SeedWantWal { segment })).await?;
@@ -100,6 +103,6 @@ async fn receive_segments(attempt: &mut Attempt, manifest: &Arc<Manifest>, wal: 
 fn room_bytes(data_dir: &Path, reserve_bytes: u64) -> Result<u64, SeedError> {
     let wal_dir = data_dir.join("wal");
     let on_wal_disk = if wal_dir.exists() { free_bytes(&wal_dir)? } else { u64::MAX };
-    // As in operation, no WAL is kept for watches while less than twice the reserve is free.
-    Ok(free_bytes(data_dir)?.min(on_wal_disk).saturating_sub(reserve_bytes.saturating_mul(2)) / FREE_SPACE_DIVISOR)
+    let space = DiskSpace::with_reserve(reserve_bytes).measured(free_bytes(data_dir)?.min(on_wal_disk));
+    Ok(u64::try_from(space.room_for_wal()).unwrap_or_default())
 }

@@ -46,6 +46,8 @@ pub struct SeedConfig {
     pub own_stores: Vec<PathBuf>,
     /// The attempt fails after this time without a message from the source.
     pub timeout_ms: u64,
+    /// Whether the attempt also fails if it is interrupted while the WAL from before the checkpoint is copied.
+    pub needs_older_wal: bool,
 }
 
 /// The progress of an attempt.

@@ -36,6 +36,9 @@ use crate::node::NodeHandles;
 
 /// An attempt fails after the source has sent nothing for this time.
 const SOURCE_TIMEOUT_MS: u64 = 10_000;
+/// After this many attempts that had all files and still failed, an incomplete copy of the older WAL is accepted. Each attempt
+/// copies it anew, so a bad connection would otherwise keep the node out of service.
+const LATE_FAILURES_MAX: u32 = 3;
 /// How long WAL is kept for a node after its last beat.
 pub(super) const WAL_HOLD_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -58,6 +61,8 @@ struct Seeding {
     source: Option<NodeId>,
     status: Option<watch::Receiver<SeedingStatus>>,
     attempts: SeedAttempts,
+    /// See [`LATE_FAILURES_MAX`].
+    late_failures: u32,
     /// Set when the new data is complete and only has to be swapped in.
     complete: Option<Seeded>,
     /// The start of the WAL that the last attempt needed; `None` until it is known.
@@ -138,6 +143,7 @@ impl Repair {
             source: None,
             status: None,
             attempts: SeedAttempts::begin(now_ms),
+            late_failures: 0,
             complete: None,
             needed_from: None,
             is_lack_logged: false,
@@ -185,6 +191,7 @@ impl Repair {
             reserve_bytes: node.space.get().reserve_bytes,
             own_stores: vec![damaged_dir(&node.config.data_dir).join("store")],
             timeout_ms: SOURCE_TIMEOUT_MS,
+            needs_older_wal: seeding.late_failures < LATE_FAILURES_MAX,
         };
         let (data_dir, system_id) = (node.config.data_dir.clone(), cluster.system_id);
         let cancel = node.stop.child_token();
@@ -217,6 +224,10 @@ impl Repair {
                 seeding.complete = Some(seeded);
             }
             Err(why) => {
+                let status = seeding.status();
+                if status.bytes_total > 0 && status.bytes_done() == status.bytes_total {
+                    seeding.late_failures = seeding.late_failures.saturating_add(1);
+                }
                 // The next attempt may continue with the same checkpoint.
                 seeding.needed_from = seeding.needs_from();
                 (seeding.source, seeding.status) = (None, None);
