@@ -9,7 +9,7 @@ use understudy_backup::restore::{
     FollowedTimeline, Phase, Progress, Request, Restored, Target, Then, dry_run, restore, time_text,
 };
 use understudy_types::keyword::spells;
-use understudy_types::{TimelineId, WatchReceiverExt};
+use understudy_types::{ReplicationName, TimelineId, WatchReceiverExt};
 
 use self::text::{AccessWord, access_word, dry_run_summary, summary};
 use crate::args::{Output, RestoreArgs};
@@ -39,6 +39,9 @@ struct RestoredJson {
     dry_run: bool,
     /// `None` after a dry run.
     prepared: Option<Vec<PreparedJson>>,
+    /// The names of those that are inert in the new cluster; `None` after a dry run.
+    slots: Option<Vec<String>>,
+    subscriptions: Option<Vec<String>>,
 }
 
 #[derive(Debug, Serialize)]
@@ -65,9 +68,12 @@ pub async fn run(output: Output, args: RestoreArgs) -> anyhow::Result<Exit> {
         (Output::Table, Some(dir)) => print(&summary(&restored, args.then, dir))?,
         (Output::Table, None) => print(&dry_run_summary(&restored))?,
         (Output::Json, _) => {
-            let Restored { cluster, backup, wal_end, warnings, prepared } = restored;
-            let prepared = prepared.map(|all| {
-                let each = all.into_iter().map(|txn| PreparedJson {
+            let Restored { cluster, backup, wal_end, warnings, leftovers } = restored;
+            let names = |names: &[ReplicationName]| names.iter().map(ReplicationName::to_string).collect();
+            let slots = leftovers.as_ref().map(|leftovers| names(&leftovers.slots));
+            let subscriptions = leftovers.as_ref().map(|leftovers| names(&leftovers.subscriptions));
+            let prepared = leftovers.map(|leftovers| {
+                let each = leftovers.prepared.into_iter().map(|txn| PreparedJson {
                     global_id: txn.id.to_string(),
                     user: txn.user,
                     position: txn.position.into(),
@@ -89,6 +95,8 @@ pub async fn run(output: Output, args: RestoreArgs) -> anyhow::Result<Exit> {
                 archive_url: cluster.settings.archive_url,
                 dry_run: args.dry_run,
                 prepared,
+                slots,
+                subscriptions,
             })?;
         }
     }

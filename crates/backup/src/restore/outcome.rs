@@ -3,7 +3,7 @@
 use std::fmt;
 
 use understudy_engine::PreparedTxn;
-use understudy_types::{Lsn, TimelineId};
+use understudy_types::{Lsn, ReplicationName, TimelineId};
 use understudy_wal::segment::segment_file_name_at;
 
 use super::command::Absent;
@@ -21,8 +21,18 @@ pub struct Restored {
     pub wal_end: WalEnd,
     /// What was wrong in the repository, and where later commits may be.
     pub warnings: Vec<String>,
-    /// The prepared transactions in the data, the oldest first. `None` after a dry run, which reads no store.
-    pub prepared: Option<Vec<PreparedTxn>>,
+    /// `None` after a dry run, which reads no store.
+    pub leftovers: Option<Leftovers>,
+}
+
+/// What the data contains that an operator must finish or drop.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Leftovers {
+    /// The oldest first.
+    pub prepared: Vec<PreparedTxn>,
+    /// Slots and subscriptions belong to the old cluster, so they are inert in the new one.
+    pub slots: Vec<ReplicationName>,
+    pub subscriptions: Vec<ReplicationName>,
 }
 
 /// Why no more WAL was restored.
@@ -86,7 +96,7 @@ impl Restored {
             format!("timeline {timeline} began at {lsn}, so the cluster had WAL after {end} that is not in the archive")
         }));
         let bytes = backup.contents().map(|file| file.size).sum();
-        Self { cluster, backup: (!is_continued).then_some((backup.id, bytes)), wal_end, warnings, prepared: None }
+        Self { cluster, backup: (!is_continued).then_some((backup.id, bytes)), wal_end, warnings, leftovers: None }
     }
 }
 

@@ -6,7 +6,8 @@ use std::path::Path;
 use serde::Serialize;
 use understudy_backup::new_cluster::NewCluster;
 use understudy_backup::restore::users::is_locked;
-use understudy_backup::restore::{Restored, Then, time_text};
+use understudy_backup::restore::{Leftovers, Restored, Then, time_text};
+use understudy_types::ReplicationName;
 
 use crate::output::{bytes_text, one_line};
 
@@ -88,15 +89,19 @@ fn reach(verb: &str, restored: &Restored) -> String {
     }
     text += &format!("the WAL ends there because {}\n", one_line(&wal_end.to_string()));
     text += &access_note(&restored.cluster, true);
-    text += &prepared_note(restored);
+    if let Some(leftovers) = &restored.leftovers {
+        text += &prepared_note(leftovers);
+        text += &inert_note("slot", &leftovers.slots);
+        text += &inert_note("subscription", &leftovers.subscriptions);
+    }
     text.extend(warnings.iter().map(|warning| format!("warning: {}\n", one_line(warning))));
     text
 }
 
 /// Empty without prepared transactions.
-fn prepared_note(restored: &Restored) -> String {
+fn prepared_note(leftovers: &Leftovers) -> String {
     let mut lines = String::new();
-    for txn in restored.prepared.iter().flatten() {
+    for txn in &leftovers.prepared {
         let user = if txn.user.is_empty() { String::new() } else { format!(" by {}", one_line(&txn.user)) };
         lines += &format!("  {}, prepared at {}{user}\n", shell_word(txn.id.as_str()), time_text(txn.time_us));
     }
@@ -106,6 +111,18 @@ fn prepared_note(restored: &Restored) -> String {
     format!(
         "these transactions are prepared, and lock their keys:\n{lines}\
          find out how each one has ended elsewhere, and run in the new cluster: understudy prepared commit ID, or rollback ID\n"
+    )
+}
+
+/// Empty without names. `kind` is also the command.
+fn inert_note(kind: &str, names: &[ReplicationName]) -> String {
+    if names.is_empty() {
+        return String::new();
+    }
+    let lines: String = names.iter().map(|name| format!("  {name}\n")).collect();
+    format!(
+        "these {kind}s belong to the old cluster, and are inert in the new one:\n{lines}\
+         drop each one in the new cluster: understudy {kind} drop NAME\n"
     )
 }
 
@@ -166,7 +183,7 @@ mod tests {
             reason: String::new(),
             access: Default::default(),
         };
-        Restored { cluster, backup: None, wal_end: WalEnd::Target, warnings: Vec::new(), prepared: None }
+        Restored { cluster, backup: None, wal_end: WalEnd::Target, warnings: Vec::new(), leftovers: None }
     }
 
     #[test]
@@ -176,6 +193,24 @@ mod tests {
         restored.cluster.old_archive_command = "cp %p /mnt/%f".to_owned();
         let text = summary(&restored, Then::Promote, Path::new("d"));
         assert!(text.ends_with("it was:\n  cp %p /mnt/%f\n"), "{text}");
+    }
+
+    #[test]
+    fn the_summary_names_the_slots_and_subscriptions_that_are_inert() {
+        let mut restored = Restored { leftovers: Some(Leftovers::default()), ..restored() };
+        assert!(!summary(&restored, Then::Promote, Path::new("d")).contains("inert"));
+        let names = |name: &str| vec![name.parse().expect("a name")];
+        restored.leftovers = Some(Leftovers { prepared: Vec::new(), slots: names("copy"), subscriptions: names("eu") });
+        let expected = "\
+these slots belong to the old cluster, and are inert in the new one:
+  copy
+drop each one in the new cluster: understudy slot drop NAME
+these subscriptions belong to the old cluster, and are inert in the new one:
+  eu
+drop each one in the new cluster: understudy subscription drop NAME
+";
+        let text = summary(&restored, Then::Promote, Path::new("d"));
+        assert!(text.contains(expected), "{text}");
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use clap::ValueEnum;
 use serde_json::{Map, Value, json};
 use understudy_api::convert::escape;
-use understudy_wal::{CommitRecord, DecodedRecord, Expiry, KeyMeta, Op, Record};
+use understudy_wal::{CommitRecord, DecodedRecord, Expiry, KeyMeta, Op, Record, Stamp};
 
 use super::kind_of;
 use crate::args::{Output, RecordKind};
@@ -98,7 +98,7 @@ fn text(record: &DecodedRecord, values: bool) -> String {
 
 fn operation_text(op: &Op, values: bool) -> String {
     let key = escape(op.key(), usize::MAX);
-    let Op::Put { value, meta: KeyMeta { created, writes, expiry }, .. } = op else {
+    let Op::Put { value, meta: KeyMeta { created, writes, expiry, stamp }, .. } = op else {
         return format!("delete \"{key}\"");
     };
     let value = if values { format!("\"{}\"", escape(value, usize::MAX)) } else { bytes_text(value.len() as u64) };
@@ -108,7 +108,15 @@ fn operation_text(op: &Op, values: bool) -> String {
         Expiry::At(ms) => format!(", expires at {ms} ms of the cluster clock"),
         Expiry::Lease(lease) => format!(", lease {lease}"),
     };
-    format!("put \"{key}\" = {value}{history}{expiry}")
+    format!("put \"{key}\" = {value}{history}{expiry}{}", stamp_text(stamp))
+}
+
+/// Empty for a write of this cluster that has the time of its commit, and follows no write of another cluster.
+fn stamp_text(stamp: &Stamp) -> String {
+    let time = (stamp.time_us != 0).then(|| format!(", stamped {}", time_text(stamp.time_us)));
+    let origin = stamp.origin.map(|origin| format!(", from cluster {origin}"));
+    let seen = (stamp.seen_us != 0).then(|| format!(", after a remote write of {}", time_text(stamp.seen_us)));
+    [time, origin, seen].into_iter().flatten().collect()
 }
 
 fn object(record: &DecodedRecord, values: bool) -> Value {
@@ -161,6 +169,15 @@ fn operation(op: &Op, values: bool) -> Value {
             Expiry::At(ms) => drop(object.insert("expires_at_cluster_ms".to_owned(), ms.into())),
             Expiry::Lease(lease) => drop(object.insert("lease".to_owned(), lease.to_string().into())),
         }
+        let Stamp { time_us, origin, seen_us } = meta.stamp;
+        for (name, time_us) in [("stamp_time", time_us), ("stamp_seen", seen_us)] {
+            if time_us != 0 {
+                object.insert(name.to_owned(), time_text(time_us).into());
+            }
+        }
+        if let Some(origin) = origin {
+            object.insert("stamp_origin".to_owned(), origin.to_string().into());
+        }
     }
     object.into()
 }
@@ -190,7 +207,7 @@ fn counts_json(counts: &BTreeMap<RecordKind, Count>) -> anyhow::Result<String> {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use understudy_types::{LeaseId, Lsn, RequestId, TimelineId};
+    use understudy_types::{LeaseId, Lsn, RequestId, SystemId, TimelineId};
     use understudy_wal::Outcome;
 
     use super::*;
@@ -248,7 +265,12 @@ mod tests {
         let record = record(Record::Commit(CommitRecord {
             request_id: Some(RequestId::new([0x11; 16])),
             ops: vec![
-                put(KeyMeta { created: Lsn::new(0x0100_0040), writes: 3, expiry: Expiry::At(5_000) }),
+                put(KeyMeta {
+                    created: Lsn::new(0x0100_0040),
+                    writes: 3,
+                    expiry: Expiry::At(5_000),
+                    ..KeyMeta::default()
+                }),
                 put(KeyMeta { expiry: Expiry::Lease(LeaseId::new(0xab)), ..KeyMeta::default() }),
             ],
             system: vec![Op::Delete { key: "\x01\n".into() }],
@@ -270,6 +292,20 @@ mod tests {
         assert_eq!(object["operations"], expected);
         assert_eq!(object["system_operations"], json!([{ "operation": "delete", "key": "\u{1}\n" }]));
         assert_eq!((&object["succeeded"], &object["request_digest"]), (&json!(false), &json!("00000000000000cd")));
+    }
+
+    #[test]
+    fn a_stamp_is_shown() {
+        let stamp = Stamp { time_us: 2_000_001, origin: Some(SystemId::new(0xab)), seen_us: 1_000_000 };
+        let put = Op::Put { key: "k".into(), value: "v".into(), meta: KeyMeta { stamp, ..KeyMeta::default() } };
+        let expected = "put \"k\" = 1 B, stamped 1970-01-01T00:00:02.000001Z, from cluster 00000000000000ab, \
+                        after a remote write of 1970-01-01T00:00:01.000000Z";
+        assert_eq!(operation_text(&put, false), expected);
+        let expected = json!({
+            "operation": "put", "key": "k", "value_bytes": 1, "stamp_time": "1970-01-01T00:00:02.000001Z",
+            "stamp_origin": "00000000000000ab", "stamp_seen": "1970-01-01T00:00:01.000000Z",
+        });
+        assert_eq!(operation(&put, false), expected);
     }
 
     #[test]
