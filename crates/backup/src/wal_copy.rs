@@ -50,7 +50,7 @@ pub enum WalCopyError {
     Diverged { end: Position },
     #[error(
         "this node no longer has the WAL after {end}; if no node has it, remove the directory \"received\" in the copy, start \
-         again, and then make a new backup (a larger wal_keep_size keeps WAL for longer interruptions)"
+         again, and then make a new backup (with --slot, the cluster keeps WAL during interruptions)"
     )]
     Removed { end: Lsn },
     #[error("this node has not learnt yet how timeline {timeline} began")]

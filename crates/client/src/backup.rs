@@ -86,11 +86,21 @@ impl Client {
         from: Option<Position>,
         avoided: Option<&str>,
     ) -> Result<BackupStream<v1::ReceiveWalResponse>, ClientError> {
+        self.receive_wal_with(v1::ReceiveWalRequest { from: from.map(v1::Position::from), needed_lsn: 0 }, avoided)
+            .await
+    }
+
+    /// Like [`Client::receive_wal`], with all fields of the request.
+    pub async fn receive_wal_with(
+        &self,
+        request: v1::ReceiveWalRequest,
+        avoided: Option<&str>,
+    ) -> Result<BackupStream<v1::ReceiveWalResponse>, ClientError> {
         let mut whys = Vec::new();
         let mut sources = self.backup_sources(None).await?;
         sources.sort_by_key(|(address, _)| Some(address.as_str()) == avoided);
         for (address, mut node) in sources {
-            match node.receive_wal(v1::ReceiveWalRequest { from: from.map(v1::Position::from) }).await {
+            match node.receive_wal(request).await {
                 Ok(answer) => return Ok(BackupStream { address, messages: answer.into_inner() }),
                 Err(status) => {
                     let error = backup_error(&address, &status);

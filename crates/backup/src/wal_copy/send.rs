@@ -5,7 +5,7 @@ use tokio::time::Instant;
 use tonic::Status;
 use understudy_engine::{Engine, Hold};
 use understudy_rules::state::{HistoryEntry, timeline_history};
-use understudy_types::{Position, WatchExt, WatchReceiverExt, run_blocking};
+use understudy_types::{Lsn, Position, WatchExt, WatchReceiverExt, run_blocking};
 use understudy_wal::{Chunk, Wal, WalError};
 
 use super::{Beginning, WalCopyError};
@@ -19,9 +19,14 @@ const TIMELINE_INTERVAL: Duration = Duration::from_millis(500);
 /// chooses a node again.
 const IDLE_MAX: Duration = Duration::from_secs(10);
 
-/// Decides where a copy that ends at `from` continues. Without `from`, it begins with the oldest WAL of this node.
-/// `history` is that of the cluster state.
-pub async fn begin(wal: &Wal, from: Option<Position>, history: &[HistoryEntry]) -> Result<Beginning, WalCopyError> {
+/// Decides where a copy that ends at `from` continues. Without `from`, it begins with the segment that contains `needed`,
+/// or with the oldest WAL of this node if that is invalid. `history` is that of the cluster state.
+pub async fn begin(
+    wal: &Wal,
+    from: Option<Position>,
+    needed: Lsn,
+    history: &[HistoryEntry],
+) -> Result<Beginning, WalCopyError> {
     let timelines = timeline_history(history).map_err(|error| WalCopyError::Malformed(error.to_string()))?;
     let timeline = wal.history().latest();
     if timelines.switch_to(timeline).is_none() {
@@ -35,8 +40,12 @@ pub async fn begin(wal: &Wal, from: Option<Position>, history: &[HistoryEntry]) 
             return Err(WalCopyError::Diverged { end });
         }
     }
-    let first = wal.first();
-    let from = from.map_or(first, |end| end.lsn);
+    let (first, system_id, segment_size) = (wal.first(), wal.system_id(), wal.segment_size());
+    let from = match from {
+        Some(end) => end.lsn,
+        None if needed.is_valid() => segment_size.start_of(segment_size.segment_of(needed)),
+        None => first,
+    };
     if from < first {
         return Err(WalCopyError::Removed { end: from });
     }
@@ -47,7 +56,6 @@ pub async fn begin(wal: &Wal, from: Option<Position>, history: &[HistoryEntry]) 
             return Err(WalError::NotARecordEnd { lsn: from }.into());
         }
     }
-    let (system_id, segment_size) = (wal.system_id(), wal.segment_size());
     Ok(Beginning { system_id, segment_size, from, history: history.to_vec() })
 }
 

@@ -75,7 +75,7 @@ async fn a_copy_cannot_continue_within_a_record() {
     let lsn = cluster.make_safe().await;
     let begin = async |lsn| {
         let at = Position { lsn, ..cluster.made.last().unwrap().position };
-        begin(cluster.engine.wal(), Some(at), &cluster.history).await
+        begin(cluster.engine.wal(), Some(at), Lsn::INVALID, &cluster.history).await
     };
     assert!(begin(lsn).await.is_ok());
     let within = Lsn::new(lsn.get() - 100_000);

@@ -2,7 +2,7 @@ use std::path::PathBuf;
 
 use chrono::{DateTime, Utc};
 use clap::{Args, Subcommand, ValueEnum};
-use understudy_types::{Lsn, RequestId};
+use understudy_types::{Lsn, ReplicationName, RequestId};
 
 use super::KeyArgs;
 use super::time::parse_time;
@@ -20,6 +20,9 @@ pub enum WalCommand {
         /// The directory, usually that of backup create --to; created if it does not exist
         #[arg(long, value_name = "DIR")]
         to: PathBuf,
+        /// A physical slot, with which the cluster keeps the WAL that the directory lacks
+        #[arg(long, value_name = "NAME")]
+        slot: Option<ReplicationName>,
     },
 }
 
@@ -67,7 +70,9 @@ Then make a base backup in the same directory. Together they restore the cluster
   understudy backup create --to /mnt/copy
   understudy restore --from /mnt/copy --data-dir ./restored
 
-If the command was interrupted, run it again: it continues where it ended.";
+If the command was interrupted, run it again: it continues where it ended. A slot keeps the WAL meanwhile:
+  understudy slot create copy
+  understudy wal receive --to /mnt/copy --slot copy";
 
 const DUMP_HELP: &str = "\
 A position is the end of a record, as put and scan print it. The server may be running. An incomplete record at the end is
