@@ -6,6 +6,9 @@
 mod cluster;
 mod gather;
 mod security;
+mod standbys;
+mod slots;
+mod subscriptions;
 mod tasks;
 
 use understudy_api::convert;
@@ -59,6 +62,7 @@ pub async fn examine(
     // The settings of a server without a cluster are those of the cluster whose data it has.
     if status.recovery.is_none() {
         findings.extend(cluster::of_settings(status));
+        findings.extend(standbys::of(status));
     }
     findings.extend(security::of(status, now_ms));
     findings.extend(nodes.iter().copied().filter_map(of_disk));

@@ -11,6 +11,7 @@
 //! | `stop` | the order to stop this server |
 //! | [`access`] | logins, and changes of users, roles and host rules |
 //! | [`backups`] | base backups and copies of the WAL |
+//! | [`subscriptions`] | copies of keys from other clusters |
 //! | [`tasks`] | what the server does without an operator |
 //!
 //! A method checks its caller before it compares an argument with the cluster, so a stranger learns nothing from an error.
@@ -27,6 +28,7 @@ mod schedule;
 mod settings;
 pub mod status;
 mod stop;
+pub mod subscriptions;
 mod switchover;
 
 use std::sync::Arc;
@@ -39,11 +41,13 @@ use understudy_types::{NameError, NodeName};
 
 use self::permit::Door;
 pub use self::settings::ServerSettings;
+use self::subscriptions::Workers;
 
 /// The work that the server starts itself. It has no caller, so no front may lead here.
 pub mod tasks {
     pub use crate::backups::scheduler::{BackupState, make_scheduled_backups};
     pub use crate::schedule::run_scheduled_switchovers;
+    pub use crate::subscriptions::supervisor::run_subscriptions;
     pub use crate::switchover::hand_over;
 }
 
@@ -52,14 +56,20 @@ pub struct Admin {
     node: Arc<NodeHandles>,
     door: Door,
     database: Arc<Database>,
+    workers: Workers,
     server: Arc<dyn ServerSettings>,
     /// Each one takes a connection to the peer port of every member.
     examinations: Semaphore,
 }
 
 impl Admin {
-    pub fn new(node: Arc<NodeHandles>, database: Arc<Database>, server: Arc<dyn ServerSettings>) -> Self {
-        Self { door: Door::of(&node), node, database, server, examinations: Semaphore::new(2) }
+    pub fn new(
+        node: Arc<NodeHandles>,
+        database: Arc<Database>,
+        workers: Workers,
+        server: Arc<dyn ServerSettings>,
+    ) -> Self {
+        Self { door: Door::of(&node), node, database, workers, server, examinations: Semaphore::new(2) }
     }
 
     pub(crate) fn node(&self) -> &Arc<NodeHandles> {

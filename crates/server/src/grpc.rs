@@ -14,6 +14,8 @@ mod leases;
 mod metered;
 mod open_calls;
 mod peers;
+mod slots;
+mod subscriptions;
 mod two_phase;
 mod txn;
 mod watch;
@@ -29,11 +31,14 @@ use tonic::transport::Server;
 use understudy_admin::Admin;
 use understudy_admin::access::{Logins, Users};
 use understudy_admin::backups::Backups;
+use understudy_admin::subscriptions::{Subscriptions, Workers};
+use understudy_admin::tasks::run_subscriptions;
 use understudy_api::error::DETAILS_DESCRIPTOR_SET;
 use understudy_api::internal::examination_server::ExaminationServer;
 use understudy_api::internal::joining_server::JoiningServer;
 use understudy_api::internal::mesh_server::MeshServer;
 use understudy_api::v1;
+use understudy_api::v1::subscriptions_server::SubscriptionsServer;
 use understudy_backup::seed::SeedingService;
 use understudy_database::Database;
 use understudy_member::node::{Ending, Node, NodeHandles};
@@ -49,7 +54,7 @@ use crate::config::{RunningConfig, ServerConfig};
 use crate::telemetry::Telemetry;
 
 use applications::Applications;
-use budget::{Budget, Budgeted, Limits};
+use budget::{Budget, Budgeted, Limits, SMALL_BYTES_MAX};
 use caller::CallerLayer;
 pub use health::Health;
 
@@ -105,12 +110,22 @@ pub async fn spawn(
     let backup = backup::BackupService(Backups::new(handles, slots.clone(), port.stop.clone(), stop.clone()));
     let Applications { database, for_clients, for_members } =
         Applications::new(handles, hot_standby, telemetry, stop, &port.stop);
+    let workers = telemetry.instruments().subscriptions.clone();
+    let subscriptions =
+        Subscriptions::new(Arc::clone(handles), Arc::clone(&database), workers.clone(), port.stop.clone());
+    let subscriptions = Arc::new(subscriptions);
+    tokio::spawn(run_subscriptions(Arc::clone(&subscriptions)));
+    let subscriptions = SubscriptionsServer::new(subscriptions::SubscriptionsService(subscriptions));
+    let budget = Budget::new(Limits::for_subscriptions(&handles.config.memory), telemetry.instruments());
+    let subscriptions =
+        Budgeted::new(subscriptions.max_decoding_message_size(SMALL_BYTES_MAX), &budget, SMALL_BYTES_MAX);
     let clients = client_builder(handles.config.memory.client_window_bytes)
         .layer(metered::MeteredLayer::new(telemetry.clone()))
         .layer(PlacedLayer)
         .layer(CallerLayer::Clients(Arc::clone(&logins)))
         .add_routes(
-            client_services(handles, logins, backup.clone(), config, telemetry, database, for_clients)
+            client_services(handles, logins, backup.clone(), config, telemetry, Arc::clone(&database), for_clients)
+                .add_service(subscriptions)
                 .add_service(health_service.max_decoding_message_size(PROBE_BYTES_MAX))
                 .add_service(reflection_v1().max_decoding_message_size(PROBE_BYTES_MAX))
                 .add_service(reflection_v1alpha().max_decoding_message_size(PROBE_BYTES_MAX)),
@@ -120,7 +135,7 @@ pub async fn spawn(
         .layer(PlacedLayer)
         .layer(peers::PeersLayer::new(handles.control.clone()))
         .layer(CallerLayer::Peers)
-        .add_routes(peer_services(node, for_members, backup, slots, stop));
+        .add_routes(peer_services(node, database, workers, for_members, backup, slots, stop));
     let tls = handles.machine.dialer.tls().cloned();
     let incoming = listen::accept(ports.clients, ports.client_places, tls.clone(), listen::PREFACE_TIMEOUT);
     let clients = clients.serve_with_incoming_shutdown(incoming, port.stop.clone().cancelled_owned());
@@ -164,7 +179,8 @@ fn client_services(
     applications: Routes,
 ) -> Routes {
     let memory = &node.config.memory;
-    let admin = Admin::new(Arc::clone(node), database, Arc::new(RunningConfig(config)));
+    let workers = telemetry.instruments().subscriptions.clone();
+    let admin = Admin::new(Arc::clone(node), database, workers, Arc::new(RunningConfig(config)));
     let cluster = cluster::ClusterService { admin, backups: backup.0.clone(), view: node.view.subscribe() };
     // Operators have a budget of their own, because clients may exhaust theirs, and then an operator must still be able
     // to end the waits of commits.
@@ -187,6 +203,8 @@ fn client_services(
 /// The primary starts scheduled backups on other nodes through the `Backup` service.
 fn peer_services(
     node: &Node,
+    database: Arc<Database>,
+    workers: Workers,
     forwarded: Routes,
     backup: backup::BackupService,
     slots: SenderSlots,
@@ -199,7 +217,11 @@ fn peer_services(
     let seeding = SeedingService::new(Arc::clone(upstream), seed_sender, slots, stop.clone());
     forwarded
         .add_service(MeshServer::new(node.mesh_service()))
-        .add_service(ExaminationServer::new(examination::ExaminationService(Arc::clone(node.handles()))))
+        .add_service(ExaminationServer::new(examination::ExaminationService(
+            Arc::clone(node.handles()),
+            database,
+            workers,
+        )))
         .add_service(JoiningServer::new(node.join_service()))
         .add_service(node.handles().control.service())
         .add_service(replication.into_server())

@@ -20,8 +20,10 @@ pub mod handle;
 pub mod instruments;
 pub mod log;
 pub mod otlp;
+mod slots;
 pub mod spans;
 pub mod stages;
+mod subscriptions;
 pub mod table;
 
 use std::io::IsTerminal;

@@ -10,17 +10,20 @@ use understudy_api::internal::examination_client::ExaminationClient;
 use understudy_api::internal::{OwnStatusRequest, OwnStatusResponse};
 use understudy_api::status::{decode, encode, is_from_leader, knowledge};
 use understudy_api::{convert, v1};
+use understudy_database::Database;
+use understudy_database::slots::slot_reports;
 use understudy_member::node::NodeHandles;
 use understudy_net::{Dialer, Tuning};
 use understudy_rules::access::{Caller, Need};
 use understudy_types::{NodeId, WatchExt, unix_ms};
 
-use super::examine;
+use super::{examine, slots, subscriptions};
 use crate::Admin;
 use crate::backups::Backups;
 use crate::explain::explain;
 use crate::permit::Door;
 use crate::status::{hide_commands, whole_status};
+use crate::subscriptions::Workers;
 
 /// How long a member may take to answer, including the connection.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -30,11 +33,17 @@ const BACKUPS_TIMEOUT: Duration = Duration::from_secs(20);
 struct Answer {
     status: v1::StatusResponse,
     explanation: String,
+    /// Those that do not follow from the status.
+    findings: Vec<v1::Finding>,
 }
 
 impl Answer {
-    fn of(node: &NodeHandles) -> Self {
-        Self { status: whole_status(node), explanation: explain(&node.view.get()).summary }
+    fn of(node: &NodeHandles, database: &Database, workers: &Workers) -> Self {
+        let view = node.view.get();
+        let mut findings: Vec<_> =
+            slot_reports(&view, database.slot_consumers()).iter().filter_map(slots::of).collect();
+        findings.extend(workers.report().iter().flat_map(subscriptions::of));
+        Self { status: whole_status(node), explanation: explain(&view).summary, findings }
     }
 }
 
@@ -44,7 +53,8 @@ impl Admin {
         let permit = self.door.admit(caller, "an examination of the cluster", Need::Monitor)?;
         let turn = self.examinations.acquire().await;
         let (node, began) = (self.node(), Instant::now());
-        let (mut answers, cluster) = (vec![Answer::of(node)], node.view.get().cluster.clone());
+        let (mut answers, cluster) =
+            (vec![Answer::of(node, &self.database, &self.workers)], node.view.get().cluster.clone());
         let others = cluster.members.iter().filter(|(id, _)| **id != node.me.node_id);
         let asked =
             others.map(|(id, member)| ask(node.machine.dialer.to_member(&member.name), *id, &member.address, began));
@@ -62,7 +72,9 @@ impl Admin {
                 Err(_) => Err(format!("the repository does not answer within {BACKUPS_TIMEOUT:?}")),
             }
         };
-        let found = examine(&best.status, &nodes, ready(Some(explanation.clone())), listed, unix_ms()).await;
+        let mut found = examine(&best.status, &nodes, ready(Some(explanation.clone())), listed, unix_ms()).await;
+        found.findings.extend(answers.into_iter().flat_map(|answer| answer.findings));
+        found.findings.sort_by_key(|finding| !finding.failing);
         permit.check_now().map(|()| found)
     }
 }
@@ -70,6 +82,8 @@ impl Admin {
 /// Answers another member's [`Admin::doctor`].
 pub fn own_status(
     node: &NodeHandles,
+    database: &Database,
+    workers: &Workers,
     caller: &Caller,
     request: OwnStatusRequest,
 ) -> Result<OwnStatusResponse, RpcError> {
@@ -79,8 +93,9 @@ pub fn own_status(
     if target != me {
         return Err(RpcError::invalid_argument(format!("expected node {target} at this address, found node {me}")));
     }
-    let Answer { status, explanation } = Answer::of(node);
-    Ok(OwnStatusResponse { status: encode(&status).into(), explanation })
+    let Answer { status, explanation, findings } = Answer::of(node, database, workers);
+    let findings = encode(&v1::DoctorResponse { findings, examined: Vec::new() }).into();
+    Ok(OwnStatusResponse { status: encode(&status).into(), explanation, findings })
 }
 
 /// The time in the status is what the member's clock showed at `began`, so that a late answer does not look like a wrong clock.
@@ -89,10 +104,10 @@ async fn ask(dialer: Dialer, member: NodeId, address: &str, began: Instant) -> O
         let mut client = ExaminationClient::new(dialer.connect(address, &Tuning::PEER).await.ok()?);
         client.own_status(OwnStatusRequest { target_node_id: member.get() }).await.ok()
     };
-    let OwnStatusResponse { status, explanation } = timeout(MEMBER_TIMEOUT, asking).await.ok()??.into_inner();
+    let OwnStatusResponse { status, explanation, findings } = timeout(MEMBER_TIMEOUT, asking).await.ok()??.into_inner();
     let mut status: v1::StatusResponse = decode(&status)?;
     let waited_ms = i64::try_from(began.elapsed().as_millis()).unwrap_or(i64::MAX);
     status.time =
         status.time.map(|time| convert::timestamp_from_millis(convert::millis(time).saturating_sub(waited_ms)));
-    Some(Answer { status, explanation })
+    Some(Answer { status, explanation, findings: decode::<v1::DoctorResponse>(&findings)?.findings })
 }

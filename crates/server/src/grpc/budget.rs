@@ -109,6 +109,13 @@ impl Limits {
         }
     }
 
+    /// The calls that wait for a subscription have a lower limit, which leaves room for operators.
+    pub fn for_subscriptions(plan: &MemoryPlan) -> Self {
+        let operators = Self::for_operators(plan);
+        let others = RequestLimits { requests: limits::SUBSCRIPTION_WAITS_MAX + 128, ..operators.others };
+        Self { others, large_bytes: 4 << 20, answer_bytes: 16 << 20, ..operators }
+    }
+
     /// For the small calls that need no user, so that strangers take nothing from the other budgets.
     pub fn for_logins(plan: &MemoryPlan) -> Self {
         Self {

@@ -9,11 +9,12 @@ use std::time::UNIX_EPOCH;
 
 use tokio::sync::watch;
 use understudy_admin::status::{
-    NOT_WRITABLE, archive_status, member_statuses, not_writable, prepared_status, recovery_status, replication_of,
-    too_few_connected,
+    NOT_WRITABLE, archive_status, async_lag_status, member_statuses, not_writable, prepared_status, recovery_status,
+    replication_of, too_few_connected,
 };
 use understudy_admin::tasks::BackupState;
 use understudy_api::{convert, v1};
+use understudy_database::slots::slot_reports;
 use understudy_engine::{Engine, Role};
 use understudy_member::agent::upstream::Upstream;
 use understudy_member::audit;
@@ -101,6 +102,14 @@ impl Collector {
             wal(&mut out, engine);
             transactions(&mut out, engine);
         }
+        if let Some(consumers) = self.instruments().slot_consumers.get() {
+            super::slots::collect(&mut out, &slot_reports(&view, consumers));
+        }
+        super::subscriptions::collect(&mut out, &self.instruments().subscriptions.report());
+        if let Some(lag) = async_lag_status(&view).filter(|_| view.primary_of.is_some()) {
+            out.count(&table::ASYNC_LAG, &[], lag.lag_bytes);
+            out.count(&table::ASYNC_LAG_HELD, &[], lag.held_commits);
+        }
         if let Some(status) = archive_status(&view) {
             archive(&mut out, &status);
         }
@@ -187,6 +196,9 @@ fn members(out: &mut Exposition, members: &[v1::MemberStatus]) {
         }
         let Some(heard_ago) = member.heard_ago.and_then(convert::duration) else { continue };
         out.set(&table::MEMBER_HEARD, &[name], heard_ago.as_secs_f64());
+        if member.history_held_from_lsn > 0 {
+            out.count(&table::MEMBER_HISTORY_HELD, &[name], member.history_held_from_lsn);
+        }
         out.count(&table::MEMBER_DAMAGED, &[name], member.damaged.into());
         for handicap in Handicap::ALL.map(Handicap::name) {
             let has = member.handicaps.iter().any(|found| found.name == handicap);
@@ -208,6 +220,13 @@ fn members(out: &mut Exposition, members: &[v1::MemberStatus]) {
             out.count(&table::MEMBER_POSITION, &[name, position], lsn);
         }
         out.count(&table::MEMBER_LAG, &[name], member.lag_bytes);
+        for (metric, time) in
+            [(&table::MEMBER_APPLY_DELAY, member.apply_delay), (&table::MEMBER_DATA_AGE, member.data_age)]
+        {
+            if let Some(time) = time.and_then(convert::duration) {
+                out.set(metric, &[name], time.as_secs_f64());
+            }
+        }
         if let Some(free_bytes) = member.disk_free_bytes {
             out.count(&table::MEMBER_DISK_FREE, &[name], free_bytes);
             out.count(&table::MEMBER_DISK_RESERVE, &[name], member.disk_reserve_bytes);
@@ -313,6 +332,7 @@ fn counters_and_histograms(out: &mut Exposition, instruments: &Instruments) {
         out.count(&table::FORWARDED, &[kind], instruments.forwarded.with([kind]).get());
     }
     out.count(&table::FORWARD_RETRIES, &[], instruments.forward_retries.get());
+    out.count(&table::SCAN_CONFLICTS, &[], instruments.scan_conflicts.get());
     out.count(&table::ANSWERS_REFUSED, &[], instruments.answers_refused.get());
     out.count(&table::HTTP_REFUSED, &[], instruments.http_refused.get());
     for (metric, label, counter) in [

@@ -5,8 +5,11 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 use std::time::Duration;
+
+use understudy_admin::subscriptions::Workers;
+use understudy_database::slots::Consumers;
 
 /// The upper bounds of the buckets, in microseconds.
 const BOUNDS_US: [u64; 18] = [
@@ -173,12 +176,17 @@ pub struct Instruments {
     pub read: Family<Histogram, 1>,
     /// Of the WAL.
     pub fsync: Histogram,
+    /// Set when the services start.
+    pub slot_consumers: OnceLock<Consumers>,
+    pub subscriptions: Workers,
     pub requests: Requests,
     /// Attempts that this node has sent to the primary, by kind.
     pub forwarded: Family<Counter, 1>,
     pub forward_retries: Counter,
     /// Answers to reads that were ended, because too much waited for clients.
     pub answers_refused: Counter,
+    /// Scans and counts that have lost their versions on this standby.
+    pub scan_conflicts: Counter,
     /// The number of watches that are open now.
     pub watches: AtomicU64,
     /// Changes of keys that were sent to watchers.

@@ -37,6 +37,7 @@ const ALLOWED: [(&str, &[&str]); 20] = [
             "backup",
             "member",
             "database",
+            "client",
         ],
     ),
     (

@@ -1,0 +1,55 @@
+//! Findings about subscriptions, which only the primary reports.
+
+use understudy_api::v1::{self, Finding, SubscriptionState};
+
+use super::{failure, risk};
+
+pub(super) fn of(subscription: &v1::Subscription) -> impl Iterator<Item = Finding> {
+    let v1::Subscription { name, reason, conflicts, .. } = subscription;
+    let state = match subscription.state() {
+        SubscriptionState::Stopped => Some(failure(
+            format!("subscription {name} has stopped: {reason}"),
+            format!(
+                "run: understudy subscription drop {name}; or, once the cause is gone: understudy subscription resume {name}"
+            ),
+        )),
+        SubscriptionState::Waiting => Some(failure(
+            format!("subscription {name} waits: {reason}"),
+            "correct this before the source's max_slot_wal_keep_size is reached; the subscription continues automatically",
+        )),
+        SubscriptionState::Paused => Some(risk(
+            format!("subscription {name} is paused, so the source keeps WAL for it"),
+            format!("run: understudy subscription resume {name}"),
+        )),
+        SubscriptionState::Unspecified | SubscriptionState::Copying | SubscriptionState::Streaming => None,
+    };
+    let conflicts = (*conflicts > 0).then(|| {
+        let writes = if *conflicts == 1 { "1 write has".to_owned() } else { format!("{conflicts} writes have") };
+        risk(
+            format!("in subscription {name}, {writes} lost a conflict"),
+            format!(
+                "write each key in one cluster only; to see the values, run: understudy subscription conflicts {name}"
+            ),
+        )
+    });
+    state.into_iter().chain(conflicts)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_subscription_that_cannot_continue_is_failing() {
+        let failing = |state: SubscriptionState, conflicts| -> Vec<bool> {
+            of(&v1::Subscription { state: state.into(), conflicts, ..Default::default() })
+                .map(|it| it.failing)
+                .collect()
+        };
+        assert!(failing(SubscriptionState::Copying, 0).is_empty());
+        assert_eq!(failing(SubscriptionState::Streaming, 3), [false]);
+        assert_eq!(failing(SubscriptionState::Paused, 0), [false]);
+        assert_eq!(failing(SubscriptionState::Waiting, 0), [true]);
+        assert_eq!(failing(SubscriptionState::Stopped, 1), [true, false]);
+    }
+}

@@ -1,0 +1,178 @@
+//! Whether a worker waits or stops after an error, and what it tells the operator.
+
+use std::time::Duration;
+
+use understudy_api::convert::escape;
+use understudy_api::error::Reason;
+use understudy_client::CallError;
+use understudy_engine::{CommitError, Connection, Refusal, UnknownReason};
+use understudy_types::text::{bytes_text, cut, one_line};
+
+/// Of the text that a source sends.
+const CAUSE_CHARS_MAX: usize = 400;
+/// The first and the longest pause before the next attempt.
+const PAUSES: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(2));
+/// Each attempt may cost the source a check of the password, and a line in its audit log.
+const PAUSES_AFTER_REFUSAL: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
+const BEGIN_ANEW: &str = "drop the subscription, delete its keys here, and create it again";
+
+/// Why an attempt has ended. The texts are one line, and contain no key.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Trouble {
+    /// The subscription or the role of this node is changing, so there is nothing to report.
+    Overtaken,
+    Passing(String),
+    /// The next attempt reads the files again.
+    Refused(String),
+    /// The subscription stops.
+    Lasting(String),
+}
+
+impl Trouble {
+    pub fn of_source(error: &CallError, connection: &Connection) -> Self {
+        let cause = cause(error, connection);
+        let CallError::Refused(refusal) = error else {
+            return match error.is_transient() {
+                true => Self::Passing(format!("the source does not answer: {cause}; check its status and the network")),
+                false => Self::Refused(cause),
+            };
+        };
+        let lasting = |what: &str| Self::Lasting(format!("{what}; {BEGIN_ANEW}"));
+        if refusal.reason == Reason::SlotLost {
+            let why = cause.split(';').next().unwrap_or_default();
+            lasting(&format!("on the source, {why}"))
+        } else if refusal.reason == Reason::UnknownSlot {
+            lasting("its slot on the source was dropped")
+        } else if refusal.reason == Reason::PositionAbandoned {
+            lasting("the source has lost commits in a failover that are applied here")
+        } else if refusal.reason == Reason::PositionTooOld {
+            lasting("its slot on the source has moved past commits that are not applied here")
+        } else if refusal.reason == Reason::WrongCluster {
+            Self::Lasting(format!(
+                "another cluster answers at the source's addresses, perhaps a restored one; resume the subscription with \
+                 the right --from, or {BEGIN_ANEW}"
+            ))
+        } else {
+            Self::Refused(format!("the source refuses: {cause}"))
+        }
+    }
+
+    pub fn of_commit(error: &CommitError) -> Self {
+        let too_large = |what: &dyn std::fmt::Display| {
+            Self::Lasting(format!(
+                "a commit of the source is too large for this cluster ({what}); use a subscriber with a larger \
+                 wal_segment_size, or {BEGIN_ANEW}"
+            ))
+        };
+        match error {
+            CommitError::NotPrimary | CommitError::Refused(Refusal::CursorMoved(_)) => Self::Overtaken,
+            CommitError::Unknown { why, .. } | CommitError::NotDecided { why } => match why {
+                UnknownReason::StepDown | UnknownReason::Stopping | UnknownReason::Failed => Self::Overtaken,
+                UnknownReason::Deadline | UnknownReason::Cancelled => Self::Passing(
+                    "the commits of this cluster are not acknowledged; check its standbys with `understudy status`"
+                        .to_owned(),
+                ),
+            },
+            CommitError::Invalid(limit) | CommitError::Refused(Refusal::TooLarge(limit)) => too_large(limit),
+            CommitError::Refused(refusal @ Refusal::TooMuch { .. }) => too_large(refusal),
+            CommitError::Refused(Refusal::Locked { holder, .. }) => Self::Passing(format!(
+                "the prepared transaction \"{}\" locks a key that the source has changed; commit it, or roll it back",
+                escape(holder.as_str().as_bytes(), CAUSE_CHARS_MAX)
+            )),
+            CommitError::NoSpace { free_bytes, needed_bytes } => Self::Passing(format!(
+                "the disk of this cluster's primary has {} free, writes need {}; free some space",
+                bytes_text(*free_bytes),
+                bytes_text(*needed_bytes)
+            )),
+            CommitError::QueueFull { .. } => {
+                Self::Passing("the commit queue of this cluster is full; check its standbys and its load".to_owned())
+            }
+            CommitError::Refused(_) | CommitError::PreconditionFailed { .. } | CommitError::RequestIdReused { .. } => {
+                Self::Passing(one_line(&cut(&error.to_string(), CAUSE_CHARS_MAX)))
+            }
+        }
+    }
+
+    /// The source has sent what the slot of a subscription never sends.
+    pub fn malformed(what: &str) -> Self {
+        Self::Lasting(format!("the source has sent {what}; {BEGIN_ANEW}"))
+    }
+
+    pub fn into_reason(self) -> Option<String> {
+        match self {
+            Self::Overtaken => None,
+            Self::Passing(reason) | Self::Refused(reason) | Self::Lasting(reason) => Some(reason),
+        }
+    }
+}
+
+/// The attempts that have failed since the last success.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Backoff {
+    refusals: u32,
+    others: u32,
+}
+
+impl Backoff {
+    /// Counts a failed attempt, and returns the pause before the next one.
+    pub fn after(&mut self, trouble: &Trouble) -> Duration {
+        let (count, (first, longest)) = match trouble {
+            Trouble::Refused(_) => (&mut self.refusals, PAUSES_AFTER_REFUSAL),
+            Trouble::Overtaken | Trouble::Passing(_) | Trouble::Lasting(_) => (&mut self.others, PAUSES),
+        };
+        let pause = first.saturating_mul(2_u32.saturating_pow(*count)).min(longest);
+        *count = count.saturating_add(1);
+        pause
+    }
+}
+
+/// The error of a call to the source in one line. Advice that is meant for a client is left out or replaced.
+pub(super) fn cause(error: &CallError, connection: &Connection) -> String {
+    let text = one_line(&cut(&error.to_string(), CAUSE_CHARS_MAX));
+    if matches!(error, CallError::ServerTooOld { .. }) {
+        return "the source is too old for slots, or this is not its client port; update its servers".to_owned();
+    }
+    if error.reason() != Some(Reason::Unauthenticated) {
+        return text.split("; try again").next().unwrap_or_default().replace("with --tls-ca", "with --from-tls-ca");
+    }
+    let advice = match (connection.password_file.as_str(), connection.tls) {
+        ("", true) => "give --from-user with --from-password-file, or --from-tls-cert".to_owned(),
+        ("", false) => "give --from-tls-ca for TLS, and --from-user with --from-password-file for a login".to_owned(),
+        (file, true) => format!("check the password in {file}"),
+        (file, false) => format!("check the password in {file}; for TLS, which it needs beyond loopback, give --from-tls-ca"),
+    };
+    format!("{}; {advice}", text.split(';').next().unwrap_or_default())
+}
+
+#[cfg(test)]
+mod tests {
+    use understudy_api::error::RpcError;
+
+    use super::*;
+
+    fn of(reason: Reason) -> Trouble {
+        let message = "\x1b[2J\n".repeat(10_000);
+        Trouble::of_source(&CallError::Refused(RpcError::new(reason, message)), &Connection::default())
+    }
+
+    #[test]
+    fn only_a_gap_or_another_cluster_stops_a_subscription() {
+        use Reason::{PositionAbandoned, PositionTooOld, SlotLost, UnknownSlot, WrongCluster};
+        for reason in Reason::ALL {
+            let stops = [SlotLost, UnknownSlot, PositionAbandoned, PositionTooOld, WrongCluster].contains(&reason);
+            assert_eq!(matches!(of(reason), Trouble::Lasting(_)), stops, "{reason}");
+            let text = of(reason).into_reason().unwrap();
+            assert!(text.len() < 2_000 && one_line(&text) == text, "{reason}: {text}");
+        }
+    }
+
+    #[test]
+    fn pauses_grow_up_to_a_bound_and_spare_the_logins() {
+        let away = Trouble::of_source(&CallError::Unavailable { why: String::new() }, &Connection::default());
+        let mut backoff = Backoff::default();
+        let pauses: Vec<u128> = (0..100).map(|_| backoff.after(&away).as_millis()).collect();
+        assert_eq!([pauses[0], pauses[1], pauses[99]], [10, 20, 2_000]);
+        let pauses: Vec<u64> = (0..7).map(|_| backoff.after(&of(Reason::Unauthenticated)).as_secs()).collect();
+        assert_eq!(pauses, [1, 2, 4, 8, 16, 30, 30]);
+    }
+}

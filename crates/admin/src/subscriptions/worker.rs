@@ -1,0 +1,273 @@
+//! Follows one source: the pages of the first copy, then the commits of the slot, and the confirmations.
+//!
+//! Each attempt begins at the stored cursor, so no error can skip or repeat a commit.
+
+use std::convert::Infallible;
+use std::future::pending;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::{Stream, StreamExt, stream};
+use tokio::time::{Instant, sleep};
+use understudy_api::{convert, v1};
+use understudy_client::{CallError, Client, ConsumeStream, Keys, ReadOptions};
+use understudy_engine::{Cursor, Engine, FirstCopy, Progress, SubscriptionAction, SubscriptionState};
+use understudy_rules::access::Caller;
+use understudy_types::{Position, WatchExt};
+
+use super::live::{Live, Worker, later};
+use super::pipeline::{Applied, Arrival, Pipeline};
+use super::trouble::{Backoff, Trouble};
+use super::{Subscriptions, source, wire};
+
+/// Between two confirmations, and between two reads of the counters.
+const TICK: Duration = Duration::from_secs(1);
+
+pub(super) struct Task {
+    pub service: Arc<Subscriptions>,
+    pub engine: Engine,
+    pub worker: Arc<Worker>,
+}
+
+impl Task {
+    /// For an enabled subscription, this runs until the supervisor aborts it.
+    pub async fn run(self) {
+        let Worker { name, subscription, live, retry, .. } = &*self.worker;
+        if subscription.state != SubscriptionState::Enabled {
+            if let Err(trouble) = self.load().await {
+                tracing::debug!(subscription = %name, ?trouble, "cannot read the progress of a subscription");
+            }
+            return;
+        }
+        loop {
+            let Err(trouble) = self.attempt().await;
+            if let Trouble::Lasting(reason) = &trouble
+                && self.stop(reason).await
+            {
+                return;
+            }
+            let mut pause = Duration::ZERO;
+            live.send_modify(|live| {
+                pause = live.backoff.after(&trouble);
+                self.note_trouble(live, trouble);
+            });
+            tokio::select! {
+                () = sleep(pause) => {}
+                () = retry.notified() => {}
+            }
+        }
+    }
+
+    fn note_trouble(&self, live: &mut Live, trouble: Trouble) {
+        // Otherwise the client stays, because it knows the nodes of the source that are not among the endpoints.
+        if matches!(trouble, Trouble::Refused(_)) {
+            live.source = None;
+        }
+        let Some(reason) = trouble.into_reason() else { return };
+        if live.problem.is_none() {
+            tracing::warn!(subscription = %self.worker.name, reason, "a subscription waits");
+        }
+        live.problem = Some(reason);
+    }
+
+    /// Returns whether the subscription has stopped, or was changed meanwhile.
+    async fn stop(&self, reason: &str) -> bool {
+        let (service, Worker { name, subscription, .. }) = (&self.service, &*self.worker);
+        // The slot may be gone because the subscription is being dropped.
+        let _turn = service.turn.lock().await;
+        if self.engine.catalog().get().subscriptions.get(name) != Some(subscription) {
+            return true;
+        }
+        tracing::error!(subscription = %name, reason, "a subscription stops");
+        let state = SubscriptionState::Stopped(reason.to_owned());
+        let action = SubscriptionAction::Change { id: subscription.id, state, connection: None };
+        service
+            .database
+            .change_subscription(&Caller::Server, name, action, None, service.commit_deadline())
+            .await
+            .is_ok()
+    }
+
+    async fn attempt(&self) -> Result<Infallible, Trouble> {
+        let cursor = self.load().await?;
+        let source = match self.worker.live.with(|live| live.source.clone()) {
+            Some(source) => source,
+            None => source::connect(&self.worker.subscription.connection, &self.service.node.config)
+                .await
+                .map_err(|error| Trouble::Refused(error.message))?,
+        };
+        self.worker.live.send_modify(|live| live.source = Some(source.clone()));
+        let needs_count = matches!(cursor.copy, FirstCopy::From(_)) && self.worker.live.with(|it| it.keys_to_copy == 0);
+        tokio::select! {
+            ended = self.apply(&source, cursor) => ended,
+            ended = self.confirm(&source) => ended,
+            ended = self.refresh_counters() => ended,
+            never = self.count_keys(&source), if needs_count => Ok(never),
+        }
+    }
+
+    async fn read_progress(&self) -> Result<Progress, Trouble> {
+        match self.service.database.progress(&Caller::Server, self.worker.subscription.id).await {
+            Ok(progress) => progress.ok_or(Trouble::Overtaken),
+            Err(_) if self.engine.primary_timeline().is_none() => Err(Trouble::Overtaken),
+            Err(error) => Err(Trouble::Passing(error.message)),
+        }
+    }
+
+    /// Returns the stored cursor.
+    async fn load(&self) -> Result<Cursor, Trouble> {
+        let progress = self.read_progress().await?;
+        let cursor = progress.cursor.clone();
+        self.worker.live.send_modify(|live| {
+            live.progress = Some(progress);
+            live.note_applied(cursor.clone(), cursor.position);
+        });
+        Ok(cursor)
+    }
+
+    async fn apply(&self, source: &Client, cursor: Cursor) -> Result<Infallible, Trouble> {
+        let mut arrivals = pin!(self.arrivals(source, cursor.clone()));
+        let mut pipeline = Pipeline::new(&self.engine, &self.worker, cursor);
+        let error = loop {
+            let has_room = pipeline.has_room();
+            tokio::select! {
+                biased;
+                Some(applied) = pipeline.next() => self.note_applied(applied?),
+                arrival = arrivals.next(), if has_room => match arrival.expect("only an error ends the stream") {
+                    Ok(arrival) => {
+                        self.note_arrival(&arrival);
+                        pipeline.queue(arrival, self.service.commit_deadline())?;
+                    }
+                    Err(error) => break error,
+                },
+            }
+        };
+        // What has arrived counts, also if the source never answers again.
+        while let Some(applied) = pipeline.next().await {
+            self.note_applied(applied?);
+        }
+        Err(Trouble::of_source(&error, &self.worker.subscription.connection))
+    }
+
+    /// The rest of the first copy, and then the commits after the cursor.
+    fn arrivals<'a>(
+        &'a self,
+        source: &'a Client,
+        cursor: Cursor,
+    ) -> impl Stream<Item = Result<Arrival, CallError>> + 'a {
+        let subscription = &self.worker.subscription;
+        let names = move || (subscription.slot.to_string(), subscription.source.to_string());
+        let (start, after) = match cursor.copy {
+            FirstCopy::From(start) => (Some(start), cursor.position),
+            FirstCopy::Done(_) => (None, cursor.position),
+        };
+        let pages = stream::try_unfold(start, move |start| async move {
+            let (Some(start), (name, system_id)) = (start, names()) else { return Ok::<_, CallError>(None) };
+            let page = source.copy_slot(v1::CopySlotRequest { name, start, system_id }).await?;
+            let next = Some(page.next.clone()).filter(|next| !next.is_empty());
+            Ok(Some((Arrival::Page(page), next)))
+        });
+        let commits = stream::try_unfold(None, move |open: Option<ConsumeStream>| async move {
+            if let Some(mut open) = open {
+                return Ok::<_, CallError>(Some((Arrival::Commits(open.next().await?), Some(open))));
+            }
+            let ((name, system_id), consumer) = (names(), subscription.id.to_string());
+            let open = source.consume_once(v1::ConsumeRequest { name, consumer, after: Some(after.into()), system_id });
+            let open = open.await?;
+            Ok(Some((Arrival::Commits(open.start().clone()), Some(open))))
+        });
+        pages.chain(commits)
+    }
+
+    fn note_arrival(&self, arrival: &Arrival) {
+        let (received, newest, sent) = match arrival {
+            Arrival::Page(page) => (None, page.position, None),
+            Arrival::Commits(message) => (message.position, message.newest, message.time),
+        };
+        let now_us = self.service.node.machine.clock.now_us();
+        // Nobody waits for these.
+        self.worker.live.send_if_modified(|live| {
+            live.received = received.map(|it| later(live.received, it.into())).or(live.received);
+            live.newest = newest.map(|it| later(live.newest, it.into())).or(live.newest);
+            (live.message_sent_ms, live.message_received_us) = (sent.map(convert::millis), Some(now_us));
+            false
+        });
+    }
+
+    fn note_applied(&self, Applied { cursor, position, is_success, .. }: Applied) {
+        self.worker.live.send_modify(|live| {
+            live.note_applied(cursor, position);
+            if is_success {
+                live.backoff = Backoff::default();
+                if live.problem.take().is_some() {
+                    tracing::info!(subscription = %self.worker.name, "a subscription continues");
+                }
+            }
+        });
+    }
+
+    /// Confirms the stored position, and learns the newest one. Errors that can pass are left to the stream, which may
+    /// still work.
+    async fn confirm(&self, source: &Client) -> Result<Infallible, Trouble> {
+        let Worker { subscription, live, ask, .. } = &*self.worker;
+        loop {
+            let request = v1::AdvanceSlotRequest {
+                name: subscription.slot.to_string(),
+                position: Some(self.stored_cursor().position.into()),
+                consumer: subscription.id.to_string(),
+                system_id: subscription.source.to_string(),
+            };
+            let asked = Instant::now();
+            match source.advance_slot(request).await {
+                Ok(answer) => {
+                    let newest = answer.newest.map(Position::from);
+                    let newest = newest.ok_or_else(|| Trouble::malformed("an answer without a position"))?;
+                    live.send_modify(|live| live.note_newest(asked, newest));
+                }
+                Err(error) => match Trouble::of_source(&error, &subscription.connection) {
+                    lasting @ Trouble::Lasting(_) => return Err(lasting),
+                    // Calls that wait must not multiply the failed attempts.
+                    Trouble::Overtaken | Trouble::Passing(_) | Trouble::Refused(_) => sleep(TICK).await,
+                },
+            }
+            tokio::select! {
+                () = sleep(TICK) => {}
+                () = ask.notified() => {}
+            }
+        }
+    }
+
+    fn stored_cursor(&self) -> Cursor {
+        self.worker.live.with(|live| live.progress.as_ref().expect("each attempt loads it first").cursor.clone())
+    }
+
+    async fn refresh_counters(&self) -> Result<Infallible, Trouble> {
+        let mut counted = self.stored_cursor();
+        loop {
+            sleep(TICK).await;
+            let cursor = self.stored_cursor();
+            if cursor != counted {
+                let stored = self.read_progress().await?;
+                self.worker.live.send_modify(|live| {
+                    live.progress = live.progress.take().map(|known| Progress { cursor: known.cursor, ..stored });
+                });
+                counted = cursor;
+            }
+        }
+    }
+
+    /// Only for showing the progress of the first copy, so an error leaves the number unknown.
+    async fn count_keys(&self, source: &Client) -> Infallible {
+        let mut total: u64 = 0;
+        for v1::keys::Range { start, end } in self.worker.subscription.keys.iter().map(wire::range).collect::<Vec<_>>()
+        {
+            match source.count(Keys::range(start, end), ReadOptions::linearizable()).await {
+                Ok(counted) => total = total.saturating_add(counted.count),
+                Err(_) => return pending().await,
+            }
+        }
+        self.worker.live.send_modify(|live| live.keys_to_copy = total);
+        pending().await
+    }
+}

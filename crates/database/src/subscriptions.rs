@@ -1,0 +1,100 @@
+//! The commits and reads behind subscriptions. The workers that talk to a source are in `understudy_admin`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::Instant;
+use understudy_api::error::RpcError;
+use understudy_engine::{Action, Author, Committed, Conflict, Engine, Part, Progress, ReadError, SubscriptionAction};
+use understudy_rules::access::{Caller, Need};
+use understudy_store::{KeyRange, KeySet};
+use understudy_types::{DurabilityLevel, Feature, Lsn, ReplicationName, RequestId, SubscriptionId, WatchExt};
+
+use crate::Database;
+use crate::access::For;
+use crate::txn::WriteOptions;
+
+const SWEEP: &str = "a sweep of deletions";
+
+impl Database {
+    pub async fn change_subscription(
+        &self,
+        caller: &Caller,
+        name: &ReplicationName,
+        action: SubscriptionAction,
+        request_id: Option<RequestId>,
+        deadline: Instant,
+    ) -> Result<Committed, RpcError> {
+        const OPERATION: &str = "a change of a subscription";
+        self.guard.authorize(caller, OPERATION, Need::Admin, For::Primary)?;
+        self.reads.primary(OPERATION)?;
+        self.check_version(OPERATION, Feature::Slots)?;
+        let action = Action::Subscription(name.clone(), Arc::new(action));
+        let options = WriteOptions { request_id, level: DurabilityLevel::On, trace: None };
+        Ok(self.execute(OPERATION, &Author::ANYONE, &action, options, deadline).await?.committed)
+    }
+
+    /// `None` if there is no such subscription.
+    pub async fn progress(&self, caller: &Caller, id: SubscriptionId) -> Result<Option<Progress>, RpcError> {
+        const OPERATION: &str = "reading the progress of a subscription";
+        self.guard.authorize(caller, OPERATION, Need::Monitor, For::Primary)?;
+        self.read_visible(OPERATION, move |engine, at| engine.progress(id, at)).await
+    }
+
+    /// A page of the kept conflicts whose number is below `before`, and the number of all conflicts.
+    pub async fn conflicts(
+        &self,
+        caller: &Caller,
+        id: SubscriptionId,
+        before: u64,
+    ) -> Result<(Part<Conflict, u64>, u64), RpcError> {
+        const OPERATION: &str = "the list of conflicts";
+        self.guard.authorize(caller, OPERATION, Need::Admin, For::Primary)?;
+        let total = move |engine: &Engine, at| engine.progress(id, at).map(|it| it.map_or(0, |it| it.conflicts));
+        self.read_visible(OPERATION, move |engine, at| Ok((engine.conflicts(id, before, at)?, total(engine, at)?)))
+            .await
+    }
+
+    /// Forgets the deletions that were written up to `written`; see [`Action::Sweep`]. Returns whether there were any.
+    pub async fn sweep(&self, caller: &Caller, written: Lsn) -> Result<bool, RpcError> {
+        self.sweep_keys(caller, written, &KeySet::new(&[KeyRange::default()]), &KeySet::default()).await
+    }
+
+    /// Forgets the deletions of `keys` that earlier subscriptions have left. In the first copy of a new one, they would win
+    /// over the older keys of a restored source.
+    pub async fn sweep_unreplicated(&self, caller: &Caller, keys: &KeySet) -> Result<(), RpcError> {
+        let (engine, _) = self.reads.primary(SWEEP)?;
+        let written = engine.visible().get().lsn;
+        let catalog = engine.catalog().get();
+        self.sweep_keys(caller, written, keys, &catalog.replicated).await.map(drop)
+    }
+
+    async fn sweep_keys(&self, caller: &Caller, written: Lsn, keys: &KeySet, kept: &KeySet) -> Result<bool, RpcError> {
+        self.guard.authorize(caller, SWEEP, Need::Admin, For::Primary)?;
+        let (mut next, mut has_found) = (Some(Bytes::new()), false);
+        while let Some(start) = next.and_then(|next| Some(keys.first_from(&next)?.start.clone().max(next))) {
+            let mut page = self.read_visible(SWEEP, move |engine, at| engine.deletions(start, written, at)).await?;
+            page.items.retain(|key| keys.contains(key) && !kept.contains(key));
+            next = page.next;
+            if !page.items.is_empty() {
+                has_found = true;
+                let action = Action::Sweep { keys: page.items.into(), written };
+                let deadline = Instant::now() + Duration::from_millis(self.view().cluster.settings.commit_deadline_ms);
+                self.execute(SWEEP, &Author::ANYONE, &action, WriteOptions::default(), deadline).await?;
+            }
+        }
+        Ok(has_found)
+    }
+
+    /// Reads what is visible on the primary, without a confirmation of its role.
+    async fn read_visible<T: Send + 'static>(
+        &self,
+        operation: &str,
+        read: impl FnOnce(&Engine, Lsn) -> Result<T, ReadError> + Send + 'static,
+    ) -> Result<T, RpcError> {
+        let (engine, _) = self.reads.primary(operation)?;
+        let position = engine.visible().get();
+        self.store_reads.run(operation, position, move || read(&engine, position.lsn)).await
+    }
+}
