@@ -23,7 +23,7 @@ pub struct Catalog {
     /// This cluster.
     pub(crate) cluster: SystemId,
     /// The keys that are sent to a subscriber or come from a source. Their deletions are remembered.
-    pub(crate) replicated: KeySet,
+    pub replicated: KeySet,
     /// No deletion that was forgotten has a later stamp.
     pub(crate) swept_us: i64,
 }
