@@ -141,6 +141,12 @@ fn application_calls() -> Vec<Row> {
         row("TwoPhase/CommitPrepared", APP_WRITER, steps::finish("absent")),
         row("TwoPhase/RollbackPrepared", APP_WRITER, steps::finish("absent")),
         row("TwoPhase/ListPrepared", USER, ()),
+        row("Slots/CreateSlot", REPLICATION, v1::CreateSlotRequest { name: named("slot"), ..Default::default() }),
+        row("Slots/ListSlots", CATALOG, ()),
+        row("Slots/AdvanceSlot", REPLICATION, named("slot")),
+        row("Slots/CopySlot", REPLICATION, named("slot")),
+        row("Slots/Consume", REPLICATION, named("slot")),
+        row("Slots/DropSlot", REPLICATION, v1::DropSlotRequest { name: named("slot"), ..Default::default() }),
     ]
 }
 
@@ -184,6 +190,13 @@ fn other_calls() -> Vec<Row> {
         row("Cluster/CreateRestorePoint", ADMIN, named("point")),
         row("Cluster/SwitchSegment", ADMIN, ()),
         row("Cluster/Promote", ADMIN, ()),
+        row("Subscriptions/CreateSubscription", ADMIN, ()),
+        row("Subscriptions/PauseSubscription", ADMIN, named("absent")),
+        row("Subscriptions/ResumeSubscription", ADMIN, named("absent")),
+        row("Subscriptions/DropSubscription", ADMIN, ()),
+        row("Subscriptions/ListSubscriptions", MONITOR, ()),
+        row("Subscriptions/WaitForSubscription", USER, ()),
+        row("Subscriptions/ListConflicts", ADMIN, ()),
         row("Backup/ListBackups", CATALOG, ()),
         row("Backup/CreateBackup", ADMIN, ()),
         row("Backup/FetchBackup", REPLICATION, ()),
