@@ -55,7 +55,7 @@ async fn all_readers_of_newer_wal_say_that_they_are_too_old() {
     assert!(engine.visible().get().lsn <= start);
 
     let mut receiver = WalReceiver::open(Repository::open(&url_of(copy.path()), SYSTEM).unwrap()).await.unwrap();
-    receiver.begin(begin(cluster.engine.wal(), None, &cluster.history).await.unwrap()).await.unwrap();
+    receiver.begin(begin(cluster.engine.wal(), None, Lsn::INVALID, &cluster.history).await.unwrap()).await.unwrap();
     assert_eq!(receiver.receive(SIZE.log_start(), segment).await.unwrap_err().to_string(), expected);
 }
 
