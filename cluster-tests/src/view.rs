@@ -52,7 +52,7 @@ impl View {
     /// - all nodes answer and agree on the cluster state;
     /// - the primary accepts writes, and the Raft leader is another node if there is one;
     /// - nobody is joining, every standby is streaming, according to itself and to the primary, and every witness votes;
-    /// - at least `listed` standbys (`None`: all that have no upstream) are in the sync list.
+    /// - at least `listed` standbys (`None`: all that have no upstream and no delay) are in the sync list.
     pub fn settled(&self, names: &[String], listed: Option<usize>) -> Option<String> {
         let primary = self.primary()?;
         let agree = |name: &String| {
@@ -70,8 +70,8 @@ impl View {
         let standbys: Vec<&String> =
             names.iter().filter(|name| **name != primary.primary && !is_witness(name)).collect();
         let on_the_list = standbys.iter().filter(|name| is_listed(primary, name)).count();
-        let direct =
-            standbys.iter().filter(|name| member(primary, name).is_none_or(|member| member.upstream.is_empty()));
+        let is_direct = |member: &MemberStatus| member.upstream.is_empty() && member.apply_delay.is_none();
+        let direct = standbys.iter().filter(|name| member(primary, name).is_none_or(is_direct));
         let settled = primary.writable
             && primary.election.is_none()
             && off_the_primary
@@ -116,7 +116,8 @@ pub fn member<'a>(answer: &'a StatusResponse, name: &str) -> Option<&'a MemberSt
 }
 
 fn streams(primary: &StatusResponse, name: &str) -> bool {
-    member(primary, name).is_some_and(|member| member.state() == MemberState::Streaming && !member.damaged)
+    let has_stream = |member: &MemberStatus| matches!(member.state(), MemberState::Streaming | MemberState::Delayed);
+    member(primary, name).is_some_and(|member| has_stream(member) && !member.damaged)
 }
 
 fn is_listed(primary: &StatusResponse, name: &str) -> bool {

@@ -147,14 +147,18 @@ async fn run(
     let name = view.cluster.name_of(to);
     tracing::info!(to = %name, why, "a switchover begins");
 
+    // A delayed standby applies its WAL only when it has been promoted.
+    let is_delayed = view.cluster.is_delayed(to);
+    let reached = |flush, apply| if is_delayed { flush } else { apply };
     let acked = || {
         if let Some(report) = node.view.get().relayed_report(to) {
             // Its acknowledgements go to its relay, so only its beats tell how far it is.
-            return (report.stream_state == StreamState::Streaming).then_some(report.wal.apply_lsn);
+            return (report.stream_state == StreamState::Streaming)
+                .then_some(reached(report.wal.flush_lsn, report.wal.apply_lsn));
         }
         let standbys = node.upstream.sync().map(|sync| sync.status().standbys).unwrap_or_default();
         let standby = standbys.get(&to).filter(|standby| standby.connection == Some(StreamState::Streaming))?;
-        Some(standby.ack.apply)
+        Some(reached(standby.ack.flush, standby.ack.apply))
     };
     let lag = || engine.wal().end().lsn.saturating_since(acked().unwrap_or(Lsn::INVALID));
     // A node that has just failed would interrupt writes for as long as an ordinary failover, so it must report again.

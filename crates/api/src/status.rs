@@ -6,7 +6,8 @@ use crate::v1;
 
 /// Whether the member does the work of its role.
 pub fn is_healthy(member: &v1::MemberStatus) -> bool {
-    matches!(member.state(), v1::MemberState::Running | v1::MemberState::Streaming | v1::MemberState::Recovering)
+    use v1::MemberState::{Delayed, Recovering, Running, Streaming};
+    matches!(member.state(), Running | Streaming | Delayed | Recovering)
         && !member.handicaps.iter().any(|handicap| handicap.disabling)
 }
 

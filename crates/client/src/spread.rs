@@ -60,6 +60,8 @@ struct Roster {
     readers: Vec<Reader>,
     /// The addresses at which a node answered during the last refresh.
     answered: BTreeSet<String>,
+    /// The addresses of delayed standbys. They are not asked even if no other node is known to answer reads.
+    delayed: BTreeSet<String>,
 }
 
 impl Roster {
@@ -86,6 +88,8 @@ struct Survey {
     answered: BTreeSet<String>,
     /// The addresses without an answer.
     silent: BTreeSet<String>,
+    /// See [`Roster::delayed`].
+    delayed: BTreeSet<String>,
     /// The names of the nodes that answered, in lower case.
     names: BTreeSet<String>,
     /// The most reliable status.
@@ -94,6 +98,10 @@ struct Survey {
 
 impl Survey {
     fn note(&mut self, address: String, status: v1::StatusResponse) {
+        for member in status.members.iter().filter(|member| member.apply_delay.is_some()) {
+            self.delayed.insert(member.address.clone());
+            self.delayed.extend((member.name == status.answered_by).then(|| address.clone()));
+        }
         self.answered.insert(address);
         self.names.insert(status.answered_by.to_ascii_lowercase());
         // The status of the primary is preferred: it knows best which nodes stream.
@@ -227,9 +235,9 @@ impl Spread {
         if preference == ReadPreference::Endpoints {
             return rotated(locator.nodes.seeds().to_vec(), turn);
         }
-        let Roster { readers, answered, .. } = self.roster(locator, options).await;
+        let Roster { readers, answered, delayed, .. } = self.roster(locator, options).await;
         if readers.is_empty() {
-            return rotated(locator.nodes.addresses().into_iter().collect(), turn);
+            return rotated(locator.nodes.addresses().into_iter().filter(|it| !delayed.contains(it)).collect(), turn);
         }
         let (first, last): (Vec<Reader>, Vec<Reader>) = readers.into_iter().partition(|reader| match preference {
             ReadPreference::PreferStandby => !reader.is_primary,
@@ -243,7 +251,7 @@ impl Spread {
                 None => unreached.push(reader.advertised),
             }
         }
-        let seeds = locator.nodes.seeds().iter().filter(|seed| !answered.contains(*seed));
+        let seeds = locator.nodes.seeds().iter().filter(|seed| !answered.contains(*seed) && !delayed.contains(*seed));
         order.extend(seeds.cloned().chain(unreached));
         let mut seen = BTreeSet::new();
         order.retain(|address| seen.insert(address.clone()));
@@ -306,6 +314,7 @@ impl Spread {
             roster.answered.clone_from(&survey.answered);
             if let Some(status) = &survey.best {
                 roster.readers = Roster::of(status);
+                roster.delayed.clone_from(&survey.delayed);
             }
         });
     }
@@ -361,11 +370,29 @@ mod tests {
                 member("d:1", MemberRole::Standby, MemberState::Unreachable),
                 member("e:1", MemberRole::Witness, MemberState::Running),
                 member("f:1", MemberRole::Standby, MemberState::StaysOut),
+                member("g:1", MemberRole::Standby, MemberState::Delayed),
             ],
             ..v1::StatusResponse::default()
         };
         let readers: Vec<String> = Roster::of(&status).into_iter().map(|reader| reader.advertised).collect();
         assert_eq!(readers, ["a:1", "b:1"]);
+    }
+
+    #[test]
+    fn a_delayed_standby_is_known_by_both_of_its_addresses() {
+        let member = |name: &str, apply_delay| v1::MemberStatus {
+            name: name.to_owned(),
+            address: format!("{name}:1"),
+            apply_delay,
+            ..v1::MemberStatus::default()
+        };
+        let mut survey = Survey::default();
+        for name in ["a", "b"] {
+            let members = vec![member("a", None), member("b", Duration::from_secs(1).try_into().ok())];
+            let status = v1::StatusResponse { members, answered_by: name.to_owned(), ..v1::StatusResponse::default() };
+            survey.note(format!("to-{name}:1"), status);
+        }
+        assert_eq!(Vec::from_iter(survey.delayed), ["b:1", "to-b:1"]);
     }
 
     #[test]

@@ -8,7 +8,8 @@
 //! | at a position | any node | the position to be visible |
 //! | eventual | any node | nothing |
 //!
-//! With a staleness limit, a read also waits until the data is fresh enough (docs/reading.md).
+//! With a staleness limit, a read also waits until the data is fresh enough (docs/reading.md). A delayed standby fails instead of
+//! waiting for data.
 //!
 //! The decisions are made by [`understudy_rules::reading`] and [`understudy_rules::staleness`]; the engine then refuses
 //! positions below the GC horizon. A waiting read is
@@ -317,9 +318,14 @@ impl Reads {
         // The order matters: read after the position, the history contains the timeline of the position.
         let position = visible.get_and_update();
         let history = history.get_and_update();
+        let is_delayed = self.parts.view.with(|view| view.is_delayed());
         if let Some(needed) = consistency.position() {
             match judge(&history, position, needed) {
                 Verdict::Covered => {}
+                Verdict::Wait(_) if is_delayed => {
+                    let why = "it is a delayed standby (recovery_min_apply_delay)";
+                    return Err(RpcError::position_not_reached(operation, needed, position, why));
+                }
                 Verdict::Wait(waiting) => {
                     let error = RpcError::position_not_reached(operation, needed, position, &describe_wait(waiting));
                     return Ok(NextStep::Wait(visible, error));
@@ -355,7 +361,7 @@ impl Reads {
         let view = self.parts.view.get();
         let fresher = view.primary().filter(|(id, _, _)| *id != view.me).map(|(_, name, address)| (name, address));
         let error = RpcError::too_stale(operation, max_ms, staleness_ms, fresher);
-        Ok(NextStep::Wait(visible, error))
+        if is_delayed { Err(error) } else { Ok(NextStep::Wait(visible, error)) }
     }
 
     fn not_consistent(&self, operation: &str, visible: Position) -> RpcError {

@@ -265,6 +265,8 @@ fn counted_positions(state: &ClusterState, reports: &Reports<'_>) -> BTreeMap<No
 }
 
 #[cfg(test)]
+mod delayed_tests;
+#[cfg(test)]
 pub(crate) mod fixture;
 #[cfg(test)]
 mod oracle_tests;

@@ -43,10 +43,17 @@ pub fn describe(before: &ClusterState, after: &ClusterState, command: &Command) 
         Command::DropMember { node, .. } => format!("{} is not a member any more", name(node)),
         Command::SetAddress { node, address, .. } => format!("{} has moved to {address}", name(node)),
         Command::Retag { node, tags, .. } => {
-            let Tags { failover_priority, no_sync, site, upstream, .. } = tags;
+            let Tags { failover_priority, no_sync, site, upstream, apply_delay_ms, .. } = tags;
             let site = if site.is_empty() { String::new() } else { format!(" on site {site}") };
             let upstream = upstream.as_ref().map_or_else(String::new, |upstream| format!(", upstream {upstream}"));
-            format!("{}{site} has failover_priority {failover_priority}{upstream} and no_sync {no_sync}", name(node))
+            let delay = match *apply_delay_ms {
+                0 => String::new(),
+                ms => format!(", recovery_min_apply_delay {}", crate::settings::format_ms(ms)),
+            };
+            format!(
+                "{}{site} has failover_priority {failover_priority}{upstream}{delay} and no_sync {no_sync}",
+                name(node)
+            )
         }
         Command::Configure { changes, .. } => {
             let changed = changes.keys().filter_map(|name| {

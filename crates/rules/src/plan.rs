@@ -68,7 +68,7 @@ pub fn plan(state: &ClusterState, nodes: &Assessment, leading_ms: u64, unix_time
     if let Some(suspicion) = suspect(state, nodes) {
         let is_paused = !state.settings.automatic_failover && suspicion != Suspicion::NewCluster;
         let last = state.primary().map(|primary| primary.node);
-        let is_eligible = last.and_then(|last| state.members.get(&last)).is_some_and(Member::is_eligible);
+        let is_eligible = last.and_then(|last| state.members.get(&last)).is_some_and(Member::can_be_promoted);
         let goes_on = matches!(suspicion, Suspicion::Restarted { .. }) && is_eligible;
         if is_paused && !goes_on {
             return Plan { suspended: Some(suspicion), ..Plan::default() };

@@ -51,11 +51,13 @@ impl SeedAttempts {
             let is_current = report.role == NodeRole::Primary || report.stream_state == StreamState::Streaming;
             is_current && report.timeline == state.timeline() && health.gravest(|effects| effects.no_wal).is_none()
         };
-        let sources = nodes.all_running().filter(|(node, health)| *node != nodes.me && has_data(health));
+        // The other nodes may not have the WAL that follows the data of a delayed standby.
+        let is_source = |node: NodeId| node != nodes.me && !state.is_delayed(node);
+        let sources = nodes.all_running().filter(|(node, health)| is_source(*node) && has_data(health));
         let ranked = sources.map(|(node, health)| (self.rounds(node), health.report.role == NodeRole::Primary, node));
         let Some((_, is_primary, source)) = ranked.min() else { return SeedStep::NoSource };
         let may_appear = |(node, member): (&NodeId, &Member)| {
-            *node != nodes.me && *node != source && !member.witness && self.rounds(*node) == 0
+            is_source(*node) && *node != source && !member.witness && self.rounds(*node) == 0
         };
         let is_early = now_ms.saturating_sub(self.began_ms) < STANDBY_GRACE_MS;
         if is_primary && is_early && state.members.iter().any(may_appear) {
@@ -127,6 +129,12 @@ mod tests {
         assert_eq!(next(&cluster(2), 0), SeedStep::Ask(id(1)));
         starting.reports.remove(&id(1));
         assert_eq!(next(&starting, 0), SeedStep::NoSource);
+    }
+
+    #[test]
+    fn a_delayed_standby_is_no_source() {
+        let cluster = cluster(3).member(2, |n2| n2.tags.apply_delay_ms = 1_000);
+        assert_eq!(SeedAttempts::begin(0).next(&cluster.state, &cluster.assessment(), 0), SeedStep::Ask(id(1)));
     }
 
     #[test]

@@ -11,6 +11,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::access::{self, Access};
 use crate::event::Event;
@@ -103,10 +104,30 @@ pub struct Tags {
     /// The standby from which the member prefers to stream ([`crate::cascade`]). Only set together with `no_sync`.
     #[serde(default)]
     pub upstream: Option<NodeName>,
+    /// `recovery_min_apply_delay`; see [`ClusterState::is_delayed`]. Only set together with `no_sync`.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub apply_delay_ms: u64,
+}
+
+fn is_zero(number: &u64) -> bool {
+    *number == 0
+}
+
+impl Tags {
+    /// The delay of a standby that has these tags in the cluster state, and `own` in its configuration. A delay begins only when the
+    /// cluster knows of it. It grows at once, so that a restart with a longer delay applies nothing by the shorter one.
+    pub fn apply_delay_with(&self, own: &Self) -> Duration {
+        Duration::from_millis(if self.apply_delay_ms == 0 { 0 } else { self.apply_delay_ms.max(own.apply_delay_ms) })
+    }
 }
 
 impl Member {
+    /// Whether an election may choose the member although nobody has asked for it.
     pub fn is_eligible(&self) -> bool {
+        self.can_be_promoted() && self.tags.apply_delay_ms == 0
+    }
+
+    pub fn can_be_promoted(&self) -> bool {
         !self.witness && self.tags.failover_priority > 0
     }
 }
@@ -194,6 +215,12 @@ impl ClusterState {
     /// Where `node` runs; empty if unknown.
     pub fn site_of(&self, node: NodeId) -> &str {
         self.members.get(&node).map_or("", |member| &member.tags.site)
+    }
+
+    /// Whether `node` shows old data on purpose. The last primary does not, whatever its tags say.
+    pub fn is_delayed(&self, node: NodeId) -> bool {
+        let has_delay = self.members.get(&node).is_some_and(|member| member.tags.apply_delay_ms > 0);
+        has_delay && self.primary().is_none_or(|primary| primary.node != node)
     }
 
     /// The timeline history, for comparing positions. Commands that would make it invalid are rejected.

@@ -28,6 +28,8 @@ pub enum Probe {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Condition {
     pub is_primary: bool,
+    /// The node shows old data on purpose, so a load balancer must not send reads to it.
+    pub is_delayed: bool,
     /// Why the data is not open; `None` if it is.
     pub not_open: Option<String>,
     /// Why the node answers no reads; `None` if it answers some.
@@ -61,6 +63,7 @@ impl Condition {
         };
         Self {
             is_primary,
+            is_delayed: view.is_delayed(),
             not_ready: not_open.clone().or(no_data).or_else(|| own_handicap(view)).or(is_warm),
             not_open,
             not_writable,
@@ -76,6 +79,9 @@ impl Condition {
             Probe::Primary => self.not_writable.clone(),
             Probe::Replica { .. } if self.is_primary => Some("this node is the primary".to_owned()),
             Probe::ReadOnly { .. } if self.is_primary => self.not_ready.clone(),
+            Probe::Replica { .. } | Probe::ReadOnly { .. } if self.is_delayed => {
+                Some("this node is a delayed standby (recovery_min_apply_delay), which shows old data".to_owned())
+            }
             Probe::Replica { lag_bytes_max } | Probe::ReadOnly { lag_bytes_max } => {
                 self.not_ready.clone().or_else(|| self.too_far_behind(lag_bytes_max?))
             }
@@ -156,7 +162,7 @@ mod tests {
 
     fn standby(lag_bytes: Option<u64>) -> Condition {
         let not_writable = Some("this node is not the primary".to_owned());
-        Condition { is_primary: false, not_open: None, not_ready: None, not_writable, lag_bytes }
+        Condition { is_primary: false, is_delayed: false, not_open: None, not_ready: None, not_writable, lag_bytes }
     }
 
     const REPLICA: Probe = Probe::Replica { lag_bytes_max: None };
@@ -174,6 +180,8 @@ mod tests {
         let unconfirmed = Condition { not_writable: Some("no majority".to_owned()), ..primary };
         assert_eq!(successes(&unconfirmed), [true, true, false, false, true]);
         assert_eq!(successes(&standby(Some(0))), [true, true, false, true, true]);
+        let delayed = Condition { is_delayed: true, ..standby(Some(0)) };
+        assert_eq!(successes(&delayed), [true, true, false, false, false]);
         let out = Condition { not_ready: Some("it stays out".to_owned()), ..standby(Some(0)) };
         assert_eq!(successes(&out), [true, false, false, false, false]);
     }

@@ -61,15 +61,19 @@ pub(super) fn of_nodes(status: &v1::StatusResponse) -> Vec<Finding> {
         let name = &member.name;
         findings.extend(of_health(status, member));
         let has_relay = !member.upstream.is_empty() && !member.upstream.eq_ignore_ascii_case(&status.primary);
-        if has_relay && !member.relayed && member.state() == v1::MemberState::Streaming {
+        let has_stream = matches!(member.state(), v1::MemberState::Streaming | v1::MemberState::Delayed);
+        if has_relay && !member.relayed && has_stream {
             findings.push(risk(
                 format!("{name} streams from the primary, although its upstream is {}", member.upstream),
                 "the upstream must be a standby that streams, and upstreams must not form a circle; see the log of the node",
             ));
         }
-        if member.lag_bytes > LAG_MAX && member.role() == v1::MemberRole::Standby {
+        // What a delayed standby has flushed and not applied is no lag.
+        let held_back = member.apply_delay.map_or(0, |_| member.flush_lsn.saturating_sub(member.apply_lsn));
+        let lag_bytes = member.lag_bytes.saturating_sub(held_back);
+        if lag_bytes > LAG_MAX && member.role() == v1::MemberRole::Standby {
             findings.push(failure(
-                format!("{name} is {} behind the primary", bytes_text(member.lag_bytes)),
+                format!("{name} is {} behind the primary", bytes_text(lag_bytes)),
                 "compare its disk and network with those of the primary; see understudy replication",
             ));
         }
@@ -138,10 +142,10 @@ pub(super) fn of_settings(status: &v1::StatusResponse) -> Vec<Finding> {
             "see understudy sync; synchronous_standby_names names the standbys",
         ));
     }
-    if status.sync.as_ref().is_some_and(|sync| sync.mode() == v1::SyncMode::Async) {
+    if status.async_lag.is_none() && status.sync.as_ref().is_some_and(|sync| sync.mode() == v1::SyncMode::Async) {
         findings.push(risk(
             "sync_mode is async, so a failover may lose acknowledged commits",
-            "if that matters, run: understudy config set sync_mode=preferred",
+            "if that matters, set max_async_lag, or run: understudy config set sync_mode=preferred",
         ));
     }
     let voters = status.members.iter().filter(|member| member.voter).count();

@@ -51,6 +51,14 @@ fn each_problem_is_found_and_a_healthy_cluster_has_none() {
     assert_eq!(two_sites, "2 of 3 voters are on site west, so its failure stops writes");
     assert_eq!(found(|status| status.members[1].state = v1::MemberState::Unreachable.into()), "b is unreachable");
     assert_eq!(found(|status| status.members[1].lag_bytes = 65 << 20), "b is 65 MiB behind the primary");
+    for (flush_lsn, expected) in [(65 << 20, ""), (0, "b is 65 MiB behind the primary")] {
+        let delayed = found(|status| {
+            let b = &mut status.members[1];
+            b.set_state(v1::MemberState::Delayed);
+            (b.apply_delay, b.lag_bytes, b.flush_lsn) = (Some(Default::default()), 65 << 20, flush_lsn);
+        });
+        assert_eq!(delayed, expected);
+    }
     let small = |status: &mut v1::StatusResponse| {
         (status.members[2].disk_free_bytes, status.members[2].disk_reserve_bytes) = (Some(1 << 30), 1 << 30);
     };

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use understudy_api::{convert, v1};
 
-use crate::output::{Grid, bytes_text, lsn_text, millis_text, or_dash, value_or_dash};
+use crate::output::{Grid, bytes_text, duration_text, lsn_text, millis_text, or_dash, value_or_dash};
 
 pub(super) fn members(status: &v1::StatusResponse) -> String {
     let header = [
@@ -31,11 +31,7 @@ pub(super) fn members(status: &v1::StatusResponse) -> String {
             member.name.clone(),
             member.address.clone(),
             member.role().to_string(),
-            if member.relayed {
-                format!("{} from {}", member.state(), member.upstream)
-            } else {
-                member.state().to_string()
-            },
+            state(member),
             if member.timeline == 0 { "-".to_owned() } else { member.timeline.to_string() },
             lsn_text(member.write_lsn),
             lsn_text(member.flush_lsn),
@@ -52,6 +48,16 @@ pub(super) fn members(status: &v1::StatusResponse) -> String {
         ]);
     }
     grid.render()
+}
+
+fn state(member: &v1::MemberStatus) -> String {
+    let relay = if member.relayed { format!(" from {}", member.upstream) } else { String::new() };
+    let delay = member.apply_delay.and_then(convert::duration).map_or_else(String::new, |delay| {
+        let age = member.data_age.and_then(convert::duration);
+        let age = age.map_or_else(String::new, |age| format!(", data {} old", duration_text(age)));
+        format!(" (delay {}{age})", duration_text(delay))
+    });
+    format!("{}{relay}{delay}", member.state())
 }
 
 fn last_seen(ago: Option<Duration>) -> String {

@@ -28,6 +28,9 @@ fn plan(tags: &Tags, me: NodeId, state: &ClusterState) -> Option<Command> {
     if state.version.check(Feature::Cascading).is_err() {
         tags.upstream = None;
     }
+    if state.version.check(Feature::StandbySettings).is_err() {
+        tags.apply_delay_ms = 0;
+    }
     let is_listed = tags.no_sync && state.sync.members.contains(&me);
     let is_too_early = state.election.is_some() && state.version.check(Feature::Repairs).is_err();
     let must_wait = is_too_early || is_listed || prevents_promotion(&tags, me, state);
@@ -38,7 +41,7 @@ fn plan(tags: &Tags, me: NodeId, state: &ClusterState) -> Option<Command> {
 fn prevents_promotion(tags: &Tags, me: NodeId, state: &ClusterState) -> bool {
     let is_eligible = |node: NodeId, member: &Member| {
         let tags = if node == me { tags } else { &member.tags };
-        !member.witness && tags.failover_priority > 0 && state.leaving != Some(node)
+        Member { tags: tags.clone(), ..member.clone() }.is_eligible() && state.leaving != Some(node)
     };
     !state.members.iter().any(|(node, member)| is_eligible(*node, member))
 }
@@ -46,7 +49,7 @@ fn prevents_promotion(tags: &Tags, me: NodeId, state: &ClusterState) -> bool {
 /// Writes the tags to the cluster state whenever they differ there, until `stop` is cancelled.
 pub async fn keep(control: Control, me: NodeId, mut wanted: watch::Receiver<Tags>, stop: CancellationToken) {
     let mut states = control.state();
-    let mut is_warned = false;
+    let (mut is_warned, mut is_warned_of_version) = (false, false);
     loop {
         let (state, tags) = (states.get_and_update(), wanted.get_and_update());
         let prevents_promotion = prevents_promotion(&tags, me, &state.state);
@@ -57,6 +60,13 @@ pub async fn keep(control: Control, me: NodeId, mut wanted: watch::Receiver<Tags
             );
         }
         is_warned = prevents_promotion;
+        let is_too_new = tags.apply_delay_ms > 0
+            && state.state.is_bootstrapped()
+            && state.state.version.check(Feature::StandbySettings).is_err();
+        if is_too_new && !is_warned_of_version {
+            tracing::warn!("recovery_min_apply_delay has no effect until all members are upgraded");
+        }
+        is_warned_of_version = is_too_new;
         let Some(command) = plan(&tags, me, &state.state) else {
             tokio::select! {
                 () = stop.cancelled() => return,
@@ -117,9 +127,14 @@ mod tests {
     }
 
     #[test]
-    fn site_and_upstream_are_proposed_when_every_member_can_read_them() {
+    fn site_upstream_and_delay_are_proposed_when_every_member_can_read_them() {
         let mut state = state();
-        let tags = Tags { site: "east".to_owned(), upstream: "b".parse().ok(), ..state.members[&ME].tags.clone() };
+        let tags = Tags {
+            site: "east".to_owned(),
+            upstream: "b".parse().ok(),
+            apply_delay_ms: 1,
+            ..state.members[&ME].tags.clone()
+        };
         assert_eq!(plan(&tags, ME, &state), None);
         state.version = ClusterVersion::NEWEST;
         let Some(Command::Retag { tags: proposed, .. }) = plan(&tags, ME, &state) else { panic!("not proposed") };

@@ -76,6 +76,7 @@ pub fn tags_of(answer: &IdentifyResponse) -> Tags {
     Tags {
         failover_priority: answer.failover_priority,
         no_sync: answer.no_sync,
+        apply_delay_ms: answer.apply_delay_ms,
         client_address: answer.client_address.clone(),
         ..Tags::default()
     }

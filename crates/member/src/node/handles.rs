@@ -105,6 +105,7 @@ impl NodeHandles {
             witness: self.config.witness,
             failover_priority: tags.failover_priority,
             no_sync: tags.no_sync,
+            apply_delay_ms: tags.apply_delay_ms,
             client_address: tags.client_address,
             segment_size: segment_size.get(),
             newest_version: ClusterVersion::NEWEST.get(),

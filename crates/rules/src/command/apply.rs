@@ -192,7 +192,7 @@ pub(super) fn member(state: &ClusterState, node: NodeId) -> Result<&Member, Reje
 fn check_eligible(member: &Member) -> Result<(), Rejection> {
     let Member { name, witness, .. } = member;
     let refused = || Rejection::NotEligible { name: name.clone(), witness: *witness };
-    member.is_eligible().then_some(()).ok_or_else(refused)
+    member.can_be_promoted().then_some(()).ok_or_else(refused)
 }
 
 fn check_bootstrap(
@@ -218,7 +218,9 @@ fn check_bootstrap(
         return Err(bad("no member is a voter".to_owned()));
     }
     if !members.values().any(Member::is_eligible) {
-        return Err(bad("no member can be promoted: all are witnesses or have failover_priority 0".to_owned()));
+        let why =
+            "no member can be promoted: all are witnesses or have failover_priority 0 or recovery_min_apply_delay";
+        return Err(bad(why.to_owned()));
     }
     if let Some(error) = settings::check(settings).first() {
         return Err(bad(error.to_string()));

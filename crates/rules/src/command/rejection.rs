@@ -82,7 +82,7 @@ pub enum Rejection {
     StillListed { name: NodeName },
     #[error("{name} cannot be removed: no other member can be promoted")]
     LastCandidate { name: NodeName },
-    #[error("{name} cannot have failover_priority 0: no other member can be promoted")]
+    #[error("{name} cannot have failover_priority 0 or a delay: no other member can be promoted")]
     NobodyEligible { name: NodeName },
     /// Voters change one at a time.
     #[error("{name} is joining; the next change can follow when it has joined")]

@@ -3,6 +3,7 @@
 use understudy_types::{ClusterVersion, Feature, NotAllowedYet};
 
 use super::Command;
+use crate::access::Change;
 use crate::settings::{SETTINGS, Setting, Settings};
 use crate::sync::StandbyNames;
 
@@ -11,9 +12,20 @@ impl Command {
     /// succeed before the command is proposed.
     pub fn check_version(&self, present: ClusterVersion) -> Result<(), NotAllowedYet> {
         let (present, features): (ClusterVersion, Vec<Feature>) = match self {
-            Self::Bootstrap { settings, version, origin, .. } => {
+            Self::Bootstrap { settings, version, origin, members, .. } => {
                 let access = origin.as_ref().filter(|origin| !origin.access.is_unused()).map(|_| Feature::Access);
-                (*version, features_of(settings).into_iter().chain(access).collect())
+                let delay = members.values().find(|it| it.tags.apply_delay_ms > 0).map(|_| Feature::StandbySettings);
+                let users = origin.iter().flat_map(|origin| origin.access.users.values());
+                let levels = users.filter_map(|user| user.default_durability).map(|_| Feature::StandbySettings);
+                (*version, features_of(settings).into_iter().chain(access).chain(delay).chain(levels).collect())
+            }
+            Self::Retag { tags, .. } | Self::AddMember { tags, .. } | Self::ReplaceMember { tags, .. }
+                if tags.apply_delay_ms > 0 =>
+            {
+                (present, vec![Feature::StandbySettings])
+            }
+            Self::ChangeAccess { change: Change::ChangeUser { default_durability: Some(_), .. }, .. } => {
+                (present, vec![Feature::StandbySettings])
             }
             Self::ChangeAccess { .. } => (present, vec![Feature::Access]),
             Self::Configure { changes, .. } => {

@@ -34,6 +34,8 @@ pub enum NotWinner {
     FailoverOff,
     /// It has failover_priority 0: other nodes may fetch its WAL, but it is never promoted.
     PriorityZero,
+    /// It has `recovery_min_apply_delay`: other nodes may fetch its WAL, but it is promoted only on request.
+    Delayed,
     /// It does not run.
     NotHeard,
     NotSealed,
@@ -130,9 +132,11 @@ pub fn rank(
         match candidate(state, reports, qualified, nodes, *node, member) {
             Ok((position, report, source)) => {
                 let handicaps = || nodes.of(*node).into_iter().flat_map(|health| health.handicaps.iter().copied());
-                // A node that is being removed wins only if there is no other.
-                let is_leaving = state.leaving == Some(*node);
-                let to_apply = qualified.safe_lsn.saturating_since(report.wal.apply_lsn);
+                // A node that is being removed, or a last primary with a delay, wins only if there is no other.
+                let is_last_resort = state.leaving == Some(*node) || !member.is_eligible();
+                // Whoever asks for a delayed standby expects that it has much to apply.
+                let behind = qualified.safe_lsn.saturating_since(report.wal.apply_lsn);
+                let to_apply = if state.is_delayed(*node) { 0 } else { behind };
                 let candidate = Candidate {
                     handicap: handicaps()
                         .find(|handicap| handicap.hinders() && *handicap != Handicap::DiskFull)
@@ -141,7 +145,7 @@ pub fn rank(
                     disk_full: handicaps().any(|handicap| handicap == Handicap::DiskFull),
                     much_to_apply: to_apply > APPLY_BYTES_MAX,
                     requested: place_by_request(state, *node),
-                    priority: Reverse(if is_leaving { 0 } else { member.tags.failover_priority }),
+                    priority: Reverse(if is_last_resort { 0 } else { member.tags.failover_priority }),
                     is_cascading: member.tags.upstream.is_some(),
                     apply_magnitude: (to_apply / APPLY_BYTES_NEGLIGIBLE).checked_ilog2(),
                     is_raft_leader: nodes.raft_leader == Some(*node),
@@ -189,6 +193,9 @@ fn candidate<'a>(
         return Err(NotWinner::PriorityZero);
     }
     let preferred = state.election.as_ref().and_then(|election| election.preferred);
+    if state.is_delayed(node) && preferred != Some(node) {
+        return Err(NotWinner::Delayed);
+    }
     let last = state.primary().map(|primary| primary.node);
     if !state.settings.automatic_failover && preferred.is_some() && preferred == last && last != Some(node) {
         return Err(NotWinner::FailoverOff);
@@ -243,6 +250,7 @@ impl fmt::Display for NotWinner {
         match self {
             Self::Witness => f.write_str("a witness"),
             Self::PriorityZero => f.write_str("failover_priority 0"),
+            Self::Delayed => f.write_str("a delayed standby, which is promoted only by name"),
             Self::FailoverOff => f.write_str("automatic failover is off"),
             Self::NotHeard => f.write_str("no recent report"),
             Self::NotSealed => f.write_str("has not sealed"),

@@ -137,6 +137,10 @@ fn by_own_report(state: &ClusterState, nodes: &Assessment, primary: &HistoryEntr
         return (!report.confirmed).then(|| Suspicion::Unconfirmed { primary: name() });
     }
     let has_begun = report.wal.end.timeline == timeline && report.wal.flush_lsn >= report.wal.end.lsn;
+    // A delayed standby may have hours of WAL to apply, and an operator has chosen it. It is replaced if its applier stalls.
+    if has_begun && state.members.get(&primary.node).is_some_and(|member| member.tags.apply_delay_ms > 0) {
+        return None;
+    }
     let limit_ms = if has_begun { REDO_MS_MAX } else { OPEN_MS_MAX };
     // A leader that has just started only knows how long it has waited itself.
     (nodes.phase_ms >= limit_ms).then(|| Suspicion::NotOpen { primary: name(), timeline, waited_ms: limit_ms })

@@ -279,6 +279,10 @@ fn a_promoted_node_that_fails_or_takes_too_long_to_open_is_replaced() {
     let applying = |waited_ms| opening(waited_ms).report(1, |n1| n1.wal.end.timeline = TimelineId::FIRST);
     assert_eq!(applying(OPEN_MS_MAX).suspicion(), None, "it still applies WAL");
     assert_eq!(applying(60_000).suspicion().as_deref(), Some("n1 has not opened timeline 1 within 60000 ms"));
+    let mut delayed = applying(NOW_MS);
+    delayed.state.members.get_mut(&id(1)).expect("a member").tags.apply_delay_ms = 1;
+    assert_eq!(delayed.suspicion(), None, "a delayed standby takes as long as it needs");
+    assert!(delayed.report(1, |n1| n1.health.apply_stuck_ms = 60_000).suspicion().is_some(), "unless it stalls");
     let failed = opening(20).report(1, |n1| n1.health.failed_to_open = Some(TimelineId::FIRST));
     assert_eq!(failed.suspicion().as_deref(), Some("n1 failed to open timeline 1"));
     let failed_before = opening(20).report(1, |n1| n1.health.failed_to_open = Some(TimelineId::new(7)));

@@ -18,7 +18,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Serving as long as the process answers.
 const PROCESS: &str = "";
-/// Serving while this node answers eventual reads.
+/// Serving while this node answers eventual reads, unless it is a delayed standby.
 const KV_READ: &str = "kv.read";
 /// Serving while this node is a confirmed primary. Forwarding does not change it.
 const KV_WRITE: &str = "kv.write";
@@ -57,7 +57,7 @@ impl Health {
         let mut reported = (false, false);
         loop {
             let now = view.get_and_update();
-            let reads = now.engine.is_some() && (hot_standby || now.primary_of.is_some());
+            let reads = now.engine.is_some() && (hot_standby || now.primary_of.is_some()) && !now.is_delayed();
             let role = (reads, now.primary_of.is_some() && confirmer.is_confirmed());
             if role != reported {
                 self.set_roles(role.0, role.1).await;

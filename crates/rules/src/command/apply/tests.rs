@@ -447,7 +447,7 @@ fn at_least_one_member_stays_eligible() {
         assert_applied(apply(&mut state, &command));
     }
     let text = rejected(&state, &retag(&state, 4, 0, false));
-    assert_eq!(text, "n4 cannot have failover_priority 0: no other member can be promoted");
+    assert_eq!(text, "n4 cannot have failover_priority 0 or a delay: no other member can be promoted");
 }
 
 #[test]
