@@ -1,4 +1,4 @@
-//! Clients that use transactions, two-phase commit, watches, expiry and locks, and the checks of what they saw.
+//! Clients that use transactions, two-phase commit, watches, slots, expiry and locks, and the checks of what they saw.
 //!
 //! These clients repeat a request under its request id until they get an answer. Every commit therefore has a known
 //! position, and a replay in the order of the LSNs gives the only correct results. They run if
@@ -12,6 +12,7 @@
 //! | [`model`] | a second, simple implementation of transactions |
 //! | [`replay`] | checks transactions and two-phase commit |
 //! | [`watches`] | checks what the watchers received |
+//! | [`slots`] | checks what the consumer of a slot received, and the position of the slot |
 //! | [`lifetimes`] | checks expiry, leases and locks |
 
 pub mod clients;
@@ -19,6 +20,7 @@ pub mod generate;
 pub mod lifetimes;
 pub mod model;
 pub mod replay;
+pub mod slots;
 pub mod watches;
 
 use std::collections::BTreeMap;
@@ -28,6 +30,7 @@ use understudy_types::{Lsn, Position};
 
 use self::lifetimes::Lifetime;
 use self::replay::{Action, Call};
+use self::slots::{Event, Slot};
 use self::watches::Stream;
 use crate::history::{History, Nanos};
 
@@ -41,6 +44,9 @@ const EXPIRING: &str = "expiring/";
 pub struct Applications {
     pub calls: Vec<Call>,
     pub streams: Vec<Stream>,
+    pub slots: Vec<Slot>,
+    /// Whether the nodes have kept no WAL for slots at some time, because of a setting or a full disk.
+    pub may_lose_slots: bool,
     pub lifetimes: Vec<Lifetime>,
     /// The violations that a client noticed itself.
     pub noticed: Vec<Violation>,
@@ -66,6 +72,12 @@ pub enum Rule {
     Listed,
     /// A watcher receives exactly the committed changes, in order.
     Watched,
+    /// The consumer of a slot receives exactly the committed changes, in order.
+    Consumed,
+    /// A slot is never beyond the positions that its consumer has confirmed.
+    SlotNotAhead,
+    /// A slot keeps every acknowledged confirmation, and its WAL.
+    SlotKept,
     /// A key or lease lasts for its TTL from the time at which the request was sent.
     NotEarly,
     /// A key or lease ends after its TTL, or when it is revoked.
@@ -96,6 +108,7 @@ pub fn check(history: &History) -> Vec<Violation> {
     let mut violations = history.applications.noticed.clone();
     let commits = replay::check(history, &mut violations);
     watches::check(history, &commits, &mut violations);
+    slots::check(history, &commits, &mut violations);
     lifetimes::check(history, &mut violations);
     violations
 }
@@ -132,6 +145,18 @@ impl Applications {
         }
         for message in self.streams.iter().flat_map(|stream| &stream.messages) {
             add("watched change", message.changes.len());
+        }
+        for slot in &self.slots {
+            add("slot lost", usize::from(slot.is_lost));
+            for event in &slot.events {
+                match event {
+                    Event::Began(stream) => {
+                        add("start from slot", 1);
+                        add("consumed change", stream.messages.iter().map(|message| message.changes.len()).sum());
+                    }
+                    Event::Confirmed { answer, .. } => add("confirmation", usize::from(answer.is_some())),
+                }
+            }
         }
         for tenure in self.lifetimes.iter().filter_map(|lifetime| lifetime.tenure.as_ref()) {
             add("lock", 1);

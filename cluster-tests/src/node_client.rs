@@ -13,6 +13,7 @@ use understudy_api::v1;
 use understudy_api::v1::cluster_client::ClusterClient;
 use understudy_api::v1::kv_client::KvClient;
 use understudy_api::v1::leases_client::LeasesClient;
+use understudy_api::v1::slots_client::SlotsClient;
 use understudy_api::v1::two_phase_client::TwoPhaseClient;
 use understudy_net::{Dialer, Tuning};
 use understudy_types::Position;
@@ -27,6 +28,7 @@ pub struct NodeClient {
     kv: KvClient<Channel>,
     leases: LeasesClient<Channel>,
     two_phase: TwoPhaseClient<Channel>,
+    slots: SlotsClient<Channel>,
     cluster: ClusterClient<Channel>,
     timeout: Duration,
 }
@@ -37,7 +39,8 @@ impl NodeClient {
         let channel = dialer.channel(address, &TUNING)?;
         let kv = KvClient::new(channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
         let (leases, two_phase) = (LeasesClient::new(channel.clone()), TwoPhaseClient::new(channel.clone()));
-        Ok(NodeClient { kv, leases, two_phase, cluster: ClusterClient::new(channel), timeout })
+        let slots = SlotsClient::new(channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
+        Ok(NodeClient { kv, leases, two_phase, slots, cluster: ClusterClient::new(channel), timeout })
     }
 
     pub async fn status(&self) -> Result<v1::StatusResponse, Status> {
@@ -198,6 +201,27 @@ impl NodeClient {
     pub async fn prepared(&self) -> Result<v1::ListPreparedResponse, Status> {
         let mut two_phase = self.two_phase.clone();
         self.bounded(v1::ListPreparedRequest {}, async |request| two_phase.list_prepared(request).await).await
+    }
+
+    pub async fn create_slot(&self, request: v1::CreateSlotRequest) -> Result<v1::CreateSlotResponse, Status> {
+        let mut slots = self.slots.clone();
+        self.bounded(request, async |request| slots.create_slot(request).await).await
+    }
+
+    pub async fn drop_slot(&self, request: v1::DropSlotRequest) -> Result<v1::DropSlotResponse, Status> {
+        let mut slots = self.slots.clone();
+        self.bounded(request, async |request| slots.drop_slot(request).await).await
+    }
+
+    pub async fn advance_slot(&self, request: v1::AdvanceSlotRequest) -> Result<v1::AdvanceSlotResponse, Status> {
+        let mut slots = self.slots.clone();
+        self.bounded(request, async |request| slots.advance_slot(request).await).await
+    }
+
+    /// The timeout holds only for the start of the stream.
+    pub async fn consume(&self, request: v1::ConsumeRequest) -> Result<Streaming<v1::ConsumeResponse>, Status> {
+        let started = tokio::time::timeout(self.timeout, self.slots.clone().consume(request)).await;
+        started.map_err(|_| self.late())?.map(tonic::Response::into_inner)
     }
 
     /// The state of the standbys; only the primary answers.

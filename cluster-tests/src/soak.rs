@@ -47,6 +47,8 @@ const BOUND_BEYOND_TIMEOUT: Duration = Duration::from_secs(15);
 const ROUND_MAX: Duration = Duration::from_secs(300);
 /// No new round starts if less time than this remains.
 const ROUND_MIN: Duration = Duration::from_secs(30);
+/// Longer than a failover, and short enough for the final checks to wait for it.
+const APPLY_DELAY: &str = "4s";
 
 #[derive(Debug, Clone, Parser)]
 #[command(
@@ -87,6 +89,8 @@ pub struct Plan {
     pub kinds: Vec<Kind>,
     /// Whether `forward_to_primary` is on, and clients use any node.
     pub any_node: bool,
+    /// Whether one node is a delayed standby.
+    pub is_delayed: bool,
     /// Describes the number of nodes and the settings in the output.
     pub text: String,
     /// The clock of the servers' logs.
@@ -156,8 +160,8 @@ impl fmt::Display for Report {
 }
 
 impl Plan {
-    /// The seed determines whether the round has three or five nodes, whether another one joins them, whether one is a witness
-    /// or a cascading standby, and the settings.
+    /// The seed determines whether the round has three or five nodes, whether another one joins them, whether one is a witness,
+    /// a cascading or a delayed standby, and the settings.
     pub fn new(options: &Options, seed: u64) -> Plan {
         let nodes = options.nodes.unwrap_or(if seed.is_multiple_of(2) { 3 } else { 5 });
         let mut names: Vec<String> = (1..=nodes).map(|number| format!("n{number}")).collect();
@@ -166,9 +170,11 @@ impl Plan {
         names.extend(joining.iter().cloned());
         let servers =
             cluster::Options { names, joining, binary: options.server.clone(), ..cluster::Options::default() };
-        let (mut servers, bound, mut settings) = if (seed / 2).is_multiple_of(2) || nodes == 1 {
-            // Two nodes with data cannot require a standby: one of them may fail.
-            match nodes == 3 && servers.joining.is_empty() && (seed / 5).is_multiple_of(2) {
+        let has_defaults = (seed / 2).is_multiple_of(2) || nodes == 1;
+        // Two nodes that commits may wait for cannot require a standby: one of them may fail.
+        let is_delayed = (seed / 7).is_multiple_of(2) && (nodes >= 5 || (nodes == 3 && has_defaults));
+        let (mut servers, bound, mut settings) = if has_defaults {
+            match nodes == 3 && !is_delayed && servers.joining.is_empty() && (seed / 5).is_multiple_of(2) {
                 true => (servers.node("n3", &["--witness"]), BOUND, "n3 is a witness".to_owned()),
                 false => (servers, BOUND, "default settings".to_owned()),
             }
@@ -183,6 +189,11 @@ impl Plan {
             servers = servers.node("n5", &["--upstream", "n4"]);
             settings += ", n5 streams from n4";
         }
+        if is_delayed {
+            let name = if nodes == 3 { "n3" } else { "n5" };
+            servers = servers.node(name, &["--recovery-min-apply-delay", APPLY_DELAY]);
+            settings += &format!(", {name} is delayed by {APPLY_DELAY}");
+        }
         // At least one of any three rounds in a row.
         let any_node = matches!(seed % 5, 1 | 4);
         if any_node {
@@ -191,7 +202,7 @@ impl Plan {
         let kinds = options.faults.iter().copied().filter(|kind| nodes > 1 || kind.stops_nodes()).collect();
         let more = if servers.joining.is_empty() { "" } else { ", later one more" };
         let text = format!("{nodes} node{}{more}, {settings}", if nodes == 1 { "" } else { "s" });
-        Plan { seed, options: servers, bound, kinds, any_node, text, time: SystemTime::now }
+        Plan { seed, options: servers, bound, kinds, any_node, is_delayed, text, time: SystemTime::now }
     }
 
     /// Adds the clients that every round has.

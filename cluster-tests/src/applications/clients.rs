@@ -1,5 +1,6 @@
 //! Starts and ends the clients, and repeats their requests until they are answered.
 
+mod consumer;
 mod expiry;
 mod transactions;
 mod watcher;
@@ -31,6 +32,7 @@ const EXPIRY_POLL: Duration = Duration::from_millis(250);
 
 pub(crate) struct Clients {
     writers: JoinSet<()>,
+    /// The watchers, and the consumer of a slot.
     watchers: JoinSet<()>,
     /// The LSN at which the watchers end, as soon as it is known.
     last: watch::Sender<Option<Lsn>>,
@@ -64,6 +66,7 @@ impl Clients {
             writers.spawn(client().lock_forever());
             watchers.spawn(client().watch_until(last.subscribe(), return_previous));
         }
+        watchers.spawn(client().consume_until(last.subscribe()));
         Clients { writers, watchers, last, closer: client(), is_simulated }
     }
 
@@ -81,7 +84,9 @@ impl Clients {
             Ok(())
         };
         let ended = tokio::time::timeout(WAIT_MAX, watching).await;
-        ended.with_context(|| format!("a watcher does not reach the last commit within {} s", WAIT_MAX.as_secs()))?
+        ended.with_context(|| {
+            format!("a watcher or consumer does not reach the last commit within {} s", WAIT_MAX.as_secs())
+        })?
     }
 }
 

@@ -1,5 +1,7 @@
 //! Tests the checks with one correct history, and with forged ones.
 
+mod slots;
+
 use understudy_api::v1;
 use understudy_api::v1::compare::Target;
 use understudy_api::v1::step::Step;

@@ -70,7 +70,7 @@ pub fn check(history: &History, commits: &[Commit], violations: &mut Vec<Violati
     }
 }
 
-fn check_order(history: &History, stream: &Stream) -> Result<(), Violation> {
+pub(super) fn check_order(history: &History, stream: &Stream) -> Result<(), Violation> {
     let mut last = stream.start;
     for Message { node, position, changes, .. } in &stream.messages {
         let (is_kept, is_in_order) = match changes.is_empty() {
@@ -90,7 +90,7 @@ fn check_order(history: &History, stream: &Stream) -> Result<(), Violation> {
     Ok(())
 }
 
-fn check_changes(stream: &Stream, commits: &[Commit]) -> Result<(), Violation> {
+pub(super) fn check_changes(stream: &Stream, commits: &[Commit]) -> Result<(), Violation> {
     let mut expected = commits.iter().filter(|commit| stream.covers(commit.position) && !commit.changes.is_empty());
     for Message { node, position, changes, .. } in &stream.messages {
         let mut found: Vec<v1::Change> = changes.iter().filter(|change| !expires(change)).cloned().collect();

@@ -19,7 +19,8 @@ pub struct Broken {
 /// no fault affects them or the links between them, they have all acknowledged commits, and they are enough for the
 /// sync mode. While automatic failover is off, the primary must be one of them.
 ///
-/// `latest` is the newest cluster state that any node reports. Every node counts as an eligible candidate.
+/// `latest` is the newest cluster state that any node reports. Every node counts as an eligible candidate: at most one is
+/// a witness or delayed, and that one is never a majority alone.
 pub fn must_accept_writes(names: &[String], latest: &StatusResponse, broken: &Broken) -> bool {
     let Some(sync) = &latest.sync else { return false };
     let acks = usize::try_from(sync.acks).unwrap_or(usize::MAX);

@@ -42,7 +42,8 @@ const ACTIONS: [Action; 8] = {
 /// Changes a setting, moves the primary or restarts a server from time to time, through any of the initial members. Never ends.
 pub fn operate(cluster: &Cluster, plan: &Plan) -> impl Future<Output = ()> + use<> {
     let clients: Vec<NodeClient> = cluster.expected().iter().map(|name| cluster.client(name, TIMEOUT)).collect();
-    let has_witness = cluster.with_data().len() < clients.len();
+    // Commits cannot wait for a witness or a delayed standby.
+    let lacks_spare = cluster.with_data().len() < clients.len() || (plan.is_delayed && clients.len() == 3);
     let (mut random, names, time) = (Random(!plan.seed), cluster.expected(), plan.time);
     async move {
         loop {
@@ -52,7 +53,7 @@ pub fn operate(cluster: &Cluster, plan: &Plan) -> impl Future<Output = ()> + use
             let named = random.pick(&names.iter().map(String::as_str).collect::<Vec<_>>());
             let to = random.pick(&["", named]);
             let outcome = match action {
-                Action::Set => set(client, random.pick(&SETTINGS), clients.len(), has_witness).await,
+                Action::Set => set(client, random.pick(&SETTINGS), clients.len(), lacks_spare).await,
                 Action::SwitchOver => client.switchover(to).await.map(|done| format!("{done:?}")),
                 Action::Schedule => client.schedule_switchover(to, time() + AHEAD).await.map(|done| done.scheduled),
                 Action::FailOver => client.failover(to).await.map(|done| format!("{done:?}")),
@@ -67,12 +68,12 @@ async fn set(
     client: &NodeClient,
     (name, value): (&str, &str),
     nodes: usize,
-    has_witness: bool,
+    lacks_spare: bool,
 ) -> Result<String, tonic::Status> {
     // The cluster must be able to write without one node, or without two of five.
     let value = match (name, value) {
         ("synchronous_standby_names", value) => value.min(if nodes > 3 { "ANY 2 (*)" } else { "ANY 1 (*)" }),
-        ("sync_mode", _) if has_witness || nodes == 1 => "preferred",
+        ("sync_mode", _) if lacks_spare || nodes == 1 => "preferred",
         (_, value) => value,
     };
     client.set_settings(&[(name, value)]).await.map(|_| format!("{name} = {value}"))

@@ -196,6 +196,9 @@ impl<'a> Round<'a> {
             .begin(&mut self.scenario.cluster, self.disks)
             .with_context(|| format!("cannot start the fault: {}", fault.text))?;
         *self.report.faults.entry(fault.kind).or_default() += 1;
+        if fault.kind == Kind::FullDisk && !self.scenario.cluster.is_simulated() {
+            self.scenario.workload.recorder.with(|history| history.applications.may_lose_slots = true);
+        }
         if fault.kind.needs_disk() {
             self.may_exit.extend(fault.nodes.iter().cloned());
         }

@@ -90,6 +90,9 @@ impl Invariants {
     fn check_state(&mut self, cluster: &Arc<ClusterState>) -> Result<()> {
         let known = self.states.entry(cluster.generation).or_insert_with(|| Arc::clone(cluster));
         ensure!(known == cluster, "two cluster states have generation {}:\n{known:?}\n{cluster:?}", cluster.generation);
+        if let Some(before) = self.states.get(&Generation::new(cluster.generation.get().saturating_sub(1))) {
+            check_delayed(before, cluster)?;
+        }
         if cluster.timeline() > self.history.latest() {
             self.history = cluster.timeline_history();
         }
@@ -109,9 +112,19 @@ impl Invariants {
     }
 }
 
+/// `after` is the state that follows `before`.
+fn check_delayed(before: &ClusterState, after: &ClusterState) -> Result<()> {
+    let listed = after.sync.members.iter().find(|node| after.is_delayed(**node));
+    ensure!(listed.is_none(), "the delayed standby {listed:?} is on the sync list");
+    let requested = before.election.as_ref().and_then(|election| election.preferred);
+    let unasked = after.primary().filter(|primary| before.is_delayed(primary.node) && requested != Some(primary.node));
+    ensure!(unasked.is_none(), "a delayed standby was promoted without a request: {unasked:?}");
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
-    use understudy_rules::state::HistoryEntry;
+    use understudy_rules::state::{Election, HistoryEntry, Member, Tags};
     use understudy_types::TimelineSwitch;
 
     use super::*;
@@ -138,6 +151,24 @@ mod tests {
             flushed: Lsn::new(500),
             ..Sample::default()
         }
+    }
+
+    #[test]
+    fn a_delayed_standby_is_not_listed_and_only_promoted_on_request() {
+        let (node, tags) = (NodeId::new(2), Tags { apply_delay_ms: 1, ..Tags::default() });
+        let delayed = Member { name: "b".parse().unwrap(), address: String::new(), voter: true, witness: false, tags };
+        let state = |timelines| ClusterState {
+            members: [(node, delayed.clone())].into(),
+            ..ClusterState::clone(&standby(1, timelines).cluster)
+        };
+        let (mut before, mut listed) = (state(1), state(1));
+        listed.sync.members.insert(node);
+        assert!(check_delayed(&before, &before).is_ok() && check_delayed(&before, &listed).is_err());
+        assert!(check_delayed(&before, &state(2)).is_err());
+        let timeline = TimelineId::new(2);
+        before.election =
+            Some(Election { timeline, reason: String::new(), preferred: Some(node), loss_accepted: false });
+        assert!(check_delayed(&before, &state(2)).is_ok());
     }
 
     #[test]

@@ -18,15 +18,15 @@ use crate::node_client::refusal;
 use crate::workload::RETRY_PAUSE;
 
 /// A watcher leaves a node that is silent for this time.
-const SILENCE_MAX: Duration = Duration::from_secs(2);
+pub(super) const SILENCE_MAX: Duration = Duration::from_secs(2);
 /// The possible numbers of messages after which a watcher moves to the next node.
-const MESSAGES: [usize; 4] = [2, 10, 30, 100];
+pub(super) const MESSAGES: [usize; 4] = [2, 10, 30, 100];
 /// The possible pauses before that. After a long one, the watcher must catch up from the WAL.
 const PAUSES_MS: [u64; 4] = [0, 0, 0, 1_500];
 
-type Last = watch::Receiver<Option<Lsn>>;
+pub(super) type Last = watch::Receiver<Option<Lsn>>;
 
-fn has_reached(stream: &Stream, last: &Last) -> bool {
+pub(super) fn has_reached(stream: &Stream, last: &Last) -> bool {
     last.get().is_some_and(|last| stream.end().lsn >= last)
 }
 

@@ -15,6 +15,9 @@ use crate::view::member;
 /// With these settings, the values below make all nodes remove their first WAL.
 const LITTLE_WAL: [(&str, &str); 3] =
     [("wal_keep_size", "0"), ("max_slot_wal_keep_size", "0"), ("max_wal_size", "2MiB")];
+/// With these, they keep the WAL that a slot needs, and a seed must bring it along.
+const WAL_FOR_SLOTS: [(&str, &str); 3] =
+    [("wal_keep_size", "0"), ("history_retention", "1s"), ("max_wal_size", "2MiB")];
 const VALUES: usize = 6;
 const VALUE_BYTES: usize = 400_000;
 /// How long a fault waits for a seed to begin.
@@ -144,7 +147,9 @@ impl Round<'_> {
         let mut value = vec![0; VALUE_BYTES];
         getrandom::fill(&mut value).map_err(|error| anyhow::anyhow!("{error}"))?;
         let writing = async {
-            primary.set_settings(&LITTLE_WAL).await?;
+            primary
+                .set_settings(if (self.plan.seed / 11).is_multiple_of(2) { &LITTLE_WAL } else { &WAL_FOR_SLOTS })
+                .await?;
             for number in 0..VALUES {
                 primary.commit(put_request(random_request_id(), format!("large/{number}").as_bytes(), &value)).await?;
             }
