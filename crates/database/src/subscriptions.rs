@@ -56,9 +56,10 @@ impl Database {
             .await
     }
 
-    /// Forgets the deletions that were written up to `written`; see [`Action::Sweep`]. Returns whether there were any.
-    pub async fn sweep(&self, caller: &Caller, written: Lsn) -> Result<bool, RpcError> {
-        self.sweep_keys(caller, written, &KeySet::new(&[KeyRange::default()]), &KeySet::default()).await
+    /// Forgets the deletions that were written up to `written`, except those in `kept`; see [`Action::Sweep`]. Returns
+    /// whether there were any.
+    pub async fn sweep(&self, caller: &Caller, written: Lsn, kept: &KeySet) -> Result<bool, RpcError> {
+        self.sweep_keys(caller, written, &KeySet::new(&[KeyRange::default()]), kept).await
     }
 
     /// Forgets the deletions of `keys` that earlier subscriptions have left. In the first copy of a new one, they would win

@@ -131,6 +131,7 @@ impl Decider {
         }
         self.locks.check_writes(record.ops.iter().map(Op::key), draft)?;
         self.check_size(record.encoded_bytes())?;
+        self.check_replicated_size(&record)?;
         Ok(record)
     }
 
@@ -163,6 +164,9 @@ impl Decider {
                 self.locks.check_writes(record.ops.iter().map(Op::key), draft)?;
             }
             self.check_size(record.encoded_bytes())?;
+            if let Action::Txn(_) = request.action {
+                self.check_replicated_size(&record)?;
+            }
             Ok(Verdict::Append { record, succeeded, output })
         })
     }
@@ -204,8 +208,8 @@ impl Decider {
         if let (Some(id), Some(reads)) = (id, evaluation.reads) {
             let writes = draft.finish();
             // Committing must not fail, so its size is checked now.
-            let stamp_bytes: u64 = writes.ops.iter().map(stamps::stamp_bytes_max).sum();
-            self.check_size(writes.encoded_bytes() + stamp_bytes + two_phase::FINISH_BYTES)?;
+            let system_bytes: u64 = writes.system.iter().map(Op::encoded_bytes).sum();
+            self.check_size(stamps::stamped_bytes_max(writes.ops.iter()) + system_bytes + two_phase::FINISH_BYTES)?;
             if writes.system.iter().any(|op| *op.key() == tables::CLOCK_KEY) {
                 draft.store_clock(now_ms)?;
             }
@@ -304,6 +308,13 @@ impl Decider {
                 },
             }
         }))
+    }
+
+    /// A commit that a subscriber with the same size of segments could not store would stop its subscription.
+    fn check_replicated_size(&self, record: &CommitRecord) -> Result<(), LimitError> {
+        self.check_size(stamps::stamped_bytes_max(
+            record.ops.iter().filter(|op| self.catalog.replicated.contains(op.key())),
+        ))
     }
 
     fn record_bytes_max(&self) -> u64 {

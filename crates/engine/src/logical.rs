@@ -6,7 +6,7 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use understudy_store::{KeyRange, KeySet, PageLimit, Scan, Space, Values};
 use understudy_types::limits::CONFLICTS_MAX;
-use understudy_types::{Lsn, Position, SubscriptionId, SystemId};
+use understudy_types::{Lsn, Position, SubscriptionId, SystemId, WatchExt};
 use understudy_wal::{CommitRecord, KeyMeta, Op, Record, Stamp};
 
 use crate::changes::ChangesError;
@@ -51,8 +51,11 @@ pub struct Part<T, Next> {
 }
 
 impl Engine {
-    /// Like [`Engine::changes`], for a logical slot. A `subscriber` does not get its own writes back. It does get deletions
-    /// that came from a third cluster and found no key here, because it may have that key.
+    /// Like [`Engine::changes`], for a logical slot. A `subscriber` also gets deletions that came from a third cluster and
+    /// found no key here, because it may have that key.
+    ///
+    /// It does not get its own writes back, except deletions that came around a ring. It may have forgotten those, and this
+    /// cluster has just sent it the older write that they delete.
     pub fn slot_changes(
         &self,
         keys: &KeySet,
@@ -63,11 +66,19 @@ impl Engine {
         let records = self.records_after(after, bytes_max)?;
         let Some((first, last)) = records.first().zip(records.last()) else { return Ok(None) };
         let (start, end) = (first.start, last.position());
+        let catalog = self.shared().catalog.get();
+        let is_both_ways = |key: &[u8]| {
+            catalog.subscriptions.values().any(|it| Some(it.source) == subscriber && it.keys.contains(key))
+        };
         let commits = records.into_iter().filter_map(|decoded| {
             let (position, time_us) = (decoded.position(), decoded.time_us);
             let Record::Commit(commit) = decoded.record else { return None };
-            let mut changes = changes_of(commit, position.lsn, time_us, subscriber.is_some());
-            changes.retain(|it| keys.contains(&it.key) && (subscriber.is_none() || it.meta.stamp.origin != subscriber));
+            let (mut changes, mut of_missing_keys) = changes_of(commit, position.lsn, time_us);
+            let is_own = |it: &KeyChange| subscriber.is_some() && it.meta.stamp.origin == subscriber;
+            changes.retain(|it| !is_own(it) || (it.value.is_none() && !is_both_ways(&it.key)));
+            of_missing_keys.retain(|it| subscriber.is_some() && !is_own(it));
+            changes.append(&mut of_missing_keys);
+            changes.retain(|it| keys.contains(&it.key));
             (!changes.is_empty()).then_some(SlotCommit { position, time_us, changes })
         });
         Ok(Some(SlotChanges { commits: commits.collect(), start, end }))
@@ -149,7 +160,8 @@ fn deletion(key: Bytes, stamp: Stamp) -> KeyChange {
     KeyChange { key, value: None, meta: KeyMeta { stamp, ..KeyMeta::default() } }
 }
 
-fn changes_of(commit: CommitRecord, end: Lsn, time_us: i64, with_missing_keys: bool) -> Vec<KeyChange> {
+/// The changes of keys, and the deletions that were only remembered.
+fn changes_of(commit: CommitRecord, end: Lsn, time_us: i64) -> (Vec<KeyChange>, Vec<KeyChange>) {
     let CommitRecord { ops, system, .. } = commit;
     let remembered =
         || system.iter().filter_map(|op| Some((tables::deleted_key(op.key())?, stamps::decode(op.value()).ok()?)));
@@ -163,9 +175,7 @@ fn changes_of(commit: CommitRecord, end: Lsn, time_us: i64, with_missing_keys: b
             deletion(key, stamp)
         }
     };
-    let mut changes: Vec<KeyChange> = ops.into_iter().map(change).collect();
-    if with_missing_keys && !deleted.is_empty() {
-        changes.extend(remembered().filter(|(key, _)| deleted.contains_key(key)).map(|(key, it)| deletion(key, it)));
-    }
-    changes
+    let changes = ops.into_iter().map(change).collect();
+    let of_missing_keys = remembered().filter(|(key, _)| deleted.contains_key(key)).map(|(key, it)| deletion(key, it));
+    (changes, of_missing_keys.collect())
 }

@@ -28,6 +28,8 @@ pub struct Slot {
     /// The consumer needs what follows. A new slot begins at the commit that creates it.
     pub confirmed: Position,
     pub lost: Option<Lost>,
+    /// It was never advanced. A subscriber may then still be making its first copy.
+    pub is_new: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -40,7 +42,7 @@ pub enum Lost {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SlotAction {
-    /// `confirmed` and `lost` of the slot are ignored.
+    /// `confirmed`, `lost` and `is_new` of the slot are ignored.
     Create {
         slot: Slot,
         slots_max: usize,
@@ -78,7 +80,8 @@ impl Slot {
     pub(crate) fn decode(mut stored: Bytes, version: Position, cluster: SystemId) -> Option<Self> {
         let owner = tables::take_system_id(&mut stored)?;
         let subscriber = Some(tables::take_system_id(&mut stored)?).filter(|id| id.get() != 0);
-        let confirmed = Some(tables::take_position(&mut stored)?).filter(|it| it.lsn.is_valid()).unwrap_or(version);
+        let advanced = Some(tables::take_position(&mut stored)?).filter(|it| it.lsn.is_valid());
+        let (confirmed, is_new) = (advanced.unwrap_or(version), advanced.is_none());
         let flags = stored.try_get_u8().ok()?;
         let lost = match stored.try_get_u8().ok()? {
             _ if owner != cluster => Some(Lost::Restored),
@@ -88,7 +91,7 @@ impl Slot {
             _ => return None,
         };
         let keys = Some(tables::take_key_set(stored)?).filter(|_| flags & LOGICAL != 0);
-        Some(Self { keys, is_temporary: flags & TEMPORARY != 0, subscriber, confirmed, lost })
+        Some(Self { keys, is_temporary: flags & TEMPORARY != 0, subscriber, confirmed, lost, is_new })
     }
 }
 
@@ -148,7 +151,10 @@ mod tests {
         let slot = Slot { keys, is_temporary: true, subscriber: Some(SystemId::new(9)), ..Slot::default() };
         let stored = slot.encode(cluster);
         assert_eq!(stored, [&b"\x01\0\0\0\0\0\0\0\x09"[..], &[0; 19], b"\x03\0\0\x01\0\0\0k"].concat());
-        assert_eq!(Slot::decode(stored.clone(), version, cluster), Some(Slot { confirmed: version, ..slot }));
+        assert_eq!(
+            Slot::decode(stored.clone(), version, cluster),
+            Some(Slot { confirmed: version, is_new: true, ..slot })
+        );
         assert_eq!(Slot::decode(stored, version, SystemId::new(2)).unwrap().lost, Some(Lost::Restored));
     }
 }

@@ -59,10 +59,18 @@ impl Stamper<'_> {
     }
 }
 
-/// The most that stamping can add to a commit with this operation.
-pub(crate) fn stamp_bytes_max(op: &Op) -> u64 {
-    let entry = Op::put(tables::deletion_key(op.key()), Bytes::from_static(&[0; DELETION_BYTES]));
-    entry.encoded_bytes()
+/// The largest size of a commit of these operations, once it is stamped here or merged by a subscriber.
+pub(crate) fn stamped_bytes_max<'a>(ops: impl Iterator<Item = &'a Op>) -> u64 {
+    /// The head of the record, and the progress of the subscription.
+    const COMMIT_BYTES: usize = 128;
+    /// With all metadata, and the removal of a remembered deletion.
+    const PUT_BYTES: usize = 64;
+    const DELETE_BYTES: usize = 15 + DELETION_BYTES;
+    let of_op = |op: &Op| match op {
+        Op::Put { key, value, .. } => PUT_BYTES + 2 * key.len() + value.len(),
+        Op::Delete { key } => DELETE_BYTES + 2 * key.len(),
+    };
+    (COMMIT_BYTES + ops.map(of_op).sum::<usize>()) as u64
 }
 
 /// The stamp with which a key was deleted, if that is remembered. It counts only while the key does not exist.

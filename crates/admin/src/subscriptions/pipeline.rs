@@ -130,7 +130,7 @@ fn position(sent: Option<v1::Position>) -> Result<Position, Trouble> {
 
 fn changes(sent: Vec<v1::SlotChange>) -> Result<Vec<KeyChange>, Trouble> {
     let changes: Option<Vec<KeyChange>> = sent.into_iter().map(wire::change).collect();
-    changes.ok_or_else(|| Trouble::malformed("a change without a stamp"))
+    changes.ok_or_else(|| Trouble::malformed("a change without a valid stamp"))
 }
 
 fn bytes_of(changes: &[KeyChange]) -> usize {

@@ -2,7 +2,7 @@
 //!
 //! A deletion must stay until every subscriber has it, and until no older write to its key can arrive. A round therefore
 //! samples how far all subscribers have confirmed. What such a subscriber wrote before it got a deletion existed at that
-//! instant, so it has arrived once every subscription here has caught up as of a later instant.
+//! instant, so it has arrived once every subscription to that key has caught up as of a later instant.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -11,54 +11,63 @@ use tokio::time::{Instant, sleep_until};
 use understudy_engine::{Catalog, Engine, SubscriptionState};
 use understudy_member::view::NodeView;
 use understudy_rules::access::Caller;
+use understudy_store::KeySet;
 use understudy_types::{Lsn, WatchExt};
 
 use super::Subscriptions;
 
-#[derive(Clone, Copy)]
 struct Sample {
-    /// All subscribers had the deletions up to here at the instant `taken`.
+    /// All subscribers had the deletions up to here at the instant `taken`, except those in `copying`.
     written: Lsn,
     taken: Instant,
+    /// The keys of subscribers that may still get earlier deletions through their first copy.
+    copying: KeySet,
 }
 
 /// Makes at most one round in each `history_retention`.
 pub(super) async fn run(service: &Subscriptions, engine: &Engine) -> Infallible {
     // No deletion up to here is left.
     let mut cleared = Lsn::INVALID;
-    let mut sample = take_sample(engine);
+    // An earlier sample that a subscription has held back. One that always lags by more than a round passes no other.
+    let mut held: Option<Sample> = None;
     loop {
+        let latest = take_sample(engine);
         pause(service).await;
-        if sample.written > cleared {
-            if !has_caught_up(service, &engine.catalog().get(), sample.taken) {
+        for sample in held.take().into_iter().chain([latest]) {
+            if sample.written <= cleared {
                 continue;
             }
-            match service.database.sweep(&Caller::Server, sample.written).await {
-                // Deletions whose time has not come yet stay for a later round.
-                Ok(true) => {}
-                Ok(false) => cleared = sample.written,
+            let behind = keys_behind(service, &engine.catalog().get(), sample.taken);
+            let kept = KeySet::new(behind.iter().chain(sample.copying.iter()));
+            match service.database.sweep(&Caller::Server, sample.written, &kept).await {
+                Ok(false) if kept.is_empty() => cleared = sample.written,
+                // Deletions whose time has not come yet also stay for a later round.
+                Ok(_) => {}
                 Err(error) => tracing::debug!(%error, "cannot sweep deletions now"),
             }
+            if !behind.is_empty() {
+                held.get_or_insert(sample);
+            }
         }
-        sample = take_sample(engine);
     }
 }
 
 fn take_sample(engine: &Engine) -> Sample {
     let (horizon, catalog) = (engine.horizon().get(), engine.catalog().get());
-    let subscribed = catalog.slots.values().filter(|slot| slot.subscriber.is_some() && slot.lost.is_none());
-    let written = subscribed.map(|slot| slot.confirmed.lsn).fold(horizon, Lsn::min);
-    Sample { written, taken: Instant::now() }
+    let subscribed = || catalog.slots.values().filter(|slot| slot.subscriber.is_some() && slot.lost.is_none());
+    let written = subscribed().map(|slot| slot.confirmed.lsn).fold(horizon, Lsn::min);
+    let copying = subscribed().filter(|slot| slot.is_new).filter_map(|slot| slot.keys.as_ref());
+    Sample { written, taken: Instant::now(), copying: KeySet::new(copying.flat_map(KeySet::iter)) }
 }
 
-/// A paused subscription holds the sweep back, because it continues where it was.
-fn has_caught_up(service: &Subscriptions, catalog: &Catalog, since: Instant) -> bool {
-    catalog.subscriptions.iter().all(|(name, subscription)| match subscription.state {
-        SubscriptionState::Enabled | SubscriptionState::Paused => {
-            service.workers.live(name, subscription).caught_up_at.is_some_and(|instant| instant > since)
-        }
-        SubscriptionState::Stopped(_) | SubscriptionState::Restored => true,
-    })
+/// The keys of the subscriptions that have not caught up as of `since`. Paused and stopped ones count, because they continue
+/// where they were.
+fn keys_behind(service: &Subscriptions, catalog: &Catalog, since: Instant) -> KeySet {
+    let behind = catalog.subscriptions.iter().filter(|(name, subscription)| {
+        subscription.state != SubscriptionState::Restored
+            && service.workers.live(name, subscription).caught_up_at.is_none_or(|instant| instant <= since)
+    });
+    KeySet::new(behind.flat_map(|(_, subscription)| subscription.keys.iter()))
 }
 
 /// Waits for `history_retention`, which may change meanwhile.

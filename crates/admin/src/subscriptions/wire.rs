@@ -73,9 +73,12 @@ pub(super) fn conflict(Conflict { number, time_us, key, winner, loser }: Conflic
     }
 }
 
-/// `None` if the change has no stamp.
+/// The year 10000. No later write could get a higher stamp than one near the end of the numbers.
+const STAMP_US_MAX: i64 = 253_402_300_800_000_000;
+
+/// `None` if the change has no valid stamp.
 pub(super) fn change(change: v1::SlotChange) -> Option<KeyChange> {
-    let v1::Stamp { time_us, origin, seen_us } = change.stamp?;
+    let v1::Stamp { time_us, origin, seen_us } = change.stamp.filter(|stamp| stamp.time_us < STAMP_US_MAX)?;
     let stamp = Stamp { time_us, origin: (origin != 0).then(|| SystemId::new(origin)), seen_us };
     Some(KeyChange { key: change.key, value: change.value, meta: KeyMeta { stamp, ..KeyMeta::default() } })
 }

@@ -177,6 +177,39 @@ async fn a_key_that_returns_after_a_sweep_wins_although_the_clock_went_back() {
 }
 
 #[tokio::test]
+async fn a_deletion_that_was_swept_comes_around_a_ring() {
+    let [a, b, c] = rigs();
+    let links = [link(&a, &b).await, link(&b, &c).await, link(&c, &a).await];
+    write(&a, "k", Some("1")).await;
+    settle(&links).await;
+    write(&b, "k", Some("2")).await;
+    a.shift_wall_s(1);
+    write(&a, "k", None).await;
+    settle(&links[..1]).await;
+    a.shift_wall_s(1);
+    sweep(&a).await;
+    assert!(deletions(&a).is_empty());
+    settle(&links).await;
+    assert_eq!([&a, &b, &c].map(contents), [[], [], []]);
+}
+
+#[tokio::test]
+async fn a_subscriber_can_store_the_largest_commit_that_its_source_accepts() {
+    let [a, b] = rigs();
+    let links = [link(&a, &b).await];
+    let puts = |bytes| (0..2_000).map(|number| step(format!("{number:04}"), Some("v".repeat(bytes)))).collect();
+    a.run(puts(1)).await.unwrap();
+    settle(&links).await;
+    let mut bytes = 500;
+    while let Err(error) = a.run(puts(bytes)).await {
+        assert!(matches!(refusal::<()>(Err(error)), Refusal::TooLarge(_)));
+        bytes -= 5;
+    }
+    settle(&links).await;
+    assert!(bytes < 500 && contents(&b) == contents(&a));
+}
+
+#[tokio::test]
 async fn a_key_expires_by_the_deletion_of_its_source() {
     let [a, b] = rigs();
     let links = [link(&a, &b).await];
