@@ -18,6 +18,8 @@
 //! | [`archive`] | which node archives which WAL | every node |
 //! | [`settings`] | which cluster settings exist and which values are valid | every node |
 //! | [`sync`] | the safe LSN, and how the sync-standby list changes | the primary |
+//! | [`async_lag`] | which commits may be acknowledged in mode `async` | the primary |
+//! | [`feedback`] | which scans on standbys keep history | the primary |
 //! | [`membership`] | how a new member becomes a voter, and how a removed one leaves | the Raft leader |
 //! | [`roster`] | which process counts as a member, and whether its disk has gone back | every node |
 //! | [`confirm`] | whether a majority of voters confirms the primary | the primary |
@@ -32,6 +34,7 @@
 pub mod access;
 pub mod archive;
 pub mod assess;
+pub mod async_lag;
 pub mod cascade;
 pub mod command;
 pub mod confirm;
@@ -39,6 +42,7 @@ pub mod contact;
 pub mod disk;
 pub mod election;
 pub mod event;
+pub mod feedback;
 pub mod membership;
 pub mod memory;
 pub mod observation;

@@ -76,7 +76,7 @@ pub const SETTINGS: [Setting; 33] = [
         },
         Takes::AtOnce,
         "If too few sync standbys are connected: preferred continues without them as soon as Raft has recorded this, \
-         required waits; async never waits for standbys",
+         required waits; async waits for standbys only beyond max_async_lag",
     ),
     row(
         "default_durability",
