@@ -176,7 +176,7 @@ async fn a_watch_of_a_slot_confirms_exactly_what_it_has_printed() -> Result<()> 
         ("slot drop keys", 3, "is in use"),
         ("slot create keys", 3, "exists already"),
         ("watch --slot none", 3, "no slot none"),
-        ("watch --slot wal", 1, "is physical"),
+        ("watch --slot wal", 2, "is physical"),
         ("slot advance wal 7/0@1", 1, "does not have"),
         ("subscription pause none", 3, "no subscription none"),
     ] {

@@ -107,16 +107,17 @@ async fn a_copy_with_a_slot_begins_at_it_and_confirms_it_over_a_failover() -> Re
     understudy(&cluster, &["backup", "create", "--to", &to.to_string_lossy()])?;
 
     let other_dir = dir.path().join("other");
-    let refuses = async |slot: &str, expected: &str| {
+    let refuses = async |slot: &str, code: i32, expected: &str| {
         let output = command(&endpoints, &other_dir)?.args(["--slot", slot]).output().await?;
         let errors = String::from_utf8_lossy(&output.stderr);
-        ensure!(!output.status.success() && errors.contains(expected) && !other_dir.exists(), "{slot}: {errors}");
+        ensure!(output.status.code() == Some(code), "{slot}: {}: {errors}", output.status);
+        ensure!(errors.contains(expected) && !other_dir.exists(), "{slot}: {errors}");
         Ok(())
     };
     understudy(&cluster, &["slot", "create", "keys", "--logical"])?;
-    refuses("copy", "slot copy is in use by").await?;
-    refuses("keys", "slot keys is logical").await?;
-    refuses("none", "there is no slot none").await?;
+    refuses("copy", 3, "slot copy is in use by").await?;
+    refuses("keys", 2, "slot keys is logical").await?;
+    refuses("none", 3, "there is no slot none").await?;
 
     let primary = cluster.wait_settled().await?;
     cluster.kill9(&primary)?;
@@ -125,7 +126,7 @@ async fn a_copy_with_a_slot_begins_at_it_and_confirms_it_over_a_failover() -> Re
     wait_for_slot(&cluster, "copy", confirms(commit(&cluster, &copy, "two").await?)).await?;
     understudy(&cluster, &["config", "set", "idle_replication_slot_timeout=1s"])?;
     wait_for_slot(&cluster, "keys", |slot| slot["wal_status"] == "lost").await?;
-    refuses("keys", "slot keys is lost").await?;
+    refuses("keys", 1, "slot keys is lost").await?;
 
     let (from, restored) = (format!("file://{}", to.display()), dir.path().join("restored"));
     let done = understudy(&cluster, &["restore", "--from", &from, "--data-dir", &restored.to_string_lossy()])?;

@@ -1,8 +1,11 @@
 //! `understudy watch --slot`: prints the commits of a logical slot, and confirms those that standard output has taken.
 
+use std::fs::File;
+use std::io;
+use std::os::fd::AsFd;
 use std::time::Duration;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, bail};
 use tokio::sync::mpsc;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, timeout};
@@ -12,7 +15,7 @@ use understudy_types::ReplicationName;
 
 use super::{announce, event_json, lines, wait_for_closed_output};
 use crate::args::Output;
-use crate::exit::Exit;
+use crate::exit::{Exit, UsageError};
 use crate::load::signals;
 use crate::output::{json_line, print, print_note};
 
@@ -47,10 +50,12 @@ pub(super) async fn run(
     limit: Option<u64>,
 ) -> anyhow::Result<Exit> {
     let consumer = client.consume(v1::ConsumeRequest { name: name.to_string(), ..Default::default() }).await?;
-    ensure!(
-        consumer.start().kind() == v1::SlotKind::Logical,
-        "slot {name} is physical, which is for `wal receive`; for a watch, create a slot with --prefix or --logical"
-    );
+    if consumer.start().kind() != v1::SlotKind::Logical {
+        let message = format!(
+            "slot {name} is physical, which is for `wal receive`; for a watch, create a slot with --prefix or --logical"
+        );
+        return Err(UsageError(message).into());
+    }
     let (flushed, signals) = (consumer.position(), signals()?);
     announce(output, flushed)?;
     let mut printer = Printer { consumer, output, commits_left: limit.unwrap_or(u64::MAX), flushed, signals };
@@ -64,6 +69,15 @@ pub(super) async fn run(
         End::Closed => {}
     }
     Ok(Exit::Done)
+}
+
+/// Makes standard output durable if it is a regular file, because the slot does not repeat what is confirmed.
+async fn sync_output() -> anyhow::Result<()> {
+    let synced = spawn_blocking(|| {
+        let output = File::from(io::stdout().as_fd().try_clone_to_owned()?);
+        if output.metadata()?.is_file() { output.sync_data() } else { Ok(()) }
+    });
+    synced.await?.context("cannot flush standard output to disk")
 }
 
 impl Printer {
@@ -89,11 +103,14 @@ impl Printer {
                         return Ok(end);
                     }
                 }
-                Err(error) if !error.is_transient() => bail!("the watch has ended after {}: {error}", self.flushed),
+                Err(error) if !error.is_transient() => {
+                    return Err(error).context(format!("the watch has ended after {}", self.flushed));
+                }
                 Err(_) if std::mem::replace(&mut is_failing, true) => {}
                 Err(error) => print_note(format!("warning: the watch is at {}, still trying: {error}", self.flushed)),
             }
             if !is_failing && confirming.is_empty() && confirmed_at.elapsed() >= CONFIRM_INTERVAL {
+                sync_output().await?;
                 confirming.spawn(self.consumer.confirm(self.flushed));
                 confirmed_at = Instant::now();
             }
@@ -134,8 +151,13 @@ impl Printer {
 
     async fn confirm_last(&mut self) -> anyhow::Result<()> {
         let failed = format!("cannot confirm {}, so the next watch may repeat changes", self.flushed);
+        let confirm = self.consumer.confirm(self.flushed);
+        let confirming = async {
+            sync_output().await?;
+            anyhow::Ok(confirm.await?)
+        };
         tokio::select! {
-            confirmed = self.consumer.confirm(self.flushed) => confirmed.map(drop).context(failed),
+            confirmed = confirming => confirmed.map(drop).context(failed),
             _ = self.signals.recv() => bail!("{failed}: interrupted"),
         }
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use understudy_api::v1;
-use understudy_client::{CallError, Client, ClientError, Consumer};
+use understudy_client::{CallError, Client, Consumer};
 use understudy_types::{Lsn, Position, ReplicationName, SystemId, WatchExt};
 
 use crate::exit::UsageError;
@@ -25,7 +25,7 @@ impl HeldSlot {
     pub async fn take(client: &Client, name: &ReplicationName, system_id: SystemId) -> anyhow::Result<Self> {
         let request =
             v1::ConsumeRequest { name: name.to_string(), system_id: system_id.to_string(), ..Default::default() };
-        let consumer = client.consume(request).await.map_err(ClientError::from)?;
+        let consumer = client.consume(request).await?;
         if consumer.start().kind() != v1::SlotKind::Physical {
             let message = format!(
                 "slot {name} is logical, and wal receive needs a physical one: understudy slot create NAME --physical"
@@ -42,14 +42,14 @@ impl HeldSlot {
 
     /// Holds the slot over failovers, and confirms the end of the copy as it is `flushed`. Ends only if the primary refuses
     /// something, for example because the slot is lost.
-    pub async fn hold(&mut self, flushed: &watch::Sender<Option<Position>>) -> Result<Infallible, ClientError> {
+    pub async fn hold(&mut self, flushed: &watch::Sender<Option<Position>>) -> Result<Infallible, CallError> {
         loop {
             let outcome = match self.consumer.next().await {
                 Ok(_) => self.confirm(flushed.get()).await,
                 Err(error) => Err(error),
             };
             match outcome {
-                Err(error) if !error.is_transient() => return Err(error.into()),
+                Err(error) if !error.is_transient() => return Err(error),
                 // The copy reports it if the cluster is unavailable.
                 Err(_) | Ok(()) => {}
             }
