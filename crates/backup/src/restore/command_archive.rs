@@ -28,6 +28,8 @@ const TIME_PER_MIB: Duration = Duration::from_secs(4);
 const SEARCH_INTERVAL: Duration = Duration::from_secs(60);
 /// A round fetches no further segment after this time, so that the caller can check its disk and the users.
 const ROUND_TIME: Duration = Duration::from_secs(30);
+/// After [`HOLE_SEGMENTS_MAX`] segments, a search doubles its distance this many times.
+const DOUBLINGS: u32 = 9;
 
 /// How far a round has replayed the archive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,6 +55,8 @@ pub struct CommandArchive {
     searched_at: Option<Instant>,
     /// Whether the current round searches ahead.
     searches: bool,
+    /// Whether a promotion waits for the next replay.
+    is_promoting: bool,
     /// The known timeline and the command's answer, if the archive has neither its history nor a later one.
     missing_history: Option<(TimelineId, String)>,
 }
@@ -67,6 +71,7 @@ impl CommandArchive {
             patience: PATIENCE,
             searched_at: None,
             searches: true,
+            is_promoting: false,
             missing_history: None,
         }
     }
@@ -77,8 +82,9 @@ impl CommandArchive {
         Self { patience, ..self }
     }
 
+    /// Prepares the round before a promotion.
     pub(super) fn search_in_next_round(&mut self) {
-        self.searched_at = None;
+        (self.searched_at, self.is_promoting) = (None, true);
     }
 
     fn command(&self, engine: &Engine, file_mib: u64) -> RestoreCommand<'_> {
@@ -109,7 +115,7 @@ impl CommandArchive {
 
     /// Ends a round: replays the segments that follow the WAL of `engine`.
     pub(super) async fn replay(&mut self, engine: &Engine, archive: Archive) -> Result<Replayed, RestoreError> {
-        let began = Instant::now();
+        let (began, is_promoting) = (Instant::now(), std::mem::take(&mut self.is_promoting));
         let replayed = loop {
             if !self.replay_segment(engine, &archive).await? {
                 break Replayed::All;
@@ -122,6 +128,10 @@ impl CommandArchive {
         if let Some((timeline, answer)) = &self.missing_history {
             let reason = format!("{answer}; check the command, and keep the history files in the archive");
             return Err(RestoreError::Command { name: history_file_name(*timeline), reason });
+        }
+        // At other times, the new primary may be about to archive these segments.
+        if is_promoting && replayed == Replayed::All {
+            check_switch_reached(engine, &archive)?;
         }
         if self.searches && replayed == Replayed::All {
             self.searched_at = Some(Instant::now());
@@ -147,14 +157,26 @@ impl CommandArchive {
     }
 }
 
-async fn has_later(
-    command: &RestoreCommand<'_>,
-    archive: &Archive,
-    mut number: SegmentNo,
-) -> Result<bool, RestoreError> {
-    for _ in 0..HOLE_SEGMENTS_MAX {
-        number = number.next();
-        if command.run(&archive.name_of(number)).await?.is_ok() {
+/// A timeline that begins after the awaited segment proves that WAL is missing, however long the hole is.
+fn check_switch_reached(engine: &Engine, archive: &Archive) -> Result<(), RestoreError> {
+    let (size, end) = (archive.segment_size, engine.wal().end().lsn);
+    let number = size.segment_of(end);
+    match archive.history.switches().last().filter(|switch| size.segment_of(switch.switch_lsn) > number) {
+        Some(switch) => Err(RestoreError::Command {
+            name: archive.name_of(number),
+            reason: format!(
+                "the segment is missing in the archive, but timeline {} begins later, at {}",
+                switch.timeline, switch.switch_lsn
+            ),
+        }),
+        None => Ok(()),
+    }
+}
+
+async fn has_later(command: &RestoreCommand<'_>, archive: &Archive, number: SegmentNo) -> Result<bool, RestoreError> {
+    let near = HOLE_SEGMENTS_MAX as u64;
+    for distance in (1..=near).chain((1..=DOUBLINGS).map(|doublings| near << doublings)) {
+        if command.run(&archive.name_of(SegmentNo::new(number.get() + distance))).await?.is_ok() {
             return Ok(true);
         }
     }

@@ -61,6 +61,29 @@ async fn a_standby_follows_a_command_past_a_missing_history_but_not_past_a_hole(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_long_hole_is_found_by_a_later_timeline_or_a_distant_segment() {
+    let dir = tempfile::tempdir().unwrap();
+    let (cluster, mut recovery, engine, archive) = standby(dir.path()).await;
+    let end = engine.wal().end().lsn;
+    let name_at = |lsn| segment_file_name_at(&cluster.timelines(), lsn, SIZE);
+    for entry in fs::read_dir(&archive).unwrap() {
+        let path = entry.unwrap().path();
+        if path.is_file() && path.extension().is_none() {
+            fs::remove_file(path).unwrap();
+        }
+    }
+    recovery.take_wal_from(CommandArchive::new(&format!("cp {}/%f %p", archive.display()), &[], dir.path()));
+    catch_up(&mut recovery, &engine).await.unwrap();
+    recovery.forget_checks();
+    let error = catch_up(&mut recovery, &engine).await.unwrap_err().to_string();
+    assert!(error.contains(&name_at(end)) && error.contains("timeline 3 begins later"), "{error}");
+
+    fs::write(archive.join(name_at(end.advance(32 * SIZE.get()))), "a later segment").unwrap();
+    let error = catch_up(&mut recovery, &engine).await.unwrap_err().to_string();
+    assert!(error.contains(&format!("segment {} is missing", name_at(end))), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_command_that_fails_hangs_or_finds_nothing_is_not_the_end_of_the_archive() {
     let dir = tempfile::tempdir().unwrap();
     let (_cluster, mut recovery, engine, archive) = standby(dir.path()).await;

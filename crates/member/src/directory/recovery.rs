@@ -246,6 +246,15 @@ impl RecoveryTask {
                 let problem = of_users.into_iter().chain(replayed.err()).reduce(|users, wal| format!("{users}; {wal}"));
                 node.show_problem(problem.clone());
                 if has_more {
+                    // The replay may never catch up, so no request waits for that.
+                    while let Some(request) = requested.take().or_else(|| requests.try_recv().ok()) {
+                        let behind = format!("this server is still replaying the archive, at {}", engine.wal().end());
+                        if request.accepts_loss {
+                            return (request, Some(problem.map(|users| users + "; ").unwrap_or_default() + &behind));
+                        }
+                        let why = format!("{behind}; try again later, or add --allow-data-loss to skip the rest");
+                        request.answer(Err(RpcError::refused("the promotion", &why)));
+                    }
                     continue;
                 }
                 // What was archived before the request is replayed.
