@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use understudy_types::{NodeId, SyncMode};
 
 use crate::assess::{Assessment, Health};
+use crate::async_lag::{LagLimit, surviving_rule};
 use crate::election::after_failure;
 use crate::state::{ClusterState, majority};
 use crate::sync::StandbyNames;
@@ -34,17 +35,32 @@ pub fn tolerance(state: &ClusterState, nodes: &Assessment) -> Tolerance {
     let candidates = if has_successor { sound().count() } else { 0 };
     let standbys =
         others().filter(|(node, member)| !member.witness && !member.tags.no_sync && is(**node, Health::takes_wal));
+    let primaries = || sound().map(|(node, _)| *node).chain(primary);
     let to_spare = match state.settings.sync_mode {
         SyncMode::Required => {
             let names = StandbyNames::parse(&state.settings.synchronous_standby_names).unwrap_or(StandbyNames::empty());
             let able_beside = |next| names.standbys_of(next, state).filter(|node| is(*node, Health::takes_wal)).count();
-            sound().map(|(node, _)| *node).chain(primary).map(able_beside).min().unwrap_or(0).saturating_sub(acks)
+            primaries().map(able_beside).min().unwrap_or(0).saturating_sub(acks)
         }
         SyncMode::Preferred | SyncMode::Async => usize::MAX,
     };
+    let for_lag = primaries().filter_map(|next| standbys_for_lag(state, next, |node| is(*node, Health::takes_wal)));
+    let to_spare = for_lag.map(|(able, needed)| able.saturating_sub(needed)).fold(to_spare, usize::min);
     let with_data = if state.sync.mode == SyncMode::Async { candidates } else { acks };
     let for_writes = votes.min(candidates).min(to_spare).min(with_data);
     Tolerance { for_writes, for_data: acks.min(standbys.count()) }
+}
+
+/// How many standbys of `primary` count for `max_async_lag` and work, and how many the limit needs; `None` if it needs none.
+pub(crate) fn standbys_for_lag(
+    state: &ClusterState,
+    primary: NodeId,
+    works: impl Fn(&NodeId) -> bool,
+) -> Option<(usize, usize)> {
+    LagLimit::in_force(state)?;
+    let rule = surviving_rule(state, primary);
+    let needed = usize::try_from(rule.acks).unwrap_or(usize::MAX);
+    (needed > 0).then(|| (rule.members.into_iter().filter(works).count(), needed))
 }
 
 /// Why some nodes are not enough for writes.
@@ -58,6 +74,8 @@ pub enum Shortage {
         "commits would wait for sync standbys, because sync_mode is required (needed: {needed}, running: {running})"
     )]
     Standbys { running: usize, needed: usize },
+    #[error("commits would wait for standbys, because max_async_lag is set (needed: {needed}, running: {running})")]
+    AsyncLag { running: usize, needed: usize },
 }
 
 /// What writes lack if only the nodes of `left` run. If the primary is not among them, it has handed its role over.
@@ -71,15 +89,18 @@ pub fn shortage(state: &ClusterState, nodes: &Assessment, left: &BTreeSet<NodeId
     let names = StandbyNames::parse(&state.settings.synchronous_standby_names).unwrap_or(StandbyNames::empty());
     let standbys_of = |primary| names.standbys_of(primary, state).filter(works).count();
     let candidates = state.members.iter().filter(|(node, member)| member.is_eligible() && works(node));
-    let running = match state.primary().filter(|primary| works(&primary.node)) {
-        Some(primary) => Some(standbys_of(primary.node)),
+    let primaries: Vec<NodeId> = match state.primary().filter(|primary| works(&primary.node)) {
+        Some(primary) => vec![primary.node],
         // The election does not consider the sync rule, so every candidate needs enough standbys.
-        None => candidates.map(|(node, _)| standbys_of(*node)).min(),
+        None => candidates.map(|(node, _)| *node).collect(),
     };
-    let Some(running) = running else { return Some(Shortage::Primary) };
+    let Some(running) = primaries.iter().copied().map(standbys_of).min() else { return Some(Shortage::Primary) };
     let needed = usize::try_from(names.wanted_acks()).unwrap_or(usize::MAX);
-    (state.settings.sync_mode == SyncMode::Required && running < needed)
-        .then_some(Shortage::Standbys { running, needed })
+    if state.settings.sync_mode == SyncMode::Required && running < needed {
+        return Some(Shortage::Standbys { running, needed });
+    }
+    let mut for_lag = primaries.into_iter().filter_map(|primary| standbys_for_lag(state, primary, works));
+    for_lag.find(|(running, needed)| running < needed).map(|(running, needed)| Shortage::AsyncLag { running, needed })
 }
 
 #[cfg(test)]
@@ -117,6 +138,23 @@ mod tests {
             state.settings.sync_mode = SyncMode::Required;
         };
         assert_eq!(of(3, 1, &[1, 2, 3], required), (0, 1), "commits would wait for the lost standby");
+    }
+
+    #[test]
+    fn a_lag_limit_needs_its_standbys() {
+        let check = |has_witness: bool, limit: &str| {
+            let cluster = Scenario::new(3).member(3, |member| member.witness = has_witness);
+            let mut cluster =
+                (1..=3).fold(cluster, |cluster, node| cluster.sealed(node, 100)).list(&[], 0).mode(SyncMode::Async);
+            cluster.state.settings.max_async_lag = limit.to_owned();
+            let (state, nodes) = (&cluster.state, cluster.assessment());
+            let with = |left: [u64; 2]| shortage(state, &nodes, &left.map(NodeId::new).into());
+            (tolerance(state, &nodes).for_writes, [[1, 2], [1, 3], [2, 3]].map(with))
+        };
+        assert_eq!(check(true, "0"), (1, [None; 3]));
+        assert_eq!(check(false, "1MB"), (1, [None; 3]));
+        let no_standby = Some(Shortage::AsyncLag { running: 0, needed: 1 });
+        assert_eq!(check(true, "1MB"), (0, [None, no_standby, no_standby]));
     }
 
     #[test]

@@ -24,7 +24,8 @@ pub fn async_lag_status(view: &NodeView) -> Option<v1::AsyncLagStatus> {
 pub(super) fn lacks_standbys(primary: &Primary) -> Option<String> {
     let (view, limit) = (&primary.view, primary.engine.async_lag().filter(|state| state.is_at_limit)?.limit);
     let rule = surviving_rule(&view.cluster, view.me);
-    let working = rule.members.iter().filter(|node| view.health.of(**node).is_some_and(Health::takes_wal)).count();
+    let streaming = primary.sync.async_lag_standbys();
+    let working = streaming.iter().filter(|node| view.health.of(**node).is_some_and(Health::takes_wal)).count();
     let (needed, noun) = (rule.acks, if rule.acks == 1 { "standby" } else { "standbys" });
     u32::try_from(working)
         .is_ok_and(|working| working < needed)

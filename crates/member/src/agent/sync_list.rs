@@ -5,6 +5,7 @@
 //! (written, safe, applied) to the engine immediately, because commits wait for them. A separate task proposes changes
 //! of the list to Raft, one at a time.
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -123,6 +124,11 @@ impl SyncListHandle {
     /// See [`SyncManager::async_lag_waits_for`].
     pub fn async_lag_waits_for(&self, lsn: Lsn) -> WaitsFor {
         self.lock().async_lag_waits_for(lsn)
+    }
+
+    /// See [`SyncManager::async_lag_standbys`].
+    pub fn async_lag_standbys(&self) -> BTreeSet<NodeId> {
+        self.lock().async_lag_standbys()
     }
 
     pub fn learn_state(&self, cluster: &Arc<ClusterState>) {

@@ -64,7 +64,9 @@ pub async fn keep(control: Control, me: NodeId, mut wanted: watch::Receiver<Tags
             && state.state.is_bootstrapped()
             && state.state.version.check(Feature::StandbySettings).is_err();
         if is_too_new && !is_warned_of_version {
-            tracing::warn!("recovery_min_apply_delay has no effect until all members are upgraded");
+            tracing::warn!(
+                "recovery_min_apply_delay delays nothing until all members are upgraded, but already keeps this node off the sync list"
+            );
         }
         is_warned_of_version = is_too_new;
         let Some(command) = plan(&tags, me, &state.state) else {

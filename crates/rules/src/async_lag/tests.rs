@@ -115,6 +115,26 @@ fn the_primary_counts_acknowledgements_and_beats_of_undamaged_standbys() {
     assert_eq!(replicated(&manager), 400, "this beat was sent before the damage");
 }
 
+#[test]
+fn a_limit_needs_standbys_that_stream_directly_or_through_another() {
+    let lacks = |limit: &str, upstream: Option<&str>, connected: &[u64]| {
+        let mut state = Scenario::new(5).list(&[], 0).mode(SyncMode::Async).state;
+        state.settings.max_async_lag = limit.to_owned();
+        state.members.get_mut(&id(3)).expect("a member").tags.upstream =
+            upstream.map(|name| name.parse().expect("a name"));
+        let mut manager = SyncManager::new(id(1), TimelineId::FIRST, lsn(100), &state);
+        for node in connected {
+            manager.handle_connected(ConnectionId::new(*node), id(*node), Incarnation::new(1), 0);
+        }
+        manager.lacks_standbys()
+    };
+    assert!(!lacks("0", None, &[]));
+    assert!(lacks("1MB", None, &[2]));
+    assert!(!lacks("1MB", None, &[2, 4]));
+    assert!(!lacks("1MB", Some("n2"), &[2]));
+    assert!(lacks("1MB", Some("n2"), &[]));
+}
+
 proptest! {
     /// Each of the other voters has a position, may be a witness, and may take part in the election.
     #[test]

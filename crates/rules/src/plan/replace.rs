@@ -8,10 +8,12 @@ use understudy_types::{NodeId, SyncMode};
 
 use super::suspect::Suspicion;
 use crate::assess::{Assessment, Handicap, Health};
+use crate::async_lag::{LagLimit, surviving_rule};
 use crate::election::{primary_end, rehearse, successor};
 use crate::observation::StreamState;
 use crate::state::ClusterState;
 use crate::sync::StandbyNames;
+use crate::tolerance::standbys_for_lag;
 
 /// How long after a promotion a primary is not replaced for lack of space, in milliseconds. The election has just
 /// preferred nodes with more space, so another one would give the same result.
@@ -76,13 +78,16 @@ impl Case<'_> {
             let health = self.nodes.of(*node).filter(|health| health.is_responsive && health.takes_wal());
             *node != self.primary && health.is_some_and(|health| health.report.stream_state != StreamState::Catchup)
         };
+        let suits_lag = standbys_for_lag(self.state, next, could_stream).map(|(able, needed)| able >= needed);
         let is_needed = match self.state.settings.sync_mode {
             SyncMode::Required => {
                 let standbys = self.names().standbys_of(next, self.state).filter(could_stream).count();
-                standbys >= usize::try_from(self.acks_needed()).unwrap_or(usize::MAX)
+                standbys >= usize::try_from(self.acks_needed()).unwrap_or(usize::MAX) && suits_lag != Some(false)
             }
-            // The primary goes on without standbys, unless it cannot learn from Raft that the sync list has changed.
-            SyncMode::Preferred | SyncMode::Async => self.health.has(Handicap::BehindInRaft),
+            // Without `max_async_lag`, the primary goes on alone, unless it cannot learn from Raft that the sync list has changed.
+            SyncMode::Preferred | SyncMode::Async => {
+                suits_lag.unwrap_or_else(|| self.health.has(Handicap::BehindInRaft))
+            }
         };
         is_needed && could_stream(&next)
     }
@@ -92,6 +97,9 @@ impl Case<'_> {
     }
 
     fn acks_needed(&self) -> u32 {
+        if self.state.settings.sync_mode != SyncMode::Required && LagLimit::in_force(self.state).is_some() {
+            return surviving_rule(self.state, self.primary).acks;
+        }
         self.names().wanted_acks().max(self.state.sync.acks)
     }
 

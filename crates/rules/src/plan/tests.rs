@@ -346,6 +346,21 @@ fn a_primary_from_which_standbys_cannot_stream_is_replaced_if_they_are_enough_wi
     assert_eq!(on_sites(["west", "east", "east"]), None, "the next primary would need n1");
 }
 
+#[test]
+fn a_lag_limit_replaces_a_primary_from_which_standbys_cannot_stream() {
+    let stuck = |limit: &str| {
+        let mut world = world().report(1, |n1| n1.health.without_standbys = Some(TimelineId::FIRST));
+        (world.state.settings.sync_mode, world.state.sync.mode) = (SyncMode::Async, SyncMode::Async);
+        world.state.settings.max_async_lag = limit.to_owned();
+        world
+    };
+    let text = "too few standbys can stream from primary n1, and commits need 1; there are enough others";
+    assert_eq!(stuck("1MB").suspicion().as_deref(), Some(text));
+    assert_eq!(stuck("0").suspicion(), None, "commits do not wait");
+    let full = stuck("1MB").report(3, |n3| n3.health.space.refuses_wal = true);
+    assert_eq!(full.suspicion(), None, "the next primary would have no standby either");
+}
+
 /// A report with `free_mib` of free space and a reserve of 100 MiB.
 fn space(free_mib: u64) -> impl Fn(&mut NodeReport) {
     move |report| report.health.space = DiskSpace::with_reserve(100 << 20).measured(free_mib << 20)

@@ -1,6 +1,6 @@
 //! The part of the applied cluster state that the sync list depends on.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use understudy_types::{Generation, NodeId, SyncMode, TimelineId};
 
@@ -26,6 +26,8 @@ pub(super) struct Applied {
     pub damage_epochs: BTreeMap<NodeId, u64>,
     /// The limit `max_async_lag` and the standbys that count for it; `None` if it is not in force.
     pub async_lag: Option<(LagLimit, SyncRule)>,
+    /// The members that have an `upstream`.
+    pub cascaded: BTreeSet<NodeId>,
 }
 
 /// Whether `me` is still the primary.
@@ -62,6 +64,12 @@ impl Applied {
             names,
             damage_epochs: state.damage_epochs.clone(),
             async_lag: LagLimit::in_force(state).map(|limit| (limit, surviving_rule(state, me))),
+            cascaded: state
+                .members
+                .iter()
+                .filter(|(_, member)| member.tags.upstream.is_some())
+                .map(|(node, _)| *node)
+                .collect(),
         }
     }
 

@@ -73,6 +73,7 @@ pub struct Asked {
     pub sent_at_ms: u64,
 }
 
+#[expect(clippy::large_enum_variant, reason = "few messages are in flight at a time")]
 pub enum Message {
     Beat { from: NodeId, to: NodeId, report: Box<NodeReport>, order: Option<FetchOrder>, asked: Option<Asked> },
     Confirm { from: NodeId, to: NodeId, to_incarnation: Incarnation, asked: Asked, confirmed: bool, granted_ms: u64 },

@@ -1,6 +1,6 @@
 //! The position that [`crate::async_lag`] counts from.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use understudy_types::{Lsn, NodeId, Position};
 
@@ -36,6 +36,16 @@ impl SyncManager {
         let is_awaited = |node: &NodeId| !is_enough && flushes.get(node).is_none_or(|flush| *flush < lsn);
         let nodes = rule.members.iter().copied().filter(is_awaited).collect();
         WaitsFor { own_flush: self.local_flush < lsn, nodes, too_few: None }
+    }
+
+    /// The standbys that count for the limit and stream. The primary does not see the stream of a standby with an `upstream`, and
+    /// assumes that it works as long as any standby is connected.
+    pub fn async_lag_standbys(&self) -> BTreeSet<NodeId> {
+        let Some((_, rule)) = &self.applied.async_lag else { return BTreeSet::new() };
+        let is_connected = |node: &NodeId| self.standbys.get(*node).is_some_and(|standby| standby.connection.is_some());
+        let has_relay = self.applied.candidates.keys().any(is_connected);
+        let streams = |node: &NodeId| is_connected(node) || (has_relay && self.applied.cascaded.contains(node));
+        rule.members.iter().copied().filter(streams).collect()
     }
 
     fn undamaged_flushes(&self, rule: &SyncRule) -> BTreeMap<NodeId, Lsn> {

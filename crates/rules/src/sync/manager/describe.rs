@@ -73,10 +73,14 @@ impl SyncManager {
         waits
     }
 
-    /// Whether commits wait because too few standbys are connected, of the wanted list or of the one in Raft.
+    /// Whether commits wait because too few standbys are connected, of the wanted list, of the one in Raft, or for
+    /// `max_async_lag`.
     pub fn lacks_standbys(&self) -> bool {
         let lacks = |list: &SyncList| self.connected_of(&list.members) < list.acks;
-        lacks(&self.wanted()) || lacks(&self.applied.list)
+        let is_short =
+            |rule: &SyncRule| u32::try_from(self.async_lag_standbys().len()).is_ok_and(|has| has < rule.acks);
+        let lacks_for_lag = self.applied.async_lag.as_ref().is_some_and(|(_, rule)| is_short(rule));
+        lacks(&self.wanted()) || lacks(&self.applied.list) || lacks_for_lag
     }
 
     /// The reasons why a prepared list is not proposed yet.
