@@ -6,8 +6,8 @@
 mod cluster;
 mod gather;
 mod security;
-mod standbys;
 mod slots;
+mod standbys;
 mod subscriptions;
 mod tasks;
 

@@ -254,7 +254,7 @@ mod tests {
         let cursor =
             Cursor { position: Position::new(TimelineId::new(4), Lsn::new(5)), copy: FirstCopy::From("k".into()) };
         let progress = Progress { cursor, copied_keys: 1, commits: 2, conflicts: 3 };
-        assert_eq!(progress.encode(), [&expected[0][..], b"\x04\0\0\0\x05\0\0\0\0\0\0\0\0k"].concat());
+        assert_eq!(progress.encode(), [expected[0], b"\x04\0\0\0\x05\0\0\0\0\0\0\0\0k"].concat());
         assert_eq!(Progress::decode(progress.encode()), Some(progress));
     }
 }

@@ -139,7 +139,9 @@ pub(super) fn cause(error: &CallError, connection: &Connection) -> String {
         ("", true) => "give --from-user with --from-password-file, or --from-tls-cert".to_owned(),
         ("", false) => "give --from-tls-ca for TLS, and --from-user with --from-password-file for a login".to_owned(),
         (file, true) => format!("check the password in {file}"),
-        (file, false) => format!("check the password in {file}; for TLS, which it needs beyond loopback, give --from-tls-ca"),
+        (file, false) => {
+            format!("check the password in {file}; for TLS, which it needs beyond loopback, give --from-tls-ca")
+        }
     };
     format!("{}; {advice}", text.split(';').next().unwrap_or_default())
 }
