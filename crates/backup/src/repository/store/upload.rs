@@ -15,6 +15,8 @@ use crate::repository::RepositoryError;
 
 /// The pause between attempts to abort doubles from the one to the other: the outage that failed the upload may last.
 const ABORT_PAUSES: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(2_048)];
+/// How long the parts in transit may take before an abort. A bucket can keep a part that it was storing during the abort.
+const PARTS_END_MAX: Duration = Duration::from_secs(3);
 /// How long a process that ends waits for aborts.
 const STOP_MAX: Duration = Duration::from_secs(5);
 
@@ -104,7 +106,10 @@ impl Drop for Upload {
 }
 
 async fn abort(store: Store, path: String, mut open: Open) {
-    open.sending.shutdown().await;
+    let parts_ended = async { while open.sending.join_next().await.is_some() {} };
+    if timeout(PARTS_END_MAX, parts_ended).await.is_err() {
+        open.sending.shutdown().await;
+    }
     let mut pause = ABORT_PAUSES[0];
     loop {
         match store.limited("abort the upload of", &path, 0, open.upload.abort()).await {
