@@ -265,7 +265,10 @@ async fn the_source_and_the_primary_are_killed_while_a_node_is_seeded() -> Resul
     scenario.workload.wait_more(SOME, SOME, WAIT_MAX).await?;
     scenario.cluster.kill9("n1")?;
     scenario.cluster.start_node("n1")?;
-    rejoined(&scenario.cluster).await?;
+    // If its seed ends in time, the node can win the election.
+    if scenario.cluster.wait_settled().await? != SEEDED {
+        rejoined(&scenario.cluster).await?;
+    }
     scenario.verdict().await?;
     Ok(())
 }
