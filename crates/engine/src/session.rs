@@ -1,6 +1,8 @@
 //! State of a node while it is the primary of one timeline. Opening a timeline creates a session, and sealing closes it
 //! for good: a closed session acknowledges nothing (INV-FENCED).
 
+use std::time::Instant;
+
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use understudy_types::{TimelineId, WatchExt};
@@ -16,7 +18,7 @@ use crate::waiters::LsnWaiters;
 pub(crate) struct Session {
     pub timeline: TimelineId,
     pub queue: CommitQueue,
-    /// Commits that wait for the local flush.
+    /// Commits that wait for the local flush. This list never releases them: each commit watches the WAL itself.
     pub flushed: LsnWaiters,
     /// Commits that wait until the sync standbys have written them.
     pub remote_write: LsnWaiters,
@@ -27,6 +29,8 @@ pub(crate) struct Session {
     /// Commits that have reached their level but lack a majority's confirmation of this primary. This list never
     /// releases them: each commit watches the confirmation itself.
     pub unconfirmed: LsnWaiters,
+    /// When the last commit at level `remote_write` or `remote_apply` was made.
+    pub last_remote_commit: Mutex<Option<Instant>>,
     pub async_lag: AsyncLag,
     pub timers: Timers,
     /// Only the sequencer changes it.
@@ -44,6 +48,7 @@ impl Session {
             visible: LsnWaiters::default(),
             remote_apply: LsnWaiters::default(),
             unconfirmed: LsnWaiters::default(),
+            last_remote_commit: Mutex::default(),
             async_lag: AsyncLag::default(),
             timers,
             prepared: Mutex::default(),

@@ -109,6 +109,13 @@ impl Engine {
         }
     }
 
+    /// Whether this is a primary without recent commits that wait for the writes or the applies of standbys.
+    pub fn is_only_flush_awaited(&self) -> bool {
+        const RECENT: Duration = Duration::from_secs(1);
+        let is_old = |at: Instant| self.shared().clock.monotonic().saturating_duration_since(at) > RECENT;
+        self.shared().session().is_some_and(|session| session.last_remote_commit.lock().is_none_or(is_old))
+    }
+
     /// The commits that wait to be acknowledged; empty if this node is not the primary.
     pub fn waiting(&self) -> Waiting {
         let Some(session) = self.shared().session() else { return Waiting::default() };

@@ -99,6 +99,11 @@ pub trait UpstreamHooks: Send + Sync + 'static {
         Vec::new()
     }
 
+    /// See [`crate::message::Data::only_flush_awaited`].
+    fn is_only_flush_awaited(&self) -> bool {
+        false
+    }
+
     /// The standby has acknowledged `position`.
     fn ack(&self, connection: ConnectionId, position: AckPosition);
 

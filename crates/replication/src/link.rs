@@ -137,11 +137,12 @@ impl<L: LogSink> Link<L> {
         let now_ms = self.now_ms();
         let deadline = next_poll(self.began, self.receiver.deadline_ms(), now_ms);
         let (transmits, reads) = (self.receiver.wants_to_transmit(now_ms), self.receiver.wants_input());
+        let all_positions = self.receiver.wants_all_positions();
         let event = tokio::select! {
             biased;
             () = changed(&mut self.flushed) => Event::LogMoved,
-            () = changed(&mut self.written) => Event::LogMoved,
-            () = changed(&mut self.visible) => Event::LogMoved,
+            () = changed(&mut self.written), if all_positions => Event::LogMoved,
+            () = changed(&mut self.visible), if all_positions => Event::LogMoved,
             switched = switch_result(&mut self.switching) => Event::Switched(switched),
             opened = open_result(&mut self.opening) => Event::Opened(opened),
             () = wait_for_room(&mut self.outbound), if transmits => Event::Room,

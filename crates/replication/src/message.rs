@@ -80,6 +80,8 @@ pub struct Data {
     pub safe: Lsn,
     /// The traced commits among the records, in LSN order; at most [`TRACED_COMMITS_PER_DATA_MAX`].
     pub marks: Vec<Mark>,
+    /// No commit waits until this WAL is written or applied, so only its flush has to be acknowledged at once.
+    pub only_flush_awaited: bool,
 }
 
 /// The maximum number of traced commits in one [`Data`]. The standby does not trace the commits beyond it.

@@ -6,6 +6,7 @@
 //! | `Started` from the primary of timeline 2 | `AdvanceSafe`, a first acknowledgement, catchup |
 //! | `Data` from 0/01000100 on | `Append`, `AdvanceSafe` |
 //! | the standby has written, flushed or applied WAL | one acknowledgement of all new positions, at once |
+//! | the same, but the last `Data` says that only flushes are awaited | the other positions wait for the next flush, or 10 ms |
 //! | `EndOfTimeline` 2 at 0/01000500 | `SwitchTimeline` once the cluster state contains timeline 2, then `Connect` |
 //! | the stream ends otherwise, breaks, or is silent for the timeout | `Disconnect`, then `Connect` after a pause |
 //!
@@ -44,6 +45,9 @@ mod phase;
 /// The maximum amount of received WAL that is not written to files yet. Above it, the stream is not read.
 pub const AHEAD_BYTES_MAX: u64 = 32 << 20;
 
+/// How long after the last WAL the positions that no commit awaits may stay unacknowledged.
+const UNAWAITED_DELAY_MS: u64 = 10;
+
 /// The state machine of one followed upstream.
 ///
 /// Invariants: an acknowledgement never exceeds the positions of the standby's WAL; the standby's WAL is a prefix of
@@ -62,6 +66,7 @@ pub struct WalReceiver {
     caught_up: bool,
     ack_due: bool,
     acked: AckPosition,
+    only_flushes_until_ms: Option<u64>,
 }
 
 impl WalReceiver {
@@ -80,6 +85,7 @@ impl WalReceiver {
             caught_up: false,
             ack_due: false,
             acked: AckPosition::default(),
+            only_flushes_until_ms: None,
         }
     }
 
@@ -164,7 +170,13 @@ impl WalReceiver {
     /// written position, at `on` for the flushed one, and at `remote_apply` for the applied one.
     fn has_moved(&self) -> bool {
         let AckPosition { write, flush, apply } = self.acked;
-        self.own.written > write || self.own.flushed > flush || self.own.applied > apply
+        self.own.flushed > flush
+            || (self.wants_all_positions() && (self.own.written > write || self.own.applied > apply))
+    }
+
+    /// Whether [`Self::set_positions`] must also be called when only the written or the applied position has moved.
+    pub fn wants_all_positions(&self) -> bool {
+        self.only_flushes_until_ms.is_none()
     }
 
     /// The next acknowledgement. Must be called only when there is room to send it.
@@ -191,13 +203,14 @@ impl WalReceiver {
         match self.phase {
             Phase::Pause { until_ms } => Some(until_ms),
             Phase::Handshake => self.pace.deadline_ms(false),
-            Phase::Open { .. } => self.pace.deadline_ms(true),
+            Phase::Open { .. } => self.pace.deadline_ms(true).into_iter().chain(self.only_flushes_until_ms).min(),
             Phase::Connecting | Phase::AwaitHistory { .. } | Phase::Switching { .. } | Phase::Done => None,
         }
     }
 
     /// Checks the timeout.
     pub fn handle_tick(&mut self, now_ms: u64) {
+        self.only_flushes_until_ms.take_if(|until_ms| *until_ms <= now_ms);
         match self.phase {
             Phase::Handshake | Phase::Open { .. } => {}
             Phase::Pause { .. } | Phase::Connecting | Phase::AwaitHistory { .. } => return,

@@ -7,7 +7,7 @@
 //! | timeline 1 is sent completely | `EndOfTimeline` 2 at 0/01000500; the stream ends |
 //! | `start`: the same standby, now on timeline 2 | `Started`, then `Read` up to the end of the WAL |
 //! | the standby has acknowledged all WAL that existed | streaming |
-//! | the safe LSN moves while there is no WAL to send | `Keepalive` at once |
+//! | the safe LSN moves while there is no WAL to send | `Keepalive` at once, unless more WAL is about to follow ([`hold`]) |
 //! | no new acknowledgement for half the timeout | `Keepalive` that requests one |
 //! | no new acknowledgement for the whole timeout | the connection is closed |
 //!
@@ -30,12 +30,15 @@
 //! equal, because other commits are appended during each flush, but a standby must be able to join the sync list then
 //! too. If the standby is far behind again when that acknowledgement arrives, it first has to catch up once more.
 
+mod hold;
+
 use bytes::Bytes;
 use understudy_rules::observation::StreamState;
 use understudy_rules::sync::AckPosition;
 use understudy_types::{Lsn, NodeId, SystemId, TimelineHistory, TimelineId};
 use understudy_wal::segment::segment_file_name_at;
 
+use self::hold::SafeHold;
 use crate::error::{AckError, Refusal, TimedOut};
 use crate::message::{Ack, Data, Keepalive, Start, Started, WalFormat};
 
@@ -105,6 +108,8 @@ pub struct WalSender {
     end: Lsn,
     safe: Lsn,
     sent_safe: Lsn,
+    hold: SafeHold,
+    only_flush_awaited: bool,
     acked: AckPosition,
     /// The end of the WAL at the first moment when all of it was sent. See "When a standby is streaming" above.
     all_sent_lsn: Option<Lsn>,
@@ -144,6 +149,8 @@ impl WalSender {
             end: upstream.end,
             safe: upstream.safe,
             sent_safe: upstream.safe,
+            hold: SafeHold::default(),
+            only_flush_awaited: false,
             acked: AckPosition::default(),
             all_sent_lsn: None,
             timeout_ms,
@@ -188,6 +195,11 @@ impl WalSender {
         self.safe = self.safe.max(safe);
     }
 
+    /// See [`Data::only_flush_awaited`].
+    pub fn set_only_flush_awaited(&mut self, only_flush_awaited: bool) {
+        self.only_flush_awaited = only_flush_awaited;
+    }
+
     /// Ends the stream, because the upstream steps down or shuts down.
     pub fn stop(&mut self, reason: &str) {
         self.stopping.get_or_insert_with(|| reason.to_owned());
@@ -225,11 +237,15 @@ impl WalSender {
     /// When to call [`Self::handle_tick`] and [`Self::poll_transmit`] again if there is no other event.
     pub fn deadline_ms(&self) -> Option<u64> {
         let wait = if self.ping_sent { self.timeout_ms } else { self.timeout_ms / 2 };
-        (self.timeout_ms > 0 && !self.ended).then(|| self.last_ack_ms.saturating_add(wait))
+        let silence = (self.timeout_ms > 0).then(|| self.last_ack_ms.saturating_add(wait));
+        silence.into_iter().chain(self.hold.deadline_ms()).min().filter(|_| !self.ended)
     }
 
-    /// Checks the timeout.
+    /// Checks the timeout. Must also follow [`Self::set_safe`].
     pub fn handle_tick(&mut self, now_ms: u64) -> Result<(), TimedOut> {
+        if self.safe > self.sent_safe {
+            self.hold.safe_is_unsent(now_ms);
+        }
         let silent_ms = now_ms.saturating_sub(self.last_ack_ms);
         if self.timeout_ms > 0 && silent_ms >= self.timeout_ms {
             return Err(TimedOut { peer: "standby", silent_ms, timeout_ms: self.timeout_ms });
@@ -245,7 +261,7 @@ impl WalSender {
                 || self.ping_is_due(now_ms)
                 || self.final_message().is_some()
                 || self.sent < self.send_limit()
-                || self.keepalive_is_due())
+                || self.keepalive_is_due(now_ms))
     }
 
     /// The next message. Must be called only when there is room to send it.
@@ -263,7 +279,7 @@ impl WalSender {
         }
         if self.ping_is_due(now_ms) {
             self.ping_sent = true;
-            return Some(self.keepalive(true));
+            return Some(self.keepalive(true, now_ms));
         }
         if let Some(last) = self.final_message() {
             self.ended = true;
@@ -271,9 +287,10 @@ impl WalSender {
         }
         let upto = self.send_limit();
         if self.sent < upto {
+            self.hold.data_sent(now_ms, self.only_flush_awaited);
             return Some(Transmit::Read { from: self.sent, upto, bytes_max: DATA_BYTES_MAX });
         }
-        self.keepalive_is_due().then(|| self.keepalive(false))
+        self.keepalive_is_due(now_ms).then(|| self.keepalive(false, now_ms))
     }
 
     /// The message for `bytes`, which the caller has read for a [`Transmit::Read`]. Panics if they do not continue the
@@ -285,7 +302,8 @@ impl WalSender {
         self.sent = end;
         self.sent_safe = self.safe;
         self.note_all_sent();
-        Data { start, bytes, end: self.end, safe: self.safe, marks: Vec::new() }
+        let Self { end, safe, only_flush_awaited, .. } = *self;
+        Data { start, bytes, end, safe, marks: Vec::new(), only_flush_awaited }
     }
 
     /// WAL may be sent up to here: the end of the WAL, of the timeline, or of the fetch.
@@ -306,11 +324,12 @@ impl WalSender {
         self.timeout_ms > 0 && !self.ping_sent && now_ms.saturating_sub(self.last_ack_ms) >= self.timeout_ms / 2
     }
 
-    fn keepalive_is_due(&self) -> bool {
-        self.reply_due || self.safe > self.sent_safe
+    fn keepalive_is_due(&self, now_ms: u64) -> bool {
+        self.reply_due || (self.safe > self.sent_safe && !self.hold.holds(now_ms))
     }
 
-    fn keepalive(&mut self, reply_requested: bool) -> Transmit {
+    fn keepalive(&mut self, reply_requested: bool, now_ms: u64) -> Transmit {
+        self.hold.keepalive_sent(now_ms);
         self.sent_safe = self.safe;
         self.reply_due = false;
         Transmit::Keepalive(Keepalive { end: self.end, safe: self.safe, reply_requested })

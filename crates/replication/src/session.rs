@@ -189,7 +189,11 @@ impl<H: UpstreamHooks> Session<H> {
                         permit.send(Ok(message.into()));
                     }
                 }
-                Event::Appended => self.sender.set_end(self.appended.get_and_update()),
+                Event::Appended => {
+                    self.sender.set_end(self.appended.get_and_update());
+                    // Asked after the end is read: a commit announces its level before it is appended.
+                    self.sender.set_only_flush_awaited(self.hooks.is_only_flush_awaited());
+                }
                 Event::Safe => self.sender.set_safe(self.safe.get_and_update()),
                 Event::Tick => {}
             }

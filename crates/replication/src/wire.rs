@@ -126,6 +126,7 @@ impl From<FromUpstream> for internal::FromUpstream {
                 end_lsn: data.end.get(),
                 safe_lsn: data.safe.get(),
                 marks: data.marks.into_iter().map(mark_to_wire).collect(),
+                only_flush_awaited: data.only_flush_awaited,
             }),
             FromUpstream::Keepalive(keepalive) => from_upstream::Message::Keepalive(internal::Keepalive {
                 end_lsn: keepalive.end.get(),
@@ -163,6 +164,7 @@ impl TryFrom<internal::FromUpstream> for FromUpstream {
                 end: Lsn::new(data.end_lsn),
                 safe: Lsn::new(data.safe_lsn),
                 marks: data.marks.into_iter().take(TRACED_COMMITS_PER_DATA_MAX).map(mark_from_wire).collect(),
+                only_flush_awaited: data.only_flush_awaited,
             }),
             from_upstream::Message::Keepalive(keepalive) => Self::Keepalive(Keepalive {
                 end: Lsn::new(keepalive.end_lsn),
@@ -214,6 +216,7 @@ mod tests {
                 end,
                 safe,
                 marks: vec![mark(20)],
+                only_flush_awaited: true,
             }),
             FromUpstream::Keepalive(Keepalive { end, safe, reply_requested: true }),
             FromUpstream::EndOfTimeline { next: timeline, switch_lsn: end },

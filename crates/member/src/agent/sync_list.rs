@@ -158,6 +158,11 @@ impl SyncListHandle {
         self.handle(|manager| manager.handle_ack(id, ack));
     }
 
+    /// See [`Engine::is_only_flush_awaited`].
+    pub fn is_only_flush_awaited(&self) -> bool {
+        self.shared.engine.is_only_flush_awaited()
+    }
+
     pub fn disconnected(&self, id: ConnectionId) {
         self.handle(|manager| manager.handle_disconnected(id));
     }

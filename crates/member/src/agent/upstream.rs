@@ -247,6 +247,10 @@ impl UpstreamHooks for Upstream {
         (self.on_send)(standby, piece, read_began)
     }
 
+    fn is_only_flush_awaited(&self) -> bool {
+        self.sync().is_some_and(|sync| sync.is_only_flush_awaited())
+    }
+
     fn ack(&self, connection: ConnectionId, position: AckPosition) {
         if let Some(sync) = self.sync() {
             sync.acked(connection, position);

@@ -4,7 +4,7 @@ use understudy_rules::sync::AckPosition;
 use understudy_types::{Lsn, TimelineId};
 
 use super::phase::Phase;
-use super::{Action, WalReceiver, unexpected};
+use super::{Action, UNAWAITED_DELAY_MS, WalReceiver, unexpected};
 use crate::error::Failure;
 use crate::message::{Data, FromUpstream, Start, Started};
 
@@ -51,7 +51,10 @@ impl WalReceiver {
     pub(super) fn on_message(&mut self, message: FromUpstream, now_ms: u64) -> Result<(), Failure> {
         self.pace.message_received(now_ms);
         match message {
-            FromUpstream::Data(data) => self.on_data(data),
+            FromUpstream::Data(data) => {
+                self.only_flushes_until_ms = data.only_flush_awaited.then_some(now_ms + UNAWAITED_DELAY_MS);
+                self.on_data(data)
+            }
             FromUpstream::Keepalive(keepalive) => {
                 self.ack_due |= keepalive.reply_requested;
                 self.set_upstream_positions(keepalive.end, keepalive.safe);

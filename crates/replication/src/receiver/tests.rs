@@ -48,7 +48,14 @@ fn started(timeline: u32, end: u64) -> FromUpstream {
 
 fn data(from: u64, count: u64, end: u64, safe: u64) -> FromUpstream {
     let bytes = Bytes::from(vec![0; usize::try_from(count).expect("small")]);
-    FromUpstream::Data(Data { start: at(from), bytes, end: at(end), safe: at(safe), marks: Vec::new() })
+    FromUpstream::Data(Data {
+        start: at(from),
+        bytes,
+        end: at(end),
+        safe: at(safe),
+        marks: Vec::new(),
+        only_flush_awaited: false,
+    })
 }
 
 fn keepalive(end: u64, safe: u64, reply_requested: bool) -> FromUpstream {
@@ -126,6 +133,24 @@ fn written_and_applied_positions_are_acknowledged_at_once() {
     receiver.set_positions(at(200), at(200), at(200));
     assert_eq!(drain(&mut receiver, 1), ["ack 1: 200 200 200"]);
     assert_eq!(drain(&mut receiver, 2), [""; 0]);
+}
+
+#[test]
+fn positions_that_no_commit_awaits_follow_with_a_flush_or_soon_after() {
+    let mut receiver = open(200);
+    let FromUpstream::Data(data) = data(100, 100, 200, 0) else { panic!("data") };
+    receiver.handle_message(FromUpstream::Data(Data { only_flush_awaited: true, ..data }), 1);
+    drain(&mut receiver, 1);
+    receiver.set_positions(at(200), at(100), at(0));
+    assert_eq!(drain(&mut receiver, 1), [""; 0]);
+    receiver.set_positions(at(200), at(200), at(0));
+    assert_eq!(drain(&mut receiver, 1), ["ack 1: 200 200 0"]);
+    receiver.set_positions(at(200), at(200), at(200));
+    assert_eq!(drain(&mut receiver, 2), [""; 0]);
+    assert_eq!(receiver.deadline_ms(), Some(11));
+    receiver.handle_tick(11);
+    assert_eq!(drain(&mut receiver, 11), ["ack 1: 200 200 200"]);
+    assert!(receiver.deadline_ms() > Some(11));
 }
 
 #[test]

@@ -162,6 +162,21 @@ fn a_new_safe_lsn_is_sent_at_once() {
 }
 
 #[test]
+fn a_safe_lsn_that_is_held_for_further_wal_is_sent_when_none_comes() {
+    let mut sender = accept(&upstream(&[(1, 0)], 50), &start(1, 50));
+    sender.set_only_flush_awaited(true);
+    for (now_ms, end) in [(0, 60), (1, 70)] {
+        sender.set_end(at(end));
+        drain(&mut sender, now_ms, 600);
+    }
+    sender.set_safe(at(70));
+    sender.handle_tick(2).unwrap();
+    assert_eq!(drain(&mut sender, 2, 600), [""; 0]);
+    assert_eq!(sender.deadline_ms(), Some(4));
+    assert_eq!(drain(&mut sender, 4, 600), ["keepalive 70, safe 70"]);
+}
+
+#[test]
 fn an_ancestor_timeline_is_streamed_up_to_its_end_in_the_history() {
     let mut sender = accept(&upstream(&[(1, 0), (2, 500), (3, 900)], 2_000), &start(1, 100));
     assert_eq!(
