@@ -5,9 +5,6 @@
 //! WAL order (INV-ORDER), each together with the position at its end (INV-REDO). Only then does it publish the position
 //! and release the commits that wait for it (INV-VISIBLE).
 //!
-//! The applier wakes up at every flush, so it also releases the commits that wait for the local flush. Its batches are
-//! small enough that these commits do not wait long.
-//!
 //! While compactions are behind, the store asks for pauses. The applier holds no lock during them, and skips them while the node is
 //! sealed or opens a timeline, so that they do not delay a failover.
 //!
@@ -46,12 +43,18 @@ const RECOVERY_TIME_MAX: Duration = Duration::from_secs(15);
 enum Progress {
     /// There may be more to apply.
     Applied,
-    /// Everything safe is applied.
-    Idle,
+    /// Everything safe and flushed is applied. Nothing more can be until the lower of the two LSNs moves.
+    Idle(Limit),
     /// The store takes the next batch after this time, or the next record is due then.
     Paused(Duration),
     /// The disk is full.
     Full,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Limit {
+    Flush,
+    Safe,
 }
 
 pub(crate) struct Applier {
@@ -96,13 +99,13 @@ impl Applier {
             }
             self.shared.applying_since.lock().get_or_insert_with(|| self.shared.clock.monotonic());
             let progress = self.apply_next();
-            if matches!(progress, Ok(Progress::Applied | Progress::Idle | Progress::Paused(_))) {
+            if matches!(progress, Ok(Progress::Applied | Progress::Idle(_) | Progress::Paused(_))) {
                 *self.shared.applying_since.lock() = None;
             }
             match progress {
                 Ok(Progress::Applied) => {}
-                Ok(Progress::Idle) => self.wait(None),
-                Ok(Progress::Paused(pause)) => self.wait(Some(pause)),
+                Ok(Progress::Idle(limit)) => self.wait(Some(limit), None),
+                Ok(Progress::Paused(pause)) => self.wait(None, Some(pause)),
                 Ok(Progress::Full) => std::thread::sleep(FULL_INTERVAL),
                 Err(failure) => {
                     self.shared.fail(failure);
@@ -115,15 +118,9 @@ impl Applier {
     fn apply_next(&mut self) -> Result<Progress, EngineFailure> {
         let shared = Arc::clone(&self.shared);
         let mut reader = shared.reader();
-        let session = self.shared.session();
         // Both LSNs are read while the reader is locked, because a truncation resets them before it releases this lock.
-        // And they are read after the session: a flush LSN from before a truncation must not release commits of a
-        // session opened after it.
         let flushed = self.flushed.get_and_update();
         let safe = self.safe.get_and_update();
-        if let Some(session) = session {
-            session.flushed.release(flushed);
-        }
         let delay = self.delay.get_and_update().in_effect();
         let pause = self.shared.store.pause();
         if !pause.is_zero() && self.shared.is_safe_gate_open() {
@@ -142,7 +139,8 @@ impl Applier {
         }
         let (count, wait) = self.count_due(limit, delay);
         if count == 0 {
-            return Ok(wait.map_or(Progress::Idle, |wait| Progress::Paused(wait.min(CLOCK_INTERVAL))));
+            let idle = Progress::Idle(if flushed < safe { Limit::Flush } else { Limit::Safe });
+            return Ok(wait.map_or(idle, |wait| Progress::Paused(wait.min(CLOCK_INTERVAL))));
         }
         let start = self.shared.visible_now().lsn;
         let visible = self.unapplied[count - 1].position();
@@ -179,17 +177,17 @@ impl Applier {
         waiting.map_or((safe.len(), None), |(at, wait)| (at, Some(wait)))
     }
 
-    fn wait(&mut self, limit: Option<Duration>) {
+    fn wait(&mut self, limit: Option<Limit>, pause: Option<Duration>) {
         let Self { flushed, safe, delay, stopping, wal_failure, runtime, .. } = self;
-        // Any change wakes the thread; the next step reads all of them. The senders outlive this thread.
+        // The next step reads all channels, whichever has woken the thread. The senders outlive this thread.
         runtime.block_on(async {
             tokio::select! {
-                _ = flushed.changed() => {}
-                _ = safe.changed() => {}
+                _ = flushed.changed(), if limit != Some(Limit::Safe) => {}
+                _ = safe.changed(), if limit != Some(Limit::Flush) => {}
                 _ = delay.changed() => {}
                 _ = stopping.changed() => {}
                 _ = wal_failure.changed() => {}
-                () = async { tokio::time::sleep(limit.unwrap_or_default()).await }, if limit.is_some() => {}
+                () = async { tokio::time::sleep(pause.unwrap_or_default()).await }, if pause.is_some() => {}
             }
         });
     }

@@ -4,14 +4,13 @@
 
 use std::time::Duration;
 
-use tokio::sync::oneshot;
 use tokio::time::Instant;
 use understudy_types::{Position, RestorePointName};
 
 use crate::commit::CommitError;
 use crate::engine::Engine;
 use crate::queue::{Decision, Entry, Queued};
-use crate::submit::decided;
+use crate::reply;
 use crate::waiting::Waiter;
 
 /// A restore point that no failover takes back.
@@ -86,11 +85,11 @@ impl Engine {
     /// Waits until the record is safe and visible, and this primary is confirmed.
     async fn append(&self, entry: Entry, deadline: Instant) -> Result<Decision, CommitError> {
         let session = self.shared().session().ok_or(CommitError::NotPrimary)?;
-        let (reply, answer) = oneshot::channel();
         let since = Some(self.shared().clock.monotonic());
+        let (reply, awaited) = reply::channel(Waiter { since, ..Waiter::placeholder() });
         let queued = Queued { entry, bytes: 0, reply, queued: None, trace: None };
         self.enqueue(&session, queued)?;
-        let decision = decided(answer, deadline).await?;
+        let decision = awaited.decided(&session.visible, deadline).await?;
         if let Decision::Appended { position, .. } | Decision::AlreadyDone { position, .. } = decision {
             let waiter = Waiter { position, since, ..Waiter::placeholder() };
             self.wait_for_acknowledgement(&session, waiter, false, deadline).await?;

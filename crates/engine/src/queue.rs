@@ -5,13 +5,13 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
-use tokio::sync::oneshot;
 use understudy_types::limits::QUEUE_COMMITS_MAX;
 use understudy_types::{Lsn, Position, RestorePointName};
 use understudy_wal::{CommitRecord, Op};
 
 use crate::commit::{CommitError, Precondition};
 use crate::observe::TraceContext;
+use crate::reply::Reply;
 use crate::request::{Action, Output, Request};
 use crate::txn::Step;
 
@@ -44,8 +44,6 @@ pub(crate) enum Decision {
         basis: Lsn,
     },
 }
-
-pub(crate) type Reply = oneshot::Sender<Result<Decision, CommitError>>;
 
 /// What the sequencer appends.
 #[derive(Debug)]
@@ -235,8 +233,7 @@ impl CommitQueue {
         };
         self.arrived.notify_all();
         for commit in waiting {
-            // This fails if the caller has gone away.
-            commit.reply.send(Err(CommitError::NotPrimary)).ok();
+            commit.reply.refuse(CommitError::NotPrimary);
         }
     }
 }
@@ -251,9 +248,12 @@ impl Batch {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::reply::{self, Awaited};
+    use crate::waiters::LsnWaiters;
+    use crate::waiting::Waiter;
 
-    fn commit(bytes: u64) -> (Queued, oneshot::Receiver<Result<Decision, CommitError>>) {
-        let (reply, answer) = oneshot::channel();
+    fn commit(bytes: u64) -> (Queued, Awaited) {
+        let (reply, answer) = reply::channel(Waiter::placeholder());
         (
             Queued {
                 entry: Entry::Commit { record: CommitRecord::default(), preconditions: Vec::new() },
@@ -309,13 +309,14 @@ mod tests {
         assert_eq!(queue.take(1_000, Duration::ZERO).expect("open").commits.len(), 2);
     }
 
-    #[test]
-    fn closing_ends_queued_commits_as_not_written() {
+    #[tokio::test]
+    async fn closing_ends_queued_commits_as_not_written() {
         let queue = CommitQueue::new(1_000);
-        let (waiting, mut answer) = commit(1);
+        let (waiting, answer) = commit(1);
         queue.push(waiting, 0).unwrap();
         queue.close();
-        assert!(matches!(answer.try_recv(), Ok(Err(CommitError::NotPrimary))));
+        let answer = answer.decided(&LsnWaiters::default(), tokio::time::Instant::now()).await;
+        assert!(matches!(answer, Err(CommitError::NotPrimary)));
         assert_eq!(queue.push(commit(1).0, 0), Err(Refused::Closed));
         assert!(queue.take(1, Duration::ZERO).is_none());
     }

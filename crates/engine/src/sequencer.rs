@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
 use understudy_store::Snapshot;
-use understudy_types::{Lsn, Position, WatchExt};
+use understudy_types::{DurabilityLevel, Lsn, Position, WatchExt};
 use understudy_wal::{Appender, CommitRecord, Record, WalError};
 
 use crate::clock::next_record_time;
@@ -22,7 +22,8 @@ use crate::commit::{CommitError, UnknownReason};
 use crate::decider::{Decider, Verdict};
 use crate::error::EngineFailure;
 use crate::gc::Horizons;
-use crate::queue::{Decision, Entry, OVERHEAD_BYTES, Queued, Reply};
+use crate::queue::{Decision, Entry, OVERHEAD_BYTES, Queued};
+use crate::reply::{Answer, Reply};
 use crate::request::{Action, Output};
 use crate::session::Session;
 use crate::shared::Shared;
@@ -45,8 +46,6 @@ pub(crate) struct Sequencer {
     /// Records that are encoded, but not appended yet.
     encoded: BytesMut,
 }
-
-type Answer = Result<Decision, CommitError>;
 
 impl Sequencer {
     /// `time_us` is the commit time of the last record before the first commit.
@@ -72,8 +71,7 @@ impl Sequencer {
             // counts twice, as queued and as unconfirmed.
             self.session.queue.release(charge);
             for (reply, answer) in answers {
-                // This fails if the caller has gone away.
-                reply.send(answer).ok();
+                reply.send(answer, &self.session.visible);
             }
             if let Some(failure) = failure.or_else(|| self.expire().err()) {
                 self.shared.fail(failure);
@@ -104,6 +102,9 @@ impl Sequencer {
             if reply.is_closed() {
                 // The caller has gone away: the commit is dropped, not written.
                 continue;
+            }
+            if matches!(reply.level(), DurabilityLevel::RemoteWrite | DurabilityLevel::RemoteApply) {
+                *self.session.last_remote_commit.lock() = Some(self.shared.clock.monotonic());
             }
             // A seal waits for this batch, so commits that are not encoded yet are refused.
             let over = failure.is_some() || self.session.closed().is_some();

@@ -16,27 +16,23 @@
 //! failover can undo it (INV-VISIBLE). At `remote_apply` it waits for the standbys again, because that level promises
 //! it.
 
+mod group;
+
 use futures::future::join_all;
-use tokio::sync::oneshot;
 use tokio::time::Instant;
 use understudy_types::{DurabilityLevel, Lsn, Position, WatchExt};
+use understudy_wal::Wal;
 
 use crate::commit::{Commit, CommitError, Committed, UnknownReason};
 use crate::digest::digest;
 use crate::engine::Engine;
 use crate::observe::{ObservedCommit, TraceContext};
 use crate::queue::{Decision, Entry, Queued, Refused};
+use crate::reply::{self, Awaited};
 use crate::request::{Action, Executed, Output, Request, at_least_on};
 use crate::session::Session;
 use crate::waiting::Waiter;
-
-/// The caller's part of a queued commit.
-struct Submitted {
-    answer: Answer,
-    waiter: Waiter,
-}
-
-type Answer = oneshot::Receiver<Result<Decision, CommitError>>;
+pub use group::QueuedCommit;
 
 impl Engine {
     /// Makes a commit and returns when it is acknowledged at its level. Needs a Tokio runtime with time enabled.
@@ -52,9 +48,9 @@ impl Engine {
 
     async fn submit(&self, commit: Commit, deadline: Instant) -> Result<Committed, CommitError> {
         let session = self.shared().session().ok_or(CommitError::NotPrimary)?;
-        let (queued, submitted) = self.prepare(commit)?;
+        let (queued, awaited) = self.prepare(commit)?;
         self.enqueue(&session, queued)?;
-        Ok(self.wait_for_outcome(&session, submitted, deadline).await?.committed)
+        Ok(self.wait_for_outcome(&session, awaited, deadline).await?.committed)
     }
 
     /// Has the sequencer evaluate a request, and returns when it is acknowledged. See [`Engine::commit`].
@@ -65,9 +61,9 @@ impl Engine {
         let observed = observer.map(|observer| ObservedCommit::begin(observer, level, request.trace));
         let outcome = async {
             let session = self.shared().session().ok_or(CommitError::NotPrimary)?;
-            let (queued, submitted) = self.prepare_request(request)?;
+            let (queued, awaited) = self.prepare_request(request)?;
             self.enqueue(&session, queued)?;
-            self.wait_for_outcome(&session, submitted, deadline).await
+            self.wait_for_outcome(&session, awaited, deadline).await
         };
         let outcome = outcome.await;
         if let Some(observed) = observed {
@@ -103,14 +99,14 @@ impl Engine {
 
     fn submit_all(
         &self,
-        prepared: Vec<Result<(Queued, Submitted), CommitError>>,
+        prepared: Vec<Result<(Queued, Awaited), CommitError>>,
         deadline: Instant,
     ) -> impl Future<Output = Vec<Result<Executed, CommitError>>> + Send + use<> {
         let (engine, session) = (self.clone(), self.shared().session());
         let mut queued = Vec::with_capacity(prepared.len());
-        let mut take = |(entry, submitted)| {
+        let mut take = |(entry, awaited)| {
             queued.push(entry);
-            submitted
+            awaited
         };
         let taken: Vec<_> = prepared.into_iter().map(|prepared| prepared.map(&mut take)).collect();
         let pushed =
@@ -134,7 +130,7 @@ impl Engine {
         }
     }
 
-    fn prepare_request(&self, request: Request) -> Result<(Queued, Submitted), CommitError> {
+    fn prepare_request(&self, request: Request) -> Result<(Queued, Awaited), CommitError> {
         let (size, trace) = (request.action.check()?, request.trace);
         let waiter =
             Waiter { level: request.effective_level(), request_id: request.request_id, ..Waiter::placeholder() };
@@ -143,21 +139,18 @@ impl Engine {
     }
 
     /// Checks the limits and builds the entry for the queue.
-    fn prepare(&self, commit: Commit) -> Result<(Queued, Submitted), CommitError> {
+    fn prepare(&self, commit: Commit) -> Result<(Queued, Awaited), CommitError> {
         let (bytes, trace) = (commit.bytes(), commit.trace);
         let waiter = Waiter { level: commit.level, request_id: commit.request_id, ..Waiter::placeholder() };
         let (record, preconditions) = commit.into_checked(self.shared().config.segment_size)?;
         Ok(self.queued(Entry::Commit { record, preconditions }, bytes, waiter, trace))
     }
 
-    fn queued(&self, entry: Entry, bytes: u64, waiter: Waiter, trace: Option<TraceContext>) -> (Queued, Submitted) {
+    fn queued(&self, entry: Entry, bytes: u64, waiter: Waiter, trace: Option<TraceContext>) -> (Queued, Awaited) {
         let since = self.shared().clock.monotonic();
-        let (reply, answer) = oneshot::channel();
+        let (reply, awaited) = reply::channel(Waiter { since: Some(since), ..waiter });
         let queued = self.shared().observer().map(|_| since);
-        (
-            Queued { entry, bytes, reply, queued, trace },
-            Submitted { answer, waiter: Waiter { since: Some(since), ..waiter } },
-        )
+        (Queued { entry, bytes, reply, queued, trace }, awaited)
     }
 
     fn refusal_error(&self, refused: &Refused) -> CommitError {
@@ -172,11 +165,11 @@ impl Engine {
     async fn wait_for_outcome(
         &self,
         session: &Session,
-        submitted: Submitted,
+        awaited: Awaited,
         deadline: Instant,
     ) -> Result<Executed, CommitError> {
-        let Submitted { answer, waiter } = submitted;
-        let (waiter, already_done, succeeded, output) = match decided(answer, deadline).await? {
+        let waiter = awaited.waiter;
+        let (waiter, already_done, succeeded, output) = match awaited.decided(&session.visible, deadline).await? {
             Decision::Rejected { error, basis } => {
                 return wait_for_basis(session, basis, waiter, deadline).await.and(Err(error));
             }
@@ -205,7 +198,7 @@ impl Engine {
     ) -> Result<Committed, CommitError> {
         let position = waiter.position;
         let reached = async {
-            wait_for_level(session, &waiter).await?;
+            wait_for_level(&self.shared().wal, session, &waiter).await?;
             loop {
                 self.wait_for_confirmation(session, &waiter).await?;
                 // Nothing waits after the gate, because it counts the commit as acknowledged now.
@@ -236,28 +229,24 @@ impl Engine {
     }
 }
 
-/// The sequencer's answer.
-pub(crate) async fn decided(answer: Answer, deadline: Instant) -> Result<Decision, CommitError> {
-    let why = match tokio::time::timeout_at(deadline, answer).await {
-        Ok(Ok(decision)) => return decision,
-        // The sequencer ended without an answer.
-        Ok(Err(_)) => UnknownReason::Failed,
-        Err(_) => UnknownReason::Deadline,
-    };
-    Err(CommitError::Unknown { position: None, why })
-}
-
 /// Waits until the commits on which an answer without a write depends are visible.
 async fn wait_for_basis(session: &Session, basis: Lsn, waiter: Waiter, deadline: Instant) -> Result<(), CommitError> {
     let waiter = Waiter { position: Position::new(session.timeline, basis), ..waiter };
     with_deadline(deadline, session.visible.wait(basis, &waiter)).await.map_err(|why| CommitError::NotDecided { why })
 }
 
-async fn wait_for_level(session: &Session, waiter: &Waiter) -> Result<(), UnknownReason> {
+async fn wait_for_level(wal: &Wal, session: &Session, waiter: &Waiter) -> Result<(), UnknownReason> {
     let lsn = waiter.position.lsn;
     match waiter.level {
         DurabilityLevel::Off => Ok(()),
-        DurabilityLevel::Local => session.flushed.wait(lsn, waiter).await,
+        DurabilityLevel::Local => {
+            // Other WAL can take the place of this commit only after the session was closed, which the last step checks.
+            let mut flushed = wal.flushed();
+            tokio::select! {
+                true = async { flushed.wait_for(|flushed| *flushed >= lsn).await.is_ok() } => Ok(()),
+                ended = session.flushed.wait(lsn, waiter) => ended,
+            }
+        }
         DurabilityLevel::RemoteWrite => session.remote_write.wait(lsn, waiter).await,
         DurabilityLevel::On => session.visible.wait(lsn, waiter).await,
         DurabilityLevel::RemoteApply => {

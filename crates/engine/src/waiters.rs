@@ -16,7 +16,10 @@ use understudy_types::Lsn;
 use crate::commit::UnknownReason;
 use crate::waiting::{CancelWaiting, Waiter};
 
-type Outcome = Result<(), UnknownReason>;
+pub(crate) type Outcome = Result<(), UnknownReason>;
+
+/// The ticket of the commit that ends at an LSN, if the sequencer has entered it.
+const ENTERED: u64 = 0;
 
 #[derive(Debug, Default)]
 struct State {
@@ -24,7 +27,7 @@ struct State {
     released: Lsn,
     closed: Option<UnknownReason>,
     /// Makes the keys unique, because several commits may wait for one LSN.
-    next_ticket: u64,
+    last_ticket: u64,
     waiting: BTreeMap<(Lsn, u64), (oneshot::Sender<Outcome>, Waiter)>,
 }
 
@@ -57,14 +60,30 @@ impl LsnWaiters {
             if lsn <= state.released {
                 return Ok(());
             }
-            let ticket = (lsn, state.next_ticket);
-            state.next_ticket += 1;
+            state.last_ticket += 1;
+            let ticket = (lsn, state.last_ticket);
             let (sender, receiver) = oneshot::channel();
             state.waiting.insert(ticket, (sender, *waiter));
             (receiver, Guard { waiters: self, ticket })
         };
         // The sender is dropped without a message only when the waiters themselves are dropped.
         receiver.await.unwrap_or(Err(UnknownReason::StepDown))
+    }
+
+    /// Like [`Self::wait`], on behalf of the commit that ends at the position of `waiter`.
+    pub(crate) fn enter(&self, waiter: Waiter, wake: oneshot::Sender<Outcome>) {
+        let mut state = self.state.lock();
+        if state.closed.is_some() || waiter.position.lsn <= state.released {
+            // This fails if the commit has just given up.
+            wake.send(state.closed.map_or(Ok(()), Err)).ok();
+        } else if !wake.is_closed() {
+            state.waiting.insert((waiter.position.lsn, ENTERED), (wake, waiter));
+        }
+    }
+
+    /// Undoes [`Self::enter`].
+    pub(crate) fn leave(&self, lsn: Lsn) {
+        self.state.lock().waiting.remove(&(lsn, ENTERED));
     }
 
     /// Releases all commits that wait for `lsn` or a lower LSN.
