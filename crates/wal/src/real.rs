@@ -8,6 +8,10 @@ use std::sync::Arc;
 
 use crate::files::{File, Files, Space};
 
+/// Linux may cache a file in pages as large as the writes that made them. Each later write and sync of a few bytes then visits
+/// all blocks of its page.
+const WRITE_BYTES_MAX: usize = 32 << 10;
+
 #[derive(Debug, Clone, Copy, Default)]
 pub struct RealFiles;
 
@@ -115,7 +119,8 @@ impl File for RealFile {
     }
 
     fn write_all_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        self.0.write_all_at(bytes, offset)
+        let mut pieces = bytes.chunks(WRITE_BYTES_MAX).zip((offset..).step_by(WRITE_BYTES_MAX));
+        pieces.try_for_each(|(piece, offset)| self.0.write_all_at(piece, offset))
     }
 
     fn sync_data(&self) -> io::Result<()> {
