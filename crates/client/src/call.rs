@@ -8,7 +8,7 @@ use futures::future::BoxFuture;
 use tonic::{Code, Request, Response, Status};
 use understudy_api::error::{Reason, RpcError};
 use understudy_api::v1;
-use understudy_types::{DurabilityLevel, Position, RequestId};
+use understudy_types::{DurabilityLevel, Position, RequestId, unix_ms};
 
 use crate::client::{Client, with_timeout};
 use crate::commit::commit_error;
@@ -33,9 +33,11 @@ pub(crate) struct Delivery {
 }
 
 impl Delivery {
-    /// With a random request id.
+    /// With a new request id: the time, and 80 random bits. Servers store ascending ids faster than random ones.
     pub(crate) fn new() -> Self {
-        Self { request_id: RequestId::new(random_bytes()), is_repeated: false, level: None, deadline: None }
+        let mut id = random_bytes::<16>();
+        id[..6].copy_from_slice(&unix_ms().to_be_bytes()[2..]);
+        Self { request_id: RequestId::new(id), is_repeated: false, level: None, deadline: None }
     }
 
     pub(crate) fn repeat(&mut self, request_id: RequestId) {

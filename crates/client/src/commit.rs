@@ -35,7 +35,7 @@ impl Default for Commit {
 }
 
 impl Commit {
-    /// An empty commit with a random request id.
+    /// An empty commit with a new request id.
     pub fn new() -> Self {
         Self { operations: Vec::new(), preconditions: Vec::new(), delivery: Delivery::new() }
     }
