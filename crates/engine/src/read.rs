@@ -1,4 +1,4 @@
-//! Reads at a position, which must be visible and not below the horizon. All of them block on reads of the store.
+//! Reads at a position, which must be visible and not below the horizon. All but [`Engine::get_cached`] block on reads of the store.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -63,10 +63,15 @@ pub struct PreparedTxn {
 
 impl Engine {
     pub fn get(&self, key: &[u8], at: Lsn) -> Result<Option<Item>, ReadError> {
-        self.read(at, |draft| {
-            let found = draft.get(Space::User, key, Values::Read)?;
-            found.map(|found| item(draft, ScanEntry::new(Bytes::copy_from_slice(key), found))).transpose()
-        })
+        self.read(at, |draft| get(draft, key))
+    }
+
+    /// The result of [`Engine::get`], if that succeeds without reading the disk. That takes less time than waking a thread.
+    pub fn get_cached(&self, key: &[u8], at: Lsn) -> Option<Option<Item>> {
+        let shared = self.shared();
+        let mut snapshot = (at <= shared.visible_now().lsn).then(|| shared.store.cached_snapshot(at))??;
+        let found = get(&mut Draft::new(&mut *snapshot, &Pending::default(), &|| false), key).ok()?;
+        shared.check_horizon(at).ok().map(|()| found)
     }
 
     /// Reads one page. Each page checks the horizon, so a scan that outlasts the history fails instead of missing keys.
@@ -200,4 +205,9 @@ impl Engine {
             ReadError::Store(source)
         })
     }
+}
+
+fn get(draft: &mut Draft<'_>, key: &[u8]) -> Result<Option<Item>, Halt> {
+    let found = draft.get(Space::User, key, Values::Read)?;
+    found.map(|found| item(draft, ScanEntry::new(Bytes::copy_from_slice(key), found))).transpose()
 }

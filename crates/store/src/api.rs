@@ -316,6 +316,11 @@ pub trait Store: Send + Sync + 'static {
         Duration::ZERO
     }
 
+    /// The size of the stored data with all its versions, for display. May wait for the disk.
+    fn size_bytes(&self) -> Result<u64, StoreError> {
+        Ok(0)
+    }
+
     /// The current horizon. Reads at or above `versions_below` are complete. A read below it may miss versions, so a
     /// reader must check the horizon after the read.
     fn horizon(&self) -> GcHorizon;
@@ -325,6 +330,12 @@ pub trait Store: Send + Sync + 'static {
 
     /// `at` must be applied already.
     fn snapshot(&self, at: Lsn) -> Box<dyn Snapshot + '_>;
+
+    /// A snapshot whose [`Snapshot::get`] fails instead of reading the disk, so that async code can try it. It is not for scans.
+    /// `None` if this store cannot tell.
+    fn cached_snapshot(&self, _at: Lsn) -> Option<Box<dyn Snapshot + '_>> {
+        None
+    }
 
     /// The value of a user's key as of `at`.
     fn get(&self, key: &[u8], at: Lsn) -> Result<Option<VersionedValue>, StoreError> {

@@ -37,7 +37,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
-use rocksdb::{BoundColumnFamily, DB, ReadTier, WriteBatch};
+use rocksdb::{BoundColumnFamily, DB, ReadTier, WriteBatch, properties};
 use understudy_types::{Lsn, Position, RequestId, SystemId};
 use understudy_wal::{DecodedRecord, GcHorizon, Record};
 
@@ -257,6 +257,17 @@ impl Store for RocksStore {
         Ok(*self.last_time_us.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
+    fn size_bytes(&self) -> Result<u64, StoreError> {
+        let mut bytes = 0;
+        for name in [DATA, REQUESTS] {
+            for property in [properties::TOTAL_SST_FILES_SIZE, properties::CUR_SIZE_ALL_MEM_TABLES] {
+                let part = self.db.property_int_value_cf(&self.family(name), property);
+                bytes += part.map_err(self.failed("read its size"))?.unwrap_or(0);
+            }
+        }
+        Ok(bytes)
+    }
+
     fn durable_applied(&self) -> Result<Position, StoreError> {
         self.read_applied(ReadTier::Persisted)
     }
@@ -330,6 +341,10 @@ impl Store for RocksStore {
 
     fn snapshot(&self, at: Lsn) -> Box<dyn Snapshot + '_> {
         Box::new(RocksSnapshot::new(self, at))
+    }
+
+    fn cached_snapshot(&self, at: Lsn) -> Option<Box<dyn Snapshot + '_>> {
+        Some(Box::new(RocksSnapshot::cached(self, at)))
     }
 
     fn request(&self, id: &RequestId) -> Result<Option<UsedRequest>, StoreError> {

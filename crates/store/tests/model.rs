@@ -303,3 +303,24 @@ fn rejects_a_store_in_use() {
     let error = RocksStore::open(&RocksConfig::new(dir.path(), SYSTEM)).unwrap_err();
     assert!(matches!(error, StoreError::Rocks { .. }), "{error}");
 }
+
+/// A version that is cached must not stand in for a newer one that is not.
+#[test]
+fn a_cached_read_fails_or_gives_the_newest_version() {
+    let dir = tempfile::tempdir().unwrap();
+    let key = |number: u64| format!("key-{number:04}").into_bytes();
+    let store = open(dir.path());
+    let cached = |number| {
+        let found = store.cached_snapshot(store.applied().lsn).unwrap().get(Space::User, &key(number), Values::Read);
+        found.map(|found| found.map(|found| found.version.lsn))
+    };
+    for lsn in [10, 20] {
+        let ops = (0..1_000).map(|number| put(&key(number), &noise(number, 200))).collect();
+        store.apply(&[commit(lsn, ops)]).unwrap();
+        store.flush().unwrap();
+        assert!(cached(500).is_err(), "its block was never read");
+        store.get(&key(500), Lsn::new(lsn)).unwrap().unwrap();
+        assert_eq!(cached(500).unwrap(), Some(Lsn::new(lsn)));
+        assert!((0..1_000).filter_map(|number| cached(number).ok()).all(|found| found == Some(Lsn::new(lsn))));
+    }
+}

@@ -183,6 +183,14 @@ pub(super) fn single_key() -> ReadOptions {
     options
 }
 
+/// Like [`single_key`], but never reads or removes a file.
+pub(super) fn cached_key() -> ReadOptions {
+    let mut options = single_key();
+    options.set_read_tier(ReadTier::BlockCache);
+    options.set_background_purge_on_iterator_cleanup(true);
+    options
+}
+
 /// For reads across keys, up to `end`, which cannot use the Bloom filters.
 pub(super) fn key_range(end: Option<Vec<u8>>) -> ReadOptions {
     let mut options = ReadOptions::default();

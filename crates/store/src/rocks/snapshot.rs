@@ -32,6 +32,11 @@ impl<'a> RocksSnapshot<'a> {
         Self { store, at, lookups: None, prefetched: HashMap::new() }
     }
 
+    pub(super) fn cached(store: &'a RocksStore, at: Lsn) -> Self {
+        let lookups = store.db.raw_iterator_cf_opt(&store.family(options::DATA), options::cached_key());
+        Self { lookups: Some(lookups), ..Self::new(store, at) }
+    }
+
     /// `None` after an error, which the read of the key will meet again.
     fn prefetch_one(&mut self, key: &Bytes) -> Option<(Bytes, Option<VersionedValue>)> {
         Some((key.clone(), self.get(Space::User, key, Values::Omit).ok()?))
