@@ -1,6 +1,7 @@
 //! Reads the CPU time of a process and its threads from `/proc`.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 
 use anyhow::{Context, Result};
 
@@ -32,6 +33,53 @@ pub fn between(before: &BTreeMap<String, f64>, after: &BTreeMap<String, f64>) ->
     all
 }
 
+/// The CPU time of some processes' threads, in nanoseconds. Hundredths of a second would be too coarse for the many
+/// short-lived processes of PostgreSQL.
+pub struct Threads(BTreeMap<PathBuf, (String, u64)>);
+
+impl Threads {
+    /// Skips processes and threads that have ended.
+    pub fn sample(processes: &[u32]) -> Self {
+        let tasks = processes.iter().filter_map(|process| std::fs::read_dir(format!("/proc/{process}/task")).ok());
+        let one = |task: PathBuf| {
+            let (name, _) = parse(&std::fs::read_to_string(task.join("stat")).ok()?)?;
+            let nanoseconds = std::fs::read_to_string(task.join("schedstat")).ok()?.split(' ').next()?.parse().ok()?;
+            Some((task, (name, nanoseconds)))
+        };
+        Self(tasks.flatten().flatten().filter_map(|task| one(task.path())).collect())
+    }
+
+    /// Returns the CPU seconds by thread name, in descending order.
+    pub fn by_name_since(&self, before: &Self) -> Vec<(String, f64)> {
+        let mut seconds = BTreeMap::new();
+        for (task, (name, nanoseconds)) in &self.0 {
+            let earlier = before.0.get(task).map_or(0, |(_, nanoseconds)| *nanoseconds);
+            *seconds.entry(name.clone()).or_insert(0.0) += nanoseconds.saturating_sub(earlier) as f64 / 1e9;
+        }
+        between(&BTreeMap::new(), &seconds)
+    }
+
+    pub fn seconds_since(&self, before: &Self) -> f64 {
+        self.by_name_since(before).iter().map(|(_, seconds)| seconds).sum()
+    }
+}
+
+/// Returns a list for each of the `parents`, with itself first and then its children.
+pub fn with_children(parents: &[u32]) -> Result<Vec<Vec<u32>>> {
+    let mut families: Vec<Vec<u32>> = parents.iter().map(|parent| vec![*parent]).collect();
+    let with_parent = |process: u32| {
+        let stat = std::fs::read_to_string(format!("/proc/{process}/stat")).ok()?;
+        Some((process, stat.rsplit_once(')')?.1.split_whitespace().nth(1)?.parse::<u32>().ok()?))
+    };
+    let entries = std::fs::read_dir("/proc").context("cannot list /proc")?.flatten();
+    for (process, parent) in entries.filter_map(|entry| with_parent(entry.file_name().to_str()?.parse().ok()?)) {
+        if let Some(family) = families.iter_mut().find(|family| family[0] == parent) {
+            family.push(process);
+        }
+    }
+    Ok(families)
+}
+
 /// Returns the thread name and the sum of user and system time from a `stat` file; see proc(5).
 fn parse(stat: &str) -> Option<(String, u64)> {
     // The name is in parentheses and may contain parentheses itself.
@@ -53,6 +101,16 @@ mod tests {
         let stat = "71 (tokio (rt)-12) S 1 71 71 0 -1 4194304 90 0 0 0 120 34 0 0 20 0 9 0 5 1 2";
         assert_eq!(parse(stat), Some(("tokio (rt)".to_owned(), 154)));
         assert_eq!(parse("71 (short) S 1"), None);
+    }
+
+    #[test]
+    fn a_process_is_among_the_children_of_its_parent_and_has_used_cpu() {
+        let (own, parent) = (std::process::id(), std::os::unix::process::parent_id());
+        let families = with_children(&[parent]).expect("listed");
+        assert!(families[0][0] == parent && families[0].contains(&own), "{families:?}");
+        let now = Threads::sample(&[own]);
+        assert!(now.seconds_since(&Threads::sample(&[])) > 0.0);
+        assert_eq!(now.by_name_since(&now), Vec::new());
     }
 
     #[test]

@@ -2,72 +2,34 @@
 //! request.
 
 use std::path::Path;
-use std::time::Instant;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use cluster_tests::cluster::WAIT_MAX;
-use cluster_tests::ports;
-use cluster_tests::process::{Launch, Server, run};
-use serde_json::{Value, json};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
+use cluster_tests::etcd::{RealEtcd, post};
+use cluster_tests::wait;
+use serde_json::json;
 
-const SERVERS: usize = 3;
+pub const SERVERS: usize = 3;
+const STATUS: &str = "/v3/maintenance/status";
 
-pub struct Etcd {
-    /// The `host:port` of each server for clients.
-    addresses: Vec<String>,
-    _servers: Vec<Server>,
-}
+pub struct Etcd(RealEtcd);
 
 impl Etcd {
     /// Returns `None` if etcd is not installed.
     pub async fn start(dir: &Path) -> Result<Option<Etcd>> {
-        if run(std::process::Command::new("etcd").arg("--version")).is_err() {
+        if RealEtcd::probe().is_err() {
             eprintln!("bench: etcd is not installed (apt install etcd-server), so there is no comparison");
             return Ok(None);
         }
-        std::fs::create_dir(dir).with_context(|| format!("cannot create {}", dir.display()))?;
-        let ports = ports::free(2 * SERVERS)?;
-        let (clients, peers) = ports.split_at(SERVERS);
-        let url = |port: &u16| format!("http://127.0.0.1:{port}");
-        let members: Vec<String> =
-            peers.iter().enumerate().map(|(index, port)| format!("e{index}={}", url(port))).collect();
-        let mut servers = Vec::new();
-        for (index, (client, peer)) in clients.iter().zip(peers).enumerate() {
-            let name = format!("e{index}");
-            let data_dir = dir.join(&name).display().to_string();
-            let arguments = [
-                ("--name", name.clone()),
-                ("--data-dir", data_dir),
-                ("--listen-client-urls", url(client)),
-                ("--advertise-client-urls", url(client)),
-                ("--listen-peer-urls", url(peer)),
-                ("--initial-advertise-peer-urls", url(peer)),
-                ("--initial-cluster", members.join(",")),
-                ("--log-level", "error".to_owned()),
-            ];
-            let arguments = arguments.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value]).collect();
-            let log = dir.join(format!("{name}.log"));
-            servers.push(Server::start(&Launch { binary: "etcd".into(), arguments, log })?);
-        }
-        let addresses = clients.iter().map(|port| format!("127.0.0.1:{port}")).collect();
-        let etcd = Etcd { addresses, _servers: servers };
-        let began = Instant::now();
-        while let Err(error) = etcd.put("ready", "yes").await {
-            ensure!(began.elapsed() < WAIT_MAX, "etcd is not ready: {error:#}");
-            tokio::time::sleep(std::time::Duration::from_millis(50)).await;
-        }
-        Ok(Some(etcd))
+        Ok(Some(Etcd(RealEtcd::start(dir, SERVERS, &[]).await?)))
     }
 
     /// Asks one server after the other until one accepts the value.
     pub async fn put(&self, key: &str, value: &str) -> Result<()> {
         let request = json!({ "key": BASE64_STANDARD.encode(key), "value": BASE64_STANDARD.encode(value) });
         let mut last = None;
-        for address in &self.addresses {
+        for address in &self.0.addresses {
             match post(address, "/v3/kv/put", &request).await {
                 Ok(_) => return Ok(()),
                 Err(error) => last = Some(error),
@@ -78,31 +40,23 @@ impl Etcd {
 
     /// Makes the next server the leader.
     pub async fn move_leader(&self) -> Result<()> {
-        let mut ids = Vec::new();
-        let mut leader = Value::Null;
-        for address in &self.addresses {
-            let status = post(address, "/v3/maintenance/status", &json!({})).await?;
-            leader = status["leader"].clone();
-            ids.push(status["header"]["member_id"].clone());
-        }
-        let at = ids.iter().position(|id| *id == leader).context("no leader")?;
-        let next = &ids[(at + 1) % ids.len()];
-        post(&self.addresses[at], "/v3/maintenance/transfer-leadership", &json!({ "targetID": next })).await.map(drop)
+        let (at, addresses) = (leader(&self.0).await?, &self.0.addresses);
+        let next = post(&addresses[(at + 1) % SERVERS], STATUS, &json!({})).await?;
+        let request = json!({ "targetID": next["header"]["member_id"] });
+        post(&addresses[at], "/v3/maintenance/transfer-leadership", &request).await.map(drop)
     }
 }
 
-async fn post(address: &str, path: &str, body: &Value) -> Result<Value> {
-    let mut stream = TcpStream::connect(address).await?;
-    stream.set_nodelay(true)?;
-    let body = body.to_string();
-    let length = body.len();
-    let head = format!("POST {path} HTTP/1.0\r\nHost: {address}\r\nContent-Length: {length}\r\n\r\n");
-    stream.write_all(format!("{head}{body}").as_bytes()).await?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await?;
-    let (head, content) = answer.split_once("\r\n\r\n").context("not an HTTP answer")?;
-    if !head.starts_with("HTTP/1.0 200") && !head.starts_with("HTTP/1.1 200") {
-        bail!("{path}: {content}");
-    }
-    serde_json::from_str(content.trim()).with_context(|| format!("{path}: {content}"))
+/// Waits until all servers answer and name the same leader, and returns its index.
+pub async fn leader(etcd: &RealEtcd) -> Result<usize> {
+    let agreed = async || {
+        let mut answers = Vec::new();
+        for address in &etcd.addresses {
+            answers.push(post(address, STATUS, &json!({})).await.ok()?);
+        }
+        let id = &answers.first()?["leader"];
+        let all_agree = answers.iter().all(|answer| answer["leader"] == *id);
+        answers.iter().position(|answer| answer["header"]["member_id"] == *id).filter(|_| all_agree)
+    };
+    wait::until("a leader of etcd", async || Ok(agreed().await)).await
 }

@@ -1,8 +1,9 @@
-//! `cargo xtask bench`: measures the performance of a cluster.
+//! `cargo xtask bench`, `compare` and `growth`: measure the performance of a cluster.
 //!
 //! | module | what it contains |
 //! |---|---|
 //! | [`run`] | the command line options and the order of the measurements |
+//! | [`setup`] | the directory of a run, and the printing of its report |
 //! | [`probes`], [`null_server`] | the raw speed of the disk and of gRPC on loopback, with which the other results are compared |
 //! | [`workloads`] | commits at every durability level, batches, reads |
 //! | [`load`] | runs concurrent clients for a fixed time |
@@ -14,6 +15,10 @@
 //! | [`applications`] | what transactions, watches, expiry and forwarding cost |
 //! | [`logical`], [`postgres`] | how fast subscriptions are, and what slots cost |
 //! | [`lasting`] | whether the rates hold under minutes of load and with many keys |
+//! | [`compare`] | Understudy beside PostgreSQL and etcd |
+//! | [`growth`] | how cost grows with nodes, values, connections and keys |
+//! | [`deployment`], [`connection`], [`dataset`] | the servers of each compared system, one kind of client for all, and their keys |
+//! | [`meter`], [`kubernetes`] | a load on one of them with its CPU time, and the loads of Kubernetes |
 //! | [`scratch`] | a cluster for one measurement |
 //! | [`scrape`], [`cpu`] | read `/metrics` and `/proc` |
 //! | [`figures`], [`turns`] | rates and percentiles, and the comparison of two rates |
@@ -26,12 +31,19 @@
 
 pub mod applications;
 pub mod archive;
+pub mod compare;
+pub mod connection;
 pub mod cpu;
+pub mod dataset;
+pub mod deployment;
 pub mod etcd;
 pub mod figures;
+pub mod growth;
+pub mod kubernetes;
 pub mod lasting;
 pub mod load;
 pub mod logical;
+pub mod meter;
 pub mod null_server;
 pub mod planned;
 pub mod postgres;
@@ -43,5 +55,6 @@ pub mod run;
 pub mod scrape;
 pub mod scratch;
 pub mod security;
+pub mod setup;
 pub mod turns;
 pub mod workloads;

@@ -1,7 +1,7 @@
 //! PostgreSQL on this machine, for comparison: groups of a primary and two standbys, of which a commit waits for one.
 //!
-//! The servers listen only on sockets in a private directory, and are used through `psql`. PostgreSQL does not run as root,
-//! so root runs it as the user `nobody`.
+//! The servers listen on sockets in a private directory, or on loopback with a random password. PostgreSQL does not run as
+//! root, so root runs it as the user `nobody`.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
@@ -9,11 +9,15 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
+use cluster_tests::ports;
 use cluster_tests::process::{run, tail};
 
 const NOBODY: u32 = 65_534;
 const USER: &str = "bench";
+const LOOPBACK: &str = "127.0.0.1";
+/// In the private directory.
+const PASSWORD_FILE: &str = "password";
 const STANDBYS: [&str; 2] = ["standby1", "standby2"];
 /// The data fits into the buffers, and no checkpoint or vacuum disturbs a measurement.
 const SETTINGS: &str = "
@@ -32,8 +36,11 @@ statement_timeout = 10min
 pub struct Postgres {
     programs: PathBuf,
     is_root: bool,
-    /// The data directory of each started server. Its index determines the name of its socket.
-    servers: Vec<PathBuf>,
+    /// The data directory and the port of each started server. The port is also part of the name of its socket.
+    servers: Vec<(PathBuf, u16)>,
+    settings: String,
+    /// `None` unless clients and standbys use TCP.
+    password: Option<String>,
     dir: tempfile::TempDir,
 }
 
@@ -58,7 +65,20 @@ impl Postgres {
         if is_root {
             chown(dir.path(), Some(NOBODY), Some(NOBODY)).context("cannot give a directory to the user nobody")?;
         }
-        Ok(Self { programs, is_root, servers: Vec::new(), dir })
+        let settings = format!("{SETTINGS}unix_socket_directories = '{}'\n", dir.path().display());
+        Ok(Self { programs, is_root, servers: Vec::new(), settings, password: None, dir })
+    }
+
+    /// Lets clients and standbys connect as they would from other machines. `settings` override the usual ones.
+    pub fn over_tcp(mut self, settings: &str) -> Result<Self> {
+        let mut random = [0; 16];
+        getrandom::fill(&mut random).map_err(|error| anyhow!("the operating system gives no random bytes: {error}"))?;
+        let (password, file) = (format!("{:032x}", u128::from_le_bytes(random)), self.dir().join(PASSWORD_FILE));
+        fs::write(&file, &password)?;
+        fs::set_permissions(file, Permissions::from_mode(0o644))?;
+        self.password = Some(password);
+        self.settings += &format!("listen_addresses = '{LOOPBACK}'\n{settings}");
+        Ok(self)
     }
 
     /// The working directory of `psql`.
@@ -68,11 +88,14 @@ impl Postgres {
 
     pub fn start_group(&mut self, name: &str) -> Result<Primary> {
         let (primary, data) = (Primary(self.servers.len()), self.dir().join(name));
-        let options = ["--username", USER, "--auth", "trust", "--locale", "C", "--no-sync", "--pgdata"];
-        run(self.command("initdb").args(options).arg(&data))?;
+        let access: &[&str] = match self.password {
+            Some(_) => &["--auth", "scram-sha-256", "--pwfile", PASSWORD_FILE],
+            None => &["--auth", "trust"],
+        };
+        let options = ["--username", USER, "--locale", "C", "--no-sync", "--pgdata"];
+        run(self.command("initdb").args(access).args(options).arg(&data))?;
         let file = data.join("postgresql.conf");
-        let sockets = format!("unix_socket_directories = '{}'\n", self.dir().display());
-        fs::write(&file, fs::read_to_string(&file)? + SETTINGS + &sockets)?;
+        fs::write(&file, fs::read_to_string(&file)? + &self.settings)?;
         self.start(data)?;
         for standby in STANDBYS {
             let data = self.dir().join(format!("{name}-{standby}"));
@@ -85,7 +108,28 @@ impl Postgres {
     }
 
     pub fn connection(&self, Primary(index): Primary) -> String {
-        format!("host={} port={} user={USER} dbname=postgres", self.dir().display(), port(index))
+        format!("host={} port={} user={USER} dbname=postgres", self.host(), self.servers[index].1)
+    }
+
+    /// The same as [`Self::connection`] for a client in this process.
+    pub fn config(&self, Primary(index): Primary) -> tokio_postgres::Config {
+        let mut config = tokio_postgres::Config::new();
+        config.host(self.host()).port(self.servers[index].1).user(USER).dbname("postgres");
+        config.password(self.password.as_deref().unwrap_or_default());
+        config
+    }
+
+    fn host(&self) -> String {
+        if self.password.is_some() { LOOPBACK.to_owned() } else { self.dir().display().to_string() }
+    }
+
+    /// The main process of each server, in the order in which they were started.
+    pub fn process_ids(&self) -> Result<Vec<u32>> {
+        let of = |(data, _): &(PathBuf, u16)| -> Result<u32> {
+            let text = fs::read_to_string(data.join("postmaster.pid")).context("a server of PostgreSQL has ended")?;
+            Ok(text.lines().next().unwrap_or_default().parse()?)
+        };
+        self.servers.iter().map(of).collect()
     }
 
     /// Runs each statement in its own transaction, and returns a line for each row.
@@ -104,8 +148,9 @@ impl Postgres {
     }
 
     fn start(&mut self, data: PathBuf) -> Result<()> {
-        let (log, port) = (data.with_extension("log"), format!("--options=-p {}", port(self.servers.len())));
-        self.servers.push(data.clone());
+        let port = ports::free(1)?[0];
+        self.servers.push((data.clone(), port));
+        let (log, port) = (data.with_extension("log"), format!("--options=-p {port}"));
         let started = run(self.command("pg_ctl").args(["start", &port, "--log"]).arg(&log).arg("--pgdata").arg(data));
         started.map(drop).with_context(|| tail(&log, 5))
     }
@@ -114,6 +159,7 @@ impl Postgres {
     fn command(&self, program: &str) -> Command {
         let mut command = Command::new(self.programs.join(program));
         command.env_clear().current_dir(self.dir());
+        command.envs(self.password.iter().map(|password| ("PGPASSWORD", password)));
         if self.is_root {
             command.uid(NOBODY).gid(NOBODY);
         }
@@ -123,7 +169,7 @@ impl Postgres {
 
 impl Drop for Postgres {
     fn drop(&mut self) {
-        for data in &self.servers {
+        for (data, _) in &self.servers {
             if let Err(error) = run(self.command("pg_ctl").args(["stop", "--mode", "immediate", "--pgdata"]).arg(data))
             {
                 eprintln!("bench: {error:#}");
@@ -137,10 +183,6 @@ pub fn until(condition: &str) -> String {
     format!(
         "DO $$ BEGIN WHILE NOT ({condition}) LOOP PERFORM pg_sleep(0.005), pg_stat_clear_snapshot(); END LOOP; END $$"
     )
-}
-
-fn port(index: usize) -> usize {
-    5_432 + index
 }
 
 /// Whether all users can enter or run `path`.

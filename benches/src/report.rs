@@ -9,6 +9,9 @@
 
 mod applications;
 mod bounds;
+mod compare;
+mod cost;
+mod growth;
 mod lasting;
 mod logical;
 
@@ -18,7 +21,9 @@ use serde::Serialize;
 
 use crate::applications::Applications;
 use crate::archive::Archiving;
+use crate::compare::Compared;
 use crate::figures::Figures;
+use crate::growth::Growth;
 use crate::lasting::Lasting;
 use crate::logical::Logical;
 use crate::planned::{Joining, Pauses, Planned};
@@ -53,6 +58,8 @@ pub struct Report {
     pub applications: Option<Applications>,
     pub logical: Option<Logical>,
     pub lasting: Option<Lasting>,
+    pub compared: Option<Compared>,
+    pub growth: Option<Growth>,
     /// The error that ended the run early.
     pub error: Option<String>,
 }
@@ -62,6 +69,10 @@ const FAILOVER: &str = " (failover)";
 
 fn ms(us: f64) -> String {
     format!("{:.2}", us / 1e3)
+}
+
+fn mib(bytes: u64) -> String {
+    count(bytes as f64 / f64::from(1 << 20))
 }
 
 /// Formats a number with a comma between thousands.
@@ -282,7 +293,7 @@ impl fmt::Display for Report {
         let Report { processors, seconds, .. } = self;
         writeln!(
             f,
-            "Three servers and the clients on one machine with {processors} processors; {seconds} s per measurement."
+            "The servers and the clients on one machine with {processors} processors; {seconds} s per measurement."
         )?;
         match self.failovers() {
             0 => {}
@@ -298,6 +309,8 @@ impl fmt::Display for Report {
         self.applications.iter().try_for_each(|applications| write!(f, "{applications}"))?;
         self.logical.iter().try_for_each(|logical| write!(f, "{logical}"))?;
         self.lasting.iter().try_for_each(|lasting| write!(f, "{lasting}"))?;
+        self.compared.iter().try_for_each(|compared| write!(f, "{compared}"))?;
+        self.growth.iter().try_for_each(|growth| write!(f, "{growth}"))?;
         match &self.error {
             Some(error) => writeln!(f, "\nThe run ended early: {error}."),
             None => Ok(()),

@@ -25,6 +25,7 @@ use crate::logical::{self, LogicalOptions};
 use crate::probes::Probes;
 use crate::recovery;
 use crate::report::Report;
+use crate::setup::{check_binary, folder, report};
 use crate::turns::Turns;
 use crate::workloads::{self, Case, Clients, ReadKind};
 use crate::{archive, null_server, planned, profile, scrape, security};
@@ -138,34 +139,14 @@ pub async fn main(options: &Options) -> Result<()> {
     if let Some(address) = options.null_server {
         return null_server::serve(address).await;
     }
-    let mut report = Report {
-        processors: std::thread::available_parallelism().map_or(0, usize::from),
-        seconds: options.window().as_secs(),
-        ..Report::default()
-    };
-    let measured = tokio::select! {
-        measured = measure(options, &mut report) => measured,
-        signal = tokio::signal::ctrl_c() => {
-            signal.context("cannot wait for Ctrl-C").and_then(|()| Err(anyhow::anyhow!("interrupted")))
-        }
-    };
-    report.error = measured.as_ref().err().map(|error| format!("{error:#}"));
-    if options.json {
-        println!("{}", serde_json::to_string(&report).context("cannot write JSON")?);
-    } else {
-        print!("{report}");
-    }
-    measured
+    report(options.json, options.window().as_secs(), async |report| measure(options, report).await).await
 }
 
 async fn measure(options: &Options, report: &mut Report) -> Result<()> {
     let LastingOptions { keys, many_keys, .. } = options.lasting;
     anyhow::ensure!(keys <= many_keys, "--keys {keys} is more than --many-keys {many_keys}; give both options");
-    for (flag, binary) in [("--baseline", &options.applications.baseline), ("--postgres", &options.logical.postgres)] {
-        if let Some(binary) = binary {
-            anyhow::ensure!(binary.is_file(), "{flag} {} is not a file; name a server binary", binary.display());
-        }
-    }
+    check_binary("--baseline", options.applications.baseline.as_deref())?;
+    check_binary("--postgres", options.logical.postgres.as_deref())?;
     let folder = folder(options.dir.as_deref())?;
     let most = options.clients().iter().copied().max().unwrap_or(1);
     eprintln!("bench: probes");
@@ -348,18 +329,4 @@ fn cluster_options(options: &Options, dir: &Path) -> Result<(cluster::Options, B
         made = made.node(name, &["--http-listen", address]);
     }
     Ok((made, http))
-}
-
-/// Creates the directory for the servers' data. It is not in the system's temporary directory, which may be in memory.
-fn folder(asked: Option<&Path>) -> Result<tempfile::TempDir> {
-    let set = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
-    let cache =
-        || set("XDG_CACHE_HOME").or_else(|| Some(set("HOME")?.join(".cache"))).map(|dir| dir.join("understudy"));
-    let base = asked.map(Path::to_owned).or_else(cache).unwrap_or_else(std::env::temp_dir);
-    std::fs::create_dir_all(&base).with_context(|| format!("cannot create {}", base.display()))?;
-    let base = std::path::absolute(&base).context("the working directory is gone")?;
-    tempfile::Builder::new()
-        .prefix("bench-")
-        .tempdir_in(&base)
-        .with_context(|| format!("cannot create a directory in {}", base.display()))
 }

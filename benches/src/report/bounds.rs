@@ -17,7 +17,7 @@ pub enum Bound {
     AtMost(u32),
 }
 
-fn verdict(holds: bool) -> String {
+pub fn verdict(holds: bool) -> String {
     if holds { "yes" } else { "NO" }.to_owned()
 }
 

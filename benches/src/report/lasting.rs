@@ -2,12 +2,8 @@
 
 use std::fmt;
 
-use super::{count, head, ms, row};
+use super::{count, head, mib, ms, row};
 use crate::lasting::{CLIENTS, Lasting, Point, WRITERS};
-
-fn mib(bytes: u64) -> String {
-    count(bytes as f64 / f64::from(1 << 20))
-}
 
 /// Compares `later` with `first`, of which it must reach the share `required`.
 fn compare(f: &mut fmt::Formatter<'_>, what: &str, first: &Point, later: &Point, required: f64) -> fmt::Result {
