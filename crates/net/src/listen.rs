@@ -2,7 +2,8 @@
 //!
 //! There are two ports, as in etcd: one for clients and operators, one for the other nodes. Clients therefore never
 //! take a connection from a node. The client port has a few more places for operators and health probes ([`places`]),
-//! so that they reach a node whose other places are all taken. A connection is closed
+//! so that they reach a node whose other places are all taken. The etcd port shares the places of the client port. A
+//! connection is closed
 //!
 //! - when there is no place for it, or when another one displaces it from the places for operators,
 //! - when it has not completed the TLS handshake and sent the HTTP/2 preface within [`PREFACE_TIMEOUT`]. After that, the
@@ -32,7 +33,7 @@ use tokio_util::sync::WaitForCancellationFutureOwned;
 use tonic::transport::server::Connected;
 
 use crate::log_limit::LogLimit;
-use crate::tls::{ServerTls, Subject};
+use crate::tls::{Port, ServerTls, Subject};
 use crate::{ByteStream, Listener};
 pub use layer::{Placed, PlacedLayer};
 use places::Place;
@@ -150,6 +151,17 @@ pub fn accept(
     tls: Option<ServerTls>,
     preface_timeout: Duration,
 ) -> impl Stream<Item = io::Result<Connection>> + use<> {
+    accept_as(places.port(), listener, places, tls, preface_timeout)
+}
+
+/// Like [`accept`], for a port that shares the places of another one.
+pub fn accept_as(
+    port: Port,
+    listener: Box<dyn Listener>,
+    places: Arc<Places>,
+    tls: Option<ServerTls>,
+    preface_timeout: Duration,
+) -> impl Stream<Item = io::Result<Connection>> + use<> {
     let shared = Arc::new(Shared { places, preface_timeout, log_limit: LogLimit::default() });
     let admitted = futures::stream::unfold((listener, shared), |(listener, shared)| async move {
         let connection = next(&*listener, &shared).await;
@@ -157,7 +169,7 @@ pub fn accept(
     });
     let Some(tls) = tls else { return admitted.map(Ok).left_stream() };
     // The places limit the number of handshakes.
-    let handshakes = admitted.map(move |connection| tokio::spawn(connection.secure(tls.clone())));
+    let handshakes = admitted.map(move |connection| tokio::spawn(connection.secure(tls.clone(), port)));
     handshakes.buffer_unordered(usize::MAX).filter_map(|secured| ready(secured.ok().flatten().map(Ok))).right_stream()
 }
 
@@ -199,9 +211,9 @@ impl Connection {
     }
 
     /// Completes the handshake, if the other end begins one. Returns `None` if the connection is closed.
-    async fn secure(mut self, tls: ServerTls) -> Option<Self> {
+    async fn secure(mut self, tls: ServerTls, port: Port) -> Option<Self> {
         let stream = std::mem::replace(&mut self.stream, Box::new(tokio::io::empty()));
-        let accepting = tls.accept(stream, self.remote.address, self.shared.places.port());
+        let accepting = tls.accept(stream, self.remote.address, port);
         let accepted = tokio::select! {
             accepted = accepting => accepted,
             why = poll_fn(|context| self.poll_close(context)) => {
@@ -291,6 +303,12 @@ pub struct ConnectionInfo {
     shared: Arc<Shared>,
     remote: Remote,
     lacks_tls: bool,
+}
+
+impl ConnectionInfo {
+    pub fn remote(&self) -> &Remote {
+        &self.remote
+    }
 }
 
 impl Connected for Connection {

@@ -9,6 +9,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use http::Uri;
 use hyper_util::client::legacy::connect::HttpConnector;
+use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
 use tower::Service;
@@ -18,6 +19,8 @@ use crate::names::Names;
 
 /// The interval of TCP keepalive probes on an idle connection.
 const IDLE_PROBE_INTERVAL: Duration = Duration::from_secs(2);
+/// The same for accepted connections. HTTP/1.1 has no pings, so only these probes find that a waiting client has vanished.
+const ACCEPTED_PROBE_INTERVAL: Duration = Duration::from_secs(15);
 
 /// A connection that transfers bytes in both directions.
 pub trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
@@ -90,6 +93,8 @@ impl Listener for TcpListener {
             let (stream, address) = TcpListener::accept(self).await?;
             // Disable Nagle's algorithm, which delays small messages.
             stream.set_nodelay(true)?;
+            let probes = TcpKeepalive::new().with_time(ACCEPTED_PROBE_INTERVAL).with_interval(ACCEPTED_PROBE_INTERVAL);
+            SockRef::from(&stream).set_tcp_keepalive(&probes)?;
             Ok((Box::new(stream) as Box<dyn ByteStream>, address))
         }
         .boxed()

@@ -12,8 +12,13 @@ use understudy_api::error::{Reason, RpcError};
 use super::ConnectionInfo;
 
 /// Services for operators and their tools, and for the health probes of orchestrators and load balancers.
-const OPERATORS_SERVICES: [&str; 4] =
-    ["/understudy.v1.Access/", "/understudy.v1.Cluster/", "/understudy.v1.Backup/", "/grpc.health.v1.Health/"];
+const OPERATORS_SERVICES: [&str; 5] = [
+    "/understudy.v1.Access/",
+    "/understudy.v1.Cluster/",
+    "/understudy.v1.Backup/",
+    "/grpc.health.v1.Health/",
+    "/health",
+];
 const NEEDS_TLS: &str =
     "this port requires TLS; give a client the CA with --tls-ca, and a member its certificate with --tls-cert";
 

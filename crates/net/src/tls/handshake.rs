@@ -32,6 +32,8 @@ pub enum Port {
     /// The other end needs a member's certificate.
     Peer,
     Http,
+    /// Speaks both HTTP/2 and HTTP/1.1.
+    Etcd,
 }
 
 pub struct Accepted {

@@ -49,7 +49,7 @@ pub(super) struct Loaded {
     validities: Vec<RangeInclusive<u64>>,
     pub trust: Arc<Trust>,
     /// One configuration for each [`Port`].
-    pub accepting: [Arc<ServerConfig>; 3],
+    pub accepting: [Arc<ServerConfig>; 4],
     pub dialing: Arc<ClientConfig>,
 }
 
@@ -183,7 +183,8 @@ impl Loaded {
         let revocations = contents.revocations(&[authorities.as_slice(), &chain[1..]].concat())?;
         let trust = Arc::new(Trust::new(authorities, revocations).map_err(|error| contents.unusable(&error))?);
         Ok(Self {
-            accepting: [Port::Client, Port::Peer, Port::Http].map(|port| accepting(port, &trust, identity.clone())),
+            accepting: [Port::Client, Port::Peer, Port::Http, Port::Etcd]
+                .map(|port| accepting(port, &trust, identity.clone())),
             dialing: client::dialing(Verifier::new(&trust, true), Some(identity)),
             validities: trust.validities(&chain),
             contents,
@@ -234,6 +235,7 @@ fn accepting(port: Port, trust: &Arc<Trust>, identity: CertifiedKey) -> Arc<Serv
     config.alpn_protocols = match port {
         Port::Client | Port::Peer => vec![b"h2".to_vec()],
         Port::Http => vec![b"http/1.1".to_vec(), b"http/1.0".to_vec()],
+        Port::Etcd => vec![b"h2".to_vec(), b"http/1.1".to_vec(), b"http/1.0".to_vec()],
     };
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
