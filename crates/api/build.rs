@@ -7,11 +7,13 @@ use prost_types::field_descriptor_proto::Type;
 use prost_types::{FieldDescriptorProto, FileDescriptorSet};
 
 /// The API for clients and operators. Only these files are visible in gRPC reflection.
-const PUBLIC: [&str; 8] = [
+const PUBLIC: [&str; 10] = [
     "understudy/v1/access.proto",
     "understudy/v1/kv.proto",
+    "understudy/v1/pipeline.proto",
     "understudy/v1/lease.proto",
     "understudy/v1/two_phase.proto",
+    "understudy/v1/revision.proto",
     "understudy/v1/slot.proto",
     "understudy/v1/subscription.proto",
     "understudy/v1/cluster.proto",
@@ -32,7 +34,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     // The path is read at run time, because clones of the repository that share a target directory share this program,
     // too.
     let root = Path::new(&std::env::var("CARGO_MANIFEST_DIR")?).join("../../proto");
-    println!("cargo:rerun-if-changed={}", root.display());
+    println!("cargo:rerun-if-changed={}", root.join("understudy").display());
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
 
     let public = protox::compile(PUBLIC, [&root])?;

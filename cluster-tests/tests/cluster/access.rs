@@ -17,6 +17,7 @@ use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 use understudy_api::v1;
+use understudy_api::v1::pipeline_call::Request as Call;
 use understudy_client::{Client, Security};
 
 use crate::steps::{self, delete_range, exists, get, increment, key, nested, prefix, range, read, request, then, when};
@@ -38,7 +39,11 @@ const CATALOG: &str = "xx---?x";
 const REPLICATION: &str = "-x---?x";
 const ADMIN: &str = "-----?x";
 
-const PATHS: [(&str, &str); 9] = [
+const PATHS: [(&str, &str); 13] = [
+    ("/", ANYBODY),
+    ("/console", ANYBODY),
+    ("/console/", ANYBODY),
+    ("/console/{*file}", ANYBODY),
     ("/metrics", MONITOR),
     ("/liveness", ANYBODY),
     ("/health", ANYBODY),
@@ -48,6 +53,26 @@ const PATHS: [(&str, &str); 9] = [
     ("/read-write", ANYBODY),
     ("/replica", ANYBODY),
     ("/read-only", ANYBODY),
+];
+
+/// The calls of the console, with their bodies. In base64, `YQ==` is `a`, `YTE=` is `a1` and `eg==` is `z`.
+const CONSOLE_CALLS: [(&str, &str, &str); 16] = [
+    ("/console/api/login", ANYBODY, r#"{"user": "app", "password": "password of app"}"#),
+    ("/console/api/overview", USER, "{}"),
+    ("/console/api/history", USER, "{}"),
+    ("/console/api/doctor", MONITOR, "{}"),
+    ("/console/api/backups", CATALOG, "{}"),
+    ("/console/api/slots", CATALOG, "{}"),
+    ("/console/api/subscriptions", MONITOR, "{}"),
+    ("/console/api/prepared", USER, "{}"),
+    ("/console/api/settings", MONITOR, "{}"),
+    ("/console/api/keys", READER, "{}"),
+    ("/console/api/keys", APP_READER, r#"{"prefix": "YQ=="}"#),
+    ("/console/api/values", READER, r#"{"keys": ["YTE=", "eg=="], "bytes_max": 1}"#),
+    ("/console/api/values", APP_READER, r#"{"keys": ["YTE="], "bytes_max": 1}"#),
+    ("/console/api/switchover", ADMIN, r#"{"to": "absent", "from_timeline": 0}"#),
+    ("/console/api/set", ADMIN, r#"{"reset": ["history_retention"]}"#),
+    ("/console/api/backup", ADMIN, "{}"),
 ];
 
 struct Row {
@@ -77,6 +102,10 @@ fn put(key: &str) -> v1::CommitRequest {
 fn put_if_absent(key: &str, absent: &'static str) -> v1::CommitRequest {
     let condition = Some(v1::precondition::Condition::Absent(Default::default()));
     v1::CommitRequest { preconditions: vec![v1::Precondition { key: absent.into(), condition }], ..put(key) }
+}
+
+fn pipelined(request: Call) -> v1::PipelineRequest {
+    v1::PipelineRequest { calls: vec![v1::PipelineCall { request: Some(request), ..Default::default() }] }
 }
 
 fn count(keys: v1::Keys) -> v1::CountRequest {
@@ -141,6 +170,8 @@ fn application_calls() -> Vec<Row> {
         row("TwoPhase/CommitPrepared", APP_WRITER, steps::finish("absent")),
         row("TwoPhase/RollbackPrepared", APP_WRITER, steps::finish("absent")),
         row("TwoPhase/ListPrepared", USER, ()),
+        row("Revisions/Raise", ADMIN, v1::RaiseRevisionsRequest { above: 0 }),
+        row("Revisions/Compact", WRITER, v1::CompactRevisionsRequest { revision: 0 }),
         row("Slots/CreateSlot", REPLICATION, v1::CreateSlotRequest { name: named("slot"), ..Default::default() }),
         row("Slots/ListSlots", CATALOG, ()),
         row("Slots/AdvanceSlot", REPLICATION, named("slot")),
@@ -166,6 +197,11 @@ fn other_calls() -> Vec<Row> {
         row("Kv/Commit", APP_WRITER, put_if_absent("a1", "a2")),
         row("Kv/Commit", WRITER, put_if_absent("a1", "z")),
         row("Kv/CommitBatch", WRITER, v1::CommitBatchRequest { commits: vec![put("z")] }),
+        row("Pipeline/Run", READER, pipelined(Call::Get(v1::GetRequest { key: "z".into(), options: None }))),
+        row("Pipeline/Run", APP_READER, pipelined(Call::Get(v1::GetRequest { key: "a1".into(), options: None }))),
+        row("Pipeline/Run", WRITER, pipelined(Call::Commit(put_if_absent("a1", "z")))),
+        row("Pipeline/Run", APP_WRITER, pipelined(Call::Commit(put("a1")))),
+        row("Pipeline/Run", WRITER, pipelined(Call::Txn(request(then([increment("z1", 1)]))))),
         row("Cluster/Status", USER, ()),
         row("Cluster/History", USER, ()),
         row("Cluster/Events", MONITOR, ()),
@@ -244,9 +280,10 @@ fn every_call_and_path_has_a_row() -> Result<()> {
         }
     }
     // A router cannot list its paths.
-    let router = std::fs::read_to_string(workspace().join("crates/server/src/http.rs"))?;
+    let read = |file| std::fs::read_to_string(workspace().join("crates/server/src").join(file));
+    let router = read("http.rs")? + &read("http/console.rs")?;
     let routed: BTreeSet<&str> = router.split(".route(").skip(1).filter_map(|rest| rest.split('"').nth(1)).collect();
-    assert_eq!(routed, PATHS.map(|(path, _)| path).into());
+    assert_eq!(routed, PATHS.iter().map(|row| row.0).chain(CONSOLE_CALLS.map(|row| row.0)).collect());
     Ok(())
 }
 
@@ -258,10 +295,13 @@ async fn each_role_gets_the_answers_of_the_table() -> Result<()> {
     add_users(&cluster, &certificates).await?;
 
     let mut wrong = Vec::new();
-    for (path, expected) in PATHS {
+    let pages = PATHS.into_iter().map(|(path, expected)| (path, expected, None));
+    for (path, expected, body) in pages.chain(CONSOLE_CALLS.map(|(path, expected, body)| (path, expected, Some(body))))
+    {
+        let path = path.replace("{*file}", "main.js");
         let mut found = String::new();
         for user in USERS {
-            found.push(ask_http(&certificates, user, &format!("https://{http}{path}")).await?);
+            found.push(ask_http(&certificates, user, &format!("https://{http}{path}"), body).await?);
         }
         wrong.extend((found != expected).then(|| format!("{path}: {found} instead of {expected}")));
     }
@@ -325,6 +365,13 @@ async fn ask(channel: &Channel, row: &Row) -> Result<char> {
                 None => bail!("the batch has no result"),
             }
         }
+        Ok(Some(message)) if row.call.ends_with("Pipeline/Run") => {
+            let answer = v1::PipelineResponse::decode(message)?.answers.pop().and_then(|answer| answer.result);
+            let v1::pipeline_answer::Result::Failed(failure) = answer.context("the call has no answer")? else {
+                return Ok('x');
+            };
+            Code::from_i32(failure.code)
+        }
         Ok(_) => Code::Ok,
         // Neither the transport nor the router has answered.
         Err(status) if understudy_api::error::RpcError::from_status(&status).is_some() => status.code(),
@@ -338,15 +385,19 @@ async fn ask(channel: &Channel, row: &Row) -> Result<char> {
         .map_or('x', |(_, sign)| sign))
 }
 
-async fn ask_http(certificates: &Certificates, user: Option<&str>, url: &str) -> Result<char> {
+async fn ask_http(certificates: &Certificates, user: Option<&str>, url: &str, body: Option<&str>) -> Result<char> {
     let mut curl = Command::new("curl");
     curl.args(["--silent", "--noproxy", "*", "--output", "/dev/null", "--write-out", "%{http_code}", url]);
+    match body {
+        Some(body) => curl.args(["--header", "content-type: application/json", "--data", body]),
+        None => curl.args(["--header", "accept: text/html"]),
+    };
     curl.arg("--cacert").arg(certificates.ca_file());
     if let Some((cert, key)) = user.map(|user| certificates.user(user)).transpose()? {
         curl.arg("--cert").arg(cert).arg("--key").arg(key);
     }
     match String::from_utf8(curl.output().await.context("cannot run curl")?.stdout)?.as_str() {
-        "200" | "503" => Ok('x'),
+        "200" | "307" | "400" | "409" | "503" => Ok('x'),
         "401" => Ok('?'),
         "403" => Ok('-'),
         other => bail!("{url} answers {other}"),

@@ -6,6 +6,7 @@ mod backup;
 pub mod convert;
 pub mod error;
 pub mod forwarding;
+pub mod pipeline;
 pub mod status;
 
 /// The public API, `understudy.v1`: generated code.

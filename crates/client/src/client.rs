@@ -15,16 +15,17 @@ use understudy_api::v1;
 use understudy_api::v1::cluster_client::ClusterClient;
 use understudy_types::{Position, SessionToken, limits};
 
-use crate::call::{Attempt, position};
+use crate::call::Attempt;
 use crate::classify::{denial, describe};
 use crate::commit::{Commit, CommitOutcome};
 use crate::error::ClientError;
 use crate::keys::KeyInfo;
 use crate::link::Link;
 use crate::locate::{self, Locator};
-use crate::nodes::{Nodes, kv};
+use crate::nodes::Nodes;
 use crate::options::{EndpointError, Options, parse_endpoint};
-use crate::read::{ReadOptions, ReadPreference, parse_token};
+use crate::pipeline::{commit_at, get_from};
+use crate::read::{ReadOptions, ReadPreference};
 use crate::route::{Failure, route};
 use crate::scan::{Part, Scan, ScanStream};
 use crate::security::Security;
@@ -164,7 +165,7 @@ impl Client {
         key: impl Into<Bytes>,
         options: ReadOptions,
     ) -> Result<(Read, Option<KeyInfo>), ClientError> {
-        let request = v1::GetRequest { key: key.into(), options: Some(options.to_wire()) };
+        let request = Arc::new(v1::GetRequest { key: key.into(), options: Some(options.to_wire()) });
         limits::check_key(&request.key)?;
         self.read_within(self.options().deadline, options, move |link, left| get_from(link, request.clone(), left))
             .await
@@ -216,7 +217,7 @@ impl Client {
     /// [`Commit::request_id`].
     pub async fn commit(&self, commit: Commit) -> Result<CommitOutcome, ClientError> {
         commit.check()?;
-        let (delivery, request) = (commit.delivery, commit.into_wire(self.inner.options.durability));
+        let (delivery, request) = (commit.delivery, Arc::new(commit.into_wire(self.inner.options.durability)));
         let response = self.write(delivery, move |link, left| commit_at(link, request.clone(), left)).await?;
         Ok(CommitOutcome::from_wire(response, delivery.request_id))
     }
@@ -369,27 +370,6 @@ pub(crate) fn with_timeout<T>(message: T, left: Duration) -> Request<T> {
     request.set_timeout(left);
     crate::trace::inject(request.metadata_mut());
     request
-}
-
-fn get_from(link: Link, request: v1::GetRequest, left: Duration) -> Attempt<(Read, Option<KeyInfo>)> {
-    async move {
-        let response = kv(link).get(with_timeout(request, left)).await?.into_inner();
-        let found = response.value.map(|value| Versioned { value, version: position(response.version) });
-        let read = Read { found, position: position(response.read_position), token: parse_token(&response.token) };
-        Ok((read, response.info.map(KeyInfo::from_wire)))
-    }
-    .boxed()
-}
-
-fn commit_at(link: Link, request: v1::CommitRequest, left: Duration) -> Attempt<v1::CommitResponse> {
-    async move {
-        let response = kv(link).commit(with_timeout(request, left)).await?.into_inner();
-        match response.position {
-            Some(_) => Ok(response),
-            None => Err(Status::internal("the node acknowledged the commit without a position")),
-        }
-    }
-    .boxed()
 }
 
 fn read_error(failure: Failure) -> ClientError {

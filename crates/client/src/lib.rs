@@ -41,9 +41,11 @@
 //! | `admin` | calls for operators that only the primary answers |
 //! | `restart`, `preferred` | stops and rolling restarts, and the status by which they go |
 //! | `access` | users, roles and host rules |
+//! | `revisions` | raises the revisions of etcd's API |
 //! | `backup` | base backups |
 //! | `nodes` | one multiplexed connection per node |
 //! | `security`, `link`, `login` | TLS and credentials: what the caller gives, what a request carries, and the token |
+//! | `pipeline` | lets frequent calls share one stream to their node |
 //! | `locate` | the background task that finds the primary |
 //! | `reached` | the addresses at which members answer |
 //! | `route` | one call to the primary: attempts, races and backoff until the deadline |
@@ -70,10 +72,12 @@ mod lock;
 mod login;
 mod nodes;
 mod options;
+mod pipeline;
 mod preferred;
 mod reached;
 mod read;
 mod restart;
+mod revisions;
 mod route;
 mod scan;
 mod security;

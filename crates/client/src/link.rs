@@ -3,7 +3,6 @@
 //! A request that is refused as `UNAUTHENTICATED` had no effect. It is sent once more after a new login, so no caller has to know
 //! about tokens.
 
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
@@ -18,11 +17,14 @@ use tonic::{Code, Status};
 use tower::{BoxError, Service, ServiceExt};
 use understudy_api::error::{Reason, RpcError};
 use understudy_api::forwarding::NO_FORWARD_HEADER;
+use understudy_api::pipeline::PIPELINE_PATH;
+use understudy_net::pipeline::Pipeline;
 use understudy_types::text::{one_line, shown};
 
 use crate::error::ClientError;
 use crate::login::{Account, Login, bearer};
 use crate::options::Options;
+use crate::pipeline::NodePipeline;
 use crate::security::{Identity, Security};
 
 const USER_HEADER: &str = "understudy-user";
@@ -67,9 +69,7 @@ impl Credentials {
 
     /// Fails if others could read a password or a token on its way to `address`.
     pub(crate) fn check_private(&self, address: &str) -> Result<(), Status> {
-        let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
-        let is_loopback = host.parse::<IpAddr>().is_ok_and(|ip| ip.to_canonical().is_loopback());
-        if self.is_private || is_loopback || host.eq_ignore_ascii_case("localhost") {
+        if self.is_private || understudy_types::address::is_loopback(address) {
             return Ok(());
         }
         let message = "a password or token is not sent over the network without TLS; give the cluster's CA (--tls-ca), or \
@@ -85,63 +85,74 @@ const URGENT_PATHS: [&str; 3] = [
     "/understudy.v1.TwoPhase/RollbackPrepared",
 ];
 
+/// Every call clones it.
 #[derive(Clone)]
-pub(crate) struct Link {
-    address: Arc<str>,
+pub(crate) struct Link(Arc<Inner>);
+
+struct Inner {
+    address: String,
     channel: Channel,
     /// For [`URGENT_PATHS`]; `None` if the link makes no such calls.
     urgent: Option<Channel>,
     name: Option<HeaderValue>,
     proof: Proof,
+    pipeline: NodePipeline,
 }
 
 /// The secret that proves the user to one node.
-#[derive(Clone)]
 enum Proof {
     None,
     Token(HeaderValue),
-    Login(Arc<Login>),
+    Login(Login),
     /// There is one, but the connection is not private. The status says so, if the node turns out to need a user.
     Withheld(Status),
 }
 
 impl Link {
-    pub(crate) fn new(channel: Channel, address: &str, credentials: &Credentials) -> Self {
-        let login = |account: &Arc<Account>| Proof::Login(Arc::new(Login::new(Arc::clone(account), channel.clone())));
+    pub(crate) fn new(channel: Channel, urgent: Option<Channel>, address: &str, credentials: &Credentials) -> Self {
+        let login = |account: &Arc<Account>| Proof::Login(Login::new(Arc::clone(account), channel.clone()));
         let proof = credentials.account.as_ref().map(login).or(credentials.given_token.clone().map(Proof::Token));
         let proof = proof.map_or(Proof::None, |proof| match credentials.check_private(address) {
             Ok(()) => proof,
             Err(status) => Proof::Withheld(status),
         });
-        Self { address: address.into(), channel, urgent: None, name: credentials.name.clone(), proof }
+        let (name, pipeline) = (credentials.name.clone(), NodePipeline::new());
+        Self(Arc::new(Inner { address: address.to_owned(), channel, urgent, name, proof, pipeline }))
     }
 
     pub(crate) fn address(&self) -> &str {
-        &self.address
+        &self.0.address
     }
 
-    pub(crate) fn with_urgent(self, urgent: Channel) -> Self {
-        Self { urgent: Some(urgent), ..self }
+    pub(crate) fn pipeline(&self) -> &Pipeline {
+        let token = match &self.0.proof {
+            Proof::Login(login) => login.present_token(),
+            Proof::None | Proof::Token(_) | Proof::Withheld(_) => None,
+        };
+        self.0.pipeline.with_token(token)
     }
 
     /// Logs in if that is due. A password takes long to check, which a short time limit of a request must not include.
     pub(crate) async fn prepare(&self) -> Result<(), Status> {
-        match &self.proof {
+        match &self.0.proof {
             Proof::Login(login) => login.token().await.map(drop),
             Proof::None | Proof::Token(_) | Proof::Withheld(_) => Ok(()),
         }
     }
 
     async fn send(self, request: Request<Body>) -> Result<Response<Body>, BoxError> {
-        match &self.proof {
+        match &self.0.proof {
             Proof::None => self.send_with(None, request).await,
             Proof::Token(token) => self.send_with(Some(token.clone()), request).await,
             Proof::Withheld(why) => match self.send_with(None, request).await? {
                 response if is_unauthenticated(&response) => Err(NotSent(why.clone()).into()),
                 response => Ok(response),
             },
+            Proof::Login(login) if request.uri().path() == PIPELINE_PATH => {
+                self.send_with(login.present_token(), request).await
+            }
             Proof::Login(login) => {
-                // Every request of the API is one message.
+                // Every other request of the API is one message.
                 let (head, body) = request.into_parts();
                 let message = body.collect().await?.to_bytes();
                 let request = |head| Request::from_parts(head, Body::new(Full::new(message.clone())));
@@ -161,15 +172,15 @@ impl Link {
         token: Option<HeaderValue>,
         mut request: Request<Body>,
     ) -> Result<Response<Body>, BoxError> {
-        match (token, &self.name) {
+        match (token, &self.0.name) {
             (Some(token), _) => request.headers_mut().insert(AUTHORIZATION, token),
             (None, Some(name)) => request.headers_mut().insert(USER_HEADER, name.clone()),
             (None, None) => None,
         };
         // A former primary would pass requests on forever. Its refusal leads this client to the new one.
         request.headers_mut().insert(NO_FORWARD_HEADER, HeaderValue::from_static("1"));
-        let urgent = self.urgent.as_ref().filter(|_| URGENT_PATHS.contains(&request.uri().path()));
-        Ok(urgent.unwrap_or(&self.channel).clone().oneshot(request).await?)
+        let urgent = self.0.urgent.as_ref().filter(|_| URGENT_PATHS.contains(&request.uri().path()));
+        Ok(urgent.unwrap_or(&self.0.channel).clone().oneshot(request).await?)
     }
 }
 

@@ -167,14 +167,20 @@ impl Login {
         Self { account, channel, last: Mutex::default() }
     }
 
+    /// The token that needs no wait for a login, if there is one.
+    pub(crate) fn present_token(&self) -> Option<HeaderValue> {
+        let token = self.account.valid_token()?;
+        if Instant::now() >= token.renew_at {
+            // The renewal runs in the background.
+            drop(self.attempt(|last| last.result.is_err() && last.ended_at.elapsed() < REFUSAL_TIME));
+        }
+        Some(token.header)
+    }
+
     /// The token for a request; `None` if the node gives none. Fails if the node does not answer.
     pub(crate) async fn token(&self) -> Result<Option<HeaderValue>, Status> {
-        if let Some(token) = self.account.valid_token() {
-            if Instant::now() >= token.renew_at {
-                // The renewal runs in the background.
-                drop(self.attempt(|last| last.result.is_err() && last.ended_at.elapsed() < REFUSAL_TIME));
-            }
-            return Ok(Some(token.header));
+        if let Some(token) = self.present_token() {
+            return Ok(Some(token));
         }
         // After a refusal, only a request that the node refuses leads to another login.
         match self.attempt(|last| last.is_refused).await {

@@ -147,7 +147,7 @@ impl Nodes {
         }
         let channel =
             || self.dialer.channel(address, &self.tuning).map_err(|_| EndpointError { text: address.to_owned() });
-        let link = Link::new(channel()?, address, &self.credentials).with_urgent(channel()?);
+        let link = Link::new(channel()?, Some(channel()?), address, &self.credentials);
         inner.links.insert(address.to_owned(), link.clone());
         Ok(link)
     }
@@ -168,7 +168,7 @@ impl Nodes {
         let channel =
             self.dialer.channel_with_windows(address, &self.tuning, stream_window_bytes, connection_window_bytes);
         let channel = channel.map_err(|_| EndpointError { text: address.to_owned() })?;
-        Ok(Link::new(channel, address, &self.credentials))
+        Ok(Link::new(channel, None, address, &self.credentials))
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, Inner> {

@@ -12,7 +12,7 @@ use understudy_engine::{
 };
 use understudy_rules::access::Caller;
 use understudy_types::limits::SUBSCRIPTIONS_MAX;
-use understudy_types::{Position, ReplicationName, WatchExt};
+use understudy_types::{Position, ReplicationName, TimelineId, WatchExt};
 
 use crate::Database;
 
@@ -24,7 +24,10 @@ const LOCK_MARGIN: Duration = Duration::from_millis(250);
 impl Database {
     pub async fn commit(&self, caller: &Caller, commit: Commit, deadline: Instant) -> Result<Committed, RpcError> {
         self.guard.admit_commit(caller, &commit)?;
-        let commit = &commit;
+        self.write_commit(&commit, deadline).await
+    }
+
+    pub(crate) async fn write_commit(&self, commit: &Commit, deadline: Instant) -> Result<Committed, RpcError> {
         self.write("a commit", deadline, |engine| async move { engine.commit(commit.clone(), deadline).await }).await
     }
 
@@ -50,14 +53,27 @@ impl Database {
                 pause = LOCK_PAUSES.1.min(2 * pause);
                 continue;
             }
-            if depends_on_data(&error) {
-                self.reads.confirm(operation, timeline, deadline).await?;
-            }
-            if error == CommitError::NotPrimary {
-                self.reads.wait_for_primary(deadline).await;
-            }
-            return Err(self.commit_error(error));
+            return Err(self.write_error(operation, timeline, error, deadline).await);
         }
+    }
+
+    /// The error for the client, after the last attempt on `timeline` has failed.
+    pub(crate) async fn write_error(
+        &self,
+        operation: &str,
+        timeline: TimelineId,
+        error: CommitError,
+        deadline: Instant,
+    ) -> RpcError {
+        if depends_on_data(&error)
+            && let Err(unconfirmed) = self.reads.confirm(operation, timeline, deadline).await
+        {
+            return unconfirmed;
+        }
+        if error == CommitError::NotPrimary {
+            self.reads.wait_for_primary(deadline).await;
+        }
+        self.commit_error(error)
     }
 
     /// Commits each one by itself: results come in the order of `commits`. Fails as a whole only when this node is not
@@ -135,10 +151,13 @@ pub(crate) fn refusal_error(refusal: &Refusal) -> RpcError {
             let message = format!("{refusal}, and nothing was done; give its ranges a limit, or split it");
             RpcError::new(Reason::LimitExceeded, message).with("limit", max)
         }
+        Refusal::MissingKey { key } => {
+            RpcError::precondition_failed(key, &describe(&Condition::Present), &describe_found(None))
+        }
         Refusal::NotANumber { key } => RpcError::not_a_number(key),
         Refusal::Overflow { key, value, by } => RpcError::number_overflow(key, *value, *by),
         Refusal::UnknownLease(lease) => RpcError::unknown_lease(*lease),
-        Refusal::LeaseExists(_) => RpcError::invalid_argument(format!("{refusal}; use a new request id")),
+        Refusal::LeaseExists(lease) => RpcError::lease_exists(*lease),
         Refusal::NotOwner { .. } => {
             RpcError::new(Reason::PermissionDenied, format!("{refusal}; only that user or an admin can use it"))
         }
@@ -190,7 +209,7 @@ fn describe_found(found: Option<Position>) -> String {
 
 #[cfg(test)]
 mod tests {
-    use understudy_types::{Lsn, TimelineId};
+    use understudy_types::Lsn;
 
     use super::*;
 

@@ -5,11 +5,13 @@
 //! | `access`, `quotas` | check the caller before anything else, and apply the caller's limits |
 //! | [`reads`] | decides whether this node may answer a read, at which position, and how long it waits for that |
 //! | [`scan`] | reads a range page by page, as fast as the caller takes the pages |
+//! | [`revisions`], [`ranges`] | the revisions of etcd's API, and its ranges with their counts |
 //! | [`watch`] | streams the committed changes of keys |
 //! | [`slots`] | replication slots and their consumers |
 //! | `subscriptions` | the commits and reads behind subscriptions |
 //! | `condition` | decides when this node must end its streams |
 //! | [`commit`] | hands commits to the engine, and returns their outcome |
+//! | [`group`] | lets commits and reads that arrive together share their work |
 //! | [`txn`], `leases`, `two_phase` | transactions, leases and two-phase commit |
 //! | [`markers`] | restore points, and the early end of a WAL segment |
 //!
@@ -19,10 +21,13 @@
 mod access;
 pub mod commit;
 mod condition;
+pub mod group;
 mod leases;
 pub mod markers;
 mod quotas;
+pub mod ranges;
 pub mod reads;
+pub mod revisions;
 pub mod scan;
 pub mod slots;
 mod subscriptions;
@@ -56,6 +61,8 @@ pub struct Database {
     watches: Watches,
     slots: Slots,
     store_reads: StoreReads,
+    eras: revisions::KnownEras,
+    counts: ranges::Counts,
 }
 
 /// The answer to a read of one key.
@@ -73,7 +80,8 @@ impl Database {
         let store_reads = StoreReads::new(parts.memory.store_reads);
         let scans = Scans::new(parts.memory.scan_bytes, store_reads.clone());
         let (watches, slots) = (Watches::new(parts.clone()), Slots::new(parts.clone()));
-        Self { guard: Guard::new(parts.view.clone()), reads: Reads::new(parts), scans, watches, slots, store_reads }
+        let (guard, (eras, counts)) = (Guard::new(parts.view.clone()), Default::default());
+        Self { guard, reads: Reads::new(parts), scans, watches, slots, store_reads, eras, counts }
     }
 
     /// What this node knows of itself and the cluster.
@@ -92,7 +100,10 @@ impl Database {
         let key_bytes = key.len();
         let point = self.reads.point("the read", consistency, deadline).await?;
         let (engine, at) = (point.engine, point.position.lsn);
-        let value = self.store_reads.run("the read", point.position, move || engine.get(&key, at)).await?;
+        let value = match engine.get_cached(&key, at) {
+            Some(value) => value,
+            None => self.store_reads.run("the read", point.position, move || engine.get(&key, at)).await?,
+        };
         if let Some(quota) = quota {
             quota.charge(key_bytes + value.as_ref().map_or(0, |found| found.value.len()));
         }

@@ -6,6 +6,7 @@
 //! | [`dial`] | opens gRPC channels to other nodes |
 //! | [`listen`] | accepts connections to the gRPC port, up to a limit, with reserved places for members and operators |
 //! | `names` | looks up host names |
+//! | [`pipeline`] | sends frequent calls over one stream, for clients and for members that forward |
 //! | [`transport`] | the byte streams that both use: TCP, or a replacement in simulations |
 //! | [`tls`] | encrypts these streams, and checks certificates |
 //! | [`speaker`] | ties the node id in a request to the certificate of its connection |
@@ -16,6 +17,7 @@ pub mod dial;
 pub mod listen;
 mod log_limit;
 mod names;
+pub mod pipeline;
 pub mod slots;
 pub mod speaker;
 pub mod tls;

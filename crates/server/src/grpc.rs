@@ -1,19 +1,21 @@
 //! The gRPC port of a node: sets up all services and their limits.
 
-mod access;
+pub(crate) mod access;
 mod applications;
 mod backup;
-mod budget;
-mod caller;
+pub(crate) mod budget;
+pub(crate) mod caller;
 mod cluster;
 mod examination;
 mod forward;
 mod health;
-mod kv;
+pub(crate) mod kv;
 mod leases;
-mod metered;
-mod open_calls;
+pub(crate) mod metered;
+pub(crate) mod open_calls;
 mod peers;
+mod pipeline;
+mod revisions;
 mod slots;
 mod subscriptions;
 mod two_phase;
@@ -23,6 +25,7 @@ mod watch;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::OptionFuture;
 use tokio::sync::watch::Receiver;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -51,12 +54,17 @@ use understudy_types::WatchExt;
 use understudy_types::limits::{self, COMMIT_BYTES_MAX};
 
 use crate::config::{RunningConfig, ServerConfig};
+use crate::etcd;
+use crate::http::console::Shared;
 use crate::telemetry::Telemetry;
 
+pub(crate) use applications::AnyNode;
 use applications::Applications;
 use budget::{Budget, Budgeted, Limits, SMALL_BYTES_MAX};
 use caller::CallerLayer;
 pub use health::Health;
+pub(crate) use slots::slot_to_wire;
+pub(crate) use two_phase::prepared_to_wire;
 
 /// The maximum size of a client request: the largest commit and its protobuf overhead.
 const REQUEST_BYTES_MAX: usize = COMMIT_BYTES_MAX + (4 << 20);
@@ -79,12 +87,31 @@ const CANCELLED_STREAMS_MAX: usize = 64 * STREAMS_PER_CONNECTION_MAX as usize;
 /// h2 also closes a connection whose unread small frames, at 256 bytes each, exceed half of its window.
 const CONNECTION_WINDOW_BYTES_MIN: u32 = 2 * 256 * 64 * STREAMS_PER_CONNECTION_MAX;
 
-/// The two gRPC ports, bound but not served yet.
+/// The gRPC ports, bound but not served yet.
 pub struct Ports {
     pub clients: Box<dyn Listener>,
     pub client_places: Arc<Places>,
     pub peers: Box<dyn Listener>,
     pub peer_places: Arc<Places>,
+    /// Shares the places of clients.
+    pub etcd: Option<Box<dyn Listener>>,
+}
+
+/// What the services for operators and logins share, on the client port and the etcd port.
+pub(crate) struct Operating {
+    pub logins: Arc<Logins>,
+    pub users: Arc<Users>,
+    /// Clients may exhaust their own budget, and then an operator must still be able to end the waits of commits.
+    pub operators: Arc<Budget>,
+    pub strangers: Arc<Budget>,
+}
+
+impl Operating {
+    fn new(node: &Arc<NodeHandles>, logins: Arc<Logins>, telemetry: &Telemetry) -> Self {
+        let [operators, strangers] = [Limits::for_operators, Limits::for_logins]
+            .map(|limits| Budget::new(limits(&node.config.memory), telemetry.instruments()));
+        Self { users: Arc::new(Users::new(Arc::clone(node), Arc::clone(&logins))), logins, operators, strangers }
+    }
 }
 
 /// The tasks that serve the ports.
@@ -98,7 +125,7 @@ pub async fn spawn(
     config: Receiver<Arc<ServerConfig>>,
     telemetry: &Telemetry,
     stop: &CancellationToken,
-) -> (Health, Ending, Serving) {
+) -> (Health, Ending, Serving, Shared) {
     let (health, health_service) = Health::new().await;
     let handles = node.handles();
     let (view, confirmer) = (handles.view.subscribe(), handles.confirmer.clone());
@@ -108,25 +135,45 @@ pub async fn spawn(
     let slots = SenderSlots::new(move || max_wal_senders.with(|settings| settings.senders_max));
     let port = Ending::with(stop);
     let backup = backup::BackupService(Backups::new(handles, slots.clone(), port.stop.clone(), stop.clone()));
-    let Applications { database, for_clients, for_members } =
+    let Applications { database, for_clients, for_members, etcd: backend, budget: clients_budget } =
         Applications::new(handles, hot_standby, telemetry, stop, &port.stop);
     let workers = telemetry.instruments().subscriptions.clone();
     let subscriptions =
         Subscriptions::new(Arc::clone(handles), Arc::clone(&database), workers.clone(), port.stop.clone());
     let subscriptions = Arc::new(subscriptions);
     tokio::spawn(run_subscriptions(Arc::clone(&subscriptions)));
+    let shared =
+        Shared { database: Arc::clone(&database), backups: backup.0.clone(), subscriptions: Arc::clone(&subscriptions) };
     let subscriptions = SubscriptionsServer::new(subscriptions::SubscriptionsService(subscriptions));
     let budget = Budget::new(Limits::for_subscriptions(&handles.config.memory), telemetry.instruments());
     let subscriptions =
         Budgeted::new(subscriptions.max_decoding_message_size(SMALL_BYTES_MAX), &budget, SMALL_BYTES_MAX);
+    let operating = Operating::new(handles, logins, telemetry);
+    let health_service = health_service.max_decoding_message_size(PROBE_BYTES_MAX);
+    let etcd = ports.etcd.map(|listener| {
+        let settings = Arc::new(RunningConfig(config.clone()));
+        let parts = etcd::Parts {
+            node: handles,
+            backend,
+            admin: Admin::new(Arc::clone(handles), Arc::clone(&database), workers.clone(), settings),
+            operating: &operating,
+            budget: clients_budget,
+            places: Arc::clone(&ports.client_places),
+            server: client_builder(handles.config.memory.client_window_bytes),
+            health: Routes::new(health_service.clone()),
+            telemetry,
+            stop: port.stop.clone(),
+        };
+        etcd::serve(listener, parts)
+    });
     let clients = client_builder(handles.config.memory.client_window_bytes)
         .layer(metered::MeteredLayer::new(telemetry.clone()))
         .layer(PlacedLayer)
-        .layer(CallerLayer::Clients(Arc::clone(&logins)))
+        .layer(CallerLayer::Clients(Arc::clone(&operating.logins)))
         .add_routes(
-            client_services(handles, logins, backup.clone(), config, telemetry, Arc::clone(&database), for_clients)
+            client_services(handles, operating, backup.clone(), config, telemetry, Arc::clone(&database), for_clients)
                 .add_service(subscriptions)
-                .add_service(health_service.max_decoding_message_size(PROBE_BYTES_MAX))
+                .add_service(health_service)
                 .add_service(reflection_v1().max_decoding_message_size(PROBE_BYTES_MAX))
                 .add_service(reflection_v1alpha().max_decoding_message_size(PROBE_BYTES_MAX)),
         );
@@ -141,13 +188,13 @@ pub async fn spawn(
     let clients = clients.serve_with_incoming_shutdown(incoming, port.stop.clone().cancelled_owned());
     let ended = port.ended.clone().drop_guard();
     let clients = async move {
-        let outcome = clients.await;
+        let (clients, etcd) = tokio::join!(clients, OptionFuture::from(etcd));
         drop(ended);
-        outcome
+        clients.and(etcd.unwrap_or(Ok(())))
     };
     let incoming = listen::accept(ports.peers, ports.peer_places, tls, listen::PREFACE_TIMEOUT);
     let peers = peers.serve_with_incoming_shutdown(incoming, stop.clone().cancelled_owned());
-    (health, port, [tokio::spawn(clients), tokio::spawn(peers)])
+    (health, port, [tokio::spawn(clients), tokio::spawn(peers)], shared)
 }
 
 fn builder() -> Server {
@@ -171,24 +218,19 @@ fn client_builder(window_bytes: u32) -> Server {
 
 fn client_services(
     node: &Arc<NodeHandles>,
-    logins: Arc<Logins>,
+    Operating { logins, users, operators, strangers }: Operating,
     backup: backup::BackupService,
     config: Receiver<Arc<ServerConfig>>,
     telemetry: &Telemetry,
     database: Arc<Database>,
     applications: Routes,
 ) -> Routes {
-    let memory = &node.config.memory;
     let workers = telemetry.instruments().subscriptions.clone();
     let admin = Admin::new(Arc::clone(node), database, workers, Arc::new(RunningConfig(config)));
     let cluster = cluster::ClusterService { admin, backups: backup.0.clone(), view: node.view.subscribe() };
-    // Operators have a budget of their own, because clients may exhaust theirs, and then an operator must still be able
-    // to end the waits of commits.
-    let [operators, strangers] = [Limits::for_operators(memory), Limits::for_logins(memory)]
-        .map(|limits| Budget::new(limits, telemetry.instruments()));
     let cluster = v1::cluster_server::ClusterServer::new(cluster).max_decoding_message_size(OPERATOR_REQUEST_BYTES_MAX);
     let backup = v1::backup_server::BackupServer::new(backup).max_decoding_message_size(BACKUP_REQUEST_BYTES_MAX);
-    let access = access::AccessService { users: Arc::new(Users::new(Arc::clone(node), Arc::clone(&logins))), logins };
+    let access = access::AccessService { users, logins };
     let access = |budget: &Arc<Budget>, bytes_max: usize| {
         let server = v1::access_server::AccessServer::new(access.clone()).max_decoding_message_size(bytes_max);
         Budgeted::new(server, budget, bytes_max)

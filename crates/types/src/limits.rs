@@ -97,8 +97,17 @@ pub const SMALL_OTHER_REQUESTS_BYTES_MAX: usize = 32 << 20;
 pub const LARGE_REQUESTS_BYTES_MAX: usize = 256 << 20;
 /// Answers on one node that clients have not taken yet. One connection gets at most half.
 pub const ANSWER_BYTES_MAX: usize = 1 << 30;
+/// Streams on the etcd port of one node, and calls there that wait for a lock or an election.
+pub const ETCD_STREAMS_MAX: usize = 8_192;
+/// In all branches of a transaction of etcd's API. A range may need two steps of a native one.
+pub const ETCD_OPERATIONS_MAX: usize = TXN_STEPS_MAX / 2;
 /// Requests in progress on one connection.
 pub const CONNECTION_REQUESTS_MAX: u32 = 256;
+/// Open pipelines on one node.
+pub const PIPELINES_MAX: usize = 1_024;
+/// The calls of a pipeline whose answers are not sent yet, and the calls of one message.
+pub const PIPELINE_CALLS_MAX: usize = 1_024;
+pub const PIPELINE_MESSAGE_BYTES_MAX: usize = 256 << 10;
 
 // When all reads and scans that may wait do wait, there is still room for other requests.
 const _: () = assert!(OTHER_REQUESTS_MAX > WAITING_READS_MAX + SCANS_MAX);
@@ -277,7 +286,32 @@ pub const LIMITS: &[Limit] = &[
     Limit {
         what: "requests in progress on a connection",
         most: Bound::Count(CONNECTION_REQUESTS_MAX as u64),
-        doc: "Further requests wait in the client",
+        doc: "Further requests wait in the client; a pipeline counts as one",
+    },
+    Limit {
+        what: "pipelines on a node",
+        most: Bound::Count(PIPELINES_MAX as u64),
+        doc: "Each of their calls counts as a request; beyond it `NODE_BUSY`, use single calls",
+    },
+    Limit {
+        what: "calls in progress on a pipeline",
+        most: Bound::Count(PIPELINE_CALLS_MAX as u64),
+        doc: "Until their answers are sent; further messages wait in the client",
+    },
+    Limit {
+        what: "a message to a pipeline",
+        most: Bound::Bytes(PIPELINE_MESSAGE_BYTES_MAX as u64),
+        doc: "With at most 1,024 calls, each of at most 64KiB; beyond it `LIMIT_EXCEEDED`",
+    },
+    Limit {
+        what: "compares and operations of a transaction on the etcd port",
+        most: Bound::Count(ETCD_OPERATIONS_MAX as u64),
+        doc: "In all branches together; beyond it `too many operations in txn request`",
+    },
+    Limit {
+        what: "streams on the etcd port of a node",
+        most: Bound::Count(ETCD_STREAMS_MAX as u64),
+        doc: "Including calls that wait for a lock or an election; fewer with less than 2GiB of `memory`; beyond it `too many requests`",
     },
     Limit {
         what: "scans in progress on a node",

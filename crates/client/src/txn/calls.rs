@@ -1,5 +1,6 @@
 //! Sends transactions, and the calls that are short for one.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,6 +13,7 @@ use crate::client::Client;
 use crate::error::ClientError;
 use crate::keys::{Keys, check_keys};
 use crate::nodes::kv;
+use crate::pipeline::txn_at;
 use crate::read::{ReadOptions, parse_token};
 
 /// The keys that one commit of [`Client::delete_range`] deletes. Other commits wait while the primary collects them.
@@ -56,7 +58,8 @@ impl Client {
         } else {
             request.options = Some(options.to_wire());
         }
-        let send = attempts(request, |link, request| async move { kv(link).txn(request).await });
+        let request = Arc::new(request);
+        let send = move |link, left| txn_at(link, Arc::clone(&request), left);
         let response = match can_write {
             true => self.write(delivery, send).await?,
             false => self.read_within(delivery.deadline.unwrap_or(self.options().deadline), options, send).await?,

@@ -28,7 +28,9 @@
 mod answers;
 mod calls;
 mod fields;
+mod pipelines;
 
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -53,6 +55,7 @@ use understudy_types::limits;
 use answers::{AnswerBody, Answers};
 use calls::{Answer, Call};
 use fields::{FIELD_BYTES, Fields};
+pub use pipelines::Reserved;
 
 use crate::telemetry::instruments::Instruments;
 
@@ -116,6 +119,13 @@ impl Limits {
         Self { others, large_bytes: 4 << 20, answer_bytes: 16 << 20, ..operators }
     }
 
+    /// For etcd's locks and elections, whose waiting calls must leave room for all others.
+    pub fn for_etcd_locks(plan: &MemoryPlan) -> Self {
+        let short = RequestLimits { requests: 1_024, small_bytes: 4 << 20 };
+        let others = RequestLimits { requests: plan.etcd_streams + short.requests, ..short };
+        Self { commits: short, others, large_bytes: 8 << 20, answer_bytes: 16 << 20, ..Self::for_clients(plan) }
+    }
+
     /// For the small calls that need no user, so that strangers take nothing from the other budgets.
     pub fn for_logins(plan: &MemoryPlan) -> Self {
         Self {
@@ -167,7 +177,7 @@ impl Kind {
 
 /// A reserved part of a share. Dropping it returns the part.
 #[derive(Debug)]
-struct Reservation {
+pub struct Reservation {
     budget: Arc<Budget>,
     share: fn(&Budget) -> &Share,
     amount: usize,
@@ -187,6 +197,7 @@ pub struct Budget {
     small_commits: Share,
     small_others: Share,
     large: Share,
+    pipelines: Share,
     answers: Arc<Answers>,
     arrival: Duration,
 }
@@ -199,6 +210,10 @@ impl Budget {
             small_commits: Share::new(limits.commits.small_bytes, "bytes of small commits are held"),
             small_others: Share::new(limits.others.small_bytes, "bytes of small requests are held"),
             large: Share::new(limits.large_bytes, "bytes of large requests are held"),
+            pipelines: Share::new(
+                limits::PIPELINES_MAX * limits.others.requests / limits::OTHER_REQUESTS_MAX,
+                "pipelines are open",
+            ),
             answers: Answers::new(limits.answer_bytes, Arc::clone(instruments)),
             arrival: limits.arrival,
         })
@@ -220,6 +235,16 @@ impl Budget {
         }
     }
 
+    /// For a request that is not a gRPC message yet.
+    pub fn reserve_other(self: &Arc<Self>, bytes: usize) -> Result<Reservation, RpcError> {
+        self.reserve_bytes(Kind::Other, bytes)
+    }
+
+    /// Counts an answer that is not a gRPC message any more, until the result is dropped.
+    pub fn hold_answer(&self, connection: Option<SocketAddr>, bytes: Bytes) -> Result<Bytes, RpcError> {
+        self.answers.hold(connection, bytes)
+    }
+
     fn reserve_bytes(self: &Arc<Self>, kind: Kind, bytes: usize) -> Result<Reservation, RpcError> {
         if bytes <= SMALL_BYTES_MAX {
             self.reserve(kind.small(), bytes)
@@ -239,12 +264,19 @@ pub struct Budgeted<S> {
     budget: Arc<Budget>,
     /// The decoder refuses longer messages without allocating memory, so they are not counted.
     message_bytes_max: usize,
+    /// Replaces the error of the decoder.
+    too_large: Option<fn() -> Status>,
 }
 
 impl<S> Budgeted<S> {
     /// `message_bytes_max` is the limit of the decoder of `inner`.
     pub fn new(inner: S, budget: &Arc<Budget>, message_bytes_max: usize) -> Self {
-        Self { inner, budget: Arc::clone(budget), message_bytes_max }
+        Self { inner, budget: Arc::clone(budget), message_bytes_max, too_large: None }
+    }
+
+    /// Answers a message above the limit with this error.
+    pub fn refusing_larger(self, too_large: fn() -> Status) -> Self {
+        Self { too_large: Some(too_large), ..self }
     }
 }
 
@@ -281,12 +313,15 @@ where
             fields: shape.map(Fields::new),
             held: Arc::clone(&held),
             message_bytes_max: self.message_bytes_max,
+            too_large: self.too_large,
             progress: Progress::Header { seen: 0, length: 0 },
             until: Instant::now() + self.budget.arrival,
             waiting: None,
         };
         let counted_as = answer;
-        let answer = self.inner.call(request.map(|body| Body::new(CountedBody { inner: body, counted })));
+        let is_stream = calls::has_many_requests(request.uri().path());
+        let request = if is_stream { request } else { request.map(|inner| Body::new(CountedBody { inner, counted })) };
+        let answer = self.inner.call(request);
         let answered = async move {
             let answer = answer.await;
             drop(std::mem::take(&mut *held.lock().unwrap_or_else(PoisonError::into_inner)));
@@ -320,6 +355,7 @@ struct Counted {
     fields: Option<Fields>,
     held: Reservations,
     message_bytes_max: usize,
+    too_large: Option<fn() -> Status>,
     progress: Progress,
     /// The time by which the message must have arrived.
     until: Instant,
@@ -370,6 +406,8 @@ impl Counted {
             let slow = Duration::from_secs((length / ARRIVAL_BYTES_PER_SECOND) as u64);
             self.until += slow;
             self.waiting = None;
+        } else if let Some(too_large) = self.too_large {
+            return Err(too_large());
         }
         self.progress = if length == 0 { Progress::Done } else { Progress::Message { missing: length } };
         Ok(())

@@ -11,19 +11,43 @@ use tonic::body::Body;
 use tower::{Layer, Service};
 use understudy_admin::access::Logins;
 use understudy_api::error::RpcError;
+use understudy_api::pipeline::PIPELINE_PATH;
 use understudy_member::view::NodeView;
 use understudy_rules::access::Caller;
 use understudy_types::text::shown;
 
 use crate::credentials::credentials;
 
-/// The calls of Understudy that need no user.
-pub const OPEN_PATHS: [&str; 2] = ["/understudy.v1.Access/Login", "/understudy.v1.Access/WhoAmI"];
+/// The calls of Understudy and of etcd that need no user.
+pub const OPEN_PATHS: [&str; 4] = [
+    "/understudy.v1.Access/Login",
+    "/understudy.v1.Access/WhoAmI",
+    "/etcdserverpb.Auth/Authenticate",
+    "/etcdserverpb.Cluster/MemberList",
+];
 
 /// The caller that the layer of the port has found. Without one, the call fails.
 pub fn caller<T>(request: &tonic::Request<T>) -> Result<Caller, Status> {
     let caller = request.extensions().get::<Caller>().cloned();
-    caller.ok_or_else(|| RpcError::internal("the caller of the request was not determined").into())
+    Ok(caller.ok_or_else(undetermined)?)
+}
+
+pub fn undetermined() -> RpcError {
+    RpcError::internal("the caller of the request was not determined")
+}
+
+/// Finds the caller of a pipeline anew for each message, because a token expires. An error ends the stream.
+#[derive(Clone)]
+pub struct Admission(Arc<dyn Fn() -> Result<Caller, RpcError> + Send + Sync>);
+
+impl Admission {
+    pub fn new(find: impl Fn() -> Result<Caller, RpcError> + Send + Sync + 'static) -> Self {
+        Self(Arc::new(find))
+    }
+
+    pub fn caller(&self) -> Result<Caller, RpcError> {
+        (self.0)()
+    }
 }
 
 #[derive(Clone)]
@@ -59,6 +83,11 @@ impl<S: Service<Request<Body>>> Service<Request<Body>> for WithCaller<S> {
     fn call(&mut self, mut request: Request<Body>) -> S::Future {
         let caller = match &self.port {
             CallerLayer::Peers => Some(Caller::Server),
+            CallerLayer::Clients(logins) if request.uri().path() == PIPELINE_PATH => {
+                let admission = admission(Arc::clone(logins), &mut request);
+                request.extensions_mut().insert(admission);
+                None
+            }
             CallerLayer::Clients(logins) => client(logins, &mut request),
         };
         if let Some(caller) = caller {
@@ -78,6 +107,17 @@ fn client(logins: &Logins, request: &mut Request<Body>) -> Option<Caller> {
         *request.body_mut() = Body::new(AnyBody::from_stream(failing));
     }
     Some(caller)
+}
+
+fn admission(logins: Arc<Logins>, request: &mut Request<Body>) -> Admission {
+    let mut head = Request::new(());
+    (*head.headers_mut(), *head.extensions_mut()) = (request.headers().clone(), request.extensions().clone());
+    request.headers_mut().remove(http::header::AUTHORIZATION);
+    Admission::new(move || {
+        let view = logins.view();
+        let caller = Caller::Client(credentials(&logins, &view, &head).ok_or_else(undetermined)?);
+        early_refusal(&view, &caller, PIPELINE_PATH).map_or(Ok(caller), Err)
+    })
 }
 
 /// Refuses a caller who proves no user before the request takes any memory. The called method makes the full check.

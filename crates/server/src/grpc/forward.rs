@@ -11,6 +11,7 @@
 //! | [`services`] | wraps each call of the plain services, and says whether it reads or writes |
 //! | [`route`] | follows the primary, and holds the connections to it |
 //! | [`attempts`] | decides whether a failed attempt is repeated, and which error is true in the end |
+//! | [`pipelines`] | lets frequent writes share a stream to the primary |
 //! | [`scan`] | fetches a scan from the primary page by page |
 //! | [`peer`] | on the primary: accepts requests from members, in the name of their clients |
 //!
@@ -19,6 +20,7 @@
 
 mod attempts;
 pub mod peer;
+mod pipelines;
 pub mod route;
 mod scan;
 mod services;
@@ -109,7 +111,12 @@ impl Origin {
     async fn send<M, A>(&self, target: Target, message: M, call: &impl Unary<M, A>) -> Result<A, Status> {
         let response = match target {
             Target::Here => call.here(self.request_here(message)).await,
-            Target::Primary(link) => call.there(link.channel(self.kind), self.request_to(&link, message)?).await,
+            Target::Primary(link) => {
+                if let Some(answer) = call.pipelined(self, &link, &message).await {
+                    return answer;
+                }
+                call.there(link.channel(self.kind), self.request_to(&link, message)?).await
+            }
         };
         response.map(Response::into_inner)
     }
@@ -119,6 +126,11 @@ impl Origin {
 trait Unary<M, A>: Sync {
     fn here(&self, request: Request<M>) -> impl Future<Output = Result<Response<A>, Status>> + Send;
     fn there(&self, channel: Channel, request: Request<M>) -> impl Future<Output = Result<Response<A>, Status>> + Send;
+
+    /// `None` if no pipeline has carried the request out.
+    fn pipelined(&self, _: &Origin, _: &Link, _: &M) -> impl Future<Output = Option<Result<A, Status>>> + Send {
+        async { None }
+    }
 }
 
 impl<M, A, H, T, HereFuture, ThereFuture> Unary<M, A> for (H, T)
@@ -162,12 +174,12 @@ impl Forwarder {
     }
 
     /// Whether the request is forwarded. If not, it goes to the plain service as it is.
-    fn takes<M>(&self, request: &Request<M>) -> bool {
+    pub(super) fn takes<M>(&self, request: &Request<M>) -> bool {
         !self.route.with(|route| matches!(route, Route::Off)) && !request.metadata().contains_key(NO_FORWARD_HEADER)
     }
 
     /// Like [`Self::takes`]. The plain service of a standby would answer a client that has asked for the primary itself.
-    fn takes_read<M>(&self, request: &Request<M>) -> Result<bool, Status> {
+    pub(super) fn takes_read<M>(&self, request: &Request<M>) -> Result<bool, Status> {
         let is_standby = self.route.with(|route| matches!(route, Route::Primary(_) | Route::None));
         if is_standby && request.metadata().contains_key(NO_FORWARD_HEADER) {
             let view = self.database.view();

@@ -10,10 +10,10 @@ use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 use understudy_api::error::{Reason, RpcError};
 use understudy_api::{convert, v1};
-use understudy_database::Database;
 use understudy_database::reads::Consistency;
 use understudy_database::scan::{Page, ScanRequest};
 use understudy_database::txn::WriteOptions;
+use understudy_database::{Database, Found};
 use understudy_engine::{Commit, Committed, Condition, Precondition};
 use understudy_member::view::NodeView;
 use understudy_store::Order;
@@ -27,7 +27,7 @@ use crate::telemetry::Telemetry;
 use crate::telemetry::instruments::Instruments;
 
 /// The longest time that a read waits for a majority, a position or fresher data.
-pub(super) const READ_DEADLINE: Duration = Duration::from_secs(10);
+pub(crate) const READ_DEADLINE: Duration = Duration::from_secs(10);
 
 /// The smallest limit for the age of data.
 const STALENESS_MIN: Duration = Duration::from_millis(1);
@@ -64,9 +64,14 @@ const ANSWER_MARGIN: Duration = Duration::from_millis(20);
 
 /// When to stop waiting, according to the `grpc-timeout` of the request. `default` applies if there is none, and is the
 /// maximum.
-pub(super) fn deadline<T>(request: &Request<T>, default: Duration) -> Instant {
+pub(crate) fn deadline<T>(request: &Request<T>, default: Duration) -> Instant {
     let given = request.metadata().get("grpc-timeout").and_then(|value| value.to_str().ok()).and_then(parse_timeout);
-    Instant::now() + given.map_or(default, |given| given.saturating_sub(ANSWER_MARGIN.min(given / 10)).min(default))
+    Instant::now() + wait_limit(given, default)
+}
+
+/// How long a request with the timeout `given` waits at most.
+pub(super) fn wait_limit(given: Option<Duration>, default: Duration) -> Duration {
+    given.map_or(default, |given| given.saturating_sub(ANSWER_MARGIN.min(given / 10)).min(default))
 }
 
 /// Parses the `grpc-timeout` header: at most 8 digits and a unit.
@@ -112,7 +117,7 @@ fn precondition(precondition: v1::Precondition) -> Result<Precondition, RpcError
 }
 
 /// Converts a commit. The engine checks the sizes.
-fn commit(request: v1::CommitRequest, default_level: DurabilityLevel) -> Result<Commit, RpcError> {
+pub(super) fn commit(request: v1::CommitRequest, default_level: DurabilityLevel) -> Result<Commit, RpcError> {
     if request.operations.is_empty() {
         return Err(RpcError::invalid_argument("the commit has no operations; to check a key, read it"));
     }
@@ -126,7 +131,7 @@ fn commit(request: v1::CommitRequest, default_level: DurabilityLevel) -> Result<
 }
 
 /// Combines the options of a read request.
-fn read_consistency(options: &v1::ReadOptions) -> Result<Consistency, RpcError> {
+pub(super) fn read_consistency(options: &v1::ReadOptions) -> Result<Consistency, RpcError> {
     use v1::Consistency::{At, Eventual, Linearizable, Session, Unspecified};
     let level = convert::consistency(options.consistency)?;
     let token = convert::token(&options.token)?;
@@ -167,6 +172,13 @@ fn count_conflict(instruments: &Instruments, error: &RpcError) {
     }
 }
 
+pub(super) fn found_to_wire(found: Found) -> v1::GetResponse {
+    let info = found.value.as_ref().map(|item| info_to_wire(item.meta, item.ttl));
+    let (value, version) = found.value.map(|found| (found.value, found.version.into())).unzip();
+    let (read_position, token) = (Some(found.position.into()), convert::token_bytes(found.token));
+    v1::GetResponse { value, version, read_position, token, info }
+}
+
 fn page_to_wire(page: Page, order: Order) -> v1::ScanResponse {
     v1::ScanResponse {
         entries: page.entries.into_iter().map(entry_to_wire).collect(),
@@ -189,10 +201,7 @@ impl v1::kv_server::Kv for KvService {
         let consistency = read_consistency(&options)?;
         let _timed = self.telemetry.read(options.consistency());
         let found = self.database.get(&caller, request.key, &consistency, deadline).await?;
-        let info = found.value.as_ref().map(|item| info_to_wire(item.meta, item.ttl));
-        let (value, version) = found.value.map(|found| (found.value, found.version.into())).unzip();
-        let (read_position, token) = (Some(found.position.into()), convert::token_bytes(found.token));
-        Ok(Response::new(v1::GetResponse { value, version, read_position, token, info }))
+        Ok(Response::new(found_to_wire(found)))
     }
 
     async fn scan(&self, request: Request<v1::ScanRequest>) -> Result<Response<Self::ScanStream>, Status> {

@@ -22,7 +22,13 @@ use understudy_types::{NodeId, NodeName, WatchExt};
 
 const INTERNAL: &str = "/understudy.internal.v1.";
 /// The public services in which members pass on the requests of their clients.
-const FORWARDED: [&str; 3] = ["/understudy.v1.Kv/", "/understudy.v1.Leases/", "/understudy.v1.TwoPhase/"];
+const FORWARDED: [&str; 5] = [
+    "/understudy.v1.Kv/",
+    "/understudy.v1.Pipeline/",
+    "/understudy.v1.Leases/",
+    "/understudy.v1.TwoPhase/",
+    "/understudy.v1.Revisions/",
+];
 /// The only other public call that members make on each other, for scheduled backups.
 const CREATE_BACKUP: &str = "/understudy.v1.Backup/CreateBackup";
 /// The services of these calls decide about a name that is not a member's. All other calls refuse it here.

@@ -48,7 +48,7 @@ impl Answers {
     }
 
     /// Counts `bytes` until the result is dropped.
-    fn hold(self: &Arc<Self>, connection: Option<SocketAddr>, bytes: Bytes) -> Result<Bytes, RpcError> {
+    pub(super) fn hold(self: &Arc<Self>, connection: Option<SocketAddr>, bytes: Bytes) -> Result<Bytes, RpcError> {
         let mut held = self.lock();
         let of_connection = held.by_connection.get(&connection).map_or(0, |bytes| *bytes) + bytes.len();
         if held.bytes + of_connection > self.bytes_max {

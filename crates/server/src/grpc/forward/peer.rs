@@ -16,6 +16,7 @@ use tower::Service;
 use understudy_api::error::RpcError;
 use understudy_api::internal::forwarded::Token;
 use understudy_api::internal::{self, ConfirmPositionRequest, ConfirmPositionResponse, Forwarded};
+use understudy_api::pipeline::PIPELINE_PATH;
 use understudy_database::Database;
 use understudy_member::view::NodeView;
 use understudy_net::speaker::Speaker;
@@ -23,7 +24,7 @@ use understudy_rules::access::{Caller, Credentials, Login, Name, TokenProblem};
 use understudy_types::{NodeId, TimelineId, WatchExt};
 
 use super::OPERATION;
-use crate::grpc::caller::caller;
+use crate::grpc::caller::{Admission, caller};
 use crate::grpc::kv::{READ_DEADLINE, deadline};
 
 pub(super) fn credentials_to_wire(forwarder: internal::Forwarder, from: &Credentials) -> Forwarded {
@@ -94,13 +95,30 @@ impl<S> FromMember<S> {
         let request = Request::from_parts(metadata, head.extensions, ());
         let misdirected = || Status::unimplemented("this is the peer port; send this call to the port for clients");
         let forwarded = Forwarded::from_metadata(request.metadata()).ok_or_else(misdirected)?;
-        check_forwarder(&self.view.get(), &request, forwarded.forwarder)?;
+        let forwarder = forwarded.forwarder;
+        check_forwarder(&self.view.get(), &request, forwarder)?;
         let malformed = || RpcError::invalid_argument("the forwarded request has no address of its client");
         let credentials = credentials_from_wire(forwarded).ok_or_else(malformed)?;
         let (metadata, extensions, ()) = request.into_parts();
         (head.headers, head.extensions) = (metadata.into_headers(), extensions);
-        head.extensions.insert(Caller::Client(credentials));
+        let caller = Caller::Client(credentials);
+        if head.uri.path() == PIPELINE_PATH {
+            let request = Request::from_parts(Default::default(), head.extensions.clone(), ());
+            head.extensions.insert(self.admission(request, forwarder, caller.clone()));
+        }
+        head.extensions.insert(caller);
         Ok(http::Request::from_parts(head, body))
+    }
+
+    /// A pipeline must not outlast the timeline that its sender means, or the membership of its sender.
+    fn admission(&self, request: Request<()>, forwarder: Option<internal::Forwarder>, caller: Caller) -> Admission {
+        let view = self.view.clone();
+        Admission::new(move || match check_forwarder(&view.get(), &request, forwarder) {
+            Ok(()) => Ok(caller.clone()),
+            Err(status) => {
+                Err(RpcError::from_status(&status).unwrap_or_else(|| RpcError::not_ready(OPERATION, status.message())))
+            }
+        })
     }
 }
 

@@ -20,6 +20,7 @@ use understudy_net::{Dialer, Tuning};
 use understudy_types::text::causes;
 use understudy_types::{Lsn, NodeName, Position, TimelineId, WatchExt, WatchReceiverExt};
 
+use super::pipelines::Pipelines;
 use super::{Kind, no_answer};
 use crate::grpc::kv::READ_DEADLINE;
 use crate::telemetry::instruments::Instruments;
@@ -39,9 +40,11 @@ pub enum Route {
 }
 
 impl Route {
-    /// Follows the view of this node until `stop`. Unlike the view, the result changes only with the route.
+    /// Follows the view of this node until `stop`. Unlike the view, the result changes only with the route. It is off unless
+    /// `is_on` holds.
     pub fn follow(
         mut view: watch::Receiver<Arc<NodeView>>,
+        is_on: fn(&NodeView) -> bool,
         dialer: Dialer,
         stop: &CancellationToken,
     ) -> watch::Receiver<Self> {
@@ -49,7 +52,7 @@ impl Route {
         tokio::spawn(stop.clone().run_until_cancelled_owned(async move {
             loop {
                 let view_now = view.get_and_update();
-                routes.send_if_modified(|route| route.update(&view_now, &dialer));
+                routes.send_if_modified(|route| route.update(&view_now, is_on(&view_now), &dialer));
                 // The view holds the engine, which must not stay open because of this task.
                 drop(view_now);
                 if view.changed().await.is_err() {
@@ -61,10 +64,10 @@ impl Route {
     }
 
     /// Returns whether the route has changed.
-    fn update(&mut self, view: &NodeView, dialer: &Dialer) -> bool {
+    fn update(&mut self, view: &NodeView, is_on: bool, dialer: &Dialer) -> bool {
         let other = view.open_primary().filter(|id| *id != view.me).and_then(|id| view.cluster.members.get(&id));
         let next = match (view.primary_of, other) {
-            _ if !view.forwards() => Self::Off,
+            _ if !is_on => Self::Off,
             (Some(timeline), _) => Self::Here(timeline),
             (None, None) => Self::None,
             (None, Some(member)) => {
@@ -97,6 +100,7 @@ pub struct Link {
     address: String,
     reads: Channel,
     writes: Channel,
+    pub(super) pipelines: Pipelines,
 }
 
 impl Link {
@@ -104,7 +108,8 @@ impl Link {
     fn new(dialer: &Dialer, name: &NodeName, address: &str, forwarder: internal::Forwarder) -> Option<Arc<Self>> {
         let channel = || dialer.to_member(name).channel(address, &TUNING).ok();
         let (reads, writes) = (channel()?, channel()?);
-        Some(Arc::new(Self { forwarder, name: name.clone(), address: address.to_owned(), reads, writes }))
+        let pipelines = Pipelines::default();
+        Some(Arc::new(Self { forwarder, name: name.clone(), address: address.to_owned(), reads, writes, pipelines }))
     }
 
     pub(super) fn timeline(&self) -> TimelineId {

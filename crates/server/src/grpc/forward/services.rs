@@ -12,12 +12,15 @@ use understudy_api::v1::kv_client::KvClient;
 use understudy_api::v1::kv_server::Kv;
 use understudy_api::v1::leases_client::LeasesClient;
 use understudy_api::v1::leases_server::Leases;
+use understudy_api::v1::revisions_client::RevisionsClient;
+use understudy_api::v1::revisions_server::Revisions;
 use understudy_api::v1::two_phase_client::TwoPhaseClient;
 use understudy_api::v1::two_phase_server::TwoPhase;
 use understudy_api::v1::{self, step::Step};
 use understudy_types::limits::BATCH_COMMITS_MAX;
 
 use super::attempts::Attempts;
+use super::pipelines::WithPipeline;
 use super::{Forwarder, Kind, Write, Written, scan};
 
 /// More than the largest answer of a primary, whose own limits bound it.
@@ -162,7 +165,7 @@ impl<S: Kv> Kv for Forwarding<S> {
     }
 
     async fn commit(&self, request: Request<v1::CommitRequest>) -> Answer<v1::CommitResponse> {
-        self.forwarder.write(request, method!(self, KvClient::commit)).await
+        self.forwarder.write(request, WithPipeline(method!(self, KvClient::commit))).await
     }
 
     async fn commit_batch(&self, request: Request<v1::CommitBatchRequest>) -> Answer<v1::CommitBatchResponse> {
@@ -175,7 +178,7 @@ impl<S: Kv> Kv for Forwarding<S> {
 
     async fn txn(&self, request: Request<v1::TxnRequest>) -> Answer<v1::TxnResponse> {
         if request.get_ref().txn.as_ref().is_some_and(can_write) {
-            self.forwarder.write(request, method!(self, KvClient::txn)).await
+            self.forwarder.write(request, WithPipeline(method!(self, KvClient::txn))).await
         } else if is_linearizable(request.get_ref().options.as_ref()) {
             self.forwarder.read(request, method!(self, KvClient::txn)).await
         } else {
@@ -208,6 +211,17 @@ impl<S: Leases> Leases for Forwarding<S> {
 
     async fn list(&self, request: Request<v1::ListLeasesRequest>) -> Answer<v1::ListLeasesResponse> {
         self.forwarder.read(request, method!(self, LeasesClient::list)).await
+    }
+}
+
+#[tonic::async_trait]
+impl<S: Revisions> Revisions for Forwarding<S> {
+    async fn raise(&self, request: Request<v1::RaiseRevisionsRequest>) -> Answer<v1::RevisionsResponse> {
+        self.forwarder.repeatable(request, method!(self, RevisionsClient::raise)).await
+    }
+
+    async fn compact(&self, request: Request<v1::CompactRevisionsRequest>) -> Answer<v1::RevisionsResponse> {
+        self.forwarder.repeatable(request, method!(self, RevisionsClient::compact)).await
     }
 }
 

@@ -1,0 +1,139 @@
+//! `Pipeline.Run`: many calls of `Kv` on one stream.
+//!
+//! ```text
+//! messages -> session: one task for the stream -> commits: queued together -> outbox -> frames
+//!                                              -> plain reads: one confirmation ->
+//!                                              -> all others: the method of `Kv` ->
+//! ```
+//!
+//! | module | what it does |
+//! |---|---|
+//! | [`session`] | reads the messages, drives the calls, and decides when the stream ends |
+//! | [`wire`] | decodes a message, but not yet the requests in it |
+//! | [`dispatch`] | counts and decodes each call, and begins its work |
+//! | [`outbox`] | collects the answers into messages, and limits those that are not sent yet |
+//!
+//! The work has a task of its own, because it must go on while the client does not read.
+
+mod dispatch;
+mod outbox;
+mod session;
+mod wire;
+
+use std::convert::Infallible;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use bytes::Bytes;
+use futures::future::{Ready, ready};
+use http::header::CONTENT_TYPE;
+use http::{Request, Response};
+use hyper::body::{Body as HttpBody, Frame};
+use tokio::sync::mpsc;
+use tokio::task::AbortHandle;
+use tokio_util::sync::CancellationToken;
+use tonic::body::Body;
+use tonic::metadata::GRPC_CONTENT_TYPE;
+use tonic::server::NamedService;
+use tonic::{Status, Streaming};
+use tonic_prost::ProstDecoder;
+use tower::Service;
+use understudy_api::pipeline::PIPELINE_PATH;
+use understudy_api::v1::kv_server::Kv;
+use understudy_api::v1::pipeline_server::SERVICE_NAME;
+use understudy_database::Database;
+use understudy_types::limits::PIPELINE_MESSAGE_BYTES_MAX;
+
+use super::budget::Budget;
+use super::caller::{Admission, undetermined};
+use super::forward::Forwarder;
+use crate::telemetry::Telemetry;
+use dispatch::Dispatcher;
+use outbox::Outbox;
+
+/// What the pipelines of one port share.
+pub struct Port<K> {
+    /// The unary service of the port.
+    pub kv: Arc<K>,
+    /// The forwarder in `kv`; `None` on the peer port, which neither forwards nor counts its requests in the metrics.
+    pub forwarder: Option<Forwarder>,
+    pub database: Arc<Database>,
+    pub budget: Arc<Budget>,
+    pub telemetry: Telemetry,
+    /// Of the port, which waits for its calls to end.
+    pub stop: CancellationToken,
+}
+
+pub struct PipelineService<K>(Arc<Port<K>>);
+
+impl<K: Kv> PipelineService<K> {
+    pub fn new(port: Port<K>) -> Self {
+        Self(Arc::new(port))
+    }
+
+    fn open(&self, request: Request<Body>) -> Result<Response<Body>, Status> {
+        if request.uri().path() != PIPELINE_PATH {
+            return Err(Status::unimplemented(""));
+        }
+        let (metadata, mut extensions, body) = tonic::Request::from_http(request).into_parts();
+        let admission = extensions.remove::<Admission>().ok_or_else(undetermined)?;
+        admission.caller()?;
+        let port = Arc::clone(&self.0);
+        let reserved = port.budget.reserve_pipeline()?;
+        let head = tonic::Request::from_parts(metadata, extensions, ());
+        let messages = Streaming::new_request(ProstDecoder::default(), body, None, Some(PIPELINE_MESSAGE_BYTES_MAX));
+        let is_metered = port.forwarder.is_some() && port.telemetry.is_on();
+        let instruments = is_metered.then(|| Arc::clone(port.telemetry.instruments()));
+        let (outbox, frames) = Outbox::new(Arc::clone(&port.budget), head.remote_addr(), instruments, reserved);
+        let task = tokio::spawn(session::run(Dispatcher { port, head, outbox }, admission, messages)).abort_handle();
+        let mut response = Response::new(Body::new(Frames { frames, task }));
+        response.headers_mut().insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
+        Ok(response)
+    }
+}
+
+impl<K> Clone for PipelineService<K> {
+    fn clone(&self) -> Self {
+        Self(Arc::clone(&self.0))
+    }
+}
+
+impl<K> NamedService for PipelineService<K> {
+    const NAME: &'static str = SERVICE_NAME;
+}
+
+impl<K: Kv> Service<Request<Body>> for PipelineService<K> {
+    type Response = Response<Body>;
+    type Error = Infallible;
+    type Future = Ready<Result<Response<Body>, Infallible>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
+        ready(Ok(self.open(request).unwrap_or_else(Status::into_http)))
+    }
+}
+
+/// The body of the response. It is dropped when the client has gone, which ends all waits of its calls.
+struct Frames {
+    frames: mpsc::UnboundedReceiver<Result<Frame<Bytes>, Status>>,
+    task: AbortHandle,
+}
+
+impl HttpBody for Frames {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        self.frames.poll_recv(context)
+    }
+}
+
+impl Drop for Frames {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}

@@ -1,0 +1,245 @@
+//! The answers of one stream on their way to the client.
+//!
+//! A call counts against the limit of its stream until the connection has taken its answer, and the bytes of answers count
+//! against the budget of the node. So a client that does not read holds up only its own stream. If the budget has no room
+//! for a message, its results are replaced by the refusals of unary calls, and what remains is small.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::{Context, Poll};
+
+use bytes::{BufMut, Bytes};
+use futures::task::AtomicWaker;
+use http::HeaderMap;
+use hyper::body::Frame;
+use parking_lot::Mutex;
+use prost::Message;
+use tokio::sync::mpsc;
+use tonic::{Code, Status};
+use understudy_api::error::{RpcError, UnknownWhy};
+use understudy_api::v1::{self, pipeline_answer::Result as Answer};
+use understudy_types::limits::PIPELINE_CALLS_MAX;
+
+use crate::grpc::budget::{Budget, Reserved};
+use crate::telemetry::instruments::Instruments;
+
+/// Only a single answer makes a longer message.
+const MESSAGE_BYTES_MAX: usize = 64 << 10;
+/// Precede each message: a compression flag, and the length in four bytes.
+const HEADER_BYTES: usize = 5;
+/// The key and the length of an answer in its message.
+const FRAMING_BYTES_MAX: usize = 6;
+/// Replacing a result that is shorter than a refusal would save nothing.
+const REFUSAL_BYTES: usize = 256;
+
+type Frames = mpsc::UnboundedReceiver<Result<Frame<Bytes>, Status>>;
+
+/// A call that has no answer yet.
+pub(super) struct Ticket {
+    pub id: u64,
+    /// Of the unary call.
+    pub path: &'static str,
+    pub _reserved: Option<Reserved>,
+}
+
+pub(super) struct Outbox {
+    budget: Arc<Budget>,
+    connection: Option<SocketAddr>,
+    /// `None` if the calls are not counted in the metrics.
+    instruments: Option<Arc<Instruments>>,
+    next: Mutex<Next>,
+    unsent: Arc<Unsent>,
+    /// The limit of calls bounds it.
+    frames: mpsc::UnboundedSender<Result<Frame<Bytes>, Status>>,
+}
+
+/// The next message.
+#[derive(Default)]
+struct Next {
+    answers: Vec<v1::PipelineAnswer>,
+    bytes: usize,
+}
+
+/// The calls whose answers the connection has not taken yet.
+struct Unsent {
+    calls: AtomicUsize,
+    session: AtomicWaker,
+    /// A stream counts as open while any of its answers is in memory.
+    _pipeline: Reserved,
+}
+
+/// An encoded message.
+struct Encoded {
+    bytes: Bytes,
+    calls: usize,
+    unsent: Arc<Unsent>,
+}
+
+impl AsRef<[u8]> for Encoded {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+impl Drop for Encoded {
+    fn drop(&mut self) {
+        self.unsent.calls.fetch_sub(self.calls, Ordering::AcqRel);
+        self.unsent.session.wake();
+    }
+}
+
+impl Outbox {
+    pub fn new(
+        budget: Arc<Budget>,
+        connection: Option<SocketAddr>,
+        instruments: Option<Arc<Instruments>>,
+        pipeline: Reserved,
+    ) -> (Self, Frames) {
+        let (frames, receiver) = mpsc::unbounded_channel();
+        let unsent = Arc::new(Unsent { calls: AtomicUsize::new(0), session: AtomicWaker::new(), _pipeline: pipeline });
+        (Self { budget, connection, instruments, next: Mutex::default(), unsent, frames }, receiver)
+    }
+
+    /// Ready if the stream may read another message.
+    pub fn poll_room(&self, context: &mut Context<'_>) -> Poll<()> {
+        let has_room = || self.unsent.calls.load(Ordering::Acquire) < PIPELINE_CALLS_MAX;
+        if !has_room() {
+            self.unsent.session.register(context.waker());
+            if !has_room() {
+                return Poll::Pending;
+            }
+        }
+        Poll::Ready(())
+    }
+
+    /// Counts calls that have arrived. Each must get one [`Self::answer`].
+    pub fn expect(&self, calls: usize) {
+        self.unsent.calls.fetch_add(calls, Ordering::AcqRel);
+    }
+
+    pub fn answer(&self, ticket: Ticket, result: Result<Answer, Status>) {
+        if let Some(instruments) = &self.instruments {
+            let code = result.as_ref().map_or_else(Status::code, |_| Code::Ok);
+            instruments.requests.record(ticket.path.trim_start_matches('/'), code.into());
+        }
+        let answer = v1::PipelineAnswer { id: ticket.id, result: Some(result.unwrap_or_else(failed)) };
+        let bytes = answer.encoded_len() + FRAMING_BYTES_MAX;
+        let mut next = self.next.lock();
+        if next.bytes + bytes > MESSAGE_BYTES_MAX {
+            self.send(&mut next);
+        }
+        next.answers.push(answer);
+        next.bytes += bytes;
+    }
+
+    pub fn flush(&self) {
+        self.send(&mut self.next.lock());
+    }
+
+    pub fn end(&self, status: &Status) {
+        let mut trailers = HeaderMap::new();
+        self.push(status.add_header(&mut trailers).map(|()| Frame::trailers(trailers)));
+    }
+
+    fn send(&self, next: &mut Next) {
+        let Next { answers, bytes } = std::mem::take(next);
+        if answers.is_empty() {
+            return;
+        }
+        let (calls, mut message) = (answers.len(), v1::PipelineResponse { answers });
+        let bytes = self.budget.hold_answers(self.connection, encode(&message, bytes)).unwrap_or_else(|refusal| {
+            message.answers.iter_mut().for_each(|answer| shorten(answer, &refusal));
+            encode(&message, message.encoded_len())
+        });
+        self.push(Ok(Frame::data(Bytes::from_owner(Encoded { bytes, calls, unsent: Arc::clone(&self.unsent) }))));
+    }
+
+    fn push(&self, frame: Result<Frame<Bytes>, Status>) {
+        // This fails if the client has gone, which also ends the session.
+        self.frames.send(frame).ok();
+    }
+}
+
+fn failed(status: Status) -> Answer {
+    Answer::Failed(status.into())
+}
+
+fn shorten(answer: &mut v1::PipelineAnswer, refusal: &RpcError) {
+    let refusal = match &answer.result {
+        _ if answer.encoded_len() <= REFUSAL_BYTES => return,
+        Some(Answer::Get(_)) => refusal.clone(),
+        Some(Answer::Txn(_)) => RpcError::commit_outcome_unknown(None, UnknownWhy::Busy),
+        Some(Answer::Commit(_) | Answer::Failed(_)) | None => return,
+    };
+    answer.result = Some(failed(refusal.into()));
+}
+
+fn encode(message: &v1::PipelineResponse, bytes_max: usize) -> Bytes {
+    let mut frame = Vec::with_capacity(HEADER_BYTES + bytes_max);
+    frame.put_bytes(0, HEADER_BYTES);
+    message.encode(&mut frame).expect("a vector grows");
+    let length = u32::try_from(frame.len() - HEADER_BYTES).expect("the results of a call are limited");
+    frame[1..HEADER_BYTES].copy_from_slice(&length.to_be_bytes());
+    frame.into()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::task::Waker;
+
+    use understudy_rules::memory::MemoryPlan;
+
+    use super::*;
+    use crate::grpc::budget::Limits;
+
+    fn outbox(answer_bytes: usize) -> (Outbox, Frames) {
+        let budget = Budget::new(Limits { answer_bytes, ..Limits::for_clients(&MemoryPlan::new(0)) }, &Arc::default());
+        let pipeline = budget.reserve_pipeline().unwrap();
+        Outbox::new(budget, None, None, pipeline)
+    }
+
+    fn answer(outbox: &Outbox, result: Answer) {
+        outbox.expect(1);
+        outbox.answer(Ticket { id: 0, path: "", _reserved: None }, Ok(result));
+    }
+
+    fn value(bytes: usize) -> Answer {
+        Answer::Get(v1::GetResponse { value: Some(vec![0; bytes].into()), ..Default::default() })
+    }
+
+    /// For each answer in the next frame, the reason of its failure, or "ok".
+    fn reasons(frames: &mut Frames) -> Vec<String> {
+        let frame = frames.try_recv().unwrap().unwrap().into_data().unwrap();
+        let answers = v1::PipelineResponse::decode(&frame[HEADER_BYTES..]).unwrap().answers;
+        let reason = |result| if let Some(Answer::Failed(failure)) = result { failure.reason } else { "ok".to_owned() };
+        answers.into_iter().map(|answer| reason(answer.result)).collect()
+    }
+
+    #[test]
+    fn a_client_that_does_not_read_holds_up_its_stream() {
+        let (outbox, mut frames) = outbox(1 << 20);
+        let mut context = Context::from_waker(Waker::noop());
+        (0..PIPELINE_CALLS_MAX).for_each(|_| answer(&outbox, value(1)));
+        outbox.flush();
+        assert!(outbox.poll_room(&mut context).is_pending());
+        assert_eq!(reasons(&mut frames).len(), PIPELINE_CALLS_MAX);
+        assert!(outbox.poll_room(&mut context).is_ready());
+    }
+
+    #[test]
+    fn results_beyond_the_budget_are_refused_and_commits_are_still_answered() {
+        let (outbox, mut frames) = outbox(2 * MESSAGE_BYTES_MAX + 1_000);
+        let txn = v1::TxnResponse { token: vec![0; 1_000].into(), ..Default::default() };
+        let commit = Answer::Commit(v1::CommitResponse::default());
+        for result in [value(MESSAGE_BYTES_MAX), value(1_000), value(1), Answer::Txn(txn), commit] {
+            answer(&outbox, result);
+        }
+        outbox.flush();
+        assert_eq!(reasons(&mut frames), ["ok"]);
+        assert_eq!(reasons(&mut frames), ["NODE_BUSY", "ok", "COMMIT_OUTCOME_UNKNOWN", "ok"]);
+        answer(&outbox, value(1_000));
+        outbox.flush();
+        assert_eq!(reasons(&mut frames), ["ok"]);
+    }
+}

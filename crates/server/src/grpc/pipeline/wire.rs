@@ -1,0 +1,45 @@
+//! `PipelineRequest` with its requests left encoded. Each one is counted before it is decoded, and a malformed one fails
+//! alone.
+
+use bytes::Bytes;
+
+#[derive(prost::Message)]
+pub struct Message {
+    #[prost(message, repeated, tag = "1")]
+    pub calls: Vec<Call>,
+}
+
+#[derive(prost::Message)]
+pub struct Call {
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    #[prost(uint64, tag = "2")]
+    pub timeout_ms: u64,
+    #[prost(string, tag = "3")]
+    pub traceparent: String,
+    #[prost(string, tag = "4")]
+    pub tracestate: String,
+    #[prost(oneof = "Request", tags = "5, 6, 7")]
+    pub request: Option<Request>,
+}
+
+#[derive(prost::Oneof)]
+pub enum Request {
+    #[prost(bytes = "bytes", tag = "5")]
+    Get(Bytes),
+    #[prost(bytes = "bytes", tag = "6")]
+    Commit(Bytes),
+    #[prost(bytes = "bytes", tag = "7")]
+    Txn(Bytes),
+}
+
+impl Request {
+    /// The path of the unary call, and its message.
+    pub fn unary(&self) -> (&'static str, &[u8]) {
+        match self {
+            Self::Get(message) => ("/understudy.v1.Kv/Get", message),
+            Self::Commit(message) => ("/understudy.v1.Kv/Commit", message),
+            Self::Txn(message) => ("/understudy.v1.Kv/Txn", message),
+        }
+    }
+}
