@@ -8,8 +8,9 @@
 //!
 //! A call without an answer triggers the search repeatedly, so that it follows a failover at once when the primary is
 //! frozen or cut off. If the primary answers that it is still the primary, the call is only waiting, for example for a
-//! sync standby, and the nodes are asked less often.
+//! sync standby, and the nodes are asked less often. `patience` decides when a call begins to do this.
 
+mod patience;
 mod search;
 
 use std::collections::BTreeMap;
@@ -22,6 +23,7 @@ use understudy_api::error::RpcError;
 use understudy_api::v1;
 use understudy_types::WatchExt;
 
+use self::patience::Patience;
 use self::search::no_primary_reason;
 pub(crate) use self::search::run;
 use crate::nodes::Nodes;
@@ -69,6 +71,7 @@ pub(crate) struct Locator {
     reached: Mutex<Reached>,
     /// When the current primary last confirmed its role.
     primary_confirmed: Mutex<Option<Instant>>,
+    patience: Mutex<Patience>,
     wait_for_nodes: bool,
 }
 
@@ -93,6 +96,7 @@ impl Locator {
             cluster: Mutex::default(),
             reached: Mutex::default(),
             primary_confirmed: Mutex::default(),
+            patience: Mutex::default(),
             wait_for_nodes: options.wait_for_nodes,
         }
     }
@@ -107,13 +111,27 @@ impl Locator {
         self.search.notify_one();
     }
 
+    /// When an attempt that begins at `now` should first call [`Self::doubt`].
+    pub(crate) fn doubt_at(&self, now: Instant, attempt_timeout: Duration) -> Instant {
+        now + self.lock_patience().of_attempt(now, attempt_timeout)
+    }
+
+    fn lock_patience(&self) -> MutexGuard<'_, Patience> {
+        self.patience.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Reports that a call has no answer, so there may be a new primary. The known primary stays in use until one is
     /// found.
     pub(crate) fn doubt(&self) {
-        let confirmed_at = *self.primary_confirmed.lock().unwrap_or_else(PoisonError::into_inner);
-        if confirmed_at.is_none_or(|at| at.elapsed() >= ROLE_VALID) {
+        if !self.is_settled() {
             self.search.notify_one();
         }
+    }
+
+    /// Whether a primary is known, and has confirmed its role a moment ago.
+    fn is_settled(&self) -> bool {
+        let confirmed_at = *self.primary_confirmed.lock().unwrap_or_else(PoisonError::into_inner);
+        confirmed_at.is_some_and(|at| at.elapsed() < ROLE_VALID) && self.view.with(|view| view.primary.is_some())
     }
 
     fn note_primary_confirmed(&self) {
@@ -192,6 +210,7 @@ impl Locator {
         }
         self.nodes.learn(status.generation, status.members.iter().map(|member| member.address.as_str()));
         self.note_reached(address, status);
+        self.lock_patience().learn(status);
         true
     }
 

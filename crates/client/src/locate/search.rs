@@ -17,6 +17,8 @@ use crate::link::Link;
 
 /// The pause between two status requests to the same node during a search.
 const PAUSE_MIN: Duration = Duration::from_millis(5);
+/// The shortest pause while the known primary may only be slow.
+const PAUSE_IN_DOUBT_MIN: Duration = Duration::from_millis(15);
 const PAUSE_MAX: Duration = Duration::from_millis(50);
 /// After this time without an answer, a node is asked again.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
@@ -31,7 +33,16 @@ pub(crate) async fn run(locator: Arc<Locator>) {
     let mut reported = Reported::default();
     loop {
         locator.search.notified().await;
-        search(&locator, &mut reported).await;
+        // A call has asked during the previous search, which has answered its question.
+        if locator.is_settled() {
+            continue;
+        }
+        let known = || locator.view.with(|view| view.primary.is_some().then_some(view.epoch));
+        let doubted = known();
+        search(&locator, &mut reported, if doubted.is_some() { PAUSE_IN_DOUBT_MIN } else { PAUSE_MIN }).await;
+        if doubted.is_some() && doubted == known() {
+            locator.lock_patience().note_needless_search(Instant::now());
+        }
     }
 }
 
@@ -90,7 +101,7 @@ impl Denials {
 
 /// Requests the status of all nodes until a primary is found. If one is known already, asks every node once for a newer
 /// one.
-async fn search(locator: &Locator, reported: &mut Reported) {
+async fn search(locator: &Arc<Locator>, reported: &mut Reported, pause_min: Duration) {
     let (answers, mut inbox) = mpsc::channel(ANSWERS_MAX);
     let mut probes = JoinSet::new();
     let mut probed = BTreeSet::new();
@@ -102,7 +113,9 @@ async fn search(locator: &Locator, reported: &mut Reported) {
         for address in locator.nodes.addresses() {
             if probed.insert(address.clone()) {
                 match locator.nodes.cluster(&address) {
-                    Ok(client) => drop(probes.spawn(probe(client, address, answers.clone()))),
+                    Ok(client) => {
+                        probes.spawn(probe(Arc::clone(locator), client, address, answers.clone(), pause_min));
+                    }
                     Err(error) => {
                         tracing::debug!(%error, "a known address cannot be used");
                         answered.insert(address);
@@ -209,7 +222,13 @@ pub(super) fn no_primary_reason(status: &v1::StatusResponse) -> String {
     }
 }
 
-async fn probe(mut client: v1::cluster_client::ClusterClient<Link>, address: String, answers: mpsc::Sender<Answer>) {
+async fn probe(
+    locator: Arc<Locator>,
+    mut client: v1::cluster_client::ClusterClient<Link>,
+    address: String,
+    answers: mpsc::Sender<Answer>,
+    pause_min: Duration,
+) {
     let began = Instant::now();
     loop {
         let status = match timeout(STATUS_TIMEOUT, client.status(v1::StatusRequest {})).await {
@@ -227,7 +246,11 @@ async fn probe(mut client: v1::cluster_client::ClusterClient<Link>, address: Str
         if answers.send(Answer { address: address.clone(), status }).await.is_err() {
             return;
         }
-        sleep(pause_after(began.elapsed())).await;
+        sleep(pause_after(began.elapsed()).max(pause_min)).await;
+        // The search then only waits for the first answers of slower nodes.
+        while locator.is_settled() {
+            sleep(PAUSE_MIN).await;
+        }
     }
 }
 
