@@ -44,7 +44,7 @@ pub fn put(key: &str, value: &str, expiry: Option<v1::put_step::Expiry>) -> Step
         key: key.to_owned().into(),
         value: value.to_owned().into(),
         expiry,
-        return_previous: false,
+        ..v1::PutStep::default()
     })
 }
 
@@ -135,7 +135,7 @@ impl Generator<'_> {
 
     fn put(&mut self) -> Step {
         let value = self.number().to_string().into();
-        Step::Put(v1::PutStep { key: self.key(), value, expiry: None, return_previous: self.flag() })
+        Step::Put(v1::PutStep { key: self.key(), value, return_previous: self.flag(), ..v1::PutStep::default() })
     }
 
     fn delete(&mut self) -> Step {

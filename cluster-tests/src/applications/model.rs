@@ -162,6 +162,7 @@ fn holds(compare: &v1::Compare, state: &State) -> bool {
             Target::Value(value) => entry?.value.cmp(value),
             Target::Number(target) => entry.map_or(Some(0), number)?.cmp(target),
             Target::Version(target) => (version.timeline, version.lsn).cmp(&(target.timeline, target.lsn)),
+            Target::ModifiedLsn(target) => version.lsn.cmp(target),
             Target::CreatedLsn(target) => info.created_lsn.cmp(target),
             Target::WriteCount(target) => info.write_count.cmp(target),
             Target::Lease(target) => info.lease.cmp(target),

@@ -1,4 +1,4 @@
-//! The slots and subscriptions of the cluster: a copy in memory of their hidden tables.
+//! The slots, subscriptions and stored revisions of the cluster: a copy in memory of their hidden tables.
 //!
 //! The applier keeps one for the visible position, so every data node knows which WAL the slots need. The sequencer keeps
 //! another one, which includes the pending commits.
@@ -12,14 +12,16 @@ use understudy_types::{Lsn, Position, ReplicationName, SystemId};
 use understudy_wal::{CommitRecord, Op};
 
 use crate::draft::{Draft, Halt, Visit};
+use crate::revisions::StoredRevisions;
 use crate::slots::Slot;
 use crate::subscriptions::{Subscription, SubscriptionState};
-use crate::tables::{self, SLOTS, SUBSCRIPTIONS, SWEPT};
+use crate::tables::{self, REVISIONS, SLOTS, SUBSCRIPTIONS, SWEPT};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Catalog {
     pub slots: BTreeMap<ReplicationName, Slot>,
     pub subscriptions: BTreeMap<ReplicationName, Subscription>,
+    pub revisions: StoredRevisions,
     /// This cluster.
     pub(crate) cluster: SystemId,
     /// The keys that are sent to a subscriber or come from a source. Their deletions are remembered.
@@ -30,18 +32,21 @@ pub struct Catalog {
 
 impl Catalog {
     pub(crate) fn read(draft: &mut Draft<'_>, cluster: SystemId) -> Result<Self, Halt> {
-        let (slots, subscriptions, replicated) = Default::default();
-        let mut catalog = Self { slots, subscriptions, cluster, replicated, swept_us: 0 };
-        let mut outcome = Ok(());
-        draft.visit(&Visit::system(&tables::catalog(), Values::Read), |entry| {
-            outcome = catalog.set(&entry.key, Some(&entry.value), entry.version);
-            if outcome.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
-        })?;
-        outcome.map(|()| catalog)
+        let (slots, subscriptions, revisions, replicated) = Default::default();
+        let mut catalog = Self { slots, subscriptions, revisions, cluster, replicated, swept_us: 0 };
+        for keys in tables::catalog() {
+            let mut outcome = Ok(());
+            draft.visit(&Visit::system(&keys, Values::Read), |entry| {
+                outcome = catalog.set(&entry.key, Some(&entry.value), entry.version);
+                if outcome.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+            })?;
+            outcome?;
+        }
+        Ok(catalog)
     }
 
     pub(crate) fn is_changed_by(commit: &CommitRecord) -> bool {
-        commit.system.iter().any(|op| matches!(op.key().first(), Some(&(SLOTS | SUBSCRIPTIONS | SWEPT))))
+        commit.system.iter().any(|op| matches!(op.key().first(), Some(&(SLOTS | SUBSCRIPTIONS | SWEPT | REVISIONS))))
     }
 
     pub(crate) fn note(&mut self, position: Position, commit: &CommitRecord) -> Result<(), Halt> {
@@ -77,6 +82,7 @@ impl Catalog {
             (Some((&SWEPT, _)), Some(value)) => {
                 self.swept_us = value[..].try_into().map(i64::from_le_bytes).map_err(|_| malformed())?;
             }
+            (Some((&REVISIONS, _)), Some(value)) => return self.revisions.note(key, value, version.lsn),
             (Some(_) | None, _) => return Ok(()),
         }
         let sent = self.slots.values().filter(|slot| slot.subscriber.is_some() && slot.lost.is_none());

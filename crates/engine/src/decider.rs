@@ -196,6 +196,7 @@ impl Decider {
                 return subscriptions::run(draft, &self.catalog, name, action).map(done);
             }
             Action::Merge(merge) => return merge.run(draft, &self.catalog, time_us, self.record_bytes_max()).map(done),
+            Action::Revisions(revisions) => return revisions.store(draft).map(done),
             Action::Sweep { keys, written } => {
                 return stamps::sweep(draft, &self.catalog, keys, *written, time_us).map(done);
             }

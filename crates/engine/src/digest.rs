@@ -10,7 +10,7 @@ use crate::request::Action;
 use crate::slots::SlotAction;
 use crate::subscriptions::SubscriptionAction;
 use crate::tables::millis;
-use crate::txn::{Compare, Lifetime, Step, Target, Txn};
+use crate::txn::{Compare, Lifetime, PutMode, Step, Target, Txn};
 
 pub(crate) fn digest(action: &Action) -> u64 {
     let mut digest = Digest(blake3::Hasher::new());
@@ -24,7 +24,7 @@ pub(crate) fn digest(action: &Action) -> u64 {
         Action::Slot(name, action) => digest.add(7, &[name.as_str().as_bytes()], &[]).slot(action),
         Action::Subscription(name, action) => digest.add(8, &[name.as_str().as_bytes()], &[]).subscription(action),
         // These can be repeated without a request id.
-        Action::Merge(_) | Action::Sweep { .. } => digest.add(9, &[], &[]),
+        Action::Merge(_) | Action::Sweep { .. } | Action::Revisions(_) => digest.add(9, &[], &[]),
     };
     u64::from_le_bytes(*digest.0.finalize().as_bytes().first_chunk().expect("32 bytes"))
 }
@@ -98,6 +98,7 @@ impl Digest {
             Target::Lease(lease) => self.add(25, &[], &[lease.get()]),
             Target::Exists(exists) => self.add(26, &[], &[u64::from(*exists)]),
             Target::KeyCount(count) => self.add(27, &[], &[*count]),
+            Target::Modified(lsn) => self.add(28, &[], &[lsn.get()]),
         }
     }
 
@@ -109,7 +110,10 @@ impl Digest {
                     [*order == Order::Descending, *values == Values::Omit, *count_only].map(u64::from);
                 self.add(41, &[], &[limit.unwrap_or(u64::MAX), reverse, keys_only, count_only]).range(keys)
             }
-            Step::Put { key, value, lifetime, previous } => {
+            Step::Put { key, value, lifetime, previous, mode } => {
+                if *mode != PutMode::Any {
+                    self.add(46, &[], &[*mode as u64]);
+                }
                 let (kind, number) = match lifetime {
                     Lifetime::Unlimited => (0, 0),
                     Lifetime::Ttl(ttl) => (1, millis(*ttl)),

@@ -19,7 +19,7 @@ use crate::draft::{Draft, Halt, Visit};
 use crate::leases;
 use crate::request::{Author, Refusal};
 use crate::tables::millis;
-use crate::txn::{Compare, Deleted, Item, Lifetime, Step, StepResult, Target, Txn, TxnResult};
+use crate::txn::{Compare, Deleted, Item, Lifetime, PutMode, Step, StepResult, Target, Txn, TxnResult};
 
 /// What each returned item costs beyond its key and value.
 const ITEM_BYTES: usize = 64;
@@ -106,7 +106,9 @@ impl<'a, 'd> Evaluation<'a, 'd> {
         let Compare { keys, relation, target } = compare;
         let (values, count_max) = match *target {
             Target::Value(_) | Target::Number(_) => (Values::Read, u64::MAX),
-            Target::Version(_) | Target::Created(_) | Target::Writes(_) | Target::Lease(_) => (Values::Omit, u64::MAX),
+            Target::Version(_) | Target::Modified(_) | Target::Created(_) | Target::Writes(_) | Target::Lease(_) => {
+                (Values::Omit, u64::MAX)
+            }
             Target::Exists(_) => (Values::Omit, 1),
             Target::KeyCount(count) => (Values::Omit, count.saturating_add(1)),
         };
@@ -122,6 +124,7 @@ impl<'a, 'd> Evaluation<'a, 'd> {
             Target::Value(_)
             | Target::Number(_)
             | Target::Version(_)
+            | Target::Modified(_)
             | Target::Created(_)
             | Target::Writes(_)
             | Target::Lease(_) => all_hold && (count > 0 || holds_for(compare, None)),
@@ -137,13 +140,22 @@ impl<'a, 'd> Evaluation<'a, 'd> {
             Step::Range { keys, limit, order, values, count_only } => {
                 self.range(keys, limit.unwrap_or(u64::MAX), *order, (!count_only).then_some(*values))?
             }
-            Step::Put { key, value, lifetime, previous } => {
-                let found = match previous {
-                    true => self.get(key, Values::Read)?,
-                    false => self.draft.get(Space::User, key, Values::Omit)?,
+            Step::Put { key, value, lifetime, previous, mode } => {
+                let found = match (previous, mode) {
+                    (true, _) | (false, PutMode::KeepValue) => self.get(key, Values::Read)?,
+                    (false, PutMode::Existing) => self.get(key, Values::Omit)?,
+                    (false, PutMode::Any) => self.draft.get(Space::User, key, Values::Omit)?,
+                };
+                let value = match (mode, &found) {
+                    (PutMode::Any, _) | (PutMode::Existing, Some(_)) => value.clone(),
+                    (PutMode::KeepValue, Some(found)) => {
+                        self.count_read(found.value.len())?;
+                        found.value.clone()
+                    }
+                    (_, None) => return Err(Refusal::MissingKey { key: key.clone() }.into()),
                 };
                 let previous = self.returned(key, found.clone().filter(|_| *previous))?;
-                self.put(key, found.as_ref(), value.clone(), *lifetime)?;
+                self.put(key, found.as_ref(), value, *lifetime)?;
                 StepResult::Put { previous }
             }
             Step::Delete { key, previous } => {
@@ -182,9 +194,7 @@ impl<'a, 'd> Evaluation<'a, 'd> {
         if self.keys_visited > TXN_KEYS_MAX {
             return Err(too_much(TXN_KEYS_MAX, "keys in its ranges"));
         }
-        if self.bytes_visited > TXN_READ_BYTES_MAX {
-            return Err(too_much(TXN_READ_BYTES_MAX, "bytes of values to read"));
-        }
+        self.count_read(0)?;
         unread.map_or(Ok(()), |_| Err(too_much(TXN_PAGES_MAX, "pages of ranges and of recently deleted keys to read")))
     }
 
@@ -277,6 +287,14 @@ impl<'a, 'd> Evaluation<'a, 'd> {
         items.collect()
     }
 
+    fn count_read(&mut self, bytes: usize) -> Result<(), Halt> {
+        self.bytes_visited += bytes;
+        if self.bytes_visited > TXN_READ_BYTES_MAX {
+            return Err(too_much(TXN_READ_BYTES_MAX, "bytes of values to read"));
+        }
+        Ok(())
+    }
+
     fn count_result(&mut self, bytes: usize) -> Result<(), Halt> {
         self.result_bytes += bytes;
         if self.result_bytes > TXN_RESULT_BYTES_MAX {
@@ -306,6 +324,7 @@ fn holds_for(Compare { relation, target, .. }: &Compare, entry: Option<&ScanEntr
             let ordered = |version: Position| (version.timeline, version.lsn);
             relation.holds(&ordered(entry.map(|entry| entry.version).unwrap_or_default()), &ordered(*target))
         }
+        Target::Modified(lsn) => relation.holds(&entry.map_or(Lsn::INVALID, |entry| entry.version.lsn), lsn),
         Target::Created(lsn) => relation.holds(&entry.map_or(Lsn::INVALID, |entry| entry.meta.created), lsn),
         Target::Writes(writes) => relation.holds(&entry.map_or(0, |entry| entry.meta.writes), writes),
         Target::Lease(lease) => {

@@ -11,6 +11,7 @@ use understudy_types::{DurabilityLevel, GlobalId, LeaseId, Lsn, ReplicationName,
 use crate::commit::Committed;
 use crate::merge::Merge;
 use crate::observe::TraceContext;
+use crate::revisions::StoredRevisions;
 use crate::slots::{Lost, SlotAction};
 use crate::subscriptions::SubscriptionAction;
 use crate::txn::{Txn, TxnResult, TxnSize};
@@ -57,6 +58,8 @@ pub enum Action {
         keys: Arc<[Bytes]>,
         written: Lsn,
     },
+    /// Stores each of the numbers that is higher than the stored one. May write nothing.
+    Revisions(StoredRevisions),
 }
 
 impl Action {
@@ -70,7 +73,8 @@ impl Action {
             | Self::Slot(..)
             | Self::Subscription(..)
             | Self::Merge(_)
-            | Self::Sweep { .. } => None,
+            | Self::Sweep { .. }
+            | Self::Revisions(_) => None,
         }
     }
 
@@ -87,13 +91,15 @@ impl Action {
             Self::Txn(_) | Self::Grant { .. } | Self::Prepare { .. } | Self::Merge(_) => true,
             Self::Slot(_, action) => matches!(**action, SlotAction::Create { .. }),
             Self::Subscription(_, action) => matches!(**action, SubscriptionAction::Create { .. }),
-            Self::KeepAlive(_) | Self::Revoke(_) | Self::Finish { .. } | Self::Sweep { .. } => false,
+            Self::KeepAlive(_) | Self::Revoke(_) | Self::Finish { .. } | Self::Sweep { .. } | Self::Revisions(_) => {
+                false
+            }
         }
     }
 
     /// Whether it leaves no record if it has nothing to write.
     pub(crate) fn may_be_unwritten(&self) -> bool {
-        matches!(self, Self::KeepAlive(_) | Self::Slot(..) | Self::Sweep { .. })
+        matches!(self, Self::KeepAlive(_) | Self::Slot(..) | Self::Sweep { .. } | Self::Revisions(_))
     }
 
     /// Whether it gets in while the queue is full. A flood of commits must neither end a lease nor keep locks held.
@@ -162,6 +168,8 @@ pub enum Refusal {
     /// The evaluation ended at the limit, so the whole size is not known.
     #[error("the transaction has more than {max} {unit}")]
     TooMuch { max: usize, unit: &'static str },
+    #[error("a put needs a key that does not exist")]
+    MissingKey { key: Bytes },
     #[error("the value of an incremented key is not a number")]
     NotANumber { key: Bytes },
     #[error("{value} + {by} exceeds 64 bits")]

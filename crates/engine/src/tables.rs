@@ -15,6 +15,7 @@
 //! | 9 progress | subscription | see [`crate::Progress`] |
 //! | 10 conflicts | subscription, number modulo `CONFLICTS_MAX` | see [`crate::Conflict`] |
 //! | 11 deletions | key | its [stamp](crate::stamps): time (8), origin or 0 (8), seen (8) |
+//! | 12 revisions | 0 for the raise, 1 for the compaction | see [`crate::StoredRevisions`], 8 bytes |
 
 use std::time::Duration;
 
@@ -35,12 +36,15 @@ pub(crate) const SWEPT: u8 = 8;
 const PROGRESS: u8 = 9;
 const CONFLICTS: u8 = 10;
 const DELETIONS: u8 = 11;
+pub(crate) const REVISIONS: u8 = 12;
 
 const DUE_KEY: u8 = 0;
 const DUE_LEASE: u8 = 1;
 
 pub(crate) const CLOCK_KEY: Bytes = Bytes::from_static(&[CLOCK]);
 pub(crate) const SWEPT_KEY: Bytes = Bytes::from_static(&[SWEPT]);
+pub(crate) const RAISED_KEY: Bytes = Bytes::from_static(&[REVISIONS, 0]);
+pub(crate) const COMPACTED_KEY: Bytes = Bytes::from_static(&[REVISIONS, 1]);
 
 /// Rounds up, so that nothing expires early.
 pub(crate) fn millis(duration: Duration) -> u64 {
@@ -142,8 +146,9 @@ pub(crate) fn named_key(table: u8, name: &ReplicationName) -> Bytes {
 }
 
 /// The tables of which the [catalog](crate::Catalog) is a copy.
-pub(crate) fn catalog() -> KeyRange {
-    KeyRange { start: Bytes::from_static(&[SLOTS]), end: Some(Bytes::from_static(&[PROGRESS])) }
+pub(crate) fn catalog() -> [KeyRange; 2] {
+    let replication = KeyRange { start: Bytes::from_static(&[SLOTS]), end: Some(Bytes::from_static(&[PROGRESS])) };
+    [replication, KeyRange::prefix(Bytes::from_static(&[REVISIONS]))]
 }
 
 pub(crate) fn progress_key(id: SubscriptionId) -> Bytes {

@@ -60,6 +60,8 @@ pub enum Target {
     Number(i64),
     /// Ordered by timeline, and then by LSN.
     Version(Position),
+    /// The LSN of the version alone.
+    Modified(Lsn),
     Created(Lsn),
     Writes(u64),
     /// Zero for a key without a lease.
@@ -81,6 +83,16 @@ pub enum Lifetime {
     Unchanged,
 }
 
+/// What a put needs of its key. The numbers are part of the digests that stores keep.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PutMode {
+    Any = 0,
+    /// The whole transaction is refused if the key does not exist.
+    Existing = 1,
+    /// Like `Existing`, and the key keeps its value.
+    KeepValue = 2,
+}
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
     Get {
@@ -98,6 +110,7 @@ pub enum Step {
         value: Bytes,
         lifetime: Lifetime,
         previous: bool,
+        mode: PutMode,
     },
     Delete {
         key: Bytes,
@@ -127,7 +140,8 @@ impl Step {
 
     /// A put that never expires, and returns nothing.
     pub fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
-        Self::Put { key: key.into(), value: value.into(), lifetime: Lifetime::Unlimited, previous: false }
+        let (key, value) = (key.into(), value.into());
+        Self::Put { key, value, lifetime: Lifetime::Unlimited, previous: false, mode: PutMode::Any }
     }
 
     /// Nested steps do not count.
@@ -159,7 +173,9 @@ impl Txn {
     /// Whether the answer depends on the data, so that it must wait until no failover can change it (INV-VISIBLE).
     pub(crate) fn tells_of_data(&self) -> bool {
         let is_blind = |step: &Step| match step {
-            Step::Put { lifetime, previous, .. } => !previous && !matches!(lifetime, Lifetime::Lease(_)),
+            Step::Put { lifetime, previous, mode, .. } => {
+                !previous && *mode == PutMode::Any && !matches!(lifetime, Lifetime::Lease(_))
+            }
             Step::Get { .. }
             | Step::Range { .. }
             | Step::Delete { .. }

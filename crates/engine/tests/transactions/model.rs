@@ -9,7 +9,8 @@ use bytes::Bytes;
 use proptest::collection::vec;
 use proptest::prelude::*;
 use understudy_engine::{
-    Action, CommitError, Compare, Deleted, Item, Lifetime, Output, Relation, Step, StepResult, Target, Txn, TxnResult,
+    Action, CommitError, Compare, Deleted, Item, Lifetime, Output, PutMode, Relation, Step, StepResult, Target, Txn,
+    TxnResult,
 };
 use understudy_store::{KeyRange, Order, PageLimit, Scan, Values};
 use understudy_types::{Lsn, Position, RequestId, TimelineId};
@@ -39,6 +40,7 @@ impl Model {
                 let found = item.map(|item| item.version).unwrap_or_default();
                 Some(found.timeline.cmp(&target.timeline).then(found.lsn.cmp(&target.lsn)))
             }
+            Target::Modified(lsn) => Some(item.map_or(Lsn::INVALID, |item| item.version.lsn).cmp(lsn)),
             Target::Created(lsn) => Some(item.map_or(Lsn::INVALID, |item| item.meta.created).cmp(lsn)),
             Target::Writes(writes) => Some(item.map_or(0, |item| item.meta.writes).cmp(writes)),
             Target::Lease(lease) => Some(0.cmp(&lease.get())),
@@ -84,8 +86,13 @@ impl Model {
                 items.retain(|_| !count_only);
                 StepResult::Range { items, count, more }
             }
-            Step::Put { key, value, lifetime, previous } => {
-                StepResult::Put { previous: self.put(key, value.clone(), *lifetime, at).filter(|_| *previous) }
+            Step::Put { key, value, lifetime, previous, mode } => {
+                let value = match mode {
+                    PutMode::Any => value.clone(),
+                    PutMode::Existing => self.0.get(key).map(|_| value.clone())?,
+                    PutMode::KeepValue => self.0.get(key)?.value.clone(),
+                };
+                StepResult::Put { previous: self.put(key, value, *lifetime, at).filter(|_| *previous) }
             }
             Step::Delete { key, previous } => {
                 let found = self.0.remove(key);
@@ -151,6 +158,7 @@ fn compare() -> impl Strategy<Value = Compare> {
         value().prop_map(Target::Value),
         (-2_i64..3).prop_map(Target::Number),
         (0_u32..3, lsn()).prop_map(|(timeline, lsn)| Target::Version(Position::new(TimelineId::new(timeline), lsn))),
+        lsn().prop_map(Target::Modified),
         lsn().prop_map(Target::Created),
         (0_u64..4).prop_map(Target::Writes),
         any::<bool>().prop_map(Target::Exists),
@@ -172,6 +180,7 @@ fn txn() -> impl Strategy<Value = Txn> {
     let (limit, ttl) = (|| proptest::option::of(1_u64..4), || (1_u64..4).prop_map(Duration::from_secs));
     let lifetime = prop_oneof![Just(Lifetime::Unlimited), Just(Lifetime::Unchanged), ttl().prop_map(Lifetime::Ttl)];
     let by = prop_oneof![20 => -3_i64..4, 1 => Just(i64::MAX)];
+    let mode = prop_oneof![20 => Just(PutMode::Any), 1 => Just(PutMode::Existing), 1 => Just(PutMode::KeepValue)];
     let step = prop_oneof![
         2 => key().prop_map(|key| Step::Get { key }),
         4 => (keys(), limit(), any::<[bool; 3]>()).prop_map(|(keys, limit, [reverse, keys_only, count_only])| Step::Range {
@@ -181,8 +190,8 @@ fn txn() -> impl Strategy<Value = Txn> {
             values: if keys_only { Values::Omit } else { Values::Read },
             count_only,
         }),
-        8 => (key(), value(), lifetime, any::<bool>())
-            .prop_map(|(key, value, lifetime, previous)| Step::Put { key, value, lifetime, previous }),
+        8 => (key(), value(), lifetime, any::<bool>(), mode)
+            .prop_map(|(key, value, lifetime, previous, mode)| Step::Put { key, value, lifetime, previous, mode }),
         2 => (key(), any::<bool>()).prop_map(|(key, previous)| Step::Delete { key, previous }),
         1 => (keys(), limit(), any::<bool>()).prop_map(|(keys, limit, previous)| Step::DeleteRange { keys, limit, previous }),
         2 => (key(), by, proptest::option::of(ttl())).prop_map(|(key, by, ttl)| Step::Increment { key, by, ttl }),

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use understudy_engine::{
-    Action, Author, Clock, CommitError, Engine, Executed, Item, Lifetime, Output, Refusal, Request, Step, StepResult,
-    SystemClock, Txn,
+    Action, Author, Clock, CommitError, Engine, Executed, Item, Lifetime, Output, PutMode, Refusal, Request, Step,
+    StepResult, SystemClock, Txn,
 };
 use understudy_types::{DurabilityLevel, Lsn, RequestId, SystemId, WatchExt};
 
@@ -131,7 +131,7 @@ pub fn steps(then: Vec<Step>) -> Txn {
 }
 
 pub fn put_for(key: &str, lifetime: Lifetime) -> Step {
-    Step::Put { key: Bytes::from(key.to_owned()), value: "1".into(), lifetime, previous: false }
+    Step::Put { key: Bytes::from(key.to_owned()), value: "1".into(), lifetime, previous: false, mode: PutMode::Any }
 }
 
 pub fn ttl_ms(ms: u64) -> Lifetime {

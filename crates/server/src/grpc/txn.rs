@@ -6,7 +6,7 @@ use bytes::Bytes;
 use understudy_api::error::{RESULTS_EXPIRED, RpcError};
 use understudy_api::{convert, v1};
 use understudy_database::txn::{TxnAnswer, WriteOptions};
-use understudy_engine::{Compare, Deleted, Item, Lifetime, Relation, Step, StepResult, Target, Txn};
+use understudy_engine::{Compare, Deleted, Item, Lifetime, PutMode, Relation, Step, StepResult, Target, Txn};
 use understudy_member::view::NodeView;
 use understudy_rules::access::Caller;
 use understudy_store::{KeyRange, Order, Values};
@@ -91,6 +91,7 @@ fn compare(compare: v1::Compare) -> Result<Compare, RpcError> {
         Some(Wire::Value(value)) => Target::Value(value),
         Some(Wire::Number(number)) => Target::Number(number),
         Some(Wire::Version(version)) => Target::Version(version.into()),
+        Some(Wire::ModifiedLsn(lsn)) => Target::Modified(Lsn::new(lsn)),
         Some(Wire::CreatedLsn(lsn)) => Target::Created(Lsn::new(lsn)),
         Some(Wire::WriteCount(count)) => Target::Writes(count),
         Some(Wire::Lease(lease)) => Target::Lease(LeaseId::new(lease)),
@@ -98,7 +99,7 @@ fn compare(compare: v1::Compare) -> Result<Compare, RpcError> {
         Some(Wire::KeyCount(count)) => Target::KeyCount(count),
         None => {
             return Err(RpcError::invalid_argument(
-                "a compare has no target; set value, number, version, created_lsn, write_count, lease, exists or key_count",
+                "a compare has no target; set value, number, version, modified_lsn, created_lsn, write_count, lease, exists or key_count",
             ));
         }
     };
@@ -126,7 +127,12 @@ fn step(step: v1::Step) -> Result<Step, RpcError> {
                 Some(Expiry::Ttl(message)) => Lifetime::Ttl(ttl(message, KEY_TTL_MIN)?),
                 Some(Expiry::Lease(lease)) => Lifetime::Lease(LeaseId::new(lease)),
             };
-            Step::Put { key: put.key, value: put.value, lifetime, previous: put.return_previous }
+            let mode = match (put.keep_value, put.must_exist) {
+                (true, _) => PutMode::KeepValue,
+                (false, true) => PutMode::Existing,
+                (false, false) => PutMode::Any,
+            };
+            Step::Put { key: put.key, value: put.value, lifetime, previous: put.return_previous, mode }
         }
         Wire::Delete(delete) => Step::Delete { key: delete.key, previous: delete.return_previous },
         Wire::DeleteRange(step) => {
