@@ -17,6 +17,7 @@
 //! notices a failover. It holds no engine while it waits, because the node may replace its data in the meantime. A node
 //! whose data is not on the history of the cluster refuses every read (INV-VISIBLE).
 
+mod any_node;
 mod rounds;
 mod standby;
 

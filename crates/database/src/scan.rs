@@ -35,7 +35,7 @@ const PAGE_ENTRIES_MAX: usize = 1_000;
 /// Keys and values of a page; one entry may go beyond.
 const PAGE_BYTES_MAX: usize = 256 << 10;
 /// Smaller pages are not counted, so that short scans continue while slow callers hold all room.
-const COUNTED_BYTES_MIN: usize = 8 << 10;
+pub(crate) const COUNTED_BYTES_MIN: usize = 8 << 10;
 /// A caller that takes no page for this long has lost its scan.
 pub const IDLE_MAX: Duration = Duration::from_secs(60);
 
@@ -69,8 +69,8 @@ pub struct Page {
 pub struct Scans {
     slots: Arc<Semaphore>,
     /// One permit for each byte of pages that callers have not taken yet.
-    room: Arc<Semaphore>,
-    bytes_max: usize,
+    pub(crate) room: Arc<Semaphore>,
+    pub(crate) bytes_max: usize,
     store_reads: StoreReads,
 }
 

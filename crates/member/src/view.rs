@@ -226,7 +226,12 @@ impl NodeView {
 
     /// Whether this node takes writes and linearizable reads even if it is not the primary.
     pub fn forwards(&self) -> bool {
-        self.cluster.settings.forward_to_primary && self.is_member && self.recovery.is_none()
+        self.cluster.settings.forward_to_primary && self.can_forward()
+    }
+
+    /// Whether this node has a cluster to whose primary it could pass requests.
+    pub fn can_forward(&self) -> bool {
+        self.is_member && self.recovery.is_none()
     }
 
     /// The level of the caller's commits that do not specify one.

@@ -107,6 +107,9 @@ pub struct Tags {
     /// `recovery_min_apply_delay`; see [`ClusterState::is_delayed`]. Only set together with `no_sync`.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub apply_delay_ms: u64,
+    /// The URL at which the member serves etcd's API; empty if it does not.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub etcd_url: String,
 }
 
 fn is_zero(number: &u64) -> bool {
@@ -146,6 +149,22 @@ pub struct HistoryEntry {
     pub reason: String,
     /// Unix time of the promotion in milliseconds. Only displayed.
     pub time_ms: i64,
+}
+
+/// How the reason of a promotion begins after a restore, and after `recover`. These texts are a stored format.
+pub const RESTORED_FROM: &str = "restored from ";
+pub const RECOVERED_FROM: &str = "recovered from ";
+/// What the reason contains after an accepted loss. This text is a stored format.
+pub(crate) const LOSS_ACCEPTED: &str = "; an operator accepted the loss of commits after ";
+
+impl HistoryEntry {
+    /// Whether clients may have seen commits after the switch LSN, whose LSNs the new timeline uses again. A failover in
+    /// mode `async` does not count.
+    pub fn is_rewind(&self) -> bool {
+        self.reason.starts_with(RESTORED_FROM)
+            || self.reason.starts_with(RECOVERED_FROM)
+            || self.reason.contains(LOSS_ACCEPTED)
+    }
 }
 
 /// An election in progress.

@@ -6,13 +6,13 @@
 use std::fmt;
 
 use chrono::{DateTime, SecondsFormat, Utc};
-use understudy_rules::state::HistoryEntry;
+use understudy_rules::state::{HistoryEntry, RECOVERED_FROM, RESTORED_FROM};
 use understudy_types::{NodeName, Position, SystemId};
 
 use super::{Repository, RepositoryError};
 
-const RESTORED: [&str; 2] = ["restored from ", ", cluster "];
-const RECOVERED: [&str; 2] = ["recovered from ", " after the loss of a majority of cluster "];
+const RESTORED: [&str; 2] = [RESTORED_FROM, ", cluster "];
+const RECOVERED: [&str; 2] = [RECOVERED_FROM, " after the loss of a majority of cluster "];
 
 pub(crate) fn restored_reason(url: &str, parent: SystemId, end: impl fmt::Display) -> String {
     format!("{}{url}{}{parent}, up to {end}", RESTORED[0], RESTORED[1])

@@ -81,7 +81,7 @@ fn next_state(state: &ClusterState, command: &Command) -> Result<ClusterState, R
             let (safe_lsn, node, incarnation, time_ms) = (*safe_lsn, *node, *incarnation, *time_ms);
             let mut reason = state.election.as_ref().map_or_else(String::new, |election| election.reason.clone());
             if *is_lossy {
-                reason += &format!("; an operator accepted the loss of commits after {switch_lsn}");
+                reason += &format!("{}{switch_lsn}", crate::state::LOSS_ACCEPTED);
             }
             promote(state, HistoryEntry { switch, safe_lsn, node, incarnation, reason, time_ms }, sync)
         }

@@ -1,0 +1,251 @@
+//! Reads of a range whose answer is one message, and includes the number of all its keys, as in etcd's API.
+//!
+//! A client that pages through a range gets that number with every page. The last counts are kept, so that each page only
+//! counts the keys between its start and that of an earlier one.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use bytes::Bytes;
+use tokio::sync::OwnedSemaphorePermit;
+use understudy_api::error::{Reason, RpcError};
+use understudy_engine::{Engine, Hold, Item, ItemPage};
+use understudy_rules::access::{Caller, KeyUse};
+use understudy_store::{KeyRange, Order, PageLimit, Scan, Values};
+use understudy_types::{Position, WatchExt};
+
+use crate::Database;
+use crate::access::{For, keys_of};
+use crate::quotas::Quota;
+use crate::scan::{COUNTED_BYTES_MIN, Scans, conflict};
+
+const OPERATION: &str = "the read";
+const PAGE: PageLimit = PageLimit { entries_max: 4_000, bytes_max: 1 << 20 };
+const COUNTS_MAX: usize = 64;
+/// Fewer keys are counted again.
+const COUNT_KEPT_MIN: u64 = 256;
+
+/// A range at one position, of which the caller takes as many pages as it needs.
+pub struct RangeRead<'a> {
+    database: &'a Database,
+    engine: Engine,
+    position: Position,
+    quota: Option<Quota>,
+    history: Option<Hold>,
+    /// What is not read yet.
+    rest: Option<Scan>,
+    keys_read: u64,
+}
+
+impl Database {
+    /// The LSN of `position` must be visible. Its timeline is that of a [`Point`](crate::revisions::Point), and may be later than
+    /// the LSN.
+    pub fn read_range(
+        &self,
+        caller: &Caller,
+        position: Position,
+        keys: KeyRange,
+        (order, values): (Order, Values),
+    ) -> Result<RangeRead<'_>, RpcError> {
+        let key_use = keys.as_single().map_or_else(|| keys_of(&keys), |key| KeyUse::Read(key));
+        let quota = self.guard.admit_read(caller, OPERATION, key_use, For::AnyNode)?;
+        let (engine, rest) = (self.reads.engine(OPERATION)?, Some(Scan { order, values, ..Scan::new(keys, PAGE) }));
+        Ok(RangeRead { database: self, engine, position, quota, history: None, rest, keys_read: 0 })
+    }
+
+    /// Room for one answer, which is empty at first.
+    pub fn room(&self) -> Room<'_> {
+        Room { scans: &self.scans, held: None, kept_bytes: 0 }
+    }
+}
+
+impl RangeRead<'_> {
+    /// The next keys, at most `entries_max`; `None` at the end.
+    pub async fn next_page(&mut self, entries_max: usize) -> Result<Option<Vec<Item>>, RpcError> {
+        let Some(mut scan) = self.rest.take() else { return Ok(None) };
+        scan.limit.entries_max = entries_max.min(PAGE.entries_max);
+        let ItemPage { entries, next } = self.read(&scan).await?;
+        self.keys_read += entries.len() as u64;
+        self.rest = next.map(|next| {
+            scan.continue_at(next);
+            scan
+        });
+        Ok(Some(entries))
+    }
+
+    /// The number of all keys in the range, read or not.
+    pub async fn count(mut self) -> Result<u64, RpcError> {
+        let Some(Scan { range, .. }) = self.rest.take() else { return Ok(self.keys_read) };
+        let counts = &self.database.counts;
+        let count = match counts.take(self.position, &range) {
+            Some((known, excess)) => known.saturating_sub(self.count_in(excess).await?),
+            None => self.count_in(range.clone()).await?,
+        };
+        counts.keep(self.position, &range, count);
+        Ok(self.keys_read + count)
+    }
+
+    async fn count_in(&mut self, keys: KeyRange) -> Result<u64, RpcError> {
+        let (mut scan, mut count) = (Scan { values: Values::Omit, ..Scan::new(keys, PAGE) }, 0);
+        loop {
+            let page = self.read(&scan).await?;
+            count += page.entries.len() as u64;
+            let Some(next) = page.next else { return Ok(count) };
+            scan.continue_at(next);
+        }
+    }
+
+    async fn read(&mut self, scan: &Scan) -> Result<ItemPage, RpcError> {
+        let (position, at, reads) = (self.position, self.position.lsn, &self.database.store_reads);
+        let page = if let Some(key) = scan.range.as_single() {
+            let found = match self.engine.get_cached(key, at) {
+                Some(found) => found,
+                None => {
+                    let (engine, key) = (self.engine.clone(), key.clone());
+                    reads.run(OPERATION, position, move || engine.get(&key, at)).await?
+                }
+            };
+            ItemPage { entries: Vec::from_iter(found), next: None }
+        } else {
+            if self.engine.shutdown_requested().get() {
+                return Err(RpcError::not_ready(OPERATION, "it stops, or replaces the data that is read"));
+            }
+            let (engine, scan) = (self.engine.clone(), scan.clone());
+            let page = reads.run(OPERATION, position, move || engine.scan(&scan, at)).await;
+            page.map_err(|error| conflict::explain(error, OPERATION, self.history.as_ref(), &self.database.view()))?
+        };
+        if page.next.is_some() && self.history.is_none() {
+            self.history = self.engine.hold_history(at);
+        }
+        if let Some(quota) = &self.quota {
+            quota.charge(page.entries.iter().map(|entry| entry.key.len() + entry.value.len()).sum());
+        }
+        Ok(page)
+    }
+}
+
+/// The memory of an answer while it is put together. It comes from the limit for the pages of scans.
+pub struct Room<'a> {
+    scans: &'a Scans,
+    held: Option<OwnedSemaphorePermit>,
+    /// The size of the finished parts.
+    kept_bytes: usize,
+}
+
+impl Room<'_> {
+    /// Makes room for a part that has `bytes` so far.
+    pub fn fit(&mut self, bytes: usize) -> Result<(), RpcError> {
+        let (bytes, max) = (self.kept_bytes + bytes, self.scans.bytes_max);
+        let missing = bytes.saturating_sub(self.held.as_ref().map_or(0, OwnedSemaphorePermit::num_permits));
+        if bytes < COUNTED_BYTES_MIN || missing == 0 {
+            return Ok(());
+        }
+        if bytes > max {
+            let why = format!("the answer has more than {max} bytes; read it in pages, or raise the setting memory");
+            return Err(RpcError::new(Reason::LimitExceeded, why));
+        }
+        let more = Arc::clone(&self.scans.room).try_acquire_many_owned(u32::try_from(missing).unwrap_or(u32::MAX));
+        let more = more.map_err(|_| RpcError::node_busy(OPERATION, max, "bytes of ranges are being read"))?;
+        match &mut self.held {
+            Some(held) => held.merge(more),
+            None => self.held = Some(more),
+        }
+        Ok(())
+    }
+
+    /// Counts a finished part until the room is dropped.
+    pub fn keep(&mut self, bytes: usize) {
+        self.kept_bytes += bytes;
+    }
+}
+
+struct Count {
+    position: Position,
+    keys: KeyRange,
+    count: u64,
+}
+
+/// The newest is last.
+#[derive(Default)]
+pub(crate) struct Counts(Mutex<VecDeque<Count>>);
+
+impl Counts {
+    fn lock(&self) -> MutexGuard<'_, VecDeque<Count>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Removes the count of the smallest range that extends `keys` at one end. Returns it with that extension.
+    fn take(&self, position: Position, keys: &KeyRange) -> Option<(u64, KeyRange)> {
+        let mut counts = self.lock();
+        let at_position = counts.iter().enumerate().filter(|(_, known)| known.position == position);
+        let fitting = at_position.filter_map(|(index, known)| Some((known.count, index, excess(&known.keys, keys)?)));
+        let (count, index, excess) = fitting.min_by_key(|(count, ..)| *count)?;
+        counts.remove(index);
+        Some((count, excess))
+    }
+
+    fn keep(&self, position: Position, keys: &KeyRange, count: u64) {
+        if count < COUNT_KEPT_MIN {
+            return;
+        }
+        // A bound may be a part of the buffer of a large request.
+        let copy = |bound: &Bytes| Bytes::copy_from_slice(bound);
+        let keys = KeyRange { start: copy(&keys.start), end: keys.end.as_ref().map(copy) };
+        let mut counts = self.lock();
+        if counts.len() == COUNTS_MAX {
+            counts.pop_front();
+        }
+        counts.push_back(Count { position, keys, count });
+    }
+}
+
+/// What `outer` has beyond `inner`, if it contains `inner` and shares a bound with it.
+fn excess(outer: &KeyRange, inner: &KeyRange) -> Option<KeyRange> {
+    if inner.is_empty() {
+        return None;
+    }
+    if outer.end == inner.end && outer.start <= inner.start {
+        return Some(KeyRange { start: outer.start.clone(), end: Some(inner.start.clone()) });
+    }
+    let end = inner.end.as_ref().filter(|end| outer.start == inner.start && outer.contains(end))?;
+    Some(KeyRange { start: end.clone(), end: outer.end.clone() })
+}
+
+#[cfg(test)]
+mod tests {
+    use understudy_types::{Lsn, TimelineId};
+
+    use super::*;
+
+    fn keys(start: &'static str, end: &'static str) -> KeyRange {
+        KeyRange { start: start.into(), end: (!end.is_empty()).then(|| end.into()) }
+    }
+
+    #[test]
+    fn a_page_counts_only_the_keys_since_the_nearest_earlier_page() {
+        let (counts, at) = (Counts::default(), Position::new(TimelineId::FIRST, Lsn::new(8)));
+        counts.keep(at, &keys("a", "z"), 9_000);
+        counts.keep(at, &keys("f", "z"), 7_000);
+        counts.keep(at, &keys("p", "z"), 3_000);
+        assert_eq!(counts.take(Position::new(TimelineId::FIRST, Lsn::new(16)), &keys("k", "z")), None);
+        for other in [keys("k", "y"), keys("k", ""), keys("zz", "z"), keys("a", "zz")] {
+            assert_eq!(counts.take(at, &other), None);
+        }
+        assert_eq!(counts.take(at, &keys("k", "z")), Some((7_000, keys("f", "k"))));
+        assert_eq!(counts.take(at, &keys("a", "m")), Some((9_000, keys("m", "z"))));
+    }
+
+    #[test]
+    fn answers_share_a_limit() {
+        let scans = Scans::new(100_000, crate::StoreReads::new(1));
+        let room = || Room { scans: &scans, held: None, kept_bytes: 0 };
+        let (mut first, mut second) = (room(), room());
+        first.fit(40_000).unwrap();
+        first.keep(40_000);
+        first.fit(30_000).unwrap();
+        assert_eq!(first.fit(70_000).unwrap_err().reason, Reason::LimitExceeded);
+        assert_eq!(second.fit(40_000).unwrap_err().reason, Reason::NodeBusy);
+        drop(first);
+        second.fit(100_000).unwrap();
+    }
+}
