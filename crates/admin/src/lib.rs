@@ -37,6 +37,7 @@ use tokio::sync::Semaphore;
 use understudy_api::error::RpcError;
 use understudy_database::Database;
 use understudy_member::node::NodeHandles;
+use understudy_rules::access::Caller;
 use understudy_types::{NameError, NodeName};
 
 use self::permit::Door;
@@ -60,6 +61,7 @@ pub struct Admin {
     server: Arc<dyn ServerSettings>,
     /// Each one takes a connection to the peer port of every member.
     examinations: Semaphore,
+    commands_need_user: bool,
 }
 
 impl Admin {
@@ -69,7 +71,18 @@ impl Admin {
         workers: Workers,
         server: Arc<dyn ServerSettings>,
     ) -> Self {
-        Self { door: Door::of(&node), node, database, workers, server, examinations: Semaphore::new(2) }
+        let (door, examinations) = (Door::of(&node), Semaphore::new(2));
+        Self { door, node, database, workers, server, examinations, commands_need_user: false }
+    }
+
+    /// Hides shell commands and their output while access control is off. It is for a port that is open to more than the operators.
+    #[must_use]
+    pub fn hiding_commands_without_users(self) -> Self {
+        Self { commands_need_user: true, ..self }
+    }
+
+    fn shows_commands(&self, caller: &Caller) -> bool {
+        self.door.shows_commands(caller) && (!self.commands_need_user || self.door.shows_hashes(caller))
     }
 
     pub(crate) fn node(&self) -> &Arc<NodeHandles> {

@@ -77,7 +77,7 @@ impl Admin {
                 return Err(RpcError::invalid_argument(unknown.to_string()));
             }
         }
-        let shows_commands = self.door.shows_commands(caller);
+        let shows_commands = self.shows_commands(caller);
         settings.iter_mut().for_each(|setting| hide_secrets(setting, shows_commands));
         let answered_by = own_name(state, self.node.me.node_id, &self.node.config.name);
         Ok(v1::ShowSettingsResponse { settings, answered_by, generation: state.generation.get() })

@@ -8,7 +8,7 @@ use understudy_backup::base_backup::create::Progress;
 use understudy_engine::Engine;
 use understudy_rules::observation::{NodeReport, StreamState};
 use understudy_rules::state::ClusterState;
-use understudy_types::NodeId;
+use understudy_types::{NodeId, WatchExt};
 
 use crate::node::NodeHandles;
 use crate::view::NodeView;
@@ -24,7 +24,7 @@ pub(crate) fn own(
     let delayed = engine.filter(|_| cluster.is_delayed(node.me.node_id));
     let data_age = delayed.map(|engine| convert::duration_message(engine.delayed_data_age()));
     let backups = node.upstream.backups().into_iter().map(running_backup).collect();
-    encode(&v1::MemberStatus { security: Some(security), data_age, receiver, backups, ..v1::MemberStatus::default() })
+    encode(&v1::MemberStatus { security: Some(security), data_age, receiver, backups, ..node.server_facts.get() })
 }
 
 fn running_backup(Progress { phase, bytes_total, bytes_done, bytes_reused }: Progress) -> v1::RunningBackup {

@@ -263,6 +263,7 @@ impl Node {
             vanished: watch::Sender::new(None),
             archiver: Ending::with(&stop),
             problems: Default::default(),
+            server_facts: Default::default(),
             stop,
             stop_serving,
         });

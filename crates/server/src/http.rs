@@ -1,37 +1,41 @@
-//! The HTTP port for metrics and probes.
+//! The HTTP port for metrics, probes and the console.
 //!
 //! | path | response |
 //! |---|---|
 //! | `/metrics` | Prometheus' text format; with access control, only for monitors |
 //! | `/liveness` | 200 as long as the process answers |
+//! | `/console/...` | the page for operators, and its calls: see [`console`] |
+//! | `/` | leads a browser to the console |
 //! | all others | 200, or 503 with a reason: see [`crate::probes`] |
 //!
 //! This is a separate port, so that a firewall can hide it from clients. Each connection is cheap and short: at most
 //! [`CONNECTIONS_MAX`] are open, each carries one request with at most [`HEADER_BYTES_MAX`] of headers, and everything
-//! ends within [`CONNECTION_TIMEOUT`]. Request bodies are not read, and no request changes anything.
+//! ends within [`CONNECTION_TIMEOUT`]. The connections of the console have limits of their own: see `place`.
 
 mod access;
+pub mod console;
+mod place;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::{RawQuery, State};
-use axum::http::{StatusCode, header};
+use axum::http::{HeaderMap, StatusCode, header};
 use axum::middleware::from_fn_with_state;
-use axum::response::{IntoResponse, Response};
+use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::{MethodFilter, MethodRouter, get, on};
 use axum::{Extension, Router};
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 use understudy_admin::access::Logins;
 use understudy_net::listen::Remote;
 use understudy_net::tls::{Accepted, Port, ServerTls};
 use understudy_net::{ByteStream, Listener};
 
+use self::place::{Place, Places};
 use crate::probes::{self, Probe};
 use crate::telemetry::collect::Collector;
 use crate::telemetry::exposition;
@@ -63,9 +67,10 @@ impl HttpPort {
         Self { listener, tls }
     }
 
-    /// Serves in the background until `stop`.
-    pub fn serve(self, collector: Collector, logins: Arc<Logins>, stop: CancellationToken) {
+    /// Serves in the background until `stop`. `console` is the result of [`console::start`].
+    pub fn serve(self, collector: Collector, logins: Arc<Logins>, console: Router, stop: CancellationToken) {
         let router = Router::new()
+            .route("/", on(PROBE_METHODS, root))
             .route("/metrics", get(metrics).route_layer(from_fn_with_state(logins, access::monitors_only)))
             .route("/liveness", on(PROBE_METHODS, liveness))
             .route("/health", probe_route(Probe::Health))
@@ -75,7 +80,8 @@ impl HttpPort {
             .route("/read-write", probe_route(Probe::Primary))
             .route("/replica", lag_probe_route(|lag_bytes_max| Probe::Replica { lag_bytes_max }))
             .route("/read-only", lag_probe_route(|lag_bytes_max| Probe::ReadOnly { lag_bytes_max }))
-            .with_state(collector.clone());
+            .with_state(collector.clone())
+            .merge(console);
         tokio::spawn(async move {
             tokio::select! {
                 () = stop.cancelled() => {}
@@ -86,17 +92,16 @@ impl HttpPort {
 }
 
 async fn accept(port: &HttpPort, router: &Router, collector: &Collector, stop: &CancellationToken) {
-    let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    let places = Places::new();
     loop {
         match port.listener.accept().await {
-            Ok((stream, address)) => match Arc::clone(&permits).try_acquire_owned() {
-                Ok(permit) => {
-                    let serving = serve_connection(stream, address, port.tls.clone(), router.clone(), permit);
-                    tokio::spawn(
-                        stop.clone().run_until_cancelled_owned(tokio::time::timeout(CONNECTION_TIMEOUT, serving)),
-                    );
+            Ok((stream, address)) => match places.take() {
+                Some(place) => {
+                    let serving =
+                        serve_connection(stream, address, port.tls.clone(), router.clone(), Arc::clone(&place));
+                    tokio::spawn(stop.clone().run_until_cancelled_owned(place.limit(serving)));
                 }
-                Err(_) => collector.instruments().http_refused.increment(),
+                None => collector.instruments().http_refused.increment(),
             },
             Err(error) => {
                 tracing::warn!(%error, "cannot accept a connection on the http port");
@@ -111,7 +116,7 @@ async fn serve_connection(
     address: SocketAddr,
     tls: Option<ServerTls>,
     router: Router,
-    _permit: OwnedSemaphorePermit,
+    place: Arc<Place>,
 ) {
     let Accepted { stream, remote, lacks_tls } = match tls {
         None => Accepted { stream, remote: Remote::plain(address), lacks_tls: false },
@@ -120,14 +125,16 @@ async fn serve_connection(
             Ok(Err(_)) | Err(_) => return,
         },
     };
-    let router = if lacks_tls { Router::new().fallback(needs_tls) } else { router.layer(Extension(remote)) };
+    let router = if lacks_tls { Router::new().fallback(needs_tls) } else { router };
+    // A layer on `router` itself would be copied for each of its routes.
+    let layers = (Extension(remote), from_fn_with_state(place, place::assign));
+    let service = Router::new().fallback_service(router).layer(layers);
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(HEADER_TIMEOUT)
         .max_headers(HEADERS_MAX)
         .max_buf_size(HEADER_BYTES_MAX)
-        .keep_alive(false)
-        .serve_connection(TokioIo::new(stream), TowerToHyperService::new(router));
+        .serve_connection(TokioIo::new(stream), TowerToHyperService::new(service));
     if let Err(error) = connection.await {
         tracing::debug!(%error, "a connection to the http port failed");
     }
@@ -135,6 +142,16 @@ async fn serve_connection(
 
 async fn needs_tls() -> Response {
     json(StatusCode::BAD_REQUEST, &serde_json::json!({ "reason": "this port requires TLS; use https://" }))
+}
+
+/// Only browsers are redirected. In Patroni this path is a probe for the primary, so a load balancer must not take it for a success.
+async fn root(headers: HeaderMap) -> Response {
+    let accepted = headers.get(header::ACCEPT).and_then(|accepted| accepted.to_str().ok());
+    if accepted.is_some_and(|accepted| accepted.contains("text/html")) {
+        return Redirect::temporary(console::PATH).into_response();
+    }
+    let reason = "the console is at /console/, and the probe for the primary at /primary";
+    json(StatusCode::NOT_FOUND, &serde_json::json!({ "reason": reason }))
 }
 
 async fn metrics(State(collector): State<Collector>) -> Response {

@@ -60,7 +60,7 @@ impl Admin {
             others.map(|(id, member)| ask(node.machine.dialer.to_member(&member.name), *id, &member.address, began));
         answers.extend(join_all(asked).await.into_iter().flatten());
         drop(turn);
-        if !self.door.shows_commands(caller) {
+        if !self.shows_commands(caller) {
             answers.iter_mut().for_each(|answer| hide_commands(&mut answer.status));
         }
         let best = answers.iter().max_by_key(|answer| knowledge(&answer.status)).expect("this node has answered");

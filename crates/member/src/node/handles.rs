@@ -65,6 +65,8 @@ pub struct NodeHandles {
     /// The archiver, which finishes the present file.
     pub archiver: Ending,
     pub problems: TaskProblems,
+    /// The [facts](crate::facts) that only the server around this node knows.
+    pub server_facts: watch::Sender<understudy_api::v1::MemberStatus>,
 }
 
 impl NodeHandles {

@@ -78,7 +78,7 @@ fn kind_to_wire(slot: &Slot) -> v1::SlotKind {
     if slot.keys.is_some() { v1::SlotKind::Logical } else { v1::SlotKind::Physical }
 }
 
-fn slot_to_wire(SlotReport { name, slot, status, usage }: SlotReport, now_us: i64) -> v1::Slot {
+pub(crate) fn slot_to_wire(SlotReport { name, slot, status, usage }: SlotReport, now_us: i64) -> v1::Slot {
     let wal_status = match status.wal_status {
         WalStatus::Reserved => v1::WalStatus::Reserved,
         WalStatus::Extended => v1::WalStatus::Extended,

@@ -23,7 +23,7 @@ fn global_id(text: &str) -> Result<GlobalId, RpcError> {
     text.parse().map_err(|error: GlobalIdError| RpcError::invalid_argument(error.to_string()))
 }
 
-fn prepared_to_wire(prepared: PreparedTxn, now_us: i64) -> v1::PreparedTransaction {
+pub(crate) fn prepared_to_wire(prepared: PreparedTxn, now_us: i64) -> v1::PreparedTransaction {
     let age = Duration::from_micros(u64::try_from(now_us.saturating_sub(prepared.time_us)).unwrap_or(0));
     v1::PreparedTransaction {
         global_id: prepared.id.to_string(),

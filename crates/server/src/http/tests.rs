@@ -52,7 +52,10 @@ async fn port() -> Port {
         hot_standby: true,
         tls: None,
     };
-    HttpPort::new(listener, None).serve(Collector::new("a".to_owned(), parts), logins, stop.clone());
+    let console = Router::new()
+        .route("/console/", axum::routing::get(async || "the page"))
+        .route("/console/slow", axum::routing::get(std::future::pending::<()>));
+    HttpPort::new(listener, None).serve(Collector::new("a".to_owned(), parts), logins, console, stop.clone());
     Port { address, telemetry, stop, view, _answers: answers_tx }
 }
 
@@ -135,6 +138,37 @@ async fn idle_connections_are_limited_and_time_out() {
     }
     assert!(get(port.address, "/liveness").await.starts_with("HTTP/1.1 200"));
     port.stop.cancel();
+}
+
+#[tokio::test]
+async fn only_browsers_are_led_from_the_root_to_the_console() {
+    let port = port().await;
+    let answer = send(port.address, b"GET / HTTP/1.1\r\nhost: a\r\naccept: text/html,*/*\r\n\r\n").await;
+    assert!(answer.starts_with("HTTP/1.1 307") && answer.contains("location: /console/\r\n"), "{answer}");
+    let answer = send(port.address, b"OPTIONS / HTTP/1.0\r\nconnection: keep-alive\r\n\r\n").await;
+    assert!(answer.starts_with("HTTP/1.0 404") && answer.contains("connection: close"), "{answer}");
+}
+
+#[tokio::test]
+async fn pages_do_not_take_the_places_of_probes() {
+    let port = port().await;
+    let mut pages = Vec::new();
+    for _ in 0..place::CONSOLE_CONNECTIONS_MAX {
+        let mut page = TcpStream::connect(port.address).await.unwrap();
+        // The second request keeps the connection open.
+        let requests = ["/console/", "/console/slow"].map(|path| format!("GET {path} HTTP/1.1\r\nhost: a\r\n\r\n"));
+        page.write_all(requests[0].as_bytes()).await.unwrap();
+        let mut answer = Vec::new();
+        while !answer.ends_with(b"the page") {
+            assert_ne!(page.read_buf(&mut answer).await.unwrap(), 0, "{}", String::from_utf8_lossy(&answer));
+        }
+        page.write_all(requests[1].as_bytes()).await.unwrap();
+        pages.push(page);
+    }
+    let refused = get(port.address, "/console/").await;
+    assert!(refused.starts_with("HTTP/1.1 503") && refused.contains("too many pages"), "{refused}");
+    assert!(get(port.address, "/liveness").await.starts_with("HTTP/1.1 200"));
+    assert_eq!(port.telemetry.instruments().http_refused.get(), 0);
 }
 
 #[tokio::test]

@@ -1,0 +1,102 @@
+// The backups in the repository, and the moments that a restore can reach.
+
+import { backUp } from "../actions.js";
+import { call } from "../calls.js";
+import { cluster, lastBackup, nearest } from "../cluster.js";
+import { h } from "../dom.js";
+import { bytes, duration, lsn, position, time } from "../format.js";
+import { button, code, dim, empty, note, panel, table } from "../parts.js";
+import { Report } from "../report.js";
+
+// Each answer costs requests to the repository, and a search of the archived WAL.
+const report = new Report(60_000, () => call(nearest(), "backups"));
+/** Changes when a backup begins or ends. */
+let activity = "";
+
+/** @param {StatusResponse} status */
+const running = (status) =>
+  status.members
+    .filter((member) => member.state !== "unreachable")
+    .flatMap((member) => member.backups.map((backup) => ({ node: member.name, ...backup })));
+
+/** @param {ListBackupsResponse["restorable"]} restorable */
+function spans(restorable) {
+  if (restorable?.problem) return note("bad", restorable.problem);
+  if (!restorable?.spans.length) return empty("Nothing can be restored until there is a backup.");
+  return restorable.spans.toReversed().map(({ from_time, until_time, from_lsn, until_lsn, problem }) => {
+    const lengthMs = from_time && until_time ? Math.max(0, Date.parse(until_time) - Date.parse(from_time)) : null;
+    /** @type {(at: Time, atLsn: number) => HTMLElement} */
+    const end = (at, atLsn) => h("div", {}, h("b", {}, time(at)), dim(code(lsn(atLsn))));
+    const bar = h("div.bar", {}, lengthMs ? `any moment in these ${duration(lengthMs)}` : "one moment");
+    return [
+      h("div.span", {}, end(from_time, from_lsn), bar, end(until_time, until_lsn)),
+      problem && note("warn", problem),
+    ];
+  });
+}
+
+/** @param {StatusResponse} status */
+function notes(status) {
+  const last = lastBackup();
+  return [
+    running(status).map(({ node, phase, bytes_done, bytes_total }) =>
+      note("plain", `${node} is making a backup: ${phase}, ${bytes(bytes_done)} of ${bytes(bytes_total)}`),
+    ),
+    last?.problem && note("bad", `The backup has failed at ${time(last.ended_ms)}: ${last.problem}`),
+    last?.id && note("good", `The backup ${last.id} was completed at ${time(last.ended_ms)}.`),
+  ];
+}
+
+/** @type {View} */
+export const backups = {
+  title: "Backups",
+  refresh() {
+    const status = cluster.shown?.overview.status;
+    const now = [status?.archive?.place, status && running(status).length, lastBackup()?.ended_ms].join();
+    if (now === activity) return void report.refresh();
+    activity = now;
+    report.reload();
+  },
+  render({ status, may_change }) {
+    const { archive } = status;
+    const aside = [`As of ${time(report.answeredAt)}`, button("Refresh", () => report.reload())];
+    return report.render(({ url, backups, unreadable, restorable }) => [
+      panel(
+        "What can be restored",
+        aside,
+        spans(restorable),
+        archive?.error && note("bad", `The archive fails: ${archive.error}`),
+        h(
+          "p.dim",
+          {},
+          "Repository ",
+          code(url),
+          archive && ` · ${bytes(archive.waiting_bytes)} of WAL are not archived yet`,
+        ),
+      ),
+      panel(
+        "Backups",
+        may_change && button("Back up now…", () => backUp(url)),
+        notes(status),
+        unreadable.map((why) => note("bad", why)),
+        table(backups.toReversed(), "There is no backup yet.", [
+          ["Backup", (backup) => code(backup.id), "tight"],
+          ["Label", (backup) => backup.label || dim("–")],
+          ["Node", (backup) => backup.node],
+          ["Completed", (backup) => time(backup.end_time), "tight"],
+          ["Position", (backup) => code(position(backup.position)), "tight"],
+          ["Size", (backup) => bytes(backup.bytes), "number"],
+        ]),
+      ),
+      panel(
+        "Restore points",
+        restorable?.partial && "Only the newest WAL was searched",
+        table(restorable?.restore_points.toReversed() ?? [], "No restore point was found.", [
+          ["Name", (point) => point.name],
+          ["Time", (point) => time(point.time), "tight"],
+          ["Position", (point) => code(position(point.position)), "tight"],
+        ]),
+      ),
+    ]);
+  },
+};

@@ -1,0 +1,135 @@
+// Browses the keys with a prefix, a page at a time, and follows their changes.
+
+import { call } from "../calls.js";
+import { nameOf, withData } from "../cluster.js";
+import { h } from "../dom.js";
+import { bytes, cut, duration, fromBase64, number, toBase64, visible } from "../format.js";
+import { button, code, dim, empty, field, panel, table, typed } from "../parts.js";
+import { Report } from "../report.js";
+
+const PREVIEW_BYTES = 120;
+const VALUE_BYTES = 64 * 1024;
+const KEY_CHARS_MAX = 160;
+/** How long a changed key stays marked. */
+const MARK_MS = 3000;
+
+let prefix = "";
+/**
+ * The first key of each page after the first, up to the one that is shown.
+ * @type {string[]}
+ */
+let starts = [];
+/** The key whose value is open; empty if none is. */
+let opened = "";
+
+/** @typedef {Key & { value?: Value, changedAt: number }} Row */
+
+/** @type {Report<{ node: string, rows: Row[], next: string }>} */
+const page = new Report(1000, async () => {
+  const [node, before] = [withData(), page.data?.rows];
+  const { keys, next } = await call(node, "keys", { prefix: toBase64(prefix), start: starts.at(-1) ?? "" }, 6000);
+  /** @type {Row[]} */
+  const rows = keys.map((key) => {
+    const old = before?.find((row) => row.key === key.key);
+    if (old?.version === key.version) return { ...old, ...key };
+    return { ...key, changedAt: before ? Date.now() : 0 };
+  });
+  // An answer ends early after large values. The other rows get theirs in the next turns.
+  const lacking = rows.filter((row) => !row.value).sort((one, other) => one.changedAt - other.changedAt);
+  if (lacking.length > 0) {
+    const { values } = await call(
+      node,
+      "values",
+      { keys: lacking.map((row) => row.key), bytes_max: PREVIEW_BYTES },
+      6000,
+    );
+    lacking.forEach((row, index) => (row.value = values[index] ?? undefined));
+  }
+  return { node, rows, next };
+});
+
+/** @type {Report<{ value: Value | null, text: string }>} */
+const detail = new Report(1000, async () => {
+  const listed = page.data?.rows.find((row) => row.key === opened);
+  if (detail.data && listed && detail.data.value?.version === listed.version) return detail.data;
+  const [value = null] = (await call(withData(), "values", { keys: [opened], bytes_max: VALUE_BYTES }, 6000)).values;
+  return {
+    value,
+    text: fromBase64(value?.beginning ?? "")
+      .split("\n")
+      .map(visible)
+      .join("\n"),
+  };
+});
+
+/** @param {string[]} next */
+function turnTo(next) {
+  [starts, opened] = [next, ""];
+  page.restart();
+}
+
+/** @param {string} key */
+function toggle(key) {
+  opened = opened === key ? "" : key;
+  detail.restart();
+}
+
+function openValue() {
+  const content = detail.render(({ value, text }) => {
+    if (!value) return empty("The key does not exist any more.");
+    const part = value.size > VALUE_BYTES ? `The first ${bytes(VALUE_BYTES)} of ` : "";
+    return [h("pre", { tabindex: 0 }, new Text(text)), dim(`${part}${bytes(value.size)} · version ${value.version}`)];
+  });
+  return h("div.value.stack", { role: "region", "aria-label": "Value" }, content);
+}
+
+/** @param {Row} row */
+function keyCell({ key, changedAt }) {
+  const attributes = { "data-key": key, "aria-expanded": String(key === opened), onclick: () => toggle(key) };
+  const name = code(cut(fromBase64(key), key === opened ? Infinity : KEY_CHARS_MAX));
+  return [h("button.link", attributes, name), Date.now() - changedAt < MARK_MS && h("span.tag", {}, "changed")];
+}
+
+/** @param {Row} row */
+function valueCell({ key, value }) {
+  if (key === opened) return openValue();
+  if (!value) return dim("…");
+  return h("code.preview", {}, fromBase64(value.beginning), value.size > PREVIEW_BYTES && "…");
+}
+
+/** @type {View} */
+export const keys = {
+  title: "Keys",
+  refresh() {
+    void page.refresh();
+    if (opened) void detail.refresh();
+  },
+  render() {
+    const next = page.data?.next;
+    const oninput = (/** @type {Event} */ event) => ((prefix = typed(event)), turnTo([]));
+    return panel(
+      "Keys",
+      page.data && `Follows changes on ${nameOf(page.data.node)}`,
+      h(
+        "div.toolbar",
+        {},
+        field("Prefix", { type: "search", value: prefix, placeholder: "All keys; \\xNN stands for a byte", oninput }),
+        button("Previous", () => turnTo(starts.slice(0, -1)), starts.length === 0),
+        h("button", { "aria-disabled": String(!next), onclick: () => next && turnTo([...starts, next]) }, "Next"),
+      ),
+      h(
+        "div.keys.stack",
+        {},
+        page.render(({ rows }) =>
+          table(rows, prefix ? "No key has this prefix." : "There are no keys.", [
+            ["Key", keyCell],
+            ["Value", valueCell],
+            ["Size", (row) => (row.value ? bytes(row.value.size) : dim("…")), "number"],
+            ["Writes", (row) => number(row.writes), "number"],
+            ["Expires in", (row) => (row.ttl_ms === null ? dim("–") : duration(row.ttl_ms)), "number"],
+          ]),
+        ),
+      ),
+    );
+  },
+};

@@ -1,0 +1,82 @@
+// The first view: what may fail, the topology, the charts, and what has happened last.
+
+import { h } from "../dom.js";
+import { count, duration, list, lsn, number, time } from "../format.js";
+import { code, dim, empty, fact, panel, state } from "../parts.js";
+import { charts } from "./charts.js";
+import { eventTable } from "./history.js";
+import { isLarge, topology } from "./topology.js";
+
+const CANDIDATES_MAX = 4;
+
+/** @param {Overview} overview */
+function facts({ status, timelines }) {
+  const { tolerates_for_writes: forWrites, tolerates_for_data: forData, sync } = status;
+  /** @param {number} nodes */
+  const tolerance = (nodes) => (nodes > 0 ? `Any ${count(nodes, "node")}` : state("warn", "No node"));
+  const since = timelines.at(-1)?.time;
+  const waitsFor = sync.acks === 0 ? "No standby" : `${sync.acks} of ${count(sync.members.length, "standby")}`;
+  return h(
+    "dl.facts",
+    {},
+    fact("May fail now", tolerance(forWrites), "without interrupting writes"),
+    fact("May be lost now", tolerance(forData), "without losing a commit"),
+    fact(
+      "Commits wait for",
+      waitsFor,
+      sync.members.length > 0 ? `sync list: ${list(sync.members, 3)}` : "the sync list is empty",
+    ),
+    fact("Timeline", status.timeline || "–", since ? `since ${time(since)}` : "no primary yet"),
+  );
+}
+
+/** @param {NonNullable<Overview["monitor"]>["explain"]} explain */
+function successors({ summary, candidates }) {
+  const rows = candidates.map(({ name, why_not }) =>
+    h("li", {}, h("b", {}, name), why_not ? dim(why_not) : state("good", "would take over")),
+  );
+  const others = rows.slice(CANDIDATES_MAX);
+  return panel(
+    "Who would take over",
+    null,
+    h("p", {}, summary),
+    h("ul.candidates", {}, rows.slice(0, CANDIDATES_MAX)),
+    others.length > 0 && h("details", {}, h("summary", {}, `${others.length} more`), h("ul.candidates", {}, others)),
+  );
+}
+
+/** @param {WaitingResponse | null} waiting */
+function waits(waiting) {
+  const title = "Who waits for whom";
+  if (!waiting) return panel(title, null, empty("Only the primary knows this, and the page has no answer from it."));
+  /** @param {WaitingResponse["commits"][number]} commit */
+  const row = (commit) =>
+    h(
+      "li",
+      {},
+      h("b", {}, duration(commit.waited_ms)),
+      h("div", {}, commit.why, h("p.dim", {}, "commit ", code(lsn(commit.lsn)), ` at level ${commit.level}`)),
+    );
+  return panel(
+    title,
+    waiting.total > 0 && `${number(waiting.total)} waiting`,
+    waiting.total === 0 && empty("No commit is waiting."),
+    h("ul.candidates", {}, waiting.commits.map(row)),
+  );
+}
+
+/** @type {View} */
+export const overview = {
+  title: "Overview",
+  render(shown) {
+    const { status, monitor } = shown;
+    if (!monitor) return [facts(shown), topology(status), empty("The charts and the events need the role monitor.")];
+    const events = panel("Latest events", h("a", { href: "#history" }, "All events"), eventTable(monitor.events));
+    return [
+      facts(shown),
+      h(isLarge(status) ? "div.view" : "div.split", {}, topology(status), successors(monitor.explain)),
+      charts(),
+      h("div.split", {}, events, waits(monitor.waiting)),
+    ];
+  },
+};
