@@ -2,8 +2,9 @@
 #
 #   docker compose -f docker/compose.yaml up --build -d        builds the image understudy:dev, and starts a, b and c
 #   docker compose -f docker/compose.yaml exec a understudy status
+#   http://127.0.0.1:7481/console/                             the console, in a browser
 #
-# From this machine they are 127.0.0.1:7401, 7402 and 7403, with metrics and probes on 7481, 7482 and 7483; inside the
+# From this machine they are 127.0.0.1:7401, 7402 and 7403, with the console, metrics and probes on 7481, 7482 and 7483; inside the
 # network a:7400, b:7400 and c:7400. The nodes reach each other on port 7500.
 #
 # There is no TLS and there are no users; secure.yaml adds both. To let other machines reach node a, set UNDERSTUDY_PORT_A=7401.
@@ -17,6 +18,7 @@ x-node: &node
   environment:
     # Every node takes every request. This is the first value of a cluster setting: see docs/any-node.md.
     UNDERSTUDY_FORWARD_TO_PRIMARY: "on"
+    UNDERSTUDY_CONSOLE_SHOWS_DATA: ${UNDERSTUDY_CONSOLE_SHOWS_DATA:-false}
 
 # The volumes have the long syntax, because Compose 2 reads "a:/var" as a path on the Windows drive A.
 services:
@@ -32,6 +34,7 @@ services:
         CARGO_BUILD_JOBS: ${CARGO_BUILD_JOBS:-default}
     hostname: a
     command: [server, --name, a, --data-dir, /var/lib/understudy, --listen, "0.0.0.0:7400", --http-listen, "0.0.0.0:7480", --advertise, "a:7400",
+              --http-advertise, "${UNDERSTUDY_HTTP_ADVERTISE_A:-127.0.0.1:7481}",
               --peer-listen, "0.0.0.0:7500", --initial-cluster, "a=a:7500,b=b:7500,c=c:7500"]
     ports: ["${UNDERSTUDY_PORT_A:-127.0.0.1:7401}:7400", "${UNDERSTUDY_HTTP_PORT_A:-127.0.0.1:7481}:7480"]
     volumes: [{type: volume, source: a, target: /var/lib/understudy}]
@@ -39,6 +42,7 @@ services:
     <<: *node
     hostname: b
     command: [server, --name, b, --data-dir, /var/lib/understudy, --listen, "0.0.0.0:7400", --http-listen, "0.0.0.0:7480", --advertise, "b:7400",
+              --http-advertise, "${UNDERSTUDY_HTTP_ADVERTISE_B:-127.0.0.1:7482}",
               --peer-listen, "0.0.0.0:7500", --initial-cluster, "a=a:7500,b=b:7500,c=c:7500"]
     ports: ["${UNDERSTUDY_PORT_B:-127.0.0.1:7402}:7400", "${UNDERSTUDY_HTTP_PORT_B:-127.0.0.1:7482}:7480"]
     volumes: [{type: volume, source: b, target: /var/lib/understudy}]
@@ -46,6 +50,7 @@ services:
     <<: *node
     hostname: c
     command: [server, --name, c, --data-dir, /var/lib/understudy, --listen, "0.0.0.0:7400", --http-listen, "0.0.0.0:7480", --advertise, "c:7400",
+              --http-advertise, "${UNDERSTUDY_HTTP_ADVERTISE_C:-127.0.0.1:7483}",
               --peer-listen, "0.0.0.0:7500", --initial-cluster, "a=a:7500,b=b:7500,c=c:7500"]
     ports: ["${UNDERSTUDY_PORT_C:-127.0.0.1:7403}:7400", "${UNDERSTUDY_HTTP_PORT_C:-127.0.0.1:7483}:7480"]
     volumes: [{type: volume, source: c, target: /var/lib/understudy}]

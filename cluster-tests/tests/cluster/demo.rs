@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use cluster_tests::cluster::WAIT_MAX;
-use cluster_tests::process::{run, server_binary};
+use cluster_tests::process::{FIXED_TIMEOUT, run, server_binary};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, BufReader};
 
 fn understudy(home: &Path, arguments: &[&str]) -> Result<Command> {
     let mut command = Command::new(server_binary()?);
-    command.args(arguments).current_dir(home).env_clear().env("HOME", home);
+    command.args(arguments).current_dir(home).env_clear().env("HOME", home).envs([FIXED_TIMEOUT]);
     Ok(command)
 }
 
@@ -38,6 +38,10 @@ async fn the_demo_fails_over_and_keeps_its_servers() -> Result<()> {
     let report: Value = serde_json::from_slice(&output.stdout)?;
     let endpoints = report["endpoints"][0].as_str().context("an endpoint")?;
     let status = run(&mut understudy(home.path(), &["status", "--endpoints", endpoints])?);
+    let console = report["console"].as_str().unwrap_or_default();
+    let mut curl = Command::new("curl");
+    curl.args(["--silent", "--noproxy", "*", "--header", "content-type: application/json", "--data", "{}"]);
+    let keys = run(curl.arg(format!("{console}api/keys")));
     let kept = processes_in(home.path()).len();
     run(Command::new("sh").args(["-c", text.lines().last().context("the command that stops the servers")?]))?;
     let stopped = async {
@@ -47,6 +51,7 @@ async fn the_demo_fails_over_and_keeps_its_servers() -> Result<()> {
     };
     tokio::time::timeout(WAIT_MAX, stopped).await.context("the servers do not stop")?;
     ensure!(kept == 3 && status?.contains("writable  yes"), "{kept} processes were kept\n{text}");
+    ensure!(text.contains(console) && keys?.contains("\"version\""), "the console shows no keys\n{text}");
     let (acknowledged, last) = (report["acknowledged"].as_u64(), &report["kills"][1]);
     ensure!(acknowledged >= Some(3_000) && report["lost"] == 0 && last["timeline"].as_u64() >= Some(3), "{report}");
     Ok(())

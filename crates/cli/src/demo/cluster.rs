@@ -16,17 +16,20 @@ use super::process::Process;
 use super::{POLL, WAIT_MAX};
 
 pub const NAMES: [&str; 3] = ["n1", "n2", "n3"];
-/// Each node has one port for clients and one for the other nodes.
-const PORTS: usize = 2 * NAMES.len();
+/// Each node has one port for clients, one for the other nodes, and one for its console.
+const PORTS: usize = 3 * NAMES.len();
 /// Below the kernel's ephemeral range, so that no outgoing connection takes the port of a killed server.
 const PORT_RANGE: std::ops::Range<u16> = 7_600..10_000;
 /// Less than the default, because all nodes share one disk.
 const DISK_RESERVE: &str = "16MiB";
 const FORWARD_FLAG: &str = "--forward-to-primary";
+const CONSOLE_FLAG: &str = "--console-shows-data";
 
 struct Node {
     address: String,
     peer_address: String,
+    /// `None` for a binary without the console.
+    http_address: Option<String>,
     /// `None` while the node is killed.
     process: Option<Process>,
 }
@@ -46,16 +49,17 @@ impl Cluster {
     /// Starts the servers, with their data and logs in `dir`. Only servers that `may_stay` can be detached.
     pub async fn start(binary: PathBuf, dir: &Path, may_stay: bool) -> Result<Cluster> {
         let addresses = free_addresses().await?;
-        let (for_clients, for_peers) = addresses.split_at(NAMES.len());
-        let node = |(address, peer_address): (&String, &String)| Node {
-            address: address.clone(),
-            peer_address: peer_address.clone(),
+        let help = tokio::process::Command::new(&binary).args(["server", "--help"]).kill_on_drop(true).output().await;
+        let knows = |flag| help.as_ref().is_ok_and(|help| String::from_utf8_lossy(&help.stdout).contains(flag));
+        let (can_forward, has_console) = (knows(FORWARD_FLAG), knows(CONSOLE_FLAG));
+        let node = |index: usize| Node {
+            address: addresses[index].clone(),
+            peer_address: addresses[NAMES.len() + index].clone(),
+            http_address: has_console.then(|| addresses[2 * NAMES.len() + index].clone()),
             process: None,
         };
-        let nodes = NAMES.map(str::to_owned).into_iter().zip(for_clients.iter().zip(for_peers).map(node)).collect();
-        let client = Client::connect(for_clients, Options::default()).await?;
-        let help = tokio::process::Command::new(&binary).args(["server", "--help"]).kill_on_drop(true).output().await;
-        let can_forward = help.is_ok_and(|help| String::from_utf8_lossy(&help.stdout).contains(FORWARD_FLAG));
+        let nodes = NAMES.iter().enumerate().map(|(index, name)| ((*name).to_owned(), node(index))).collect();
+        let client = Client::connect(&addresses[..NAMES.len()], Options::default()).await?;
         let mut cluster = Cluster { binary, dir: dir.to_owned(), may_stay, can_forward, nodes, client };
         NAMES.iter().try_for_each(|name| cluster.start_node(name))?;
         Ok(cluster)
@@ -76,6 +80,9 @@ impl Cluster {
         arguments.extend(flags.concat().into_iter().map(OsStr::new));
         if self.can_forward {
             arguments.extend([FORWARD_FLAG, "on"].map(OsStr::new));
+        }
+        if let Some(address) = &node.http_address {
+            arguments.extend(["--http-listen", address, CONSOLE_FLAG].map(OsStr::new));
         }
         node.process = Some(Process::start(name, &self.binary, &arguments, &self.dir, self.may_stay)?);
         Ok(())
@@ -124,6 +131,11 @@ impl Cluster {
     /// The addresses for clients, in the order of [`NAMES`].
     pub fn endpoints(&self) -> Vec<String> {
         self.nodes.values().map(|node| node.address.clone()).collect()
+    }
+
+    /// The URL of the first node's console. A page that is open there outlives the node.
+    pub fn console(&self) -> Option<String> {
+        self.nodes.values().find_map(|node| Some(format!("http://{}/console/", node.http_address.as_ref()?)))
     }
 
     pub fn client(&self) -> &Client {

@@ -27,6 +27,9 @@ pub struct Report {
     /// Whether at least one WAL segment was compared on all nodes and all bytes below the safe LSN are equal.
     pub identical_segments: bool,
     pub endpoints: Vec<String>,
+    /// The URL of the console; `None` if the servers have none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub console: Option<String>,
     /// Contains the nodes' data directories and logs.
     pub data_dir: String,
     pub kills: Vec<Kill>,
@@ -42,6 +45,7 @@ impl Report {
             duplicated: verified.wal.duplicated,
             identical_segments: verified.wal.identical(),
             endpoints: cluster.endpoints(),
+            console: cluster.console(),
             data_dir: cluster.dir().display().to_string(),
             kills,
             verified,
@@ -86,6 +90,9 @@ impl Printer {
         ));
         self.item("directory", &cluster.dir().display().to_string());
         self.item("endpoints", &cluster.endpoints().join(","));
+        if let Some(console) = cluster.console() {
+            self.item("console", &console);
+        }
         self.item("source", &input.display().to_string());
         let rate = match args.rate {
             0 => "unlimited".to_owned(),
@@ -164,7 +171,9 @@ impl Printer {
 
     pub fn kept(self, cluster: &Cluster) {
         self.line("");
-        self.line("The servers are still running. Try:");
+        let console = cluster.console().map(|url| format!(" Their console is at {url}")).unwrap_or_default();
+        self.line(&format!("The servers are still running.{console}"));
+        self.line("Try:");
         self.line(&format!("  export UNDERSTUDY_ENDPOINTS={}", cluster.endpoints().join(",")));
         let binary = shell_word(&cluster.binary().to_string_lossy());
         for command in ["status", "history", "scan --prefix pass/1/ --limit 10"] {
@@ -246,6 +255,7 @@ mod tests {
             duplicated: 0,
             identical_segments: true,
             endpoints: vec!["127.0.0.1:1".to_owned()],
+            console: None,
             data_dir: "/data".into(),
             kills: vec![kill],
             verified: Verified::default(),
