@@ -28,16 +28,18 @@ fn lease_of(request_id: RequestId) -> LeaseId {
 }
 
 impl Database {
+    /// The lease gets the id `chosen`, or a new one.
     pub async fn grant_lease(
         &self,
         caller: &Caller,
         request_id: RequestId,
+        chosen: Option<LeaseId>,
         ttl: Duration,
         deadline: Instant,
     ) -> Result<(LeaseId, Position), RpcError> {
         const OPERATION: &str = "the grant of a lease";
         let author = self.guard.admit(caller, OPERATION, Need::Writer, For::Primary, 0)?.author;
-        let lease = lease_of(request_id);
+        let lease = chosen.unwrap_or_else(|| lease_of(request_id));
         let executed = self
             .execute(OPERATION, &author, &Action::Grant { lease, ttl }, with_id(Some(request_id)), deadline)
             .await?;
@@ -99,6 +101,8 @@ impl Database {
     ) -> Result<(Lease, LeaseKeys), RpcError> {
         const OPERATION: &str = "the description of a lease";
         let author = self.guard.admit(caller, OPERATION, Need::Writer, For::Primary, 0)?.author;
+        // Only the primary knows of every keep-alive.
+        self.reads.primary(OPERATION)?;
         let point = self.reads.point(OPERATION, &LATEST, deadline).await?;
         let (engine, at) = (point.engine, point.position.lsn);
         let found = self.store_reads.run(OPERATION, point.position, move || engine.lease(id, &start, at)).await?;

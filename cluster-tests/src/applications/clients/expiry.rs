@@ -59,7 +59,7 @@ impl Client {
     pub(super) async fn lock_forever(mut self) {
         while self.session.should_run() {
             let (value, ttl) = (self.session.value(), self.random.pick(&LEASES));
-            let request = v1::GrantLeaseRequest { request_id: request_id(), ttl: ttl.try_into().ok() };
+            let request = v1::GrantLeaseRequest { request_id: request_id(), ttl: ttl.try_into().ok(), lease: 0 };
             let Ok(grant) = self.insist(request, |node, request| async move { node.grant_lease(request).await }).await
             else {
                 return;

@@ -64,7 +64,7 @@ fn explanation(reason: Reason) -> (&'static str, &'static str) {
             ("The cluster no longer keeps the WAL of the slot.", "drop the slot, and copy the data again")
         }
         Reason::UnknownSubscription => ("No subscription has this name.", "check the name"),
-        Reason::NameInUse => ("Another slot or subscription has this name.", "use another name"),
+        Reason::NameInUse => ("Another slot, subscription or lease has this name or id.", "use another name"),
         Reason::Internal => ("An unexpected failure; the log of the node has more.", "with the same request id"),
     }
 }

@@ -80,7 +80,7 @@ pub enum Reason {
     SlotLost,
     /// No subscription has this name.
     UnknownSubscription,
-    /// Another slot or subscription has this name.
+    /// Another slot or subscription has this name, or another lease this id.
     NameInUse,
     /// An unexpected failure.
     Internal,

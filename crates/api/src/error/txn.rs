@@ -27,6 +27,11 @@ impl RpcError {
         Self::new(Reason::UnknownLease, message).with("lease", lease.get())
     }
 
+    pub fn lease_exists(lease: LeaseId) -> Self {
+        let message = format!("not granted: lease {lease} exists already; use another id, or a new request id");
+        Self::new(Reason::NameInUse, message).with("lease", lease.get())
+    }
+
     pub fn key_locked(key: &[u8], holder: &GlobalId) -> Self {
         let key = escape(key, KEY_CHARS_MAX);
         let message = format!(

@@ -35,7 +35,8 @@ impl v1::leases_server::Leases for LeasesService {
         let (caller, request) = (caller(&request)?, request.into_inner());
         let request_id = convert::request_id(&request.request_id)?.map_or_else(random_request_id, Ok)?;
         let ttl = ttl(request.ttl.unwrap_or_default(), LEASE_TTL_MIN)?;
-        let (lease, position) = self.0.grant_lease(&caller, request_id, ttl, deadline).await?;
+        let chosen = (request.lease != 0).then_some(LeaseId::new(request.lease));
+        let (lease, position) = self.0.grant_lease(&caller, request_id, chosen, ttl, deadline).await?;
         Ok(Response::new(v1::GrantLeaseResponse { lease: lease.get(), position: Some(position.into()) }))
     }
 
