@@ -15,6 +15,7 @@
 //! failover may lose data, the position is then refused as abandoned.
 
 mod dispatcher;
+mod group;
 mod index;
 mod page;
 
@@ -37,6 +38,7 @@ use crate::quotas::paced_bytes;
 use crate::reads::{Consistency, ReadParts};
 use crate::{Database, StoreReads, read_error};
 use dispatcher::{Dispatcher, Subscription, Work};
+pub use group::{Turn, WatchGroup};
 use page::{Batch, PAGE_BYTES, Page};
 
 const OPERATION: &str = "the watch";
@@ -58,6 +60,13 @@ pub enum Event {
     Progress(Position),
     /// The changes of one commit: at least one, and each key once.
     Commit { position: Position, time_us: i64, changes: Vec<Change> },
+}
+
+impl Event {
+    pub fn position(&self) -> Position {
+        let (Self::Progress(position) | Self::Commit { position, .. }) = self;
+        *position
+    }
 }
 
 #[derive(Debug, Clone)]
@@ -183,21 +192,27 @@ impl Watch {
             return Ok(vec![Event::Progress(self.position)]);
         }
         loop {
-            let batch = self.next_batch().await?;
-            if batch.events.is_empty() {
-                self.advance(batch.position);
-                tokio::task::yield_now().await;
-                continue;
+            let events = self.take(None).await?;
+            if !events.is_empty() {
+                return Ok(events);
             }
-            self.check_access()?;
-            self.advance(batch.position);
-            return Ok(batch.events);
+            tokio::task::yield_now().await;
         }
     }
 
-    fn advance(&mut self, position: Position) {
+    /// Waits for work and does one part of it, which may bring no events. Events after `cut` are left for a later call.
+    async fn take(&mut self, cut: Option<Position>) -> Result<Vec<Event>, RpcError> {
+        let Batch { mut events, mut position, .. } = self.next_batch().await?;
+        if let Some(cut) = cut.filter(|cut| cut.lsn < position.lsn) {
+            events.retain(|event| event.position().lsn <= cut.lsn);
+            position = cut;
+        }
+        if !events.is_empty() {
+            self.check_access()?;
+        }
         self.position = position;
         self.subscription.took(position.lsn);
+        Ok(events)
     }
 
     async fn next_batch(&self) -> Result<Batch, RpcError> {

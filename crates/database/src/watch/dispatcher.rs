@@ -3,7 +3,7 @@
 //! It sends nothing and never waits for a watcher. It keeps the newest pages, and notes for each watcher the stretch of
 //! the WAL in which changes wait for it. The task runs only while there are watchers.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::poll_fn;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Poll, Waker};
@@ -45,6 +45,8 @@ struct State {
     pages_bytes: usize,
     index: Index,
     watchers: BTreeMap<WatcherId, Slot>,
+    /// These watchers are woken by the next page, whatever its keys.
+    awaiting_page: BTreeSet<WatcherId>,
     next_id: WatcherId,
 }
 
@@ -77,6 +79,14 @@ pub(super) enum Work {
     Read { after: Position, pages: Vec<Arc<Page>> },
 }
 
+pub(super) enum Readiness {
+    /// [`Subscription::work`] returns at once.
+    HasWork,
+    /// Nothing is left for the watcher up to the cut.
+    AtCut,
+    Waiting,
+}
+
 impl Dispatcher {
     /// Begins at the visible position, and keeps about `pages_bytes_max` of the newest pages.
     pub fn start(engine: Engine, condition: Condition, pages_bytes_max: usize) -> Arc<Self> {
@@ -87,6 +97,7 @@ impl Dispatcher {
             pages_bytes: 0,
             index: Index::default(),
             watchers: BTreeMap::new(),
+            awaiting_page: BTreeSet::new(),
             next_id: 0,
         })));
         let (unused, of_task) = (CancellationToken::new(), Arc::clone(&shared));
@@ -157,6 +168,9 @@ impl Shared {
             slot.unread = Some(Unread { after, until: page.end.lsn });
             wakers.extend(slot.waker.take());
         });
+        for id in std::mem::take(&mut state.awaiting_page) {
+            wakers.extend(state.watchers.get_mut(&id).and_then(|slot| slot.waker.take()));
+        }
         state.dispatched = page.end;
         while state.pages_bytes + page.memory_bytes > pages_bytes_max
             && let Some(oldest) = state.pages.pop_front()
@@ -225,6 +239,30 @@ impl Subscription {
             Poll::Ready(Ok(Work::Read { after, pages: pages_of(&state.pages, after.lsn, unread.until) }))
         })
         .await
+    }
+
+    /// Tells what the watcher can do, given that all changes up to `done` have been taken. If it must wait, `waker` is
+    /// woken when that may have changed. `cut` must be visible.
+    pub fn readiness(&self, done: Lsn, cut: Option<Lsn>, waker: &Waker) -> Readiness {
+        let mut guard = self.dispatcher.shared.lock();
+        let state = &mut *guard;
+        if state.engine.is_err() {
+            return Readiness::HasWork;
+        }
+        let slot = state.watchers.get_mut(&self.id).expect("a slot lives as long as its subscription");
+        slot.unread = slot.unread.filter(|unread| unread.until > done);
+        let clear = slot.unread.map_or(state.dispatched, |unread| unread.after).lsn.max(done);
+        if cut.is_some_and(|cut| clear >= cut) {
+            return Readiness::AtCut;
+        }
+        if slot.is_progress_due || slot.unread.is_some() {
+            return Readiness::HasWork;
+        }
+        slot.waker = Some(waker.clone());
+        if cut.is_some() {
+            state.awaiting_page.insert(self.id);
+        }
+        Readiness::Waiting
     }
 
     /// Notes that all changes up to `done` have been taken, so that later changes begin a stretch of their own.

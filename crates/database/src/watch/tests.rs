@@ -13,6 +13,8 @@ use understudy_types::{DurabilityLevel, Lsn, SegmentSize, WatchExt};
 use super::*;
 use crate::reads::tests::Node;
 
+mod group;
+
 const START: Lsn = Lsn::new(SegmentSize::MIN.get());
 
 /// The boot time stands still until a test moves it, so that no node counts as cut off by chance.
@@ -200,7 +202,7 @@ async fn watches_that_are_resumed_during_writes_have_no_hole_and_no_repeat() {
                     break;
                 }
                 for event in watch.next().await.unwrap() {
-                    let (Event::Progress(position) | Event::Commit { position, .. }) = event;
+                    let position = event.position();
                     seen.extend(matches!(event, Event::Commit { .. }).then_some(position));
                     after = position;
                 }
