@@ -5,6 +5,8 @@
 //! exist are not changed. Packages are installed by `apt-get`, as root or through `sudo`; on other systems the error
 //! lists what to install.
 
+pub mod etcd;
+
 use std::fs::File;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -34,8 +36,9 @@ pub fn for_building() -> Result<()> {
 }
 
 /// Installs what the tests need: rustfmt, clippy, cargo-nextest, Python, HAProxy, Prometheus, lintian, openssl, sslscan, faketime,
-/// and the tools of [`for_networks`].
+/// protoc, and the tools of [`for_networks`].
 pub fn for_testing() -> Result<()> {
+    etcd::protoc()?;
     for (component, subcommand) in [("rustfmt", "fmt"), ("clippy", "clippy")] {
         if !answers_cargo(subcommand) {
             cargo::checked(Command::new("rustup").args(["component", "add", component]).stdout(stderr()))?;
@@ -118,34 +121,51 @@ pub fn for_debootstrap() -> Result<()> {
     if answers("debootstrap", &["--version"]) { Ok(()) } else { install_packages(&["debootstrap"]) }
 }
 
+/// Installs Chromium, Node.js and npm, for the console. Returns the path of Chromium, or `None` if one of them is missing and this
+/// does not run as root.
+pub fn chromium_and_npm() -> Result<Option<PathBuf>> {
+    let missing: Vec<&str> = ["chromium", "npm"].into_iter().filter(|name| !answers(name, &["--version"])).collect();
+    if !missing.is_empty() {
+        if user_id()? != 0 {
+            return Ok(None);
+        }
+        install_packages(&missing)?;
+    }
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    Ok(std::env::split_paths(&path).map(|dir| dir.join("chromium")).find(|file| file.is_file()))
+}
+
 /// Installs grpcurl, for the tests of the documented commands. Returns its path, or `None` without micromamba.
 pub fn grpcurl() -> Result<Option<PathBuf>> {
-    from_conda_forge(&tools_dir(), "grpcurl", "grpcurl")
+    from_conda_forge(&tools_dir(), "grpcurl", &["grpcurl"])
 }
 
 /// Installs MinIO, for the tests of repositories. Returns its path, or `None` without micromamba.
 pub fn minio() -> Result<Option<PathBuf>> {
-    from_conda_forge(&tools_dir(), "minio", "minio-server")
+    from_conda_forge(&tools_dir(), "minio", &["minio-server"])
 }
 
-/// Installs PostgreSQL, with which the benchmark compares subscriptions. Returns its path, or `None` without micromamba.
+/// Installs PostgreSQL, for the benchmarks and for Patroni. Returns its path, or `None` without micromamba.
 pub fn postgres() -> Result<Option<PathBuf>> {
-    // PostgreSQL does not run as root, and other users cannot read root's home directory.
-    let tools = if user_id()? == 0 { PathBuf::from("/var/cache/understudy") } else { tools_dir() };
-    from_conda_forge(&tools, "postgres", "postgresql=18")
+    from_conda_forge(&public_tools_dir()?, "postgres", &["postgresql=18"])
+}
+
+/// PostgreSQL does not run as root, and other users cannot read root's home directory.
+fn public_tools_dir() -> Result<PathBuf> {
+    Ok(if user_id()? == 0 { PathBuf::from("/var/cache/understudy") } else { tools_dir() })
 }
 
 fn tools_dir() -> PathBuf {
     cargo::target_dir().join("tools")
 }
 
-fn from_conda_forge(tools: &Path, binary: &str, package: &str) -> Result<Option<PathBuf>> {
+fn from_conda_forge(tools: &Path, binary: &str, packages: &[&str]) -> Result<Option<PathBuf>> {
     let root = tools.join(binary);
     let path = root.join("bin").join(binary);
     if !path.is_file() && answers("micromamba", &["--version"]) {
         let mut create = Command::new("micromamba");
         create.args(["create", "--yes", "--quiet", "--override-channels", "--channel", "conda-forge", "--prefix"]);
-        cargo::checked(create.arg(&root).arg(package).stdout(stderr()))?;
+        cargo::checked(create.arg(&root).args(packages).stdout(stderr()))?;
     }
     Ok(path.is_file().then_some(path))
 }

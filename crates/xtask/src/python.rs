@@ -12,16 +12,22 @@ const REQUIREMENTS: [&str; 2] = ["requirements-dev.txt", "requirements.txt"];
 
 /// Returns the Python of the virtual environment. Creates the environment if it is missing or has other requirements.
 pub fn interpreter() -> Result<PathBuf> {
-    let python = environment().join("bin/python");
     let read = |name| std::fs::read_to_string(examples().join(name)).with_context(|| format!("cannot read {name}"));
     let wanted = REQUIREMENTS.map(read).into_iter().collect::<Result<String>>()?;
+    install("python3", &environment(), &wanted, &["--requirement", REQUIREMENTS[0]])
+}
+
+/// Creates a virtual environment of the Python `base` in `root`, unless the one there was installed for the same text `wanted`.
+/// Returns its Python.
+pub fn install(base: &str, root: &Path, wanted: &str, pip_arguments: &[&str]) -> Result<PathBuf> {
+    let python = root.join("bin/python");
     // This file is written last, so an interrupted installation is repeated.
-    let installed = environment().join("installed.txt");
+    let installed = root.join("installed.txt");
     if !python.is_file() || !std::fs::read_to_string(&installed).is_ok_and(|text| text == wanted) {
-        let created = cargo::checked(Command::new("python3").args(["-m", "venv", "--clear"]).arg(environment()));
+        let created = cargo::checked(Command::new(base).args(["-m", "venv", "--clear"]).arg(root));
         created.context("cannot create a virtual environment: install python3-venv")?;
-        let options = ["--quiet", "--disable-pip-version-check", "--requirement", REQUIREMENTS[0]];
-        cargo::checked(module(&python, "pip").arg("install").args(options))?;
+        let options = ["install", "--quiet", "--disable-pip-version-check"];
+        cargo::checked(module(&python, "pip").args(options).args(pip_arguments))?;
         std::fs::write(&installed, wanted).with_context(|| format!("cannot write {}", installed.display()))?;
     }
     Ok(python)
