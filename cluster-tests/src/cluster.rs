@@ -95,7 +95,7 @@ pub struct Cluster {
     temporary: Option<tempfile::TempDir>,
     finished: bool,
     /// Connects clients to the nodes.
-    dialer: Dialer,
+    pub(crate) dialer: Dialer,
     /// `None` if the nodes are processes.
     control: Option<Arc<dyn Control>>,
     /// The network of the servers, if it is not loopback. Declared last, so that it is dropped after the servers.

@@ -9,6 +9,7 @@
 //! | [`network`] | a private network for a test, with partitions, packet loss and delay |
 //! | [`disk`] | small file systems for single nodes, which a test can fill up or freeze |
 //! | [`compose`] | the containers of `docker/compose.yaml` |
+//! | [`etcd`] | clusters with etcd ports, and real etcd servers |
 //! | [`requires`] | skips a test if the machine lacks something that it needs |
 //! | [`view`] | the status of all nodes, and whether the cluster is settled |
 //! | [`wait`] | waits for conditions that the status does not show |
@@ -33,6 +34,7 @@ pub mod cluster;
 pub mod comeback;
 pub mod compose;
 pub mod disk;
+pub mod etcd;
 pub mod history;
 pub mod ledger;
 pub mod lines;

@@ -18,7 +18,7 @@ use understudy_api::v1::two_phase_client::TwoPhaseClient;
 use understudy_net::{Dialer, Tuning};
 use understudy_types::Position;
 
-const TUNING: Tuning = Tuning { ping_while_idle: false, ..Tuning::PEER };
+pub(crate) const TUNING: Tuning = Tuning { ping_while_idle: false, ..Tuning::PEER };
 /// A page of a scan holds values of up to 4 MiB.
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
 

@@ -1,0 +1,12 @@
+//! The etcd API: its services, and real programs that were written for etcd.
+
+mod auth;
+mod etcdctl;
+mod import;
+mod kubernetes;
+mod kv;
+mod libraries;
+mod patroni;
+mod port;
+mod program;
+mod watch;
