@@ -3,7 +3,7 @@
 //! The workload records it, and the checker evaluates it. Times are nanoseconds since the start of the recording, on
 //! one clock: all clients of a test run in one process.
 
-use understudy_types::{Lsn, Position, TimelineHistory};
+use understudy_types::{Lsn, Position, TimelineHistory, TimelineId};
 
 use crate::applications::Applications;
 use crate::ledger::Ledger;
@@ -104,6 +104,30 @@ impl Write {
 }
 
 impl History {
+    /// Sets the final timeline history, and completes the positions that lack a timeline because they were revisions. A commit
+    /// that was lost then shows as a wrong value or as a position with two commits.
+    pub fn add_timelines(&mut self, timelines: TimelineHistory) {
+        let complete = |position: &mut Position| {
+            if position.timeline == TimelineId::NONE {
+                let last_byte = Lsn::new(position.lsn.get().saturating_sub(1));
+                position.timeline = timelines.timeline_at(last_byte).unwrap_or_default();
+            }
+        };
+        for write in &mut self.writes {
+            if let WriteOutcome::Acknowledged(acknowledgement) = &mut write.outcome {
+                complete(&mut acknowledgement.position);
+            }
+            if let Expected::Version(position) = &mut write.expected {
+                complete(position);
+            }
+        }
+        for read in &mut self.reads {
+            complete(&mut read.read_position);
+            read.seen.iter_mut().for_each(|(_, position)| complete(position));
+        }
+        self.timelines = timelines;
+    }
+
     /// The highest acknowledged LSN.
     pub fn highest(&self) -> Lsn {
         let acknowledged = self.writes.iter().filter_map(Write::acknowledgement);

@@ -113,7 +113,7 @@ impl Scenario {
             history.ledger.finals.push(accounts(&name, Consistency::Eventual).await?);
         }
         let (timelines, audit) = audit::audit(&cluster, &primary, applied).await?;
-        history.timelines = timelines;
+        history.add_timelines(timelines);
         let verdict = Verdict::of(history, audit, wal_may_be_removed);
         if verdict.violations.is_empty() {
             cluster.finish().await?;

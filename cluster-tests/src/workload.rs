@@ -9,6 +9,7 @@
 //! | transfer client | moves money between two accounts ([`crate::transfers`]) |
 //! | scan client | reads all accounts; one client uses the primary, and there is one more per node |
 //! | applications | transactions, watches, expiry, locks and two-phase commit ([`crate::applications`]) |
+//! | etcd clients | a writer, an incrementer and a watcher that use the etcd API ([`Load::etcd`]) |
 //! | pinned client | one of the above that always uses the same node ([`Workload::pin_clients_to`]) |
 //!
 //! A client sends a request to the node that it assumes to be the primary. If there is no response in time, it tries
@@ -16,6 +17,7 @@
 //! client library, because the tests must record exactly when each request was sent and answered. The test of
 //! `understudy demo` covers the library.
 
+mod etcd;
 mod session;
 
 use std::sync::Arc;
@@ -28,6 +30,7 @@ use tokio::time::Instant;
 use understudy_api::v1;
 use understudy_types::{TimelineId, WatchExt};
 
+use self::etcd::EtcdClient;
 pub(crate) use self::session::Session;
 use crate::applications::clients::Clients;
 use crate::cluster::Cluster;
@@ -65,6 +68,8 @@ pub struct Load {
     pub applications: Option<u64>,
     /// Clients move from node to node, as is possible with the setting `forward_to_primary`.
     pub any_node: bool,
+    /// Adds clients of the etcd API. Every node needs an etcd port.
+    pub etcd: bool,
 }
 
 impl Default for Load {
@@ -81,6 +86,7 @@ impl Default for Load {
             pause: Duration::from_millis(3),
             applications: None,
             any_node: false,
+            etcd: false,
         }
     }
 }
@@ -164,6 +170,13 @@ impl Workload {
         self.applications = load
             .applications
             .map(|seed| Clients::start(seed, cluster.is_simulated(), || self.session(cluster, &names)));
+        if load.etcd {
+            let [writer, incrementer, watcher] =
+                [(); 3].map(|()| EtcdClient::new(self.session(cluster, &names), cluster));
+            self.clients.spawn(writer.write_forever(load.clone()));
+            self.clients.spawn(incrementer.increment_forever(load));
+            self.clients.spawn(watcher.watch_forever());
+        }
     }
 
     /// Adds a writer, a reader and a transfer client that only use this node, like clients on the same side of a

@@ -489,3 +489,20 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn revisions_get_their_timelines_and_a_lost_one_is_found() {
+    let violations = |last: Read| {
+        let writes = vec![
+            write((1, 2), "k", "old", acknowledged("a", at(0, 100))),
+            write((3, 4), "k", "new", acknowledged("a", at(0, 120))),
+        ];
+        let reads = vec![read((2, 3), "k", Some(("old", at(0, 100))), at(0, 100))];
+        let mut history = History { writes, reads, finals: vec![last], ..History::default() };
+        history.add_timelines(timelines(&[(1, 10), (2, 100)]));
+        check(&history)
+    };
+    assert_eq!(violations(read((5, 6), "k", Some(("new", at(2, 120))), at(2, 130))), []);
+    let lost = Violation::Lost { value: "new".to_owned(), position: at(2, 120), found: Some(at(1, 100)) };
+    assert!(violations(read((5, 6), "k", Some(("old", at(1, 100))), at(2, 130))).contains(&lost));
+}

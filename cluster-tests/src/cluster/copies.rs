@@ -50,6 +50,7 @@ impl Cluster {
         for (flag, port) in ["--listen", "--peer-listen"].into_iter().zip(ports::free(2)?) {
             launch.set_flag(flag, &format!("{host}:{port}"));
         }
+        launch.remove_flag("--etcd-listen");
         launch.set_flag("--advertise", self.address(name));
         launch.set_flag("--peer-advertise", self.peer_address(name));
         launch.set_flag("--data-dir", &self.snapshot_dir(name).display().to_string());

@@ -69,8 +69,8 @@ pub fn run(options: &soak::Options, seed: u64, time: Duration, settle: Settle) -
     println!("seed {seed}: {}; steps of {step:?}; writes must resume within {} s", plan.text, plan.bound.as_secs());
     let test = async move {
         cluster.start_all()?;
-        // The clients of `applications` take the place of some others, so that a seed stays cheap.
-        let load = plan.load(Load { writers: 3, readers: 1, tellers: 1, ..load(step) });
+        // The clients of `applications` and of the etcd API take the place of some others, so that a seed stays cheap.
+        let load = plan.load(Load { writers: 2, incrementers: 1, readers: 1, tellers: 1, etcd: true, ..load(step) });
         let scenario = Scenario::with_load(cluster, load, SOME).await?;
         let mut report = Report::default();
         let (disks, end) = (BTreeMap::new(), Instant::now() + time);

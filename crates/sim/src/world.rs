@@ -27,6 +27,7 @@ use crate::network::{HostNetwork, Network};
 use crate::settle::Settle;
 
 const CLIENT_PORT: u16 = 7400;
+const ETCD_PORT: u16 = 2379;
 const PEER_PORT: u16 = 7500;
 /// How long a sync takes. Each start of a node finds another speed.
 const SYNC_TIMES_MS: [u64; 4] = [0, 0, 4, 20];
@@ -186,6 +187,8 @@ impl World {
         let node = |(name, address): (String, IpAddr)| {
             let mut flags = self::flags(&options.arguments);
             flags.extend(self::flags(options.node_arguments.get(&name).map_or(&[], Vec::as_slice)));
+            // Scenes expect a fixed timeout, as the tests with real processes do.
+            flags.entry("adaptive_timeout".to_owned()).or_insert_with(|| "off".to_owned());
             let (cluster, value) = if options.joining.contains(&name) { &join } else { &create };
             flags.extend([
                 ((*cluster).to_owned(), value.clone()),
@@ -196,6 +199,7 @@ impl World {
                 ("name".to_owned(), name.clone()),
                 ("data_dir".to_owned(), dir.join(&name).display().to_string()),
                 ("listen".to_owned(), format!("{address}:{CLIENT_PORT}")),
+                ("etcd_listen".to_owned(), format!("{address}:{ETCD_PORT}")),
                 ("peer_listen".to_owned(), format!("{address}:{PEER_PORT}")),
             ]);
             (name, Node::new(flags, address))
