@@ -17,7 +17,7 @@ RUN packages="ca-certificates libstdc++6 tini" \
 USER 10001:10001
 VOLUME /var/lib/understudy
 WORKDIR /var/lib/understudy
-EXPOSE 7400 7480 7500
+EXPOSE 2379 7400 7480 7500
 ENV UNDERSTUDY_ENDPOINTS=127.0.0.1:7400
 # `ping` asks only this node, and succeeds if the node answers: with or without a primary, TLS or users.
 HEALTHCHECK --interval=5s --timeout=4s --start-period=30s --retries=3 CMD ["understudy", "ping"]

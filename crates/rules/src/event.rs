@@ -43,7 +43,8 @@ pub fn describe(before: &ClusterState, after: &ClusterState, command: &Command) 
         Command::DropMember { node, .. } => format!("{} is not a member any more", name(node)),
         Command::SetAddress { node, address, .. } => format!("{} has moved to {address}", name(node)),
         Command::Retag { node, tags, .. } => {
-            let Tags { failover_priority, no_sync, site, upstream, apply_delay_ms, .. } = tags;
+            let Tags { failover_priority, no_sync, site, upstream, apply_delay_ms, etcd_url, .. } = tags;
+            let etcd = if etcd_url.is_empty() { String::new() } else { format!(", etcd's API at {etcd_url}") };
             let site = if site.is_empty() { String::new() } else { format!(" on site {site}") };
             let upstream = upstream.as_ref().map_or_else(String::new, |upstream| format!(", upstream {upstream}"));
             let delay = match *apply_delay_ms {
@@ -51,7 +52,7 @@ pub fn describe(before: &ClusterState, after: &ClusterState, command: &Command) 
                 ms => format!(", recovery_min_apply_delay {}", crate::settings::format_ms(ms)),
             };
             format!(
-                "{}{site} has failover_priority {failover_priority}{upstream}{delay} and no_sync {no_sync}",
+                "{}{site} has failover_priority {failover_priority}{upstream}{delay}{etcd} and no_sync {no_sync}",
                 name(node)
             )
         }

@@ -32,6 +32,7 @@ pub struct MemoryPlan {
     pub other_requests: usize,
     /// The part of `other_requests` that may wait for a position.
     pub waiting_reads: usize,
+    pub etcd_streams: usize,
     pub small_commit_bytes: usize,
     pub small_other_bytes: usize,
     pub large_request_bytes: usize,
@@ -62,6 +63,7 @@ impl MemoryPlan {
             commit_requests: requests(limits::COMMIT_REQUESTS_MAX),
             other_requests: requests(limits::OTHER_REQUESTS_MAX),
             waiting_reads: requests(limits::WAITING_READS_MAX),
+            etcd_streams: requests(limits::ETCD_STREAMS_MAX),
             small_commit_bytes: share(64, 0, limits::SMALL_COMMIT_REQUESTS_BYTES_MAX),
             small_other_bytes: share(128, 0, limits::SMALL_OTHER_REQUESTS_BYTES_MAX),
             large_request_bytes: share(16, 32 * MIB, limits::LARGE_REQUESTS_BYTES_MAX),

@@ -19,6 +19,7 @@ mod tls;
 
 use std::path::PathBuf;
 
+use understudy_net::tls::TlsMode;
 use understudy_rules::settings::{self, SettingError, Settings};
 use understudy_types::limits::MEMBERS_MAX;
 use understudy_types::text::shown;
@@ -162,12 +163,20 @@ pub const RELOADED: [&str; 5] = ["failover_priority", "no_sync", "upstream", "re
 impl ServerConfig {
     /// Checks the rules that involve several settings. Returns the first violation.
     fn check(&self) -> Result<(), ConfigError> {
-        for (name, address) in [("advertise", &self.advertise), ("peer_advertise", &self.peer_advertise)] {
+        if self.etcd_listen.is_none() && !self.etcd_advertise.is_empty() {
+            return Err(ConfigError::Alone { name: "etcd_advertise", needs: "etcd_listen" });
+        }
+        let etcd = self.etcd_listen.as_ref().map(|_| ("etcd_advertise", &self.etcd_advertise));
+        let advertised = [("advertise", &self.advertise), ("peer_advertise", &self.peer_advertise)];
+        for (name, address) in advertised.into_iter().chain(etcd) {
             parse_address("the advertised address", address)?;
             let host = address.rsplit_once(':').map_or("", |(host, _)| host);
             if matches!(host, "0.0.0.0" | "[::]") {
                 return Err(ConfigError::AdvertiseAny { text: address.clone(), flag: flag(name) });
             }
+        }
+        if matches!(self.http_advertise.rsplit_once(':'), Some(("0.0.0.0" | "[::]", _))) {
+            return Err(ConfigError::AdvertiseAny { text: self.http_advertise.clone(), flag: flag("http_advertise") });
         }
         if !self.join.is_empty() && !self.initial_cluster.is_empty() {
             return Err(ConfigError::JoinAndCreate);
@@ -202,6 +211,15 @@ impl ServerConfig {
             Some((name, _)) if self.standby_of.is_none() => Err(ConfigError::Alone { name, needs: "standby_of" }),
             Some((name, _)) if !self.allow_shell_commands => Err(ConfigError::CommandForbidden { name }),
             Some(_) | None => Ok(()),
+        }
+    }
+
+    /// The URL that the member list of etcd's API shows for this node; empty without an etcd port.
+    pub fn etcd_url(&self) -> String {
+        match (&self.etcd_listen, self.tls_mode) {
+            (None, _) => String::new(),
+            (Some(_), None | Some(TlsMode::Allow)) => format!("http://{}", self.etcd_advertise),
+            (Some(_), Some(TlsMode::Prefer | TlsMode::Require)) => format!("https://{}", self.etcd_advertise),
         }
     }
 

@@ -6,13 +6,15 @@
 //! | [`server`], `stopping`, `systemd`, [`exit`] | start and stop the process |
 //! | [`config`] | the configuration from file, environment and flags |
 //! | [`grpc`] | the gRPC services, thin translations to [`understudy_database`] and [`understudy_admin`] |
+//! | `etcd` | the port for clients of etcd, which translates in the same way |
 //! | `hooks` | runs a command when the role of this node changes |
-//! | [`http`], `probes` | the HTTP port: metrics, and probes for load balancers |
+//! | [`http`], `probes` | the HTTP port: the console, metrics, and probes for load balancers |
 //! | [`telemetry`] | logs, metrics and traces |
 
 mod allocator;
 pub mod config;
 mod credentials;
+mod etcd;
 pub mod exit;
 pub mod grpc;
 mod hooks;

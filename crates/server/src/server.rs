@@ -27,7 +27,7 @@ use crate::config::{ListenAddress, ServerConfig, flag, misspelt_variables};
 use crate::exit;
 use crate::grpc::{self, Health, Ports, Serving};
 use crate::hooks::Hooks;
-use crate::http::HttpPort;
+use crate::http::{HttpPort, console};
 use crate::stopping::stop_in_order;
 use crate::telemetry::collect::{Collector, CollectorParts};
 use crate::telemetry::{self, FilterError, Telemetry};
@@ -119,13 +119,17 @@ impl Server {
             client_places: Arc::new(Places::for_clients(raise_open_files_limit(config.max_connections))),
             peers: bind(&dialer, "peer_listen", &config.peer_listen).await?,
             peer_places: Arc::new(Places::for_peers()),
+            etcd: match &config.etcd_listen {
+                Some(address) => Some(bind(&dialer, "etcd_listen", address).await?),
+                None => None,
+            },
         };
         let http = match &config.http_listen {
             Some(address) => Some(bind(&dialer, "http_listen", address).await?),
             None => None,
         };
         let exposure = Exposure {
-            client_port: is_exposed(&*ports.clients),
+            client_port: is_exposed(&*ports.clients) || ports.etcd.as_deref().is_some_and(is_exposed),
             peer_port: is_exposed(&*ports.peers),
             http_port: http.as_deref().is_some_and(is_exposed),
             allow_open_peer_port: config.allow_open_peer_port,
@@ -149,7 +153,7 @@ impl Server {
         tokio::spawn(run_scheduled_switchovers(Arc::clone(node.handles())));
 
         let logins = Arc::new(Logins::new(node.handles().view.subscribe(), Arc::clone(&node.handles().machine.clock)));
-        if let Some(http) = http {
+        let http = http.map(|port| {
             let parts = CollectorParts {
                 view: node.handles().view.subscribe(),
                 confirmer: node.handles().confirmer.clone(),
@@ -159,15 +163,21 @@ impl Server {
                 backups: backup_state,
                 problems: node.handles().problems.clone(),
                 hot_standby: config.hot_standby,
-                tls,
+                tls: tls.clone(),
             };
-            http.serve(Collector::new(config.name.to_string(), parts), Arc::clone(&logins), stop_serving.clone());
-        }
+            (port, Collector::new(config.name.to_string(), parts), Arc::clone(&logins))
+        });
         let command = Some(config.on_role_change.clone()).filter(|command| !command.is_empty());
         let hooks = Hooks::start(node.handles(), command);
         let (running, config) = watch::channel(Arc::new(config));
         tokio::spawn(reload_settings(Arc::clone(node.handles()), running, reload));
-        let (health, clients, serving) = grpc::spawn(&node, ports, logins, config, &telemetry, &stop_serving).await;
+        let (health, clients, serving, shared) =
+            grpc::spawn(&node, ports, logins, config.clone(), &telemetry, &stop_serving).await;
+        if let Some((port, collector, logins)) = http {
+            let (node, instruments) = (node.handles(), telemetry.instruments());
+            let console = console::start(node, Arc::clone(&logins), shared, config, instruments);
+            port.serve(collector, logins, console, stop_serving.clone());
+        }
         tokio::spawn(stop_in_order(Arc::clone(node.handles()), health.clone(), clients, hooks, signal, stop));
         Ok(Self { node, health, serving, telemetry, stop_serving })
     }
@@ -245,6 +255,7 @@ fn tags(config: &ServerConfig) -> Tags {
         upstream: config.upstream.clone(),
         client_address: config.advertise.clone(),
         site: config.site.clone(),
+        etcd_url: config.etcd_url(),
     }
 }
 

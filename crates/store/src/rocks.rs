@@ -259,7 +259,7 @@ impl Store for RocksStore {
 
     fn size_bytes(&self) -> Result<u64, StoreError> {
         let mut bytes = 0;
-        for name in [DATA, REQUESTS] {
+        for name in [options::DATA, options::REQUESTS] {
             for property in [properties::TOTAL_SST_FILES_SIZE, properties::CUR_SIZE_ALL_MEM_TABLES] {
                 let part = self.db.property_int_value_cf(&self.family(name), property);
                 bytes += part.map_err(self.failed("read its size"))?.unwrap_or(0);

@@ -13,7 +13,7 @@
 //! | 5 | [`Feature::Repairs`] |
 //! | 6 | [`Feature::Cascading`], [`Feature::MovesInElections`] |
 //! | 7 | [`Feature::Marks`], [`Feature::Access`] |
-//! | 8 | [`Feature::Transactions`], [`Feature::Forwarding`], [`Feature::Slots`], [`Feature::StandbySettings`] |
+//! | 8 | [`Feature::Transactions`], [`Feature::Forwarding`], [`Feature::Slots`], [`Feature::StandbySettings`], [`Feature::EtcdUrls`], [`Feature::AdaptiveTimeout`] |
 //!
 //! To add something that older programs cannot read: add a [`Feature`] (with a new version, if a program with the newest
 //! version was released), and write the new kind only after [`ClusterVersion::check`] on the version in the cluster
@@ -58,6 +58,10 @@ pub enum Feature {
     Slots,
     /// Delayed standbys, and the other settings that an older member would ignore.
     StandbySettings,
+    /// The tag that says where a member serves etcd's API.
+    EtcdUrls,
+    /// Voters suspect a silent primary before `primary_timeout`.
+    AdaptiveTimeout,
 }
 
 /// Some member may not be able to read a new format yet.
@@ -117,7 +121,12 @@ impl Feature {
             Self::Repairs => ClusterVersion(5),
             Self::Cascading | Self::MovesInElections => ClusterVersion(6),
             Self::Marks | Self::Access => ClusterVersion(7),
-            Self::Transactions | Self::Forwarding | Self::Slots | Self::StandbySettings => ClusterVersion(8),
+            Self::Transactions
+            | Self::Forwarding
+            | Self::Slots
+            | Self::StandbySettings
+            | Self::EtcdUrls
+            | Self::AdaptiveTimeout => ClusterVersion(8),
         }
     }
 }
@@ -153,6 +162,8 @@ impl fmt::Display for Feature {
             Self::Forwarding => "forwarding",
             Self::Slots => "a slot or subscription",
             Self::StandbySettings => "this setting",
+            Self::EtcdUrls => "the address of an etcd port",
+            Self::AdaptiveTimeout => "adaptive_timeout",
         })
     }
 }

@@ -31,6 +31,9 @@ fn plan(tags: &Tags, me: NodeId, state: &ClusterState) -> Option<Command> {
     if state.version.check(Feature::StandbySettings).is_err() {
         tags.apply_delay_ms = 0;
     }
+    if state.version.check(Feature::EtcdUrls).is_err() {
+        tags.etcd_url.clear();
+    }
     let is_listed = tags.no_sync && state.sync.members.contains(&me);
     let is_too_early = state.election.is_some() && state.version.check(Feature::Repairs).is_err();
     let must_wait = is_too_early || is_listed || prevents_promotion(&tags, me, state);
@@ -129,12 +132,13 @@ mod tests {
     }
 
     #[test]
-    fn site_upstream_and_delay_are_proposed_when_every_member_can_read_them() {
+    fn newer_tags_are_proposed_when_every_member_can_read_them() {
         let mut state = state();
         let tags = Tags {
             site: "east".to_owned(),
             upstream: "b".parse().ok(),
             apply_delay_ms: 1,
+            etcd_url: "http://a:2379".to_owned(),
             ..state.members[&ME].tags.clone()
         };
         assert_eq!(plan(&tags, ME, &state), None);

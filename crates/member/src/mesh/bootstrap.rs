@@ -17,7 +17,7 @@ use understudy_raft::Control;
 use understudy_raft::bootstrap::{Decision, IdentifyAnswer, decide};
 use understudy_rules::command::{Command, Origin, Outcome};
 use understudy_rules::state::{Member, Settings, Tags};
-use understudy_types::{ClusterVersion, NodeId, NodeName, SegmentSize, SystemId, WatchExt, WatchReceiverExt};
+use understudy_types::{ClusterVersion, Feature, NodeId, NodeName, SegmentSize, SystemId, WatchExt, WatchReceiverExt};
 
 /// One round trip for the connection, and one for the call.
 const ATTEMPT_ROUND_TRIPS: u32 = 2;
@@ -71,7 +71,7 @@ struct Answer {
     tags: Tags,
 }
 
-/// Site and upstream are missing, because older members could not read them; [`crate::agent::tags`] adds them.
+/// Site, upstream and the etcd URL are missing, because older members could not read them; [`crate::agent::tags`] adds them.
 pub fn tags_of(answer: &IdentifyResponse) -> Tags {
     Tags {
         failover_priority: answer.failover_priority,
@@ -245,7 +245,9 @@ async fn first_command(
         );
         return None;
     }
-    let Founding { system_id, settings, origin } = founding.clone();
+    let Founding { system_id, mut settings, origin } = founding.clone();
+    // The default must not prevent a cluster with an older member.
+    settings.adaptive_timeout &= version.check(Feature::AdaptiveTimeout).is_ok();
     Some(Command::Bootstrap { system_id, members, segment_size: segment_size?, settings, origin, version })
 }
 

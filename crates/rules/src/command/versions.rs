@@ -24,6 +24,7 @@ impl Command {
             {
                 (present, vec![Feature::StandbySettings])
             }
+            Self::Retag { tags, .. } if !tags.etcd_url.is_empty() => (present, vec![Feature::EtcdUrls]),
             Self::ChangeAccess { change: Change::ChangeUser { default_durability: Some(_), .. }, .. } => {
                 (present, vec![Feature::StandbySettings])
             }
@@ -79,9 +80,10 @@ fn feature_of(standby_names: &str) -> Option<Feature> {
     StandbyNames::parse(standby_names).ok()?.feature()
 }
 
-/// The features of the settings that differ from their defaults.
+/// The features of the settings that differ from what an older program assumes.
 fn features_of(settings: &Settings) -> Vec<Feature> {
-    let changed = SETTINGS.iter().filter(|setting| setting.get(settings) != setting.default());
+    let assumed = Settings::default();
+    let changed = SETTINGS.iter().filter(|setting| setting.get(settings) != setting.get(&assumed));
     changed.filter_map(|setting| setting.feature).chain(feature_of(&settings.synchronous_standby_names)).collect()
 }
 
@@ -130,6 +132,7 @@ mod tests {
         assert!(command.check_version(ClusterVersion::new(7)).is_err());
         assert_eq!(command.check_version(ClusterVersion::new(8)), Ok(()));
         assert_eq!(features_of(&Settings::default()), []);
+        assert_eq!(features_of(&Settings::of_new_cluster()), [Feature::AdaptiveTimeout]);
         let mut stored = serde_json::to_value(Settings::default()).expect("json");
         assert!(stored.as_object_mut().expect("an object").remove("max_slot_wal_keep_size_bytes").is_some());
         assert_eq!(serde_json::from_value::<Settings>(stored).expect("settings"), Settings::default());

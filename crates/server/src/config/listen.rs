@@ -44,6 +44,14 @@ impl ListenAddress {
         Ok(found)
     }
 
+    /// This address as `host:port`. If it stands for every interface, it gets the host of `other`.
+    pub(super) fn on_host_of(&self, other: &str) -> String {
+        match (self, other.rsplit_once(':')) {
+            (Self::Numeric(any), Some((host, _))) if any.ip().is_unspecified() => format!("{host}:{}", any.port()),
+            (Self::Numeric(_) | Self::Named(_), _) => self.to_string(),
+        }
+    }
+
     /// Blocks while it resolves the host. A host without an address counts as beyond loopback.
     pub(super) fn is_beyond_loopback(&self) -> bool {
         let address = match self {

@@ -170,6 +170,9 @@ fn assemble(
                 config.peer_advertise =
                     listed.map_or_else(|| config.peer_listen.to_string(), |(_, address)| address.clone());
             }
+            if let Some(listen) = config.etcd_listen.as_ref().filter(|_| config.etcd_advertise.is_empty()) {
+                config.etcd_advertise = listen.on_host_of(&config.advertise);
+            }
             if config.tls_cert.is_some() {
                 config.tls_mode.get_or_insert(TlsMode::Require);
             }

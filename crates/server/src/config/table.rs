@@ -149,10 +149,29 @@ server_settings! {
     peer_advertise: String = "", Address, "host:port, for example node-1:7500",
         advertised, String::clone;
 
-    /// The address on which the HTTP port for metrics and probes listens; by default there is no HTTP port
+    /// The address on which the HTTP port for the console, metrics and probes listens; by default there is no HTTP port
     http_listen: Option<ListenAddress> = "", Address, "host:port or :port, for example 0.0.0.0:7480",
         |text| optional(text, listen_address),
         |address| address.as_ref().map_or_else(String::new, ToString::to_string);
+
+    /// The address at which browsers reach the HTTP port; by default http_listen, with the host of advertise if that port listens on
+    /// every interface
+    http_advertise: String = "", Address, "host:port, for example node-1:7480",
+        advertised, String::clone;
+
+    /// Whether the console shows keys, values and settings while access control is off, to everybody who reaches the HTTP port
+    console_shows_data: bool = "false", Switch, "true or false",
+        switch, ToString::to_string;
+
+    /// The address on which the port for clients of etcd listens; by default there is no etcd port
+    etcd_listen: Option<ListenAddress> = "", Address, "host:port or :port, for example 0.0.0.0:2379",
+        |text| optional(text, listen_address),
+        |address| address.as_ref().map_or_else(String::new, ToString::to_string);
+
+    /// The address at which clients of etcd reach this node; by default etcd_listen, with the host of advertise if it stands for
+    /// every interface
+    etcd_advertise: String = "", Address, "host:port, for example node-1:2379",
+        advertised, String::clone;
 
     /// Whether this server runs with access control although its peer port listens beyond loopback without requiring TLS, so that
     /// whoever reaches this port bypasses users and roles
@@ -182,7 +201,7 @@ server_settings! {
         |text| optional(text, |text| choose(text, &TlsMode::ALL, TlsMode::as_str).ok_or(None)),
         |mode| mode.map_or_else(String::new, |mode| mode.to_string());
 
-    /// The maximum number of connections of clients; a few more are reserved for operators and health probes
+    /// The maximum number of connections of clients, including those to the etcd port; a few more are reserved for operators and health probes
     max_connections: usize = "2000", Number, "a number from 1 to 100000",
         |text| plain(text).ok().filter(|number: &usize| (1..=100_000).contains(number)).ok_or(None),
         ToString::to_string;
@@ -316,7 +335,7 @@ fn parse_value<T>(
 }
 
 fn parse_cluster_settings(given: &BTreeMap<String, Given>, errors: &mut Vec<ConfigError>) -> Settings {
-    let mut settings = Settings::default();
+    let mut settings = Settings::of_new_cluster();
     for setting in &SETTINGS {
         let Some(given) = given.get(setting.name) else { continue };
         if let Err(error) = setting.set(&mut settings, &given.text) {

@@ -35,6 +35,18 @@ fn addresses_may_be_urls_as_in_etcd() {
 }
 
 #[test]
+fn the_url_of_the_etcd_port_has_a_host_that_clients_can_reach() {
+    let url = |listen: &str| load_with("etcd_listen", listen).expect("valid").etcd_url();
+    assert_eq!([url("http://10.0.0.1:2379"), url(":2379")], ["http://10.0.0.1:2379", "http://127.0.0.1:2379"]);
+    assert_eq!(config().etcd_url(), "");
+    let plain = load_with("etcd_listen", "a:2379").expect("valid");
+    assert_eq!(ServerConfig { tls_mode: Some(TlsMode::Require), ..plain.clone() }.etcd_url(), "https://a:2379");
+    let any = ServerConfig { etcd_advertise: "0.0.0.0:2379".to_owned(), ..plain };
+    assert!(any.check().is_err_and(|error| error.to_string().ends_with("set --etcd-advertise host:port")));
+    assert!(load_with("etcd_advertise", "a:2379").is_err_and(|error| error.to_string().contains("add etcd_listen")));
+}
+
+#[test]
 fn an_unreachable_advertised_address_is_refused() {
     let message = error_after(|c| c.advertise = "0.0.0.0:7401".to_owned());
     assert!(message.contains("set --advertise"), "{message}");

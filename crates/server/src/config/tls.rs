@@ -31,11 +31,12 @@ impl ServerConfig {
 
     /// Reads the files. Returns a warning if clients would refuse the certificate.
     pub(super) fn check_tls_files(&self) -> Result<Option<String>, ConfigError> {
-        Ok(self.load_tls()?.filter(|tls| !tls.is_for(&self.advertise)).map(|_| {
+        let Some(tls) = self.load_tls()? else { return Ok(None) };
+        let mut advertised = [("--advertise", &self.advertise), ("--etcd-advertise", &self.etcd_advertise)].into_iter();
+        Ok(advertised.find(|(_, address)| !address.is_empty() && !tls.is_for(address)).map(|(flag, address)| {
             format!(
-                "the certificate does not name the host of {}, to which clients are sent, so they refuse it; \
-                 add the host to the certificate, or set --advertise",
-                self.advertise
+                "the certificate does not name the host of {address}, to which clients are sent, so they refuse it; \
+                 add the host to the certificate, or set {flag}"
             )
         }))
     }

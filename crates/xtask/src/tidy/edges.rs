@@ -9,13 +9,14 @@ use serde::Deserialize;
 use super::{Findings, Source};
 
 /// The crates of the workspace on which each crate may depend, also in tests.
-const ALLOWED: [(&str, &[&str]); 20] = [
+const ALLOWED: [(&str, &[&str]); 22] = [
     ("types", &[]),
     ("rules", &["types"]),
     ("wal", &["types"]),
     ("store", &["types", "wal"]),
     ("engine", &["types", "wal", "store", "rules"]),
     ("api", &["types"]),
+    ("etcd-api", &[]),
     ("net", &["types", "api"]),
     ("raft", &["types", "rules", "api", "net"]),
     ("replication", &["types", "wal", "store", "rules", "engine", "api", "net"]),
@@ -56,14 +57,16 @@ const ALLOWED: [(&str, &[&str]); 20] = [
             "member",
             "database",
             "admin",
+            "etcd-api",
         ],
     ),
     ("client", &["types", "api", "net"]),
-    ("cli", &["types", "rules", "wal", "api", "net", "client", "backup", "admin", "server"]),
+    ("import", &["types", "api", "etcd-api", "net", "client"]),
+    ("cli", &["types", "rules", "wal", "api", "net", "client", "import", "backup", "admin", "server"]),
     ("sim", &["types", "rules", "wal", "engine", "net", "member", "server", "cluster-tests"]),
     ("xtask", &[]),
-    ("cluster-tests", &["types", "wal", "store", "api", "net", "backup", "client"]),
-    ("benches", &["types", "wal", "store", "rules", "engine", "api", "client", "cluster-tests"]),
+    ("cluster-tests", &["types", "wal", "store", "api", "etcd-api", "net", "backup", "client"]),
+    ("benches", &["types", "wal", "store", "rules", "engine", "api", "etcd-api", "client", "cluster-tests"]),
 ];
 
 /// Libraries on which only the listed crates may depend.
@@ -72,9 +75,9 @@ const FENCED: [(&str, &[&str]); 6] = [
     // The store keeps the data in RocksDB, and raft its log.
     ("rocksdb", &["store", "raft"]),
     // The server encodes the messages of watches itself. The tests compare the descriptors of the API with the released ones.
-    ("prost", &["api", "server", "cluster-tests"]),
+    ("prost", &["api", "etcd-api", "server", "cluster-tests"]),
     ("anyhow", &["cli", "sim", "xtask", "cluster-tests", "benches"]),
-    ("etcd-client", &["benches"]),
+    ("etcd-client", &["benches", "cluster-tests"]),
     ("tokio-postgres", &["benches"]),
 ];
 

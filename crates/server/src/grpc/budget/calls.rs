@@ -22,11 +22,16 @@ pub(super) struct Call {
     pub answer: Answer,
 }
 
+/// The streams of etcd, whose number is limited instead of their requests.
+pub(super) fn has_many_requests(path: &str) -> bool {
+    matches!(path, "/etcdserverpb.Watch/Watch" | "/etcdserverpb.Lease/LeaseKeepAlive")
+}
+
 impl Call {
     /// Keep-alives and the ends of prepared transactions do not count as commits: the commits that fill that limit may
     /// be waiting for them. Nor do the calls that release the WAL of a slot.
     pub(super) fn of(path: &str) -> Self {
-        let (kind, shape, answer) = match path.strip_prefix("/understudy.v1.").unwrap_or_default() {
+        let (kind, shape, answer) = match path.strip_prefix("/understudy.v1.").unwrap_or(path) {
             "Kv/Commit" => (Kind::Commit, Some(Shape::Flat), Answer::Small),
             "Kv/CommitBatch" => (Kind::Commit, Some(Shape::Batch), Answer::Small),
             "Kv/Txn" => (Kind::Commit, Some(Shape::WithTxn(2)), Answer::Txn),
@@ -43,6 +48,18 @@ impl Call {
             }
             "Subscriptions/ListSubscriptions" | "Subscriptions/ListConflicts" => (Kind::Other, None, Answer::Read),
             "Kv/Watch" => (Kind::Other, Some(Shape::Flat), Answer::Watch),
+            "/etcdserverpb.KV/Txn" => (Kind::Commit, Some(Shape::EtcdTxn), Answer::Txn),
+            "/etcdserverpb.KV/Put" | "/etcdserverpb.KV/DeleteRange" => (Kind::Commit, None, Answer::Txn),
+            "/etcdserverpb.Lease/LeaseGrant"
+            | "/etcdserverpb.Lease/LeaseRevoke"
+            | "/v3lockpb.Lock/Unlock"
+            | "/v3electionpb.Election/Proclaim"
+            | "/v3electionpb.Election/Resign" => (Kind::Commit, None, Answer::Small),
+            "/etcdserverpb.KV/Range"
+            | "/etcdserverpb.Lease/LeaseTimeToLive"
+            | "/etcdserverpb.Lease/LeaseLeases"
+            | "/v3electionpb.Election/Leader" => (Kind::Other, None, Answer::Read),
+            "/etcdserverpb.Watch/Watch" | "/v3electionpb.Election/Observe" => (Kind::Other, None, Answer::Watch),
             _ => (Kind::Other, None, Answer::Small),
         };
         Self { kind, shape, answer }

@@ -17,6 +17,9 @@ pub(super) enum Shape {
     WithTxn(u64),
     Txn,
     Step,
+    /// The same two in etcd's API.
+    EtcdTxn,
+    EtcdStep,
 }
 
 impl Shape {
@@ -27,7 +30,9 @@ impl Shape {
             (Self::WithTxn(field), _) if field == number => Some(Self::Txn),
             (Self::Txn, 2 | 3) => Some(Self::Step),
             (Self::Step, 7) => Some(Self::Txn),
-            (Self::Flat | Self::WithTxn(_) | Self::Txn | Self::Step, _) => None,
+            (Self::EtcdTxn, 2 | 3) => Some(Self::EtcdStep),
+            (Self::EtcdStep, 4) => Some(Self::EtcdTxn),
+            (Self::Flat | Self::WithTxn(_) | Self::Txn | Self::Step | Self::EtcdTxn | Self::EtcdStep, _) => None,
         }
     }
 }
@@ -123,7 +128,7 @@ impl Fields {
     fn on_field(&mut self, field: u64, length: usize) -> usize {
         let around = self.inside.last().map_or(self.outermost, |(shape, _)| *shape);
         self.count += 1;
-        self.steps += usize::from(around == Shape::Txn);
+        self.steps += usize::from(matches!(around, Shape::Txn | Shape::EtcdTxn));
         let Some(shape) = around.of_field(field) else { return length };
         // Each level has a transaction and a step.
         if self.inside.len() >= 2 * TXN_DEPTH_MAX {

@@ -322,6 +322,7 @@ fn counted(budget: &Arc<Budget>) -> Counted {
         fields: Some(Fields::new(fields::Shape::Batch)),
         held: Arc::default(),
         message_bytes_max: MESSAGE_BYTES_MAX,
+        too_large: None,
         progress: Progress::Header { seen: 0, length: 0 },
         until: Instant::now(),
         waiting: None,

@@ -1,0 +1,145 @@
+//! The errors of etcd. Its clients recognize an error by the code and the exact text.
+//!
+//! An error of Understudy that etcd does not have keeps its own code and message.
+
+use tonic::{Code, Status};
+use understudy_api::error::{Reason, RpcError, UnknownWhy};
+use understudy_types::limits::{COMMIT_BYTES_MAX, TXN_DEPTH_MAX, TXN_STEPS_MAX, VALUE_BYTES_MAX};
+
+macro_rules! errors {
+    ($($name:ident: $code:ident, $text:literal;)*) => {
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+        pub enum EtcdError {
+            $(#[error($text)] $name,)*
+        }
+
+        impl EtcdError {
+            pub fn code(self) -> Code {
+                match self {
+                    $(Self::$name => Code::$code,)*
+                }
+            }
+        }
+    };
+}
+
+errors! {
+    EmptyKey: InvalidArgument, "etcdserver: key is not provided";
+    KeyNotFound: InvalidArgument, "etcdserver: key not found";
+    ValueProvided: InvalidArgument, "etcdserver: value is provided";
+    LeaseProvided: InvalidArgument, "etcdserver: lease is provided";
+    TooManyOps: InvalidArgument, "etcdserver: too many operations in txn request";
+    DuplicateKey: InvalidArgument, "etcdserver: duplicate key given in txn request";
+    InvalidSortOption: InvalidArgument, "etcdserver: invalid sort option";
+    Compacted: OutOfRange, "etcdserver: mvcc: required revision has been compacted";
+    FutureRevision: OutOfRange, "etcdserver: mvcc: required revision is a future revision";
+    NoSpace: ResourceExhausted, "etcdserver: mvcc: database space exceeded";
+
+    LeaseNotFound: NotFound, "etcdserver: requested lease not found";
+    LeaseExists: FailedPrecondition, "etcdserver: lease already exists";
+    LeaseTtlTooLarge: OutOfRange, "etcdserver: too large lease TTL";
+
+    RequestTooLarge: InvalidArgument, "etcdserver: request is too large";
+    TooManyRequests: ResourceExhausted, "etcdserver: too many requests";
+
+    RootUserMissing: FailedPrecondition, "etcdserver: root user does not exist";
+    RootRoleMissing: FailedPrecondition, "etcdserver: root user does not have root role";
+    UserExists: FailedPrecondition, "etcdserver: user name already exists";
+    UserEmpty: InvalidArgument, "etcdserver: user name is empty";
+    UserNotFound: FailedPrecondition, "etcdserver: user name not found";
+    RoleExists: FailedPrecondition, "etcdserver: role name already exists";
+    RoleNotFound: FailedPrecondition, "etcdserver: role name not found";
+    RoleEmpty: InvalidArgument, "etcdserver: role name is empty";
+    AuthFailed: InvalidArgument, "etcdserver: authentication failed, invalid user ID or password";
+    PermissionNotGiven: InvalidArgument, "etcdserver: permission not given";
+    PermissionDenied: PermissionDenied, "etcdserver: permission denied";
+    RoleNotGranted: FailedPrecondition, "etcdserver: role is not granted to the user";
+    PermissionNotGranted: FailedPrecondition, "etcdserver: permission is not granted to the role";
+    AuthNotEnabled: FailedPrecondition, "etcdserver: authentication is not enabled";
+    InvalidAuthToken: Unauthenticated, "etcdserver: invalid auth token";
+    InvalidAuthManagement: InvalidArgument, "etcdserver: invalid auth management";
+
+    NoLeader: Unavailable, "etcdserver: no leader";
+    NotLeader: FailedPrecondition, "etcdserver: not leader";
+    Stopped: Unavailable, "etcdserver: server stopped";
+    Timeout: Unavailable, "etcdserver: request timed out";
+    TimeoutAfterLeaderFailure: Unavailable, "etcdserver: request timed out, possibly due to previous leader failure";
+    BadLeaderTransferee: FailedPrecondition, "etcdserver: bad leader transferee";
+
+    ElectionNotLeader: Unknown, "election: not leader";
+    ElectionNoLeader: Unknown, "election: no leader";
+    SessionExpired: Unknown, "mutex: session is expired";
+    MissingLeaderKey: Unknown, "\"leader\" field must be provided";
+}
+
+impl From<EtcdError> for Status {
+    fn from(error: EtcdError) -> Self {
+        Status::new(error.code(), error.to_string())
+    }
+}
+
+/// For a call whose job is done in another way. `what` is for example "add members".
+pub fn refused(what: &str, instead: &str) -> Status {
+    Status::unimplemented(format!("Understudy does not {what} through etcd's API; {instead}"))
+}
+
+/// The status that etcd would send in the same situation.
+pub fn translate(error: RpcError) -> Status {
+    counterpart(&error).map_or_else(|| error.into(), Status::from)
+}
+
+/// [`translate`] for an error that is a status already, such as the answer of the primary. Any other status stays as it is.
+pub fn translate_status(status: Status) -> Status {
+    RpcError::from_status(&status).as_ref().and_then(counterpart).map_or(status, Status::from)
+}
+
+fn counterpart(error: &RpcError) -> Option<EtcdError> {
+    Some(match error.reason {
+        Reason::NotPrimary | Reason::NoPrimary | Reason::NotConfirmed | Reason::NotLeader => EtcdError::NoLeader,
+        Reason::CommitOutcomeUnknown if error.get("why") == Some(UnknownWhy::StepDown.as_str()) => {
+            EtcdError::TimeoutAfterLeaderFailure
+        }
+        Reason::CommitOutcomeUnknown | Reason::PositionNotReached | Reason::TooStale => EtcdError::Timeout,
+        Reason::QueueFull | Reason::TooManyReads | Reason::NodeBusy | Reason::RateLimited => EtcdError::TooManyRequests,
+        Reason::NoSpace => EtcdError::NoSpace,
+        Reason::PositionTooOld | Reason::PositionAbandoned => EtcdError::Compacted,
+        Reason::PreconditionFailed => EtcdError::KeyNotFound,
+        Reason::UnknownLease => EtcdError::LeaseNotFound,
+        Reason::NameInUse if error.get("lease").is_some() => EtcdError::LeaseExists,
+        Reason::Unauthenticated => EtcdError::InvalidAuthToken,
+        Reason::PermissionDenied => EtcdError::PermissionDenied,
+        Reason::LimitExceeded => return exceeded(error.get("limit")?.parse().ok()?),
+        Reason::NotReady
+        | Reason::RequestIdReused
+        | Reason::InvalidArgument
+        | Reason::Refused
+        | Reason::WrongCluster
+        | Reason::WrongNode
+        | Reason::ScanExpired
+        | Reason::WalRemoved
+        | Reason::WalDamaged
+        | Reason::NotANumber
+        | Reason::NumberOverflow
+        | Reason::KeyLocked
+        | Reason::GlobalIdInUse
+        | Reason::UnknownGlobalId
+        | Reason::TooManyPrepared
+        | Reason::TooManyWatchers
+        | Reason::UnknownSlot
+        | Reason::SlotActive
+        | Reason::SlotLost
+        | Reason::UnknownSubscription
+        | Reason::NameInUse
+        | Reason::Internal => return None,
+    })
+}
+
+/// etcd limits only the size of a request and its operations. For our other limits, such as the length of a key, its texts would
+/// mislead.
+fn exceeded(limit: usize) -> Option<EtcdError> {
+    match limit {
+        VALUE_BYTES_MAX | COMMIT_BYTES_MAX => Some(EtcdError::RequestTooLarge),
+        TXN_STEPS_MAX | TXN_DEPTH_MAX => Some(EtcdError::TooManyOps),
+        _ => None,
+    }
+}

@@ -1,0 +1,118 @@
+//! Turns the JSON objects in the body of a request into gRPC messages.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{Buf, Bytes};
+use hyper::body::Body as _;
+use prost_reflect::MessageDescriptor;
+use tokio::runtime::Handle;
+use tokio::time::{Instant, timeout, timeout_at};
+use tonic::Status;
+use tonic::body::Body;
+
+use super::json::{self, Scanner};
+use super::{Resources, next_frame};
+use crate::etcd::error::{EtcdError, translate};
+use crate::etcd::methods::{Kind, Method};
+use crate::etcd::{OPEN_BYTES_MAX, REQUEST_BYTES_MAX, STREAM_BYTES_MAX};
+
+/// The time within which an object must arrive once it has begun, and for which the rest of a body is discarded.
+const ARRIVAL_MAX: Duration = Duration::from_secs(10);
+
+/// A call with one request takes the first object, and an empty body counts as an empty object.
+pub(super) fn from_json(body: Body, method: &'static Method, resources: Arc<Resources>) -> Body {
+    let descriptor = method.descriptor();
+    let is_stream = descriptor.is_client_streaming();
+    let reader = Reader { body, rest: Bytes::new(), kind: method.kind, input: descriptor.input(), resources };
+    let messages = futures::stream::try_unfold(Some(reader), move |reader| async move {
+        let Some(mut reader) = reader else { return Ok::<_, Status>(None) };
+        Ok(match reader.message().await? {
+            Some(message) => Some((message, is_stream.then_some(reader))),
+            None if is_stream => None,
+            None => Some((Bytes::from_static(&[0; super::HEADER_BYTES]), None)),
+        })
+    });
+    Body::new(axum::body::Body::from_stream(messages))
+}
+
+struct Reader {
+    body: Body,
+    /// What has arrived and is not part of an object yet.
+    rest: Bytes,
+    kind: Kind,
+    input: MessageDescriptor,
+    resources: Arc<Resources>,
+}
+
+impl Reader {
+    /// Returns `None` at the end of the body.
+    async fn message(&mut self) -> Result<Option<Bytes>, Status> {
+        loop {
+            self.rest.advance(self.rest.len() - self.rest.trim_ascii_start().len());
+            if !self.rest.is_empty() {
+                break;
+            }
+            if !self.receive().await? {
+                return Ok(None);
+            }
+        }
+        let (mut scanner, mut text, mut reserved) = (Scanner::default(), Vec::new(), None);
+        let until = Instant::now() + ARRIVAL_MAX;
+        loop {
+            let end = scanner.scan(&self.rest)?;
+            let part = self.rest.split_to(end.unwrap_or(self.rest.len()));
+            let bytes = text.len() + part.len();
+            if bytes > self.text_bytes_max() {
+                return Err(EtcdError::RequestTooLarge.into());
+            }
+            // Strangers take nothing from the budget of clients. Their calls are small and few.
+            if self.kind != Kind::Open {
+                drop(reserved.take());
+                reserved = Some(self.resources.budget.reserve_other(bytes).map_err(translate)?);
+            }
+            text.extend_from_slice(&part);
+            if end.is_some() {
+                let input = self.input.clone();
+                return self.resources.convert(bytes, move || json::to_message(input, text)).await.map(Some);
+            }
+            let late = |_| Status::deadline_exceeded("the request did not arrive in time; nothing was done");
+            if !timeout_at(until, self.receive()).await.map_err(late)?? {
+                return Err(json::invalid(&"it ends inside an object"));
+            }
+        }
+    }
+
+    /// Leaves room for base64 and the names of fields.
+    fn text_bytes_max(&self) -> usize {
+        let message_bytes_max = match self.kind {
+            Kind::Open => OPEN_BYTES_MAX,
+            Kind::Stream => STREAM_BYTES_MAX,
+            Kind::Plain | Kind::Waiting => REQUEST_BYTES_MAX,
+        };
+        message_bytes_max / 2 * 3
+    }
+
+    /// Replaces `rest`. Returns false at the end of the body.
+    async fn receive(&mut self) -> Result<bool, Status> {
+        let Some(frame) = next_frame(&mut self.body).await? else {
+            self.body = Body::empty();
+            return Ok(false);
+        };
+        self.rest = frame.into_data().unwrap_or_default();
+        Ok(true)
+    }
+}
+
+/// HTTP/1.1 closes a connection whose request was not read to its end, and a client that is still sending then misses the answer.
+impl Drop for Reader {
+    fn drop(&mut self) {
+        let mut body = std::mem::take(&mut self.body);
+        if !body.is_end_stream()
+            && let Ok(runtime) = Handle::try_current()
+        {
+            let discard = async move { while let Ok(Some(_)) = next_frame(&mut body).await {} };
+            runtime.spawn(async move { timeout(ARRIVAL_MAX, discard).await });
+        }
+    }
+}
