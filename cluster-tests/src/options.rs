@@ -69,6 +69,12 @@ impl Options {
         self
     }
 
+    /// Sets `--adaptive-timeout`, which is on by default except in tests.
+    pub fn adaptive_timeout(mut self) -> Self {
+        self.arguments.extend(["--adaptive-timeout", "on"].map(str::to_owned));
+        self
+    }
+
     /// Runs every server in its own namespace of this network.
     pub fn network(mut self, network: &Arc<Network>) -> Self {
         self.network = Some(Arc::clone(network));

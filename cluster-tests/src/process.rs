@@ -10,6 +10,10 @@ use rustix::process::{Pid, Signal, kill_process};
 
 const POLL: Duration = Duration::from_millis(10);
 
+/// Tests share an overloaded machine, and many of them assume that there is no failover. Older binaries ignore this environment
+/// variable, and [`crate::cluster::Options::adaptive_timeout`] overrides it.
+pub const FIXED_TIMEOUT: (&str, &str) = ("UNDERSTUDY_ADAPTIVE_TIMEOUT", "off");
+
 /// Returns the path in `UNDERSTUDY_BIN`, or otherwise the server binary next to this program.
 pub fn server_binary() -> Result<PathBuf> {
     if let Some(set) = std::env::var_os("UNDERSTUDY_BIN") {
@@ -57,7 +61,7 @@ impl Server {
         let log = File::options().create(true).append(true).open(&launch.log);
         let log = log.with_context(|| format!("cannot open {}", launch.log.display()))?;
         let mut command = Command::new(&launch.binary);
-        command.args(&launch.arguments).stdin(Stdio::null());
+        command.args(&launch.arguments).stdin(Stdio::null()).env(FIXED_TIMEOUT.0, FIXED_TIMEOUT.1);
         command.stderr(log.try_clone().context("cannot share the log file")?).stdout(log);
         let child = command.spawn().with_context(|| format!("cannot start {}", launch.binary.display()))?;
         let pid = Pid::from_child(&child);

@@ -194,6 +194,10 @@ impl Plan {
             servers = servers.node(name, &["--recovery-min-apply-delay", APPLY_DELAY]);
             settings += &format!(", {name} is delayed by {APPLY_DELAY}");
         }
+        if seed % 3 == 1 {
+            servers = servers.adaptive_timeout();
+            settings += ", adaptive_timeout = on";
+        }
         // At least one of any three rounds in a row.
         let any_node = matches!(seed % 5, 1 | 4);
         if any_node {

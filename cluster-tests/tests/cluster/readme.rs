@@ -11,7 +11,7 @@ use cluster_tests::cluster::{Cluster, Options};
 use cluster_tests::compose::{Compose, workspace};
 use cluster_tests::lines::blocks;
 use cluster_tests::ports;
-use cluster_tests::process::server_binary;
+use cluster_tests::process::{FIXED_TIMEOUT, server_binary};
 use cluster_tests::requires::tool;
 use rustix::process::{Pid, Signal, kill_process_group};
 
@@ -59,7 +59,7 @@ async fn run_lines(lines: &str, folder: &Path, environment: Vec<(String, String)
     let (out, err) = (folder.join("printed"), folder.join("errors"));
     let mut shell = Command::new("sh");
     shell.arg("-c").arg(format!("set -e\ncargo() {{ :; }}\n{lines}")).current_dir(folder);
-    shell.env("PATH", path).envs(environment).stdin(Stdio::null()).process_group(0);
+    shell.env("PATH", path).envs([FIXED_TIMEOUT]).envs(environment).stdin(Stdio::null()).process_group(0);
     shell.stdout(std::fs::File::create(&out)?).stderr(std::fs::File::create(&err)?);
     let mut child = shell.spawn().context("a shell")?;
     let group = Pid::from_child(&child);

@@ -20,6 +20,7 @@ use understudy_rules::access::{Caller, Need};
 use understudy_rules::assess::{Handicap, Health, Liveness};
 use understudy_rules::feedback::hold_of;
 use understudy_rules::observation::{NodeRole, StreamState};
+use understudy_rules::silence::{timeout_in_effect_ms, timeout_ms_min};
 use understudy_rules::state::{ClusterState, Member};
 use understudy_rules::sync::{StandbyNames, SyncMethod, unsatisfiable_standby_names};
 use understudy_rules::tolerance::tolerance;
@@ -41,7 +42,7 @@ impl Admin {
     pub fn status(&self, caller: &Caller) -> Result<v1::StatusResponse, RpcError> {
         self.door.admit(caller, "the status", Need::User)?;
         let mut status = whole_status(&self.node);
-        if !self.door.shows_commands(caller) {
+        if !self.shows_commands(caller) {
             hide_commands(&mut status);
         }
         status.prepared = status.prepared.filter(|_| self.door.shows_prepared(caller));
@@ -304,6 +305,11 @@ fn status(view: &NodeView, configured_name: &NodeName, confirmed_here: bool) -> 
         prepared: None,
         archive: archive_status(view),
         async_lag: async_lag_status(view),
+        adaptive_timeout: timeout_ms_min(&cluster.settings).map(|shortest_ms| v1::AdaptiveTimeoutStatus {
+            current: Some(convert::duration_from_millis(timeout_in_effect_ms(cluster, &view.health))),
+            shortest: Some(convert::duration_from_millis(shortest_ms)),
+            longest: Some(convert::duration_from_millis(cluster.settings.primary_timeout_ms)),
+        }),
         task_problems: Vec::new(),
         access_enabled: cluster.access.enabled,
         security_warnings: Vec::new(),

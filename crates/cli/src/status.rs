@@ -280,6 +280,7 @@ fn header(status: &v1::StatusResponse) -> String {
     // The archive line may already show the problem of the repository.
     let is_new = |task: &&v1::TaskProblem| status.archive.as_ref().is_none_or(|archive| archive.error != task.problem);
     lines.extend(status.task_problems.iter().filter(is_new).map(|task| ("failing", task.problem.clone())));
+    lines.extend(status.adaptive_timeout.as_ref().map(|timeout| ("timeout", timeout_line(timeout))));
     if let Some(raft) = &status.raft {
         let leader = if raft.leader.is_empty() { "no leader".to_owned() } else { format!("leader {}", raft.leader) };
         lines.push(("raft", format!("{leader}, term {}, applied index {}", raft.term, raft.last_applied_index)));
@@ -329,6 +330,12 @@ fn tolerance_line(status: &v1::StatusResponse) -> String {
         true => format!("{} without interrupting writes or losing data", nodes(writes)),
         false => format!("{} without interrupting writes, {} without losing data", nodes(writes), nodes(data)),
     }
+}
+
+fn timeout_line(timeout: &v1::AdaptiveTimeoutStatus) -> String {
+    let [current, shortest, longest] = [timeout.current, timeout.shortest, timeout.longest]
+        .map(|time| value_or_dash(time.and_then(convert::duration).map(millis_text)));
+    format!("the primary may be silent for {current}; this adapts between {shortest} and {longest}")
 }
 
 fn sync_line(sync: &v1::SyncStatus) -> String {

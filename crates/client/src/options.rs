@@ -11,7 +11,7 @@ pub struct Options {
     pub deadline: Duration,
     /// The time without an answer to an attempt after which the client asks the other nodes whether there is a new
     /// primary, or sends a read that any node may answer to the next node. The attempt continues: the first answer
-    /// counts.
+    /// counts. If the cluster has `adaptive_timeout`, the client may ask for a new primary sooner.
     pub attempt_timeout: Duration,
     pub connect_timeout: Duration,
     /// The level of commits that do not set one. `None` means the default of the user, or else of the cluster.

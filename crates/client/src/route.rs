@@ -1,7 +1,7 @@
 //! Sends one call to the primary, with retries until its deadline.
 //!
 //! The first attempt goes to the primary that the locator knows. After a failed attempt the next one follows, at
-//! another node or after a pause. An attempt without an answer is never cancelled: after the attempt timeout the
+//! another node or after a pause. An attempt without an answer is never cancelled: after the attempt timeout at the latest, the
 //! locator checks whether another node has become the primary, and if so, a second attempt races the first. This is
 //! safe because a commit carries its request id and reads change nothing. At most one attempt per node is in progress.
 //!
@@ -137,7 +137,7 @@ where
                 match locator.nodes.link(&address) {
                     Ok(link) => {
                         targets.push(name.clone());
-                        doubt_at = Instant::now() + attempt_timeout;
+                        doubt_at = locator.doubt_at(Instant::now(), attempt_timeout);
                         progress.send_until = progress.send_until.min(Instant::now() + resend_time);
                         let answer = send(link, deadline.saturating_duration_since(Instant::now()));
                         attempts.push(async move { (Target { epoch, name, address }, answer.await) });

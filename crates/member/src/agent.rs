@@ -46,6 +46,7 @@ use understudy_rules::cascade::RelayChoice;
 use understudy_rules::observation::FetchOrder;
 use understudy_rules::plan::is_fit_to_lead;
 use understudy_rules::reconcile::reconcile;
+use understudy_rules::silence::{CHECK_MS, SilenceWatch};
 use understudy_rules::state::ClusterState;
 use understudy_types::{WatchExt, WatchReceiverExt};
 
@@ -70,7 +71,7 @@ use table::Table;
 use tasks::Tasks;
 
 /// How often the agent runs without an event: timeouts are noticed this late at most.
-const TICK: Duration = Duration::from_millis(50);
+const TICK: Duration = Duration::from_millis(CHECK_MS);
 
 /// Why the agent ended. The process must exit: recovery starts over from the disk.
 #[derive(Debug, thiserror::Error)]
@@ -106,6 +107,7 @@ pub struct Agent {
     orders: Orders,
     table: Table,
     progress: Progress,
+    silence: SilenceWatch,
     /// The assessment at the end of the last step.
     health: Arc<Assessment>,
 
@@ -137,6 +139,7 @@ impl Agent {
             orders: Orders { leadership, phase_since: Instant::now(), fetch: None, removed: None },
             table: Table::new(),
             progress: Progress::default(),
+            silence: SilenceWatch::default(),
             health: Arc::default(),
             storage: Storage::closed(opener),
             pledges: Pledges::new(promise_file),
@@ -196,6 +199,9 @@ impl Agent {
             };
             if is_urgent {
                 self.step().await;
+                if let Some(left) = self.until_overdue().filter(|left| *left < TICK) {
+                    tick.reset_after(left);
+                }
             }
         }
         self.step_down("the server stops").await;
@@ -211,6 +217,7 @@ impl Agent {
         if !self.storage.takes_part() {
             // Without data a node plans no elections. A new cluster has nothing to plan yet.
             self.node.control.set_fit_to_lead(self.node.is_new && !self.publisher.has_published());
+            self.silence.restart();
             self.publish_users();
             self.open_data();
             self.publisher.repeat(&self.node.outgoing);

@@ -39,6 +39,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use understudy_rules::observation::{FetchOrder, NodeReport};
 use understudy_rules::read_lease::Grants;
+use understudy_rules::silence::BEAT_MS;
 use understudy_types::{Incarnation, NodeId, SystemId, TimelineId};
 
 use crate::machine::Machine;
@@ -49,7 +50,7 @@ pub use dial::spawn_dialer;
 pub use service::{Identify, MeshService};
 
 /// The time between two beats when nothing happens.
-pub const BEAT_INTERVAL: Duration = Duration::from_millis(100);
+pub const BEAT_INTERVAL: Duration = Duration::from_millis(BEAT_MS);
 /// Part of the answer to a node that is not a member any more. Released servers look for this text, so it must not change.
 pub const REMOVED: &str = "was removed from the cluster, or replaced";
 /// Mesh events that wait for the agent.

@@ -17,6 +17,7 @@ use understudy_types::NodeId;
 pub use self::handicap::{Effects, Handicap};
 use crate::election::Reports;
 use crate::observation::{NodeReport, Observations, Observed};
+use crate::silence::timeout_ms_min;
 use crate::state::{ClusterState, majority};
 
 /// How long a node that has started or returned may need until all others are connected to it, in milliseconds.
@@ -93,7 +94,7 @@ pub struct Assessment {
 /// `now_ms` uses the same clock as the times in `observations`.
 pub fn assess(state: &ClusterState, observations: &Observations, now_ms: u64) -> Assessment {
     let me = observations.me;
-    let by_itself = |(node, seen): (&NodeId, &Observed)| (*node, own_health(state, seen, *node == me, now_ms));
+    let by_itself = |(node, seen): (&NodeId, &Observed)| (*node, own_health(state, *node, seen, *node == me, now_ms));
     let mut assessment = Assessment {
         me,
         raft_leader: observations.nodes.get(&me).and_then(|seen| seen.report.peers.raft_leader),
@@ -113,7 +114,7 @@ pub fn assess(state: &ClusterState, observations: &Observations, now_ms: u64) ->
 }
 
 /// What follows from the beats of one node alone.
-fn own_health(state: &ClusterState, seen: &Observed, is_me: bool, now_ms: u64) -> Health {
+fn own_health(state: &ClusterState, node: NodeId, seen: &Observed, is_me: bool, now_ms: u64) -> Health {
     let timeout_ms = state.settings.primary_timeout_ms;
     let age_ms = if is_me { 0 } else { now_ms.saturating_sub(seen.heard_at_ms) };
     let liveness = match () {
@@ -123,11 +124,14 @@ fn own_health(state: &ClusterState, seen: &Observed, is_me: bool, now_ms: u64) -
         () if now_ms.saturating_sub(seen.heard_since_ms) < SETTLING_MS => Liveness::Settling,
         () => Liveness::Up,
     };
+    // An election must not wait for the primary whose silence has caused it.
+    let is_primary = state.primary().is_some_and(|primary| primary.node == node);
+    let may_be_overdue = is_primary && timeout_ms_min(&state.settings).is_some_and(|min_ms| age_ms >= min_ms);
     Health {
         liveness,
         handicaps: Handicap::ALL.into_iter().filter(|handicap| handicap.is_in(&seen.report, state)).collect(),
         age_ms,
-        is_responsive: is_me || (seen.connected && !seen.refused && age_ms <= timeout_ms / 2),
+        is_responsive: is_me || (seen.connected && !seen.refused && age_ms <= timeout_ms / 2 && !may_be_overdue),
         report: Arc::clone(&seen.report),
     }
 }

@@ -8,6 +8,7 @@
 //! | [`state`], [`command`] | how a committed Raft command changes the cluster state | every node, Raft state machine |
 //! | [`contact`], [`progress`], [`tenure`] | what a node observes of other nodes, of its own work, and as the primary | every node |
 //! | [`assess`] | which nodes run, and what is wrong with them | every node |
+//! | [`silence`] | how long the primary may be silent before it is suspected | every voter |
 //! | [`access`] | who may do what | every node |
 //! | [`election`] | which nodes may be promoted, which one wins, F and S | the Raft leader |
 //! | [`plan`] | which command to propose next, or why none | the Raft leader |
@@ -55,6 +56,7 @@ pub mod retention;
 pub mod roster;
 pub mod seeding;
 pub mod settings;
+pub mod silence;
 pub mod staleness;
 pub mod state;
 pub mod sync;

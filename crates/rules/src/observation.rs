@@ -94,6 +94,7 @@ impl NodeReport {
             || old.health.damaged != self.health.damaged
             || old.peers.primary_refused != self.peers.primary_refused
             || old.peers.lost != self.peers.lost
+            || old.peers.exceeded_timeout_ms().is_some() != self.peers.exceeded_timeout_ms().is_some()
             || old.confirmed != self.confirmed
             || old.health.failed_to_open != self.health.failed_to_open
             || old.health.without_standbys != self.health.without_standbys
@@ -135,12 +136,21 @@ pub struct PeerReport {
     /// node's start or since the promotion, whichever is later. Zero for the primary itself. The current primary is
     /// that of [`NodeReport::generation`].
     pub primary_heard_ms_ago: u64,
+    /// The silence after which this node suspects the primary, if that is less than `primary_timeout` ([`crate::silence`]).
+    pub short_timeout_ms: Option<u64>,
     /// The current primary is among the `lost` nodes. Only Raft leaders of older releases read this.
     pub primary_refused: bool,
     /// The Raft leader that the node knows.
     pub raft_leader: Option<NodeId>,
     /// On the Raft leader: the members that have not answered its messages for [`crate::assess::raft_silence_ms`].
     pub raft_silent: BTreeSet<NodeId>,
+}
+
+impl PeerReport {
+    /// The short timeout, if the primary has been silent for so long.
+    pub fn exceeded_timeout_ms(&self) -> Option<u64> {
+        self.short_timeout_ms.filter(|timeout_ms| self.primary_heard_ms_ago >= *timeout_ms)
+    }
 }
 
 /// What is wrong with a node's data and its disk.

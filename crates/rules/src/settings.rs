@@ -49,6 +49,8 @@ pub struct Settings {
     /// How long the primary may be unreachable before it is replaced, and unconfirmed before it stops acknowledging
     /// commits.
     pub primary_timeout_ms: u64,
+    /// Whether a silent primary is replaced sooner while beats arrive regularly; see [`crate::silence`].
+    pub adaptive_timeout: bool,
     /// Whether a failed primary is replaced without an operator.
     pub automatic_failover: bool,
     /// How the primary ensures that no other node has been promoted before it answers a linearizable read.
@@ -112,6 +114,7 @@ impl Default for Settings {
             commit_deadline_ms: 30_000,
             forward_to_primary: false,
             primary_timeout_ms: 1_000,
+            adaptive_timeout: false,
             automatic_failover: true,
             linearizable_reads: LinearizableReads::Quorum,
             primary_lease_ms: 1_000,
@@ -186,6 +189,11 @@ impl LinearizableReads {
 const REQUEST_ID_RETENTION_MIN_MS: u64 = 10 * 60 * 1_000;
 
 impl Settings {
+    /// The defaults that operators see. [`Settings::default`] keeps the behavior of a cluster that is older than a setting.
+    pub fn of_new_cluster() -> Self {
+        Self { adaptive_timeout: true, ..Self::default() }
+    }
+
     /// How long nodes keep request ids, in milliseconds. This is longer than `request_id_retention` if clients need it. A
     /// higher minimum of the setting would not do: nodes apply old Raft commands again, and must accept what they accepted
     /// before.

@@ -25,6 +25,11 @@ impl Agent {
             tracing::error!(%why, "this node does not belong to the cluster any more");
             self.orders.removed = Some(why.clone());
         }
+        if let MeshEvent::Report { from, report, at, .. } = event
+            && let Some(gap_ms) = self.table.gap_of_primary_ms(*from, report, *at)
+        {
+            self.silence.on_beat(&self.cluster.settings, gap_ms, self.table.ms_of(*at));
+        }
         let is_urgent = self.table.handle(event);
         let mut is_ordered = false;
         if let MeshEvent::Report { from, report, fetch_order, .. } = event {
@@ -45,6 +50,7 @@ impl Agent {
         let is_first = !self.settings.has_applied();
         if new.timeline() != self.cluster.timeline() || new.election != self.cluster.election {
             self.orders.phase_since = Instant::now();
+            self.silence.restart();
             self.orders.fetch = None;
             // The next primary may have what the last one has removed.
             self.repair.is_wal_gone = false;

@@ -112,6 +112,13 @@ impl Agent {
         [beat, wal].into_iter().flatten().fold(since_phase, Duration::min)
     }
 
+    /// How much longer the primary may be silent by the short timeout; `None` without one, or if it has passed.
+    pub(super) fn until_overdue(&self) -> Option<Duration> {
+        let peers = &self.health.of(self.node.me.node_id)?.report.peers;
+        let left_ms = peers.short_timeout_ms?.saturating_sub(peers.primary_heard_ms_ago);
+        (left_ms > 0 && self.storage.takes_part()).then(|| Duration::from_millis(left_ms))
+    }
+
     /// Empty until this node has led Raft for long enough to tell.
     fn raft_silent(&self) -> BTreeSet<NodeId> {
         let limit = Duration::from_millis(raft_silence_ms(self.cluster.settings.primary_timeout_ms));
@@ -119,9 +126,11 @@ impl Agent {
         if can_tell { self.node.control.silent_members(limit).into_iter().collect() } else { BTreeSet::new() }
     }
 
-    pub(super) fn report(&self, engine: Option<&Engine>, now: Instant) -> NodeReport {
+    pub(super) fn report(&mut self, engine: Option<&Engine>, now: Instant) -> NodeReport {
         let primary_node = self.cluster.primary().map(|entry| entry.node);
         let (timeout_ms, now_ms) = (self.cluster.settings.primary_timeout_ms, self.table.ms_of(now));
+        let primary_heard_ms_ago = millis(self.primary_heard_ago(now));
+        let short_timeout_ms = self.silence.check(&self.cluster.settings, primary_heard_ms_ago, now_ms);
         let sealed = self.pledges.promises.sealed;
         let lost = self.table.lost(self.primary_timeout(), now);
         let receiver = self.role.standby().map(|standby| standby.receiver_status(self.node.me.node_id, &self.cluster));
@@ -149,7 +158,8 @@ impl Agent {
             wal: wal.unwrap_or_default(),
             peers: PeerReport {
                 hears: self.table.recent(self.primary_timeout(), now).map(|(node, _)| node).collect(),
-                primary_heard_ms_ago: millis(self.primary_heard_ago(now)),
+                primary_heard_ms_ago,
+                short_timeout_ms,
                 primary_refused: primary_node.is_some_and(|node| lost.contains(&node)),
                 raft_leader: self.orders.leadership.leader,
                 raft_silent: self.raft_silent(),

@@ -6,10 +6,11 @@ use std::sync::Arc;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use understudy_rules::assess::{Assessment, Handicap};
-use understudy_rules::observation::{FetchOrder, NodeReport};
+use understudy_rules::observation::{FetchOrder, NodeReport, NodeRole};
 use understudy_rules::state::ClusterState;
 use understudy_types::{NodeId, WatchExt};
 
+use super::TICK;
 use crate::mesh::{BEAT_INTERVAL, Outgoing};
 
 #[derive(Default)]
@@ -29,7 +30,9 @@ impl Publisher {
     pub fn publish(&mut self, outgoing: &watch::Sender<Outgoing>, report: Arc<NodeReport>, order: Option<FetchOrder>) {
         let is_urgent = self.last.as_ref().is_none_or(|(last, _)| report.differs_urgently_from(last))
             || outgoing.with(|outgoing| outgoing.fetch_order != order);
-        if !is_urgent && self.last.as_ref().is_some_and(|(_, at)| at.elapsed() < BEAT_INTERVAL) {
+        // The others measure the jitter of a primary, so a tick that is a moment early must not postpone its report.
+        let interval = if report.role == NodeRole::Primary { BEAT_INTERVAL - TICK / 2 } else { BEAT_INTERVAL };
+        if !is_urgent && self.last.as_ref().is_some_and(|(_, at)| at.elapsed() < interval) {
             return;
         }
         outgoing.send_modify(|outgoing| {

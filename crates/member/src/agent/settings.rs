@@ -1,7 +1,7 @@
 //! Applies changed cluster settings to the tasks of this node.
 //!
 //! Some settings need no action here, because their users read the cluster state each time: the planner
-//! (`primary_timeout`, `max_lag_on_failover`), the promotion and the sync list (`synchronous_standby_names`,
+//! (`primary_timeout`, `adaptive_timeout`, `max_lag_on_failover`), the promotion and the sync list (`synchronous_standby_names`,
 //! `sync_mode`) and the services (`commit_deadline`, `default_durability`).
 
 use std::time::Duration;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::DropGuard;
 use understudy_rules::contact::{Contact, Dial};
-use understudy_rules::observation::{NodeReport, Observed};
+use understudy_rules::observation::{NodeReport, NodeRole, Observed};
 use understudy_rules::state::ClusterState;
 use understudy_types::{NodeId, TimelineId};
 
@@ -101,6 +101,13 @@ impl Table {
     /// The time since the last beat of `node`; `None` if there was none.
     pub fn heard(&self, node: NodeId, now: Instant) -> Option<Duration> {
         self.peers.get(&node)?.contact.age_ms(self.ms_of(now)).map(Duration::from_millis)
+    }
+
+    /// The time from the last beat of `node` to the `next` one, if the same process was a primary in the last one.
+    pub fn gap_of_primary_ms(&self, node: NodeId, next: &NodeReport, at: Instant) -> Option<u64> {
+        let contact = &self.peers.get(&node)?.contact;
+        contact.report().filter(|last| last.role == NodeRole::Primary && last.incarnation == next.incarnation)?;
+        contact.age_ms(self.ms_of(at))
     }
 
     /// See [`Contact::is_lost`].

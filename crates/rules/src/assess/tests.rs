@@ -31,9 +31,9 @@ use crate::election::fixture::{Scenario, id, report};
 use crate::observation::NodeRole;
 use crate::plan::{Plan, plan};
 use crate::settings::Setting;
+use crate::silence::{BEAT_MS, CHECK_MS, SilenceWatch, timeout_in_effect_ms};
 use crate::tolerance::tolerance;
 
-const BEAT_MS: u64 = 100;
 const PRIMARY: NodeId = NodeId::new(1);
 const LEADER: NodeId = NodeId::new(3);
 
@@ -43,6 +43,7 @@ struct Node {
     /// The events that still affect it, without the name, and when they began.
     faults: BTreeMap<String, u64>,
     contacts: BTreeMap<NodeId, Contact>,
+    silence: SilenceWatch,
 }
 
 impl Node {
@@ -66,7 +67,10 @@ impl World {
             let role = if id(number) == PRIMARY { NodeRole::Primary } else { NodeRole::Standby };
             let healthy = NodeReport { role, timeline: TimelineId::FIRST, ..report(number, 1, 500) };
             let others = (1..=3).filter(|other| *other != number).map(|other| (id(other), Contact::default()));
-            (id(number), Node { healthy, faults: BTreeMap::new(), contacts: others.collect() })
+            (
+                id(number),
+                Node { healthy, faults: BTreeMap::new(), contacts: others.collect(), silence: SilenceWatch::default() },
+            )
         };
         let mut world = Self { state, nodes: (1..=3).map(node).collect(), now_ms: 0, shown: BTreeMap::new() };
         for number in 1..=3 {
@@ -124,6 +128,10 @@ impl World {
             Plan { .. } => "nothing".to_owned(),
         };
         lines.push(("plan".to_owned(), planned));
+        if state.settings.adaptive_timeout {
+            let is_short = timeout_in_effect_ms(state, &nodes) <= state.settings.primary_timeout_ms / 4;
+            lines.push(("timeout".to_owned(), if is_short { "the shortest" } else { "longer" }.to_owned()));
+        }
         if self.nodes[&PRIMARY].runs() {
             let nodes = self.assessment(PRIMARY);
             let next =
@@ -134,10 +142,24 @@ impl World {
         lines
     }
 
+    /// Runs the checks of the last beat interval, just before the beats arrive.
+    fn watch_primary(&mut self) {
+        let (settings, now_ms, beats) = (&self.state.settings, self.now_ms, self.nodes[&PRIMARY].runs());
+        for node in self.nodes.values_mut().filter(|node| node.runs()) {
+            let Some(gap_ms) = node.contacts.get(&PRIMARY).and_then(|it| it.age_ms(now_ms)) else { continue };
+            node.silence.check(settings, gap_ms - CHECK_MS, now_ms - CHECK_MS);
+            if beats {
+                node.silence.on_beat(settings, gap_ms, now_ms);
+            }
+            node.healthy.peers.short_timeout_ms = node.silence.check(settings, if beats { 0 } else { gap_ms }, now_ms);
+        }
+    }
+
     fn wait(&mut self, ms: u64) -> String {
         let mut output = String::new();
         for waited_ms in (1..=ms / BEAT_MS).map(|beats| beats * BEAT_MS) {
             self.now_ms += BEAT_MS;
+            self.watch_primary();
             for node in (1..=3).map(id) {
                 if self.nodes[&node].runs() {
                     let report = Arc::new(self.report(node));

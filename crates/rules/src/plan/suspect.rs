@@ -10,6 +10,7 @@ use understudy_types::TimelineId;
 use super::is_majority;
 use super::replace::replacement;
 use crate::assess::{Assessment, Handicap, Health};
+use crate::silence::may_hurry;
 use crate::state::{ClusterState, HistoryEntry};
 
 /// How long a promoted node may take to open its timeline before another election begins, in milliseconds. The limit is
@@ -23,7 +24,7 @@ const REDO_MS_MAX: u64 = 60_000;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Suspicion {
     NewCluster,
-    /// A majority of voters have not heard from the primary for `primary_timeout`.
+    /// A majority of voters have not heard from the primary for `primary_timeout`, or for their shorter timeouts.
     Unheard {
         primary: String,
         /// How many voters have not heard from it.
@@ -119,6 +120,7 @@ pub fn suspect(state: &ClusterState, nodes: &Assessment) -> Option<Suspicion> {
     by_own_report(state, nodes, primary)
         .or_else(|| replacement(state, nodes, primary.node))
         .or_else(|| by_voters(state, nodes, primary))
+        .or_else(|| by_short_timeouts(state, nodes, primary))
 }
 
 /// Checks the report of the primary itself. Reports that arrived before the leader saw the promotion do not count,
@@ -161,4 +163,19 @@ fn by_voters(state: &ClusterState, nodes: &Assessment, primary: &HistoryEntry) -
     };
     let unheard = voters.iter().filter_map(|voter| nodes.running(*voter)).filter(has_not_heard).count();
     is_majority(state, unheard).then(|| Suspicion::Unheard { primary: name(), voters: unheard, of, timeout_ms })
+}
+
+/// Checks which voters find the primary overdue ([`crate::silence`]). They report that at once, so no time is added here.
+fn by_short_timeouts(state: &ClusterState, nodes: &Assessment, primary: &HistoryEntry) -> Option<Suspicion> {
+    let voters = state.voters();
+    let current = voters.iter().filter_map(|voter| nodes.of(*voter));
+    let current = current.filter(|voter| voter.is_responsive && voter.report.generation >= state.generation);
+    let exceeded_ms: Vec<u64> = current.filter_map(|voter| voter.report.peers.exceeded_timeout_ms()).collect();
+    let (unheard, timeout_ms) = (exceeded_ms.len(), exceeded_ms.into_iter().min()?);
+    (is_majority(state, unheard) && may_hurry(state, nodes)).then(|| Suspicion::Unheard {
+        primary: state.name_of(primary.node),
+        voters: unheard,
+        of: voters.len(),
+        timeout_ms,
+    })
 }

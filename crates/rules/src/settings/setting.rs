@@ -102,7 +102,7 @@ impl Setting {
 
     /// The default as text, in the syntax of [`Setting::set`].
     pub fn default(&self) -> String {
-        self.get(&Settings::default())
+        self.get(&Settings::of_new_cluster())
     }
 
     /// Parses and changes this setting. On an error nothing is changed. [`check`] finds conflicts with other settings.

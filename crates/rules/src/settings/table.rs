@@ -60,7 +60,7 @@ const fn standby_row(name: &'static str, kind: Kind, doc: &'static str) -> Setti
 }
 
 /// All settings, in display order.
-pub const SETTINGS: [Setting; 33] = [
+pub const SETTINGS: [Setting; 34] = [
     row(
         "synchronous_standby_names",
         Kind::StandbyNames,
@@ -112,6 +112,16 @@ pub const SETTINGS: [Setting; 33] = [
         "How long the primary may be unreachable before it is replaced, and unconfirmed before it stops acknowledging \
          commits",
     ),
+    Setting {
+        feature: Some(Feature::AdaptiveTimeout),
+        ..row(
+            "adaptive_timeout",
+            switch!(adaptive_timeout),
+            Takes::AtOnce,
+            "Whether a silent primary is replaced sooner while its beats have been regular: at best after a quarter of \
+             primary_timeout, but at least 250ms; off in a cluster that was created before cluster version 8",
+        )
+    },
     Setting {
         feature: Some(Feature::Operation),
         ..row(

@@ -24,7 +24,7 @@ fn error_text(of: &[(&str, &str)]) -> String {
 fn every_default_passes_its_own_check() {
     assert_eq!(check(&Settings::default()), []);
     let all = SETTINGS.iter().map(|setting| (setting.name.to_owned(), setting.default())).collect();
-    assert_eq!(apply_changes(&Settings::default(), &all), Ok(Settings::default()));
+    assert_eq!(apply_changes(&Settings::default(), &all), Ok(Settings::of_new_cluster()));
 }
 
 #[test]
@@ -63,7 +63,7 @@ fn every_field_has_a_row() {
     }
     let of =
         |settings: &Settings| serde_json::to_value(settings).expect("json").as_object().expect("an object").clone();
-    let (before, after) = (of(&Settings::default()), of(&settings));
+    let (before, after) = (of(&Settings::of_new_cluster()), of(&settings));
     assert_eq!(before.len(), SETTINGS.len());
     for (field, value) in &before {
         assert_ne!(after.get(field), Some(value), "{field} has no row in the table");
@@ -193,6 +193,7 @@ fn missing_fields_of_an_older_state_have_their_defaults() {
         synchronous_standby_names: "FIRST 1 (b)".to_owned(),
         sync_mode: SyncMode::Required,
         primary_timeout_ms: 2_000,
+        adaptive_timeout: false,
         max_lag_on_failover_bytes: 7,
         ..Settings::default()
     };

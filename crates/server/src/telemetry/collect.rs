@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::UNIX_EPOCH;
+use std::time::{Duration, UNIX_EPOCH};
 
 use tokio::sync::watch;
 use understudy_admin::status::{
@@ -24,6 +24,7 @@ use understudy_member::view::NodeView;
 use understudy_net::listen::Places;
 use understudy_net::tls::ServerTls;
 use understudy_rules::assess::Handicap;
+use understudy_rules::silence::timeout_in_effect_ms;
 use understudy_types::{NodeId, WatchExt};
 
 use super::Telemetry;
@@ -168,6 +169,8 @@ fn cluster(out: &mut Exposition, view: &NodeView, upstream: &Upstream, confirmed
     out.count(&table::GENERATION, &[], cluster.generation.get());
     out.count(&table::ELECTION_OPEN, &[], cluster.election.is_some().into());
     out.count(&table::FAILOVER_PAUSED, &[], (!cluster.settings.automatic_failover).into());
+    let timeout = Duration::from_millis(timeout_in_effect_ms(cluster, &view.health));
+    out.set(&table::PRIMARY_TIMEOUT, &[], timeout.as_secs_f64());
     let reason = not_writable(view, confirmed_here).map(|(word, _)| word);
     let reason = reason.or_else(|| too_few_connected(view, upstream).map(|_| "too_few_standbys"));
     out.count(&table::WRITABLE, &[], reason.is_none().into());

@@ -54,6 +54,7 @@ metrics! {
     GENERATION = Gauge "understudy_generation" [] "The version of the cluster state that this node has applied.";
     ELECTION_OPEN = Gauge "understudy_election_open" [] "1 while a primary for the next timeline is being elected.";
     FAILOVER_PAUSED = Gauge "understudy_failover_paused" [] "1 while automatic failover is off, so that a failed primary is not replaced.";
+    PRIMARY_TIMEOUT = Gauge "understudy_primary_timeout_seconds" [] "How long the primary may be silent now before an election begins: primary_timeout, or less with adaptive_timeout.";
     WRITABLE = Gauge "understudy_writable" [] "1 if the primary accepts writes now, as far as this node knows.";
     NOT_WRITABLE = Gauge "understudy_not_writable" ["reason"] "1 for the reason why the primary accepts no writes now, 0 for the others.";
     RAFT_LEADER = Gauge "understudy_raft_leader" [] "1 on the Raft leader.";
