@@ -52,6 +52,12 @@ impl Logins {
         self.tokens.verify(key, token, self.now_ms())
     }
 
+    /// Whether access control is on. Fails if this node cannot know that it is off.
+    pub fn are_needed(&self) -> Result<bool, RpcError> {
+        let view = self.view();
+        if view.cluster.access.enabled { Ok(true) } else { view.check_knows_users(LOGIN).map(|()| false) }
+    }
+
     /// Returns a token and how long it is valid.
     pub async fn log_in(
         &self,

@@ -15,7 +15,9 @@ use understudy_member::facts::security_of;
 use understudy_member::node::NodeHandles;
 use understudy_member::view::NodeView;
 use understudy_raft::ProposeError;
-use understudy_rules::access::{self, Access, Caller, Change, ChangeError, Name, Need, RateLimits, Secret};
+use understudy_rules::access::{
+    self, Access, Caller, Change, ChangeError, Credentials, Login, Name, Need, RateLimits, Secret, User,
+};
 use understudy_rules::command::{Command, Outcome, Rejection};
 use understudy_types::{NodeId, WatchExt, WatchReceiverExt};
 use zeroize::Zeroizing;
@@ -38,6 +40,19 @@ pub struct Users {
     proposing: Mutex<()>,
 }
 
+#[derive(Clone, Copy)]
+struct Author<'a> {
+    caller: &'a Caller,
+    /// The change is refused if it would lock this caller out. It grants no right.
+    returning: &'a Caller,
+}
+
+impl<'a> Author<'a> {
+    fn of(caller: &'a Caller) -> Self {
+        Self { caller, returning: caller }
+    }
+}
+
 impl Users {
     pub fn new(node: Arc<NodeHandles>, logins: Arc<Logins>) -> Self {
         Self { door: Door::of(&node), node, logins, proposing: Mutex::new(()) }
@@ -49,6 +64,36 @@ impl Users {
         Ok(self.node.view.with(|view| Arc::clone(&view.cluster.access)))
     }
 
+    /// Like [`Self::show`], also for a user who asks about itself, which `is_own` tells. A front must pass on only that part.
+    pub fn show_own(
+        &self,
+        caller: &Caller,
+        is_own: impl FnOnce(&Name, &User) -> bool,
+    ) -> Result<Arc<Access>, RpcError> {
+        let access = self.node.view.with(|view| Arc::clone(&view.cluster.access));
+        let user = access::check(&access, caller, Need::User).ok().flatten();
+        if !user.is_some_and(|(name, user)| is_own(name, user)) {
+            return self.show(caller);
+        }
+        self.door.admit(caller, "showing a user or role", Need::User)?;
+        Ok(access)
+    }
+
+    /// Turns access control on for a caller who will come back as the user `name`. etcd's clients cannot log in earlier.
+    pub async fn enable_for(&self, caller: &Caller, name: &Name, user: &User) -> Result<Vec<String>, RpcError> {
+        let permit = self.door.admit_change(caller, CHANGE).await?;
+        let returning = match caller {
+            Caller::Server => Caller::Server,
+            Caller::Client(from) => Caller::Client(Credentials {
+                login: user.password.as_ref().map(|it| Ok(Login { user: name.clone(), password_epoch: it.epoch })),
+                certified: from.is_tls.then(|| name.clone()),
+                claimed: Some(name.clone()),
+                ..Credentials::anonymous(from.address, from.is_tls)
+            }),
+        };
+        self.carry_out(Author { caller, returning: &returning }, &permit, Change::Enable(true)).await
+    }
+
     /// For changes without a password. `parse` runs after the check of the caller.
     pub async fn change(
         &self,
@@ -56,7 +101,7 @@ impl Users {
         parse: impl FnOnce() -> Result<Change, RpcError>,
     ) -> Result<Vec<String>, RpcError> {
         let permit = self.door.admit_change(caller, CHANGE).await?;
-        self.carry_out(caller, &permit, parse()?).await
+        self.carry_out(Author::of(caller), &permit, parse()?).await
     }
 
     pub async fn add_user(
@@ -70,7 +115,7 @@ impl Users {
         let permit = self.door.admit_change(caller, CHANGE).await?;
         let (name, roles) = (parse_name(name)?, parse_names(roles)?);
         let password = self.hash(password).await?;
-        self.carry_out(caller, &permit, Change::AddUser { name, password, roles, limits }).await
+        self.carry_out(Author::of(caller), &permit, Change::AddUser { name, password, roles, limits }).await
     }
 
     /// Users who have logged in may set their own password. Others may not: it would outlive the revocation of their certificate.
@@ -98,7 +143,7 @@ impl Users {
             self.logins.passwords.address_turn(address).await?;
         }
         let (name, password) = (parse_name(name)?, self.hash(password).await?);
-        self.carry_out(caller, &permit, Change::SetPassword { name, password }).await
+        self.carry_out(Author::of(caller), &permit, Change::SetPassword { name, password }).await
     }
 
     async fn hash(&self, password: Option<Zeroizing<String>>) -> Result<Option<Secret>, RpcError> {
@@ -108,8 +153,8 @@ impl Users {
         }
     }
 
-    async fn carry_out(&self, caller: &Caller, permit: &Permit, change: Change) -> Result<Vec<String>, RpcError> {
-        let revision = permit.audited(&change, self.propose(caller, permit, &change).await)?;
+    async fn carry_out(&self, author: Author<'_>, permit: &Permit, change: Change) -> Result<Vec<String>, RpcError> {
+        let revision = permit.audited(&change, self.propose(author, permit, &change).await)?;
         let mut views = self.node.view.subscribe();
         let is_everywhere =
             |view: &Arc<NodeView>| pending(view, revision).all(|id| id != view.me && !view.health.runs(id));
@@ -121,7 +166,7 @@ impl Users {
     }
 
     /// Returns the revision that has the change.
-    async fn propose(&self, caller: &Caller, permit: &Permit, change: &Change) -> Result<u64, RpcError> {
+    async fn propose(&self, author: Author<'_>, permit: &Permit, change: &Change) -> Result<u64, RpcError> {
         if let Some(recovery) = self.node.view.with(|view| view.recovery.clone()) {
             return Err(RpcError::refused(CHANGE, &recovery.to_string()));
         }
@@ -145,11 +190,11 @@ impl Users {
             }
             permit.check(&applied.state)?;
             let next = present.changed(change).map_err(change_error)?;
-            present.check_author_remains(&next, caller).map_err(change_error)?;
+            present.check_author_remains(&next, author.returning).map_err(change_error)?;
             if next.enabled && !present.enabled && unsure.is_none() {
                 check_members_are_ready(&self.node.view.get())?;
             }
-            let (revision, author) = (present.revision, caller.to_string());
+            let (revision, author) = (present.revision, author.caller.to_string());
             let command =
                 Command::ChangeAccess { revision, change: change.clone(), author, token_key: token_key.clone() };
             let why = match self.node.control.propose(command).await {

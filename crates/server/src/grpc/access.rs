@@ -61,7 +61,7 @@ fn grant_to_wire(range: &Range, read: bool, write: bool) -> v1::Grant {
 }
 
 /// A range that is both readable and writable becomes one grant.
-fn grants_to_wire(role: &Role) -> Vec<v1::Grant> {
+pub(crate) fn grants_to_wire(role: &Role) -> Vec<v1::Grant> {
     let (read, write) = (role.read.as_slice(), role.write.as_slice());
     let has = |sorted: &[Range], range: &Range| {
         sorted.binary_search_by(|other| other.start.cmp(&range.start)).is_ok_and(|at| sorted[at] == *range)
@@ -71,6 +71,10 @@ fn grants_to_wire(role: &Role) -> Vec<v1::Grant> {
     let mut grants: Vec<v1::Grant> = readable.chain(others).collect();
     grants.sort_by(|one, other| one.start.cmp(&other.start));
     grants
+}
+
+pub(crate) fn built_in_grants(role: BuiltIn) -> Vec<v1::Grant> {
+    role.reads_all_keys().then(|| grant_to_wire(&Range::default(), true, role.writes_all_keys())).into_iter().collect()
 }
 
 fn access_to_wire(access: &Access) -> v1::ShowAccessResponse {
@@ -84,9 +88,10 @@ fn access_to_wire(access: &Access) -> v1::ShowAccessResponse {
             default_durability: user.default_durability.map_or(v1::Durability::Unspecified, Into::into).into(),
         }
     });
-    let built_in = BuiltIn::ALL.map(|role| {
-        let all_keys = role.reads_all_keys().then(|| grant_to_wire(&Range::default(), true, role.writes_all_keys()));
-        v1::Role { name: role.as_str().to_owned(), built_in: true, grants: all_keys.into_iter().collect() }
+    let built_in = BuiltIn::ALL.map(|role| v1::Role {
+        name: role.as_str().to_owned(),
+        built_in: true,
+        grants: built_in_grants(role),
     });
     let own = access.roles.iter().map(|(name, role)| v1::Role {
         name: name.to_string(),
