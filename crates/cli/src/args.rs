@@ -19,6 +19,7 @@ pub use self::cluster::{
 };
 pub use self::demo::DemoArgs;
 pub use self::dump_load::{DumpArgs, Format, LoadArgs};
+pub use self::import::{ImportCommand, ImportEtcdArgs};
 pub use self::kv::{
     CommitArgs, DeleteArgs, GetArgs, KeyArgs, PutArgs, RangeArgs, ReadArgs, ReadFrom, ScanArgs, WatchArgs, WriteArgs,
 };
@@ -196,6 +197,9 @@ pub enum Command {
     Dump(DumpArgs),
     /// Load dumps, JSON lines or Debian control files, with many commits in parallel
     Load(LoadArgs),
+    /// Move the data of a running etcd into this cluster; for files, see load
+    #[command(subcommand)]
+    Import(ImportCommand),
     /// Make a certificate authority, and certificates for nodes and users
     #[command(subcommand)]
     Cert(CertCommand),
@@ -235,6 +239,7 @@ mod cluster;
 mod demo;
 mod dump_load;
 mod foreign;
+mod import;
 mod kv;
 mod lease;
 mod slot;

@@ -27,7 +27,7 @@ pub struct Connection {
     user: Option<String>,
     password: Option<Source>,
     has_token: bool,
-    allows_cleartext: bool,
+    pub allows_cleartext: bool,
 }
 
 pub async fn client(global: &Global) -> anyhow::Result<Client> {
@@ -127,7 +127,7 @@ impl Connection {
     }
 }
 
-fn expanded(path: impl AsRef<Path>) -> PathBuf {
+pub fn expanded(path: impl AsRef<Path>) -> PathBuf {
     let mut warnings = Vec::new();
     let path = expand_home(path.as_ref(), &mut warnings);
     warnings.iter().for_each(|warning| print_note(format!("warning: {warning}")));

@@ -17,6 +17,7 @@ mod events;
 mod exit;
 mod failover;
 mod history;
+mod import;
 mod input;
 mod kv;
 mod lease;
@@ -49,7 +50,7 @@ use understudy_client::{CallError, ClientError};
 use understudy_server::config::ConfigErrors;
 use understudy_server::telemetry::{handle, log};
 
-use crate::args::{Cli, Command, ReadArgs, WalCommand};
+use crate::args::{Cli, Command, ImportCommand, ReadArgs, WalCommand};
 use crate::exit::Exit;
 use crate::output::{one_line, print_note};
 
@@ -154,6 +155,7 @@ async fn run(cli: Cli) -> anyhow::Result<Exit> {
         Command::Prepared(command) => prepared::run(&connect().await?, output, command).await,
         Command::Dump(mut args) => dump::run(connect_to_read(&mut args.read).await?, args).await,
         Command::Load(args) => load::run(connect().await?, output, args).await,
+        Command::Import(ImportCommand::Etcd(args)) => import::etcd(&cli.global, *args).await,
         Command::Cert(command) => cert::run(output, command),
         Command::User(command) => access::user::run(&connect().await?, output, command).await,
         Command::Role(command) => access::role::run(&connect().await?, output, command).await,

@@ -65,10 +65,26 @@ impl Client {
     /// # Errors
     /// Never [`ClientError::Unknown`]: a lease whose id nobody knows has no keys, and expires.
     pub async fn grant_lease(&self, ttl: Duration) -> Result<LeaseId, ClientError> {
+        self.grant(LeaseId::default(), ttl).await
+    }
+
+    /// Like [`Client::grant_lease`], with an id other than 0 that the caller has chosen.
+    ///
+    /// # Errors
+    /// Also [`ClientError::Invalid`] if another lease has this id. After [`ClientError::Unavailable`], the lease may exist.
+    pub async fn grant_lease_with_id(&self, lease: LeaseId, ttl: Duration) -> Result<(), ClientError> {
+        if lease == LeaseId::default() {
+            return Err(ClientError::invalid("the id of a lease is 0; choose another one"));
+        }
+        self.grant(lease, ttl).await.map(drop)
+    }
+
+    /// The server chooses the id if `lease` is 0.
+    async fn grant(&self, lease: LeaseId, ttl: Duration) -> Result<LeaseId, ClientError> {
         check_ttl(ttl, LEASE_TTL_MIN)?;
         let delivery = Delivery::new();
-        let request =
-            v1::GrantLeaseRequest { request_id: delivery.id_to_wire(), ttl: Some(convert::duration_message(ttl)) };
+        let ttl = Some(convert::duration_message(ttl));
+        let request = v1::GrantLeaseRequest { request_id: delivery.id_to_wire(), ttl, lease: lease.get() };
         let send = attempts(request, |link, request| async move { service(link).grant(request).await });
         match self.write(delivery, send).await {
             Ok(response) => Ok(LeaseId::new(response.lease)),

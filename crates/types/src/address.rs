@@ -1,6 +1,6 @@
 //! The addresses of nodes.
 
-use std::net::Ipv6Addr;
+use std::net::{IpAddr, Ipv6Addr};
 
 use crate::keyword::strip_prefix;
 
@@ -29,6 +29,12 @@ pub fn parse(text: &str) -> Option<&str> {
         }
     };
     (is_port && is_host).then_some(address)
+}
+
+/// Whether the host of a `host:port` is this machine, so that nobody on the network can read what is sent to it.
+pub fn is_loopback(address: &str) -> bool {
+    let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
+    host.parse::<IpAddr>().is_ok_and(|ip| ip.to_canonical().is_loopback()) || host.eq_ignore_ascii_case("localhost")
 }
 
 /// The error message for a `text` that [`parse`] refuses. `what` names the value.

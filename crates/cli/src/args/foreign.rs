@@ -22,7 +22,7 @@ pub(super) const COMMANDS: [(&[&str], &str); 32] = [
     (&["verifybackup", "pg_verifybackup"], "backup verify"),
     (&["archivecleanup", "pg_archivecleanup"], "backup expire"),
     (&["export", "pg_dump", "pg_dumpall"], "dump"),
-    (&["import", "pg_restore"], "load"),
+    (&["pg_restore"], "load"),
     (&["waldump", "pg_waldump"], "wal dump"),
     (&["receivewal", "pg_receivewal"], "wal receive"),
     (&["pg_switch_wal"], "wal switch"),
