@@ -4,6 +4,8 @@
 //! |---|---|
 //! | `cargo xtask demo` | runs `understudy demo` |
 //! | `cargo xtask bench` | measures three real servers, and the raw speed of the machine for comparison |
+//! | `cargo xtask compare` | measures them beside PostgreSQL and etcd |
+//! | `cargo xtask growth` | measures how cost grows with nodes, values, connections and keys |
 //! | `cargo xtask soak` | runs real servers under random faults |
 //! | `cargo xtask sim` | runs whole clusters under simulated time |
 //! | `cargo xtask mutants` | checks that the simulation notices a missing safety rule |
@@ -19,6 +21,7 @@
 //! `understudy-bench` in `benches`), which are built after that.
 
 mod cargo;
+mod console;
 mod earlier;
 mod image;
 mod mutants;
@@ -60,6 +63,24 @@ enum Task {
     #[command(disable_help_flag = true)]
     Bench {
         /// Options of the benchmark.
+        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+        options: Vec<OsString>,
+    },
+    /// Measure three nodes beside three of PostgreSQL and three of etcd, and check the goals of speed.
+    ///
+    /// All options are passed to the comparison; `cargo xtask compare --help` lists them.
+    #[command(disable_help_flag = true)]
+    Compare {
+        /// Options of the comparison.
+        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+        options: Vec<OsString>,
+    },
+    /// Measure how rate, latency and memory change with nodes, values, connections and keys.
+    ///
+    /// All options are passed to the measurement; `cargo xtask growth --help` lists them.
+    #[command(disable_help_flag = true)]
+    Growth {
+        /// Options of the measurement.
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         options: Vec<OsString>,
     },
@@ -108,6 +129,8 @@ fn main() -> Result<ExitCode> {
             prerequisites::for_building()?;
             bench(options)
         }
+        Task::Compare { options } => beside_peers("compare", options),
+        Task::Growth { options } => beside_peers("growth", options),
         Task::Soak { options } => {
             prerequisites::for_networks()?;
             prerequisites::for_building()?;
@@ -136,14 +159,30 @@ fn run_with_server(program: &Path, options: &[OsString]) -> Result<ExitCode> {
 
 fn bench(mut options: Vec<OsString>) -> Result<ExitCode> {
     let has = |words: &[&str]| options.iter().any(|option| words.iter().any(|word| option == *word));
-    let names_postgres = options.iter().any(|option| option.to_string_lossy().starts_with("--postgres"));
-    if has(&["logical", "--only=logical"])
-        && !names_postgres
+    if has(&["logical", "--only=logical"]) {
+        add_postgres(&mut options)?;
+    }
+    run_with_server(&cargo::build_benchmark()?, &options)
+}
+
+/// Runs a task of the benchmark that needs PostgreSQL or etcd.
+fn beside_peers(task: &str, mut options: Vec<OsString>) -> Result<ExitCode> {
+    prerequisites::for_building()?;
+    add_postgres(&mut options)?;
+    let (path, bench) = (prerequisites::etcd::path_with_etcd()?, cargo::build_benchmark()?);
+    let mut command = Command::new(&bench);
+    command.args([task, "--server"]).arg(bench.with_file_name("understudy")).args(options).env("PATH", path);
+    cargo::exit_code_of(&mut command)
+}
+
+/// Installs PostgreSQL and names it in the options, unless they name one.
+fn add_postgres(options: &mut Vec<OsString>) -> Result<()> {
+    if !options.iter().any(|option| option.to_string_lossy().starts_with("--postgres"))
         && let Some(postgres) = prerequisites::postgres()?
     {
         options.extend(["--postgres".into(), postgres.into()]);
     }
-    run_with_server(&cargo::build_benchmark()?, &options)
+    Ok(())
 }
 
 fn simulate(options: &[OsString]) -> Result<ExitCode> {
@@ -162,6 +201,7 @@ fn test(options: &[OsString]) -> Result<ExitCode> {
     }
     cargo::run(["clippy", "--workspace", "--all-targets", "--", "-D", "warnings"])?;
     python::check()?;
+    let chromium = console::check()?;
     cargo::build_with_tests()?;
     cargo::run(["test", "--workspace", "--doc"])?;
     let server = cargo::binary("understudy");
@@ -177,6 +217,11 @@ fn test(options: &[OsString]) -> Result<ExitCode> {
     nextest.env("UNDERSTUDY_S3_SERVER", prerequisites::s3_server()?).env("UNDERSTUDY_PYTHON", python::interpreter()?);
     nextest.envs(prerequisites::grpcurl()?.map(|grpcurl| ("UNDERSTUDY_GRPCURL", grpcurl)));
     nextest.envs(prerequisites::minio()?.map(|minio| ("UNDERSTUDY_MINIO", minio)));
+    nextest.env("PATH", prerequisites::etcd::path_with_etcd()?);
+    nextest.envs(prerequisites::etcd::kube_apiserver()?.map(|server| ("UNDERSTUDY_KUBE_APISERVER", server)));
+    nextest.envs(prerequisites::etcd::patroni()?.map(|patroni| ("UNDERSTUDY_PATRONI", patroni)));
+    nextest.envs(prerequisites::postgres()?.map(|postgres| ("UNDERSTUDY_POSTGRES", postgres)));
+    nextest.envs(chromium.map(|chromium| ("UNDERSTUDY_CHROMIUM", chromium)));
     nextest.env("UNDERSTUDY_PACKAGE", package);
     if std::env::var_os("UNDERSTUDY_EARLIER").is_none()
         && let Some(server) = earlier::server()?
