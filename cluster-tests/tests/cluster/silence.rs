@@ -3,9 +3,10 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use cluster_tests::cluster::{Cluster, Options};
+use cluster_tests::cluster::{Cluster, Options, WAIT_MAX};
 use cluster_tests::network::{Fault, Network};
 use cluster_tests::process::server_binary;
+use cluster_tests::view::View;
 use understudy_api::convert;
 use understudy_client::{Client, Options as ClientOptions};
 use understudy_types::TimelineId;
@@ -65,6 +66,32 @@ async fn clients_follow_when_the_primary_is_frozen() -> Result<()> {
     .await?;
     cluster.thaw(&frozen)?;
     cluster.wait_settled().await?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_frozen_primary_with_regular_beats_is_replaced_before_primary_timeout() -> Result<()> {
+    // So long that the pauses of a busy machine do not raise the timeout to it.
+    const LONGEST: Duration = Duration::from_secs(12);
+    let mut options = Options::default().adaptive_timeout();
+    options.arguments.extend(["--primary-timeout".to_owned(), format!("{}s", LONGEST.as_secs())]);
+    let mut cluster = Cluster::start(&options).await?;
+    let is_short = |view: &View| {
+        let current = convert::duration(view.primary()?.adaptive_timeout?.current?)?;
+        view.writable_primary().filter(|_| current <= LONGEST * 2 / 3)
+    };
+    let primary = cluster.wait_for("a shorter timeout", WAIT_MAX, is_short).await?;
+    let client = Client::connect(cluster.endpoints(), ClientOptions::default()).await?;
+    client.put("key", "before").await?;
+
+    cluster.freeze(&primary)?;
+    let timeline = client.put("key", "after").await?.position.timeline;
+    cluster.thaw(&primary)?;
+    let successor = cluster.wait_settled().await?;
+    let history = cluster.client(&successor, WAIT_MAX).history().await?;
+    let reason = &history.entries.iter().find(|entry| entry.timeline == timeline.get()).context("an entry")?.reason;
+    let waited_ms = reason.strip_suffix(" ms").and_then(|text| text.rsplit(' ').next()?.parse().ok());
+    ensure!(waited_ms.is_some_and(|ms| Duration::from_millis(ms) < LONGEST), "{reason}");
     cluster.finish().await
 }
 

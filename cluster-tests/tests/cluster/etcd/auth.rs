@@ -1,0 +1,113 @@
+//! Users and roles through etcd's API.
+
+use anyhow::{Context, Result, ensure};
+use cluster_tests::cluster::{Cluster, Options};
+use tonic::transport::Channel;
+use tonic::{Code, Request, Status};
+use understudy_etcd_api::authpb::Permission;
+use understudy_etcd_api::authpb::permission::Type;
+use understudy_etcd_api::etcdserverpb as pb;
+use understudy_etcd_api::etcdserverpb::auth_client::AuthClient;
+use understudy_etcd_api::etcdserverpb::kv_client::KvClient;
+
+fn refused<T: std::fmt::Debug>(answer: Result<T, Status>, code: Code, text: &str) -> Result<()> {
+    let matches = |status: &Status| status.code() == code && status.message() == format!("etcdserver: {text}");
+    ensure!(answer.as_ref().is_err_and(matches), "expected \"{text}\", got {answer:?}");
+    Ok(())
+}
+
+fn with<T>(token: &str, message: T) -> Result<Request<T>> {
+    let mut request = Request::new(message);
+    request.metadata_mut().insert("token", token.parse()?);
+    Ok(request)
+}
+
+fn user(name: &str) -> pb::AuthUserAddRequest {
+    pb::AuthUserAddRequest { name: name.to_owned(), password: format!("{name}-secret"), ..Default::default() }
+}
+
+fn login(name: &str) -> pb::AuthenticateRequest {
+    pb::AuthenticateRequest { name: name.to_owned(), password: user(name).password }
+}
+
+fn grant_role(user: &str, role: &str) -> pb::AuthUserGrantRoleRequest {
+    pb::AuthUserGrantRoleRequest { user: user.to_owned(), role: role.to_owned() }
+}
+
+fn put(key: &'static str) -> pb::PutRequest {
+    pb::PutRequest { key: key.into(), ..Default::default() }
+}
+
+/// The steps of `etcdctl auth enable`, and a user `app` who may use the keys under `app/`.
+async fn set_up(auth: &mut AuthClient<Channel>) -> Result<()> {
+    let early = Code::FailedPrecondition;
+    refused(auth.authenticate(login("root")).await, early, "authentication is not enabled")?;
+    refused(auth.auth_enable(pb::AuthEnableRequest {}).await, early, "root user does not exist")?;
+    auth.user_add(user("root")).await?;
+    refused(auth.user_add(user("root")).await, early, "user name already exists")?;
+    refused(auth.auth_enable(pb::AuthEnableRequest {}).await, early, "root user does not have root role")?;
+    auth.user_add(user("app")).await?;
+    refused(auth.user_grant_role(grant_role("app", "app")).await, early, "role name not found")?;
+    for name in ["root", "app"] {
+        auth.role_add(pb::AuthRoleAddRequest { name: name.to_owned() }).await?;
+        auth.user_grant_role(grant_role(name, name)).await?;
+    }
+    let perm = Permission { perm_type: Type::Readwrite.into(), key: "app/".into(), range_end: "app0".into() };
+    auth.role_grant_permission(pb::AuthRoleGrantPermissionRequest { name: "app".to_owned(), perm: Some(perm) }).await?;
+    auth.auth_enable(pb::AuthEnableRequest {}).await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn etcd_clients_manage_users_and_log_in_again_when_a_token_ends() -> Result<()> {
+    let cluster = Cluster::start(&Options { names: vec!["n1".to_owned()], ..Options::default() }.etcd()?).await?;
+    let channel = Channel::from_shared(cluster.etcd_url("n1"))?.connect().await?;
+    let (mut auth, mut kv) = (AuthClient::new(channel.clone()), KvClient::new(channel));
+    set_up(&mut auth).await?;
+
+    let wrong = pb::AuthenticateRequest { password: "wrong".to_owned(), ..login("nobody") };
+    let failed = "authentication failed, invalid user ID or password";
+    refused(auth.authenticate(wrong).await, Code::InvalidArgument, failed)?;
+    let root = auth.authenticate(login("root")).await?.into_inner().token;
+    let app = auth.authenticate(login("app")).await?.into_inner().token;
+
+    // INV-ACCESS.
+    let (denied, text) = (Code::PermissionDenied, "permission denied");
+    kv.put(with(&app, put("app/key"))?).await?;
+    refused(kv.put(with(&app, put("other"))?).await, denied, text)?;
+    refused(kv.put(put("app/key")).await, Code::InvalidArgument, "user name is empty")?;
+    refused(auth.user_grant_role(with(&app, grant_role("app", "root"))?).await, denied, text)?;
+    refused(auth.user_list(with(&app, pb::AuthUserListRequest {})?).await, denied, text)?;
+    let get_user = |name: &str| pb::AuthUserGetRequest { name: name.to_owned() };
+    let get_role = |role: &str| pb::AuthRoleGetRequest { role: role.to_owned() };
+    refused(auth.user_get(with(&app, get_user("root"))?).await, denied, text)?;
+    refused(auth.role_get(with(&app, get_role("root"))?).await, denied, text)?;
+    ensure!(auth.user_get(with(&app, get_user("app"))?).await?.get_ref().roles == ["app"]);
+    let own = auth.role_get(with(&app, get_role("app"))?).await?.into_inner();
+    ensure!(own.perm.first().context("a permission")?.key == "app/");
+    ensure!(auth.role_list(with(&root, pb::AuthRoleListRequest {})?).await?.get_ref().roles == ["app", "root"]);
+
+    // A client sends its old token with the next login.
+    let password = user("app").password;
+    let change = pb::AuthUserChangePasswordRequest { name: "app".to_owned(), password, ..Default::default() };
+    auth.user_change_password(with(&root, change)?).await?;
+    for token in [app.as_str(), "not-a-token"] {
+        refused(kv.put(with(token, put("app/key"))?).await, Code::Unauthenticated, "invalid auth token")?;
+    }
+    let app = auth.authenticate(with(&app, login("app"))?).await?.into_inner().token;
+    kv.put(with(&app, put("app/key"))?).await?;
+
+    let revoke = pb::AuthUserRevokeRoleRequest { name: "app".to_owned(), role: "app".to_owned() };
+    auth.user_revoke_role(with(&root, revoke)?).await?;
+    refused(kv.put(with(&app, put("app/key"))?).await, denied, text)?;
+    let delete = || pb::AuthUserDeleteRequest { name: "root".to_owned() };
+    refused(auth.user_delete(with(&root, delete())?).await, Code::InvalidArgument, "invalid auth management")?;
+    ensure!(auth.auth_status(with(&app, pb::AuthStatusRequest {})?).await?.get_ref().enabled);
+
+    auth.auth_disable(with(&root, pb::AuthDisableRequest {})?).await?;
+    auth.user_delete(delete()).await?;
+    auth.role_delete(pb::AuthRoleDeleteRequest { role: "app".to_owned() }).await?;
+    ensure!(auth.user_list(pb::AuthUserListRequest {}).await?.get_ref().users == ["app"]);
+    ensure!(auth.role_list(pb::AuthRoleListRequest {}).await?.get_ref().roles.is_empty());
+    cluster.finish().await
+}
