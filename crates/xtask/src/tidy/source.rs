@@ -83,7 +83,7 @@ pub fn read(root: &Path) -> Result<Vec<Source>> {
 
 fn is_ours(folder: &Path) -> bool {
     let name = folder.file_name().unwrap_or_default().to_string_lossy();
-    name != "target" && (!name.starts_with('.') || name == ".config" || name == ".ci")
+    name != "target" && name != "node_modules" && (!name.starts_with('.') || name == ".config" || name == ".ci")
 }
 
 fn relative(root: &Path, path: &Path) -> String {
