@@ -259,14 +259,16 @@ async fn random_requests_get_the_answers_of_etcd() -> Result<()> {
     let Some(real) = RealEtcd::for_test(dir.path()).await? else { return Ok(()) };
     let cluster = etcd::cluster().await?;
     let nodes: Vec<Channel> = cluster.names().iter().map(|name| cluster.etcd_channel(name)).collect();
-    let etcd = Server::new(Channel::from_shared(real.urls().remove(0))?.connect().await?).await?;
+    let endpoint = Channel::from_shared(real.urls().remove(0))?;
+    let etcd = Server::new(endpoint.connect().await?).await?;
     let ours = Server::new(nodes[0].clone()).await?;
     let mut pair = Pair { etcd, ours, compacted: None, refusals: BTreeSet::new(), events: 0 };
 
     let seeds = std::env::var("UNDERSTUDY_SEEDS").unwrap_or_else(|_| "0..40".to_owned());
     let (first, end) = seeds.split_once("..").context("UNDERSTUDY_SEEDS must be a range such as 0..40")?;
     for (seed, node) in (first.parse()?..end.parse()?).zip(nodes.iter().cycle()) {
-        pair.ours.channel = node.clone();
+        // After some thousand requests to etcd, h2 closes the connection with "too_many_data_frames".
+        (pair.etcd.channel, pair.ours.channel) = (endpoint.connect().await?, node.clone());
         pair.run(seed).await.with_context(|| format!("seed {seed} of {seeds}"))?;
     }
     ensure!(
