@@ -140,7 +140,7 @@ mod tests {
         let config = config(&[]).expect("a configuration");
         assert_eq!(config.advertise, "127.0.0.1:7400");
         assert_eq!(config.wal_segment_size, SegmentSize::DEFAULT);
-        assert_eq!(config.settings, understudy_rules::settings::Settings::of_new_cluster());
+        assert_eq!(config.settings, understudy_server::settings::Settings::of_new_cluster());
         assert_eq!((config.failover_priority, config.no_sync), (1, false));
     }
 
