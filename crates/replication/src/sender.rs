@@ -274,6 +274,9 @@ impl WalSender {
             return Some(Transmit::Started(started));
         }
         if let Some(reason) = self.stopping.clone() {
+            if self.hold.deadline_ms().is_some() {
+                return Some(self.keepalive(false, now_ms));
+            }
             self.ended = true;
             return Some(Transmit::Stopping { reason });
         }

@@ -174,6 +174,15 @@ fn a_safe_lsn_that_is_held_for_further_wal_is_sent_when_none_comes() {
     assert_eq!(drain(&mut sender, 2, 600), [""; 0]);
     assert_eq!(sender.deadline_ms(), Some(4));
     assert_eq!(drain(&mut sender, 4, 600), ["keepalive 70, safe 70"]);
+
+    for (now_ms, end) in [(300, 80), (301, 90)] {
+        sender.set_end(at(end));
+        drain(&mut sender, now_ms, 600);
+    }
+    sender.set_safe(at(90));
+    sender.handle_tick(302).unwrap();
+    sender.stop("a switchover");
+    assert_eq!(drain(&mut sender, 302, 600)[0], "keepalive 90, safe 90", "it precedes the end of the stream");
 }
 
 #[test]
