@@ -43,7 +43,15 @@ impl NodePipeline {
 
 pub(crate) fn get_from(link: Link, request: Arc<v1::GetRequest>, left: Duration) -> Attempt<(Read, Option<KeyInfo>)> {
     async move {
-        let response = send(link, request, left, |link, request| async move { kv(link).get(request).await }).await?;
+        let unary = |link, request| async move { kv(link).get(request).await };
+        // Only a single call ends its wait in the node when it is dropped, and a lagging standby has few places for waits.
+        let may_wait = request.options.as_ref().is_some_and(|options| {
+            !options.token.is_empty() || options.at.is_some() || options.max_staleness.is_some()
+        });
+        let response = match may_wait {
+            true => unary(link, with_timeout(v1::GetRequest::clone(&request), left)).boxed().await?.into_inner(),
+            false => send(link, request, left, unary).await?,
+        };
         let found = response.value.map(|value| Versioned { value, version: position(response.version) });
         let read = Read { found, position: position(response.read_position), token: parse_token(&response.token) };
         Ok((read, response.info.map(KeyInfo::from_wire)))

@@ -142,8 +142,11 @@ pub async fn spawn(
         Subscriptions::new(Arc::clone(handles), Arc::clone(&database), workers.clone(), port.stop.clone());
     let subscriptions = Arc::new(subscriptions);
     tokio::spawn(run_subscriptions(Arc::clone(&subscriptions)));
-    let shared =
-        Shared { database: Arc::clone(&database), backups: backup.0.clone(), subscriptions: Arc::clone(&subscriptions) };
+    let shared = Shared {
+        database: Arc::clone(&database),
+        backups: backup.0.clone(),
+        subscriptions: Arc::clone(&subscriptions),
+    };
     let subscriptions = SubscriptionsServer::new(subscriptions::SubscriptionsService(subscriptions));
     let budget = Budget::new(Limits::for_subscriptions(&handles.config.memory), telemetry.instruments());
     let subscriptions =

@@ -52,6 +52,17 @@ impl State {
         self.free_ids.push(id);
         Some(caller)
     }
+
+    /// A call whose caller has given up during a stall must not be carried out long afterwards.
+    fn drop_abandoned(&mut self) {
+        let Self { unsent, callers, free_ids, .. } = self;
+        unsent.retain(|(call, _)| {
+            let id = call.id as usize;
+            let is_abandoned = callers[id].take_if(|caller| caller.is_closed()).is_some();
+            free_ids.extend(is_abandoned.then_some(id));
+            !is_abandoned
+        });
+    }
 }
 
 impl Calls {
@@ -148,6 +159,7 @@ impl Stream for Requests {
         if state.phase == Phase::Ended {
             return Poll::Ready(None);
         }
+        state.drop_abandoned();
         if state.unsent.is_empty() {
             state.sender = Some(context.waker().clone());
             return Poll::Pending;
@@ -210,6 +222,14 @@ mod tests {
         calls.deliver([7, 7, u64::MAX].map(|id| v1::PipelineAnswer { id, result: None }).into());
         let _waiting = push(&calls, 1);
         assert!(calls.push(v1::PipelineCall::default(), 1).is_none());
+    }
+
+    #[tokio::test]
+    async fn an_abandoned_call_is_not_sent() {
+        let (calls, mut requests) = open();
+        drop(push(&calls, 1));
+        let _waiting = push(&calls, 1);
+        assert_eq!(requests.next().await.expect("a message").calls.iter().map(|call| call.id).collect::<Vec<_>>(), [1]);
     }
 
     #[test]

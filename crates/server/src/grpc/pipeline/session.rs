@@ -28,15 +28,16 @@ pub(super) async fn run<K: Kv>(dispatcher: Dispatcher<K>, admission: Admission, 
     let mut stopped = pin!(stop.cancelled());
     let mut inbox = Inbox { messages, end: None };
     let mut work = FuturesUnordered::new();
-    // Once this is set, it answers all further calls.
+    // The latest one. The stream ends with it when no call is left.
     let mut refusal = None;
     poll_fn(|context| {
-        if refusal.is_none() && stopped.as_mut().poll(context).is_ready() {
+        let is_stopping = stopped.as_mut().poll(context).is_ready();
+        if is_stopping {
             refusal = Some(RpcError::not_ready("the request", "it is stopping"));
         }
         let calls = inbox.poll_calls(context, outbox);
         if !calls.is_empty() {
-            match refusal.clone().map_or_else(|| admission.caller(), Err) {
+            match refusal.take().filter(|_| is_stopping).map_or_else(|| admission.caller(), Err) {
                 Ok(caller) => dispatcher.begin(calls, caller, &work),
                 Err(error) => dispatcher.refuse(calls, refusal.insert(error)),
             }
