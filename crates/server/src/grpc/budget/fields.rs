@@ -54,6 +54,9 @@ pub(super) struct Fields {
     /// The compares and steps of transactions.
     steps: usize,
     is_too_deep: bool,
+    /// A field of a transaction has crossed the end of its message. prost decodes such a field before it reports the
+    /// error, so any two later bytes may be a step.
+    has_overrun: bool,
     outermost: Shape,
     /// The messages around the present byte, each with the offset at which it ends.
     inside: Vec<(Shape, usize)>,
@@ -73,6 +76,7 @@ impl Fields {
             count: 0,
             steps: 0,
             is_too_deep: false,
+            has_overrun: false,
             outermost,
             inside,
             offset: 0,
@@ -97,7 +101,17 @@ impl Fields {
             self.offset += skipped;
             let [byte, rest @ ..] = &bytes[skipped..] else { return };
             while self.inside.last().is_some_and(|(_, end)| *end <= self.offset) {
+                if self.bits > 0 || !matches!(self.next, Next::Key) {
+                    self.on_overrun();
+                }
+                (self.next, self.number, self.bits) = (Next::Key, 0, 0);
                 self.inside.pop();
+            }
+            if self.has_overrun {
+                let fields = (bytes.len() - skipped).div_ceil(2);
+                self.count += fields;
+                self.steps += fields;
+                return;
             }
             bytes = rest;
             self.offset += 1;
@@ -114,14 +128,28 @@ impl Fields {
         self.bits = 0;
         (self.next, self.field_left) = match (self.next, number & 7) {
             (Next::Key, 0) => (Next::Value, 0),
-            (Next::Key, 1) => (Next::Key, 8),
+            (Next::Key, 1) => (Next::Key, self.clamp_length(8)),
             (Next::Key, 2) => (Next::Length(number >> 3), 0),
-            (Next::Key, 5) => (Next::Key, 4),
+            (Next::Key, 5) => (Next::Key, self.clamp_length(4)),
             (Next::Key | Next::Value, _) => (Next::Key, 0),
             (Next::Length(field), _) => {
-                (Next::Key, self.on_field(field, usize::try_from(number).unwrap_or(usize::MAX)))
+                let length = self.clamp_length(usize::try_from(number).unwrap_or(usize::MAX));
+                (Next::Key, self.on_field(field, length))
             }
         };
+    }
+
+    /// Limits a length to the rest of the enclosing message.
+    fn clamp_length(&mut self, length: usize) -> usize {
+        let left = self.inside.last().map_or(usize::MAX, |(_, end)| end.saturating_sub(self.offset));
+        if length > left {
+            self.on_overrun();
+        }
+        length.min(left)
+    }
+
+    fn on_overrun(&mut self) {
+        self.has_overrun |= self.inside.last().is_some_and(|(shape, _)| *shape != Shape::Flat);
     }
 
     /// Returns the number of bytes to skip.
@@ -159,6 +187,22 @@ mod tests {
         let mut fields = Fields::new(Shape::Flat);
         fields.inspect(&BATCH[2..15]);
         assert_eq!(fields.count, 3);
+    }
+
+    #[test]
+    fn a_field_that_crosses_the_end_of_its_message_hides_no_later_fields() {
+        for start in [&b"\x7b\x12\x06\x0a\xff\xff\xff\xff\x0f\x7c"[..], b"\x12\x01\x22\xff\xff\x7f"] {
+            let mut fields = Fields::new(Shape::EtcdTxn);
+            fields.inspect(start);
+            fields.inspect(&b"\x12\x00".repeat(TXN_STEPS_MAX));
+            assert!(fields.count > TXN_STEPS_MAX && fields.check().is_err(), "{start:?}");
+        }
+        for (start, count) in [(&b"\x0a\x02\x0a\x7f"[..], 3), (b"\x0a\x01\x80", 2), (b"\x0a\x01\x09", 2)] {
+            let mut fields = Fields::new(Shape::Batch);
+            fields.inspect(start);
+            fields.inspect(b"\x0a\x00");
+            assert_eq!(fields.count, count, "{start:?}");
+        }
     }
 
     #[test]
