@@ -12,6 +12,7 @@ use understudy_api::error::{Reason, RpcError};
 use understudy_engine::{Engine, Hold, Item, ItemPage};
 use understudy_rules::access::{Caller, KeyUse};
 use understudy_store::{KeyRange, Order, PageLimit, Scan, Values};
+use understudy_types::limits::KEY_BYTES_MAX;
 use understudy_types::{Position, WatchExt};
 
 use crate::Database;
@@ -24,6 +25,8 @@ const PAGE: PageLimit = PageLimit { entries_max: 4_000, bytes_max: 1 << 20 };
 const COUNTS_MAX: usize = 64;
 /// Fewer keys are counted again.
 const COUNT_KEPT_MIN: u64 = 256;
+/// A range with longer bounds is counted again. The bound after a key has one byte more than the key.
+const BOUNDS_KEPT_BYTES_MAX: usize = 2 * (KEY_BYTES_MAX + 1);
 
 /// A range at one position, of which the caller takes as many pages as it needs.
 pub struct RangeRead<'a> {
@@ -185,7 +188,8 @@ impl Counts {
     }
 
     fn keep(&self, position: Position, keys: &KeyRange, count: u64) {
-        if count < COUNT_KEPT_MIN {
+        let bounds_bytes = keys.start.len() + keys.end.as_ref().map_or(0, Bytes::len);
+        if count < COUNT_KEPT_MIN || bounds_bytes > BOUNDS_KEPT_BYTES_MAX {
             return;
         }
         // A bound may be a part of the buffer of a large request.
@@ -233,6 +237,17 @@ mod tests {
         }
         assert_eq!(counts.take(at, &keys("k", "z")), Some((7_000, keys("f", "k"))));
         assert_eq!(counts.take(at, &keys("a", "m")), Some((9_000, keys("m", "z"))));
+    }
+
+    #[test]
+    fn a_count_with_oversized_bounds_is_not_kept() {
+        for (end_bytes, kept) in [(KEY_BYTES_MAX + 1, 1), (KEY_BYTES_MAX + 2, 0)] {
+            let (counts, at) = (Counts::default(), Position::new(TimelineId::FIRST, Lsn::new(8)));
+            let range =
+                KeyRange { start: vec![b'a'; KEY_BYTES_MAX + 1].into(), end: Some(vec![b'z'; end_bytes].into()) };
+            counts.keep(at, &range, 9_000);
+            assert_eq!(counts.lock().len(), kept);
+        }
     }
 
     #[test]
