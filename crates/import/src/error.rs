@@ -29,6 +29,9 @@ pub enum ImportError {
     NotEmpty(String),
     #[error("the target changes during the comparison (differing keys: {keys}); stop its other writers")]
     TargetWritten { keys: u64 },
+    /// The command adds the advice to run it again with `--replace`.
+    #[error("the lease {id:016x} has expired in the target during the comparison, and its keys are missing there")]
+    LeaseExpired { id: i64 },
     #[error("cannot import \"{key}\": {limit}")]
     TooLarge { key: String, limit: LimitError },
     #[error(transparent)]

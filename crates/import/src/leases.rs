@@ -37,6 +37,10 @@ pub(crate) struct Leases {
 struct Copies {
     client: Client,
     held: Mutex<BTreeMap<i64, Held>>,
+    /// The leases that this import has created. Any other may have keys that are not part of the import.
+    granted: Mutex<BTreeSet<i64>>,
+    /// The copies that have expired since the comparison began.
+    expired: Mutex<BTreeSet<i64>>,
 }
 
 impl Drop for Leases {
@@ -51,7 +55,8 @@ pub(crate) fn lease_id(id: i64) -> LeaseId {
 
 impl Leases {
     pub(crate) fn new(client: Client, source: Source) -> Self {
-        let copies = Arc::new(Copies { client, held: Mutex::default() });
+        let copies =
+            Arc::new(Copies { client, held: Mutex::default(), granted: Mutex::default(), expired: Mutex::default() });
         Self { renewing: tokio::spawn(Arc::clone(&copies).keep_alive()), copies, source }
     }
 
@@ -63,11 +68,14 @@ impl Leases {
     }
 
     async fn grant_one(&self, id: i64) -> Result<(), ImportError> {
-        let Copies { client, held } = &*self.copies;
+        let Copies { client, held, granted, .. } = &*self.copies;
         let wanted = self.source_ttl(id).await?.unwrap_or(ENDED_TTL);
         let renewed = Instant::now();
         let ttl = match client.grant_lease_with_id(lease_id(id), wanted).await {
-            Ok(()) => wanted,
+            Ok(()) => {
+                granted.lock().insert(id);
+                wanted
+            }
             // An earlier import may have granted the lease.
             Err(error @ ClientError::Invalid { .. }) => client.keep_alive(lease_id(id)).await.or(Err(error))?,
             Err(error) => return Err(error.into()),
@@ -88,21 +96,38 @@ impl Leases {
     }
 
     /// Revokes the copies of the leases that have ended in etcd, or whose id now belongs to a lease with another time.
+    /// A lease that the target had before is only no longer kept alive.
     pub(crate) async fn revoke_ended(&self) -> Result<(), ImportError> {
         let all = self.copies.held.lock().clone();
         for_each(all, |(id, held)| async move {
             if self.source_ttl(id).await? != Some(held.ttl) {
                 self.forget(&[id]);
-                unless_unknown(self.copies.client.revoke_lease(lease_id(id)).await)?;
+                let is_ours = self.copies.granted.lock().remove(&id);
+                if is_ours {
+                    unless_unknown(self.copies.client.revoke_lease(lease_id(id)).await)?;
+                }
             }
             Ok(())
         })
         .await
     }
 
-    /// Returns the number of leases.
+    /// Forgets the copies that have expired so far, because the comparison restores them and their keys.
+    pub(crate) async fn begin_comparison(&self) -> Result<(), ImportError> {
+        self.copies.renew(|_| true).await?;
+        self.copies.expired.lock().clear();
+        Ok(())
+    }
+
+    /// Returns the number of leases. Fails if a copy has expired since the comparison began, and etcd still has its lease.
     pub(crate) async fn renew_all(&self) -> Result<u64, ImportError> {
         self.copies.renew(|_| true).await?;
+        let expired = self.copies.expired.lock().clone();
+        for id in expired {
+            if self.source_ttl(id).await?.is_some() {
+                return Err(ImportError::LeaseExpired { id });
+            }
+        }
         Ok(self.copies.held.lock().len() as u64)
     }
 }
@@ -124,8 +149,9 @@ impl Copies {
             let mut held = self.held.lock();
             if exists {
                 held.entry(id).and_modify(|held| held.renewed = renewed);
-            } else {
-                held.remove(&id);
+            } else if held.remove(&id).is_some() {
+                self.granted.lock().remove(&id);
+                self.expired.lock().insert(id);
             }
             Ok(())
         })

@@ -201,7 +201,7 @@ impl Import {
                 (self.report)(Progress::Note("etcd was compacted during the comparison; comparing again"));
                 continue;
             };
-            let is_written = self.is_written_after(revision).await?;
+            let is_written = self.is_written_after(revision, keys).await?;
             if !is_written || attempts == ATTEMPTS_MAX {
                 break (keys, revision, is_written);
             }
@@ -215,6 +215,7 @@ impl Import {
     /// Returns the number of keys, and the revision of etcd at which both sides are equal.
     async fn make_equal(&mut self, repaired: &mut u64) -> Result<(u64, i64), ImportError> {
         self.target.leases.revoke_ended().await?;
+        self.target.leases.begin_comparison().await?;
         if self.range.is_all() {
             // A client may have a lease to which it has not attached a key yet.
             self.target.leases.grant(self.source.leases().await?).await?;
@@ -248,12 +249,22 @@ impl Import {
         Ok(compared)
     }
 
-    async fn is_written_after(&self, revision: i64) -> Result<bool, ImportError> {
+    /// The range had `keys` keys at `revision`.
+    async fn is_written_after(&self, revision: i64, keys: u64) -> Result<bool, ImportError> {
         if self.source.header(&self.range).await?.revision <= revision {
             return Ok(false);
         }
-        let mut later = Feed::new(self.source.clone(), self.range.clone(), revision);
-        Ok(self.range.is_all() || !matches!(later.next(CAUGHT_UP).await?, Fed::Quiet))
+        if self.range.is_all() {
+            return Ok(true);
+        }
+        let (mut pages, mut unchanged) = (Pages::new(self.source.clone(), self.range.clone(), 0), 0);
+        while let Some(page) = pages.next().await? {
+            if page.entries.iter().any(|entry| entry.mod_revision > revision) {
+                return Ok(true);
+            }
+            unchanged += page.entries.len() as u64;
+        }
+        Ok(unchanged != keys)
     }
 
     /// Applies events up to `revision`, or until none has arrived for `patience`. Returns false if the watch has lost events.
