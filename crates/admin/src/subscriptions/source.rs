@@ -102,7 +102,7 @@ fn security(connection: &Connection) -> Result<Security, String> {
     }
     if !password_file.is_empty() {
         let password = read_password(Path::new(password_file));
-        let password = password.map_err(|error| format!("cannot read a password from {password_file}: {error}"))?;
+        let password = password.map_err(|error| format!("cannot read a password from its password file: {error}"))?;
         return Ok(security.password(user, password.as_str()));
     }
     Ok(if user.is_empty() { security } else { security.user(user) })

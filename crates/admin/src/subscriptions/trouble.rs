@@ -138,9 +138,10 @@ pub(super) fn cause(error: &CallError, connection: &Connection) -> String {
     let advice = match (connection.password_file.as_str(), connection.tls) {
         ("", true) => "give --from-user with --from-password-file, or --from-tls-cert".to_owned(),
         ("", false) => "give --from-tls-ca for TLS, and --from-user with --from-password-file for a login".to_owned(),
-        (file, true) => format!("check the password in {file}"),
-        (file, false) => {
-            format!("check the password in {file}; for TLS, which it needs beyond loopback, give --from-tls-ca")
+        (_, true) => "check the password in its password file".to_owned(),
+        (_, false) => {
+            "check the password in its password file; for TLS, which it needs beyond loopback, give --from-tls-ca"
+                .to_owned()
         }
     };
     format!("{}; {advice}", text.split(';').next().unwrap_or_default())
