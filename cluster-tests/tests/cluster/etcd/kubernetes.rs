@@ -14,6 +14,7 @@ use cluster_tests::requires::tool;
 use cluster_tests::wait::{eventually, until};
 use serde_json::{Value, json};
 use tokio::sync::watch;
+use understudy_types::WatchExt;
 
 use self::api_server::{ApiServer, Kind, Watcher, name, names, resource_version};
 use super::program::ensure_failed;
@@ -97,7 +98,7 @@ async fn fail_over(api: &ApiServer, cluster: &mut Cluster) -> Result<()> {
     let object = |number: usize| format!("during-{number}");
     let creating = async {
         while !created.is_closed() {
-            let name = object(*created.borrow());
+            let name = object(created.get());
             for kind in KINDS {
                 api.create_persistently(kind, &name).await?;
             }
@@ -107,7 +108,7 @@ async fn fail_over(api: &ApiServer, cluster: &mut Cluster) -> Result<()> {
     };
     let faults = async move {
         let mut wait_more = async || {
-            let count = *counted.borrow() + 2;
+            let count = counted.get() + 2;
             counted.wait_for(|now| *now >= count).await.map(drop)
         };
         let killed = cluster.wait_settled().await?;
@@ -124,7 +125,7 @@ async fn fail_over(api: &ApiServer, cluster: &mut Cluster) -> Result<()> {
         anyhow::Ok(wait_more().await?)
     };
     tokio::try_join!(creating, faults)?;
-    let all: Vec<String> = (0..*created.borrow()).map(object).collect();
+    let all: Vec<String> = (0..created.get()).map(object).collect();
     for (kind, watcher) in KINDS.into_iter().zip(watchers) {
         ensure_complete(api, kind, watcher, &all).await.with_context(|| format!("{kind:?}"))?;
     }
