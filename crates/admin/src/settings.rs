@@ -335,7 +335,7 @@ mod tests {
     fn only_an_admin_sees_a_command_and_nobody_its_credentials() {
         let archive_command = "curl -T %p https://backup:hunter2@example.org/%f".to_owned();
         let state =
-            ClusterState { settings: Settings { archive_command, ..Settings::default() }, ..Default::default() };
+            ClusterState { settings: Settings { archive_command, ..Settings::of_new_cluster() }, ..Default::default() };
         let changed = |shows_commands| {
             let mut rows = cluster_rows(&state);
             rows.iter_mut().for_each(|row| hide_secrets(row, shows_commands));
