@@ -14,6 +14,8 @@ use crate::view::View;
 
 /// With default settings, writes must resume within this time.
 const BACK_WITHIN: Duration = Duration::from_secs(10);
+/// How long a candidate tries to fetch WAL from a node that does not answer.
+const FETCH_TIME: Duration = Duration::from_secs(3);
 /// How long a primary is cut off: long enough for several Raft elections, if the node starts any.
 const CUT_OFF: Duration = Duration::from_secs(7);
 /// The pause between the end of one cut and the next one, too short for the first node to rejoin.
@@ -214,7 +216,10 @@ impl Case {
         let old = self.timeline();
         self.apply(&closed)?;
         self.scenario.cluster.kill9(&self.primary)?;
-        self.fails_over(old, "a dead primary was not replaced").await?;
+        // If only the leader has the last commits, it wins after each other candidate has tried to fetch them.
+        let within = BACK_WITHIN + FETCH_TIME * (names.len() as u32 - 2);
+        let promoted = self.scenario.workload.wait_timeline_after(old, within).await;
+        promoted.context("INV-ALIVE: a dead primary was not replaced")?;
         self.heal(&closed)?;
         self.scenario.cluster.start_node(&self.primary)?;
         self.scenario.verdict().await.map(drop)

@@ -126,15 +126,20 @@ fn choose(
         let order = FetchOrder { election: state.fence(), winner, source, until: qualified.switch_lsn };
         return Ok(Decision::Fetch { order, ranking });
     }
-    Ok(Decision::Promote(Promotion {
-        node: winner,
+    Ok(promote(state, &qualified, ranking))
+}
+
+/// The winner must have all WAL up to S.
+fn promote(state: &ClusterState, qualified: &Qualified, ranking: Ranking) -> Decision {
+    Decision::Promote(Promotion {
+        node: ranking.winner,
         incarnation: ranking.incarnation,
         switch_lsn: qualified.switch_lsn,
         safe_lsn: qualified.safe_lsn,
-        sync: new_sync_list(state, &qualified, winner),
+        sync: new_sync_list(state, qualified, ranking.winner),
         is_lossy: qualified.basis == Basis::LossAccepted,
         ranking,
-    }))
+    })
 }
 
 /// Decides again without the present source if a candidate has failed to fetch in this election. The report of a failure names no
@@ -159,7 +164,24 @@ fn give_up_source(
         return decision;
     }
     let is_given_up = |node: NodeId| node == source;
-    decide_without(is_given_up, state, reports, primary_end.max(Some(until)), nodes).unwrap_or(decision)
+    let without = decide_without(is_given_up, state, reports, primary_end.max(Some(until)), nodes).ok();
+    // A node that has failed wins again only if all others that are as healthy have failed, too.
+    let have_all_failed = reports.get(&winner).is_some_and(|it| it.health.could_not_fetch == Some(state.fence()));
+    let last_resort = || have_all_failed.then(|| promote_complete(state, reports, primary_end, nodes))?;
+    without.or_else(last_resort).unwrap_or(decision)
+}
+
+/// Promotes a candidate that needs no fetch, whatever its handicaps. Otherwise healthier nodes would try for ever (INV-ALIVE).
+fn promote_complete(
+    state: &ClusterState,
+    reports: &Reports<'_>,
+    primary_end: Option<Lsn>,
+    nodes: &Assessment,
+) -> Option<Decision> {
+    let qualified = may_promote(state, reports, primary_end).ok()?;
+    let mut complete = qualified.clone();
+    complete.positions.retain(|_, position| *position >= qualified.switch_lsn);
+    Some(promote(state, &qualified, rank(state, reports, &complete, nodes).ok()?))
 }
 
 /// Decides without the data of some nodes, although they are there. An operator who accepted a loss did not mean their commits.

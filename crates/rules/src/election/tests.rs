@@ -486,6 +486,8 @@ fn unacknowledged_wal_that_no_node_can_fetch_is_abandoned() {
     assert_eq!(one_failed.clone().list(&[], 0).decide(), "n3 fetches from n1 up to 700");
     let both_failed = one_failed.report(3, failed);
     assert_eq!(both_failed.decide(), "n3 opens 2 at 500, safe 500, sync 0 of");
+    // WAL that can be neither fetched nor given up makes its node the winner, although that is unreachable.
+    assert_eq!(both_failed.clone().list(&[], 0).decide(), "n1 opens 2 at 700, safe 700, sync 0 of");
     // In mode `async` it may have been acknowledged, so it is fetched again for a while.
     let lagging = both_failed.mode(SyncMode::Async);
     let (state, reports, nodes) = (&lagging.state, lagging.reports(), lagging.assessment());
