@@ -52,7 +52,7 @@ impl Reply {
     }
 }
 
-/// The caller's end.
+/// What the caller holds until the sequencer has decided.
 #[derive(Debug)]
 pub(crate) struct Awaited {
     answered: oneshot::Receiver<Answer>,

@@ -1,4 +1,4 @@
-//! etcd's service `Maintenance`.
+//! The calls with which etcd's tools inspect and repair a cluster. Those that have no counterpart here name the command to use.
 
 use std::sync::Arc;
 

@@ -54,7 +54,7 @@ pub(super) struct Outbox {
     frames: mpsc::UnboundedSender<Result<Frame<Bytes>, Status>>,
 }
 
-/// The next message.
+/// The answers that are collected for the next message.
 #[derive(Default)]
 struct Next {
     answers: Vec<v1::PipelineAnswer>,
