@@ -29,7 +29,7 @@ use understudy_engine::{ChangesError, Engine, Item};
 use understudy_rules::access::{Caller, KeyUse, Need};
 use understudy_store::{KeyRange, KeySet};
 use understudy_types::limits::{self, WATCH_KEY_BYTES_PER_SLOT, WATCH_KEYS_MAX, WATCHES_MAX};
-use understudy_types::{Position, TimelineId};
+use understudy_types::{Lsn, Position, TimelineId};
 use understudy_wal::Op;
 
 use crate::access::{For, Reader, keys_of};
@@ -44,6 +44,8 @@ use page::{Batch, PAGE_BYTES, Page};
 const OPERATION: &str = "the watch";
 /// What a range needs in the index and in its watcher, besides its keys.
 const RANGE_BYTES: usize = 256;
+/// A batch with more previous entries is read on a thread that may block, even if they are in the caches.
+const CACHED_READS_MAX: usize = 16;
 
 #[derive(Debug, Clone, Default)]
 pub struct WatchRequest {
@@ -231,20 +233,21 @@ impl Watch {
             Work::Read { after, pages } => (after, pages),
         };
         let quota = paced.flatten();
-        let batch = self.read(Batch::new(after, paced_bytes(quota.as_ref(), PAGE_BYTES)), pages).await?;
+        let batch = self.read(after, paced_bytes(quota.as_ref(), PAGE_BYTES), pages).await?;
         if let Some(quota) = quota {
             quota.charge(batch.bytes);
         }
         Ok(batch)
     }
 
-    /// Fills the batch from `pages`, or from the WAL if there are none.
-    async fn read(&self, batch: Batch, pages: Vec<Arc<Page>>) -> Result<Batch, RpcError> {
-        let (after, with_previous) = (batch.position, self.with_previous);
-        let too_old = move |error| read_error("a watch with previous values", after, &error);
-        if !pages.is_empty() && !with_previous {
-            return batch.fill(pages.iter().map(|page| &**page), &self.subscription.ranges, None).map_err(too_old);
+    /// Fills a batch from `pages`, or from the WAL if there are none.
+    async fn read(&self, after: Position, bytes_max: usize, pages: Vec<Arc<Page>>) -> Result<Batch, RpcError> {
+        if !pages.is_empty()
+            && let Some(batch) = self.read_cached(Batch::new(after, bytes_max), &pages)
+        {
+            return Ok(batch);
         }
+        let with_previous = self.with_previous;
         let (dispatcher, ranges) = (Arc::clone(&self.subscription.dispatcher), Arc::clone(&self.subscription.ranges));
         // Watchers that wait for their turn do not keep pages beyond the limit of the dispatcher.
         let pages: Vec<Weak<Page>> = pages.into_iter().map(|page| Arc::downgrade(&page)).collect();
@@ -255,9 +258,22 @@ impl Watch {
                 let changes = engine.changes(after.lsn, PAGE_BYTES).map_err(|error| changes_error(after, &error))?;
                 pages.extend(changes.map(|changes| Arc::new(Page::new(after.lsn, changes))));
             }
-            batch.fill(pages.iter().map(|page| &**page), &ranges, with_previous.then_some(&engine)).map_err(too_old)
+            let previous = with_previous.then_some(|key: &[u8], at: Lsn| engine.get(key, at));
+            let batch = Batch::new(after, bytes_max).fill(pages.iter().map(|page| &**page), &ranges, previous);
+            batch.map_err(|error| read_error("a watch with previous values", after, &error))
         };
         self.disk_reads.run(OPERATION, after, move || Ok(read())).await?
+    }
+
+    /// `None` if the previous entries are many, or not in the caches. Reading a few takes less time than waking a thread.
+    fn read_cached(&self, batch: Batch, pages: &[Arc<Page>]) -> Option<Batch> {
+        let Subscription { dispatcher, ranges, .. } = &self.subscription;
+        let mut reads_left = CACHED_READS_MAX;
+        let previous = self.with_previous.then_some(|key: &[u8], at: Lsn| -> Result<Option<Item>, ()> {
+            reads_left = reads_left.checked_sub(1).ok_or(())?;
+            dispatcher.engine().ok().and_then(|engine| engine.get_cached(key, at)).ok_or(())
+        });
+        batch.fill(pages.iter().map(|page| &**page), ranges, previous).ok()
     }
 
     /// Runs before anything is returned, so at least once a second. Waiting for changes of the view instead would wake

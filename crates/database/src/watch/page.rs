@@ -1,7 +1,7 @@
 //! The changes in a stretch of the WAL, and the selection of those that one watcher wants.
 
 use bytes::Bytes;
-use understudy_engine::{Changes, CommitChanges, Engine, ReadError};
+use understudy_engine::{Changes, CommitChanges, Item};
 use understudy_store::KeySet;
 use understudy_types::limits::WATCH_PREVIOUS_BYTES_MAX;
 use understudy_types::{Lsn, Position};
@@ -85,13 +85,13 @@ impl Batch {
     }
 
     /// Adds the changes of `ranges` until the batch is full. No change between the position and the first page may
-    /// match. With `previous_from`, this blocks on reads of the store.
-    pub fn fill<'a>(
+    /// match. `previous` reads a key at an LSN, if the watcher wants previous entries.
+    pub fn fill<'a, E>(
         mut self,
         pages: impl IntoIterator<Item = &'a Page>,
         ranges: &KeySet,
-        previous_from: Option<&Engine>,
-    ) -> Result<Self, ReadError> {
+        mut previous: Option<impl FnMut(&[u8], Lsn) -> Result<Option<Item>, E>>,
+    ) -> Result<Self, E> {
         for page in pages {
             for places in page.select(ranges, self.position.lsn).chunk_by(|a, b| a.0 == b.0) {
                 let CommitChanges { position, time_us, .. } = page.commits[places[0].0];
@@ -100,8 +100,8 @@ impl Batch {
                     ops.map(|op| Change { op: op.clone(), previous: Previous::None }).collect();
                 self.bytes +=
                     changes.iter().map(|change| change.op.key().len() + change.op.value().len()).sum::<usize>();
-                if let Some(engine) = previous_from {
-                    self.bytes += add_previous(engine, position.lsn, &mut changes)?;
+                if let Some(get) = &mut previous {
+                    self.bytes += add_previous(get, position.lsn, &mut changes)?;
                 }
                 self.events.push(Event::Commit { position, time_us, changes });
                 self.position = position;
@@ -118,7 +118,11 @@ impl Batch {
 }
 
 /// Reads the entries that the commit at `lsn` has replaced, as many as the limit allows. Returns the size of their values.
-fn add_previous(engine: &Engine, lsn: Lsn, changes: &mut [Change]) -> Result<usize, ReadError> {
+fn add_previous<E>(
+    mut get: impl FnMut(&[u8], Lsn) -> Result<Option<Item>, E>,
+    lsn: Lsn,
+    changes: &mut [Change],
+) -> Result<usize, E> {
     let before = Lsn::new(lsn.get() - 1);
     let (mut counted, mut value_bytes) = (0, 0);
     for change in changes {
@@ -126,7 +130,7 @@ fn add_previous(engine: &Engine, lsn: Lsn, changes: &mut [Change]) -> Result<usi
         if counted > WATCH_PREVIOUS_BYTES_MAX {
             continue;
         }
-        let Some(item) = engine.get(change.op.key(), before)? else {
+        let Some(item) = get(change.op.key(), before)? else {
             change.previous = Previous::None;
             continue;
         };
