@@ -1,5 +1,5 @@
 //! Replication slots: positions that the cluster remembers for a consumer. The calls take and return the messages of
-//! `slot.proto`, go to the primary, and are retried until the deadline. An empty `request_id` is replaced by a random one.
+//! `slot.proto`, go to the primary, and are retried until the deadline. An empty `request_id` is replaced by a new one.
 
 mod consumer;
 mod stream;

@@ -1,6 +1,6 @@
 //! Subscriptions: the cluster copies keys from another one, and then follows them. The calls take and return the messages of
 //! `subscription.proto`, go to the primary of the subscriber, and are retried until the deadline. An empty `request_id` is
-//! replaced by a random one.
+//! replaced by a new one.
 
 use std::time::Duration;
 

@@ -53,7 +53,7 @@ impl From<v1::Txn> for Txn {
 }
 
 impl Txn {
-    /// An empty transaction with a random request id.
+    /// An empty transaction with a new request id.
     pub fn new() -> Self {
         v1::Txn::default().into()
     }

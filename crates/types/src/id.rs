@@ -121,7 +121,7 @@ impl fmt::Display for Generation {
     }
 }
 
-/// Makes a commit take effect exactly once: 16 random bytes that the client sends again with every retry of the
+/// Makes a commit take effect exactly once: 16 unique bytes that the client sends again with every retry of the
 /// same commit.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]

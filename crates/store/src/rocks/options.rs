@@ -16,8 +16,8 @@
 //! * Filters and indexes are partitioned, so that a cache miss reads a few kilobytes. Files of earlier versions have
 //!   one filter and one index of several megabytes. Those stay in the cache until their file is rewritten.
 //! * Versions use leveled compaction, which can rewrite one key range and leave the other files to incremental backups.
-//! * Request ids are random, so each of their files overlaps all others, and leveled compaction would rewrite every id
-//!   about ten times. They use tiered ("universal") compaction. Few lookups reach these files.
+//! * Request ids may be random. Each of their files then overlaps all others, and leveled compaction would rewrite every
+//!   id about ten times. They use tiered ("universal") compaction. Few lookups reach these files.
 //!
 //! None of this changes the format: RocksDB reads the files with any of these options.
 
