@@ -11,6 +11,8 @@ export const session = {
    */
   proof: JSON.parse(sessionStorage.getItem(STORED) ?? "{}"),
   isLoginNeeded: false,
+  /** Whether a node has accepted the proof. Until then, the page hides what it has loaded with an earlier one. */
+  isAccepted: false,
   /** Why the last proof was refused; empty if there was none. */
   refusal: "",
 };
@@ -32,7 +34,7 @@ export const messageOf = (error) => (error instanceof Error ? error.message : St
 /** @param {Record<string, string>} proof */
 export function setProof(proof) {
   sessionStorage.setItem(STORED, JSON.stringify(proof));
-  Object.assign(session, { proof, isLoginNeeded: false, refusal: "" });
+  Object.assign(session, { proof, isLoginNeeded: false, isAccepted: false, refusal: "" });
 }
 
 /**

@@ -2,6 +2,7 @@
 
 import { call, CallError, messageOf, session } from "./calls.js";
 import { redraw } from "./dom.js";
+import { since } from "./format.js";
 
 const HOME = location.origin;
 const TIMEOUT_MS = 2500;
@@ -41,7 +42,7 @@ export const cluster = {
   samples: new Map(),
 };
 
-export const ageMs = () => (cluster.shown ? Date.now() - cluster.shown.at : 0);
+export const ageMs = () => (cluster.shown ? since(cluster.shown.at) : 0);
 export const isOld = () => ageMs() > OLD_MS;
 
 /** @param {string} host */
@@ -75,10 +76,11 @@ export function primary() {
   throw new CallError(`this needs the primary, ${member.name}, whose HTTP port this browser cannot reach`, true);
 }
 
-/** The node of this page while it answers, and otherwise the one that is shown. */
+/** The node of this page while it answers and the cluster hears it, and otherwise the one that is shown. */
 export function nearest() {
   const home = contacts.get(HOME)?.answer;
-  return home && Date.now() - home.at < OLD_MS ? HOME : (cluster.shown?.node ?? HOME);
+  const isCutOff = members().some(({ name, state }) => name === homeName && state === "unreachable");
+  return home && since(home.at) < OLD_MS && !isCutOff ? HOME : (cluster.shown?.node ?? HOME);
 }
 
 /** Like `nearest`, but no witness, and no delayed standby if there is a choice. */
@@ -119,9 +121,11 @@ async function ask(node) {
   const to = contact(node);
   if (to.isBusy || session.isLoginNeeded) return;
   Object.assign(to, { isBusy: true, askedAt: Date.now() });
+  const { proof } = session;
   try {
     const overview = await call(node, "overview", { samples_after: to.sampled }, TIMEOUT_MS);
     checkCluster(node, overview.status);
+    session.isAccepted ||= proof === session.proof;
     to.answer = { node, overview, at: Date.now() };
     to.sampled = overview.monitor?.samples.at(-1)?.[0] ?? to.sampled;
     remember(overview);
@@ -129,8 +133,8 @@ async function ask(node) {
     to.answer = undefined;
     cluster.problem = messageOf(error);
     const [next] = candidates();
-    const hasOther = [...contacts.values()].some(({ answer }) => answer && Date.now() - answer.at < LATE_MS);
-    if (next && !hasOther && Date.now() - contact(next).askedAt > RETRY_MS) void ask(next);
+    const hasOther = [...contacts.values()].some(({ answer }) => answer && since(answer.at) < LATE_MS);
+    if (next && !hasOther && since(contact(next).askedAt) > RETRY_MS) void ask(next);
   }
   to.isBusy = false;
   choose();
@@ -171,7 +175,7 @@ function choose() {
       .map((value, index) => value - (rank(one)[index] ?? 0))
       .find(Boolean) ?? 0;
   const answers = [...contacts.values()].flatMap(({ answer }) => answer ?? []);
-  const [best] = answers.filter(({ at }) => Date.now() - at < LATE_MS).sort(byRank);
+  const [best] = answers.filter(({ at }) => since(at) < LATE_MS).sort(byRank);
   if (!best) return;
   if (best !== cluster.shown) Object.assign(cluster, { shown: best, problem: "" });
   cluster.unwritableSince = best.overview.status.writable ? undefined : (cluster.unwritableSince ?? best.at);

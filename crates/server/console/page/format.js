@@ -33,6 +33,12 @@ export function fromBase64(base64) {
 }
 
 /**
+ * Also doubles each backslash, so that no two keys look the same, and each works as a prefix.
+ * @param {string} base64
+ */
+export const keyText = (base64) => fromBase64(btoa(atob(base64).replaceAll("\\", "\\\\")));
+
+/**
  * The bytes that a user means by `text`, in which `\xNN`, `\n`, `\r`, `\t` and `\\` are escapes.
  * @param {string} text
  */
@@ -73,6 +79,12 @@ export function duration(ms) {
   if (ms < 7_200_000) return `${Math.round(ms / 60_000)} min`;
   return ms < 172_800_000 ? `${Math.round(ms / 3_600_000)} h` : `${Math.round(ms / 86_400_000)} days`;
 }
+
+/**
+ * The milliseconds since `at`. If the clock was set back, an earlier moment lies in the future, and must not count as recent.
+ * @param {number} at
+ */
+export const since = (at) => Math.abs(Date.now() - at);
 
 /** @param {number} value */
 const two = (value) => String(value).padStart(2, "0");

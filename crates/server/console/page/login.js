@@ -33,7 +33,7 @@ async function onsubmit(event) {
     if (password) setProof({ authorization: `Bearer ${await fetchToken({ user, password })}` });
     // A host rule with the method `trust` needs only the name.
     else setProof({ "understudy-user": encodeURIComponent(user).replaceAll("%40", "@") });
-    problem = "";
+    problem = cluster.problem = "";
     // The page must not show this user what the last one has loaded.
     if (cluster.shown && cluster.shown.overview.user !== user) location.reload();
     else poll();

@@ -58,7 +58,7 @@ function content(shown) {
 }
 
 function draw() {
-  const shown = session.isLoginNeeded ? undefined : cluster.shown?.overview;
+  const shown = session.isAccepted ? cluster.shown?.overview : undefined;
   if (session.isLoginNeeded) document.querySelector("dialog")?.close();
   if (shown && !document.hidden) current().refresh?.();
   update(page, [header(shown), h("main", {}, content(shown))]);

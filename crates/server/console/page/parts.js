@@ -19,6 +19,12 @@ export const state = (tone, text) => h("span.state", {}, icon(tone), text);
 /** @type {(tone: Tone, ...text: Child[]) => HTMLElement} */
 export const note = (tone, ...text) => h(`p.note.${tone}`, {}, icon(tone), h("span", {}, text));
 
+/**
+ * A warning that appears above its siblings. It is their last in the document, so that they keep their focus when it comes.
+ * @param {string} text
+ */
+export const caveat = (text) => h("div.caveat", {}, note("warn", text));
+
 /** @param {Child[]} text */
 export const empty = (...text) => h("p.empty", {}, text);
 

@@ -2,8 +2,8 @@
 
 import { messageOf } from "./calls.js";
 import { redraw } from "./dom.js";
-import { time } from "./format.js";
-import { empty, note } from "./parts.js";
+import { since, time } from "./format.js";
+import { caveat, empty, note } from "./parts.js";
 
 /** A failed call is repeated at least this often. */
 const RETRY_MS = 5000;
@@ -14,7 +14,8 @@ export class Report {
   data;
   answeredAt = 0;
   #problem = "";
-  #dueAt = 0;
+  #askedAt = 0;
+  #pauseMs = 0;
   #isBusy = false;
   /** Rises when an answer that is under way becomes useless. */
   #question = 0;
@@ -31,7 +32,7 @@ export class Report {
   }
 
   async refresh() {
-    if (this.#isBusy || Date.now() < this.#dueAt) return;
+    if (this.#isBusy || since(this.#askedAt) < this.#pauseMs) return;
     const [question, began] = [this.#question, Date.now()];
     this.#isBusy = true;
     let data, problem;
@@ -42,8 +43,9 @@ export class Report {
     }
     this.#isBusy = false;
     if (question !== this.#question) return void this.refresh();
+    this.#askedAt = began;
     // The margin keeps the call from missing the tick at which it is due.
-    this.#dueAt = began + (problem ? Math.min(this.#everyMs, RETRY_MS) : this.#everyMs) - 500;
+    this.#pauseMs = (problem ? Math.min(this.#everyMs, RETRY_MS) : this.#everyMs) - 500;
     this.#problem = problem ?? "";
     if (!problem) Object.assign(this, { data, answeredAt: Date.now() });
     redraw();
@@ -52,7 +54,7 @@ export class Report {
   /** Asks again now. */
   reload() {
     this.#question += 1;
-    this.#dueAt = 0;
+    this.#pauseMs = 0;
     void this.refresh();
   }
 
@@ -68,8 +70,8 @@ export class Report {
   render(draw) {
     if (this.data === undefined) return this.#problem ? note("warn", this.#problem) : empty("Loading…");
     // After a while in another view, the answer is old until the next one arrives.
-    const isOld = this.#problem || Date.now() - this.answeredAt > this.#everyMs + RETRY_MS;
+    const isOld = this.#problem || since(this.answeredAt) > this.#everyMs + RETRY_MS;
     const why = this.#problem && `: ${this.#problem}`;
-    return [draw(this.data), isOld && note("warn", `This is from ${time(this.answeredAt)}${why}`)];
+    return [draw(this.data), isOld && caveat(`This is from ${time(this.answeredAt)}${why}`)];
   }
 }

@@ -84,6 +84,16 @@ await inBrowser(async (open) => {
   await logIn(page, "ann");
   await sees(page, "[role=alert]", "the token has expired");
   assert.equal(await page.locator(".view").count(), 0);
+  // The name alone brings nothing back, not even until a node has refused it.
+  const seen = await page.evaluateHandle(() => {
+    const seen = { view: false };
+    const look = () => (seen.view ||= document.querySelector(".view") !== null);
+    new MutationObserver(look).observe(document.body, { childList: true, subtree: true });
+    return seen;
+  });
+  await logIn(page, "ann", "");
+  await sees(page, "[role=alert]", "the cluster needs a user");
+  assert.deepEqual(await seen.jsonValue(), { view: false });
   await logIn(page, "ann");
   await sees(page, ".source", "ann");
 });

@@ -49,9 +49,11 @@ async function keys(page) {
   await understudy("put", "odd/large", "--file", "large");
   await understudy("put", `odd/${HOSTILE}`, `${HOSTILE}\u001b[31m\u202e\nsecond line`);
   await understudy("put", "--hex-key", "6f64642fff00", "no text", "--ttl", "1h");
+  await understudy("put", "--hex-key", "6f64642f5c6e", "no line break");
   // The keyboard is enough.
   await page.getByRole("link", { name: "Keys" }).press("Enter");
   await sees(page, "tbody tr", "odd/\\xff\\x00", "no text", "60 min");
+  await sees(page, "tbody tr", "odd/\\\\n", "no line break");
   await sees(page, "tbody tr", "odd/large", "4 MiB");
   await page.getByRole("button", { name: HOSTILE }).press("Enter");
   await sees(page, "pre", `${HOSTILE}\\x1b[31m\\xe2\\x80\\xae second line`);
@@ -133,6 +135,10 @@ async function otherSites(page) {
   assert.equal(rebound.resume().statusCode, 403);
   const policy = (await fetch(`http://${primary.http}/console/`)).headers.get("content-security-policy");
   assert.match(policy ?? "", /^default-src 'none'; script-src 'self';.* frame-ancestors 'none';/);
+  assert.equal(
+    (await fetch(`http://${primary.http}/console/index.html`)).headers.get("content-security-policy"),
+    policy,
+  );
 }
 
 /** Only the primary was started with --console-shows-data. */

@@ -3,8 +3,8 @@
 import { call } from "../calls.js";
 import { nameOf, withData } from "../cluster.js";
 import { h } from "../dom.js";
-import { bytes, cut, duration, fromBase64, number, toBase64, visible } from "../format.js";
-import { button, code, dim, empty, field, panel, table, typed } from "../parts.js";
+import { bytes, cut, duration, fromBase64, keyText, number, since, toBase64, visible } from "../format.js";
+import { button, caveat, code, dim, empty, field, panel, table, typed } from "../parts.js";
 import { Report } from "../report.js";
 
 const PREVIEW_BYTES = 120;
@@ -86,8 +86,8 @@ function openValue() {
 /** @param {Row} row */
 function keyCell({ key, changedAt }) {
   const attributes = { "data-key": key, "aria-expanded": String(key === opened), onclick: () => toggle(key) };
-  const name = code(cut(fromBase64(key), key === opened ? Infinity : KEY_CHARS_MAX));
-  return [h("button.link", attributes, name), Date.now() - changedAt < MARK_MS && h("span.tag", {}, "changed")];
+  const name = code(cut(keyText(key), key === opened ? Infinity : KEY_CHARS_MAX));
+  return [h("button.link", attributes, name), since(changedAt) < MARK_MS && h("span.tag", {}, "changed")];
 }
 
 /** @param {Row} row */
@@ -97,6 +97,13 @@ function valueCell({ key, value }) {
   return h("code.preview", {}, fromBase64(value.beginning), value.size > PREVIEW_BYTES && "…");
 }
 
+/** @param {StatusResponse} status */
+function behind({ members }) {
+  const name = page.data && nameOf(page.data.node);
+  const isBehind = members.some((member) => member.name === name && !["running", "streaming"].includes(member.state));
+  return isBehind && caveat(`${name} is not up to date, so these keys may be old.`);
+}
+
 /** @type {View} */
 export const keys = {
   title: "Keys",
@@ -104,7 +111,7 @@ export const keys = {
     void page.refresh();
     if (opened) void detail.refresh();
   },
-  render() {
+  render({ status }) {
     const next = page.data?.next;
     const oninput = (/** @type {Event} */ event) => ((prefix = typed(event)), turnTo([]));
     return panel(
@@ -129,6 +136,7 @@ export const keys = {
             ["Expires in", (row) => (row.ttl_ms === null ? dim("–") : duration(row.ttl_ms)), "number"],
           ]),
         ),
+        behind(status),
       ),
     );
   },

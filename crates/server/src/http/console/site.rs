@@ -119,7 +119,8 @@ fn policy(members: &[String]) -> String {
 
 pub async fn guard(State(site): State<Arc<Site>>, request: Request, next: Next) -> Response {
     let is_tls = request.extensions().get::<Remote>().is_some_and(|remote| remote.is_tls);
-    let (is_page, origin) = (request.uri().path() == super::PATH, request.headers().get(header::ORIGIN).cloned());
+    let is_page = matches!(request.uri().path().strip_prefix(super::PATH), Some("" | "index.html"));
+    let origin = request.headers().get(header::ORIGIN).cloned();
     let checked = {
         let host = request.headers().get(header::HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
         check_host(&site.names, host, is_tls).and_then(|()| {
