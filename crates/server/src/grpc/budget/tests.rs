@@ -1,3 +1,6 @@
+use std::pin::Pin;
+
+use hyper::body::{Body as HttpBody, Frame};
 use tokio::net::TcpListener;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::transport::{Channel, Endpoint, Server};
@@ -7,6 +10,7 @@ use understudy_api::v1;
 use understudy_api::v1::kv_client::KvClient;
 use understudy_api::v1::kv_server::{Kv, KvServer};
 
+use super::fields::FIELD_BYTES;
 use super::*;
 use crate::telemetry::collect::resident_bytes;
 
