@@ -3,35 +3,29 @@
 //! Dropping a [`Cluster`] kills its processes. If the test did not call [`Cluster::finish`], it has failed:
 //! the last lines of every log are then printed, and the data is kept.
 
+mod control;
 mod copies;
+mod prepare;
 mod tls;
+mod waiting;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
-use futures::future::join_all;
+use anyhow::{Context, Result};
 use rustix::process::Signal;
-use tokio::time::Instant;
 use understudy_net::Dialer;
 
+pub use self::control::{Control, DiskFault};
 pub use self::copies::ClonedNode;
 use crate::network::{self, Network};
 use crate::node_client::NodeClient;
 pub use crate::options::Options;
-use crate::ports;
-use crate::process::{Launch, Server, server_binary, tail};
-use crate::view::View;
+use crate::process::{Launch, Server, tail};
 
-/// The interval between two status requests.
-const POLL: Duration = Duration::from_millis(25);
-/// The same under simulated time, where waiting is free and requests are not.
-const SIMULATED_POLL: Duration = Duration::from_millis(200);
-const STATUS_TIMEOUT: Duration = Duration::from_millis(700);
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 const LOG_LINES: usize = 40;
 /// The general timeout of tests, with room for a busy machine. A test that waits this long has failed.
@@ -58,31 +52,6 @@ pub struct ExternalNode {
     pub data_dir: PathBuf,
 }
 
-/// What is wrong with a simulated disk.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum DiskFault {
-    /// Writes do not return.
-    Hung,
-    /// There is no free space.
-    Full,
-}
-
-/// Controls nodes that are not processes of their own, as in a simulation.
-pub trait Control: fmt::Debug + Send + Sync {
-    /// An unknown name stands for a clone, which runs on the host of the node that the arguments name.
-    fn start(&self, name: &str, arguments: &[String]);
-    fn kill(&self, name: &str);
-    fn freeze(&self, name: &str);
-    fn thaw(&self, name: &str);
-    /// Whether the node has neither ended nor been killed.
-    fn is_running(&self, name: &str) -> bool;
-    fn set_disk_fault(&self, name: &str, fault: DiskFault, is_active: bool);
-    /// The disk of a stopped node goes back, and with it its promises.
-    fn note_revert(&self);
-    /// Starts or heals a fault of the network.
-    fn set_fault(&self, fault: &network::Fault, is_active: bool);
-}
-
 /// The server processes, and the information that is needed to restart them.
 #[derive(Debug)]
 pub struct Cluster {
@@ -103,54 +72,6 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Chooses ports and directories without starting any server.
-    pub fn prepare(options: &Options) -> Result<Cluster> {
-        let binary = options.binary.clone().map_or_else(server_binary, Ok)?;
-        let temporary = match &options.dir {
-            Some(_) => None,
-            None => Some(tempfile::Builder::new().prefix("understudy-").tempdir().context("no temporary directory")?),
-        };
-        let dir = options.dir.clone().or_else(|| Some(temporary.as_ref()?.path().to_owned()));
-        let dir = dir.context("no directory was given or created")?;
-        let members = members(options)?;
-        let initial: Vec<_> = members.iter().filter(|(name, ..)| !options.joining.contains(name)).collect();
-        let create: Vec<String> = initial.iter().map(|(name, _, address)| format!("{name}={address}")).collect();
-        let join: Vec<&str> = initial.iter().map(|(_, _, address)| address.as_str()).collect();
-        let (create, join) = (["--initial-cluster", &create.join(",")], ["--join", &join.join(",")]);
-        let mut nodes = BTreeMap::new();
-        for (name, address, peer_address) in members {
-            let data_dir = dir.join(&name);
-            let cluster = if options.joining.contains(&name) { join } else { create };
-            let arguments = server_arguments(options, &name, [&address, &peer_address], cluster, &data_dir);
-            let log = dir.join(format!("{name}.log"));
-            let (binary, arguments) = match &options.network {
-                Some(network) => network.wrap(&name, binary.clone(), arguments),
-                None => (binary.clone(), arguments),
-            };
-            let launch = Launch { binary, arguments, log };
-            nodes.insert(name, Node { address, peer_address, launch, data_dir, server: None });
-        }
-        let (listed, network) = (options.listed, options.network.clone());
-        let (excluded, dialer) = (options.joining.iter().cloned().collect(), Dialer::default());
-        Ok(Cluster { nodes, dir, listed, excluded, temporary, finished: false, dialer, control: None, network })
-    }
-
-    /// A cluster whose servers are started and stopped elsewhere, or by `control`. `dialer` connects clients to them.
-    pub fn external(nodes: Vec<ExternalNode>, dialer: Dialer, control: Option<Arc<dyn Control>>) -> Result<Cluster> {
-        let temporary = tempfile::Builder::new().prefix("understudy-").tempdir().context("no temporary directory")?;
-        let dir = temporary.path().to_owned();
-        let node = |ExternalNode { name, address, data_dir }: ExternalNode| {
-            let log = dir.join(format!("{name}.log"));
-            let launch = Launch { binary: PathBuf::new(), arguments: Vec::new(), log };
-            (name, Node { address, peer_address: String::new(), launch, data_dir, server: None })
-        };
-        let nodes = nodes.into_iter().map(node).collect();
-        let excluded = BTreeSet::new();
-        // The servers log elsewhere, so there is nothing to print after a failure.
-        let (temporary, finished) = (Some(temporary), true);
-        Ok(Cluster { nodes, dir, listed: None, excluded, temporary, finished, dialer, control, network: None })
-    }
-
     /// Starts all nodes and waits until the cluster is settled.
     pub async fn start(options: &Options) -> Result<Cluster> {
         let mut cluster = Self::prepare(options)?;
@@ -365,57 +286,6 @@ impl Cluster {
         self.server(name)?.wait(WAIT_MAX).await
     }
 
-    /// Asks every node for its status. Nodes that do not answer are missing in the result.
-    pub async fn view(&self) -> View {
-        let asked =
-            self.nodes.keys().map(async |name| (name.clone(), self.client(name, STATUS_TIMEOUT).status().await.ok()));
-        let answers = join_all(asked).await;
-        View::new(answers.into_iter().filter_map(|(name, status)| Some((name, status?))).collect())
-    }
-
-    /// Returns a node whose process has exited by itself, apart from excluded nodes.
-    fn ended_by_itself(&self) -> Option<&String> {
-        let ended = |node: &Node| node.server.as_ref().is_some_and(Server::is_zombie);
-        self.nodes.iter().find(|(name, node)| !self.excluded.contains(*name) && ended(node)).map(|(name, _)| name)
-    }
-
-    /// Waits until `ready` returns a value for the status of the nodes. Fails early if a server exits by itself.
-    pub async fn wait_for<T>(
-        &self,
-        what: &str,
-        timeout: Duration,
-        mut ready: impl FnMut(&View) -> Option<T>,
-    ) -> Result<T> {
-        let deadline = Instant::now() + timeout;
-        loop {
-            let view = self.view().await;
-            if let Some(found) = ready(&view) {
-                return Ok(found);
-            }
-            if let Some(name) = self.ended_by_itself() {
-                bail!("{name} exited unexpectedly while waiting for {what}; status of the nodes:\n{view}");
-            }
-            if Instant::now() >= deadline {
-                bail!("timed out after {} s waiting for {what}; status of the nodes:\n{view}", timeout.as_secs());
-            }
-            tokio::time::sleep(if self.control.is_some() { SIMULATED_POLL } else { POLL }).await;
-        }
-    }
-
-    /// Waits until the cluster is settled ([`View::settled`]) and returns the name of the primary.
-    pub async fn wait_settled(&self) -> Result<String> {
-        let names = self.expected();
-        self.wait_for("a settled cluster", WAIT_MAX, |view| view.settled(&names, self.listed)).await
-    }
-
-    /// Waits until a node is streaming and in the sync list again.
-    pub async fn wait_rejoined(&self, name: &str, timeout: Duration) -> Result<()> {
-        self.wait_for(&format!("{name} to stream and be in the sync list"), timeout, |view| {
-            view.has_rejoined(name).then_some(())
-        })
-        .await
-    }
-
     /// Stops every node and removes the temporary files. A successful test ends with this call.
     pub async fn finish(mut self) -> Result<()> {
         for name in self.names() {
@@ -442,63 +312,5 @@ impl Drop for Cluster {
                 eprintln!("data and logs are kept in {}", temporary.keep().display());
             }
         }
-    }
-}
-
-/// Chooses two addresses for every node: one for clients, one for the other nodes.
-fn members(options: &Options) -> Result<Vec<(String, String, String)>> {
-    let names = options.names.iter().cloned();
-    if let Some(network) = &options.network {
-        let member = |name: String| (name.clone(), network.server_address(&name), network.peer_address(&name));
-        return Ok(names.map(member).collect());
-    }
-    let ports = ports::free(2 * options.names.len())?;
-    let addresses = ports.chunks(2).map(|pair| [pair[0], pair[1]].map(|port| format!("127.0.0.1:{port}")));
-    Ok(names.zip(addresses).map(|(name, [address, peer_address])| (name, address, peer_address)).collect())
-}
-
-fn server_arguments(
-    options: &Options,
-    name: &str,
-    [address, peer_address]: [&str; 2],
-    cluster: [&str; 2],
-    data_dir: &Path,
-) -> Vec<String> {
-    let data_dir = data_dir.display().to_string();
-    let fixed = ["server", "--name", name, "--data-dir", &data_dir, "--listen", address, "--peer-listen", peer_address];
-    let mut arguments: Vec<String> = fixed.into_iter().chain(cluster).map(str::to_owned).collect();
-    if let Some(bytes) = options.segment_size {
-        arguments.extend(["--wal-segment-size".to_owned(), bytes.to_string()]);
-    }
-    if let Some(bytes) = options.disk_reserve {
-        arguments.extend(["--disk-reserve".to_owned(), bytes.to_string()]);
-    }
-    arguments.extend(options.arguments.iter().cloned());
-    arguments.extend(options.node_arguments.get(name).into_iter().flatten().cloned());
-    arguments
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn all_nodes_get_the_same_members_and_their_own_arguments() {
-        let dir = tempfile::tempdir().expect("a directory");
-        let options =
-            Options { binary: Some("/bin/true".into()), dir: Some(dir.path().to_owned()), ..Options::default() };
-        let options = options.sync("ANY 1 (*)", "required").node("n2", &["--failover-priority", "0"]);
-        let cluster = Cluster::prepare(&options).expect("prepared");
-        let arguments = |name: &str| cluster.launch(name).arguments.clone();
-        let after = |name: &str, flag: &str| {
-            let all = arguments(name);
-            let at = all.iter().position(|argument| argument == flag)?;
-            all.get(at + 1).cloned()
-        };
-        assert_eq!(after("n1", "--initial-cluster"), after("n3", "--initial-cluster"));
-        assert_eq!(after("n2", "--listen").as_deref(), Some(cluster.address("n2")));
-        assert_eq!(after("n2", "--failover-priority").as_deref(), Some("0"));
-        assert_eq!(after("n1", "--failover-priority"), None);
-        assert_eq!(after("n3", "--sync-mode").as_deref(), Some("required"));
     }
 }
