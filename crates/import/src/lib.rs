@@ -33,7 +33,7 @@ use understudy_types::SystemId;
 
 pub use self::error::ImportError;
 use self::feed::{Fed, Feed};
-use self::pages::Pages;
+use self::pages::{LaterWrites, Pages};
 use self::source::Source;
 pub use self::source::SourceOptions;
 use self::target::Target;
@@ -257,14 +257,14 @@ impl Import {
         if self.range.is_all() {
             return Ok(true);
         }
-        let (mut pages, mut unchanged) = (Pages::new(self.source.clone(), self.range.clone(), 0), 0);
+        let mut pages = Pages::new(self.source.clone(), self.range.clone(), 0);
+        let mut later = LaterWrites::new(revision, keys);
         while let Some(page) = pages.next().await? {
-            if page.entries.iter().any(|entry| entry.mod_revision > revision) {
+            if later.finds_put(&page.entries) {
                 return Ok(true);
             }
-            unchanged += page.entries.len() as u64;
         }
-        Ok(unchanged != keys)
+        Ok(later.finds_deletion())
     }
 
     /// Applies events up to `revision`, or until none has arrived for `patience`. Returns false if the watch has lost events.

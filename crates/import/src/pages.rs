@@ -61,6 +61,31 @@ impl Pages {
     }
 }
 
+/// Finds out from the newest pages of a range whether it was written after a revision.
+pub(crate) struct LaterWrites {
+    revision: i64,
+    keys_then: u64,
+    keys_now: u64,
+}
+
+impl LaterWrites {
+    /// The range had `keys` keys at `revision`.
+    pub(crate) fn new(revision: i64, keys: u64) -> Self {
+        Self { revision, keys_then: keys, keys_now: 0 }
+    }
+
+    /// Takes the entries of the next page.
+    pub(crate) fn finds_put(&mut self, entries: &[KeyValue]) -> bool {
+        self.keys_now += entries.len() as u64;
+        entries.iter().any(|entry| entry.mod_revision > self.revision)
+    }
+
+    /// Valid after the last page, if no page had a put.
+    pub(crate) fn finds_deletion(&self) -> bool {
+        self.keys_now != self.keys_then
+    }
+}
+
 /// The limit after a page with this many keys and bytes.
 fn next_limit(keys: usize, bytes: usize) -> usize {
     (keys.saturating_mul(PAGE_BYTES) / bytes.max(1)).min(keys * STEP).clamp(1, PAGE_KEYS_MAX)
@@ -76,5 +101,21 @@ mod tests {
         assert_eq!(next_limit(1_024, 100_000), PAGE_KEYS_MAX);
         assert_eq!(next_limit(1_000, 10 * PAGE_BYTES), 100);
         assert_eq!([next_limit(1, 2 * PAGE_BYTES), next_limit(0, 0)], [1, 1]);
+    }
+
+    #[test]
+    fn later_puts_and_deletions_are_found_on_any_page() {
+        // The range had three keys at revision 7. It is now read in two pages, whose keys have these revisions.
+        let is_written = |first: &[i64], second: &[i64]| {
+            let entry = |revision: &i64| KeyValue { mod_revision: *revision, ..KeyValue::default() };
+            let pages: [Vec<KeyValue>; 2] = [first.iter().map(entry).collect(), second.iter().map(entry).collect()];
+            let mut later = LaterWrites::new(7, 3);
+            pages.iter().any(|entries| later.finds_put(entries)) || later.finds_deletion()
+        };
+        assert!(!is_written(&[2, 7], &[5]));
+        assert!(is_written(&[8, 7], &[5]));
+        assert!(is_written(&[2, 7], &[8]));
+        assert!(is_written(&[2], &[5]));
+        assert!(is_written(&[], &[]));
     }
 }
