@@ -71,6 +71,12 @@ async fn etcd_clients_manage_users_and_log_in_again_when_a_token_ends() -> Resul
     let root = auth.authenticate(login("root")).await?.into_inner().token;
     let app = auth.authenticate(login("app")).await?.into_inner().token;
 
+    // An empty password is no password.
+    let certified = pb::AuthUserAddRequest { password: String::new(), ..user("certified") };
+    auth.user_add(with(&root, certified)?).await?;
+    let empty = pb::AuthenticateRequest { password: String::new(), ..login("certified") };
+    refused(auth.authenticate(empty).await, Code::InvalidArgument, failed)?;
+
     // INV-ACCESS.
     let (denied, text) = (Code::PermissionDenied, "permission denied");
     kv.put(with(&app, put("app/key"))?).await?;
@@ -107,7 +113,7 @@ async fn etcd_clients_manage_users_and_log_in_again_when_a_token_ends() -> Resul
     auth.auth_disable(with(&root, pb::AuthDisableRequest {})?).await?;
     auth.user_delete(delete()).await?;
     auth.role_delete(pb::AuthRoleDeleteRequest { role: "app".to_owned() }).await?;
-    ensure!(auth.user_list(pb::AuthUserListRequest {}).await?.get_ref().users == ["app"]);
+    ensure!(auth.user_list(pb::AuthUserListRequest {}).await?.get_ref().users == ["app", "certified"]);
     ensure!(auth.role_list(pb::AuthRoleListRequest {}).await?.get_ref().roles.is_empty());
     cluster.finish().await
 }

@@ -150,7 +150,9 @@ impl Auth for AuthService {
     async fn user_add(&self, request: Request<pb::AuthUserAddRequest>) -> Answer<pb::AuthUserAddResponse> {
         let (caller, access) = self.admit(&request)?;
         let pb::AuthUserAddRequest { name, password, options, hashed_password } = request.into_inner();
-        let password = Some(Zeroizing::new(password)).filter(|_| !options.is_some_and(|options| options.no_password));
+        // Before etcd had `no_password`, an empty password was the way to add a user who only has a certificate.
+        let has_password = !password.is_empty() && !options.is_some_and(|options| options.no_password);
+        let password = has_password.then_some(Zeroizing::new(password));
         refuse_hash(&hashed_password)?;
         if name.is_empty() {
             return Err(EtcdError::UserEmpty.into());
