@@ -38,7 +38,7 @@ use understudy_api::error::{Reason, RpcError};
 use understudy_api::forwarding::NO_FORWARD_HEADER;
 use understudy_database::Database;
 use understudy_rules::access::Caller;
-use understudy_types::{WatchExt, WatchReceiverExt};
+use understudy_types::{Lsn, WatchExt, WatchReceiverExt};
 
 use super::kv::{READ_DEADLINE, commit_deadline, deadline};
 use crate::telemetry::instruments::Instruments;
@@ -190,6 +190,11 @@ impl Forwarder {
         Ok(self.takes(request))
     }
 
+    /// Invalid on a node without data.
+    fn visible(&self) -> Lsn {
+        self.database.view().engine.as_ref().map_or(Lsn::INVALID, |engine| engine.visible().get().lsn)
+    }
+
     fn split<M>(&self, kind: Kind, request: Request<M>) -> (Origin, M) {
         let deadline = match kind {
             Kind::Read => deadline(&request, READ_DEADLINE),
@@ -208,7 +213,7 @@ impl Forwarder {
             return call.here(request).await;
         }
         let (origin, mut message) = self.split(Kind::Write, request);
-        let attempts = Attempts::of_write(message.request_id())?;
+        let attempts = Attempts::of_write(message.request_id(), self.visible())?;
         let has_own_id = attempts.has_own_id();
         let mut answer = self.run_one(&origin, attempts, |target| origin.send(target, message.clone(), &call)).await?;
         if has_own_id {

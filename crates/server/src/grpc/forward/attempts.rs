@@ -8,7 +8,7 @@
 use bytes::Bytes;
 use tonic::Status;
 use understudy_api::error::{RETRY_ADVICE, Reason, RpcError, UnknownWhy};
-use understudy_types::{RequestId, TimelineId};
+use understudy_types::{Lsn, RequestId, TimelineId};
 
 use super::no_answer;
 use crate::grpc::leases::random_request_id;
@@ -29,6 +29,9 @@ const JUDGED: [Reason; 10] = [
     Reason::TooManyPrepared,
 ];
 
+/// The ids that are made within this much WAL share their first bytes.
+const ID_PREFIX_WAL_BYTES: u64 = 16 << 10;
+
 /// The default is for a request that may be carried out twice.
 #[derive(Debug, Default)]
 pub(super) struct Attempts {
@@ -41,11 +44,14 @@ pub(super) struct Attempts {
 }
 
 impl Attempts {
-    /// Fills `request_id` in if it is empty.
-    pub fn of_write(request_id: &mut Bytes) -> Result<Self, RpcError> {
+    /// Fills `request_id` in if it is empty. The id has 12 random bytes after a prefix that rises with `visible`, because
+    /// the store inserts neighboring ids faster than scattered ones.
+    pub fn of_write(request_id: &mut Bytes, visible: Lsn) -> Result<Self, RpcError> {
         let mut own_id = None;
         if request_id.is_empty() {
-            let id = random_request_id()?;
+            let mut bytes = *random_request_id()?.as_bytes();
+            bytes[..4].copy_from_slice(&(visible.get() / ID_PREFIX_WAL_BYTES).to_be_bytes()[4..]);
+            let id = RequestId::new(bytes);
             (*request_id, own_id) = (Bytes::copy_from_slice(id.as_bytes()), Some(id));
         }
         Ok(Self { is_write: true, own_id, ..Self::default() })
@@ -128,7 +134,7 @@ mod tests {
     }
 
     fn write() -> Attempts {
-        Attempts::of_write(&mut Bytes::from_static(b"0123456789abcdef")).unwrap()
+        Attempts::of_write(&mut Bytes::from_static(b"0123456789abcdef"), Lsn::INVALID).unwrap()
     }
 
     fn after_unknown() -> Attempts {
@@ -177,12 +183,19 @@ mod tests {
     #[test]
     fn a_client_without_a_request_id_learns_that_of_the_forwarder() {
         let mut id = Bytes::new();
-        let mut attempts = Attempts::of_write(&mut id).unwrap();
+        let mut attempts = Attempts::of_write(&mut id, Lsn::INVALID).unwrap();
         let id = RequestId::new(id[..].try_into().unwrap()).to_string();
         let error = read(&attempts.failed(unknown(UnknownWhy::Deadline), FIRST).unwrap());
         assert_eq!(error.get("request_id"), Some(id.as_str()));
         assert!(error.message.ends_with(&id) && !error.message.contains("same"), "{error}");
         assert_eq!(read(&write().failed(unknown(UnknownWhy::Deadline), FIRST).unwrap()).get("request_id"), None);
+    }
+
+    #[test]
+    fn the_ids_of_the_forwarder_differ_and_rise_with_the_wal() {
+        let id_at = |lsn| Attempts::of_write(&mut Bytes::new(), Lsn::new(lsn)).unwrap().own_id.unwrap();
+        assert_ne!(id_at(1), id_at(1));
+        assert!((0..300).map(|step| *id_at(step * ID_PREFIX_WAL_BYTES).as_bytes()).is_sorted());
     }
 
     #[test]

@@ -99,7 +99,8 @@ impl<S: Kv> Forwarding<S> {
     /// Each commit has its own attempts, and only those without a result are sent again.
     async fn forward_batch(&self, request: Request<v1::CommitBatchRequest>) -> Answer<v1::CommitBatchResponse> {
         let (origin, mut batch) = self.forwarder.split(Kind::Write, request);
-        let parts = batch.commits.iter_mut().map(|commit| Attempts::of_write(&mut commit.request_id));
+        let visible = self.forwarder.visible();
+        let parts = batch.commits.iter_mut().map(|commit| Attempts::of_write(&mut commit.request_id, visible));
         let parts = parts.collect::<Result<Vec<_>, _>>()?;
         let own_ids: Vec<bool> = parts.iter().map(Attempts::has_own_id).collect();
         let (origin, call, is_answered) = (&origin, &method!(self, KvClient::commit_batch), &AtomicBool::new(false));
