@@ -18,6 +18,7 @@ mod checkpoint;
 mod collect;
 mod encoding;
 mod id_filter;
+mod lookups;
 mod options;
 mod pace;
 mod parts;
@@ -44,6 +45,7 @@ use understudy_wal::{DecodedRecord, GcHorizon, Record};
 use self::collect::Collection;
 use self::encoding::{TAG_DELETION, decode_horizon, decode_position, encode_horizon, encode_position, encode_value};
 use self::id_filter::IdFilters;
+use self::lookups::{Lookups, Reach};
 use self::pace::Pace;
 use self::samples::Kind;
 use self::snapshot::RocksSnapshot;
@@ -82,6 +84,7 @@ impl RocksConfig {
 pub struct RocksStore {
     /// Always set after [`Self::open`].
     _sweeper: Option<Sweeper>,
+    lookups: Arc<Lookups>,
     db: Arc<DB>,
     dir: PathBuf,
     system_id: SystemId,
@@ -119,10 +122,21 @@ impl RocksStore {
         let db = DB::open_cf_descriptors(&options::database(config), &dir, families)
             .map_err(|source| StoreError::Rocks { path: dir.clone(), action: "open it", source })?;
         let db = Arc::new(db);
-        let applied = Mutex::new(Position::default());
+        let (lookups, applied) = (Arc::new(Lookups::new(&db)), Mutex::new(Position::default()));
         let (system_id, (has_metadata, pace, last_time_us, held)) = (config.system_id, Default::default());
-        let mut store =
-            Self { _sweeper: None, db, dir, system_id, has_metadata, collection, applied, pace, last_time_us, held };
+        let mut store = Self {
+            _sweeper: None,
+            lookups,
+            db,
+            dir,
+            system_id,
+            has_metadata,
+            collection,
+            applied,
+            pace,
+            last_time_us,
+            held,
+        };
         store.check_format(config.system_id)?;
         store.collection.applied.raise(store.read_horizon(ReadTier::All)?);
         store.refresh_durable_horizon()?;
@@ -130,7 +144,7 @@ impl RocksStore {
         *store.applied_lock() = applied;
         store.last_time_us = Mutex::new(store.read_last_time()?);
         *store.collection.id_filters() = IdFilters::new(options::id_filter_bytes(config), applied.lsn);
-        let sweeper = Sweeper::start(&store.db, &store.collection, applied.lsn)
+        let sweeper = Sweeper::start(&store.db, &store.collection, &store.lookups, applied.lsn)
             .map_err(|source| StoreError::Thread { path: store.dir.clone(), source })?;
         store._sweeper = Some(sweeper);
         Ok(store)
@@ -213,6 +227,7 @@ impl RocksStore {
     /// Rewrites all table files, which frees the space of everything below the durable horizon. Blocks until this is
     /// done; reads and commits continue.
     pub fn compact(&self) {
+        self.lookups.release(Instant::now());
         sweeper::compact_all(&self.db, &self.collection);
     }
 
@@ -314,7 +329,10 @@ impl Store for RocksStore {
         }
         batch.put_cf(&meta, META_APPLIED, encode_position(last.position()));
         batch.put_cf(&meta, META_LAST_TIME, last.time_us.to_le_bytes());
-        let counted = self.pace().count_write(&self.db, batch.size_in_bytes(), Instant::now());
+        let now = Instant::now();
+        // The sweeper does this too, but may be busy while the writes replace memtables and files.
+        self.lookups.release_if_due(now);
+        let counted = self.pace().count_write(&self.db, batch.size_in_bytes(), now);
         counted.map_err(self.failed("count the unmerged files"))?;
         write(&self.db, batch).map_err(self.failed("apply records"))?;
         *present = last.position();
@@ -340,11 +358,11 @@ impl Store for RocksStore {
     }
 
     fn snapshot(&self, at: Lsn) -> Box<dyn Snapshot + '_> {
-        Box::new(RocksSnapshot::new(self, at))
+        Box::new(RocksSnapshot::new(self, at, Reach::Disk))
     }
 
     fn cached_snapshot(&self, at: Lsn) -> Option<Box<dyn Snapshot + '_>> {
-        Some(Box::new(RocksSnapshot::cached(self, at)))
+        Some(Box::new(RocksSnapshot::new(self, at, Reach::Cache)))
     }
 
     fn request(&self, id: &RequestId) -> Result<Option<UsedRequest>, StoreError> {

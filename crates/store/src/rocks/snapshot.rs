@@ -3,10 +3,10 @@
 use std::collections::HashMap;
 
 use bytes::Bytes;
-use rocksdb::{DB, DBRawIteratorWithThreadMode};
 use understudy_types::{Lsn, Position};
 
 use super::encoding::{Stored, decode_value};
+use super::lookups::{Lookup, RawIterator, Reach};
 use super::{RocksStore, options, prefetch};
 use crate::api::{Order, Scan, ScanEntry, ScanPage, Snapshot, Space, StoreError, Values, VersionedValue};
 use crate::key;
@@ -16,25 +16,19 @@ const VERSIONS_STEPPED_OVER_MAX: usize = 8;
 /// The number of keys that one page of a scan reads. Many deleted keys in a row end the page early.
 const PAGE_KEYS_MAX: usize = 4_096;
 
-type RawIterator<'a> = DBRawIteratorWithThreadMode<'a, DB>;
-
 pub(super) struct RocksSnapshot<'a> {
     store: &'a RocksStore,
     at: Lsn,
-    /// Shared by the reads of single keys, because creating it costs more than a lookup.
-    lookups: Option<RawIterator<'a>>,
+    reach: Reach,
+    /// Shared by the reads of single keys.
+    lookup: Option<Lookup<'a>>,
     /// Keys of users, without their values.
     prefetched: HashMap<Bytes, Option<VersionedValue>>,
 }
 
 impl<'a> RocksSnapshot<'a> {
-    pub(super) fn new(store: &'a RocksStore, at: Lsn) -> Self {
-        Self { store, at, lookups: None, prefetched: HashMap::new() }
-    }
-
-    pub(super) fn cached(store: &'a RocksStore, at: Lsn) -> Self {
-        let lookups = store.db.raw_iterator_cf_opt(&store.family(options::DATA), options::cached_key());
-        Self { lookups: Some(lookups), ..Self::new(store, at) }
+    pub(super) fn new(store: &'a RocksStore, at: Lsn, reach: Reach) -> Self {
+        Self { store, at, reach, lookup: None, prefetched: HashMap::new() }
     }
 
     /// `None` after an error, which the read of the key will meet again.
@@ -48,21 +42,20 @@ impl Snapshot for RocksSnapshot<'_> {
         if let (Space::User, Values::Omit, Some(found)) = (space, values, self.prefetched.get(key)) {
             return Ok(found.clone());
         }
-        let store = self.store;
-        let create = || store.db.raw_iterator_cf_opt(&store.family(options::DATA), options::single_key());
-        let iterator = self.lookups.get_or_insert_with(create);
+        let (store, reach) = (self.store, self.reach);
+        let lookup = self.lookup.get_or_insert_with(|| store.lookups.take(reach));
         let encoded = key::with_version(key::encode_prefix_in(space, key), self.at);
-        iterator.seek(&encoded);
-        version_at(store, iterator, &encoded[..encoded.len() - key::VERSION_BYTES], values)
+        let prefix = &encoded[..encoded.len() - key::VERSION_BYTES];
+        lookup.seek(&encoded, |iterator| version_at(store, iterator, prefix, values))
     }
 
     fn prefetch(&mut self, keys: &[&Bytes]) {
-        if keys.len() < 2 * prefetch::KEYS_PER_THREAD_MIN {
+        if keys.len() < prefetch::KEYS_MIN {
             return;
         }
         let (store, at) = (self.store, self.at);
         let open = || {
-            let mut snapshot = Self::new(store, at);
+            let mut snapshot = Self::new(store, at, Reach::Disk);
             move |key: &&Bytes| snapshot.prefetch_one(key)
         };
         let found = prefetch::look_up(keys, |key| self.prefetch_one(key), open);

@@ -19,6 +19,7 @@ use rocksdb::{DB, ErrorKind};
 use understudy_types::{Lsn, RequestId};
 
 use super::collect::Collection;
+use super::lookups::Lookups;
 use super::options;
 use super::parts::Part;
 use super::rounds::Rounds;
@@ -39,10 +40,15 @@ pub(super) struct Sweeper {
 
 impl Sweeper {
     /// `applied` is the position of the store, which was just opened.
-    pub(super) fn start(db: &Arc<DB>, collection: &Arc<Collection>, applied: Lsn) -> std::io::Result<Self> {
-        let (own_db, own) = (Arc::clone(db), Arc::clone(collection));
-        let thread =
-            std::thread::Builder::new().name("store-sweeper".to_owned()).spawn(move || run(&own_db, &own, applied))?;
+    pub(super) fn start(
+        db: &Arc<DB>,
+        collection: &Arc<Collection>,
+        lookups: &Arc<Lookups>,
+        applied: Lsn,
+    ) -> std::io::Result<Self> {
+        let (own_db, own, lookups) = (Arc::clone(db), Arc::clone(collection), Arc::clone(lookups));
+        let work = move || run(&own_db, &own, &lookups, applied);
+        let thread = std::thread::Builder::new().name("store-sweeper".to_owned()).spawn(work)?;
         Ok(Self { collection: Arc::clone(collection), db: Arc::clone(db), thread: Some(thread) })
     }
 }
@@ -58,12 +64,13 @@ impl Drop for Sweeper {
     }
 }
 
-fn run(db: &DB, collection: &Collection, applied: Lsn) {
+fn run(db: &DB, collection: &Collection, lookups: &Lookups, applied: Lsn) {
     let (mut survey, mut rounds) = (Survey::new(Instant::now()), Rounds::new(applied, Instant::now()));
     if applied.is_valid() {
         report(collection, read_request_ids(db, collection));
     }
     while collection.failure().is_none() && collection.sleep(TICK) {
+        lookups.release_if_due(Instant::now());
         report(collection, survey.step(db, collection));
         report(collection, rounds.step(db, collection, Instant::now()));
     }
