@@ -11,8 +11,9 @@ use futures::future::join_all;
 
 use crate::figures::Figures;
 
-/// The warm-up before each measurement, in which connections are opened and caches are filled.
-const WARM_UP: Duration = Duration::from_millis(300);
+/// The warm-up before each measurement, in which connections and pipelines are opened and caches are filled, takes half as long
+/// as the measurement, within these bounds.
+const WARM_UP: (Duration, Duration) = (Duration::from_millis(300), Duration::from_secs(1));
 
 /// The results of one client.
 #[derive(Default)]
@@ -28,7 +29,7 @@ where
     F: Fn(usize, u64) -> Fut + Clone + Send + 'static,
     Fut: Future<Output = Result<()>> + Send + 'static,
 {
-    let begin = Instant::now() + WARM_UP;
+    let begin = Instant::now() + (window / 2).clamp(WARM_UP.0, WARM_UP.1);
     let tasks: Vec<_> =
         (0..clients).map(|client| tokio::spawn(one_client(client, begin, begin + window, call.clone()))).collect();
     let mut all = ClientResults::default();

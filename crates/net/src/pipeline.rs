@@ -24,8 +24,11 @@ use crate::dial::describe;
 pub use calls::Requests;
 use calls::{Calls, Outcome};
 
-/// This many calls within one [`PERIOD`] open the stream, and keep it open.
-const CALLS_MIN: usize = 16;
+/// This many calls within one [`PERIOD`] open the stream. Callers of an overloaded node must reach it too, or they would stay
+/// with the unary calls that overload it.
+const OPENING_CALLS: usize = 8;
+/// The stream closes after a period with fewer calls than this.
+const KEEPING_CALLS: usize = 4;
 const PERIOD: Duration = Duration::from_secs(1);
 const OPENING_TIME: Duration = Duration::from_secs(10);
 /// The pause after a stream could not be opened.
@@ -117,7 +120,7 @@ impl Pipeline {
             State::Started { calls, .. } if !calls.has_ended() => return Some(Arc::clone(calls)),
             State::Closed { since, count } if since.elapsed() < PERIOD => {
                 *count += 1;
-                if *count >= CALLS_MIN {
+                if *count >= OPENING_CALLS {
                     let calls = Arc::new(Calls::default());
                     let opening = open(Requests::new(Arc::clone(&calls)));
                     let task = self.runtime.spawn(run(Running(Arc::clone(&calls)), opening)).abort_handle();
@@ -172,7 +175,7 @@ async fn run(running: Running, opening: Opening) {
                 Err(status) => break status,
             },
             // An open stream would keep the pings of its connection going.
-            _ = periods.tick() => if calls.close_if_fewer_than(CALLS_MIN) {
+            _ = periods.tick() => if calls.close_if_fewer_than(KEEPING_CALLS) {
                 return;
             },
         }
