@@ -197,6 +197,11 @@ impl Wal {
         self.shared().lock().ring.bytes()
     }
 
+    /// Whether a reader that begins at `lsn` now needs no file.
+    pub fn is_in_memory(&self, lsn: Lsn) -> bool {
+        self.shared().lock().ring.from(lsn).is_some()
+    }
+
     /// The duration of the current write and fsync; `None` while the writer waits.
     pub fn oldest_sync_age(&self) -> Option<Duration> {
         self.shared().lock().io_started.map(|started| started.elapsed())

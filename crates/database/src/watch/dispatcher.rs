@@ -24,6 +24,8 @@ use crate::condition::{Condition, given_up};
 /// The watchers get their progress in turns, each once in [`TURNS`] ticks, so that it does not delay commits in bursts.
 const TICK: Duration = Duration::from_millis(100);
 const TURNS: u64 = 10;
+/// Decoding this much WAL from memory takes less time than waking a thread.
+const INLINE_BYTES_MAX: u64 = 8 << 10;
 
 pub(super) type WatcherId = u64;
 
@@ -143,15 +145,18 @@ impl Shared {
             if visible.wait_for(|visible| visible.lsn > dispatched.lsn).await.is_err() {
                 return given_up(OPERATION);
             }
+            let is_quick = visible.get().lsn.saturating_since(dispatched.lsn) <= INLINE_BYTES_MAX
+                && engine.wal().is_in_memory(dispatched.lsn);
             let (shared, engine) = (Arc::clone(self), engine.clone());
-            let outcome = run_blocking(move || {
+            let work = move || {
                 let changes = engine.changes(dispatched.lsn, PAGE_BYTES)?;
                 changes
                     .into_iter()
                     .for_each(|changes| shared.dispatch(Page::new(dispatched.lsn, changes), pages_bytes_max));
                 Ok(())
-            });
-            if let Err(error) = outcome.await {
+            };
+            let outcome = if is_quick { work() } else { run_blocking(work).await };
+            if let Err(error) = outcome {
                 return changes_error(dispatched, &error);
             }
         }
