@@ -18,7 +18,7 @@ use self::list::list_text;
 use self::progress::BackupProgress;
 use crate::args::{BackupCommand, CreateBackupArgs, Output};
 use crate::exit::Exit;
-use crate::output::{bytes_text, one_line, print, print_json, print_note, value_or_dash};
+use crate::output::{bytes_text, counted, one_line, print, print_json, print_note, value_or_dash};
 
 pub async fn run(
     command: BackupCommand,
@@ -143,7 +143,8 @@ fn unreadable_text(unreadable: &[String]) -> String {
 
 fn summary_text(summary: &v1::VerifySummary) -> String {
     let v1::VerifySummary { backups, files, segments, problems } = summary;
-    let read = format!("read {backups} backups with {files} files, and {segments} WAL segments");
+    let (backups, files) = (counted(*backups, "backup"), counted(*files, "file"));
+    let read = format!("read {backups} with {files}, and {}", counted(*segments, "WAL segment"));
     match problems {
         0 => format!("no problems: {read}\n"),
         _ => format!(
@@ -161,7 +162,7 @@ fn expired_text(expired: &v1::ExpireBackupsResponse) -> String {
     };
     if expired.files + expired.segments > 0 {
         let size = bytes_text(expired.bytes);
-        text += &format!("freed {size} of backups, and removed {} WAL segments\n", expired.segments);
+        text += &format!("freed {size} of backups, and removed {}\n", counted(expired.segments, "WAL segment"));
     }
     if expired.pending_bytes > 0 {
         let size = bytes_text(expired.pending_bytes);

@@ -15,9 +15,8 @@ use crate::args::{Global, ImportEtcdArgs, Output};
 use crate::connect::password::{self, Secret, Source};
 use crate::connect::{self, Connection, expanded};
 use crate::exit::{Exit, UsageError};
-use crate::kv::keys_text;
 use crate::load::signals;
-use crate::output::{duration_text, print_note, report};
+use crate::output::{counted, duration_text, print_note, report};
 
 const INCOMPLETE: &str = "the import is incomplete, and continues when it is run again with --replace";
 
@@ -50,7 +49,7 @@ async fn run(mut import: Import, once: bool, bar: &ProgressBar) -> anyhow::Resul
     let work = async {
         let keys = import.copy().await?;
         is_following.store(!once, Ordering::Relaxed);
-        note(format!("copied {} in {}", keys_text(keys), duration_text(began.elapsed())));
+        note(format!("copied {} in {}", counted(keys, "key"), duration_text(began.elapsed())));
         if !once {
             note("following etcd; stop its clients, then press Ctrl-C to compare and finish".to_owned());
             import.follow(|| !is_following.load(Ordering::Relaxed)).await?;
@@ -116,10 +115,10 @@ fn show(bar: &ProgressBar, step: Progress) {
 fn print_result(output: Output, imported: Imported) -> anyhow::Result<Exit> {
     let Imported { keys, leases, changes, repaired, source_revision, revision, is_source_written } = imported;
     let text = format!(
-        "imported {} and {leases} {}: equal to etcd at its revision {source_revision}\n\
+        "imported {} and {}: equal to etcd at its revision {source_revision}\n\
          the revisions of this cluster continue at {revision}\n",
-        keys_text(keys),
-        if leases == 1 { "lease" } else { "leases" }
+        counted(keys, "key"),
+        counted(leases, "lease")
     );
     let json = json!({
         "keys": keys,
@@ -131,7 +130,7 @@ fn print_result(output: Output, imported: Imported) -> anyhow::Result<Exit> {
         "source_still_written": is_source_written,
     });
     if repaired > 0 {
-        print_note(format!("note: the comparison has repaired {}", keys_text(repaired)));
+        print_note(format!("note: the comparison has repaired {}", counted(repaired, "key")));
     }
     report(output, &text, &json).context("the import is complete, but its result cannot be printed")?;
     if !is_source_written {

@@ -21,7 +21,7 @@ use self::item::{info_json, info_text};
 use self::outcome::{already_text, print_commit, reported};
 use crate::args::{CommitArgs, DeleteArgs, GetArgs, KeyArgs, Output, PutArgs, RangeArgs, ScanArgs};
 use crate::exit::{Exit, UsageError, repeatable};
-use crate::output::{Grid, JsonPosition, insert_bytes, json_line, print, print_bytes, print_json, print_note};
+use crate::output::{Grid, JsonPosition, counted, insert_bytes, json_line, print, print_bytes, print_json, print_note};
 use crate::txn;
 
 /// The maximum length of a key in a message or in a table on a terminal, and of a value in any table, in characters.
@@ -174,7 +174,9 @@ async fn delete_prefix(client: &Client, output: Output, prefix: Bytes, may_delet
     let deleted = client.delete_prefix(prefix).await.map_err(repeatable);
     let deleted = deleted.context("the deletion has not finished, and may have deleted some keys")?;
     match output {
-        Output::Table => print(&format!("deleted {}, committed at {}\n", keys_text(deleted.count), deleted.position))?,
+        Output::Table => {
+            print(&format!("deleted {}, committed at {}\n", counted(deleted.count, "key"), deleted.position))?;
+        }
         Output::Json => print_json(&json!({
             "deleted": deleted.count,
             "position": JsonPosition::from(deleted.position),
@@ -182,10 +184,6 @@ async fn delete_prefix(client: &Client, output: Output, prefix: Bytes, may_delet
         }))?,
     }
     Ok(Exit::Done)
-}
-
-pub fn keys_text(count: u64) -> String {
-    if count == 1 { "1 key".to_owned() } else { format!("{count} keys") }
 }
 
 fn apply_args(commit: Commit, key: Bytes, args: &CommitArgs) -> Commit {
