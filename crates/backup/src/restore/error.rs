@@ -139,7 +139,10 @@ pub enum RestoreError {
     ArchiveOfNode { example: NodeName },
     #[error("{url} has no WAL that a node named {node} has archived; check --archive-of")]
     NoArchiveOf { node: NodeName, url: String },
-    #[error("{url} has no archived WAL of cluster {system_id}; check the URL, and archive_url of the cluster")]
+    #[error(
+        "{url} has no archived WAL of cluster {system_id}; check the URL, and that the cluster has this archive_url and \
+         archive_mode=on"
+    )]
     NoArchive { url: String, system_id: SystemId },
     #[error(
         "WAL segment {segment} is missing in the archive, but later ones exist; to follow the cluster again, start with an \
