@@ -30,7 +30,8 @@ use crate::nodes::Nodes;
 use crate::options::Options;
 use crate::reached::Reached;
 
-/// For this time after the primary confirmed its role, no call triggers a new search.
+/// For this time after the primary confirmed its role, no call triggers a new search. It is shorter while the client looks
+/// early, or it would miss a failover that comes just after it has connected.
 const ROLE_VALID: Duration = Duration::from_millis(500);
 
 /// The node that receives requests for the primary.
@@ -113,7 +114,7 @@ impl Locator {
 
     /// When an attempt that begins at `now` should first call [`Self::doubt`].
     pub(crate) fn doubt_at(&self, now: Instant, attempt_timeout: Duration) -> Instant {
-        now + self.lock_patience().of_attempt(now, attempt_timeout)
+        now + self.lock_patience().within(now, attempt_timeout)
     }
 
     fn lock_patience(&self) -> MutexGuard<'_, Patience> {
@@ -131,7 +132,8 @@ impl Locator {
     /// Whether a primary is known, and has confirmed its role a moment ago.
     fn is_settled(&self) -> bool {
         let confirmed_at = *self.primary_confirmed.lock().unwrap_or_else(PoisonError::into_inner);
-        confirmed_at.is_some_and(|at| at.elapsed() < ROLE_VALID) && self.view.with(|view| view.primary.is_some())
+        let valid = self.lock_patience().within(Instant::now(), ROLE_VALID);
+        confirmed_at.is_some_and(|at| at.elapsed() < valid) && self.view.with(|view| view.primary.is_some())
     }
 
     fn note_primary_confirmed(&self) {
@@ -251,5 +253,29 @@ impl Locator {
         tracing::debug!(name = primary.name, address = primary.address, timeline = primary.timeline, "primary found");
         self.note_primary_confirmed();
         self.view.send_modify(|view| *view = View::of(view.epoch + 1, Some(primary)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use understudy_api::convert;
+
+    use super::*;
+    use crate::Security;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_primary_that_was_just_found_is_doubted_before_the_earliest_failover() {
+        let (address, options) = ("127.0.0.1:1".to_owned(), Options::default());
+        let locator = Locator::new(Nodes::new(vec![address.clone()], &options, Security::new()).unwrap(), &options);
+        let shortest = Some(convert::duration_from_millis(250));
+        let adaptive_timeout = Some(v1::AdaptiveTimeoutStatus { shortest, ..Default::default() });
+        locator.lock_patience().learn(&v1::StatusResponse { adaptive_timeout, ..Default::default() });
+        locator.found(Primary { name: "n1".to_owned(), address, timeline: 1 });
+        assert!(locator.is_settled());
+        tokio::time::advance(Duration::from_millis(200)).await;
+        assert!(!locator.is_settled());
+
+        locator.lock_patience().note_needless_search(Instant::now());
+        assert!(locator.is_settled(), "a slow primary is not asked more often");
     }
 }

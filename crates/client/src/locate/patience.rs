@@ -28,11 +28,12 @@ impl Patience {
         self.needless_search_at = Some(now);
     }
 
-    pub(super) fn of_attempt(&self, now: Instant, attempt_timeout: Duration) -> Duration {
+    /// How long the client waits before it looks for another primary, at most `limit`.
+    pub(super) fn within(&self, now: Instant, limit: Duration) -> Duration {
         let is_restrained = self.needless_search_at.is_some_and(|at| now < at + RESTRAINT);
         // The rest of the time is for connecting to the other nodes.
         let early = self.shortest_timeout.filter(|_| !is_restrained).map(|timeout| timeout / 5 * 4);
-        early.map_or(attempt_timeout, |early| early.min(attempt_timeout))
+        early.map_or(limit, |early| early.min(limit))
     }
 }
 
@@ -43,17 +44,17 @@ mod tests {
     #[test]
     fn the_client_looks_early_only_if_the_cluster_may_be_early_and_the_last_search_was_useful() {
         let (mut patience, now, second) = (Patience::default(), Instant::now(), Duration::from_secs(1));
-        assert_eq!(patience.of_attempt(now, second), second);
+        assert_eq!(patience.within(now, second), second);
 
         let timeout =
             v1::AdaptiveTimeoutStatus { shortest: Some(convert::duration_from_millis(250)), ..Default::default() };
         patience.learn(&v1::StatusResponse { adaptive_timeout: Some(timeout), ..Default::default() });
-        assert_eq!([second, second / 10].map(|limit| patience.of_attempt(now, limit)), [second / 5, second / 10]);
+        assert_eq!([second, second / 10].map(|limit| patience.within(now, limit)), [second / 5, second / 10]);
 
         patience.note_needless_search(now);
-        assert_eq!([now, now + RESTRAINT].map(|at| patience.of_attempt(at, second)), [second, second / 5]);
+        assert_eq!([now, now + RESTRAINT].map(|at| patience.within(at, second)), [second, second / 5]);
 
         patience.learn(&v1::StatusResponse::default());
-        assert_eq!(patience.of_attempt(now + RESTRAINT, second), second);
+        assert_eq!(patience.within(now + RESTRAINT, second), second);
     }
 }
