@@ -86,6 +86,8 @@ pub async fn measure(
     result: &mut Lasting,
 ) -> Result<()> {
     let [minute, window] = if quick { [1, 1] } else { [60, 18] }.map(Duration::from_secs);
+    // The default, which tests turn off. A failover under this load is a needless one.
+    let servers = &if quick { servers.clone() } else { servers.clone().adaptive_timeout() };
     let run = Run::start(servers, "minutes").await?;
     for number in 1..=options.minutes {
         let point = run.commits(WRITERS, minute, |call| call).await?;
