@@ -12,9 +12,8 @@ use understudy_types::ReplicationName;
 use super::{copied_text, source_of, subscription_json};
 use crate::args::{CreateSubscriptionArgs, Global, Output};
 use crate::exit::Exit;
-use crate::kv::keys_text;
 use crate::kv::range::{ranges_cell, ranges_of, to_wire};
-use crate::output::{duration_text, one_line, print, print_json, print_note};
+use crate::output::{counted, duration_text, one_line, print, print_json, print_note};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -38,7 +37,7 @@ pub(super) async fn run(client: &Client, global: &Global, args: CreateSubscripti
     if args.wait {
         let began = Instant::now();
         subscription = first_copy(client, &name, global.timeout.map(|timeout| timeout.0)).await?;
-        let (keys, time) = (keys_text(subscription.copied_keys), duration_text(began.elapsed()));
+        let (keys, time) = (counted(subscription.copied_keys, "key"), duration_text(began.elapsed()));
         say(format!("copied {keys} in {time}; the subscription now follows the source"))?;
     }
     if global.output == Output::Json {

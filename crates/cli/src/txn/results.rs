@@ -7,9 +7,9 @@ use understudy_api::convert::escape;
 use understudy_client::{Item, StepResult};
 
 use super::parse::Label;
+use crate::kv::KEY_CHARS_MAX;
 use crate::kv::item::item_json;
-use crate::kv::{KEY_CHARS_MAX, keys_text};
-use crate::output::{Grid, insert_bytes};
+use crate::output::{Grid, counted, insert_bytes};
 
 /// Longer values are complete only in JSON.
 const VALUE_CHARS_MAX: usize = 200;
@@ -41,9 +41,9 @@ fn add_rows(grid: &mut Grid, indent: &str, labels: &[Label], results: &[StepResu
                 &[][..],
             ),
             StepResult::Increment(number) => (number.to_string(), &[][..]),
-            StepResult::Range { items, count, more, .. } => (keys_text(*count) + and_more(*more), &items[..]),
+            StepResult::Range { items, count, more, .. } => (counted(*count, "key") + and_more(*more), &items[..]),
             StepResult::Delete { deleted, previous, next, .. } => {
-                (format!("deleted {}{}", keys_text(*deleted), and_more(next.is_some())), &previous[..])
+                (format!("deleted {}{}", counted(*deleted, "key"), and_more(next.is_some())), &previous[..])
             }
             StepResult::Txn { succeeded, .. } => (if *succeeded { "then" } else { "else" }.to_owned(), &[][..]),
             unknown => (format!("{unknown:?}"), &[][..]),
