@@ -75,7 +75,7 @@ impl Lookups {
         Lookup { lookups: self, reach, iterator: Some(refreshed.unwrap_or_else(create)) }
     }
 
-    /// Drops the unused iterators. That may remove files.
+    /// Drops the unused iterators.
     pub(super) fn release(&self, now: Instant) {
         let unused = std::mem::replace(&mut *self.lock(), Unused::none(now));
         drop(unused);
@@ -113,7 +113,8 @@ impl Lookup<'_> {
 
 impl Drop for Lookup<'_> {
     fn drop(&mut self) {
-        // An iterator that could not open a file would fail again, even if the next attempt to open it succeeded.
+        // An iterator that could not open a file would fail again, even if the next attempt to open it succeeded. One that has
+        // missed the cache may report the next key of that file as a miss too, which only sends that read to a thread.
         let is_sound = |owned: &OwnedIterator| {
             let error = owned.with_dependent(|_, iterator| iterator.status().err());
             error.is_none_or(|error| error.kind() == ErrorKind::Incomplete)

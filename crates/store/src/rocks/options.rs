@@ -176,18 +176,19 @@ pub(super) fn from_tier(tier: ReadTier) -> ReadOptions {
     options
 }
 
-/// For reads of the versions of one key, which may use the Bloom filters.
+/// For reads of the versions of one key, which may use the Bloom filters. Commits wait for such reads, so another thread
+/// frees the files and memtables that their iterator was the last to use.
 pub(super) fn single_key() -> ReadOptions {
     let mut options = ReadOptions::default();
     options.set_prefix_same_as_start(true);
+    options.set_background_purge_on_iterator_cleanup(true);
     options
 }
 
-/// Like [`single_key`], but never reads or removes a file.
+/// Like [`single_key`], but never reads a file.
 pub(super) fn cached_key() -> ReadOptions {
     let mut options = single_key();
     options.set_read_tier(ReadTier::BlockCache);
-    options.set_background_purge_on_iterator_cleanup(true);
     options
 }
 
