@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -46,6 +46,19 @@ impl Cluster {
     /// The `http://host:port` of the etcd ports of all nodes that store data, sorted by node name.
     pub fn etcd_urls(&self) -> Vec<String> {
         self.with_data().iter().map(|name| self.etcd_url(name)).collect()
+    }
+
+    /// Waits until every node lists these URLs. Each member publishes its own after the cluster has formed.
+    pub async fn wait_for_etcd_urls(&self) -> Result<()> {
+        for name in self.with_data() {
+            wait::eventually("the URLs of all members", async || {
+                let list = post(self.etcd_address(&name), "/v3/cluster/member/list", &json!({})).await?.to_string();
+                ensure!(self.etcd_urls().iter().all(|url| list.contains(url)), "{list}");
+                Ok(())
+            })
+            .await?;
+        }
+        Ok(())
     }
 }
 

@@ -23,6 +23,7 @@ impl Etcdctl {
         }
         let names = names.iter().map(|name| (*name).to_owned()).collect();
         let cluster = Cluster::start(&Options { names, ..Options::default() }.etcd()?).await?;
+        cluster.wait_for_etcd_urls().await?;
         // Without a scheme: for calls to a single node, etcdctl 3.4 sends the whole endpoint as HTTP/2's authority.
         let endpoints = cluster.etcd_urls().join(",").replace("http://", "");
         Ok(Some((Self { endpoints }, cluster)))

@@ -4,7 +4,7 @@ use std::process::Stdio;
 
 use anyhow::{Context, Result, ensure};
 use cluster_tests::cluster::{Cluster, Options, WAIT_MAX};
-use cluster_tests::{etcd, wait};
+use cluster_tests::etcd;
 use futures::{FutureExt, stream};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
@@ -261,14 +261,12 @@ async fn the_primary_is_the_leader_of_the_members() -> Result<()> {
     let standby = cluster.names().into_iter().find(|name| *name != primary).context("no standby")?;
     let [first, next] = [&primary, &standby].map(|name| channel(&Dialer::default(), cluster.etcd_address(name)));
     let (first, next) = (first?, next?);
-    let members = wait::until("the URLs of all members", async || {
-        let mut members =
-            ClusterClient::new(next.clone()).member_list(pb::MemberListRequest::default()).await?.into_inner().members;
-        members.sort_by(|one, other| one.name.cmp(&other.name));
-        let urls: Vec<String> = members.iter().flat_map(|member| member.client_ur_ls.clone()).collect();
-        Ok((urls == cluster.etcd_urls()).then_some(members))
-    })
-    .await?;
+    cluster.wait_for_etcd_urls().await?;
+    let mut members =
+        ClusterClient::new(next.clone()).member_list(pb::MemberListRequest::default()).await?.into_inner().members;
+    members.sort_by(|one, other| one.name.cmp(&other.name));
+    let urls: Vec<String> = members.iter().flat_map(|member| member.client_ur_ls.clone()).collect();
+    ensure!(urls == cluster.etcd_urls(), "{members:?}");
     let id =
         |name: &str| members.iter().find(|member| member.name == name).map(|member| member.id).context("no member");
 

@@ -14,7 +14,7 @@ use understudy_rules::command::{Command, Outcome};
 use understudy_rules::state::{ClusterState, Member, Tags};
 use understudy_types::{Feature, NodeId, WatchReceiverExt};
 
-/// The pause between two proposals. A proposal fails if the cluster state has changed or Raft has no leader.
+/// The pause between two proposals for the same cluster state. A proposal fails if the state has changed or Raft has no leader.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Returns the command that writes `tags` to the cluster state. `None` if they are already there, or if the command
@@ -86,8 +86,10 @@ pub async fn keep(control: Control, me: NodeId, mut wanted: watch::Receiver<Tags
             }
             Err(error) => tracing::debug!(%error, "cannot apply the tags of this node yet; trying again"),
         }
+        // The members of a new cluster all propose at once, and only one of them wins each generation.
         tokio::select! {
             () = stop.cancelled() => return,
+            Ok(_) = states.wait_for(|now| now.state.generation != state.state.generation) => {}
             () = tokio::time::sleep(RETRY_INTERVAL) => {}
         }
     }
