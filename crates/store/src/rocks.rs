@@ -17,12 +17,14 @@
 mod checkpoint;
 mod collect;
 mod encoding;
+mod hits;
 mod id_filter;
 mod lookups;
 mod options;
 mod pace;
 mod parts;
 mod prefetch;
+mod priority;
 mod requests;
 mod rounds;
 mod samples;
@@ -121,6 +123,9 @@ impl RocksStore {
         let families = options::column_families(config, &collection);
         let db = DB::open_cf_descriptors(&options::database(config), &dir, families)
             .map_err(|source| StoreError::Rocks { path: dir.clone(), action: "open it", source })?;
+        if let Err(error) = priority::lower_compactions() {
+            tracing::debug!(%error, "compactions keep their priority");
+        }
         let db = Arc::new(db);
         let (lookups, applied) = (Arc::new(Lookups::new(&db)), Mutex::new(Position::default()));
         let (system_id, (has_metadata, pace, last_time_us, held)) = (config.system_id, Default::default());
@@ -362,7 +367,7 @@ impl Store for RocksStore {
     }
 
     fn cached_snapshot(&self, at: Lsn) -> Option<Box<dyn Snapshot + '_>> {
-        Some(Box::new(RocksSnapshot::new(self, at, Reach::Cache)))
+        self.lookups.hits.is_worth_trying().then(|| Box::new(RocksSnapshot::new(self, at, Reach::Cache)) as _)
     }
 
     fn request(&self, id: &RequestId) -> Result<Option<UsedRequest>, StoreError> {

@@ -311,7 +311,9 @@ fn a_cached_read_fails_or_gives_the_newest_version() {
     let key = |number: u64| format!("key-{number:04}").into_bytes();
     let store = open(dir.path());
     let cached = |number| {
-        let found = store.cached_snapshot(store.applied().lsn).unwrap().get(Space::User, &key(number), Values::Read);
+        // After many misses, the store lets only some reads try.
+        let mut snapshot = (0..100).find_map(|_| store.cached_snapshot(store.applied().lsn)).unwrap();
+        let found = snapshot.get(Space::User, &key(number), Values::Read);
         found.map(|found| found.map(|found| found.version.lsn))
     };
     for lsn in [10, 20] {

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use rocksdb::{DB, DBRawIteratorWithThreadMode, ErrorKind};
 
+use super::hits::Hits;
 use super::options;
 
 /// How often the unused iterators are dropped.
@@ -33,6 +34,8 @@ self_cell::self_cell!(
 pub(super) struct Lookups {
     db: Arc<DB>,
     unused: Mutex<Unused>,
+    /// Of the lookups that may only read the caches.
+    pub hits: Hits,
 }
 
 /// There are never more than were in use at once.
@@ -57,7 +60,7 @@ impl Unused {
 
 impl Lookups {
     pub(super) fn new(db: &Arc<DB>) -> Self {
-        Self { db: Arc::clone(db), unused: Mutex::new(Unused::none(Instant::now())) }
+        Self { db: Arc::clone(db), unused: Mutex::new(Unused::none(Instant::now())), hits: Hits::default() }
     }
 
     /// An iterator over the versions that sees everything that was written until now.

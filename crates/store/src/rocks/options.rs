@@ -13,7 +13,7 @@
 //!
 //! The cost of an operation must not jump when the store outgrows the memory:
 //!
-//! * Filters and indexes are partitioned, so that a cache miss reads a few kilobytes. Files of earlier versions have
+//! * Filters and indexes are partitioned, so that a cache miss reads one partition. Files of earlier versions have
 //!   one filter and one index of several megabytes. Those stay in the cache until their file is rewritten.
 //! * Versions use leveled compaction, which can rewrite one key range and leave the other files to incremental backups.
 //! * Request ids may be random. Each of their files then overlaps all others, and leveled compaction would rewrite every
@@ -51,6 +51,9 @@ const BACKGROUND_JOBS: (usize, usize) = (2, 4);
 const BYTES_PER_SYNC: u64 = 1 << 20;
 /// A read that misses the cache reads a whole block.
 const BLOCK_BYTES: usize = 4 << 10;
+/// The parts of filters and indexes of the versions. A lookup asks every unmerged file, and with smaller parts it spends most of
+/// its time on finding the right one.
+const VERSION_PARTITION_BYTES: usize = 32 << 10;
 /// One lookup in 250 reads a block of a file that does not have the key.
 const BLOOM_BITS_PER_KEY: f64 = 12.0;
 /// A block that is larger than its shard is never cached. A block with the largest value has 4 MiB.
@@ -85,8 +88,8 @@ pub(super) fn database(config: &RocksConfig) -> Options {
 
 pub(super) fn column_families(config: &RocksConfig, collection: &Arc<Collection>) -> Vec<ColumnFamilyDescriptor> {
     let cache = block_cache(config.block_cache_bytes - id_filter_bytes(config));
-    let family = |versioned| family_options(config, &cache, versioned);
-    let (mut data, mut requests) = (family(true), family(true));
+    let family = |name| family_options(config, &cache, name);
+    let (mut data, mut requests) = (family(DATA), family(REQUESTS));
     use_tiers(&mut requests);
     requests.set_compression_type(DBCompressionType::None);
     data.set_compaction_filter_factory(VersionFilters(Arc::clone(collection)));
@@ -94,7 +97,7 @@ pub(super) fn column_families(config: &RocksConfig, collection: &Arc<Collection>
     vec![
         ColumnFamilyDescriptor::new(DATA, data),
         ColumnFamilyDescriptor::new(REQUESTS, requests),
-        ColumnFamilyDescriptor::new(META, family(false)),
+        ColumnFamilyDescriptor::new(META, family(META)),
     ]
 }
 
@@ -121,7 +124,7 @@ fn use_tiers(options: &mut Options) {
     options.set_level_zero_file_num_compaction_trigger(REQUEST_RUNS_MAX);
 }
 
-fn family_options(config: &RocksConfig, cache: &Cache, versioned: bool) -> Options {
+fn family_options(config: &RocksConfig, cache: &Cache, name: &str) -> Options {
     let mut table = BlockBasedOptions::default();
     table.set_block_cache(cache);
     table.set_block_size(BLOCK_BYTES);
@@ -129,6 +132,7 @@ fn family_options(config: &RocksConfig, cache: &Cache, versioned: bool) -> Optio
     table.set_pin_l0_filter_and_index_blocks_in_cache(true);
     table.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
     table.set_partition_filters(true);
+    table.set_metadata_block_size(if name == DATA { VERSION_PARTITION_BYTES } else { BLOCK_BYTES });
     table.set_top_level_index_pinning_tier(BlockBasedTablePinningTier::All);
     table.set_unpartitioned_pinning_tier(BlockBasedTablePinningTier::All);
     table.set_format_version(6);
@@ -146,7 +150,7 @@ fn family_options(config: &RocksConfig, cache: &Cache, versioned: bool) -> Optio
     // rewritten because they contain garbage instead; see `rounds`.
     options.set_periodic_compaction_seconds(0);
     options.set_ttl(0);
-    if versioned {
+    if name != META {
         // The filter contains the keys without their version, so that one check covers all versions. Lookups never
         // use a whole encoded key.
         options.set_prefix_extractor(SliceTransform::create(
@@ -182,6 +186,7 @@ pub(super) fn single_key() -> ReadOptions {
     let mut options = ReadOptions::default();
     options.set_prefix_same_as_start(true);
     options.set_background_purge_on_iterator_cleanup(true);
+    options.set_auto_readahead_size(false);
     options
 }
 

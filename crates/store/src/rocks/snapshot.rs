@@ -46,7 +46,11 @@ impl Snapshot for RocksSnapshot<'_> {
         let lookup = self.lookup.get_or_insert_with(|| store.lookups.take(reach));
         let encoded = key::with_version(key::encode_prefix_in(space, key), self.at);
         let prefix = &encoded[..encoded.len() - key::VERSION_BYTES];
-        lookup.seek(&encoded, |iterator| version_at(store, iterator, prefix, values))
+        let found = lookup.seek(&encoded, |iterator| version_at(store, iterator, prefix, values));
+        if (reach, space) == (Reach::Cache, Space::User) {
+            store.lookups.hits.count(found.is_ok());
+        }
+        found
     }
 
     fn prefetch(&mut self, keys: &[&Bytes]) {
