@@ -1,7 +1,7 @@
 //! Measures whether the rates hold under minutes of load, and with much more data than fits into the caches.
 //!
 //! Each measurement has a new cluster with default settings. Keys are spread randomly, values do not compress, and
-//! every commit has a random request id: the hardest case for the store.
+//! every commit has a request id.
 //!
 //! The speed of a virtual machine changes from minute to minute. The small and the large database therefore run side by
 //! side, and take turns in short measurements.

@@ -25,6 +25,8 @@ const WRITE_BYTES: usize = 400;
 const FILE_BYTES: usize = 4 << 20;
 /// The numbers of concurrent threads; each flushes its own file.
 const SYNC_THREADS: [usize; 3] = [1, 2, 8];
+/// Clients with a connection each, as in `compare`. Their calls share no system call.
+const SEPARATE_CLIENTS: usize = 64;
 const STREAM_WINDOW: usize = 1;
 
 #[derive(Debug, Clone, Serialize)]
@@ -66,8 +68,10 @@ impl Probes {
         }
         let server = NullServer::start().await?;
         for in_flight in clients {
-            add(unary_name(*in_flight), unary(&server, *in_flight, window).await?);
+            add(unary_name(*in_flight), unary(&server, *in_flight, CONNECTIONS_MAX, window).await?);
         }
+        let separate = unary(&server, SEPARATE_CLIENTS, SEPARATE_CLIENTS, window).await?;
+        add(format!("null unary call, {SEPARATE_CLIENTS} connections"), separate);
         add("null stream, round trip".to_owned(), stream(&server, window).await?);
         Ok(Probes { all })
     }
@@ -129,8 +133,8 @@ fn fdatasync_of_one(dir: &Path, number: usize, window: Duration) -> Result<Vec<D
     Ok(durations)
 }
 
-async fn unary(server: &NullServer, in_flight: usize, window: Duration) -> Result<Figures> {
-    let clients: Vec<_> = (0..in_flight.min(CONNECTIONS_MAX)).map(|_| server.client()).collect::<Result<_>>()?;
+async fn unary(server: &NullServer, in_flight: usize, connections_max: usize, window: Duration) -> Result<Figures> {
+    let clients: Vec<_> = (0..in_flight.min(connections_max)).map(|_| server.client()).collect::<Result<_>>()?;
     closed_loop(in_flight, window, move |client, _| {
         let mut mesh = clients[client % clients.len()].clone();
         async move {
