@@ -51,8 +51,8 @@ const BACKGROUND_JOBS: (usize, usize) = (2, 4);
 const BYTES_PER_SYNC: u64 = 1 << 20;
 /// A read that misses the cache reads a whole block.
 const BLOCK_BYTES: usize = 4 << 10;
-/// The parts of filters and indexes of the versions. A lookup asks every unmerged file, and with smaller parts it spends most of
-/// its time on finding the right one.
+/// The parts of filters and indexes of the versions. A lookup first finds the right part in every unmerged file, so there
+/// should be few of them.
 const VERSION_PARTITION_BYTES: usize = 32 << 10;
 /// One lookup in 250 reads a block of a file that does not have the key.
 const BLOOM_BITS_PER_KEY: f64 = 12.0;
@@ -186,7 +186,6 @@ pub(super) fn single_key() -> ReadOptions {
     let mut options = ReadOptions::default();
     options.set_prefix_same_as_start(true);
     options.set_background_purge_on_iterator_cleanup(true);
-    options.set_auto_readahead_size(false);
     options
 }
 
