@@ -267,7 +267,9 @@ impl Agent {
             self.outage.record(&self.node, primary.timeline);
         }
         self.publish_view(engine, Arc::clone(&report), now);
-        self.publisher.publish(&self.node.outgoing, report, self.leader.as_ref().and_then(|leader| leader.order));
+        if self.publisher.publish(&self.node.outgoing, report, self.leader.as_ref().and_then(|leader| leader.order)) {
+            self.node.confirmer.beat();
+        }
         self.swap_data_if_seeded();
     }
 

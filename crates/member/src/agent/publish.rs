@@ -6,7 +6,7 @@ use std::sync::Arc;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use understudy_rules::assess::{Assessment, Handicap};
-use understudy_rules::observation::{FetchOrder, NodeReport, NodeRole};
+use understudy_rules::observation::{FetchOrder, NodeReport};
 use understudy_rules::state::ClusterState;
 use understudy_types::{NodeId, WatchExt};
 
@@ -26,25 +26,29 @@ impl Publisher {
         self.last.is_some()
     }
 
-    /// Publishes the report with every beat, and immediately after an urgent change or with a new fetch order.
-    pub fn publish(&mut self, outgoing: &watch::Sender<Outgoing>, report: Arc<NodeReport>, order: Option<FetchOrder>) {
+    /// Publishes the report once in a beat interval, and immediately after an urgent change or with a new fetch order. Returns
+    /// whether it did. The caller then starts the round of beats that carries it.
+    #[must_use]
+    pub fn publish(
+        &mut self,
+        outgoing: &watch::Sender<Outgoing>,
+        report: Arc<NodeReport>,
+        order: Option<FetchOrder>,
+    ) -> bool {
         let is_urgent = self.last.as_ref().is_none_or(|(last, _)| report.differs_urgently_from(last))
             || outgoing.with(|outgoing| outgoing.fetch_order != order);
         // The others measure the jitter of a primary, so a tick that is a moment early must not postpone its report.
-        let interval = if report.role == NodeRole::Primary { BEAT_INTERVAL - TICK / 2 } else { BEAT_INTERVAL };
-        if !is_urgent && self.last.as_ref().is_some_and(|(_, at)| at.elapsed() < interval) {
-            return;
+        if !is_urgent && self.last.as_ref().is_some_and(|(_, at)| at.elapsed() < BEAT_INTERVAL - TICK / 2) {
+            return false;
         }
-        outgoing.send_modify(|outgoing| {
+        outgoing.send_if_modified(|outgoing| {
             outgoing.report = Some(Arc::clone(&report));
             outgoing.report_seq += 1;
             outgoing.fetch_order = order;
-            // An urgent change does not wait for the next round of beats.
-            if is_urgent {
-                outgoing.round += 1;
-            }
+            false
         });
         self.last = Some((report, Instant::now()));
+        true
     }
 
     /// While there is no engine, the last report goes out again: the other nodes keep WAL for this one.
@@ -88,9 +92,18 @@ mod tests {
         let (winner, source) = (NodeId::new(2), NodeId::new(3));
         let order = Some(FetchOrder { election: TimelineId::new(2), winner, source, until: Lsn::new(9) });
         let sent = [None, None, order, order].map(|order| {
-            publisher.publish(&outgoing, Arc::default(), order);
-            outgoing.with(|outgoing| (outgoing.report_seq, outgoing.fetch_order))
+            let is_due = publisher.publish(&outgoing, Arc::default(), order);
+            outgoing.with(|outgoing| (is_due, outgoing.report_seq, outgoing.fetch_order))
         });
-        assert_eq!(sent, [(1, None), (1, None), (2, order), (2, order)]);
+        assert_eq!(sent, [(true, 1, None), (false, 1, None), (true, 2, order), (false, 2, order)]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_report_causes_no_beat_of_its_own() {
+        let (mut publisher, (outgoing, streams)) = (Publisher::default(), watch::channel(Outgoing::default()));
+        assert!(publisher.publish(&outgoing, Arc::default(), None));
+        tokio::time::advance(BEAT_INTERVAL).await;
+        assert!(publisher.publish(&outgoing, Arc::default(), None));
+        assert_eq!((streams.has_changed().unwrap(), streams.with(|outgoing| outgoing.report_seq)), (false, 2));
     }
 }

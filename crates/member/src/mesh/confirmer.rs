@@ -1,30 +1,31 @@
 //! Asks a majority of voters whether this node is still the primary (INV-LINEAR): the task around
 //! [`understudy_rules::confirm::Confirmation`].
 //!
-//! The task starts a round every [`BEAT_INTERVAL`]. If a read waits and no round for reads is running, it starts one
-//! immediately. Reads that arrive during this round share the next one. In each round, a beat goes to every other node,
-//! with the number in [`Outgoing::round`], and the answers return as [`Answer`]s. After a majority has confirmed a
-//! round, the reads that waited for it continue, and the engine may acknowledge commits until `primary_timeout` after
-//! the round was *sent*.
+//! The task starts a round whenever the agent has a new report, and otherwise every [beat](super::BEAT_INTERVAL). If a read waits and no
+//! round for reads is running, it starts one immediately. Reads that arrive during this round share the next one. In each round,
+//! a beat goes to every other node, with the number in [`Outgoing::round`], and the answers return as [`Answer`]s. After a
+//! majority has confirmed a round, the reads that waited for it continue, and the engine may acknowledge commits until
+//! `primary_timeout` after the round was *sent*.
 //!
 //! With `linearizable_reads = lease`, each round also asks for a lease ([`understudy_rules::read_lease`]). A read first
 //! determines its position and then checks [`Confirmer::holds_lease`]. Before this node seals, it drops the lease
 //! directly, not by a message to the task, so that the lease is gone immediately.
 
+mod task;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use understudy_engine::{Clock, Engine};
-use understudy_rules::confirm::Confirmation;
-use understudy_rules::read_lease::counted_until_ms;
 use understudy_rules::settings::Settings;
 use understudy_types::{NodeId, TimelineId, WatchExt};
 
 use crate::mesh::freshness::{Confirmed, boot_ms};
-use crate::mesh::{Answer, BEAT_INTERVAL, Outgoing};
+use crate::mesh::{Answer, Outgoing};
+use task::Task;
 
 /// The number of requests that wait to be taken by the task.
 const REQUESTS_MAX: usize = 4096;
@@ -84,6 +85,7 @@ enum Order {
 #[derive(Clone)]
 pub struct Confirmer {
     orders: mpsc::Sender<Order>,
+    beat_due: Arc<Notify>,
     /// By [`boot_ms`].
     confirmed_until_ms: watch::Receiver<Option<u64>>,
     primary_timeout: watch::Sender<Duration>,
@@ -108,8 +110,10 @@ impl Confirmer {
         let (primary_timeout, timeout) = watch::channel(default);
         let (terms, terms_seen) = watch::channel(LeaseTerms { wanted_ms: 0, margin_percent: 100 });
         let lease = watch::Sender::new(Lease::default());
+        let beat_due = Arc::new(Notify::new());
         let task = Task {
             me,
+            beat_due: Arc::clone(&beat_due),
             outgoing,
             answers,
             queue,
@@ -128,7 +132,12 @@ impl Confirmer {
                 () = task.run() => {}
             }
         });
-        Self { orders, confirmed_until_ms, primary_timeout, terms, lease, clock }
+        Self { orders, beat_due, confirmed_until_ms, primary_timeout, terms, lease, clock }
+    }
+
+    /// Starts a round now, whose beats carry a new report.
+    pub(crate) fn beat(&self) {
+        self.beat_due.notify_one();
     }
 
     /// Waits until a majority of voters has confirmed, after the start of this call, that it has not sealed a timeline
@@ -182,223 +191,5 @@ impl Confirmer {
     /// Whether a majority has confirmed this primary recently enough for it to acknowledge commits.
     pub fn is_confirmed(&self) -> bool {
         self.confirmed_until_ms.get().is_some_and(|until_ms| boot_ms(&*self.clock) < until_ms)
-    }
-}
-
-struct Primary {
-    claim: Claim,
-    confirmation: Confirmation,
-    /// The value that the engine has.
-    engine_until_ms: Option<u64>,
-    /// The round that was started for reads and is not confirmed yet.
-    in_flight: Option<u64>,
-    /// The reads that wait for this round.
-    covered: Vec<oneshot::Sender<Result<(), Unconfirmed>>>,
-    /// The reads that arrived after it was started. They wait for the next one.
-    waiting: Vec<oneshot::Sender<Result<(), Unconfirmed>>>,
-}
-
-struct Task {
-    me: NodeId,
-    outgoing: watch::Sender<Outgoing>,
-    answers: mpsc::Receiver<Answer>,
-    queue: mpsc::Receiver<Order>,
-    confirmed: watch::Sender<Option<u64>>,
-    /// The last confirmation, from which standbys derive the age of their data.
-    fresh: watch::Sender<Option<Confirmed>>,
-    primary: Option<Primary>,
-    timeout: watch::Receiver<Duration>,
-    terms: watch::Receiver<LeaseTerms>,
-    lease: watch::Sender<Lease>,
-    /// The start of the clock that [`Confirmation`] uses, by [`boot_ms`].
-    began_ms: u64,
-    clock: Arc<dyn Clock>,
-}
-
-impl Task {
-    async fn run(mut self) {
-        let mut beat = tokio::time::interval(BEAT_INTERVAL);
-        beat.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        loop {
-            tokio::select! {
-                _ = beat.tick() => {
-                    self.remove_cancelled_reads();
-                    self.start_round();
-                    self.advance();
-                }
-                order = self.queue.recv() => match order {
-                    Some(order) => self.handle(order),
-                    None => return,
-                },
-                answer = self.answers.recv() => match answer {
-                    Some(answer) => self.receive(answer),
-                    None => return,
-                },
-            }
-        }
-    }
-
-    /// This clock continues while the machine is suspended.
-    fn now_ms(&self) -> u64 {
-        boot_ms(&*self.clock).saturating_sub(self.began_ms)
-    }
-
-    /// Starts a round of beats. Every node sends beats, but only the primary counts confirmations.
-    fn start_round(&mut self) -> u64 {
-        let now = self.now_ms();
-        let lease_ms = self.primary.as_ref().map_or(0, |_| self.terms.get().wanted_ms);
-        let confirmation = self.primary.as_mut().map(|primary| &mut primary.confirmation);
-        let mut round = 0;
-        // The round gets its number and starts in one atomic step, because the agent also increases the number. If a
-        // number were used twice, the answer to an old beat could confirm a new read.
-        self.outgoing.send_modify(|outgoing| {
-            outgoing.round += 1;
-            outgoing.lease_ms = lease_ms;
-            round = outgoing.round;
-            if let Some(confirmation) = confirmation {
-                confirmation.start_round(round, now);
-            }
-        });
-        round
-    }
-
-    /// Removes reads whose callers no longer wait.
-    fn remove_cancelled_reads(&mut self) {
-        if let Some(primary) = &mut self.primary {
-            primary.covered.retain(|done| !done.is_closed());
-            primary.waiting.retain(|done| !done.is_closed());
-        }
-    }
-
-    fn handle(&mut self, order: Order) {
-        match order {
-            Order::Confirm { timeline, done } => {
-                let Some(primary) = self.primary.as_mut().filter(|primary| primary.claim.timeline == timeline) else {
-                    reply(done, Err(Unconfirmed::NotPrimary(timeline)));
-                    return;
-                };
-                if primary.waiting.len() >= WAITING_MAX {
-                    reply(done, Err(Unconfirmed::TooManyWaiting));
-                    return;
-                }
-                primary.waiting.push(done);
-                self.advance();
-            }
-            Order::Claim(claim) => self.set_claim(claim.map(|claim| *claim)),
-            Order::SetVoters { voters, done } => {
-                if let Some(primary) = &mut self.primary {
-                    primary.claim.voters.clone_from(&voters);
-                    primary.confirmation.set_voters(voters);
-                }
-                self.advance();
-                if done.send(()).is_err() {
-                    tracing::trace!("the agent no longer waits for the change of the voters");
-                }
-            }
-        }
-    }
-
-    fn set_claim(&mut self, claim: Option<Claim>) {
-        if let Some(former) = self.primary.take() {
-            let same = claim.as_ref().is_some_and(|claim| claim.timeline == former.claim.timeline);
-            if !same {
-                former.claim.engine.set_confirmed_until(None);
-            }
-            for done in former.covered.into_iter().chain(former.waiting) {
-                reply(done, Err(Unconfirmed::NotPrimary(former.claim.timeline)));
-            }
-        }
-        let timeline = claim.as_ref().map_or(TimelineId::NONE, |claim| claim.timeline);
-        self.outgoing.send_modify(|outgoing| outgoing.confirm_timeline = timeline);
-        self.confirmed.send_replace(None);
-        self.fresh.send_replace(None);
-        publish_lease(&self.lease, timeline, None);
-        self.primary = claim.map(|claim| Primary {
-            confirmation: Confirmation::new(self.me, claim.timeline, claim.voters.clone()),
-            claim,
-            engine_until_ms: None,
-            in_flight: None,
-            covered: Vec::new(),
-            waiting: Vec::new(),
-        });
-        self.start_round();
-        self.advance();
-    }
-
-    fn receive(&mut self, answer: Answer) {
-        if let Some(primary) = &mut self.primary
-            && primary.claim.timeline == answer.timeline
-        {
-            primary.confirmation.on_reply(answer.from, answer.round, answer.confirmed);
-            let margin_percent = self.terms.get().margin_percent;
-            if let Some(until_ms) = counted_until_ms(answer.sent_at_ms, answer.lease_ms, margin_percent) {
-                primary.confirmation.on_grant(answer.from, until_ms);
-            }
-            self.advance();
-        }
-    }
-
-    /// Answers the reads whose round is confirmed, and starts a round for the waiting ones.
-    fn advance(&mut self) {
-        let leases = self.terms.get().wanted_ms > 0;
-        let Some(primary) = &mut self.primary else { return };
-        if !leases {
-            primary.confirmation.forget_grants();
-        }
-        let (timeline, until_ms) = (primary.claim.timeline, primary.confirmation.leased_until_ms());
-        publish_lease(&self.lease, timeline, until_ms.filter(|_| leases));
-        let confirmed_round = primary.confirmation.confirmed_round();
-        if primary.in_flight.is_some_and(|round| confirmed_round.is_some_and(|confirmed| confirmed >= round)) {
-            primary.in_flight = None;
-            for done in primary.covered.drain(..) {
-                reply(done, Ok(()));
-            }
-        }
-        let timeout_ms = u64::try_from(self.timeout.get().as_millis()).unwrap_or(u64::MAX);
-        let until_ms = primary.confirmation.confirmed_until_ms(timeout_ms);
-        if primary.engine_until_ms != until_ms {
-            primary.engine_until_ms = until_ms;
-            let until_ms = until_ms.map(|until_ms| until_ms.saturating_add(self.began_ms));
-            self.confirmed.send_replace(until_ms);
-            primary.claim.engine.set_confirmed_until(until_ms.map(Duration::from_millis));
-            self.fresh.send_replace(primary.confirmation.confirmed_at_ms().map(|at_ms| Confirmed {
-                timeline: primary.claim.timeline,
-                at_ms: self.began_ms + at_ms,
-                safe_lsn: primary.claim.engine.safe().get(),
-            }));
-        }
-        if primary.in_flight.is_none() && !primary.waiting.is_empty() {
-            primary.covered = std::mem::take(&mut primary.waiting);
-            let round = self.start_round();
-            if let Some(primary) = &mut self.primary {
-                primary.in_flight = Some(round);
-            }
-            self.advance_if_confirmed();
-        }
-    }
-
-    /// A single voter confirms its own round immediately.
-    fn advance_if_confirmed(&mut self) {
-        let is_confirmed = self.primary.as_ref().is_some_and(|primary| {
-            let round = primary.confirmation.confirmed_round();
-            primary.in_flight.is_some_and(|asked| round.is_some_and(|confirmed| confirmed >= asked))
-        });
-        if is_confirmed {
-            self.advance();
-        }
-    }
-}
-
-fn publish_lease(lease: &watch::Sender<Lease>, timeline: TimelineId, until_ms: Option<u64>) {
-    lease.send_if_modified(|lease| {
-        let changed = (lease.timeline, lease.until_ms) != (timeline, until_ms);
-        (lease.timeline, lease.until_ms) = (timeline, until_ms);
-        changed
-    });
-}
-
-fn reply(done: oneshot::Sender<Result<(), Unconfirmed>>, outcome: Result<(), Unconfirmed>) {
-    if done.send(outcome).is_err() {
-        tracing::trace!("the caller no longer waits for the confirmation");
     }
 }
