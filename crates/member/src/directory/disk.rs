@@ -23,12 +23,16 @@ use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::Errno;
 use tokio::sync::{mpsc, watch};
 use understudy_rules::disk::{DiskSpace, default_reserve};
-use understudy_types::SegmentSize;
+use understudy_types::{SegmentSize, WatchExt};
 use understudy_wal::files::Files;
 use understudy_wal::placement;
 
 /// The time between two measurements. The data written in this time is small compared to the reserve.
 const INTERVAL: Duration = Duration::from_millis(100);
+/// The same while the disk is far from full.
+const AMPLE_INTERVAL: Duration = Duration::from_secs(1);
+/// More room than a fast disk fills in twice [`AMPLE_INTERVAL`]: each pause is chosen while a measurement still runs.
+const AMPLE_BYTES: i64 = 8 << 30;
 /// The unit of `st_blocks`, which does not depend on the block size of the file system.
 const STAT_BLOCK_BYTES: u64 = 512;
 
@@ -56,9 +60,10 @@ pub fn watch_space(
     let (space_tx, space) = watch::channel(update());
     // The runtime sets the pace, so that the measurements keep up with simulated time.
     let (tick, mut ticks) = mpsc::channel(1);
+    let last = space_tx.clone();
     tokio::spawn(async move {
         loop {
-            tokio::time::sleep(INTERVAL).await;
+            tokio::time::sleep(last.with(interval)).await;
             if tick.send(()).await.is_err() {
                 return;
             }
@@ -71,6 +76,11 @@ pub fn watch_space(
         }
     })?;
     Ok(space)
+}
+
+fn interval(space: &DiskSpace) -> Duration {
+    let of_tighter_disk = DiskSpace { wal_disk_room_bytes: None, ..*space }.room_for_wal();
+    if space.room_for_wal().min(of_tighter_disk) >= AMPLE_BYTES { AMPLE_INTERVAL } else { INTERVAL }
 }
 
 /// The space of a node with two disks. Removing WAL helps only on the disk that has it.
@@ -175,7 +185,7 @@ pub fn format_mib(bytes: u64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use understudy_types::{WatchExt, WatchReceiverExt};
+    use understudy_types::WatchReceiverExt;
     use understudy_wal::files::RealFiles;
 
     use super::*;
@@ -198,6 +208,16 @@ mod tests {
             watch_space(Arc::new(RealFiles), dir.path(), Some(u64::MAX / 2), SegmentSize::MIN).expect("a file system");
         assert!(full.get().refuses_writes && full.get().refuses_wal);
         assert_eq!(held(), None);
+    }
+
+    #[test]
+    fn measurements_are_rare_only_while_every_disk_has_much_room() {
+        let [small, large] = [4, 100].map(|gib| DiskSpace::with_reserve(1 << 30).measured(gib << 30));
+        let spaces = [small, combined(small, large), combined(large, small), large, combined(large, large)];
+        assert_eq!(
+            spaces.map(|space| interval(&space)),
+            [INTERVAL, INTERVAL, INTERVAL, AMPLE_INTERVAL, AMPLE_INTERVAL]
+        );
     }
 
     #[test]

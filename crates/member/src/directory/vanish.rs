@@ -17,7 +17,7 @@ use understudy_types::run_blocking;
 use crate::error::NodeError;
 use crate::mesh::BEAT_INTERVAL;
 
-const INTERVAL: Duration = Duration::from_millis(250);
+const INTERVAL: Duration = Duration::from_secs(1);
 /// How long the node still runs, so that its beats tell the others why it ends.
 const FAREWELL: Duration = BEAT_INTERVAL.saturating_mul(3);
 

@@ -13,8 +13,8 @@ use understudy_member::mesh::confirmer::Confirmer;
 use understudy_member::view::NodeView;
 use understudy_types::WatchReceiverExt;
 
-/// How often the node checks whether a majority still confirms it.
-const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// How often the node checks whether a majority still confirms it, if the agent hangs and publishes no views.
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Serving as long as the process answers.
 const PROCESS: &str = "";
