@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use cluster_tests::cluster;
 use cluster_tests::etcd::RealEtcd;
-use cluster_tests::process::{Server, run, server_binary};
+use cluster_tests::process::{Server, memory_bytes, run, server_binary};
 use cluster_tests::view::View;
 use futures::{StreamExt, TryStreamExt, stream};
 use rustix::process::Signal;
@@ -19,7 +19,7 @@ use crate::cpu::{self, Threads};
 use crate::dataset::{self, Dataset};
 use crate::etcd::{SERVERS, leader};
 use crate::postgres::{Postgres, Primary};
-use crate::scratch::{Scratch, memory_bytes};
+use crate::scratch::Scratch;
 
 /// The largest quota that etcd recommends. Its other defaults are already its fastest durable settings.
 const ETCD_ARGUMENTS: [&str; 2] = ["--quota-backend-bytes", "8589934592"];

@@ -14,13 +14,14 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use cluster_tests::cluster;
+use cluster_tests::process::memory_bytes;
 use serde::Serialize;
 use understudy_client::{Client, Commit, ReadOptions};
 
 use crate::cpu;
 use crate::figures::Figures;
 use crate::load::closed_loop;
-use crate::scratch::{Scratch, key, memory_bytes, scramble, value};
+use crate::scratch::{Scratch, key, scramble, value};
 
 pub const WRITERS: usize = 256;
 pub const CLIENTS: usize = 64;

@@ -76,10 +76,3 @@ pub fn value(seed: u64) -> Vec<u8> {
     let words = (0..).map(|index| scramble(scramble(seed).wrapping_add(index)));
     words.flat_map(u64::to_le_bytes).take(VALUE_BYTES).collect()
 }
-
-/// Reads a field of a process's status: `VmRSS` is its resident memory, and `VmHWM` the peak of that.
-pub fn memory_bytes(process: u32, field: &str) -> Result<u64> {
-    let status = std::fs::read_to_string(format!("/proc/{process}/status")).context("a server has ended")?;
-    let line = status.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'));
-    Ok(line.context("a server has ended")?.trim().trim_end_matches(" kB").parse::<u64>()? << 10)
-}

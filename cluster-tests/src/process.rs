@@ -146,6 +146,13 @@ pub fn run(command: &mut Command) -> Result<String> {
     Ok(stdout)
 }
 
+/// Reads a field of a process's status: `VmRSS` is its resident memory, and `VmHWM` the peak of that.
+pub fn memory_bytes(process: u32, field: &str) -> Result<u64> {
+    let status = std::fs::read_to_string(format!("/proc/{process}/status")).context("a server has ended")?;
+    let line = status.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'));
+    Ok(line.context("a server has ended")?.trim().trim_end_matches(" kB").parse::<u64>()? << 10)
+}
+
 /// Whether a name of the form `PREFIX PID - ...` belongs to a process that no longer exists.
 pub fn is_stale(name: &str, prefix: &str) -> bool {
     let rest = name.strip_prefix(prefix).and_then(|rest| rest.split('-').next());

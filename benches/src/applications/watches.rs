@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use cluster_tests::cluster::WAIT_MAX;
+use cluster_tests::process::memory_bytes;
 use futures::future::try_join_all;
 use serde::Serialize;
 use tokio::task::JoinSet;
@@ -18,7 +19,7 @@ use understudy_api::v1::kv_client::KvClient;
 use understudy_client::{Commit, Keys, Watch};
 
 use super::{CLIENTS, Comparison, Turns};
-use crate::scratch::{Scratch, memory_bytes, value};
+use crate::scratch::{Scratch, value};
 
 pub const WATCHERS: u64 = 1_000;
 /// Below the server's limit of requests in progress on a connection.

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use cluster_tests::cluster::{Cluster, Options, WAIT_MAX};
 use cluster_tests::node_client::{put_request, random_request_id, refusal};
-use cluster_tests::process::{Server, tail};
+use cluster_tests::process::{Server, memory_bytes, tail};
 use cluster_tests::view::View;
 use tonic::Code;
 use understudy_api::error::Reason;
@@ -256,13 +256,6 @@ async fn an_invalid_request_is_refused_with_a_reason() -> Result<()> {
 /// The number of open connections: many times the limit of the server, but within this process's limit for open files.
 const FLOOD: usize = 500;
 
-/// The resident memory of a process in MiB.
-fn resident_mib(process: u32) -> Result<u64> {
-    let status = std::fs::read_to_string(format!("/proc/{process}/status"))?;
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).context("no VmRSS")?;
-    Ok(line.trim().trim_end_matches("kB").trim().parse::<u64>()? / 1024)
-}
-
 /// Opens idle connections without end and keeps the last [`FLOOD`] of them open.
 async fn flood(address: String) {
     let mut open = std::collections::VecDeque::new();
@@ -287,7 +280,7 @@ async fn a_flood_of_idle_connections_does_not_lock_members_out() -> Result<()> {
     let client = cluster.client(&primary, ANSWER_TIMEOUT);
     client.commit(put_request(random_request_id(), b"k", b"before")).await?;
     let process = cluster.process_ids()[&primary];
-    let before = resident_mib(process)?;
+    let before = memory_bytes(process, "VmRSS")? >> 20;
     let flood = tokio::spawn(flood(cluster.address(&primary).to_owned()));
 
     // A new client is refused, unless the server has just closed an idle connection.
@@ -330,7 +323,7 @@ async fn a_flood_of_idle_connections_does_not_lock_members_out() -> Result<()> {
     let begin = Instant::now();
     tokio::time::timeout(WAIT_MAX, streams).await.context("the restarted standby is not streaming")??;
     client.commit(put_request(random_request_id(), b"k", b"meanwhile")).await?;
-    let (streams_ms, after) = (begin.elapsed().as_millis(), resident_mib(process)?);
+    let (streams_ms, after) = (begin.elapsed().as_millis(), memory_bytes(process, "VmRSS")? >> 20);
     println!("flooded: streams_again_ms={streams_ms} resident_before_mib={before} resident_after_mib={after}");
     ensure!(after < before + 100, "{before} MiB before, {after} MiB after");
     flood.abort();

@@ -6,6 +6,7 @@ mod import;
 mod kubernetes;
 mod kv;
 mod libraries;
+mod members;
 mod patroni;
 mod port;
 mod program;

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use cluster_tests::cluster::{Cluster, Options, WAIT_MAX};
 use cluster_tests::node_client::{NodeClient, read_options, refusal};
+use cluster_tests::process::memory_bytes;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 use understudy_api::convert::{duration_from_millis, token_bytes};
@@ -117,13 +118,6 @@ async fn reads_keep_their_promises_on_every_node() -> Result<()> {
     cluster.finish().await
 }
 
-/// The resident memory of a process in KiB.
-fn resident_kib(process: u32) -> Result<u64> {
-    let status = std::fs::read_to_string(format!("/proc/{process}/status"))?;
-    let line = status.lines().find(|line| line.starts_with("VmRSS:")).context("no VmRSS")?;
-    Ok(line.split_whitespace().nth(1).context("no number after VmRSS")?.parse()?)
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn a_thousand_idle_connections_use_little_memory() -> Result<()> {
     const CONNECTIONS: u64 = 1_000;
@@ -135,7 +129,7 @@ async fn a_thousand_idle_connections_use_little_memory() -> Result<()> {
     let client = Client::connect(cluster.endpoints(), understudy_client::Options::default()).await?;
     client.put("k", "v").await?;
 
-    let before = resident_kib(process)?;
+    let before = memory_bytes(process, "VmRSS")? >> 10;
     let endpoint = Endpoint::from_shared(format!("http://{}", cluster.address(&primary)))?;
     let mut connections: Vec<Channel> = Vec::new();
     for _ in 0..CONNECTIONS {
@@ -144,7 +138,7 @@ async fn a_thousand_idle_connections_use_little_memory() -> Result<()> {
         v1::cluster_client::ClusterClient::new(channel.clone()).history(v1::HistoryRequest {}).await?;
         connections.push(channel);
     }
-    let after = resident_kib(process)?;
+    let after = memory_bytes(process, "VmRSS")? >> 10;
     let each = after.saturating_sub(before) / CONNECTIONS;
     println!("{CONNECTIONS} idle connections: {before} KiB before, {after} KiB with them, {each} KiB each");
     ensure!(each <= KIB_MAX, "{each} KiB for each idle connection");

@@ -5,6 +5,7 @@ use std::process::Stdio;
 use anyhow::{Context, Result, ensure};
 use cluster_tests::cluster::{Cluster, Options, WAIT_MAX};
 use cluster_tests::etcd;
+use cluster_tests::process::memory_bytes;
 use futures::{FutureExt, stream};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
@@ -30,13 +31,13 @@ const KEY: &str = r#"{"key":"YQ=="}"#;
 
 /// An HTTP client of one etcd port.
 #[derive(Clone)]
-struct Curl {
+pub struct Curl {
     url: String,
     arguments: Vec<String>,
 }
 
 impl Curl {
-    fn new(url: String) -> Self {
+    pub fn new(url: String) -> Self {
         Self { url, arguments: Vec::new() }
     }
 
@@ -64,7 +65,7 @@ impl Curl {
         Ok((status.parse()?, text.to_owned()))
     }
 
-    async fn json(&self, path: &str, body: Option<&str>, expected: u16) -> Result<Value> {
+    pub async fn json(&self, path: &str, body: Option<&str>, expected: u16) -> Result<Value> {
         let (status, text) = self.send(path, body.map(str::as_bytes)).await?;
         ensure!(status == expected, "{path} answers {status} instead of {expected}: {text}");
         serde_json::from_str(&text).with_context(|| format!("{path}: {text}"))
@@ -82,7 +83,7 @@ impl Curl {
     }
 }
 
-fn alone() -> Result<Options> {
+pub fn alone() -> Result<Options> {
     Options { names: vec!["n1".to_owned()], ..Options::default() }.etcd()
 }
 
@@ -131,6 +132,13 @@ async fn the_gateway_answers_as_that_of_etcd() -> Result<()> {
     http.expect_error("/v3/kv/put", &put, 404, Code::NotFound, "etcdserver: requested lease not found").await?;
     http.expect_error("/v3/kv/put", "", 400, Code::InvalidArgument, "etcdserver: key is not provided").await?;
     http.expect_error("/v3/cluster/member/add", "{}", 501, Code::Unimplemented, "understudy members add").await?;
+    for (call, body, instead) in [
+        ("hash", "{}", "understudy backup verify"),
+        ("downgrade", "{}", "understudy restore"),
+        ("alarm", r#"{"action":"ACTIVATE"}"#, "understudy doctor"),
+    ] {
+        http.expect_error(&format!("/v3/maintenance/{call}"), body, 501, Code::Unimplemented, instead).await?;
+    }
     http.expect_error("/v2/keys", "{}", 404, Code::NotFound, "/v3").await?;
     let from_page = http.with(&["--header", "Origin: http://page.test"]);
     from_page.expect_error("/v3/kv/put", KEY, 403, Code::PermissionDenied, "Origin").await?;
@@ -194,6 +202,8 @@ async fn bad_input_gets_the_errors_of_etcd() -> Result<()> {
     http.post("/v3/kv/put", &put(1 << 20)).await?;
     let value = http.post("/v3/kv/range", KEY).await?["kvs"][0]["value"].take();
     ensure!(value.as_str().is_some_and(|value| value.len() == 1 << 20));
+    let peak = memory_bytes(cluster.process_ids()["n1"], "VmHWM")?;
+    ensure!(peak < 384 << 20, "the server has used {} MiB", peak >> 20);
     cluster.finish().await
 }
 
