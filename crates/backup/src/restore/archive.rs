@@ -15,7 +15,7 @@ use understudy_wal::segment::{
 };
 use understudy_wal::{DecodeError, DecodedRecord, Decoder};
 
-use super::command::RestoreCommand;
+use super::command::{RestoreCommand, segments_after};
 use super::error::RestoreError;
 use crate::repository::{Repository, RepositoryError};
 use crate::wal_copy::ReceivedWal;
@@ -23,8 +23,6 @@ use crate::wal_copy::ReceivedWal;
 /// The size of the segments that are read ahead.
 const AHEAD_BYTES: u64 = 128 << 20;
 const AHEAD_SEGMENTS_MAX: u64 = 8;
-/// A restore command cannot list its archive. To tell a hole from the end, it is asked for this many later segments.
-pub(super) const HOLE_SEGMENTS_MAX: usize = 8;
 
 /// The archived WAL of one cluster.
 #[derive(Clone)]
@@ -196,25 +194,33 @@ impl Archive {
         command: &RestoreCommand<'_>,
         on_progress: impl Fn(),
     ) -> Result<usize, RestoreError> {
-        let size = self.segment_size;
-        let switch = self.all.end_of(self.history.latest()).unwrap_or(Lsn::MAX);
-        let whole = Self { history: Arc::clone(&self.all), ..self.clone() };
-        let (mut number, mut count, mut absent) = (size.segment_of(part.start), 0, 0);
-        while size.start_of(number).max(part.start) < part.end && absent <= HOLE_SEGMENTS_MAX {
-            // Another timeline may have the whole segment.
-            let is_there = self.obtain(number, command, &on_progress).await?
-                || (size.start_of(number) < switch
-                    && self.name(&self.history, number) != self.name(&self.all, number)
-                    && whole.obtain(number, command, &on_progress).await?);
-            match is_there {
+        let is_needed = |number: SegmentNo| self.segment_size.start_of(number).max(part.start) < part.end;
+        let (mut number, mut count) = (self.segment_size.segment_of(part.start), 0);
+        while is_needed(number) && self.obtain_of_any_timeline(number, command, &on_progress).await? {
+            (number, count) = (number.next(), count + 1);
+        }
+        for later in segments_after(number) {
+            if is_needed(later) && self.obtain_of_any_timeline(later, command, &on_progress).await? {
                 // The repository now shows the hole.
-                true if absent > 0 => return Ok(count + 1),
-                true => count += 1,
-                false => absent += 1,
+                return Ok(count + 1);
             }
-            number = number.next();
         }
         Ok(count)
+    }
+
+    /// A timeline that is not followed may have the whole segment in which the followed ones end.
+    async fn obtain_of_any_timeline(
+        &self,
+        number: SegmentNo,
+        command: &RestoreCommand<'_>,
+        on_progress: &impl Fn(),
+    ) -> Result<bool, RestoreError> {
+        let switch = self.all.end_of(self.history.latest()).unwrap_or(Lsn::MAX);
+        let whole = Self { history: Arc::clone(&self.all), ..self.clone() };
+        Ok(self.obtain(number, command, on_progress).await?
+            || (self.segment_size.start_of(number) < switch
+                && self.name_of(number) != whole.name_of(number)
+                && whole.obtain(number, command, on_progress).await?))
     }
 
     /// Stores a segment if the repository lacks it. Returns false if there is no such segment.

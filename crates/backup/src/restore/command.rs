@@ -16,7 +16,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::timeout;
 use understudy_rules::state::HistoryEntry;
-use understudy_types::{Lsn, TimelineId, run_blocking};
+use understudy_types::{Lsn, SegmentNo, TimelineId, run_blocking};
 use understudy_wal::segment::segment_file_name_at;
 use understudy_wal::{RealFiles, read_file};
 
@@ -27,7 +27,11 @@ use crate::repository::{Repository, history_file_name, latest_of};
 use crate::shell;
 
 /// The archive may lack the history of a timeline, because its primary was lost soon. A later one contains it.
-pub(super) const MISSING_TIMELINES_MAX: u32 = 8;
+const MISSING_TIMELINES_MAX: u32 = 8;
+/// A command cannot list its archive. To tell a hole from the end, it is asked for this many next segments.
+const NEAR_SEGMENTS: u64 = 8;
+/// After those, the distance doubles this many times.
+const DOUBLINGS: u32 = 9;
 
 /// The highest exit code of a program. Higher ones come from the shell, or stand for a signal.
 pub const EXIT_CODE_MAX: u8 = 125;
@@ -41,6 +45,21 @@ pub(super) struct Undelivered {
     pub absent: Absent,
     /// The first damaged segment. It matters only if the target lies after it.
     pub damage: Option<RestoreError>,
+}
+
+/// The timeline histories that the command has delivered.
+#[derive(Default)]
+pub(super) struct Histories {
+    /// The latest is the last.
+    pub found: Vec<Vec<HistoryEntry>>,
+    /// The command's answer, if the archive has neither the known history nor a later one.
+    pub missing: Option<String>,
+}
+
+/// The segments to ask for when `missing` is not in the archive. Any of them shows that there is a hole.
+pub(super) fn segments_after(missing: SegmentNo) -> impl Iterator<Item = SegmentNo> {
+    let far = (1..=DOUBLINGS).map(|doublings| NEAR_SEGMENTS << doublings);
+    (1..=NEAR_SEGMENTS).chain(far).map(move |distance| SegmentNo::new(missing.get() + distance))
 }
 
 pub(super) struct RestoreCommand<'a> {
@@ -71,7 +90,14 @@ pub(super) async fn fetch_wal(
     let history = catalog.archive(&oldest.history)?.history;
     let oldest = segment_file_name_at(&history, oldest.at.lsn, oldest.segment_size);
     let command = RestoreCommand::new(command, &request.absent_codes, data_dir, oldest, None);
-    let missing = command.fetch_histories(repository, catalog.latest()).await?;
+    let histories = command.histories(catalog.latest(), true).await?;
+    for history in &histories.found {
+        repository.put_history(history).await?;
+    }
+    let missing = histories.missing.map(|answer| {
+        let hint = "without --restore-command, only what the repository has is restored";
+        command.failed(&history_file_name(catalog.latest()), format!("{answer}; {hint}"))
+    });
 
     let catalog = Catalog::read(repository, None, &[]).await?;
     let (mut parts, archive) = catalog.needed_wal(request).await?;
@@ -107,43 +133,31 @@ impl<'a> RestoreCommand<'a> {
         Self { command, absent_codes, absent: Mutex::default(), file: data_dir.join("fetched.tmp"), oldest, time_max }
     }
 
-    /// Stores the history of `known` and of later timelines. If the archive has none of them, returns the reason.
-    async fn fetch_histories(
-        &self,
-        repository: &Repository,
-        known: TimelineId,
-    ) -> Result<Option<RestoreError>, RestoreError> {
-        let (mut asked, mut latest, mut missing) = (known, known, None);
-        while asked.get() <= latest.get() + MISSING_TIMELINES_MAX {
-            match self.history(asked).await? {
-                Ok(history) => {
-                    repository.put_history(&history).await?;
-                    (latest, missing) = (asked, None);
+    /// Asks for the history of `known` and of later timelines. Without `searches`, it looks only one timeline ahead while all is
+    /// well. A damaged history is an error unless the caller knows it, or a later one contains it.
+    pub async fn histories(&self, known: TimelineId, mut searches: bool) -> Result<Histories, RestoreError> {
+        let (mut histories, mut damage) = (Histories::default(), None);
+        let (mut asked, mut latest) = (known, known);
+        while asked.get() <= latest.get().saturating_add(if searches { MISSING_TIMELINES_MAX } else { 1 }) {
+            let name = history_file_name(asked);
+            match self.run(&name).await?.map(|text| serde_json::from_slice::<Vec<HistoryEntry>>(&text)) {
+                Ok(Ok(history)) if latest_of(&history) != asked => {
+                    return Err(self.failed(&name, "it returned the history of another timeline".to_owned()));
                 }
-                Err(reason) if asked == known => {
-                    let hint = "without --restore-command, only what the repository has is restored";
-                    missing = Some(self.failed(&history_file_name(asked), format!("{reason}; {hint}")));
+                Ok(Ok(history)) => {
+                    histories.found.push(history);
+                    (latest, histories.missing, damage) = (asked, None, None);
                 }
-                Err(_) => {}
+                Ok(Err(error)) if asked > known => {
+                    damage.get_or_insert_with(|| self.failed(&name, format!("the file is damaged: {error}")));
+                    searches = true;
+                }
+                Err(answer) if asked == known => (histories.missing, searches) = (Some(answer), true),
+                Ok(Err(_)) | Err(_) => {}
             }
             asked = asked.next();
         }
-        Ok(missing)
-    }
-
-    /// Returns the history up to `timeline`, or why the archive does not have it.
-    pub async fn history(&self, timeline: TimelineId) -> Result<Result<Vec<HistoryEntry>, String>, RestoreError> {
-        let name = history_file_name(timeline);
-        let text = match self.run(&name).await? {
-            Ok(text) => text,
-            Err(why) => return Ok(Err(why)),
-        };
-        let history: Vec<HistoryEntry> =
-            serde_json::from_slice(&text).map_err(|error| self.failed(&name, error.to_string()))?;
-        if latest_of(&history) != timeline {
-            return Err(self.failed(&name, "it returned the history of another timeline".to_owned()));
-        }
-        Ok(Ok(history))
+        damage.map_or(Ok(histories), Err)
     }
 
     /// Returns `None` if the archive does not have the file.

@@ -15,8 +15,8 @@ use understudy_rules::state::HistoryEntry;
 use understudy_types::{SegmentNo, TimelineId, WatchExt};
 use understudy_wal::segment::segment_file_name_at;
 
-use super::archive::{Archive, HOLE_SEGMENTS_MAX};
-use super::command::{MISSING_TIMELINES_MAX, RestoreCommand};
+use super::archive::Archive;
+use super::command::{RestoreCommand, segments_after};
 use super::error::RestoreError;
 use super::replay::{apply_all, replay_chunk};
 use crate::repository::history_file_name;
@@ -28,8 +28,6 @@ const TIME_PER_MIB: Duration = Duration::from_secs(4);
 const SEARCH_INTERVAL: Duration = Duration::from_secs(60);
 /// A round fetches no further segment after this time, so that the caller can check its disk and the users.
 const ROUND_TIME: Duration = Duration::from_secs(30);
-/// After [`HOLE_SEGMENTS_MAX`] segments, a search doubles its distance this many times.
-const DOUBLINGS: u32 = 9;
 
 /// How far a round has replayed the archive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -99,18 +97,9 @@ impl CommandArchive {
         known: TimelineId,
     ) -> Result<Vec<HistoryEntry>, RestoreError> {
         self.searches = self.searched_at.is_none_or(|at| at.elapsed() >= SEARCH_INTERVAL);
-        let command = self.command(engine, 0);
-        let mut found = command.history(known).await?;
-        let ahead = if self.searches || found.is_err() { MISSING_TIMELINES_MAX } else { 1 };
-        let (mut asked, mut latest) = (known, known);
-        while asked.get() < latest.get().saturating_add(ahead) {
-            asked = asked.next();
-            if let Ok(history) = command.history(asked).await? {
-                (latest, found) = (asked, Ok(history));
-            }
-        }
-        self.missing_history = found.as_ref().err().map(|answer| (known, answer.clone()));
-        Ok(found.unwrap_or_default())
+        let mut histories = self.command(engine, 0).histories(known, self.searches).await?;
+        self.missing_history = histories.missing.map(|answer| (known, answer));
+        Ok(histories.found.pop().unwrap_or_default())
     }
 
     /// Ends a round: replays the segments that follow the WAL of `engine`.
@@ -174,9 +163,8 @@ fn check_switch_reached(engine: &Engine, archive: &Archive) -> Result<(), Restor
 }
 
 async fn has_later(command: &RestoreCommand<'_>, archive: &Archive, number: SegmentNo) -> Result<bool, RestoreError> {
-    let near = HOLE_SEGMENTS_MAX as u64;
-    for distance in (1..=near).chain((1..=DOUBLINGS).map(|doublings| near << doublings)) {
-        if command.run(&archive.name_of(SegmentNo::new(number.get() + distance))).await?.is_ok() {
+    for later in segments_after(number) {
+        if command.run(&archive.name_of(later)).await?.is_ok() {
             return Ok(true);
         }
     }

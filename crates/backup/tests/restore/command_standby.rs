@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use understudy_backup::restore::recovery::Recovery;
-use understudy_backup::restore::{CommandArchive, oldest_needed};
+use understudy_backup::restore::{CommandArchive, Request, Then, oldest_needed, restore};
 use understudy_engine::Engine;
 use understudy_wal::segment::segment_file_name_at;
 
@@ -58,6 +58,27 @@ async fn a_standby_follows_a_command_past_a_missing_history_but_not_past_a_hole(
     catch_up(&mut recovery, &engine).await.unwrap();
     assert!(read(&engine) == cluster.content(&cluster.timelines(), |made| made.position.lsn <= cluster.archived));
     assert!(!cluster.stored("wal").exists(), "the repository stays as it is");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_a_damaged_history_that_nothing_replaces_stops_a_standby_or_a_restore() {
+    let [dir, restored] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let (cluster, mut recovery, engine, archive) = standby(dir.path()).await;
+    let latest = fs::read(archive.join("00000003.history")).unwrap();
+    (1..=3).for_each(|timeline| fs::write(archive.join(format!("0000000{timeline}.history")), "").unwrap());
+    let command = format!("cp {}/%f %p", archive.display());
+    recovery.take_wal_from(CommandArchive::new(&command, &[], dir.path()));
+    let request = Request { restore_command: Some(command), ..Request::everything(cluster.url()) };
+    let run = async || restore(&request, Then::Promote, restored.path(), &watch::Sender::default()).await;
+    for error in [catch_up(&mut recovery, &engine).await.unwrap_err().to_string(), run().await.unwrap_err().to_string()]
+    {
+        assert!(error.contains("00000002.history: the file is damaged"), "{error}");
+    }
+
+    fs::write(archive.join("00000003.history"), latest).unwrap();
+    catch_up(&mut recovery, &engine).await.unwrap();
+    assert!(read(&engine) == cluster.content(&cluster.timelines(), |made| made.position.lsn <= cluster.archived));
+    assert_eq!(run().await.unwrap().cluster.end.lsn, cluster.archived);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -12,6 +12,7 @@ use understudy_backup::restore::{
 use understudy_types::{Lsn, RequestId, SystemId, TimelineId};
 
 use crate::cluster::{Cluster, SIZE, SYSTEM, content_of, url_of};
+use crate::recovery::commit;
 
 fn everything(cluster: &Cluster) -> Request {
     Request::everything(cluster.url())
@@ -219,7 +220,8 @@ async fn a_restore_command_that_does_not_work_is_reported() {
     let text = failure("echo no such mount >&2; exit 1").await;
     assert!(text.starts_with(&format!("{prefix}exit status: 1: no such mount; without --restore-command")), "{text}");
     assert!(failure("true").await.starts_with(&format!("{prefix}it returned 0, but did not create ")));
-    assert!(failure("echo text > %p").await.starts_with(prefix));
+    let text = failure("echo text > %p").await;
+    assert!(text.starts_with("the restore command failed for 00000002.history: the file is damaged"), "{text}");
     let segment = "case %f in *.history) ";
     // A segment that is missing ends the archive, so that a command that fails otherwise would hide commits.
     for (command, reason) in [
@@ -250,4 +252,16 @@ async fn a_restore_command_that_does_not_work_is_reported() {
     assert_eq!(restored.end.lsn, cluster.archived);
     let expected = cluster.content(&cluster.timelines(), |made| made.position.lsn <= restored.end.lsn);
     assert!(content_of(dir.path().to_owned(), restored.system_id, restored.history).await == expected);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_long_hole_in_the_archive_of_a_command_is_not_its_end() {
+    let mut cluster = cluster().await;
+    commit(&mut cluster, 40).await;
+    cluster.make_safe().await;
+    cluster.archive().await;
+    let command = format!("case %f in *0[3-9A-D]) exit 1;; esac; {}", cluster.move_wal().await);
+    let request = Request { restore_command: Some(command), ..everything(&cluster) };
+    let text = run(&request, tempfile::tempdir().unwrap().path()).await.unwrap_err().to_string();
+    assert!(text.contains("segment 000000010000000000000003 is missing in the archive"), "{text}");
 }
