@@ -140,6 +140,26 @@ async fn the_archive_has_no_hole_after_failovers_under_load() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_quiet_cluster_archives_all_after_a_switchover_and_can_still_switch_segments() -> Result<()> {
+    let cluster = Cluster::start(&Options::default()).await?;
+    Archive::begin(&cluster).await?;
+    let nothing_waits = |view: &View| {
+        view.primary()?.archive.as_ref().filter(|archive| archive.waiting_bytes == 0).map(|it| it.reached_lsn)
+    };
+    understudy(&cluster, &["put", "a", "1"])?;
+    understudy(&cluster, &["switchover"])?;
+    cluster.wait_settled().await?;
+    let reached = cluster.wait_for("0 B that are not archived yet", WAIT_MAX, nothing_waits).await?;
+    // The segment is empty, but the archive needs a record with the present time.
+    let switched = understudy(&cluster, &["wal", "switch"])?;
+    let next = switched["position"]["lsn"].as_u64().with_context(|| format!("no new segment: {switched}"))?;
+    ensure!(next > reached, "{next} after {reached}");
+    let has_it = |view: &View| nothing_waits(view).filter(|now| *now >= next);
+    cluster.wait_for("the new segment in the archive", WAIT_MAX, has_it).await?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_standby_archives_what_a_seeded_primary_lacks() -> Result<()> {
     // INV-RETAIN: the archive is away, a standby is seeded, and the disk of the primary is lost.
     let options = Options::default()

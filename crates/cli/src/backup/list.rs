@@ -67,7 +67,8 @@ fn restore_points_text(restorable: &v1::Restorable) -> String {
         grid.row(vec![point.name.clone(), position, value_or_dash(point.time)]);
     }
     let table = if restorable.restore_points.is_empty() { String::new() } else { grid.render() };
-    let partial = "only the newest WAL was searched for restore points; a longer --search-time may find earlier ones\n";
+    let partial =
+        "only the newest WAL was searched for restore points and damage; a longer --search-time may find more\n";
     table + if restorable.partial { partial } else { "" }
 }
 
