@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use understudy_api::error::RpcError;
 use understudy_engine::{Commit, CommitError, Committed, Item, QueuedCommit, Refusal};
 use understudy_rules::access::{Caller, KeyUse};
-use understudy_types::TimelineId;
+use understudy_types::{Position, SessionToken, TimelineId};
 
 use crate::quotas::Quota;
 use crate::reads::Consistency;
@@ -79,24 +79,22 @@ impl Database {
             Ok(point) => point,
             Err(error) => return admitted.into_iter().for_each(|(tag, ..)| answer(tag, Err(error.clone()))),
         };
-        let (position, token) = (point.position, point.token);
-        let found = |key_bytes: usize, quota: Option<Quota>, value: Option<Item>| {
+        let found = |key_bytes: usize, quota: Option<Quota>, value: Option<Item>, position: Position| {
             if let Some(quota) = quota {
                 quota.charge(key_bytes + value.as_ref().map_or(0, |item| item.value.len()));
             }
-            Found { value, position, token }
+            Found { value, position, token: SessionToken { position, ..point.token } }
         };
         let (mut uncached, mut bytes) = (FuturesUnordered::new(), 0);
         for (tag, key, quota) in admitted {
             let key_bytes = key.len();
-            let Some(value) = point.engine.get_cached(&key, position.lsn) else {
-                let engine = point.engine.clone();
-                let read = self.store_reads.run(READ, position, move || engine.get(&key, position.lsn));
-                uncached.push(async move { (tag, read.await.map(|value| found(key_bytes, quota, value))) });
+            let Some(value) = point.engine.get_cached(&key, point.position.lsn) else {
+                let read = self.read_store(READ, &point, consistency, deadline, move |it, at| it.get(&key, at));
+                uncached.push(async move { (tag, read.await.map(|(value, at)| found(key_bytes, quota, value, at))) });
                 continue;
             };
             bytes += value.as_ref().map_or(0, |item| item.value.len());
-            answer(tag, Ok(found(key_bytes, quota, value)));
+            answer(tag, Ok(found(key_bytes, quota, value, point.position)));
             if bytes >= TURN_BYTES {
                 bytes = 0;
                 tokio::task::yield_now().await;

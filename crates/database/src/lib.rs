@@ -39,16 +39,16 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::sync::Semaphore;
-use tokio::time::Instant;
-use understudy_api::error::RpcError;
-use understudy_engine::{Item, ReadError};
+use tokio::time::{Instant, timeout_at};
+use understudy_api::error::{Reason, RpcError};
+use understudy_engine::{Engine, Item, ReadError};
 use understudy_member::view::NodeView;
 use understudy_rules::access::{Caller, KeyUse};
 use understudy_store::{KeyRange, PageLimit, Scan, Values};
-use understudy_types::{Position, SessionToken, WatchExt};
+use understudy_types::{Lsn, Position, SessionToken, WatchExt};
 
 use access::{Guard, Reader, keys_of};
-use reads::{Consistency, ReadParts, Reads};
+use reads::{Consistency, ReadParts, ReadPoint, Reads};
 use scan::{IDLE_MAX, Pages, ScanRequest, Scans};
 use slots::Slots;
 use watch::Watches;
@@ -99,15 +99,38 @@ impl Database {
         let quota = self.guard.admit_read(caller, "the read", KeyUse::Read(&key), consistency.answered_by())?;
         let key_bytes = key.len();
         let point = self.reads.point("the read", consistency, deadline).await?;
-        let (engine, at) = (point.engine, point.position.lsn);
-        let value = match engine.get_cached(&key, at) {
-            Some(value) => value,
-            None => self.store_reads.run("the read", point.position, move || engine.get(&key, at)).await?,
+        let (value, position) = match point.engine.get_cached(&key, point.position.lsn) {
+            Some(value) => (value, point.position),
+            None => self.read_store("the read", &point, consistency, deadline, move |it, at| it.get(&key, at)).await?,
         };
         if let Some(quota) = quota {
             quota.charge(key_bytes + value.as_ref().map_or(0, |found| found.value.len()));
         }
-        Ok(Found { value, position: point.position, token: point.token })
+        Ok(Found { value, position, token: SessionToken { position, ..point.token } })
+    }
+
+    /// Reads at `point`, or later, and returns the position. A standby that catches up may apply more than `history_retention` in
+    /// one step. A read whose position has become too old thereby moves on, unless the caller has chosen that position.
+    async fn read_store<T: Send + 'static>(
+        &self,
+        operation: &str,
+        point: &ReadPoint,
+        consistency: &Consistency,
+        deadline: Instant,
+        read: impl Fn(&Engine, Lsn) -> Result<T, ReadError> + Send + Sync + 'static,
+    ) -> Result<(T, Position), RpcError> {
+        let (read, mut position) = (Arc::new(read), point.position);
+        let may_move = || !matches!(consistency, Consistency::At(_)) && Instant::now() < deadline;
+        loop {
+            let (engine, read) = (point.engine.clone(), Arc::clone(&read));
+            let error = match self.store_reads.run(operation, position, move || read(&engine, position.lsn)).await {
+                Err(error) if error.reason == Reason::PositionTooOld && may_move() => error,
+                result => return result.map(|found| (found, position)),
+            };
+            let mut visible = point.engine.visible();
+            let later = async { visible.wait_for(|now| now.lsn > position.lsn).await.map(|now| *now).ok() };
+            position = timeout_at(deadline, later).await.ok().flatten().ok_or(error)?;
+        }
     }
 
     /// Pages are read while the caller takes them.
@@ -195,10 +218,51 @@ fn read_error(operation: &str, position: Position, error: &ReadError) -> RpcErro
 
 #[cfg(test)]
 mod tests {
-    use understudy_api::error::Reason;
-    use understudy_types::{Lsn, TimelineId};
+    use std::time::Duration;
+
+    use futures::future::join3;
+    use understudy_engine::{Step, Txn};
+    use understudy_types::TimelineId;
 
     use super::*;
+    use crate::reads::tests::Node;
+
+    #[tokio::test]
+    async fn a_read_moves_on_if_its_history_goes_unless_the_caller_has_chosen_the_position() {
+        let node = Node::primary();
+        node.put("k", "old").await;
+        let (first, database) = (node.make_safe().await, node.database());
+        let (caller, deadline) = (Caller::Server, Instant::now() + Duration::from_secs(60));
+        let (eventual, at) = (Consistency::Eventual { max_staleness_ms: None }, Consistency::At(first));
+        let txn = Txn { then: vec![Step::Get { key: "k".into() }], ..Txn::default() };
+        let grouped = std::sync::Mutex::new(None);
+        let keep = |(), found| *grouped.lock().unwrap() = Some(found);
+        let threads = &database.store_reads.0;
+        let all_threads = threads.acquire_many(u32::try_from(threads.available_permits()).unwrap()).await;
+        let mut reads = Box::pin(futures::future::join(
+            database.get_each(&caller, vec![((), "k".into())], &eventual, deadline, keep),
+            join3(
+                database.get(&caller, "k".into(), &eventual, deadline),
+                database.read_txn(&caller, txn, &eventual, deadline),
+                database.get(&caller, "k".into(), &at, deadline),
+            ),
+        ));
+        assert!(futures::poll!(&mut reads).is_pending());
+
+        node.engine.set_history_retention(Duration::ZERO);
+        while node.engine.horizon().get() <= first.lsn {
+            node.put("k", "new").await;
+            node.make_safe().await;
+        }
+        drop(all_threads);
+        let ((), (single, txn, fixed)) = reads.await;
+        for found in [single.unwrap(), grouped.lock().unwrap().take().unwrap().unwrap()] {
+            assert_eq!((&found.value.unwrap().value[..], found.token.position), (&b"new"[..], found.position));
+            assert!(found.position.lsn > first.lsn);
+        }
+        assert!(txn.unwrap().position.lsn > first.lsn);
+        assert_eq!(fixed.err().map(|error| error.reason), Some(Reason::PositionTooOld));
+    }
 
     #[tokio::test]
     async fn a_read_of_the_store_keeps_its_place_after_its_caller_has_gone() {

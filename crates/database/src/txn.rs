@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tokio::time::Instant;
 use understudy_api::error::{Reason, RpcError, UnknownWhy};
 use understudy_engine::{
-    Action, Author, Executed, Item, Output, Request, Step, StepResult, TraceContext, Txn, TxnResult,
+    Action, Author, Engine, Executed, Item, Output, Request, Step, StepResult, TraceContext, Txn, TxnResult,
 };
 use understudy_rules::access::Caller;
 use understudy_types::{DurabilityLevel, Feature, Position, RequestId, WatchExt};
@@ -58,8 +58,8 @@ impl Database {
         assert!(!txn.can_write(), "the writes would be dropped");
         let admitted = self.guard.admit_txn(caller, OPERATION, &txn, consistency.answered_by())?;
         let point = self.reads.point(OPERATION, consistency, deadline).await?;
-        let (engine, position) = (point.engine, point.position);
-        let result = self.store_reads.run(OPERATION, position, move || engine.evaluate(&txn, position.lsn)).await?;
+        let evaluate = move |engine: &Engine, at| engine.evaluate(&txn, at);
+        let (result, position) = self.read_store(OPERATION, &point, consistency, deadline, evaluate).await?;
         charge(&admitted, &result.results);
         Ok(TxnAnswer { succeeded: result.succeeded, results: Some(result.results), position, already_done: false })
     }
