@@ -24,7 +24,6 @@ mod options;
 mod pace;
 mod parts;
 mod prefetch;
-mod priority;
 mod requests;
 mod rounds;
 mod samples;
@@ -123,9 +122,6 @@ impl RocksStore {
         let families = options::column_families(config, &collection);
         let db = DB::open_cf_descriptors(&options::database(config), &dir, families)
             .map_err(|source| StoreError::Rocks { path: dir.clone(), action: "open it", source })?;
-        if let Err(error) = priority::lower_compactions() {
-            tracing::debug!(%error, "compactions keep their priority");
-        }
         let db = Arc::new(db);
         let (lookups, applied) = (Arc::new(Lookups::new(&db)), Mutex::new(Position::default()));
         let (system_id, (has_metadata, pace, last_time_us, held)) = (config.system_id, Default::default());

@@ -40,9 +40,9 @@ use super::id_filter::IdFilters;
 use super::samples::Samples;
 use crate::key;
 
-/// How much the niceness of compaction threads is raised. They then get about a tenth of a contended core.
+/// How much the niceness of compaction threads is raised. They then get about a thirtieth of a contended core.
 #[cfg(target_os = "linux")]
-const COMPACTION_NICENESS: i32 = 10;
+const COMPACTION_NICENESS: i32 = 15;
 
 /// The state that the store, the compaction filters and the sweeper share.
 #[derive(Debug, Default)]
@@ -314,6 +314,20 @@ mod tests {
         drop(store);
         let reopened = RocksStore::open(&RocksConfig::new(dir.path(), SystemId::new(7))).unwrap();
         assert_eq!((reopened.horizon(), reopened.collection.durable.get()), (horizon(85), horizon(85)));
+    }
+
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn a_thread_that_compacts_is_lowered_once() {
+        let niceness = || rustix::process::getpriority_process(Some(rustix::thread::gettid())).unwrap();
+        let compact_twice = move || {
+            let lowered = (niceness() + COMPACTION_NICENESS).min(19);
+            for _ in 0..2 {
+                filter(&Arc::default());
+                assert_eq!(niceness(), lowered);
+            }
+        };
+        std::thread::spawn(compact_twice).join().unwrap();
     }
 
     #[test]
