@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! connection   shares the places, the TLS and the orderly stop of the client port
-//! gateway      JSON becomes gRPC; answers /version and /health
+//! gateway      JSON becomes gRPC; answers /version, /health and /metrics
 //! admission    the caller, hasleader, and the limit of streams
 //! budget       shared with the client port
 //! service      kv, watch, lease, lock, election, auth, cluster, maintenance

@@ -1,4 +1,4 @@
-//! The commands of etcdctl. Those that only work on files, and the two load generators under `check`, are left out.
+//! The commands of etcdctl. Those that only work on etcd's files are left out, and so is `check perf`, which judges speed.
 
 use anyhow::{Context, Result, ensure};
 use cluster_tests::cluster::{Cluster, Options};
@@ -22,7 +22,9 @@ impl Etcdctl {
             return Ok(None);
         }
         let names = names.iter().map(|name| (*name).to_owned()).collect();
-        let cluster = Cluster::start(&Options { names, ..Options::default() }.etcd()?).await?;
+        // `check datascale` deletes its keys in one commit of 5 MB, which must fit into a segment.
+        let options = Options { names, segment_size: Some(16 << 20), ..Options::default() };
+        let cluster = Cluster::start(&options.etcd()?).await?;
         cluster.wait_for_etcd_urls().await?;
         // Without a scheme: for calls to a single node, etcdctl 3.4 sends the whole endpoint as HTTP/2's authority.
         let endpoints = cluster.etcd_urls().join(",").replace("http://", "");
@@ -169,6 +171,15 @@ async fn etcdctl_inspects_the_cluster_and_moves_the_primary() -> Result<()> {
     let one = Etcdctl { endpoints: cluster.etcd_url(&standby) };
     let save = format!("snapshot save {}", cluster.dir().join("snapshot").display());
     ensure_failed(one.run(&save).await, "understudy backup create")?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn etcdctl_measures_the_memory_of_its_keys() -> Result<()> {
+    let Some((etcdctl, cluster)) = Etcdctl::with_cluster(&["n1"]).await? else { return Ok(()) };
+    let printed = etcdctl.run("check datascale --load s").await?;
+    ensure!(printed.contains("PASS: Approximate system memory used"), "{printed}");
+    etcdctl.expect(&[("get / --prefix --keys-only", "")]).await?;
     cluster.finish().await
 }
 

@@ -226,6 +226,7 @@ async fn the_port_has_the_tls_and_the_users_of_the_client_port() -> Result<()> {
     let url = format!("https://{}", cluster.etcd_address("n1"));
     let stranger = Curl::new(url.clone()).with(&["--http1.1", "--cacert", &certificates.ca_file().to_string_lossy()]);
     stranger.json("/health", None, 200).await?;
+    stranger.json("/metrics", None, 404).await?;
     let member = stranger.post("/v3/cluster/member/list", "{}").await?["members"][0].take();
     ensure!(member["clientURLs"] == json!([url]) && member.get("peerURLs").is_none(), "{member}");
     for path in ["/v3/kv/range", "/v3/maintenance/status", "/v3/lease/grant", "/v3/auth/user/list"] {

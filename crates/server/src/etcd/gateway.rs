@@ -104,7 +104,7 @@ impl<S> Gateway<S> {
             let unknown = || {
                 let path = shown(request.uri().path());
                 answers::error(&Status::not_found(format!(
-                    "{path} does not exist; this port has /v3, /version and /health"
+                    "{path} does not exist; this port has /v3, /version and /health, and the HTTP port has the metrics"
                 )))
             };
             ready(Ok::<_, Infallible>(probes::answer(&self.backend, request.uri()).unwrap_or_else(unknown)))

@@ -1,5 +1,6 @@
-//! `/version` and `/health`. They need no user, and answer from what this node knows at that moment.
+//! `/version`, `/health` and `/metrics`. They need no user, and answer from what this node knows at that moment.
 
+use http::header::CONTENT_TYPE;
 use http::{Response, StatusCode, Uri};
 use serde_json::json;
 use tonic::body::Body;
@@ -7,6 +8,7 @@ use tonic::body::Body;
 use super::backend::Backend;
 use super::gateway::json_response;
 use super::leader::{leader, leader_without_space};
+use crate::telemetry::collect::resident_bytes;
 
 /// The release of etcd that the port claims to be. Kubernetes sends progress requests only to 3.5.13 and later.
 pub(super) const VERSION: &str = "3.5.21";
@@ -20,9 +22,18 @@ pub(super) fn answer(backend: &Backend, uri: &Uri) -> Option<Response<Body>> {
             None => (StatusCode::OK, json!({ "health": "true", "reason": "" })),
             Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, json!({ "health": "false", "reason": reason })),
         },
+        "/metrics" => return metrics(backend),
         _ => return None,
     };
     Some(json_response(status, &body))
+}
+
+/// The one metric that `etcdctl check datascale` reads. It sends no user, and access control keeps metrics from strangers.
+fn metrics(backend: &Backend) -> Option<Response<Body>> {
+    let view = backend.database().view();
+    let bytes = resident_bytes().filter(|_| view.knows_users() && !view.cluster.access.enabled)?;
+    let text = format!("# The other metrics are on the HTTP port.\nprocess_resident_memory_bytes {bytes}\n");
+    Response::builder().header(CONTENT_TYPE, "text/plain; version=0.0.4").body(Body::new(text)).ok()
 }
 
 fn trouble(backend: &Backend, query: &str) -> Option<&'static str> {
