@@ -15,9 +15,10 @@ use understudy_types::{Lsn, TimelineHistory, WatchReceiverExt};
 
 use crate::activity::Activity;
 use crate::error::NOT_IN_MEMBER_LIST;
-use crate::link::{Link, StreamConfig, changed};
+use crate::link::{Link, StreamConfig};
 use crate::log::LogSink;
 use crate::receiver::ReceiverTiming;
+use crate::waits::changed;
 
 /// A standby without a stream logs a warning after this time. A restart or an election takes less.
 const WARN_AFTER: Duration = Duration::from_secs(10);

@@ -27,6 +27,7 @@ pub mod receiver;
 pub mod sender;
 pub mod serve;
 mod session;
+mod waits;
 mod wire;
 
 /// The size limit of a message, in both directions. It leaves room for the largest commit, which is sent as one record.

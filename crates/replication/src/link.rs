@@ -27,15 +27,13 @@ use crate::activity::{Activity, note_time};
 use crate::log::{LogError, LogSink};
 use crate::message::{FromStandby, FromUpstream, Start};
 use crate::receiver::{Action, ReceiverConfig, ReceiverTiming, WalReceiver};
+use crate::waits::{changed, elapsed_ms, next_poll, wait_until};
 
 /// Messages that wait for the connection. An acknowledgement is created only when there is room for it.
 const OUTBOUND_MESSAGES_MAX: usize = 4;
 
 /// The interval of HTTP/2 pings if `wal_receiver_timeout` is disabled.
 const PING_INTERVAL_DEFAULT: Duration = Duration::from_secs(5);
-
-/// The wait before an overdue deadline is checked again.
-const OVERDUE_POLL_MS: u64 = 10;
 
 type Opening = Pin<Box<dyn Future<Output = Result<Box<Opened>, NotOpened>> + Send>>;
 
@@ -338,33 +336,6 @@ fn tuning(timing: &ReceiverTiming) -> Tuning {
     };
     let connect_timeout = Duration::from_millis(timing.connect_timeout_ms);
     Tuning { connect_timeout, ping_interval: half, ping_timeout: half, ..Tuning::PEER }
-}
-
-/// Waits for the next change. If the sender is dropped, this never returns: the node stops the task in another way
-/// then.
-pub(crate) async fn changed<T>(watched: &mut watch::Receiver<T>) {
-    if watched.changed().await.is_err() {
-        pending().await
-    }
-}
-
-/// When to poll a state machine that has the given deadline. If the deadline has passed, the state machine waits for
-/// room in the connection. It is then polled after a short time, to avoid a busy loop.
-pub(crate) fn next_poll(began: Instant, deadline_ms: Option<u64>, now_ms: u64) -> Option<Instant> {
-    let at_ms = deadline_ms.map(|at_ms| if at_ms <= now_ms { now_ms + OVERDUE_POLL_MS } else { at_ms })?;
-    Some(began + Duration::from_millis(at_ms))
-}
-
-/// Milliseconds since `began`.
-pub(crate) fn elapsed_ms(began: Instant) -> u64 {
-    u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX)
-}
-
-pub(crate) async fn wait_until(deadline: Option<Instant>) {
-    match deadline {
-        Some(deadline) => tokio::time::sleep_until(deadline).await,
-        None => pending().await,
-    }
 }
 
 async fn switch_result(switching: &mut Option<JoinHandle<Result<(), LogError>>>) -> Result<(), String> {

@@ -26,10 +26,10 @@ use understudy_types::{Lsn, NodeId, WatchReceiverExt};
 use understudy_wal::{Chunk, Decoder, Wal, WalError, WalReader};
 
 use crate::hooks::{StandbyInfo, UpstreamHooks};
-use crate::link::{changed, elapsed_ms, next_poll, wait_until};
 use crate::message::{FromStandby, FromUpstream};
 use crate::sender::{Transmit, WalSender};
 use crate::serve::{Admission, not_a_member};
+use crate::waits::{changed, elapsed_ms, next_poll, wait_until};
 
 /// How long the last message of a stream waits for a standby that does not read. If the standby has connected again,
 /// there is no wait, because its new stream starts only after the end of this one.
