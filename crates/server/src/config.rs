@@ -16,6 +16,7 @@ mod paths;
 mod running;
 mod table;
 mod tls;
+mod values;
 
 use std::path::PathBuf;
 

@@ -1,6 +1,8 @@
 //! All hosts of a simulation, and the passing of time.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod remote;
+
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
@@ -8,8 +10,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use cluster_tests::cluster::{Cluster, Control, DiskFault, ExternalNode, Options};
-use cluster_tests::network::Fault;
+use cluster_tests::cluster::{Cluster, ExternalNode, Options};
 use cluster_tests::soak::fault::Random;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -19,6 +20,7 @@ use understudy_net::Dialer;
 use understudy_server::config::{Sources, load};
 use understudy_server::server::{Server, ServerError};
 
+use self::remote::{Flags, Remote, Wishes, flags};
 use crate::clock::{self, NodeClock};
 use crate::disk::Disk;
 use crate::host::Host;
@@ -41,97 +43,6 @@ const CLIENTS: &str = "clients";
 fn address(number: usize) -> IpAddr {
     let [.., high, low] = number.to_be_bytes();
     Ipv4Addr::new(10, 0, high, low).into()
-}
-
-type Flags = BTreeMap<String, String>;
-
-/// The settings that these arguments of the server stand for. A flag without a value sets `true`.
-fn flags(arguments: &[String]) -> Flags {
-    let mut flags = BTreeMap::new();
-    let mut last = None;
-    for argument in arguments {
-        match argument.strip_prefix("--") {
-            Some(flag) => {
-                let name = flag.replace('-', "_");
-                flags.insert(name.clone(), "true".to_owned());
-                last = Some(name);
-            }
-            None => {
-                if let Some(name) = last.take() {
-                    flags.insert(name, argument.clone());
-                }
-            }
-        }
-    }
-    flags
-}
-
-/// What the test asks for while it runs. It happens before the next step.
-#[derive(Debug, Default)]
-struct Wishes {
-    /// Each with its settings.
-    start: Vec<(String, Flags)>,
-    kill: Vec<String>,
-    freeze: Vec<String>,
-    thaw: Vec<String>,
-    has_reverted: bool,
-    /// The nodes that run or are frozen, as of the last step.
-    running: BTreeSet<String>,
-}
-
-#[derive(Debug)]
-struct Remote {
-    network: Arc<Network>,
-    disks: BTreeMap<String, Arc<Disk>>,
-    wishes: Arc<Mutex<Wishes>>,
-}
-
-impl Remote {
-    fn wish(&self, wish: impl FnOnce(&mut Wishes)) {
-        wish(&mut self.wishes.lock().unwrap_or_else(PoisonError::into_inner));
-    }
-}
-
-impl Control for Remote {
-    fn start(&self, name: &str, arguments: &[String]) {
-        self.wish(|wishes| {
-            wishes.start.push((name.to_owned(), flags(arguments)));
-            wishes.running.insert(name.to_owned());
-        });
-    }
-
-    fn kill(&self, name: &str) {
-        self.wish(|wishes| {
-            wishes.kill.push(name.to_owned());
-            wishes.running.remove(name);
-        });
-    }
-
-    fn freeze(&self, name: &str) {
-        self.wish(|wishes| wishes.freeze.push(name.to_owned()));
-    }
-
-    fn thaw(&self, name: &str) {
-        self.wish(|wishes| wishes.thaw.push(name.to_owned()));
-    }
-
-    fn is_running(&self, name: &str) -> bool {
-        let mut is_running = false;
-        self.wish(|wishes| is_running = wishes.running.contains(name));
-        is_running
-    }
-
-    fn set_disk_fault(&self, name: &str, fault: DiskFault, is_active: bool) {
-        self.disks[name].set_fault(fault, is_active);
-    }
-
-    fn note_revert(&self) {
-        self.wish(|wishes| wishes.has_reverted = true);
-    }
-
-    fn set_fault(&self, fault: &Fault, is_active: bool) {
-        self.network.set_fault(fault, is_active);
-    }
 }
 
 type Served = JoinHandle<Result<Ended, ServerError>>;

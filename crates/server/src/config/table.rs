@@ -7,19 +7,21 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::str::FromStr;
 
 use understudy_backup::base_backup::schedule::Schedule;
-use understudy_backup::restore::EXIT_CODE_MAX;
 use understudy_net::tls::TlsMode;
 use understudy_rules::memory::MEMORY_BYTES_MIN;
 use understudy_rules::settings::{self, SETTINGS, SettingError, Settings, format_bytes, parse_bytes};
-use understudy_types::keyword::{choose, parse_bool};
+use understudy_types::keyword::choose;
 use understudy_types::text::cut;
-use understudy_types::{NodeName, RepositoryUrl, SegmentSize, SystemId, address};
+use understudy_types::{NodeName, RepositoryUrl, SegmentSize, SystemId};
 
 use super::file::Given;
-use super::{ConfigError, ListenAddress, LogFormat, Origin, Sources, parse_address, parse_member, repository};
+use super::values::{
+    Parsed, addresses, advertised, command, exit_codes, file, listen_address, members, optional, plain, print_file,
+    switch,
+};
+use super::{ConfigError, ListenAddress, LogFormat, Origin, Sources, repository};
 use crate::telemetry::parse_filter;
 
 const APPLY_DELAY_MS_MAX: u64 = 30 * 24 * 3_600_000;
@@ -365,63 +367,4 @@ fn value_error(name: &str, given: &Given, why: String) -> ConfigError {
     let text = if is_url { RepositoryUrl::shown(&given.text) } else { given.text.clone() };
     let text = if text.contains("PRIVATE KEY") { "...".to_owned() } else { text };
     ConfigError::Value { name: name.to_owned(), origin: given.origin.clone(), text: cut(&text, 200), why }
-}
-
-/// The error is `None` if the accepted values in the table explain it.
-type Parsed<T> = Result<T, Option<String>>;
-
-fn plain<T: FromStr>(text: &str) -> Parsed<T> {
-    text.trim().parse().map_err(|_| None)
-}
-
-fn switch(text: &str) -> Parsed<bool> {
-    parse_bool(text).ok_or(None)
-}
-
-fn optional<T>(text: &str, parse: fn(&str) -> Parsed<T>) -> Parsed<Option<T>> {
-    if text.is_empty() { Ok(None) } else { parse(text).map(Some) }
-}
-
-fn command(text: &str) -> Parsed<Option<String>> {
-    optional(text.trim(), |text| Ok(text.to_owned()))
-}
-
-fn exit_codes(text: &str) -> Parsed<Vec<u8>> {
-    let all = text.split(',').filter(|code| !code.trim().is_empty());
-    all.map(|code| plain(code).ok().filter(|code| (1..=EXIT_CODE_MAX).contains(code)).ok_or(None)).collect()
-}
-
-pub(super) fn file(text: &str) -> Parsed<Option<PathBuf>> {
-    // An error about the file would show the path, and with it the key.
-    if text.contains("-----BEGIN") {
-        return Err(Some("expected the path of a file, not its contents".to_owned()));
-    }
-    optional(text, |text| Ok(PathBuf::from(text)))
-}
-
-fn print_file(path: &Option<PathBuf>) -> String {
-    path.as_ref().map_or_else(String::new, |path| path.display().to_string())
-}
-
-fn listen_address(text: &str) -> Parsed<ListenAddress> {
-    ListenAddress::parse(text).ok_or_else(|| address_error(text))
-}
-
-fn advertised(text: &str) -> Parsed<String> {
-    let address = if text.is_empty() { Some("") } else { address::parse(text) };
-    address.map(str::to_owned).ok_or_else(|| address_error(text))
-}
-
-fn address_error(text: &str) -> Option<String> {
-    Some(address::hint(text)).filter(|hint| !hint.is_empty()).map(|hint| format!("expected host:port{hint}"))
-}
-
-fn addresses(text: &str) -> Parsed<Vec<String>> {
-    let all = text.split(',').map(str::trim).filter(|address| !address.is_empty());
-    all.map(|address| parse_address("an address", address).map_err(|error| Some(error.to_string()))).collect()
-}
-
-fn members(text: &str) -> Parsed<Vec<(NodeName, String)>> {
-    let all = text.split(',').map(str::trim).filter(|member| !member.is_empty());
-    all.map(|member| parse_member(member).map_err(|error| Some(error.to_string()))).collect()
 }

@@ -44,7 +44,7 @@ impl ServerConfig {
 
 /// Checks the files that a configuration file names. The name of the member may come from another source.
 pub(super) fn check_given(given: &BTreeMap<String, Given>) -> Result<(), ConfigError> {
-    let path = |name: &str| super::table::file(&given.get(name)?.text).ok()?;
+    let path = |name: &str| super::values::file(&given.get(name)?.text).ok()?;
     let files = TlsFiles { cert: path("tls_cert"), key: path("tls_key"), ca: path("tls_ca"), crl: path("tls_crl") };
     if files.cert.is_none() || files.ca.is_none() {
         return Ok(());
