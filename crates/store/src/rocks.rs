@@ -14,11 +14,13 @@
 //!           "format"                                  ->  version u32 LE | system id u64 LE
 //! ```
 
+mod bloom;
 mod checkpoint;
 mod collect;
 mod encoding;
 mod hits;
 mod id_filter;
+mod key_filter;
 mod lookups;
 mod options;
 mod pace;
@@ -46,6 +48,7 @@ use understudy_wal::{DecodedRecord, GcHorizon, Record};
 use self::collect::Collection;
 use self::encoding::{TAG_DELETION, decode_horizon, decode_position, encode_horizon, encode_position, encode_value};
 use self::id_filter::IdFilters;
+use self::key_filter::KeyFilters;
 use self::lookups::{Lookups, Reach};
 use self::pace::Pace;
 use self::samples::Kind;
@@ -69,7 +72,7 @@ pub struct RocksConfig {
     pub dir: PathBuf,
     /// A store of another cluster is rejected.
     pub system_id: SystemId,
-    /// For data, index and filter blocks, and for the filters of the request ids.
+    /// For data, index and filter blocks, and for the filters of the keys and the request ids.
     pub block_cache_bytes: usize,
     /// For memtables.
     pub write_buffer_bytes: usize,
@@ -145,6 +148,7 @@ impl RocksStore {
         *store.applied_lock() = applied;
         store.last_time_us = Mutex::new(store.read_last_time()?);
         *store.collection.id_filters() = IdFilters::new(options::id_filter_bytes(config), applied.lsn);
+        *store.collection.key_filters() = KeyFilters::new(options::key_filter_bytes(config), !applied.lsn.is_valid());
         let sweeper = Sweeper::start(&store.db, &store.collection, &store.lookups, applied.lsn)
             .map_err(|source| StoreError::Thread { path: store.dir.clone(), source })?;
         store._sweeper = Some(sweeper);
@@ -294,7 +298,7 @@ impl Store for RocksStore {
         check_order(*present, records)?;
         self.check_sweeper()?;
         let [data, request_ids, meta] = [options::DATA, options::REQUESTS, options::META].map(|name| self.family(name));
-        let mut batch = WriteBatch::default();
+        let (mut batch, mut keys) = (WriteBatch::default(), Vec::new());
         let (mut horizon, mut has_metadata) = (None, self.has_metadata());
         let mut samples = self.collection.samples();
         for DecodedRecord { end, timeline, time_us, record, .. } in records {
@@ -311,7 +315,9 @@ impl Store for RocksStore {
                 batch.put_cf(&meta, META_FORMAT, encode_format(has_metadata, self.system_id));
             }
             for (space, op) in Space::ops_of(commit) {
-                let encoded = key::with_version(key::encode_prefix_in(space, op.key()), *end);
+                let prefix = key::encode_prefix_in(space, op.key());
+                keys.push(key_filter::bits_of(&prefix));
+                let encoded = key::with_version(prefix, *end);
                 let stored = encode_value(op, *timeline, space.stamp_time_us(has_metadata, *time_us));
                 samples.offer(Kind::of_version(&stored), &encoded);
                 // Several operations of one commit on one key write the same entry, so the last one wins.
@@ -336,6 +342,8 @@ impl Store for RocksStore {
         let counted = self.pace().count_write(&self.db, batch.size_in_bytes(), now);
         counted.map_err(self.failed("count the unmerged files"))?;
         write(&self.db, batch).map_err(self.failed("apply records"))?;
+        // After the write, and before the position moves: see `key_filter`. Reads also lock the filters, so not for the whole batch.
+        keys.into_iter().for_each(|key| self.collection.key_filters().insert(key));
         *present = last.position();
         self.has_metadata.store(has_metadata, Ordering::Release);
         *self.last_time_us.lock().unwrap_or_else(PoisonError::into_inner) = Some(last.time_us);

@@ -37,6 +37,7 @@ use understudy_wal::GcHorizon;
 
 use super::TAG_DELETION;
 use super::id_filter::IdFilters;
+use super::key_filter::KeyFilters;
 use super::samples::Samples;
 use crate::key;
 
@@ -53,6 +54,7 @@ pub(super) struct Collection {
     pub durable: AtomicHorizon,
     samples: Mutex<Samples>,
     id_filters: Mutex<IdFilters>,
+    key_filters: Mutex<KeyFilters>,
     stopping: Mutex<bool>,
     stopped: Condvar,
     /// The damage that stopped the sweeper, if any.
@@ -87,6 +89,10 @@ impl Collection {
 
     pub(super) fn id_filters(&self) -> MutexGuard<'_, IdFilters> {
         self.id_filters.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn key_filters(&self) -> MutexGuard<'_, KeyFilters> {
+        self.key_filters.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Sets the horizon that is on disk.

@@ -11,12 +11,9 @@ use std::collections::VecDeque;
 
 use understudy_types::{Lsn, RequestId};
 
+use super::bloom::{Bits, Bloom};
 use super::samples::scramble;
 
-/// With 16 bits for each id, a full filter mistakes one new id in 200 for a known one.
-const IDS_PER_WORD: usize = 4;
-const BITS_SET_PER_ID: u32 = 5;
-const FILTER_BYTES_MIN: usize = 256 << 10;
 const FILTER_BYTES_MAX: usize = 32 << 20;
 
 #[derive(Debug, Default)]
@@ -32,31 +29,15 @@ pub(super) struct IdFilters {
 
 #[derive(Debug)]
 struct Filter {
-    words: Vec<u64>,
-    ids: usize,
+    ids: Bloom,
     /// The highest LSN of its ids.
     last: Lsn,
 }
 
-/// The bits of an id, which all lie in one word of each filter.
-#[derive(Clone, Copy)]
-struct Bits {
-    hash: u64,
-    mask: u64,
-}
-
-impl Bits {
-    /// Clients may choose ids that are not random.
-    fn of(id: &RequestId) -> Self {
-        let id = u128::from_le_bytes(*id.as_bytes());
-        let hash = scramble(scramble(id as u64) ^ (id >> 64) as u64);
-        let more = scramble(hash);
-        Self { hash, mask: (1..=BITS_SET_PER_ID).fold(0, |mask, bit| mask | 1 << (more.rotate_left(6 * bit) & 63)) }
-    }
-
-    fn index(self, filter: &Filter) -> usize {
-        ((u128::from(self.hash) * filter.words.len() as u128) >> 64) as usize
-    }
+/// Clients may choose ids that are not random.
+fn bits_of(id: &RequestId) -> Bits {
+    let id = u128::from_le_bytes(*id.as_bytes());
+    Bits::of_hash(scramble(scramble(id as u64) ^ (id >> 64) as u64))
 }
 
 impl IdFilters {
@@ -67,19 +48,17 @@ impl IdFilters {
 
     /// False only if no commit at or above `horizon` has used `id`.
     pub(super) fn may_contain(&self, id: &RequestId, horizon: Lsn) -> bool {
-        let bits = Bits::of(id);
+        let bits = bits_of(id);
         self.unread_until.max(self.dropped_until).is_some_and(|missing| missing >= horizon)
-            || self.filters.iter().any(|filter| filter.words[bits.index(filter)] & bits.mask == bits.mask)
+            || self.filters.iter().any(|filter| filter.ids.may_contain(bits))
     }
 
     pub(super) fn insert(&mut self, id: &RequestId, lsn: Lsn) {
-        if self.filters.back().is_none_or(|filter| filter.ids >= filter.words.len() * IDS_PER_WORD) {
+        if self.filters.back().is_none_or(|filter| filter.ids.is_full()) {
             self.add_filter();
         }
-        let (bits, filter) = (Bits::of(id), self.filters.back_mut().expect("there is a filter with room"));
-        let index = bits.index(filter);
-        filter.words[index] |= bits.mask;
-        filter.ids += 1;
+        let filter = self.filters.back_mut().expect("there is a filter with room");
+        filter.ids.insert(bits_of(id));
         filter.last = filter.last.max(lsn);
     }
 
@@ -92,18 +71,16 @@ impl IdFilters {
         self.filters.retain(|filter| filter.last >= horizon);
     }
 
-    /// Filters grow, so that a store with few ids needs little memory, and one with many ids few filters.
     fn add_filter(&mut self) {
-        let bytes = (2 * self.bytes()).clamp(FILTER_BYTES_MIN, FILTER_BYTES_MAX).min(self.bytes_max / 8);
+        let bytes = Bloom::bytes_after(self.bytes()).min(FILTER_BYTES_MAX).min(self.bytes_max / 8);
         while !self.filters.is_empty() && self.bytes() + bytes > self.bytes_max {
             self.dropped_until = self.dropped_until.max(self.filters.pop_front().map(|filter| filter.last));
         }
-        let words = vec![0; (bytes / size_of::<u64>()).max(1)];
-        self.filters.push_back(Filter { words, ids: 0, last: Lsn::INVALID });
+        self.filters.push_back(Filter { ids: Bloom::new(bytes), last: Lsn::INVALID });
     }
 
     fn bytes(&self) -> usize {
-        self.filters.iter().map(|filter| size_of_val(&filter.words[..])).sum()
+        self.filters.iter().map(|filter| filter.ids.bytes()).sum()
     }
 }
 

@@ -3,8 +3,9 @@
 //! | resource | limit |
 //! |---|---|
 //! | memtables of all column families | `write_buffer_bytes`; the largest are flushed when it is reached |
-//! | data, index and filter blocks | three quarters of `block_cache_bytes` |
-//! | [filters of the request ids](super::id_filter) | the other quarter |
+//! | data, index and filter blocks | five eighths of `block_cache_bytes` |
+//! | [filters of the request ids](super::id_filter) | a quarter |
+//! | [filters of the keys](super::key_filter) | an eighth |
 //! | open table files | 1,000 |
 //! | RocksDB's own LOG | 4 files of 8 MiB |
 //!
@@ -87,7 +88,7 @@ pub(super) fn database(config: &RocksConfig) -> Options {
 }
 
 pub(super) fn column_families(config: &RocksConfig, collection: &Arc<Collection>) -> Vec<ColumnFamilyDescriptor> {
-    let cache = block_cache(config.block_cache_bytes - id_filter_bytes(config));
+    let cache = block_cache(config.block_cache_bytes - id_filter_bytes(config) - key_filter_bytes(config));
     let family = |name| family_options(config, &cache, name);
     let (mut data, mut requests) = (family(DATA), family(REQUESTS));
     use_tiers(&mut requests);
@@ -103,6 +104,10 @@ pub(super) fn column_families(config: &RocksConfig, collection: &Arc<Collection>
 
 pub(super) fn id_filter_bytes(config: &RocksConfig) -> usize {
     config.block_cache_bytes / 4
+}
+
+pub(super) fn key_filter_bytes(config: &RocksConfig) -> usize {
+    config.block_cache_bytes / 8
 }
 
 fn block_cache(bytes: usize) -> Cache {

@@ -17,7 +17,6 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use rocksdb::{BottommostLevelCompaction, CompactOptions, DB, LiveFile, WriteBatch};
-use understudy_types::Lsn;
 
 use super::collect::{Collection, Fate, Versions, is_old_request};
 use super::options;
@@ -136,13 +135,12 @@ impl Part {
         Self { family, start: Vec::new(), end: None, file_bytes: 0, entries: 0, deletions: 0, age: Duration::ZERO }
     }
 
-    /// Reads the part, and returns whether it is worth rewriting. Entries up to `unsampled_until` that the durable
-    /// horizon has not passed yet are sampled, as the applier does it with new ones.
+    /// Reads the part, and returns whether it is worth rewriting. `visit` sees each encoded key, with the kind of its entry.
     pub(super) fn examine(
         &self,
         db: &DB,
         collection: &Collection,
-        unsampled_until: Lsn,
+        mut visit: impl FnMut(Kind, &[u8]),
     ) -> Result<bool, rocksdb::Error> {
         let horizon = collection.durable.get();
         let mut versions = Versions::new(horizon.versions_below);
@@ -157,11 +155,7 @@ impl Part {
             let bytes = (encoded.len() + stored.len()) as u64;
             content.bytes += bytes;
             content.garbage_bytes += if fate == Fate::Kept { 0 } else { bytes };
-            if key::split_version(encoded)
-                .is_some_and(|(_, lsn)| lsn <= unsampled_until && !kind.is_passed(lsn, horizon))
-            {
-                collection.samples().offer(kind, encoded);
-            }
+            visit(kind, encoded);
             Ok(())
         })?;
         let is_worth = is_complete && self.is_worth_rewriting(content) && has_room(db, self.file_bytes);
@@ -243,6 +237,8 @@ impl Part {
 
 #[cfg(test)]
 mod tests {
+    use understudy_types::Lsn;
+
     use super::*;
 
     fn file(level: i32, start: &[u8], end: &[u8], num_deletions: u64) -> LiveFile {

@@ -3,6 +3,9 @@
 //! The first round begins soon after the store was opened, because the samples of the previous process are lost. It also
 //! samples what is not garbage yet. After that, a round begins each day if the horizon has moved. Reading takes at most a
 //! tenth of the time.
+//!
+//! A round also fills the [filters of the keys](super::key_filter), if they are missing. It begins early when they have just
+//! run out of memory, because many of their keys may be gone.
 
 use std::time::{Duration, Instant};
 
@@ -11,8 +14,10 @@ use understudy_types::Lsn;
 use understudy_wal::GcHorizon;
 
 use super::collect::Collection;
-use super::options;
 use super::parts::{Part, parts};
+use super::samples::Kind;
+use super::{key_filter, options};
+use crate::key;
 
 const ROUND_INTERVAL: Duration = Duration::from_secs(24 * 3_600);
 /// Leaves the disk to the recovery and the first reads.
@@ -44,37 +49,62 @@ impl Rounds {
     /// Begins a round if one is due, and examines one part if the pause after the last one is over.
     pub(super) fn step(&mut self, db: &DB, collection: &Collection, now: Instant) -> Result<(), rocksdb::Error> {
         let horizon = Some(collection.durable.get());
-        if self.parts.is_empty() && now >= self.next_round_at && horizon != self.horizon {
+        let is_due = (now >= self.next_round_at && horizon != self.horizon) || collection.key_filters().is_outgrown();
+        if self.parts.is_empty() && is_due {
             let files = db.live_files()?;
             let names = [options::DATA, options::REQUESTS];
             self.parts = names.into_iter().flat_map(|name| parts(db.path(), name, &files)).rev().collect();
             (self.horizon, self.next_round_at) = (horizon, now + ROUND_INTERVAL);
+            collection.key_filters().begin_round();
         }
         let Some(part) = self.parts.pop_if(|_| now >= self.resume_at) else { return Ok(()) };
         let began = Instant::now();
-        let examined = part.examine(db, collection, self.unsampled_until);
+        let examined = self.examine(&part, db, collection);
         self.resume_at = now + began.elapsed() * (PAUSE_FACTOR + 1);
         if self.parts.is_empty() {
             self.unsampled_until = Lsn::INVALID;
+            collection.key_filters().end_round();
         }
         let done = examined.and_then(|is_worth| if is_worth { part.rewrite(db, collection) } else { Ok(()) });
         // The next round examines the part again, even if the horizon stays.
         done.inspect_err(|_| self.horizon = None)
+    }
+
+    /// Also does what the applier does with new entries: samples those that the durable horizon has not passed yet, and
+    /// inserts the keys into filters that are filling.
+    fn examine(&self, part: &Part, db: &DB, collection: &Collection) -> Result<bool, rocksdb::Error> {
+        let (horizon, is_filling) = (collection.durable.get(), collection.key_filters().is_filling());
+        let examined = part.examine(db, collection, |kind, encoded| {
+            let Some((prefix, lsn)) = key::split_version(encoded) else { return };
+            if lsn <= self.unsampled_until && !kind.is_passed(lsn, horizon) {
+                collection.samples().offer(kind, encoded);
+            }
+            if is_filling && kind != Kind::Request {
+                let bits = key_filter::bits_of(prefix);
+                collection.key_filters().insert(bits);
+            }
+        });
+        if examined.is_err() || collection.stopping() {
+            collection.key_filters().note_gap();
+        }
+        examined
     }
 }
 
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
+    use std::os::unix::fs::FileExt;
 
     use bytes::Bytes;
+    use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
     use understudy_types::{SystemId, TimelineId};
     use understudy_wal::{CommitRecord, DecodedRecord, Op, Record};
 
-    use super::super::samples::Kind;
+    use super::super::key_filter::KeyFilters;
     use super::super::{RocksConfig, RocksStore};
     use super::*;
-    use crate::api::Store;
+    use crate::api::{Space, Store, Values};
 
     /// Does not compress.
     fn noise(seed: u64) -> Bytes {
@@ -86,6 +116,24 @@ mod tests {
             state
         });
         words.flat_map(u64::to_le_bytes).collect::<Vec<u8>>().into()
+    }
+
+    fn open(dir: &tempfile::TempDir) -> RocksStore {
+        RocksStore::open(&RocksConfig::new(dir.path(), SystemId::new(7))).unwrap()
+    }
+
+    fn puts(keys: &[String], value: &Bytes) -> Record {
+        let ops = keys.iter().map(|key| Op::put(key.clone().into(), value.clone()));
+        Record::Commit(CommitRecord::new(None, ops.collect()))
+    }
+
+    /// Whether the lookup of an absent key reaches RocksDB.
+    fn asks_rocksdb(store: &RocksStore, key: &str) -> bool {
+        set_perf_stats(PerfStatsLevel::EnableCount);
+        let mut counters = PerfContext::default();
+        counters.reset();
+        assert_eq!(store.get(key.as_bytes(), store.applied().lsn).unwrap(), None);
+        counters.metric(PerfMetric::SeekOnMemtableCount) > 0
     }
 
     fn apply(store: &RocksStore, end: u64, record: Record) {
@@ -111,19 +159,87 @@ mod tests {
     #[test]
     fn the_first_round_samples_what_was_deleted_before_a_restart() {
         let dir = tempfile::tempdir().unwrap();
-        let open = || RocksStore::open(&RocksConfig::new(dir.path(), SystemId::new(7))).unwrap();
         let ops = vec![Op::Delete { key: Bytes::from_static(b"a") }];
-        apply(&open(), 100, Record::Commit(CommitRecord::new(None, ops)));
-        let store = open();
+        apply(&open(&dir), 100, Record::Commit(CommitRecord::new(None, ops)));
+        let store = open(&dir);
         run_round(&store);
         let horizon = GcHorizon { versions_below: Lsn::new(100), requests_below: Lsn::INVALID };
         assert_eq!(store.collection.samples().take_passed(Kind::Deletion, horizon).len(), 1);
     }
 
     #[test]
+    fn after_a_restart_a_round_fills_the_filters_and_misses_no_key_that_is_written_meanwhile() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = open(&dir);
+        // Each file of the deepest level is one part.
+        let options = [("target_file_size_base", "300000")];
+        store.db.set_options_cf(&store.family(options::DATA), &options).unwrap();
+        let mut keys: Vec<String> = (0..20).map(|number| format!("m{number}")).collect();
+        for end in [8, 9] {
+            apply(&store, end, puts(&keys, &noise(end)));
+            store.flush().unwrap();
+        }
+        store.compact();
+        let (ops, system) = (vec![Op::Delete { key: "m0".into() }], vec![Op::put("hidden".into(), Bytes::new())]);
+        apply(&store, 10, Record::Commit(CommitRecord { request_id: None, ops, system, outcome: None }));
+        assert!(!asks_rocksdb(&store, "new"), "a new store needs no round");
+        drop(store);
+
+        let (store, mut now, mut end) = (open(&dir), Instant::now(), 10);
+        let mut rounds = Rounds::new(store.applied().lsn, now);
+        while rounds.horizon.is_none() || !rounds.parts.is_empty() {
+            assert!(asks_rocksdb(&store, "new"));
+            end += 1;
+            // One key in the first part, and one in the last.
+            keys.extend([format!("a{end}"), format!("z{end}")]);
+            apply(&store, end, puts(&keys[keys.len() - 2..], &Bytes::new()));
+            now += ROUND_INTERVAL;
+            rounds.step(&store.db, &store.collection, now).unwrap();
+        }
+        assert!(end > 14, "too few parts");
+        assert!(!asks_rocksdb(&store, "new"));
+        assert!(keys[1..].iter().all(|key| store.get(key.as_bytes(), Lsn::new(end)).unwrap().is_some()));
+        assert!(store.get(b"m0", Lsn::new(9)).unwrap().is_some(), "a deleted key has a history");
+        assert!(store.snapshot(Lsn::new(end)).get(Space::System, b"hidden", Values::Read).unwrap().is_some());
+    }
+
+    #[test]
+    fn a_round_that_cannot_read_every_key_rules_none_out() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = open(&dir);
+        apply(&store, 10, puts(&["a", "b", "c"].map(String::from), &noise(1)));
+        store.flush().unwrap();
+        let file = dir.path().join(table_files(&store).first().unwrap().trim_start_matches('/'));
+        drop(store);
+        std::fs::File::options().write(true).open(file).unwrap().write_all_at(&[0xA5; 64], 150_000).unwrap();
+        let (store, now) = (open(&dir), Instant::now());
+        let mut rounds = Rounds::new(store.applied().lsn, now);
+        let steps = [1, 2].map(|days| rounds.step(&store.db, &store.collection, now + ROUND_INTERVAL * days).is_ok());
+        assert_eq!((steps, rounds.parts.len()), ([false, true], 0));
+        assert!(store.get(b"c", Lsn::new(10)).unwrap().is_some());
+    }
+
+    #[test]
+    fn filters_that_are_full_of_removed_keys_are_filled_again_at_once() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = open(&dir);
+        apply(&store, 10, puts(&["kept".to_owned()], &Bytes::new()));
+        let mut filters = KeyFilters::new(1 << 10, true);
+        (0..1_000_u32).for_each(|number| filters.insert(key_filter::bits_of(&number.to_be_bytes())));
+        assert!(filters.is_outgrown());
+        *store.collection.key_filters() = filters;
+        let deadline = Instant::now() + Duration::from_secs(50);
+        while asks_rocksdb(&store, "new") {
+            assert!(Instant::now() < deadline, "the sweeper does not fill the filters");
+            std::thread::yield_now();
+        }
+        assert!(store.get(b"kept", Lsn::new(10)).unwrap().is_some());
+    }
+
+    #[test]
     fn only_parts_with_garbage_are_rewritten() {
         let dir = tempfile::tempdir().unwrap();
-        let store = RocksStore::open(&RocksConfig::new(dir.path(), SystemId::new(7))).unwrap();
+        let store = open(&dir);
         let put = |number: u64, end: u64| {
             let op = Op::put(number.to_be_bytes().to_vec().into(), noise(end));
             apply(&store, end, Record::Commit(CommitRecord::new(None, vec![op])));
@@ -154,7 +270,7 @@ mod tests {
     #[test]
     fn files_are_never_rewritten_because_of_their_age() {
         let dir = tempfile::tempdir().unwrap();
-        drop(RocksStore::open(&RocksConfig::new(dir.path(), SystemId::new(7))).unwrap());
+        drop(open(&dir));
         let names = std::fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().path());
         let newest = names.filter(|path| path.to_string_lossy().contains("/OPTIONS-")).max().unwrap();
         let text = std::fs::read_to_string(newest).unwrap();

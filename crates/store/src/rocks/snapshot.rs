@@ -7,7 +7,7 @@ use understudy_types::{Lsn, Position};
 
 use super::encoding::{Stored, decode_value};
 use super::lookups::{Lookup, RawIterator, Reach};
-use super::{RocksStore, options, prefetch};
+use super::{RocksStore, key_filter, options, prefetch};
 use crate::api::{Order, Scan, ScanEntry, ScanPage, Snapshot, Space, StoreError, Values, VersionedValue};
 use crate::key;
 
@@ -43,10 +43,16 @@ impl Snapshot for RocksSnapshot<'_> {
             return Ok(found.clone());
         }
         let (store, reach) = (self.store, self.reach);
-        let lookup = self.lookup.get_or_insert_with(|| store.lookups.take(reach));
         let encoded = key::with_version(key::encode_prefix_in(space, key), self.at);
         let prefix = &encoded[..encoded.len() - key::VERSION_BYTES];
-        let found = lookup.seek(&encoded, |iterator| version_at(store, iterator, prefix, values));
+        let bits = key_filter::bits_of(prefix);
+        let may_exist = store.collection.key_filters().may_contain(bits);
+        let found = if may_exist {
+            let lookup = self.lookup.get_or_insert_with(|| store.lookups.take(reach));
+            lookup.seek(&encoded, |iterator| version_at(store, iterator, prefix, values))
+        } else {
+            Ok(None)
+        };
         if (reach, space) == (Reach::Cache, Space::User) {
             store.lookups.hits.count(found.is_ok());
         }

@@ -7,7 +7,6 @@
 use std::time::{Duration, Instant};
 
 use rocksdb::{DB, ReadTier};
-use understudy_types::Lsn;
 
 use super::collect::Collection;
 use super::parts::{GARBAGE_SHARE, Part, has_room, join, parts};
@@ -160,7 +159,7 @@ impl Findings {
         persist_horizon(db, collection)?;
         let mut worthwhile = Vec::new();
         for part in suspects.into_iter().take_while(|_| !collection.stopping()) {
-            if part.examine(db, collection, Lsn::INVALID)? {
+            if part.examine(db, collection, |_, _| {})? {
                 worthwhile.push(part);
             } else {
                 self.0.drain(self.within(&part));

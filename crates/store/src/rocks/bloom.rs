@@ -1,0 +1,63 @@
+//! A Bloom filter in memory, whose answer takes one read of memory.
+
+use super::samples::scramble;
+
+/// With 16 bits for each entry, a full filter mistakes one new entry in 200 for a known one.
+const ENTRIES_PER_WORD: usize = 4;
+const BITS_SET_PER_ENTRY: u32 = 5;
+const BYTES_MIN: usize = 256 << 10;
+
+#[derive(Debug)]
+pub(super) struct Bloom {
+    words: Vec<u64>,
+    entries: usize,
+}
+
+/// The bits of an entry, which all lie in one word of each filter.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Bits {
+    hash: u64,
+    mask: u64,
+}
+
+impl Bits {
+    pub(super) fn of_hash(hash: u64) -> Self {
+        let more = scramble(hash);
+        Self { hash, mask: (1..=BITS_SET_PER_ENTRY).fold(0, |mask, bit| mask | 1 << (more.rotate_left(6 * bit) & 63)) }
+    }
+}
+
+impl Bloom {
+    /// The size of the filter that follows full ones of `bytes` in all. Filters grow, so that few entries need little memory,
+    /// and many entries few filters.
+    pub(super) fn bytes_after(bytes: usize) -> usize {
+        (2 * bytes).max(BYTES_MIN)
+    }
+
+    /// Has at least one word.
+    pub(super) fn new(bytes: usize) -> Self {
+        Self { words: vec![0; (bytes / size_of::<u64>()).max(1)], entries: 0 }
+    }
+
+    pub(super) fn may_contain(&self, bits: Bits) -> bool {
+        self.words[self.index(bits)] & bits.mask == bits.mask
+    }
+
+    pub(super) fn insert(&mut self, bits: Bits) {
+        let index = self.index(bits);
+        self.words[index] |= bits.mask;
+        self.entries += 1;
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.entries >= self.words.len() * ENTRIES_PER_WORD
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        size_of_val(&self.words[..])
+    }
+
+    fn index(&self, bits: Bits) -> usize {
+        ((u128::from(bits.hash) * self.words.len() as u128) >> 64) as usize
+    }
+}
