@@ -37,7 +37,7 @@ const JOINED_BYTES_MAX: u64 = 1 << 30;
 
 #[derive(Debug)]
 pub(super) struct Part {
-    family: &'static str,
+    pub family: &'static str,
     /// An encoded key without a version; empty for the first part.
     pub start: Vec<u8>,
     /// The start of the next part.

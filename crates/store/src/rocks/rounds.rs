@@ -15,7 +15,6 @@ use understudy_wal::GcHorizon;
 
 use super::collect::Collection;
 use super::parts::{Part, parts};
-use super::samples::Kind;
 use super::{key_filter, options};
 use crate::key;
 
@@ -63,11 +62,18 @@ impl Rounds {
         self.resume_at = now + began.elapsed() * (PAUSE_FACTOR + 1);
         if self.parts.is_empty() {
             self.unsampled_until = Lsn::INVALID;
+        }
+        if !self.has_keys_left() {
             collection.key_filters().end_round();
         }
         let done = examined.and_then(|is_worth| if is_worth { part.rewrite(db, collection) } else { Ok(()) });
         // The next round examines the part again, even if the horizon stays.
         done.inspect_err(|_| self.horizon = None)
+    }
+
+    /// The request ids come last.
+    fn has_keys_left(&self) -> bool {
+        self.parts.last().is_some_and(|next| next.family == options::DATA)
     }
 
     /// Also does what the applier does with new entries: samples those that the durable horizon has not passed yet, and
@@ -79,7 +85,7 @@ impl Rounds {
             if lsn <= self.unsampled_until && !kind.is_passed(lsn, horizon) {
                 collection.samples().offer(kind, encoded);
             }
-            if is_filling && kind != Kind::Request {
+            if is_filling {
                 let bits = key_filter::bits_of(prefix);
                 collection.key_filters().insert(bits);
             }
@@ -102,6 +108,7 @@ mod tests {
     use understudy_wal::{CommitRecord, DecodedRecord, Op, Record};
 
     use super::super::key_filter::KeyFilters;
+    use super::super::samples::Kind;
     use super::super::{RocksConfig, RocksStore};
     use super::*;
     use crate::api::{Space, Store, Values};
@@ -187,7 +194,7 @@ mod tests {
 
         let (store, mut now, mut end) = (open(&dir), Instant::now(), 10);
         let mut rounds = Rounds::new(store.applied().lsn, now);
-        while rounds.horizon.is_none() || !rounds.parts.is_empty() {
+        while rounds.horizon.is_none() || rounds.has_keys_left() {
             assert!(asks_rocksdb(&store, "new"));
             end += 1;
             // One key in the first part, and one in the last.
@@ -196,7 +203,7 @@ mod tests {
             now += ROUND_INTERVAL;
             rounds.step(&store.db, &store.collection, now).unwrap();
         }
-        assert!(end > 14, "too few parts");
+        assert!(end > 13, "too few parts");
         assert!(!asks_rocksdb(&store, "new"));
         assert!(keys[1..].iter().all(|key| store.get(key.as_bytes(), Lsn::new(end)).unwrap().is_some()));
         assert!(store.get(b"m0", Lsn::new(9)).unwrap().is_some(), "a deleted key has a history");
