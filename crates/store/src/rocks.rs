@@ -27,6 +27,7 @@ mod pace;
 mod parts;
 mod prefetch;
 mod requests;
+mod rests;
 mod rounds;
 mod samples;
 mod snapshot;
@@ -149,6 +150,8 @@ impl RocksStore {
         store.last_time_us = Mutex::new(store.read_last_time()?);
         *store.collection.id_filters() = IdFilters::new(options::id_filter_bytes(config), applied.lsn);
         *store.collection.key_filters() = KeyFilters::new(options::key_filter_bytes(config), !applied.lsn.is_valid());
+        let unmerged = pace::unmerged_files(&store.db).map_err(store.failed("count the unmerged files"))?;
+        store.collection.unmerged_files.store(unmerged, Ordering::Relaxed);
         let sweeper = Sweeper::start(&store.db, &store.collection, &store.lookups, applied.lsn)
             .map_err(|source| StoreError::Thread { path: store.dir.clone(), source })?;
         store._sweeper = Some(sweeper);
@@ -340,7 +343,9 @@ impl Store for RocksStore {
         // The sweeper does this too, but may be busy while the writes replace memtables and files.
         self.lookups.release_if_due(now);
         let counted = self.pace().count_write(&self.db, batch.size_in_bytes(), now);
-        counted.map_err(self.failed("count the unmerged files"))?;
+        if let Some(unmerged) = counted.map_err(self.failed("count the unmerged files"))? {
+            self.collection.unmerged_files.store(unmerged, Ordering::Relaxed);
+        }
         write(&self.db, batch).map_err(self.failed("apply records"))?;
         // After the write, and before the position moves: see `key_filter`. Reads also lock the filters, so not for the whole batch.
         keys.into_iter().for_each(|key| self.collection.key_filters().insert(key));

@@ -38,12 +38,9 @@ use understudy_wal::GcHorizon;
 use super::TAG_DELETION;
 use super::id_filter::IdFilters;
 use super::key_filter::KeyFilters;
+use super::rests::Rests;
 use super::samples::Samples;
 use crate::key;
-
-/// How much the niceness of compaction threads is raised. They then get about a thirtieth of a contended core.
-#[cfg(target_os = "linux")]
-const COMPACTION_NICENESS: i32 = 15;
 
 /// The state that the store, the compaction filters and the sweeper share.
 #[derive(Debug, Default)]
@@ -52,6 +49,8 @@ pub(super) struct Collection {
     pub applied: AtomicHorizon,
     /// Determines what may be dropped. Never above `applied`.
     pub durable: AtomicHorizon,
+    /// As counted at the start, or by a recent write.
+    pub unmerged_files: AtomicU64,
     samples: Mutex<Samples>,
     id_filters: Mutex<IdFilters>,
     key_filters: Mutex<KeyFilters>,
@@ -131,23 +130,6 @@ impl Collection {
     }
 }
 
-/// Lowers the priority of the calling compaction thread, so that a large merge on a busy machine is spread over time.
-/// If compactions fall behind, the writes are [slowed down](super::pace), which leaves them the CPU.
-///
-/// The creation of a filter is our only code that runs on these threads. RocksDB's own option sets the lowest priority,
-/// at which compactions starve. Only Linux has a niceness per thread.
-fn yield_to_requests() {
-    #[cfg(target_os = "linux")]
-    {
-        thread_local!(static IS_LOWERED: std::cell::Cell<bool> = const { std::cell::Cell::new(false) });
-        if !IS_LOWERED.replace(true)
-            && let Err(error) = rustix::process::nice(COMPACTION_NICENESS)
-        {
-            tracing::debug!(%error, "cannot lower the priority of compactions");
-        }
-    }
-}
-
 /// What becomes of a version in a compaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fate {
@@ -202,8 +184,7 @@ impl CompactionFilterFactory for VersionFilters {
     type Filter = VersionFilter;
 
     fn create(&mut self, _context: CompactionFilterContext) -> VersionFilter {
-        yield_to_requests();
-        VersionFilter(Versions::new(self.0.durable.get().versions_below))
+        VersionFilter { versions: Versions::new(self.0.durable.get().versions_below), rests: Rests::begin(&self.0) }
     }
 
     fn name(&self) -> &CStr {
@@ -212,11 +193,15 @@ impl CompactionFilterFactory for VersionFilters {
 }
 
 /// Filters the versions in a compaction.
-pub(super) struct VersionFilter(Versions);
+pub(super) struct VersionFilter {
+    versions: Versions,
+    rests: Rests,
+}
 
 impl CompactionFilter for VersionFilter {
     fn filter(&mut self, _level: u32, encoded: &[u8], stored: &[u8]) -> CompactionDecision {
-        match self.0.fate(encoded, stored) {
+        self.rests.take_if_due();
+        match self.versions.fate(encoded, stored) {
             Fate::Kept | Fate::Deletion => CompactionDecision::Keep,
             Fate::Dropped => CompactionDecision::Remove,
         }
@@ -233,8 +218,7 @@ impl CompactionFilterFactory for RequestFilters {
     type Filter = RequestFilter;
 
     fn create(&mut self, _context: CompactionFilterContext) -> RequestFilter {
-        yield_to_requests();
-        RequestFilter { horizon: self.0.durable.get().requests_below }
+        RequestFilter { horizon: self.0.durable.get().requests_below, rests: Rests::begin(&self.0) }
     }
 
     fn name(&self) -> &CStr {
@@ -245,10 +229,12 @@ impl CompactionFilterFactory for RequestFilters {
 /// Drops the request ids below the horizon.
 pub(super) struct RequestFilter {
     horizon: Lsn,
+    rests: Rests,
 }
 
 impl CompactionFilter for RequestFilter {
     fn filter(&mut self, _level: u32, encoded: &[u8], _stored: &[u8]) -> CompactionDecision {
+        self.rests.take_if_due();
         if is_old_request(encoded, self.horizon) { CompactionDecision::Remove } else { CompactionDecision::Keep }
     }
 
@@ -320,20 +306,6 @@ mod tests {
         drop(store);
         let reopened = RocksStore::open(&RocksConfig::new(dir.path(), SystemId::new(7))).unwrap();
         assert_eq!((reopened.horizon(), reopened.collection.durable.get()), (horizon(85), horizon(85)));
-    }
-
-    #[cfg(target_os = "linux")]
-    #[test]
-    fn a_thread_that_compacts_is_lowered_once() {
-        let niceness = || rustix::process::getpriority_process(Some(rustix::thread::gettid())).unwrap();
-        let compact_twice = move || {
-            let lowered = (niceness() + COMPACTION_NICENESS).min(19);
-            for _ in 0..2 {
-                filter(&Arc::default());
-                assert_eq!(niceness(), lowered);
-            }
-        };
-        std::thread::spawn(compact_twice).join().unwrap();
     }
 
     #[test]

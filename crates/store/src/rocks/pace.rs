@@ -40,16 +40,13 @@ impl Pace {
         self.resumes_at.map_or(Duration::ZERO, |at| at.saturating_duration_since(now))
     }
 
-    pub(super) fn count_write(&mut self, db: &DB, bytes: usize, now: Instant) -> Result<(), rocksdb::Error> {
+    /// Returns the number of unmerged files, if it has counted them.
+    pub(super) fn count_write(&mut self, db: &DB, bytes: usize, now: Instant) -> Result<Option<u64>, rocksdb::Error> {
         self.bytes += bytes as u64;
         if self.bytes < BYTES_PER_CHECK {
-            return Ok(());
+            return Ok(None);
         }
-        let mut unmerged = 0;
-        for name in [DATA, REQUESTS] {
-            let family = db.cf_handle(name).expect("opened with the store");
-            unmerged = unmerged.max(db.property_int_value_cf(&family, num_files_at_level(0))?.unwrap_or(0));
-        }
+        let unmerged = unmerged_files(db)?;
         let bytes = std::mem::take(&mut self.bytes);
         self.charge(time_for(unmerged, bytes), now);
         if self.paused >= PAUSED_PER_WARNING {
@@ -60,7 +57,7 @@ impl Pace {
                 "writes are slowed down, because compactions are behind; check the disk and the processors"
             );
         }
-        Ok(())
+        Ok(Some(unmerged))
     }
 
     /// The writes since the last check should have taken `time`. The pause is what they have not taken of it.
@@ -69,6 +66,16 @@ impl Pace {
         self.resumes_at = Some((self.resumes_at.unwrap_or(now) + time).clamp(now, now + PAUSE_MAX));
         self.paused += self.pause(now).saturating_sub(before);
     }
+}
+
+/// Of the column family that has the most.
+pub(super) fn unmerged_files(db: &DB) -> Result<u64, rocksdb::Error> {
+    let mut unmerged = 0;
+    for name in [DATA, REQUESTS] {
+        let family = db.cf_handle(name).expect("opened with the store");
+        unmerged = unmerged.max(db.property_int_value_cf(&family, num_files_at_level(0))?.unwrap_or(0));
+    }
+    Ok(unmerged)
 }
 
 /// How long `bytes` take at the rate that is allowed.
@@ -80,8 +87,11 @@ fn time_for(unmerged_files: u64, bytes: u64) -> Duration {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::Ordering;
+
     use rocksdb::WriteBatch;
-    use understudy_types::{Lsn, SystemId};
+    use understudy_types::{Lsn, SystemId, TimelineId};
+    use understudy_wal::{CommitRecord, DecodedRecord, Op, Record};
 
     use super::*;
     use crate::{RocksConfig, RocksStore, Store, key};
@@ -131,5 +141,22 @@ mod tests {
         assert_eq!(pause_after(1_023 << 10), Duration::from_millis(250));
         store.compact();
         assert_eq!(pause_after(1 << 20), Duration::ZERO);
+    }
+
+    #[test]
+    fn compactions_learn_how_far_they_are_behind_from_writes_and_at_the_start() {
+        let dir = tempfile::tempdir().unwrap();
+        let open = || RocksStore::open(&RocksConfig::new(dir.path(), SystemId::new(7))).unwrap();
+        let store = open();
+        let counts = [(1, 100_000), (2, 100_000), (3, 10)].map(|(end, bytes)| {
+            let record = Record::Commit(CommitRecord::new(None, vec![Op::put("key".into(), vec![0; bytes].into())]));
+            let (start, end, timeline) = (Lsn::new(end - 1), Lsn::new(end), TimelineId::FIRST);
+            store.apply(&[DecodedRecord { start, end, timeline, time_us: 0, record }]).unwrap();
+            store.flush().unwrap();
+            store.collection.unmerged_files.load(Ordering::Relaxed)
+        });
+        assert_eq!(counts, [0, 1, 1]);
+        drop(store);
+        assert_eq!(open().collection.unmerged_files.load(Ordering::Relaxed), 3);
     }
 }

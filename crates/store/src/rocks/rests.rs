@@ -1,0 +1,176 @@
+//! Keeps compactions out of the way of requests while the processors are busy.
+//!
+//! Compactions run at a low priority, but that is not enough. The threads on the way of a commit wait for each other all the
+//! time. A compaction gets the processor in each such gap, and may keep it for a whole time slice of the kernel. So while a
+//! compaction has to wait for a processor itself, it works in short bursts and rests between them.
+//!
+//! It does not rest on a machine with spare processors, and rests less as it falls behind. The rests end while the
+//! [limit on writes](super::pace) is still 8 MiB a second or more.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use super::collect::Collection;
+
+/// How much the niceness of compaction threads is raised.
+#[cfg(target_os = "linux")]
+const NICENESS: i32 = 15;
+/// Longer bursts delay commits more, even if the rests grow with them.
+const BURST: Duration = Duration::from_micros(350);
+/// A rest lasts at most as long as this many bursts.
+const BURSTS_PER_REST: u64 = 3;
+/// Rests shrink with each unmerged file until there are this many.
+const UNMERGED_FILES_RESTLESS: u64 = 15;
+/// How often a compaction finds out whether the processors are busy.
+const LOOK_INTERVAL: Duration = Duration::from_millis(100);
+const SCHEDULER_STATISTICS: &str = "/proc/thread-self/schedstat";
+
+/// The rests of one compaction. Must stay on its thread.
+pub(super) struct Rests {
+    collection: Arc<Collection>,
+    burst_began: Instant,
+    looked_at: Instant,
+    usage: Usage,
+    rest: Duration,
+}
+
+impl Rests {
+    pub(super) fn begin(collection: &Arc<Collection>) -> Self {
+        lower_priority();
+        let (collection, now) = (Arc::clone(collection), Instant::now());
+        Self { collection, burst_began: now, looked_at: now, usage: Usage::of_this_thread(), rest: Duration::ZERO }
+    }
+
+    /// Called for each entry, because a compaction runs no other code of ours.
+    pub(super) fn take_if_due(&mut self) {
+        let rest = self.due(Instant::now(), Usage::of_this_thread);
+        if !rest.is_zero() {
+            std::thread::sleep(rest);
+            self.burst_began = Instant::now();
+        }
+    }
+
+    fn due(&mut self, now: Instant, usage: impl FnOnce() -> Usage) -> Duration {
+        if now >= self.looked_at + LOOK_INTERVAL {
+            let before = std::mem::replace(&mut self.usage, usage());
+            let unmerged = self.collection.unmerged_files.load(Ordering::Relaxed);
+            let bursts = UNMERGED_FILES_RESTLESS.saturating_sub(unmerged).min(BURSTS_PER_REST);
+            self.rest = if self.usage.is_contended_since(before) { BURST * bursts as u32 } else { Duration::ZERO };
+            self.looked_at = now;
+        }
+        if now >= self.burst_began + BURST { self.rest } else { Duration::ZERO }
+    }
+}
+
+/// For how long a thread has run, and for how long it has waited for a processor.
+#[derive(Debug, Clone, Copy, Default)]
+struct Usage {
+    ran_ns: u64,
+    waited_ns: u64,
+}
+
+impl Usage {
+    /// Zero where the kernel does not tell, so that compactions never rest.
+    fn of_this_thread() -> Self {
+        let text = std::fs::read_to_string(SCHEDULER_STATISTICS).unwrap_or_default();
+        let mut numbers = text.split_whitespace().map(|number| number.parse().unwrap_or(0));
+        Self { ran_ns: numbers.next().unwrap_or(0), waited_ns: numbers.next().unwrap_or(0) }
+    }
+
+    /// Even an idle processor takes a moment to wake up after a rest, so short waits do not count.
+    fn is_contended_since(self, before: Self) -> bool {
+        self.waited_ns.saturating_sub(before.waited_ns) > self.ran_ns.saturating_sub(before.ran_ns) / 2
+    }
+}
+
+/// RocksDB's own option sets the lowest priority, at which compactions starve. Only Linux has a niceness per thread.
+fn lower_priority() {
+    #[cfg(target_os = "linux")]
+    {
+        thread_local!(static IS_LOWERED: std::cell::Cell<bool> = const { std::cell::Cell::new(false) });
+        if !IS_LOWERED.replace(true)
+            && let Err(error) = rustix::process::nice(NICENESS)
+        {
+            tracing::debug!(%error, "cannot lower the priority of compactions");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn rests(now: Instant) -> Rests {
+        let (collection, usage) = Default::default();
+        Rests { collection, burst_began: now, looked_at: now, usage, rest: Duration::ZERO }
+    }
+
+    /// The rest in bursts, after an interval in which the thread has run and waited for these times.
+    fn rest_after(rests: &mut Rests, ran_ns: u64, waited_ns: u64) -> u128 {
+        let usage = Usage { ran_ns: rests.usage.ran_ns + ran_ns, waited_ns: rests.usage.waited_ns + waited_ns };
+        rests.due(rests.looked_at + LOOK_INTERVAL, || usage).as_nanos() / BURST.as_nanos()
+    }
+
+    #[test]
+    fn a_compaction_rests_only_while_it_waits_for_processors() {
+        let mut rests = rests(Instant::now());
+        let times = [(0, 0), (1_000, 10), (1_000, 900), (1_000, 50_000), (1_000, 400)];
+        assert_eq!(times.map(|(ran, waited)| rest_after(&mut rests, ran, waited)), [0, 0, 3, 3, 0]);
+    }
+
+    #[test]
+    fn rests_shrink_as_compactions_fall_behind() {
+        let mut rests = rests(Instant::now());
+        let rest_with = |files| {
+            rests.collection.unmerged_files.store(files, Ordering::Relaxed);
+            rest_after(&mut rests, 1_000, 1_000)
+        };
+        assert_eq!([8, 12, 13, 14, 15, 40, 8].map(rest_with), [3, 3, 2, 1, 0, 0, 3]);
+    }
+
+    #[test]
+    fn a_whole_burst_follows_each_rest() {
+        let began = Instant::now();
+        let mut rests = Rests { burst_began: began - BURST, looked_at: began + LOOK_INTERVAL * 9_000, ..rests(began) };
+        rests.rest = BURST;
+        rests.take_if_due();
+        assert!(rests.burst_began >= began + BURST);
+        let due = [BURST / 2, BURST].map(|worked| rests.due(rests.burst_began + worked, Usage::default));
+        assert_eq!(due, [Duration::ZERO, BURST]);
+    }
+
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn threads_that_share_a_processor_notice_it() {
+        assert!(std::path::Path::new(SCHEDULER_STATISTICS).exists(), "this test needs a kernel with CONFIG_SCHED_INFO");
+        let mut one = rustix::thread::CpuSet::new();
+        one.set(rustix::thread::sched_getcpu());
+        let (is_noticed, deadline) = (std::sync::OnceLock::new(), Instant::now() + Duration::from_secs(30));
+        let compact = || {
+            rustix::thread::sched_setaffinity(None, &one).unwrap();
+            let before = Usage::of_this_thread();
+            while is_noticed.get().is_none() {
+                assert!(Instant::now() < deadline, "no thread has waited: {:?}", Usage::of_this_thread());
+                if Usage::of_this_thread().is_contended_since(before) {
+                    is_noticed.get_or_init(|| ());
+                }
+            }
+        };
+        std::thread::scope(|scope| (0..3).for_each(|_| drop(scope.spawn(compact))));
+    }
+
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn a_thread_that_compacts_is_lowered_once() {
+        let niceness = || rustix::process::getpriority_process(Some(rustix::thread::gettid())).unwrap();
+        let compact_twice = move || {
+            let lowered = (niceness() + NICENESS).min(19);
+            for _ in 0..2 {
+                Rests::begin(&Arc::default());
+                assert_eq!(niceness(), lowered);
+            }
+        };
+        std::thread::spawn(compact_twice).join().unwrap();
+    }
+}
