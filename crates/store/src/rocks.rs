@@ -14,6 +14,8 @@
 //!           "format"                                  ->  version u32 LE | system id u64 LE
 //! ```
 
+mod admission;
+mod batch;
 mod bloom;
 mod checkpoint;
 mod collect;
@@ -22,6 +24,7 @@ mod hits;
 mod id_filter;
 mod key_filter;
 mod lookups;
+mod newest;
 mod options;
 mod pace;
 mod parts;
@@ -46,17 +49,18 @@ use rocksdb::{BoundColumnFamily, DB, ReadTier, WriteBatch, properties};
 use understudy_types::{Lsn, Position, RequestId, SystemId};
 use understudy_wal::{DecodedRecord, GcHorizon, Record};
 
+use self::batch::Entries;
 use self::collect::Collection;
-use self::encoding::{TAG_DELETION, decode_horizon, decode_position, encode_horizon, encode_position, encode_value};
+use self::encoding::{TAG_DELETION, decode_horizon, decode_position, encode_horizon, encode_position};
 use self::id_filter::IdFilters;
 use self::key_filter::KeyFilters;
 use self::lookups::{Lookups, Reach};
+use self::newest::NewestVersions;
 use self::pace::Pace;
-use self::samples::Kind;
 use self::snapshot::RocksSnapshot;
 use self::sweeper::Sweeper;
 use self::writable::write;
-use crate::api::{Snapshot, Space, Store, StoreError, UsedRequest, check_order, raised_horizon};
+use crate::api::{Snapshot, Store, StoreError, UsedRequest, check_order, raised_horizon};
 use crate::key;
 
 const FORMAT_PLAIN: u32 = 1;
@@ -73,7 +77,7 @@ pub struct RocksConfig {
     pub dir: PathBuf,
     /// A store of another cluster is rejected.
     pub system_id: SystemId,
-    /// For data, index and filter blocks, and for the filters of the keys and the request ids.
+    /// For data, index and filter blocks, the filters of the keys and the request ids, and the newest versions.
     pub block_cache_bytes: usize,
     /// For memtables.
     pub write_buffer_bytes: usize,
@@ -90,6 +94,7 @@ pub struct RocksStore {
     /// Always set after [`Self::open`].
     _sweeper: Option<Sweeper>,
     lookups: Arc<Lookups>,
+    newest: NewestVersions,
     db: Arc<DB>,
     dir: PathBuf,
     system_id: SystemId,
@@ -127,11 +132,13 @@ impl RocksStore {
         let db = DB::open_cf_descriptors(&options::database(config), &dir, families)
             .map_err(|source| StoreError::Rocks { path: dir.clone(), action: "open it", source })?;
         let db = Arc::new(db);
-        let (lookups, applied) = (Arc::new(Lookups::new(&db)), Mutex::new(Position::default()));
+        let (lookups, applied) =
+            (Arc::new(Lookups::new(&db, options::blocks_bytes(config))), Mutex::new(Position::default()));
         let (system_id, (has_metadata, pace, last_time_us, held)) = (config.system_id, Default::default());
         let mut store = Self {
             _sweeper: None,
             lookups,
+            newest: NewestVersions::new(0, Lsn::INVALID),
             db,
             dir,
             system_id,
@@ -147,6 +154,7 @@ impl RocksStore {
         store.refresh_durable_horizon()?;
         let applied = store.read_applied(ReadTier::All)?;
         *store.applied_lock() = applied;
+        store.newest = NewestVersions::new(options::newest_bytes(config), applied.lsn);
         store.last_time_us = Mutex::new(store.read_last_time()?);
         *store.collection.id_filters() = IdFilters::new(options::id_filter_bytes(config), applied.lsn);
         *store.collection.key_filters() = KeyFilters::new(options::key_filter_bytes(config), !applied.lsn.is_valid());
@@ -301,14 +309,13 @@ impl Store for RocksStore {
         check_order(*present, records)?;
         self.check_sweeper()?;
         let [data, request_ids, meta] = [options::DATA, options::REQUESTS, options::META].map(|name| self.family(name));
-        let (mut batch, mut keys) = (WriteBatch::default(), Vec::new());
+        let (mut batch, mut entries) = (WriteBatch::default(), Entries::default());
         let (mut horizon, mut has_metadata) = (None, self.has_metadata());
-        let mut samples = self.collection.samples();
-        for DecodedRecord { end, timeline, time_us, record, .. } in records {
-            let commit = match record {
+        for decoded in records {
+            let commit = match &decoded.record {
                 Record::Commit(commit) => commit,
                 Record::GcHorizon(to) => {
-                    horizon = Some(raised_horizon(horizon.unwrap_or_else(|| self.horizon()), *to, *end));
+                    horizon = Some(raised_horizon(horizon.unwrap_or_else(|| self.horizon()), *to, decoded.end));
                     continue;
                 }
                 Record::EndOfRecovery { .. } | Record::Filler | Record::Noop | Record::RestorePoint(_) => continue,
@@ -317,23 +324,9 @@ impl Store for RocksStore {
                 has_metadata = true;
                 batch.put_cf(&meta, META_FORMAT, encode_format(has_metadata, self.system_id));
             }
-            for (space, op) in Space::ops_of(commit) {
-                let prefix = key::encode_prefix_in(space, op.key());
-                keys.push(key_filter::bits_of(&prefix));
-                let encoded = key::with_version(prefix, *end);
-                let stored = encode_value(op, *timeline, space.stamp_time_us(has_metadata, *time_us));
-                samples.offer(Kind::of_version(&stored), &encoded);
-                // Several operations of one commit on one key write the same entry, so the last one wins.
-                batch.put_cf(&data, encoded, stored);
-            }
-            if let Some(id) = &commit.request_id {
-                let encoded = key::encode_request(id, *end);
-                samples.offer(Kind::Request, &encoded);
-                self.collection.id_filters().insert(id, *end);
-                batch.put_cf(&request_ids, encoded, requests::encode(*timeline, *time_us, commit.request_outcome()));
-            }
+            entries.add(commit, decoded, has_metadata, &self.collection);
         }
-        drop(samples);
+        entries.put_sorted(&mut batch, &data, &request_ids);
         if let Some(horizon) = horizon {
             batch.put_cf(&meta, META_HORIZON, encode_horizon(horizon));
         }
@@ -347,8 +340,14 @@ impl Store for RocksStore {
             self.collection.unmerged_files.store(unmerged, Ordering::Relaxed);
         }
         write(&self.db, batch).map_err(self.failed("apply records"))?;
-        // After the write, and before the position moves: see `key_filter`. Reads also lock the filters, so not for the whole batch.
-        keys.into_iter().for_each(|key| self.collection.key_filters().insert(key));
+        // After the write, and before the position moves: see `key_filter` and `newest`. Reads also take these locks, so they
+        // are not held for the whole batch.
+        for version in entries.versions() {
+            let key = key_filter::bits_of(version.prefix);
+            self.collection.key_filters().insert(key);
+            self.newest.note_write(key, version);
+        }
+        self.newest.note_all_written(last.end);
         *present = last.position();
         self.has_metadata.store(has_metadata, Ordering::Release);
         *self.last_time_us.lock().unwrap_or_else(PoisonError::into_inner) = Some(last.time_us);

@@ -138,7 +138,8 @@ impl Node {
         let GcHorizon { versions_below, requests_below } = store.horizon();
         let first = versions_below.get().max(99);
         let mut probes: Vec<u64> = (first..=applied.lsn.get()).step_by(5).collect();
-        probes.push(applied.lsn.get().max(first));
+        // A read beyond the applied position does not use the cache of the newest versions.
+        probes.extend([applied.lsn.get().max(first), u64::MAX]);
         for at in probes.into_iter().map(Lsn::new) {
             for key in KEYS {
                 assert_eq!(store.get(key, at).unwrap(), self.whole.get(key, at).unwrap(), "{key:?} at {at}");
@@ -338,8 +339,8 @@ fn a_deletion_hides_versions_in_other_files_until_they_are_removed() {
         store.apply(&[commit(lsn + 10, vec![put(b"b", b"2")])]).unwrap();
         store.flush().unwrap();
         store.compact();
-        assert_eq!(store.get(b"a", Lsn::new(lsn + 10)).unwrap(), None, "round {round}");
-        assert_eq!(store.get(b"b", Lsn::new(lsn + 10)).unwrap().unwrap().value, "2");
+        assert_eq!(store.get(b"a", Lsn::MAX).unwrap(), None, "round {round}");
+        assert_eq!(store.get(b"b", Lsn::MAX).unwrap().unwrap().value, "2");
     }
     // A key that was removed completely can be written again.
     store.apply(&[commit(2_000, vec![put(b"a", b"3")])]).unwrap();

@@ -74,11 +74,12 @@ proptest! {
         let dir = tempfile::tempdir().unwrap();
         let model = MemoryStore::new();
         let mut store = Some(open(dir.path()));
-        let mut lsn = 100;
+        let (mut lsn, mut written) = (100, Vec::new());
         for step in steps {
             let rocks = store.as_ref().unwrap();
             match step {
                 Step::Apply(batch) => {
+                    written.extend(batch.iter().flat_map(|(ops, _)| ops).map(|op| op.key().clone()));
                     let commits = commits_of(batch, &mut lsn);
                     rocks.apply(&commits).unwrap();
                     model.apply(&commits).unwrap();
@@ -93,6 +94,12 @@ proptest! {
             prop_assert_eq!(rocks.applied(), model.applied());
             prop_assert_eq!(rocks.has_metadata(), model.has_metadata());
             prop_assert_eq!(rocks.last_time_us().unwrap(), model.last_time_us().unwrap());
+            // These reads fill the cache of the newest versions, which the next steps must keep right. The last one passes it by.
+            for at in [lsn - 20, lsn, u64::MAX].map(Lsn::new) {
+                for key in &written {
+                    prop_assert_eq!(rocks.get(key, at).unwrap(), model.get(key, at).unwrap());
+                }
+            }
         }
         let rocks = store.as_ref().unwrap();
         let limit = PageLimit { entries_max: limit.0, bytes_max: limit.1 };
@@ -309,7 +316,8 @@ fn rejects_a_store_in_use() {
 fn a_cached_read_fails_or_gives_the_newest_version() {
     let dir = tempfile::tempdir().unwrap();
     let key = |number: u64| format!("key-{number:04}").into_bytes();
-    let store = open(dir.path());
+    // All blocks fit into the default cache, so every read keeps its block.
+    let store = RocksStore::open(&RocksConfig::new(dir.path(), SYSTEM)).unwrap();
     let cached = |number| {
         // After many misses, the store lets only some reads try.
         let mut snapshot = (0..100).find_map(|_| store.cached_snapshot(store.applied().lsn)).unwrap();
@@ -317,7 +325,8 @@ fn a_cached_read_fails_or_gives_the_newest_version() {
         found.map(|found| found.map(|found| found.version.lsn))
     };
     for lsn in [10, 20] {
-        let ops = (0..1_000).map(|number| put(&key(number), &noise(number, 200))).collect();
+        // Only the block cache takes values of this size.
+        let ops = (0..1_000).map(|number| put(&key(number), &noise(number, 1_100))).collect();
         store.apply(&[commit(lsn, ops)]).unwrap();
         store.flush().unwrap();
         assert!(cached(500).is_err(), "its block was never read");
@@ -325,4 +334,37 @@ fn a_cached_read_fails_or_gives_the_newest_version() {
         assert_eq!(cached(500).unwrap(), Some(Lsn::new(lsn)));
         assert!((0..1_000).filter_map(|number| cached(number).ok()).all(|found| found == Some(Lsn::new(lsn))));
     }
+}
+
+#[test]
+fn a_key_that_was_read_stays_cached_through_writes_and_flushes() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(dir.path());
+    for (lsn, value) in [(10, b"old"), (20, b"new")] {
+        store.get(b"read", store.applied().lsn).unwrap();
+        store.apply(&[commit(lsn, vec![put(b"read", value), put(b"unread", value)])]).unwrap();
+        store.flush().unwrap();
+    }
+    let mut cached = store.cached_snapshot(Lsn::new(20)).unwrap();
+    assert_eq!(cached.get(Space::User, b"read", Values::Read).unwrap().unwrap().value, "new");
+    assert!(cached.get(Space::User, b"unread", Values::Read).is_err());
+}
+
+/// Every other value is too large for the cache of the newest versions, so the reader keeps adding the key while it is written.
+#[test]
+fn reads_beside_writes_find_the_version_of_their_position() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(dir.path());
+    let write = |lsn| store.apply(&[commit(lsn, vec![put(b"k", &vec![0; lsn as usize % 2 * 1_100])])]).unwrap();
+    write(10);
+    std::thread::scope(|scope| {
+        let writer = scope.spawn(|| (11..10_000).for_each(write));
+        let mut at = Lsn::new(10);
+        while !writer.is_finished() {
+            // The first read is at a position that the writer may have passed long ago.
+            for at in [std::mem::replace(&mut at, store.applied().lsn), at] {
+                assert_eq!(store.get(b"k", at).unwrap().unwrap().version.lsn, at);
+            }
+        }
+    });
 }

@@ -25,6 +25,16 @@ impl Bits {
         let more = scramble(hash);
         Self { hash, mask: (1..=BITS_SET_PER_ENTRY).fold(0, |mask, bit| mask | 1 << (more.rotate_left(6 * bit) & 63)) }
     }
+
+    /// The place of the entry in a table of `len` places.
+    pub(super) fn index_among(self, len: usize) -> usize {
+        ((u128::from(self.hash) * len as u128) >> 64) as usize
+    }
+
+    /// Differs for most entries with the same place.
+    pub(super) fn tag(self) -> u32 {
+        self.hash as u32
+    }
 }
 
 impl Bloom {
@@ -40,11 +50,11 @@ impl Bloom {
     }
 
     pub(super) fn may_contain(&self, bits: Bits) -> bool {
-        self.words[self.index(bits)] & bits.mask == bits.mask
+        self.words[bits.index_among(self.words.len())] & bits.mask == bits.mask
     }
 
     pub(super) fn insert(&mut self, bits: Bits) {
-        let index = self.index(bits);
+        let index = bits.index_among(self.words.len());
         self.words[index] |= bits.mask;
         self.entries += 1;
     }
@@ -55,9 +65,5 @@ impl Bloom {
 
     pub(super) fn bytes(&self) -> usize {
         size_of_val(&self.words[..])
-    }
-
-    fn index(&self, bits: Bits) -> usize {
-        ((u128::from(bits.hash) * self.words.len() as u128) >> 64) as usize
     }
 }

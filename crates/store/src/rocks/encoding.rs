@@ -3,6 +3,8 @@
 use understudy_types::{Lsn, Position, TimelineId};
 use understudy_wal::{GcHorizon, KeyMeta, Op};
 
+use crate::key;
+
 pub(super) const TAG_DELETION: u8 = 0;
 const TAG_PUT: u8 = 1;
 const TAG_PUT_WITH_METADATA: u8 = 2;
@@ -46,6 +48,22 @@ pub(super) fn encode_value(op: &Op, timeline: TimelineId, time_us: i64) -> Vec<u
     }
     out.extend_from_slice(op.value());
     out
+}
+
+/// One version of a key, as it is stored.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Version<'a> {
+    /// The encoded key without its version.
+    pub prefix: &'a [u8],
+    pub lsn: Lsn,
+    pub stored: &'a [u8],
+}
+
+impl<'a> Version<'a> {
+    /// `None` if the key is malformed.
+    pub(super) fn of(encoded: &'a [u8], stored: &'a [u8]) -> Option<Self> {
+        key::split_version(encoded).map(|(prefix, lsn)| Self { prefix, lsn, stored })
+    }
 }
 
 pub(super) enum Stored<'a> {

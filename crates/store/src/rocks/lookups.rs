@@ -8,11 +8,14 @@ use std::time::{Duration, Instant};
 
 use rocksdb::{DB, DBRawIteratorWithThreadMode, ErrorKind};
 
+use super::admission::Admission;
 use super::hits::Hits;
 use super::options;
 
 /// How often the unused iterators are dropped.
 const KEPT: Duration = Duration::from_millis(400);
+/// [`Admission`] decides again after this many seeks, or a large batch could read the same uncached filter for all its keys.
+const SEEKS_IN_PASSING_MAX: u32 = 16;
 
 pub(super) type RawIterator<'a> = DBRawIteratorWithThreadMode<'a, DB>;
 
@@ -21,6 +24,8 @@ pub(super) type RawIterator<'a> = DBRawIteratorWithThreadMode<'a, DB>;
 pub(super) enum Reach {
     Cache,
     Disk,
+    /// The disk, without adding blocks to the cache.
+    DiskInPassing,
 }
 
 self_cell::self_cell!(
@@ -36,46 +41,49 @@ pub(super) struct Lookups {
     unused: Mutex<Unused>,
     /// Of the lookups that may only read the caches.
     pub hits: Hits,
+    pub admission: Admission,
 }
 
 /// There are never more than were in use at once.
 struct Unused {
     since: Instant,
-    of_cache: Vec<OwnedIterator>,
-    of_disk: Vec<OwnedIterator>,
+    by_reach: [Vec<OwnedIterator>; 3],
 }
 
 impl Unused {
     fn none(since: Instant) -> Self {
-        Self { since, of_cache: Vec::new(), of_disk: Vec::new() }
+        Self { since, by_reach: Default::default() }
     }
 
     fn of(&mut self, reach: Reach) -> &mut Vec<OwnedIterator> {
-        match reach {
-            Reach::Cache => &mut self.of_cache,
-            Reach::Disk => &mut self.of_disk,
-        }
+        &mut self.by_reach[reach as usize]
     }
 }
 
 impl Lookups {
-    pub(super) fn new(db: &Arc<DB>) -> Self {
-        Self { db: Arc::clone(db), unused: Mutex::new(Unused::none(Instant::now())), hits: Hits::default() }
+    pub(super) fn new(db: &Arc<DB>, cache_bytes: usize) -> Self {
+        let unused = Mutex::new(Unused::none(Instant::now()));
+        Self { db: Arc::clone(db), unused, hits: Hits::default(), admission: Admission::new(cache_bytes) }
     }
 
     /// An iterator over the versions that sees everything that was written until now.
     pub(super) fn take(&self, reach: Reach) -> Lookup<'_> {
+        let reach = if reach == Reach::Disk && !self.admission.admits_next() { Reach::DiskInPassing } else { reach };
         let unused = self.lock().of(reach).pop();
         let refreshed = unused
             .and_then(|mut owned| owned.with_dependent_mut(|_, iterator| iterator.refresh()).is_ok().then_some(owned));
         let create = || {
             OwnedIterator::new(Arc::clone(&self.db), |db| {
                 let family = db.cf_handle(options::DATA).expect("every column family is opened with the store");
-                let options = if reach == Reach::Cache { options::cached_key() } else { options::single_key() };
+                let options = match reach {
+                    Reach::Cache => options::cached_key(),
+                    Reach::Disk => options::single_key(),
+                    Reach::DiskInPassing => options::passing_key(),
+                };
                 db.raw_iterator_cf_opt(&family, options)
             })
         };
-        Lookup { lookups: self, reach, iterator: Some(refreshed.unwrap_or_else(create)) }
+        Lookup { lookups: self, reach, seeks: 0, iterator: Some(refreshed.unwrap_or_else(create)) }
     }
 
     /// Drops the unused iterators.
@@ -100,6 +108,7 @@ impl Lookups {
 pub(super) struct Lookup<'a> {
     lookups: &'a Lookups,
     reach: Reach,
+    seeks: u32,
     /// `None` only while it is dropped.
     iterator: Option<OwnedIterator>,
 }
@@ -107,6 +116,10 @@ pub(super) struct Lookup<'a> {
 impl Lookup<'_> {
     /// Moves to the first version at or after `encoded`, and lets `read` look at it.
     pub(super) fn seek<T>(&mut self, encoded: &[u8], read: impl FnOnce(&RawIterator<'_>) -> T) -> T {
+        if self.reach == Reach::DiskInPassing && self.seeks >= SEEKS_IN_PASSING_MAX {
+            *self = self.lookups.take(Reach::Disk);
+        }
+        self.seeks = self.seeks.saturating_add(1);
         self.iterator.as_mut().expect("it is not dropped yet").with_dependent_mut(|_, iterator| {
             iterator.seek(encoded);
             read(iterator)
@@ -164,7 +177,7 @@ mod tests {
     fn a_reused_iterator_sees_later_writes_and_files() {
         let dir = tempfile::tempdir().unwrap();
         let db = open(&dir);
-        let lookups = Lookups::new(&db);
+        let lookups = Lookups::new(&db, usize::MAX);
         for lsn in 1..=6 {
             write(&db, lsn);
             if lsn % 3 == 0 {
@@ -178,10 +191,51 @@ mod tests {
     }
 
     #[test]
+    fn a_store_that_outgrows_the_cache_keeps_only_some_blocks() {
+        const KEYS: u8 = 200;
+        let encoded = |key| key::encode(&[key], Lsn::new(1));
+        let cached_after = |cache_bytes, reads| {
+            let dir = tempfile::tempdir().unwrap();
+            let (db, mut batch) = (open(&dir), WriteBatch::default());
+            // Each value fills a block.
+            (0..KEYS).for_each(|key| batch.put_cf(&db.cf_handle(options::DATA).unwrap(), encoded(key), [0; 5_000]));
+            db.write_without_wal(batch).unwrap();
+            flush(&db);
+            let lookups = Lookups::new(&db, cache_bytes);
+            lookups.admission.measure(&db).unwrap();
+            let finds = |reach, key| {
+                lookups.release(Instant::now());
+                lookups.take(reach).seek(&encoded(key), |iterator| iterator.valid())
+            };
+            assert!((0..reads).flat_map(|_| 0..KEYS).all(|key| finds(Reach::Disk, key)));
+            (0..KEYS).filter(|key| finds(Reach::Cache, *key)).count()
+        };
+        assert_eq!(cached_after(1 << 20, 1), 200);
+        assert!((10..50).contains(&cached_after(1 << 10, 1)));
+        assert_eq!(cached_after(1 << 10, 100), 200);
+    }
+
+    #[test]
+    fn a_long_series_of_seeks_keeps_its_blocks() {
+        let dir = tempfile::tempdir().unwrap();
+        let db = open(&dir);
+        write(&db, 1);
+        flush(&db);
+        let lookups = Lookups::new(&db, 0);
+        lookups.admission.measure(&db).unwrap();
+        let mut lookup = lookups.take(Reach::DiskInPassing);
+        for (seeks, cached) in [(SEEKS_IN_PASSING_MAX, None), (2_000, Some(version(1)))] {
+            assert!((0..seeks).all(|_| lookup.seek(&version(1), |iterator| iterator.valid())));
+            lookups.release(Instant::now());
+            assert_eq!(newest(&lookups, Reach::Cache), cached);
+        }
+    }
+
+    #[test]
     fn unused_iterators_are_dropped_after_a_while() {
         let dir = tempfile::tempdir().unwrap();
         let db = open(&dir);
-        let (lookups, began) = (Lookups::new(&db), Instant::now());
+        let (lookups, began) = (Lookups::new(&db, usize::MAX), Instant::now());
         lookups.release(began);
         drop([Reach::Disk, Reach::Disk, Reach::Cache].map(|reach| lookups.take(reach)));
         let iterators = || Arc::strong_count(&db) - 2;

@@ -3,9 +3,10 @@
 //! | resource | limit |
 //! |---|---|
 //! | memtables of all column families | `write_buffer_bytes`; the largest are flushed when it is reached |
-//! | data, index and filter blocks | five eighths of `block_cache_bytes` |
+//! | data, index and filter blocks | what the next three leave of `block_cache_bytes` |
 //! | [filters of the request ids](super::id_filter) | a quarter |
 //! | [filters of the keys](super::key_filter) | an eighth |
+//! | [newest versions](super::newest) | a sixteenth, at most 256 MiB |
 //! | open table files | 1,000 |
 //! | RocksDB's own LOG | 4 files of 8 MiB |
 //!
@@ -60,6 +61,8 @@ const BLOOM_BITS_PER_KEY: f64 = 12.0;
 /// A block that is larger than its shard is never cached. A block with the largest value has 4 MiB.
 const CACHE_SHARD_BYTES_MIN: usize = 16 << 20;
 const CACHE_SHARD_BITS_MAX: u32 = 6;
+/// A fiftieth of this cache is allocated at the start.
+const NEWEST_BYTES_MAX: usize = 256 << 20;
 /// Flushed files that are merged at once. Each merge rewrites the next level, so fewer merges cost less.
 const FILES_PER_MERGE: usize = 8;
 /// Sorted runs of request ids at which some are merged.
@@ -88,7 +91,7 @@ pub(super) fn database(config: &RocksConfig) -> Options {
 }
 
 pub(super) fn column_families(config: &RocksConfig, collection: &Arc<Collection>) -> Vec<ColumnFamilyDescriptor> {
-    let cache = block_cache(config.block_cache_bytes - id_filter_bytes(config) - key_filter_bytes(config));
+    let cache = block_cache(blocks_bytes(config));
     let family = |name| family_options(config, &cache, name);
     let (mut data, mut requests) = (family(DATA), family(REQUESTS));
     use_tiers(&mut requests);
@@ -102,12 +105,20 @@ pub(super) fn column_families(config: &RocksConfig, collection: &Arc<Collection>
     ]
 }
 
+pub(super) fn blocks_bytes(config: &RocksConfig) -> usize {
+    config.block_cache_bytes - id_filter_bytes(config) - key_filter_bytes(config) - newest_bytes(config)
+}
+
 pub(super) fn id_filter_bytes(config: &RocksConfig) -> usize {
     config.block_cache_bytes / 4
 }
 
 pub(super) fn key_filter_bytes(config: &RocksConfig) -> usize {
     config.block_cache_bytes / 8
+}
+
+pub(super) fn newest_bytes(config: &RocksConfig) -> usize {
+    (config.block_cache_bytes / 16).min(NEWEST_BYTES_MAX)
 }
 
 fn block_cache(bytes: usize) -> Cache {
@@ -198,6 +209,13 @@ pub(super) fn single_key() -> ReadOptions {
 pub(super) fn cached_key() -> ReadOptions {
     let mut options = single_key();
     options.set_read_tier(ReadTier::BlockCache);
+    options
+}
+
+/// Like [`single_key`], but adds no block to the cache.
+pub(super) fn passing_key() -> ReadOptions {
+    let mut options = single_key();
+    options.fill_cache(false);
     options
 }
 

@@ -4,7 +4,7 @@
 //! samples what is not garbage yet. After that, a round begins each day if the horizon has moved. Reading takes at most a
 //! tenth of the time.
 //!
-//! A round also fills the [filters of the keys](super::key_filter), if they are missing. It begins early when they have just
+//! A round also fills the [filters of the keys](super::key_filter), if they are missing. It begins early when they have
 //! run out of memory, because many of their keys may be gone.
 
 use std::time::{Duration, Instant};
@@ -19,6 +19,8 @@ use super::{key_filter, options};
 use crate::key;
 
 const ROUND_INTERVAL: Duration = Duration::from_secs(24 * 3_600);
+/// Filters that barely hold the stored keys run out of memory again soon after each round.
+const EARLY_ROUND_INTERVAL: Duration = Duration::from_secs(3_600);
 /// Leaves the disk to the recovery and the first reads.
 const FIRST_ROUND_AFTER: Duration = Duration::from_secs(60);
 /// After reading a part, the round pauses for this many times as long.
@@ -36,19 +38,29 @@ pub(super) struct Rounds {
     /// When the next part may be examined.
     resume_at: Instant,
     next_round_at: Instant,
+    /// No round begins early before this time.
+    early_round_at: Instant,
 }
 
 impl Rounds {
     /// `applied` is the position of the store when it was opened.
     pub(super) fn new(applied: Lsn, now: Instant) -> Self {
         let next_round_at = now + if applied.is_valid() { FIRST_ROUND_AFTER } else { ROUND_INTERVAL };
-        Self { parts: Vec::new(), horizon: None, unsampled_until: applied, resume_at: now, next_round_at }
+        Self {
+            parts: Vec::new(),
+            horizon: None,
+            unsampled_until: applied,
+            resume_at: now,
+            next_round_at,
+            early_round_at: now,
+        }
     }
 
     /// Begins a round if one is due, and examines one part if the pause after the last one is over.
     pub(super) fn step(&mut self, db: &DB, collection: &Collection, now: Instant) -> Result<(), rocksdb::Error> {
         let horizon = Some(collection.durable.get());
-        let is_due = (now >= self.next_round_at && horizon != self.horizon) || collection.key_filters().is_outgrown();
+        let is_due = (now >= self.next_round_at && horizon != self.horizon)
+            || (now >= self.early_round_at && collection.key_filters().is_outgrown());
         if self.parts.is_empty() && is_due {
             let files = db.live_files()?;
             let names = [options::DATA, options::REQUESTS];
@@ -61,7 +73,7 @@ impl Rounds {
         let examined = self.examine(&part, db, collection);
         self.resume_at = now + began.elapsed() * (PAUSE_FACTOR + 1);
         if self.parts.is_empty() {
-            self.unsampled_until = Lsn::INVALID;
+            (self.unsampled_until, self.early_round_at) = (Lsn::INVALID, now + EARLY_ROUND_INTERVAL);
         }
         if !self.has_keys_left() {
             collection.key_filters().end_round();
@@ -226,15 +238,38 @@ mod tests {
         assert!(store.get(b"c", Lsn::new(10)).unwrap().is_some());
     }
 
+    fn outgrown_filters() -> KeyFilters {
+        let mut filters = KeyFilters::new(1 << 10, true);
+        (0..1_000_u32).for_each(|number| filters.insert(key_filter::bits_of(&number.to_be_bytes())));
+        assert!(filters.is_outgrown());
+        filters
+    }
+
+    #[test]
+    fn early_rounds_keep_a_distance() {
+        let dir = tempfile::tempdir().unwrap();
+        // The sweeper of the store does not see this collection.
+        let (store, collection, mut now) = (open(&dir), Collection::default(), Instant::now());
+        let mut rounds = Rounds::new(Lsn::INVALID, now);
+        let is_filled_after = |pause| {
+            *collection.key_filters() = outgrown_filters();
+            now += pause;
+            for _ in [options::DATA, options::REQUESTS] {
+                now = now.max(rounds.resume_at);
+                rounds.step(&store.db, &collection, now).unwrap();
+            }
+            !collection.key_filters().is_outgrown()
+        };
+        let half = EARLY_ROUND_INTERVAL / 2;
+        assert_eq!([Duration::ZERO, half, half].map(is_filled_after), [true, false, true]);
+    }
+
     #[test]
     fn filters_that_are_full_of_removed_keys_are_filled_again_at_once() {
         let dir = tempfile::tempdir().unwrap();
         let store = open(&dir);
         apply(&store, 10, puts(&["kept".to_owned()], &Bytes::new()));
-        let mut filters = KeyFilters::new(1 << 10, true);
-        (0..1_000_u32).for_each(|number| filters.insert(key_filter::bits_of(&number.to_be_bytes())));
-        assert!(filters.is_outgrown());
-        *store.collection.key_filters() = filters;
+        *store.collection.key_filters() = outgrown_filters();
         let deadline = Instant::now() + Duration::from_secs(50);
         while asks_rocksdb(&store, "new") {
             assert!(Instant::now() < deadline, "the sweeper does not fill the filters");

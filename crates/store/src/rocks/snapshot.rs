@@ -5,8 +5,9 @@ use std::collections::HashMap;
 use bytes::Bytes;
 use understudy_types::{Lsn, Position};
 
-use super::encoding::{Stored, decode_value};
+use super::encoding::{Stored, Version, decode_value};
 use super::lookups::{Lookup, RawIterator, Reach};
+use super::newest::NewestAt;
 use super::{RocksStore, key_filter, options, prefetch};
 use crate::api::{Order, Scan, ScanEntry, ScanPage, Snapshot, Space, StoreError, Values, VersionedValue};
 use crate::key;
@@ -20,6 +21,7 @@ pub(super) struct RocksSnapshot<'a> {
     store: &'a RocksStore,
     at: Lsn,
     reach: Reach,
+    newest: Option<NewestAt<'a>>,
     /// Shared by the reads of single keys.
     lookup: Option<Lookup<'a>>,
     /// Keys of users, without their values.
@@ -28,7 +30,27 @@ pub(super) struct RocksSnapshot<'a> {
 
 impl<'a> RocksSnapshot<'a> {
     pub(super) fn new(store: &'a RocksStore, at: Lsn, reach: Reach) -> Self {
-        Self { store, at, reach, lookup: None, prefetched: HashMap::new() }
+        Self { store, at, reach, newest: store.newest.at(at), lookup: None, prefetched: HashMap::new() }
+    }
+
+    /// Asks the newest versions, the filters of the keys, and RocksDB, until one of them knows the answer.
+    fn look_up(&mut self, encoded: &[u8], values: Values) -> Result<Option<VersionedValue>, StoreError> {
+        let Self { store, reach, newest, .. } = *self;
+        let prefix = &encoded[..encoded.len() - key::VERSION_BYTES];
+        let bits = key_filter::bits_of(prefix);
+        if let Some(found) = newest.and_then(|it| it.get(bits, prefix, |version| value_of(store, version, values))) {
+            return found;
+        }
+        if !store.collection.key_filters().may_contain(bits) {
+            return Ok(None);
+        }
+        self.lookup.get_or_insert_with(|| store.lookups.take(reach)).seek(encoded, |iterator| {
+            let Some(version) = version_at(store, iterator, prefix)? else { return Ok(None) };
+            if let Some(newest) = newest {
+                newest.offer(bits, version);
+            }
+            value_of(store, version, values)
+        })
     }
 
     /// `None` after an error, which the read of the key will meet again.
@@ -42,19 +64,9 @@ impl Snapshot for RocksSnapshot<'_> {
         if let (Space::User, Values::Omit, Some(found)) = (space, values, self.prefetched.get(key)) {
             return Ok(found.clone());
         }
-        let (store, reach) = (self.store, self.reach);
-        let encoded = key::with_version(key::encode_prefix_in(space, key), self.at);
-        let prefix = &encoded[..encoded.len() - key::VERSION_BYTES];
-        let bits = key_filter::bits_of(prefix);
-        let may_exist = store.collection.key_filters().may_contain(bits);
-        let found = if may_exist {
-            let lookup = self.lookup.get_or_insert_with(|| store.lookups.take(reach));
-            lookup.seek(&encoded, |iterator| version_at(store, iterator, prefix, values))
-        } else {
-            Ok(None)
-        };
-        if (reach, space) == (Reach::Cache, Space::User) {
-            store.lookups.hits.count(found.is_ok());
+        let found = self.look_up(&key::with_version(key::encode_prefix_in(space, key), self.at), values);
+        if (self.reach, space) == (Reach::Cache, Space::User) {
+            self.store.lookups.hits.count(found.is_ok());
         }
         found
     }
@@ -105,9 +117,11 @@ impl Snapshot for RocksSnapshot<'_> {
             if first > self.at || scan.order == Order::Descending {
                 iterator.seek(key::with_version(prefix.clone(), self.at));
             }
-            if let Some(found) = version_at(store, &iterator, &prefix, scan.values)? {
+            if let Some(version) = version_at(store, &iterator, &prefix)?
+                && let Some(found) = value_of(store, version, scan.values)?
+            {
                 // An omitted value was read from the disk all the same.
-                let omitted = iterator.value().filter(|_| scan.values == Values::Omit).map_or(0, <[u8]>::len);
+                let omitted = if scan.values == Values::Omit { version.stored.len() } else { 0 };
                 bytes += key.len() + found.value.len() + omitted;
                 let full = page.entries.len() >= scan.limit.entries_max || bytes > scan.limit.bytes_max;
                 if full && !page.entries.is_empty() {
@@ -127,21 +141,23 @@ impl Snapshot for RocksSnapshot<'_> {
     }
 }
 
-/// The version at the iterator's position; `None` if it is a deletion or not a version of `prefix`.
-fn version_at(
+/// The version at the iterator's position; `None` if it is not a version of `prefix`.
+fn version_at<'i>(
     store: &RocksStore,
-    iterator: &RawIterator<'_>,
+    iterator: &'i RawIterator<'_>,
     prefix: &[u8],
-    values: Values,
-) -> Result<Option<VersionedValue>, StoreError> {
+) -> Result<Option<Version<'i>>, StoreError> {
     let Some((encoded, stored)) = iterator.item() else {
         iterator.status().map_err(store.failed("read"))?;
         return Ok(None);
     };
-    let (found, lsn) = key::split_version(encoded).ok_or_else(|| store.corrupt("a key"))?;
-    if found != prefix {
-        return Ok(None);
-    }
+    let version = Version::of(encoded, stored).ok_or_else(|| store.corrupt("a key"))?;
+    Ok((version.prefix == prefix).then_some(version))
+}
+
+/// `None` for a deletion.
+fn value_of(store: &RocksStore, version: Version<'_>, values: Values) -> Result<Option<VersionedValue>, StoreError> {
+    let Version { lsn, stored, .. } = version;
     Ok(match decode_value(stored).ok_or_else(|| store.corrupt("a value"))? {
         Stored::Deletion => None,
         Stored::Put { timeline, meta, value } => {

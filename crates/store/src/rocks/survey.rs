@@ -77,9 +77,7 @@ fn look_up(
     let mut found = Vec::new();
     for sample in samples.take_while(|_| !collection.stopping()) {
         let Some((prefix, _)) = key::split_version(&sample.encoded) else { continue };
-        let mut how = options::single_key();
-        how.fill_cache(false);
-        let mut iterator = db.raw_iterator_cf_opt(&family, how);
+        let mut iterator = db.raw_iterator_cf_opt(&family, options::passing_key());
         iterator.seek(&sample.encoded);
         let mut bytes = 0;
         if let Some((encoded, stored)) = iterator.item().filter(|(encoded, _)| *encoded == sample.encoded) {

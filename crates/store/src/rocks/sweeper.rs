@@ -71,6 +71,7 @@ fn run(db: &DB, collection: &Collection, lookups: &Lookups, applied: Lsn) {
     }
     while collection.failure().is_none() && collection.sleep(TICK) {
         lookups.release_if_due(Instant::now());
+        report(collection, lookups.admission.measure(db));
         report(collection, survey.step(db, collection));
         report(collection, rounds.step(db, collection, Instant::now()));
     }
