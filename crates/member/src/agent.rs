@@ -34,6 +34,7 @@ pub mod tags;
 mod tasks;
 pub mod upstream;
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -46,7 +47,7 @@ use understudy_rules::cascade::RelayChoice;
 use understudy_rules::observation::FetchOrder;
 use understudy_rules::plan::is_fit_to_lead;
 use understudy_rules::reconcile::reconcile;
-use understudy_rules::silence::{CHECK_MS, SilenceWatch};
+use understudy_rules::silence::{CHECK_MS, SilenceWatch, is_idle};
 use understudy_rules::state::ClusterState;
 use understudy_types::{WatchExt, WatchReceiverExt};
 
@@ -67,10 +68,10 @@ use publish::Publisher;
 use role::{Attempts, Role};
 use seeding::Repair;
 use settings::AppliedSettings;
-use table::Table;
+use table::{Table, millis};
 use tasks::Tasks;
 
-/// How often the agent runs without an event: timeouts are noticed this late at most.
+/// How often the agent runs without an event, unless the cluster is idle: timeouts are noticed this late at most.
 const TICK: Duration = Duration::from_millis(CHECK_MS);
 
 /// Why the agent ended. The process must exit: recovery starts over from the disk.
@@ -165,8 +166,7 @@ impl Agent {
         let mut states = self.node.control.state();
         let mut leadership = self.node.control.leadership();
         let stop = self.node.stop.clone();
-        let mut tick = tokio::time::interval(TICK);
-        tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut tick = pin!(tokio::time::sleep(Duration::ZERO));
         let applied = states.get_and_update();
         self.on_state(&applied).await;
         loop {
@@ -191,7 +191,7 @@ impl Agent {
                     self.on_done(done).await?;
                     true
                 }
-                _ = tick.tick() => true,
+                () = &mut tick => true,
                 event = events.recv() => match event {
                     Some(event) => self.on_event(&event),
                     None => break,
@@ -199,9 +199,7 @@ impl Agent {
             };
             if is_urgent {
                 self.step().await;
-                if let Some(left) = self.until_overdue().filter(|left| *left < TICK) {
-                    tick.reset_after(left);
-                }
+                tick.as_mut().reset(Instant::now() + self.plan_pause());
             }
         }
         self.step_down("the server stops").await;
@@ -211,6 +209,18 @@ impl Agent {
             tracing::warn!(%error, "the walreceiver did not end cleanly");
         }
         Ok(())
+    }
+
+    /// The time until the next step, unless an event comes first. An idle node sleeps until its next report is due.
+    fn plan_pause(&mut self) -> Duration {
+        if !self.storage.takes_part() {
+            return TICK;
+        }
+        let is_idle = !self.tasks.is_busy() && is_idle(&self.cluster, &self.health);
+        let limits = [self.publisher.until_due(), self.until_overdue(), (!is_idle).then_some(TICK)];
+        let pause = limits.into_iter().flatten().min().unwrap_or(TICK);
+        self.silence.pause(millis(pause));
+        pause
     }
 
     async fn step(&mut self) {

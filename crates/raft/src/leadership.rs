@@ -114,6 +114,8 @@ impl MetricsWatcher {
 /// because the other nodes refuse its pre-vote.
 pub(crate) async fn keep_leader_fit(core: Arc<Core>) {
     let mut is_fit = core.is_fit_to_lead.subscribe();
+    // These change with the role of the node, and end with Raft.
+    let mut metrics = core.raft.server_metrics();
     let mut next_attempt = Instant::now();
     while core.raft.metrics().borrow_watched().running_state.is_ok() {
         let may_lead = is_fit.get_and_update();
@@ -127,7 +129,8 @@ pub(crate) async fn keep_leader_fit(core: Arc<Core>) {
         }
         tokio::select! {
             changed = is_fit.changed() => if changed.is_err() { return },
-            () = tokio::time::sleep(timing::FITNESS_CHECK_INTERVAL) => {}
+            changed = metrics.changed() => if changed.is_err() { return },
+            () = tokio::time::sleep(timing::FITNESS_CHECK_INTERVAL), if !may_lead => {}
         }
     }
 }

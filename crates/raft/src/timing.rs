@@ -28,7 +28,7 @@ pub const ELECTION_TIMEOUT_MAX: Duration = Duration::from_millis(1_500);
 pub(crate) const UNFIT_CANDIDATE_DELAY: Duration = Duration::from_millis(3 * 1_500);
 /// How often an unfit leader tries to transfer leadership.
 pub(crate) const HANDOVER_RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// How often a node checks whether it should leave leadership to others.
+/// How often an unfit node checks whether it should leave leadership to others.
 pub(crate) const FITNESS_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A leader without answers from a majority alternates between this long a silence and a new attempt. During the

@@ -17,13 +17,13 @@
 
 use understudy_types::{DurabilityLevel, SyncMode};
 
-use crate::assess::Assessment;
+use crate::assess::{Assessment, Health, Liveness};
 use crate::election::after_failure;
 use crate::state::{ClusterState, Settings, majority};
 
 /// The time between two beats, in milliseconds.
 pub const BEAT_MS: u64 = 100;
-/// The longest time between two checks of a node that is not delayed, in milliseconds.
+/// The longest time between two checks of a node that is not delayed, in milliseconds, unless the cluster [is idle](is_idle).
 pub const CHECK_MS: u64 = 50;
 
 /// One beat may be missing, and the next one may be late.
@@ -63,6 +63,17 @@ pub fn timeout_in_effect_ms(state: &ClusterState, nodes: &Assessment) -> u64 {
     of_majority.unwrap_or(state.settings.primary_timeout_ms)
 }
 
+/// Whether all members are healthy and have applied the same WAL, so that one check in each beat interval is enough. A member
+/// stops counting as healthy here after a silence of half of `primary_timeout`.
+pub fn is_idle(state: &ClusterState, nodes: &Assessment) -> bool {
+    let Some(primary) = state.primary().and_then(|primary| nodes.of(primary.node)) else { return false };
+    let is_healthy = |it: &&Health| it.liveness == Liveness::Up && it.is_responsive && it.handicaps.is_empty();
+    let has_all = |it: &Health| it.report.wal.apply_lsn == primary.report.wal.end.lsn;
+    let mut members = state.members.iter();
+    state.election.is_none()
+        && members.all(|(id, member)| nodes.of(*id).filter(is_healthy).is_some_and(|it| member.witness || has_all(it)))
+}
+
 /// A timeout that falls to zero within `FADES_MS`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 struct Fading<const FADES_MS: u64> {
@@ -92,6 +103,8 @@ pub struct SilenceWatch {
     checked_at_ms: Option<u64>,
     /// The last check that found the primary overdue.
     overdue_at_ms: Option<u64>,
+    /// The time from the last check to the next one, if that is not [`CHECK_MS`].
+    pause_ms: Option<u64>,
 }
 
 impl SilenceWatch {
@@ -109,11 +122,17 @@ impl SilenceWatch {
         self.on_interval(settings, gap_ms, BEAT_MS, now_ms);
     }
 
-    /// Must be called every [`CHECK_MS`], with the time since the primary was heard. Returns the timeout if it is shorter than
-    /// `primary_timeout`.
+    /// The next check is planned for this long after the last one, which is no delay of this node.
+    pub fn pause(&mut self, ms: u64) {
+        self.pause_ms = Some(ms.clamp(CHECK_MS, BEAT_MS));
+    }
+
+    /// Must be called every [`CHECK_MS`] or after the planned [pause](Self::pause), with the time since the primary was heard.
+    /// Returns the timeout if it is shorter than `primary_timeout`.
     pub fn check(&mut self, settings: &Settings, silence_ms: u64, now_ms: u64) -> Option<u64> {
+        let expected_ms = self.pause_ms.take().unwrap_or(CHECK_MS);
         if let Some(checked_at_ms) = self.checked_at_ms {
-            self.on_interval(settings, now_ms.saturating_sub(checked_at_ms), CHECK_MS, now_ms);
+            self.on_interval(settings, now_ms.saturating_sub(checked_at_ms), expected_ms, now_ms);
         }
         if self.checked_at_ms.replace(now_ms).is_none() {
             self.unknown.raise(settings.primary_timeout_ms, now_ms);

@@ -116,7 +116,7 @@ impl Agent {
     pub(super) fn until_overdue(&self) -> Option<Duration> {
         let peers = &self.health.of(self.node.me.node_id)?.report.peers;
         let left_ms = peers.short_timeout_ms?.saturating_sub(peers.primary_heard_ms_ago);
-        (left_ms > 0 && self.storage.takes_part()).then(|| Duration::from_millis(left_ms))
+        (left_ms > 0).then(|| Duration::from_millis(left_ms))
     }
 
     /// Empty until this node has led Raft for long enough to tell.

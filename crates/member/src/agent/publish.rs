@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -24,6 +25,11 @@ pub(super) struct Publisher {
 impl Publisher {
     pub fn has_published(&self) -> bool {
         self.last.is_some()
+    }
+
+    /// The time until the next regular report; `None` before the first one.
+    pub fn until_due(&self) -> Option<Duration> {
+        self.last.as_ref().map(|(_, at)| BEAT_INTERVAL.saturating_sub(at.elapsed()))
     }
 
     /// Publishes the report once in a beat interval, and immediately after an urgent change or with a new fetch order. Returns
@@ -96,6 +102,17 @@ mod tests {
             outgoing.with(|outgoing| (is_due, outgoing.report_seq, outgoing.fetch_order))
         });
         assert_eq!(sent, [(true, 1, None), (false, 1, None), (true, 2, order), (false, 2, order)]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_step_between_beats_does_not_postpone_the_next_report() {
+        let (mut publisher, outgoing) = (Publisher::default(), watch::Sender::new(Outgoing::default()));
+        assert_eq!(publisher.until_due(), None);
+        for (passed_ms, is_sent, left_ms) in [(0, true, 100), (30, false, 70), (70, true, 100), (500, true, 100)] {
+            tokio::time::advance(Duration::from_millis(passed_ms)).await;
+            assert_eq!(publisher.publish(&outgoing, Arc::default(), None), is_sent);
+            assert_eq!(publisher.until_due(), Some(Duration::from_millis(left_ms)));
+        }
     }
 
     #[tokio::test(start_paused = true)]

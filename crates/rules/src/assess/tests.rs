@@ -20,7 +20,7 @@
 use std::fmt::Write as _;
 use std::path::Path;
 
-use understudy_types::{Incarnation, TimelineId};
+use understudy_types::{Incarnation, Lsn, TimelineId};
 
 use super::*;
 use crate::command::Command;
@@ -31,7 +31,7 @@ use crate::election::fixture::{Scenario, id, report};
 use crate::observation::NodeRole;
 use crate::plan::{Plan, plan};
 use crate::settings::Setting;
-use crate::silence::{BEAT_MS, CHECK_MS, SilenceWatch, timeout_in_effect_ms};
+use crate::silence::{BEAT_MS, CHECK_MS, SilenceWatch, is_idle, timeout_in_effect_ms};
 use crate::tolerance::tolerance;
 
 const PRIMARY: NodeId = NodeId::new(1);
@@ -252,6 +252,29 @@ fn the_scenarios_have_the_expected_output() {
     }
     assert!(wrong.is_empty(), "actual output of the failed scenarios:\n{wrong}");
     assert!(count >= 10, "only {count} scenarios were found");
+}
+
+#[test]
+fn a_cluster_is_idle_only_without_faults_and_work() {
+    let is_idle_after = |change: &dyn Fn(&mut World)| {
+        let mut world = World::new();
+        world.nodes.values_mut().for_each(|node| node.healthy.wal.apply_lsn = node.healthy.wal.end.lsn);
+        change(&mut world);
+        world.wait(world.state.settings.primary_timeout_ms / 2 + BEAT_MS);
+        is_idle(&world.state, &world.assessment(LEADER))
+    };
+    assert!(is_idle_after(&|_| ()));
+    for fault in ["n1 freezes", "n2 freezes", "n2 is killed", "n2 loses its directory"] {
+        assert!(!is_idle_after(&|world| drop(world.play(fault))), "{fault}");
+    }
+    assert!(!is_idle_after(&|world| world.state.election = Scenario::new(3).state.election));
+    for is_witness in [false, true] {
+        let lacks_wal = |world: &mut World| {
+            world.state.members.get_mut(&id(2)).expect("a member").witness = is_witness;
+            world.nodes.get_mut(&id(2)).expect("a node").healthy.wal.apply_lsn = Lsn::INVALID;
+        };
+        assert_eq!(is_idle_after(&lacks_wal), is_witness);
+    }
 }
 
 #[test]

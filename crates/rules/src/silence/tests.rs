@@ -101,7 +101,28 @@ fn the_lower_bound_follows_the_settings() {
     }
 }
 
+#[test]
+fn only_a_planned_pause_leaves_the_timeout_alone() {
+    let mut observer = Observer::calm();
+    observer.watch.pause(BEAT_MS);
+    for timeout_ms in [250, 300] {
+        observer.now_ms += BEAT_MS;
+        assert_eq!(observer.beat_after(0), timeout_ms);
+    }
+}
+
 proptest! {
+    #[test]
+    fn a_prolonged_pause_is_not_silence(before_ms in 0..=BEAT_MS, planned_ms in 0..200u64, pause_ms in 0..1_200u64) {
+        let mut observer = Observer::calm();
+        observer.silence_for(before_ms);
+        observer.watch.pause(planned_ms);
+        observer.now_ms += pause_ms;
+        observer.check();
+        observer.beat_after(10);
+        prop_assert!(!observer.has_suspected);
+    }
+
     #[test]
     fn a_pause_of_the_observer_is_not_silence(before_ms in 0..=BEAT_MS, pause_ms in 0..3_000u64) {
         let mut observer = Observer::calm();
