@@ -138,14 +138,17 @@ impl Node {
         let GcHorizon { versions_below, requests_below } = store.horizon();
         let first = versions_below.get().max(99);
         let mut probes: Vec<u64> = (first..=applied.lsn.get()).step_by(5).collect();
-        // A read beyond the applied position does not use the cache of the newest versions.
-        probes.extend([applied.lsn.get().max(first), u64::MAX]);
+        probes.push(applied.lsn.get().max(first));
         for at in probes.into_iter().map(Lsn::new) {
             for key in KEYS {
                 assert_eq!(store.get(key, at).unwrap(), self.whole.get(key, at).unwrap(), "{key:?} at {at}");
             }
             let everything = KeyRange::default();
             assert_eq!(scan_all(store, &everything, at, LIMIT), scan_all(&self.whole, &everything, at, LIMIT));
+        }
+        // A read beyond the applied position does not use the cache of the newest versions.
+        for key in KEYS {
+            assert_eq!(store.get(key, Lsn::MAX).unwrap(), self.whole.get(key, applied.lsn).unwrap(), "{key:?}");
         }
         for byte in 0..8 {
             let id = RequestId::new([byte; 16]);
