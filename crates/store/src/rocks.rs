@@ -51,9 +51,10 @@ use understudy_wal::{DecodedRecord, GcHorizon, Record};
 
 use self::batch::Entries;
 use self::collect::Collection;
-use self::encoding::{TAG_DELETION, decode_horizon, decode_position, encode_horizon, encode_position};
-use self::id_filter::IdFilters;
-use self::key_filter::KeyFilters;
+use self::encoding::{
+    FORMAT_PLAIN, FORMAT_WITH_METADATA, TAG_DELETION, decode_horizon, decode_position, encode_format, encode_horizon,
+    encode_position,
+};
 use self::lookups::{Lookups, Reach};
 use self::newest::NewestVersions;
 use self::pace::Pace;
@@ -63,9 +64,6 @@ use self::writable::write;
 use crate::api::{Snapshot, Store, StoreError, UsedRequest, check_order, raised_horizon};
 use crate::key;
 
-const FORMAT_PLAIN: u32 = 1;
-/// From the first commit with metadata on. Until then, an older binary can still open the store.
-const FORMAT_WITH_METADATA: u32 = 2;
 const META_APPLIED: &[u8] = b"applied";
 const META_LAST_TIME: &[u8] = b"last time";
 const META_HORIZON: &[u8] = b"horizon";
@@ -156,8 +154,7 @@ impl RocksStore {
         *store.applied_lock() = applied;
         store.newest = NewestVersions::new(options::newest_bytes(config), applied.lsn);
         store.last_time_us = Mutex::new(store.read_last_time()?);
-        *store.collection.id_filters() = IdFilters::new(options::id_filter_bytes(config), applied.lsn);
-        *store.collection.key_filters() = KeyFilters::new(options::key_filter_bytes(config), !applied.lsn.is_valid());
+        store.collection.start_filters(config, applied.lsn);
         let unmerged = pace::unmerged_files(&store.db).map_err(store.failed("count the unmerged files"))?;
         store.collection.unmerged_files.store(unmerged, Ordering::Relaxed);
         let sweeper = Sweeper::start(&store.db, &store.collection, &store.lookups, applied.lsn)
@@ -272,11 +269,6 @@ impl RocksStore {
     fn applied_lock(&self) -> MutexGuard<'_, Position> {
         self.applied.lock().unwrap_or_else(PoisonError::into_inner)
     }
-}
-
-fn encode_format(has_metadata: bool, system_id: SystemId) -> Vec<u8> {
-    let version = if has_metadata { FORMAT_WITH_METADATA } else { FORMAT_PLAIN };
-    [&version.to_le_bytes()[..], &system_id.get().to_le_bytes()].concat()
 }
 
 impl Store for RocksStore {

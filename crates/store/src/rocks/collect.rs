@@ -35,11 +35,11 @@ use rocksdb::compaction_filter_factory::{CompactionFilterContext, CompactionFilt
 use understudy_types::Lsn;
 use understudy_wal::GcHorizon;
 
-use super::TAG_DELETION;
 use super::id_filter::IdFilters;
 use super::key_filter::KeyFilters;
 use super::rests::Rests;
 use super::samples::Samples;
+use super::{RocksConfig, TAG_DELETION, options};
 use crate::key;
 
 /// The state that the store, the compaction filters and the sweeper share.
@@ -82,6 +82,12 @@ impl AtomicHorizon {
 }
 
 impl Collection {
+    /// `applied` is the position of the store, which was just opened.
+    pub(super) fn start_filters(&self, config: &RocksConfig, applied: Lsn) {
+        *self.id_filters() = IdFilters::new(options::id_filter_bytes(config), applied);
+        *self.key_filters() = KeyFilters::new(options::key_filter_bytes(config), !applied.is_valid());
+    }
+
     pub(super) fn samples(&self) -> MutexGuard<'_, Samples> {
         self.samples.lock().unwrap_or_else(PoisonError::into_inner)
     }

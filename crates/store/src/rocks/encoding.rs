@@ -1,13 +1,22 @@
-//! The stored form of positions, horizons and values; the table in [`super`] describes it.
+//! The stored form of the format, positions, horizons and values; the table in [`super`] describes it.
 
-use understudy_types::{Lsn, Position, TimelineId};
+use understudy_types::{Lsn, Position, SystemId, TimelineId};
 use understudy_wal::{GcHorizon, KeyMeta, Op};
 
 use crate::key;
 
+pub(super) const FORMAT_PLAIN: u32 = 1;
+/// From the first commit with metadata on. Until then, an older binary can still open the store.
+pub(super) const FORMAT_WITH_METADATA: u32 = 2;
+
 pub(super) const TAG_DELETION: u8 = 0;
 const TAG_PUT: u8 = 1;
 const TAG_PUT_WITH_METADATA: u8 = 2;
+
+pub(super) fn encode_format(has_metadata: bool, system_id: SystemId) -> Vec<u8> {
+    let version = if has_metadata { FORMAT_WITH_METADATA } else { FORMAT_PLAIN };
+    [&version.to_le_bytes()[..], &system_id.get().to_le_bytes()].concat()
+}
 
 pub(super) fn encode_position(position: Position) -> Vec<u8> {
     let mut out = position.lsn.get().to_le_bytes().to_vec();

@@ -235,7 +235,7 @@ mod tests {
     use rocksdb::{DB, WriteBatch};
     use understudy_types::{Lsn, RequestId, SystemId};
 
-    use super::super::IdFilters;
+    use super::super::id_filter::IdFilters;
     use super::*;
     use crate::{RocksStore, Store, key};
 
