@@ -22,8 +22,7 @@ impl Database {
     pub async fn confirmed_position(&self, caller: &Caller, deadline: Instant) -> Result<Position, RpcError> {
         const OPERATION: &str = "a linearizable read";
         self.guard.authorize(caller, OPERATION, Need::User, For::Primary)?;
-        let confirmed = self.reads.linearizable(OPERATION, &Consistency::Linearizable { token: None }, deadline).await;
-        confirmed.map(|(_, position)| position)
+        self.reads.latest_on_primary(OPERATION, deadline).await
     }
 
     /// Counts a read that waits elsewhere, until the result is dropped.

@@ -1,6 +1,7 @@
 //! Linearizable reads on a standby.
 
 use futures::poll;
+use understudy_rules::access::Caller;
 
 use super::*;
 
@@ -39,4 +40,24 @@ async fn a_standby_answers_exactly_at_the_position_of_the_primary() {
 async fn a_standby_answers_no_linearizable_read_without_the_setting_or_the_primary() {
     assert_eq!(reason(Node::standby().point(&LINEARIZABLE, NEVER).await), Reason::NoPrimary);
     assert_eq!(reason(forwarding_standby().point(&LINEARIZABLE, SHORT).await), Reason::NotConfirmed);
+}
+
+#[tokio::test]
+async fn the_primary_first_applies_what_a_standby_may_have_shown() {
+    let node = Node::primary();
+    node.claim(TimelineId::FIRST).await;
+    node.view.send_modify(|view| Arc::make_mut(view).primary_of = Some(TimelineId::FIRST));
+    node.put("k", "old").await;
+    let (old, new) = (node.make_safe().await, node.put("k", "new").await);
+    // The applier takes only whole records, so it stays behind this safe LSN.
+    node.engine.advance_safe(Lsn::new(new.lsn.get() - 1));
+    let (database, caller, deadline) = (node.database(), Caller::Server, Instant::now() + NEVER);
+    let both = async || {
+        tokio::join!(database.confirmed_position(&caller, deadline), node.reads.latest_on_any_node("a read", deadline))
+    };
+    assert_eq!(both().await, (Ok(old), Ok(old)), "a stalled applier does not stop reads");
+    let mut reads = std::pin::pin!(both());
+    assert!(poll!(&mut reads).is_pending());
+    node.make_safe().await;
+    assert_eq!(reads.await, (Ok(new), Ok(new)));
 }
