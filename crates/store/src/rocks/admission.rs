@@ -1,7 +1,7 @@
 //! Decides which lookups keep the blocks that they read in the block cache.
 //!
-//! If the versions fit into the cache, all do. Otherwise most blocks would be dropped again before their next use, and keeping
-//! one takes time, while the kernel's page cache has it too. So only some lookups keep theirs. A block that is read
+//! If the table files fit into the cache, every lookup adds its blocks. Otherwise only some lookups do: adding a block takes time,
+//! most blocks would be evicted before their next use, and the kernel's page cache also holds them. A block that is read
 //! often still gets in soon, and those that are read once push fewer others out.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
