@@ -147,7 +147,9 @@ fn understudy(endpoints: &str, arguments: &[&str]) -> Result<String> {
 async fn loses_some(compose: &Compose, members: usize, others: usize) -> Result<()> {
     let cluster = compose.cluster()?;
     let all_vote = |view: &View| {
-        let status = view.primary().filter(|status| status.writable && status.members.len() == members)?;
+        // Only standbys of the sync list can take over.
+        view.settled(&cluster.names(), None)?;
+        let status = view.primary().filter(|status| status.members.len() == members)?;
         status.members.iter().all(|member| member.voter && !member.joining).then(|| status.clone())
     };
     let status = cluster.wait_for("all members to vote", WAIT_MAX, all_vote).await.with_context(|| compose.logs())?;

@@ -14,6 +14,7 @@
 //! | no election, the primary is healthy, every member supports a newer cluster version | RaiseVersion |
 //! | no election, the primary is healthy | nothing, or transfer Raft leadership |
 //! | an election, but a reachable node has not sealed yet | nothing for [`GRACE_MS`] |
+//! | the first election, but a member has not sealed yet | nothing for [`FIRST_GRACE_MS`] |
 //! | an election, the reports qualify, the winner has all WAL up to S | Promote |
 //! | an election, the reports qualify, the winner is behind S | a fetch order |
 //! | an election, the reports do not qualify | nothing; [`Blocked`] tells what is missing |
@@ -37,6 +38,9 @@ use crate::state::{ClusterState, Member, majority};
 /// election. If all nodes have sealed, the best candidate is available and the new sync list is as long as possible,
 /// but one slow disk must not delay the others.
 pub const GRACE_MS: u64 = 200;
+/// How long the first election of a cluster waits for all members. They have just answered each other, but send no reports until
+/// they have created their data. Without them the first commits would be on one disk only, and no failover would be possible.
+pub const FIRST_GRACE_MS: u64 = 3_000;
 
 /// The next step of the Raft leader. It does nothing if all fields are empty.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -88,10 +92,18 @@ pub fn plan(state: &ClusterState, nodes: &Assessment, leading_ms: u64, unix_time
     }
 }
 
+/// Whether the election still waits for a seal that it could do without.
+fn awaits_seal(state: &ClusterState, nodes: &Assessment) -> bool {
+    let members = state.members.keys().map(|node| nodes.of(*node));
+    let mut unsealed = members.filter(|health| !health.is_some_and(|health| is_sealed(state, &health.report)));
+    match state.primary() {
+        None => nodes.phase_ms < FIRST_GRACE_MS && unsealed.next().is_some(),
+        Some(_) => nodes.phase_ms < GRACE_MS && unsealed.flatten().any(|health| health.is_responsive),
+    }
+}
+
 fn election(state: &ClusterState, nodes: &Assessment, unix_time_ms: i64) -> Plan {
-    let responsive = state.members.keys().filter_map(|node| nodes.of(*node)).filter(|health| health.is_responsive);
-    let mut unsealed = responsive.filter(|health| !is_sealed(state, &health.report));
-    if nodes.phase_ms < GRACE_MS && unsealed.next().is_some() {
+    if awaits_seal(state, nodes) {
         return Plan::default();
     }
     // At first, some connections may still be missing.

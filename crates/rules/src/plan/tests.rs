@@ -464,6 +464,22 @@ fn the_election_waits_briefly_for_reachable_nodes_to_seal() {
 }
 
 #[test]
+fn the_first_election_waits_for_a_member_that_still_creates_its_data() {
+    let mut new = Scenario::new(3);
+    new.state = ClusterState { election: new.state.election.take(), ..new_cluster(3) };
+    new.state.election.as_mut().unwrap().timeline = TimelineId::FIRST;
+    let new = new.member(3, |n3| n3.witness = true).sealed_on(1, 0, 100).sealed_on(3, 0, 100);
+    let acks = |scenario: &Scenario, since_ms| match election(scenario, since_ms).plan().command? {
+        Command::Promote { sync, .. } => Some(sync.acks),
+        other => panic!("planned {other:?}"),
+    };
+    assert_eq!([0, FIRST_GRACE_MS - 1, FIRST_GRACE_MS].map(|ms| acks(&new, ms)), [None, None, Some(0)]);
+    let all = new.sealed_on(2, 0, 100);
+    assert_eq!(acks(&all, 0), Some(1));
+    assert_eq!(acks(&all.report(2, |n2| n2.seal = None), GRACE_MS), None);
+}
+
+#[test]
 fn the_election_waits_for_an_incomplete_seal_until_the_grace_period_ends() {
     let incomplete = Some(Seal { timeline: TimelineId::new(2), complete: false });
     let scenario = Scenario::new(3).sealed(1, 500).sealed(2, 400).sealed(3, 500);
