@@ -114,12 +114,15 @@ impl SilenceWatch {
     }
 
     /// A beat has arrived `gap_ms` after one in which the same process was a primary. It may have been replaced meanwhile.
-    pub fn on_beat(&mut self, settings: &Settings, gap_ms: u64, now_ms: u64) {
+    /// Returns whether this shows that a suspicion was wrong.
+    pub fn on_beat(&mut self, settings: &Settings, gap_ms: u64, now_ms: u64) -> bool {
         let was_suspected = self.overdue_at_ms.is_some_and(|at_ms| now_ms.saturating_sub(at_ms) < gap_ms);
-        if was_suspected && (TIMEOUT_MS_MIN..settings.primary_timeout_ms).contains(&gap_ms) {
+        let is_mistake = was_suspected && (TIMEOUT_MS_MIN..settings.primary_timeout_ms).contains(&gap_ms);
+        if is_mistake {
             self.mistake.raise(settings.primary_timeout_ms, now_ms);
         }
         self.on_interval(settings, gap_ms, BEAT_MS, now_ms);
+        is_mistake
     }
 
     /// The next check is planned for this long after the last one, which is no delay of this node.

@@ -27,8 +27,10 @@ impl Agent {
         }
         if let MeshEvent::Report { from, report, at, .. } = event
             && let Some(gap_ms) = self.table.gap_of_primary_ms(*from, report, *at)
+            && self.silence.on_beat(&self.cluster.settings, gap_ms, self.table.ms_of(*at))
         {
-            self.silence.on_beat(&self.cluster.settings, gap_ms, self.table.ms_of(*at));
+            let node = self.cluster.name_of(*from);
+            tracing::warn!(%node, gap_ms, "a suspected primary was only late, so the adaptive timeout is raised");
         }
         let is_urgent = self.table.handle(event);
         let mut is_ordered = false;

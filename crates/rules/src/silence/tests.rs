@@ -12,12 +12,13 @@ struct Observer {
     heard_at_ms: u64,
     /// Whether the primary was overdue clearly before `primary_timeout`.
     has_suspected: bool,
+    mistakes: u32,
 }
 
 impl Observer {
     fn new() -> Self {
         let (settings, watch) = (Settings::of_new_cluster(), SilenceWatch::default());
-        Self { settings, watch, now_ms: 0, heard_at_ms: 0, has_suspected: false }
+        Self { settings, watch, now_ms: 0, heard_at_ms: 0, has_suspected: false, mistakes: 0 }
     }
 
     fn calm() -> Self {
@@ -43,7 +44,7 @@ impl Observer {
 
     fn beat_after(&mut self, ms: u64) -> u64 {
         self.silence_for(ms);
-        self.watch.on_beat(&self.settings, self.now_ms - self.heard_at_ms, self.now_ms);
+        self.mistakes += u32::from(self.watch.on_beat(&self.settings, self.now_ms - self.heard_at_ms, self.now_ms));
         self.heard_at_ms = self.now_ms;
         self.check()
     }
@@ -80,13 +81,14 @@ fn a_wrong_suspicion_is_remembered_for_long() {
     assert!(observer.has_suspected);
     observer.watch.restart();
     assert_eq!([3, 12, 9].map(|minutes| observer.beats_for(minutes * MINUTE_MS)), [900, 500, 250]);
+    assert_eq!(observer.mistakes, 1);
 }
 
 #[test]
 fn a_real_failure_is_neither_jitter_nor_a_wrong_suspicion() {
     let mut observer = Observer::calm();
     assert_eq!(observer.beat_after(5_000), 1_000);
-    assert_eq!(observer.beats_for(12_000), 250);
+    assert_eq!((observer.beats_for(12_000), observer.mistakes), (250, 0));
 }
 
 #[test]
