@@ -38,8 +38,8 @@ use understudy_rules::staleness::Freshness;
 use understudy_types::{Position, SessionToken, TimelineHistory, TimelineId, WatchExt, WatchReceiverExt};
 
 use crate::access::For;
-pub use rounds::PrimaryLink;
 use rounds::Rounds;
+pub use rounds::{Includes, PrimaryLink};
 
 /// How long a commit that was queued when this node stepped down waits for the next primary.
 const NEXT_PRIMARY_MAX: Duration = Duration::from_secs(1);
@@ -123,6 +123,8 @@ pub struct Reads {
     parts: ReadParts,
     waiting: Semaphore,
     rounds: Rounds,
+    /// Apart from the other rounds, which must not wait for the store of the primary.
+    event_rounds: Rounds,
 }
 
 /// What a read has to do now.
@@ -137,8 +139,9 @@ enum NextStep {
 
 impl Reads {
     pub fn new(parts: ReadParts) -> Self {
-        let rounds = Rounds::new(Arc::clone(&parts.primary));
-        Self { waiting: Semaphore::new(parts.memory.waiting_reads), rounds, parts }
+        let rounds = Rounds::new(Arc::clone(&parts.primary), Includes::Commits);
+        let event_rounds = Rounds::new(Arc::clone(&parts.primary), Includes::Events);
+        Self { waiting: Semaphore::new(parts.memory.waiting_reads), rounds, event_rounds, parts }
     }
 
     fn begin_waiting(&self, operation: &str) -> Result<SemaphorePermit<'_>, RpcError> {
@@ -241,7 +244,9 @@ impl Reads {
             }
         }
         let (engine, position) = match linearizable {
-            true if asks_primary => self.linearizable_on_standby(operation, consistency, deadline).await?,
+            true if asks_primary => {
+                self.linearizable_on_standby(&self.rounds, operation, consistency, deadline).await?
+            }
             true => self.linearizable(operation, consistency, deadline).await?,
             false => self.wait(operation, consistency, deadline).await?,
         };

@@ -6,29 +6,37 @@ use tokio::time::Instant;
 use understudy_api::error::RpcError;
 use understudy_types::{Position, WatchExt};
 
-use super::{Consistency, Reads};
+use super::{Consistency, Includes, Reads};
 
 /// Reads go on while the store of the primary is slowed down or finds its disk full.
 const APPLY_WAIT_MAX: Duration = Duration::from_millis(500);
 const LATEST: Consistency = Consistency::Linearizable { token: None };
 
 impl Reads {
-    /// The position of a linearizable read on this primary, after it has applied what is safe. A standby may have applied that
-    /// first and sent it to a watch, and etcd's clients expect their next read to include such an event.
-    pub(super) async fn latest_on_primary(&self, operation: &str, deadline: Instant) -> Result<Position, RpcError> {
-        let (safe, mut visible) = self.primary(operation).map(|(engine, _)| (engine.safe().get(), engine.visible()))?;
-        let wait = APPLY_WAIT_MAX.min(deadline.saturating_duration_since(Instant::now()) / 2);
-        // Acknowledged commits are visible without this wait, so the read is linearizable however the wait ends.
-        drop(tokio::time::timeout(wait, visible.wait_for(|visible| visible.lsn >= safe)).await);
+    /// The position of a linearizable read on this primary.
+    pub(super) async fn latest_on_primary(
+        &self,
+        operation: &str,
+        includes: Includes,
+        deadline: Instant,
+    ) -> Result<Position, RpcError> {
+        if includes == Includes::Events {
+            // A standby may apply what is safe before this node does.
+            let (safe, mut visible) =
+                self.primary(operation).map(|(engine, _)| (engine.safe().get(), engine.visible()))?;
+            let wait = APPLY_WAIT_MAX.min(deadline.saturating_duration_since(Instant::now()) / 2);
+            // Acknowledged commits are visible without this wait, so the read is linearizable however the wait ends.
+            drop(tokio::time::timeout(wait, visible.wait_for(|visible| visible.lsn >= safe)).await);
+        }
         Ok(self.linearizable(operation, &LATEST, deadline).await?.1)
     }
 
     /// The position is visible on this node.
     pub(crate) async fn latest_on_any_node(&self, operation: &str, deadline: Instant) -> Result<Position, RpcError> {
         if self.parts.view.with(|view| view.primary_of.is_some() || !view.can_forward()) {
-            return self.latest_on_primary(operation, deadline).await;
+            return self.latest_on_primary(operation, Includes::Events, deadline).await;
         }
         self.engine(operation)?;
-        Ok(self.linearizable_on_standby(operation, &LATEST, deadline).await?.1)
+        Ok(self.linearizable_on_standby(&self.event_rounds, operation, &LATEST, deadline).await?.1)
     }
 }

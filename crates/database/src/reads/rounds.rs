@@ -11,14 +11,24 @@ use tokio::sync::Mutex;
 use understudy_api::error::RpcError;
 use understudy_types::Position;
 
+/// What the position of a linearizable read includes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Includes {
+    /// All acknowledged commits, and what earlier linearizable reads have seen.
+    Commits,
+    /// Also what any node has sent to a watch, as etcd's clients expect. This may wait for the store of the primary.
+    Events,
+}
+
 /// The way from a standby to the primary.
 pub trait PrimaryLink: Send + Sync {
     /// Asks the primary once for its [`crate::Database::confirmed_position`].
-    fn confirmed_position(&self) -> BoxFuture<'_, Result<Position, RpcError>>;
+    fn confirmed_position(&self, includes: Includes) -> BoxFuture<'_, Result<Position, RpcError>>;
 }
 
 pub(super) struct Rounds {
     primary: Arc<dyn PrimaryLink>,
+    includes: Includes,
     /// The number of rounds that have begun.
     begun: AtomicU64,
     /// The number and the answer of the last round that has ended. The read that holds the lock runs the next one.
@@ -26,8 +36,8 @@ pub(super) struct Rounds {
 }
 
 impl Rounds {
-    pub fn new(primary: Arc<dyn PrimaryLink>) -> Self {
-        Self { primary, begun: AtomicU64::new(0), last: Mutex::new(None) }
+    pub fn new(primary: Arc<dyn PrimaryLink>, includes: Includes) -> Self {
+        Self { primary, includes, begun: AtomicU64::new(0), last: Mutex::new(None) }
     }
 
     /// If the read that runs a round is dropped, the next read begins another one.
@@ -38,7 +48,7 @@ impl Rounds {
             return answer.clone();
         }
         let number = self.begun.fetch_add(1, Ordering::SeqCst) + 1;
-        let answer = self.primary.confirmed_position().await;
+        let answer = self.primary.confirmed_position(self.includes).await;
         *last = Some((number, answer.clone()));
         answer
     }
@@ -54,22 +64,26 @@ pub mod tests {
 
     /// A primary whose answers the test gives.
     #[derive(Default)]
-    pub struct Questions(std::sync::Mutex<Vec<oneshot::Sender<Position>>>);
+    pub struct Questions(std::sync::Mutex<Vec<(Includes, oneshot::Sender<Position>)>>);
 
     impl Questions {
-        /// Answers the only open question.
         pub fn answer(&self, position: Position) {
+            self.answer_for(Includes::Commits, position);
+        }
+
+        /// Answers the only open question of this kind.
+        pub fn answer_for(&self, includes: Includes, position: Position) {
             let mut open = self.0.lock().unwrap();
-            open.retain(|question| !question.is_closed());
+            let mut open: Vec<_> = open.extract_if(.., |(kind, it)| *kind == includes && !it.is_closed()).collect();
             assert_eq!(open.len(), 1);
-            open.remove(0).send(position).unwrap();
+            open.remove(0).1.send(position).unwrap();
         }
     }
 
     impl PrimaryLink for Questions {
-        fn confirmed_position(&self) -> BoxFuture<'_, Result<Position, RpcError>> {
+        fn confirmed_position(&self, includes: Includes) -> BoxFuture<'_, Result<Position, RpcError>> {
             let (question, answer) = oneshot::channel();
-            self.0.lock().unwrap().push(question);
+            self.0.lock().unwrap().push((includes, question));
             answer.map(|answer| Ok(answer.unwrap())).boxed()
         }
     }
@@ -81,7 +95,7 @@ pub mod tests {
     #[tokio::test]
     async fn reads_that_arrive_during_a_round_share_the_next_one() {
         let primary = Arc::new(Questions::default());
-        let rounds = Rounds::new(primary.clone());
+        let rounds = Rounds::new(primary.clone(), Includes::Commits);
         let [mut first, mut second, mut third, mut fourth] = [(); 4].map(|()| rounds.position().boxed());
         assert!(poll!(&mut first).is_pending() && poll!(&mut second).is_pending() && poll!(&mut third).is_pending());
         primary.answer(at(1));
@@ -98,7 +112,7 @@ pub mod tests {
     #[tokio::test]
     async fn a_dropped_read_leaves_the_round_to_the_next_one() {
         let primary = Arc::new(Questions::default());
-        let rounds = Rounds::new(primary.clone());
+        let rounds = Rounds::new(primary.clone(), Includes::Commits);
         let [mut first, mut second] = [(); 2].map(|()| rounds.position().boxed());
         assert!(poll!(&mut first).is_pending() && poll!(&mut second).is_pending());
         drop(first);

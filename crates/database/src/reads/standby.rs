@@ -10,7 +10,7 @@ use understudy_rules::access::{Caller, Need};
 use understudy_rules::reading::{Verdict, judge};
 use understudy_types::{Position, WatchExt};
 
-use super::{Consistency, Reads};
+use super::{Consistency, Includes, Reads, Rounds};
 use crate::Database;
 use crate::access::For;
 
@@ -19,10 +19,15 @@ const CATCH_UP_MAX: Duration = Duration::from_millis(500);
 
 impl Database {
     /// The position at which this primary would answer a linearizable read now. For the standbys.
-    pub async fn confirmed_position(&self, caller: &Caller, deadline: Instant) -> Result<Position, RpcError> {
+    pub async fn confirmed_position(
+        &self,
+        caller: &Caller,
+        includes: Includes,
+        deadline: Instant,
+    ) -> Result<Position, RpcError> {
         const OPERATION: &str = "a linearizable read";
         self.guard.authorize(caller, OPERATION, Need::User, For::Primary)?;
-        self.reads.latest_on_primary(OPERATION, deadline).await
+        self.reads.latest_on_primary(OPERATION, includes, deadline).await
     }
 
     /// Counts a read that waits elsewhere, until the result is dropped.
@@ -36,13 +41,14 @@ impl Reads {
     /// that yet, and a later read there must not see less than this one (INV-LINEAR).
     pub(super) async fn linearizable_on_standby(
         &self,
+        rounds: &Rounds,
         operation: &str,
         consistency: &Consistency,
         deadline: Instant,
     ) -> Result<(Engine, Position), RpcError> {
         let waiting = self.begin_waiting(operation)?;
         let late = |_| RpcError::not_confirmed(operation, "the primary did not answer this node before the deadline");
-        let position = tokio::time::timeout_at(deadline, self.rounds.position()).await.map_err(late)??;
+        let position = tokio::time::timeout_at(deadline, rounds.position()).await.map_err(late)??;
         drop(waiting);
         let until = deadline.min(Instant::now() + CATCH_UP_MAX);
         let (engine, _) = self.wait(operation, &Consistency::At(position), until).await?;

@@ -1,5 +1,7 @@
 //! Linearizable reads on a standby.
 
+use std::task::Poll;
+
 use futures::poll;
 use understudy_rules::access::Caller;
 
@@ -43,7 +45,19 @@ async fn a_standby_answers_no_linearizable_read_without_the_setting_or_the_prima
 }
 
 #[tokio::test]
-async fn the_primary_first_applies_what_a_standby_may_have_shown() {
+async fn a_native_read_on_a_standby_does_not_queue_behind_one_that_includes_events() {
+    let (primary, standby) = (Node::primary(), forwarding_standby());
+    let (first, second) = (primary.put("k", "1").await, primary.put("k", "2").await);
+    primary.send_wal(&standby).await;
+    let mut range = std::pin::pin!(standby.reads.latest_on_any_node("a read", Instant::now() + NEVER));
+    assert!(poll!(&mut range).is_pending());
+    assert_eq!(read(&standby, LINEARIZABLE, first).await, Ok(first));
+    standby.questions.answer_for(Includes::Events, second);
+    assert_eq!(range.await, Ok(second));
+}
+
+/// A primary that has not applied all that is safe, its visible position, and that of its last commit.
+async fn stalled_primary() -> (Node, Position, Position) {
     let node = Node::primary();
     node.claim(TimelineId::FIRST).await;
     node.view.send_modify(|view| Arc::make_mut(view).primary_of = Some(TimelineId::FIRST));
@@ -51,9 +65,39 @@ async fn the_primary_first_applies_what_a_standby_may_have_shown() {
     let (old, new) = (node.make_safe().await, node.put("k", "new").await);
     // The applier takes only whole records, so it stays behind this safe LSN.
     node.engine.advance_safe(Lsn::new(new.lsn.get() - 1));
+    (node, old, new)
+}
+
+#[tokio::test]
+async fn the_position_for_a_native_read_does_not_wait_for_the_store() {
+    let (node, old, _) = stalled_primary().await;
+    let database = node.database();
+    let mut read =
+        std::pin::pin!(database.confirmed_position(&Caller::Server, Includes::Commits, Instant::now() + NEVER));
+    let early = poll!(&mut read);
+    node.make_safe().await;
+    assert_eq!(if let Poll::Ready(position) = early { position } else { read.await }, Ok(old));
+}
+
+/// INV-LINEAR
+#[tokio::test]
+async fn a_primary_that_is_replaced_while_it_waits_for_its_store_gives_no_position() {
+    let (node, ..) = stalled_primary().await;
+    let mut read = std::pin::pin!(node.reads.latest_on_any_node("a read", Instant::now() + NEVER));
+    assert!(poll!(&mut read).is_pending());
+    node.confirmer.claim(None).await;
+    node.view.send_modify(|view| Arc::make_mut(view).primary_of = None);
+    node.make_safe().await;
+    assert_eq!(reason(read.await), Reason::NoPrimary);
+}
+
+#[tokio::test]
+async fn the_primary_first_applies_what_a_standby_may_have_shown() {
+    let (node, old, new) = stalled_primary().await;
     let (database, caller, deadline) = (node.database(), Caller::Server, Instant::now() + NEVER);
     let both = async || {
-        tokio::join!(database.confirmed_position(&caller, deadline), node.reads.latest_on_any_node("a read", deadline))
+        let for_standby = database.confirmed_position(&caller, Includes::Events, deadline);
+        tokio::join!(for_standby, node.reads.latest_on_any_node("a read", deadline))
     };
     assert_eq!(both().await, (Ok(old), Ok(old)), "a stalled applier does not stop reads");
     let mut reads = std::pin::pin!(both());

@@ -18,6 +18,7 @@ use understudy_api::internal::forwarded::Token;
 use understudy_api::internal::{self, ConfirmPositionRequest, ConfirmPositionResponse, Forwarded};
 use understudy_api::pipeline::PIPELINE_PATH;
 use understudy_database::Database;
+use understudy_database::reads::Includes;
 use understudy_member::view::NodeView;
 use understudy_net::speaker::Speaker;
 use understudy_rules::access::{Caller, Credentials, Login, Name, TokenProblem};
@@ -152,7 +153,9 @@ impl internal::forwarding_server::Forwarding for PositionService {
         request: Request<ConfirmPositionRequest>,
     ) -> Result<Response<ConfirmPositionResponse>, Status> {
         check_forwarder(&self.0.view(), &request, request.get_ref().forwarder)?;
-        let position = self.0.confirmed_position(&caller(&request)?, deadline(&request, READ_DEADLINE)).await?;
+        let includes = if request.get_ref().includes_events { Includes::Events } else { Includes::Commits };
+        let position =
+            self.0.confirmed_position(&caller(&request)?, includes, deadline(&request, READ_DEADLINE)).await?;
         Ok(Response::new(ConfirmPositionResponse { timeline: position.timeline.get(), lsn: position.lsn.get() }))
     }
 }

@@ -13,7 +13,7 @@ use tonic::{Code, Status};
 use understudy_api::error::{Reason, RpcError, UnknownWhy};
 use understudy_api::internal::forwarding_client::ForwardingClient;
 use understudy_api::internal::{self, ConfirmPositionRequest};
-use understudy_database::reads::PrimaryLink;
+use understudy_database::reads::{Includes, PrimaryLink};
 use understudy_member::view::NodeView;
 use understudy_net::dial::describe;
 use understudy_net::{Dialer, Tuning};
@@ -176,12 +176,13 @@ pub struct Positions {
 }
 
 impl PrimaryLink for Positions {
-    fn confirmed_position(&self) -> BoxFuture<'_, Result<Position, RpcError>> {
-        async {
+    fn confirmed_position(&self, includes: Includes) -> BoxFuture<'_, Result<Position, RpcError>> {
+        async move {
             let Route::Primary(link) = self.route.get() else { return Err(no_answer()) };
             self.instruments.forwarded.with(["position"]).increment();
             let mut client = ForwardingClient::new(link.channel(Kind::Read));
-            let answer = client.confirm_position(ConfirmPositionRequest { forwarder: Some(link.forwarder) });
+            let (forwarder, includes_events) = (Some(link.forwarder), includes == Includes::Events);
+            let answer = client.confirm_position(ConfirmPositionRequest { forwarder, includes_events });
             match link
                 .exchange(&self.route, Instant::now() + READ_DEADLINE, answer)
                 .await
