@@ -125,7 +125,7 @@ async fn the_archive_has_no_hole_after_failovers_under_load() -> Result<()> {
     let archive = Archive::begin(&scenario.cluster).await?;
     for round in ["one", "two"] {
         fill(&scenario.cluster, round, 10).await?;
-        let primary = scenario.primary().await?;
+        let primary = scenario.cluster.wait_settled().await?;
         let timeline = scenario.workload.progress().timeline();
         scenario.cluster.kill9(&primary)?;
         scenario.workload.wait_timeline_after(timeline, WAIT_MAX).await?;

@@ -152,8 +152,13 @@ async fn loses_some(compose: &Compose, members: usize, others: usize) -> Result<
         let status = view.primary().filter(|status| status.members.len() == members)?;
         status.members.iter().all(|member| member.voter && !member.joining).then(|| status.clone())
     };
-    let status = cluster.wait_for("all members to vote", WAIT_MAX, all_vote).await.with_context(|| compose.logs())?;
-    let endpoints = cluster.endpoints().join(",");
+    cluster.wait_for("all members to vote", WAIT_MAX, all_vote).await.with_context(|| compose.logs())?;
+    let (endpoints, acks) = (cluster.endpoints().join(","), u32::try_from(others + 1)?);
+    if others > 0 {
+        understudy(&endpoints, &["config", "set", &format!("synchronous_standby_names=ANY {acks} (*)")])?;
+    }
+    let has_acks = |view: &View| all_vote(view).filter(|it| it.sync.as_ref().is_some_and(|sync| sync.acks == acks));
+    let status = cluster.wait_for("the sync list", WAIT_MAX, has_acks).await.with_context(|| compose.logs())?;
     understudy(&endpoints, &["put", "greeting", "hello", "--timeout", "60s"])?;
     let standbys = status.members.iter().map(|member| &member.name).filter(|name| **name != status.primary);
     for name in std::iter::once(&status.primary).chain(standbys.take(others)) {

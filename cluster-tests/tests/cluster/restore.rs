@@ -103,7 +103,7 @@ impl Lost {
                 understudy(&scenario.cluster, &["restore-point", RESTORE_POINT])?;
                 understudy(&scenario.cluster, &["backup", "create"])?;
             }
-            let (primary, timeline) = (scenario.primary().await?, scenario.workload.progress().timeline());
+            let (primary, timeline) = (scenario.cluster.wait_settled().await?, scenario.workload.progress().timeline());
             scenario.cluster.kill9(&primary)?;
             scenario.workload.wait_timeline_after(timeline, WAIT_MAX).await?;
             scenario.cluster.start_node(&primary)?;
