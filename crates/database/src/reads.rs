@@ -123,7 +123,7 @@ pub struct Reads {
     parts: ReadParts,
     waiting: Semaphore,
     rounds: Rounds,
-    /// Apart from the other rounds, which must not wait for the store of the primary.
+    /// Separate from the other rounds, which must not wait for the store of the primary.
     event_rounds: Rounds,
 }
 

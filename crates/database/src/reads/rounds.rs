@@ -1,6 +1,6 @@
 //! Lets the linearizable reads of a standby share their questions to the primary.
 //!
-//! One round runs at a time. A read takes the answer of the first round that began after the read arrived: an earlier
+//! One round of each kind runs at a time. A read takes the answer of the first round that began after the read arrived: an earlier
 //! round could miss a commit that was acknowledged in between (INV-LINEAR).
 
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use understudy_types::Position;
 pub enum Includes {
     /// All acknowledged commits, and what earlier linearizable reads have seen.
     Commits,
-    /// Also what any node has sent to a watch, as etcd's clients expect. This may wait for the store of the primary.
+    /// Also what any node has sent to a watch, as etcd's clients expect. The primary waits a limited time to apply that.
     Events,
 }
 
