@@ -469,9 +469,10 @@ fn the_first_election_waits_for_a_member_that_still_creates_its_data() {
     new.state = ClusterState { election: new.state.election.take(), ..new_cluster(3) };
     new.state.election.as_mut().unwrap().timeline = TimelineId::FIRST;
     let new = new.member(3, |n3| n3.witness = true).sealed_on(1, 0, 100).sealed_on(3, 0, 100);
-    let acks = |scenario: &Scenario, since_ms| match election(scenario, since_ms).plan().command? {
-        Command::Promote { sync, .. } => Some(sync.acks),
-        other => panic!("planned {other:?}"),
+    let acks = |scenario: &Scenario, since_ms| match election(scenario, since_ms).plan().command {
+        Some(Command::Promote { sync, .. }) => Some(sync.acks),
+        Some(other) => panic!("planned {other:?}"),
+        None => None,
     };
     assert_eq!([0, FIRST_GRACE_MS - 1, FIRST_GRACE_MS].map(|ms| acks(&new, ms)), [None, None, Some(0)]);
     let all = new.sealed_on(2, 0, 100);
