@@ -1,6 +1,11 @@
 //! An operator who changes the cluster while there are faults.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::Instant;
+use understudy_types::WatchExt;
 
 use super::Plan;
 use super::fault::Random;
@@ -39,8 +44,23 @@ const ACTIONS: [Action; 8] = {
     [Set, Set, Set, SwitchOver, SwitchOver, Schedule, FailOver, Restart]
 };
 
+/// When each server last accepted an order to restart.
+#[derive(Clone, Default)]
+pub struct Restarts(watch::Sender<BTreeMap<String, Instant>>);
+
+impl Restarts {
+    fn record(&self, name: &str, at: Instant) {
+        self.0.send_modify(|all| all.extend([(name.to_owned(), at)]));
+    }
+
+    /// The servers that may still be down at `now`, if a restart takes at most `limit`.
+    pub fn unfinished(&self, limit: Duration, now: Instant) -> Vec<String> {
+        self.0.get().into_iter().filter(|(_, at)| now < *at + limit).map(|(name, _)| name).collect()
+    }
+}
+
 /// Changes a setting, moves the primary or restarts a server from time to time, through any of the initial members. Never ends.
-pub fn operate(cluster: &Cluster, plan: &Plan) -> impl Future<Output = ()> + use<> {
+pub fn operate(cluster: &Cluster, plan: &Plan, restarts: Restarts) -> impl Future<Output = ()> + use<> {
     let clients: Vec<NodeClient> = cluster.expected().iter().map(|name| cluster.client(name, TIMEOUT)).collect();
     // Commits cannot wait for a witness or a delayed standby.
     let lacks_spare = cluster.with_data().len() < clients.len() || (plan.is_delayed && clients.len() == 3);
@@ -57,7 +77,10 @@ pub fn operate(cluster: &Cluster, plan: &Plan) -> impl Future<Output = ()> + use
                 Action::SwitchOver => client.switchover(to).await.map(|done| format!("{done:?}")),
                 Action::Schedule => client.schedule_switchover(to, time() + AHEAD).await.map(|done| done.scheduled),
                 Action::FailOver => client.failover(to).await.map(|done| format!("{done:?}")),
-                Action::Restart => client.restart().await.map(|done| format!("{done:?}")),
+                Action::Restart => client.restart().await.map(|done| {
+                    restarts.record(&done.name, Instant::now());
+                    format!("{done:?}")
+                }),
             };
             tracing::info!(?action, to, outcome = ?outcome.map_err(|error| error.message().to_owned()), "an operator acted");
         }
@@ -77,4 +100,19 @@ async fn set(
         (_, value) => value,
     };
     client.set_settings(&[(name, value)]).await.map(|_| format!("{name} = {value}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_restarted_server_may_be_down_only_for_a_limited_time() {
+        let (restarts, began) = (Restarts::default(), Instant::now());
+        let at = |seconds| began + Duration::from_secs(seconds);
+        restarts.record("n2", at(0));
+        restarts.record("n1", at(5));
+        let down = [9, 10, 15].map(|seconds| restarts.unfinished(Duration::from_secs(10), at(seconds)).join(" "));
+        assert_eq!(down, ["n1 n2", "n1", ""]);
+    }
 }

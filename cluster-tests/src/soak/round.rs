@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use super::alive::{Broken, must_accept_writes};
 use super::disks::Disks;
 use super::fault::{Fault, Kind, Random, Target};
-use super::operator::operate;
+use super::operator::{Restarts, operate};
 use super::{Plan, Report};
 use crate::cluster::WAIT_MAX;
 use crate::history::Nanos;
@@ -62,6 +62,7 @@ pub struct Round<'a> {
     leaving: Option<String>,
     /// Automatic failover is off.
     is_paused: bool,
+    restarts: Restarts,
 }
 
 impl<'a> Round<'a> {
@@ -85,6 +86,7 @@ impl<'a> Round<'a> {
             newcomer: None,
             leaving: None,
             is_paused: false,
+            restarts: Restarts::default(),
         }
     }
 
@@ -93,7 +95,7 @@ impl<'a> Round<'a> {
         let first = self.scenario.workload.progress().timeline();
         // With every third seed, no operator acts meanwhile.
         let is_idle = self.plan.seed.is_multiple_of(3);
-        let operating = operate(&self.scenario.cluster, self.plan);
+        let operating = operate(&self.scenario.cluster, self.plan, self.restarts.clone());
         let outcome = tokio::select! {
             outcome = self.inject_faults(end) => outcome,
             () = operating, if !is_idle => Ok(()),
@@ -196,7 +198,7 @@ impl<'a> Round<'a> {
             .begin(&mut self.scenario.cluster, self.disks)
             .with_context(|| format!("cannot start the fault: {}", fault.text))?;
         *self.report.faults.entry(fault.kind).or_default() += 1;
-        if fault.kind == Kind::FullDisk && !self.scenario.cluster.is_simulated() {
+        if fault.kind == Kind::FullDisk {
             self.scenario.workload.recorder.with(|history| history.applications.may_lose_slots = true);
         }
         if fault.kind.needs_disk() {
@@ -314,6 +316,7 @@ impl<'a> Round<'a> {
 
     async fn must_accept_writes(&self) -> bool {
         let mut broken = Broken { nodes: self.newcomer.iter().cloned().collect(), ..Broken::default() };
+        broken.nodes.extend(self.restarts.unfinished(self.plan.bound, Instant::now()));
         for active in &self.active {
             active.fault.add_to(&mut broken);
         }
