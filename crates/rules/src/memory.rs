@@ -54,8 +54,10 @@ impl MemoryPlan {
         let share = |divisor: usize, min: usize, max: usize| (memory / divisor).clamp(min, max);
         // The full numbers of requests from 2 GiB on.
         let requests = |max: usize| max * share(MIB, 512, 2_048) / 2_048;
+        // Most other shares stop growing at 4 GiB, so the cache can have more of a large memory.
+        let spare = memory.saturating_sub(2_560 * MIB);
         Self {
-            block_cache_bytes: (memory - 256 * MIB) / 3,
+            block_cache_bytes: ((memory - 256 * MIB) / 3).max(spare.min(memory / 5 * 3)),
             // A larger memtable than 64 MiB would need more free space before the store recovers from a full disk.
             write_buffer_bytes: share(8, 0, 256 * MIB),
             wal_ring_bytes: share(64, 0, 16 * MIB),
@@ -93,13 +95,15 @@ mod tests {
 
     #[test]
     fn every_plan_leaves_room_and_lets_the_largest_request_through() {
-        for memory in [MEMORY_BYTES_MIN, GIB / 2, GIB, 2 * GIB, 7 * GIB, 1_024 * GIB] {
+        for memory in [MEMORY_BYTES_MIN, GIB / 2, GIB, 2 * GIB, 4 * GIB, 25 * GIB / 4, 8 * GIB, 1_024 * GIB] {
             let plan = MemoryPlan::new(memory);
             let store = plan.block_cache_bytes + plan.write_buffer_bytes + plan.wal_ring_bytes;
             let requests = (plan.commit_requests + plan.other_requests) * (16 << 10)
                 + (plan.small_commit_bytes + plan.small_other_bytes + plan.large_request_bytes);
             let reads = plan.answer_bytes + plan.scan_bytes + plan.store_reads * 2 * limits::VALUE_BYTES_MAX;
-            assert!((store + requests + reads) as u64 + plan.queue_bytes <= memory / 5 * 4, "{memory}: {plan:?}");
+            // What is not planned hardly grows with the memory.
+            let room = (memory / 5).min(640 << 20).max(memory / 10);
+            assert!((store + requests + reads) as u64 + plan.queue_bytes + room <= memory, "{memory}: {plan:?}");
 
             let largest_commit = limits::COMMIT_BYTES_MAX + 64 * (limits::COMMIT_OPERATIONS_MAX + 1);
             assert!(plan.queue_bytes >= largest_commit as u64, "one commit does not fill the queue: {plan:?}");

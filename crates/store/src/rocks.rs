@@ -16,6 +16,7 @@
 
 mod admission;
 mod batch;
+mod blocks;
 mod bloom;
 mod checkpoint;
 mod collect;
@@ -33,12 +34,15 @@ mod requests;
 mod rests;
 mod rounds;
 mod samples;
+mod scrub;
 mod snapshot;
 mod survey;
 mod sweeper;
+mod warmer;
 mod writable;
 
 pub use checkpoint::checkpoint_files;
+pub use options::RocksConfig;
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -50,6 +54,7 @@ use understudy_types::{Lsn, Position, RequestId, SystemId};
 use understudy_wal::{DecodedRecord, GcHorizon, Record};
 
 use self::batch::Entries;
+use self::blocks::Blocks;
 use self::collect::Collection;
 use self::encoding::{
     FORMAT_PLAIN, FORMAT_WITH_METADATA, TAG_DELETION, decode_horizon, decode_position, encode_format, encode_horizon,
@@ -68,25 +73,6 @@ const META_APPLIED: &[u8] = b"applied";
 const META_LAST_TIME: &[u8] = b"last time";
 const META_HORIZON: &[u8] = b"horizon";
 const META_FORMAT: &[u8] = b"format";
-
-#[derive(Debug, Clone)]
-pub struct RocksConfig {
-    /// Created if it does not exist.
-    pub dir: PathBuf,
-    /// A store of another cluster is rejected.
-    pub system_id: SystemId,
-    /// For data, index and filter blocks, the filters of the keys and the request ids, and the newest versions.
-    pub block_cache_bytes: usize,
-    /// For memtables.
-    pub write_buffer_bytes: usize,
-}
-
-impl RocksConfig {
-    /// The default memory: 128 MiB of block cache and 128 MiB of memtables.
-    pub fn new(dir: impl Into<PathBuf>, system_id: SystemId) -> Self {
-        Self { dir: dir.into(), system_id, block_cache_bytes: 128 << 20, write_buffer_bytes: 128 << 20 }
-    }
-}
 
 pub struct RocksStore {
     /// Always set after [`Self::open`].
@@ -124,14 +110,12 @@ impl RocksStore {
 
     /// Opens the store, or creates it if it does not exist.
     pub fn open(config: &RocksConfig) -> Result<Self, StoreError> {
-        let dir = config.dir.clone();
-        let collection = Arc::new(Collection::default());
-        let families = options::column_families(config, &collection);
+        let (dir, blocks, collection) = (config.dir.clone(), Blocks::new(config), Arc::new(Collection::default()));
+        let families = options::column_families(config, &blocks, &collection);
         let db = DB::open_cf_descriptors(&options::database(config), &dir, families)
             .map_err(|source| StoreError::Rocks { path: dir.clone(), action: "open it", source })?;
         let db = Arc::new(db);
-        let (lookups, applied) =
-            (Arc::new(Lookups::new(&db, options::blocks_bytes(config))), Mutex::new(Position::default()));
+        let (lookups, applied) = (Arc::new(Lookups::new(&db)), Mutex::new(Position::default()));
         let (system_id, (has_metadata, pace, last_time_us, held)) = (config.system_id, Default::default());
         let mut store = Self {
             _sweeper: None,
@@ -157,7 +141,7 @@ impl RocksStore {
         store.collection.start_filters(config, applied.lsn);
         let unmerged = pace::unmerged_files(&store.db).map_err(store.failed("count the unmerged files"))?;
         store.collection.unmerged_files.store(unmerged, Ordering::Relaxed);
-        let sweeper = Sweeper::start(&store.db, &store.collection, &store.lookups, applied.lsn)
+        let sweeper = Sweeper::start(&store.db, &store.collection, &store.lookups, blocks, applied.lsn)
             .map_err(|source| StoreError::Thread { path: store.dir.clone(), source })?;
         store._sweeper = Some(sweeper);
         Ok(store)

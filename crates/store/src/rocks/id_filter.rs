@@ -79,7 +79,7 @@ impl IdFilters {
         self.filters.push_back(Filter { ids: Bloom::new(bytes), last: Lsn::INVALID });
     }
 
-    fn bytes(&self) -> usize {
+    pub(super) fn bytes(&self) -> usize {
         self.filters.iter().map(|filter| filter.ids.bytes()).sum()
     }
 }

@@ -51,13 +51,17 @@ impl KeyFilters {
         self.state != State::Complete || self.has(key)
     }
 
+    pub(super) fn bytes(&self) -> usize {
+        self.filters.iter().map(Bloom::bytes).sum()
+    }
+
     pub(super) fn insert(&mut self, key: Bits) {
         // Further versions of a key take no room.
         if self.is_off() || self.has(key) {
             return;
         }
         if self.filters.last().is_none_or(Bloom::is_full) {
-            let used = self.filters.iter().map(Bloom::bytes).sum();
+            let used = self.bytes();
             if used >= self.bytes_max {
                 return self.give_up();
             }

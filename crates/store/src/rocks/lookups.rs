@@ -61,9 +61,9 @@ impl Unused {
 }
 
 impl Lookups {
-    pub(super) fn new(db: &Arc<DB>, cache_bytes: usize) -> Self {
+    pub(super) fn new(db: &Arc<DB>) -> Self {
         let unused = Mutex::new(Unused::none(Instant::now()));
-        Self { db: Arc::clone(db), unused, hits: Hits::default(), admission: Admission::new(cache_bytes) }
+        Self { db: Arc::clone(db), unused, hits: Hits::default(), admission: Admission::default() }
     }
 
     /// An iterator over the versions that sees everything that was written until now.
@@ -146,12 +146,13 @@ mod tests {
     use rocksdb::{FlushOptions, WriteBatch};
     use understudy_types::{Lsn, SystemId};
 
+    use super::super::blocks::Blocks;
     use super::*;
     use crate::{RocksConfig, key};
 
     fn open(dir: &tempfile::TempDir) -> Arc<DB> {
         let config = RocksConfig::new(dir.path(), SystemId::new(7));
-        let families = options::column_families(&config, &Arc::default());
+        let families = options::column_families(&config, &Blocks::new(&config), &Arc::default());
         Arc::new(DB::open_cf_descriptors(&options::database(&config), dir.path(), families).unwrap())
     }
 
@@ -177,7 +178,7 @@ mod tests {
     fn a_reused_iterator_sees_later_writes_and_files() {
         let dir = tempfile::tempdir().unwrap();
         let db = open(&dir);
-        let lookups = Lookups::new(&db, usize::MAX);
+        let lookups = Lookups::new(&db);
         for lsn in 1..=6 {
             write(&db, lsn);
             if lsn % 3 == 0 {
@@ -194,15 +195,15 @@ mod tests {
     fn a_store_that_outgrows_the_cache_keeps_only_some_blocks() {
         const KEYS: u8 = 200;
         let encoded = |key| key::encode(&[key], Lsn::new(1));
-        let cached_after = |cache_bytes, reads| {
+        let cached_after = |is_outgrown, reads| {
             let dir = tempfile::tempdir().unwrap();
             let (db, mut batch) = (open(&dir), WriteBatch::default());
             // Each value fills a block.
             (0..KEYS).for_each(|key| batch.put_cf(&db.cf_handle(options::DATA).unwrap(), encoded(key), [0; 5_000]));
             db.write_without_wal(batch).unwrap();
             flush(&db);
-            let lookups = Lookups::new(&db, cache_bytes);
-            lookups.admission.measure(&db).unwrap();
+            let lookups = Lookups::new(&db);
+            lookups.admission.set_outgrown(is_outgrown);
             let finds = |reach, key| {
                 lookups.release(Instant::now());
                 lookups.take(reach).seek(&encoded(key), |iterator| iterator.valid())
@@ -210,9 +211,9 @@ mod tests {
             assert!((0..reads).flat_map(|_| 0..KEYS).all(|key| finds(Reach::Disk, key)));
             (0..KEYS).filter(|key| finds(Reach::Cache, *key)).count()
         };
-        assert_eq!(cached_after(1 << 20, 1), 200);
-        assert!((10..50).contains(&cached_after(1 << 10, 1)));
-        assert_eq!(cached_after(1 << 10, 100), 200);
+        assert_eq!(cached_after(false, 1), 200);
+        assert!((10..50).contains(&cached_after(true, 1)));
+        assert_eq!(cached_after(true, 100), 200);
     }
 
     #[test]
@@ -221,8 +222,8 @@ mod tests {
         let db = open(&dir);
         write(&db, 1);
         flush(&db);
-        let lookups = Lookups::new(&db, 0);
-        lookups.admission.measure(&db).unwrap();
+        let lookups = Lookups::new(&db);
+        lookups.admission.set_outgrown(true);
         let mut lookup = lookups.take(Reach::DiskInPassing);
         for (seeks, cached) in [(SEEKS_IN_PASSING_MAX, None), (2_000, Some(version(1)))] {
             assert!((0..seeks).all(|_| lookup.seek(&version(1), |iterator| iterator.valid())));
@@ -235,7 +236,7 @@ mod tests {
     fn unused_iterators_are_dropped_after_a_while() {
         let dir = tempfile::tempdir().unwrap();
         let db = open(&dir);
-        let (lookups, began) = (Lookups::new(&db, usize::MAX), Instant::now());
+        let (lookups, began) = (Lookups::new(&db), Instant::now());
         lookups.release(began);
         drop([Reach::Disk, Reach::Disk, Reach::Cache].map(|reach| lookups.take(reach)));
         let iterators = || Arc::strong_count(&db) - 2;

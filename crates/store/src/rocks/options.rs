@@ -3,9 +3,9 @@
 //! | resource | limit |
 //! |---|---|
 //! | memtables of all column families | `write_buffer_bytes`; the largest are flushed when it is reached |
-//! | data, index and filter blocks | what the next three leave of `block_cache_bytes` |
-//! | [filters of the request ids](super::id_filter) | a quarter |
-//! | [filters of the keys](super::key_filter) | an eighth |
+//! | [data, index and filter blocks](super::blocks) | what the next three leave of `block_cache_bytes` |
+//! | [filters of the request ids](super::id_filter) | at most a quarter |
+//! | [filters of the keys](super::key_filter) | at most an eighth |
 //! | [newest versions](super::newest) | a sixteenth, at most 256 MiB |
 //! | open table files | 1,000 |
 //! | RocksDB's own LOG | 4 files of 8 MiB |
@@ -23,15 +23,17 @@
 //!
 //! None of this changes the format: RocksDB reads the files with any of these options.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, BlockBasedTablePinningTier, Cache, ColumnFamilyDescriptor,
-    DBCompactionStyle, DBCompressionType, LogLevel, LruCacheOptions, Options, ReadOptions, ReadTier, SliceTransform,
+    DBCompactionStyle, DBCompressionType, LogLevel, Options, ReadOptions, ReadTier, SliceTransform,
     UniversalCompactOptions, UniversalCompactionStopStyle,
 };
+use understudy_types::SystemId;
 
-use super::RocksConfig;
+use super::blocks::Blocks;
 use super::collect::{Collection, RequestFilters, VersionFilters};
 use crate::key::VERSION_BYTES;
 
@@ -43,6 +45,7 @@ pub(super) const REQUESTS: &str = "requests";
 pub(super) const META: &str = "meta";
 
 const OPEN_FILES_MAX: i32 = 1_000;
+const SECOND_READER_FILES_MAX: i32 = 64;
 const LOG_FILE_BYTES_MAX: usize = 8 << 20;
 const LOG_FILES_MAX: usize = 4;
 const MANIFEST_BYTES_MAX: usize = 16 << 20;
@@ -58,9 +61,6 @@ const BLOCK_BYTES: usize = 4 << 10;
 const VERSION_PARTITION_BYTES: usize = 32 << 10;
 /// One lookup in 250 reads a block of a file that does not have the key.
 const BLOOM_BITS_PER_KEY: f64 = 12.0;
-/// A block that is larger than its shard is never cached. A block with the largest value has 4 MiB.
-const CACHE_SHARD_BYTES_MIN: usize = 16 << 20;
-const CACHE_SHARD_BITS_MAX: u32 = 6;
 /// A fiftieth of this cache is allocated at the start.
 const NEWEST_BYTES_MAX: usize = 256 << 20;
 /// Flushed files that are merged at once. Each merge rewrites the next level, so fewer merges cost less.
@@ -71,6 +71,25 @@ const REQUEST_RUNS_MAX: i32 = 10;
 const UNMERGED_FILES_MAX: (i32, i32) = (32, 48);
 /// Memtables per column family: one that is written to, and the others while they are flushed.
 const WRITE_BUFFERS_MAX: usize = 4;
+
+#[derive(Debug, Clone)]
+pub struct RocksConfig {
+    /// Created if it does not exist.
+    pub dir: PathBuf,
+    /// A store of another cluster is rejected.
+    pub system_id: SystemId,
+    /// For data, index and filter blocks, the filters of the keys and the request ids, and the newest versions.
+    pub block_cache_bytes: usize,
+    /// For memtables.
+    pub write_buffer_bytes: usize,
+}
+
+impl RocksConfig {
+    /// The default memory: 128 MiB of block cache and 128 MiB of memtables.
+    pub fn new(dir: impl Into<PathBuf>, system_id: SystemId) -> Self {
+        Self { dir: dir.into(), system_id, block_cache_bytes: 128 << 20, write_buffer_bytes: 128 << 20 }
+    }
+}
 
 pub(super) fn database(config: &RocksConfig) -> Options {
     let mut options = Options::default();
@@ -90,10 +109,13 @@ pub(super) fn database(config: &RocksConfig) -> Options {
     options
 }
 
-pub(super) fn column_families(config: &RocksConfig, collection: &Arc<Collection>) -> Vec<ColumnFamilyDescriptor> {
-    let cache = block_cache(blocks_bytes(config));
-    let family = |name| family_options(config, &cache, name);
-    let (mut data, mut requests) = (family(DATA), family(REQUESTS));
+pub(super) fn column_families(
+    config: &RocksConfig,
+    blocks: &Blocks,
+    collection: &Arc<Collection>,
+) -> Vec<ColumnFamilyDescriptor> {
+    let family = |name| family_options(config, &blocks.cache, name);
+    let (mut data, mut requests) = (blocks.configure(family(DATA)), family(REQUESTS));
     use_tiers(&mut requests);
     requests.set_compression_type(DBCompressionType::None);
     data.set_compaction_filter_factory(VersionFilters(Arc::clone(collection)));
@@ -105,8 +127,18 @@ pub(super) fn column_families(config: &RocksConfig, collection: &Arc<Collection>
     ]
 }
 
-pub(super) fn blocks_bytes(config: &RocksConfig) -> usize {
-    config.block_cache_bytes - id_filter_bytes(config) - key_filter_bytes(config) - newest_bytes(config)
+/// For reading the files of an open store, with a small cache of their own.
+pub(super) fn second_reader() -> Options {
+    let mut options = Options::default();
+    options.set_max_open_files(SECOND_READER_FILES_MAX);
+    options.set_max_file_opening_threads(1);
+    options.set_skip_stats_update_on_db_open(true);
+    options
+}
+
+/// The flushed files that one compaction merges.
+pub(super) fn merge_bytes(config: &RocksConfig) -> usize {
+    config.write_buffer_bytes / WRITE_BUFFERS_MAX * FILES_PER_MERGE
 }
 
 pub(super) fn id_filter_bytes(config: &RocksConfig) -> usize {
@@ -119,14 +151,6 @@ pub(super) fn key_filter_bytes(config: &RocksConfig) -> usize {
 
 pub(super) fn newest_bytes(config: &RocksConfig) -> usize {
     (config.block_cache_bytes / 16).min(NEWEST_BYTES_MAX)
-}
-
-fn block_cache(bytes: usize) -> Cache {
-    let shard_bits = (bytes / CACHE_SHARD_BYTES_MIN).max(1).ilog2().min(CACHE_SHARD_BITS_MAX);
-    let mut options = LruCacheOptions::default();
-    options.set_capacity(bytes);
-    options.set_num_shard_bits(shard_bits.cast_signed());
-    Cache::new_lru_cache_opts(&options)
 }
 
 /// Merges only runs whose sizes are within a factor of two.
@@ -155,7 +179,7 @@ fn family_options(config: &RocksConfig, cache: &Cache, name: &str) -> Options {
     let mut options = Options::default();
     let memtable_bytes = config.write_buffer_bytes / WRITE_BUFFERS_MAX;
     options.set_write_buffer_size(memtable_bytes);
-    options.set_max_bytes_for_level_base((memtable_bytes * FILES_PER_MERGE) as u64);
+    options.set_max_bytes_for_level_base(merge_bytes(config) as u64);
     options.set_level_zero_file_num_compaction_trigger(i32::try_from(FILES_PER_MERGE).expect("a small constant"));
     options.set_level_zero_slowdown_writes_trigger(UNMERGED_FILES_MAX.0);
     options.set_level_zero_stop_writes_trigger(UNMERGED_FILES_MAX.1);
@@ -267,7 +291,8 @@ mod tests {
             let dir = tempfile::tempdir().unwrap();
             let config = RocksConfig { block_cache_bytes: 32 << 10, ..RocksConfig::new(dir.path(), SystemId::new(7)) };
             let old = || [DATA, REQUESTS, META].map(|name| ColumnFamilyDescriptor::new(name, unpartitioned())).into();
-            let families = if is_old { old() } else { column_families(&config, &Arc::default()) };
+            let families =
+                if is_old { old() } else { column_families(&config, &Blocks::new(&config), &Arc::default()) };
             let db = DB::open_cf_descriptors(&database(&config), dir.path(), families).unwrap();
             let (mut batch, family) = (WriteBatch::default(), db.cf_handle(REQUESTS).unwrap());
             (0..IDS).for_each(|number| batch.put_cf(&family, key::encode_request(&id(number), Lsn::new(9)), [1; 20]));

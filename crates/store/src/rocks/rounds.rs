@@ -15,6 +15,7 @@ use understudy_wal::GcHorizon;
 
 use super::collect::Collection;
 use super::parts::{Part, parts};
+use super::scrub::scrub;
 use super::{key_filter, options};
 use crate::key;
 
@@ -22,9 +23,9 @@ const ROUND_INTERVAL: Duration = Duration::from_secs(24 * 3_600);
 /// Filters that barely hold the stored keys run out of memory again soon after each round.
 const EARLY_ROUND_INTERVAL: Duration = Duration::from_secs(3_600);
 /// Leaves the disk to the recovery and the first reads.
-const FIRST_ROUND_AFTER: Duration = Duration::from_secs(60);
+pub(super) const FIRST_ROUND_AFTER: Duration = Duration::from_secs(60);
 /// After reading a part, the round pauses for this many times as long.
-const PAUSE_FACTOR: u32 = 9;
+pub(super) const PAUSE_FACTOR: u32 = 9;
 
 /// The state of the present round.
 #[derive(Debug)]
@@ -70,7 +71,11 @@ impl Rounds {
         }
         let Some(part) = self.parts.pop_if(|_| now >= self.resume_at) else { return Ok(()) };
         let began = Instant::now();
-        let examined = self.examine(&part, db, collection);
+        let mut examined = self.examine(&part, db, collection);
+        // In the first round after a start, what is cached was just read or written.
+        if part.family == options::DATA && !self.unsampled_until.is_valid() {
+            examined = examined.and_then(|is_worth| scrub(db, collection, &part).map(|()| is_worth));
+        }
         self.resume_at = now + began.elapsed() * (PAUSE_FACTOR + 1);
         if self.parts.is_empty() {
             (self.unsampled_until, self.early_round_at) = (Lsn::INVALID, now + EARLY_ROUND_INTERVAL);

@@ -3,7 +3,8 @@
 //! RocksDB merges new writes with older files, and thereby drops what the horizon has released (see
 //! [`super::collect`]). It may never touch a key range again, though. The sweeper therefore rewrites the
 //! [parts](super::parts) that contain garbage. It finds them within a minute from [samples](super::samples) of the
-//! writes (see [`super::survey`]), and the rest in daily [rounds](super::rounds).
+//! writes (see [`super::survey`]), and the rest in daily [rounds](super::rounds). In between, it
+//! looks after the [block cache](super::warmer).
 //!
 //! It never changes an answer: it removes only versions at or below the durable horizon, and a deletion only after the
 //! versions that it hides. It does not change the applied position.
@@ -18,12 +19,14 @@ use std::time::{Duration, Instant};
 use rocksdb::{DB, ErrorKind};
 use understudy_types::{Lsn, RequestId};
 
+use super::blocks::Blocks;
 use super::collect::Collection;
 use super::lookups::Lookups;
 use super::options;
 use super::parts::Part;
 use super::rounds::Rounds;
 use super::survey::Survey;
+use super::warmer::Warmer;
 use crate::api::is_no_space;
 use crate::key;
 
@@ -44,10 +47,11 @@ impl Sweeper {
         db: &Arc<DB>,
         collection: &Arc<Collection>,
         lookups: &Arc<Lookups>,
+        blocks: Blocks,
         applied: Lsn,
     ) -> std::io::Result<Self> {
         let (own_db, own, lookups) = (Arc::clone(db), Arc::clone(collection), Arc::clone(lookups));
-        let work = move || run(&own_db, &own, &lookups, applied);
+        let work = move || run(&own_db, &own, &lookups, blocks, applied);
         let thread = std::thread::Builder::new().name("store-sweeper".to_owned()).spawn(work)?;
         Ok(Self { collection: Arc::clone(collection), db: Arc::clone(db), thread: Some(thread) })
     }
@@ -64,14 +68,19 @@ impl Drop for Sweeper {
     }
 }
 
-fn run(db: &DB, collection: &Collection, lookups: &Lookups, applied: Lsn) {
+fn run(db: &DB, collection: &Collection, lookups: &Lookups, mut blocks: Blocks, applied: Lsn) {
     let (mut survey, mut rounds) = (Survey::new(Instant::now()), Rounds::new(applied, Instant::now()));
+    let mut warmer = Warmer::new(Instant::now());
     if applied.is_valid() {
         report(collection, read_request_ids(db, collection));
     }
     while collection.failure().is_none() && collection.sleep(TICK) {
         lookups.release_if_due(Instant::now());
-        report(collection, lookups.admission.measure(db));
+        let warmed = blocks.adapt(db, collection).and_then(|fill| {
+            lookups.admission.set_outgrown(fill.is_outgrown());
+            warmer.step(db, collection, fill, Instant::now())
+        });
+        report(collection, warmed);
         report(collection, survey.step(db, collection));
         report(collection, rounds.step(db, collection, Instant::now()));
     }
@@ -99,7 +108,10 @@ fn report(collection: &Collection, outcome: Result<(), rocksdb::Error>) {
     if error.kind() == ErrorKind::Corruption {
         collection.fail(error);
     } else if !is_no_space(&error) && !collection.stopping() {
-        tracing::warn!(error = &error as &dyn std::error::Error, "cannot remove old versions yet; trying again later");
+        tracing::warn!(
+            error = &error as &dyn std::error::Error,
+            "cannot read or rewrite a part of the store; trying again later"
+        );
     }
 }
 
@@ -139,20 +151,24 @@ mod tests {
         assert!(store.request(&used).unwrap().is_some());
     }
 
-    #[test]
-    fn after_a_sweep_of_a_bad_block_the_next_write_reports_damage() {
-        let dir = tempfile::tempdir().unwrap();
-        let store = RocksStore::open(&RocksConfig::new(dir.path(), SystemId::new(7))).unwrap();
-        let apply = |end: u64, record| {
-            let (start, end, timeline) = (Lsn::new(end - 1), Lsn::new(end), TimelineId::FIRST);
-            store.apply(&[DecodedRecord { start, end, timeline, time_us: 0, record }]).unwrap();
-        };
+    fn apply(store: &RocksStore, end: u64, record: Record) {
+        let (start, end, timeline) = (Lsn::new(end - 1), Lsn::new(end), TimelineId::FIRST);
+        store.apply(&[DecodedRecord { start, end, timeline, time_us: 0, record }]).unwrap();
+    }
+
+    fn filled(dir: &tempfile::TempDir, block_cache_bytes: usize) -> RocksStore {
+        let config = RocksConfig { block_cache_bytes, ..RocksConfig::new(dir.path(), SystemId::new(7)) };
+        let store = RocksStore::open(&config).unwrap();
         let key = |number: u64| number.to_be_bytes().repeat(50);
         for number in 1..=2_000 {
             let op = Op::put(key(number).into(), bytes::Bytes::new());
-            apply(number + 1, Record::Commit(CommitRecord::new(None, vec![op])));
+            apply(&store, number + 1, Record::Commit(CommitRecord::new(None, vec![op])));
         }
         store.flush().unwrap();
+        store
+    }
+
+    fn damage(dir: &tempfile::TempDir) {
         for entry in std::fs::read_dir(dir.path()).unwrap() {
             let path = entry.unwrap().path();
             let size = path.metadata().unwrap().len();
@@ -160,9 +176,34 @@ mod tests {
                 std::fs::File::options().write(true).open(&path).unwrap().write_all_at(&[0xA5; 64], size / 2).unwrap();
             }
         }
+    }
+
+    #[test]
+    fn a_round_finds_a_bad_block_that_the_cache_hides() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = filled(&dir, 1 << 30);
+        let round = || {
+            let mut rounds = Rounds::new(Lsn::INVALID, Instant::now());
+            let next_week = Instant::now() + Duration::from_secs(7 * 24 * 3_600);
+            rounds.step(&store.db, &store.collection, next_week).map_err(|error| error.kind())
+        };
+        assert_eq!(round(), Ok(()));
+        damage(&dir);
+        let read = Part::whole(options::DATA).read(&store.db, &store.collection, |_, _| Ok(()));
+        assert_eq!(read, Ok(true), "all blocks are cached");
+        assert_eq!(round(), Err(ErrorKind::Corruption));
+        let deletes = store.db.property_int_value(rocksdb::properties::IS_FILE_DELETIONS_ENABLED);
+        assert_eq!(deletes, Ok(Some(1)));
+    }
+
+    #[test]
+    fn after_a_sweep_of_a_bad_block_the_next_write_reports_damage() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = filled(&dir, 128 << 20);
+        damage(&dir);
         // The sweeper reads the keys of its samples when the horizon passes them.
         let horizon = GcHorizon { versions_below: Lsn::new(2_001), requests_below: Lsn::new(2_001) };
-        apply(2_002, Record::GcHorizon(horizon));
+        apply(&store, 2_002, Record::GcHorizon(horizon));
         let deadline = Instant::now() + Duration::from_secs(20);
         let error = loop {
             if let Err(error) = store.flush() {

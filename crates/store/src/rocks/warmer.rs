@@ -1,0 +1,60 @@
+//! Reads a store that fits into the block cache back into it.
+//!
+//! The cache is empty after a start. And a large compaction needs room for its old and its new files at once, so it pushes other
+//! files out. Reading those in order costs far less than one miss for each block, and no request waits for it.
+
+use std::time::{Duration, Instant};
+
+use rocksdb::DB;
+use rocksdb::properties::NUM_RUNNING_COMPACTIONS;
+
+use super::blocks::Fill;
+use super::collect::Collection;
+use super::options::DATA;
+use super::parts::{Part, parts};
+use super::rounds::{FIRST_ROUND_AFTER, PAUSE_FACTOR};
+
+#[derive(Debug)]
+pub(super) struct Warmer {
+    /// The rest of the present pass.
+    parts: Vec<Part>,
+    /// The size of the files when the last pass began, or zero if it was incomplete. Reading the same files again would add nothing.
+    file_bytes: u64,
+    /// How long the last pass has read.
+    worked: Duration,
+    next_pass_at: Instant,
+}
+
+impl Warmer {
+    pub(super) fn new(now: Instant) -> Self {
+        Self { parts: Vec::new(), file_bytes: 0, worked: Duration::ZERO, next_pass_at: now + FIRST_ROUND_AFTER }
+    }
+
+    /// Reads at most one part.
+    pub(super) fn step(
+        &mut self,
+        db: &DB,
+        collection: &Collection,
+        fill: Fill,
+        now: Instant,
+    ) -> Result<(), rocksdb::Error> {
+        if !fill.has_room() {
+            (self.parts, self.file_bytes) = (Vec::new(), 0);
+            return Ok(());
+        }
+        let is_due = fill.lacks_blocks() && fill.file_bytes != self.file_bytes && now >= self.next_pass_at;
+        // A compaction is about to replace files, and needs the processors more.
+        if (self.parts.is_empty() && !is_due) || db.property_int_value(NUM_RUNNING_COMPACTIONS)? != Some(0) {
+            return Ok(());
+        }
+        if self.parts.is_empty() {
+            self.parts = parts(db.path(), DATA, &db.live_files()?);
+            (self.file_bytes, self.worked) = (fill.file_bytes, Duration::ZERO);
+        }
+        let began = Instant::now();
+        let read = self.parts.pop().map_or(Ok(()), |part| part.read_into_cache(db, collection));
+        self.worked += began.elapsed();
+        self.next_pass_at = now + self.worked * (PAUSE_FACTOR + 1);
+        read.inspect_err(|_| self.file_bytes = 0)
+    }
+}
