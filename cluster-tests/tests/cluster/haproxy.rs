@@ -1,5 +1,6 @@
 //! HAProxy in front of a cluster, with the configuration in `docker/haproxy.cfg`.
 
+use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ use understudy_net::Dialer;
 
 use crate::members::at;
 
-const NO_STANDBY: &str = "'current_standbys' has no server available";
+const NAMES: [&str; 3] = ["a", "b", "c"];
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[tokio::test(flavor = "multi_thread")]
@@ -25,11 +26,10 @@ async fn haproxy_leads_to_the_next_primary_after_a_failover() -> Result<()> {
     if !requires::require("haproxy", run(Command::new("haproxy").arg("-v")).map(drop))? {
         return Ok(());
     }
-    let names = ["a", "b", "c"];
-    let mut options = Options { names: names.map(str::to_owned).to_vec(), ..Options::default() };
-    let free = ports::free(names.len() + 2)?;
+    let mut options = Options { names: NAMES.map(str::to_owned).to_vec(), ..Options::default() };
+    let free = ports::free(NAMES.len() + 2)?;
     let ([writes, reads], probes) = ([free[0], free[1]].map(|port| format!("127.0.0.1:{port}")), &free[2..]);
-    for (name, port) in names.iter().zip(probes) {
+    for (name, port) in NAMES.iter().zip(probes) {
         options = options.node(name, &["--http-listen", &format!("127.0.0.1:{port}")]);
     }
     let mut cluster = Cluster::start(&options).await?;
@@ -40,43 +40,40 @@ async fn haproxy_leads_to_the_next_primary_after_a_failover() -> Result<()> {
         let address = cluster.address(name);
         text.replace(&format!("server {name} {name}:7400"), &format!("server {name} {address} port {port}"))
     };
-    let text = names.iter().zip(probes).fold(text, here);
+    let text = NAMES.iter().zip(probes).fold(text, here);
     let file = cluster.dir().join("haproxy.cfg");
     std::fs::write(&file, text)?;
     let arguments = vec!["-db".to_owned(), "-f".to_owned(), file.display().to_string()];
     let log = cluster.dir().join("haproxy.log");
     let _haproxy = Server::start(&Launch { binary: "haproxy".into(), arguments, log: log.clone() })?;
 
-    let (writer, reader) = (client(&writes)?, client(&reads)?);
+    let writer = client(&writes)?;
     write(&writer, b"before").await?;
     let primary = cluster.wait_settled().await?;
     cluster.kill9(&primary)?;
     write(&writer, b"after").await?;
     cluster.start_node(&primary)?;
     cluster.wait_settled().await?;
+    at(&cluster, &["pause"]).await?;
+    let primary = cluster.wait_settled().await?;
+    let standbys: Vec<&str> = NAMES.into_iter().filter(|name| *name != primary).collect();
     // HAProxy notices a changed role only at its next probes.
-    let began = Instant::now();
-    loop {
-        let read = reader.get(b"key", Consistency::Eventual).await;
-        let has_value = read.is_ok_and(|read| read.value.as_deref() == Some(b"after"));
-        if has_value && reader.commit(put_request(random_request_id(), b"other", b"value")).await.is_err() {
-            break;
-        }
-        ensure!(began.elapsed() < WAIT_MAX, "the port for reads does not lead to a standby");
+    wait_up(&log, "current_standbys", &standbys).await?;
+    wait_up(&log, "any_reader", &NAMES).await?;
+    let (reader, began) = (client(&reads)?, Instant::now());
+    while reader.get(b"key", Consistency::Eventual).await?.value.as_deref() != Some(b"after") {
+        ensure!(began.elapsed() < WAIT_MAX, "the standby does not get the commit");
     }
+    let commit = reader.commit(put_request(random_request_id(), b"other", b"value")).await;
+    ensure!(commit.is_err(), "the port for reads does not lead to a standby");
 
     // Without a primary, an open connection stays, and a new one finds a node.
-    at(&cluster, &["pause"]).await?;
     let mut open = TcpStream::connect(&reads).await?;
     open.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await?;
     ensure!(open.read(&mut [0; 1024]).await? > 0, "no node has answered");
-    let logged = || std::fs::read_to_string(&log).unwrap_or_default().matches(NO_STANDBY).count();
-    let (before, began) = (logged(), Instant::now());
-    cluster.kill9(&cluster.wait_settled().await?)?;
-    while logged() == before {
-        ensure!(began.elapsed() < WAIT_MAX, "the standbys still pass the probe with a lag");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    cluster.kill9(&primary)?;
+    wait_up(&log, "current_standbys", &[]).await?;
+    wait_up(&log, "any_reader", &standbys).await?;
     client(&reads)?.get(b"key", Consistency::Eventual).await.context("a new reader")?;
     // The node answers a ping with the same bytes.
     open.write_all(b"\0\0\x08\x06\0\0\0\0\0still up").await?;
@@ -84,8 +81,31 @@ async fn haproxy_leads_to_the_next_primary_after_a_failover() -> Result<()> {
     while !received.windows(8).any(|bytes| bytes == b"still up") {
         ensure!(open.read_buf(&mut received).await? > 0, "the connection of a reader was closed");
     }
-    drop(open);
+    drop((open, reader));
+
+    // A dead node still counts as up for two probes. The readers that are sent to it meanwhile must reach the other one.
+    cluster.kill9(standbys[0])?;
+    let readers = [client(&reads)?, client(&reads)?, client(&reads)?];
+    for reader in &readers {
+        reader.get(b"key", Consistency::Eventual).await.context("a reader just after the death of a node")?;
+    }
+    drop(readers);
     cluster.finish().await
+}
+
+/// Waits until HAProxy's log says that exactly these nodes of a backend are up. At first, all are.
+async fn wait_up(log: &Path, backend: &str, expected: &[&str]) -> Result<()> {
+    let began = Instant::now();
+    loop {
+        let text = std::fs::read_to_string(log)?;
+        let last = |name: &str, state: &str| text.rfind(&format!("Server {backend}/{name} is {state}"));
+        let up: Vec<&str> = NAMES.into_iter().filter(|name| last(name, "UP") >= last(name, "DOWN")).collect();
+        if up == expected {
+            return Ok(());
+        }
+        ensure!(began.elapsed() < WAIT_MAX, "{backend} has {up:?} instead of {expected:?}\n{text}");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
 }
 
 fn client(address: &str) -> Result<NodeClient> {
