@@ -1,4 +1,5 @@
-//! Measures whether the rates hold under minutes of load, and with much more data than fits into the caches.
+//! Measures whether the rates hold under minutes of load, and with ten times the data. On a large machine, that data
+//! exceeds the caches only with a lower `--memory`.
 //!
 //! Each measurement has a new cluster with default settings. Keys are spread randomly, values do not compress, and
 //! every commit has a request id.

@@ -1,10 +1,10 @@
-//! The block cache: its size, and whether new table files begin their life in it.
+//! The block cache: its size, and whether it keeps the blocks of new table files.
 //!
 //! A compaction replaces files, so it would turn cached data into uncached data, and a standby without readers would be cold when
 //! it is promoted. Flushes and compactions therefore add the blocks that they write, and those of a removed file go at once.
 //! They cannot push out the half of the cache that RocksDB reserves for blocks that were read again, and for filters.
 //!
-//! The choice stays while the store is open, because changing an option makes RocksDB forget a failed write of its manifest.
+//! This cannot change while the store is open, because changing an option makes RocksDB forget a failed write of its manifest.
 
 use rocksdb::properties::LIVE_SST_FILES_SIZE;
 use rocksdb::{Cache, DB, LruCacheOptions, Options};
@@ -61,7 +61,7 @@ impl Blocks {
     }
 }
 
-/// The cache beside the files of the versions. Blocks are compressed only in files, so the cache may lack more than this shows.
+/// The sizes of the cache and of the table files. Blocks are compressed only in files, so the cache may lack more than this shows.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Fill {
     cache_bytes: u64,
