@@ -82,7 +82,7 @@ impl Deployment {
 
     pub async fn finish(self) -> Result<()> {
         match self {
-            Self::Understudy { scratch, .. } => scratch.finish().await.map(drop),
+            Self::Understudy { scratch, .. } => scratch.stop().await,
             Self::Postgres { .. } | Self::Etcd { .. } => Ok(()),
         }
     }

@@ -1,5 +1,6 @@
 //! A cluster for one measurement, and keys and values for it that look random.
 
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
@@ -36,11 +37,30 @@ impl Scratch {
         Ok(Self { cluster, clients, primary, first_timeline, _dir: dir })
     }
 
-    /// Returns the number of failovers.
+    /// Returns the number of failovers. None is expected, so the logs are kept if there was one.
     pub async fn finish(self) -> Result<u32> {
         let failovers = timeline(&self.cluster).await?.saturating_sub(self.first_timeline);
+        if failovers > 0 {
+            match self.keep_logs() {
+                Ok(dir) => eprintln!("bench: there was a failover; the logs are kept in {}", dir.display()),
+                Err(error) => eprintln!("bench: there was a failover, and its logs cannot be kept: {error}"),
+            }
+        }
+        self.stop().await.map(|()| failovers)
+    }
+
+    /// For measurements that may cause failovers.
+    pub async fn stop(self) -> Result<()> {
         drop(self.clients);
-        self.cluster.finish().await.map(|()| failovers)
+        self.cluster.finish().await
+    }
+
+    fn keep_logs(&self) -> std::io::Result<PathBuf> {
+        let dir = tempfile::Builder::new().prefix("understudy-bench-logs-").tempdir()?;
+        for name in self.cluster.names() {
+            std::fs::copy(&self.cluster.launch(&name).log, dir.path().join(format!("{name}.log")))?;
+        }
+        Ok(dir.keep())
     }
 
     /// Writes the keys with the numbers below `to`, in large commits.
