@@ -3,7 +3,8 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use cluster_tests::cluster::{Cluster, WAIT_MAX};
+use cluster_tests::cluster::{Cluster, Options, WAIT_MAX};
+use cluster_tests::node_client::{put_request, random_request_id};
 use cluster_tests::scenario::{SOME, Scenario};
 
 const WATCH: Duration = Duration::from_secs(4);
@@ -13,6 +14,17 @@ async fn wait_for_log(cluster: &Cluster, name: &str, text: &str) -> Result<()> {
     cluster.wait_for(&what, WAIT_MAX, |_| cluster.log(name).contains(text).then_some(())).await
 }
 
+/// Awaits the end of a primary whose directory has vanished. Its log and the status of its successor must tell why.
+async fn wait_replaced(cluster: &mut Cluster, primary: &str) -> Result<()> {
+    ensure!(!cluster.wait_exit(primary).await?.success(), "it ended without an error");
+    wait_for_log(cluster, primary, "the data directory has vanished").await?;
+    let is_named = |view: &cluster_tests::view::View| {
+        let member = view.primary()?.members.iter().find(|member| member.name == primary)?;
+        member.problem.contains("its data directory has vanished").then_some(())
+    };
+    cluster.wait_for("status to name the cause", WAIT_MAX, is_named).await
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_primary_whose_data_directory_vanishes_is_replaced_and_tells_why() -> Result<()> {
     let mut scenario = Scenario::start().await?;
@@ -20,17 +32,28 @@ async fn a_primary_whose_data_directory_vanishes_is_replaced_and_tells_why() -> 
     let before = scenario.workload.progress().timeline();
     let dir = scenario.cluster.data_dir(&primary).to_owned();
     std::fs::rename(&dir, dir.with_extension("aside"))?;
-    ensure!(!scenario.cluster.wait_exit(&primary).await?.success(), "it ended without an error");
-    wait_for_log(&scenario.cluster, &primary, "the data directory has vanished").await?;
+    wait_replaced(&mut scenario.cluster, &primary).await?;
     scenario.workload.wait_timeline_after(before, WAIT_MAX).await?;
-    let is_named = |view: &cluster_tests::view::View| {
-        let member = view.primary()?.members.iter().find(|member| member.name == primary)?;
-        member.problem.contains("its data directory has vanished").then_some(())
-    };
-    scenario.cluster.wait_for("status to name the cause", WAIT_MAX, is_named).await?;
     std::fs::rename(dir.with_extension("aside"), &dir)?;
     scenario.cluster.start_node(&primary)?;
     scenario.verdict().await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_vanished_directory_is_named_even_if_the_wal_fails_first() -> Result<()> {
+    let mut cluster = Cluster::start(&Options::default()).await?;
+    let primary = cluster.wait_settled().await?;
+    let (dir, client) = (cluster.data_dir(&primary).to_owned(), cluster.client(&primary, WAIT_MAX));
+    let fill_segment = || client.commit(put_request(random_request_id(), b"key", &vec![7; 600_000]));
+    fill_segment().await?;
+    std::fs::rename(&dir, dir.with_extension("aside"))?;
+    let mut filled = 0;
+    while fill_segment().await.is_ok() {
+        filled += 1;
+        ensure!(filled < 100, "the WAL grows without its directory");
+    }
+    wait_replaced(&mut cluster, &primary).await?;
+    cluster.finish().await
 }
 
 #[tokio::test(flavor = "multi_thread")]

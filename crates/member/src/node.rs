@@ -260,7 +260,7 @@ impl Node {
             checking_stop: RwLock::new(()),
             switching_over: Mutex::new(()),
             failure: watch::Sender::new(None),
-            vanished: watch::Sender::new(None),
+            paths: vanish::WatchedPaths::default(),
             archiver: Ending::with(&stop),
             problems: Default::default(),
             server_facts: Default::default(),
@@ -296,7 +296,9 @@ impl Node {
         let mut data_failure = self.handles.failure.subscribe();
         let recovery = self.recovery.take();
         let (node, agent, events) = (&self.handles, &mut self.agent, &mut self.events);
-        let vanished = vanish::watch_data_dir(self.handles.config.data_dir.clone(), self.handles.vanished.clone());
+        // The parts that a running node never moves.
+        let dir = &node.config.data_dir;
+        let _watching = node.paths.add([dir.clone(), dir.join("lock"), dir.join("raft")]);
         let stored = node.control.state().with(|applied| applied.state.clone());
         let exposed = node.config.exposure.guard(&node.machine.dialer, &stored, node.view.subscribe());
         let running = async {
@@ -324,13 +326,11 @@ impl Node {
                 Ok(Ended::Restarting)
             }
             ended = running => ended,
-            error = vanished => Err(error),
+            error = node.paths.vanished() => Err(error),
             error = exposed => Err(error.into()),
             Some(why) = first_failure(&mut raft_failure) => Err(NodeError::Failed(why)),
             Ok(why) = data_failure.wait_for(Option::is_some) => Err(NodeError::Failed(why.clone().unwrap_or_default())),
         };
-        // Without the directory, a seal or a write may fail first, but that is only a consequence.
-        let outcome = outcome.map_err(|error| node.vanished.get().map_or(error, |what| NodeError::Vanished { what }));
         self.handles.upstream.stop_serving();
         if let Some(engine) = self.agent.engine() {
             // However it ended: nothing more is acknowledged.
@@ -347,7 +347,12 @@ impl Node {
         if let Some(objection) = objection {
             admission::record(&self.handles, objection).await?;
         }
-        outcome
+        let Err(error) = outcome else { return outcome };
+        let cause = node.paths.cause_of(error).await;
+        if matches!(cause, NodeError::Vanished { .. }) {
+            vanish::tell_others(node).await;
+        }
+        Err(cause)
     }
 
     /// Records damage that was found while the node ran, so that the next start does not open the data (INV-DURABLE).

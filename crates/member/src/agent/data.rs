@@ -19,7 +19,6 @@ use super::settings::{apply_to_engine, apply_version};
 use super::{Agent, AgentError};
 pub(crate) use crate::directory::opening::{Data, DataOpener};
 use crate::directory::promises::PromiseFile;
-use crate::directory::vanish::watch_paths;
 use crate::error::NodeError;
 
 /// How long requests may hold a store that is to be replaced: longer than a request may take.
@@ -117,7 +116,7 @@ impl Agent {
         self.node.upstream.set_data_source(Some(DataSource { engine, node, wal_dir }));
         self.progress = Progress::default();
         let parts = ["wal", "store"].map(|part| self.node.config.data_dir.join(part));
-        self.storage.state = DataState::Open { data, _watching: watch_paths(parts.into(), self.node.vanished.clone()) };
+        self.storage.state = DataState::Open { data, _watching: self.node.paths.add(parts) };
         self.publish_voter_state();
         self.table.dial(&self.node, &self.cluster);
         Ok(())

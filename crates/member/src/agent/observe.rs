@@ -175,7 +175,8 @@ impl Agent {
                 flush_stuck_ms: self.progress.flush.stuck_ms(),
                 apply_stuck_ms: engine.map_or(0, |engine| millis(engine.applier_stalled_for())),
                 raft_stuck_ms: self.progress.raft.stuck_ms(),
-                directory_gone: self.node.vanished.with(Option::is_some),
+                // Set after the agent has ended; see `vanish`.
+                directory_gone: false,
                 has_copy: self.node.gate.has_copy(self.node.me.node_id),
                 without_standbys: self.attempts.without_standbys,
             },

@@ -1,21 +1,21 @@
 //! Notices a data directory that was deleted, renamed or unmounted under a running server.
 //!
-//! Open files keep working after that, so nothing fails for a while. But the next start would find neither what the node
-//! acknowledges nor what it promises, so the node reports the handicap and ends.
+//! Open files keep working after that, so nothing may fail for a while. But the next start would find neither what the node
+//! acknowledges nor what it promises, so the node reports the handicap and ends. It does the same if a write fails first.
 
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use understudy_types::run_blocking;
 
 use crate::error::NodeError;
 use crate::mesh::BEAT_INTERVAL;
+use crate::node::NodeHandles;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// How long the node still runs, so that its beats tell the others why it ends.
@@ -46,35 +46,80 @@ impl Anchor {
     }
 }
 
-/// Checks that `paths` stay what they are now, until the guard is dropped. Tells `vanished` about the first one that does not.
-/// Blocks on IO for a moment.
-pub(crate) fn watch_paths(paths: Vec<PathBuf>, vanished: watch::Sender<Option<String>>) -> DropGuard {
-    // A path that cannot be opened now, for example for lack of file descriptors, has not vanished.
-    let open = |path| Anchor::open(path).inspect_err(|error| tracing::warn!(error, "cannot watch a directory")).ok();
-    let anchors: Arc<[Anchor]> = paths.into_iter().filter_map(open).collect();
-    let stop = CancellationToken::new();
-    let stopped = stop.clone();
-    tokio::spawn(async move {
-        while stopped.run_until_cancelled(tokio::time::sleep(INTERVAL)).await.is_some() {
-            let anchors = Arc::clone(&anchors);
-            let checked = run_blocking(move || anchors.iter().try_for_each(Anchor::check)).await;
-            // The owner drops the guard before it moves a directory itself.
-            if let Some(what) = checked.err().filter(|_| !stopped.is_cancelled()) {
-                vanished.send_replace(Some(what));
-                return;
-            }
-        }
-    });
-    stop.drop_guard()
+/// Paths that are watched until `ended` is cancelled.
+struct Group {
+    anchors: Vec<Anchor>,
+    ended: CancellationToken,
 }
 
-/// Watches the parts of the data directory that a running node never moves. Returns when the node must end, because they or other
-/// watched paths have vanished.
-pub(crate) async fn watch_data_dir(dir: PathBuf, vanished: watch::Sender<Option<String>>) -> NodeError {
-    let _watching = watch_paths(vec![dir.clone(), dir.join("lock"), dir.join("raft")], vanished.clone());
-    let what = vanished.subscribe().wait_for(Option::is_some).await.ok().and_then(|what| what.clone());
-    tokio::time::sleep(FAREWELL).await;
-    NodeError::Vanished { what: what.unwrap_or_default() }
+impl Group {
+    fn find_vanished(&self) -> Option<String> {
+        // The owner drops the guard before it moves a directory itself.
+        self.anchors.iter().try_for_each(Anchor::check).err().filter(|_| !self.ended.is_cancelled())
+    }
+}
+
+/// The paths that must stay what they are.
+#[derive(Default)]
+pub(crate) struct WatchedPaths(Mutex<Vec<Arc<Group>>>);
+
+impl WatchedPaths {
+    /// Watches `paths` until the guard is dropped. Blocks on IO for a moment.
+    pub fn add(&self, paths: impl IntoIterator<Item = PathBuf>) -> DropGuard {
+        // A path that cannot be opened now, for example for lack of file descriptors, has not vanished.
+        let open =
+            |path| Anchor::open(path).inspect_err(|error| tracing::warn!(error, "cannot watch a directory")).ok();
+        let ended = CancellationToken::new();
+        let group = Group { anchors: paths.into_iter().filter_map(open).collect(), ended: ended.clone() };
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).push(Arc::new(group));
+        ended.drop_guard()
+    }
+
+    /// Returns when a path has vanished.
+    pub async fn vanished(&self) -> NodeError {
+        loop {
+            tokio::time::sleep(INTERVAL).await;
+            if let Some(what) = self.find_vanished().await {
+                return NodeError::Vanished { what };
+            }
+        }
+    }
+
+    /// Without its directory, a seal or a write may fail before the next check. Such an error is only a consequence.
+    pub async fn cause_of(&self, error: NodeError) -> NodeError {
+        if matches!(error, NodeError::Vanished { .. }) {
+            return error;
+        }
+        // A disk that hangs must not keep a failed node running.
+        let Ok(Some(what)) = tokio::time::timeout(INTERVAL, self.find_vanished()).await else { return error };
+        tracing::warn!(%error, "the node has failed without its data directory");
+        NodeError::Vanished { what }
+    }
+
+    async fn find_vanished(&self) -> Option<String> {
+        let groups = {
+            let mut watched = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            // The copy includes the groups that have ended, so that the other thread closes their files.
+            let groups = watched.clone();
+            watched.retain(|group| !group.ended.is_cancelled());
+            groups
+        };
+        run_blocking(move || groups.iter().find_map(|group| group.find_vanished())).await
+    }
+}
+
+/// Tells the other nodes that the directory is gone. The agent has ended, so its last report carries this.
+pub(crate) async fn tell_others(node: &NodeHandles) {
+    node.confirmer.claim(None).await;
+    let is_sent = node.outgoing.send_if_modified(|outgoing| {
+        let Some(report) = &mut outgoing.report else { return false };
+        Arc::make_mut(report).health.directory_gone = true;
+        outgoing.report_seq += 1;
+        true
+    });
+    if is_sent {
+        tokio::time::sleep(FAREWELL).await;
+    }
 }
 
 #[cfg(test)]
@@ -88,28 +133,38 @@ mod tests {
         let parent = tempfile::tempdir().expect("a directory");
         let dir = parent.path().join("data");
         fs::create_dir(&dir).expect("a directory");
-        let (vanished, mut seen) = watch::channel(None);
-        let _guard = watch_paths(vec![parent.path().to_owned(), dir.clone()], vanished);
+        let paths = WatchedPaths::default();
+        let _guards = [paths.add([parent.path().to_owned()]), paths.add([dir.clone()])];
         accident(&dir).expect("an accident");
-        let found = seen.wait_for(Option::is_some).await.expect("a report").clone().unwrap_or_default();
-        found.strip_prefix(&format!("{}: ", dir.display())).expect("the path").to_owned()
+        let NodeError::Vanished { what } = paths.vanished().await else { panic!("another error") };
+        what.strip_prefix(&format!("{}: ", dir.display())).expect("the path").to_owned()
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_directory_that_is_deleted_renamed_or_replaced_is_reported() {
         assert!(reported(|dir| fs::remove_dir(dir)).await.contains("No such file"));
         assert!(reported(|dir| fs::rename(dir, dir.with_extension("old"))).await.contains("No such file"));
         // An unmount also leaves another directory at the path.
         let replaced = reported(|dir| fs::remove_dir(dir).and_then(|()| fs::create_dir(dir))).await;
-        assert!(replaced.contains("something else") || replaced.contains("No such file"), "{replaced}");
+        assert!(replaced.contains("something else"), "{replaced}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_failure_before_the_next_check_is_traced_to_the_directory() {
+        let (dir, paths) = (tempfile::tempdir().expect("a directory"), WatchedPaths::default());
+        let _guard = paths.add([dir.path().to_owned()]);
+        let cause = || paths.cause_of(NodeError::Failed("cannot create a segment".to_owned()));
+        assert!(matches!(cause().await, NodeError::Failed(_)));
+        dir.close().expect("a removal");
+        assert!(matches!(cause().await, NodeError::Vanished { .. }));
     }
 
     #[tokio::test]
     async fn a_directory_may_be_moved_after_the_guard_was_dropped() {
-        let dir = tempfile::tempdir().expect("a directory");
-        let (vanished, mut seen) = watch::channel(None);
-        drop(watch_paths(vec![dir.path().to_owned()], vanished));
+        let (dir, paths) = (tempfile::tempdir().expect("a directory"), WatchedPaths::default());
+        drop(paths.add([dir.path().to_owned()]));
         dir.close().expect("a removal");
-        assert!(seen.wait_for(Option::is_some).await.is_err(), "the task ends without a report");
+        assert_eq!(paths.find_vanished().await, None);
+        assert!(paths.0.lock().unwrap().is_empty());
     }
 }

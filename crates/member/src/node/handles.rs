@@ -18,6 +18,7 @@ use understudy_types::{ClusterVersion, SegmentSize, SystemId, WatchExt};
 use super::{NodeConfig, NodeObserver};
 use crate::agent::upstream::Upstream;
 use crate::directory::recovery::Promoter;
+use crate::directory::vanish::WatchedPaths;
 use crate::exposure::tls_mode;
 use crate::machine::Machine;
 use crate::mesh::admission::Gate;
@@ -56,8 +57,7 @@ pub struct NodeHandles {
     pub switching_over: Mutex<()>,
     /// What failed for good in the WAL or the store.
     pub(super) failure: watch::Sender<Option<String>>,
-    /// What has vanished of the data directory; see [`crate::directory::vanish`].
-    pub(crate) vanished: watch::Sender<Option<String>>,
+    pub(crate) paths: WatchedPaths,
     /// Ends the agent.
     pub stop: CancellationToken,
     /// Cancelled later: ends what answers the other nodes.
