@@ -4,10 +4,7 @@
 //! slow standby reads from the segment files after its position has left the ring buffer of recent WAL.
 //!
 //! **Reads.** Recent WAL is in memory and is read directly by the task. Segment files are read on the blocking pool,
-//! because an uncached page takes milliseconds, which would block the other tasks of the thread. (`block_in_place`
-//! would also work, but requires the multi-threaded runtime.) The task assumes that the next read comes from the same
-//! place as the last one. If the WAL has left the ring buffer in the meantime, one read of a file runs in the task;
-//! this is fast, because those pages were written recently and are cached.
+//! because a stalled disk would otherwise block the other tasks of the thread, and with them the beats.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -268,11 +265,10 @@ impl<H: UpstreamHooks> Session<H> {
         }
     }
 
-    /// Reads damaged WAL a second time, from newly opened files, before reporting the damage.
+    /// Reads damaged WAL a second time before reporting the damage.
     async fn read_twice_if_damaged(&mut self, from: Lsn, upto: Lsn, bytes_max: usize) -> Result<Option<Chunk>, Status> {
         let mut read = self.read(upto, bytes_max).await;
         if matches!(&read, Err(Unreadable::Wal(found)) if is_corrupt(found)) {
-            self.reader = Some(self.wal.reader(from));
             read = self.read(upto, bytes_max).await;
         }
         match read {
@@ -338,16 +334,11 @@ impl<H: UpstreamHooks> Session<H> {
     async fn read(&mut self, upto: Lsn, bytes_max: usize) -> Result<Option<Chunk>, Unreadable> {
         let task = |why: String| Unreadable::Task(why);
         let mut reader = self.reader.take().ok_or_else(|| task("the last read did not finish".to_owned()))?;
-        let (reader, chunk) = if reader.from_memory() {
-            let chunk = reader.read(upto, bytes_max);
-            (reader, chunk)
-        } else {
-            let read = move || {
-                let chunk = reader.read(upto, bytes_max);
-                (reader, chunk)
-            };
-            tokio::task::spawn_blocking(read).await.map_err(|error| task(error.to_string()))?
-        };
+        let mut chunk = reader.read_from_memory(upto, bytes_max);
+        if let Ok(None) = chunk {
+            let read = tokio::task::spawn_blocking(move || (reader.read(upto, bytes_max), reader));
+            (chunk, reader) = read.await.map_err(|error| task(error.to_string()))?;
+        }
         self.reader = Some(reader);
         chunk.map_err(|error| Unreadable::Wal(Box::new(error)))
     }

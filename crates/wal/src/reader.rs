@@ -6,6 +6,8 @@
 //!
 //! A segment may be removed, and its file reused, while it is being read. The first available LSN is therefore raised
 //! before the file is changed, and the reader checks it after each read and discards what lies below it.
+//!
+//! No file stays open between reads. Closing a removed file waits for the disk, and async tasks drop readers.
 
 use std::sync::Arc;
 
@@ -31,18 +33,22 @@ pub struct Chunk {
 /// Reads the log forward from a position.
 pub struct WalReader {
     shared: Arc<Shared>,
-    scan: Scan,
     position: Lsn,
     /// The truncation epoch of the last read.
     epoch: u64,
-    from_memory: bool,
+}
+
+/// Where a read may look.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Reach {
+    Memory,
+    Files,
 }
 
 impl WalReader {
     pub(crate) fn new(shared: Arc<Shared>, position: Lsn) -> Self {
         let epoch = shared.lock().truncations.epoch();
-        let scan = Scan::new(shared.directory.clone());
-        Self { shared, scan, position, epoch, from_memory: false }
+        Self { shared, position, epoch }
     }
 
     /// The end of the last chunk.
@@ -50,14 +56,19 @@ impl WalReader {
         self.position
     }
 
-    pub fn from_memory(&self) -> bool {
-        self.from_memory
-    }
-
     /// Returns the next whole records that end at or below `upto`: at most `bytes_max` bytes, or a single larger
     /// record with the segment header before it. `None` if there is no further whole record up to `upto` and the end
     /// of the log.
     pub fn read(&mut self, upto: Lsn, bytes_max: usize) -> Result<Option<Chunk>, WalError> {
+        self.read_within(Reach::Files, upto, bytes_max)
+    }
+
+    /// Like [`Self::read`], but never waits for the disk. Also returns `None` if the next record is not in memory.
+    pub fn read_from_memory(&mut self, upto: Lsn, bytes_max: usize) -> Result<Option<Chunk>, WalError> {
+        self.read_within(Reach::Memory, upto, bytes_max)
+    }
+
+    fn read_within(&mut self, reach: Reach, upto: Lsn, bytes_max: usize) -> Result<Option<Chunk>, WalError> {
         let size = self.shared.directory.segment_size;
         loop {
             let state = self.shared.lock();
@@ -73,9 +84,11 @@ impl WalReader {
             let pieces = in_memory.map(|chunks| gather(size, chunks, self.position, limit, bytes_max));
             if let Some(pieces) = pieces {
                 drop(state);
-                self.from_memory = true;
                 let pieces = pieces.ok_or(WalError::NotARecordEnd { lsn: self.position })?;
                 return Ok(self.advance(concatenate(pieces)));
+            }
+            if reach == Reach::Memory {
+                return Ok(None);
             }
             let directory = &self.shared.directory;
             if self.position < state.first {
@@ -83,20 +96,17 @@ impl WalReader {
             }
             let (chain, limit) = (Arc::clone(&state.chain), limit.min(state.written));
             drop(state);
-            let scanned = self.scan.read(&chain, self.position, limit, bytes_max);
+            let scanned = Scan::new(directory.clone()).read(&chain, self.position, limit, bytes_max);
             let state = self.shared.lock();
             if state.truncations.epoch() != self.epoch {
-                // The log was truncated during the read: the bytes may be a mix, and the open file may have been
-                // removed.
-                self.scan = Scan::new(directory.clone());
+                // The log was truncated during the read: the bytes may be a mix.
                 continue;
             }
             if self.position < state.first {
-                // The segment was removed during the read: the open file may already contain another segment.
+                // The segment was removed during the read: its file may already contain another segment.
                 return Err(directory.removed(&state.chain, self.position, state.first));
             }
             drop(state);
-            self.from_memory = false;
             let bytes = scanned.map_err(crate::scan::ScanError::into_wal_error)?.map(|scanned| scanned.bytes);
             return Ok(self.advance(bytes.unwrap_or_default()));
         }
@@ -111,7 +121,7 @@ impl WalReader {
 
 impl std::fmt::Debug for WalReader {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("WalReader").field("position", &self.position).field("from_memory", &self.from_memory).finish()
+        f.debug_struct("WalReader").field("position", &self.position).finish()
     }
 }
 

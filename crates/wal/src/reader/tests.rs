@@ -35,14 +35,13 @@ proptest! {
         let content = log.content.clone();
         prop_assert_eq!(&read_all(&log.wal, start(), bytes_max), &content);
         let mut reader = log.wal.reader(start());
-        reader.read(Lsn::MAX, 1).expect("readable");
-        prop_assert!(reader.from_memory());
+        prop_assert!(reader.read_from_memory(Lsn::MAX, 1).expect("readable").is_some());
         let wal = from_files(log, 1 << 20);
         prop_assert_eq!(&read_all(&wal, start(), bytes_max), &content);
         let mut reader = wal.reader(start());
         let decoder = Decoder::new(crate::tests::SYSTEM, SIZE, &wal.history());
         while let Some(chunk) = reader.read(Lsn::MAX, bytes_max).expect("readable") {
-            prop_assert!(!reader.from_memory());
+            prop_assert_eq!(wal.reader(chunk.start).read_from_memory(Lsn::MAX, 1).expect("readable"), None);
             let records: Result<Vec<_>, _> = decoder.decode(chunk.start, &chunk.bytes).collect();
             let records = records.expect("good records");
             prop_assert!(chunk.bytes.len() <= bytes_max || records.len() == 1, "{} records", records.len());
@@ -85,10 +84,27 @@ fn a_slow_reader_does_not_increase_memory() {
     let mut sources = Vec::new();
     while let Some(chunk) = slow.read(Lsn::MAX, 64 << 10).expect("readable") {
         all.extend_from_slice(&chunk.bytes);
-        sources.push(slow.from_memory());
+        sources.push(log.wal.reader(chunk.start).read_from_memory(Lsn::MAX, 1).expect("readable").is_some());
     }
     assert!(all == log.content);
     assert!(!sources[0] && sources.last() == Some(&true), "the reader starts in the files and ends in memory");
+}
+
+#[test]
+fn a_reader_that_falls_out_of_memory_reads_files_only_if_asked_to() {
+    let files = crate::fakes::SimFiles::new();
+    let (wal, _) = Wal::open(Arc::new(files.clone()), config(300_000), Lsn::INVALID).expect("new");
+    let mut log = Log::from_wal(files, wal);
+    log.begin(&history(&[(1, start())])).expect("the first timeline");
+    let end = log.append(&commit(0, 100)).expect("open");
+    let mut reader = log.wal.reader(start());
+    assert_eq!(reader.read_from_memory(Lsn::MAX, 4096).expect("readable").map(|chunk| chunk.end), Some(end));
+    for number in 1..10 {
+        log.append(&commit(number, 50_000)).expect("open");
+        log.wal.flush().expect("no fault");
+    }
+    assert_eq!(reader.read_from_memory(Lsn::MAX, 4096).expect("readable"), None);
+    assert_eq!(reader.read(Lsn::MAX, 4096).expect("readable").map(|chunk| chunk.start), Some(end));
 }
 
 #[test]

@@ -174,7 +174,7 @@ fn a_reader_of_a_reused_file_gets_an_error() {
     log.wal.flush().expect("no fault");
     let mut reader = log.wal.reader(start());
     let chunk = reader.read(Lsn::MAX, 70_000).expect("readable").expect("a record");
-    assert!(!reader.from_memory());
+    assert_eq!(reader.read_from_memory(Lsn::MAX, 70_000).expect("readable"), None);
     log.wal.remove_before(boundary(4), 8).expect("no fault");
     log.fill_to(boundary(7)).expect("open");
     log.wal.flush().expect("no fault");
@@ -196,11 +196,10 @@ fn a_reader_during_removals_gets_valid_bytes_or_an_error() {
             let (mut pieces, mut removed) = (Vec::new(), 0);
             let mut reader = wal.reader(start());
             while !over.load(Ordering::Relaxed) {
+                while reader.read_from_memory(Lsn::MAX, 30_000).expect("readable").is_some() {}
                 match reader.read(Lsn::MAX, 30_000) {
-                    Ok(Some(chunk)) if !reader.from_memory() => {
-                        pieces.push((chunk.start, crc32c::crc32c(&chunk.bytes)))
-                    }
-                    Ok(Some(_) | None) => {}
+                    Ok(Some(chunk)) => pieces.push((chunk.start, crc32c::crc32c(&chunk.bytes))),
+                    Ok(None) => {}
                     Err(crate::WalError::Removed { first, .. }) => {
                         removed += 1;
                         reader = wal.reader(first);

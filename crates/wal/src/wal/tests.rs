@@ -25,8 +25,8 @@ fn appended_bytes_are_readable_before_they_are_flushed() {
     let later = log.append(&commit(2, 100)).expect("open");
     assert_eq!(log.end(), position(1, later));
     let mut reader = log.wal.reader(flushed);
-    let chunk = reader.read(Lsn::MAX, 1 << 20).expect("readable").expect("two records");
-    assert!(chunk.end == later && reader.from_memory());
+    let chunk = reader.read_from_memory(Lsn::MAX, 1 << 20).expect("readable").expect("two records");
+    assert_eq!(chunk.end, later);
     assert_eq!((log.wal.written().get(), log.wal.flushed().get()), (end, flushed));
     assert!(log.wal.oldest_sync_age().is_some());
     assert_eq!(log.wal.unwritten_bytes(), later.saturating_since(end));
