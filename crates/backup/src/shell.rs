@@ -11,6 +11,7 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::io::AsyncReadExt;
 use tokio::process::{Child, ChildStderr, Command};
 use tokio::time::timeout;
+use understudy_types::run_blocking;
 use understudy_types::text::{cut, without_credentials};
 
 use self::placeholders::{Expanded, expand};
@@ -50,8 +51,12 @@ impl Drop for Group {
 /// leave a process in the background. If this is dropped earlier, all its processes are ended.
 pub async fn run(command: &str, values: &[(char, &str)]) -> io::Result<Ended> {
     let mut shell = shell(command, values);
-    let mut child = shell.process_group(0).spawn()?;
-    let mut group = Group(child.id().and_then(|id| Pid::from_raw(id.try_into().ok()?)));
+    // Starting a process waits until the shell has been read from the disk.
+    let start = move || {
+        let child = shell.process_group(0).spawn()?;
+        io::Result::Ok((Group(child.id().and_then(|id| Pid::from_raw(id.try_into().ok()?))), child))
+    };
+    let (mut group, mut child) = run_blocking(start).await?;
     let ended = wait(&mut child).await;
     group.0 = None;
     ended

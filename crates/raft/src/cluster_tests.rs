@@ -386,7 +386,7 @@ async fn a_raised_version_is_on_disk_before_any_entry_that_needs_it() {
     let path = cluster.dir(node).join("raft");
     let is_marked = async || {
         let (database, mut closed) = Database::open(&path, node).expect("opens");
-        let change = database.mark_version(ClusterVersion::NEWEST).expect("readable");
+        let change = database.mark_version(ClusterVersion::NEWEST).await.expect("readable");
         drop(database);
         closed.changed().await.expect_err("closed");
         change.is_none()

@@ -29,7 +29,7 @@ use rocksdb::{DB, DBRecoveryMode, ErrorKind, IteratorMode, LogLevel, Options, Wr
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::{mpsc, oneshot, watch};
-use understudy_types::{ClusterVersion, NodeId};
+use understudy_types::{ClusterVersion, NodeId, run_blocking};
 
 use crate::error::ControlError;
 
@@ -88,7 +88,7 @@ struct Inner {
     _open: watch::Sender<()>,
 }
 
-/// A handle to the database. Dropping the last one closes the files.
+/// A handle to the database. Dropping the last one closes the files. Reads may wait for the disk.
 #[derive(Clone)]
 pub(crate) struct Database {
     inner: Arc<Inner>,
@@ -142,8 +142,9 @@ impl Database {
     }
 
     /// The change that marks the database for programs that support `version`; `None` if it is marked already.
-    pub(crate) fn mark_version(&self, version: ClusterVersion) -> Result<Option<Change>, DatabaseError> {
-        let marked = self.read_bytes(FORMAT_KEY)?.and_then(|text| parse_version(&text));
+    pub(crate) async fn mark_version(&self, version: ClusterVersion) -> Result<Option<Change>, DatabaseError> {
+        let database = self.clone();
+        let marked = run_blocking(move || database.read_bytes(FORMAT_KEY)).await?.and_then(|text| parse_version(&text));
         let is_marked = marked.is_some_and(|marked| marked >= version);
         Ok((!is_marked).then(|| Change::Put(FORMAT_KEY.to_vec(), version.to_string().into_bytes())))
     }
@@ -307,9 +308,12 @@ mod tests {
         let (database, mut closed) = Database::open(dir.path(), NodeId::new(1)).expect("opens");
         let newer = ClusterVersion::new(ClusterVersion::NEWEST.get() + 1);
         for version in [ClusterVersion::NEWEST, newer] {
-            let change = database.mark_version(version).expect("readable").expect("a higher version");
+            let change = database.mark_version(version).await.expect("readable").expect("a higher version");
             database.write(vec![change], true).await.expect("written");
-            assert!(database.mark_version(ClusterVersion::FIRST).expect("readable").is_none(), "it never goes back");
+            assert!(
+                database.mark_version(ClusterVersion::FIRST).await.expect("readable").is_none(),
+                "it never goes back"
+            );
         }
         drop(database);
         closed.changed().await.expect_err("closed");

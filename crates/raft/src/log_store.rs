@@ -13,7 +13,7 @@ use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{EntryPayload, OptionalSend, RaftLogReader};
 
 use tokio::sync::watch;
-use understudy_types::ClusterVersion;
+use understudy_types::{ClusterVersion, WatchExt, run_blocking};
 
 use crate::database::{COMMITTED_KEY, Change, Database, DatabaseError, PURGED_KEY, VOTE_KEY, entries_end, entry_key};
 use crate::wire::{Entry, LogId, TypeConfig, Vote};
@@ -71,7 +71,8 @@ impl LogStore {
 
     async fn write_synced(&self, changes: Vec<Change>) -> Result<(), DatabaseError> {
         self.database.write(changes, true).await?;
-        self.publish()
+        let store = self.clone();
+        run_blocking(move || store.publish()).await
     }
 }
 
@@ -95,7 +96,9 @@ impl RaftLogReader<TypeConfig> for LogStore {
             Bound::Unbounded => None,
         };
         let end_key = end.map_or_else(entries_end, entry_key);
-        let entries: Vec<Entry> = self.database.read_range(&entry_key(start), &end_key, usize::MAX)?;
+        let database = self.database.clone();
+        let entries: Vec<Entry> =
+            run_blocking(move || database.read_range(&entry_key(start), &end_key, usize::MAX)).await?;
         let consecutive = entries.windows(2).all(|pair| pair[0].log_id.index + 1 == pair[1].log_id.index);
         if !consecutive {
             return Err(DatabaseError(format!("entries are missing in the range {range:?}")).into());
@@ -104,7 +107,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
-        Ok(self.database.read(VOTE_KEY)?)
+        Ok(self.stored.get().vote)
     }
 }
 
@@ -140,7 +143,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let mut changes: Vec<Change> =
             entries.iter().map(|entry| Change::put(entry_key(entry.log_id.index), entry)).collect();
         if let Some(version) = entries.iter().filter_map(new_version).max() {
-            changes.extend(self.database.mark_version(version)?);
+            changes.extend(self.database.mark_version(version).await?);
         }
         let written = self.write_synced(changes).await;
         callback.io_completed(written.clone().map_err(io::Error::from));

@@ -18,7 +18,7 @@ use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use tokio::sync::{Mutex, watch};
 use understudy_rules::command::{self, Outcome};
 use understudy_rules::state::ClusterState;
-use understudy_types::ClusterVersion;
+use understudy_types::{ClusterVersion, run_blocking};
 
 use crate::database::{COMMITTED_KEY, Change, Database, DatabaseError, SNAPSHOT_DATA_KEY, SNAPSHOT_KEY};
 use crate::wire::{Entry, LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
@@ -96,7 +96,7 @@ impl Snapshots {
             return Ok(());
         }
         let mut changes = vec![Change::put(SNAPSHOT_KEY, meta), Change::Put(SNAPSHOT_DATA_KEY.to_vec(), data)];
-        changes.extend(self.database.mark_version(version)?);
+        changes.extend(self.database.mark_version(version).await?);
         self.database.write(changes, true).await?;
         *covered = meta.last_log_id;
         Ok(())
@@ -180,7 +180,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {
-        Ok(read_snapshot(&self.database)?.map(|(meta, snapshot)| Snapshot { meta, snapshot }))
+        let database = self.database.clone();
+        Ok(run_blocking(move || read_snapshot(&database)).await?.map(|(meta, snapshot)| Snapshot { meta, snapshot }))
     }
 }
 

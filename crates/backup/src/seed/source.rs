@@ -177,6 +177,7 @@ impl SeedSender {
             tokio::time::sleep(grace).await;
             if let (Some(seed_sender), Some(checkpoint)) = (seed_sender.upgrade(), checkpoint.upgrade()) {
                 seed_sender.remove_checkpoint(node, Some(&checkpoint));
+                drop_in_background(Some(checkpoint));
             }
         });
     }
@@ -266,7 +267,10 @@ impl SeedSender {
         })?;
         let checkpoint = Arc::new(checkpoint);
         let mut entries = self.lock();
-        let Some(entry) = entries.get_mut(&node) else { return Err(Status::aborted("the seed was cancelled")) };
+        let Some(entry) = entries.get_mut(&node) else {
+            drop_in_background(Some(checkpoint));
+            return Err(Status::aborted("the seed was cancelled"));
+        };
         entry.checkpoint = Some(Arc::clone(&checkpoint));
         Ok(checkpoint)
     }
