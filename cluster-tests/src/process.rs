@@ -146,7 +146,7 @@ pub fn run(command: &mut Command) -> Result<String> {
     Ok(stdout)
 }
 
-/// Reads a field of a process's status: `VmRSS` is its resident memory, and `VmHWM` the peak of that.
+/// Reads a field of a process's status: `VmRSS` is its resident memory, `VmHWM` the peak of that, and `RssAnon` the part without code.
 pub fn memory_bytes(process: u32, field: &str) -> Result<u64> {
     let status = std::fs::read_to_string(format!("/proc/{process}/status")).context("a server has ended")?;
     let line = status.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'));

@@ -280,7 +280,7 @@ async fn a_flood_of_idle_connections_does_not_lock_members_out() -> Result<()> {
     let client = cluster.client(&primary, ANSWER_TIMEOUT);
     client.commit(put_request(random_request_id(), b"k", b"before")).await?;
     let process = cluster.process_ids()[&primary];
-    let before = memory_bytes(process, "VmRSS")? >> 20;
+    let before = memory_bytes(process, "RssAnon")? >> 20;
     let flood = tokio::spawn(flood(cluster.address(&primary).to_owned()));
 
     // A new client is refused, unless the server has just closed an idle connection.
@@ -323,7 +323,7 @@ async fn a_flood_of_idle_connections_does_not_lock_members_out() -> Result<()> {
     let begin = Instant::now();
     tokio::time::timeout(WAIT_MAX, streams).await.context("the restarted standby is not streaming")??;
     client.commit(put_request(random_request_id(), b"k", b"meanwhile")).await?;
-    let (streams_ms, after) = (begin.elapsed().as_millis(), memory_bytes(process, "VmRSS")? >> 20);
+    let (streams_ms, after) = (begin.elapsed().as_millis(), memory_bytes(process, "RssAnon")? >> 20);
     println!("flooded: streams_again_ms={streams_ms} resident_before_mib={before} resident_after_mib={after}");
     ensure!(after < before + 100, "{before} MiB before, {after} MiB after");
     flood.abort();

@@ -13,6 +13,7 @@ mod bad_txn;
 mod carried;
 mod cascade;
 mod client_api;
+mod code_pages;
 mod comeback;
 mod command_standby;
 mod commands;

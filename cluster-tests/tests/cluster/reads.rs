@@ -129,7 +129,7 @@ async fn a_thousand_idle_connections_use_little_memory() -> Result<()> {
     let client = Client::connect(cluster.endpoints(), understudy_client::Options::default()).await?;
     client.put("k", "v").await?;
 
-    let before = memory_bytes(process, "VmRSS")? >> 10;
+    let before = memory_bytes(process, "RssAnon")? >> 10;
     let endpoint = Endpoint::from_shared(format!("http://{}", cluster.address(&primary)))?;
     let mut connections: Vec<Channel> = Vec::new();
     for _ in 0..CONNECTIONS {
@@ -138,7 +138,7 @@ async fn a_thousand_idle_connections_use_little_memory() -> Result<()> {
         v1::cluster_client::ClusterClient::new(channel.clone()).history(v1::HistoryRequest {}).await?;
         connections.push(channel);
     }
-    let after = memory_bytes(process, "VmRSS")? >> 10;
+    let after = memory_bytes(process, "RssAnon")? >> 10;
     let each = after.saturating_sub(before) / CONNECTIONS;
     println!("{CONNECTIONS} idle connections: {before} KiB before, {after} KiB with them, {each} KiB each");
     ensure!(each <= KIB_MAX, "{each} KiB for each idle connection");

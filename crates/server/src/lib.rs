@@ -3,6 +3,7 @@
 //! | module | contents |
 //! |---|---|
 //! | `allocator` | makes the allocator return large buffers |
+//! | `code_pages` | keeps the program in memory |
 //! | [`server`], `stopping`, `systemd`, [`exit`] | start and stop the process |
 //! | [`config`] | the configuration from file, environment and flags |
 //! | [`grpc`] | the gRPC services, thin translations to [`understudy_database`] and [`understudy_admin`] |
@@ -12,6 +13,8 @@
 //! | [`telemetry`] | logs, metrics and traces |
 
 mod allocator;
+#[cfg(target_os = "linux")]
+mod code_pages;
 pub mod config;
 mod credentials;
 mod etcd;

@@ -54,6 +54,8 @@ pub async fn run(config: ServerConfig) -> Result<(), ServerError> {
     telemetry::init(config.log_format, &config.log_level)?;
     exit::abort_on_panic();
     crate::allocator::configure(config.memory);
+    #[cfg(target_os = "linux")]
+    tokio::task::spawn_blocking(move || crate::code_pages::lock(config.memory));
     let reload = reload_on_hangup();
     let stop = CancellationToken::new();
     let on_signal = stop.clone();
