@@ -141,7 +141,7 @@ impl Control {
             handover_lock: RwLock::new(()),
             failure,
         });
-        tokio::spawn(leadership::keep_leader_fit(Arc::clone(&core)));
+        tokio::spawn(leadership::keep_leader_fit(Arc::clone(&core), leadership_seen.clone()));
         Ok(Self { core, started_pristine, leadership: leadership_seen, failure: failure_seen, stopping, closed })
     }
 
@@ -235,9 +235,10 @@ impl Control {
     /// acknowledged is on disk nevertheless.
     pub async fn shutdown(&self) -> Result<(), ControlError> {
         self.stopping.store(true, Ordering::SeqCst);
+        self.core.network.close();
         let after = timing::CLOSE_TIMEOUT;
         let timed_out = |_| ControlError::TimedOut { action: "stop", after };
-        let stopped = timeout(after, self.core.raft.shutdown()).await.map_err(timed_out)?;
+        let stopped = timeout(after, self.core.raft.try_shutdown()).await.map_err(timed_out)?;
         stopped.map_err(|error| ControlError::Stopped { why: error.to_string() })?;
         let mut closed = self.closed.clone();
         // The loop ends when the database drops the sender.

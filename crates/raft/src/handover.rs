@@ -2,7 +2,7 @@
 //!
 //! The leader asks the target to start an election with its permission. The voters then grant their vote although the
 //! leader is alive. The library's own [`transfer_leader`](openraft::raft::trigger::Trigger::transfer_leader) is not
-//! used, because it stops the leader at once and permanently: if the target then dies, possibly no node can lead.
+//! used, because it stops the leader at once: if the target then refuses or dies, no node leads until an election timeout has passed.
 //! Here this node leads until another one is elected.
 //!
 //! The target needs the complete log. A candidate that lacks an entry cannot win, but its higher term deposes the

@@ -1,12 +1,13 @@
 //! Lets the answers to heartbeats count although they arrive after the next heartbeat is due.
 //!
-//! The library waits for an answer only for one heartbeat interval, and a leader without answers accepts no commands.
+//! The library sends a heartbeat only after the answer to the last one, and counts its lease from the sending. With a round
+//! trip of more than half the lease, the leader would lose it again and again, and then accept no commands.
 //! So each heartbeat stays in flight here, and a later one returns its answer. The library then believes that the
 //! follower was reached one round trip later than it was. That is harmless, because nothing is read by the lease of the
 //! Raft leader: only a committed command proves that a node leads.
 
 use tokio::task::JoinSet;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 use crate::timing;
 use crate::wire::{AppendReply, LogId};
@@ -30,13 +31,13 @@ impl<E> Default for Heartbeats<E> {
 }
 
 impl<E: Send + 'static> Heartbeats<E> {
-    /// Starts `call`, which sends a heartbeat, and returns the next answer to this one or to an earlier one. The call
-    /// goes on if the returned future is dropped.
+    /// Starts `call`, which sends a heartbeat, and returns the next answer to this one or to an earlier one. `None` if
+    /// there is none before the next heartbeat is due; the call then goes on.
     pub(crate) async fn send(
         &mut self,
         previous: Option<LogId>,
         call: impl Future<Output = Result<AppendReply, E>> + Send + 'static,
-    ) -> Result<AppendReply, E> {
+    ) -> Option<Result<AppendReply, E>> {
         self.in_flight.spawn(async move {
             let reply = call.await;
             Answer { previous, arrived_at: Instant::now(), reply }
@@ -45,14 +46,14 @@ impl<E: Send + 'static> Heartbeats<E> {
             let is_other_conflict = answer.previous != previous && matches!(answer.reply, Ok(AppendReply::Conflict));
             !is_other_conflict && answer.arrived_at.elapsed() <= 2 * timing::HEARTBEAT_INTERVAL
         };
-        while let Some(first) = self.in_flight.join_next().await {
+        let next_due = Instant::now() + timing::HEARTBEAT_INTERVAL;
+        while let Ok(Some(first)) = timeout_at(next_due, self.in_flight.join_next()).await {
             let arrived = std::iter::once(first).chain(std::iter::from_fn(|| self.in_flight.try_join_next()));
             if let Some(answer) = arrived.flatten().filter(counts).last() {
-                return answer.reply;
+                return Some(answer.reply);
             }
         }
-        // The process was paused after the answer arrived. The library ends the wait with its own time limit.
-        std::future::pending().await
+        None
     }
 }
 
@@ -61,14 +62,14 @@ mod tests {
     use std::time::Duration;
 
     use openraft::testing::log_id;
-    use tokio::time::{sleep, timeout};
+    use tokio::time::sleep;
 
     use super::*;
     use crate::wire::TypeConfig;
 
     const ROUND_TRIP: Duration = Duration::from_millis(900);
 
-    /// Sends a heartbeat and waits as the library does.
+    /// Sends a heartbeat and waits until the next one is due.
     async fn beat(heartbeats: &mut Heartbeats<()>, index: u64, reply: AppendReply) -> Option<AppendReply> {
         let call = async move {
             sleep(ROUND_TRIP).await;
@@ -76,9 +77,9 @@ mod tests {
         };
         let next = Instant::now() + timing::HEARTBEAT_INTERVAL;
         let previous = Some(log_id::<TypeConfig>(1, 1, index));
-        let answer = timeout(timing::HEARTBEAT_INTERVAL, heartbeats.send(previous, call)).await;
+        let answer = heartbeats.send(previous, call).await;
         tokio::time::sleep_until(next).await;
-        answer.ok().map(|answer| answer.expect("no error"))
+        answer.map(|answer| answer.expect("no error"))
     }
 
     #[tokio::test(start_paused = true)]

@@ -112,14 +112,12 @@ impl MetricsWatcher {
 /// After a long time without a leader, an unfit node stands for election as well, because it may be the only one with
 /// the complete log. It transfers leadership as soon as a fit node has the log, too. It cannot disturb a leader,
 /// because the other nodes refuse its pre-vote.
-pub(crate) async fn keep_leader_fit(core: Arc<Core>) {
+pub(crate) async fn keep_leader_fit(core: Arc<Core>, mut leaderships: watch::Receiver<Leadership>) {
     let mut is_fit = core.is_fit_to_lead.subscribe();
-    // These change with the role of the node, and end with Raft.
-    let mut metrics = core.raft.server_metrics();
     let mut next_attempt = Instant::now();
     while core.raft.metrics().borrow_watched().running_state.is_ok() {
         let may_lead = is_fit.get_and_update();
-        let leadership = Leadership::of(&core.raft.metrics().borrow_watched());
+        let leadership = leaderships.get_and_update();
         let is_alone = leadership.voters.len() == 1;
         let has_no_leader = core.last_leader_contact.get().elapsed() > timing::UNFIT_CANDIDATE_DELAY;
         core.raft.runtime_config().elect(may_lead || is_alone || has_no_leader);
@@ -129,7 +127,7 @@ pub(crate) async fn keep_leader_fit(core: Arc<Core>) {
         }
         tokio::select! {
             changed = is_fit.changed() => if changed.is_err() { return },
-            changed = metrics.changed() => if changed.is_err() { return },
+            changed = leaderships.changed() => if changed.is_err() { return },
             () = tokio::time::sleep(timing::FITNESS_CHECK_INTERVAL), if !may_lead => {}
         }
     }

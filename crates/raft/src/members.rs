@@ -1,13 +1,17 @@
 //! Changes of Raft's membership: voters, and learners, which only receive the log.
 //!
-//! The agent on the leader decides on a change with [`understudy_rules::membership`] and makes it here. The library
-//! changes voters through a joint membership. After a lost call or a timeout, the agent decides again from the
-//! membership of that moment.
+//! The agent on the leader decides on a change with [`understudy_rules::membership`] and makes it here. After a lost
+//! call or a timeout, the agent decides again from the membership of that moment.
+//!
+//! Voters always change through a joint membership, which the library would skip for a single voter. [`crate::recall`] needs it
+//! (INV-NO-REVERT): while a change is not committed, the old voters may still decide, so its entry must name them too.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::error::Error;
 
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::{BasicNode, ChangeMembers};
+use openraft::error::NodeNotFound;
+use openraft::{BasicNode, ChangeMembers, EntryPayload, Precondition};
 use tokio::time::timeout;
 use understudy_rules::membership::RaftMembers;
 use understudy_types::NodeId;
@@ -15,7 +19,7 @@ use understudy_types::NodeId;
 use crate::control::Control;
 use crate::error::ControlError;
 use crate::timing;
-use crate::wire::Metrics;
+use crate::wire::{Membership, Metrics};
 
 /// A learner that lacks at most this many entries counts as caught up, because it receives them before a change is
 /// committed.
@@ -37,7 +41,22 @@ impl Control {
     /// [`Control::add_learner`].
     pub async fn set_voters(&self, voters: BTreeSet<NodeId>) -> Result<(), ControlError> {
         let voters: BTreeSet<u64> = voters.into_iter().map(NodeId::get).collect();
-        self.change("change the voters", self.core.raft.change_membership(voters, false)).await
+        self.change("change the voters", self.step_to(&voters)).await
+    }
+
+    async fn step_to(&self, voters: &BTreeSet<u64>) -> Result<(), Box<dyn Error + Send + Sync>> {
+        let stored = self.core.raft.metrics().borrow_watched().membership_config.clone();
+        let (mut membership, mut log_id) = (stored.membership().clone(), *stored.log_id());
+        loop {
+            membership = next_membership(&membership, voters)?;
+            let unchanged = Precondition::LastMembershipLogId { last_membership_log_id: log_id };
+            let written =
+                self.core.raft.append_membership(membership.clone(), EntryPayload::Blank, [unchanged]).await?;
+            if membership.get_joint_config().len() == 1 {
+                return Ok(());
+            }
+            log_id = Some(written.log_id);
+        }
     }
 
     /// Stops sending the log to `nodes`, which must not be voters. Otherwise like [`Control::add_learner`].
@@ -61,9 +80,20 @@ impl Control {
     }
 }
 
+/// The next step toward `voters`. Learners stay, and a voter that is in no set any more leaves.
+fn next_membership(present: &Membership, voters: &BTreeSet<u64>) -> Result<Membership, NodeNotFound<u64>> {
+    let before = present.get_joint_config();
+    let old = before.last().filter(|_| !before.contains(voters));
+    let after: Vec<BTreeSet<u64>> = old.into_iter().chain([voters]).cloned().collect();
+    let votes = |sets: &[BTreeSet<u64>], node| sets.iter().any(|set| set.contains(node));
+    let staying = present.nodes().filter(|(id, _)| votes(&after, *id) || !votes(before, *id));
+    let nodes: BTreeMap<u64, BasicNode> = staying.map(|(id, node)| (*id, node.clone())).collect();
+    Membership::new(after, nodes)
+}
+
 fn members_of(metrics: &Metrics) -> RaftMembers {
     let membership = metrics.membership_config.membership();
-    let learners: BTreeSet<NodeId> = membership.learner_ids().map(NodeId::new).collect();
+    let learners: BTreeSet<NodeId> = membership.non_write_voter_ids().map(NodeId::new).collect();
     let last = metrics.last_log_index.unwrap_or(0);
     let matching = |node: &NodeId| {
         let targets = metrics.replication.as_ref()?;
@@ -75,5 +105,39 @@ fn members_of(metrics: &Metrics) -> RaftMembers {
         is_joint: membership.get_joint_config().len() > 1,
         caught_up: learners.iter().copied().filter(has_caught_up).collect(),
         learners,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use understudy_types::WatchExt;
+
+    use super::*;
+    use crate::test_cluster::TestCluster;
+
+    fn membership(sets: &[&[u64]], nodes: &[u64]) -> Membership {
+        let sets = sets.iter().map(|set| set.iter().copied().collect()).collect();
+        Membership::new_with_defaults(sets, nodes.iter().copied())
+    }
+
+    #[test]
+    fn each_step_keeps_a_set_of_voters_and_the_learners() {
+        let next = |present: &Membership, voters: &[u64]| next_membership(present, &voters.iter().copied().collect());
+        let joint = next(&membership(&[&[1, 2, 3]], &[4, 5]), &[1, 2, 4]).unwrap();
+        assert_eq!(joint, membership(&[&[1, 2, 3], &[1, 2, 4]], &[5]));
+        assert_eq!(next(&joint, &[1, 2, 4]), Ok(membership(&[&[1, 2, 4]], &[5])));
+        assert_eq!(next(&joint, &[1, 2, 3]), Ok(membership(&[&[1, 2, 3]], &[5])));
+        assert_eq!(next(&joint, &[1, 2, 5]), Ok(membership(&[&[1, 2, 4], &[1, 2, 5]], &[])));
+        assert!(next(&joint, &[1, 2, 6]).is_err());
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_change_of_one_voter_takes_a_joint_entry_too() {
+        let cluster = TestCluster::bootstrapped(3).await;
+        let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+        let control = &cluster.nodes[&leader].control;
+        let before = control.stored().get().last_index();
+        control.set_voters([leader, follower].into()).await.unwrap();
+        assert_eq!(control.stored().get().last_index(), before + 2);
     }
 }

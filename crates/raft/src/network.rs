@@ -5,7 +5,7 @@
 //! its own.
 //!
 //! A message that was refused, or that did not get out, makes the library pause before the next (`Unreachable`);
-//! one that was lost on the way is repeated with the next heartbeat (`Network`).
+//! one that was lost on the way is repeated at once (`Network`).
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -30,8 +30,8 @@ use crate::heartbeats::Heartbeats;
 use crate::state_machine::Applied;
 use crate::timing;
 use crate::wire::{
-    AppendReply, AppendRequest, BallotReply, BallotRequest, LogId, Snapshot, SnapshotHead, SnapshotReply,
-    TransferReply, TransferRequest, TypeConfig, Vote, decode, encode,
+    AppendReply, AppendRequest, AppendResult, Ballot, BallotReply, BallotRequest, LogId, Snapshot, SnapshotHead,
+    SnapshotReply, TransferReply, TransferRequest, TypeConfig, Vote, decode, encode,
 };
 
 type RpcError = RPCError<TypeConfig>;
@@ -54,6 +54,7 @@ struct Shared {
     redirects: Mutex<BTreeMap<NodeId, (String, String)>>,
     /// The last refusal of each node, so that the log has it once and not with every heartbeat.
     refusals: Mutex<BTreeMap<NodeId, String>>,
+    is_closed: watch::Sender<bool>,
 }
 
 struct Opened {
@@ -76,6 +77,10 @@ enum CallError {
     Impostor(NodeId),
     #[error("the answer does not parse: {0}")]
     Malformed(serde_json::Error),
+    #[error("the answer is a conflict, although no earlier entry was expected")]
+    BaselessConflict,
+    #[error("no answer has arrived in time")]
+    Late,
     /// This node, or the process that answered, takes no part.
     #[error("{0}")]
     Barred(String),
@@ -86,7 +91,13 @@ impl CallError {
     fn is_lasting(&self) -> bool {
         match self {
             Self::Status(status) => !matches!(status.code(), Code::Cancelled | Code::DeadlineExceeded | Code::Aborted),
-            Self::Address(_) | Self::TooLarge(_) | Self::Impostor(_) | Self::Malformed(_) | Self::Barred(_) => true,
+            Self::Late => false,
+            Self::BaselessConflict
+            | Self::Address(_)
+            | Self::TooLarge(_)
+            | Self::Impostor(_)
+            | Self::Malformed(_)
+            | Self::Barred(_) => true,
         }
     }
 }
@@ -99,8 +110,25 @@ impl From<CallError> for RpcError {
 
 impl Network {
     pub(crate) fn new(me: NodeId, dialer: Dialer, gate: Arc<dyn Gate>, applied: watch::Receiver<Arc<Applied>>) -> Self {
-        let (required_log, channels, redirects, refusals) = Default::default();
-        Self { shared: Arc::new(Shared { me, dialer, gate, required_log, applied, channels, redirects, refusals }) }
+        let (required_log, channels, redirects, refusals, is_closed) = Default::default();
+        Self {
+            shared: Arc::new(Shared {
+                me,
+                dialer,
+                gate,
+                required_log,
+                applied,
+                channels,
+                redirects,
+                refusals,
+                is_closed,
+            }),
+        }
+    }
+
+    /// Ends the calls in flight. The library would wait for their answers, and keep the log open meanwhile.
+    pub(crate) fn close(&self) {
+        self.shared.is_closed.send_replace(true);
     }
 
     pub(crate) fn dialer(&self) -> &Dialer {
@@ -210,7 +238,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 pub(crate) struct Peer {
     line: Line,
     /// Set if all appends are heartbeats.
-    heartbeats: Option<Heartbeats<RpcError>>,
+    heartbeats: Option<Heartbeats<CallError>>,
 }
 
 /// The way to one other node.
@@ -262,13 +290,20 @@ impl Line {
         let mut request = Request::new(self.message(payload)?);
         request.set_timeout(timeout);
         let mut client = client_on(self.network.channel(self.target, &self.address())?);
-        let answer = match method {
-            Method::AppendEntries => client.append_entries(request).await,
-            Method::Vote => client.vote(request).await,
-            Method::PreVote => client.pre_vote(request).await,
-            Method::TransferLeadership => client.transfer_leadership(request).await,
+        let answer = async {
+            match method {
+                Method::AppendEntries => client.append_entries(request).await,
+                Method::Vote => client.vote(request).await,
+                Method::PreVote => client.pre_vote(request).await,
+                Method::TransferLeadership => client.transfer_leadership(request).await,
+            }
         };
-        self.answer(answer)
+        let mut is_closed = self.network.shared.is_closed.subscribe();
+        tokio::select! {
+            // The limit of the request does not include the wait for a connection.
+            answer = tokio::time::timeout(timeout, answer) => self.answer(answer.map_err(|_| CallError::Late)?),
+            _ = is_closed.wait_for(|is_closed| *is_closed) => Err(CallError::Barred("this node stops".to_owned())),
+        }
     }
 
     /// The answer, if it comes from the node that was asked.
@@ -284,21 +319,6 @@ impl Line {
         self.network.shared.gate.check(message.greeting.as_ref(), true).map_err(CallError::Barred)?;
         self.network.note_answer(self.target);
         decode(&message.payload).map_err(CallError::Malformed)
-    }
-
-    async fn append(&self, mut request: AppendRequest) -> Result<AppendReply, RpcError> {
-        let mut payload = encode(&request);
-        let mut is_cut = false;
-        while payload.len() > timing::MESSAGE_BYTES_MAX && request.entries.len() > 1 {
-            request.entries.truncate(request.entries.len() / 2);
-            payload = encode(&request);
-            is_cut = true;
-        }
-        let reply: AppendReply = self.call(Method::AppendEntries, payload, self.network.answer_timeout()).await?;
-        if is_cut && reply.is_success() {
-            return Ok(AppendReply::PartialSuccess(request.entries.last().map(|last| last.log_id)));
-        }
-        Ok(reply)
     }
 
     async fn send_snapshot(
@@ -326,15 +346,25 @@ impl Line {
 impl RaftNetworkV2<TypeConfig> for Peer {
     type SnapshotData = Vec<u8>;
 
-    async fn append_entries(&mut self, request: AppendRequest, _: RPCOption) -> Result<AppendReply, RpcError> {
-        let Some(heartbeats) = &mut self.heartbeats else { return self.line.append(request).await };
+    async fn append_entries(&mut self, mut request: AppendRequest, _: RPCOption) -> Result<AppendResult, RpcError> {
+        let mut payload = encode(&request);
+        while payload.len() > timing::MESSAGE_BYTES_MAX && request.entries.len() > 1 {
+            request.entries.truncate(request.entries.len() / 2);
+            payload = encode(&request);
+        }
         let line = self.line.clone();
-        heartbeats.send(request.prev_log_id, async move { line.append(request).await }).await
+        let call = async move { line.call(Method::AppendEntries, payload, line.network.answer_timeout()).await };
+        let reply: AppendReply = match &mut self.heartbeats {
+            Some(heartbeats) => heartbeats.send(request.prev_log_id, call).await.ok_or(CallError::Late)??,
+            None => call.await?,
+        };
+        let last = request.entries.last().map(|last| last.log_id);
+        Ok(reply.into_result(request.prev_log_id, last).ok_or(CallError::BaselessConflict)?)
     }
 
     async fn vote(&mut self, request: BallotRequest, option: RPCOption) -> Result<BallotReply, RpcError> {
         self.line.network.check_candidate(&request).map_err(CallError::Barred)?;
-        Ok(self.line.call(Method::Vote, encode(&request), option.hard_ttl()).await?)
+        Ok(self.line.call(Method::Vote, encode(&Ballot::from(request)), option.hard_ttl()).await?)
     }
 
     async fn pre_vote(&mut self, request: BallotRequest, option: RPCOption) -> Result<BallotReply, RpcError> {
@@ -367,3 +397,6 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         Some(Backoff::new(std::iter::repeat(timing::BACKOFF)))
     }
 }
+
+#[cfg(test)]
+mod tests;

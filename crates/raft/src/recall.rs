@@ -108,7 +108,8 @@ impl Control {
         if !is_stored() {
             // As a handover, so that the lease of an earlier leader does not matter.
             let vote = Vote { committed: false, ..highest };
-            let request = BallotRequest { vote, last_log_id: core.stored.get().last, leadership_transfer: true };
+            let own = core.stored.get();
+            let request = BallotRequest { vote, last_log_id: own.last, leadership_transfer_from: own.vote };
             drop(timeout(timing::CALL_TIMEOUT, core.raft.vote(request)).await);
         }
         is_stored().then_some(()).ok_or(ControlError::TimedOut { action: "store a vote", after: timing::CALL_TIMEOUT })

@@ -23,8 +23,8 @@ use crate::control::Core;
 use crate::error::ProposeError;
 use crate::timing;
 use crate::wire::{
-    AppendReply, AppendRequest, BallotRequest, LEADER_KEY, Snapshot, SnapshotHead, TransferRequest, TypeConfig, decode,
-    encode,
+    AppendReply, AppendRequest, Ballot, BallotRequest, LEADER_KEY, Snapshot, SnapshotHead, TransferRequest, TypeConfig,
+    decode, encode,
 };
 
 #[derive(Clone)]
@@ -191,7 +191,7 @@ fn not_leader(error: &ProposeError, leader: Option<NodeId>) -> Status {
 impl Raft for RaftService {
     async fn append_entries(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
         let handler = |query: AppendRequest| async move {
-            let reply = self.unless_stopped(self.core.raft.append_entries(query).await)?;
+            let reply = AppendReply::from(self.unless_stopped(self.core.raft.append_entries(query).await)?);
             if !matches!(reply, AppendReply::HigherVote(_)) {
                 self.core.record_leader_contact();
             }
@@ -201,7 +201,8 @@ impl Raft for RaftService {
     }
 
     async fn vote(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
-        let handler = |query: BallotRequest| async move {
+        let handler = |ballot: Ballot| async move {
+            let query = ballot.into_request(self.core.stored.get().vote);
             self.core.network.check_candidate(&query).map_err(Status::unavailable)?;
             self.unless_stopped(self.core.raft.vote(query).await)
         };

@@ -15,7 +15,7 @@ use openraft::{Config, SnapshotPolicy};
 /// The interval of a leader's heartbeats.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The shortest time from the end of a leader's lease until a follower stands for election. The library also waits only
+/// The shortest time from the end of a leader's lease until a follower stands for election. A candidate also waits only
 /// this long for a vote, which takes a round trip and an fsync.
 pub const ELECTION_TIMEOUT_MIN: Duration = Duration::from_millis(1_200);
 

@@ -1,5 +1,7 @@
 //! Type aliases for the consensus library, and the encoding of its messages.
 
+mod released;
+
 use bytes::Bytes;
 use openraft::type_config::alias::{EntryOf, LogIdOf, SnapshotMetaOf, StoredMembershipOf, VoteOf, WatchReceiverOf};
 use openraft::{BasicNode, RaftMetrics};
@@ -8,6 +10,8 @@ use serde::{Deserialize, Serialize};
 use understudy_rules::command::{Command, Outcome};
 
 use crate::state_machine::StateMachine;
+
+pub(crate) use released::{AppendReply, Ballot};
 
 openraft::declare_raft_types!(
     /// The log contains commands, and applying a command returns an outcome.
@@ -23,12 +27,13 @@ pub(crate) type LogId = LogIdOf<TypeConfig>;
 pub(crate) type Vote = VoteOf<TypeConfig>;
 pub(crate) type Metrics = RaftMetrics<TypeConfig>;
 pub(crate) type WatchedMetrics = WatchReceiverOf<TypeConfig, Metrics>;
+pub(crate) type Membership = openraft::Membership<u64, BasicNode>;
 pub(crate) type StoredMembership = StoredMembershipOf<TypeConfig>;
 pub(crate) type SnapshotMeta = SnapshotMetaOf<TypeConfig>;
 pub(crate) type Snapshot = openraft::type_config::alias::SnapshotOf<TypeConfig, Vec<u8>>;
 
 pub(crate) type AppendRequest = openraft::raft::AppendEntriesRequest<TypeConfig>;
-pub(crate) type AppendReply = openraft::raft::AppendEntriesResponse<TypeConfig>;
+pub(crate) type AppendResult = openraft::raft::AppendResult<TypeConfig>;
 pub(crate) type BallotRequest = openraft::raft::VoteRequest<TypeConfig>;
 pub(crate) type BallotReply = openraft::raft::VoteResponse<TypeConfig>;
 pub(crate) type SnapshotReply = openraft::raft::SnapshotResponse<TypeConfig>;
