@@ -297,9 +297,14 @@ impl Agent {
         self.attempts.without_standbys = primary.tenure.lacks_standbys(timeout_ms, now_ms).then_some(primary.timeline);
     }
 
-    /// Stops a walreceiver that has failed or should stream from another node. A later step starts the next one.
+    /// Stops a walreceiver that has failed, cannot write, or should stream from another node. A later step starts the next one.
     fn update_standby(&mut self, engine: &Engine) {
+        let refuses_wal = self.disk_refuses_wal();
         let Role::Standby(standby) = &mut self.role else { return };
+        // The rules stop it only after the running action, which may hang on the same disk. Commits wait while it is connected.
+        if refuses_wal {
+            standby.interrupt();
+        }
         if standby.has_failed() {
             tracing::error!("the walreceiver ended unexpectedly; it is started again");
             self.stop_following();
@@ -311,7 +316,9 @@ impl Agent {
         if let Some(relay) = standby.relay {
             self.relay.check(relay, standby.stream_state(), standby.is_wal_gone(), now_ms);
         }
-        if !self.tasks.is_busy() && standby.relay != self.relay.wanted(&self.cluster, &self.health, now_ms) {
+        if !self.tasks.is_busy()
+            && (standby.is_interrupted() || standby.relay != self.relay.wanted(&self.cluster, &self.health, now_ms))
+        {
             self.stop_following_and_wait();
         }
     }

@@ -58,7 +58,7 @@ impl Agent {
         engine.set_members_need(members_need(&self.cluster, self.node.me.node_id, engine.wal().first(), heard));
     }
 
-    fn disk_refuses_wal(&self) -> bool {
+    pub(super) fn disk_refuses_wal(&self) -> bool {
         let timeout_ms = self.cluster.settings.primary_timeout_ms;
         hangs(self.progress.flush.stuck_ms(), timeout_ms) || self.node.space.get().refuses_wal
     }

@@ -45,6 +45,15 @@ impl Standby {
         self.task
     }
 
+    /// Ends the stream at once. The role stays, so that the next action still waits for the walreceiver (INV-FENCED).
+    pub fn interrupt(&self) {
+        self.stop.cancel();
+    }
+
+    pub fn is_interrupted(&self) -> bool {
+        self.stop.is_cancelled()
+    }
+
     /// Whether the walreceiver has ended although it was not stopped.
     pub fn has_failed(&self) -> bool {
         self.task.is_finished() && !self.stop.is_cancelled()
