@@ -1,11 +1,12 @@
 //! Measures whether the rates hold under minutes of load, and with ten times the data. On a large machine, that data
 //! exceeds the caches only with a lower `--memory`.
 //!
-//! Each measurement has a new cluster with default settings. Keys are spread randomly, values do not compress, and
+//! Each measurement has a new cluster with default settings, except for two timeouts. Keys are spread randomly, values do not compress, and
 //! every commit has a request id.
 //!
-//! The speed of a virtual machine changes from minute to minute. The small and the large database therefore run side by
-//! side, and take turns in short measurements.
+//! The speed of a virtual machine changes from minute to minute, so the two sides of each ratio take turns: the last minute
+//! with the first one of another cluster, and the large database with the small one. The servers of the side that waits are
+//! suspended. Otherwise they would compact at the expense of the other side, and be rested at their next turn.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use clap::Args;
-use cluster_tests::cluster;
+use cluster_tests::cluster::{self, Cluster};
 use cluster_tests::process::memory_bytes;
 use serde::Serialize;
 use understudy_client::{Client, Commit, ReadOptions};
@@ -22,11 +23,19 @@ use understudy_client::{Client, Commit, ReadOptions};
 use crate::cpu;
 use crate::figures::Figures;
 use crate::load::closed_loop;
+use crate::run::ANSWER_TIMEOUT;
 use crate::scratch::{Scratch, key, scramble, value};
+use crate::turns::Turns;
 
 pub const WRITERS: usize = 256;
 pub const CLIENTS: usize = 64;
-const TURNS: u32 = 6;
+/// The measured part of a turn. With its warm-up, it takes 4 s.
+const WINDOW: Duration = Duration::from_secs(3);
+const MINUTE_TURNS: Turns = Turns { count: 15, window: WINDOW };
+const RATE_TURNS: Turns = Turns { count: 5, window: WINDOW };
+const QUICK_TURNS: Turns = Turns { count: 1, window: Duration::from_secs(1) };
+/// The timeouts of servers that are suspended, which must not take each other for lost.
+const PATIENCE: &str = "1min";
 /// Compaction has ended when the stores' threads use less than this share of a core.
 const QUIET_CORES: f64 = 0.02;
 const QUIET_WINDOW: Duration = Duration::from_secs(3);
@@ -61,19 +70,28 @@ pub struct Point {
     pub disk_bytes: u64,
 }
 
-#[derive(Debug, Clone, Copy, Default, Serialize)]
+/// The two sides of a ratio.
+#[derive(Debug, Clone, Copy, Serialize)]
+pub struct Pair {
+    /// The new cluster, or the small database.
+    pub first: Point,
+    pub later: Point,
+}
+
+#[derive(Debug, Clone, Copy, Serialize)]
 pub struct Rates {
-    pub keys: u64,
-    pub reads: Point,
-    pub commits: Point,
+    /// Of the small and the large database.
+    pub keys: [u64; 2],
+    pub reads: Pair,
+    pub commits: Pair,
 }
 
 /// Missing results were not measured, because the run ended early.
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct Lasting {
-    /// Commits of new keys, in each minute.
+    /// Commits of new keys, in each minute but the last.
     pub minutes: Vec<Point>,
-    pub small: Option<Rates>,
+    pub last_minute: Option<Pair>,
     pub just_loaded: Option<Rates>,
     pub compacted: Option<Rates>,
     /// Any failover makes the results invalid.
@@ -87,58 +105,104 @@ pub async fn measure(
     servers: &cluster::Options,
     result: &mut Lasting,
 ) -> Result<()> {
-    let [minute, window] = if quick { [1, 1] } else { [60, 18] }.map(Duration::from_secs);
+    let minute = Duration::from_secs(if quick { 1 } else { 60 });
+    let [minute_turns, rate_turns] = if quick { [QUICK_TURNS; 2] } else { [MINUTE_TURNS, RATE_TURNS] };
     // The default, which tests turn off. A failover under this load is a needless one.
-    let servers = &if quick { servers.clone() } else { servers.clone().adaptive_timeout() };
-    let run = Run::start(servers, "minutes").await?;
-    for number in 1..=options.minutes {
-        let point = run.commits(WRITERS, minute, |call| call).await?;
+    let servers = &mut if quick { servers.clone() } else { servers.clone().adaptive_timeout() };
+    servers.arguments.push(format!("--wal-sender-timeout={PATIENCE}"));
+    let mut runs = [Run::start(servers, "first-minute", 0).await?, Run::start(servers, "minutes", 0).await?];
+    for number in 1..options.minutes {
+        let point = runs[1].inserts(minute).await?;
         eprintln!("bench: minute {number}: {:.0} commits per second", point.per_second);
         result.minutes.push(point);
     }
-    result.failovers += run.scratch.finish().await?;
+    result.last_minute = Some(in_turns(&mut runs, minute_turns, "commits", Run::inserts).await?);
+    result.failovers += finish(runs).await?;
 
-    let large = Run::start(servers, "many-keys").await?;
-    large.scratch.load(options.many_keys).await?;
-    result.just_loaded = Some(large.rates(options.many_keys, window).await?);
-    let small = Run::start(servers, "keys").await?;
-    small.scratch.load(options.keys).await?;
-    large.wait_for_compaction().await?;
+    let small = Run::start(servers, "keys", options.keys).await?;
     small.wait_for_compaction().await?;
-    let turns = if quick { 1 } else { TURNS };
-    let (mut few, mut many) = (Vec::new(), Vec::new());
-    for _ in 0..turns {
-        few.push(small.rates(options.keys, window / turns).await?);
-        many.push(large.rates(options.many_keys, window / turns).await?);
+    let mut runs = [small, Run::start(servers, "many-keys", options.many_keys).await?];
+    result.just_loaded = Some(rates(&mut runs, rate_turns).await?);
+    for run in runs.iter().rev() {
+        run.wait_for_compaction().await?;
     }
-    (result.small, result.compacted) = (Rates::mean(&few), Rates::mean(&many));
-    result.failovers += small.scratch.finish().await? + large.scratch.finish().await?;
+    result.compacted = Some(rates(&mut runs, rate_turns).await?);
+    result.failovers += finish(runs).await?;
     Ok(())
 }
 
-impl Rates {
-    /// The mean rates of measurements of the same length, with the worst latency and the last use of memory and disk.
-    fn mean(turns: &[Self]) -> Option<Self> {
-        let last = turns.last()?;
-        let mean = |of: fn(&Self) -> Point| Point {
-            per_second: turns.iter().map(|turn| of(turn).per_second).sum::<f64>() / turns.len() as f64,
-            p99_us: turns.iter().map(|turn| of(turn).p99_us).fold(0.0, f64::max),
-            failed: turns.iter().map(|turn| of(turn).failed).sum(),
-            ..of(last)
-        };
-        Some(Self { keys: last.keys, reads: mean(|turn| turn.reads), commits: mean(|turn| turn.commits) })
+async fn rates(runs: &mut [Run; 2], turns: Turns) -> Result<Rates> {
+    Ok(Rates {
+        keys: runs.each_ref().map(|run| run.keys),
+        reads: in_turns(runs, turns, "reads", Run::reads).await?,
+        commits: in_turns(runs, turns, "commits", Run::overwrites).await?,
+    })
+}
+
+/// The sides alternate strictly. With [`Turns::take`], each would be suspended for two turns in a row.
+async fn in_turns(
+    runs: &mut [Run; 2],
+    turns: Turns,
+    calls: &str,
+    measure: impl AsyncFn(&Run, Duration) -> Result<Point>,
+) -> Result<Pair> {
+    // Only now, so that the loads before can show a needless failover.
+    for Run { scratch, .. } in &*runs {
+        let client = scratch.cluster.client(&scratch.primary, ANSWER_TIMEOUT);
+        client.set_settings(&[("primary_timeout", PATIENCE)]).await.context("cannot change primary_timeout")?;
+    }
+    let mut points = [Vec::new(), Vec::new()];
+    for turn in 0..turns.count {
+        for (side, other) in [(0, 1), (1, 0)] {
+            runs[other].signal_all(Cluster::freeze)?;
+            let point = measure(&runs[side], turns.window).await;
+            runs[other].signal_all(Cluster::thaw)?;
+            points[side].push(point?);
+        }
+        let [first, later] = points.each_ref().map(|side| side[turn].per_second);
+        eprintln!("bench: turn {}: {later:.0} {calls} per second, beside {first:.0}", turn + 1);
+    }
+    let [first, later] = points.map(|side| Point::mean(&side));
+    Ok(Pair { first, later })
+}
+
+/// Returns the number of failovers.
+async fn finish([one, other]: [Run; 2]) -> Result<u32> {
+    Ok(one.scratch.finish().await? + other.scratch.finish().await?)
+}
+
+impl Point {
+    /// The mean rate of measurements of the same length, with the worst latency and the last use of memory and disk.
+    fn mean(turns: &[Self]) -> Self {
+        Self {
+            per_second: turns.iter().map(|turn| turn.per_second).sum::<f64>() / turns.len() as f64,
+            p99_us: turns.iter().map(|turn| turn.p99_us).fold(0.0, f64::max),
+            failed: turns.iter().map(|turn| turn.failed).sum(),
+            ..turns.last().copied().unwrap_or_default()
+        }
     }
 }
 
 struct Run {
     scratch: Scratch,
+    /// How many keys were loaded at the start.
+    keys: u64,
     /// Counts the calls of all measurements, so that none repeats the keys of an earlier one.
     calls: Arc<AtomicU64>,
 }
 
 impl Run {
-    async fn start(servers: &cluster::Options, name: &str) -> Result<Self> {
-        Ok(Self { scratch: Scratch::start(servers, name).await?, calls: Arc::default() })
+    async fn start(servers: &cluster::Options, name: &str, keys: u64) -> Result<Self> {
+        let scratch = Scratch::start(servers, name).await?;
+        if keys > 0 {
+            scratch.load(keys).await?;
+        }
+        Ok(Self { scratch, keys, calls: Arc::default() })
+    }
+
+    fn signal_all(&mut self, signal: fn(&mut Cluster, &str) -> Result<()>) -> Result<()> {
+        let cluster = &mut self.scratch.cluster;
+        cluster.names().iter().try_for_each(|name| signal(cluster, name))
     }
 
     async fn wait_for_compaction(&self) -> Result<()> {
@@ -167,17 +231,27 @@ impl Run {
         Ok(seconds)
     }
 
-    /// Reads and overwrites random keys among the first `keys`.
-    async fn rates(&self, keys: u64, window: Duration) -> Result<Rates> {
-        let pick = move |call: u64| scramble(!call) % keys;
-        let reads = self.point(CLIENTS, window, move |client, call| async move {
+    /// Turns the number of a call into that of a random loaded key.
+    fn picker(&self) -> impl Fn(u64) -> u64 + Copy + use<> {
+        let keys = self.keys;
+        move |call| scramble(!call) % keys
+    }
+
+    async fn reads(&self, window: Duration) -> Result<Point> {
+        let pick = self.picker();
+        self.point(CLIENTS, window, move |client, call| async move {
             let read = client.read(key(pick(call)), ReadOptions::linearizable()).await?;
             read.found.map(drop).context("a written key is missing")
-        });
-        let rates = Rates { keys, reads: reads.await?, commits: self.commits(CLIENTS, window, pick).await? };
-        let (reads, commits) = (rates.reads.per_second, rates.commits.per_second);
-        eprintln!("bench: {keys} keys: {reads:.0} reads and {commits:.0} commits per second");
-        Ok(rates)
+        })
+        .await
+    }
+
+    async fn overwrites(&self, window: Duration) -> Result<Point> {
+        self.commits(CLIENTS, window, self.picker()).await
+    }
+
+    async fn inserts(&self, window: Duration) -> Result<Point> {
+        self.commits(WRITERS, window, |call| call).await
     }
 
     /// `pick` turns the number of a call into the number of the key that it writes.

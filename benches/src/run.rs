@@ -35,7 +35,7 @@ const QUICK_CLIENTS: [usize; 2] = [1, 64];
 const BATCH_CLIENTS: [usize; 2] = [1, 16];
 const QUICK_RECOVERY_MIB: u64 = 48;
 const PROBE_SECONDS_MAX: u64 = 2;
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(20);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
