@@ -38,6 +38,7 @@ mod scrub;
 mod snapshot;
 mod survey;
 mod sweeper;
+mod tiers;
 mod warmer;
 mod writable;
 
@@ -140,7 +141,7 @@ impl RocksStore {
         store.last_time_us = Mutex::new(store.read_last_time()?);
         store.collection.start_filters(config, applied.lsn);
         let unmerged = pace::unmerged_files(&store.db).map_err(store.failed("count the unmerged files"))?;
-        store.collection.unmerged_files.store(unmerged, Ordering::Relaxed);
+        store.collection.pressure.unmerged_files.store(unmerged, Ordering::Relaxed);
         let sweeper = Sweeper::start(&store.db, &store.collection, &store.lookups, blocks, applied.lsn)
             .map_err(|source| StoreError::Thread { path: store.dir.clone(), source })?;
         store._sweeper = Some(sweeper);
@@ -311,10 +312,8 @@ impl Store for RocksStore {
         let now = Instant::now();
         // The sweeper does this too, but may be busy while the writes replace memtables and files.
         self.lookups.release_if_due(now);
-        let counted = self.pace().count_write(&self.db, batch.size_in_bytes(), now);
-        if let Some(unmerged) = counted.map_err(self.failed("count the unmerged files"))? {
-            self.collection.unmerged_files.store(unmerged, Ordering::Relaxed);
-        }
+        let counted = self.pace().count_write(&self.db, &self.collection.pressure, batch.size_in_bytes(), now);
+        counted.map_err(self.failed("count the unmerged files"))?;
         write(&self.db, batch).map_err(self.failed("apply records"))?;
         // After the write, and before the position moves: see `key_filter` and `newest`. Reads also take these locks, so they
         // are not held for the whole batch.

@@ -6,6 +6,9 @@ use super::samples::scramble;
 const ENTRIES_PER_WORD: usize = 4;
 const BITS_SET_PER_ENTRY: u32 = 5;
 const BYTES_MIN: usize = 256 << 10;
+/// The first filter has this share of the memory for all, up to [`FIRST_BYTES_MAX`].
+const FIRST_SHARE: usize = 32;
+const FIRST_BYTES_MAX: usize = 16 << 20;
 
 #[derive(Debug)]
 pub(super) struct Bloom {
@@ -38,10 +41,10 @@ impl Bits {
 }
 
 impl Bloom {
-    /// The size of the filter that follows full ones of `bytes` in all. Filters grow, so that few entries need little memory,
-    /// and many entries few filters.
-    pub(super) fn bytes_after(bytes: usize) -> usize {
-        (2 * bytes).max(BYTES_MIN)
+    /// The size of the filter that follows full ones of `bytes` in all, if all may have `bytes_max`. Filters grow, so that few entries
+    /// need little memory. But a small full filter makes as many mistakes as a large one, so there should be few.
+    pub(super) fn bytes_after(bytes: usize, bytes_max: usize) -> usize {
+        (2 * bytes).max((bytes_max / FIRST_SHARE).clamp(BYTES_MIN, FIRST_BYTES_MAX))
     }
 
     /// Has at least one word.

@@ -37,6 +37,7 @@ use understudy_wal::GcHorizon;
 
 use super::id_filter::IdFilters;
 use super::key_filter::KeyFilters;
+use super::pace::Pressure;
 use super::rests::Rests;
 use super::samples::Samples;
 use super::{RocksConfig, TAG_DELETION, options};
@@ -49,8 +50,7 @@ pub(super) struct Collection {
     pub applied: AtomicHorizon,
     /// Determines what may be dropped. Never above `applied`.
     pub durable: AtomicHorizon,
-    /// As counted at the start, or by a recent write.
-    pub unmerged_files: AtomicU64,
+    pub pressure: Pressure,
     samples: Mutex<Samples>,
     id_filters: Mutex<IdFilters>,
     key_filters: Mutex<KeyFilters>,
@@ -206,7 +206,7 @@ pub(super) struct VersionFilter {
 
 impl CompactionFilter for VersionFilter {
     fn filter(&mut self, _level: u32, encoded: &[u8], stored: &[u8]) -> CompactionDecision {
-        self.rests.take_if_due();
+        self.rests.take_if_due(encoded.len() + stored.len());
         match self.versions.fate(encoded, stored) {
             Fate::Kept | Fate::Deletion => CompactionDecision::Keep,
             Fate::Dropped => CompactionDecision::Remove,
@@ -239,8 +239,8 @@ pub(super) struct RequestFilter {
 }
 
 impl CompactionFilter for RequestFilter {
-    fn filter(&mut self, _level: u32, encoded: &[u8], _stored: &[u8]) -> CompactionDecision {
-        self.rests.take_if_due();
+    fn filter(&mut self, _level: u32, encoded: &[u8], stored: &[u8]) -> CompactionDecision {
+        self.rests.take_if_due(encoded.len() + stored.len());
         if is_old_request(encoded, self.horizon) { CompactionDecision::Remove } else { CompactionDecision::Keep }
     }
 

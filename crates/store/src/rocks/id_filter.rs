@@ -72,7 +72,7 @@ impl IdFilters {
     }
 
     fn add_filter(&mut self) {
-        let bytes = Bloom::bytes_after(self.bytes()).min(FILTER_BYTES_MAX).min(self.bytes_max / 8);
+        let bytes = Bloom::bytes_after(self.bytes(), self.bytes_max).min(FILTER_BYTES_MAX).min(self.bytes_max / 8);
         while !self.filters.is_empty() && self.bytes() + bytes > self.bytes_max {
             self.dropped_until = self.dropped_until.max(self.filters.pop_front().map(|filter| filter.last));
         }

@@ -65,7 +65,7 @@ impl KeyFilters {
             if used >= self.bytes_max {
                 return self.give_up();
             }
-            self.filters.push(Bloom::new(Bloom::bytes_after(used).min(self.bytes_max - used)));
+            self.filters.push(Bloom::new(Bloom::bytes_after(used, self.bytes_max).min(self.bytes_max - used)));
         }
         self.filters.last_mut().expect("there is a filter with room").insert(key);
     }
@@ -143,6 +143,14 @@ mod tests {
         insert(&mut filters, 0..450_000);
         assert_eq!((filters.filters.len(), found(&filters, 0..450_000)), (3, 450_000));
         assert!(mistakes(&filters) < 200, "{}", mistakes(&filters));
+    }
+
+    #[test]
+    fn more_memory_means_fewer_mistakes_long_before_it_is_used_up() {
+        let mut filters = KeyFilters::new(128 << 20, true);
+        insert(&mut filters, 0..450_000);
+        assert_eq!(filters.bytes(), 4 << 20);
+        assert!(mistakes(&filters) < 10, "{}", mistakes(&filters));
     }
 
     #[test]

@@ -18,8 +18,7 @@
 //! * Filters and indexes are partitioned, so that a cache miss reads one partition. Files of earlier versions have
 //!   one filter and one index of several megabytes. Those stay in the cache until their file is rewritten.
 //! * Versions use leveled compaction, which can rewrite one key range and leave the other files to incremental backups.
-//! * Request ids may be random. Each of their files then overlaps all others, and leveled compaction would rewrite every
-//!   id about ten times. They use tiered ("universal") compaction. Few lookups reach these files.
+//! * Request ids use [tiered compaction](super::tiers).
 //!
 //! None of this changes the format: RocksDB reads the files with any of these options.
 
@@ -28,13 +27,13 @@ use std::sync::Arc;
 
 use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, BlockBasedTablePinningTier, Cache, ColumnFamilyDescriptor,
-    DBCompactionStyle, DBCompressionType, LogLevel, Options, ReadOptions, ReadTier, SliceTransform,
-    UniversalCompactOptions, UniversalCompactionStopStyle,
+    DBCompressionType, LogLevel, Options, ReadOptions, ReadTier, SliceTransform,
 };
 use understudy_types::SystemId;
 
 use super::blocks::Blocks;
 use super::collect::{Collection, RequestFilters, VersionFilters};
+use super::tiers;
 use crate::key::VERSION_BYTES;
 
 /// The versions of all keys, see [`crate::key::encode`].
@@ -59,16 +58,19 @@ const BLOCK_BYTES: usize = 4 << 10;
 /// The parts of filters and indexes of the versions. A lookup first finds the right part in every unmerged file, so there
 /// should be few of them.
 const VERSION_PARTITION_BYTES: usize = 32 << 10;
+/// With a cache of this size, the versions have larger blocks and partitions. A miss then costs more, but compactions cost less, and
+/// far fewer misses bring back what they have pushed out. A smaller cache would hold too few of them.
+const LARGE_CACHE_BYTES: usize = 2 << 30;
+const LARGE_BLOCK_BYTES: usize = 32 << 10;
+const LARGE_PARTITION_BYTES: usize = 128 << 10;
 /// One lookup in 250 reads a block of a file that does not have the key.
 const BLOOM_BITS_PER_KEY: f64 = 12.0;
 /// A fiftieth of this cache is allocated at the start.
 const NEWEST_BYTES_MAX: usize = 256 << 20;
 /// Flushed files that are merged at once. Each merge rewrites the next level, so fewer merges cost less.
 const FILES_PER_MERGE: usize = 8;
-/// Sorted runs of request ids at which some are merged.
-const REQUEST_RUNS_MAX: i32 = 10;
 /// Unmerged files at which RocksDB slows writes down, and at which it stops them. [`super::pace`] acts long before that.
-const UNMERGED_FILES_MAX: (i32, i32) = (32, 48);
+pub(super) const UNMERGED_FILES_MAX: (i32, i32) = (32, 48);
 /// Memtables per column family: one that is written to, and the others while they are flushed.
 const WRITE_BUFFERS_MAX: usize = 4;
 
@@ -116,7 +118,7 @@ pub(super) fn column_families(
 ) -> Vec<ColumnFamilyDescriptor> {
     let family = |name| family_options(config, &blocks.cache, name);
     let (mut data, mut requests) = (blocks.configure(family(DATA)), family(REQUESTS));
-    use_tiers(&mut requests);
+    tiers::configure(&mut requests);
     requests.set_compression_type(DBCompressionType::None);
     data.set_compaction_filter_factory(VersionFilters(Arc::clone(collection)));
     requests.set_compaction_filter_factory(RequestFilters(Arc::clone(collection)));
@@ -153,26 +155,20 @@ pub(super) fn newest_bytes(config: &RocksConfig) -> usize {
     (config.block_cache_bytes / 16).min(NEWEST_BYTES_MAX)
 }
 
-/// Merges only runs whose sizes are within a factor of two.
-fn use_tiers(options: &mut Options) {
-    let mut tiers = UniversalCompactOptions::default();
-    tiers.set_stop_style(UniversalCompactionStopStyle::Similar);
-    tiers.set_size_ratio(100);
-    tiers.set_min_merge_width(3);
-    options.set_compaction_style(DBCompactionStyle::Universal);
-    options.set_universal_compaction_options(&tiers);
-    options.set_level_zero_file_num_compaction_trigger(REQUEST_RUNS_MAX);
-}
-
 fn family_options(config: &RocksConfig, cache: &Cache, name: &str) -> Options {
+    let (block_bytes, partition_bytes) = match name {
+        DATA if config.block_cache_bytes >= LARGE_CACHE_BYTES => (LARGE_BLOCK_BYTES, LARGE_PARTITION_BYTES),
+        DATA => (BLOCK_BYTES, VERSION_PARTITION_BYTES),
+        _ => (BLOCK_BYTES, BLOCK_BYTES),
+    };
     let mut table = BlockBasedOptions::default();
     table.set_block_cache(cache);
-    table.set_block_size(BLOCK_BYTES);
+    table.set_block_size(block_bytes);
     table.set_cache_index_and_filter_blocks(true);
     table.set_pin_l0_filter_and_index_blocks_in_cache(true);
     table.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
     table.set_partition_filters(true);
-    table.set_metadata_block_size(if name == DATA { VERSION_PARTITION_BYTES } else { BLOCK_BYTES });
+    table.set_metadata_block_size(partition_bytes);
     table.set_top_level_index_pinning_tier(BlockBasedTablePinningTier::All);
     table.set_unpartitioned_pinning_tier(BlockBasedTablePinningTier::All);
     table.set_format_version(6);
@@ -256,7 +252,7 @@ pub(super) fn key_range(end: Option<Vec<u8>>) -> ReadOptions {
 #[cfg(test)]
 mod tests {
     use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
-    use rocksdb::{DB, WriteBatch};
+    use rocksdb::{DB, IteratorMode, WriteBatch};
     use understudy_types::{Lsn, RequestId, SystemId};
 
     use super::super::id_filter::IdFilters;
@@ -312,5 +308,30 @@ mod tests {
             let bytes = counters.metric(PerfMetric::BlockReadByte) / 1_000;
             assert!(bytes < 8 << 10, "a lookup reads {bytes} bytes; old files: {is_old}");
         }
+    }
+
+    #[test]
+    fn a_large_cache_gives_large_blocks_which_a_small_one_reads_too() {
+        let blocks_written_with = |block_cache_bytes| {
+            let dir = tempfile::tempdir().unwrap();
+            let small = RocksConfig::new(dir.path(), SystemId::new(7));
+            let store = RocksStore::open(&RocksConfig { block_cache_bytes, ..small.clone() }).unwrap();
+            let mut batch = WriteBatch::default();
+            (1..=10_000)
+                .for_each(|lsn| batch.put_cf(&store.family(DATA), key::encode(b"key", Lsn::new(lsn)), [1; 100]));
+            store.db.write_without_wal(batch).unwrap();
+            store.flush().unwrap();
+            drop(store);
+
+            let store = RocksStore::open(&small).unwrap();
+            set_perf_stats(PerfStatsLevel::EnableCount);
+            let mut counters = PerfContext::default();
+            counters.reset();
+            let versions = store.db.iterator_cf_opt(&store.family(DATA), key_range(None), IteratorMode::Start);
+            assert_eq!(versions.map_while(Result::ok).count(), 10_000);
+            counters.metric(PerfMetric::BlockReadCount)
+        };
+        let [small, large] = [LARGE_CACHE_BYTES - 1, LARGE_CACHE_BYTES].map(blocks_written_with);
+        assert!(small > 6 * large, "{small} and {large} blocks");
     }
 }

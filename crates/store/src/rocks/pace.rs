@@ -7,22 +7,33 @@
 //!
 //! The store itself never waits. It names the [pause](crate::Store::pause), which the applier makes without holding a lock.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use rocksdb::DB;
 use rocksdb::properties::num_files_at_level;
 
 use super::options::{DATA, REQUESTS};
+use super::tiers::FILES_PER_UNMERGED;
 
 /// The number of unmerged files at which writes are limited to [`BYTES_PER_SECOND_FIRST`].
 const UNMERGED_FILES_PACED: u64 = 12;
 const BYTES_PER_SECOND_FIRST: u64 = 64 << 20;
 const BYTES_PER_SECOND_MIN: u64 = 256 << 10;
 /// Far below the time after which an applier counts as stalled.
-const PAUSE_MAX: Duration = Duration::from_secs(4);
+pub(super) const PAUSE_MAX: Duration = Duration::from_secs(4);
 const PAUSED_PER_WARNING: Duration = Duration::from_secs(10);
 /// Counting the files takes a lock that compactions also take, so it is done only once for this many bytes.
 const BYTES_PER_CHECK: u64 = 64 << 10;
+
+/// Tells compactions how urgent they are.
+#[derive(Debug, Default)]
+pub(super) struct Pressure {
+    /// As counted at the start, or by a recent write.
+    pub unmerged_files: AtomicU64,
+    /// How long all writes would have taken at the rates that were allowed. It grows as fast as a clock while they are at the limit.
+    pub charged_us: AtomicU64,
+}
 
 #[derive(Debug, Default)]
 pub(super) struct Pace {
@@ -40,15 +51,22 @@ impl Pace {
         self.resumes_at.map_or(Duration::ZERO, |at| at.saturating_duration_since(now))
     }
 
-    /// Returns the number of unmerged files, if it has counted them.
-    pub(super) fn count_write(&mut self, db: &DB, bytes: usize, now: Instant) -> Result<Option<u64>, rocksdb::Error> {
+    pub(super) fn count_write(
+        &mut self,
+        db: &DB,
+        pressure: &Pressure,
+        bytes: usize,
+        now: Instant,
+    ) -> Result<(), rocksdb::Error> {
         self.bytes += bytes as u64;
         if self.bytes < BYTES_PER_CHECK {
-            return Ok(None);
+            return Ok(());
         }
         let unmerged = unmerged_files(db)?;
-        let bytes = std::mem::take(&mut self.bytes);
-        self.charge(time_for(unmerged, bytes), now);
+        let time = time_for(unmerged, std::mem::take(&mut self.bytes));
+        self.charge(time, now);
+        pressure.unmerged_files.store(unmerged, Ordering::Relaxed);
+        pressure.charged_us.fetch_add(time.as_micros() as u64, Ordering::Relaxed);
         if self.paused >= PAUSED_PER_WARNING {
             let paused_ms = std::mem::take(&mut self.paused).as_millis();
             tracing::warn!(
@@ -57,7 +75,7 @@ impl Pace {
                 "writes are slowed down, because compactions are behind; check the disk and the processors"
             );
         }
-        Ok(Some(unmerged))
+        Ok(())
     }
 
     /// The writes since the last check should have taken `time`. The pause is what they have not taken of it.
@@ -68,14 +86,13 @@ impl Pace {
     }
 }
 
-/// Of the column family that has the most.
+/// Of the column family that is further behind.
 pub(super) fn unmerged_files(db: &DB) -> Result<u64, rocksdb::Error> {
-    let mut unmerged = 0;
-    for name in [DATA, REQUESTS] {
+    let files = |name| {
         let family = db.cf_handle(name).expect("opened with the store");
-        unmerged = unmerged.max(db.property_int_value_cf(&family, num_files_at_level(0))?.unwrap_or(0));
-    }
-    Ok(unmerged)
+        db.property_int_value_cf(&family, num_files_at_level(0)).map(Option::unwrap_or_default)
+    };
+    Ok(files(DATA)?.max(files(REQUESTS)? / u64::from(FILES_PER_UNMERGED)))
 }
 
 /// How long `bytes` take at the rate that is allowed.
@@ -87,8 +104,6 @@ fn time_for(unmerged_files: u64, bytes: u64) -> Duration {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::Ordering;
-
     use rocksdb::WriteBatch;
     use understudy_types::{Lsn, SystemId, TimelineId};
     use understudy_wal::{CommitRecord, DecodedRecord, Op, Record};
@@ -120,19 +135,24 @@ mod tests {
 
     #[test]
     fn writes_are_paced_while_files_are_unmerged() {
+        assert_paced_until_merged(DATA, 16);
+        assert_paced_until_merged(REQUESTS, 32);
+    }
+
+    fn assert_paced_until_merged(family: &'static str, files: u64) {
         let dir = tempfile::tempdir().unwrap();
         let store = RocksStore::open(&RocksConfig::new(dir.path(), SystemId::new(7))).unwrap();
-        let (data, mut pace) = (store.family(DATA), Pace::default());
-        store.db.set_options_cf(&data, &[("disable_auto_compactions", "true")]).unwrap();
-        for end in 1..=16 {
+        let (family, mut pace) = (store.family(family), Pace::default());
+        store.db.set_options_cf(&family, &[("disable_auto_compactions", "true")]).unwrap();
+        for end in 1..=files {
             let mut batch = WriteBatch::default();
-            batch.put_cf(&data, key::encode(b"key", Lsn::new(end)), b"value");
+            batch.put_cf(&family, key::encode(b"key", Lsn::new(end)), b"value");
             store.db.write_without_wal(batch).unwrap();
             store.flush().unwrap();
         }
         let mut now = Instant::now();
         let mut pause_after = |bytes| {
-            pace.count_write(&store.db, bytes, now).unwrap();
+            pace.count_write(&store.db, &store.collection.pressure, bytes, now).unwrap();
             let pause = pace.pause(now);
             now += pause;
             pause
@@ -141,6 +161,7 @@ mod tests {
         assert_eq!(pause_after(1_023 << 10), Duration::from_millis(250));
         store.compact();
         assert_eq!(pause_after(1 << 20), Duration::ZERO);
+        assert_eq!(store.collection.pressure.charged_us.load(Ordering::Relaxed), 250_000);
     }
 
     #[test]
@@ -153,10 +174,10 @@ mod tests {
             let (start, end, timeline) = (Lsn::new(end - 1), Lsn::new(end), TimelineId::FIRST);
             store.apply(&[DecodedRecord { start, end, timeline, time_us: 0, record }]).unwrap();
             store.flush().unwrap();
-            store.collection.unmerged_files.load(Ordering::Relaxed)
+            store.collection.pressure.unmerged_files.load(Ordering::Relaxed)
         });
         assert_eq!(counts, [0, 1, 1]);
         drop(store);
-        assert_eq!(open().collection.unmerged_files.load(Ordering::Relaxed), 3);
+        assert_eq!(open().collection.pressure.unmerged_files.load(Ordering::Relaxed), 3);
     }
 }

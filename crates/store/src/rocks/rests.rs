@@ -4,26 +4,29 @@
 //! time. A compaction gets the processor in each such gap, and may keep it for a whole time slice of the kernel. So while a
 //! compaction has to wait for a processor itself, it works in short bursts and rests between them.
 //!
-//! It does not rest on a machine with spare processors, and rests less as it falls behind. The rests end while the
-//! [limit on writes](super::pace) is still 8 MiB a second or more.
+//! It does not rest on a machine with spare processors. It rests less as writes come close to [their limit](super::pace), and not
+//! at all before they reach it. So the backlog of a bulk load is no reason to hurry while a lighter load follows.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use super::collect::Collection;
+use super::pace::PAUSE_MAX;
 
 /// How much the niceness of compaction threads is raised.
 #[cfg(target_os = "linux")]
 const NICENESS: i32 = 15;
 /// Longer bursts delay commits more, even if the rests grow with them.
 const BURST: Duration = Duration::from_micros(350);
-/// A rest lasts at most as long as this many bursts.
-const BURSTS_PER_REST: u64 = 3;
-/// Rests shrink with each unmerged file until there are this many.
-const UNMERGED_FILES_RESTLESS: u64 = 15;
+/// A rest lasts at most as long as this many bursts, and one less for each quarter of their limit that writes use.
+const BURSTS_PER_REST: u32 = 3;
+/// With this many unmerged files there are no rests, however little is written. RocksDB itself may be holding writes back.
+const UNMERGED_FILES_RESTLESS: u64 = 18;
 /// How often a compaction finds out whether the processors are busy.
 const LOOK_INTERVAL: Duration = Duration::from_millis(100);
+/// The clock is read once for this many bytes of entries. Doing so for each small entry takes a twentieth of a compaction.
+const BYTES_PER_CHECK: usize = 2 << 10;
 const SCHEDULER_STATISTICS: &str = "/proc/thread-self/schedstat";
 
 /// The rests of one compaction. Must stay on its thread.
@@ -33,17 +36,32 @@ pub(super) struct Rests {
     looked_at: Instant,
     usage: Usage,
     rest: Duration,
+    unchecked_bytes: usize,
+    /// What writes had been charged at the last look.
+    charged_us: u64,
+    /// The part of that which lay in the future. A large write is charged at once, and then pauses for several looks.
+    owed: Duration,
 }
 
 impl Rests {
     pub(super) fn begin(collection: &Arc<Collection>) -> Self {
         lower_priority();
-        let (collection, now) = (Arc::clone(collection), Instant::now());
-        Self { collection, burst_began: now, looked_at: now, usage: Usage::of_this_thread(), rest: Duration::ZERO }
+        Self::new(Arc::clone(collection), Instant::now(), Usage::of_this_thread())
+    }
+
+    fn new(collection: Arc<Collection>, now: Instant, usage: Usage) -> Self {
+        let charged_us = collection.pressure.charged_us.load(Ordering::Relaxed);
+        let (rest, unchecked_bytes, owed) = Default::default();
+        Self { collection, burst_began: now, looked_at: now, usage, rest, unchecked_bytes, charged_us, owed }
     }
 
     /// Called for each entry, because a compaction runs no other code of ours.
-    pub(super) fn take_if_due(&mut self) {
+    pub(super) fn take_if_due(&mut self, entry_bytes: usize) {
+        self.unchecked_bytes += entry_bytes;
+        if self.unchecked_bytes < BYTES_PER_CHECK {
+            return;
+        }
+        self.unchecked_bytes = 0;
         let rest = self.due(Instant::now(), Usage::of_this_thread);
         if !rest.is_zero() {
             std::thread::sleep(rest);
@@ -54,12 +72,23 @@ impl Rests {
     fn due(&mut self, now: Instant, usage: impl FnOnce() -> Usage) -> Duration {
         if now >= self.looked_at + LOOK_INTERVAL {
             let before = std::mem::replace(&mut self.usage, usage());
-            let unmerged = self.collection.unmerged_files.load(Ordering::Relaxed);
-            let bursts = UNMERGED_FILES_RESTLESS.saturating_sub(unmerged).min(BURSTS_PER_REST);
-            self.rest = if self.usage.is_contended_since(before) { BURST * bursts as u32 } else { Duration::ZERO };
+            let bursts = self.affordable_bursts(now - self.looked_at);
+            self.rest = if self.usage.is_contended_since(before) { BURST * bursts } else { Duration::ZERO };
             self.looked_at = now;
         }
         if now >= self.burst_began + BURST { self.rest } else { Duration::ZERO }
+    }
+
+    /// The length of a rest, judged by the writes of the time that has `elapsed` since the last look.
+    fn affordable_bursts(&mut self, elapsed: Duration) -> u32 {
+        let pressure = &self.collection.pressure;
+        let before_us = std::mem::replace(&mut self.charged_us, pressure.charged_us.load(Ordering::Relaxed));
+        let charged = self.owed + Duration::from_micros(self.charged_us - before_us);
+        self.owed = charged.saturating_sub(elapsed).min(PAUSE_MAX);
+        if pressure.unmerged_files.load(Ordering::Relaxed) >= UNMERGED_FILES_RESTLESS {
+            return 0;
+        }
+        BURSTS_PER_REST.saturating_sub((charged * (BURSTS_PER_REST + 1)).div_duration_f64(elapsed) as u32)
     }
 }
 
@@ -102,8 +131,7 @@ mod tests {
     use super::*;
 
     fn rests(now: Instant) -> Rests {
-        let (collection, usage) = Default::default();
-        Rests { collection, burst_began: now, looked_at: now, usage, rest: Duration::ZERO }
+        Rests::new(Arc::default(), now, Usage::default())
     }
 
     /// The rest in bursts, after an interval in which the thread has run and waited for these times.
@@ -120,13 +148,25 @@ mod tests {
     }
 
     #[test]
-    fn rests_shrink_as_compactions_fall_behind() {
+    fn rests_shrink_as_writes_come_close_to_their_limit() {
         let mut rests = rests(Instant::now());
-        let rest_with = |files| {
-            rests.collection.unmerged_files.store(files, Ordering::Relaxed);
+        let mut rest_with = |percent: u32| {
+            let charged = LOOK_INTERVAL * percent / 100;
+            rests.collection.pressure.charged_us.fetch_add(charged.as_micros() as u64, Ordering::Relaxed);
             rest_after(&mut rests, 1_000, 1_000)
         };
-        assert_eq!([8, 12, 13, 14, 15, 40, 8].map(rest_with), [3, 3, 2, 1, 0, 0, 3]);
+        assert_eq!([0, 20, 30, 60, 80, 100, 10].map(&mut rest_with), [3, 3, 2, 1, 0, 0, 3]);
+        assert_eq!([330, 0, 0, 0, 0].map(rest_with), [0, 0, 0, 2, 3], "the pause after a large write");
+    }
+
+    #[test]
+    fn rests_end_when_compactions_are_far_behind() {
+        let mut rests = rests(Instant::now());
+        let rest_with = |files| {
+            rests.collection.pressure.unmerged_files.store(files, Ordering::Relaxed);
+            rest_after(&mut rests, 1_000, 1_000)
+        };
+        assert_eq!([8, 17, 18, 40, 8].map(rest_with), [3, 3, 0, 0, 3]);
     }
 
     #[test]
@@ -134,7 +174,9 @@ mod tests {
         let began = Instant::now();
         let mut rests = Rests { burst_began: began - BURST, looked_at: began + LOOK_INTERVAL * 9_000, ..rests(began) };
         rests.rest = BURST;
-        rests.take_if_due();
+        rests.take_if_due(BYTES_PER_CHECK - 1);
+        assert!(rests.burst_began < began);
+        rests.take_if_due(1);
         assert!(rests.burst_began >= began + BURST);
         let due = [BURST / 2, BURST].map(|worked| rests.due(rests.burst_began + worked, Usage::default));
         assert_eq!(due, [Duration::ZERO, BURST]);
