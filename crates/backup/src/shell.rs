@@ -36,12 +36,14 @@ impl std::fmt::Display for Ended {
     }
 }
 
-/// The processes of a command. Dropping this ends all of them, not only the shell.
-struct Group(Option<Pid>);
+/// The shell of a command, which leads a group of processes. Dropping this ends all of them, unless the shell has ended.
+struct Group(Child);
 
 impl Drop for Group {
     fn drop(&mut self) {
-        if let Some(Err(error)) = self.0.map(|leader| kill_process_group(leader, Signal::KILL)) {
+        // A child has an id only until it is reaped, and so only while no other process can have the same.
+        let leader = self.0.id().and_then(|id| Pid::from_raw(id.try_into().ok()?));
+        if let Some(Err(error)) = leader.map(|leader| kill_process_group(leader, Signal::KILL)) {
             tracing::debug!(%error, "cannot end a command");
         }
     }
@@ -52,14 +54,8 @@ impl Drop for Group {
 pub async fn run(command: &str, values: &[(char, &str)]) -> io::Result<Ended> {
     let mut shell = shell(command, values);
     // Starting a process waits until the shell has been read from the disk.
-    let start = move || {
-        let child = shell.process_group(0).spawn()?;
-        io::Result::Ok((Group(child.id().and_then(|id| Pid::from_raw(id.try_into().ok()?))), child))
-    };
-    let (mut group, mut child) = run_blocking(start).await?;
-    let ended = wait(&mut child).await;
-    group.0 = None;
-    ended
+    let mut group = run_blocking(move || shell.process_group(0).spawn().map(Group)).await?;
+    wait(&mut group.0).await
 }
 
 /// Like [`run`], but ends the command after `time_max`. The error is the predicate of a sentence about the command.

@@ -170,7 +170,7 @@ impl<'a> RestoreCommand<'a> {
     /// Returns the content of a file, or why the archive does not have it.
     pub async fn run(&self, name: &str) -> Result<Result<Bytes, String>, RestoreError> {
         let path = self.file.display().to_string();
-        self.remove().map_err(RestoreError::io("remove", &self.file))?;
+        self.remove().await.map_err(RestoreError::io("remove", &self.file))?;
         let values = [('p', path.as_str()), ('f', name), ('r', self.oldest.as_str())];
         let ended = match self.time_max {
             Some(time_max) => timeout(time_max, shell::run(self.command, &values))
@@ -196,12 +196,12 @@ impl<'a> RestoreCommand<'a> {
         let content = content.map_err(RestoreError::io("read", &self.file))?;
         let content =
             content.ok_or_else(|| self.failed(name, format!("it returned 0, but did not create {path} (%p)")))?;
-        self.remove().map_err(RestoreError::io("remove", &self.file))?;
+        self.remove().await.map_err(RestoreError::io("remove", &self.file))?;
         Ok(Ok(content.into()))
     }
 
-    fn remove(&self) -> io::Result<()> {
-        match std::fs::remove_file(&self.file) {
+    async fn remove(&self) -> io::Result<()> {
+        match tokio::fs::remove_file(&self.file).await {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             Ok(()) | Err(_) => Ok(()),
         }

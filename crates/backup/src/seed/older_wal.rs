@@ -78,8 +78,10 @@ pub(super) async fn receive(attempt: &mut Attempt, manifest: &Arc<Manifest>, wal
 
 async fn receive_segments(attempt: &mut Attempt, manifest: &Arc<Manifest>, wal: &WalConfig) -> Result<(), SeedError> {
     let size = wal.segment_size;
+    let (data_dir, reserve_bytes) = (attempt.config.data_dir.clone(), attempt.config.reserve_bytes);
+    let room_bytes = run_blocking(move || room_bytes(&data_dir, reserve_bytes)).await?;
     // As in operation, even a tight disk has one segment for consumers.
-    let segments_max = (room_bytes(&attempt.config.data_dir, attempt.config.reserve_bytes)? / size.get()).max(1);
+    let segments_max = (room_bytes / size.get()).max(1);
     let older = size.segment_of(size.log_start()).get()..size.segment_of(manifest.at.lsn).get();
     for segment in older.rev().take(usize::try_from(segments_max).unwrap_or(usize::MAX)) {
         attempt.send(from_seeded::Message::WantWal(internal::SeedWantWal { segment })).await?;

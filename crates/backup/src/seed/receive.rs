@@ -20,7 +20,7 @@ use understudy_types::{Lsn, NodeId, Position, SegmentSize, SystemId, TimelineHis
 use understudy_wal::files::RealFiles;
 use understudy_wal::{WalConfig, seeded};
 
-use self::attempt::Attempt;
+use self::attempt::{Attempt, free_bytes};
 use super::error::SeedError;
 use super::manifest::Manifest;
 use super::objects::{Objects, sync_dir};
@@ -84,23 +84,20 @@ pub async fn receive_seed(
 ) -> Result<Seeded, SeedError> {
     let began = Instant::now();
     let seed_dir = config.data_dir.join(SEED_DIR);
-    let resume = resume_lsn(&seed_dir, &config.source_address);
+    let (dir, source) = (seed_dir.clone(), config.source_address.clone());
+    let resume = blocking(move || Ok(resume_lsn(&dir, &source))).await?;
     let mut attempt = Attempt::open(config, resume, cancel, status).await?;
     let manifest = Arc::new(attempt.manifest().await?);
-    save_resume_lsn(&seed_dir, &attempt.config.source_address, manifest.at.lsn)?;
-    let objects = {
-        let (dir, listed) = (seed_dir.clone(), Arc::clone(&manifest));
-        let (own, cancel) = (own_stores(&attempt.config), attempt.cancel.clone());
-        let planned = blocking(move || {
-            let objects = Objects::open(&dir)?;
-            let plan = objects.plan(&listed, &own, &cancel)?;
-            Ok((objects, plan))
-        });
-        let (objects, plan) = planned.await?;
-        attempt.check_space(&manifest, &plan)?;
-        attempt.receive(&manifest, plan, objects.clone()).await?;
-        objects
-    };
+    let (config, listed, cancel) = (attempt.config.clone(), Arc::clone(&manifest), attempt.cancel.clone());
+    let planned = blocking(move || {
+        save_resume_lsn(&seed_dir, &config.source_address, listed.at.lsn)?;
+        let objects = Objects::open(&seed_dir)?;
+        let plan = objects.plan(&listed, &own_stores(&config), &cancel)?;
+        Ok((objects, plan, free_bytes(&config.data_dir)?))
+    });
+    let (objects, plan, free_bytes) = planned.await?;
+    attempt.check_space(&manifest, &plan, free_bytes)?;
+    attempt.receive(&manifest, plan, objects.clone()).await?;
     let (config, at) = (attempt.config.clone(), manifest.at);
     let listed = Arc::clone(&manifest);
     let wal = blocking(move || create_data(&config, &listed, &objects)).await?;

@@ -73,8 +73,8 @@ impl Storage {
 pub struct DataOpened {
     pub opener: Box<DataOpener>,
     pub promise_file: Box<PromiseFile>,
-    /// `None` on a witness.
-    pub outcome: Result<Option<Data>, NodeError>,
+    /// The data, whose directories are watched until the guard is dropped. `None` on a witness.
+    pub outcome: Result<Option<(Data, DropGuard)>, NodeError>,
 }
 
 impl Agent {
@@ -96,7 +96,7 @@ impl Agent {
     pub(super) fn on_data_opened(&mut self, opened: DataOpened) -> Result<(), AgentError> {
         self.storage.opener = Some(*opened.opener);
         self.pledges.put_back(*opened.promise_file);
-        let Some(data) = opened.outcome.map_err(|error| AgentError::Node(Box::new(error)))? else {
+        let Some((data, _watching)) = opened.outcome.map_err(|error| AgentError::Node(Box::new(error)))? else {
             self.storage.state = DataState::Witness;
             self.publish_voter_state();
             self.table.dial(&self.node, &self.cluster);
@@ -115,8 +115,7 @@ impl Agent {
         self.node.upstream.set_source(Source::of(&engine, node));
         self.node.upstream.set_data_source(Some(DataSource { engine, node, wal_dir }));
         self.progress = Progress::default();
-        let parts = ["wal", "store"].map(|part| self.node.config.data_dir.join(part));
-        self.storage.state = DataState::Open { data, _watching: self.node.paths.add(parts) };
+        self.storage.state = DataState::Open { data, _watching };
         self.publish_voter_state();
         self.table.dial(&self.node, &self.cluster);
         Ok(())

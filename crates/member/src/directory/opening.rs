@@ -13,6 +13,7 @@ use std::path::Path;
 use std::sync::{Arc, Weak};
 use std::time::Instant;
 
+use tokio_util::sync::DropGuard;
 use understudy_engine::{Engine, EngineConfig};
 use understudy_rules::memory::MemoryPlan;
 use understudy_rules::state::ClusterState;
@@ -46,8 +47,8 @@ impl DataOpener {
         Self { node, data_dir, has_joined: false }
     }
 
-    /// Returns `None` on a witness, once it is a member.
-    pub async fn open(&mut self, promises: &mut PromiseFile) -> Result<Option<Data>, NodeError> {
+    /// The directories of the data are watched until the guard is dropped. Returns `None` on a witness, once it is a member.
+    pub async fn open(&mut self, promises: &mut PromiseFile) -> Result<Option<(Data, DropGuard)>, NodeError> {
         if !self.has_joined {
             self.join_cluster().await?;
             self.has_joined = true;
@@ -58,7 +59,8 @@ impl DataOpener {
         let cluster = self.node.control.state().get().state.clone();
         self.detect_lost_wal(promises).await?;
         let path = self.data_dir.path();
-        let mut opened = match damage::found(&*self.node.machine.files, path)? {
+        let (files, dir) = (Arc::clone(&self.node.machine.files), path.to_owned());
+        let mut opened = match run_blocking(move || damage::found(&*files, &dir)).await? {
             Some(found) => Err(NodeError::Damaged { path: path.to_owned(), found }),
             None => self.try_open(&cluster).await,
         };
@@ -85,13 +87,15 @@ impl DataOpener {
             return Err(NodeError::Failed("this process may not act as its member".to_owned()));
         }
         promise(promises, PromiseFile::record_wal_created).await?;
-        Ok(Some(opened))
+        let (node, parts) = (Arc::clone(&self.node), ["wal", "store"].map(|part| path.join(part)));
+        let watching = run_blocking(move || node.paths.add(parts)).await;
+        Ok(Some((opened, watching)))
     }
 
     /// Marks the node as damaged if its WAL existed and is missing now.
     async fn detect_lost_wal(&self, promises: &mut PromiseFile) -> Result<(), NodeError> {
         let watermark = self.data_dir.path().join("wal").join("watermark");
-        if promises.get().has_log && !watermark.exists() {
+        if promises.get().has_log && !tokio::fs::try_exists(&watermark).await.unwrap_or(false) {
             tracing::error!(path = %watermark.display(), "the wal of this node is gone: it counts as damaged until the cluster knows");
             self.mark_damaged(promises).await?;
         }

@@ -209,9 +209,8 @@ impl Attempt {
     }
 
     /// Checks the free disk space, and publishes the size of the seed.
-    pub fn check_space(&mut self, manifest: &Manifest, plan: &Plan) -> Result<(), SeedError> {
+    pub fn check_space(&mut self, manifest: &Manifest, plan: &Plan, free_bytes: u64) -> Result<(), SeedError> {
         let path = &self.config.data_dir;
-        let free_bytes = free_bytes(path)?;
         let needed_bytes = plan.bytes_missing() + self.config.segment_size.get() + RESERVE_BYTES;
         if needed_bytes > free_bytes {
             return Err(SeedError::Space { path: path.clone(), needed_bytes, free_bytes });
@@ -341,6 +340,7 @@ impl Attempt {
     }
 }
 
+/// Blocks on IO.
 pub(in crate::seed) fn free_bytes(path: &Path) -> Result<u64, SeedError> {
     let stat = rustix::fs::statvfs(path).map_err(|error| SeedError::io("get the free space of", path)(error.into()))?;
     Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
