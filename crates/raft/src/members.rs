@@ -113,7 +113,7 @@ mod tests {
     use understudy_types::WatchExt;
 
     use super::*;
-    use crate::test_cluster::TestCluster;
+    use crate::test_cluster::{TestCluster, wait_until};
 
     fn membership(sets: &[&[u64]], nodes: &[u64]) -> Membership {
         let sets = sets.iter().map(|set| set.iter().copied().collect()).collect();
@@ -139,5 +139,24 @@ mod tests {
         let before = control.stored().get().last_index();
         control.set_voters([leader, follower].into()).await.unwrap();
         assert_eq!(control.stored().get().last_index(), before + 2);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_next_leader_completes_a_change_that_has_only_its_joint_entry() {
+        let mut cluster = TestCluster::bootstrapped(3).await;
+        let lost = cluster.leader().await;
+        let staying: BTreeSet<NodeId> = cluster.nodes.keys().copied().filter(|node| *node != lost).collect();
+        let raft = &cluster.nodes[&lost].control.core.raft;
+        let present = raft.metrics().borrow_watched().membership_config.clone();
+        let joint = next_membership(present.membership(), &staying.iter().map(|node| node.get()).collect()).unwrap();
+        let written = raft.append_membership(joint, EntryPayload::Blank, []).await.unwrap().log_id.index;
+        cluster.stop(lost).await;
+
+        let control = &cluster.nodes[&cluster.leader().await].control;
+        wait_until(&control.leadership(), "the leader's first entry", |seen| seen.last_applied > written).await;
+        assert!(control.members().is_joint);
+        control.set_voters(staying.clone()).await.unwrap();
+        wait_until(&control.leadership(), "the new voters", |seen| seen.voters == staying).await;
+        assert!(!control.members().is_joint);
     }
 }
