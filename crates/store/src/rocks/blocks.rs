@@ -128,9 +128,13 @@ mod tests {
         }
 
         fn write(&self, keys: Range<u64>) {
-            let (mut batch, family) = (WriteBatch::default(), self.db.cf_handle(DATA).unwrap());
             let value: Vec<u8> = (0..).map(scramble).flat_map(u64::to_le_bytes).take(5_000).collect();
-            keys.for_each(|number| batch.put_cf(&family, encoded(number), &value));
+            self.write_value(keys, &value);
+        }
+
+        fn write_value(&self, keys: Range<u64>, value: &[u8]) {
+            let (mut batch, family) = (WriteBatch::default(), self.db.cf_handle(DATA).unwrap());
+            keys.for_each(|number| batch.put_cf(&family, encoded(number), value));
             self.db.write_without_wal(batch).unwrap();
             self.db.flush_cfs_opt(&[&family], &FlushOptions::default()).unwrap();
         }
@@ -195,6 +199,26 @@ mod tests {
             let fill = store.blocks.adapt(&store.db, &store.collection).unwrap();
             warmer.step(&store.db, &store.collection, fill, began + Duration::from_secs(hours * 3_600)).unwrap();
             assert_eq!(store.cached(0..100), cached, "after {hours} hours");
+        }
+    }
+
+    #[test]
+    fn compression_hides_no_missing_blocks_after_the_start_or_a_full_cache() {
+        let (mut store, began) = (Fixture::new(64 << 20), Instant::now());
+        let mut warmer = Warmer::new(began);
+        store.write_value(0..300, &[0; 5_000]);
+        for now in [1, 2].map(|hours| began + Duration::from_secs(hours * 3_600)) {
+            for number in 0..100 {
+                store.db.get_cf(&store.db.cf_handle(DATA).unwrap(), encoded(number)).unwrap();
+            }
+            let fill = store.blocks.adapt(&store.db, &store.collection).unwrap();
+            assert!(!fill.lacks_blocks() && store.cached(0..300) < 300, "{fill:?}");
+            warmer.step(&store.db, &store.collection, fill, now).unwrap();
+            assert_eq!(store.cached(0..300), 300);
+
+            warmer.step(&store.db, &store.collection, Fill { used_bytes: fill.cache_bytes, ..fill }, now).unwrap();
+            store.blocks.cache.set_capacity(0);
+            store.blocks.cache.set_capacity(store.blocks.bytes);
         }
     }
 

@@ -18,7 +18,8 @@ use super::rounds::{FIRST_ROUND_AFTER, PAUSE_FACTOR};
 pub(super) struct Warmer {
     /// The rest of the present pass.
     parts: Vec<Part>,
-    /// The size of the files when the last pass began, or zero if it was incomplete. Reading the same files again would add nothing.
+    /// The size of the files when the last pass began, or zero if it was incomplete or the cache has been full since.
+    /// Reading the same files again would add nothing.
     file_bytes: u64,
     /// How long the last pass has read.
     worked: Duration,
@@ -42,7 +43,9 @@ impl Warmer {
             (self.parts, self.file_bytes) = (Vec::new(), 0);
             return Ok(());
         }
-        let is_due = fill.lacks_blocks() && fill.file_bytes != self.file_bytes && now >= self.next_pass_at;
+        // The sizes can hide a lack of blocks that are compressed in files. So a pass always follows the start, and a full cache.
+        let may_lack_blocks = self.file_bytes == 0 || fill.lacks_blocks();
+        let is_due = may_lack_blocks && fill.file_bytes != self.file_bytes && now >= self.next_pass_at;
         // A compaction is about to replace files, and needs the processors more.
         if (self.parts.is_empty() && !is_due) || db.property_int_value(NUM_RUNNING_COMPACTIONS)? != Some(0) {
             return Ok(());
