@@ -4,8 +4,8 @@
 //! time. A compaction gets the processor in each such gap, and may keep it for a whole time slice of the kernel. So while a
 //! compaction has to wait for a processor itself, it works in short bursts and rests between them.
 //!
-//! It does not rest on a machine with spare processors. It rests less as writes come close to [their limit](super::pace), and not
-//! at all before they reach it. So the backlog of a bulk load is no reason to hurry while a lighter load follows.
+//! It does not rest on a machine with spare processors. It rests less as writes come close to [their limit](super::pace), and stops
+//! resting at three quarters of it. So the backlog of a bulk load is no reason to hurry while a lighter load follows.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -22,7 +22,8 @@ const BURST: Duration = Duration::from_micros(350);
 /// A rest lasts at most as long as this many bursts, and one less for each quarter of their limit that writes use.
 const BURSTS_PER_REST: u32 = 3;
 /// With this many unmerged files there are no rests, however little is written. RocksDB itself may be holding writes back.
-const UNMERGED_FILES_RESTLESS: u64 = 18;
+/// A bulk load on busy processors leaves up to 17 files, and the next checkpoint adds one.
+const UNMERGED_FILES_RESTLESS: u64 = 20;
 /// How often a compaction finds out whether the processors are busy.
 const LOOK_INTERVAL: Duration = Duration::from_millis(100);
 /// The clock is read once for this many bytes of entries. Doing so for each small entry takes a twentieth of a compaction.
@@ -166,7 +167,7 @@ mod tests {
             rests.collection.pressure.unmerged_files.store(files, Ordering::Relaxed);
             rest_after(&mut rests, 1_000, 1_000)
         };
-        assert_eq!([8, 17, 18, 40, 8].map(rest_with), [3, 3, 0, 0, 3]);
+        assert_eq!([8, 19, 20, 40, 8].map(rest_with), [3, 3, 0, 0, 3]);
     }
 
     #[test]
