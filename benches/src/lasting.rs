@@ -6,7 +6,8 @@
 //!
 //! The speed of a virtual machine changes from minute to minute, so the two sides of each ratio take turns: the last minute
 //! with the first one of another cluster, and the large database with the small one. The servers of the side that waits are
-//! suspended. Otherwise they would compact at the expense of the other side, and be rested at their next turn.
+//! suspended. Otherwise they would compact at the expense of the other side, and be rested at their next turn. Their clocks keep
+//! running, so checkpoints come after half the work. The kernel also keeps writing their files.
 
 use std::path::Path;
 use std::sync::Arc;
