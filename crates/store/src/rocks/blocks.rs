@@ -64,7 +64,7 @@ impl Blocks {
 /// The sizes of the cache and of the table files. Blocks are compressed only in files, so the cache may lack more than this shows.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Fill {
-    cache_bytes: u64,
+    pub cache_bytes: u64,
     used_bytes: u64,
     pub file_bytes: u64,
 }
@@ -139,6 +139,12 @@ mod tests {
             self.db.flush_cfs_opt(&[&family], &FlushOptions::default()).unwrap();
         }
 
+        fn read(&self, keys: Range<u64>) {
+            for number in keys {
+                self.db.get_cf(&self.db.cf_handle(DATA).unwrap(), encoded(number)).unwrap();
+            }
+        }
+
         fn cached(&self, keys: Range<u64>) -> usize {
             let family = self.db.cf_handle(DATA).unwrap();
             let get = |number| self.db.get_cf_opt(&family, encoded(number), &options::cached_key());
@@ -166,7 +172,7 @@ mod tests {
         assert_eq!(store.cached(0..50), 50);
         store.write(100..2_000);
         // Where the filter of the new file errs, a lookup of a lower key needs its first block.
-        store.db.get_cf(&store.db.cf_handle(DATA).unwrap(), encoded(100)).unwrap();
+        store.read(100..101);
         assert_eq!((store.cached(0..50), store.cached(50..100)), (50, 0));
     }
 
@@ -208,9 +214,7 @@ mod tests {
         let mut warmer = Warmer::new(began);
         store.write_value(0..300, &[0; 5_000]);
         for now in [1, 2].map(|hours| began + Duration::from_secs(hours * 3_600)) {
-            for number in 0..100 {
-                store.db.get_cf(&store.db.cf_handle(DATA).unwrap(), encoded(number)).unwrap();
-            }
+            store.read(0..100);
             let fill = store.blocks.adapt(&store.db, &store.collection).unwrap();
             assert!(!fill.lacks_blocks() && store.cached(0..300) < 300, "{fill:?}");
             warmer.step(&store.db, &store.collection, fill, now).unwrap();
@@ -220,6 +224,17 @@ mod tests {
             store.blocks.cache.set_capacity(0);
             store.blocks.cache.set_capacity(store.blocks.bytes);
         }
+    }
+
+    #[test]
+    fn a_store_that_fits_only_compressed_does_not_push_out_what_is_read() {
+        let (mut store, began) = (Fixture::new(64 << 20), Instant::now());
+        store.write_value(0..2_000, &[0; 5_000]);
+        store.read(0..100);
+        let fill = store.blocks.adapt(&store.db, &store.collection).unwrap();
+        assert!(fill.has_room(), "{fill:?}");
+        Warmer::new(began).step(&store.db, &store.collection, fill, began + Duration::from_secs(60)).unwrap();
+        assert_eq!((store.cached(0..100), store.cached(100..2_000)), (100, 0));
     }
 
     #[test]

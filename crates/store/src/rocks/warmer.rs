@@ -6,7 +6,7 @@
 use std::time::{Duration, Instant};
 
 use rocksdb::DB;
-use rocksdb::properties::NUM_RUNNING_COMPACTIONS;
+use rocksdb::properties::{AGGREGATED_TABLE_PROPERTIES, NUM_RUNNING_COMPACTIONS};
 
 use super::blocks::Fill;
 use super::collect::Collection;
@@ -43,7 +43,7 @@ impl Warmer {
             (self.parts, self.file_bytes) = (Vec::new(), 0);
             return Ok(());
         }
-        // The sizes can hide a lack of blocks that are compressed in files. So a pass always follows the start, and a full cache.
+        // The sizes can hide a lack of blocks that are compressed in files. Such a lack is likely after the start or a full cache.
         let may_lack_blocks = self.file_bytes == 0 || fill.lacks_blocks();
         let is_due = may_lack_blocks && fill.file_bytes != self.file_bytes && now >= self.next_pass_at;
         // A compaction is about to replace files, and needs the processors more.
@@ -51,7 +51,10 @@ impl Warmer {
             return Ok(());
         }
         if self.parts.is_empty() {
-            self.parts = parts(db.path(), DATA, &db.live_files()?);
+            // Data that fits only compressed would push out what is read, and fill the cache, which calls for the next pass.
+            if fill.lacks_blocks() || uncompressed_bytes(db)? <= fill.cache_bytes {
+                self.parts = parts(db.path(), DATA, &db.live_files()?);
+            }
             (self.file_bytes, self.worked) = (fill.file_bytes, Duration::ZERO);
         }
         let began = Instant::now();
@@ -60,4 +63,12 @@ impl Warmer {
         self.next_pass_at = now + self.worked * (PAUSE_FACTOR + 1);
         read.inspect_err(|_| self.file_bytes = 0)
     }
+}
+
+/// The keys and values in the files of the versions. RocksDB's Rust API has their sizes only as text.
+fn uncompressed_bytes(db: &DB) -> Result<u64, rocksdb::Error> {
+    let family = db.cf_handle(DATA).expect("every column family is opened with the store");
+    let text = db.property_value_cf(&family, AGGREGATED_TABLE_PROPERTIES)?.unwrap_or_default();
+    let size = |name: &str| text.split("; ").find_map(|pair| pair.strip_prefix(name)?.parse::<u64>().ok());
+    Ok(size("raw key size=").zip(size("raw value size=")).map_or(u64::MAX, |(keys, values)| keys + values))
 }
