@@ -68,9 +68,11 @@ const BLOOM_BITS_PER_KEY: f64 = 12.0;
 /// A fiftieth of this cache is allocated at the start.
 const NEWEST_BYTES_MAX: usize = 256 << 20;
 /// Flushed files that are merged at once. Each merge rewrites the next level, so fewer merges cost less.
-const FILES_PER_MERGE: usize = 8;
+pub(super) const FILES_PER_MERGE: usize = 8;
 /// Unmerged files at which RocksDB slows writes down, and at which it stops them. [`super::pace`] acts long before that.
-pub(super) const UNMERGED_FILES_MAX: (i32, i32) = (32, 48);
+/// RocksDB allows a second compaction only a quarter of the way from [`FILES_PER_MERGE`] to the first number, so at 11 files.
+/// That must come before writes are paced hard.
+pub(super) const UNMERGED_FILES_MAX: (i32, i32) = (23, 48);
 /// Memtables per column family: one that is written to, and the others while they are flushed.
 const WRITE_BUFFERS_MAX: usize = 4;
 

@@ -13,11 +13,12 @@ use std::time::{Duration, Instant};
 use rocksdb::DB;
 use rocksdb::properties::num_files_at_level;
 
-use super::options::{DATA, REQUESTS};
+use super::options::{DATA, FILES_PER_MERGE, REQUESTS};
 use super::tiers::FILES_PER_UNMERGED;
 
 /// The number of unmerged files at which writes are limited to [`BYTES_PER_SECOND_FIRST`].
-const UNMERGED_FILES_PACED: u64 = 12;
+/// Reads ask every unmerged file, so a longer backlog would speed up a burst of writes at the cost of the reads after it.
+const UNMERGED_FILES_PACED: u64 = FILES_PER_MERGE as u64 + 1;
 const BYTES_PER_SECOND_FIRST: u64 = 64 << 20;
 const BYTES_PER_SECOND_MIN: u64 = 256 << 10;
 /// Far below the time after which an applier counts as stalled.
@@ -113,7 +114,7 @@ mod tests {
 
     #[test]
     fn each_further_file_halves_the_rate_but_writes_never_stop() {
-        let millis = [11, 12, 16, 18, 20, 1_000].map(|files| time_for(files, 1 << 20).as_millis());
+        let millis = [8, 9, 13, 15, 17, 1_000].map(|files| time_for(files, 1 << 20).as_millis());
         assert_eq!(millis, [0, 15, 250, 1_000, 4_000, 4_000]);
     }
 
@@ -135,8 +136,8 @@ mod tests {
 
     #[test]
     fn writes_are_paced_while_files_are_unmerged() {
-        assert_paced_until_merged(DATA, 16);
-        assert_paced_until_merged(REQUESTS, 32);
+        assert_paced_until_merged(DATA, 13);
+        assert_paced_until_merged(REQUESTS, 39);
     }
 
     fn assert_paced_until_merged(family: &'static str, files: u64) {

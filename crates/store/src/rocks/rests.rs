@@ -22,8 +22,8 @@ const BURST: Duration = Duration::from_micros(350);
 /// A rest lasts at most as long as this many bursts, and one less for each quarter of their limit that writes use.
 const BURSTS_PER_REST: u32 = 3;
 /// With this many unmerged files there are no rests, however little is written. RocksDB itself may be holding writes back.
-/// A bulk load on busy processors leaves up to 17 files, and the next checkpoint adds one.
-const UNMERGED_FILES_RESTLESS: u64 = 20;
+/// A bulk load on busy processors leaves up to 14 files, and the next checkpoint adds one.
+const UNMERGED_FILES_RESTLESS: u64 = 17;
 /// How often a compaction finds out whether the processors are busy.
 const LOOK_INTERVAL: Duration = Duration::from_millis(100);
 /// The clock is read once for this many bytes of entries. Doing so for each small entry takes a twentieth of a compaction.
@@ -167,7 +167,7 @@ mod tests {
             rests.collection.pressure.unmerged_files.store(files, Ordering::Relaxed);
             rest_after(&mut rests, 1_000, 1_000)
         };
-        assert_eq!([8, 19, 20, 40, 8].map(rest_with), [3, 3, 0, 0, 3]);
+        assert_eq!([8, 16, 17, 40, 8].map(rest_with), [3, 3, 0, 0, 3]);
     }
 
     #[test]

@@ -16,7 +16,7 @@ const RUNS_MAX: i32 = 10;
 /// This many files of ids count as one unmerged file. Few lookups reach them while the [filters](super::id_filter) fit, and nearly
 /// [`RUNS_MAX`] may remain after a merge. More arrive while the versions are compacted, which is no reason to
 /// [slow writes down](super::pace).
-pub(super) const FILES_PER_UNMERGED: u8 = 2;
+pub(super) const FILES_PER_UNMERGED: u8 = 3;
 /// In effect no limit. RocksDB takes newer runs for overwrites of the oldest one, and would merge all to free space. But ids are
 /// not overwritten, and the [survey](super::survey) removes those that have expired.
 const NEWER_RUNS_PERCENT_MAX: i32 = 1_000_000;
