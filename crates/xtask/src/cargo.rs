@@ -84,7 +84,7 @@ pub fn build_with_tests() -> Result<()> {
 /// The command that builds only `understudy-sim`. It names a test of that crate, so that the dependencies are those of
 /// [`build_with_tests`].
 pub fn simulation_build() -> Command {
-    let mut build = command(["build", "--workspace", "--test", "seeds"]);
+    let mut build = command(["build", "--workspace", "--test", "sim"]);
     build.env("CARGO_PROFILE_DEV_DEBUG", "false");
     build
 }

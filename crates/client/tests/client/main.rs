@@ -1,0 +1,10 @@
+//! The client against fake servers.
+
+mod calls;
+mod fake;
+mod reads;
+mod released;
+mod security;
+mod slots;
+mod txn;
+mod watch;

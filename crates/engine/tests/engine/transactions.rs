@@ -1,0 +1,10 @@
+//! Transactions, expiry, leases, two-phase commit, slots and subscriptions on engines whose clocks the tests move.
+
+mod expiry;
+mod limits;
+mod link;
+mod model;
+mod rig;
+mod slots;
+mod subscriptions;
+mod two_phase;

@@ -1,0 +1,4 @@
+//! Short runs of the simulation.
+
+mod scenes;
+mod seeds;

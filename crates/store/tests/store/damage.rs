@@ -1,0 +1,90 @@
+//! Damage to the files of an open store. Reads report the damage that they find. If a thread of RocksDB finds it, the
+//! next write reports it. IO errors are not damage. The tests of the sweeper are in its module.
+
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use understudy_store::{RocksStore, Store, StoreError};
+use understudy_types::Lsn;
+
+use crate::common::*;
+
+const VALUE_BYTES: usize = 100;
+/// Enough for several blocks.
+const KEYS: u64 = 2_000;
+
+fn key(number: u64) -> Vec<u8> {
+    format!("key-{number:08}").into_bytes()
+}
+
+/// A store with one large table file.
+fn filled(dir: &Path) -> RocksStore {
+    let store = open(dir);
+    let commits: Vec<_> =
+        (1..=KEYS).map(|number| commit(number * 10, vec![put(&key(number), &noise(number, VALUE_BYTES))])).collect();
+    store.apply(&commits).unwrap();
+    store.flush().unwrap();
+    store
+}
+
+/// Flips a bit in the middle of each table file that has several blocks, while the store has it open.
+fn damage(dir: &Path) {
+    let mut damaged = 0;
+    for entry in std::fs::read_dir(dir).unwrap() {
+        let path = entry.unwrap().path();
+        let size = path.metadata().unwrap().len();
+        if path.extension().is_some_and(|extension| extension == "sst") && size > KEYS * VALUE_BYTES as u64 / 2 {
+            let file = std::fs::File::options().read(true).write(true).open(&path).unwrap();
+            let mut byte = [0];
+            file.read_exact_at(&mut byte, size / 2).unwrap();
+            file.write_all_at(&[byte[0] ^ 1], size / 2).unwrap();
+            damaged += 1;
+        }
+    }
+    assert!(damaged > 0, "a table file was damaged");
+}
+
+/// Writes until a write fails.
+fn next_failure(store: &RocksStore) -> StoreError {
+    let deadline = Instant::now() + Duration::from_secs(20);
+    for number in 1.. {
+        let next = commit(KEYS * 10 + number, vec![put(b"more", b"")]);
+        if let Err(error) = store.apply(&[next]) {
+            return error;
+        }
+        assert!(Instant::now() < deadline, "no write reports the damage");
+        std::thread::yield_now();
+    }
+    unreachable!("the range has no end")
+}
+
+#[test]
+fn a_read_of_a_bad_block_reports_damage() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = filled(dir.path());
+    damage(dir.path());
+    let errors: Vec<StoreError> =
+        (1..=KEYS).filter_map(|number| store.get(&key(number), Lsn::new(KEYS * 10)).err()).collect();
+    assert!(!errors.is_empty() && errors.iter().all(StoreError::is_damage), "{errors:?}");
+}
+
+#[test]
+fn after_a_compaction_of_a_bad_block_the_next_write_reports_damage() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = filled(dir.path());
+    damage(dir.path());
+    store.compact();
+    let error = next_failure(&store);
+    assert!(error.is_damage(), "{error:?}");
+    assert!(store.flush().is_err_and(|error| error.is_damage()));
+}
+
+#[test]
+fn an_io_error_is_not_damage() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = filled(dir.path());
+    let nowhere = dir.path().join("no/such/directory/checkpoint");
+    let error = store.checkpoint(&nowhere).unwrap_err();
+    assert!(!error.is_damage(), "{error:?}");
+}

@@ -1,0 +1,10 @@
+//! The stores, through their public interface.
+
+#![allow(clippy::unwrap_used, reason = "a test ends by a panic")]
+
+mod checkpoint;
+mod collect;
+mod common;
+mod damage;
+mod full_disk;
+mod model;
