@@ -70,6 +70,7 @@ mod tls;
 mod tracing;
 mod two_clusters;
 mod update;
+mod version;
 mod wal;
 mod wal_disk;
 mod watch_errors;

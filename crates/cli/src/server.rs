@@ -110,7 +110,7 @@ fn environment() -> BTreeMap<String, String> {
 
 /// Runs a node until it receives a signal to stop.
 pub async fn run(args: Box<ServerArgs>) -> anyhow::Result<Exit> {
-    understudy_server::server::run(load(args.sources(environment()))?).await?;
+    understudy_server::server::run(load(args.sources(environment()))?, crate::version::commit()).await?;
     Ok(Exit::Done)
 }
 

@@ -18,7 +18,7 @@ use understudy_client::{Client, NodeAnswer, preferred_status};
 use understudy_types::Position;
 
 use self::archive::{archive_line, archiver_line, backup_lines};
-use self::members::members;
+use self::members::{binaries, members};
 use crate::args::{Output, StatusArgs};
 use crate::exit::Exit;
 use crate::output::{
@@ -246,6 +246,7 @@ fn header(status: &v1::StatusResponse) -> String {
     let writable =
         if status.writable { "yes".to_owned() } else { format!("no: {}", or_dash(&status.not_writable_reason)) };
     let mut lines = vec![("cluster", cluster), ("primary", primary), ("writable", writable)];
+    lines.extend(binaries(&status.members).map(|line| ("binary", line)));
     lines.extend(version_line(status).map(|line| ("version", line)));
     if status.failover_off {
         lines.push(("failover", "off: a failed primary is not replaced until: understudy resume".to_owned()));

@@ -7,11 +7,26 @@ use crate::args::Output;
 use crate::exit::Exit;
 use crate::output::{print, print_json};
 
+/// The commit from which this binary was built, if the build knew it.
+pub fn commit() -> Option<&'static str> {
+    match env!("SOURCE_COMMIT") {
+        "" => None,
+        commit => Some(commit),
+    }
+}
+
 pub fn run(output: Output) -> anyhow::Result<Exit> {
-    let (version, newest) = (env!("CARGO_PKG_VERSION"), ClusterVersion::NEWEST.get());
+    let version = env!("CARGO_PKG_VERSION");
+    let newest = ClusterVersion::NEWEST.get();
+
     match output {
-        Output::Table => print(&format!("understudy {version}\nsupports cluster versions up to {newest}\n"))?,
-        Output::Json => print_json(&json!({ "version": version, "newest_cluster_version": newest }))?,
+        Output::Table => {
+            let source = commit().map_or_else(String::new, |commit| format!("built from commit {commit}\n"));
+            print(&format!("understudy {version}\nsupports cluster versions up to {newest}\n{source}"))?;
+        }
+        Output::Json => {
+            print_json(&json!({ "version": version, "commit": commit(), "newest_cluster_version": newest }))?;
+        }
     }
     Ok(Exit::Done)
 }

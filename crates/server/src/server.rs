@@ -49,9 +49,10 @@ pub enum ServerError {
     StartAgain(std::io::Error),
 }
 
-/// Runs a server until SIGTERM or SIGINT.
-pub async fn run(config: ServerConfig) -> Result<(), ServerError> {
+/// Runs a server until SIGTERM or SIGINT. `commit` is the git commit of the binary, if it is known.
+pub async fn run(config: ServerConfig, commit: Option<&'static str>) -> Result<(), ServerError> {
     telemetry::init(config.log_format, &config.log_level)?;
+    tracing::info!(version = env!("CARGO_PKG_VERSION"), commit, "starting understudy");
     exit::abort_on_panic();
     crate::allocator::configure(config.memory);
     #[cfg(target_os = "linux")]
@@ -64,6 +65,10 @@ pub async fn run(config: ServerConfig) -> Result<(), ServerError> {
         on_signal.cancel();
     });
     let server = Server::start(config, Machine::default(), stop.clone(), reload).await?;
+    server.node().server_facts.send_modify(|facts| {
+        facts.binary_version = env!("CARGO_PKG_VERSION").to_owned();
+        facts.binary_commit = commit.unwrap_or_default().to_owned();
+    });
     tokio::task::spawn_blocking(crate::systemd::notify_ready);
     match server.run().await? {
         Ended::Promoted | Ended::Restarting if !stop.is_cancelled() => Err(ServerError::StartAgain(start_again())),

@@ -1,5 +1,6 @@
 //! The table of members in `understudy status`.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use understudy_api::{convert, v1};
@@ -50,6 +51,29 @@ pub(super) fn members(status: &v1::StatusResponse) -> String {
     grid.render()
 }
 
+/// The version and commit that the members run, with their names if they differ. `None` if no member reports them.
+pub(super) fn binaries(members: &[v1::MemberStatus]) -> Option<String> {
+    if members.iter().all(|member| member.binary_version.is_empty()) {
+        return None;
+    }
+
+    let mut names: BTreeMap<String, BTreeSet<&str>> = BTreeMap::new();
+    for member in members {
+        let binary = match (member.binary_version.as_str(), member.binary_commit.as_str()) {
+            ("", _) => "unknown".to_owned(),
+            (version, "") => version.to_owned(),
+            (version, commit) => format!("{version} ({commit})"),
+        };
+        names.entry(binary).or_default().insert(&member.name);
+    }
+
+    if names.len() == 1 {
+        return names.into_keys().next();
+    }
+    let groups = names.into_iter().map(|(binary, names)| format!("{binary} on {}", Vec::from_iter(names).join(", ")));
+    Some(groups.collect::<Vec<_>>().join("; "))
+}
+
 fn state(member: &v1::MemberStatus) -> String {
     let relay = if member.relayed { format!(" from {}", member.upstream) } else { String::new() };
     let delay = member.apply_delay.and_then(convert::duration).map_or_else(String::new, |delay| {
@@ -65,5 +89,29 @@ fn last_seen(ago: Option<Duration>) -> String {
         Some(ago) if ago.as_secs() < 10 => millis_text(ago),
         Some(ago) if ago.as_secs() < 10_000 => format!("{} s", ago.as_secs()),
         Some(_) | None => "-".to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn member(name: &str, version: &str, commit: &str) -> v1::MemberStatus {
+        v1::MemberStatus {
+            name: name.to_owned(),
+            binary_version: version.to_owned(),
+            binary_commit: commit.to_owned(),
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn members_are_named_only_if_their_binaries_differ() {
+        let members =
+            [member("b", "0.2.0", "abc"), member("a", "0.2.0", "abc"), member("c", "0.3.0", ""), member("d", "", "")];
+
+        assert_eq!(binaries(&members[..2]).unwrap(), "0.2.0 (abc)");
+        assert_eq!(binaries(&members).unwrap(), "0.2.0 (abc) on a, b; 0.3.0 on c; unknown on d");
+        assert_eq!(binaries(&members[3..]), None);
     }
 }
