@@ -16,6 +16,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Instant;
 
+use futures::future::LocalBoxFuture;
 use tokio::sync::{Mutex, RwLock, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use understudy_backup::checkpoint::Checkpoints;
@@ -291,7 +292,12 @@ impl Node {
     }
 
     /// Runs until `stop`, or until the node must not go on.
-    pub async fn run(&mut self) -> Result<Ended, NodeError> {
+    pub fn run(&mut self) -> LocalBoxFuture<'_, Result<Ended, NodeError>> {
+        // The box makes rustc compile the agent once, here, instead of in each crate that awaits this.
+        Box::pin(self.run_to_end())
+    }
+
+    async fn run_to_end(&mut self) -> Result<Ended, NodeError> {
         let mut raft_failure = self.handles.control.failure();
         let mut data_failure = self.handles.failure.subscribe();
         let recovery = self.recovery.take();

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use openraft::BasicNode;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::sync::{RwLock, Semaphore, watch};
@@ -101,7 +102,12 @@ pub struct Control {
 impl Control {
     /// Opens the node's Raft log, rebuilds the cluster state and takes part in Raft. Other nodes reach this one only
     /// while [`Control::service`] is served.
-    pub async fn start(config: ControlConfig) -> Result<Self, ControlError> {
+    pub fn start(config: ControlConfig) -> BoxFuture<'static, Result<Self, ControlError>> {
+        // The box makes rustc compile openraft's generic code once, here, instead of in each crate that awaits this.
+        Box::pin(Self::open_and_run(config))
+    }
+
+    async fn open_and_run(config: ControlConfig) -> Result<Self, ControlError> {
         let path = config.data_dir.join(DIRECTORY);
         let me = config.node_id;
         let damaged = |error: DatabaseError| ControlError::Damaged { path: path.clone(), what: error.0 };
