@@ -1,7 +1,7 @@
 //! Measures the flush of a group of commits, and compares it with the disk alone: a raw write and `fdatasync` of the
 //! same bytes into a zero-filled file. The difference is the cost of the WAL code; the rest depends on the machine.
 //!
-//! Run it with `cargo bench --profile dev -p benches`; the dev profile avoids building everything twice. The files are
+//! Run it with `cargo bench -p benches --features criterion`. The files are
 //! in the target directory, because a temporary directory may be in memory.
 
 use std::fs::File;

@@ -54,7 +54,7 @@ impl Compose {
 
     /// Like [`Compose::for_test`], but does not start the nodes.
     pub fn prepared(name: &str) -> Result<Option<Compose>> {
-        if !requires::require("containers", probe())? {
+        if !requires::require("containers", probe)? {
             return Ok(None);
         }
         remove_stale()?;

@@ -44,7 +44,7 @@ impl SmallDisk {
     /// Creates a file system of `bytes` and mounts it at `mount_point`, which is created if necessary. Returns `None`
     /// if the machine does not support this and the test may be skipped.
     pub fn for_test(mount_point: &Path, bytes: u64) -> Result<Option<SmallDisk>> {
-        if !require("loop devices", probe())? {
+        if !require("loop devices", probe)? {
             return Ok(None);
         }
         Self::mount(mount_point, bytes).map(Some)

@@ -85,7 +85,7 @@ impl RealEtcd {
 
     /// Starts one server for a test. Returns `None` if the test is skipped, because etcd is not installed.
     pub async fn for_test(dir: &Path) -> Result<Option<RealEtcd>> {
-        if !requires::require("etcd", Self::probe())? {
+        if !requires::require("etcd", Self::probe)? {
             return Ok(None);
         }
         Self::start(dir, 1, &[]).await.map(Some)

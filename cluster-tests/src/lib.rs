@@ -9,6 +9,7 @@
 //! | [`network`] | a private network for a test, with partitions, packet loss and delay |
 //! | [`disk`] | small file systems for single nodes, which a test can fill up or freeze |
 //! | [`compose`] | the containers of `docker/compose.yaml` |
+//! | [`console`] | runs a script that opens the console in Chromium |
 //! | [`etcd`] | clusters with etcd ports, and real etcd servers |
 //! | [`requires`] | skips a test if the machine lacks something that it needs |
 //! | [`view`] | the status of all nodes, and whether the cluster is settled |
@@ -33,6 +34,7 @@ pub mod checker;
 pub mod cluster;
 pub mod comeback;
 pub mod compose;
+pub mod console;
 pub mod disk;
 pub mod etcd;
 pub mod history;
@@ -44,10 +46,11 @@ pub mod options;
 pub mod ports;
 pub mod process;
 pub mod recorder;
-pub mod requires;
 pub mod scenario;
 pub mod soak;
 pub mod transfers;
 pub mod view;
 pub mod wait;
 pub mod workload;
+
+pub use understudy_testkit::requires;

@@ -76,7 +76,7 @@ impl Network {
     /// Creates a network for these nodes. Returns `None` if the machine does not support this and the test may be
     /// skipped.
     pub fn for_test(names: &[&str]) -> Result<Option<Arc<Network>>> {
-        if !require("network namespaces", tools::probe())? {
+        if !require("network namespaces", tools::probe)? {
             return Ok(None);
         }
         Ok(Some(Arc::new(Self::create(names)?)))

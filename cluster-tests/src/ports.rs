@@ -10,8 +10,10 @@
 use std::net::{Ipv4Addr, TcpListener};
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
+use std::sync::Once;
 
 use anyhow::{Result, anyhow, bail};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 const LOWEST: u16 = 10_000;
 const DEFAULT_EPHEMERAL: u16 = 32_768;
@@ -33,6 +35,13 @@ pub fn free(count: usize) -> Result<Vec<u16>> {
 
 /// Claims a name among all processes of the machine, until this one ends. Returns false if it is claimed already.
 pub(crate) fn claim(name: &str) -> bool {
+    // `cargo test` runs all tests in one process, whose claims exceed the usual limit of 1,024 open files.
+    static RAISED: Once = Once::new();
+    RAISED.call_once(|| {
+        let maximum = getrlimit(Resource::Nofile).maximum;
+        setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).expect("the hard limit is allowed");
+    });
+
     let address = SocketAddr::from_abstract_name(format!("understudy-tests-{name}"));
     address.and_then(|address| UnixDatagram::bind_addr(&address)).map(std::mem::forget).is_ok()
 }

@@ -21,7 +21,7 @@ fn has_all_code(process: u32) -> Result<bool> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_server_locks_all_its_code_or_with_little_memory_what_has_run() -> Result<()> {
     let may_lock = capabilities(None)?.effective.contains(CapabilitySet::IPC_LOCK);
-    if !require("the right to lock memory", may_lock.then_some(()).context("CAP_IPC_LOCK is missing"))? {
+    if !require("the right to lock memory", || may_lock.then_some(()).context("CAP_IPC_LOCK is missing"))? {
         return Ok(());
     }
     let options = Options::default().node("n1", &["--memory", "1GiB"]).node("n2", &["--memory", "384MiB"]);

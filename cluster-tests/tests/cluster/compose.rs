@@ -131,6 +131,7 @@ fn the_image_has_certificates_and_runs_the_demo() -> Result<()> {
         run(Command::new("docker").args(["run", "--rm", "--network", "none"]).args(flags).arg(IMAGE).args(arguments))
     };
     in_image(&["--entrypoint", "test"], &["-s", "/etc/ssl/certs/ca-certificates.crt"])?;
+    in_image(&["--entrypoint", "grep"], &["rocksdb/LICENSE", "/usr/share/doc/understudy/THIRD-PARTY-LICENSES"])?;
     // Like a machine that is not Debian, the container has no list of packages.
     let shown = in_image(&["--tmpfs", "/var/lib/dpkg"], &["demo"])?;
     ensure!(shown.contains("orders.jsonl") && shown.contains("byte-identical on all nodes"), "{shown}");

@@ -1,14 +1,13 @@
 //! HAProxy in front of a cluster, with the configuration in `docker/haproxy.cfg`.
 
 use std::path::Path;
-use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use cluster_tests::cluster::{Cluster, Options, WAIT_MAX};
 use cluster_tests::compose::workspace;
 use cluster_tests::node_client::{NodeClient, put_request, random_request_id};
-use cluster_tests::process::{Launch, Server, run};
+use cluster_tests::process::{Launch, Server};
 use cluster_tests::{ports, requires};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -23,7 +22,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn haproxy_leads_to_the_next_primary_after_a_failover() -> Result<()> {
-    if !requires::require("haproxy", run(Command::new("haproxy").arg("-v")).map(drop))? {
+    if !requires::program("haproxy", "-v")? {
         return Ok(());
     }
     let mut options = Options { names: NAMES.map(str::to_owned).to_vec(), ..Options::default() };

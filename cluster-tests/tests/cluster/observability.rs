@@ -19,7 +19,7 @@ const POLL: Duration = Duration::from_millis(200);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_alerts_and_the_dashboard_show_the_state_of_a_cluster() -> Result<()> {
-    if !requires::require("prometheus", run(Command::new("prometheus").arg("--version")).map(drop))? {
+    if !requires::program("prometheus", "--version")? {
         return Ok(());
     }
     let names = ["a", "b", "c"];

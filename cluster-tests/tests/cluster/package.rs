@@ -17,8 +17,8 @@ struct Machine {
 
 impl Machine {
     fn start() -> Result<Option<Machine>> {
-        let probed = run(Command::new("docker").args(["image", "inspect", IMAGE])).map(drop);
-        if !requires::require("containers", probed)? {
+        let probe = || run(Command::new("docker").args(["image", "inspect", IMAGE])).map(drop);
+        if !requires::require("containers", probe)? {
             return Ok(None);
         }
         let name = format!("understudy-package-{}", std::process::id());
@@ -79,7 +79,7 @@ fn package() -> Result<std::path::PathBuf> {
 
 #[test]
 fn lintian_finds_no_error_in_the_package() -> Result<()> {
-    if requires::require("lintian", run(Command::new("lintian").arg("--version")).map(drop))? {
+    if requires::program("lintian", "--version")? {
         run(Command::new("lintian").args(["--no-cfg", "--fail-on", "error"]).arg(package()?))?;
     }
     Ok(())
@@ -91,6 +91,7 @@ fn the_package_is_installed_started_updated_and_removed() -> Result<()> {
     let package = package()?;
     machine.copy(&package, "/understudy.deb")?;
     machine.run("dpkg --install /understudy.deb")?;
+    machine.run("grep rocksdb/LICENSE /usr/share/doc/understudy/THIRD-PARTY-LICENSES")?;
 
     // A start with invalid settings fails. One without a majority succeeds, and the ports answer at once.
     let start_with = |variables: &str| {

@@ -196,7 +196,7 @@ async fn remembered(site: &Site) -> Result<Vec<Bytes>> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_write_replaces_what_it_has_seen_although_its_clock_is_minutes_behind() -> Result<()> {
     let library = PathBuf::from(format!("/usr/lib/{}-linux-gnu/faketime/libfaketimeMT.so.1", std::env::consts::ARCH));
-    if !require("libfaketime", library.metadata().map(drop).context("it is not installed"))? {
+    if !require("libfaketime", || library.metadata().map(drop).context("it is not installed"))? {
         return Ok(());
     }
     let mut ahead = Cluster::prepare(&options(&[]))?;

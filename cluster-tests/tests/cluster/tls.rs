@@ -206,7 +206,7 @@ async fn all_ports_have_strong_tls_and_a_restart_needs_usable_files() -> Result<
     plain.read_to_string(&mut answer).await?;
     ensure!(answer.starts_with("HTTP/1.1 400") && answer.contains("use https://"), "{answer}");
 
-    if requires::require("sslscan", process::run(Command::new("sslscan").arg("--version")).map(drop))? {
+    if requires::program("sslscan", "--version")? {
         let scans = [cluster.address("n1"), cluster.peer_address("n1"), &http].map(|address| {
             let mut sslscan = Command::new("sslscan");
             sslscan.args(["--xml=-", "--no-heartbleed", address]);

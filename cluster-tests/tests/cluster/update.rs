@@ -1,5 +1,4 @@
-//! A cluster whose servers are updated one after the other. `UNDERSTUDY_EARLIER` names the server of the last release, which
-//! `cargo xtask test` builds. Without it, the old and the new server are the same.
+//! A cluster whose servers are updated one after the other. `cargo xtask test --all` builds the servers of the earlier releases.
 
 mod features;
 
@@ -11,6 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use cluster_tests::cluster::{Cluster, Options, WAIT_MAX};
 use cluster_tests::process::server_binary;
+use cluster_tests::requires::tool;
 use cluster_tests::scenario::{SOME, Scenario};
 use cluster_tests::view::View;
 use understudy_client::{Client, Options as ClientOptions};
@@ -21,8 +21,19 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(40);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_running_cluster_is_updated_and_fails_over_while_both_versions_run() -> Result<()> {
-    let earlier: Option<PathBuf> = std::env::var_os("UNDERSTUDY_EARLIER").map(Into::into);
-    let mut scenario = Scenario::start_with(&Options { binary: earlier, ..Options::default() }).await?;
+    let Some(earlier) = tool("earlier releases", "UNDERSTUDY_LAST_RELEASE")? else { return Ok(()) };
+    update_from(earlier).await
+}
+
+/// This update also raises the cluster version.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cluster_of_the_first_release_refuses_new_features_until_it_is_updated() -> Result<()> {
+    let Some(earlier) = tool("earlier releases", "UNDERSTUDY_FIRST_RELEASE")? else { return Ok(()) };
+    update_from(earlier).await
+}
+
+async fn update_from(earlier: PathBuf) -> Result<()> {
+    let mut scenario = Scenario::start_with(&Options { binary: Some(earlier), ..Options::default() }).await?;
     let writer = Client::connect(scenario.cluster.endpoints(), ClientOptions::default()).await?;
     let old = features::write_old_keys(&writer).await?;
     let writing = async {

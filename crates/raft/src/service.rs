@@ -187,7 +187,7 @@ fn not_leader(error: &ProposeError, leader: Option<NodeId>) -> Status {
     status
 }
 
-#[tonic::async_trait]
+#[understudy_macros::grpc_service]
 impl Raft for RaftService {
     async fn append_entries(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
         let handler = |query: AppendRequest| async move {

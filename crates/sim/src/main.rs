@@ -1,9 +1,31 @@
-//! The binary that `cargo xtask sim` builds and runs. Each seed runs in a process of its own.
+//! Whole clusters in one process, under simulated time and over a simulated network.
+//!
+//! | module | what it contains |
+//! |---|---|
+//! | [`world`] | all hosts, and the passing of time |
+//! | [`host`] | a machine whose tasks run only when the simulation says so |
+//! | [`network`] | the connections between the hosts, with faults |
+//! | [`disk`] | the files of a node, which belong to one process at a time |
+//! | [`clock`], [`settle`] | simulated time, and how the threads of the nodes keep up with it |
+//! | [`invariants`] | what is checked on all nodes after every step |
+//! | [`round`] | a cluster under faults, determined by a seed |
+//! | [`runner`] | many seeds side by side, each in a process of its own |
+
+mod clock;
+mod disk;
+mod host;
+mod invariants;
+mod network;
+mod round;
+mod runner;
+mod settle;
+mod world;
 
 use std::process::ExitCode;
 
 use clap::Parser;
-use understudy_sim::runner::{self, Options};
+
+use crate::runner::Options;
 
 fn main() -> ExitCode {
     match runner::run(&Options::parse()) {

@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 use cluster_tests::cluster::{Cluster, Options};
-use cluster_tests::requires::require;
+use cluster_tests::requires;
 use cluster_tests::wait::eventually;
 use serde_json::Value;
 use tokio::process::Command;
@@ -16,9 +16,7 @@ struct Etcdctl {
 impl Etcdctl {
     /// Returns `None` if the test is skipped.
     async fn with_cluster(names: &[&str]) -> Result<Option<(Self, Cluster)>> {
-        let mut version = Command::new("etcdctl");
-        version.arg("version");
-        if !require("etcdctl", run(version, "").await.map(drop))? {
+        if !requires::program("etcdctl", "version")? {
             return Ok(None);
         }
         let names = names.iter().map(|name| (*name).to_owned()).collect();

@@ -1,5 +1,7 @@
 //! `understudy import etcd` with a real etcd as its source.
 
+#![cfg(feature = "etcd-client")]
+
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -40,7 +42,7 @@ async fn contents(etcd: &mut Etcd) -> Result<(Vec<(Vec<u8>, Vec<u8>, i64)>, Opti
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_import_follows_etcd_through_a_compaction_and_a_failover_on_both_sides() -> Result<()> {
-    if !requires::require("etcd", RealEtcd::probe())? {
+    if !requires::require("etcd", RealEtcd::probe)? {
         return Ok(());
     }
     let mut cluster = etcd::cluster().await?;

@@ -24,7 +24,7 @@ pub async fn write_old_keys(client: &Client) -> Result<Position> {
     Ok(client.commit(keys.into_iter().fold(Commit::new(), |commit, key| commit.put(key, "41"))).await?.position)
 }
 
-/// Does nothing if the cluster has these features already, because there is no earlier server to test with.
+/// Does nothing if the earlier release has these features already.
 pub async fn check_refused(cluster: &Cluster) -> Result<()> {
     let primary = cluster.client(&cluster.wait_settled().await?, WAIT_MAX);
     if ClusterVersion::new(primary.status().await?.cluster_version).check(Feature::Transactions).is_ok() {

@@ -88,6 +88,9 @@ impl Printer {
             NAMES.len(),
             args.in_flight
         ));
+        if cfg!(debug_assertions) && args.server.is_none() {
+            self.item("binary", "not a release build: rates are lower, and gaps are longer");
+        }
         self.item("directory", &cluster.dir().display().to_string());
         self.item("endpoints", &cluster.endpoints().join(","));
         if let Some(console) = cluster.console() {

@@ -4,6 +4,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use understudy_api::error::RpcError;
 
@@ -363,8 +364,7 @@ fn a_signal_ends_a_load_with_an_exact_summary() {
     while cluster.commit_count() < 100 {
         std::thread::yield_now();
     }
-    let killed = Command::new("kill").args(["-TERM", &load.id().to_string()]).status().expect("kill runs");
-    assert!(killed.success());
+    kill_process(Pid::from_child(&load), Signal::TERM).expect("the load runs");
     let load = ran(&load.wait_with_output().expect("it ends"));
     assert_eq!(load.code, 1);
     assert!(load.err.starts_with("error: stopped by a signal"), "{}", load.err);

@@ -134,7 +134,7 @@ async fn exchange_with(
     }
 }
 
-#[tonic::async_trait]
+#[understudy_macros::grpc_service]
 impl Mesh for MeshService {
     type BeatsStream = Pin<Box<dyn Stream<Item = Result<MeshMessage, Status>> + Send>>;
 

@@ -101,7 +101,7 @@ fn refuse_hash(hash: &str) -> Result<(), RpcError> {
     }
 }
 
-#[tonic::async_trait]
+#[understudy_macros::grpc_service]
 impl Auth for AuthService {
     async fn auth_enable(&self, request: Request<pb::AuthEnableRequest>) -> Answer<pb::AuthEnableResponse> {
         let (caller, access) = self.admit(&request)?;

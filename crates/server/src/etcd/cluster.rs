@@ -19,7 +19,7 @@ impl ClusterService {
     }
 }
 
-#[tonic::async_trait]
+#[understudy_macros::grpc_service]
 impl pb::cluster_server::Cluster for ClusterService {
     /// Needs no user, because Patroni asks before it logs in. Only users learn the peer addresses.
     async fn member_list(

@@ -29,7 +29,7 @@ impl ElectionService {
     }
 }
 
-#[tonic::async_trait]
+#[understudy_macros::grpc_service]
 impl election_server::Election for ElectionService {
     type ObserveStream = Answers<LeaderResponse>;
 

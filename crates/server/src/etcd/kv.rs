@@ -51,7 +51,7 @@ fn wrong_result() -> Status {
     RpcError::internal("the results of the transaction do not fit its operations").into()
 }
 
-#[tonic::async_trait]
+#[understudy_macros::grpc_service]
 impl Kv for KvService {
     async fn range(&self, request: Request<RangeRequest>) -> Result<Response<RangeResponse>, Status> {
         self.backend.range(&Call::of(&request)?, request.into_inner()).await.map(Response::new)

@@ -37,7 +37,7 @@ impl LeaseService {
     }
 }
 
-#[tonic::async_trait]
+#[understudy_macros::grpc_service]
 impl lease_server::Lease for LeaseService {
     type LeaseKeepAliveStream = Answers<LeaseKeepAliveResponse>;
 

@@ -15,7 +15,7 @@ impl LockService {
     }
 }
 
-#[tonic::async_trait]
+#[understudy_macros::grpc_service]
 impl lock_server::Lock for LockService {
     async fn lock(&self, request: Request<LockRequest>) -> Result<Response<LockResponse>, Status> {
         let (call, LockRequest { name, lease }) = (Call::of(&request)?, request.into_inner());

@@ -51,7 +51,7 @@ fn add_to_hash(hash: u32, kv: &KeyValue) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c_append(hash, &kv.key), &kv.value)
 }
 
-#[tonic::async_trait]
+#[understudy_macros::grpc_service]
 impl pb::maintenance_server::Maintenance for MaintenanceService {
     type SnapshotStream = Empty<Result<pb::SnapshotResponse, Status>>;
 

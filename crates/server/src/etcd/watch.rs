@@ -39,7 +39,7 @@ impl WatchService {
     }
 }
 
-#[tonic::async_trait]
+#[understudy_macros::grpc_service]
 impl watch_server::Watch for WatchService {
     type WatchStream = Answers<WatchResponse>;
 

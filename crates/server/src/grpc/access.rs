@@ -113,7 +113,7 @@ impl AccessService {
     }
 }
 
-#[tonic::async_trait]
+#[understudy_macros::grpc_service]
 impl v1::access_server::Access for AccessService {
     async fn login(&self, request: Request<v1::LoginRequest>) -> Result<Response<v1::LoginResponse>, Status> {
         let (from, v1::LoginRequest { user, password }) = (credentials(&request)?, request.into_inner());

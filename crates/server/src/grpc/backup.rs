@@ -10,7 +10,7 @@ use super::caller::caller;
 #[derive(Clone)]
 pub struct BackupService(pub Backups);
 
-#[tonic::async_trait]
+#[understudy_macros::grpc_service]
 impl v1::backup_server::Backup for BackupService {
     type CreateBackupStream = ReceiverStream<Result<v1::CreateBackupResponse, Status>>;
     type FetchBackupStream = ReceiverStream<Result<v1::FetchBackupResponse, Status>>;

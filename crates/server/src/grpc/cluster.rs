@@ -20,7 +20,7 @@ pub struct ClusterService {
     pub view: watch::Receiver<Arc<NodeView>>,
 }
 
-#[tonic::async_trait]
+#[understudy_macros::grpc_service]
 impl v1::cluster_server::Cluster for ClusterService {
     async fn status(&self, request: Request<v1::StatusRequest>) -> Result<Response<v1::StatusResponse>, Status> {
         Ok(Response::new(self.admin.status(&caller(&request)?)?))

@@ -14,7 +14,7 @@ use super::caller::caller;
 
 pub struct ExaminationService(pub Arc<NodeHandles>, pub Arc<Database>, pub Workers);
 
-#[tonic::async_trait]
+#[understudy_macros::grpc_service]
 impl Examination for ExaminationService {
     async fn own_status(&self, request: Request<OwnStatusRequest>) -> Result<Response<OwnStatusResponse>, Status> {
         Ok(Response::new(own_status(&self.0, &self.1, &self.2, &caller(&request)?, request.into_inner())?))

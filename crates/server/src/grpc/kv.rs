@@ -188,7 +188,7 @@ fn page_to_wire(page: Page, order: Order) -> v1::ScanResponse {
     }
 }
 
-#[tonic::async_trait]
+#[understudy_macros::grpc_service]
 impl v1::kv_server::Kv for KvService {
     type ScanStream = Pin<Box<dyn Stream<Item = Result<v1::ScanResponse, Status>> + Send>>;
     type WatchStream = watch::WatchStream;

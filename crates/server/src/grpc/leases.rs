@@ -28,7 +28,7 @@ pub(super) fn random_request_id() -> Result<RequestId, RpcError> {
     Ok(RequestId::new(id))
 }
 
-#[tonic::async_trait]
+#[understudy_macros::grpc_service]
 impl v1::leases_server::Leases for LeasesService {
     async fn grant(&self, request: Request<v1::GrantLeaseRequest>) -> Result<Response<v1::GrantLeaseResponse>, Status> {
         let deadline = deadline(&request, commit_deadline(&self.0.view()));

@@ -13,7 +13,7 @@ type Answer = Result<Response<v1::RevisionsResponse>, Status>;
 
 pub struct RevisionsService(pub Arc<Database>);
 
-#[tonic::async_trait]
+#[understudy_macros::grpc_service]
 impl v1::revisions_server::Revisions for RevisionsService {
     async fn raise(&self, request: Request<v1::RaiseRevisionsRequest>) -> Answer {
         let deadline = deadline(&request, commit_deadline(&self.0.view()));

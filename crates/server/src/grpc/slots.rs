@@ -151,7 +151,7 @@ impl SlotsService {
     }
 }
 
-#[tonic::async_trait]
+#[understudy_macros::grpc_service]
 impl v1::slots_server::Slots for SlotsService {
     type ConsumeStream = BoxStream<'static, Result<v1::ConsumeResponse, Status>>;
 

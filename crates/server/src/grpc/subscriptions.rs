@@ -16,7 +16,7 @@ const DEADLINE: Duration = Duration::from_secs(60);
 
 pub struct SubscriptionsService(pub Arc<Subscriptions>);
 
-#[tonic::async_trait]
+#[understudy_macros::grpc_service]
 impl v1::subscriptions_server::Subscriptions for SubscriptionsService {
     async fn create_subscription(
         &self,

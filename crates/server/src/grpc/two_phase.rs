@@ -54,7 +54,7 @@ impl TwoPhaseService {
     }
 }
 
-#[tonic::async_trait]
+#[understudy_macros::grpc_service]
 impl v1::two_phase_server::TwoPhase for TwoPhaseService {
     async fn prepare(&self, request: Request<v1::PrepareRequest>) -> Result<Response<v1::TxnResponse>, Status> {
         let view = self.database.view();

@@ -1,9 +1,10 @@
-//! The repository in real S3 servers: `s3s-fs` and MinIO, which `cargo xtask test` installs.
+//! The repository in real S3 servers: `s3s-fs` and MinIO, which `cargo xtask test --all` installs.
 
-use std::io::Write;
 use std::net::TcpListener;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
+
+use understudy_testkit::requires::tool;
 
 use super::*;
 
@@ -36,18 +37,9 @@ async fn wait_until(what: &str, condition: impl AsyncFn() -> bool) {
 }
 
 impl Server {
-    /// Starts MinIO with one bucket, `backups`. `None` if it is not installed: the test is then skipped, except in CI.
+    /// Starts MinIO with one bucket, `backups`. `None` if the test is skipped.
     fn start_minio() -> Option<Self> {
-        let Some(binary) = std::env::var_os("UNDERSTUDY_MINIO") else {
-            let needs = "this test needs MinIO, which cargo xtask test installs with micromamba";
-            assert!(!std::env::var("CI").is_ok_and(|set| set == "true"), "{needs}");
-            eprintln!("SKIPPED: {needs}");
-            if let Some(path) = std::env::var_os("UNDERSTUDY_SKIPPED") {
-                let list = std::fs::File::options().create(true).append(true).open(path);
-                list.and_then(|mut list| list.write_all(b"MinIO\n")).expect("recorded");
-            }
-            return None;
-        };
+        let binary = tool("MinIO", "UNDERSTUDY_MINIO").expect("MinIO")?;
         let (dir, port) = (tempfile::tempdir().expect("a directory"), free_port());
         std::fs::create_dir_all(dir.path().join("data/backups")).expect("a bucket");
         let mut command = Command::new(binary);
@@ -58,10 +50,9 @@ impl Server {
         Some(Self { process, port, dir })
     }
 
-    /// Starts a server with one bucket, `backups`.
-    fn start() -> Self {
-        let binary = std::env::var_os("UNDERSTUDY_S3_SERVER");
-        let binary = binary.expect("UNDERSTUDY_S3_SERVER is the path of s3s-fs; cargo xtask test sets it");
+    /// Starts a server with one bucket, `backups`. `None` if the test is skipped.
+    fn start() -> Option<Self> {
+        let binary = tool("s3s-fs", "UNDERSTUDY_S3_SERVER").expect("s3s-fs")?;
         let dir = tempfile::tempdir().expect("a directory");
         std::fs::create_dir(dir.path().join("backups")).expect("a bucket");
         let port = free_port();
@@ -69,7 +60,7 @@ impl Server {
         command.args(["--host", "127.0.0.1", "--port", &port.to_string()]);
         command.args(["--access-key", CREDENTIALS[0].1, "--secret-key", CREDENTIALS[1].1]);
         let process = command.arg(dir.path()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("started");
-        Self { process, port, dir }
+        Some(Self { process, port, dir })
     }
 
     fn repository(&self, url: &str, credentials: [(&str, &str); 2]) -> Repository {
@@ -82,7 +73,7 @@ impl Server {
 
 #[tokio::test]
 async fn an_s3_bucket_is_a_repository() {
-    let server = Server::start();
+    let Some(server) = Server::start() else { return };
     let repository = server.repository("s3://backups/a/prefix/", CREDENTIALS);
     wait_until("the server answers", async || repository.segments(T1, None).await.is_ok()).await;
     let files = tempfile::tempdir().expect("a directory");

@@ -163,7 +163,7 @@ fn check_identity(state: &ClusterState, identity: &IdentifyResponse) -> Result<N
     identity.name.parse().map_err(|_| Status::invalid_argument(format!("invalid name \"{}\"", shown(&identity.name))))
 }
 
-#[tonic::async_trait]
+#[understudy_macros::grpc_service]
 impl Joining for JoinService {
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinResponse>, Status> {
         let speaker = Speaker::of(&request)?;

@@ -2,6 +2,8 @@
 
 use std::process::Command;
 
+use understudy_testkit::requires;
+
 use super::*;
 
 const MEMBER: &str = "subjectAltName=URI:understudy://member/a,IP:127.0.0.1\nextendedKeyUsage=serverAuth,clientAuth\n";
@@ -10,12 +12,17 @@ const MEMBER: &str = "subjectAltName=URI:understudy://member/a,IP:127.0.0.1\next
 struct Openssl(tempfile::TempDir);
 
 impl Openssl {
-    fn new() -> Self {
+    /// `None` if the test is skipped.
+    fn new() -> Option<Self> {
+        if !requires::program("openssl", "version").unwrap() {
+            return None;
+        }
+
         let this = Self(tempfile::tempdir().unwrap());
         this.run("req -x509 -newkey rsa:2048 -nodes -keyout root.key -out root.crt -subj /CN=root -days 2");
         this.run("ecparam -genkey -name secp384r1 -out middle.key");
         this.issue("middle", "root", "basicConstraints=critical,CA:TRUE\nkeyUsage=keyCertSign,cRLSign\n");
-        this
+        Some(this)
     }
 
     fn path(&self, file: &str) -> Option<PathBuf> {
@@ -58,7 +65,7 @@ fn assert_unusable(files: TlsFiles, expected: &str) {
 
 #[tokio::test]
 async fn every_usual_key_works_with_a_chain_and_a_bundle() {
-    let openssl = Openssl::new();
+    let Some(openssl) = Openssl::new() else { return };
     let bundle = format!(
         "\u{feff}{}# a comment\n{}",
         openssl.read("root.crt"),
@@ -89,7 +96,7 @@ async fn every_usual_key_works_with_a_chain_and_a_bundle() {
 
 #[test]
 fn a_revocation_list_counts_in_every_form() {
-    let openssl = Openssl::new();
+    let Some(openssl) = Openssl::new() else { return };
     openssl.run("genpkey -algorithm ed25519 -out a.key");
     openssl.issue("a", "middle", MEMBER);
     write(&openssl.path("ca.cnf"), "[ca]\ndefault_ca=c\n[c]\ndatabase=index\ncrlnumber=number\ndefault_md=sha256\n");
@@ -118,7 +125,7 @@ fn a_revocation_list_counts_in_every_form() {
 
 #[test]
 fn an_unusable_file_is_explained() {
-    let openssl = Openssl::new();
+    let Some(openssl) = Openssl::new() else { return };
     openssl.run("ecparam -genkey -name prime256v1 -out a.key");
     for (extensions, expected) in [
         ("extendedKeyUsage=serverAuth,clientAuth\n", "needs the subject alternative name"),

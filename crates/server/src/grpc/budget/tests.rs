@@ -33,7 +33,7 @@ struct Sink {
     value: Bytes,
 }
 
-#[tonic::async_trait]
+#[understudy_macros::grpc_service]
 impl Kv for Sink {
     type ScanStream = futures::stream::Empty<Result<v1::ScanResponse, Status>>;
     type WatchStream = futures::stream::Empty<Result<v1::WatchResponse, Status>>;

@@ -146,7 +146,7 @@ impl<S: Service<http::Request<Body>, Response = http::Response<Body>>> Service<h
 
 pub struct PositionService(pub Arc<Database>);
 
-#[tonic::async_trait]
+#[understudy_macros::grpc_service]
 impl internal::forwarding_server::Forwarding for PositionService {
     async fn confirm_position(
         &self,

@@ -139,7 +139,7 @@ fn result_from_wire(result: v1::CommitResult) -> Result<v1::CommitResponse, Stat
     }
 }
 
-#[tonic::async_trait]
+#[understudy_macros::grpc_service]
 impl<S: Kv> Kv for Forwarding<S> {
     type ScanStream = scan::Pages;
     type WatchStream = S::WatchStream;
@@ -187,12 +187,12 @@ impl<S: Kv> Kv for Forwarding<S> {
         }
     }
 
-    async fn watch(&self, request: Request<v1::WatchRequest>) -> Answer<S::WatchStream> {
+    async fn watch(&self, request: Request<v1::WatchRequest>) -> Answer<Self::WatchStream> {
         self.plain.watch(request).await
     }
 }
 
-#[tonic::async_trait]
+#[understudy_macros::grpc_service]
 impl<S: Leases> Leases for Forwarding<S> {
     async fn grant(&self, request: Request<v1::GrantLeaseRequest>) -> Answer<v1::GrantLeaseResponse> {
         self.forwarder.write(request, method!(self, LeasesClient::grant)).await
@@ -215,7 +215,7 @@ impl<S: Leases> Leases for Forwarding<S> {
     }
 }
 
-#[tonic::async_trait]
+#[understudy_macros::grpc_service]
 impl<S: Revisions> Revisions for Forwarding<S> {
     async fn raise(&self, request: Request<v1::RaiseRevisionsRequest>) -> Answer<v1::RevisionsResponse> {
         self.forwarder.repeatable(request, method!(self, RevisionsClient::raise)).await
@@ -226,7 +226,7 @@ impl<S: Revisions> Revisions for Forwarding<S> {
     }
 }
 
-#[tonic::async_trait]
+#[understudy_macros::grpc_service]
 impl<S: TwoPhase> TwoPhase for Forwarding<S> {
     async fn prepare(&self, request: Request<v1::PrepareRequest>) -> Answer<v1::TxnResponse> {
         self.forwarder.write(request, method!(self, TwoPhaseClient::prepare)).await

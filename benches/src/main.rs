@@ -15,6 +15,7 @@
 //! | [`applications`] | what transactions, watches, expiry and forwarding cost |
 //! | [`logical`], [`postgres`] | how fast subscriptions are, and what slots cost |
 //! | [`lasting`] | whether the rates hold under minutes of load and with many keys |
+//! | [`console`] | what open pages of the console cost |
 //! | [`compare`] | Understudy beside PostgreSQL and etcd |
 //! | [`growth`] | how cost grows with nodes, values, connections and keys |
 //! | [`deployment`], [`connection`], [`dataset`] | the servers of each compared system, one kind of client for all, and their keys |
@@ -29,32 +30,56 @@
 //!
 //! `benches/wal.rs` is a micro benchmark of the WAL alone.
 
-pub mod applications;
-pub mod archive;
-pub mod compare;
-pub mod connection;
-pub mod cpu;
-pub mod dataset;
-pub mod deployment;
-pub mod etcd;
-pub mod figures;
-pub mod growth;
-pub mod kubernetes;
-pub mod lasting;
-pub mod load;
-pub mod logical;
-pub mod meter;
-pub mod null_server;
-pub mod planned;
-pub mod postgres;
-pub mod probes;
-pub mod profile;
-pub mod recovery;
-pub mod report;
-pub mod run;
-pub mod scrape;
-pub mod scratch;
-pub mod security;
-pub mod setup;
-pub mod turns;
-pub mod workloads;
+mod applications;
+mod archive;
+mod compare;
+mod connection;
+mod console;
+mod cpu;
+mod dataset;
+mod deployment;
+mod etcd;
+mod figures;
+mod growth;
+mod kubernetes;
+mod lasting;
+mod load;
+mod logical;
+mod meter;
+mod null_server;
+mod planned;
+mod postgres;
+mod probes;
+mod profile;
+mod recovery;
+mod report;
+mod run;
+mod scrape;
+mod scratch;
+mod security;
+mod setup;
+mod turns;
+mod workloads;
+
+use std::process::ExitCode;
+
+use clap::Parser;
+
+#[tokio::main]
+async fn main() -> ExitCode {
+    // The name of the task takes the place of the program's name.
+    let arguments = std::env::args_os().skip(1);
+    let measured = match std::env::args_os().nth(1) {
+        Some(task) if task == "compare" => compare::main(&compare::Options::parse_from(arguments)).await,
+        Some(task) if task == "growth" => growth::main(&growth::Options::parse_from(arguments)).await,
+        Some(task) if task == "console" => console::main(&console::Options::parse_from(arguments)).await,
+        Some(_) | None => run::main(&run::Options::parse()).await,
+    };
+    match measured {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("bench: {error:#}");
+            ExitCode::FAILURE
+        }
+    }
+}

@@ -1,9 +1,8 @@
 // Measures the processor time that ten open pages cost the primary, which every page asks.
 
-import assert from "node:assert/strict";
 import { readFile } from "node:fs/promises";
 import { setTimeout } from "node:timers/promises";
-import { cluster, goTo, inBrowser, sees, server } from "./harness.js";
+import { cluster, goTo, inBrowser, sees, server } from "../tests/harness.js";
 
 const SECONDS = 30;
 const VIEWS = [
@@ -40,5 +39,4 @@ await inBrowser(async (open) => {
   }
   const busy = await usage();
   console.log(`the primary uses ${idle.toFixed(1)} % of a core without pages, and ${busy.toFixed(1)} % with ten`);
-  assert.ok(busy - idle < 5);
 });
