@@ -32,14 +32,12 @@ RUN packages="g++ libclang-dev" \
     && { dpkg --status $packages > /dev/null 2>&1 \
         || { apt-get update && apt-get install --yes --no-install-recommends $packages && rm -rf /var/lib/apt/lists/*; }; }
 WORKDIR /src
-# Compiles RocksDB much faster.
-ENV CXX=/src/crates/xtask/rocksdb-cxx
 
 # The workspace with an empty file for each target. An edit of the code does not change it.
 FROM toolchain AS skeleton
 COPY . .
 RUN mkdir /skeleton \
-    && cp --parents Cargo.lock $(find . -name Cargo.toml) crates/xtask/rocksdb-cxx /skeleton \
+    && cp --parents .cargo/config.toml Cargo.lock $(find . -name Cargo.toml) crates/xtask/rocksdb-cxx /skeleton \
     && cargo metadata --no-deps --format-version 1 > /metadata.json \
     && for file in $(grep -o '"src_path":"[^"]*' /metadata.json | cut -d / -f 3-); do \
         mkdir -p "/skeleton/${file%/*}" && echo 'pub fn main() {}' > "/skeleton/$file"; done
@@ -50,10 +48,14 @@ ARG CARGO_BUILD_JOBS=default
 COPY --from=skeleton /skeleton .
 RUN cargo build --release --locked
 COPY . .
+ARG UNDERSTUDY_BUILD_COMMIT
 # Cargo compares the times of files, and the sources are older than the build of the skeleton.
 RUN find crates -name '*.rs' -exec touch {} + \
     && cargo build --release --locked \
-    && strip -o /understudy target/release/understudy
+    && strip -o /understudy target/release/understudy \
+    && cargo xtask licenses > THIRD-PARTY-LICENSES \
+    && install -D --mode 644 --target-directory /doc CHANGELOG.md LICENSE SECURITY.md THIRD-PARTY-LICENSES
 
 FROM runtime
 COPY --from=build /understudy /usr/local/bin/understudy
+COPY --from=build /doc /usr/share/doc/understudy

@@ -32,6 +32,7 @@ services:
         BUILDER_BASE: ${UNDERSTUDY_BUILDER_BASE:-rust:1-slim-bookworm}
         RUNTIME_BASE: ${UNDERSTUDY_RUNTIME_BASE:-debian:bookworm-slim}
         CARGO_BUILD_JOBS: ${CARGO_BUILD_JOBS:-default}
+        UNDERSTUDY_BUILD_COMMIT: ${UNDERSTUDY_BUILD_COMMIT:-}
     hostname: a
     command: [server, --name, a, --data-dir, /var/lib/understudy, --listen, "0.0.0.0:7400", --http-listen, "0.0.0.0:7480", --advertise, "a:7400",
               --http-advertise, "${UNDERSTUDY_HTTP_ADVERTISE_A:-127.0.0.1:7481}",

@@ -5,11 +5,11 @@
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitCode};
+use std::process::{Command, ExitCode, Stdio};
 
 use anyhow::{Context, Result, bail};
 
-use crate::rocksdb;
+use crate::{prerequisites, rocksdb};
 
 /// The root of the workspace for which cargo runs this binary. It is determined at run time, because clones share a
 /// target directory, and this binary may have been built from another clone.
@@ -58,35 +58,46 @@ pub fn run<S: AsRef<OsStr>>(arguments: impl IntoIterator<Item = S>) -> Result<()
 
 /// Builds the server as users run it, and returns its path.
 pub fn build_release() -> Result<PathBuf> {
+    prerequisites::for_shipping()?;
     run(["build", "--release", "--locked", "--package", "understudy"])?;
     Ok(target_dir().join("release/understudy"))
 }
 
 /// Builds the benchmark with the profile of [`build_release`], and returns its path.
 pub fn build_benchmark() -> Result<PathBuf> {
+    prerequisites::for_shipping()?;
     run(["build", "--release", "--locked", "--package", "understudy", "--package", "benches"])?;
     Ok(target_dir().join("release/understudy-bench"))
 }
 
-/// Builds only these binaries. It names a small test, so that the dependencies are those of [`build_with_tests`], and
-/// are compiled once for both.
+/// Builds only these binaries.
+///
+/// Tests enable more features of some dependencies. So does an example, and naming a small one lets the binaries and the
+/// tests share one build of the dependencies.
 pub fn build_only(binaries: &[&str]) -> Result<()> {
-    let binaries = binaries.iter().flat_map(|name| ["--bin", name]);
-    run(["build", "--workspace", "--test", "cli"].into_iter().chain(binaries))
+    let mut build = command(["build", "--workspace", "--example", "counter"]);
+    checked(build.args(binaries.iter().flat_map(|name| ["--bin", name])))
 }
 
-/// Builds all binaries and tests together. Tests enable more features of some dependencies, so a build of the binaries
-/// alone would compile most dependencies twice.
-pub fn build_with_tests() -> Result<()> {
-    run(["build", "--workspace", "--bins", "--tests"])
+/// The command that builds `understudy-sim` for long runs, in a profile of `Cargo.toml`, and the path of that binary.
+pub fn simulation_build(profile: &str) -> (Command, PathBuf) {
+    let build = command(["build", "--package", "understudy-sim", "--profile", profile]);
+    (build, target_dir().join(profile).join("understudy-sim"))
 }
 
-/// The command that builds only `understudy-sim`. It names a test of that crate, so that the dependencies are those of
-/// [`build_with_tests`].
-pub fn simulation_build() -> Command {
-    let mut build = command(["build", "--workspace", "--test", "sim"]);
-    build.env("CARGO_PROFILE_DEV_DEBUG", "false");
-    build
+/// Runs a command, and returns its standard output. Fails if the command fails.
+pub fn output(command: &mut Command) -> Result<String> {
+    let text = shown(command);
+    let output = command.stderr(Stdio::inherit()).output().with_context(|| format!("cannot run {text}"))?;
+    if !output.status.success() {
+        bail!("{text} failed: {}", output.status);
+    }
+    String::from_utf8(output.stdout).with_context(|| format!("the output of {text} is not UTF-8"))
+}
+
+/// The single line that a command prints.
+pub fn line(command: &mut Command) -> Result<String> {
+    Ok(output(command)?.trim().to_owned())
 }
 
 /// Prints and runs a command. Fails if the command fails.

@@ -3,26 +3,33 @@
 use std::path::PathBuf;
 use std::process::Command;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 
-use crate::{cargo, is_ci, prerequisites};
+use crate::{cargo, files, prerequisites};
 
-/// Checks the formatting, the lints and the types. Returns the path of Chromium for the tests, or `None` if they are skipped.
-pub fn check() -> Result<Option<PathBuf>> {
-    let Some(chromium) = prerequisites::chromium_and_npm()? else {
-        ensure!(!is_ci(), "cannot check the console: install chromium, nodejs and npm");
-        eprintln!("xtask: the console is not checked: install chromium, nodejs and npm");
-        return Ok(None);
-    };
-    let dir = cargo::workspace_root().join("crates/server/console");
-    let npm = |arguments: &[&str]| cargo::checked(Command::new("npm").args(arguments).current_dir(&dir));
-    let wanted = std::fs::read(dir.join("package-lock.json")).context("cannot read package-lock.json")?;
+/// Returns the path of Chromium.
+pub fn install() -> Result<PathBuf> {
+    let chromium = prerequisites::chromium_and_npm()?.context("install chromium, nodejs and npm")?;
+
+    let wanted = files::read(&dir().join("package-lock.json"))?;
     // This file is written last, so an interrupted installation is repeated.
-    let installed = dir.join("node_modules/.installed");
-    if !std::fs::read(&installed).is_ok_and(|found| found == wanted) {
+    let installed = dir().join("node_modules/.installed");
+    if !files::read(&installed).is_ok_and(|found| found == wanted) {
         npm(&["ci", "--ignore-scripts", "--no-audit", "--no-fund"])?;
-        std::fs::write(&installed, wanted).with_context(|| format!("cannot write {}", installed.display()))?;
+        files::write(&installed, &wanted, 0o644)?;
     }
-    npm(&["run", "--silent", "check"])?;
-    Ok(Some(chromium))
+    Ok(chromium)
+}
+
+/// Checks the formatting, the lints and the types.
+pub fn check() -> Result<()> {
+    npm(&["run", "--silent", "check"])
+}
+
+fn npm(arguments: &[&str]) -> Result<()> {
+    cargo::checked(Command::new("npm").args(arguments).current_dir(dir()))
+}
+
+fn dir() -> PathBuf {
+    cargo::workspace_root().join("crates/server/console")
 }

@@ -5,14 +5,14 @@
 //! An existing base is reused.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 
-use crate::{cargo, prerequisites};
+use crate::docker::Docker;
+use crate::{cargo, dist, files, prerequisites};
 
 pub const IMAGE: &str = "understudy:dev";
 const RUNTIME: &str = "understudy-runtime:dev";
@@ -24,25 +24,24 @@ const PULL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Builds the binary, the base and the image.
 pub fn build() -> Result<()> {
-    prerequisites::for_building()?;
-    build_from_binary(&cargo::build_release()?)
+    let binary = cargo::build_release()?;
+    build_from_binary(&Docker::provide()?, &binary)
 }
 
 /// Builds the base and the image.
-pub fn build_from_binary(binary: &Path) -> Result<()> {
-    prerequisites::for_containers()?;
+pub fn build_from_binary(_: &Docker, binary: &Path) -> Result<()> {
     let base = base()?;
     let context = cargo::target_dir().join("image");
-    fresh(&context)?;
+    files::fresh_dir(&context)?;
     let mut runtime = docker_build(RUNTIME, &context);
     runtime.arg("--file").arg(cargo::workspace_root().join("docker/Dockerfile"));
     cargo::checked(runtime.args(["--target", "runtime", "--build-arg"]).arg(format!("RUNTIME_BASE={base}")))?;
-    let stripped = context.join("understudy");
-    cargo::checked(Command::new("strip").arg("-o").arg(&stripped).arg(binary))?;
-    // The user of the image is not the owner of the file.
-    fs::set_permissions(&stripped, fs::Permissions::from_mode(0o755)).context("cannot make the binary executable")?;
-    let dockerfile = format!("FROM {RUNTIME}\nCOPY understudy /usr/local/bin/understudy\n");
-    fs::write(context.join("Dockerfile"), dockerfile).context("cannot write the Dockerfile")?;
+
+    dist::strip(binary, &context.join("understudy"))?;
+    dist::write_documents(&context.join("doc"))?;
+    let dockerfile =
+        format!("FROM {RUNTIME}\nCOPY understudy /usr/local/bin/understudy\nCOPY doc /usr/share/doc/understudy\n");
+    files::write(&context.join("Dockerfile"), &dockerfile, 0o644)?;
     cargo::checked(&mut docker_build(IMAGE, &context))?;
     eprintln!("xtask: built {IMAGE} on {base}; start three nodes with: docker-compose -f docker/compose.yaml up -d");
     Ok(())
@@ -57,19 +56,11 @@ fn docker_build(tag: &str, context: &Path) -> Command {
 }
 
 /// Builds a Debian system that systemd starts, if there is none yet, for the test of the package.
-pub fn build_machine() -> Result<()> {
+pub fn build_machine(_: &Docker) -> Result<()> {
     if has_image(MACHINE) {
         return Ok(());
     }
     make_base(&debian_codename(), MACHINE, "adduser,ca-certificates,libstdc++6,systemd,systemd-sysv")
-}
-
-/// Creates an empty directory, and removes an existing one.
-fn fresh(dir: &Path) -> Result<()> {
-    if dir.exists() {
-        fs::remove_dir_all(dir).with_context(|| format!("cannot remove {}", dir.display()))?;
-    }
-    fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))
 }
 
 /// Pulls or builds the base image if necessary. Returns its name.
@@ -128,24 +119,21 @@ fn pull(name: &str) -> Result<bool> {
 fn make_base(codename: &str, name: &str, packages: &str) -> Result<()> {
     prerequisites::for_debootstrap()?;
     let root = cargo::target_dir().join("image-base");
-    fresh(&root)?;
+    files::fresh_dir(&root)?;
     let mut debootstrap = Command::new("debootstrap");
     debootstrap.args(["--variant=minbase", &format!("--include={packages}"), codename]).arg(&root);
     debootstrap.args(mirror()).stdout(Stdio::from(std::io::stderr()));
     cargo::checked(&mut debootstrap)?;
     // These files are only needed to install further packages.
     for unneeded in ["var/cache/apt/archives", "var/lib/apt/lists", "usr/share/doc", "usr/share/man"] {
-        let dir = root.join(unneeded);
-        if dir.exists() {
-            fs::remove_dir_all(&dir).with_context(|| format!("cannot remove {}", dir.display()))?;
-        }
+        files::remove_dir(&root.join(unneeded))?;
     }
     eprintln!("xtask: docker import {name}");
     let mut tar = Command::new("tar").arg("-C").arg(&root).args(["-c", "."]).stdout(Stdio::piped()).spawn()?;
     let packed = tar.stdout.take().context("tar has no output")?;
     let imported = Command::new("docker").args(["import", "-", name]).stdin(packed).stdout(Stdio::null()).status()?;
     ensure!(tar.wait()?.success() && imported.success(), "cannot import the base system as an image");
-    fs::remove_dir_all(&root).with_context(|| format!("cannot remove {}", root.display()))
+    files::remove_dir(&root)
 }
 
 /// The package mirror of this machine, for debootstrap. `None` means debootstrap's default.
@@ -161,16 +149,6 @@ fn mirror_in(targets: &str) -> Option<String> {
     let lines = targets.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
     let is_main = |words: &Vec<&str>| matches!(words[..], [uri, "main", "Debian"] if !uri.contains("security"));
     lines.filter(is_main).map(|words| words[0].to_owned()).next()
-}
-
-/// Fails with a hint if no container engine answers.
-pub fn check_engine() -> Result<()> {
-    let info = Command::new("docker").arg("info").stdout(Stdio::null()).stderr(Stdio::null()).status();
-    match info {
-        Ok(status) if status.success() => Ok(()),
-        Ok(_) => bail!("no container engine answers: start dockerd, or check that you are allowed to use it"),
-        Err(error) => bail!("cannot run docker ({error}): install docker.io"),
-    }
 }
 
 #[cfg(test)]

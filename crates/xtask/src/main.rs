@@ -1,20 +1,6 @@
 //! `cargo xtask`: the tasks of developers and CI.
 //!
-//! | command | what it does |
-//! |---|---|
-//! | `cargo xtask demo` | runs `understudy demo` |
-//! | `cargo xtask bench` | measures three real servers, and the raw speed of the machine for comparison |
-//! | `cargo xtask compare` | measures them beside PostgreSQL and etcd |
-//! | `cargo xtask growth` | measures how cost grows with nodes, values, connections and keys |
-//! | `cargo xtask soak` | runs real servers under random faults |
-//! | `cargo xtask sim` | runs whole clusters under simulated time |
-//! | `cargo xtask mutants` | checks that the simulation notices a missing safety rule |
-//! | `cargo xtask test` | runs all checks and tests |
-//! | `cargo xtask image` | builds the container image `understudy:dev` |
-//! | `cargo xtask package` | builds a Debian package |
-//! | `cargo xtask tidy` | checks rules that the compiler does not check, for example dependencies between crates |
-//!
-//! All of them except `tidy` first install missing tools and build what they need.
+//! [`Task`] lists them. Each one first installs missing tools and builds what it needs.
 //!
 //! This crate must build without a C++ compiler and libclang, because it installs them. Soak, sim and bench
 //! are therefore separate binaries (`understudy-soak` in `cluster-tests`, `understudy-sim` in `crates/sim`,
@@ -22,20 +8,27 @@
 
 mod cargo;
 mod console;
-mod earlier;
+mod dist;
+mod docker;
+mod files;
 mod image;
+mod licenses;
+mod metadata;
 mod mutants;
 mod package;
 mod prerequisites;
 mod python;
+mod releases;
 mod rocksdb;
+mod test;
 mod tidy;
 
 use std::ffi::OsString;
+use std::io::Write;
 use std::path::Path;
 use std::process::{Command, ExitCode};
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use clap::{Parser, Subcommand};
 
 #[derive(Parser)]
@@ -66,6 +59,8 @@ enum Task {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         options: Vec<OsString>,
     },
+    /// Measure what ten open pages of the console cost the primary.
+    BenchConsole,
     /// Measure three nodes beside three of PostgreSQL and three of etcd, and check the goals of speed.
     ///
     /// All options are passed to the comparison; `cargo xtask compare --help` lists them.
@@ -104,16 +99,29 @@ enum Task {
     },
     /// Check that the simulation notices a missing safety rule: removes one after the other in a copy of the workspace.
     Mutants,
-    /// Check formatting, lints and tidy, and run all tests; the output ends with the summary of the test runner.
+    /// Check formatting, lints and tidy, and run the tests that need nothing but the build.
     Test {
-        /// Options of `cargo nextest run`, for example a filter.
-        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
-        options: Vec<OsString>,
+        /// Add the checks and tests that need root, other programs or earlier releases. CI=true implies it.
+        #[arg(long)]
+        all: bool,
+        /// Build and run only the tests with one of these words in their name. Options of `cargo nextest run` may follow.
+        #[arg(value_name = "FILTER", trailing_var_arg = true, allow_hyphen_values = true)]
+        options: Vec<String>,
     },
     /// Build the container image understudy:dev, which docker/compose.yaml uses.
     Image,
     /// Build a Debian package with the server, a systemd unit, man pages and shell completion.
     Package,
+    /// Build the files of a release: a tarball, the package, the image, and their checksums.
+    Dist {
+        /// Fail unless this git tag, such as v0.2.0, names the version in Cargo.toml.
+        #[arg(long)]
+        tag: Option<String>,
+    },
+    /// Print the licenses of everything that is linked into the binary.
+    Licenses,
+    /// Record the present commit as a release, whose interfaces and stored data all later commits must support.
+    Record,
     /// Check dependencies between crates, file sizes, links in the documentation, and invariants in code and tests.
     Tidy,
 }
@@ -125,17 +133,16 @@ fn main() -> Result<ExitCode> {
             cargo::build_only(&["understudy"])?;
             cargo::exit_code_of(Command::new(cargo::binary("understudy")).arg("demo").args(options))
         }
-        Task::Bench { options } => {
-            prerequisites::for_building()?;
-            bench(options)
-        }
+        Task::Bench { options } => bench(options),
+        Task::BenchConsole => bench_console(),
         Task::Compare { options } => beside_peers("compare", options),
         Task::Growth { options } => beside_peers("growth", options),
         Task::Soak { options } => {
             prerequisites::for_networks()?;
             prerequisites::for_building()?;
             cargo::build_only(&["understudy", "understudy-soak"])?;
-            run_with_server(&cargo::binary("understudy-soak"), &options)
+            let mut soak = with_server(&cargo::binary("understudy-soak"), &[]);
+            cargo::exit_code_of(soak.args(options).env(test::ALL_TESTS, "true"))
         }
         Task::Sim { options } => {
             prerequisites::for_building()?;
@@ -145,16 +152,29 @@ fn main() -> Result<ExitCode> {
             prerequisites::for_building()?;
             mutants::run()
         }
-        Task::Test { options } => test(&options),
+        Task::Test { all, mut options } => {
+            // After a filter, clap leaves the flag among the options.
+            let all = all || options.iter().any(|option| option == "--all");
+            options.retain(|option| option != "--all");
+            test::run(all, &options, &[])
+        }
+        Task::Dist { tag } => dist::build(tag.as_deref()).map(|()| ExitCode::SUCCESS),
+        Task::Licenses => {
+            std::io::stdout().write_all(licenses::third_party()?.as_bytes())?;
+            Ok(ExitCode::SUCCESS)
+        }
+        Task::Record => releases::record().map(|()| ExitCode::SUCCESS),
         Task::Image => image::build().map(|()| ExitCode::SUCCESS),
         Task::Package => package::build().map(|()| ExitCode::SUCCESS),
         Task::Tidy => tidy::run(&cargo::workspace_root()),
     }
 }
 
-/// Runs a program that starts servers, with the server that was built together with it.
-fn run_with_server(program: &Path, options: &[OsString]) -> Result<ExitCode> {
-    cargo::exit_code_of(Command::new(program).arg("--server").arg(program.with_file_name("understudy")).args(options))
+/// The command of a binary that starts servers, with the server that was built together with it.
+fn with_server(binary: &Path, task: &[&str]) -> Command {
+    let mut command = Command::new(binary);
+    command.args(task).arg("--server").arg(binary.with_file_name("understudy"));
+    command
 }
 
 fn bench(mut options: Vec<OsString>) -> Result<ExitCode> {
@@ -162,17 +182,15 @@ fn bench(mut options: Vec<OsString>) -> Result<ExitCode> {
     if has(&["logical", "--only=logical"]) {
         add_postgres(&mut options)?;
     }
-    run_with_server(&cargo::build_benchmark()?, &options)
+    cargo::exit_code_of(with_server(&cargo::build_benchmark()?, &[]).args(options))
 }
 
 /// Runs a task of the benchmark that needs PostgreSQL or etcd.
 fn beside_peers(task: &str, mut options: Vec<OsString>) -> Result<ExitCode> {
-    prerequisites::for_building()?;
     add_postgres(&mut options)?;
-    let (path, bench) = (prerequisites::etcd::path_with_etcd()?, cargo::build_benchmark()?);
-    let mut command = Command::new(&bench);
-    command.args([task, "--server"]).arg(bench.with_file_name("understudy")).args(options).env("PATH", path);
-    cargo::exit_code_of(&mut command)
+    let mut command = with_server(&cargo::build_benchmark()?, &[task]);
+    prerequisites::etcd::provide_to(&mut command)?;
+    cargo::exit_code_of(command.args(options))
 }
 
 /// Installs PostgreSQL and names it in the options, unless they name one.
@@ -185,90 +203,14 @@ fn add_postgres(options: &mut Vec<OsString>) -> Result<()> {
     Ok(())
 }
 
+fn bench_console() -> Result<ExitCode> {
+    let chromium = console::install()?;
+    let bench = cargo::build_benchmark()?;
+    cargo::exit_code_of(with_server(&bench, &["console"]).arg("--chromium").arg(chromium))
+}
+
 fn simulate(options: &[OsString]) -> Result<ExitCode> {
-    let fast = [("CARGO_PROFILE_DEV_OPT_LEVEL", "3"), ("CARGO_PROFILE_DEV_DEBUG_ASSERTIONS", "false")];
-    cargo::checked(cargo::simulation_build().envs(fast))?;
-    cargo::exit_code_of(Command::new(cargo::binary("understudy-sim")).args(options))
-}
-
-fn test(options: &[OsString]) -> Result<ExitCode> {
-    prerequisites::for_building()?;
-    prerequisites::for_testing()?;
-    cargo::run(["fmt", "--all", "--check"])?;
-    let tidied = tidy::run(&cargo::workspace_root())?;
-    if tidied != ExitCode::SUCCESS {
-        return Ok(tidied);
-    }
-    cargo::run(["clippy", "--workspace", "--all-targets", "--", "-D", "warnings"])?;
-    python::check()?;
-    let chromium = console::check()?;
-    cargo::build_with_tests()?;
-    cargo::run(["test", "--workspace", "--doc"])?;
-    let server = cargo::binary("understudy");
-    image_for_tests(&server)?;
-    let package = package::build_from_binary(&server)?;
-    // The tests run last, so that their summary is at the end of the output.
-    let skipped = cargo::target_dir().join("skipped-tests");
-    if skipped.exists() {
-        std::fs::remove_file(&skipped).with_context(|| format!("cannot remove {}", skipped.display()))?;
-    }
-    let mut nextest = cargo::command(["nextest", "run", "--workspace"]);
-    nextest.args(options).env("UNDERSTUDY_BIN", &server).env("UNDERSTUDY_SKIPPED", &skipped);
-    nextest.env("UNDERSTUDY_S3_SERVER", prerequisites::s3_server()?).env("UNDERSTUDY_PYTHON", python::interpreter()?);
-    nextest.envs(prerequisites::grpcurl()?.map(|grpcurl| ("UNDERSTUDY_GRPCURL", grpcurl)));
-    nextest.envs(prerequisites::minio()?.map(|minio| ("UNDERSTUDY_MINIO", minio)));
-    nextest.env("PATH", prerequisites::etcd::path_with_etcd()?);
-    nextest.envs(prerequisites::etcd::kube_apiserver()?.map(|server| ("UNDERSTUDY_KUBE_APISERVER", server)));
-    nextest.envs(prerequisites::etcd::patroni()?.map(|patroni| ("UNDERSTUDY_PATRONI", patroni)));
-    nextest.envs(prerequisites::postgres()?.map(|postgres| ("UNDERSTUDY_POSTGRES", postgres)));
-    nextest.envs(chromium.map(|chromium| ("UNDERSTUDY_CHROMIUM", chromium)));
-    nextest.env("UNDERSTUDY_PACKAGE", package);
-    if std::env::var_os("UNDERSTUDY_EARLIER").is_none()
-        && let Some(server) = earlier::server()?
-    {
-        nextest.env("UNDERSTUDY_EARLIER", server);
-    }
-    let code = cargo::exit_code_of(&mut nextest)?;
-    if let Some(line) = skipped_line(&std::fs::read_to_string(&skipped).unwrap_or_default()) {
-        eprintln!("{line}");
-    }
-    Ok(code)
-}
-
-/// Builds the images for the tests with containers. If that fails, these tests are skipped with a message; in CI it is an error.
-fn image_for_tests(server: &Path) -> Result<()> {
-    match image::build_from_binary(server).and_then(|()| image::build_machine()) {
-        Err(error) if !is_ci() => {
-            eprintln!("xtask: tests with containers will be skipped: {error:#}");
-            Ok(())
-        }
-        outcome => outcome,
-    }
-}
-
-fn is_ci() -> bool {
-    std::env::var("CI").is_ok_and(|set| set == "true")
-}
-
-/// Summarizes the skipped tests. `written` has one line for each, with the missing requirement. `None` if there are
-/// none.
-fn skipped_line(written: &str) -> Option<String> {
-    let mut needs: Vec<&str> = written.lines().collect();
-    let count = needs.len();
-    needs.sort_unstable();
-    needs.dedup();
-    (count > 0)
-        .then(|| format!("xtask: {count} tests were SKIPPED, because this machine has no {}", needs.join(", no ")))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn skipped_tests_are_counted_with_their_missing_requirements() {
-        assert_eq!(skipped_line(""), None);
-        let line = skipped_line("network namespaces\ncontainers\nnetwork namespaces\n").expect("some");
-        assert!(line.contains("3 tests") && line.ends_with("no containers, no network namespaces"), "{line}");
-    }
+    let (mut build, simulation) = cargo::simulation_build("sim");
+    cargo::checked(&mut build)?;
+    cargo::exit_code_of(Command::new(simulation).args(options))
 }

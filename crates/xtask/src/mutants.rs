@@ -8,7 +8,7 @@ use std::process::{Command, ExitCode};
 
 use anyhow::{Context, Result, ensure};
 
-use crate::cargo::{binary, checked, simulation_build, target_dir, workspace_root};
+use crate::cargo::{checked, simulation_build, target_dir, workspace_root};
 use crate::tidy::Findings;
 
 /// How many seeds must pass without a mutant.
@@ -72,12 +72,10 @@ fn apply(dir: &Path, patch: &Path) -> Command {
 
 /// Builds and runs the simulation of the copy in `dir`.
 fn has_violation(dir: &Path, seeds: &str) -> Result<bool> {
-    // No other task builds our own crates with this profile, and the program is moved away, so no mutant becomes part of
-    // another build.
-    checked(simulation_build().current_dir(dir.join("source")))?;
-    let program = dir.join("understudy-sim");
-    fs::copy(binary("understudy-sim"), &program).context("cannot copy the simulation")?;
-    fs::remove_file(binary("understudy-sim")).context("cannot remove the simulation")?;
+    // No other task uses this profile, so no mutant becomes part of another build.
+    let (mut build, program) = simulation_build("mutants");
+    checked(build.current_dir(dir.join("source")))?;
+
     let mut simulation = Command::new(program);
     let output = simulation.args(["--scenes", "--fail-fast", "--seeds", seeds]).output();
     let output = String::from_utf8_lossy(&output.context("cannot run the simulation")?.stdout).into_owned();

@@ -2,18 +2,14 @@
 //!
 //! The maintainer scripts, the unit and the default settings are in `crates/xtask/package`.
 
-use std::fs;
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 
-use crate::{cargo, prerequisites};
-
-const VERSION: &str = env!("CARGO_PKG_VERSION");
-/// The format requires an address. The project has none, so this one is in a domain that is reserved for examples.
-const MAINTAINER: &str = "The Understudy maintainers <understudy@example.org>";
+use crate::cargo::{self, line, output};
+use crate::dist::{self, VERSION};
+use crate::files::{self, write};
 
 /// The files of `crates/xtask/package`, with their paths and modes in the package.
 const FILES: [(&str, &str, u32); 8] = [
@@ -29,7 +25,6 @@ const FILES: [(&str, &str, u32); 8] = [
 
 /// Builds the binary and the package.
 pub fn build() -> Result<()> {
-    prerequisites::for_building()?;
     let package = build_from_binary(&cargo::build_release()?)?;
     eprintln!("xtask: install it with: apt install {}", package.display());
     Ok(())
@@ -39,22 +34,23 @@ pub fn build() -> Result<()> {
 pub fn build_from_binary(binary: &Path) -> Result<PathBuf> {
     let target = cargo::target_dir().join("package");
     let root = target.join("root");
-    if root.exists() {
-        fs::remove_dir_all(&root).with_context(|| format!("cannot remove {}", root.display()))?;
-    }
+    files::fresh_dir(&root)?;
+
     let program = root.join("usr/bin/understudy");
-    parent_of(&program)?;
-    cargo::checked(Command::new("strip").args(["--remove-section=.comment", "-o"]).arg(&program).arg(binary))?;
+    files::fresh_dir(&root.join("usr/bin"))?;
+    dist::strip(binary, &program)?;
+    dist::write_documents(&root.join("usr/share/doc/understudy"))?;
     for (file, path, mode) in FILES {
-        let from = cargo::workspace_root().join("crates/xtask/package").join(file);
-        let content = fs::read(&from).with_context(|| format!("cannot read {}", from.display()))?;
+        let content = files::read(&cargo::workspace_root().join("crates/xtask/package").join(file))?;
         write(&root.join(path), &content, mode)?;
     }
+
     let settings = FILES.iter().filter(|(_, path, _)| path.starts_with("etc/"));
     let conffiles: String = settings.map(|(_, path, _)| format!("/{path}\n")).collect();
-    write(&root.join("DEBIAN/conffiles"), conffiles.as_bytes(), 0o644)?;
+    write(&root.join("DEBIAN/conffiles"), &conffiles, 0o644)?;
     let changes = root.join("usr/share/doc/understudy/changelog");
-    write(&changes, changelog(&text(Command::new("date").arg("-R"))?).as_bytes(), 0o644)?;
+    write(&changes, &changelog(&line(Command::new("date").arg("-R"))?), 0o644)?;
+
     for (shell, path) in [
         ("bash", "usr/share/bash-completion/completions/understudy"),
         ("zsh", "usr/share/zsh/vendor-completions/_understudy"),
@@ -63,18 +59,20 @@ pub fn build_from_binary(binary: &Path) -> Result<PathBuf> {
         write(&root.join(path), &output(Command::new(&program).args(["completion", shell]))?, 0o644)?;
     }
     let pages = root.join("usr/share/man/man1");
-    fs::create_dir_all(&pages).context("cannot make the directory of the man pages")?;
+    files::fresh_dir(&pages)?;
     cargo::checked(Command::new(&program).arg("man").arg(&pages))?;
     cargo::checked(Command::new("gzip").args(["-9", "-n", "-r"]).arg(&pages).arg(&changes))?;
+
     // The modes must not depend on the umask of the build.
     cargo::checked(Command::new("chmod").args(["-R", "u=rwX,go=rX"]).arg(root.join("usr")))?;
     cargo::checked(Command::new("find").arg(&root).args(["-type", "d", "-exec", "chmod", "00755", "{}", "+"]))?;
     let sums =
         output(Command::new("find").args(["usr", "-type", "f", "-exec", "md5sum", "{}", "+"]).current_dir(&root))?;
     write(&root.join("DEBIAN/md5sums"), &sums, 0o644)?;
-    let architecture = text(Command::new("dpkg").arg("--print-architecture"))?;
-    let libc = text(Command::new("dpkg-query").args(["--show", "--showformat", "${Version}", "libc6"]))?;
-    write(&root.join("DEBIAN/control"), control(&architecture, &libc).as_bytes(), 0o644)?;
+    let architecture = line(Command::new("dpkg").arg("--print-architecture"))?;
+    let libc = line(Command::new("dpkg-query").args(["--show", "--showformat", "${Version}", "libc6"]))?;
+    write(&root.join("DEBIAN/control"), &control(&architecture, &libc), 0o644)?;
+
     let package = target.join(format!("understudy_{VERSION}_{architecture}.deb"));
     let mut pack = Command::new("dpkg-deb");
     // Debian does not allow zstd, and higher levels of xz take long.
@@ -86,11 +84,12 @@ pub fn build_from_binary(binary: &Path) -> Result<PathBuf> {
 /// `libc` is the version of the package that the binary was linked with.
 fn control(architecture: &str, libc: &str) -> String {
     let libc = libc.split('-').next().unwrap_or(libc);
+    let maintainer = maintainer();
     format!(
         "Package: understudy\n\
          Version: {VERSION}\n\
          Architecture: {architecture}\n\
-         Maintainer: {MAINTAINER}\n\
+         Maintainer: {maintainer}\n\
          Depends: adduser, ca-certificates, libc6 (>= {libc}), libgcc-s1, libstdc++6\n\
          Section: database\n\
          Priority: optional\n\
@@ -102,30 +101,15 @@ fn control(architecture: &str, libc: &str) -> String {
 
 /// Every package needs a changelog. `date` is in the format of RFC 5322.
 fn changelog(date: &str) -> String {
-    format!("understudy ({VERSION}) unstable; urgency=medium\n\n  * Version {VERSION}.\n\n -- {MAINTAINER}  {date}\n")
+    let maintainer = maintainer();
+    format!("understudy ({VERSION}) unstable; urgency=medium\n\n  * See CHANGELOG.md.\n\n -- {maintainer}  {date}\n")
 }
 
-fn parent_of(path: &Path) -> Result<()> {
-    let dir = path.parent().context("a file in a directory")?;
-    fs::create_dir_all(dir).with_context(|| format!("cannot make {}", dir.display()))
-}
-
-fn write(path: &Path, content: &[u8], mode: u32) -> Result<()> {
-    parent_of(path)?;
-    fs::write(path, content).with_context(|| format!("cannot write {}", path.display()))?;
-    fs::set_permissions(path, fs::Permissions::from_mode(mode))
-        .with_context(|| format!("cannot change {}", path.display()))
-}
-
-/// The single line that a command prints.
-fn text(command: &mut Command) -> Result<String> {
-    Ok(String::from_utf8(output(command)?)?.trim().to_owned())
-}
-
-fn output(command: &mut Command) -> Result<Vec<u8>> {
-    let output = command.output().with_context(|| format!("cannot run {command:?}"))?;
-    anyhow::ensure!(output.status.success(), "{command:?} failed: {}", String::from_utf8_lossy(&output.stderr));
-    Ok(output.stdout)
+/// Whoever builds the package names themselves in Debian's usual variables. The project has no address of its own.
+fn maintainer() -> String {
+    let name = std::env::var("DEBFULLNAME").unwrap_or_else(|_| "Understudy".to_owned());
+    let address = std::env::var("DEBEMAIL").unwrap_or_default();
+    if address.contains('<') { address } else { format!("{name} <{address}>") }
 }
 
 #[cfg(test)]

@@ -1,27 +1,35 @@
 //! Installs missing tools on a Debian machine that has a Rust toolchain.
 //!
-//! The build needs `g++` and `libclang-dev`, because RocksDB is written in C++ and libclang generates its bindings. The
-//! tests need `cargo-nextest`, rustfmt, clippy, and `iproute2` and `iptables` for their network namespaces. Tools that
-//! exist are not changed. Packages are installed by `apt-get`, as root or through `sudo`; on other systems the error
-//! lists what to install.
+//! The demo and the basic tests install only `g++` and `libclang-dev` system-wide: RocksDB is written in C++, and libclang
+//! generates its bindings. Tools that exist are not changed. Packages are installed by `apt-get`, as root or through
+//! `sudo`; on other systems the error lists what to install.
 
 pub mod etcd;
 
-use std::fs::File;
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 
-use crate::{cargo, image, rocksdb};
+use crate::{cargo, rocksdb};
 
-/// The maximum time for a container engine to start; it normally takes a few seconds.
-const ENGINE_PATIENCE: Duration = Duration::from_secs(60);
+/// Packages whose installation starts services, which the tests do not use.
+const SERVICES: [(&str, &[&str]); 3] =
+    [("haproxy", &["haproxy"]), ("prometheus", &["prometheus"]), ("docker.io", &["docker.socket", "docker"])];
 
-/// Installs what the build needs: a C++ compiler, libclang, and the library of RocksDB.
+/// Installs what a build for this machine needs.
 pub fn for_building() -> Result<()> {
+    compilers()?;
+    rocksdb::download_or_compile()
+}
+
+/// Installs what a build needs whose binary is measured, or runs elsewhere.
+pub fn for_shipping() -> Result<()> {
+    compilers()?;
+    rocksdb::compile()
+}
+
+fn compilers() -> Result<()> {
     let mut packages = Vec::new();
     if !answers("c++", &["--version"]) {
         packages.push("g++");
@@ -32,21 +40,45 @@ pub fn for_building() -> Result<()> {
     if !packages.is_empty() {
         install_packages(&packages)?;
     }
-    rocksdb::build()
+    Ok(())
 }
 
-/// Installs what the tests need: rustfmt, clippy, cargo-nextest, Python, HAProxy, Prometheus, lintian, openssl, sslscan, faketime,
-/// protoc, and the tools of [`for_networks`].
-pub fn for_testing() -> Result<()> {
-    etcd::protoc()?;
+/// Adds rustfmt and clippy to the toolchain.
+pub fn for_linting() -> Result<()> {
     for (component, subcommand) in [("rustfmt", "fmt"), ("clippy", "clippy")] {
         if !answers_cargo(subcommand) {
             cargo::checked(Command::new("rustup").args(["component", "add", component]).stdout(stderr()))?;
         }
     }
+    Ok(())
+}
+
+/// Returns the command `cargo nextest`. A missing one is installed into the target directory.
+pub fn nextest() -> Result<Command> {
+    let mut command = cargo::command(["nextest"]);
     if !answers_cargo("nextest") {
-        cargo::run(["install", "cargo-nextest", "--locked"])?;
+        let binary = match from_conda_forge(&tools_dir(), "cargo-nextest", &["cargo-nextest"])? {
+            Some(binary) => binary,
+            None => from_crates_io("cargo-nextest", &["cargo-nextest"])?,
+        };
+        add_to_path(&mut command, binary.parent().context("a binary is in a directory")?)?;
     }
+    Ok(command)
+}
+
+/// Appends `dir` to the `PATH` that the command has so far.
+pub fn add_to_path(command: &mut Command, dir: &Path) -> Result<()> {
+    let own = command.get_envs().find(|(name, _)| *name == "PATH").and_then(|(_, path)| path.map(ToOwned::to_owned));
+    let path = own.or_else(|| std::env::var_os("PATH")).unwrap_or_default();
+
+    let joined = std::env::join_paths(std::env::split_paths(&path).chain([dir.to_owned()]));
+    command.env("PATH", joined.with_context(|| format!("cannot add {} to PATH", dir.display()))?);
+    Ok(())
+}
+
+/// Installs the Debian packages that `cargo xtask test --all` needs.
+pub fn for_all_tests() -> Result<()> {
+    etcd::protoc()?;
     if !answers("python3", &["-c", "import ensurepip"]) {
         install_packages(&["python3-venv"])?;
     }
@@ -81,38 +113,6 @@ pub fn for_networks() -> Result<()> {
         return Ok(());
     }
     install_packages(&missing)
-}
-
-/// Installs docker and docker-compose. If no container engine answers and this runs as root, starts one, which keeps
-/// running afterwards.
-pub fn for_containers() -> Result<()> {
-    let mut packages = Vec::new();
-    if !answers("docker", &["--version"]) || (image::check_engine().is_err() && !answers("dockerd", &["--version"])) {
-        packages.push("docker.io");
-    }
-    if !answers("docker-compose", &["version"]) {
-        packages.push("docker-compose");
-    }
-    if !packages.is_empty() {
-        install_packages(&packages)?;
-    }
-    if image::check_engine().is_ok() {
-        return Ok(());
-    }
-    ensure!(user_id()? == 0, "no container engine is running, and only root can start one: start dockerd");
-    let log = cargo::target_dir().join("dockerd.log");
-    let file = File::create(&log).with_context(|| format!("cannot create {}", log.display()))?;
-    eprintln!("xtask: dockerd (its log: {})", log.display());
-    let mut engine = Command::new("dockerd");
-    // The engine has its own process group, so that Ctrl-C does not stop it.
-    engine.stdin(Stdio::null()).stdout(file.try_clone()?).stderr(file).process_group(0);
-    engine.spawn().context("cannot start dockerd")?;
-    let began = Instant::now();
-    while let Err(error) = image::check_engine() {
-        ensure!(began.elapsed() < ENGINE_PATIENCE, "{error}; see {}", log.display());
-        std::thread::sleep(Duration::from_millis(200));
-    }
-    Ok(())
 }
 
 /// Installs debootstrap, which builds a base image from Debian packages.
@@ -155,11 +155,12 @@ fn public_tools_dir() -> Result<PathBuf> {
     Ok(if user_id()? == 0 { PathBuf::from("/var/cache/understudy") } else { tools_dir() })
 }
 
-fn tools_dir() -> PathBuf {
+pub fn tools_dir() -> PathBuf {
     cargo::target_dir().join("tools")
 }
 
-fn from_conda_forge(tools: &Path, binary: &str, packages: &[&str]) -> Result<Option<PathBuf>> {
+/// Returns the path of `binary`, which one of the packages has, or `None` without micromamba.
+pub fn from_conda_forge(tools: &Path, binary: &str, packages: &[&str]) -> Result<Option<PathBuf>> {
     let root = tools.join(binary);
     let path = root.join("bin").join(binary);
     if !path.is_file() && answers("micromamba", &["--version"]) {
@@ -172,19 +173,23 @@ fn from_conda_forge(tools: &Path, binary: &str, packages: &[&str]) -> Result<Opt
 
 /// Builds a second S3 server if it is missing, which needs no micromamba. Returns its path.
 pub fn s3_server() -> Result<PathBuf> {
+    from_crates_io("s3s-fs", &["s3s-fs@0.14.1", "--features", "binary"])
+}
+
+fn from_crates_io(binary: &str, package: &[&str]) -> Result<PathBuf> {
     let root = tools_dir();
-    let path = root.join("bin/s3s-fs");
+    let path = root.join("bin").join(binary);
     if !path.is_file() {
-        let mut install = cargo::command(["install", "--locked", "--quiet", "s3s-fs@0.14.1", "--features", "binary"]);
+        let mut install = cargo::command(["install", "--locked", "--quiet"]);
         // It is not optimized, because the build takes longer than the tests that use it. That is another profile, so
         // it has its own target directory.
-        install.args(["--debug", "--root"]).arg(&root).env("CARGO_TARGET_DIR", root.join("target"));
+        install.args(package).args(["--debug", "--root"]).arg(&root).env("CARGO_TARGET_DIR", root.join("target"));
         cargo::checked(install.env("CARGO_PROFILE_DEV_DEBUG", "false"))?;
     }
     Ok(path)
 }
 
-fn answers(program: &str, arguments: &[&str]) -> bool {
+pub fn answers(program: &str, arguments: &[&str]) -> bool {
     let status = Command::new(program).args(arguments).stdout(Stdio::null()).stderr(Stdio::null()).status();
     status.is_ok_and(|status| status.success())
 }
@@ -227,7 +232,7 @@ fn is_libclang(name: &str) -> bool {
     shared && (name.starts_with("libclang.so") || versioned)
 }
 
-fn install_packages(packages: &[&str]) -> Result<()> {
+pub fn install_packages(packages: &[&str]) -> Result<()> {
     let wanted = packages.join(" ");
     if !answers("apt-get", &["--version"]) {
         bail!("cannot install missing packages without apt-get: install {wanted} (names in Debian)");
@@ -236,25 +241,32 @@ fn install_packages(packages: &[&str]) -> Result<()> {
     if !root && !answers("sudo", &["--version"]) {
         bail!("cannot install missing packages without sudo: run \"apt-get install {wanted}\" as root");
     }
-    let apt = |arguments: &[&str]| {
-        let mut command = if root { Command::new("apt-get") } else { Command::new("sudo") };
+
+    let as_root = |program: &str, options: &[&str], names: &[&str]| {
+        let mut command = Command::new(if root { program } else { "sudo" });
         if !root {
-            command.arg("apt-get");
+            command.arg(program);
         }
         // Standard output is reserved for the task, for example for the result of the demo.
-        cargo::checked(command.args(arguments).env("DEBIAN_FRONTEND", "noninteractive").stdout(stderr()))
+        cargo::checked(command.args(options).args(names).env("DEBIAN_FRONTEND", "noninteractive").stdout(stderr()))
     };
-    apt(&["update", "-qq"])?;
-    let mut arguments = vec!["install", "-y", "-qq", "--no-install-recommends"];
-    arguments.extend_from_slice(packages);
-    apt(&arguments)
+    let has_systemd = Path::new("/run/systemd/system").exists();
+    let is_new = |package: &str| packages.contains(&package) && !answers("dpkg", &["--status", package]);
+    let started: Vec<_> = SERVICES.iter().filter(|(package, _)| has_systemd && is_new(package)).collect();
+
+    as_root("apt-get", &["update", "-qq"], &[])?;
+    as_root("apt-get", &["install", "-y", "-qq", "--no-install-recommends"], packages)?;
+    for (_, units) in started {
+        as_root("systemctl", &["disable", "--now"], units)?;
+    }
+    Ok(())
 }
 
 fn stderr() -> Stdio {
     Stdio::from(std::io::stderr())
 }
 
-fn user_id() -> Result<u32> {
+pub fn user_id() -> Result<u32> {
     let output = Command::new("id").arg("-u").output().context("cannot run id")?;
     let text = String::from_utf8_lossy(&output.stdout);
     text.trim().parse().with_context(|| format!("id -u printed {text:?}"))

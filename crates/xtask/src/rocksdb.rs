@@ -1,43 +1,91 @@
-//! Compiles RocksDB once for a target directory. Every build of xtask then links that library, whatever its profile.
+//! Provides RocksDB once for a target directory. Every build of xtask then links that library, whatever its profile.
 //!
-//! The reasons are in `docs/decisions/0001-rocksdb-is-built-once.md`.
+//! The reasons are in `docs/decisions/0001-the-build.md`.
 
+use std::ffi::OsString;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 
 use crate::cargo::{self, target_dir, workspace_root};
+use crate::{files, prerequisites};
 
 const PACKAGE: &str = "librocksdb-sys";
-const LIBRARY: &str = "librocksdb.a";
+const STATIC: &str = "librocksdb.a";
+const SHARED: &str = "librocksdb.so";
 const COMPILER: &str = "crates/xtask/rocksdb-cxx";
 
-/// Makes a cargo command link the library that [`build`] has compiled.
+/// Makes a cargo command link the compiled library if it exists, and otherwise the downloaded one.
 pub fn link(command: &mut Command) {
-    command.env("ROCKSDB_LIB_DIR", dir()).env("ROCKSDB_STATIC", "1");
+    command.env("ROCKSDB_LIB_DIR", if is_compiled() { dir() } else { download_dir() });
+    // The linker takes whichever kind of library the directory has.
+    command.env_remove("ROCKSDB_STATIC");
+    // The path of COMPILER differs between clones, and another CXX makes cargo rebuild the TLS library and all its users.
+    command.env("CXX", real_compiler());
 }
 
-/// Compiles the library, unless it exists.
-pub fn build() -> Result<()> {
-    let dir = dir();
-    if dir.join(LIBRARY).is_file() {
+fn real_compiler() -> OsString {
+    let chosen = std::env::var_os("CXX").filter(|compiler| !Path::new(compiler).ends_with(COMPILER));
+    chosen.or_else(|| std::env::var_os("UNDERSTUDY_CXX")).unwrap_or_else(|| "c++".into())
+}
+
+fn is_compiled() -> bool {
+    dir().join(STATIC).is_file()
+}
+
+/// Provides a library in the quickest way. Binaries that link it may run only on this machine.
+pub fn download_or_compile() -> Result<()> {
+    if is_compiled() || download_dir().join(SHARED).is_file() {
         return Ok(());
     }
+    download().or_else(|error| {
+        eprintln!("xtask: cannot take RocksDB from conda-forge: {error:#}");
+        compile()
+    })
+}
+
+fn download() -> Result<()> {
+    let lock = files::read(&workspace_root().join("Cargo.lock"))?;
+    let version = locked_version(&lock).and_then(|version| version.split('+').nth(1));
+    let package = format!("rocksdb=={}", version.context("Cargo.lock does not name the version of RocksDB")?);
+
+    let dir = download_dir();
+    files::fresh_dir(&dir)?;
+    let patchelf = prerequisites::from_conda_forge(&dir, "patchelf", &["patchelf", &package])?;
+    let patchelf = patchelf.context("micromamba is not installed")?;
+    let libraries = dir.join("patchelf/lib");
+    // The system's C++ library may be too old for it.
+    std::os::unix::fs::symlink(libraries.join("libstdc++.so"), dir.join("libstdc++.so"))?;
+
+    // A binary records the soname of a library. With a whole path there, it needs neither linker flags nor variables.
+    let patched = dir.join("patched");
+    files::copy(&libraries.join(SHARED), &patched)?;
+    cargo::checked(Command::new(&patchelf).arg("--set-soname").arg(dir.join(SHARED)).arg(&patched))?;
+    cargo::checked(Command::new(&patchelf).args(["--force-rpath", "--set-rpath"]).arg(&libraries).arg(&patched))?;
+    fs::rename(&patched, dir.join(SHARED)).context("cannot keep the library")
+}
+
+/// Compiles the static library that is shipped, unless it exists.
+pub fn compile() -> Result<()> {
+    if is_compiled() {
+        return Ok(());
+    }
+
     eprintln!("xtask: compiling RocksDB, once for this machine; this takes a few minutes");
     let mut build = cargo::command(["build", "--release", "--package", PACKAGE]);
-    build.arg("--message-format=json-render-diagnostics").stderr(Stdio::inherit());
-    build.env_remove("ROCKSDB_LIB_DIR").env("CXX", workspace_root().join(COMPILER));
-    build.envs(std::env::var_os("CXX").map(|compiler| ("UNDERSTUDY_CXX", compiler)));
-    let output = build.output().context("cannot run cargo")?;
-    ensure!(output.status.success(), "cannot compile RocksDB: {}", output.status);
-    let built = output_dir(&String::from_utf8_lossy(&output.stdout)).context("cargo did not say where RocksDB is")?;
+    build.arg("--message-format=json-render-diagnostics").env_remove("ROCKSDB_LIB_DIR");
+    build.env("CXX", workspace_root().join(COMPILER)).env("UNDERSTUDY_CXX", real_compiler());
+    let built = output_dir(&cargo::output(&mut build)?).context("cargo did not say where RocksDB is")?;
+
+    let dir = dir();
     fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
-    // An interrupted copy must not look like the library.
-    let partial = dir.join("partial");
-    let copied = fs::copy(built.join(LIBRARY), &partial).and_then(|_| fs::rename(&partial, dir.join(LIBRARY)));
-    copied.with_context(|| format!("cannot copy {LIBRARY} from {} to {}", built.display(), dir.display()))
+    files::copy(&built.join(STATIC), &dir.join(STATIC))
+}
+
+fn download_dir() -> PathBuf {
+    dir().join("conda-forge")
 }
 
 /// Another version or other features of RocksDB get another directory.
@@ -46,9 +94,13 @@ fn dir() -> PathBuf {
     target_dir().join("rocksdb").join(identity(&read("Cargo.lock"), &read("Cargo.toml")))
 }
 
-fn identity(lock: &str, manifest: &str) -> String {
+fn locked_version(lock: &str) -> Option<&str> {
     let mut locked = lock.lines().skip_while(|line| *line != format!("name = \"{PACKAGE}\""));
-    let version = locked.nth(1).and_then(|line| line.split('"').nth(1));
+    locked.nth(1)?.split('"').nth(1)
+}
+
+fn identity(lock: &str, manifest: &str) -> String {
+    let version = locked_version(lock);
     let dependency = manifest.lines().find(|line| line.starts_with("rocksdb = "));
     let features = dependency.and_then(|line| line.split_once('[')).map_or("", |(_, features)| features);
     version.into_iter().chain(features.split('"').skip(1).step_by(2)).collect::<Vec<_>>().join("_")

@@ -21,7 +21,7 @@ mod words;
 use std::path::Path;
 use std::process::ExitCode;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 
 use self::source::Source;
 use crate::{cargo, mutants};
@@ -49,7 +49,10 @@ impl Findings {
 pub fn run(root: &Path) -> Result<ExitCode> {
     let sources = source::read(root)?;
     let mut findings = Findings::default();
-    edges::check(&metadata()?, &mut findings)?;
+    edges::check(
+        &cargo::output(&mut cargo::command(["metadata", "--format-version", "1", "--no-deps"]))?,
+        &mut findings,
+    )?;
     edges::check_connections(&sources, &mut findings);
     sizes::check(&sources, &mut findings);
     links::check(root, &sources, &mut findings);
@@ -65,12 +68,4 @@ pub fn run(root: &Path) -> Result<ExitCode> {
     let (errors, warnings) = (findings.errors.len(), findings.warnings.len());
     eprintln!("tidy: {} files, {errors} errors, {warnings} warnings", sources.len());
     Ok(if findings.errors.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
-}
-
-fn metadata() -> Result<String> {
-    let output = cargo::command(["metadata", "--format-version", "1", "--no-deps"])
-        .output()
-        .context("cannot run cargo metadata")?;
-    anyhow::ensure!(output.status.success(), "cargo metadata failed: {}", String::from_utf8_lossy(&output.stderr));
-    String::from_utf8(output.stdout).context("the output of cargo metadata is not UTF-8")
 }

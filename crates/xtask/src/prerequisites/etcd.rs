@@ -1,12 +1,11 @@
 //! Installs etcd, and the programs that use Understudy through etcd's API in the tests.
 
-use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result};
 
-use super::{answers, from_conda_forge, install_packages, public_tools_dir, stderr, tools_dir, user_id};
+use super::{add_to_path, answers, from_conda_forge, install_packages, public_tools_dir, stderr, tools_dir, user_id};
 use crate::{cargo, python};
 
 const PATRONI: &str = "patroni[etcd3]==4.1.5\npsycopg[binary]==3.3.11\n";
@@ -24,9 +23,9 @@ pub fn protoc() -> Result<()> {
     install_packages(&["protobuf-compiler", "libprotobuf-dev"])
 }
 
-/// Returns a `PATH` that has etcd and etcdctl, if apt-get can fetch them. Debian's packages are only unpacked, because their
+/// Puts etcd and etcdctl into the `PATH` of a command, if apt-get can fetch them. Debian's packages are only unpacked, because their
 /// installation would start etcd as a service.
-pub fn path_with_etcd() -> Result<OsString> {
+pub fn provide_to(command: &mut Command) -> Result<()> {
     let root = tools_dir().join("etcd");
     let binaries = root.join("usr/bin");
     for (binary, flag, package) in [("etcd", "--version", "etcd-server"), ("etcdctl", "version", "etcd-client")] {
@@ -37,8 +36,7 @@ pub fn path_with_etcd() -> Result<OsString> {
             eprintln!("xtask: cannot fetch {binary}, so what needs it is skipped: {error:#}");
         }
     }
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    std::env::join_paths(std::env::split_paths(&path).chain([binaries])).context("cannot add etcd to PATH")
+    add_to_path(command, &binaries)
 }
 
 fn unpack(package: &str, root: &Path) -> Result<()> {

@@ -9,7 +9,7 @@ use serde::Deserialize;
 use super::{Findings, Source};
 
 /// The crates of the workspace on which each crate may depend, also in tests.
-const ALLOWED: [(&str, &[&str]); 22] = [
+const ALLOWED: [(&str, &[&str]); 24] = [
     ("types", &[]),
     ("rules", &["types"]),
     ("wal", &["types"]),
@@ -17,11 +17,11 @@ const ALLOWED: [(&str, &[&str]); 22] = [
     ("engine", &["types", "wal", "store", "rules"]),
     ("api", &["types"]),
     ("etcd-api", &[]),
-    ("net", &["types", "api"]),
-    ("raft", &["types", "rules", "api", "net"]),
+    ("net", &["types", "api", "testkit"]),
+    ("raft", &["types", "macros", "rules", "api", "net"]),
     ("replication", &["types", "wal", "store", "rules", "engine", "api", "net"]),
-    ("backup", &["types", "wal", "store", "rules", "engine", "api", "net"]),
-    ("member", &["types", "wal", "store", "rules", "engine", "api", "net", "raft", "replication", "backup"]),
+    ("backup", &["types", "wal", "store", "rules", "engine", "api", "net", "testkit"]),
+    ("member", &["types", "macros", "wal", "store", "rules", "engine", "api", "net", "raft", "replication", "backup"]),
     ("database", &["types", "wal", "store", "rules", "engine", "api", "member"]),
     (
         "admin",
@@ -58,14 +58,17 @@ const ALLOWED: [(&str, &[&str]); 22] = [
             "database",
             "admin",
             "etcd-api",
+            "macros",
         ],
     ),
     ("client", &["types", "api", "net"]),
     ("import", &["types", "api", "etcd-api", "net", "client"]),
     ("cli", &["types", "rules", "wal", "api", "net", "client", "import", "backup", "admin", "server"]),
     ("sim", &["types", "rules", "wal", "engine", "net", "member", "server", "cluster-tests"]),
+    ("macros", &[]),
+    ("testkit", &[]),
     ("xtask", &[]),
-    ("cluster-tests", &["types", "wal", "store", "api", "etcd-api", "net", "backup", "client"]),
+    ("cluster-tests", &["types", "wal", "store", "api", "etcd-api", "net", "backup", "client", "testkit"]),
     ("benches", &["types", "wal", "store", "rules", "engine", "api", "etcd-api", "client", "cluster-tests"]),
 ];
 
@@ -76,7 +79,7 @@ const FENCED: [(&str, &[&str]); 6] = [
     ("rocksdb", &["store", "raft"]),
     // The server encodes the messages of watches itself. The tests compare the descriptors of the API with the released ones.
     ("prost", &["api", "etcd-api", "server", "cluster-tests"]),
-    ("anyhow", &["cli", "sim", "xtask", "cluster-tests", "benches"]),
+    ("anyhow", &["cli", "sim", "testkit", "xtask", "cluster-tests", "benches"]),
     ("etcd-client", &["benches", "cluster-tests"]),
     ("tokio-postgres", &["benches"]),
 ];
@@ -85,7 +88,7 @@ const FENCED: [(&str, &[&str]); 6] = [
 const CONNECTIONS: [&str; 4] = ["TcpListener", "TcpStream", "UdpSocket", "transport::Endpoint"];
 
 /// The external libraries that `rules` may use. None of them reads a clock, generates random numbers or does IO.
-const RULES_LIBRARIES: [&str; 7] = ["base64", "ipnet", "serde", "thiserror", "proptest", "insta", "serde_json"];
+const RULES_LIBRARIES: [&str; 6] = ["base64", "ipnet", "serde", "thiserror", "proptest", "serde_json"];
 
 #[derive(Deserialize)]
 struct Metadata {

@@ -1,0 +1,52 @@
+name: CI
+
+on:
+  push:
+    branches: [main]
+    tags: ["v*"]
+  pull_request:
+
+permissions:
+  contents: read
+
+jobs:
+  test:
+    runs-on: ubuntu-22.04
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          # The tests of an upgrade build earlier releases.
+          fetch-depth: 0
+          persist-credentials: false
+      - uses: mamba-org/setup-micromamba@v2
+      # Network namespaces, small disks and the volumes of containers need root. The tests are written for Debian 12.
+      - name: Run all checks and tests
+        run: |
+          docker run --rm --init --privileged --cgroupns host --volume /var/lib/docker --volume /dev:/dev \
+            --volume "$(command -v micromamba):/usr/local/bin/micromamba:ro" --volume "$PWD:/src" --workdir /src \
+            rust:1.95-bookworm sh -c 'git config --global safe.directory /src && .ci/run'
+
+  release:
+    if: github.ref_type == 'tag'
+    needs: test
+    # The C library of this system is older than that of Debian 12, so the binary also runs in the image.
+    runs-on: ubuntu-22.04
+    timeout-minutes: 90
+    permissions:
+      contents: write
+    env:
+      CARGO_TARGET_DIR: target
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - name: Build the tarball, the package and the image
+        run: |
+          rustup default 1.95
+          docker pull debian:bookworm-slim
+          cargo xtask dist --tag "$GITHUB_REF_NAME"
+      - name: Draft the release
+        env:
+          GH_TOKEN: ${{ github.token }}
+        run: gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes-file CHANGELOG.md target/dist/*

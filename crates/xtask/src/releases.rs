@@ -1,0 +1,119 @@
+//! Records a release, and builds the servers of earlier ones for the tests of an upgrade.
+
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitCode};
+
+use anyhow::{Context, Result, ensure};
+
+use crate::{cargo, files, prerequisites, test};
+
+/// The released commits, one on each line, oldest first.
+const COMMITS: &str = "released/commits.txt";
+const DEV_PROFILE: &str = "\n[profile.dev]\n";
+
+/// `cargo xtask record`: adds the interfaces and the stored data of the present commit to `released/`.
+pub fn record() -> Result<()> {
+    let root = cargo::workspace_root();
+    let commit = unmodified_commit()?;
+    let recorded = files::read(&root.join(COMMITS))?;
+    prerequisites::for_shipping()?;
+    if !prerequisites::answers("zstd", &["--version"]) {
+        prerequisites::install_packages(&["zstd"])?;
+    }
+
+    let code = test::run(false, &["released".to_owned()], &[("UNDERSTUDY_RELEASE", "1")])?;
+    ensure!(code == ExitCode::SUCCESS, "this commit breaks an earlier release; mend that first");
+
+    let data = format!("released/data/{commit:.7}.tar.zst");
+    let mut script = Command::new(root.join("released/write-data.sh"));
+    cargo::checked(script.arg(cargo::binary("understudy")).arg(root.join(&data)))?;
+    files::write(&root.join(COMMITS), &format!("{recorded}{commit}\n"), 0o644)?;
+
+    eprintln!("xtask: recorded {commit:.7}; add a test for {data}, as docs/contributing.md says, and commit");
+    Ok(())
+}
+
+/// The commit that is checked out. Fails if a file differs from it.
+pub fn unmodified_commit() -> Result<String> {
+    let changes = cargo::output(&mut git(&["status", "--porcelain"]))?;
+    ensure!(changes.is_empty(), "a release is made from a commit; commit or remove these changes:\n{changes}");
+    cargo::line(&mut git(&["rev-parse", "HEAD"]))
+}
+
+fn git(arguments: &[&str]) -> Command {
+    let mut git = Command::new("git");
+    git.args(arguments).current_dir(cargo::workspace_root());
+    git
+}
+
+/// Passes the servers of the first and the last release to the tests.
+pub fn provide_to(tests: &mut Command) -> Result<()> {
+    let commits = files::read(&cargo::workspace_root().join(COMMITS))?;
+    let wanted =
+        [("UNDERSTUDY_FIRST_RELEASE", commits.lines().next()), ("UNDERSTUDY_LAST_RELEASE", commits.lines().last())];
+
+    for (variable, commit) in wanted {
+        if std::env::var_os(variable).is_none() {
+            tests.env(variable, server(commit.with_context(|| format!("{COMMITS} is empty"))?)?);
+        }
+    }
+    Ok(())
+}
+
+/// Each server is built once for a target directory.
+fn server(commit: &str) -> Result<PathBuf> {
+    let dir = cargo::target_dir().join("earlier");
+    let server = dir.join(commit);
+    if server.exists() {
+        return Ok(server);
+    }
+
+    let source = dir.join("source");
+    unpack(commit, &source)?;
+    let present = files::read(&cargo::workspace_root().join("Cargo.toml"))?;
+    let manifest = source.join("Cargo.toml");
+    files::write(&manifest, &adapt_manifest(&files::read(&manifest)?, &present, commit)?, 0o644)?;
+
+    // The shared build directory has most dependencies already. The binary goes elsewhere, so the present one stays.
+    let mut build = cargo::command(["build", "--workspace", "--bin", "understudy"]);
+    build.env("CARGO_BUILD_BUILD_DIR", cargo::target_dir()).env("CARGO_TARGET_DIR", source.join("target"));
+    cargo::checked(build.env("CARGO_INCREMENTAL", "0").current_dir(&source))?;
+
+    files::copy(&source.join("target/debug/understudy"), &server)?;
+    files::remove_dir(&source)?;
+    Ok(server)
+}
+
+fn unpack(commit: &str, dir: &Path) -> Result<()> {
+    files::fresh_dir(dir)?;
+    let archive = dir.join("source.tar");
+    cargo::checked(git(&["archive", commit, "--output"]).arg(&archive))
+        .context("this clone lacks a released commit; run `git fetch --unshallow`")?;
+    cargo::checked(Command::new("tar").arg("-x").arg("-f").arg(&archive).arg("-C").arg(dir))
+}
+
+/// Gives the dependencies of an earlier workspace the present profile, and leaves its own crates unoptimized. The commit
+/// becomes part of their version, because cargo would otherwise mistake them for those of another commit.
+fn adapt_manifest(earlier: &str, present: &str, commit: &str) -> Result<String> {
+    let (earlier, _) = earlier.split_once(DEV_PROFILE).context("the earlier manifest has no dev profile")?;
+    let (_, profiles) = present.split_once(DEV_PROFILE).context("Cargo.toml has no dev profile")?;
+    let profiles: Vec<&str> = profiles.lines().filter(|line| !line.starts_with("understudy")).collect();
+
+    let version = earlier.lines().find(|line| line.starts_with("version = ")).context("the manifest has no version")?;
+    let marked = format!("{}+{commit:.7}\"", version.trim_end_matches('"'));
+    Ok(format!("{}{DEV_PROFILE}{}\n", earlier.replacen(version, &marked, 1), profiles.join("\n")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_earlier_workspace_shares_only_its_dependencies() {
+        let earlier = "version = \"0.1.0\"\n[profile.dev]\nopt-level = 3\n";
+        let present = "version = \"0.2.0\"\n[profile.dev]\ntokio.opt-level = 1\nunderstudy-wal.opt-level = 1\n";
+
+        let adapted = adapt_manifest(earlier, present, "0123456789").unwrap();
+        assert_eq!(adapted, "version = \"0.1.0+0123456\"\n[profile.dev]\ntokio.opt-level = 1\n");
+    }
+}
