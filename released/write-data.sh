@@ -1,74 +1,152 @@
 #!/usr/bin/env bash
-# Runs a cluster of three servers with BINARY, and packs what it has stored into ARCHIVE. See docs/contributing.md.
+# Runs clusters with BINARY, which is cabef20 or later, and packs what they have stored into ARCHIVE. See docs/contributing.md.
 #
-# With --one-port, the binary is from before the peer port, and has no backups and dumps either.
+#   a, b, c      the data directories of a restored cluster with access control, after a crash
+#   source       the data directory of the cluster to which they subscribe
+#   repository   the backups, the WAL and the users of the restored cluster and of its ancestor
+#   dump.jsonl   a dump of the restored cluster
+#   other files  the password of all users, the system ids, and what commands have printed
 set -euo pipefail
-[ $# -ge 2 ] || { echo "usage: $0 BINARY ARCHIVE.tar.zst [--one-port]" >&2; exit 2; }
-binary=$(realpath "$1") archive=$(realpath "$2") one_port=${3:-}
+[ $# -eq 2 ] || { echo "usage: $0 BINARY ARCHIVE.tar.zst" >&2; exit 2; }
+binary=$(realpath "$1")
+archive=$(realpath "$2")
 
-# The cluster state contains these, so cluster-tests/tests/cluster/released/data.rs uses the same.
-dir=/tmp/understudy-released host=127.0.74.1
-declare -A number=([a]=1 [b]=2 [c]=3) pid=()
-members=a=$host:9501,b=$host:9502,c=$host:9503
-clients=$([ -n "$one_port" ] && echo 950 || echo 940)
-export UNDERSTUDY_ENDPOINTS=$host:${clients}1,$host:${clients}2,$host:${clients}3
+# The cluster state contains these, so cluster-tests/tests/cluster/released/fixture.rs uses the same.
+shared=/tmp/understudy-released
+host=127.0.74.1
+declare -A number=([a]=1 [b]=2 [c]=3 [source]=4)
+declare -A pid=()
 
-exec 9>"$dir.lock"
-flock 9
-rm -rf "$dir" && mkdir "$dir" && cd "$dir"
-trap 'kill -KILL "${pid[@]}" 2>/dev/null || true' EXIT
+unset "${!UNDERSTUDY_@}"
+export UNDERSTUDY_ENDPOINTS=$host:9401,$host:9402,$host:9403
 
-u() { "$binary" "$@" --timeout 60s; }
+u() { "$binary" "$@" --timeout 60s --user admin --password-file password; }
+at_source() { "$binary" "$@" --timeout 60s --endpoints "$host:9404"; }
+status_field() { u status -o json | grep -o "\"$1\":\"[^\"]*\"" | sed -n 1p | cut -d'"' -f4; }
+fill() { seq "$2" | sed "s|.*|{\"key\": \"$1/&\", \"value\": \"$3 &\"}|" | u load --format jsonl -; }
+all_have() { for n in 1 2 3; do u get "$1" --eventual --endpoints "$host:940$n" || return; done; }
+restore() { "$binary" restore --from "file://$shared/repository" --system-id "$(<"$1.id")" --to-name "${@:2}"; }
+
 await() {
-  for _ in $(seq 300); do "$@" >/dev/null 2>&1 && return; sleep 0.2; done
-  echo "timed out: $*" >&2 && exit 1
+  for _ in $(seq 300); do
+    "$@" >/dev/null 2>&1 && return
+    sleep 0.2
+  done
+  echo "timed out: $*" >&2
+  exit 1
 }
+
 start() {
-  local flags=(--peer-listen "$host:950${number[$1]}" --disk-reserve 0 --site "site-$1")
-  [ -z "$one_port" ] || flags=()
-  "$binary" server --name "$1" --data-dir "$1" --listen "$host:$clients${number[$1]}" --initial-cluster "$members" \
-    --wal-segment-size 1MiB "${flags[@]}" 2>>"$1.log" 9>&- &
+  "$binary" server --name "$1" --data-dir "$1" --listen "$host:940${number[$1]}" --peer-listen "$host:950${number[$1]}" \
+    --wal-segment-size 1MiB --disk-reserve 0 --site "site-$1" "${@:2}" 2>>"$1.log" 9<&- &
   pid[$1]=$!
 }
-crash() { kill -KILL "${pid[$1]}" && { wait "${pid[$1]}" 2>/dev/null || true; }; unset "pid[$1]"; }
-fill() { seq "$2" | sed "s|.*|{\"key\": \"$1/&\", \"value\": \"$3 &\"}|" >input && u load --format jsonl input; }
-all_have() { for n in 1 2 3; do u get "$1" --eventual --endpoints "$host:$clients$n" || return; done; }
-is_archived() { u status | grep -q ', 0 B not archived'; }
 
-for name in a b c; do start $name; done
+crash() {
+  kill -KILL "${pid[$1]}"
+  wait "${pid[$1]}" 2>/dev/null || true
+  unset "pid[$1]"
+}
+
+# Makes a user, a key with a TTL, a lease, a prepared transaction, a slot and a subscription, all named after the stage $1.
+# A TTL of one day is enough, because the cluster clock stands still while no server runs.
+use_features() {
+  u role add "$1" --prefix "ttl/$1" --read
+  u user add "$1" --role "$1" --new-password-file password
+  u user limit "$1" --requests 1000
+  u user durability "$1" remote_apply
+
+  u slot create "$1" --prefix "ttl/$1"
+  u put "ttl/$1" 1 --ttl 1d
+  u put "leased/$1" 1 --lease "$(u lease grant 1d)"
+  u prepare "$1" if missing "prepared/$1" then put "prepared/$1" 1
+  u incr counter
+
+  at_source put "copied/$1/early" 1
+  u subscription create "$1" --from "$host:9404" --prefix "copied/$1/" --wait
+  at_source put "copied/$1/late" 1
+  u subscription wait --name "$1"
+}
+
+[ -d "$shared" ] || mkdir -m 777 "$shared"
+exec 9<"$shared"
+flock 9
+dir=$(mktemp -d "$shared/work.XXXXXX")
+cd "$dir"
+trap 'kill -KILL "${pid[@]}" 2>/dev/null || true; rm -f "$shared/repository"' EXIT
+mkdir repository
+ln -sfT "$dir/repository" "$shared/repository"
+(umask 077 && echo only-for-this-test >password)
+
+# The ancestor has one node.
+start source --initial-cluster "source=$host:9504"
+start a --initial-cluster "a=$host:9501"
 u put greeting hello
-u config set history_retention=1h max_wal_senders=7 checkpoint_timeout=1s
-[ -n "$one_port" ] || { mkdir repository && u config set "archive_url=file://$dir/repository" backup_keep=5; }
+u config set history_retention=1h max_wal_senders=7 checkpoint_timeout=1s "archive_url=file://$shared/repository" backup_keep=5
+u user add admin --role admin --new-password-file password
+echo 'host all,+replication,+admin 127.0.0.0/8 password' | u access set-hosts -
+u access enable
+u backup create --label ancestor
+use_features restored
+u scan -o json >at-restore.jsonl
+u restore-point restored
+u put undone/by/restore 1
+u wal switch
+status_field system_id >ancestor.id
+await restore ancestor restored --dry-run
+crash a
+
+# The restored cluster grows to three nodes.
+rm -r a
+restore ancestor restored --data-dir a
+start a
+for name in b c; do
+  start $name --join "$host:9501"
+  u status --wait-for $name
+done
+status_field system_id >cluster.id
+
+use_features stored
+u slot create physical
 fill user 100 first
 u put empty ''
 printf '\xff\x00\xfe' | u put --hex-key 00ff00 --file -
 # These fill more than one segment.
 for n in 1 2 3; do head -c 400000 /dev/zero | tr '\0' "$n" | u put "large/$n" --file -; done
-await compgen -G 'a/store/*.sst'
-[ -n "$one_port" ] || u backup create --label first
+u backup create --label first
 fill user 50 second
 u delete user/7
 u scan -o json >at-restore-point.jsonl
-[ -n "$one_port" ] || u restore-point middle
+u restore-point middle
 
-primary=$(u status -o json | grep -o '"primary":"[abc]"' | cut -d'"' -f4)
+primary=$(status_field primary)
 crash "$primary"
 u put after/failover 1
 start "$primary"
 await all_have after/failover
-[ -n "$one_port" ] || u backup create --label second
+u backup create --label second
 
 # The rest is only in the WAL when the servers crash.
 u config set checkpoint_timeout=1h
+use_features logged
 fill order 20 third
 u delete large/2
 u put once 1 --if-absent --request-id 0123456789abcdef0123456789abcdef
 await all_have once
 u scan -o json >at-end.jsonl
-[ -n "$one_port" ] || { u dump >dump.jsonl && u wal switch && await is_archived; }
-kill -STOP "${pid[@]}"
-for name in a b c; do crash $name; done
+u access show -o json >access.json
+u dump >dump.jsonl
+u restore-point end
+u wal switch
+await restore cluster end --dry-run
 
-rm -f input ./*.log ./*/{store,raft}/LOG* ./*/wal/*.spare
-tar --create --sort=name --owner=0 --group=0 --numeric-owner . | zstd -19 --long=25 --force --quiet -o "$archive"
+# This key expires after the next start.
+u slot create brief --key brief
+u put brief 1 --ttl 3s
+kill -STOP "${pid[@]}"
+for name in a b c source; do crash $name; done
+
+rm -f ./*.log ./*/{store,raft}/LOG* ./*/wal/*.spare
+tar --create --format=gnu --hard-dereference --sort=name --owner=0 --group=0 --numeric-owner . |
+  zstd -19 --long=25 --force --quiet -o "$archive"
 rm -r "$dir"

@@ -1,5 +1,7 @@
 //! The released gRPC calls, messages and error reasons.
 
+use std::time::Duration;
+
 use anyhow::{Context, Result};
 use cluster_tests::compose::workspace;
 use prost::Message;
@@ -7,15 +9,24 @@ use prost_types::{DescriptorProto, EnumDescriptorProto, FileDescriptorSet};
 use tonic::Status;
 use understudy_api::error::{DOMAIN, Reason, RpcError, UnknownWhy};
 use understudy_api::v1::FILE_DESCRIPTOR_SET;
-use understudy_types::{Lsn, Position, RequestId, TimelineId};
+use understudy_types::{GlobalId, LeaseId, Lsn, Position, ReplicationName, RequestId, TimelineId};
 
 use super::{Facts, check};
 
 #[test]
 fn calls_and_fields_keep_their_names_numbers_and_types() -> Result<()> {
+    check("protobuf.txt", &describe(FILE_DESCRIPTOR_SET)?)
+}
+
+#[test]
+fn the_etcd_port_keeps_its_calls_and_fields() -> Result<()> {
+    check("etcd.txt", &describe(understudy_etcd_api::FILE_DESCRIPTOR_SET)?)
+}
+
+fn describe(descriptor_set: &[u8]) -> Result<Facts> {
     let mut facts = Facts::new();
-    let files = FileDescriptorSet::decode(FILE_DESCRIPTOR_SET)?.file;
-    for file in files.iter().filter(|file| file.package().starts_with("understudy")) {
+    let files = FileDescriptorSet::decode(descriptor_set)?.file;
+    for file in files.iter().filter(|file| !file.package().starts_with("google")) {
         add_types(&mut facts, file.package(), &file.message_type, &file.enum_type);
         for service in &file.service {
             for call in &service.method {
@@ -26,7 +37,7 @@ fn calls_and_fields_keep_their_names_numbers_and_types() -> Result<()> {
             }
         }
     }
-    check("protobuf.txt", &facts)
+    Ok(facts)
 }
 
 fn add_types(facts: &mut Facts, scope: &str, messages: &[DescriptorProto], enums: &[EnumDescriptorProto]) {
@@ -54,7 +65,7 @@ fn error_reasons_keep_their_codes_and_metadata() -> Result<()> {
         let (retryable, effect) = (reason.is_retryable(), reason.may_have_taken_effect());
         facts.insert(format!("{reason}: code {code:?}, retryable {retryable}, may have taken effect {effect}"));
     }
-    for error in errors_with_metadata() {
+    for error in errors_of_reads_and_commits().into_iter().chain(errors_of_other_calls()?) {
         let status = Status::from(error);
         let received = RpcError::from_status(&status).context("an error without a reason")?;
         let (reason, code) = (received.reason, status.code());
@@ -63,10 +74,11 @@ fn error_reasons_keep_their_codes_and_metadata() -> Result<()> {
     check("errors.txt", &facts)
 }
 
-fn errors_with_metadata() -> Vec<RpcError> {
+fn errors_of_reads_and_commits() -> Vec<RpcError> {
     let position = Position::new(TimelineId::new(2), Lsn::new(300));
     let visible = Position::new(TimelineId::new(1), Lsn::new(200));
-    let unknown = [UnknownWhy::Deadline, UnknownWhy::StepDown, UnknownWhy::Stopping, UnknownWhy::Cancelled];
+    let unknown =
+        [UnknownWhy::Deadline, UnknownWhy::StepDown, UnknownWhy::Stopping, UnknownWhy::Cancelled, UnknownWhy::Busy];
     let mut errors = unknown.map(|why| RpcError::commit_outcome_unknown(Some(position), why)).to_vec();
     errors.extend([
         RpcError::not_primary("a commit", "a", "a:7400"),
@@ -84,8 +96,44 @@ fn errors_with_metadata() -> Vec<RpcError> {
         RpcError::too_stale("a read", 10, Some(20), Some(("a", "a:7400"))),
         RpcError::too_many_reads("a read", 10, ""),
         RpcError::node_busy("a read", 10, ""),
+        RpcError::position_too_old("a scan", position, Lsn::new(400)).conflict_with_replay("a scan", "name", "", ""),
+        RpcError::rate_limited("", Duration::from_millis(10)),
+        RpcError::scan_expired(Duration::from_millis(10)),
+        RpcError::no_primary("a commit", ""),
+        RpcError::not_ready("a read", ""),
+        RpcError::not_confirmed("a read", ""),
+        RpcError::invalid_argument(""),
+        RpcError::internal(""),
     ]);
     errors
+}
+
+fn errors_of_other_calls() -> Result<Vec<RpcError>> {
+    let position = Position::new(TimelineId::new(2), Lsn::new(500));
+    let lease = LeaseId::new(7);
+    let global_id: GlobalId = "transfer".parse()?;
+    let name: ReplicationName = "shop".parse()?;
+
+    Ok(vec![
+        RpcError::not_a_number(b"key"),
+        RpcError::number_overflow(b"key", i64::MAX, 1),
+        RpcError::unknown_lease(lease),
+        RpcError::lease_exists(lease),
+        RpcError::key_locked(b"key", &global_id),
+        RpcError::global_id_in_use(&global_id),
+        RpcError::unknown_global_id(&global_id),
+        RpcError::too_many_prepared(10, "transactions"),
+        RpcError::changes_removed(position, Lsn::new(600)),
+        RpcError::too_many_watchers(10),
+        RpcError::unknown_slot(&name),
+        RpcError::slot_active(&name, "consumer"),
+        RpcError::slot_lost(&name, "restored", ""),
+        RpcError::unknown_subscription(&name),
+        RpcError::name_in_use("slot", &name),
+        RpcError::wal_removed("", "segment", Lsn::new(200), Lsn::new(300)),
+        RpcError::wal_damaged("", "segment", Lsn::new(200)),
+        RpcError::refused("a switchover", ""),
+    ])
 }
 
 /// A running cluster has only some of the metrics. Another test checks that the documented ones are those of the server.

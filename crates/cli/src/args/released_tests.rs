@@ -5,13 +5,14 @@ use std::collections::BTreeSet;
 use clap::{Arg, Command, CommandFactory};
 use understudy_server::config::{SERVER_SETTINGS, variable};
 use understudy_server::settings::{SETTINGS, Settings};
+use understudy_types::variable::OF_CLIENTS;
 
 use super::Cli;
 
 const LIST: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../released/command-line.txt");
 
 /// The bounds and the words of all cluster settings. Each one is tried with every setting that is not a text.
-const VALUES: &str = "0 1 50 1000 10000 10ms 100ms 500ms 1s 1h 1d 30d 2MiB 1TiB \
+const VALUES: &str = "0 1 50 256 1000 10000 10ms 100ms 500ms 1s 1h 1d 30d 365d 2MiB 1TiB \
     async preferred required off local remote_write on remote_apply always quorum lease";
 
 #[test]
@@ -19,11 +20,15 @@ fn commands_flags_and_settings_stay_the_same() {
     let mut facts = BTreeSet::new();
     add_command(&mut facts, "understudy", &Cli::command());
     add_settings(&mut facts);
+    facts.extend(OF_CLIENTS.map(|name| format!("client variable {name}")));
+
     let released = std::fs::read_to_string(LIST).expect("the list");
     let holds = |fact: &str| facts.contains(fact) || facts.iter().any(|present| requires_less(present, fact));
     let broken: Vec<&str> = released.lines().filter(|fact| !holds(fact)).collect();
     assert!(broken.is_empty(), "these lines of {LIST} are no longer true:\n{}", broken.join("\n"));
+
     if std::env::var_os("UNDERSTUDY_RELEASE").is_some() {
+        facts.extend(released.lines().map(str::to_owned));
         std::fs::write(LIST, facts.iter().map(|fact| format!("{fact}\n")).collect::<String>()).expect("written");
     }
 }
@@ -45,22 +50,31 @@ fn add_command(facts: &mut BTreeSet<String>, path: &str, command: &Command) {
     };
     let required: Vec<String> = command.get_arguments().filter(|it| it.is_required_set()).map(name).collect();
     facts.insert(format!("{path}: requires [{}]", required.join(", ")));
+
     for argument in command.get_arguments() {
-        let mut add = |fact: String| facts.insert(format!("{path} {}: {fact}", name(argument)));
-        add(format!("action {:?}", argument.get_action()));
-        argument.get_short().map(|short| add(format!("short -{short}")));
-        argument.get_env().map(|variable| add(format!("variable {}", variable.display())));
-        argument.get_value_delimiter().map(|delimiter| add(format!("separated by {delimiter}")));
-        for default in argument.get_default_values() {
-            add(format!("default {default:?}"));
-        }
-        for value in argument.get_possible_values().iter().filter(|_| argument.get_action().takes_values()) {
-            add(format!("accepts {}", value.get_name()));
-        }
+        facts.extend(describe(argument).iter().map(|fact| format!("{path} {}: {fact}", name(argument))));
     }
     for subcommand in command.get_subcommands() {
         add_command(facts, &format!("{path} {}", subcommand.get_name()), subcommand);
     }
+}
+
+fn describe(argument: &Arg) -> Vec<String> {
+    let mut facts = vec![format!("action {:?}", argument.get_action())];
+    facts.extend(argument.get_short().map(|short| format!("short -{short}")));
+    facts.extend(argument.get_env().map(|variable| format!("variable {}", variable.display())));
+    facts.extend(argument.get_value_delimiter().map(|delimiter| format!("separated by {delimiter}")));
+    facts.extend(argument.get_default_values().iter().map(|default| format!("default {default:?}")));
+
+    if argument.is_global_set() {
+        facts.push("global".to_owned());
+    }
+    if argument.get_action().takes_values() {
+        for value in argument.get_possible_values() {
+            facts.extend(value.get_name_and_aliases().map(|spelling| format!("accepts {spelling}")));
+        }
+    }
+    facts
 }
 
 fn add_settings(facts: &mut BTreeSet<String>) {
