@@ -13,8 +13,16 @@
 use std::fs::File;
 use std::io::Write;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context, Result};
+
+static ALLOWS_ALL: AtomicBool = AtomicBool::new(false);
+
+/// Has the effect of `--all`, for a binary that uses the code of tests.
+pub fn allow_all() {
+    ALLOWS_ALL.store(true, Ordering::Relaxed);
+}
 
 #[derive(Debug, Clone, Copy)]
 enum Scope {
@@ -28,7 +36,7 @@ impl Scope {
         let is_set = |variable| std::env::var(variable).is_ok_and(|value| value == "true");
         if is_set("CI") {
             Self::Ci
-        } else if is_set("UNDERSTUDY_ALL_TESTS") {
+        } else if is_set("UNDERSTUDY_ALL_TESTS") || ALLOWS_ALL.load(Ordering::Relaxed) {
             Self::All
         } else {
             Self::Basic

@@ -5,18 +5,17 @@
 //! killed leaves nothing in the way of another user.
 
 use std::fs::{File, Permissions};
-use std::io::{ErrorKind, Read};
+use std::io::ErrorKind;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::Path;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use cluster_tests::cluster::{Cluster, Options};
 use tempfile::TempDir;
 
 const SHARED_DIR: &str = "/tmp/understudy-released";
 const PEERS: [(&str, &str); 4] =
     [("a", "127.0.74.1:9501"), ("b", "127.0.74.1:9502"), ("c", "127.0.74.1:9503"), ("source", "127.0.74.1:9504")];
-const TAR_BLOCK_BYTES: usize = 512;
 
 pub const REPOSITORY: &str = "file:///tmp/understudy-released/repository";
 /// The address at which the stored subscriptions expect their source.
@@ -32,7 +31,7 @@ impl Fixture {
     pub fn unpack(commit: &str) -> Result<Self> {
         let dir = tempfile::Builder::new().prefix("understudy-").tempdir()?;
         let archive = File::open(super::path(&format!("data/{commit}.tar.zst")))?;
-        extract(zstd::Decoder::new(archive)?, dir.path())?;
+        tar::Archive::new(zstd::Decoder::new(archive)?).unpack(dir.path())?;
 
         let lock = lock_and_link(&dir.path().join("repository"));
         let lock = lock.with_context(|| format!("cannot use {SHARED_DIR}; remove this directory"))?;
@@ -85,35 +84,4 @@ fn lock_and_link(repository: &Path) -> Result<File> {
     }
     symlink(repository, link)?;
     Ok(lock)
-}
-
-/// Extracts the files and directories of an archive in the format of GNU tar.
-fn extract(mut archive: impl Read, dir: &Path) -> Result<()> {
-    let text = |field: &[u8]| String::from_utf8_lossy(field).trim_end_matches('\0').to_owned();
-    let mut long_name = None;
-
-    loop {
-        let mut header = [0; TAR_BLOCK_BYTES];
-        archive.read_exact(&mut header)?;
-        if header == [0; TAR_BLOCK_BYTES] {
-            return Ok(());
-        }
-
-        let path = dir.join(long_name.take().unwrap_or_else(|| text(&header[..100])));
-        let mode = u32::from_str_radix(&text(&header[100..108]), 8)?;
-        let size = usize::from_str_radix(&text(&header[124..136]), 8)?;
-        let mut content = vec![0; size.next_multiple_of(TAR_BLOCK_BYTES)];
-        archive.read_exact(&mut content)?;
-
-        match header[156] {
-            b'0' => std::fs::write(&path, &content[..size])?,
-            b'5' => std::fs::create_dir_all(&path)?,
-            b'L' => {
-                long_name = Some(text(&content));
-                continue;
-            }
-            kind => bail!("cannot extract {}, which has the type {}", path.display(), char::from(kind)),
-        }
-        std::fs::set_permissions(&path, Permissions::from_mode(mode))?;
-    }
 }

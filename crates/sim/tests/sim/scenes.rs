@@ -6,9 +6,11 @@ use cluster_tests::comeback::Scene;
 
 fn play(scene: Scene) {
     let number = Scene::ALL.iter().position(|known| *known == scene).expect("a known scene");
+    // This number chooses the CPU. Concurrent tests may share a process, but not a thread.
+    let worker = rustix::thread::gettid().as_raw_nonzero();
     let mut simulation = Command::new(env!("CARGO_BIN_EXE_understudy-sim"));
     let output = simulation
-        .args(["--worker", &std::process::id().to_string(), "--scene", &number.to_string()])
+        .args(["--worker", &worker.to_string(), "--scene", &number.to_string()])
         .output()
         .expect("a simulation");
     let text = [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).concat();

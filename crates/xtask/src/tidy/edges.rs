@@ -59,6 +59,7 @@ const ALLOWED: [(&str, &[&str]); 24] = [
             "admin",
             "etcd-api",
             "macros",
+            "testkit",
         ],
     ),
     ("client", &["types", "api", "net"]),

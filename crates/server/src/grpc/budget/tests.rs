@@ -158,6 +158,10 @@ async fn many_incomplete_commits_take_bounded_memory() {
     // reset streams per connection, which limits the commits on each.
     const CONNECTIONS: usize = 4;
     const COMMITS: usize = 200;
+    if understudy_testkit::isolation::has_passed_in_own_process() {
+        return;
+    }
+
     let limits = Limits { large_bytes: 64 * MIB, ..widest() };
     let (budget, address) = served(limits).await;
     let mut channels = Vec::new();
