@@ -40,7 +40,7 @@ RUN mkdir /skeleton \
     && cp --parents .cargo/config.toml Cargo.lock $(find . -name Cargo.toml) crates/xtask/rocksdb-cxx /skeleton \
     && cargo metadata --no-deps --format-version 1 > /metadata.json \
     && for file in $(grep -o '"src_path":"[^"]*' /metadata.json | cut -d / -f 3-); do \
-        mkdir -p "/skeleton/${file%/*}" && echo 'pub fn main() {}' > "/skeleton/$file"; done
+        mkdir -p "/skeleton/${file%/*}" && echo 'fn main() {}' > "/skeleton/$file"; done
 
 # RocksDB and the other dependencies have a layer of their own, which is reused as long as the skeleton is the same.
 FROM toolchain AS build

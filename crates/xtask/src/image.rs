@@ -43,7 +43,7 @@ pub fn build_from_binary(_: &Docker, binary: &Path) -> Result<()> {
         format!("FROM {RUNTIME}\nCOPY understudy /usr/local/bin/understudy\nCOPY doc /usr/share/doc/understudy\n");
     files::write(&context.join("Dockerfile"), &dockerfile, 0o644)?;
     cargo::checked(&mut docker_build(IMAGE, &context))?;
-    eprintln!("xtask: built {IMAGE} on {base}; start three nodes with: docker-compose -f docker/compose.yaml up -d");
+    eprintln!("xtask: built {IMAGE} on {base}; docker/README.md says how to run it");
     Ok(())
 }
 

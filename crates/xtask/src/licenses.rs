@@ -18,8 +18,19 @@ uPlot: MIT
 ";
 const UPLOT: &str = "crates/server/console/page/vendor/uPlot.LICENSE";
 const FILE_PREFIXES: [&str; 6] = ["LICENSE", "LICENCE", "COPYING", "COPYRIGHT", "NOTICE", "UNLICENSE"];
-/// RocksDB and zstd offer the GPL as an alternative, which we do not take. Snappy is not compiled.
-const NOT_APPLICABLE: [&str; 3] = ["rocksdb/COPYING", "zstd/COPYING", "snappy/COPYING"];
+const NOT_APPLICABLE: [&str; 9] = [
+    // RocksDB, its range locks, zstd and self_cell offer these as alternatives, which we do not take.
+    "rocksdb/COPYING",
+    "range_tree/lib/COPYING.GPLv2",
+    "range_tree/lib/COPYING.AGPLv3",
+    "zstd/COPYING",
+    "LICENSE-GPLv2",
+    // These parts are not compiled.
+    "snappy/COPYING",
+    "liblz4/examples/COPYING",
+    "liblz4/programs/COPYING",
+    "liblz4/tests/COPYING",
+];
 
 pub fn third_party() -> Result<String> {
     let mut report = INTRODUCTION.to_owned();

@@ -142,7 +142,7 @@ fn main() -> Result<ExitCode> {
             prerequisites::for_building()?;
             cargo::build_only(&["understudy", "understudy-soak"])?;
             let mut soak = with_server(&cargo::binary("understudy-soak"), &[]);
-            cargo::exit_code_of(soak.args(options).env(test::ALL_TESTS, "true"))
+            cargo::exit_code_of(soak.args(options))
         }
         Task::Sim { options } => {
             prerequisites::for_building()?;

@@ -57,9 +57,10 @@ pub fn for_linting() -> Result<()> {
 pub fn nextest() -> Result<Command> {
     let mut command = cargo::command(["nextest"]);
     if !answers_cargo("nextest") {
-        let binary = match from_conda_forge(&tools_dir(), "cargo-nextest", &["cargo-nextest"])? {
-            Some(binary) => binary,
-            None => from_crates_io("cargo-nextest", &["cargo-nextest"])?,
+        let binary = match from_conda_forge(&tools_dir(), "cargo-nextest", &["cargo-nextest"]) {
+            Ok(Some(binary)) => binary,
+            // Later versions may need a newer Rust than this workspace does.
+            Ok(None) | Err(_) => from_crates_io("cargo-nextest", &["cargo-nextest@0.9.114"])?,
         };
         add_to_path(&mut command, binary.parent().context("a binary is in a directory")?)?;
     }

@@ -24,6 +24,7 @@ pub fn record() -> Result<()> {
     let code = test::run(false, &["released".to_owned()], &[("UNDERSTUDY_RELEASE", "1")])?;
     ensure!(code == ExitCode::SUCCESS, "this commit breaks an earlier release; mend that first");
 
+    cargo::build_only(&["understudy"])?;
     let data = format!("released/data/{commit:.7}.tar.zst");
     let mut script = Command::new(root.join("released/write-data.sh"));
     cargo::checked(script.arg(cargo::binary("understudy")).arg(root.join(&data)))?;

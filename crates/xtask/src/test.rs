@@ -15,7 +15,7 @@ use crate::prerequisites::{self, answers, etcd, from_conda_forge, tools_dir};
 use crate::{cargo, console, files, image, package, python, releases, tidy};
 
 /// Allows the tests that need root or other programs; see `understudy_testkit::requires`.
-pub const ALL_TESTS: &str = "UNDERSTUDY_ALL_TESTS";
+const ALL_TESTS: &str = "UNDERSTUDY_ALL_TESTS";
 
 /// `options` are those of nextest. The tests get the variables in `environment`.
 pub fn run(all: bool, options: &[String], environment: &[(&str, &str)]) -> Result<ExitCode> {
@@ -25,16 +25,16 @@ pub fn run(all: bool, options: &[String], environment: &[(&str, &str)]) -> Resul
     let mut steps = Steps::default();
 
     let mut nextest = steps.run("RocksDB and tools", || install(all))?;
-    if options.is_empty() {
+    if !selection.is_partial {
         check(&mut steps, all)?;
     }
-    steps.run("build", || build(&selection, features, all))?;
-    if options.is_empty() {
+    steps.run("build", || build(&selection, features))?;
+    if !selection.is_partial {
         steps.run("doctests", || cargo::checked(cargo::command(["test", "--workspace", "--doc"]).args(features)))?;
     }
 
     let server = cargo::binary("understudy");
-    let _docker = if all { prepare_all(&mut steps, &mut nextest, &server)? } else { None };
+    let _docker = if all { prepare_all(&mut steps, &selection, &mut nextest, &server)? } else { None };
     let skipped = cargo::target_dir().join(format!("skipped-tests-{}", std::process::id()));
     files::write(&skipped, "", 0o644)?;
     nextest.arg("run").args(&selection.arguments).args(features).args(options).envs(environment.iter().copied());
@@ -118,18 +118,23 @@ fn other_linters() -> Result<()> {
     Ok(())
 }
 
-fn build(selection: &Selection, features: &[&str], all: bool) -> Result<()> {
+fn build(selection: &Selection, features: &[&str]) -> Result<()> {
     cargo::checked(cargo::command(["test", "--no-run"]).args(&selection.arguments).args(features))?;
-    if all || selection.needs_server {
+    if selection.needs_server || selection.needs_containers {
         cargo::build_only(&["understudy"])?;
     }
     Ok(())
 }
 
 /// Provides what only `--all` needs. The container engine runs until the result is dropped.
-fn prepare_all(steps: &mut Steps, tests: &mut Command, server: &Path) -> Result<Option<Docker>> {
+fn prepare_all(steps: &mut Steps, selection: &Selection, tests: &mut Command, server: &Path) -> Result<Option<Docker>> {
     steps.run("other programs", || provide_programs(tests))?;
-    steps.run("earlier releases", || optional("the tests of upgrades", releases::provide_to(tests)))?;
+    if selection.needs_releases {
+        steps.run("earlier releases", || optional("the tests of upgrades", releases::provide_to(tests)))?;
+    }
+    if !selection.needs_containers {
+        return Ok(None);
+    }
 
     steps.run("package and images", || {
         tests.env("UNDERSTUDY_PACKAGE", package::build_from_binary(server)?);

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
+use std::rc::Rc;
 
 use anyhow::{Context, Result, ensure};
 
@@ -15,13 +16,21 @@ use crate::metadata::{self, Target};
 /// every selection with them reuses the same build of the dependencies. They have no library that `--lib` would select.
 const ALWAYS_SELECTED: [&str; 3] = ["understudy", "understudy-sim", "benches"];
 const STARTING_SERVERS: [&str; 2] = ["cluster-tests", "benches"];
+
+// What the file of a test contains if the test may need something that is slow to prepare.
+const NEEDS_CONTAINERS: [&str; 3] = ["Compose::", "\"docker\"", "UNDERSTUDY_PACKAGE"];
+const NEEDS_RELEASES: &str = "\"earlier releases\"";
 const NEEDS_ETCD_CLIENT: &str = "\n#![cfg(feature = \"etcd-client\")]";
 
 #[derive(Debug, Default)]
 pub struct Selection {
     /// The packages and targets, for cargo and nextest.
     pub arguments: BTreeSet<String>,
+    /// Whether the options leave out some tests.
+    pub is_partial: bool,
     pub needs_server: bool,
+    pub needs_containers: bool,
+    pub needs_releases: bool,
     /// How many of the selected tests are built only with that feature.
     pub tests_with_etcd_client: usize,
 }
@@ -32,13 +41,15 @@ impl Selection {
         let filters = filters(options);
         let is_wanted = |name: &str| filters.is_empty() || filters.iter().any(|filter| name.contains(filter.as_str()));
 
-        let mut selection = Self::default();
+        let mut selection = Self { is_partial: !options.iter().all(|option| is_switch(option)), ..Self::default() };
         for package in metadata::packages(&["--no-deps"])? {
             for target in package.targets.iter().filter(|target| target.test) {
                 for test in tests_of(target)?.iter().filter(|test| is_wanted(&test.name)) {
                     selection.arguments.extend([format!("--package={}", package.name), flag(target)]);
                     selection.needs_server |= STARTING_SERVERS.contains(&package.name.as_str());
-                    selection.tests_with_etcd_client += usize::from(test.needs_etcd_client);
+                    selection.tests_with_etcd_client += usize::from(test.file.contains(NEEDS_ETCD_CLIENT));
+                    selection.needs_containers |= NEEDS_CONTAINERS.iter().any(|word| test.file.contains(word));
+                    selection.needs_releases |= test.file.contains(NEEDS_RELEASES);
                 }
             }
         }
@@ -57,11 +68,16 @@ impl Selection {
     }
 }
 
-/// The words before the first flag. There are none if a word follows a flag, because that may be a further filter.
+/// The words before the first flag. There are none if more than switches follows, because that may be a further filter.
 fn filters(options: &[String]) -> &[String] {
-    let is_flag = |option: &String| option.starts_with('-');
-    let (words, rest) = options.split_at(options.iter().position(is_flag).unwrap_or(options.len()));
-    if rest.iter().all(is_flag) { words } else { &[] }
+    let first_flag = options.iter().position(|option| option.starts_with('-'));
+    let (words, rest) = options.split_at(first_flag.unwrap_or(options.len()));
+    if rest.iter().all(|option| is_switch(option)) { words } else { &[] }
+}
+
+/// Whether this option cannot name a test: it is a flag without a filter expression, or a number such as that of `--jobs`.
+fn is_switch(option: &str) -> bool {
+    (option.starts_with('-') && !option.contains('(')) || option.parse::<u32>().is_ok()
 }
 
 fn flag(target: &Target) -> String {
@@ -73,7 +89,8 @@ fn flag(target: &Target) -> String {
 
 struct Test {
     name: String,
-    needs_etcd_client: bool,
+    /// The text of its source file.
+    file: Rc<str>,
 }
 
 fn tests_of(target: &Target) -> Result<Vec<Test>> {
@@ -81,10 +98,10 @@ fn tests_of(target: &Target) -> Result<Vec<Test>> {
     let mut tests = Vec::new();
     for file in files::below(root)?.iter().filter(|file| file.extension().is_some_and(|it| it == "rs")) {
         let module = if *file == target.src_path { String::new() } else { module_prefix(file.strip_prefix(root)?) };
-        let source = files::read(file)?;
-        let needs_etcd_client = source.contains(NEEDS_ETCD_CLIENT);
-        tests
-            .extend(test_names(&source).iter().map(|name| Test { name: format!("{module}{name}"), needs_etcd_client }));
+        let source: Rc<str> = files::read(file)?.into();
+        tests.extend(
+            test_names(&source).iter().map(|name| Test { name: format!("{module}{name}"), file: Rc::clone(&source) }),
+        );
     }
     Ok(tests)
 }
@@ -134,7 +151,7 @@ mod tests {
 
     #[test]
     fn a_filter_selects_only_the_binaries_with_such_a_test() {
-        let own = select(&["test::selection::tests::a_filter_selects", "--no-capture"]).unwrap();
+        let own = select(&["test::selection::tests::a_filter_selects", "--no-capture", "-j", "1"]).unwrap();
         assert_eq!(targets(&own), ["--bin=xtask"]);
         assert!(!own.needs_server);
 
@@ -142,8 +159,13 @@ mod tests {
         assert_eq!(targets(&cluster), ["--test=cluster"]);
         assert!(cluster.needs_server);
         assert_eq!(cluster.tests_with_etcd_client, 1);
+        assert!(!cluster.needs_containers);
+        assert!(!cluster.needs_releases);
+        assert!(select(&["lintian"]).unwrap().needs_containers);
+        assert!(select(&["update::"]).unwrap().needs_releases);
 
         assert_eq!(targets(&select(&["-E", "test(x)"]).unwrap()), ["--workspace"]);
+        assert!(!select(&["--no-fail-fast"]).unwrap().is_partial);
         assert!(select(&["no such name"]).unwrap_err().to_string().starts_with("no test has"));
     }
 
