@@ -11,7 +11,7 @@ fn run_with(first: u64, seeds: u64, options: &[&str]) {
     let mut simulation = Command::new(env!("CARGO_BIN_EXE_understudy-sim"));
     let (first, seeds) = (first.to_string(), seeds.to_string());
     let output = simulation
-        .args(["--jobs", "1", "--seed", &first, "--seeds", &seeds])
+        .args(["--jobs", "2", "--seed", &first, "--seeds", &seeds])
         .args(options)
         .output()
         .expect("a simulation");
