@@ -25,13 +25,13 @@ async fn a_running_cluster_is_updated_and_fails_over_while_both_versions_run() -
     update_from(earlier).await
 }
 
-/// This update also raises the cluster version.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_of_the_first_release_refuses_new_features_until_it_is_updated() -> Result<()> {
     let Some(earlier) = tool("earlier releases", "UNDERSTUDY_FIRST_RELEASE")? else { return Ok(()) };
     update_from(earlier).await
 }
 
+/// Every update ends with a rise of the cluster version.
 async fn update_from(earlier: PathBuf) -> Result<()> {
     let mut scenario = Scenario::start_with(&Options { binary: Some(earlier), ..Options::default() }).await?;
     let writer = Client::connect(scenario.cluster.endpoints(), ClientOptions::default()).await?;

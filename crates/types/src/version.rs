@@ -14,6 +14,7 @@
 //! | 6 | [`Feature::Cascading`], [`Feature::MovesInElections`] |
 //! | 7 | [`Feature::Marks`], [`Feature::Access`] |
 //! | 8 | [`Feature::Transactions`], [`Feature::Forwarding`], [`Feature::Slots`], [`Feature::StandbySettings`], [`Feature::EtcdUrls`], [`Feature::AdaptiveTimeout`] |
+//! | 9 | the rest: see [`Feature::since`] |
 //!
 //! To add something that older programs cannot read: add a [`Feature`] (with a new version, if a program with the newest
 //! version was released), and write the new kind only after [`ClusterVersion::check`] on the version in the cluster
@@ -89,7 +90,7 @@ pub struct ProgramTooOld {
 impl ClusterVersion {
     pub const FIRST: Self = Self(1);
     /// The newest version that this program supports. It supports all older ones, too.
-    pub const NEWEST: Self = Self(8);
+    pub const NEWEST: Self = Self(9);
 
     /// Zero stands for a node or a message from before there were cluster versions.
     pub const fn new(number: u32) -> Self {
@@ -191,6 +192,6 @@ mod tests {
         assert_eq!(ClusterVersion::NEWEST.check_supported(), Ok(()));
         let next = ClusterVersion::new(ClusterVersion::NEWEST.get() + 1);
         let refused = next.check_supported().expect_err("too new").to_string();
-        assert!(refused.contains("version 9") && refused.contains("up to 8"), "{refused}");
+        assert!(refused.contains("version 10") && refused.contains("up to 9"), "{refused}");
     }
 }
