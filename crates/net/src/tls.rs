@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `files` | reads certificates, keys and revocation lists as the usual tools write them |
 //! | `certificate` | whom a certificate names, and until when |
+//! | `revoked` | which certificates the revocation lists name |
 //! | `trust` | which certificates a server accepts |
 //! | `server` | [`ServerTls`]: the files of a server, which are read again when they change |
 //! | `client` | [`ClientTls`]: the same for clients |
@@ -19,6 +20,7 @@ mod client;
 mod error;
 mod files;
 mod handshake;
+mod revoked;
 mod server;
 mod stream;
 mod trust;

@@ -68,7 +68,7 @@ impl Contents {
         }
     }
 
-    /// The newest list comes first, because only the first one of each CA counts. `authorities` are the known CAs.
+    /// The newest list comes first, because only the first one of a CA and scope counts. `authorities` are the known CAs.
     pub fn revocations(
         &self,
         authorities: &[CertificateDer<'_>],

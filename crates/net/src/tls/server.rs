@@ -11,6 +11,7 @@ use rustls::server::{NoServerSessionStorage, ParsedCertificate};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{CertificateError, ClientConfig, ServerConfig};
 use tokio::sync::watch;
+use understudy_types::text::one_line;
 use understudy_types::{NodeName, WatchExt, run_blocking};
 
 use super::certificate::{parse, subject};
@@ -86,7 +87,7 @@ impl ServerTls {
         self.loaded().validities.iter().map(|validity| ms(validity.start())..=ms(validity.end())).collect()
     }
 
-    /// Why the files on disk are not in use, or why others refuse the certificate.
+    /// Why the files on disk are not in full use, or why others refuse the certificate.
     pub fn problem(&self) -> Option<String> {
         self.shared.problem.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -121,7 +122,7 @@ impl ServerTls {
 
     fn apply(&self, read: Result<Contents, TlsError>) {
         let problem = match read.and_then(|contents| self.replace(contents)) {
-            Ok(loaded) => loaded.verify_own().err().map(|error| loaded.invalid(&error).to_string()),
+            Ok(loaded) => loaded.problem(),
             Err(error) => Some(format!("{error} (the earlier files stay in use)")),
         };
         let mut reported = self.shared.problem.lock().unwrap_or_else(PoisonError::into_inner);
@@ -195,6 +196,14 @@ impl Loaded {
 
     fn verify_own(&self) -> Result<(), rustls::Error> {
         self.trust.verify(&self.chain[0], &self.chain[1..], UnixTime::now())
+    }
+
+    fn problem(&self) -> Option<String> {
+        if let Err(error) = self.verify_own() {
+            return Some(self.invalid(&error).to_string());
+        }
+        let authority = one_line(&self.trust.revoked_authority()?);
+        Some(format!("a revocation list names the CA {authority}, which stays trusted; remove it from --tls-ca"))
     }
 
     fn invalid(&self, error: &rustls::Error) -> TlsError {

@@ -13,6 +13,7 @@ use rustls::server::{VerifierBuilderError, WebPkiClientVerifier};
 use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore, SignatureScheme};
 
 use super::certificate::{not_after, not_before, parse, subject};
+use super::revoked::Revoked;
 use super::{Subject, provider};
 
 /// The CAs and their revocation lists.
@@ -20,6 +21,7 @@ use super::{Subject, provider};
 pub(super) struct Trust {
     authorities: Vec<CertificateDer<'static>>,
     revocations: Vec<CertificateRevocationListDer<'static>>,
+    revoked: Revoked,
     /// The library ignores the validity of CAs. So this is built again, without a CA, when that one has expired.
     current: Mutex<Unexpired>,
 }
@@ -63,7 +65,7 @@ impl Trust {
         revocations: Vec<CertificateRevocationListDer<'static>>,
     ) -> Result<Self, VerifierBuilderError> {
         let current = Mutex::new(Unexpired::new(&authorities, &revocations, UnixTime::now())?);
-        Ok(Self { authorities, revocations, current })
+        Ok(Self { authorities, revoked: Revoked::new(&revocations), revocations, current })
     }
 
     pub fn verify(&self, own: &CertificateDer<'_>, others: &[CertificateDer<'_>], now: UnixTime) -> Result<(), Error> {
@@ -75,7 +77,19 @@ impl Trust {
             }
             Arc::clone(&current.verifier)
         };
-        verifier.verify_client_cert(own, others, now).map(drop)
+        verifier.verify_client_cert(own, others, now)?;
+
+        let mut intermediates = others.iter().filter(|other| self.authorities.iter().all(|ca| ca[..] != other[..]));
+        if self.revoked.may_contain(own) || intermediates.any(|other| self.revoked.may_contain(other)) {
+            return Err(CertificateError::Revoked.into());
+        }
+        Ok(())
+    }
+
+    /// The name of a CA that is trusted although a list revokes it.
+    pub fn revoked_authority(&self) -> Option<String> {
+        let authority = self.authorities.iter().find(|ca| self.revoked.may_contain(ca))?;
+        Some(parse(authority)?.subject().to_string())
     }
 
     /// The last second in which all of `chain` and its CA are valid, in Unix time.

@@ -22,6 +22,7 @@ impl Openssl {
         this.run("req -x509 -newkey rsa:2048 -nodes -keyout root.key -out root.crt -subj /CN=root -days 2");
         this.run("ecparam -genkey -name secp384r1 -out middle.key");
         this.issue("middle", "root", "basicConstraints=critical,CA:TRUE\nkeyUsage=keyCertSign,cRLSign\n");
+        write(&this.path("number"), "01\n");
         Some(this)
     }
 
@@ -47,6 +48,22 @@ impl Openssl {
         let own =
             self.run(&format!("x509 -req -in request -CA {ca}.crt -CAkey {ca}.key -extfile extensions -days 1 -text"));
         write(&self.path(&format!("{name}.crt")), own + &self.read(&format!("{ca}.crt")));
+    }
+
+    /// A list of `ca` for the distribution point `scope`, with only the given certificates.
+    fn scoped_list(&self, ca: &str, scope: &str, revoked: &[&str]) -> String {
+        let config = format!(
+            "[ca]\ndefault_ca=c\n[c]\ndatabase=index\ncrlnumber=number\ndefault_md=sha256\ncrl_extensions=e\n\
+             [e]\nissuingDistributionPoint=critical,@p\n[p]\nfullname=URI:urn:{scope}\n"
+        );
+        write(&self.path("ca.cnf"), config);
+        write(&self.path("index"), "");
+
+        let command = format!("ca -config ca.cnf -cert {ca}.crt -keyfile {ca}.key");
+        for name in revoked {
+            self.run(&format!("{command} -revoke {name}.crt"));
+        }
+        self.run(&format!("{command} -gencrl -crldays 1"))
     }
 
     fn files(&self) -> TlsFiles {
@@ -101,7 +118,6 @@ fn a_revocation_list_counts_in_every_form() {
     openssl.issue("a", "middle", MEMBER);
     write(&openssl.path("ca.cnf"), "[ca]\ndefault_ca=c\n[c]\ndatabase=index\ncrlnumber=number\ndefault_md=sha256\n");
     write(&openssl.path("index"), "");
-    write(&openssl.path("number"), "01\n");
     let ca =
         |arguments: &str| openssl.run(&format!("ca -config ca.cnf -cert middle.crt -keyfile middle.key {arguments}"));
     let files = TlsFiles { crl: openssl.path("list"), ..openssl.files() };
@@ -121,6 +137,39 @@ fn a_revocation_list_counts_in_every_form() {
     assert_unusable(files.clone(), "no revocation list");
     Pki::new().revoke(&files, &[]);
     assert_unusable(files, "from an unknown CA");
+}
+
+/// INV-RIGHTS
+#[test]
+fn a_revocation_counts_whatever_the_scope_of_its_list_is() {
+    let Some(openssl) = Openssl::new() else { return };
+    openssl.run("genpkey -algorithm ed25519 -out a.key");
+    let files = TlsFiles { crl: openssl.path("list"), ..openssl.files() };
+
+    for point in ["", "crlDistributionPoints=URI:urn:old\n"] {
+        openssl.issue("a", "middle", &format!("{MEMBER}{point}"));
+        for (ca, revoked) in [("middle", "a"), ("root", "middle")] {
+            let revoking = openssl.scoped_list(ca, "new", &[revoked]);
+            write(&files.crl, openssl.scoped_list(ca, "old", &[]) + &revoking);
+            assert_unusable(files.clone(), "is revoked");
+
+            write(&files.crl, revoking + &openssl.scoped_list(ca, "new", &[]));
+            load(files.clone()).expect("a newer list of the same scope replaces the older one");
+        }
+    }
+}
+
+#[test]
+fn a_trusted_ca_that_is_revoked_is_reported() {
+    let Some(openssl) = Openssl::new() else { return };
+    openssl.run("genpkey -algorithm ed25519 -out a.key");
+    openssl.issue("a", "middle", MEMBER);
+    let files = TlsFiles { ca: openssl.path("middle.crt"), crl: openssl.path("list"), ..openssl.files() };
+    write(&files.crl, openssl.scoped_list("root", "all", &["middle"]));
+
+    let tls = load(files).unwrap();
+    tls.reload();
+    assert!(tls.problem().unwrap().contains("the CA CN=middle"));
 }
 
 #[test]
