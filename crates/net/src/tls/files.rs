@@ -13,6 +13,7 @@ use x509_parser::prelude::{CertificateRevocationList, FromDer, X509Version};
 use zeroize::Zeroizing;
 
 use super::certificate::parse;
+use super::error::{defect, list_defect};
 use super::{TlsError, TlsFiles, provider};
 
 /// The first byte of every certificate and revocation list in DER.
@@ -64,7 +65,7 @@ impl Contents {
                 "the key does not belong to the first certificate in {}; give the key that was made with it",
                 cert.path.display()
             ))),
-            Err(error) => Err(cert.error(error.to_string())),
+            Err(error) => Err(cert.error(format!("the certificate {}", defect(&error)))),
         }
     }
 
@@ -90,9 +91,9 @@ impl Contents {
     /// The library has refused the CAs or the revocation lists.
     pub fn unusable(&self, error: &rustls::server::VerifierBuilderError) -> TlsError {
         match (&self.crl, error) {
-            (Some(crl), rustls::server::VerifierBuilderError::InvalidCrl(error)) => crl.error(format!(
-                "the revocation list is not supported ({error:?}); make one of version 2, in openssl by setting crlnumber"
-            )),
+            (Some(crl), rustls::server::VerifierBuilderError::InvalidCrl(error)) => {
+                crl.error(format!("the revocation list {}", list_defect(error)))
+            }
             _ => TlsError::Incomplete("no valid CA is known; give one that has not expired with --tls-ca"),
         }
     }

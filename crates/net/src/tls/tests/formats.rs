@@ -180,6 +180,8 @@ fn an_unusable_file_is_explained() {
         ("extendedKeyUsage=serverAuth,clientAuth\n", "needs the subject alternative name"),
         ("subjectAltName=URI:understudy://member/a,URI:understudy://member/b\n", "no other member's"),
         ("subjectAltName=URI:understudy://member/a\nextendedKeyUsage=serverAuth\n", "both extended key usages"),
+        ("subjectAltName=URI:understudy://member/a\nbasicConstraints=CA:TRUE\n", "is that of a CA"),
+        ("subjectAltName=URI:understudy://member/a\n1.2.3.4=critical,ASN1:NULL\n", "unknown critical extension"),
     ] {
         openssl.issue("a", "middle", extensions);
         assert_unusable(openssl.files(), expected);
