@@ -141,5 +141,7 @@ async fn a_standby_serves_watches_leases_locks_and_elections_as_etcd_does() -> R
     behaves_as_etcd(&node).await?;
     locks::abandoned(&node).await?;
     streams::access(&node).await?;
+    cluster.client(&standby, WAIT_MAX).set_settings(&[("token_lifetime", "5s")]).await?;
+    streams::expired_token(&node).await?;
     cluster.finish().await
 }

@@ -24,12 +24,12 @@ use tower::Service;
 use understudy_admin::access::Logins;
 use understudy_api::error::RpcError;
 use understudy_member::view::NodeView;
-use understudy_rules::access::{self, Caller, Denied, Need};
+use understudy_rules::access::{self, Caller, Denied, Need, Secret};
 use understudy_types::WatchExt;
 
 use super::error::{EtcdError, translate, translate_status};
 use super::methods::{Kind, Method};
-use crate::credentials::credentials;
+use crate::credentials::{authorization, credentials};
 
 pub(super) const TOKEN: &str = "token";
 pub(super) const HAS_LEADER: &str = "hasleader";
@@ -45,11 +45,29 @@ pub(super) struct Gate {
 /// Holds the place of a call, and is ready when the call must end.
 type End = BoxFuture<'static, Status>;
 
+/// The token with which a stream began. What runs on the stream outlives the token, but nothing new begins (INV-RIGHTS).
+#[derive(Clone)]
+pub(super) struct StreamToken {
+    logins: Arc<Logins>,
+    token: Secret,
+}
+
+impl StreamToken {
+    /// The caller of the stream, as if it sent the token now.
+    pub fn present(&self, caller: &Caller) -> Caller {
+        let mut caller = caller.clone();
+        if let Caller::Client(credentials) = &mut caller {
+            credentials.login = Some(self.logins.verify_token(&self.logins.view(), self.token.expose()));
+        }
+        caller
+    }
+}
+
 impl Gate {
     /// Returns `None` for a call that needs no place.
     fn admit(&self, method: &Method, request: &mut Request<Body>) -> Result<Option<End>, Status> {
         let view = self.logins.view();
-        let caller = self.caller(&view, request)?;
+        let caller = self.caller(&view, method, request)?;
         if method.kind != Kind::Open {
             check_user(&view, &caller, method)?;
         }
@@ -67,15 +85,27 @@ impl Gate {
     }
 
     /// gRPC clients send their token as `token`, and those of the gateway as `authorization` without a scheme.
-    fn caller(&self, view: &NodeView, request: &mut Request<Body>) -> Result<Caller, Status> {
+    fn caller(&self, view: &NodeView, method: &Method, request: &mut Request<Body>) -> Result<Caller, Status> {
         let unknown = || RpcError::internal("the connection of the request is unknown");
         let mut credentials = credentials(&self.logins, view, request).ok_or_else(unknown)?;
-        let headers = request.headers_mut();
-        let given = [headers.remove(TOKEN), headers.remove(AUTHORIZATION)];
-        let mut texts = given.iter().flatten().filter_map(|value| value.to_str().ok());
-        if let Some(token) = texts.find(|text| !text.is_empty() && !text.contains(' ')) {
+        let given = [request.headers().get(TOKEN), request.headers().get(AUTHORIZATION)];
+        let bare = given
+            .iter()
+            .flatten()
+            .filter_map(|&value| value.to_str().ok())
+            .find(|text| !text.is_empty() && !text.contains(' '));
+        if let Some(token) = bare {
             credentials.login = Some(self.logins.verify_token(view, token));
         }
+
+        if method.kind == Kind::Stream
+            && let Some(token) = bare.or(authorization(request, "Bearer"))
+        {
+            let token = StreamToken { logins: Arc::clone(&self.logins), token: Secret::new(token.to_owned()) };
+            request.extensions_mut().insert(token);
+        }
+        request.headers_mut().remove(TOKEN);
+        request.headers_mut().remove(AUTHORIZATION);
         Ok(Caller::Client(credentials))
     }
 }

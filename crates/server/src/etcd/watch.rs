@@ -18,6 +18,7 @@ use understudy_etcd_api::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchR
 use understudy_store::KeyRange;
 use understudy_types::{Lsn, Position};
 
+use super::admission::StreamToken;
 use super::answers::{Answers, on_demand};
 use super::backend::{Backend, Call, Point, Revisions, key_range};
 use super::error::{EtcdError, translate};
@@ -47,6 +48,7 @@ impl watch_server::Watch for WatchService {
         let session = Session {
             backend: self.backend.clone(),
             call: Call::without_deadline(Call::of(&request)?.caller),
+            token: request.extensions().get::<StreamToken>().cloned(),
             requests: Some(request.into_inner()),
             group: WatchGroup::default(),
             next_id: 0,
@@ -85,6 +87,7 @@ pub(super) async fn revisions_at(backend: &Backend, call: &Call, position: Posit
 struct Session {
     backend: Backend,
     call: Call,
+    token: Option<StreamToken>,
     /// `None` after the client's last request. Its watches go on.
     requests: Option<Streaming<WatchRequest>>,
     group: WatchGroup<Watcher>,
@@ -134,10 +137,14 @@ impl Session {
         if let Some(reason) = self.objection(request, &keys) {
             return Ok(self.refusal(reason));
         }
-        let point = self.backend.point(&self.call, true).await?;
+        let call = match &self.token {
+            Some(token) => Call::without_deadline(token.present(&self.call.caller)),
+            None => self.call.clone(),
+        };
+        let point = self.backend.point(&call, true).await?;
         let start_revision = if request.start_revision == 0 { point.revision() + 1 } else { request.start_revision };
         let native = watch::WatchRequest { ranges: vec![keys], after: None, with_previous: request.prev_kv };
-        let opened = match open(&self.backend, &self.call, &point, start_revision, native).await {
+        let opened = match open(&self.backend, &call, &point, start_revision, native).await {
             Ok(_) if start_revision < point.revisions.floor() => Err(point.revisions.floor()),
             Ok(watch) => Ok(watch),
             Err(error) => Err(first_kept(&point.revisions, &error).ok_or_else(|| translate(error))?),

@@ -137,6 +137,38 @@ pub async fn access(node: &Node) -> Result<()> {
     Ok(())
 }
 
+/// INV-RIGHTS. Needs the users of [`access`], and a short `token_lifetime`.
+pub async fn expired_token(node: &Node) -> Result<()> {
+    let mut auth = AuthClient::new(node.0.clone());
+    auth.auth_enable(pb::AuthEnableRequest {}).await?;
+    let login = pb::AuthenticateRequest { name: "root".into(), password: "secret".into() };
+    let old = auth.authenticate(login.clone()).await?.into_inner().token;
+    let (requests, sent) = mpsc::unbounded();
+    let answers = WatchClient::new(node.0.clone()).watch(with_token(&old, sent)?).await?.into_inner();
+    let mut watches = Watches { requests, answers };
+    ensure!(!watches.create(keys("running", "")).await?.canceled);
+
+    let expiry = async {
+        let mut polls = tokio::time::interval(std::time::Duration::from_millis(100));
+        while auth.user_list(with_token(&old, pb::AuthUserListRequest {})?).await.is_ok() {
+            polls.tick().await;
+        }
+        anyhow::Ok(())
+    };
+    timeout(WAIT_MAX, expiry).await??;
+    let expired = "rpc error: code = Unauthenticated desc = etcdserver: invalid auth token";
+    ensure!(refusal(&watches.create(keys("late", "")).await?) == Some(expired));
+
+    let new = auth.authenticate(login.clone()).await?.into_inner().token;
+    let put = pb::PutRequest { key: "running".into(), value: "1".into(), ..Default::default() };
+    let written = revision(node.kv().put(with_token(&new, put)?).await?.into_inner().header);
+    expect(&mut watches, &[(0, written, "Put running=1 v1")]).await?;
+
+    let last = auth.authenticate(login).await?.into_inner().token;
+    auth.auth_disable(with_token(&last, pb::AuthDisableRequest {})?).await?;
+    Ok(())
+}
+
 fn with_token<T>(token: &str, message: T) -> Result<tonic::Request<T>> {
     let mut request = tonic::Request::new(message);
     request.metadata_mut().insert("token", token.parse()?);
