@@ -259,6 +259,7 @@ fn other_calls() -> Vec<Row> {
         row("Access/AddRole", ADMIN, named("new")),
         row("Access/ChangeRole", ADMIN, v1::ChangeRoleRequest { name: named("new"), grant, revoke: Vec::new() }),
         row("Access/RemoveRole", ADMIN, named("new")),
+        row("Access/SetStrictRights", ADMIN, v1::SetStrictRightsRequest { strict: true }),
         row("Access/SetHostRules", ADMIN, ()),
         row("grpc.health.v1.Health/Check", ANYBODY, ()),
         row("grpc.health.v1.Health/Watch", ANYBODY, ()),

@@ -13,7 +13,7 @@ use crate::switchover::{LOST_FOR_GOOD, missing_majority};
 
 impl Admin {
     pub fn history(&self, caller: &Caller) -> Result<v1::HistoryResponse, RpcError> {
-        self.door.admit(caller, "the timeline history", Need::User)?;
+        self.door.admit(caller, "the timeline history", Need::Discovery)?;
         Ok(history(&self.node.view.get().cluster))
     }
 

@@ -24,7 +24,7 @@ use understudy_rules::silence::{timeout_in_effect_ms, timeout_ms_min};
 use understudy_rules::state::{ClusterState, Member};
 use understudy_rules::sync::{StandbyNames, SyncMethod, unsatisfiable_standby_names};
 use understudy_rules::tolerance::tolerance;
-use understudy_types::{ClusterVersion, Lsn, NodeId, NodeName, WatchExt, unix_ms};
+use understudy_types::{ClusterVersion, Feature, Lsn, NodeId, NodeName, WatchExt, unix_ms};
 
 pub use self::archive::archive_status;
 pub(crate) use self::archive::hide_commands;
@@ -40,7 +40,7 @@ use crate::{Admin, schedule};
 impl Admin {
     /// Every user may call this, because clients find the primary with it.
     pub fn status(&self, caller: &Caller) -> Result<v1::StatusResponse, RpcError> {
-        self.door.admit(caller, "the status", Need::User)?;
+        self.door.admit(caller, "the status", Need::Discovery)?;
         let mut status = whole_status(&self.node);
         if !self.shows_commands(caller) {
             hide_commands(&mut status);
@@ -312,6 +312,7 @@ fn status(view: &NodeView, configured_name: &NodeName, confirmed_here: bool) -> 
         }),
         task_problems: Vec::new(),
         access_enabled: cluster.access.enabled,
+        lenient_rights: !cluster.access.strict && cluster.version.check(Feature::StrictRights).is_ok(),
         security_warnings: Vec::new(),
         sync_problem: unsatisfiable_standby_names(cluster)
             .map_or_else(String::new, |unsatisfied| unsatisfied.to_string()),

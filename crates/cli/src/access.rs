@@ -19,7 +19,13 @@ pub async fn run(global: &Global, command: AccessCommand) -> anyhow::Result<Exit
         AccessCommand::Show => {
             let access = connect::client(global).await?.show_access().await?;
             let roles: Vec<Value> = access.roles.iter().map(role::json).collect();
-            let json = json!({ "enabled": access.enabled, "users": access.users, "roles": roles, "host_rules": access.host_rules });
+            let json = json!({
+                "enabled": access.enabled,
+                "strict_rights": access.strict_rights,
+                "users": access.users,
+                "roles": roles,
+                "host_rules": access.host_rules,
+            });
             report(output, &overview(&access), &json)
         }
         AccessCommand::Enable => {
@@ -29,6 +35,10 @@ pub async fn run(global: &Global, command: AccessCommand) -> anyhow::Result<Exit
         AccessCommand::Disable => {
             let done = connect::client(global).await?.enable_access(false).await?;
             changed(output, "access control is off: everybody who can connect may do everything", &done)
+        }
+        AccessCommand::Strict { off } => {
+            let done = connect::client(global).await?.set_strict_rights(!off).await?;
+            changed(output, if off { "strict rights are off" } else { "strict rights are on" }, &done)
         }
         AccessCommand::Regain(args) => crate::regain::run(global, args).await,
         AccessCommand::SetHosts { file } => {
@@ -41,9 +51,10 @@ pub async fn run(global: &Global, command: AccessCommand) -> anyhow::Result<Exit
 
 fn overview(access: &v1::ShowAccessResponse) -> String {
     let state = if access.enabled { "on" } else { "off; `understudy access enable` turns it on" };
+    let strict = if access.strict_rights { "on" } else { "off; `understudy access strict` turns them on" };
     let rules: String = access.host_rules.iter().map(|rule| format!("{rule}\n")).collect();
     let (users, roles) = (user::table(&access.users), role::table(&access.roles));
-    format!("access control is {state}\n\n{users}\n{roles}\nHOST RULES\n{rules}")
+    format!("access control is {state}\nstrict rights are {strict}\n\n{users}\n{roles}\nHOST RULES\n{rules}")
 }
 
 /// Prints only the token, so that a script can use it.

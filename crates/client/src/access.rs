@@ -79,6 +79,13 @@ impl Client {
         self.change_access(false, request, |mut node, request| async move { node.enable_access(request).await }).await
     }
 
+    /// Turns strict rights on or off. They are on in a cluster that was created with cluster version 9 or later.
+    pub async fn set_strict_rights(&self, strict: bool) -> Result<AccessChanged, ClientError> {
+        let request = v1::SetStrictRightsRequest { strict };
+        self.change_access(false, request, |mut node, request| async move { node.set_strict_rights(request).await })
+            .await
+    }
+
     pub async fn add_user(&self, request: v1::AddUserRequest) -> Result<AccessChanged, ClientError> {
         self.change_access(!request.password.is_empty(), request, |mut node, request| async move {
             node.add_user(request).await
@@ -174,6 +181,7 @@ fn end_if_unknown<T>(answer: Result<Response<T>, Status>) -> Result<Response<Res
 
 /// Waiting does not help against a server that does not know these calls.
 fn explain(status: Status) -> Status {
-    let message = "this server has no users; update all servers, and give the address of its --listen";
+    let message =
+        "this server has no users, or lacks this call; update all servers, and give the address of its --listen";
     if status.code() == Code::Unimplemented { RpcError::invalid_argument(message).into() } else { status }
 }

@@ -134,7 +134,7 @@ impl NodeView {
         operation: &str,
         need: Need<'_>,
     ) -> Result<Option<(&Name, &User)>, RpcError> {
-        if matches!(caller, Caller::Client(_)) && !matches!(need, Need::User | Need::Monitor) {
+        if matches!(caller, Caller::Client(_)) && !matches!(need, Need::Discovery | Need::User | Need::Monitor) {
             self.check_knows_users(operation)?;
         }
         self.authorize_by_last_known(caller, operation, need)

@@ -38,6 +38,9 @@ pub struct Access {
     pub revision: u64,
     /// While it is off, everybody may do everything.
     pub enabled: bool,
+    /// Whether the checks of INV-RIGHTS apply that would break programs of a cluster from before version 9.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub strict: bool,
     pub users: BTreeMap<Name, User>,
     /// Without the built-in roles.
     pub roles: BTreeMap<Name, Role>,
@@ -141,6 +144,10 @@ impl Access {
     }
 }
 
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
 /// Text that must not reach a log: its `Debug` hides it, and it has no `Display`.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
@@ -165,6 +172,10 @@ impl fmt::Debug for Secret {
 /// The cluster state is copied often and its users seldom change, so the copies share them.
 pub(crate) mod shared {
     use super::{Access, Arc, Deserialize, Deserializer, Serialize, Serializer};
+
+    pub fn is_default(access: &Access) -> bool {
+        super::is_default(access)
+    }
 
     pub fn serialize<S: Serializer>(access: &Arc<Access>, serializer: S) -> Result<S::Ok, S::Error> {
         Access::serialize(access, serializer)

@@ -70,7 +70,7 @@ pub struct ClusterState {
     /// Unknown outages are missing.
     #[serde(default)]
     pub outages_ms: BTreeMap<TimelineId, u64>,
-    #[serde(default, with = "access::shared", skip_serializing_if = "Access::is_unused")]
+    #[serde(default, with = "access::shared", skip_serializing_if = "access::shared::is_default")]
     pub access: Arc<Access>,
 }
 

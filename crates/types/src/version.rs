@@ -63,6 +63,8 @@ pub enum Feature {
     EtcdUrls,
     /// Voters suspect a silent primary before `primary_timeout`.
     AdaptiveTimeout,
+    /// Strict rights, and ids that tell users of the same name apart.
+    StrictRights,
 }
 
 /// Some member may not be able to read a new format yet.
@@ -128,6 +130,7 @@ impl Feature {
             | Self::StandbySettings
             | Self::EtcdUrls
             | Self::AdaptiveTimeout => ClusterVersion(8),
+            Self::StrictRights => ClusterVersion(9),
         }
     }
 }
@@ -165,6 +168,7 @@ impl fmt::Display for Feature {
             Self::StandbySettings => "this setting",
             Self::EtcdUrls => "the address of an etcd port",
             Self::AdaptiveTimeout => "adaptive_timeout",
+            Self::StrictRights => "the strict check of rights",
         })
     }
 }

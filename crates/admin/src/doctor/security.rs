@@ -33,6 +33,13 @@ pub(super) fn of(status: &v1::StatusResponse, now_ms: i64) -> Vec<Finding> {
             "require TLS and remove allow_open_peer_port, or let a firewall admit only the members",
         )
     }));
+    // A server without a cluster cannot change its users.
+    if status.access_enabled && status.lenient_rights && status.recovery.is_none() {
+        findings.push(risk(
+            "strict rights are off: leases and prepared transactions outlast grants, and the role replication skips host rules",
+            "check your programs against \"Strict rights\" in docs/security.md, and run: understudy access strict",
+        ));
+    }
     findings.extend(of_certificates(status, now_ms));
     for (name, security) in members(status).filter(|(_, security)| !security.tls_problem.is_empty()) {
         findings.push(failure(
@@ -140,6 +147,17 @@ mod tests {
             "the peer port is open on a, b, so whoever reaches it bypasses users and roles",
         ];
         assert_eq!(found(true, &insisted, 0), expected);
+    }
+
+    #[test]
+    fn lenient_rights_are_a_risk_while_access_control_is_on() {
+        let mut status = v1::StatusResponse { lenient_rights: true, ..Default::default() };
+        assert!(of(&status, 0).is_empty());
+
+        status.access_enabled = true;
+        let finding = of(&status, 0).remove(0);
+        assert!(!finding.failing);
+        assert!(finding.advice.ends_with("understudy access strict"));
     }
 
     fn valid(from_day: i64, until_day: i64) -> v1::CertificateValidity {

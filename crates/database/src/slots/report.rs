@@ -56,7 +56,8 @@ impl Database {
         self.guard.admit(caller, OPERATION, Need::Catalog, For::Primary, 0)?;
         let primary = self.confirmed_primary(OPERATION, None, None, deadline).await?;
         let mut reports = reports(&primary.engine, primary.timeline, &self.slots.consumers);
-        if check(&self.view().cluster.access, caller, Need::Keys(&[keys_of(&KeyRange::default())])).is_err() {
+        let allows = |need: Need<'_>| check(&self.view().cluster.access, caller, need).is_ok();
+        if !allows(Need::Replication) && !allows(Need::Keys(&[keys_of(&KeyRange::default())])) {
             reports
                 .iter_mut()
                 .filter_map(|report| report.slot.keys.as_mut())

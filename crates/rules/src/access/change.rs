@@ -15,6 +15,8 @@ use super::{
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Change {
     Enable(bool),
+    /// See [`Access::strict`].
+    Strict(bool),
     AddUser {
         name: Name,
         password: Option<Secret>,
@@ -145,6 +147,7 @@ impl Access {
         let password_of = |hash: &Secret| Password { hash: hash.clone(), epoch };
         match change {
             Change::Enable(enabled) => self.enabled = *enabled,
+            Change::Strict(strict) => self.strict = *strict,
             Change::AddUser { name, .. } if self.users.contains_key(name) => {
                 return Err(ChangeError::UserExists(name.clone()));
             }
@@ -274,6 +277,7 @@ impl fmt::Display for Change {
         let list = |names: &BTreeSet<Name>| names.iter().map(Name::as_str).collect::<Vec<_>>().join(", ");
         match self {
             Self::Enable(enabled) => write!(f, "turned access control {}", if *enabled { "on" } else { "off" }),
+            Self::Strict(strict) => write!(f, "turned strict rights {}", if *strict { "on" } else { "off" }),
             Self::AddUser { name, roles, .. } => write!(f, "added user {name} with the roles [{}]", list(roles)),
             Self::RemoveUser { name } => write!(f, "removed user {name}"),
             Self::SetPassword { name, password: Some(_) } => write!(f, "set the password of user {name}"),

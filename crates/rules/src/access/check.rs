@@ -49,7 +49,9 @@ pub enum TokenProblem {
 /// What a call needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Need<'a> {
-    /// Any user, for example to find the primary.
+    /// Any user, to find the primary and its timeline. Subscribers and backups do that, too.
+    Discovery,
+    /// Any user.
     User,
     Keys(&'a [KeyUse<'a>]),
     /// To write any key at all: for leases and prepared transactions, which take space.
@@ -60,6 +62,15 @@ pub enum Need<'a> {
     /// To copy the WAL or all data.
     Replication,
     Admin,
+}
+
+/// Whom `all` includes in a walk over the host rules.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum All {
+    /// For calls that copy the WAL or backups.
+    Nobody,
+    ExceptReplication,
+    Everybody,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -114,12 +125,18 @@ impl Denied {
 pub fn check<'a>(access: &'a Access, caller: &Caller, need: Need<'_>) -> Result<Option<(&'a Name, &'a User)>, Denied> {
     let (true, Caller::Client(credentials)) = (access.enabled, caller) else { return Ok(None) };
     let (name, user, _) = credentials.authenticate(access, need == Need::Replication)?;
+    // INV-RIGHTS. Both walks must admit the call, so that a wide rule still does not let this role read all keys.
+    let is_ordinary = !matches!(need, Need::Discovery | Need::Catalog | Need::Replication);
+    if access.strict && is_ordinary && user.has(BuiltIn::Replication) {
+        credentials.prove(access, All::Everybody)?;
+    }
+
     let any_of = |wanted: &[BuiltIn], roles: &'static str| {
         let has = user.has(BuiltIn::Admin) || wanted.iter().any(|role| user.has(*role));
         has.then_some(()).ok_or_else(|| Denied::Role { user: name.clone(), roles })
     };
     match need {
-        Need::User => {}
+        Need::Discovery | Need::User => {}
         Need::Keys(uses) => check_keys(access, name, user, uses)?,
         Need::Writer => {
             let mut roles = user.roles.iter().filter_map(|role| access.roles.get(role));
@@ -141,10 +158,12 @@ pub fn check_login<'a>(access: &'a Access, name: &Name, from: &Credentials) -> R
     let user = access.users.get(name);
     if access.enabled {
         let nobody = User::default();
-        let method = from.method(access, name, user.unwrap_or(&nobody), false)?;
-        // The rule for copying data may be another one.
-        let copies = from.method(access, name, user.unwrap_or(&nobody), true);
-        if method == Method::Cert && !matches!(copies, Ok(Method::Password | Method::CertOrPassword)) {
+        let method_if = |all| from.method(access, name, user.unwrap_or(&nobody), all);
+        let method = method_if(All::ExceptReplication)?;
+        // Some calls go by another rule.
+        let takes_password = |all| matches!(method_if(all), Ok(Method::Password | Method::CertOrPassword));
+        let is_useful = takes_password(All::Nobody) || (access.strict && takes_password(All::Everybody));
+        if method == Method::Cert && !is_useful {
             return Err(Denied::Unproved { user: name.clone(), address: from.address, method });
         }
     }
@@ -169,6 +188,10 @@ impl Credentials {
         access: &'a Access,
         copies_data: bool,
     ) -> Result<(&'a Name, &'a User, Method), Denied> {
+        self.prove(access, if copies_data { All::Nobody } else { All::ExceptReplication })
+    }
+
+    fn prove<'a>(&self, access: &'a Access, all: All) -> Result<(&'a Name, &'a User, Method), Denied> {
         let login = self.login.as_ref().map(|login| login.as_ref().map_err(|problem| Denied::Token(*problem)));
         let login = login.transpose()?;
         let given = self.name().ok_or(Denied::Anonymous)?;
@@ -179,7 +202,7 @@ impl Credentials {
         }
         let is_certified = self.certified.as_ref() == Some(given);
         let proved = found.ok_or_else(|| Denied::UnknownUser(given.clone())).and_then(|(name, user)| {
-            let method = match self.method(access, name, user, copies_data)? {
+            let method = match self.method(access, name, user, all)? {
                 Method::Password | Method::CertOrPassword if login.is_some() => Method::Password,
                 Method::Cert | Method::CertOrPassword if is_certified => Method::Cert,
                 Method::Trust => Method::Trust,
@@ -194,15 +217,20 @@ impl Credentials {
     }
 
     /// The method of the first host rule that matches.
-    fn method(&self, access: &Access, name: &Name, user: &User, copies_data: bool) -> Result<Method, Denied> {
+    fn method(&self, access: &Access, name: &Name, user: &User, all: All) -> Result<Method, Denied> {
         let Self { address, is_tls, .. } = *self;
+        let is_in_all = match all {
+            All::Nobody => false,
+            All::ExceptReplication => !user.has(BuiltIn::Replication),
+            All::Everybody => true,
+        };
         let mut rules = access.effective_host_rules().iter();
-        let method = rules.find(|rule| rule.matches(name, user, address, is_tls, copies_data)).map(|rule| rule.method);
+        let method = rules.find(|rule| rule.matches(name, user, address, is_tls, is_in_all)).map(|rule| rule.method);
         method.filter(|method| *method != Method::Reject).ok_or_else(|| Denied::NoHostRule {
             user: name.clone(),
             address,
             is_tls,
-            copies_data,
+            copies_data: all == All::Nobody,
         })
     }
 }

@@ -8,7 +8,8 @@
 //! ```
 //!
 //! The first rule that matches decides how the user must be proved. `all` matches neither users with the role `replication` nor
-//! calls that copy the WAL or backups, so that a wide rule does not give the whole database away by accident.
+//! calls that copy the WAL or backups, so that a wide rule does not give the whole database away by accident. With strict
+//! rights, the ordinary calls of such a user must also satisfy the first rule that matches if `all` includes the user.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -92,10 +93,10 @@ pub fn parse_host_rules(text: &str) -> Result<Vec<HostRule>, HostRuleError> {
 }
 
 impl HostRule {
-    /// `copies_data`: the call copies the WAL or a backup.
-    pub(super) fn matches(&self, name: &Name, user: &User, address: IpAddr, is_tls: bool, copies_data: bool) -> bool {
+    /// `is_in_all`: the word `all` includes this caller.
+    pub(super) fn matches(&self, name: &Name, user: &User, address: IpAddr, is_tls: bool, is_in_all: bool) -> bool {
         let is_meant = |who: &Who| match who {
-            Who::All => !copies_data && !user.has(BuiltIn::Replication),
+            Who::All => is_in_all,
             Who::User(meant) => meant == name,
             Who::Role(role) => user.roles.contains(role),
         };

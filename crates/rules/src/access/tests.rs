@@ -4,6 +4,7 @@ use understudy_types::limits::{ACCESS_BYTES_MAX, USERS_MAX};
 use super::*;
 use crate::command::{Command, Outcome, Rejection, apply};
 use crate::election::fixture::new_cluster;
+use crate::state::ClusterState;
 
 fn name(text: &str) -> Name {
     text.parse().unwrap()
@@ -233,10 +234,7 @@ fn a_command_applies_only_to_the_users_that_its_author_was_checked_against_and_s
     assert_eq!(state.events[0].text, "ann at 10.0.0.1 added user a with the roles [admin]");
     let shown = format!("{state:?} {}", command(2, "c", "first-key"));
     assert!(!shown.contains("first-key") && !shown.contains("hhhh"), "{shown}");
-    assert_eq!(
-        serde_json::from_str::<crate::state::ClusterState>(&serde_json::to_string(&state).unwrap()).unwrap(),
-        state
-    );
+    assert_eq!(serde_json::from_str::<ClusterState>(&serde_json::to_string(&state).unwrap()).unwrap(), state);
 }
 
 fn set_durability(default_durability: Option<DefaultDurability>) -> Change {
@@ -278,4 +276,51 @@ fn older_members_never_see_a_default_durability() {
     assert!(!stored.contains("durability"), "{stored}");
     let access = after(cluster(), [set_durability(LOCAL)]);
     assert_eq!(serde_json::from_str::<Access>(&serde_json::to_string(&access).unwrap()).unwrap(), access);
+}
+
+/// INV-RIGHTS
+#[test]
+fn strict_rights_exempt_only_the_calls_of_replication_from_a_rule_for_all() {
+    let needs = [
+        Need::Discovery,
+        Need::Catalog,
+        Need::Replication,
+        Need::User,
+        Need::Keys(&[KeyUse::Read(b"z")]),
+        Need::Keys(&[KeyUse::Write(b"z")]),
+    ];
+    for (rules, lenient, strict) in [
+        ("host all 10.0.0.0/8 reject\nhost replication all cert", "xxxxxx", "xxx..."),
+        ("host all all password\nhost replication all cert", "xxxxxx", "xxx..."),
+        ("host replication all cert\nhost all all reject", "xxxxxx", "xxxxxx"),
+        ("host all all cert", "......", "......"),
+        ("", "xxxxxx", "xxxxxx"),
+    ] {
+        for (is_strict, expected) in [(false, lenient), (true, strict)] {
+            let user = add_user("both", &["replication", "readwrite"]);
+            let access = after(cluster(), [user, set_rules(rules), Change::Strict(is_strict)]);
+            let row = needs.map(|need| if check(&access, &certified("both"), need).is_ok() { 'x' } else { '.' });
+            assert_eq!(String::from_iter(row), expected, "{rules}, strict: {is_strict}");
+        }
+    }
+}
+
+#[test]
+fn only_a_cluster_that_is_created_with_version_9_begins_with_strict_rights() {
+    for (version, is_strict) in [(8, false), (9, true)] {
+        let ClusterState { system_id, members, segment_size, settings, .. } = new_cluster(3);
+        let version = ClusterVersion::new(version);
+        let segment_size = segment_size.unwrap();
+        let mut state = ClusterState::default();
+        apply(&mut state, &Command::Bootstrap { system_id, members, segment_size, settings, version, origin: None });
+
+        let raise = Command::RaiseVersion { generation: state.generation, version: ClusterVersion::new(10) };
+        assert!(matches!(apply(&mut state, &raise), Outcome::Applied { .. }));
+        let stored: ClusterState = serde_json::from_str(&serde_json::to_string(&state).unwrap()).unwrap();
+        assert_eq!(stored.access.strict, is_strict);
+
+        let change = Change::Strict(true);
+        let command = Command::ChangeAccess { revision: 0, change, author: String::new(), token_key: hash() };
+        assert_eq!(command.check_version(version).is_ok(), is_strict);
+    }
 }

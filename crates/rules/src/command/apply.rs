@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use understudy_types::{Generation, NodeId, SyncMode, SystemId, TimelineId, TimelineSwitch, limits};
+use understudy_types::{Feature, Generation, NodeId, SyncMode, SystemId, TimelineId, TimelineSwitch, limits};
 
 use super::members::{
     add_member, add_voter, drop_member, finish_join, finish_removal, record_outage, remove_member, replace_member,
@@ -35,6 +35,11 @@ fn next_state(state: &ClusterState, command: &Command) -> Result<ClusterState, R
     match command {
         Command::Bootstrap { system_id, members, segment_size, settings, version, origin } => {
             check_bootstrap(state, *system_id, members, settings)?;
+            let mut access = origin.as_ref().map(|origin| origin.access.clone()).unwrap_or_default();
+            // Restored users keep the rights that their programs know.
+            if access.is_unused() {
+                access.strict = version.check(Feature::StrictRights).is_ok();
+            }
             let next = ClusterState {
                 system_id: *system_id,
                 generation: state.generation,
@@ -42,10 +47,11 @@ fn next_state(state: &ClusterState, command: &Command) -> Result<ClusterState, R
                 members: members.clone(),
                 segment_size: Some(*segment_size),
                 settings: settings.clone(),
+                access: Arc::new(access),
                 ..ClusterState::default()
             };
             match origin {
-                Some(origin) => continue_from(ClusterState { access: Arc::new(origin.access.clone()), ..next }, origin),
+                Some(origin) => continue_from(next, origin),
                 None => Ok(next),
             }
         }

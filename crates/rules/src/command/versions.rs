@@ -3,7 +3,7 @@
 use understudy_types::{ClusterVersion, Feature, NotAllowedYet};
 
 use super::Command;
-use crate::access::Change;
+use crate::access::{Access, Change};
 use crate::settings::{SETTINGS, Setting, Settings};
 use crate::sync::StandbyNames;
 
@@ -13,7 +13,7 @@ impl Command {
     pub fn check_version(&self, present: ClusterVersion) -> Result<(), NotAllowedYet> {
         let (present, features): (ClusterVersion, Vec<Feature>) = match self {
             Self::Bootstrap { settings, version, origin, members, .. } => {
-                let access = origin.as_ref().filter(|origin| !origin.access.is_unused()).map(|_| Feature::Access);
+                let access = origin.as_ref().and_then(|origin| feature_of_access(&origin.access));
                 let delay = members.values().find(|it| it.tags.apply_delay_ms > 0).map(|_| Feature::StandbySettings);
                 let users = origin.iter().flat_map(|origin| origin.access.users.values());
                 let levels = users.filter_map(|user| user.default_durability).map(|_| Feature::StandbySettings);
@@ -28,6 +28,7 @@ impl Command {
             Self::ChangeAccess { change: Change::ChangeUser { default_durability: Some(_), .. }, .. } => {
                 (present, vec![Feature::StandbySettings])
             }
+            Self::ChangeAccess { change: Change::Strict(_), .. } => (present, vec![Feature::StrictRights]),
             Self::ChangeAccess { .. } => (present, vec![Feature::Access]),
             Self::Configure { changes, .. } => {
                 let names = changes.get("synchronous_standby_names").and_then(|names| feature_of(names));
@@ -73,6 +74,16 @@ impl Command {
         } else {
             None
         }
+    }
+}
+
+fn feature_of_access(access: &Access) -> Option<Feature> {
+    if access.is_unused() {
+        None
+    } else if access.strict {
+        Some(Feature::StrictRights)
+    } else {
+        Some(Feature::Access)
     }
 }
 

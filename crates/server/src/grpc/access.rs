@@ -100,6 +100,7 @@ fn access_to_wire(access: &Access) -> v1::ShowAccessResponse {
     });
     v1::ShowAccessResponse {
         enabled: access.enabled,
+        strict_rights: access.strict,
         users: users.collect(),
         roles: built_in.into_iter().chain(own).collect(),
         host_rules: access.effective_host_rules().iter().map(ToString::to_string).collect(),
@@ -149,6 +150,10 @@ impl v1::access_server::Access for AccessService {
 
     async fn enable_access(&self, request: Request<v1::EnableAccessRequest>) -> Changed {
         self.change(request, |request| Ok(Change::Enable(request.enabled))).await
+    }
+
+    async fn set_strict_rights(&self, request: Request<v1::SetStrictRightsRequest>) -> Changed {
+        self.change(request, |request| Ok(Change::Strict(request.strict))).await
     }
 
     async fn add_user(&self, request: Request<v1::AddUserRequest>) -> Changed {

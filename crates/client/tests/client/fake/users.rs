@@ -105,5 +105,6 @@ access! {
     add_role(AddRoleRequest) -> AccessChanged;
     remove_role(RemoveRoleRequest) -> AccessChanged;
     change_role(ChangeRoleRequest) -> AccessChanged;
+    set_strict_rights(SetStrictRightsRequest) -> AccessChanged;
     set_host_rules(SetHostRulesRequest) -> AccessChanged;
 }
