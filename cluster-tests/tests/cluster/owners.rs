@@ -52,6 +52,7 @@ async fn users_reach_neither_what_others_own_nor_what_they_may_not_read() -> Res
     check_leases(&mut owner, &mut other, &mut admin).await?;
     check_prepared(&mut owner, &mut other, &mut admin, &mut user("monitor")?).await?;
     check_blind_writes(&mut user("blind")?).await?;
+    check_namesake(&client, &mut owner, &mut admin).await?;
     cluster.finish().await
 }
 
@@ -102,6 +103,27 @@ async fn check_prepared(owner: &mut User, other: &mut User, admin: &mut User, mo
     owner.two_phase.commit_prepared(finish("one")).await?;
     admin.two_phase.rollback_prepared(finish("two")).await?;
     ensure!(monitor.prepared_owners().await?.is_empty());
+    Ok(())
+}
+
+/// INV-RIGHTS
+async fn check_namesake(client: &Client, owner: &mut User, admin: &mut User) -> Result<()> {
+    let lease = owner.leases.grant(grant(TTL_MAX)).await?.into_inner().lease;
+    owner.two_phase.prepare(prepare("left", then([put("left", "prepared")]))).await?;
+
+    client.remove_user("owner").await?;
+    let roles = vec!["readwrite".to_owned()];
+    client.add_user(v1::AddUserRequest { name: "owner".to_owned(), roles, ..Default::default() }).await?;
+
+    expect_refusal("commit", owner.two_phase.commit_prepared(finish("left")).await, PermissionDenied)?;
+    expect_refusal("rollback", owner.two_phase.rollback_prepared(finish("left")).await, PermissionDenied)?;
+    expect_refusal("keep-alive", owner.leases.keep_alive(v1::KeepAliveRequest { lease }).await, PermissionDenied)?;
+    expect_refusal("revoke", owner.leases.revoke(revoke(lease)).await, PermissionDenied)?;
+    ensure!(owner.lease_owners().await?.is_empty());
+    ensure!(owner.prepared_owners().await?.is_empty());
+
+    ensure!(admin.prepared_owners().await? == ["owner"]);
+    admin.two_phase.commit_prepared(finish("left")).await?;
     Ok(())
 }
 

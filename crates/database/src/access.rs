@@ -77,8 +77,11 @@ impl Guard {
         let user = user_in(&view, caller, operation, need, node)?;
         let quota = self.quotas.of(user);
         admit(quota.as_ref(), caller, operation, 1, || bytes)?;
-        let author =
-            |(name, user): (&Name, &User)| Author { user: name.to_string(), is_admin: user.has(BuiltIn::Admin) };
+        let author = |(name, user): (&Name, &User)| Author {
+            user: name.to_string(),
+            user_id: user.id,
+            is_admin: user.has(BuiltIn::Admin),
+        };
         let is_monitor = user.is_some_and(|(_, user)| user.has(BuiltIn::Monitor));
         Ok(Admitted { author: user.map_or(Author::ANYONE, author), is_monitor, quota })
     }

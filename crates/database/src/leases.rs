@@ -107,7 +107,7 @@ impl Database {
         let (engine, at) = (point.engine, point.position.lsn);
         let found = self.store_reads.run(OPERATION, point.position, move || engine.lease(id, &start, at)).await?;
         let (lease, keys) = found.ok_or_else(|| RpcError::unknown_lease(id))?;
-        if !author.may_use(&lease.user) {
+        if !author.may_use(&lease.user, lease.user_id) {
             return Err(refusal_error(&Refusal::NotOwner { what: format!("lease {id}") }));
         }
         Ok((lease, keys))
@@ -126,7 +126,7 @@ impl Database {
         let (engine, at) = (point.engine, point.position.lsn);
         let (mut leases, next) =
             self.store_reads.run(OPERATION, point.position, move || engine.leases(start, at)).await?;
-        leases.retain(|lease| author.may_use(&lease.user));
+        leases.retain(|lease| author.may_use(&lease.user, lease.user_id));
         Ok((leases, next))
     }
 }

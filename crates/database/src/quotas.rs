@@ -20,18 +20,18 @@ const PACED_READS_PER_SECOND: u64 = 4;
 pub(crate) struct Quotas(Mutex<BTreeMap<Name, Quota>>);
 
 impl Quotas {
-    /// `None` for a caller without limits. New limits begin with full buckets.
+    /// `None` for a caller without limits. New limits and new users begin with full buckets.
     pub fn of(&self, user: Option<(&Name, &User)>) -> Option<Quota> {
         let (name, user) = user.filter(|(_, user)| user.limits != RateLimits::default())?;
         let mut quotas = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(quota) = quotas.get(name).filter(|quota| quota.limits == user.limits) {
+        if let Some(quota) = quotas.get(name).filter(|quota| quota.limits == user.limits && quota.user_id == user.id) {
             return Some(quota.clone());
         }
         // Only removed users can fill it.
         if quotas.len() >= 2 * USERS_MAX {
             quotas.clear();
         }
-        let quota = Quota { limits: user.limits, full_at: Arc::new(Mutex::new([Instant::now(); 2])) };
+        let quota = Quota { limits: user.limits, user_id: user.id, full_at: Arc::new(Mutex::new([Instant::now(); 2])) };
         quotas.insert(name.clone(), quota.clone());
         Some(quota)
     }
@@ -41,6 +41,7 @@ impl Quotas {
 #[derive(Clone)]
 pub(crate) struct Quota {
     pub limits: RateLimits,
+    user_id: u64,
     /// For requests, and for bytes.
     full_at: Arc<Mutex<[Instant; 2]>>,
 }

@@ -216,7 +216,14 @@ impl Decider {
             }
             if succeeded {
                 let user = author.user.clone();
-                let prepared = StoredPrepared { clock_ms: now_ms, time_us, user, writes: writes.ops, reads };
+                let prepared = StoredPrepared {
+                    clock_ms: now_ms,
+                    time_us,
+                    user,
+                    user_id: author.user_id,
+                    writes: writes.ops,
+                    reads,
+                };
                 two_phase::prepare(draft, &self.locks, id, prepared)?;
             }
         }

@@ -81,7 +81,11 @@ pub(crate) fn read(draft: &mut Draft<'_>, id: LeaseId) -> Result<Option<StoredLe
 
 fn owned(draft: &mut Draft<'_>, id: LeaseId, author: &Author) -> Result<StoredLease, Halt> {
     let lease = read(draft, id)?.ok_or(Refusal::UnknownLease(id))?;
-    if author.may_use(&lease.user) { Ok(lease) } else { Err(Refusal::NotOwner { what: format!("lease {id}") }.into()) }
+    if author.may_use(&lease.user, lease.user_id) {
+        Ok(lease)
+    } else {
+        Err(Refusal::NotOwner { what: format!("lease {id}") }.into())
+    }
 }
 
 /// The lease, if it has not ended and the author may use it.
@@ -119,7 +123,8 @@ pub(crate) fn grant(draft: &mut Draft<'_>, id: LeaseId, ttl_ms: u64, author: &Au
         return Err(Refusal::LeaseExists(id).into());
     }
     let deadline_ms = now_ms.saturating_add(ttl_ms);
-    store(draft, id, None, Some(&StoredLease { ttl_ms, deadline_ms, user: author.user.clone(), ending: None }));
+    let lease = StoredLease { ttl_ms, deadline_ms, user: author.user.clone(), user_id: author.user_id, ending: None };
+    store(draft, id, None, Some(&lease));
     draft.store_clock(now_ms)
 }
 

@@ -38,6 +38,7 @@ pub struct Lease {
     /// Exact on the primary, and an upper bound elsewhere.
     pub remaining: Duration,
     pub user: String,
+    pub user_id: u64,
 }
 
 /// Some of the keys that are attached to a lease.
@@ -52,6 +53,7 @@ pub struct LeaseKeys {
 pub struct PreparedTxn {
     pub id: GlobalId,
     pub user: String,
+    pub user_id: u64,
     pub position: Position,
     /// When it was prepared, in microseconds since 1970.
     pub time_us: i64,
@@ -154,7 +156,7 @@ impl Engine {
             None => leases::left_at_most_ms(draft, &stored)?,
         };
         let [ttl, remaining] = [stored.ttl_ms, remaining_ms].map(Duration::from_millis);
-        Ok(Lease { id, ttl, remaining, user: stored.user })
+        Ok(Lease { id, ttl, remaining, user: stored.user, user_id: stored.user_id })
     }
 
     /// The prepared transactions, the oldest first.
@@ -163,7 +165,15 @@ impl Engine {
         self.read(at, |draft| {
             two_phase::visit_all(draft, |id, position, stored, _| {
                 let (user, writes, reads) = (stored.user.clone(), stored.writes.len(), stored.reads.len());
-                all.push(PreparedTxn { id, user, position, time_us: stored.time_us, writes, reads });
+                all.push(PreparedTxn {
+                    id,
+                    user,
+                    user_id: stored.user_id,
+                    position,
+                    time_us: stored.time_us,
+                    writes,
+                    reads,
+                });
             })
         })?;
         all.sort_unstable_by_key(|prepared| prepared.position.lsn);

@@ -129,16 +129,18 @@ pub(crate) fn at_least_on(level: DurabilityLevel) -> DurabilityLevel {
 pub struct Author {
     /// Empty while access control is off.
     pub user: String,
+    /// Tells the user from earlier ones of its name (INV-RIGHTS). Zero if it was added before cluster version 9.
+    pub user_id: u64,
     pub is_admin: bool,
 }
 
 impl Author {
     /// The author of every request while access control is off.
-    pub const ANYONE: Self = Self { user: String::new(), is_admin: true };
+    pub const ANYONE: Self = Self { user: String::new(), user_id: 0, is_admin: true };
 
     /// What has no owner stays usable when access control is turned on.
-    pub fn may_use(&self, owner: &str) -> bool {
-        self.is_admin || owner.is_empty() || owner == self.user
+    pub fn may_use(&self, owner: &str, owner_id: u64) -> bool {
+        self.is_admin || owner.is_empty() || (owner == self.user && owner_id == self.user_id)
     }
 }
 

@@ -236,12 +236,29 @@ pub(crate) fn take_key_set(stored: Bytes) -> Option<KeySet> {
     Some(KeySet::new(&take_ranges(stored)?))
 }
 
+/// A user is the text `NAME`, or `NAME#ID` if it has an id. No name contains `#`.
+fn put_user(out: &mut Vec<u8>, name: &str, id: u64) {
+    match id {
+        0 => put_text(out, name.as_bytes()),
+        _ => put_text(out, format!("{name}#{id}").as_bytes()),
+    }
+}
+
+fn take_user(stored: &mut Bytes) -> Option<(String, u64)> {
+    let text = take_string(stored)?;
+    match text.split_once('#') {
+        Some((name, id)) => Some((name.to_owned(), id.parse().ok()?)),
+        None => Some((text, 0)),
+    }
+}
+
 /// `ttl (8) | deadline (8) | user | ending, if it has ended`. A text is its length (4) and its bytes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct StoredLease {
     pub ttl_ms: u64,
     pub deadline_ms: u64,
     pub user: String,
+    pub user_id: u64,
     /// Set once the lease has ended: its keys from this one on are not deleted yet.
     pub ending: Option<Bytes>,
 }
@@ -251,7 +268,7 @@ impl StoredLease {
         let mut out = Vec::new();
         out.put_u64_le(self.ttl_ms);
         out.put_u64_le(self.deadline_ms);
-        put_text(&mut out, self.user.as_bytes());
+        put_user(&mut out, &self.user, self.user_id);
         if let Some(ending) = &self.ending {
             put_text(&mut out, ending);
         }
@@ -260,9 +277,9 @@ impl StoredLease {
 
     pub(crate) fn decode(mut stored: Bytes) -> Option<Self> {
         let (ttl_ms, deadline_ms) = (stored.try_get_u64_le().ok()?, stored.try_get_u64_le().ok()?);
-        let user = take_string(&mut stored)?;
+        let (user, user_id) = take_user(&mut stored)?;
         let ending = if stored.is_empty() { None } else { Some(take_text(&mut stored)?) };
-        Some(Self { ttl_ms, deadline_ms, user, ending })
+        Some(Self { ttl_ms, deadline_ms, user, user_id, ending })
     }
 }
 
@@ -273,6 +290,7 @@ pub(crate) struct StoredPrepared {
     /// Unix time in microseconds.
     pub time_us: i64,
     pub user: String,
+    pub user_id: u64,
     pub writes: Vec<Op>,
     pub reads: Vec<KeyRange>,
 }
@@ -282,7 +300,7 @@ impl StoredPrepared {
         let mut out = Vec::new();
         out.put_u64_le(self.clock_ms);
         out.put_i64_le(self.time_us);
-        put_text(&mut out, self.user.as_bytes());
+        put_user(&mut out, &self.user, self.user_id);
         out.put_u32_le(u32::try_from(self.writes.len()).expect("the writes of one commit"));
         self.writes.iter().for_each(|op| op.encode(&mut out));
         put_ranges(&mut out, self.reads.iter());
@@ -291,10 +309,10 @@ impl StoredPrepared {
 
     pub(crate) fn decode(mut stored: Bytes) -> Option<Self> {
         let (clock_ms, time_us) = (stored.try_get_u64_le().ok()?, stored.try_get_i64_le().ok()?);
-        let user = take_string(&mut stored)?;
+        let (user, user_id) = take_user(&mut stored)?;
         let count = stored.try_get_u32_le().ok()?;
         let writes = (0..count).map(|_| Op::decode(&mut stored).ok()).collect::<Option<_>>()?;
-        Some(Self { clock_ms, time_us, user, writes, reads: take_ranges(stored)? })
+        Some(Self { clock_ms, time_us, user, user_id, writes, reads: take_ranges(stored)? })
     }
 }
 
@@ -309,13 +327,19 @@ mod tests {
         assert_eq!(index_key(b"k", Expiry::Lease(lease)).unwrap(), &b"\x03\0\0\0\0\0\0\x0A\x0Bk"[..]);
         assert_eq!(lease_deadline_key(lease, 1), &b"\x04\0\0\0\0\0\0\0\x01\x01\0\0\0\0\0\0\x0A\x0B"[..]);
 
-        let stored = StoredLease { ttl_ms: 1, deadline_ms: 2, user: "u".into(), ending: Some(Bytes::new()) };
+        let stored =
+            StoredLease { ttl_ms: 1, deadline_ms: 2, user: "u".into(), user_id: 0, ending: Some(Bytes::new()) };
         assert_eq!(stored.encode(), &b"\x01\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\x01\0\0\0u\0\0\0\0"[..]);
         assert_eq!(StoredLease::decode(stored.encode()), Some(stored));
 
+        let mut user = Vec::new();
+        put_user(&mut user, "u", 12);
+        assert_eq!(user, b"\x04\0\0\0u#12");
+        assert_eq!(take_user(&mut Bytes::from(user)), Some(("u".to_owned(), 12)));
+
         let reads = vec![KeyRange::single("a".into()), KeyRange::default(), KeyRange::prefix("b".into())];
         let writes = vec![Op::Delete { key: "d".into() }];
-        let stored = StoredPrepared { clock_ms: 1, time_us: 2, user: String::new(), writes, reads };
+        let stored = StoredPrepared { clock_ms: 1, time_us: 2, user: String::new(), user_id: 0, writes, reads };
         let expected: [&[u8]; 3] = [
             b"\x01\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\0\0\0\0",
             b"\x01\0\0\0\x02\x01\0\0\0d",

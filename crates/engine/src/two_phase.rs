@@ -53,7 +53,7 @@ pub(crate) fn finish(
     let key = tables::prepared_key(id);
     let stored = draft.get(Space::System, &key, Values::Read)?.ok_or_else(|| Refusal::UnknownGlobalId(id.clone()))?;
     let prepared = decode(stored.value)?;
-    if !author.may_use(&prepared.user) {
+    if !author.may_use(&prepared.user, prepared.user_id) {
         return Err(Refusal::NotOwner { what: format!("the prepared transaction \"{id}\"") }.into());
     }
     draft.set_system(key, None);

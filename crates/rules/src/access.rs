@@ -52,6 +52,9 @@ pub struct Access {
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct User {
+    /// The revision that added the user, which tells it from earlier users of its name. Zero before cluster version 9.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub id: u64,
     pub password: Option<Password>,
     pub roles: BTreeSet<Name>,
     pub limits: RateLimits,

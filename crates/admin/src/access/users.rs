@@ -189,7 +189,7 @@ impl Users {
                 }
             }
             permit.check(&applied.state)?;
-            let next = present.changed(change).map_err(change_error)?;
+            let next = present.changed_in(applied.state.version, change).map_err(change_error)?;
             present.check_author_remains(&next, author.returning).map_err(change_error)?;
             if next.enabled && !present.enabled && unsure.is_none() {
                 check_members_are_ready(&self.node.view.get())?;

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
-use understudy_types::DurabilityLevel;
 use understudy_types::limits::{ACCESS_BYTES_MAX, ROLES_MAX, USERS_MAX};
+use understudy_types::{ClusterVersion, DurabilityLevel, Feature};
 
 use super::{
     Access, BuiltIn, Caller, HostRule, Name, Need, Password, Range, Ranges, RateLimits, Role, Secret, User, check,
@@ -117,6 +117,17 @@ impl Access {
         Ok(next)
     }
 
+    /// Like [`Self::changed`], and a new user gets an id if all members of a cluster of this version store it (INV-RIGHTS).
+    pub fn changed_in(&self, version: ClusterVersion, change: &Change) -> Result<Self, ChangeError> {
+        let mut next = self.changed(change)?;
+        if version.check(Feature::StrictRights).is_ok() {
+            for (_, user) in next.users.iter_mut().filter(|(name, _)| !self.users.contains_key(*name)) {
+                user.id = next.revision;
+            }
+        }
+        Ok(next)
+    }
+
     /// Refuses a change from `self` to `next` after which its author could not come back in the same way. Only an admin changes
     /// others, so an admin always remains.
     pub fn check_author_remains(&self, next: &Self, author: &Caller) -> Result<(), ChangeError> {
@@ -154,7 +165,7 @@ impl Access {
             Change::AddUser { name, password, roles, limits } => {
                 self.check_roles(roles)?;
                 let password = password.as_ref().map(password_of);
-                let user = User { password, roles: roles.clone(), limits: *limits, default_durability: None };
+                let user = User { password, roles: roles.clone(), limits: *limits, ..User::default() };
                 self.users.insert(name.clone(), user);
             }
             Change::RemoveUser { name } => {

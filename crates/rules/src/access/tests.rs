@@ -324,3 +324,17 @@ fn only_a_cluster_that_is_created_with_version_9_begins_with_strict_rights() {
         assert_eq!(command.check_version(version).is_ok(), is_strict);
     }
 }
+
+#[test]
+fn a_user_who_is_added_again_gets_another_id_once_all_members_know_ids() {
+    let without = after(cluster(), [Change::RemoveUser { name: name("app") }]);
+    let again = |version| without.changed_in(ClusterVersion::new(version), &add_user("app", &[])).unwrap();
+    assert!(!serde_json::to_string(&again(8)).unwrap().contains("\"id\""));
+
+    let access = again(9);
+    assert_eq!(access.users["app"].id, access.revision);
+    assert_eq!(access.users["admin"].id, 0);
+
+    let change = Change::SetPassword { name: name("app"), password: None };
+    assert_eq!(access.changed_in(ClusterVersion::NEWEST, &change).unwrap().users["app"].id, access.revision);
+}

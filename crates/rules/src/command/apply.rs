@@ -151,7 +151,7 @@ fn next_state(state: &ClusterState, command: &Command) -> Result<ClusterState, R
             if *revision != state.access.revision {
                 return Err(Rejection::Access(ChangeError::Stale));
             }
-            let mut access = state.access.changed(change).map_err(Rejection::Access)?;
+            let mut access = state.access.changed_in(state.version, change).map_err(Rejection::Access)?;
             access.token_key.get_or_insert_with(|| token_key.clone());
             Ok(ClusterState { access: Arc::new(access), ..state.clone() })
         }

@@ -80,7 +80,7 @@ impl Command {
 fn feature_of_access(access: &Access) -> Option<Feature> {
     if access.is_unused() {
         None
-    } else if access.strict {
+    } else if access.strict || access.users.values().any(|user| user.id != 0) {
         Some(Feature::StrictRights)
     } else {
         Some(Feature::Access)

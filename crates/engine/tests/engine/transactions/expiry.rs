@@ -128,7 +128,7 @@ async fn a_large_lease_is_revoked_in_several_commits_even_if_its_client_goes_awa
 async fn only_its_user_and_admins_use_a_lease() {
     let rig = Rig::new();
     let by = |user: &str, action| {
-        let author = Author { user: user.to_owned(), is_admin: user == "root" };
+        let author = Author { user: user.to_owned(), is_admin: user == "root", ..Author::ANYONE };
         rig.engine.execute(Request { author, ..asked(None, action) }, deadline())
     };
     by("app", Action::Grant { lease: LEASE, ttl: Duration::from_secs(9) }).await.unwrap();
