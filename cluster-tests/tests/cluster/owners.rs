@@ -53,6 +53,7 @@ async fn users_reach_neither_what_others_own_nor_what_they_may_not_read() -> Res
     check_prepared(&mut owner, &mut other, &mut admin, &mut user("monitor")?).await?;
     check_blind_writes(&mut user("blind")?).await?;
     check_namesake(&client, &mut owner, &mut admin).await?;
+    check_lost_grant(&client, &mut user("tenant")?).await?;
     cluster.finish().await
 }
 
@@ -124,6 +125,34 @@ async fn check_namesake(client: &Client, owner: &mut User, admin: &mut User) -> 
 
     ensure!(admin.prepared_owners().await? == ["owner"]);
     admin.two_phase.commit_prepared(finish("left")).await?;
+    Ok(())
+}
+
+/// INV-RIGHTS
+async fn check_lost_grant(client: &Client, tenant: &mut User) -> Result<()> {
+    let name = || "tenant".to_owned();
+    let from =
+        |start: &'static str| vec![v1::Grant { start: start.into(), read: true, write: true, ..Default::default() }];
+    client.add_role(v1::AddRoleRequest { name: name(), grants: from("x") }).await?;
+    client.add_user(v1::AddUserRequest { name: name(), roles: vec![name()], ..Default::default() }).await?;
+    let lease = tenant.leases.grant(grant(TTL_MAX)).await?.into_inner().lease;
+    tenant.kv.txn(request(then([put_with_lease("x", lease), put_with_lease("y", lease)]))).await?;
+    for id in ["x1", "y1", "y2"] {
+        tenant.two_phase.prepare(prepare(id, then([put(id, "prepared")]))).await?;
+    }
+
+    client.change_role(v1::ChangeRoleRequest { name: name(), grant: Vec::new(), revoke: from("y") }).await?;
+    expect_refusal("revoke", tenant.leases.revoke(revoke(lease)).await, PermissionDenied)?;
+    expect_refusal("commit", tenant.two_phase.commit_prepared(finish("y1")).await, PermissionDenied)?;
+    ensure!(tenant.leases.show(show(lease)).await?.into_inner().keys == ["x"]);
+    tenant.leases.keep_alive(v1::KeepAliveRequest { lease }).await?;
+    tenant.two_phase.commit_prepared(finish("x1")).await?;
+    tenant.two_phase.rollback_prepared(finish("y2")).await?;
+
+    client.set_strict_rights(false).await?;
+    ensure!(tenant.leases.show(show(lease)).await?.into_inner().keys == ["x", "y"]);
+    tenant.leases.revoke(revoke(lease)).await?;
+    tenant.two_phase.commit_prepared(finish("y1")).await?;
     Ok(())
 }
 

@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use tokio::sync::watch;
 use understudy_api::error::{Reason, RpcError};
-use understudy_engine::{Author, Commit, Condition, Step, Txn};
+use understudy_engine::{Action, Author, Commit, Condition, Step, Txn};
 use understudy_member::audit;
 use understudy_member::view::{NodeView, until_denied};
-use understudy_rules::access::{BuiltIn, Caller, KeyUse, Name, Need, User, check};
-use understudy_store::KeyRange;
+use understudy_rules::access::{BuiltIn, Caller, KeyUse, Name, Need, Range, User, check};
+use understudy_store::{KeyRange, KeySet};
 use understudy_types::WatchExt;
 use understudy_wal::Op;
 
@@ -77,13 +78,32 @@ impl Guard {
         let user = user_in(&view, caller, operation, need, node)?;
         let quota = self.quotas.of(user);
         admit(quota.as_ref(), caller, operation, 1, || bytes)?;
-        let author = |(name, user): (&Name, &User)| Author {
-            user: name.to_string(),
-            user_id: user.id,
-            is_admin: user.has(BuiltIn::Admin),
-        };
         let is_monitor = user.is_some_and(|(_, user)| user.has(BuiltIn::Monitor));
-        Ok(Admitted { author: user.map_or(Author::ANYONE, author), is_monitor, quota })
+        Ok(Admitted { author: author_of(user), is_monitor, quota })
+    }
+
+    /// The author of a request that writes keys without naming them. Takes nothing from the caller's limits.
+    pub fn indirect_writer(&self, caller: &Caller, operation: &str) -> Result<Author, RpcError> {
+        let view = self.view.get();
+        let user = user_in(&view, caller, operation, Need::Writer, For::Primary)?;
+        let unwritable = user.map_or(KeySet::EMPTY, |(_, user)| key_set(view.cluster.access.unwritable(user)));
+        Ok(Author { unwritable, ..author_of(user) })
+    }
+
+    /// The keys that the description of a lease must not show to the caller.
+    pub fn unreadable(&self, caller: &Caller, operation: &str) -> Result<KeySet, RpcError> {
+        let view = self.view.get();
+        let user = user_in(&view, caller, operation, Need::User, For::Primary)?;
+        Ok(user.map_or(KeySet::EMPTY, |(_, user)| key_set(view.cluster.access.unreadable(user))))
+    }
+
+    /// The author of a transaction that was admitted earlier, if it is still allowed.
+    pub fn txn_writer(&self, caller: &Caller, operation: &str, action: &Action) -> Result<Author, RpcError> {
+        if let Action::Prepare { txn, .. } = action {
+            self.authorize_locks(caller, operation, txn)?;
+        }
+        let keys = action.txn().map(|txn| keys_of_txn(txn)).unwrap_or_default();
+        user_in(&self.view.get(), caller, operation, Need::Keys(&keys), For::Primary).map(author_of)
     }
 
     /// For the calls that the consumer of a slot repeats all the time, which must not flood the audit log.
@@ -156,7 +176,12 @@ impl Guard {
         Ok(refusals)
     }
 
-    fn authorize_commit(&self, view: &NodeView, caller: &Caller, commit: &Commit) -> Result<Option<Quota>, RpcError> {
+    pub fn authorize_commit(
+        &self,
+        view: &NodeView,
+        caller: &Caller,
+        commit: &Commit,
+    ) -> Result<Option<Quota>, RpcError> {
         let keys = keys_of_commits(view, std::slice::from_ref(commit));
         self.authorize_in(view, caller, COMMIT, Need::Keys(&keys), For::Primary)
     }
@@ -166,6 +191,16 @@ pub(crate) struct Admitted {
     pub author: Author,
     pub is_monitor: bool,
     pub quota: Option<Quota>,
+}
+
+fn author_of(user: Option<(&Name, &User)>) -> Author {
+    let Some((name, user)) = user else { return Author::ANYONE };
+    Author { user: name.to_string(), user_id: user.id, is_admin: user.has(BuiltIn::Admin), unwritable: KeySet::EMPTY }
+}
+
+fn key_set(ranges: Vec<Range>) -> KeySet {
+    let convert = |range: Range| KeyRange { start: range.start.into(), end: range.end.map(Bytes::from) };
+    KeySet::new(&ranges.into_iter().map(convert).collect::<Vec<_>>())
 }
 
 fn user_in<'v>(

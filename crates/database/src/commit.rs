@@ -24,25 +24,38 @@ const LOCK_MARGIN: Duration = Duration::from_millis(250);
 impl Database {
     pub async fn commit(&self, caller: &Caller, commit: Commit, deadline: Instant) -> Result<Committed, RpcError> {
         self.guard.admit_commit(caller, &commit)?;
-        self.write_commit(&commit, deadline).await
+        self.write_commit(caller, &commit, deadline).await
     }
 
-    pub(crate) async fn write_commit(&self, commit: &Commit, deadline: Instant) -> Result<Committed, RpcError> {
-        self.write("a commit", deadline, |engine| async move { engine.commit(commit.clone(), deadline).await }).await
+    pub(crate) async fn write_commit(
+        &self,
+        caller: &Caller,
+        commit: &Commit,
+        deadline: Instant,
+    ) -> Result<Committed, RpcError> {
+        let attempt = |engine: Engine, has_waited| {
+            if has_waited {
+                self.guard.authorize_commit(&self.guard.view(), caller, commit)?;
+            }
+            Ok(async move { engine.commit(commit.clone(), deadline).await })
+        };
+        self.write("a commit", deadline, attempt).await
     }
 
-    /// Makes one write on the primary, and repeats it while a prepared transaction locks its keys.
+    /// Makes one write on the primary, and repeats it while a prepared transaction locks its keys. `attempt` is told whether the write has
+    /// waited, and then checks the rights again (INV-RIGHTS).
     pub(crate) async fn write<T, F: Future<Output = Result<T, CommitError>>>(
         &self,
         operation: &str,
         deadline: Instant,
-        attempt: impl Fn(Engine) -> F,
+        attempt: impl Fn(Engine, bool) -> Result<F, RpcError>,
     ) -> Result<T, RpcError> {
         let mut pause = LOCK_PAUSES.0;
+        let mut has_waited = false;
         loop {
             let (engine, timeline) = self.reads.primary(operation)?;
             let mut released = engine.locks_released();
-            let error = match attempt(engine).await {
+            let error = match attempt(engine, has_waited)?.await {
                 Ok(done) => return Ok(done),
                 Err(error) => error,
             };
@@ -51,6 +64,7 @@ impl Database {
             let may_be_free = async { tokio::join!(tokio::time::sleep(pause), released.changed()) };
             if is_locked && !left.is_zero() && tokio::time::timeout(left, may_be_free).await.is_ok() {
                 pause = LOCK_PAUSES.1.min(2 * pause);
+                has_waited = true;
                 continue;
             }
             return Err(self.write_error(operation, timeline, error, deadline).await);
@@ -160,6 +174,9 @@ pub(crate) fn refusal_error(refusal: &Refusal) -> RpcError {
         Refusal::LeaseExists(lease) => RpcError::lease_exists(*lease),
         Refusal::NotOwner { .. } => {
             RpcError::new(Reason::PermissionDenied, format!("{refusal}; only that user or an admin can use it"))
+        }
+        Refusal::NotGranted { .. } => {
+            RpcError::new(Reason::PermissionDenied, format!("{refusal}; an admin can do this, or grant the key"))
         }
         Refusal::Locked { key, holder } => RpcError::key_locked(key, holder),
         Refusal::GlobalIdInUse(id) => RpcError::global_id_in_use(id),

@@ -1,6 +1,7 @@
 //! Independent requests of one caller that arrive together. They share work, but each has the checks and the result of a
 //! single request. None waits for a slower one, except for a few reads of the disk that share a thread.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -32,6 +33,7 @@ struct Begun {
     queued: QueuedCommit,
     /// For further attempts, if a key is locked.
     commit: Commit,
+    caller: Arc<Caller>,
     timeline: TimelineId,
 }
 
@@ -54,16 +56,25 @@ impl Database {
         };
         let admitted: Vec<_> = admitted.collect();
         let mut queued = engine.queue_commits(admitted.iter().flatten().cloned().collect()).into_iter();
-        let mut begin = |commit| Begun { queued: queued.next().expect("one for each commit"), commit, timeline };
+        let caller = Arc::new(caller.clone());
+        let mut begin = |commit| Begun {
+            queued: queued.next().expect("one for each commit"),
+            commit,
+            caller: Arc::clone(&caller),
+            timeline,
+        };
         admitted.into_iter().map(|commit| BegunCommit(commit.map(&mut begin))).collect()
     }
 
     pub async fn finish_commit(&self, begun: BegunCommit, deadline: Instant) -> Result<Committed, RpcError> {
-        let Begun { queued, commit, timeline } = begun.0?;
+        let Begun { queued, commit, caller, timeline } = begun.0?;
         // The rare cases are boxed, so that the future stays small.
         match queued.outcome(deadline).await {
             Ok(committed) => Ok(committed),
-            Err(CommitError::Refused(Refusal::Locked { .. })) => Box::pin(self.write_commit(&commit, deadline)).await,
+            Err(CommitError::Refused(Refusal::Locked { .. })) => {
+                self.guard.authorize_commit(&self.guard.view(), &caller, &commit)?;
+                Box::pin(self.write_commit(&caller, &commit, deadline)).await
+            }
             Err(error) => Err(Box::pin(self.write_error(COMMIT, timeline, error, deadline)).await),
         }
     }

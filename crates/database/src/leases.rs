@@ -70,14 +70,15 @@ impl Database {
         deadline: Instant,
     ) -> Result<Position, RpcError> {
         const OPERATION: &str = "the revocation of a lease";
-        let author = self.guard.admit(caller, OPERATION, Need::Writer, For::Primary, 0)?.author;
+        self.guard.admit(caller, OPERATION, Need::Writer, For::Primary, 0)?;
+        let author = |_| self.guard.indirect_writer(caller, OPERATION);
         let action = Action::Revoke(lease);
-        let mut executed = self.execute(OPERATION, &author, &action, with_id(request_id), deadline).await?;
+        let mut executed = self.execute_as(OPERATION, author, &action, with_id(request_id), deadline).await?;
         let ended = executed.committed.position;
         // The lease has ended now, so no further error may say that nothing was written.
         let unfinished = |why| RpcError::commit_outcome_unknown(Some(ended), why);
         while !executed.succeeded {
-            executed = match self.execute(OPERATION, &author, &action, with_id(None), deadline).await {
+            executed = match self.execute_as(OPERATION, author, &action, with_id(None), deadline).await {
                 Ok(executed) => executed,
                 // Expiry has deleted the rest.
                 Err(error) if error.reason == Reason::UnknownLease => {
@@ -91,7 +92,7 @@ impl Database {
         Ok(executed.committed.position)
     }
 
-    /// A lease, and its keys from `start` on.
+    /// A lease, and its keys from `start` on that the caller may read.
     pub async fn lease(
         &self,
         caller: &Caller,
@@ -105,11 +106,19 @@ impl Database {
         self.reads.primary(OPERATION)?;
         let point = self.reads.point(OPERATION, &LATEST, deadline).await?;
         let (engine, at) = (point.engine, point.position.lsn);
+        let hidden = self.guard.unreadable(caller, OPERATION)?;
         let found = self.store_reads.run(OPERATION, point.position, move || engine.lease(id, &start, at)).await?;
-        let (lease, keys) = found.ok_or_else(|| RpcError::unknown_lease(id))?;
+        let (lease, mut keys) = found.ok_or_else(|| RpcError::unknown_lease(id))?;
         if !author.may_use(&lease.user, lease.user_id) {
             return Err(refusal_error(&Refusal::NotOwner { what: format!("lease {id}") }));
         }
+
+        keys.keys.retain(|key| !hidden.contains(key));
+        // The start of the next page is a key, too.
+        keys.next = keys.next.and_then(|next| match hidden.first_from(&next) {
+            Some(range) if range.contains(&next) => range.end.clone(),
+            Some(_) | None => Some(next),
+        });
         Ok((lease, keys))
     }
 

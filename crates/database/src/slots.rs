@@ -323,4 +323,4 @@ fn bytes_of(changes: &[KeyChange]) -> usize {
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

@@ -36,7 +36,8 @@ impl Database {
                 "a prepared transaction cannot attach a key to a lease, which may end before the commit; use a ttl";
             return Err(RpcError::invalid_argument(why));
         }
-        self.execute_txn(OPERATION, admitted, Action::Prepare { id, txn: Arc::new(txn) }, options, deadline).await
+        self.execute_txn(caller, OPERATION, admitted, Action::Prepare { id, txn: Arc::new(txn) }, options, deadline)
+            .await
     }
 
     /// Commits a prepared transaction, or rolls it back.
@@ -49,8 +50,9 @@ impl Database {
         deadline: Instant,
     ) -> Result<Committed, RpcError> {
         const OPERATION: &str = "finishing a prepared transaction";
-        let author = self.guard.admit(caller, OPERATION, Need::Writer, For::Primary, 0)?.author;
-        Ok(self.execute(OPERATION, &author, &Action::Finish { id, commit }, options, deadline).await?.committed)
+        self.guard.admit(caller, OPERATION, Need::Writer, For::Primary, 0)?;
+        let author = |_| self.guard.indirect_writer(caller, OPERATION);
+        Ok(self.execute_as(OPERATION, author, &Action::Finish { id, commit }, options, deadline).await?.committed)
     }
 
     /// The prepared transactions that the caller may see, the oldest first.

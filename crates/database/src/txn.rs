@@ -44,7 +44,7 @@ impl Database {
         deadline: Instant,
     ) -> Result<TxnAnswer, RpcError> {
         let admitted = self.guard.admit_txn(caller, OPERATION, &txn, For::Primary)?;
-        self.execute_txn(OPERATION, admitted, Action::Txn(Arc::new(txn)), options, deadline).await
+        self.execute_txn(caller, OPERATION, admitted, Action::Txn(Arc::new(txn)), options, deadline).await
     }
 
     /// Runs a transaction that cannot write.
@@ -69,18 +69,34 @@ impl Database {
         operation: &str,
         author: &Author,
         action: &Action,
+        options: WriteOptions,
+        deadline: Instant,
+    ) -> Result<Executed, RpcError> {
+        self.execute_as(operation, |_| Ok(author.clone()), action, options, deadline).await
+    }
+
+    /// Asks `author` before each attempt, and tells it whether the action has waited for a lock.
+    pub(crate) async fn execute_as(
+        &self,
+        operation: &str,
+        author: impl Fn(bool) -> Result<Author, RpcError>,
+        action: &Action,
         WriteOptions { request_id, level, trace }: WriteOptions,
         deadline: Instant,
     ) -> Result<Executed, RpcError> {
         self.reads.primary(operation)?;
         self.check_version(operation, Feature::Transactions)?;
-        let request = || Request { request_id, action: action.clone(), author: author.clone(), level, trace };
-        self.write(operation, deadline, |engine| async move { engine.execute(request(), deadline).await }).await
+        let attempt = |engine: Engine, has_waited| {
+            let request = Request { request_id, action: action.clone(), author: author(has_waited)?, level, trace };
+            Ok(async move { engine.execute(request, deadline).await })
+        };
+        self.write(operation, deadline, attempt).await
     }
 
     /// Executes an action that has a transaction, and gets its results.
     pub(crate) async fn execute_txn(
         &self,
+        caller: &Caller,
         operation: &str,
         admitted: Admitted,
         action: Action,
@@ -92,8 +108,12 @@ impl Database {
             true => self.reads.primary(operation).map(|(engine, _)| engine.hold_history(engine.visible().get().lsn))?,
             false => None,
         };
+        let author = |has_waited| match has_waited {
+            true => self.guard.txn_writer(caller, operation, &action),
+            false => Ok(admitted.author.clone()),
+        };
         let Executed { committed, succeeded, output } =
-            self.execute(operation, &admitted.author, &action, options, deadline).await?;
+            self.execute_as(operation, author, &action, options, deadline).await?;
         let results = match (output, action.txn()) {
             (Output::Results(result), _) => Some(result.results),
             (Output::None, Some(txn)) => self.replay(txn, committed.position).await?.map(|result| result.results),

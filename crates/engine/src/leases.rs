@@ -12,6 +12,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use understudy_store::{Space, Values};
+use understudy_types::limits::TXN_PAGES_MAX;
 use understudy_types::{GlobalId, LeaseId};
 
 use crate::draft::{Draft, Halt, Visit};
@@ -158,11 +159,32 @@ pub(crate) fn revoke(
     now_ms: u64,
 ) -> Result<bool, Halt> {
     let lease = owned(draft, id, author)?;
+    // Expiry deletes the rest of a lease that has ended anyway.
+    if lease.ending.is_none() {
+        check_writable(draft, id, author)?;
+    }
     match end(draft, locks, id, &lease, now_ms)? {
         Ended::Gone => Ok(true),
         Ended::Partly => Ok(false),
         Ended::Locked(key, holder) => Err(Refusal::Locked { key, holder }.into()),
     }
+}
+
+/// Looks only where the author may not write, so the work does not grow with the lease. Refuses if it cannot look everywhere.
+fn check_writable(draft: &mut Draft<'_>, id: LeaseId, author: &Author) -> Result<(), Halt> {
+    draft.pages_left = TXN_PAGES_MAX + author.unwritable.iter().len();
+    for keys in author.unwritable.iter() {
+        let range = tables::attached_in(id, keys);
+        let mut has_key = false;
+        let unread = draft.visit(&Visit { expected: 1, ..Visit::system(&range, Values::Omit) }, |_| {
+            has_key = true;
+            ControlFlow::Break(())
+        })?;
+        if has_key || unread.is_some() {
+            return Err(Refusal::NotGranted { what: format!("lease {id}") }.into());
+        }
+    }
+    Ok(())
 }
 
 pub(crate) enum Ended {

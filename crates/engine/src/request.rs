@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use understudy_store::KeySet;
 use understudy_types::limits::{LimitError, SUBSCRIPTIONS_MAX};
 use understudy_types::{DurabilityLevel, GlobalId, LeaseId, Lsn, ReplicationName, RequestId};
 
@@ -132,11 +133,14 @@ pub struct Author {
     /// Tells the user from earlier ones of its name (INV-RIGHTS). Zero if it was added before cluster version 9.
     pub user_id: u64,
     pub is_admin: bool,
+    /// What the author may not write by revoking a lease or finishing a prepared transaction. Only the sequencer knows the keys
+    /// of these requests (INV-RIGHTS). Those of all others are checked before.
+    pub unwritable: KeySet,
 }
 
 impl Author {
     /// The author of every request while access control is off.
-    pub const ANYONE: Self = Self { user: String::new(), user_id: 0, is_admin: true };
+    pub const ANYONE: Self = Self { user: String::new(), user_id: 0, is_admin: true, unwritable: KeySet::EMPTY };
 
     /// What has no owner stays usable when access control is turned on.
     pub fn may_use(&self, owner: &str, owner_id: u64) -> bool {
@@ -183,6 +187,8 @@ pub enum Refusal {
     /// `what` is for example `lease 00000000000000a1`.
     #[error("{what} belongs to another user")]
     NotOwner { what: String },
+    #[error("{what} has a key that the user may not write")]
+    NotGranted { what: String },
     #[error("the prepared transaction \"{holder}\" locks a key")]
     Locked { key: Bytes, holder: GlobalId },
     #[error("a transaction \"{0}\" is prepared already")]

@@ -85,6 +85,12 @@ pub(crate) fn attached_from(lease: LeaseId, start: &[u8]) -> KeyRange {
     KeyRange { start: key_of(LEASE_KEYS, lease.get(), &[start]), ..all }
 }
 
+/// The index entries of those keys of a lease that lie in `keys`.
+pub(crate) fn attached_in(lease: LeaseId, keys: &KeyRange) -> KeyRange {
+    let KeyRange { start, end } = attached_from(lease, &keys.start);
+    KeyRange { start, end: keys.end.as_deref().map(|end| key_of(LEASE_KEYS, lease.get(), &[end])).or(end) }
+}
+
 pub(crate) fn attached_key(entry: &Bytes) -> Option<Bytes> {
     split(LEASE_KEYS, entry).map(|(_, key)| key)
 }

@@ -56,6 +56,12 @@ pub(crate) fn finish(
     if !author.may_use(&prepared.user, prepared.user_id) {
         return Err(Refusal::NotOwner { what: format!("the prepared transaction \"{id}\"") }.into());
     }
+    // Its own user may always give a transaction up, which releases the locks.
+    let needs_grants = commit || prepared.user.is_empty();
+    if needs_grants && prepared.writes.iter().any(|op| author.unwritable.contains(op.key())) {
+        return Err(Refusal::NotGranted { what: format!("the prepared transaction \"{id}\"") }.into());
+    }
+
     draft.set_system(key, None);
     for op in prepared.writes.into_iter().filter(|_| commit) {
         // The key was locked, so the prepared metadata still follows from this.

@@ -141,6 +141,23 @@ impl Access {
         self.users.get(credentials.name()?)?.default_durability
     }
 
+    /// The keys that `user` may not read through a lease, in ascending order. There are none without strict rights.
+    pub fn unreadable(&self, user: &User) -> Vec<Range> {
+        self.withheld(user, BuiltIn::reads_all_keys, |role| &role.read)
+    }
+
+    /// Like [`Self::unreadable`], for writing through a lease or a prepared transaction.
+    pub fn unwritable(&self, user: &User) -> Vec<Range> {
+        self.withheld(user, BuiltIn::writes_all_keys, |role| &role.write)
+    }
+
+    fn withheld(&self, user: &User, grants_all: fn(BuiltIn) -> bool, granted: fn(&Role) -> &Ranges) -> Vec<Range> {
+        if !self.strict || BuiltIn::ALL.into_iter().any(|role| grants_all(role) && user.has(role)) {
+            return Vec::new();
+        }
+        ranges::gaps(user.roles.iter().filter_map(|role| self.roles.get(role)).map(granted))
+    }
+
     /// Whether nothing was ever changed.
     pub fn is_unused(&self) -> bool {
         self.revision == 0

@@ -9,6 +9,8 @@ use crate::api::KeyRange;
 pub struct KeySet(Vec<KeyRange>);
 
 impl KeySet {
+    pub const EMPTY: Self = Self(Vec::new());
+
     /// Copies the keys, so that the set does not keep the buffer of a request.
     pub fn new<'a>(given: impl IntoIterator<Item = &'a KeyRange>) -> Self {
         let mut sorted: Vec<&KeyRange> = given.into_iter().filter(|range| !range.is_empty()).collect();

@@ -2,16 +2,17 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::StreamExt;
+use futures::{FutureExt, StreamExt};
 use tokio::time::Instant;
 use understudy_engine::Precondition;
 use understudy_rules::access::{Access, Change, Credentials, Grant, Name, Range, RateLimits};
-use understudy_types::DurabilityLevel;
+use understudy_types::{ClusterVersion, DurabilityLevel};
 
 use super::*;
 use crate::Database;
 use crate::reads::Consistency;
 use crate::reads::tests::Node;
+use crate::slots::tests::follow_flushes;
 
 const EVENTUAL: Consistency = Consistency::Eventual { max_staleness_ms: None };
 
@@ -111,4 +112,32 @@ async fn a_scan_is_paced_and_counts_against_other_requests() {
     let began = Instant::now();
     assert_eq!(pages.next().await.unwrap().unwrap().entries.len(), 1);
     assert!(began.elapsed() > Duration::from_secs(900), "{:?}", began.elapsed());
+}
+
+/// INV-RIGHTS
+#[tokio::test]
+async fn a_write_that_has_waited_for_a_lock_needs_its_grant_again() {
+    let node = Node::primary();
+    node.change_cluster(|cluster| cluster.version = ClusterVersion::NEWEST);
+    let safe = follow_flushes(&node.engine);
+    let database = database(&node, RateLimits::default());
+    let txn = || Txn { then: vec![Step::put("a", "v")], ..Txn::default() };
+    let id = || "holder".parse().unwrap();
+    database.prepare(&Caller::Server, id(), txn(), Default::default(), deadline()).await.unwrap();
+
+    let app = app();
+    let begun = database.begin_commits(&app, vec![put("a")]).remove(0);
+    let mut single = Box::pin(database.commit(&app, put("a"), deadline()));
+    let mut in_txn = Box::pin(database.txn(&app, txn(), Default::default(), deadline()));
+    assert!(single.as_mut().now_or_never().is_none());
+    assert!(in_txn.as_mut().now_or_never().is_none());
+
+    node.set_access(Access { roles: Default::default(), ..Access::clone(&database.view().cluster.access) });
+    database.finish_prepared(&Caller::Server, id(), false, Default::default(), deadline()).await.unwrap();
+
+    let denied = Some(Reason::PermissionDenied);
+    assert_eq!(reason(single.await), denied);
+    assert_eq!(reason(in_txn.await), denied);
+    assert_eq!(reason(database.finish_commit(begun, deadline()).await), denied);
+    safe.abort();
 }

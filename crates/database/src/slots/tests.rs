@@ -21,7 +21,7 @@ struct Rig {
     safe: JoinHandle<()>,
 }
 
-fn follow_flushes(engine: &Engine) -> JoinHandle<()> {
+pub(crate) fn follow_flushes(engine: &Engine) -> JoinHandle<()> {
     let (engine, mut flushed) = (engine.clone(), engine.wal().flushed());
     tokio::spawn(async move {
         loop {

@@ -95,6 +95,24 @@ pub(super) fn cover<'a>(sets: impl Iterator<Item = &'a Ranges> + Clone, start: &
     true
 }
 
+/// The keys that none of the sets contains, in ascending order.
+pub(super) fn gaps<'a>(sets: impl Iterator<Item = &'a Ranges>) -> Vec<Range> {
+    let mut covered: Vec<&Range> = sets.flat_map(Ranges::as_slice).collect();
+    covered.sort_unstable_by(|one, other| one.start.cmp(&other.start));
+
+    let mut gaps = Vec::new();
+    let mut start: &[u8] = &[];
+    for range in covered {
+        if start < range.start.as_slice() {
+            gaps.push(Range { start: start.to_vec(), end: Some(range.start.clone()) });
+        }
+        let Some(end) = &range.end else { return gaps };
+        start = start.max(end.as_slice());
+    }
+    gaps.push(Range { start: start.to_vec(), end: None });
+    gaps
+}
+
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
@@ -132,6 +150,10 @@ mod tests {
                 }
                 let is_apart = |pair: &[Range]| pair[0].end.as_ref().is_some_and(|end| *end < pair[1].start);
                 prop_assert!(sets[which].0.windows(2).all(is_apart) && !sets[which].0.iter().any(Range::is_empty));
+            }
+            let missing = Ranges(gaps(sets.iter()));
+            for key in 0..12 {
+                prop_assert_eq!(missing.around(&[key]).is_none(), keys.iter().any(|keys| keys.contains(&key)));
             }
             let expected = (asked.0..asked.1).all(|key| keys.iter().any(|keys| keys.contains(&key)));
             let asked = range(asked);

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use understudy_engine::{Action, Author, CommitError, EngineConfig, Lifetime, Refusal, Request, Step};
 use understudy_rules::disk::DiskSpace;
-use understudy_store::{KeyRange, PageLimit, Scan, Space, Store};
+use understudy_store::{KeyRange, KeySet, PageLimit, Scan, Space, Store};
 use understudy_types::LeaseId;
 use understudy_wal::Record;
 
@@ -138,6 +138,24 @@ async fn only_its_user_and_admins_use_a_lease() {
     }
     by("app", Action::KeepAlive(LEASE)).await.unwrap();
     assert!(by("root", Action::Revoke(LEASE)).await.unwrap().succeeded);
+}
+
+/// INV-RIGHTS
+#[tokio::test]
+async fn a_lease_is_not_revoked_while_any_of_its_keys_is_unwritable() {
+    let rig = leased(100_000, 2_500).await;
+    let revoke = || {
+        let last = KeyRange { start: "k999".into(), end: None };
+        let unwritable = KeySet::new(&[KeyRange { start: "".into(), end: Some("k0".into()) }, last]);
+        let author = Author { unwritable, ..Author::ANYONE };
+        rig.engine.execute(Request { author, ..asked(None, Action::Revoke(LEASE)) }, deadline())
+    };
+    assert!(matches!(refusal(revoke().await), Refusal::NotGranted { .. }));
+    assert!(rig.get("k0").is_some());
+
+    rig.run(vec![Step::put("k999", "detached")]).await.unwrap();
+    revoke().await.unwrap();
+    assert!(rig.get("k0").is_none());
 }
 
 #[tokio::test]
