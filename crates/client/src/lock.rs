@@ -15,7 +15,7 @@ use futures::future::{FusedFuture, FutureExt};
 use tokio::time::sleep;
 use understudy_api::error::Reason;
 use understudy_types::limits::{self, KEY_BYTES_MAX};
-use understudy_types::{DurabilityLevel, Lsn, Position};
+use understudy_types::{DurabilityLevel, LeaseId, Lsn, Position};
 
 use crate::client::Client;
 use crate::error::ClientError;
@@ -147,11 +147,8 @@ impl Queue {
         let scan = Scan { keys_only: !has_values, ..Scan::prefix(prefix.clone()) };
         let (mut items, mut contenders) = (self.client.scan(scan).await?, Vec::new());
         while let Some(item) = items.next_item().await.transpose()? {
-            // The prefix also covers locks whose names begin with it. A key that was overwritten without its lease
-            // keeps its place, because its guard still holds.
             let rest = item.key.strip_prefix(&prefix[..]).unwrap_or_default();
-            let is_contender = rest.len() == LEASE_DIGITS && rest.iter().all(u8::is_ascii_hexdigit);
-            if let Some(info) = item.info.filter(|_| is_contender) {
+            if let Some(info) = item.info.filter(|info| is_contender(rest, info.lease)) {
                 contenders.push(Contender { key: item.key, value: item.value, created_lsn: info.created_lsn });
             }
         }
@@ -224,6 +221,19 @@ impl Queue {
     }
 }
 
+/// Whether a key with this lease is in the queue. `rest` follows the prefix, which also covers the application's own keys
+/// and locks with longer names.
+fn is_contender(rest: &[u8], lease: Option<LeaseId>) -> bool {
+    // A key that was overwritten without its lease keeps its place, because its guard still holds.
+    if rest.len() == LEASE_DIGITS && rest.iter().all(u8::is_ascii_hexdigit) {
+        return true;
+    }
+
+    // Clients of etcd write the id without leading zeros, and with a sign.
+    let named = str::from_utf8(rest).ok().and_then(|digits| i64::from_str_radix(digits, 16).ok());
+    lease.is_some_and(|lease| named == Some(lease.get().cast_signed()))
+}
+
 fn place(contenders: &[Contender], key: &Bytes) -> Place {
     match contenders.iter().position(|contender| contender.key == key) {
         None => Place::Gone,
@@ -283,6 +293,30 @@ impl Client {
             if lock.is_some() || give_up.is_terminated() {
                 return Ok(lock);
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_contender_of_either_api_counts_with_every_lease_id() {
+        let ids = (0..63).flat_map(|bit| [1_i64 << bit, -(1 << bit)]);
+        for id in ids.chain([i64::MIN, i64::MAX]) {
+            let lease = LeaseId::new(id.cast_unsigned());
+            let of_etcd = format!("{}{:x}", if id < 0 { "-" } else { "" }, id.unsigned_abs());
+            assert!(is_contender(of_etcd.as_bytes(), Some(lease)), "{of_etcd}");
+            assert!(is_contender(lease.to_string().as_bytes(), None), "{lease}");
+        }
+    }
+
+    #[test]
+    fn other_keys_under_the_name_do_not_block_a_lock() {
+        for rest in ["", "1", "face", "owner", "inner/2a", "inner/000000000000002a"] {
+            assert!(!is_contender(rest.as_bytes(), None), "{rest}");
+            assert!(!is_contender(rest.as_bytes(), Some(LeaseId::new(0x2A))), "{rest}");
         }
     }
 }

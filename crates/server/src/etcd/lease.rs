@@ -12,6 +12,7 @@ use understudy_etcd_api::etcdserverpb::{
     LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus, LeaseTimeToLiveRequest,
     LeaseTimeToLiveResponse, lease_server,
 };
+use understudy_member::directory::identity::random_u64;
 use understudy_types::limits::{TTL_MAX, TXN_RESULT_BYTES_MAX};
 
 use super::answers::{Answers, on_demand};
@@ -116,7 +117,7 @@ pub(super) async fn grant(
     let request = v1::GrantLeaseRequest {
         request_id: Bytes::new(),
         ttl: Some(convert::duration_message(ttl)),
-        lease: request.id.cast_unsigned(),
+        lease: if request.id == 0 { new_id()? } else { request.id.cast_unsigned() },
     };
     let granted = backend.grant(call, request).await?;
     Ok(LeaseGrantResponse {
@@ -125,6 +126,12 @@ pub(super) async fn grant(
         ttl: ttl.as_secs().cast_signed(),
         error: String::new(),
     })
+}
+
+/// A positive id of 16 hexadecimal digits. The native clients of cabef20 see only such ids in the queue of a lock.
+fn new_id() -> Result<u64, Status> {
+    let random = random_u64().map_err(|error| Status::internal(error.to_string()))?;
+    Ok((random >> 2) | (1 << 62))
 }
 
 fn granted_ttl(seconds: i64) -> Result<Duration, EtcdError> {
