@@ -24,7 +24,7 @@ pub struct Election {
 #[non_exhaustive]
 pub struct Leader {
     pub value: Bytes,
-    /// The fencing token, which is larger than that of every earlier leader.
+    /// Its [`Lock::token`].
     pub token: u64,
 }
 

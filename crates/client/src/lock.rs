@@ -34,21 +34,30 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// after its ttl.
 ///
 /// A process can be paused at any moment, and then no longer holds the lock without knowing it. So guard writes to the
-/// cluster with [`Lock::guard`], and pass [`Lock::token`] to other systems.
+/// cluster with [`Lock::guard`], and pass [`Lock::revision`] to other systems.
 #[must_use = "dropping the lock releases it"]
 pub struct Lock {
     client: Client,
     lease: LeaseHandle,
     key: Bytes,
     created_lsn: Lsn,
+    revision: Option<u64>,
     /// The key is known to exist here.
     position: Position,
 }
 
 impl Lock {
-    /// The fencing token. It is larger than that of every earlier holder.
+    /// The fencing token. It is larger than that of every earlier holder, unless the cluster was restored or has lost
+    /// commits since. Prefer [`Lock::revision`].
     pub fn token(&self) -> u64 {
         self.created_lsn.get()
+    }
+
+    /// A fencing token that also rises across a restore, `promote`, `recover` and an accepted loss. It is never below
+    /// [`Lock::token`], and equals the create revision of the key in etcd's API. `None` if the primary has not sent it,
+    /// as those of cabef20 do not.
+    pub fn revision(&self) -> Option<u64> {
+        self.revision
     }
 
     /// Holds exactly as long as this lock is held.
@@ -186,20 +195,20 @@ impl Queue {
         let lease = self.client.hold_lease(ttl).await?;
         let key: Bytes = [&self.prefix()[..], lease.id().to_string().as_bytes()].concat().into();
         let join = Txn::new().then(Step::put(key.clone(), value).lease(lease.id())).level(DurabilityLevel::On);
-        match self.client.txn(join).await {
-            Ok(_) => {}
+        let revision = match self.client.send_txn(join).await {
+            Ok(joined) => (joined.revision != 0).then_some(joined.revision),
             // Dropping the lease deletes the key, if it was written.
             // An outage that outlasts the lease also ends this way, because the retry is then refused.
             Err(ClientError::Unknown { .. }) if waits => return Ok(None),
             Err(ClientError::Unknown { why, .. }) => return Err(ClientError::Unavailable { why }),
             Err(error) if waits && error.reason() == Some(Reason::UnknownLease) => return Ok(None),
             Err(error) => return Err(error),
-        }
+        };
         while lease.is_alive() {
             let (contenders, position) = self.read(false).await?;
             match place(&contenders, &key) {
                 Place::First(created_lsn) if lease.is_alive() => {
-                    return Ok(Some(Lock { client: self.client.clone(), lease, key, created_lsn, position }));
+                    return Ok(Some(Lock { client: self.client.clone(), lease, key, created_lsn, revision, position }));
                 }
                 Place::Behind(ahead) if waits => tokio::select! {
                     changed = wait_for_change(&self.client, Watch::new(ahead).and(key.clone()).after(position)) => changed?,

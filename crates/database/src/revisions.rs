@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use understudy_api::error::{Reason, RpcError};
-use understudy_engine::{Action, StoredRevisions};
+use understudy_engine::{Action, Engine, StoredRevisions};
 use understudy_member::view::NodeView;
 use understudy_rules::access::{Caller, KeyUse, Need};
 use understudy_rules::state::HistoryEntry;
@@ -199,7 +199,18 @@ impl Database {
             let version = view.cluster.version.check(Feature::Transactions);
             version.map_err(|error| RpcError::not_ready(OPERATION, &error.to_string()))?;
         }
-        Ok(Revisions { stored: engine.catalog().with(|catalog| catalog.revisions), ..self.eras.of(&view) })
+        Ok(self.revisions_in(&view, engine))
+    }
+
+    fn revisions_in(&self, view: &NodeView, engine: &Engine) -> Revisions {
+        Revisions { stored: engine.catalog().with(|catalog| catalog.revisions), ..self.eras.of(view) }
+    }
+
+    /// The revision of a commit that this node has acknowledged, in any `sync_mode`. `None` if the data has
+    /// been closed since.
+    pub(crate) fn revision_of_commit(&self, position: Position) -> Option<i64> {
+        let view = self.view();
+        Some(self.revisions_in(&view, view.engine.as_ref()?).revision(position.lsn))
     }
 
     /// The revision of what is visible on this node.

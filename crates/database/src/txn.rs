@@ -31,6 +31,8 @@ pub struct TxnAnswer {
     pub results: Option<Vec<StepResult>>,
     /// The end of the commit, or the position of the read.
     pub position: Position,
+    /// Of the commit; `None` for a read.
+    pub revision: Option<i64>,
     pub already_done: bool,
 }
 
@@ -61,7 +63,13 @@ impl Database {
         let evaluate = move |engine: &Engine, at| engine.evaluate(&txn, at);
         let (result, position) = self.read_store(OPERATION, &point, consistency, deadline, evaluate).await?;
         charge(&admitted, &result.results);
-        Ok(TxnAnswer { succeeded: result.succeeded, results: Some(result.results), position, already_done: false })
+        Ok(TxnAnswer {
+            succeeded: result.succeeded,
+            results: Some(result.results),
+            position,
+            revision: None,
+            already_done: false,
+        })
     }
 
     pub(crate) async fn execute(
@@ -120,7 +128,14 @@ impl Database {
             (Output::None | Output::Ttl(_), _) => Some(Vec::new()),
         };
         charge(&admitted, results.as_deref().unwrap_or_default());
-        Ok(TxnAnswer { succeeded, results, position: committed.position, already_done: committed.already_done })
+        let revision = self.revision_of_commit(committed.position);
+        Ok(TxnAnswer {
+            succeeded,
+            results,
+            position: committed.position,
+            revision,
+            already_done: committed.already_done,
+        })
     }
 
     /// `None` if the history is gone. The commit was made, so no error may say that nothing was written.

@@ -9,10 +9,11 @@ pub const PASSWORD_FILE: &str = "UNDERSTUDY_PASSWORD_FILE";
 pub const NEW_PASSWORD: &str = "UNDERSTUDY_NEW_PASSWORD";
 pub const TOKEN: &str = "UNDERSTUDY_TOKEN";
 pub const ALLOW_CLEARTEXT_PASSWORD: &str = "UNDERSTUDY_ALLOW_CLEARTEXT_PASSWORD";
-/// `understudy lock` sets it for its command, which may be a server.
+/// `understudy lock` sets these two for its command, which may be a server.
 pub const FENCING_TOKEN: &str = "UNDERSTUDY_FENCING_TOKEN";
+pub const FENCING_REVISION: &str = "UNDERSTUDY_FENCING_REVISION";
 
-pub const OF_CLIENTS: [&str; 10] = [
+pub const OF_CLIENTS: [&str; 11] = [
     CLIENT_CA,
     CLIENT_CERT,
     CLIENT_KEY,
@@ -23,6 +24,7 @@ pub const OF_CLIENTS: [&str; 10] = [
     TOKEN,
     ALLOW_CLEARTEXT_PASSWORD,
     FENCING_TOKEN,
+    FENCING_REVISION,
 ];
 /// Child processes do not inherit these.
 pub const SECRETS: [&str; 3] = [PASSWORD, NEW_PASSWORD, TOKEN];

@@ -65,9 +65,20 @@ pub struct Process {
 
 impl Process {
     /// Must be called on the main thread: the kernel kills the command when the thread that has started it ends.
-    pub fn start(binary: &OsString, arguments: &[OsString], fencing_token: u64) -> io::Result<Self> {
+    pub fn start(
+        binary: &OsString,
+        arguments: &[OsString],
+        fencing_token: u64,
+        revision: Option<u64>,
+    ) -> io::Result<Self> {
         let mut command = Command::new(binary);
         command.args(arguments).env(variable::FENCING_TOKEN, fencing_token.to_string());
+        match revision {
+            Some(revision) => command.env(variable::FENCING_REVISION, revision.to_string()),
+            // It may be that of an outer lock.
+            None => command.env_remove(variable::FENCING_REVISION),
+        };
+
         let parent = getpid();
         set_child_subreaper(Some(parent))?;
         let inherited =
@@ -195,8 +206,10 @@ mod tests {
 
     #[tokio::test]
     async fn the_exit_code_is_that_of_a_shell() {
-        for (script, code) in [("exit $UNDERSTUDY_FENCING_TOKEN", 42), ("kill -TERM $$", 143)] {
-            let mut process = Process::start(&"sh".into(), &["-c".into(), script.into()], 42).unwrap();
+        for (script, code) in
+            [("exit $UNDERSTUDY_FENCING_TOKEN", 42), ("exit $UNDERSTUDY_FENCING_REVISION", 43), ("kill -TERM $$", 143)]
+        {
+            let mut process = Process::start(&"sh".into(), &["-c".into(), script.into()], 42, Some(43)).unwrap();
             assert_eq!(process.wait().await.unwrap(), code);
         }
     }

@@ -48,6 +48,11 @@ impl Client {
     /// As [`Client::commit`], or as [`Client::read`] if no step can write. [`ClientError::Aborted`] when the data does
     /// not allow a step: see [`ClientError::reason`].
     pub async fn txn(&self, txn: Txn) -> Result<TxnOutcome, ClientError> {
+        let request_id = txn.delivery.request_id;
+        Ok(TxnOutcome::from_wire(self.send_txn(txn).await?, request_id))
+    }
+
+    pub(crate) async fn send_txn(&self, txn: Txn) -> Result<v1::TxnResponse, ClientError> {
         txn.check()?;
         let can_write = txn.can_write();
         let Txn { body, delivery, options } = txn;
@@ -60,11 +65,10 @@ impl Client {
         }
         let request = Arc::new(request);
         let send = move |link, left| txn_at(link, Arc::clone(&request), left);
-        let response = match can_write {
-            true => self.write(delivery, send).await?,
-            false => self.read_within(delivery.deadline.unwrap_or(self.options().deadline), options, send).await?,
-        };
-        Ok(TxnOutcome::from_wire(response, delivery.request_id))
+        match can_write {
+            true => self.write(delivery, send).await,
+            false => self.read_within(delivery.deadline.unwrap_or(self.options().deadline), options, send).await,
+        }
     }
 
     /// Adds `by` to the decimal integer in `key`, exactly once, and returns the new value. A missing key counts as 0.

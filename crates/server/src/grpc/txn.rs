@@ -168,6 +168,7 @@ pub(super) fn answer_to_wire(view: &NodeView, answer: TxnAnswer) -> v1::TxnRespo
         position: Some(answer.position.into()),
         token: token_at(view, answer.position),
         already_done: answer.already_done,
+        revision: answer.revision.map_or(0, i64::cast_unsigned),
     }
 }
 

@@ -435,6 +435,7 @@ impl kv_server::Kv for Node {
             token,
             already_done,
             no_results_reason,
+            revision: 0,
         }))
     }
 
