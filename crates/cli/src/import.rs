@@ -7,7 +7,7 @@ use std::time::Instant;
 use anyhow::{Context, anyhow};
 use indicatif::{HumanCount, ProgressBar, ProgressFinish, ProgressStyle};
 use serde_json::json;
-use understudy_client::ClientError;
+use understudy_client::{ClientError, Position};
 use understudy_import::{Import, ImportError, Imported, Progress, SourceOptions};
 use understudy_net::tls::TlsFiles;
 
@@ -16,7 +16,7 @@ use crate::connect::password::{self, Secret, Source};
 use crate::connect::{self, Connection, expanded};
 use crate::exit::{Exit, UsageError};
 use crate::load::signals;
-use crate::output::{counted, duration_text, print_note, report};
+use crate::output::{JsonPosition, counted, duration_text, print_note, report};
 
 const INCOMPLETE: &str = "the import is incomplete, and continues when it is run again with --replace";
 
@@ -27,7 +27,7 @@ pub async fn etcd(global: &Global, args: ImportEtcdArgs) -> anyhow::Result<Exit>
     let bar = ProgressBar::new_spinner().with_style(style).with_finish(ProgressFinish::AndClear);
     let shown = bar.clone();
     let prefix = args.prefix.unwrap_or_default().into();
-    let import = match Import::begin(source, client, prefix, args.replace, move |step| show(&shown, step)).await {
+    let mut import = match Import::begin(source, client, prefix, args.replace, move |step| show(&shown, step)).await {
         Ok(import) => import,
         Err(ImportError::Options(why)) => return Err(UsageError(why).into()),
         Err(error @ ImportError::NotEmpty(_)) => {
@@ -36,13 +36,17 @@ pub async fn etcd(global: &Global, args: ImportEtcdArgs) -> anyhow::Result<Exit>
         }
         Err(error) => return Err(error.into()),
     };
-    let imported = run(import, args.once, &bar).await;
+    let imported = run(&mut import, args.once, &bar).await;
     bar.finish_and_clear();
-    print_result(global.output, imported.map_err(|error| anyhow!("{}; {INCOMPLETE}", why(error)))?)
+    let first = import.first_commit();
+    if let Some(first) = first {
+        print_note(format!("note: the first commit that has changed keys is at {first}"));
+    }
+    print_result(global.output, first, imported.map_err(|error| anyhow!("{}; {INCOMPLETE}", why(error)))?)
 }
 
 /// A signal ends the following. At any other time it ends the import.
-async fn run(mut import: Import, once: bool, bar: &ProgressBar) -> anyhow::Result<Imported> {
+async fn run(import: &mut Import, once: bool, bar: &ProgressBar) -> anyhow::Result<Imported> {
     let (mut signals, began) = (signals()?, Instant::now());
     let note = |line: String| bar.suspend(|| print_note(line));
     let is_following = AtomicBool::new(false);
@@ -112,7 +116,7 @@ fn show(bar: &ProgressBar, step: Progress) {
     bar.tick();
 }
 
-fn print_result(output: Output, imported: Imported) -> anyhow::Result<Exit> {
+fn print_result(output: Output, first: Option<Position>, imported: Imported) -> anyhow::Result<Exit> {
     let Imported { keys, leases, changes, repaired, source_revision, revision, is_source_written } = imported;
     let text = format!(
         "imported {} and {}: equal to etcd at its revision {source_revision}\n\
@@ -127,6 +131,7 @@ fn print_result(output: Output, imported: Imported) -> anyhow::Result<Exit> {
         "repaired": repaired,
         "source_revision": source_revision,
         "revision": revision,
+        "first_position": first.map(JsonPosition::from),
         "source_still_written": is_source_written,
     });
     if repaired > 0 {

@@ -18,7 +18,7 @@ use understudy_client::{
 use understudy_types::limits::VALUE_BYTES_MAX;
 
 use self::item::{info_json, info_text};
-use self::outcome::{already_text, print_commit, reported};
+use self::outcome::{already_text, print_commit, reported, span_text};
 use crate::args::{CommitArgs, DeleteArgs, GetArgs, KeyArgs, Output, PutArgs, RangeArgs, ScanArgs};
 use crate::exit::{Exit, UsageError, repeatable};
 use crate::output::{Grid, JsonPosition, counted, insert_bytes, json_line, print, print_bytes, print_json, print_note};
@@ -171,14 +171,30 @@ async fn delete_prefix(client: &Client, output: Output, prefix: Bytes, may_delet
     if prefix.is_empty() && !may_delete_all {
         return Err(UsageError("an empty prefix deletes all keys; if you mean that, add --yes".to_owned()).into());
     }
-    let deleted = client.delete_prefix(prefix).await.map_err(repeatable);
+
+    let mut first = None;
+    // The position is printed at once, because whoever notices a mistake interrupts the command.
+    let note_first = |position| {
+        if first.is_none() {
+            first = Some(position);
+            print_note(format!("note: this takes several commits; the first one is at {position}"));
+        }
+    };
+    let deleted = client.delete_range_with_progress(Keys::prefix(prefix), note_first).await.map_err(repeatable);
     let deleted = deleted.context("the deletion has not finished, and may have deleted some keys")?;
+
+    let first = first.unwrap_or(deleted.position);
     match output {
         Output::Table => {
-            print(&format!("deleted {}, committed at {}\n", counted(deleted.count, "key"), deleted.position))?;
+            print(&format!(
+                "deleted {}, committed {}\n",
+                counted(deleted.count, "key"),
+                span_text(first, deleted.position)
+            ))?;
         }
         Output::Json => print_json(&json!({
             "deleted": deleted.count,
+            "first_position": JsonPosition::from(first),
             "position": JsonPosition::from(deleted.position),
             "token": deleted.token.map(|token| token.to_string()),
         }))?,

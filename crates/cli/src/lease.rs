@@ -9,6 +9,7 @@ use understudy_client::{Client, ClientError, LeaseId, LeaseInfo};
 
 use crate::args::{LeaseCommand, Output};
 use crate::exit::Exit;
+use crate::kv::outcome::span_text;
 use crate::output::{Grid, JsonPosition, duration_text, fields, insert_bytes, millis, or_dash, print_note, report};
 
 /// Keep-alives in one ttl.
@@ -38,10 +39,14 @@ pub async fn run(client: &Client, output: Output, command: LeaseCommand) -> anyh
             }
         }
         LeaseCommand::Revoke(lease) => {
-            let revoked = client.revoke_lease(lease.id).await.map_err(crate::exit::repeatable)?;
+            let (first, revoked) = client.revoke_lease_with_start(lease.id).await.map_err(crate::exit::repeatable)?;
             let token = revoked.token.map(|token| token.to_string());
-            let json = json!({ "position": JsonPosition::from(revoked.position), "token": token });
-            show(format!("revoked at {}\n", revoked.position), json)?;
+            let json = json!({
+                "first_position": first.map(JsonPosition::from),
+                "position": JsonPosition::from(revoked.position),
+                "token": token,
+            });
+            show(format!("revoked {}\n", span_text(first.unwrap_or(revoked.position), revoked.position)), json)?;
         }
         LeaseCommand::Show(lease) => {
             let (lease, keys) = client.show_lease(lease.id).await?;

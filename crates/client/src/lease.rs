@@ -120,11 +120,18 @@ impl Client {
     /// # Errors
     /// As [`Client::commit`]. After [`ClientError::Unknown`], calling again is safe.
     pub async fn revoke_lease(&self, lease: LeaseId) -> Result<Revoked, ClientError> {
+        Ok(self.revoke_lease_with_start(lease).await?.1)
+    }
+
+    /// Like [`Client::revoke_lease`], and also returns the position of the first of its commits. Servers of cabef20 do
+    /// not send that.
+    pub async fn revoke_lease_with_start(&self, lease: LeaseId) -> Result<(Option<Position>, Revoked), ClientError> {
         let delivery = Delivery::new();
         let request = v1::RevokeLeaseRequest { request_id: delivery.id_to_wire(), lease: lease.get() };
         let send = attempts(request, |link, request| async move { service(link).revoke(request).await });
         let response = self.write(delivery, send).await?;
-        Ok(Revoked { position: position(response.position), token: parse_token(&response.token) })
+        let revoked = Revoked { position: position(response.position), token: parse_token(&response.token) };
+        Ok((response.first_position.map(Position::from), revoked))
     }
 
     /// The lease and its keys. More than 1,000 keys are not read at one position.

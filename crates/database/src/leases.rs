@@ -1,5 +1,6 @@
 //! Leases, for clients. The sequencer keeps them: see `understudy_engine`.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -61,14 +62,14 @@ impl Database {
         }
     }
 
-    /// Returns a position at which all keys of the lease are deleted.
+    /// Returns the positions from the first commit to one at which all keys of the lease are deleted.
     pub async fn revoke_lease(
         &self,
         caller: &Caller,
         request_id: Option<RequestId>,
         lease: LeaseId,
         deadline: Instant,
-    ) -> Result<Position, RpcError> {
+    ) -> Result<RangeInclusive<Position>, RpcError> {
         const OPERATION: &str = "the revocation of a lease";
         self.guard.admit(caller, OPERATION, Need::Writer, For::Primary, 0)?;
         let author = |_| self.guard.indirect_writer(caller, OPERATION);
@@ -83,13 +84,13 @@ impl Database {
                 // Expiry has deleted the rest.
                 Err(error) if error.reason == Reason::UnknownLease => {
                     let (engine, _) = self.reads.primary(OPERATION).map_err(|_| unfinished(UnknownWhy::StepDown))?;
-                    return Ok(engine.visible().get());
+                    return Ok(ended..=engine.visible().get());
                 }
                 Err(_) if self.reads.primary(OPERATION).is_err() => return Err(unfinished(UnknownWhy::StepDown)),
                 Err(_) => return Err(unfinished(UnknownWhy::Deadline)),
             };
         }
-        Ok(executed.committed.position)
+        Ok(ended..=executed.committed.position)
     }
 
     /// A lease, and its keys from `start` on that the caller may read.

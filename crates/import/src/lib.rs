@@ -28,7 +28,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
-use understudy_client::{Client, Scan};
+use understudy_client::{Client, Position, Scan};
 use understudy_types::SystemId;
 
 pub use self::error::ImportError;
@@ -144,6 +144,11 @@ impl Import {
         Ok(Self { source, target, range, feed, changes: 0, report: Box::new(report) })
     }
 
+    /// The first commit that has changed keys of the target; `None` if there is none yet.
+    pub fn first_commit(&self) -> Option<Position> {
+        self.target.first_commit.get().copied()
+    }
+
     /// Copies all keys, and returns their number.
     pub async fn copy(&mut self) -> Result<u64, ImportError> {
         for _ in 0..ATTEMPTS_MAX {
@@ -189,7 +194,7 @@ impl Import {
     }
 
     /// Compares both sides, and raises Understudy's revisions. Each lease begins its time anew.
-    pub async fn finish(mut self) -> Result<Imported, ImportError> {
+    pub async fn finish(&mut self) -> Result<Imported, ImportError> {
         let (mut repaired, mut attempts) = (0, 0);
         let (keys, source_revision, is_source_written) = loop {
             attempts += 1;

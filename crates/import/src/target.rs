@@ -1,7 +1,9 @@
 //! Writes to Understudy. The client repeats each write over a failover, under one request id.
 
+use std::sync::OnceLock;
+
 use bytes::Bytes;
-use understudy_client::{Client, DurabilityLevel, Item, Reason, Scan, Step, Txn};
+use understudy_client::{Client, DurabilityLevel, Item, Position, Reason, Scan, Step, Txn};
 use understudy_etcd_api::mvccpb::KeyValue;
 use understudy_types::limits::check_commit;
 
@@ -49,11 +51,12 @@ impl Change {
 pub(crate) struct Target {
     pub(crate) client: Client,
     pub(crate) leases: Leases,
+    pub(crate) first_commit: OnceLock<Position>,
 }
 
 impl Target {
     pub(crate) fn new(client: Client, source: Source) -> Self {
-        Self { leases: Leases::new(client.clone(), source), client }
+        Self { leases: Leases::new(client.clone(), source), client, first_commit: OnceLock::new() }
     }
 
     pub(crate) async fn check_empty(&self, range: &Range) -> Result<(), ImportError> {
@@ -113,15 +116,17 @@ impl Target {
             self.client.txn(changes.iter().fold(txn, |txn, change| txn.then(change.step())))
         };
         self.leases.grant(leases.iter().copied()).await?;
-        match send().await {
+        let outcome = match send().await {
             // A lease has expired while no keep-alive got through. The comparison restores its other keys.
             Err(error) if error.reason() == Some(Reason::UnknownLease) => {
                 self.leases.forget(&leases);
                 self.leases.grant(leases).await?;
-                Ok(send().await.map(drop)?)
+                send().await?
             }
-            sent => Ok(sent.map(drop)?),
-        }
+            sent => sent?,
+        };
+        self.first_commit.get_or_init(|| outcome.position);
+        Ok(())
     }
 }
 

@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 use serde_json::{Value, json};
-use understudy_client::{ClientError, CommitOutcome, Reason};
+use understudy_client::{ClientError, CommitOutcome, Position, Reason};
 
 use crate::args::Output;
 use crate::exit::Exit;
@@ -62,6 +62,11 @@ pub fn print_commit(output: Output, outcome: CommitOutcome, done: &str, existed:
         })?,
     }
     Ok(Exit::Done)
+}
+
+/// Where the commits of a command are. A restore that is to undo the command needs `first`.
+pub fn span_text(first: Position, last: Position) -> String {
+    if first == last { format!("at {last}") } else { format!("from {first} to {last}") }
 }
 
 pub fn already_text(already_done: bool) -> &'static str {

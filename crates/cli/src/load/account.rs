@@ -5,8 +5,11 @@ use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
 
 use serde::Serialize;
+use understudy_types::Position;
 
+use crate::kv::outcome::span_text;
 use crate::load::LoadError;
+use crate::output::JsonPosition;
 
 /// The number of distinct keys that are remembered to detect duplicates. With more keys, the count of duplicates is a
 /// lower bound.
@@ -36,6 +39,8 @@ pub struct Account {
     pub bytes: u64,
     /// The time from the start of the load to the last answer.
     pub elapsed: Duration,
+    /// The first and the last acknowledged commit.
+    span: Option<(Position, Position)>,
     keys: Keys,
 }
 
@@ -56,6 +61,13 @@ impl Account {
         } else if !self.is_lower_bound() {
             self.keys.seen.insert(hash);
         }
+    }
+
+    /// Counts an acknowledged commit. The answers arrive in any order.
+    pub fn note_commit(&mut self, position: Position) {
+        self.commits += 1;
+        let (first, last) = self.span.unwrap_or((position, position));
+        self.span = Some((first.min(position), last.max(position)));
     }
 
     /// Whether there may be more duplicates than counted.
@@ -95,7 +107,8 @@ impl Account {
             ("records per second", format!("{:.0}", self.rate())),
         ];
         let width = rows.iter().map(|(_, value)| value.len()).max().unwrap_or(0);
-        rows.iter().map(|(name, value)| format!("{name:<28}{value:>width$}\n")).collect()
+        let span = self.span.map(|(first, last)| format!("committed {}\n", span_text(first, last)));
+        rows.iter().map(|(name, value)| format!("{name:<28}{value:>width$}\n")).chain(span).collect()
     }
 
     pub fn json(&self, problem: Option<&LoadError>) -> impl Serialize + use<> {
@@ -110,6 +123,8 @@ impl Account {
             duplicates: self.duplicates,
             duplicates_is_lower_bound: self.is_lower_bound(),
             commits: self.commits,
+            first_position: self.span.map(|(first, _)| first.into()),
+            position: self.span.map(|(_, last)| last.into()),
             bytes: self.bytes,
             seconds: self.elapsed.as_secs_f64(),
             error: problem.map(ToString::to_string),
@@ -129,6 +144,8 @@ struct JsonAccount {
     duplicates: u64,
     duplicates_is_lower_bound: bool,
     commits: u64,
+    first_position: Option<JsonPosition>,
+    position: Option<JsonPosition>,
     bytes: u64,
     seconds: f64,
     error: Option<String>,
@@ -136,6 +153,8 @@ struct JsonAccount {
 
 #[cfg(test)]
 mod tests {
+    use understudy_types::{Lsn, TimelineId};
+
     use super::*;
 
     #[test]
@@ -144,7 +163,10 @@ mod tests {
         for key in ["a", "b", "a", "c"] {
             account.note_key(key.as_bytes());
         }
-        (account.acknowledged, account.already_done, account.commits) = (2, 1, 2);
+        (account.acknowledged, account.already_done) = (2, 1);
+        for lsn in [0x20, 0x10] {
+            account.note_commit(Position::new(TimelineId::FIRST, Lsn::new(lsn)));
+        }
         (account.unknown, account.failed) = (1, 1);
         account.close(Duration::from_millis(500));
         let expected = "\
@@ -159,6 +181,7 @@ duplicate keys in the input     1
 commits                         2
 seconds                     0.500
 records per second              4
+committed from 0/00000010@1 to 0/00000020@1
 ";
         assert_eq!(account.table(), expected);
         let json = serde_json::to_value(account.json(Some(&LoadError::Interrupted))).expect("json");

@@ -150,7 +150,7 @@ impl Pump {
             Ok(Some(outcome)) => {
                 self.account.acknowledged += count;
                 self.account.already_done += if outcome.already_done { count } else { 0 };
-                self.account.commits += 1;
+                self.account.note_commit(outcome.position);
                 self.account.bytes += records.iter().map(Record::bytes).sum::<usize>() as u64;
                 let noted = self.acks.as_mut().map_or(Ok(()), |acks| acks.note(records, &outcome, at_us));
                 if let Err(error) = noted {

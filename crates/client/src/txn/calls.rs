@@ -104,7 +104,17 @@ impl Client {
     ///
     /// # Errors
     /// As [`Client::txn`]. The error concerns the last commit: earlier ones may have deleted keys. Calling again is safe.
-    pub async fn delete_range(&self, mut keys: Keys) -> Result<Deleted, ClientError> {
+    pub async fn delete_range(&self, keys: Keys) -> Result<Deleted, ClientError> {
+        self.delete_range_with_progress(keys, |_| {}).await
+    }
+
+    /// Like [`Client::delete_range`], and calls `progress` with the position of each commit that is not the last one.
+    /// A restore undoes the deletion only if it ends before the first commit.
+    pub async fn delete_range_with_progress(
+        &self,
+        mut keys: Keys,
+        mut progress: impl FnMut(Position),
+    ) -> Result<Deleted, ClientError> {
         let mut count = 0;
         loop {
             let outcome = self.txn(Txn::new().then(Step::delete_range(keys.clone()).limit(DELETE_KEYS_MAX))).await?;
@@ -117,6 +127,7 @@ impl Client {
                 Some(next) => keys = keys.starting_at(next.clone()),
                 None => return Ok(Deleted { count, position: outcome.position, token: outcome.token }),
             }
+            progress(outcome.position);
         }
     }
 

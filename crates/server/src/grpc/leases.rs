@@ -57,8 +57,13 @@ impl v1::leases_server::Leases for LeasesService {
         let deadline = deadline(&request, commit_deadline(&view));
         let (caller, request) = (caller(&request)?, request.into_inner());
         let request_id = convert::request_id(&request.request_id)?;
-        let position = self.0.revoke_lease(&caller, request_id, LeaseId::new(request.lease), deadline).await?;
-        Ok(Response::new(v1::RevokeLeaseResponse { position: Some(position.into()), token: token_at(&view, position) }))
+        let commits = self.0.revoke_lease(&caller, request_id, LeaseId::new(request.lease), deadline).await?;
+        let (first, position) = commits.into_inner();
+        Ok(Response::new(v1::RevokeLeaseResponse {
+            first_position: Some(first.into()),
+            position: Some(position.into()),
+            token: token_at(&view, position),
+        }))
     }
 
     async fn show(&self, request: Request<v1::ShowLeaseRequest>) -> Result<Response<v1::ShowLeaseResponse>, Status> {
