@@ -69,6 +69,7 @@ mod ten_failovers;
 mod tls;
 mod tracing;
 mod two_clusters;
+mod undo;
 mod update;
 mod version;
 mod wal;

@@ -23,6 +23,7 @@ mod moment;
 mod one_history;
 mod outcome;
 mod plan;
+mod reader;
 pub mod recovery;
 mod replay;
 mod scan;
@@ -54,6 +55,7 @@ use self::journal::{Journal, Stage, begin, find_begun, is_fetched, lock, write_j
 pub use self::journal::{is_begun, remove_journal};
 pub use self::outcome::{Leftovers, Restored, WalEnd};
 use self::plan::{Plan, plan, resume};
+pub use self::reader::RestoredKeys;
 pub use self::replay::catch_up;
 use self::replay::replay;
 pub use self::scan::archived_after;
@@ -339,7 +341,7 @@ fn close(engine: Engine) -> Result<Leftovers, RestoreError> {
     let (prepared, catalog) = (engine.prepared(engine.visible().get().lsn), engine.catalog().get());
     engine.stop()?;
     Ok(Leftovers {
-        prepared: prepared.map_err(RestoreError::Prepared)?,
+        prepared: prepared.map_err(RestoreError::Read)?,
         slots: catalog.slots.keys().cloned().collect(),
         subscriptions: catalog.subscriptions.keys().cloned().collect(),
     })

@@ -6,14 +6,18 @@
 pub mod format;
 
 use std::io::{IsTerminal, stdout};
+use std::path::Path;
+use std::time::Duration;
 
 use anyhow::Context;
 use chrono::{SecondsFormat, Utc};
 use indicatif::{HumanCount, ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde::Serialize;
+use understudy_backup::restore::RestoredKeys;
 use understudy_client::{Client, ScanStream};
+use understudy_types::{Position, SystemId};
 
-use crate::args::{DumpArgs, ReadArgs, ReadFrom};
+use crate::args::{DumpArgs, RangeArgs, ReadArgs, ReadFrom};
 use crate::dump::format::{Expiring, FORMAT, Header, Record, Trailer};
 use crate::exit::Exit;
 use crate::kv::range_of;
@@ -36,50 +40,77 @@ pub async fn run(client: Client, args: DumpArgs) -> anyhow::Result<Exit> {
 }
 
 async fn write(mut scan: ScanStream) -> anyhow::Result<()> {
-    let mut output = Output { part: Vec::with_capacity(2 * PART_BYTES), sum: Trailer::default(), bar: progress_bar() };
-    output.line(&Header {
-        dump_format: FORMAT,
-        system_id: scan.token().map(|token| token.system_id.to_string()),
-        position: scan.position().into(),
-        time: Utc::now().to_rfc3339_opts(SecondsFormat::Millis, true),
-    })?;
-    let mut records = 0;
-    while let Some(entry) = scan.next_item().await {
-        let entry = entry?;
-        let record = Record::new(&entry.key, &entry.value);
-        match entry.info.and_then(|info| info.ttl) {
-            Some(remaining) => output.line(&Expiring::new(record, remaining))?,
-            None => output.line(&record)?,
-        }
-        records += 1;
-        if output.part.len() >= PART_BYTES {
-            output.flush(std::mem::take(&mut records))?;
+    let mut output = Output::begin(scan.token().map(|token| token.system_id), scan.position())?;
+    while let Some(item) = scan.next_item().await.transpose()? {
+        output.record(&item.key, &item.value, item.info.and_then(|info| info.ttl))?;
+    }
+    output.finish()
+}
+
+/// Dumps the directory that a restore has written. Blocks on IO.
+pub fn restored(dir: &Path, range: RangeArgs) -> anyhow::Result<Exit> {
+    let range = range_of(range)?;
+    let mut keys = RestoredKeys::open(dir, range.start().clone(), range.end().clone())?;
+
+    let mut output = Output::begin(Some(keys.system_id), keys.position)?;
+    while let Some(items) = keys.next_page().context("the dump is incomplete")? {
+        for item in items {
+            output.record(&item.key, &item.value, item.ttl)?;
         }
     }
-    output.flush(records)?;
-    let trailer = output.sum;
-    output.line(&trailer)?;
-    output.flush(0)
+    output.finish()?;
+
+    keys.close()?;
+    Ok(Exit::Done)
 }
 
 struct Output {
     /// The lines that are not written yet.
     part: Vec<u8>,
+    records_in_part: u64,
     /// Covers what is written.
     sum: Trailer,
     bar: ProgressBar,
 }
 
 impl Output {
+    fn begin(system_id: Option<SystemId>, position: Position) -> anyhow::Result<Self> {
+        let part = Vec::with_capacity(2 * PART_BYTES);
+        let mut output = Self { part, records_in_part: 0, sum: Trailer::default(), bar: progress_bar() };
+        output.line(&Header {
+            dump_format: FORMAT,
+            system_id: system_id.map(|id| id.to_string()),
+            position: position.into(),
+            time: Utc::now().to_rfc3339_opts(SecondsFormat::Millis, true),
+        })?;
+        Ok(output)
+    }
+
+    fn record(&mut self, key: &[u8], value: &[u8], ttl: Option<Duration>) -> anyhow::Result<()> {
+        let record = Record::new(key, value);
+        match ttl {
+            Some(remaining) => self.line(&Expiring::new(record, remaining))?,
+            None => self.line(&record)?,
+        }
+        self.records_in_part += 1;
+        if self.part.len() >= PART_BYTES { self.flush() } else { Ok(()) }
+    }
+
+    fn finish(mut self) -> anyhow::Result<()> {
+        self.flush()?;
+        let trailer = self.sum;
+        self.line(&trailer)?;
+        self.flush()
+    }
+
     fn line(&mut self, line: &impl Serialize) -> anyhow::Result<()> {
         serde_json::to_writer(&mut self.part, line)?;
         self.part.push(b'\n');
         Ok(())
     }
 
-    /// Writes the part, which has `records` records.
-    fn flush(&mut self, records: u64) -> anyhow::Result<()> {
-        self.sum.add(records, &self.part);
+    fn flush(&mut self) -> anyhow::Result<()> {
+        self.sum.add(std::mem::take(&mut self.records_in_part), &self.part);
         print_bytes(&self.part).context("cannot write to standard output")?;
         self.bar.inc(self.part.len() as u64);
         self.bar.set_message(format!("{} records", HumanCount(self.sum.records)));

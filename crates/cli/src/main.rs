@@ -153,7 +153,10 @@ async fn run(cli: Cli) -> anyhow::Result<Exit> {
         Command::Lock(args) => lock::run(&connect().await?, args).await,
         Command::Prepare(args) => traced("prepare", txn::run(connect, output, args.txn, Some(args.global_id))).await,
         Command::Prepared(command) => prepared::run(&connect().await?, output, command).await,
-        Command::Dump(mut args) => dump::run(connect_to_read(&mut args.read).await?, args).await,
+        Command::Dump(mut args) => match args.data_dir.take() {
+            Some(dir) => understudy_types::run_blocking(move || dump::restored(&dir, args.range)).await,
+            None => dump::run(connect_to_read(&mut args.read).await?, args).await,
+        },
         Command::Load(args) => load::run(connect().await?, output, args).await,
         Command::Import(ImportCommand::Etcd(args)) => import::etcd(&cli.global, *args).await,
         Command::Cert(command) => cert::run(output, command),

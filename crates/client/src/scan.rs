@@ -55,6 +55,11 @@ impl Scan {
         Self { start, end, ..Self::default() }
     }
 
+    /// The first key of the range; empty if there is no lower bound.
+    pub fn start(&self) -> &Bytes {
+        &self.start
+    }
+
     /// The first key after the range; empty if there is no upper bound.
     pub fn end(&self) -> &Bytes {
         &self.end

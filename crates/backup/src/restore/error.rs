@@ -199,8 +199,10 @@ pub enum RestoreError {
     Timeline(#[from] BeginTimelineError),
     #[error("cannot replay the archive")]
     Failed(#[source] std::sync::Arc<EngineFailure>),
-    #[error("cannot read the prepared transactions in the restored data")]
-    Prepared(#[source] ReadError),
+    #[error("cannot read the restored data")]
+    Read(#[source] ReadError),
+    #[error("{} has no finished or paused restore; if a server has made it a cluster, read that with --endpoints", path.display())]
+    NotRestored { path: PathBuf },
     #[error("cannot close the restored data")]
     Stop(#[from] StopError),
     #[error(transparent)]

@@ -14,6 +14,9 @@ pub struct DumpArgs {
     pub range: RangeArgs,
     #[command(flatten)]
     pub read: ReadArgs,
+    /// Read the directory that a restore has written, instead of a cluster; needs no server and no login
+    #[arg(long, value_name = "DIR", conflicts_with_all = ["consistency", "token", "at", "max_staleness", "read_from", "eventual"])]
+    pub data_dir: Option<PathBuf>,
 }
 
 const DUMP_HELP: &str = "\
