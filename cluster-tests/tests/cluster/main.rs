@@ -37,6 +37,7 @@ mod leases;
 mod levels;
 mod logs;
 mod members;
+mod new_life;
 mod observability;
 mod owners;
 mod package;

@@ -9,7 +9,7 @@
 //!
 //! The next server that starts on the directory finds `restored` and creates the cluster, with itself as the only member.
 //! Two clusters therefore never write to the same timeline: their system ids differ, and every file and every message
-//! contains one.
+//! contains one. Slots and subscriptions are stored with the system id, too, which makes them inert (INV-NEW-LIFE).
 //!
 //! Each step may be repeated. After an interruption, [`complete`] continues.
 
@@ -62,6 +62,16 @@ pub struct NewCluster {
     /// The newest users of the old cluster, without its key for tokens.
     #[serde(default, skip_serializing_if = "Access::is_unused")]
     pub access: Access,
+}
+
+/// The settings that a new cluster takes from the old one. With `no_archive`, it writes nothing to the repository.
+pub fn settings(old: &Settings, no_archive: bool) -> Settings {
+    let mut settings = Settings { archive_command: String::new(), ..old.clone() };
+    if no_archive {
+        settings.archive_url.clear();
+        settings.backup_schedule.clear();
+    }
+    settings
 }
 
 /// A description of data with users. Older binaries would ignore the users and open the data to everybody; this they cannot read.

@@ -42,7 +42,7 @@ use tokio_util::sync::CancellationToken;
 use understudy_engine::{Engine, EngineConfig, RetentionSettings, SystemClock};
 use understudy_rules::access::Change;
 use understudy_store::{RocksConfig, RocksStore};
-use understudy_types::{Lsn, NodeName, Position, SegmentSize, SystemId, TimelineId, WatchExt, run_blocking};
+use understudy_types::{Lsn, NodeName, Position, SegmentSize, SystemId, TimelineId, run_blocking};
 use understudy_wal::files::RealFiles;
 
 pub use self::catalog::ArchivedHistory;
@@ -338,13 +338,9 @@ async fn recover(
 
 /// Stops the engine. Blocks on IO.
 fn close(engine: Engine) -> Result<Leftovers, RestoreError> {
-    let (prepared, catalog) = (engine.prepared(engine.visible().get().lsn), engine.catalog().get());
+    let leftovers = Leftovers::read(&engine);
     engine.stop()?;
-    Ok(Leftovers {
-        prepared: prepared.map_err(RestoreError::Read)?,
-        slots: catalog.slots.keys().cloned().collect(),
-        subscriptions: catalog.subscriptions.keys().cloned().collect(),
-    })
+    leftovers.map_err(RestoreError::Read)
 }
 
 /// The cluster that the data in `engine` becomes. All its WAL must be applied.

@@ -6,24 +6,27 @@ use understudy_api::v1;
 use understudy_client::{Client, ClientError};
 
 use crate::args::{FailoverArgs, Output};
+use crate::carried::{CarriedOver, Life};
 use crate::exit::Exit;
-use crate::output::{print, print_json, print_note};
+use crate::output::{print, print_json, print_note, report};
 
 pub async fn run(client: &Client, output: Output, args: FailoverArgs) -> anyhow::Result<Exit> {
     // The first attempt accepts no loss, because its refusal says what may be lost. Released servers tell this refusal
     // from others only by its text.
-    let done = match client.failover(args.to.clone(), false).await {
+    let (done, is_loss_accepted) = match client.failover(args.to.clone(), false).await {
         Err(ClientError::Invalid { message }) if args.allow_data_loss && message.contains("--allow-data-loss") => {
             print_note(format!("warning: acknowledged commits may be lost: {}", possible_loss(&message)));
-            client.failover(args.to, true).await?
+            (client.failover(args.to, true).await?, true)
         }
-        outcome => outcome?,
+        outcome => (outcome?, false),
     };
-    match output {
-        Output::Table => print(&format!("{} is the primary now, on timeline {}\n", done.to, done.timeline))?,
-        Output::Json => print_json(&done)?,
+
+    let text = format!("{} is the primary now, on timeline {}\n", done.to, done.timeline);
+    if !is_loss_accepted {
+        return report(output, &text, &done);
     }
-    Ok(Exit::Done)
+    let carried = CarriedOver::ask(client).await;
+    report(output, &(text + &carried.text(Life::AfterLoss)), &carried.json(&done))
 }
 
 /// The middle of a refusal of the form "not possible: what may be lost; advice".

@@ -7,6 +7,7 @@
 mod access;
 mod args;
 mod backup;
+mod carried;
 mod cert;
 mod config;
 mod connect;

@@ -8,6 +8,7 @@ use understudy_client::Client;
 use understudy_types::Position;
 
 use crate::args::Output;
+use crate::carried::{CarriedOver, Life};
 use crate::exit::Exit;
 use crate::output::{print, print_json, value_or_dash};
 use crate::restore::text::{archive_command_note, archive_note};
@@ -34,14 +35,20 @@ pub async fn run(client: &Client, output: Output, timeout: Duration, allow_data_
         }
         sleep(PAUSE).await;
     };
+    let carried = CarriedOver::ask(client).await;
     match output {
-        Output::Table => print(&text(&promoted, before.as_ref(), &status))?,
-        Output::Json => print_json(&promoted)?,
+        Output::Table => print(&text(&promoted, before.as_ref(), &status, &carried))?,
+        Output::Json => print_json(&carried.json(&promoted))?,
     }
     Ok(Exit::Done)
 }
 
-fn text(promoted: &v1::PromoteResponse, before: Option<&v1::RecoveryStatus>, status: &v1::StatusResponse) -> String {
+fn text(
+    promoted: &v1::PromoteResponse,
+    before: Option<&v1::RecoveryStatus>,
+    status: &v1::StatusResponse,
+    carried: &CarriedOver,
+) -> String {
     let v1::PromoteResponse { system_id, old_system_id, position, last_commit_time, problem, old_archive_command } =
         promoted;
     let position: Position = position.unwrap_or_default().into();
@@ -67,6 +74,7 @@ fn text(promoted: &v1::PromoteResponse, before: Option<&v1::RecoveryStatus>, sta
         true => "access control is on, with the newest users; all must log in again\n",
         false => "access control is off, so the cluster is open to everybody who can connect\n",
     };
+    text += &carried.text(Life::NewCluster);
     text += &archive_note(status.archive.as_ref().map_or("", |archive| &archive.place), old_system_id);
     text += &archive_command_note(old_archive_command);
     let address = status.members.first().map_or("ADDRESS", |member| member.peer_address.as_str());

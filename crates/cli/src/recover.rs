@@ -2,10 +2,11 @@
 
 use serde_json::json;
 use understudy_api::convert::timestamp_from_micros;
-use understudy_server::survivor::{ArchiveGain, Preview, Survivor};
+use understudy_server::survivor::{ArchiveGain, Preview, Recovered, Survivor};
 use understudy_types::SystemId;
 
 use crate::args::{Output, RecoverArgs};
+use crate::carried::{CarriedOver, Life};
 use crate::exit::Exit;
 use crate::output::{one_line, print, print_json};
 use crate::restore::text::{access_note, access_word, archive_command_note, archive_note, shell_word};
@@ -88,7 +89,7 @@ pub async fn run(output: Output, args: RecoverArgs) -> anyhow::Result<Exit> {
         restore: restore_command(&survivor, system_id),
     };
     if args.yes {
-        recover(output, survivor, &facts).await?
+        recover(output, survivor, &facts, args.no_archive).await?
     } else {
         preview(output, &survivor, &facts, &dir).await?
     }
@@ -133,26 +134,29 @@ async fn preview(output: Output, survivor: &Survivor, facts: &Facts, dir: &str) 
     ))?)
 }
 
-async fn recover(output: Output, survivor: Survivor, facts: &Facts) -> anyhow::Result<()> {
+async fn recover(output: Output, survivor: Survivor, facts: &Facts, no_archive: bool) -> anyhow::Result<()> {
     let Facts { name, others, restore, .. } = facts;
-    let (new, gain) = survivor.recover().await.map_err(|error| match restore {
+    let recovered = survivor.recover(no_archive).await.map_err(|error| match restore {
         Some(restore) => {
             let error = understudy_types::text::with_causes(&error);
             anyhow::anyhow!("{error}; or restore the cluster into a new directory: {restore}")
         }
         None => error.into(),
     })?;
+    let Recovered { cluster: new, gain, leftovers } = recovered;
+    let carried = leftovers.map_or_else(|why| CarriedOver::unreadable(&why), |found| CarriedOver::of(&found));
+
     if let Output::Json = output {
-        return print_json(&json!({
+        return print_json(&carried.json(json!({
             "name": name, "system_id": new.system_id.to_string(), "complete": facts.is_complete(&gain),
             "end_lsn": new.end.lsn, "archive_problem": gain.problem, "access": access_word(&new),
             "users_may_be_outdated": facts.users_may_be_outdated(&gain),
-        }));
+        })));
     }
     let next = others.first().map_or("NAME", String::as_str);
     let archived = if gain.until.is_some() { " and of the archive" } else { "" };
     Ok(print(&format!(
-        "the data of {name}{archived} up to {} belongs to the new cluster {}; {}\n{}{}{}\n\
+        "the data of {name}{archived} up to {} belongs to the new cluster {}; {}\n{}{}{}{}\n\
          start its server with its usual options, but without --initial-cluster and --join.\n\
          then add other nodes, each with an empty directory and its own addresses:\n  \
          understudy server --name {next} --data-dir DIR --listen ... --peer-listen ... --join ADDRESS\n\
@@ -162,6 +166,7 @@ async fn recover(output: Output, survivor: Survivor, facts: &Facts) -> anyhow::R
         new.system_id,
         facts.loss(&gain),
         access_note(&new, !facts.users_may_be_outdated(&gain)) + &facts.users_warning(&gain),
+        carried.text(Life::NewCluster),
         archive_note(&new.settings.archive_url, new.old_system_id),
         facts.restore_advice(&gain),
         archive_command_note(&new.old_archive_command)

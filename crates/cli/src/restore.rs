@@ -9,10 +9,11 @@ use understudy_backup::restore::{
     FollowedTimeline, Phase, Progress, Request, Restored, Target, Then, dry_run, restore, time_text,
 };
 use understudy_types::keyword::spells;
-use understudy_types::{ReplicationName, TimelineId, WatchReceiverExt};
+use understudy_types::{TimelineId, WatchReceiverExt};
 
 use self::text::{AccessWord, access_word, dry_run_summary, summary};
 use crate::args::{Output, RestoreArgs};
+use crate::carried::CarriedOver;
 use crate::exit::Exit;
 use crate::output::{JsonPosition, print, print_json};
 
@@ -37,19 +38,6 @@ struct RestoredJson {
     archive_url: String,
     access: AccessWord,
     dry_run: bool,
-    /// `None` after a dry run.
-    prepared: Option<Vec<PreparedJson>>,
-    /// The names of those that are inert in the new cluster; `None` after a dry run.
-    slots: Option<Vec<String>>,
-    subscriptions: Option<Vec<String>>,
-}
-
-#[derive(Debug, Serialize)]
-struct PreparedJson {
-    global_id: String,
-    user: String,
-    position: JsonPosition,
-    time: String,
 }
 
 pub async fn run(output: Output, args: RestoreArgs) -> anyhow::Result<Exit> {
@@ -69,19 +57,8 @@ pub async fn run(output: Output, args: RestoreArgs) -> anyhow::Result<Exit> {
         (Output::Table, None) => print(&dry_run_summary(&restored))?,
         (Output::Json, _) => {
             let Restored { cluster, backup, wal_end, warnings, leftovers } = restored;
-            let names = |names: &[ReplicationName]| names.iter().map(ReplicationName::to_string).collect();
-            let slots = leftovers.as_ref().map(|leftovers| names(&leftovers.slots));
-            let subscriptions = leftovers.as_ref().map(|leftovers| names(&leftovers.subscriptions));
-            let prepared = leftovers.map(|leftovers| {
-                let each = leftovers.prepared.into_iter().map(|txn| PreparedJson {
-                    global_id: txn.id.to_string(),
-                    user: txn.user,
-                    position: txn.position.into(),
-                    time: time_text(txn.time_us),
-                });
-                each.collect()
-            });
-            print_json(&RestoredJson {
+            let carried = leftovers.as_ref().map_or(CarriedOver::UNKNOWN, CarriedOver::of);
+            print_json(&carried.json(RestoredJson {
                 access: access_word(&cluster),
                 from_system_id: cluster.old_system_id.to_string(),
                 system_id: (args.then == Then::Promote && !args.dry_run).then(|| cluster.system_id.to_string()),
@@ -94,10 +71,7 @@ pub async fn run(output: Output, args: RestoreArgs) -> anyhow::Result<Exit> {
                 warnings,
                 archive_url: cluster.settings.archive_url,
                 dry_run: args.dry_run,
-                prepared,
-                slots,
-                subscriptions,
-            })?;
+            }))?;
         }
     }
     Ok(Exit::Done)

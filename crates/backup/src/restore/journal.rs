@@ -7,7 +7,6 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 use understudy_rules::access::{Access, Change};
-use understudy_rules::settings::Settings;
 use understudy_types::{Position, SystemId, TimelineId};
 use understudy_wal::files::{Files, RealFiles};
 
@@ -15,7 +14,7 @@ use super::Request;
 use super::error::{Reachable, RestoreError};
 use super::plan::Plan;
 use super::target::Limit;
-use crate::new_cluster::{NewCluster, parse_description, write_description};
+use crate::new_cluster::{self, NewCluster, parse_description, write_description};
 use crate::private;
 use crate::repository::lineage::restored_reason;
 
@@ -120,7 +119,7 @@ impl Journal {
             end: backup.at,
             last_time_us: backup.last_commit_us,
             history: plan.history.clone(),
-            settings: Settings { archive_command: String::new(), ..backup.settings.clone() },
+            settings: new_cluster::settings(&backup.settings, false),
             old_archive_command: backup.settings.archive_command.clone(),
             reason: String::new(),
             access: plan.access.clone(),
@@ -146,16 +145,12 @@ impl Journal {
     /// data that was restored.
     pub fn cluster_at(&self, end: Position, last_time_us: i64) -> Result<NewCluster, RestoreError> {
         let Self { request, data, .. } = self;
-        let mut settings = data.settings.clone();
-        if request.no_archive {
-            settings = Settings { archive_url: String::new(), backup_schedule: String::new(), ..settings };
-        }
         Ok(NewCluster {
             system_id: random_system_id()?,
             end,
             last_time_us,
             history: data.history.iter().filter(|entry| entry.switch.timeline <= end.timeline).cloned().collect(),
-            settings,
+            settings: new_cluster::settings(&data.settings, request.no_archive),
             access: self.access(),
             reason: restored_reason(
                 &request.url,

@@ -2,8 +2,8 @@
 
 use std::fmt;
 
-use understudy_engine::PreparedTxn;
-use understudy_types::{Lsn, ReplicationName, TimelineId};
+use understudy_engine::{Engine, PreparedTxn, ReadError};
+use understudy_types::{LeaseId, Lsn, ReplicationName, TimelineId, WatchExt};
 use understudy_wal::segment::segment_file_name_at;
 
 use super::command::Absent;
@@ -25,7 +25,7 @@ pub struct Restored {
     pub leftovers: Option<Leftovers>,
 }
 
-/// What the data contains that an operator must finish or drop.
+/// What the data contains that an operator must finish, drop or wait for.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Leftovers {
     /// The oldest first.
@@ -33,6 +33,29 @@ pub struct Leftovers {
     /// Slots and subscriptions belong to the old cluster, so they are inert in the new one.
     pub slots: Vec<ReplicationName>,
     pub subscriptions: Vec<ReplicationName>,
+    pub leases: usize,
+}
+
+impl Leftovers {
+    /// Blocks on IO.
+    pub fn read(engine: &Engine) -> Result<Self, ReadError> {
+        let at = engine.visible().get().lsn;
+        let mut leases = 0;
+        let mut rest = Some(LeaseId::default());
+        while let Some(start) = rest {
+            let (page, next) = engine.leases(start, at)?;
+            leases += page.len();
+            rest = next;
+        }
+
+        let catalog = engine.catalog().get();
+        Ok(Self {
+            prepared: engine.prepared(at)?,
+            slots: catalog.slots.keys().cloned().collect(),
+            subscriptions: catalog.subscriptions.keys().cloned().collect(),
+            leases,
+        })
+    }
 }
 
 /// Why no more WAL was restored.

@@ -54,6 +54,9 @@ pub struct RecoverArgs {
     /// Make the new cluster; without this option, only the consequences are shown
     #[arg(long)]
     pub yes: bool,
+    /// The new cluster neither archives nor makes backups; for a copy of a disk whose cluster still runs
+    #[arg(long)]
+    pub no_archive: bool,
 }
 
 #[derive(Debug, Args)]

@@ -6,9 +6,9 @@ use std::path::Path;
 use serde::Serialize;
 use understudy_backup::new_cluster::NewCluster;
 use understudy_backup::restore::users::is_locked;
-use understudy_backup::restore::{Leftovers, Restored, Then, time_text};
-use understudy_types::ReplicationName;
+use understudy_backup::restore::{Restored, Then, time_text};
 
+use crate::carried::{CarriedOver, Life};
 use crate::output::{bytes_text, one_line};
 
 /// `text` as one argument of a shell command.
@@ -89,41 +89,9 @@ fn reach(verb: &str, restored: &Restored) -> String {
     }
     text += &format!("the WAL ends there because {}\n", one_line(&wal_end.to_string()));
     text += &access_note(&restored.cluster, true);
-    if let Some(leftovers) = &restored.leftovers {
-        text += &prepared_note(leftovers);
-        text += &inert_note("slot", &leftovers.slots);
-        text += &inert_note("subscription", &leftovers.subscriptions);
-    }
+    text += &restored.leftovers.as_ref().map_or(CarriedOver::UNKNOWN, CarriedOver::of).text(Life::NewCluster);
     text.extend(warnings.iter().map(|warning| format!("warning: {}\n", one_line(warning))));
     text
-}
-
-/// Empty without prepared transactions.
-fn prepared_note(leftovers: &Leftovers) -> String {
-    let mut lines = String::new();
-    for txn in &leftovers.prepared {
-        let user = if txn.user.is_empty() { String::new() } else { format!(" by {}", one_line(&txn.user)) };
-        lines += &format!("  {}, prepared at {}{user}\n", shell_word(txn.id.as_str()), time_text(txn.time_us));
-    }
-    if lines.is_empty() {
-        return lines;
-    }
-    format!(
-        "these transactions are prepared, and lock their keys:\n{lines}\
-         find out how each one has ended elsewhere, and run in the new cluster: understudy prepared commit ID, or rollback ID\n"
-    )
-}
-
-/// Empty without names. `kind` is also the command.
-fn inert_note(kind: &str, names: &[ReplicationName]) -> String {
-    if names.is_empty() {
-        return String::new();
-    }
-    let lines: String = names.iter().map(|name| format!("  {name}\n")).collect();
-    format!(
-        "these {kind}s belong to the old cluster, and are inert in the new one:\n{lines}\
-         drop each one in the new cluster: understudy {kind} drop NAME\n"
-    )
 }
 
 fn archiving(cluster: &NewCluster) -> String {
@@ -164,7 +132,7 @@ pub(super) fn summary(restored: &Restored, then: Then, data_dir: &Path) -> Strin
 
 #[cfg(test)]
 mod tests {
-    use understudy_backup::restore::WalEnd;
+    use understudy_backup::restore::{Leftovers, WalEnd};
     use understudy_types::{Lsn, Position, SegmentSize, SystemId, TimelineId};
 
     use super::*;
@@ -200,14 +168,15 @@ mod tests {
         let mut restored = Restored { leftovers: Some(Leftovers::default()), ..restored() };
         assert!(!summary(&restored, Then::Promote, Path::new("d")).contains("inert"));
         let names = |name: &str| vec![name.parse().expect("a name")];
-        restored.leftovers = Some(Leftovers { prepared: Vec::new(), slots: names("copy"), subscriptions: names("eu") });
+        restored.leftovers =
+            Some(Leftovers { slots: names("copy"), subscriptions: names("eu"), ..Leftovers::default() });
         let expected = "\
 these slots belong to the old cluster, and are inert in the new one:
   copy
-drop each one in the new cluster: understudy slot drop NAME
+keep those whose subscriber will resync from here, and drop the others: understudy slot drop NAME
 these subscriptions belong to the old cluster, and are inert in the new one:
   eu
-drop each one in the new cluster: understudy subscription drop NAME
+run in the new cluster: understudy subscription resync NAME, or drop NAME
 ";
         let text = summary(&restored, Then::Promote, Path::new("d"));
         assert!(text.contains(expected), "{text}");

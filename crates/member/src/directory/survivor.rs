@@ -13,7 +13,7 @@ use std::sync::Arc;
 use understudy_backup::new_cluster::{self, NewCluster};
 use understudy_backup::repository::lineage::recovered_reason;
 use understudy_backup::repository::without_key;
-use understudy_backup::restore::Reachable;
+use understudy_backup::restore::{Leftovers, Reachable};
 use understudy_backup::seed::swap;
 use understudy_engine::{Engine, EngineConfig, RejoinError, SystemClock};
 use understudy_raft::read_state;
@@ -49,6 +49,14 @@ pub struct Preview {
     /// The last record of the survivor; `None` if its WAL is missing or cannot be read.
     pub last: Option<Reachable>,
     pub gain: ArchiveGain,
+}
+
+/// What [`Survivor::recover`] has done.
+pub struct Recovered {
+    pub cluster: NewCluster,
+    pub gain: ArchiveGain,
+    /// The error says why damaged data could not be listed. It is recovered nevertheless.
+    pub leftovers: Result<Leftovers, String>,
 }
 
 impl Survivor {
@@ -114,7 +122,7 @@ impl Survivor {
     }
 
     /// Makes the data that of a new cluster, which the next start creates.
-    pub async fn recover(self) -> Result<(NewCluster, ArchiveGain), NodeError> {
+    pub async fn recover(self, no_archive: bool) -> Result<Recovered, NodeError> {
         let (data_dir, identity) = (self.dir.path().to_owned(), self.identity().clone());
         let me = self.state.members.get(&identity.node_id);
         if me.is_some_and(|member| member.witness) {
@@ -166,23 +174,26 @@ impl Survivor {
             end,
             last_time_us,
             history,
-            settings: Settings { archive_command: String::new(), ..self.state.settings.clone() },
+            settings: new_cluster::settings(&self.state.settings, no_archive),
             old_archive_command: self.state.settings.archive_command.clone(),
             reason: recovered_reason(name, old),
             former_members,
             access,
         };
         let (path, described) = (data_dir, new.clone());
-        run_blocking(move || {
+        let leftovers = run_blocking(move || {
             engine.stop().map_err(|error| NodeError::Failed(error.to_string()))?;
+            // A read that finds damage fails the engine, so it comes after the last write.
+            let leftovers = Leftovers::read(&engine).map_err(|error| error.to_string());
             drop(engine);
             swap::forget(&path)?;
             swap::remove_forgotten(&path)?;
             new_cluster::create(&path, &described).map_err(DataDirError::from)?;
-            Ok::<_, NodeError>(())
+            Ok::<_, NodeError>(leftovers)
         })
         .await?;
-        Ok((new, ArchiveGain { users_unchecked: archive.users_unchecked, ..gain }))
+        let gain = ArchiveGain { users_unchecked: archive.users_unchecked, ..gain };
+        Ok(Recovered { cluster: new, gain, leftovers })
     }
 }
 

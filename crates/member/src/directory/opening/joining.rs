@@ -126,7 +126,8 @@ impl DataOpener {
             let (name, given) = (&config.name, &config.address);
             let why = format!(
                 "the cluster knows {name} at {known}, but this server advertises {given}: if the node has moved, run: understudy \
-                 members set-address {name} {given}; if this data directory is a copy, stop the server"
+                 members set-address {name} {given}; if this data directory is a copy, stop the server, and make it a \
+                 cluster of its own with: understudy recover --no-archive"
             );
             tracing::error!(%why, "waiting for the new address");
             self.node.set_waiting_for(Some(why));
