@@ -50,8 +50,8 @@ pub(crate) struct StateMachine {
     replayed_until: Option<LogId>,
 }
 
-/// The one stored snapshot. `covered` is the last log id in it, locked because snapshots may be built and installed at
-/// the same time.
+/// The one stored snapshot. `covered` is the last log id in it, locked because snapshots may be built, installed and
+/// read at the same time.
 #[derive(Clone)]
 struct Snapshots {
     database: Database,
@@ -89,6 +89,13 @@ fn restore(meta: &SnapshotMeta, data: &[u8]) -> Result<Version, DatabaseError> {
 }
 
 impl Snapshots {
+    /// The metadata and the data are two keys. The lock keeps a newer snapshot from being stored between the two reads.
+    async fn read(&self) -> Result<Option<Snapshot>, DatabaseError> {
+        let _covered = self.covered.lock().await;
+        let database = self.database.clone();
+        Ok(run_blocking(move || read_snapshot(&database)).await?.map(|(meta, snapshot)| Snapshot { meta, snapshot }))
+    }
+
     /// Stores a snapshot, unless a newer one is already stored.
     async fn store(&self, meta: &SnapshotMeta, data: Vec<u8>, version: ClusterVersion) -> Result<(), DatabaseError> {
         let mut covered = self.covered.lock().await;
@@ -180,8 +187,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {
-        let database = self.database.clone();
-        Ok(run_blocking(move || read_snapshot(&database)).await?.map(|(meta, snapshot)| Snapshot { meta, snapshot }))
+        Ok(self.snapshots.read().await?)
     }
 }
 
@@ -200,5 +206,37 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
             SnapshotMeta { last_log_id: self.version.last_applied, last_membership: self.version.membership.clone() };
         self.snapshots.store(&meta, snapshot.clone(), state.version).await?;
         Ok(Snapshot { meta, snapshot })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use futures::FutureExt;
+    use understudy_types::NodeId;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_snapshot_is_not_read_while_another_one_is_stored() {
+        let dir = tempfile::tempdir().unwrap();
+        let (database, mut closed) = Database::open(dir.path(), NodeId::new(1)).unwrap();
+        {
+            let (mut machine, _applied) = StateMachine::open(database).unwrap();
+            let snapshots = machine.snapshots.clone();
+            machine.get_snapshot_builder().await.build_snapshot().await.unwrap();
+
+            let storing = snapshots.covered.lock().await;
+            let mut reading = pin!(machine.get_current_snapshot());
+            assert!(reading.as_mut().now_or_never().is_none());
+            let change = Change::Put(SNAPSHOT_DATA_KEY.to_vec(), b"newer".to_vec());
+            snapshots.database.write(vec![change], true).await.unwrap();
+            drop(storing);
+
+            assert!(snapshots.covered.try_lock().is_err(), "the reader has the lock now");
+            assert_eq!(reading.await.unwrap().unwrap().snapshot, b"newer");
+        }
+        closed.changed().await.unwrap_err();
     }
 }
