@@ -34,8 +34,9 @@ pub fn dropped_lines() -> u64 {
 }
 
 /// Adds the last words of the process, also to a full queue, and waits for a short time until they are written.
+/// Tasks that are still running log nothing after them.
 pub fn print_last(text: &str) {
-    STANDARD_ERROR.push(text.as_bytes(), usize::MAX);
+    STANDARD_ERROR.push_last(text.as_bytes());
     flush();
 }
 
@@ -57,6 +58,15 @@ struct Queue {
     dropped: u64,
     /// A flush has timed out, and nothing was written since.
     is_stalled: bool,
+    /// The last words of the process were added.
+    is_closed: bool,
+}
+
+impl Queue {
+    fn add(&mut self, line: &[u8]) {
+        self.bytes += line.len();
+        self.lines.push_back(line.to_owned());
+    }
 }
 
 impl Log {
@@ -69,14 +79,20 @@ impl Log {
         log
     }
 
-    fn push(&self, line: &[u8], bytes_max: usize) {
+    fn push(&self, line: &[u8]) {
         let mut queue = self.queue.lock();
-        if queue.bytes + line.len() > bytes_max {
+        if queue.is_closed || queue.bytes + line.len() > QUEUE_BYTES_MAX {
             queue.dropped += 1;
             return;
         }
-        queue.bytes += line.len();
-        queue.lines.push_back(line.to_owned());
+        queue.add(line);
+        self.changed.notify_all();
+    }
+
+    fn push_last(&self, line: &[u8]) {
+        let mut queue = self.queue.lock();
+        queue.is_closed = true;
+        queue.add(line);
         self.changed.notify_all();
     }
 
@@ -132,7 +148,7 @@ fn write_line(output: &mut impl Write, mut rest: &[u8]) -> io::Result<()> {
 /// The subscriber writes each event with one call.
 impl Write for &Log {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        self.push(line, QUEUE_BYTES_MAX);
+        self.push(line);
         Ok(line.len())
     }
 
@@ -170,7 +186,7 @@ mod tests {
         }
         assert!(!log.flush(Duration::from_millis(1)));
         assert!(log.queue.lock().bytes <= QUEUE_BYTES_MAX);
-        log.push(b"last\n", usize::MAX);
+        log.push_last(b"last\n");
         let lines = BufReader::new(reader).lines().map(|line| line.expect("readable"));
         let numbers: Vec<usize> =
             lines.take_while(|line| line != "last").map(|line| line.parse().expect("a whole line")).collect();
@@ -183,7 +199,7 @@ mod tests {
         let (reader, writer) = io::pipe().expect("a pipe");
         drop(reader);
         let log = Log::start(writer);
-        log.push(b"line\n", QUEUE_BYTES_MAX);
+        log.push(b"line\n");
         assert!(log.flush(WAIT_MAX));
         assert_eq!(log.queue.lock().dropped, 1);
     }
@@ -198,5 +214,16 @@ mod tests {
         });
         let line = BufReader::new(reader).lines().next().expect("a line").expect("readable");
         assert!(line.ends_with(r"of a\nERROR \x1b[2J label=a\nERROR \x1b[2J"), "{line}");
+    }
+
+    #[test]
+    fn no_event_follows_the_last_words() {
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        let log = Log::start(file.reopen().expect("the file exists"));
+        log.push(b"before\n");
+        log.push_last(b"error\n");
+        log.push(b"after\n");
+        assert!(log.flush(WAIT_MAX));
+        assert_eq!(std::fs::read_to_string(file.path()).expect("readable"), "before\nerror\n");
     }
 }
