@@ -30,6 +30,7 @@ mod emptied;
 mod etcd;
 mod freeze;
 mod haproxy;
+mod identity;
 mod join;
 mod kill;
 mod languages;

@@ -9,8 +9,8 @@ use std::time::Duration;
 use http::Uri;
 use hyper_util::rt::TokioIo;
 use tonic::transport::{Channel, Endpoint};
-use understudy_types::NodeName;
 use understudy_types::text::{causes, with_causes};
+use understudy_types::{NodeId, NodeName};
 
 use crate::tls::{self, ClientTls, Dialing, ServerTls, TlsMode};
 use crate::transport::{Listener, SocketOptions, Tcp, Transport};
@@ -72,6 +72,7 @@ pub struct Dialer {
     tls: Option<Dialing>,
     /// The name that the certificate of the other end must have. If it is empty, the first connection sets it.
     member: Option<Arc<OnceLock<NodeName>>>,
+    target: Option<NodeId>,
 }
 
 impl Default for Dialer {
@@ -82,7 +83,7 @@ impl Default for Dialer {
 
 impl Dialer {
     pub fn over(transport: Arc<dyn Transport>) -> Self {
-        Self { transport, round_trip_ms_max: Arc::default(), tls: None, member: None }
+        Self { transport, round_trip_ms_max: Arc::default(), tls: None, member: None, target: None }
     }
 
     /// Connects with TLS to client ports, or to other gRPC servers.
@@ -105,10 +106,20 @@ impl Dialer {
         }
     }
 
-    /// With TLS, the result accepts only the certificate of this member.
+    /// Only this node accepts the requests of a [`MemberChannel`](crate::MemberChannel) that is made with the result.
     #[must_use]
-    pub fn to_member(&self, name: &NodeName) -> Self {
-        Self { member: Some(Arc::new(name.clone().into())), ..self.clone() }
+    pub fn to_node(&self, node: NodeId) -> Self {
+        Self { target: Some(node), ..self.clone() }
+    }
+
+    pub(crate) fn target(&self) -> Option<NodeId> {
+        self.target
+    }
+
+    /// Like [`Self::to_node`]. With TLS, the result also accepts only the certificate of this member.
+    #[must_use]
+    pub fn to_member(&self, node: NodeId, name: &NodeName) -> Self {
+        Self { member: Some(Arc::new(name.clone().into())), ..self.to_node(node) }
     }
 
     /// With TLS, the result stays with the member that it reaches first. [`Self::may_be`] then checks who that is.

@@ -5,6 +5,7 @@
 //! | [`cert`] | makes certificates and revocation lists |
 //! | [`dial`] | opens gRPC channels to other nodes |
 //! | [`listen`] | accepts connections to the gRPC port, up to a limit, with reserved places for members and operators |
+//! | [`member_channel`] | gives up a connection that has reached another node than the intended one |
 //! | `names` | looks up host names |
 //! | [`pipeline`] | sends frequent calls over one stream, for clients and for members that forward |
 //! | [`transport`] | the byte streams that both use: TCP, or a replacement in simulations |
@@ -16,6 +17,7 @@ pub mod cert;
 pub mod dial;
 pub mod listen;
 mod log_limit;
+pub mod member_channel;
 mod names;
 pub mod pipeline;
 pub mod slots;
@@ -24,4 +26,5 @@ pub mod tls;
 pub mod transport;
 
 pub use dial::{DialError, Dialer, Tuning};
+pub use member_channel::MemberChannel;
 pub use transport::{ByteStream, Listener, Transport};

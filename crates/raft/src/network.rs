@@ -11,10 +11,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::watch;
-use tonic::transport::Channel;
 use tonic::{Code, Status};
 use understudy_api::internal::raft_client::RaftClient;
-use understudy_net::{DialError, Dialer, Tuning};
+use understudy_net::{DialError, Dialer, MemberChannel, Tuning};
 use understudy_types::{NodeId, NodeName, WatchExt};
 
 use crate::gate::Gate;
@@ -47,7 +46,7 @@ struct Opened {
     address: String,
     /// The name that the certificate must have; `None` if the target was not in the cluster state yet.
     name: Option<NodeName>,
-    channel: Channel,
+    channel: MemberChannel,
 }
 
 impl Network {
@@ -116,20 +115,21 @@ impl Network {
     ///
     /// # Errors
     /// When the text is not an address.
-    pub(crate) fn client(&self, target: NodeId, address: &str) -> Result<RaftClient<Channel>, Status> {
+    pub(crate) fn client(&self, target: NodeId, address: &str) -> Result<RaftClient<MemberChannel>, Status> {
         let channel = self.channel(target, address).map_err(|error| Status::invalid_argument(error.to_string()))?;
         Ok(client_on(channel))
     }
 
-    fn channel(&self, target: NodeId, address: &str) -> Result<Channel, DialError> {
+    fn channel(&self, target: NodeId, address: &str) -> Result<MemberChannel, DialError> {
         let name = self.certified_name_of(target);
         let mut channels = self.shared.channels.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(opened) = channels.get(&target).filter(|opened| opened.address == address && opened.name == name) {
             return Ok(opened.channel.clone());
         }
-        let dialer =
-            name.as_ref().map_or_else(|| self.shared.dialer.clone(), |name| self.shared.dialer.to_member(name));
-        let channel = dialer.channel(address, &Tuning::PEER)?;
+        let dialer = name
+            .as_ref()
+            .map_or_else(|| self.shared.dialer.to_node(target), |name| self.shared.dialer.to_member(target, name));
+        let channel = MemberChannel::new(&dialer, address, &Tuning::PEER)?;
         channels.insert(target, Opened { address: address.to_owned(), name, channel: channel.clone() });
         Ok(channel)
     }
@@ -157,7 +157,7 @@ impl Network {
     }
 }
 
-fn client_on(channel: Channel) -> RaftClient<Channel> {
+fn client_on(channel: MemberChannel) -> RaftClient<MemberChannel> {
     RaftClient::new(channel)
         .max_decoding_message_size(timing::MESSAGE_BYTES_MAX)
         .max_encoding_message_size(timing::MESSAGE_BYTES_MAX)

@@ -14,12 +14,11 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
-use tonic::transport::Channel;
 use understudy_api::error::{Reason, RpcError};
 use understudy_api::internal;
 use understudy_api::internal::replication_client::ReplicationClient;
 use understudy_net::dial::describe;
-use understudy_net::{Dialer, Tuning};
+use understudy_net::{Dialer, MemberChannel, Tuning};
 use understudy_types::{Lsn, Position, TimelineHistory, WatchReceiverExt};
 
 use crate::MESSAGE_BYTES_MAX;
@@ -59,7 +58,7 @@ impl From<String> for NotOpened {
 }
 
 struct Opened {
-    channel: Channel,
+    channel: MemberChannel,
     outbound: mpsc::Sender<internal::FromStandby>,
     inbound: Streaming<internal::FromUpstream>,
 }
@@ -88,7 +87,7 @@ pub(crate) struct Link<L> {
     flushed: watch::Receiver<Lsn>,
     visible: watch::Receiver<Position>,
     /// Kept at the end of a timeline, so that the next stream uses the same connection.
-    channel: Option<Channel>,
+    channel: Option<MemberChannel>,
     opening: Option<Opening>,
     outbound: Option<mpsc::Sender<internal::FromStandby>>,
     inbound: Option<Streaming<internal::FromUpstream>>,
@@ -301,7 +300,7 @@ impl<L: LogSink> Link<L> {
 }
 
 async fn open(
-    channel: Option<Channel>,
+    channel: Option<MemberChannel>,
     dialer: Dialer,
     address: String,
     timing: ReceiverTiming,
@@ -309,7 +308,7 @@ async fn open(
 ) -> Result<Box<Opened>, NotOpened> {
     let channel = match channel {
         Some(channel) => channel,
-        None => dialer.connect(&address, &tuning(&timing)).await.map_err(|error| error.to_string())?,
+        None => MemberChannel::connect(&dialer, &address, &tuning(&timing)).await.map_err(|error| error.to_string())?,
     };
     let (outbound, messages) = mpsc::channel(OUTBOUND_MESSAGES_MAX);
     outbound.try_send(FromStandby::Start(start).into()).map_err(|error| error.to_string())?;

@@ -183,7 +183,7 @@ pub async fn spawn(
     let peers = builder()
         .max_concurrent_streams(PEER_STREAMS_MAX)
         .layer(PlacedLayer)
-        .layer(peers::PeersLayer::new(handles.control.clone()))
+        .layer(peers::PeersLayer::new(handles))
         .layer(CallerLayer::Peers)
         .add_routes(peer_services(node, database, workers, for_members, backup, slots, stop));
     let tls = handles.machine.dialer.tls().cloned();

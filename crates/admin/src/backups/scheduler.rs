@@ -25,7 +25,7 @@ use understudy_member::node::NodeHandles;
 use understudy_member::tasks::{Task, TaskProblems};
 use understudy_member::view::NodeView;
 use understudy_net::dial::describe;
-use understudy_net::{Dialer, Tuning};
+use understudy_net::{Dialer, MemberChannel, Tuning};
 use understudy_rules::settings::Settings;
 use understudy_types::{TimelineId, WatchExt};
 
@@ -216,8 +216,8 @@ impl Scheduler {
         let status = v1::StatusResponse { members: member_statuses(view), ..v1::StatusResponse::default() };
         let source = status.backup_source(previous).ok_or("no node with data is reachable")?;
         tracing::info!(node = source.name, "starting a scheduled base backup");
-        let dialer = self.dialer.to_member(&source.name.parse().map_err(text)?);
-        let channel = dialer.channel(&source.peer_address, &Tuning::PEER).map_err(text)?;
+        let dialer = self.dialer.to_member(source.node_id.parse().map_err(text)?, &source.name.parse().map_err(text)?);
+        let channel = MemberChannel::new(&dialer, &source.peer_address, &Tuning::PEER).map_err(text)?;
         let start_time = Some(timestamp_from_micros(started.timestamp_micros()));
         let request = v1::CreateBackupRequest { label: LABEL.to_owned(), rate_limit: 0, start_time };
         let failed = |status: tonic::Status| format!("{}: {}", source.name, describe(&status));

@@ -56,8 +56,8 @@ impl Admin {
         let (mut answers, cluster) =
             (vec![Answer::of(node, &self.database, &self.workers)], node.view.get().cluster.clone());
         let others = cluster.members.iter().filter(|(id, _)| **id != node.me.node_id);
-        let asked =
-            others.map(|(id, member)| ask(node.machine.dialer.to_member(&member.name), *id, &member.address, began));
+        let asked = others
+            .map(|(id, member)| ask(node.machine.dialer.to_member(*id, &member.name), *id, &member.address, began));
         answers.extend(join_all(asked).await.into_iter().flatten());
         drop(turn);
         if !self.shows_commands(caller) {

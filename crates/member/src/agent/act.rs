@@ -11,7 +11,7 @@ use understudy_rules::command::{Command, Outcome, Rejection};
 use understudy_rules::observation::FetchOrder;
 use understudy_rules::reconcile::{Following, NodeAction};
 use understudy_rules::state::Member;
-use understudy_types::{Generation, Lsn, TimelineHistory, TimelineId, WatchExt};
+use understudy_types::{Generation, Lsn, NodeId, TimelineHistory, TimelineId, WatchExt};
 
 use super::done::{Done, Promised};
 use super::follow::WalSources;
@@ -168,7 +168,7 @@ impl Agent {
             return;
         }
         let cancel = self.tasks.begin(Some(order));
-        let config = self.stream_config(engine, &source, TimelineId::NONE);
+        let config = self.stream_config(engine, order.source, &source, TimelineId::NONE);
         let range = FetchRange { election: order.election, until: order.until };
         let (log, history) = (engine.clone(), self.cluster.timeline_history());
         self.tasks.spawn(async move {
@@ -186,10 +186,10 @@ impl Agent {
     fn follow(&mut self, engine: &Engine, following: Following) {
         let now_ms = self.table.now_ms();
         let relay = self.relay.wanted(&self.cluster, &self.health, now_ms);
-        let Some(member) = self.cluster.members.get(&relay.unwrap_or(following.primary)) else {
+        let Some((id, member)) = self.cluster.members.get_key_value(&relay.unwrap_or(following.primary)) else {
             return;
         };
-        let config = self.stream_config(engine, member, following.timeline);
+        let config = self.stream_config(engine, *id, member, following.timeline);
         tracing::info!(upstream = %member.name, timeline = %following.timeline, wal_end = %engine.wal().end(), "following");
         self.pledges.is_seal_complete = false;
         self.node.upstream.set_sealed_for(TimelineId::NONE);
@@ -201,7 +201,7 @@ impl Agent {
     }
 
     /// `timeline` is that of the primary to follow.
-    fn stream_config(&self, engine: &Engine, source: &Member, timeline: TimelineId) -> StreamConfig {
+    fn stream_config(&self, engine: &Engine, id: NodeId, source: &Member, timeline: TimelineId) -> StreamConfig {
         let receiver = ReceiverConfig {
             system_id: self.cluster.system_id,
             format: WalFormat::of(engine),
@@ -214,7 +214,7 @@ impl Agent {
             timing: self.settings.receiver_timing.get(),
         };
         StreamConfig {
-            dialer: self.node.machine.dialer.to_member(&source.name),
+            dialer: self.node.machine.dialer.to_member(id, &source.name),
             address: source.address.clone(),
             receiver,
         }

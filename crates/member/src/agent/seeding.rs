@@ -181,7 +181,7 @@ impl Repair {
         (seeding.source, seeding.status) = (Some(source), Some(status.clone()));
         tracing::info!(source = %member.name, why = %seeding.why, "asking for a seed");
         let config = SeedConfig {
-            dialer: node.machine.dialer.to_member(&member.name),
+            dialer: node.machine.dialer.to_member(source, &member.name),
             source_address: member.address.clone(),
             system_id: cluster.system_id,
             segment_size: engine.wal().segment_size(),

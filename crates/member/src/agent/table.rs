@@ -56,7 +56,7 @@ impl Table {
             self.dialers.entry(*id).or_insert_with(|| {
                 let stop = node.stop.child_token();
                 let mut handles = node.mesh.clone();
-                handles.machine.dialer = node.machine.dialer.to_member(&member.name);
+                handles.machine.dialer = node.machine.dialer.to_member(*id, &member.name);
                 spawn_dialer(handles, *id, member.address.clone(), stop.clone());
                 (member.address.clone(), stop.drop_guard())
             });

@@ -107,7 +107,7 @@ async fn ask_all(node: &NodeHandles) {
     node.gate.forget_rival();
     let applied = node.control.state().get();
     let ask = async |id: NodeId, member: &Member| {
-        let dialer = node.machine.dialer.to_member(&member.name);
+        let dialer = node.machine.dialer.to_member(id, &member.name);
         let answer = identify_with(&dialer, &member.address, node.gate.greeting(id)).await;
         if let Some(greeting) = answer.and_then(|answer| answer.greeting) {
             node.gate.take_answer(&greeting);

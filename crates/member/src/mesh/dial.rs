@@ -1,4 +1,6 @@
 //! Keeps this node's own beat stream to another node open.
+//!
+//! Beats name their target, and each stream has a new connection. A stream therefore never stays with another node.
 
 use std::time::Duration;
 

@@ -11,8 +11,9 @@ use tonic::{Request, Response, Status, Streaming};
 use understudy_api::internal::mesh_message::Kind;
 use understudy_api::internal::mesh_server::Mesh;
 use understudy_api::internal::{Beat, IdentifyRequest, IdentifyResponse, MeshMessage};
+use understudy_net::member_channel::wrong_node;
 use understudy_net::speaker::Speaker;
-use understudy_types::{NodeId, WatchExt, WatchReceiverExt};
+use understudy_types::{NodeId, SystemId, WatchExt, WatchReceiverExt};
 
 use super::exchange::{Exchange, MESSAGES_QUEUED_MAX};
 use super::{MeshEvent, MeshHandles, REMOVED};
@@ -44,6 +45,10 @@ fn check(handles: &MeshHandles, name: &str, beat: &Beat) -> Result<(), Status> {
         )));
     }
     if beat.target_node_id != me.get() {
+        // A node that belongs to a cluster has lost nothing, and must not be replaced.
+        if voter_state.system_id != SystemId::default() {
+            return Err(wrong_node(NodeId::new(beat.target_node_id), me, name));
+        }
         return Err(Status::failed_precondition(format!(
             "expected node {:016x} at this address, found node {me}: the data directory was lost or moved; if it was lost, \
              run: understudy members replace {name}",
@@ -235,12 +240,19 @@ mod tests {
         let moved = Beat { target_node_id: 7, ..beat(2, 4) };
         let refusal = check(&handles, "c", &moved).expect_err("refused");
         assert!(refusal.message().contains("0000000000000007"), "{refusal}");
-        assert!(refusal.message().ends_with("understudy members replace c"), "the command is missing: {refusal}");
+        assert!(!refusal.message().contains("replace"), "this member has its data: {refusal}");
         let foreign = Beat { system_id: 6, ..beat(2, 4) };
         assert!(check(&handles, "c", &foreign).is_err());
         let unbound = Beat { system_id: 0, ..beat(2, 4) };
         assert!(check(&handles, "c", &unbound).is_ok(), "a new node belongs to no cluster yet");
         handles.removed.send_replace([NodeId::new(2)].into());
         assert!(check(&handles, "c", &beat(2, 4)).expect_err("refused").message().contains(REMOVED));
+    }
+
+    #[test]
+    fn an_empty_node_answers_a_beat_for_its_predecessor_with_the_command_that_replaces_it() {
+        let (handles, _received) = handles(Default::default());
+        let refusal = check(&handles, "c", &Beat { target_node_id: 7, ..beat(2, 4) }).expect_err("refused");
+        assert!(refusal.message().ends_with("understudy members replace c"), "the command is missing: {refusal}");
     }
 }

@@ -205,8 +205,9 @@ async fn a_member_checks_whom_it_has_reached() {
     let (pki, foreign) = (Pki::new(), Pki::new());
     let (mut port, ..) = pki.serve(Places::for_peers(), TlsMode::Require).await;
     let dialer = pki.member("b", &pki.node("b"), TlsMode::Require);
-    port.call(&dialer.to_member(&name("A"))).await.unwrap();
-    port.assert_refused(&dialer.to_member(&name("c")), "expected c at this address").await;
+    let node = understudy_types::NodeId::new(1);
+    port.call(&dialer.to_member(node, &name("A"))).await.unwrap();
+    port.assert_refused(&dialer.to_member(node, &name("c")), "expected c at this address").await;
     let one = dialer.to_one_member();
     port.call(&one).await.unwrap();
     assert!(one.may_be("a") && !one.may_be("c"));

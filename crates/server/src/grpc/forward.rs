@@ -32,11 +32,11 @@ use bytes::Bytes;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 use tonic::metadata::MetadataMap;
-use tonic::transport::Channel;
 use tonic::{Extensions, Request, Response, Status};
 use understudy_api::error::{Reason, RpcError};
 use understudy_api::forwarding::NO_FORWARD_HEADER;
 use understudy_database::Database;
+use understudy_net::MemberChannel;
 use understudy_rules::access::Caller;
 use understudy_types::{Lsn, WatchExt, WatchReceiverExt};
 
@@ -125,7 +125,11 @@ impl Origin {
 /// One method: of the plain service on this node, and of the client for the primary.
 trait Unary<M, A>: Sync {
     fn here(&self, request: Request<M>) -> impl Future<Output = Result<Response<A>, Status>> + Send;
-    fn there(&self, channel: Channel, request: Request<M>) -> impl Future<Output = Result<Response<A>, Status>> + Send;
+    fn there(
+        &self,
+        channel: MemberChannel,
+        request: Request<M>,
+    ) -> impl Future<Output = Result<Response<A>, Status>> + Send;
 
     /// `None` if no pipeline has carried the request out.
     fn pipelined(&self, _: &Origin, _: &Link, _: &M) -> impl Future<Output = Option<Result<A, Status>>> + Send {
@@ -136,7 +140,7 @@ trait Unary<M, A>: Sync {
 impl<M, A, H, T, HereFuture, ThereFuture> Unary<M, A> for (H, T)
 where
     H: Fn(Request<M>) -> HereFuture + Sync,
-    T: Fn(Channel, Request<M>) -> ThereFuture + Sync,
+    T: Fn(MemberChannel, Request<M>) -> ThereFuture + Sync,
     HereFuture: Future<Output = Result<Response<A>, Status>> + Send,
     ThereFuture: Future<Output = Result<Response<A>, Status>> + Send,
 {
@@ -144,7 +148,11 @@ where
         (self.0)(request)
     }
 
-    fn there(&self, channel: Channel, request: Request<M>) -> impl Future<Output = Result<Response<A>, Status>> + Send {
+    fn there(
+        &self,
+        channel: MemberChannel,
+        request: Request<M>,
+    ) -> impl Future<Output = Result<Response<A>, Status>> + Send {
         (self.1)(channel, request)
     }
 }

@@ -1,5 +1,7 @@
 //! Who may call what on the peer port.
 //!
+//! A request that is meant for another node is refused first, with and without TLS; see [`understudy_net::member_channel`].
+//!
 //! The handshake has shown that a connection with TLS has a member's certificate. This layer compares its name with the
 //! members. Where a request claims a node id, the service passes that to [`Speaker::check`], which comes back here.
 //!
@@ -13,7 +15,9 @@ use futures::future::{Either, Ready, ready};
 use http::{Request, Response};
 use tonic::Status;
 use tower::{Layer, Service};
+use understudy_member::node::NodeHandles;
 use understudy_net::listen::Remote;
+use understudy_net::member_channel::check_target;
 use understudy_net::speaker::{Claims, Speaker};
 use understudy_net::tls::Subject;
 use understudy_raft::Control;
@@ -77,11 +81,15 @@ fn not_a_member(certified: &NodeName) -> Status {
     Status::permission_denied(format!("the sender, {certified}, is not a member as far as the receiver knows"))
 }
 
-struct Members(Control);
+struct Members {
+    control: Control,
+    me: NodeId,
+    my_name: NodeName,
+}
 
 impl Claims for Members {
     fn check(&self, certified: &NodeName, node: NodeId) -> Result<(), Status> {
-        check_claim(&self.0.state().get().state, certified, node, || self.0.has_leader_other_than(node))
+        check_claim(&self.control.state().get().state, certified, node, || self.control.has_leader_other_than(node))
     }
 }
 
@@ -90,8 +98,12 @@ impl Claims for Members {
 pub struct PeersLayer(Arc<Members>);
 
 impl PeersLayer {
-    pub fn new(control: Control) -> Self {
-        Self(Arc::new(Members(control)))
+    pub fn new(node: &NodeHandles) -> Self {
+        Self(Arc::new(Members {
+            control: node.control.clone(),
+            me: node.me.node_id,
+            my_name: node.config.name.clone(),
+        }))
     }
 }
 
@@ -111,12 +123,14 @@ pub struct Peers<S> {
 
 impl<S> Peers<S> {
     fn admit<B>(&self, request: &mut Request<B>) -> Result<(), Status> {
+        check_target(request.headers(), self.members.me, &self.members.my_name)?;
+
         let name = match request.extensions().get::<Remote>() {
             Some(Remote { is_tls: false, .. }) => return Ok(()),
             Some(Remote { subject: Some(Subject::Member(name)), .. }) => name.clone(),
             Some(_) | None => return Err(Status::permission_denied("the peer port needs a member's certificate")),
         };
-        check_call(&self.members.0.state().get().state, &name, request.uri().path())?;
+        check_call(&self.members.control.state().get().state, &name, request.uri().path())?;
         request.extensions_mut().insert(Speaker::certified(name, self.members.clone()));
         Ok(())
     }

@@ -16,8 +16,8 @@ use tonic::Streaming;
 use understudy_api::internal;
 use understudy_api::internal::seeding_client::SeedingClient;
 use understudy_api::internal::{from_seeded, from_seeder};
-use understudy_net::Tuning;
 use understudy_net::dial::describe;
+use understudy_net::{MemberChannel, Tuning};
 use understudy_types::{ClusterVersion, Lsn, Position, SystemId, TimelineHistory, TimelineId, WatchExt};
 use understudy_wal::segment::FORMAT_VERSION;
 
@@ -112,7 +112,7 @@ impl Attempt {
     ) -> Result<(mpsc::Sender<internal::FromSeeded>, Streaming<internal::FromSeeder>), String> {
         let within = Duration::from_millis(config.timeout_ms);
         let tuning = Tuning { connect_timeout: within, ping_timeout: within, ..Tuning::PEER };
-        let connecting = config.dialer.connect(&config.source_address, &tuning);
+        let connecting = MemberChannel::connect(&config.dialer, &config.source_address, &tuning);
         let channel = connecting.await.map_err(|error| error.to_string())?;
         let (outbound, messages) = mpsc::channel(WANTS_MAX + 2);
         let start = from_seeded::Message::Start(internal::SeedStart {

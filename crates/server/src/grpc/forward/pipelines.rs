@@ -8,10 +8,10 @@ use futures::FutureExt;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
-use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 use understudy_api::pipeline::Pipelined;
 use understudy_api::v1::pipeline_client::PipelineClient;
+use understudy_net::MemberChannel;
 use understudy_net::pipeline::{Pipeline, Requests};
 use understudy_rules::access::{Caller, Credentials};
 
@@ -50,7 +50,7 @@ impl<M: Pipelined, U: Unary<M, M::Response>> Unary<M, M::Response> for WithPipel
 
     fn there(
         &self,
-        channel: Channel,
+        channel: MemberChannel,
         request: Request<M>,
     ) -> impl Future<Output = Result<Response<M::Response>, Status>> + Send {
         self.0.there(channel, request)

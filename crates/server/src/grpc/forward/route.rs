@@ -8,7 +8,6 @@ use futures::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
-use tonic::transport::Channel;
 use tonic::{Code, Status};
 use understudy_api::error::{Reason, RpcError, UnknownWhy};
 use understudy_api::internal::forwarding_client::ForwardingClient;
@@ -16,7 +15,8 @@ use understudy_api::internal::{self, ConfirmPositionRequest};
 use understudy_database::reads::{Includes, PrimaryLink};
 use understudy_member::view::NodeView;
 use understudy_net::dial::describe;
-use understudy_net::{Dialer, Tuning};
+use understudy_net::member_channel::is_turned_away;
+use understudy_net::{Dialer, MemberChannel, Tuning};
 use understudy_types::text::causes;
 use understudy_types::{Lsn, NodeName, Position, TimelineId, WatchExt, WatchReceiverExt};
 
@@ -65,12 +65,13 @@ impl Route {
 
     /// Returns whether the route has changed.
     fn update(&mut self, view: &NodeView, is_on: bool, dialer: &Dialer) -> bool {
-        let other = view.open_primary().filter(|id| *id != view.me).and_then(|id| view.cluster.members.get(&id));
+        let other = view.open_primary().filter(|id| *id != view.me);
+        let other = other.and_then(|id| view.cluster.members.get_key_value(&id));
         let next = match (view.primary_of, other) {
             _ if !is_on => Self::Off,
             (Some(timeline), _) => Self::Here(timeline),
             (None, None) => Self::None,
-            (None, Some(member)) => {
+            (None, Some((id, member))) => {
                 let timeline = view.cluster.timeline();
                 if matches!(self, Self::Primary(link) if link.timeline() == timeline && link.address == member.address)
                 {
@@ -78,7 +79,8 @@ impl Route {
                 }
                 let (system_id, node_id) = (view.cluster.system_id.get(), view.me.get());
                 let forwarder = internal::Forwarder { system_id, node_id, timeline: timeline.get() };
-                Link::new(dialer, &member.name, &member.address, forwarder).map_or(Self::None, Self::Primary)
+                let dialer = dialer.to_member(*id, &member.name);
+                Link::new(&dialer, &member.name, &member.address, forwarder).map_or(Self::None, Self::Primary)
             }
         };
         let is_same = match (&*self, &next) {
@@ -98,15 +100,15 @@ pub struct Link {
     pub(super) forwarder: internal::Forwarder,
     name: NodeName,
     address: String,
-    reads: Channel,
-    writes: Channel,
+    reads: MemberChannel,
+    writes: MemberChannel,
     pub(super) pipelines: Pipelines,
 }
 
 impl Link {
     /// `None` if the address is malformed.
     fn new(dialer: &Dialer, name: &NodeName, address: &str, forwarder: internal::Forwarder) -> Option<Arc<Self>> {
-        let channel = || dialer.to_member(name).channel(address, &TUNING).ok();
+        let channel = || MemberChannel::new(dialer, address, &TUNING).ok();
         let (reads, writes) = (channel()?, channel()?);
         let pipelines = Pipelines::default();
         Some(Arc::new(Self { forwarder, name: name.clone(), address: address.to_owned(), reads, writes, pipelines }))
@@ -116,7 +118,7 @@ impl Link {
         TimelineId::new(self.forwarder.timeline)
     }
 
-    pub(super) fn channel(&self, kind: Kind) -> Channel {
+    pub(super) fn channel(&self, kind: Kind) -> MemberChannel {
         match kind {
             Kind::Read => self.reads.clone(),
             Kind::Write => self.writes.clone(),
@@ -150,8 +152,7 @@ impl Link {
         if !status.details().is_empty() {
             return status;
         }
-        let is_refused = [Code::PermissionDenied, Code::Unimplemented].contains(&status.code());
-        if is_refused || causes(&status).any(|cause| cause.is::<tonic::ConnectError>()) {
+        if is_turned_away(&status) || causes(&status).any(|cause| cause.is::<tonic::ConnectError>()) {
             let (name, why) = (&self.name, describe(&status));
             let message = format!("this node cannot reach the primary, {name}: {why}; try again, or ask another node");
             return RpcError::new(Reason::NoPrimary, message).into();

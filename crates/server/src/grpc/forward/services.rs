@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 use understudy_api::error::RpcError;
 use understudy_api::v1::commit_result::Result as CommitResult;
@@ -17,6 +16,7 @@ use understudy_api::v1::revisions_server::Revisions;
 use understudy_api::v1::two_phase_client::TwoPhaseClient;
 use understudy_api::v1::two_phase_server::TwoPhase;
 use understudy_api::v1::{self, step::Step};
+use understudy_net::MemberChannel;
 use understudy_types::limits::BATCH_COMMITS_MAX;
 
 use super::attempts::Attempts;
@@ -45,7 +45,7 @@ macro_rules! method {
     ($service:expr, $client:ident :: $method:ident) => {
         (
             |request| $service.plain.$method(request),
-            |channel: Channel, request| async move {
+            |channel: MemberChannel, request| async move {
                 $client::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX).$method(request).await
             },
         )

@@ -1,0 +1,114 @@
+//! INV-IDENTITY: addresses that lead to other nodes, and nodes that could be mistaken about their cluster.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use cluster_tests::cluster::{Cluster, Options, WAIT_MAX};
+use cluster_tests::node_client::{put_request, random_request_id};
+use cluster_tests::wait::eventually;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
+use understudy_types::WatchExt;
+
+/// Stands for a host name: a change affects only later connections.
+struct Alias {
+    address: String,
+    target: watch::Sender<String>,
+}
+
+impl Alias {
+    async fn of(target: &str) -> Result<Self> {
+        let listener = TcpListener::bind("127.0.0.1:0").await?;
+        let address = listener.local_addr()?.to_string();
+        let (target, present) = watch::channel(target.to_owned());
+        tokio::spawn(async move {
+            while let Ok((mut near, _)) = listener.accept().await {
+                let target = present.get();
+                tokio::spawn(async move {
+                    let mut far = TcpStream::connect(target).await?;
+                    near.set_nodelay(true)?;
+                    far.set_nodelay(true)?;
+                    tokio::io::copy_bidirectional(&mut near, &mut far).await
+                });
+            }
+        });
+        Ok(Self { address, target })
+    }
+
+    fn point_to(&self, target: &str) {
+        self.target.send_replace(target.to_owned());
+    }
+}
+
+/// Makes the members reach each other through aliases.
+async fn install_aliases(cluster: &mut Cluster) -> Result<BTreeMap<String, Alias>> {
+    let mut aliases = BTreeMap::new();
+    for name in cluster.names() {
+        aliases.insert(name.clone(), Alias::of(cluster.peer_address(&name)).await?);
+    }
+
+    let members: Vec<String> = aliases.iter().map(|(name, alias)| format!("{name}={}", alias.address)).collect();
+    for (name, alias) in &aliases {
+        cluster.launch_mut(name).set_flag("--peer-advertise", &alias.address);
+        cluster.launch_mut(name).set_flag("--initial-cluster", &members.join(","));
+    }
+    Ok(aliases)
+}
+
+async fn write_at(cluster: &Cluster, name: &str) -> Result<()> {
+    cluster.client(name, Duration::from_secs(2)).commit(put_request(random_request_id(), b"key", b"value")).await?;
+    Ok(())
+}
+
+/// `refusal` is what a node logs about a connection to the wrong member.
+async fn swap_addresses(mut cluster: Cluster, refusal: &str) -> Result<()> {
+    let aliases = install_aliases(&mut cluster).await?;
+    cluster.start_all()?;
+    cluster.wait_settled().await?;
+
+    // Raft and the beats of all members reach the wrong ones.
+    cluster.kill9_all()?;
+    for (name, other) in [("n1", "n2"), ("n2", "n3"), ("n3", "n1")] {
+        aliases[name].point_to(cluster.peer_address(other));
+    }
+    cluster.start_all()?;
+    let is_refused = || aliases.keys().all(|name| cluster.log(name).contains(refusal));
+    cluster.wait_for("all to reach the wrong members", WAIT_MAX, |_| is_refused().then_some(())).await?;
+    for (name, alias) in &aliases {
+        alias.point_to(cluster.peer_address(name));
+    }
+    let primary = cluster.wait_settled().await?;
+
+    // The WAL stream and the forwarded writes of one standby reach the other one, which could send WAL, too.
+    let mut standbys = aliases.keys().filter(|name| **name != primary);
+    let misled = standbys.next().context("a standby")?;
+    let other = standbys.next().context("another standby")?;
+    cluster.kill9(misled)?;
+    aliases[&primary].point_to(cluster.peer_address(other));
+    cluster.start_node(misled)?;
+    eventually("a forwarded write to reach the wrong member", async || {
+        let error = write_at(&cluster, misled).await.err().context("the write was accepted")?;
+        ensure!(error.to_string().contains("at this address"), "{error}");
+        Ok(())
+    })
+    .await?;
+
+    aliases[&primary].point_to(cluster.peer_address(&primary));
+    eventually("a forwarded write to succeed", async || write_at(&cluster, misled).await).await?;
+    cluster.wait_settled().await?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn members_find_each_other_once_their_names_are_correct() -> Result<()> {
+    swap_addresses(Cluster::prepare(&Options::default().forwarding())?, "raft message refused").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn members_with_tls_find_each_other_once_their_names_are_correct() -> Result<()> {
+    let mut cluster = Cluster::prepare(&Options::default().forwarding())?;
+    let certificates = cluster.install_certificates()?;
+    cluster.set_dialer(certificates.dialer(None)?);
+    swap_addresses(cluster, "but the certificate is that of").await
+}
