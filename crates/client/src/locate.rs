@@ -174,6 +174,11 @@ impl Locator {
     pub(crate) fn redirect(&self, epoch: u64, from: &str, name: String, address: &str) {
         let Ok(advertised) = self.nodes.learn_one(address) else { return self.lost(epoch) };
         let address = self.lock_reached().redirect_target(from, &name, &advertised).to_owned();
+        if address == from {
+            // Another member answers at the address of the primary.
+            self.nodes.reconnect(from);
+            return self.lost(epoch);
+        }
         self.view.send_if_modified(|view| {
             if view.epoch != epoch {
                 return false;

@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use tokio::time::Instant;
 use understudy_api::v1::access_client::AccessClient;
 use understudy_api::v1::backup_client::BackupClient;
 use understudy_api::v1::cluster_client::ClusterClient;
@@ -39,6 +40,8 @@ const PING_INTERVAL: Duration = Duration::from_millis(500);
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
 /// A connection ends when nothing of what was sent is acknowledged for this long.
 const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(1);
+/// The shortest time between two effective calls of [`Nodes::reconnect`]. A new connection may cost a handshake and a login.
+const RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
 /// Addresses learnt from one list of members, at most.
 const LEARNT_MAX: usize = understudy_types::limits::MEMBERS_MAX;
 
@@ -56,6 +59,7 @@ struct Inner {
     generation: u64,
     links: BTreeMap<String, Link>,
     watch_links: BTreeMap<String, WatchLinks>,
+    reconnected_at: Option<Instant>,
 }
 
 impl Nodes {
@@ -123,6 +127,17 @@ impl Nodes {
             inner.learnt.insert(address.clone());
         }
         Ok(address)
+    }
+
+    /// Gives up the connections to `address`, because they have reached another member than the one that advertises it. Open
+    /// calls continue. The next call looks the name up again.
+    pub(crate) fn reconnect(&self, address: &str) {
+        let mut inner = self.lock();
+        if inner.reconnected_at.is_none_or(|at| at.elapsed() >= RECONNECT_INTERVAL) {
+            inner.reconnected_at = Some(Instant::now());
+            inner.links.remove(address);
+            inner.watch_links.remove(address);
+        }
     }
 
     /// For asking `address` about the cluster.

@@ -172,6 +172,9 @@ fn on_status(
     reported.seeds.extend(status.members.iter().map(|member| member.address.clone()));
     reported.timeline = reported.timeline.max(status.timeline);
     let is_itself = !status.primary.is_empty() && status.primary.eq_ignore_ascii_case(&status.answered_by);
+    if !is_itself && status.primary_address == address {
+        locator.nodes.reconnect(address);
+    }
     if !is_itself || status.timeline < reported.timeline || status.election.is_some() {
         locator.set_no_primary_reason(no_primary_reason(status));
         return;
@@ -251,6 +254,8 @@ async fn probe(
         while locator.is_settled() {
             sleep(PAUSE_MIN).await;
         }
+        // The connection may have been given up.
+        client = locator.nodes.cluster(&address).unwrap_or(client);
     }
 }
 

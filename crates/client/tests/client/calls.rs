@@ -79,6 +79,24 @@ async fn a_redirect_is_not_sent_to_a_load_balancer_that_leads_to_another_node() 
 }
 
 #[tokio::test]
+async fn a_connection_to_another_member_at_the_address_of_the_primary_is_given_up() {
+    for is_redirected in [false, true] {
+        let cluster = Cluster::start(2, Some(0));
+        let name = Forwarder::start(Some(cluster.address(0))).await;
+        cluster.advertise(1, &name.address());
+        let client = client(vec![name.address()]).await;
+        assert!(client.status().await.iter().any(|node| node.answer.is_ok()));
+        if is_redirected {
+            client.put("k", "1").await.expect("a commit");
+        }
+
+        name.forward_new_to(cluster.address(1));
+        cluster.promote(1);
+        assert_eq!(client.put("k", "2").await.expect("a commit").node_id.get(), 2);
+    }
+}
+
+#[tokio::test]
 async fn a_commit_waits_for_a_primary_and_is_then_sent_at_once() {
     assert_usually_faster_than(Duration::from_millis(500), async || {
         let cluster = Cluster::start(3, None);

@@ -138,8 +138,13 @@ impl Forwarder {
 
     /// Closes the existing connections, and forwards new ones to `address`.
     pub fn forward_to(&self, address: String) {
-        *self.to.lock().expect("the target") = Some(address);
+        self.forward_new_to(address);
         self.reset.send_replace(());
+    }
+
+    /// Keeps the existing connections, as the change of a host name does.
+    pub fn forward_new_to(&self, address: String) {
+        *self.to.lock().expect("the target") = Some(address);
     }
 }
 
