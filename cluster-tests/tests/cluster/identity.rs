@@ -11,6 +11,10 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use understudy_types::WatchExt;
 
+use crate::archive::Archive;
+use crate::bad_input::refused;
+use crate::recovery::{elsewhere, understudy};
+
 /// Stands for a host name: a change affects only later connections.
 struct Alias {
     address: String,
@@ -111,4 +115,58 @@ async fn members_with_tls_find_each_other_once_their_names_are_correct() -> Resu
     let certificates = cluster.install_certificates()?;
     cluster.set_dialer(certificates.dialer(None)?);
     swap_addresses(cluster, "but the certificate is that of").await
+}
+
+async fn run_at(cluster: &Cluster, name: &str, command: &[&str]) -> Result<String> {
+    understudy(&[&["--endpoints", cluster.address(name), "--timeout", "60s"][..], command].concat()).await
+}
+
+/// The cluster of the node a with its archive, and the running standby s.
+async fn start_two_sites() -> Result<(Cluster, Archive, Cluster)> {
+    let first = Cluster::start(&Options { names: vec!["a".to_owned()], ..Options::default() }).await?;
+    let archive = Archive::begin(&first).await?;
+    write_at(&first, "a").await?;
+    run_at(&first, "a", &["backup", "create"]).await?;
+    archive.wait_complete(&first).await?;
+
+    let mut second = elsewhere(&["--standby-of", &archive.url()])?;
+    second.start_node("s")?;
+    run_at(&second, "s", &["status", "--wait-for", "s"]).await?;
+    Ok((first, archive, second))
+}
+
+async fn restore_elsewhere(archive: &Archive) -> Result<Cluster> {
+    let restored = elsewhere(&[])?;
+    let dir = restored.data_dir("s").display().to_string();
+    understudy(&["restore", "--from", &archive.url(), "--data-dir", &dir]).await?;
+    Ok(restored)
+}
+
+async fn ensure_never_followed(cluster: &Cluster, name: &str, flags: [&str; 2]) -> Result<()> {
+    let output = refused(cluster, name, |arguments| arguments.extend(flags.map(str::to_owned))).await?;
+    let last = output.lines().last().unwrap_or_default();
+    ensure!(last.starts_with("error: ") && last.contains("never followed"), "{output}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn standby_of_is_refused_on_a_directory_that_never_followed_that_cluster() -> Result<()> {
+    let (mut first, archive, mut second) = start_two_sites().await?;
+    first.kill9("a")?;
+    first.launch_mut("a").remove_flag("--initial-cluster");
+    ensure_never_followed(&first, "a", ["--standby-of", &archive.url()]).await?;
+
+    let restored = restore_elsewhere(&archive).await?;
+    ensure_never_followed(&restored, "s", ["--standby-of", &archive.url()]).await?;
+
+    run_at(&second, "s", &["promote"]).await?;
+    second.kill9("s")?;
+    ensure_never_followed(&second, "s", ["--system-id", "0123456789abcdef"]).await?;
+
+    let moved = first.dir().join("moved");
+    std::os::unix::fs::symlink(first.dir().join("archive"), &moved)?;
+    second.launch_mut("s").set_flag("--standby-of", &moved.to_string_lossy());
+    second.start_node("s")?;
+    run_at(&second, "s", &["put", "key", "new"]).await?;
+    tokio::try_join!(first.finish(), second.finish(), restored.finish()).map(drop)
 }

@@ -34,6 +34,11 @@ pub enum NodeError {
         /// Where the other nodes reach this one.
         address: String,
     },
+    #[error(
+        "data directory {path} belongs to a cluster of its own and never followed {wanted}; to follow that cluster, keep this \
+         directory and choose a new --data-dir; to run it as a member that may accept writes, remove --standby-of"
+    )]
+    NeverFollowed { path: PathBuf, wanted: String },
     #[error("cannot open the store in {path}: {source}")]
     Store { path: PathBuf, source: StoreError },
     #[error("the data of this node was fetched anew but cannot be put in its place: {0}; the next start tries again")]

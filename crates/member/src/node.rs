@@ -53,7 +53,7 @@ use crate::view::NodeView;
 
 use self::handles::first_failure;
 pub use self::handles::{Ending, NodeHandles, StopMode, StopOrder};
-use self::start::{check_starts_alone, recovery_state, start_raft};
+use self::start::{check_starts_alone, recovery_state, settle_standby_of, start_raft};
 
 mod handles;
 mod start;
@@ -189,7 +189,8 @@ impl Node {
         let gate = Arc::new(Gate::new(me, run_blocking(move || admission::read_marks(&path)).await));
         let control = start_raft(&config, &data_dir, &machine.dialer, Arc::clone(&gate)).await?;
         distance::follow(machine.dialer.clone(), control.state());
-        let recovery_state = recovery_state(&mut config, &data_dir, &control);
+        settle_standby_of(&mut config, &data_dir, &control).await?;
+        let recovery_state = recovery_state(&config, &data_dir);
         // Before the port is served: what this node has promised binds its first answer to a beat.
         let (files, path, has_data) = (Arc::clone(&machine.files), data_dir.path().to_owned(), data_dir.has_data());
         let promises = run_blocking(move || PromiseFile::open(files, &path, has_data)).await?;

@@ -7,12 +7,14 @@ use std::fmt;
 
 use chrono::{DateTime, SecondsFormat, Utc};
 use understudy_rules::state::{HistoryEntry, RECOVERED_FROM, RESTORED_FROM};
-use understudy_types::{NodeName, Position, SystemId};
+use understudy_types::{NodeId, NodeName, Position, SystemId};
 
 use super::{Repository, RepositoryError};
 
 const RESTORED: [&str; 2] = [RESTORED_FROM, ", cluster "];
 const RECOVERED: [&str; 2] = [RECOVERED_FROM, " after the loss of a majority of cluster "];
+/// Tells a restore from the promotion of a standby. Earlier versions do not add it.
+pub(crate) const BY_RESTORE: &str = ", with understudy restore";
 
 pub(crate) fn restored_reason(url: &str, parent: SystemId, end: impl fmt::Display) -> String {
     format!("{}{url}{}{parent}, up to {end}", RESTORED[0], RESTORED[1])
@@ -20,6 +22,26 @@ pub(crate) fn restored_reason(url: &str, parent: SystemId, end: impl fmt::Displa
 
 pub fn recovered_reason(survivor: &NodeName, parent: SystemId) -> String {
     format!("{}{survivor}{}{parent}", RECOVERED[0], RECOVERED[1])
+}
+
+/// The URL or the survivor that `reason` names, and the cluster.
+fn parse<'a>(reason: &'a str, [begin, before_id]: [&str; 2]) -> Option<(&'a str, SystemId)> {
+    let (source, rest) = reason.strip_prefix(begin)?.rsplit_once(before_id)?;
+    Some((source, rest.split([',', ';', ' ']).next()?.parse().ok()?))
+}
+
+/// The cluster that the data comes from, if a timeline with this reason is the first one of a new cluster.
+pub fn parent_in(reason: &str) -> Option<SystemId> {
+    parse(reason, RESTORED).or_else(|| parse(reason, RECOVERED)).map(|(_, parent)| parent)
+}
+
+/// The repository and the cluster that the directory of `node` followed until its promotion; `None` if it never was such a
+/// standby. `timelines` has the primary and the reason of each timeline, oldest first.
+pub fn followed_by<'a>(node: NodeId, timelines: &[(NodeId, &'a str)]) -> Option<(&'a str, SystemId)> {
+    let (founder, _) = timelines.iter().rfind(|(_, reason)| parent_in(reason).is_some())?;
+    // A later `recover` keeps the directory, and with it the command of the server.
+    let &(_, reason) = timelines.iter().rfind(|(_, reason)| parse(reason, RESTORED).is_some())?;
+    parse(reason, RESTORED).filter(|_| *founder == node && !reason.contains(BY_RESTORE))
 }
 
 /// The cluster that the data of another one comes from.
@@ -33,10 +55,7 @@ pub struct Parent {
 impl Parent {
     fn of(history: &[HistoryEntry]) -> Option<Self> {
         history.iter().rev().find_map(|HistoryEntry { reason, switch, .. }| {
-            let id = |[begin, before_id]: [&str; 2]| {
-                reason.strip_prefix(begin)?.rsplit_once(before_id)?.1.split([',', ';', ' ']).next()?.parse().ok()
-            };
-            let system_id = id(RESTORED).or_else(|| id(RECOVERED))?;
+            let system_id = parent_in(reason)?;
             Some(Self { system_id, at: Position::new(switch.parent, switch.switch_lsn) })
         })
     }
@@ -83,7 +102,7 @@ impl Repository {
 
 #[cfg(test)]
 mod tests {
-    use understudy_types::{Incarnation, Lsn, NodeId, TimelineId, TimelineSwitch};
+    use understudy_types::{Incarnation, Lsn, TimelineId, TimelineSwitch};
 
     use super::*;
 
@@ -114,5 +133,22 @@ mod tests {
         assert_eq!(parent(&["new cluster", "a switchover"]), None);
         assert_eq!(parent(&["new cluster", restored, "a switchover"]), Some((7, 1)));
         assert_eq!(parent(&["new cluster", restored, recovered]), Some((8, 2)));
+    }
+
+    #[test]
+    fn only_the_directory_of_a_promoted_standby_has_followed_a_cluster() {
+        let [me, other] = [1, 2].map(NodeId::new);
+        let promoted = restored_reason("file:///a", SystemId::new(7), "0/100");
+        let restored = promoted.clone() + BY_RESTORE;
+        let recovered = recovered_reason(&"b".parse().expect("a name"), SystemId::new(8));
+        let followed = Some(("file:///a", SystemId::new(7)));
+
+        assert_eq!(followed_by(me, &[(other, "new cluster"), (me, &promoted), (other, "a switchover")]), followed);
+        assert_eq!(followed_by(me, &[(other, &promoted), (me, &recovered)]), followed);
+        assert_eq!(followed_by(me, &[(me, "new cluster")]), None);
+        assert_eq!(followed_by(me, &[(me, &recovered)]), None);
+        assert_eq!(followed_by(me, &[(other, &promoted), (me, "a switchover")]), None, "it has joined later");
+        assert_eq!(followed_by(me, &[(other, &promoted), (me, &restored)]), None);
+        assert_eq!(parent_in(&restored), Some(SystemId::new(7)));
     }
 }

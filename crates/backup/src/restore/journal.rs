@@ -16,7 +16,7 @@ use super::plan::Plan;
 use super::target::Limit;
 use crate::new_cluster::{self, NewCluster, parse_description, write_description};
 use crate::private;
-use crate::repository::lineage::restored_reason;
+use crate::repository::lineage::{BY_RESTORE, restored_reason};
 
 /// Describes an unfinished restore.
 const JOURNAL: &str = "restoring";
@@ -145,6 +145,7 @@ impl Journal {
     /// data that was restored.
     pub fn cluster_at(&self, end: Position, last_time_us: i64) -> Result<NewCluster, RestoreError> {
         let Self { request, data, .. } = self;
+        let way = if self.stage == Stage::Following { "" } else { BY_RESTORE };
         Ok(NewCluster {
             system_id: random_system_id()?,
             end,
@@ -156,7 +157,7 @@ impl Journal {
                 &request.url,
                 data.old_system_id,
                 Reachable { lsn: end.lsn, time_us: last_time_us },
-            ),
+            ) + way,
             ..data.clone()
         })
     }

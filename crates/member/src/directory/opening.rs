@@ -184,6 +184,7 @@ fn is_damage(error: &NodeError) -> bool {
         | NodeError::Raft(_)
         | NodeError::RaftLogLost { .. }
         | NodeError::StartsAlone { .. }
+        | NodeError::NeverFollowed { .. }
         | NodeError::Swap(_)
         | NodeError::CannotJoin { .. }
         | NodeError::OpenPeerPort(_)

@@ -1,7 +1,10 @@
 //! What a node checks and decides at its start, from its configuration and its data directory.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use understudy_backup::repository::Repository;
+use understudy_backup::repository::lineage::followed_by;
 use understudy_backup::{new_cluster, private, restore};
 use understudy_net::Dialer;
 use understudy_raft::{Control, ControlConfig};
@@ -13,6 +16,8 @@ use crate::directory::recovery::StandbyOf;
 use crate::exposure::tls_mode;
 use crate::mesh::admission::Gate;
 use crate::view::RecoveryState;
+
+const REPOSITORY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Restored data becomes a new cluster with one member, so the node cannot start as a member of another one.
 pub(super) fn check_starts_alone(config: &NodeConfig) -> Result<(), NodeError> {
@@ -28,15 +33,53 @@ pub(super) fn check_starts_alone(config: &NodeConfig) -> Result<(), NodeError> {
     Err(NodeError::StartsAlone { path: config.data_dir.clone(), flag, address: config.address.clone() })
 }
 
-/// Whether the node has restored data that belongs to no cluster yet, or begins to fetch it from an archive. On a member,
-/// the configured archive has no effect.
-pub(super) fn recovery_state(config: &mut NodeConfig, data_dir: &DataDir, control: &Control) -> Option<RecoveryState> {
+/// A promoted standby starts with its old command, so its `standby_of` is dropped. Any other member would accept writes
+/// while its operator takes it for a copy, and is refused (INV-IDENTITY).
+pub(super) async fn settle_standby_of(
+    config: &mut NodeConfig,
+    data_dir: &DataDir,
+    control: &Control,
+) -> Result<(), NodeError> {
     let is_member = data_dir.identity().system_id != SystemId::default()
         || data_dir.new_cluster().is_some()
         || !control.is_pristine();
-    if is_member && let Some(StandbyOf { url, .. }) = config.standby_of.take() {
-        tracing::info!(url, "--standby-of has no effect any more, because this server is a member of its own cluster");
+    let Some(StandbyOf { url, system_id, .. }) = config.standby_of.take_if(|_| is_member) else { return Ok(()) };
+
+    // The first timeline of the new cluster may not be open yet.
+    let applied = control.state().get();
+    let (history, pending) = match data_dir.new_cluster() {
+        Some(new) => (&new.history, Some(&new.reason)),
+        None => (&applied.state.history, applied.state.election.as_ref().map(|election| &election.reason)),
+    };
+    let me = data_dir.identity().node_id;
+    let mut timelines: Vec<_> = history.iter().map(|entry| (entry.node, entry.reason.as_str())).collect();
+    timelines.extend(pending.map(|reason| (me, reason.as_str())));
+
+    let has_followed = match (followed_by(me, &timelines), system_id) {
+        (None, _) => false,
+        (Some((_, followed)), Some(wanted)) => wanted == followed,
+        (Some((old_url, followed)), None) => {
+            url == old_url || has_moved_to(&url, followed, applied.state.system_id).await
+        }
+    };
+    if !has_followed {
+        let cluster = system_id.map_or_else(|| "the cluster".to_owned(), |id| format!("cluster {id}"));
+        return Err(NodeError::NeverFollowed { path: config.data_dir.clone(), wanted: format!("{cluster} in {url}") });
     }
+    tracing::info!(url, "--standby-of has no effect any more, because this server is a member of its own cluster");
+    Ok(())
+}
+
+/// Whether the repository of `followed` is at `url` now, and has no other cluster that `standby_of` could mean.
+async fn has_moved_to(url: &str, followed: SystemId, own: SystemId) -> bool {
+    let Ok(Ok(clusters)) = tokio::time::timeout(REPOSITORY_TIMEOUT, Repository::clusters(url)).await else {
+        return false;
+    };
+    clusters.into_iter().filter(|cluster| *cluster != own).eq([followed])
+}
+
+/// Whether the node has restored data that belongs to no cluster yet, or begins to fetch it from an archive.
+pub(super) fn recovery_state(config: &NodeConfig, data_dir: &DataDir) -> Option<RecoveryState> {
     let restored = data_dir.recovery();
     let is_paused = config.standby_of.is_none() && restored?.is_paused();
     let url = config.standby_of.as_ref().map(|archive| archive.url.clone());
