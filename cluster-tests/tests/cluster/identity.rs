@@ -170,3 +170,48 @@ async fn standby_of_is_refused_on_a_directory_that_never_followed_that_cluster()
     run_at(&second, "s", &["put", "key", "new"]).await?;
     tokio::try_join!(first.finish(), second.finish(), restored.finish()).map(drop)
 }
+
+/// Waits until `name` reports the cluster `other`.
+async fn wait_reported(cluster: &Cluster, name: &str, other: &str) -> Result<()> {
+    eventually("the other cluster to be reported", async || {
+        let problems = cluster.client(name, WAIT_MAX).status().await?.task_problems;
+        ensure!(problems.iter().any(|task| task.task == "identity" && task.problem.contains(other)), "{problems:?}");
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_emptied_first_node_of_a_grown_cluster_creates_no_second_one_unnoticed() -> Result<()> {
+    let joining = ["n2", "n3"].map(str::to_owned).to_vec();
+    let mut cluster = Cluster::start(&Options { joining: joining.clone(), ..Options::default() }).await?;
+    for name in &joining {
+        cluster.start_node(name)?;
+    }
+    eventually("all members to vote", async || {
+        let status = run_at(&cluster, "n1", &["status"]).await?;
+        ensure!(status.contains("any 1 node without interrupting"), "{status}");
+        Ok(())
+    })
+    .await?;
+    let system_id = cluster.client("n1", WAIT_MAX).status().await?.system_id;
+
+    // While no member calls, nothing tells the node of its cluster.
+    cluster.kill9_all()?;
+    cluster.empty("n1")?;
+    cluster.start_node("n1")?;
+    run_at(&cluster, "n1", &["put", "key", "second"]).await?;
+    cluster.start_all()?;
+    wait_reported(&cluster, "n1", &system_id).await?;
+
+    cluster.kill9("n1")?;
+    run_at(&cluster, "n2", &["put", "key", "first"]).await?;
+    cluster.empty("n1")?;
+    cluster.start_node("n1")?;
+    let reason = format!("no new cluster is created, because cluster {system_id}");
+    cluster.wait_for("n1 to wait", WAIT_MAX, |_| cluster.log("n1").contains(&reason).then_some(())).await?;
+    run_at(&cluster, "n2", &["members", "replace", "n1"]).await?;
+    cluster.wait_rejoined("n1", WAIT_MAX).await?;
+    assert_eq!(run_at(&cluster, "n1", &["get", "key"]).await?.trim(), "first");
+    cluster.finish().await
+}

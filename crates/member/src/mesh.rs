@@ -18,6 +18,7 @@
 //! | [`admission`] | whether this process may act as its member: it is no copy, and its disk has not gone back |
 //! | [`confirmer`] | asks a majority of voters whether this node is still the primary |
 //! | [`freshness`] | the maximum age of this node's data, for reads that limit it |
+//! | [`strangers`] | notices another cluster that expects a member at the address of this node |
 //! | `distance` | adapts the time limits between nodes to `primary_timeout` |
 
 pub mod admission;
@@ -30,6 +31,7 @@ mod exchange;
 pub mod freshness;
 pub mod join;
 mod service;
+pub mod strangers;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -45,6 +47,7 @@ use understudy_types::{Incarnation, NodeId, SystemId, TimelineId};
 use crate::machine::Machine;
 use crate::mesh::admission::Gate;
 use crate::mesh::freshness::{Confirmed, Heard, boot_ms};
+use crate::mesh::strangers::Strangers;
 
 pub use dial::spawn_dialer;
 pub use service::{Identify, MeshService};
@@ -162,6 +165,7 @@ pub struct MeshHandles {
     /// The confirmations that other primaries reported.
     pub heard: Arc<Heard>,
     pub answered: Arc<Answered>,
+    pub strangers: Strangers,
 }
 
 impl MeshHandles {

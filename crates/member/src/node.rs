@@ -220,6 +220,7 @@ impl Node {
             confirmed,
             heard: Arc::default(),
             answered: Arc::default(),
+            strangers: Default::default(),
         };
         let sending = Arc::clone(&observer);
         let on_send = move |standby, piece, read_began| sending.sending(standby, piece, read_began);

@@ -19,11 +19,20 @@ pub enum Task {
     Users,
     /// The command `archive_cleanup_command`.
     ArchiveCleanup,
+    /// Looks for another cluster that may be mistaken for this one.
+    Identity,
 }
 
 impl Task {
-    pub const ALL: [Self; 6] =
-        [Self::Backup, Self::Repository, Self::Hook, Self::ShellCommands, Self::Users, Self::ArchiveCleanup];
+    pub const ALL: [Self; 7] = [
+        Self::Backup,
+        Self::Repository,
+        Self::Hook,
+        Self::ShellCommands,
+        Self::Users,
+        Self::ArchiveCleanup,
+        Self::Identity,
+    ];
 
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -33,6 +42,7 @@ impl Task {
             Self::ShellCommands => "shell_commands",
             Self::Users => "users",
             Self::ArchiveCleanup => "archive_cleanup",
+            Self::Identity => "identity",
         }
     }
 }

@@ -3,7 +3,8 @@
 //! All nodes of a new cluster start with the same list of initial members. The member with the smallest name creates
 //! the cluster, and only once all members have answered and all of them are empty. A member that does not answer counts
 //! as in use. So a node that lost its data directory cannot create a second cluster next to the existing one, whichever
-//! members it reaches.
+//! members it reaches. Members that have joined later are not on the list, but they call the initial members, and one such call
+//! also prevents a new cluster (INV-IDENTITY).
 //!
 //! The creating node may crash halfway. Once its log contains the membership of the Raft group, it is no longer
 //! pristine: it skips this step and continues as a Raft voter.
@@ -24,6 +25,8 @@ pub struct IdentifyAnswer {
     pub system_id: SystemId,
     /// The node has neither data nor a Raft log.
     pub empty: bool,
+    /// A cluster that expects one of its members at the address of this node; zero if none has called.
+    pub called_by: SystemId,
     /// Its list of initial members, as written by [`format_initial_cluster`].
     pub initial_cluster: String,
     /// Size of its WAL segments, in bytes.
@@ -56,7 +59,7 @@ pub fn decide(
     if let Some(why) = find_conflict(me, initial, answers) {
         return Decision::Refuse { why };
     }
-    if let Some(why) = find_member_in_use(me, initial, answers) {
+    if let Some(why) = find_member_in_use(me, initial, answers).or_else(|| find_called_member(answers)) {
         return Decision::Wait { why };
     }
     let mut members = BTreeMap::new();
@@ -148,6 +151,17 @@ fn find_member_in_use(
             used.system_id
         )
     })
+}
+
+/// Finds a member that an existing cluster has called, and explains why this prevents a new one.
+fn find_called_member(answers: &BTreeMap<NodeName, Option<IdentifyAnswer>>) -> Option<String> {
+    let IdentifyAnswer { name, called_by, .. } =
+        answers.values().flatten().find(|answer| answer.called_by != SystemId::default())?;
+    Some(format!(
+        "no new cluster is created, because cluster {called_by} has a member at the address of {name}; if {name} lost its data \
+         directory, restore the directory, or run: understudy members replace {name} --endpoints (any other node); for a new \
+         cluster, stop the servers of the old one, and restart {name}"
+    ))
 }
 
 #[cfg(test)]

@@ -3,7 +3,8 @@
 //! Every initial member asks all others for their identity. When all of them answer, are empty and were started with
 //! the same list, the first of them by name initializes Raft. The Raft leader then writes the first command, which
 //! gives the cluster its system id. A node that lost its data directory finds that the other members are not empty. It
-//! never creates a second cluster, but waits and reports what the operator has to do.
+//! never creates a second cluster, but waits and reports what the operator has to do. So does a node that the members of an
+//! existing cluster [call](super::strangers), unless it has restored data, which is meant to replace that cluster.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,6 +18,7 @@ use understudy_raft::Control;
 use understudy_raft::bootstrap::{Decision, IdentifyAnswer, decide};
 use understudy_rules::command::{Command, Origin, Outcome};
 use understudy_rules::state::{Member, Settings, Tags};
+use understudy_types::address::is_loopback;
 use understudy_types::{ClusterVersion, Feature, NodeId, NodeName, SegmentSize, SystemId, WatchExt, WatchReceiverExt};
 
 /// One round trip for the connection, and one for the call.
@@ -24,6 +26,11 @@ const ATTEMPT_ROUND_TRIPS: u32 = 2;
 /// How long a new server may take until it answers.
 const START_MAX: Duration = Duration::from_secs(5);
 const ATTEMPT_INTERVAL: Duration = Duration::from_millis(200);
+/// How long a node listens for the beats of an existing cluster before it creates one. Members call 20 times a second, but TCP
+/// waits a second before it repeats an attempt that found no host.
+const LISTEN_TIME: Duration = Duration::from_secs(2);
+/// The same on loopback, where no attempt is lost.
+const LOOPBACK_LISTEN_TIME: Duration = Duration::from_millis(200);
 /// The pause after the first command was rejected. Each attempt is a record in the Raft log.
 const REJECTED_PAUSE: Duration = Duration::from_secs(10);
 
@@ -89,6 +96,7 @@ fn parse_answer(answer: IdentifyResponse) -> Option<Answer> {
         name: answer.name.parse().ok()?,
         system_id: SystemId::new(answer.system_id),
         empty: answer.empty,
+        called_by: SystemId::new(answer.called_by),
         initial_cluster: answer.initial_cluster.clone(),
         segment_size: answer.segment_size,
     };
@@ -120,8 +128,15 @@ pub async fn initialize_raft(
     dialer: &Dialer,
     me: &NodeName,
     initial_cluster: &InitialCluster,
+    founding: &Founding,
     on_waiting: impl Fn(&str),
 ) {
+    let is_restored = founding.origin.is_some();
+    if !is_restored && control.is_pristine() {
+        let is_local = initial_cluster.values().all(|address| is_loopback(address));
+        tokio::time::sleep(if is_local { LOOPBACK_LISTEN_TIME } else { LISTEN_TIME }).await;
+    }
+
     let mut reported = String::new();
     let mut states = control.state();
     loop {
@@ -142,7 +157,11 @@ pub async fn initialize_raft(
             continue;
         }
         let answers = ask_all(dialer, initial_cluster).await.into_iter();
-        let identities = answers.map(|(name, answer)| (name, answer.map(|answer| answer.identity))).collect();
+        let identity = |answer: Answer| match is_restored {
+            true => IdentifyAnswer { called_by: SystemId::default(), ..answer.identity },
+            false => answer.identity,
+        };
+        let identities = answers.map(|(name, answer)| (name, answer.map(identity))).collect();
         let why = match decide(me, initial_cluster, &identities) {
             Decision::Initialize { members } => match control.initialize(members).await {
                 Ok(()) => {

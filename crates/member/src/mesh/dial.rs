@@ -16,6 +16,7 @@ use understudy_net::{DialError, Tuning};
 use understudy_types::{NodeId, WatchReceiverExt};
 
 use super::exchange::{Exchange, MESSAGES_QUEUED_MAX};
+use super::strangers::ADDRESS_HEADER;
 use super::{Link, MeshEvent, MeshHandles};
 
 /// The pause after the first failed attempt. It is short because a process that ends still accepts connections for a
@@ -94,8 +95,12 @@ impl Dialer {
         let mut exchange = Exchange::new(self.handles.clone(), self.peer, outbound, true);
         // The first beat is sent with the request, because the other node answers only after it has received a beat.
         exchange.send_beat(&outgoing.get_and_update());
+        let mut request = tonic::Request::new(ReceiverStream::new(queued).map_while(Result::ok));
+        if let Ok(address) = self.address.parse() {
+            request.metadata_mut().insert(ADDRESS_HEADER, address);
+        }
         let mut client = MeshClient::new(channel);
-        let mut inbound = client.beats(ReceiverStream::new(queued).map_while(Result::ok)).await?.into_inner();
+        let mut inbound = client.beats(request).await?.into_inner();
         loop {
             tokio::select! {
                 changed = outgoing.changed() => {

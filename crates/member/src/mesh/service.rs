@@ -16,6 +16,7 @@ use understudy_net::speaker::Speaker;
 use understudy_types::{NodeId, SystemId, WatchExt, WatchReceiverExt};
 
 use super::exchange::{Exchange, MESSAGES_QUEUED_MAX};
+use super::strangers::ADDRESS_HEADER;
 use super::{MeshEvent, MeshHandles, REMOVED};
 
 /// A stream is closed if its first beat, which identifies the peer, does not arrive within this time.
@@ -77,10 +78,11 @@ async fn receive_first_beat(inbound: &mut Streaming<MeshMessage>) -> Result<Beat
 
 type Outbound = mpsc::Sender<Result<MeshMessage, Status>>;
 
-/// Serves one stream until it ends.
+/// Serves one stream until it ends. `is_stray` means that the sender has dialed another address than this node advertises.
 async fn serve(
     handles: MeshHandles,
     name: String,
+    is_stray: bool,
     speaker: Speaker,
     mut inbound: Streaming<MeshMessage>,
     outbound: Outbound,
@@ -88,6 +90,9 @@ async fn serve(
     let served = async {
         let beat = receive_first_beat(&mut inbound).await?;
         let from = NodeId::new(beat.node_id);
+        if !is_stray && beat.target_node_id != handles.me.node_id.get() {
+            handles.strangers.record(SystemId::new(beat.system_id));
+        }
         speaker.check(from)?;
         check(&handles, &name, &beat)?;
         let gone = |_| Status::unavailable("this node is stopping");
@@ -145,13 +150,15 @@ impl Mesh for MeshService {
 
     async fn beats(&self, request: Request<Streaming<MeshMessage>>) -> Result<Response<Self::BeatsStream>, Status> {
         let speaker = Speaker::of(&request)?;
+        let IdentifyResponse { name, address, .. } = (self.identify)();
+        let is_stray =
+            request.metadata().get(ADDRESS_HEADER).is_some_and(|dialed| dialed.as_bytes() != address.as_bytes());
         let (outbound, queued) = mpsc::channel(MESSAGES_QUEUED_MAX);
         let (handles, stop, inbound) = (self.handles.clone(), self.stop.clone(), request.into_inner());
-        let name = (self.identify)().name;
         tokio::spawn(async move {
             tokio::select! {
                 () = stop.cancelled() => {}
-                () = serve(handles, name, speaker, inbound, outbound) => {}
+                () = serve(handles, name, is_stray, speaker, inbound, outbound) => {}
             }
         });
         Ok(Response::new(Box::pin(ReceiverStream::new(queued))))
@@ -254,5 +261,21 @@ mod tests {
         let (handles, _received) = handles(Default::default());
         let refusal = check(&handles, "c", &Beat { target_node_id: 7, ..beat(2, 4) }).expect_err("refused");
         assert!(refusal.message().ends_with("understudy members replace c"), "the command is missing: {refusal}");
+    }
+
+    #[tokio::test]
+    async fn a_beat_for_another_node_shows_its_cluster_unless_it_is_meant_for_another_address() {
+        let (handles, _received) = handles(Default::default());
+        let url = format!("http://{}", serving(handles.clone()).await);
+        let mut client = understudy_api::internal::mesh_client::MeshClient::connect(url).await.expect("connected");
+        for (dialed, cluster) in [(Some("elsewhere:1"), 0), (None, 5)] {
+            let kind = Some(Kind::Beat(Beat { target_node_id: 7, ..beat(2, 4) }));
+            let mut request = Request::new(tokio_stream::once(MeshMessage { kind }));
+            if let Some(dialed) = dialed {
+                request.metadata_mut().insert(ADDRESS_HEADER, dialed.parse().expect("ASCII"));
+            }
+            client.beats(request).await.expect("a stream").into_inner().message().await.expect_err("refused");
+            assert_eq!(handles.strangers.cluster(), SystemId::new(cluster));
+        }
     }
 }

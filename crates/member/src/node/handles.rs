@@ -114,6 +114,7 @@ impl NodeHandles {
             // In this order, because the lock is released after the order is set.
             stopping: self.checking_stop.try_read().is_err() || self.stop_order.get().is_some(),
             greeting: None,
+            called_by: self.mesh.strangers.cluster().get(),
             refuses_access: !self.config.exposure.suits_access(tls_mode(&self.machine.dialer)),
         }
     }

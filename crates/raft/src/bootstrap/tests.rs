@@ -16,6 +16,7 @@ fn answer(text: &str, id: u64) -> IdentifyAnswer {
         name: name(text),
         system_id: SystemId::default(),
         empty: true,
+        called_by: SystemId::default(),
         initial_cluster: format_initial_cluster(&initial()),
         segment_size: SEGMENT,
     }
@@ -116,4 +117,14 @@ fn a_single_node_makes_its_own_cluster() {
     let answers = [(name("a"), Some(answer("a", 9)))].into();
     let members = [(NodeId::new(9), "localhost:1".to_owned())].into();
     assert_eq!(decide(&name("a"), &initial, &answers), Decision::Initialize { members });
+}
+
+#[test]
+fn no_cluster_is_created_if_another_one_has_called_any_initial_member() {
+    for called in ["a", "c"] {
+        let answers = changed(called, |answer| answer.called_by = SystemId::new(0xabc));
+        let Decision::Wait { why } = decision("a", &answers) else { panic!("a does not wait") };
+        assert!(why.contains("cluster 0000000000000abc"), "{why}");
+        assert!(why.contains(&format!("members replace {called}")), "{why}");
+    }
 }

@@ -83,7 +83,7 @@ metrics! {
     CHECKPOINT_TIME = Gauge "understudy_checkpoint_time_seconds" [] "The Unix time of the last checkpoint; absent until this process has made one.";
     BACKUP_TIME = Gauge "understudy_backup_time_seconds" [] "On the primary: the Unix time at which the newest base backup began; absent without a backup.";
     BACKUP_FAILURES = Gauge "understudy_backup_failures" [] "On the primary: how often a scheduled base backup, or the removal of old ones, has failed since the last success.";
-    TASK_FAILING = Gauge "understudy_task_failing" ["task"] "1 while a task of this node fails or hangs: backup, repository (its checks, scheduled backups and expiries), hook (on_role_change), archive_cleanup (archive_cleanup_command), users (storing them in the repository) or shell_commands (a command is set, but not allowed).";
+    TASK_FAILING = Gauge "understudy_task_failing" ["task"] "1 while a task of this node fails or hangs: backup, repository (its checks, scheduled backups and expiries), hook (on_role_change), archive_cleanup (archive_cleanup_command), identity (another cluster may be mistaken for this one), users (storing them in the repository) or shell_commands (a command is set, but not allowed).";
     WAL_FSYNC = Histogram "understudy_wal_fsync_seconds" [] "Duration of fdatasync on the WAL.";
     MEMBER_POSITION = Gauge "understudy_member_position_bytes" ["member", "position"] "The LSNs that each member last reported to this node: appended, flushed, safe and applied.";
     MEMBER_LAG = Gauge "understudy_member_lag_bytes" ["member"] "How far the applied LSN of a member is behind the end of the primary's WAL.";

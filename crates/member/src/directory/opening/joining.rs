@@ -14,7 +14,7 @@ use crate::directory::identity::random_u64;
 use crate::directory::{regain, users};
 use crate::error::NodeError;
 use crate::mesh::bootstrap::{Founding, runs_at};
-use crate::mesh::{bootstrap, join};
+use crate::mesh::{bootstrap, join, strangers};
 
 /// How often a node that has moved looks for other members that have.
 const SEARCH_INTERVAL: Duration = Duration::from_millis(500);
@@ -46,6 +46,7 @@ impl DataOpener {
         let keeping =
             tags::keep(node.control.clone(), node.me.node_id, node.tags.subscribe(), node.stop_serving.clone());
         tokio::spawn(keeping);
+        tokio::spawn(node.stop.clone().run_until_cancelled_owned(strangers::report(Arc::clone(node))));
         tokio::spawn(regain::serve(Arc::clone(node)));
         if !config.witness {
             tokio::spawn(users::keep_stored(Arc::clone(node)));
@@ -80,7 +81,8 @@ impl DataOpener {
         let founding = self.founding()?;
         let making = async {
             let on_waiting = |why: &str| self.node.set_waiting_for(Some(why.to_owned()));
-            bootstrap::initialize_raft(control, dialer, &config.name, &config.initial_cluster, on_waiting).await;
+            bootstrap::initialize_raft(control, dialer, &config.name, &config.initial_cluster, &founding, on_waiting)
+                .await;
             bootstrap::write_first_command(control, dialer, &config.initial_cluster, &founding).await;
         };
         tokio::select! {

@@ -34,6 +34,7 @@ pub fn handles(voter_state: VoterState) -> (MeshHandles, Received) {
         confirmed: watch::channel(None).1,
         heard: std::sync::Arc::default(),
         answered: std::sync::Arc::default(),
+        strangers: Default::default(),
     };
     (handles, Received { events, answers })
 }
