@@ -215,3 +215,21 @@ async fn the_emptied_first_node_of_a_grown_cluster_creates_no_second_one_unnotic
     assert_eq!(run_at(&cluster, "n1", &["get", "key"]).await?.trim(), "first");
     cluster.finish().await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_standby_of_a_replaced_cluster_says_so_and_needs_consent_for_its_promotion() -> Result<()> {
+    let (mut first, archive, second) = start_two_sites().await?;
+    first.kill9("a")?;
+    let mut restored = restore_elsewhere(&archive).await?;
+    restored.start_node("s")?;
+    run_at(&restored, "s", &["put", "key", "later"]).await?;
+    archive.wait_complete(&restored).await?;
+    let system_id = restored.client("s", WAIT_MAX).status().await?.system_id;
+
+    let refusal = run_at(&second, "s", &["promote"]).await.err().context("it was promoted")?.to_string();
+    ensure!(refusal.contains(&format!("--system-id {system_id}")), "{refusal}");
+    wait_reported(&second, "s", &system_id).await?;
+    let promoted = run_at(&second, "s", &["promote", "--allow-data-loss"]).await?;
+    ensure!(promoted.contains(&system_id), "{promoted}");
+    tokio::try_join!(first.finish(), second.finish(), restored.finish()).map(drop)
+}

@@ -29,6 +29,7 @@ pub mod lineage;
 mod manifest;
 mod objects;
 mod store;
+pub mod successor;
 
 use std::path::PathBuf;
 #[cfg(test)]

@@ -10,7 +10,7 @@ use understudy_types::Position;
 use crate::args::Output;
 use crate::carried::{CarriedOver, Life};
 use crate::exit::Exit;
-use crate::output::{print, print_json, value_or_dash};
+use crate::output::{print, print_json, print_note, value_or_dash};
 use crate::restore::text::{archive_command_note, archive_note};
 
 /// The pause between two requests for the status.
@@ -18,8 +18,12 @@ const PAUSE: Duration = Duration::from_millis(200);
 
 /// Waits at most `timeout` until the new cluster accepts writes.
 pub async fn run(client: &Client, output: Output, timeout: Duration, allow_data_loss: bool) -> anyhow::Result<Exit> {
-    let before = client.status().await.into_iter().find_map(|node| node.answer.ok()?.recovery);
+    let before = client.status().await.into_iter().find_map(|node| node.answer.ok()).unwrap_or_default();
     let promoted = client.promote(allow_data_loss).await?;
+    for task in before.task_problems.iter().filter(|task| !promoted.problem.contains(&task.problem)) {
+        print_note(format!("warning: {}", task.problem));
+    }
+
     let until = Instant::now() + timeout;
     let status = loop {
         let mut answers = client.status().await.into_iter().filter_map(|node| node.answer.ok());
@@ -37,7 +41,7 @@ pub async fn run(client: &Client, output: Output, timeout: Duration, allow_data_
     };
     let carried = CarriedOver::ask(client).await;
     match output {
-        Output::Table => print(&text(&promoted, before.as_ref(), &status, &carried))?,
+        Output::Table => print(&text(&promoted, before.recovery.as_ref(), &status, &carried))?,
         Output::Json => print_json(&carried.json(&promoted))?,
     }
     Ok(Exit::Done)

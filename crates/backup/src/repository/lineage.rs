@@ -80,19 +80,24 @@ impl fmt::Display for ClusterSummary {
 }
 
 impl Repository {
+    /// From the archive, or else from the newest backup. Empty after an error, because whatever is wrong with one cluster must
+    /// not hide the others.
+    pub(super) async fn any_history(&self) -> Vec<HistoryEntry> {
+        match self.history(None).await {
+            Ok(history) => history,
+            Err(_) => {
+                let newest = self.backups().await.ok().and_then(|mut backups| backups.readable.pop());
+                newest.map(|backup| backup.history).unwrap_or_default()
+            }
+        }
+    }
+
     /// All clusters in the repository at `url`.
     pub async fn summaries(url: &str) -> Result<Vec<ClusterSummary>, RepositoryError> {
         let mut summaries = Vec::new();
         for system_id in Self::clusters(url).await? {
             let repository = Self::open(url, system_id)?;
-            // Whatever is wrong with one cluster must not hide the others.
-            let history = match repository.history(None).await {
-                Ok(history) => history,
-                Err(_) => {
-                    let newest = repository.backups().await.ok().and_then(|mut backups| backups.readable.pop());
-                    newest.map(|backup| backup.history).unwrap_or_default()
-                }
-            };
+            let history = repository.any_history().await;
             let newest_backup = repository.newest_backup(DateTime::<Utc>::MAX_UTC).await.unwrap_or_default();
             summaries.push(ClusterSummary { system_id, newest_backup, parent: Parent::of(&history) });
         }

@@ -28,6 +28,7 @@ use super::plan::{plan_standby, resume};
 use super::replay::{apply_all, catch_up, continuation};
 use super::{Progress, Request, describe, users};
 use crate::new_cluster::{self, NewCluster};
+use crate::repository::successor::{Successor, SuccessorSearch};
 use crate::repository::{Conflict, Repository, RepositoryError, latest_of};
 
 /// How often the manifests are read, to learn of users that the repository lacks.
@@ -43,11 +44,19 @@ pub struct Recovery {
     manifests_read_at: Option<Instant>,
     /// `None` if the WAL is in the repository.
     command: Option<CommandArchive>,
+    successors: SuccessorSearch,
 }
 
 impl Recovery {
     fn new(data_dir: &Path, journal: Journal) -> Self {
-        Self { data_dir: data_dir.to_owned(), journal, unusable_wal: None, manifests_read_at: None, command: None }
+        Self {
+            data_dir: data_dir.to_owned(),
+            journal,
+            unusable_wal: None,
+            manifests_read_at: None,
+            command: None,
+            successors: SuccessorSearch::default(),
+        }
     }
 
     /// Returns `None` if `data_dir` contains no such data. A restore that has not reached its target does not count, and
@@ -113,10 +122,22 @@ impl Recovery {
         self.journal.access()
     }
 
-    /// Makes the next updates do what they otherwise do once a minute: read the manifests, and search ahead with the command.
+    /// Makes the next updates do what they otherwise do once a minute: read the manifests, search ahead with the command,
+    /// and search for a successor.
     pub fn forget_checks(&mut self) {
         self.manifests_read_at = None;
         self.command.iter_mut().for_each(CommandArchive::search_in_next_round);
+        self.successors.search_in_next_round();
+    }
+
+    /// The cluster that may have replaced the followed one. A paused restore has none, because an operator has chosen its data.
+    pub async fn successor(&mut self) -> Option<Successor> {
+        let repository = self.repository().ok().filter(|_| !self.is_paused())?;
+        if let Err(error) = self.successors.update(&repository, &self.journal.data.history).await {
+            // The replay reports a repository that is away, and a standby may have rights only to its own cluster.
+            tracing::debug!(%error, "cannot look for newer clusters in the repository");
+        }
+        self.successors.found()
     }
 
     /// Takes newer users from the repository, and locks the data if a backup had users that the repository lacks. After an error the

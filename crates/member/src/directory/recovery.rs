@@ -21,6 +21,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use understudy_api::error::RpcError;
 use understudy_backup::new_cluster::NewCluster;
 use understudy_backup::repository::RepositoryError;
+use understudy_backup::repository::successor::Successor;
 use understudy_backup::restore::recovery::Recovery;
 use understudy_backup::restore::{CommandArchive, Progress, Replayed, RestoreError};
 use understudy_engine::Engine;
@@ -41,6 +42,7 @@ use crate::directory::users::new_token_key;
 use crate::error::NodeError;
 use crate::mesh::BEAT_INTERVAL;
 use crate::node::{Ended, NodeHandles};
+use crate::tasks::Task;
 use crate::view::{NodeSeen, NodeView, RecoveryState};
 
 /// How often to look for new WAL in the archive.
@@ -257,10 +259,20 @@ impl RecoveryTask {
                     }
                     continue;
                 }
+                let successor = recovery.successor().await;
+                node.show_successor(successor);
+                let successor = successor.filter(|successor| successor.has_taken_over);
+                if let Some(successor) = successor
+                    && let Some(request) = requested.take_if(|request| !request.accepts_loss)
+                {
+                    let why = format!("{successor}; to go on without them, add --allow-data-loss");
+                    request.answer(Err(RpcError::refused("the promotion", &why)));
+                }
                 // What was archived before the request is replayed.
                 if let Some(request) = requested.take() {
                     let Some(problem) = problem.as_ref().filter(|_| !request.accepts_loss) else {
-                        return (request, problem);
+                        let problems = problem.into_iter().chain(successor.map(|successor| successor.to_string()));
+                        return (request, problems.reduce(|replay, successor| format!("{replay}; {successor}")));
                     };
                     let loss =
                         if replays { "without them" } else { "with older users and the commits that can be read" };
@@ -343,6 +355,13 @@ impl NodeHandles {
                 state.problem = problem;
             }
         });
+    }
+
+    fn show_successor(&self, successor: Option<Successor>) {
+        match successor {
+            Some(successor) => self.problems.set(Task::Identity, successor.to_string()),
+            None => self.problems.clear(Task::Identity),
+        }
     }
 
     fn change_view(&self, change: impl FnOnce(&mut NodeView)) {

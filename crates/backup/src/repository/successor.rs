@@ -1,0 +1,187 @@
+//! Finds the cluster that may have replaced the one that a standby follows (INV-IDENTITY).
+//!
+//! A restore, `recover` and a promotion make a new cluster, which archives beside the old one. The old archive just ends, as that
+//! of an idle cluster does. A drill makes such a cluster, too, but then the old archive goes on. So the times at which the two
+//! last stored something decide. Both come from the repository.
+
+use std::fmt;
+use std::time::Duration;
+
+use tokio::time::Instant;
+use understudy_rules::state::HistoryEntry;
+use understudy_types::SystemId;
+
+use super::lineage::parent_in;
+use super::{Repository, RepositoryError};
+
+/// A cluster was a drill if the followed one has archived for so much longer. Until then, both may be running.
+const OUTLIVED_US: i64 = 10 * 60 * 1_000_000;
+/// The longest pause between two searches, which read the history of every cluster in the repository.
+const SEARCH_INTERVAL_MAX: Duration = Duration::from_secs(60);
+
+/// A younger cluster that was made from the same data as the followed one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Successor {
+    pub system_id: SystemId,
+    /// The followed cluster has stored nothing since this one last did.
+    pub has_taken_over: bool,
+}
+
+impl fmt::Display for Successor {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "the repository has the newer cluster {0}, which may have replaced the followed one; to get its commits, start \
+             a standby with a new --data-dir and --system-id {0}",
+            self.system_id
+        )
+    }
+}
+
+/// Remembers the last search. The default searches at once.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct SuccessorSearch {
+    clusters: Vec<SystemId>,
+    /// When `clusters` last changed.
+    changed_at: Option<Instant>,
+    due_at: Option<Instant>,
+    found: Option<Successor>,
+}
+
+impl SuccessorSearch {
+    pub fn found(&self) -> Option<Successor> {
+        self.found
+    }
+
+    pub fn search_in_next_round(&mut self) {
+        self.due_at = None;
+    }
+
+    /// `history` is that of the cluster in `followed`.
+    pub async fn update(&mut self, followed: &Repository, history: &[HistoryEntry]) -> Result<(), RepositoryError> {
+        let clusters = Repository::clusters(followed.url()).await?;
+        if clusters != self.clusters {
+            *self = Self { clusters, changed_at: Some(Instant::now()), due_at: None, found: self.found };
+        }
+        if self.due_at.is_some_and(|at| Instant::now() < at) {
+            return Ok(());
+        }
+
+        self.found = search(followed, history, &self.clusters).await?;
+        // The pauses begin short, because the directory of a new cluster may appear before its history.
+        self.due_at = self.changed_at.map(|at| Instant::now() + at.elapsed().min(SEARCH_INTERVAL_MAX));
+        Ok(())
+    }
+}
+
+async fn search(
+    followed: &Repository,
+    history: &[HistoryEntry],
+    clusters: &[SystemId],
+) -> Result<Option<Successor>, RepositoryError> {
+    let mut latest = None;
+    for &system_id in clusters {
+        if system_id == followed.system_id || descends_from(history, system_id) {
+            continue;
+        }
+        let other = Repository { system_id, ..followed.clone() };
+        let theirs = other.any_history().await;
+        if descends_from(&theirs, followed.system_id) || is_younger_relative(&theirs, history) {
+            latest = latest.max(Some((last_stored_us(&other).await?, system_id)));
+        }
+    }
+
+    let Some((stored_us, system_id)) = latest else { return Ok(None) };
+    let outlived_us = last_stored_us(followed).await?.saturating_sub(stored_us);
+    Ok((outlived_us < OUTLIVED_US).then_some(Successor { system_id, has_taken_over: outlived_us <= 0 }))
+}
+
+fn descends_from(history: &[HistoryEntry], ancestor: SystemId) -> bool {
+    history.iter().any(|entry| parent_in(&entry.reason) == Some(ancestor))
+}
+
+/// For example, a second restore of the same cluster, because the first one had the wrong target.
+fn is_younger_relative(theirs: &[HistoryEntry], ours: &[HistoryEntry]) -> bool {
+    let created_ms = |history: &[HistoryEntry]| {
+        history.iter().rfind(|entry| parent_in(&entry.reason).is_some()).map(|entry| entry.time_ms)
+    };
+    theirs.first() == ours.first() && created_ms(theirs) > created_ms(ours)
+}
+
+/// When the cluster last stored WAL, a timeline history or a backup, as Unix time.
+async fn last_stored_us(repository: &Repository) -> Result<i64, RepositoryError> {
+    let mut last_us = 0;
+    for dir in ["wal", "backups"] {
+        let objects = repository.store.list(&repository.path(dir), None).await?;
+        last_us = objects.iter().map(|object| object.modified_us).fold(last_us, i64::max);
+    }
+    Ok(last_us)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::File;
+    use std::path::Path;
+    use std::time::SystemTime;
+
+    use understudy_types::{Incarnation, Lsn, NodeId, TimelineId, TimelineSwitch};
+
+    use super::super::history_file_name;
+    use super::super::lineage::restored_reason;
+    use super::*;
+
+    /// Stores the last cluster of `line`, which descends from the others, at `minute`. A higher number is a younger cluster.
+    async fn store(dir: &Path, line: &[u32], minute: u64) -> (Repository, Vec<HistoryEntry>) {
+        let mut history = Vec::new();
+        let mut reason = "new cluster".to_owned();
+        let mut system_id = SystemId::default();
+        let mut parent = TimelineId::NONE;
+        for &number in line {
+            history.push(HistoryEntry {
+                switch: TimelineSwitch { timeline: parent.next(), parent, switch_lsn: Lsn::new(256) },
+                safe_lsn: Lsn::new(256),
+                node: NodeId::new(number.into()),
+                incarnation: Incarnation::new(1),
+                reason,
+                time_ms: number.into(),
+            });
+            parent = parent.next();
+            system_id = SystemId::new(number.into());
+            reason = restored_reason("file:///a", system_id, "0/100");
+        }
+
+        let repository = Repository::open(&format!("file://{}", dir.display()), system_id).unwrap();
+        repository.put_history(&history).await.unwrap();
+        let file = File::open(dir.join(repository.path("wal")).join(history_file_name(parent))).unwrap();
+        file.set_modified(SystemTime::UNIX_EPOCH + Duration::from_secs(60 * minute)).unwrap();
+        (repository, history)
+    }
+
+    #[tokio::test]
+    async fn a_younger_relative_counts_until_the_followed_cluster_has_outlived_it() {
+        for (what, line, minute, has_taken_over) in [
+            ("a child", &[1, 3, 4][..], 101, Some(true)),
+            ("a grandchild", &[1, 3, 4, 5][..], 101, Some(true)),
+            ("a younger sibling", &[1, 4][..], 101, Some(true)),
+            ("a child that may still run", &[1, 3, 4][..], 99, Some(false)),
+            ("a drill", &[1, 3, 4][..], 80, None),
+            ("an older sibling", &[1, 2][..], 101, None),
+            ("the parent", &[1][..], 101, None),
+            ("an unrelated cluster", &[8, 9][..], 101, None),
+        ] {
+            let dir = tempfile::tempdir().unwrap();
+            let (followed, history) = store(dir.path(), &[1, 3], 100).await;
+            let mut search = SuccessorSearch::default();
+            search.update(&followed, &history).await.unwrap();
+            assert_eq!(search.found(), None);
+
+            let system_id = store(dir.path(), line, minute).await.0.system_id;
+            search.update(&followed, &history).await.unwrap();
+            assert_eq!(
+                search.found(),
+                has_taken_over.map(|has_taken_over| Successor { system_id, has_taken_over }),
+                "{what}"
+            );
+        }
+    }
+}
