@@ -40,6 +40,7 @@ mod logs;
 mod members;
 mod new_life;
 mod observability;
+mod outages;
 mod owners;
 mod package;
 mod partitions;

@@ -66,7 +66,7 @@ impl Decider {
     }
 
     fn now_ms(&self) -> u64 {
-        self.session.timers.clock_ms(self.shared.clock.monotonic())
+        self.session.timers.clock_ms()
     }
 
     /// Announces the keys whose previous versions a batch will read.

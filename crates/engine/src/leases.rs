@@ -1,13 +1,13 @@
 //! Leases: keys that end together, unless a client keeps them alive.
 //!
 //! A keep-alive of a short lease writes nothing: the primary remembers it, and the next primary gives every short lease
-//! its whole TTL again. A long lease stores each new deadline, so that frequent failovers do not renew it for ever.
+//! its whole TTL again, as the same primary does after a long outage. A long lease stores each new deadline, so that
+//! frequent failovers do not renew it for ever.
 //!
 //! A lease with many keys ends in several commits. The first one marks it as ended, and the last one deletes it.
 
 use std::collections::HashMap;
 use std::ops::ControlFlow;
-use std::time::Instant;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -18,6 +18,7 @@ use understudy_types::{GlobalId, LeaseId};
 use crate::draft::{Draft, Halt, Visit};
 use crate::locks::Locks;
 use crate::request::{Author, Refusal};
+use crate::service::Service;
 use crate::tables::{self, StoredLease};
 
 const SHORT_TTL_MS_MAX: u64 = 60_000;
@@ -31,24 +32,24 @@ pub(crate) const EXPIRY_PAGES_MAX: usize = 2;
 
 /// The cluster clock and the keep-alives of one primary.
 ///
-/// The clock continues from its last stored value, by monotonic time. It stands still from that value until the next
+/// The clock continues from its last stored value, by service time. It stands still from that value until the next
 /// primary begins, so it never runs faster than real time, and nothing expires early (INV-EXPIRY).
 #[derive(Debug)]
 pub(crate) struct Timers {
     began_ms: u64,
-    began: Instant,
+    pub service: Service,
     /// Deadlines that may be later than the stored ones.
     renewed: Mutex<HashMap<LeaseId, u64>>,
 }
 
 impl Timers {
-    pub(crate) fn new(stored_ms: u64, now: Instant) -> Self {
-        Self { began_ms: stored_ms, began: now, renewed: Mutex::default() }
+    pub(crate) fn new(stored_ms: u64, service: Service) -> Self {
+        Self { began_ms: stored_ms, service, renewed: Mutex::default() }
     }
 
     /// Rounds down, so a deadline has passed only when the clock is above it.
-    pub(crate) fn clock_ms(&self, now: Instant) -> u64 {
-        let elapsed_ms = u64::try_from(now.saturating_duration_since(self.began).as_millis()).unwrap_or(u64::MAX);
+    pub(crate) fn clock_ms(&self) -> u64 {
+        let elapsed_ms = u64::try_from(self.service.elapsed().as_millis()).unwrap_or(u64::MAX);
         self.began_ms.saturating_add(elapsed_ms)
     }
 
@@ -58,7 +59,8 @@ impl Timers {
 
     /// The deadline of a lease that has not ended, with the keep-alives that were not written.
     pub(crate) fn deadline_ms(&self, id: LeaseId, lease: &StoredLease) -> u64 {
-        let restarted = if is_short(lease) { self.began_ms + lease.ttl_ms } else { 0 };
+        let resumed_ms = self.began_ms + tables::millis(self.service.resumed());
+        let restarted = if is_short(lease) { resumed_ms + lease.ttl_ms } else { 0 };
         lease.deadline_ms.max(restarted).max(self.renewed.lock().get(&id).copied().unwrap_or(0))
     }
 

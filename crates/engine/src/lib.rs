@@ -23,6 +23,7 @@
 //! | `changes` | reads committed changes from the WAL | any thread that may block |
 //! | `checkpointer`, `retention` | flushes the store, removes old WAL | the checkpointer thread |
 //! | `gc` | how much history is kept | the sequencer thread |
+//! | `service` | the time in which a primary has served its clients | the task that gets its confirmations |
 //! | `submit` | a commit from its call to its answer | the caller's task |
 //! | `markers` | restore points, and the early end of a WAL segment | the caller's task |
 //! | `async_lag` | holds back acknowledgements for `max_async_lag` | the caller's task |
@@ -69,6 +70,7 @@ mod retention;
 mod revisions;
 mod roles;
 mod sequencer;
+mod service;
 mod session;
 mod shared;
 mod slots;

@@ -150,7 +150,7 @@ impl Engine {
     fn describe_lease(&self, draft: &mut Draft<'_>, id: LeaseId, stored: StoredLease) -> Result<Lease, Halt> {
         let remaining_ms = match self.shared().session() {
             Some(session) => {
-                let now_ms = session.timers.clock_ms(self.shared().clock.monotonic());
+                let now_ms = session.timers.clock_ms();
                 session.timers.deadline_ms(id, &stored).saturating_sub(now_ms)
             }
             None => leases::left_at_most_ms(draft, &stored)?,

@@ -44,6 +44,7 @@ use crate::leases::Timers;
 use crate::locks::Locks;
 use crate::pending::Pending;
 use crate::sequencer::Sequencer;
+use crate::service::Service;
 use crate::session::Session;
 use crate::shared::Shared;
 use crate::{threads, two_phase};
@@ -292,8 +293,8 @@ fn open_timeline(
     let has_metadata = pending_has_metadata || shared.store.has_metadata();
     let (clock_ms, locks, catalog) =
         read_tables(shared, visible, &pending).map_err(|halt| EngineFailure::from(halt.into_store_error()))?;
-    let session =
-        Arc::new(Session::new(timeline, config.queue_bytes_max, Timers::new(clock_ms, shared.clock.monotonic())));
+    let timers = Timers::new(clock_ms, Service::begin(Arc::clone(&shared.clock)));
+    let session = Arc::new(Session::new(timeline, config.queue_bytes_max, timers));
     let decider = Decider::new(Arc::clone(shared), Arc::clone(&session), pending, (locks, catalog), has_metadata);
     let sequencer = Sequencer::new(Arc::clone(shared), Arc::clone(&session), appender, decider, time_us);
     Ok((session, sequencer))

@@ -64,6 +64,7 @@ impl Sequencer {
     /// Runs until the session is closed.
     pub(crate) fn run(mut self) {
         while let Some(batch) = self.session.queue.take(BATCH_BYTES_MAX as u64, self.expiry_wait().min(IDLE_WAIT)) {
+            self.session.timers.service.note_sequencer_step();
             let charge = batch.charge();
             let (answers, failure) = self.sequence(batch.commits);
             let failure = failure.or_else(|| self.advance_horizon().err().map(EngineFailure::from));
@@ -77,6 +78,7 @@ impl Sequencer {
                 self.shared.fail(failure);
                 self.session.close(UnknownReason::Failed);
             }
+            self.session.timers.service.note_sequencer_step();
         }
     }
 
@@ -137,7 +139,7 @@ impl Sequencer {
 
     /// Appends a GC horizon if one is due.
     fn advance_horizon(&mut self) -> Result<(), WalError> {
-        let (now, visible) = (self.shared.clock.monotonic(), self.shared.visible_now().lsn);
+        let (now, visible) = (self.session.timers.service.now(), self.shared.visible_now().lsn);
         if self.session.closed().is_some() {
             return Ok(());
         }

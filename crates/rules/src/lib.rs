@@ -26,6 +26,7 @@
 //! | [`confirm`] | whether a majority of voters confirms the primary | the primary |
 //! | [`read_lease`] | how long a voter is bound by the read leases that it granted | every voter |
 //! | [`reading`] | whether a node may answer a read at a position | every node |
+//! | [`service_time`] | which time counts against leases, TTLs, slots and history | every node |
 //! | [`staleness`] | how old the data of a node may be | every standby |
 //! | [`tolerance`] | how many nodes may fail now, and which may be stopped | every node |
 //! | [`event`] | what the log of decisions says | every node, Raft state machine |
@@ -55,6 +56,7 @@ pub mod reconcile;
 pub mod retention;
 pub mod roster;
 pub mod seeding;
+pub mod service_time;
 pub mod settings;
 pub mod silence;
 pub mod staleness;

@@ -58,6 +58,8 @@ struct State {
     streams: BTreeMap<ReplicationName, OpenStream>,
     /// The last use of each slot, or the time at which it was first seen.
     used: BTreeMap<ReplicationName, Instant>,
+    /// The outages of this primary that `used` was corrected for.
+    outage_time: Duration,
     turns: BTreeMap<ReplicationName, Weak<tokio::sync::Mutex<()>>>,
     streams_begun: u64,
 }
@@ -85,6 +87,7 @@ impl Consumers {
             state.timeline = timeline;
             state.streams.clear();
             state.used.clear();
+            state.outage_time = Duration::ZERO;
         }
         state
     }
@@ -125,6 +128,18 @@ impl Consumers {
 
     pub(super) fn forget_dropped(&self, catalog: &Catalog, timeline: TimelineId) {
         self.lock(timeline).used.retain(|name, _| catalog.slots.contains_key(name));
+    }
+
+    /// Takes new outages out of the idle times (INV-NO-COST). `outage_time` is the sum of all outages on this timeline.
+    pub(super) fn discount_outages(&self, outage_time: Duration, timeline: TimelineId) {
+        let mut state = self.lock(timeline);
+        let new = outage_time.saturating_sub(state.outage_time);
+        state.outage_time += new;
+
+        let now = Instant::now();
+        for used in state.used.values_mut() {
+            *used = now.min(*used + new);
+        }
     }
 
     pub(super) fn restart_idle_times(&self, timeline: TimelineId) {
@@ -183,6 +198,24 @@ impl Drop for Hold {
         if state.streams.get(&self.name).is_some_and(|stream| stream.number == self.number) {
             state.streams.remove(&self.name);
             state.used.insert(self.name.clone(), Instant::now());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn an_outage_is_taken_out_of_the_idle_time_once() {
+        let consumers = Consumers::default();
+        let name: ReplicationName = "s".parse().unwrap();
+        consumers.touch(&name, TimelineId::FIRST);
+        tokio::time::advance(Duration::from_secs(10)).await;
+
+        for (outage_s, idle_s) in [(0, 10), (7, 3), (7, 3), (20, 0)] {
+            consumers.discount_outages(Duration::from_secs(outage_s), TimelineId::FIRST);
+            assert_eq!(consumers.usage(&name, TimelineId::FIRST), Usage::Idle(Duration::from_secs(idle_s)));
         }
     }
 }

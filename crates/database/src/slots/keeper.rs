@@ -75,6 +75,7 @@ impl Database {
     fn end_of(&self, engine: &Engine, timeline: TimelineId, name: &ReplicationName, slot: &Slot) -> Option<End> {
         let timeout_ms = self.view().cluster.settings.idle_replication_slot_timeout_ms;
         let timeout = (timeout_ms > 0).then(|| Duration::from_millis(timeout_ms));
+        self.slots.consumers.discount_outages(engine.outage_time(), timeline);
         let idle = match self.slots.consumers.usage(name, timeline) {
             Usage::Active(_) => Duration::ZERO,
             Usage::Idle(idle) => idle,

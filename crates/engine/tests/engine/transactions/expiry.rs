@@ -113,6 +113,69 @@ async fn a_long_lease_keeps_its_deadline_over_a_failover() {
     assert!(rig.get("k0").is_none());
 }
 
+/// Lets time pass in which a majority confirms the primary.
+fn pass_confirmed(rig: &Rig, ms: u64) {
+    for _ in 0..ms / 100 {
+        rig.move_clock_ms(100);
+        rig.engine.note_confirmation();
+    }
+}
+
+fn remaining_ms(rig: &Rig) -> u128 {
+    rig.engine.lease(LEASE, b"", rig.visible()).unwrap().unwrap().0.remaining.as_millis()
+}
+
+#[tokio::test]
+async fn time_without_a_confirmation_counts_against_no_lease_and_no_ttl() {
+    // INV-NO-COST. A short lease begins anew, and a long one loses only the moment after the last confirmation.
+    for (lease_ms, left_ms) in [(3_000, 3_000), (100_000, 97_700)] {
+        let rig = leased(lease_ms, 1).await;
+        rig.run(vec![put_for("ttl", ttl_ms(3_000))]).await.unwrap();
+        rig.advance_ms(2_000).await;
+        rig.engine.note_confirmation();
+
+        rig.advance_ms(500_000).await;
+        rig.engine.note_confirmation();
+        assert_eq!(remaining_ms(&rig), left_ms);
+        assert!(rig.get("ttl").is_some());
+
+        pass_confirmed(&rig, 800);
+        rig.advance_ms(0).await;
+        assert!(rig.get("ttl").is_none());
+    }
+}
+
+#[tokio::test]
+async fn time_in_which_commits_are_stuck_or_paused_counts_against_no_lease() {
+    // INV-NO-COST.
+    let mut rig = leased(3_000, 1).await;
+    rig.hold().await;
+    barrier(&rig.engine).await;
+    pass_confirmed(&rig, 60_000);
+    rig.release();
+    rig.advance_ms(0).await;
+    rig.engine.note_confirmation();
+    assert_eq!(remaining_ms(&rig), 3_000);
+
+    let pause = rig.engine.pause_commits();
+    pass_confirmed(&rig, 60_000);
+    drop(pause);
+    rig.advance_ms(0).await;
+    rig.engine.note_confirmation();
+    assert_eq!(remaining_ms(&rig), 3_000);
+}
+
+#[tokio::test]
+async fn brief_outages_do_not_keep_a_lease_alive() {
+    let rig = leased(3_000, 1).await;
+    for _ in 0..11 {
+        assert!(rig.get("k0").is_some());
+        rig.engine.note_confirmation();
+        rig.advance_ms(1_000).await;
+    }
+    assert!(rig.get("k0").is_none());
+}
+
 #[tokio::test]
 async fn a_large_lease_is_revoked_in_several_commits_even_if_its_client_goes_away() {
     let rig = leased(100_000, 2_500).await;

@@ -141,6 +141,10 @@ impl Task {
                 reply(done, Err(Unconfirmed::NotPrimary(former.claim.timeline)));
             }
         }
+        if let Some(claim) = &claim {
+            // The promotion is the first confirmation, and no other may follow.
+            claim.engine.note_confirmation();
+        }
         let timeline = claim.as_ref().map_or(TimelineId::NONE, |claim| claim.timeline);
         self.outgoing.send_modify(|outgoing| outgoing.confirm_timeline = timeline);
         self.confirmed.send_replace(None);
@@ -193,6 +197,7 @@ impl Task {
             primary.engine_until_ms = until_ms;
             let until_ms = until_ms.map(|until_ms| until_ms.saturating_add(self.began_ms));
             self.confirmed.send_replace(until_ms);
+            primary.claim.engine.note_confirmation();
             primary.claim.engine.set_confirmed_until(until_ms.map(Duration::from_millis));
             self.fresh.send_replace(primary.confirmation.confirmed_at_ms().map(|at_ms| Confirmed {
                 timeline: primary.claim.timeline,
