@@ -238,6 +238,7 @@ impl Checkpointer {
             flushed => flushed?,
         };
         let took = began.elapsed();
+        self.shared.ages.save(&self.shared);
         self.distances = [self.distances[1], durable.lsn.saturating_since(self.last)];
         self.last = durable.lsn;
         self.last_at = Instant::now();

@@ -23,6 +23,7 @@ use crate::error::{
     BeginTimelineError, EngineFailure, OpenError, OpenPrimaryError, ReceiveError, RejoinError, RoleError, SealError,
     StopError,
 };
+use crate::gc::ages::Ages;
 use crate::hold::Hold;
 use crate::locks::PreparedSummary;
 use crate::observe::{Mark, Observer, TxnStats};
@@ -86,14 +87,16 @@ impl Engine {
             ..WalConfig::new(config.wal_dir(), config.system_id, config.segment_size)
         };
         let durable = store.durable_applied()?.lsn;
-        let (wal, recovery) = Wal::open(files, wal_config, durable)?;
+        let (wal, recovery) = Wal::open(Arc::clone(&files), wal_config, durable)?;
         let visible = check_store(store.applied(), &recovery, config.segment_size.log_start())?;
         let catalog = Catalog::read(
             &mut Draft::new(&mut *store.snapshot(visible.lsn), &Pending::default(), &|| false),
             config.system_id,
         );
         let catalog = catalog.map_err(Halt::into_store_error)?;
-        let shared = Arc::new(Shared::new(config, wal, store, clock, visible, catalog));
+        let ages = Ages::new(files, clock.monotonic());
+        let shared = Arc::new(Shared::new(config, wal, store, clock, visible, catalog, ages));
+        shared.ages.load(&shared);
         let applier = Applier::new(Arc::clone(&shared))
             .map_err(|source| EngineFailure::Thread { name: "applier", source: Arc::new(source) })?;
         let thread = threads::spawn(&shared, "applier", move || applier.run())?;
@@ -318,6 +321,7 @@ impl Engine {
             return Err(error.into());
         }
         shared.store.flush()?;
+        shared.ages.save(shared);
         shared.wal.close()?;
         Ok(())
     }

@@ -1,6 +1,6 @@
 //! GC horizons: how long history and request ids are kept.
 //!
-//! The primary decides by its clock, and the WAL carries the decision to every node. From time to time the sequencer
+//! The primary decides by service time, and the WAL carries the decision to every node. From time to time the sequencer
 //! records the visible LSN. Once such a sample is as old as the retention time, every version that was superseded up to
 //! its LSN has been superseded for at least that long. The LSN then becomes the horizon: the sequencer appends it as a
 //! record, and each node drops what lies below it when it applies the record. So all nodes refuse the same reads.
@@ -11,8 +11,10 @@
 //! [`HISTORY_HELD_MAX`], and one on a standby for `max_standby_streaming_delay`.
 //!
 //! A sample is visible and therefore safe: no failover takes it back, and the horizon lies below its own record. A new
-//! primary starts without samples, so after a promotion history is kept longer, never shorter. An idle primary appends
-//! no more horizons once the last one covers the last commit.
+//! primary starts with the samples of [`ages`]. An idle primary appends no more
+//! horizons once the last one covers the last commit.
+
+pub(crate) mod ages;
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -57,7 +57,8 @@ impl Sequencer {
         time_us: i64,
     ) -> Self {
         // Assume that no horizon covers the commits of earlier primaries yet.
-        let horizons = Horizons::new(shared.store.horizon(), appender.next());
+        let mut horizons = Horizons::new(shared.store.horizon(), appender.next());
+        shared.ages.pass_on(&mut horizons, session.timers.service.now());
         Self { shared, session, appender, decider, horizons, time_us, encoded: BytesMut::new() }
     }
 

@@ -23,6 +23,7 @@ use crate::config::EngineConfig;
 use crate::delay::DelaySetting;
 use crate::error::{EngineFailure, ReadError};
 use crate::gc;
+use crate::gc::ages::Ages;
 use crate::hold::Holds;
 use crate::observe::{Observer, TxnStats};
 use crate::roles::{Role, RoleState};
@@ -55,6 +56,7 @@ pub(crate) struct Shared {
     pub catalog: watch::Sender<Arc<Catalog>>,
     /// How long the primary keeps history and request ids.
     pub history_retention: gc::HistoryRetention,
+    pub ages: Ages,
     /// No failover takes back anything up to here.
     pub safe: watch::Sender<Lsn>,
     /// Whether the safe LSN may rise; false on a sealed node.
@@ -96,6 +98,7 @@ impl Shared {
         clock: Arc<dyn Clock>,
         visible: Position,
         catalog: Catalog,
+        ages: Ages,
     ) -> Self {
         let reader = wal.reader(visible.lsn);
         let horizon = store.horizon().versions_below;
@@ -115,6 +118,7 @@ impl Shared {
             horizon: watch::Sender::new(horizon),
             catalog: watch::Sender::new(Arc::new(catalog)),
             history_retention: gc::HistoryRetention::default(),
+            ages,
             safe: watch::Sender::new(visible.lsn),
             safe_gate: Mutex::new(true),
             confirmed_until: watch::Sender::new(None),

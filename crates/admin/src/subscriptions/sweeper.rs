@@ -16,6 +16,9 @@ use understudy_types::{Lsn, WatchExt};
 
 use super::Subscriptions;
 
+/// The first round of a primary comes early, because the next promotion may come before `history_retention` has passed.
+const FIRST_PAUSE_MAX: Duration = Duration::from_secs(60);
+
 struct Sample {
     /// All subscribers had the deletions up to here at the instant `taken`, except those in `copying`.
     written: Lsn,
@@ -30,9 +33,11 @@ pub(super) async fn run(service: &Subscriptions, engine: &Engine) -> Infallible 
     let mut cleared = Lsn::INVALID;
     // An earlier sample that a subscription has held back. One that always lags by more than a round passes no other.
     let mut held: Option<Sample> = None;
+    let mut pause_max = FIRST_PAUSE_MAX;
     loop {
         let latest = take_sample(engine);
-        pause(service).await;
+        pause(service, pause_max).await;
+        pause_max = Duration::MAX;
         for sample in held.take().into_iter().chain([latest]) {
             if sample.written <= cleared {
                 continue;
@@ -70,14 +75,14 @@ fn keys_behind(service: &Subscriptions, catalog: &Catalog, since: Instant) -> Ke
     KeySet::new(behind.flat_map(|(_, subscription)| subscription.keys.iter()))
 }
 
-/// Waits for `history_retention`, which may change meanwhile.
-async fn pause(service: &Subscriptions) {
+/// Waits for `history_retention`, which may change meanwhile, but at most for `pause_max`.
+async fn pause(service: &Subscriptions, pause_max: Duration) {
     let (mut views, began) = (service.node.view.subscribe(), Instant::now());
     let retention_of = |view: &NodeView| Duration::from_millis(view.cluster.settings.history_retention_ms);
     loop {
         let retention = views.with(|view| retention_of(view));
         tokio::select! {
-            () = sleep_until(began + retention) => return,
+            () = sleep_until(began + retention.min(pause_max)) => return,
             _ = views.wait_for(|view| retention_of(view) != retention) => {}
         }
     }

@@ -1,5 +1,6 @@
 //! Transactions, expiry, leases, two-phase commit, slots and subscriptions on engines whose clocks the tests move.
 
+mod ages;
 mod expiry;
 mod limits;
 mod link;

@@ -47,6 +47,13 @@ impl Agent {
     pub(super) fn hold_history_for_scans(&self, engine: &Engine) {
         let by_standbys = lowest_hold(&self.cluster, &self.health, engine.horizon().get());
         engine.set_history_needed(engine.held_history(), by_standbys);
+
+        // Any node may be the next primary, and continues the retention times then.
+        let primary = self.cluster.primary().and_then(|entry| self.health.running(entry.node));
+        let primary = primary.map(|health| &health.report).filter(|report| report.role == NodeRole::Primary);
+        let by_primary = primary.and_then(|report| report.wal.scans_from);
+        let scans_from = [engine.held_history(), by_standbys, by_primary].into_iter().flatten().min();
+        engine.age_history(primary.is_some_and(|report| report.confirmed), scans_from);
     }
 
     /// INV-RETAIN: a member that is away or behind can stream again.

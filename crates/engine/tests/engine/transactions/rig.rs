@@ -74,6 +74,17 @@ impl Rig {
         self.engine.open_primary(&history(&self.timelines), self.engine.visible().get().lsn).unwrap();
     }
 
+    /// Stops the engine, opens it again, and opens the next timeline.
+    pub async fn restart(&mut self) {
+        self.hold().await;
+        self.engine.stop().unwrap();
+        self.engine = self.disk.open_in(self.engine.wal().system_id(), Arc::clone(&self.clock) as Arc<dyn Clock>);
+        self.engine.allow_metadata();
+        self.fail_over();
+        confirm(&self.engine);
+        self.release();
+    }
+
     pub fn move_clock_ms(&self, ms: u64) {
         self.clock.elapsed_ms.fetch_add(ms, Ordering::SeqCst);
     }
