@@ -64,8 +64,11 @@ impl Archive {
         let primary = cluster.wait_for("a primary", WAIT_MAX, |view| view.writable_primary()).await?;
         let read = cluster.client(&primary, ANSWER_TIMEOUT).get(b"any", v1::Consistency::Linearizable).await?;
         let end = read.read_position.context("a position")?.lsn;
-        let has_all = |archive: &v1::ArchiveStatus| archive.reached_lsn >= end && archive.error.is_empty();
         let is_complete = |view: &View| {
+            // Housekeeping at the end of the WAL is not archived.
+            let of_primary = view.primary()?.archive.as_ref()?;
+            let end = if of_primary.waiting_bytes == 0 { end.min(of_primary.reached_lsn) } else { end };
+            let has_all = |archive: &v1::ArchiveStatus| archive.reached_lsn >= end && archive.error.is_empty();
             let archive_of = |name: &String| view.answer(name)?.archive.as_ref();
             nodes.iter().all(|name| archive_of(name).is_some_and(has_all)).then_some(())
         };

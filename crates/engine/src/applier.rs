@@ -210,6 +210,7 @@ fn apply(shared: &Shared, records: &[DecodedRecord]) -> Result<(), EngineFailure
         shared.horizon.send_replace(shared.store.horizon().versions_below);
     }
     note_catalog(shared, records).map_err(Halt::into_store_error)?;
+    shared.contents.send_if_modified(|contents| contents.note(records, shared.config.segment_size));
     Ok(())
 }
 

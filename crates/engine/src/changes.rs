@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use understudy_types::{Lsn, Position};
-use understudy_wal::{DecodeError, DecodedRecord, Decoder, Op, Record, WalError};
+use understudy_wal::{DecodeError, DecodedRecord, Decoder, Op, Record, Wal, WalError};
 
 use crate::engine::Engine;
 
@@ -76,28 +76,32 @@ impl Engine {
         self.check_changes_kept(after)?;
         // The checksum of a record covers its LSN, so this succeeds only if a record begins here. If the cause of a
         // failure is damage, the search finds it again.
-        if let Ok(records) = self.records(after, visible, bytes_max) {
+        if let Ok(records) = read_records(self.wal(), after, visible, bytes_max) {
             return Ok(records);
         }
         let mut from = size.start_of(size.segment_of(after));
         loop {
-            let records = self.records(from, visible, SEARCH_BYTES)?;
+            let records = read_records(self.wal(), from, visible, SEARCH_BYTES)?;
             let passed = records.iter().take_while(|record| record.end <= after);
             let count = passed.clone().count();
             from = passed.last().map_or(from, |record| record.end);
             if count < records.len() {
-                return self.records(from, visible, bytes_max);
+                return read_records(self.wal(), from, visible, bytes_max);
             }
         }
     }
+}
 
-    /// At least one record.
-    fn records(&self, from: Lsn, upto: Lsn, bytes_max: usize) -> Result<Vec<DecodedRecord>, ChangesError> {
-        let wal = self.wal();
-        let chunk = wal.reader(from).read(upto, bytes_max)?.ok_or(WalError::NotARecordEnd { lsn: from })?;
-        let decoder = Decoder::new(wal.system_id(), wal.segment_size(), &wal.history());
-        Ok(decoder.decode(chunk.start, &chunk.bytes).collect::<Result<_, _>>()?)
-    }
+/// At least one record.
+pub(crate) fn read_records(
+    wal: &Wal,
+    from: Lsn,
+    upto: Lsn,
+    bytes_max: usize,
+) -> Result<Vec<DecodedRecord>, ChangesError> {
+    let chunk = wal.reader(from).read(upto, bytes_max)?.ok_or(WalError::NotARecordEnd { lsn: from })?;
+    let decoder = Decoder::new(wal.system_id(), wal.segment_size(), &wal.history());
+    Ok(decoder.decode(chunk.start, &chunk.bytes).collect::<Result<_, _>>()?)
 }
 
 fn changes_of(records: Vec<DecodedRecord>) -> Option<Changes> {

@@ -42,6 +42,7 @@ use understudy_rules::settings::Settings;
 use understudy_types::{Lsn, SegmentNo, SegmentSize, WatchExt, WatchReceiverExt};
 
 use crate::catalog::Catalog;
+use crate::contents::read_earlier;
 use crate::error::EngineFailure;
 use crate::shared::Shared;
 
@@ -171,6 +172,10 @@ impl Checkpointer {
         let needed = needed.fold(self.horizon.get_and_update(), Lsn::min);
         if given.is_some() {
             self.remove_wal(&settings, redo, held_from, needed, &seen)?;
+            if read_earlier(&self.shared, self.shared.retention.get().consumer_floor) && is_done {
+                // The floor may be higher now.
+                return Ok(());
+            }
         }
         let mut wait = if is_done { self.sleep_time(&settings) } else { BEHIND_INTERVAL };
         if self.usage.has_recent_removals() || redo < self.shared.retention.get().checkpoint_lsn {
@@ -268,7 +273,8 @@ impl Checkpointer {
         let removable_spares = wal.spares().saturating_sub(wal.spares_ready()) as u64;
         let bytes = wal_end.saturating_since(wal.first()) + removable_spares * size.get();
         let fitting_bytes = self.usage.fitting_bytes(bytes, space, now_ms());
-        let consumers = Bound::new(settings.max_slot_wal_keep_size_bytes, fitting_bytes, size).floor(needed, wal_end);
+        let bound = Bound::new(settings.max_slot_wal_keep_size_bytes, fitting_bytes, size);
+        let consumers = self.shared.contents.with(|contents| bound.floor(needed, wal_end, &contents.padding));
         let wal_keep_size_bytes = settings.wal_keep_size_bytes;
         let floor = retention_floor(&RetentionNeeds { redo, wal_end, wal_keep_size_bytes, consumers, holds });
         // On a tight disk, the files kept for reuse go first.

@@ -22,6 +22,7 @@
 //! | `applier`, `delay` | makes safe commits visible, on a delayed standby later | the applier thread |
 //! | `changes` | reads committed changes from the WAL | any thread that may block |
 //! | `checkpointer`, `retention` | flushes the store, removes old WAL | the checkpointer thread |
+//! | `contents` | which WAL is padding or housekeeping | the applier and checkpointer threads |
 //! | `gc` | how much history is kept | the sequencer thread |
 //! | `service` | the time in which a primary has served its clients | the task that gets its confirmations |
 //! | `submit` | a commit from its call to its answer | the caller's task |
@@ -45,6 +46,7 @@ mod checkpointer;
 mod clock;
 mod commit;
 mod config;
+mod contents;
 mod decider;
 mod delay;
 mod digest;

@@ -5,13 +5,17 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
-use understudy_types::{Position, RestorePointName};
+use understudy_types::{Lsn, Position, RestorePointName, WatchExt};
 
+use crate::clock::RECORD_TIME_AHEAD_US_MAX;
 use crate::commit::CommitError;
 use crate::engine::Engine;
 use crate::queue::{Decision, Entry, Queued};
 use crate::reply;
 use crate::waiting::Waiter;
+
+/// The longest pause after a segment could not be ended.
+const RETRY_PAUSE_MAX: Duration = Duration::from_secs(10);
 
 /// A restore point that no failover takes back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -46,6 +50,10 @@ impl Engine {
     pub async fn switch_segment(&self, deadline: Instant) -> Result<Option<Position>, CommitError> {
         let size = self.wal().segment_size();
         let until = size.start_of(size.segment_of(self.wal().end().lsn).next());
+        self.fill_segment(until, deadline).await
+    }
+
+    async fn fill_segment(&self, until: Lsn, deadline: Instant) -> Result<Option<Position>, CommitError> {
         loop {
             let (position, is_idle) = match self.append(Entry::Filler { until }, deadline).await? {
                 Decision::Appended { position, .. } => (position, false),
@@ -63,21 +71,28 @@ impl Engine {
         }
     }
 
-    /// Ends each WAL segment that is not full after `timeout` (the setting `archive_timeout`), except empty ones. Returns
-    /// when this node is not the primary.
+    /// Ends each WAL segment when its first record other than housekeeping is as old as `timeout` (the setting
+    /// `archive_timeout`), whichever primary wrote it (INV-NO-COST). Returns when this node is not the primary.
     pub async fn switch_segments_after(&self, timeout: Duration) {
-        let mut segment = self.wal().segment();
-        loop {
-            segment.mark_unchanged();
+        let mut contents = self.shared().contents.subscribe();
+        while self.primary_timeline().is_some() {
+            contents.mark_unchanged();
+            let first = contents.with(|contents| contents.first_write);
+            let waiting = first.filter(|first| self.wal().end().lsn < first.segment_end);
+            let wait = waiting.map_or(timeout, |first| time_left(timeout, first.time_us, self.shared().clock.now_us()));
             tokio::select! {
-                // The last segment was full.
-                _ = segment.changed() => continue,
-                () = tokio::time::sleep(timeout) => {}
+                _ = contents.changed() => continue,
+                () = tokio::time::sleep(wait) => {}
             }
-            match self.switch_segment(Instant::now() + timeout).await {
+
+            let Some(first) = waiting else { continue };
+            match self.fill_segment(first.segment_end, Instant::now() + timeout).await {
                 Ok(_) => {}
                 Err(CommitError::NotPrimary) => return,
-                Err(error) => tracing::warn!(%error, "cannot end a wal segment for the archive yet"),
+                Err(error) => {
+                    tracing::warn!(%error, "cannot end a wal segment for the archive yet");
+                    tokio::time::sleep(timeout.min(RETRY_PAUSE_MAX)).await;
+                }
             }
         }
     }
@@ -96,4 +111,13 @@ impl Engine {
         }
         Ok(decision)
     }
+}
+
+/// A record from the future has an unknown age, and archiving it early does no harm.
+fn time_left(timeout: Duration, written_us: i64, now_us: i64) -> Duration {
+    let age_us = now_us.saturating_sub(written_us);
+    if age_us < -RECORD_TIME_AHEAD_US_MAX {
+        return Duration::ZERO;
+    }
+    timeout.saturating_sub(Duration::from_micros(u64::try_from(age_us).unwrap_or(0)))
 }

@@ -48,7 +48,7 @@ impl Engine {
             wal_keep_size_bytes: settings.wal_keep_size_bytes,
             max_wal_size_bytes: settings.max_wal_size_bytes,
         };
-        slot_status(lsn, &kept)
+        self.shared().contents.with(|contents| slot_status(lsn, &kept, &contents.padding))
     }
 
     /// The first LSN that a hold keeps; `None` without holds.

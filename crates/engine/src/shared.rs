@@ -20,6 +20,7 @@ use crate::checkpointer::{Retention, RetentionSettings};
 use crate::clock::Clock;
 use crate::commit::UnknownReason;
 use crate::config::EngineConfig;
+use crate::contents::Contents;
 use crate::delay::DelaySetting;
 use crate::error::{EngineFailure, ReadError};
 use crate::gc;
@@ -54,6 +55,7 @@ pub(crate) struct Shared {
     pub horizon: watch::Sender<Lsn>,
     /// It changes just before `visible`. Only the applier changes it.
     pub catalog: watch::Sender<Arc<Catalog>>,
+    pub contents: watch::Sender<Contents>,
     /// How long the primary keeps history and request ids.
     pub history_retention: gc::HistoryRetention,
     pub ages: Ages,
@@ -117,6 +119,7 @@ impl Shared {
             delayed_time_us: watch::Sender::new(None),
             horizon: watch::Sender::new(horizon),
             catalog: watch::Sender::new(Arc::new(catalog)),
+            contents: watch::Sender::new(Contents::at(visible.lsn)),
             history_retention: gc::HistoryRetention::default(),
             ages,
             safe: watch::Sender::new(visible.lsn),

@@ -46,6 +46,15 @@ pub(crate) const SWEPT_KEY: Bytes = Bytes::from_static(&[SWEPT]);
 pub(crate) const RAISED_KEY: Bytes = Bytes::from_static(&[REVISIONS, 0]);
 pub(crate) const COMPACTED_KEY: Bytes = Bytes::from_static(&[REVISIONS, 1]);
 
+/// Whether the operation only keeps time or a position, or forgets a deletion. See [`crate::contents`].
+pub(crate) fn is_housekeeping(op: &Op) -> bool {
+    let table = op.key().first().copied();
+    match op {
+        Op::Put { .. } => matches!(table, Some(CLOCK | LEASES | DEADLINES | SLOTS | SWEPT | PROGRESS)),
+        Op::Delete { .. } => matches!(table, Some(DEADLINES | DELETIONS)),
+    }
+}
+
 /// Rounds up, so that nothing expires early.
 pub(crate) fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)

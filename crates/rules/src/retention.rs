@@ -16,6 +16,8 @@
 //! the floor, so up to one segment more is kept. If the store has nothing durable, or a hold is at an invalid LSN, all
 //! WAL is kept.
 
+mod padding;
+
 use std::collections::VecDeque;
 
 use understudy_types::{Lsn, NodeId, SegmentSize};
@@ -23,6 +25,7 @@ use understudy_types::{Lsn, NodeId, SegmentSize};
 use crate::disk::DiskSpace;
 use crate::observation::WalReport;
 use crate::state::ClusterState;
+pub use padding::Padding;
 
 /// After this time, the measured free space shows a removal of WAL.
 pub const REMOVAL_MEASURED_MS: u64 = 1_000;
@@ -52,19 +55,24 @@ pub fn retention_floor(needs: &RetentionNeeds) -> Lsn {
 /// How much of the end of the WAL is kept for consumers at most.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Bound {
+    /// Without padding.
     pub bytes: u64,
+    /// With padding, which takes space like other WAL.
+    pub padded_bytes: u64,
 }
 
 impl Bound {
     /// `fitting_bytes` is from [`WalUsage::fitting_bytes`]. Even a full disk keeps one segment, so that a consumer is
-    /// not lost only because a segment has just ended.
+    /// not lost only because a segment has just ended. Padding beyond the setting leaves half of the room free.
     pub fn new(max_slot_wal_keep_size_bytes: u64, fitting_bytes: u64, segment_size: SegmentSize) -> Self {
-        Self { bytes: max_slot_wal_keep_size_bytes.min(fitting_bytes.max(segment_size.get())) }
+        let bytes = max_slot_wal_keep_size_bytes.min(fitting_bytes.max(segment_size.get()));
+        Self { bytes, padded_bytes: if bytes == 0 { 0 } else { bytes.max(fitting_bytes / 2) } }
     }
 
     /// The LSN from which WAL is kept for consumers that need it from `needed` on; `None` if none is kept.
-    pub fn floor(self, needed: Lsn, wal_end: Lsn) -> Option<Lsn> {
-        (self.bytes > 0).then(|| needed.max(Lsn::new(wal_end.get().saturating_sub(self.bytes))))
+    pub fn floor(self, needed: Lsn, wal_end: Lsn, padding: &Padding) -> Option<Lsn> {
+        let by_space = Lsn::new(wal_end.get().saturating_sub(self.padded_bytes));
+        (self.bytes > 0).then(|| needed.max(by_space).max(padding.start_of_last(self.bytes)))
     }
 }
 
@@ -149,6 +157,12 @@ pub struct SlotStatus {
     pub safe_bytes: u64,
     /// The WAL after the position of the slot; zero if it is lost.
     pub retained_bytes: u64,
+    /// The slot has used three quarters of what can be kept for it.
+    pub is_at_risk: bool,
+}
+
+impl SlotStatus {
+    pub const LOST: Self = Self { wal_status: WalStatus::Lost, safe_bytes: 0, retained_bytes: 0, is_at_risk: false };
 }
 
 /// The input of [`slot_status`].
@@ -164,23 +178,28 @@ pub struct KeptWal {
 }
 
 /// The status of a slot whose consumer needs the WAL after `lsn`.
-pub fn slot_status(lsn: Lsn, kept: &KeptWal) -> SlotStatus {
+pub fn slot_status(lsn: Lsn, kept: &KeptWal, padding: &Padding) -> SlotStatus {
     let size = kept.segment_size;
     let lsn = lsn.max(size.log_start());
     if lsn < kept.oldest {
-        return SlotStatus { wal_status: WalStatus::Lost, safe_bytes: 0, retained_bytes: 0 };
+        return SlotStatus::LOST;
     }
     // The segment of the slot is removed only when the floor has passed all of it.
     let segment_end = size.start_of(size.segment_of(lsn).next());
-    let kept_bytes = kept.bound.bytes.max(kept.wal_keep_size_bytes);
-    let safe_bytes = segment_end.get().saturating_add(kept_bytes).saturating_sub(kept.end.get());
+    let left_of = |bytes: u64| segment_end.get().saturating_add(bytes).saturating_sub(kept.end.get());
+    let uncounted = kept.end.saturating_since(segment_end).saturating_sub(padding.counted_after(segment_end));
+    let by_setting = left_of(kept.bound.bytes.saturating_add(uncounted).max(kept.wal_keep_size_bytes));
+    let by_space = left_of(kept.bound.padded_bytes.max(kept.wal_keep_size_bytes));
+
+    let safe_bytes = by_setting.min(by_space);
     let retained_bytes = kept.end.saturating_since(lsn);
+    let is_at_risk = by_setting < padding.counted_after(lsn) / 3 || by_space < retained_bytes / 3;
     let wal_status = match () {
         () if safe_bytes == 0 => WalStatus::Unreserved,
         () if retained_bytes <= kept.max_wal_size_bytes => WalStatus::Reserved,
         () => WalStatus::Extended,
     };
-    SlotStatus { wal_status, safe_bytes, retained_bytes }
+    SlotStatus { wal_status, safe_bytes, retained_bytes, is_at_risk }
 }
 
 #[cfg(test)]

@@ -31,8 +31,7 @@ pub(super) fn of(SlotReport { name, slot, status, usage }: &SlotReport) -> Optio
         (None, _) if status.wal_status == WalStatus::Unreserved => {
             failure(format!("slot {name} needs {retained} of WAL, which is not kept any more"), catch_up)
         }
-        // Three quarters of what can be kept.
-        (None, _) if status.safe_bytes < status.retained_bytes / 3 => {
+        (None, _) if status.is_at_risk => {
             let safe = bytes_text(status.safe_bytes);
             failure(format!("slot {name} keeps {retained} of WAL, and may be lost after {safe} more"), catch_up)
         }
@@ -56,7 +55,12 @@ mod tests {
         let report = SlotReport {
             name: "s".parse().unwrap(),
             slot: Slot { lost, ..Slot::default() },
-            status: SlotStatus { wal_status, safe_bytes: safe_mib << 20, retained_bytes: retained_mib << 20 },
+            status: SlotStatus {
+                wal_status,
+                safe_bytes: safe_mib << 20,
+                retained_bytes: retained_mib << 20,
+                is_at_risk: safe_mib < retained_mib / 3,
+            },
             usage: Usage::Idle(Duration::from_secs(60 * idle_minutes)),
         };
         of(&report).map(|finding| (finding.failing, finding.problem))

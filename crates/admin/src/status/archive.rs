@@ -15,8 +15,10 @@ pub fn archive_status(view: &NodeView) -> Option<v1::ArchiveStatus> {
     let time = |unix_ms: i64| (unix_ms != 0).then(|| timestamp_from_millis(unix_ms));
     let (place, archiver) = view.archive.as_ref()?;
     let gap = archiver.progress.and_then(|progress| progress.gap);
-    let waiting =
-        view.engine.as_ref().map(|engine| waiting_bytes(archiver.progress, engine.wal().first(), engine.safe().get()));
+    let waiting = view.engine.as_ref().map(|engine| {
+        let is_idle = archiver.progress.is_some_and(|progress| engine.is_only_housekeeping_from(progress.reached.lsn));
+        if is_idle { 0 } else { waiting_bytes(archiver.progress, engine.wal().first(), engine.safe().get()) }
+    });
     Some(v1::ArchiveStatus {
         place: if view.cluster.settings.archive_url.is_empty() { without_credentials(place) } else { place.clone() },
         reached_lsn: archiver.progress.map_or(0, |progress| progress.reached.lsn.get()),

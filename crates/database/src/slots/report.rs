@@ -5,7 +5,7 @@ use understudy_api::error::RpcError;
 use understudy_engine::{Engine, Slot};
 use understudy_member::view::NodeView;
 use understudy_rules::access::{Caller, Need, check};
-use understudy_rules::retention::{SlotStatus, WalStatus};
+use understudy_rules::retention::SlotStatus;
 use understudy_store::{KeyRange, KeySet};
 use understudy_types::{Position, ReplicationName, TimelineId, WatchExt};
 
@@ -16,7 +16,7 @@ use crate::access::{For, keys_of};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SlotReport {
     pub name: ReplicationName,
-    /// Its `lost` is set exactly if the status is [`WalStatus::Lost`].
+    /// Its `lost` is set exactly if the status is [`SlotStatus::LOST`].
     pub slot: Slot,
     pub status: SlotStatus,
     pub usage: Usage,
@@ -32,7 +32,7 @@ fn reports(engine: &Engine, timeline: TimelineId, consumers: &Consumers) -> Vec<
     let report = |(name, slot): (&ReplicationName, &Slot)| {
         let (mut status, lost) = (engine.slot_status(slot.confirmed.lsn), why_lost(engine, slot));
         if lost.is_some() {
-            status = SlotStatus { wal_status: WalStatus::Lost, safe_bytes: 0, retained_bytes: 0 };
+            status = SlotStatus::LOST;
         }
         let usage = consumers.usage(name, timeline);
         SlotReport { name: name.clone(), slot: Slot { lost, ..slot.clone() }, status, usage }

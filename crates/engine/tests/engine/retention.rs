@@ -10,7 +10,7 @@ use understudy_rules::disk::DiskSpace;
 use understudy_rules::retention::WalStatus;
 use understudy_store::Store;
 use understudy_types::{DurabilityLevel, Lsn, Position, SegmentNo, WatchExt};
-use understudy_wal::WalError;
+use understudy_wal::{Record, WalError};
 
 use crate::common::*;
 
@@ -223,10 +223,41 @@ async fn wal_for_other_members_is_kept_within_the_bound() {
     engine.set_members_need(Some(boundary(2).advance(100)));
     engine.set_retention(with_bound(64 * MIB));
     assert_kept_from(&engine, boundary(2)).await;
-    engine.set_retention(with_bound(end.saturating_since(boundary(4))));
+    let fillers = records(&engine).into_iter().filter(|it| it.record == Record::Filler && it.start > boundary(4));
+    let padding: u64 = fillers.map(|filler| filler.end.saturating_since(filler.start)).sum();
+    engine.set_retention(with_bound(end.saturating_since(boundary(4)) - padding));
     assert_kept_from(&engine, boundary(4)).await;
     engine.set_members_need(None);
     wait_for_retention(&engine, "the rest gone", |retention| retention.oldest >= boundary(7)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn padding_counts_against_no_consumer_also_after_a_restart() {
+    // INV-NO-COST.
+    let disk = Disk::new();
+    let engine = disk.open_primary();
+    let safe = follow_flush(&engine);
+    let needed = fill(&engine, 3 * MIB / 2).await;
+    for _ in 0..8 {
+        barrier(&engine).await;
+        engine.switch_segment(deadline()).await.unwrap();
+    }
+    forget_history(&engine).await;
+    engine.set_members_need(Some(needed));
+    engine.set_retention(with_bound(2 * MIB));
+    assert_kept_from(&engine, needed).await;
+    let status = engine.slot_status(needed);
+    assert!(status.safe_bytes > 2 * MIB - 10_000, "{status:?}");
+    safe.abort();
+    engine.stop().unwrap();
+
+    // The last 100,000 bytes that count begin before all the padding.
+    let engine = disk.open();
+    engine.set_members_need(Some(Lsn::INVALID));
+    engine.set_retention(with_bound(100_000));
+    let kept = wait_for_retention(&engine, "a floor", |kept| kept.consumer_floor.is_some_and(Lsn::is_valid)).await;
+    assert!(kept.consumer_floor < Some(needed), "{kept:?}");
+    assert_eq!(kept.oldest, boundary(2));
 }
 
 #[tokio::test(flavor = "multi_thread")]

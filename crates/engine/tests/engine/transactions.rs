@@ -1,6 +1,7 @@
 //! Transactions, expiry, leases, two-phase commit, slots and subscriptions on engines whose clocks the tests move.
 
 mod ages;
+mod archive_timeout;
 mod expiry;
 mod limits;
 mod link;

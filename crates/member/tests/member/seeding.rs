@@ -217,7 +217,12 @@ async fn a_seed_copies_exactly_the_wal_that_the_source_keeps_for_consumers() {
         let settings = RetentionSettings { max_slot_wal_keep_size_bytes: bytes_max, ..RetentionSettings::default() };
         primary.engine.set_retention(settings);
         let floor = (bytes_max > 0).then(|| Lsn::new(end.get().saturating_sub(bytes_max)));
-        until("the setting", &mut primary.engine.watch_retention(), |kept| kept.consumer_floor == floor).await;
+        // The fillers at the ends of the segments do not count, and lower the floor a little.
+        let segment_of = |floor: Option<Lsn>| floor.map(|floor| SIZE.segment_of(floor));
+        until("the setting", &mut primary.engine.watch_retention(), |kept| {
+            segment_of(kept.consumer_floor) == segment_of(floor)
+        })
+        .await;
         let dir = tempfile::tempdir().unwrap();
         let seeded = primary.seed(dir.path()).await.unwrap();
         let engine = primary.assert_complete(dir.path(), &seeded).await;

@@ -20,10 +20,16 @@ fn kept(end: u64, bound_bytes: u64, wal_keep_size_bytes: u64) -> KeptWal {
         segment_size: SIZE,
         oldest: Lsn::new(10 * MIB),
         end: Lsn::new(end),
-        bound: Bound { bytes: bound_bytes },
+        bound: Bound::new(bound_bytes, 100 * MIB, SIZE),
         wal_keep_size_bytes,
         max_wal_size_bytes: 4 * MIB,
     }
+}
+
+fn unpadded(end: u64) -> Padding {
+    let mut padding = Padding::at(Lsn::INVALID);
+    padding.push(Lsn::new(end), false);
+    padding
 }
 
 proptest! {
@@ -51,12 +57,12 @@ proptest! {
         bound_bytes in 0..8 * MIB,
         wal_keep_size_bytes in 0..8 * MIB,
     ) {
-        let is_removable = |end| {
-            let consumers = Bound { bytes: bound_bytes }.floor(Lsn::new(lsn), end);
+        let is_removable = |end: Lsn| {
+            let consumers = Bound::new(bound_bytes, 100 * MIB, SIZE).floor(Lsn::new(lsn), end, &unpadded(end.get()));
             let needs = RetentionNeeds { redo: end, wal_end: end, wal_keep_size_bytes, consumers, holds: None };
             SIZE.segment_of(retention_floor(&needs)) > SIZE.segment_of(Lsn::new(lsn))
         };
-        let status = |end| slot_status(Lsn::new(lsn), &kept(end, bound_bytes, wal_keep_size_bytes));
+        let status = |end| slot_status(Lsn::new(lsn), &kept(end, bound_bytes, wal_keep_size_bytes), &unpadded(end));
         let limit = lsn + status(lsn).safe_bytes;
         prop_assert!(!is_removable(Lsn::new(limit - 1)) && is_removable(Lsn::new(limit)));
         prop_assert_ne!(status(limit - 1).wal_status, WalStatus::Unreserved);
@@ -67,7 +73,7 @@ proptest! {
 #[test]
 fn a_slot_that_falls_behind_passes_through_all_states() {
     let status = |lsn_mib: u64, end_mib: u64| {
-        let status = slot_status(Lsn::new(lsn_mib * MIB), &kept(end_mib * MIB, 8 * MIB, MIB));
+        let status = slot_status(Lsn::new(lsn_mib * MIB), &kept(end_mib * MIB, 8 * MIB, MIB), &unpadded(end_mib * MIB));
         (status.wal_status, status.safe_bytes / MIB, status.retained_bytes / MIB)
     };
     assert_eq!(status(10, 10), (WalStatus::Reserved, 9, 0));
@@ -78,10 +84,31 @@ fn a_slot_that_falls_behind_passes_through_all_states() {
 }
 
 #[test]
+fn padding_counts_only_against_half_of_the_room_on_the_disk() {
+    // INV-NO-COST. The setting is 8 MiB, and 100 MiB fit.
+    let slot = Lsn::new(10 * MIB);
+    let after = |written_mib: u64, padding_mib: u64| {
+        let kept = kept((10 + written_mib + padding_mib) * MIB, 8 * MIB, MIB);
+        let mut padding = unpadded((10 + written_mib) * MIB);
+        padding.push(kept.end, true);
+        let status = slot_status(slot, &kept, &padding);
+        (kept.bound.floor(slot, kept.end, &padding).unwrap().get() / MIB, status.safe_bytes / MIB, status.is_at_risk)
+    };
+    assert_eq!(after(1, 30), (10, 8, false));
+    assert_eq!(after(6, 20), (10, 3, false));
+    assert_eq!(after(7, 20), (10, 2, true));
+    assert_eq!(after(9, 20), (11, 0, true));
+    assert_eq!(after(1, 40), (10, 8, true));
+    assert_eq!(after(1, 50), (11, 0, true));
+}
+
+#[test]
 fn consumers_keep_wal_within_the_setting_and_the_free_space() {
     let floor = |needed_mib: u64, setting_mib: u64, fitting_mib: u64| {
         let bound = Bound::new(setting_mib * MIB, fitting_mib * MIB, SIZE);
-        bound.floor(Lsn::new(needed_mib * MIB), Lsn::new(1_000 * MIB)).map(|floor| floor.get() / MIB)
+        bound
+            .floor(Lsn::new(needed_mib * MIB), Lsn::new(1_000 * MIB), &unpadded(1_000 * MIB))
+            .map(|floor| floor.get() / MIB)
     };
     assert_eq!([floor(700, 500, 900), floor(300, 500, 900), floor(300, 500, 200)], [700, 500, 800].map(Some));
     assert_eq!(floor(0, 5_000, 9_000), Some(0), "a young cluster has no horizon yet");

@@ -217,7 +217,7 @@ pub const SETTINGS: [Setting; 34] = [
             "max_slot_wal_keep_size",
             Kind::Size(number!(max_slot_wal_keep_size_bytes, 0, TIB)),
             Takes::AtOnce,
-            "At most this much WAL is kept for slots, for watches, and for members that are away or behind; less on a node \
+            "At most this much WAL, without padding, is kept for slots, for watches, and for members that are away or behind; less on a node \
              whose disk is nearly full",
         )
     },

@@ -71,7 +71,7 @@ metrics! {
     WAL_OLDEST = Gauge "understudy_wal_oldest_bytes" [] "The first LSN of the retained WAL.";
     WAL_KEPT = Gauge "understudy_wal_kept_bytes" [] "The amount of retained WAL, up to the flushed end.";
     ARCHIVE_POSITION = Gauge "understudy_archive_position_bytes" [] "The LSN up to which WAL is archived; absent if it is unknown or WAL is not archived.";
-    ARCHIVE_WAITING = Gauge "understudy_archive_waiting_bytes" [] "The amount of WAL that is not archived yet, including the segment that is being written; absent if WAL is not archived.";
+    ARCHIVE_WAITING = Gauge "understudy_archive_waiting_bytes" [] "The amount of WAL that is not archived yet, including the segment that is being written; 0 if only housekeeping waits; absent if WAL is not archived.";
     ARCHIVE_GAP = Gauge "understudy_archive_gap_bytes" [] "The amount of WAL that is missing in the archive because no node had it any more; absent if WAL is not archived.";
     ARCHIVE_FAILING = Gauge "understudy_archive_failing" [] "1 if the last attempt of this node to archive WAL failed, or the current one hangs; absent if WAL is not archived.";
     ARCHIVE_COMMAND = Gauge "understudy_archive_by_command" [] "1 if WAL is archived with archive_command, so that the cluster has no repository for base backups.";
