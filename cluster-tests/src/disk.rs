@@ -16,7 +16,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use rustix::io::Errno;
 
@@ -28,6 +28,7 @@ use crate::requires::require;
 const PREFIX: &str = "understudy-disk-";
 /// The file that fills the disk up.
 const FILLER: &str = "filler";
+const COPY_ATTEMPTS_MAX: usize = 10;
 const PROBE_BYTES: u64 = 4 << 20;
 
 /// The number of file systems that this process has created.
@@ -106,6 +107,27 @@ impl SmallDisk {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error).context("cannot remove the filler"),
             Ok(()) | Err(_) => Ok(()),
         }
+    }
+
+    /// Loses all that has not reached the device, as a power failure does, and mounts the file system again. The server on
+    /// it must have been killed.
+    pub fn lose_power(&self) -> Result<()> {
+        let copy = self.image.with_extension("copy.img");
+        let image = text(&self.image)?;
+        let mount_point = text(&self.mount_point)?;
+
+        // The image lacks what is only in the page cache of the file system. The kernel may write that back at any time, so a
+        // copy shows a single moment only if it equals the image afterwards.
+        for _ in 0..COPY_ATTEMPTS_MAX {
+            run("cp", &["--sparse=always", image, text(&copy)?])?;
+            if run("cmp", &[image, text(&copy)?]).is_ok() {
+                run("umount", &["--lazy", mount_point])?;
+                fs::rename(&copy, image).context("cannot replace the image")?;
+                return run("mount", &["-o", "loop", image, mount_point]).map(drop);
+            }
+        }
+        remove(&copy, None)?;
+        bail!("{image} keeps changing; end all processes that use it first")
     }
 
     /// Makes every write and fsync block until the returned guard is dropped.

@@ -45,6 +45,7 @@ mod owners;
 mod package;
 mod partitions;
 mod pipeline;
+mod power;
 mod prepared;
 mod readme;
 mod reads;
