@@ -4,6 +4,7 @@
 //! | trigger | action |
 //! |---|---|
 //! | half of `max_wal_size`, or a quarter of the free space, applied since the last checkpoint | checkpoint |
+//! | one segment applied since the last checkpoint, while the disk is too full for writes | checkpoint |
 //! | `checkpoint_timeout` after the last checkpoint, if anything was applied since | checkpoint |
 //! | a setting, the GC horizon, the oldest slot, the needs of other nodes or the free space have changed | removal |
 //!
@@ -214,8 +215,9 @@ impl Checkpointer {
 
     /// How much WAL may be applied before a checkpoint starts.
     fn trigger_bytes(&self, settings: &RetentionSettings) -> u64 {
-        let free_bytes = self.space.get().free_bytes;
-        (settings.max_wal_size_bytes / 2).min(free_bytes / 4).max(TRIGGER_BYTES_MIN)
+        let space = self.space.get();
+        let bytes = (settings.max_wal_size_bytes / 2).min(space.free_bytes / 4).max(TRIGGER_BYTES_MIN);
+        if space.refuses_writes { bytes.min(self.shared.config.segment_size.get()) } else { bytes }
     }
 
     /// How long to sleep if no event wakes the thread.

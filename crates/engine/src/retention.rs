@@ -18,6 +18,7 @@ impl Engine {
     /// Sets the free disk space, as last measured. New commits are refused while it is too low for writes, and
     /// checkpoints run more often the lower it gets. Until the first call, the space counts as unlimited.
     pub fn set_space(&self, space: DiskSpace) {
+        self.store().set_disk_full(space.refuses_writes);
         self.shared().space.send_if_modified(|present| std::mem::replace(present, space) != space);
     }
 

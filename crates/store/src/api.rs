@@ -316,6 +316,9 @@ pub trait Store: Send + Sync + 'static {
         Duration::ZERO
     }
 
+    /// While the disk is too full for writes, the store removes garbage that is otherwise not worth the work. Never blocks.
+    fn set_disk_full(&self, _is_full: bool) {}
+
     /// The size of the stored data with all its versions, for display. May wait for the disk.
     fn size_bytes(&self) -> Result<u64, StoreError> {
         Ok(0)

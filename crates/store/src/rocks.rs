@@ -30,11 +30,13 @@ mod options;
 mod pace;
 mod parts;
 mod prefetch;
+mod reclaim;
 mod requests;
 mod rests;
 mod rounds;
 mod samples;
 mod scrub;
+mod sizes;
 mod snapshot;
 mod survey;
 mod sweeper;
@@ -64,6 +66,7 @@ use self::encoding::{
 use self::lookups::{Lookups, Reach};
 use self::newest::NewestVersions;
 use self::pace::Pace;
+use self::sizes::Sizes;
 use self::snapshot::RocksSnapshot;
 use self::sweeper::Sweeper;
 use self::writable::write;
@@ -112,7 +115,8 @@ impl RocksStore {
     /// Opens the store, or creates it if it does not exist.
     pub fn open(config: &RocksConfig) -> Result<Self, StoreError> {
         let (dir, blocks, collection) = (config.dir.clone(), Blocks::new(config), Arc::new(Collection::default()));
-        let families = options::column_families(config, &blocks, &collection);
+        let sizes = Sizes::new(config);
+        let families = options::column_families(config, &sizes, &blocks, &collection);
         let db = DB::open_cf_descriptors(&options::database(config), &dir, families)
             .map_err(|source| StoreError::Rocks { path: dir.clone(), action: "open it", source })?;
         let db = Arc::new(db);
@@ -142,7 +146,7 @@ impl RocksStore {
         store.collection.start_filters(config, applied.lsn);
         let unmerged = pace::unmerged_files(&store.db).map_err(store.failed("count the unmerged files"))?;
         store.collection.pressure.unmerged_files.store(unmerged, Ordering::Relaxed);
-        let sweeper = Sweeper::start(&store.db, &store.collection, &store.lookups, blocks, applied.lsn)
+        let sweeper = Sweeper::start(&store.db, &store.collection, &store.lookups, blocks, sizes, applied.lsn)
             .map_err(|source| StoreError::Thread { path: store.dir.clone(), source })?;
         store._sweeper = Some(sweeper);
         Ok(store)
@@ -335,6 +339,10 @@ impl Store for RocksStore {
 
     fn pause(&self) -> Duration {
         self.pace().pause(Instant::now())
+    }
+
+    fn set_disk_full(&self, is_full: bool) {
+        self.collection.is_disk_full.store(is_full, Ordering::Relaxed);
     }
 
     fn horizon(&self) -> GcHorizon {

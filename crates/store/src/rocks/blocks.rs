@@ -95,6 +95,7 @@ mod tests {
     use understudy_types::{Lsn, SystemId};
 
     use super::super::samples::scramble;
+    use super::super::sizes::Sizes;
     use super::super::warmer::Warmer;
     use super::super::{key_filter, options, sweeper};
     use super::*;
@@ -122,7 +123,7 @@ mod tests {
             };
             let (blocks, collection) = (Blocks::new(&config), Arc::<Collection>::default());
             collection.start_filters(&config, Lsn::INVALID);
-            let families = options::column_families(&config, &blocks, &collection);
+            let families = options::column_families(&config, &Sizes::new(&config), &blocks, &collection);
             let db = DB::open_cf_descriptors(&options::database(&config), dir.path(), families).unwrap();
             Self { db, blocks, collection, _dir: dir }
         }

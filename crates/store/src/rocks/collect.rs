@@ -25,7 +25,7 @@
 //! thread finds that a part of the store contains enough garbage. See [`super::sweeper`].
 
 use std::ffi::CStr;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
@@ -51,6 +51,7 @@ pub(super) struct Collection {
     /// Determines what may be dropped. Never above `applied`.
     pub durable: AtomicHorizon,
     pub pressure: Pressure,
+    pub is_disk_full: AtomicBool,
     samples: Mutex<Samples>,
     id_filters: Mutex<IdFilters>,
     key_filters: Mutex<KeyFilters>,

@@ -147,12 +147,13 @@ mod tests {
     use understudy_types::{Lsn, SystemId};
 
     use super::super::blocks::Blocks;
+    use super::super::sizes::Sizes;
     use super::*;
     use crate::{RocksConfig, key};
 
     fn open(dir: &tempfile::TempDir) -> Arc<DB> {
         let config = RocksConfig::new(dir.path(), SystemId::new(7));
-        let families = options::column_families(&config, &Blocks::new(&config), &Arc::default());
+        let families = options::column_families(&config, &Sizes::new(&config), &Blocks::new(&config), &Arc::default());
         Arc::new(DB::open_cf_descriptors(&options::database(&config), dir.path(), families).unwrap())
     }
 

@@ -33,6 +33,7 @@ use understudy_types::SystemId;
 
 use super::blocks::Blocks;
 use super::collect::{Collection, RequestFilters, VersionFilters};
+use super::sizes::Sizes;
 use super::tiers;
 use crate::key::VERSION_BYTES;
 
@@ -115,10 +116,15 @@ pub(super) fn database(config: &RocksConfig) -> Options {
 
 pub(super) fn column_families(
     config: &RocksConfig,
+    sizes: &Sizes,
     blocks: &Blocks,
     collection: &Arc<Collection>,
 ) -> Vec<ColumnFamilyDescriptor> {
-    let family = |name| family_options(config, &blocks.cache, name);
+    let with_memtable = |mut options: Options| {
+        options.set_write_buffer_size(usize::try_from(sizes.memtable_bytes).expect("at most the configured size"));
+        options
+    };
+    let family = |name| with_memtable(family_options(config, &blocks.cache, name));
     let (mut data, mut requests) = (blocks.configure(family(DATA)), family(REQUESTS));
     tiers::configure(&mut requests);
     requests.set_compression_type(DBCompressionType::None);
@@ -128,6 +134,8 @@ pub(super) fn column_families(
         ColumnFamilyDescriptor::new(DATA, data),
         ColumnFamilyDescriptor::new(REQUESTS, requests),
         ColumnFamilyDescriptor::new(META, family(META)),
+        // It stays empty, but the largest memtable decides how much space RocksDB needs to recover from a full disk.
+        ColumnFamilyDescriptor::new(rocksdb::DEFAULT_COLUMN_FAMILY_NAME, with_memtable(Options::default())),
     ]
 }
 
@@ -175,8 +183,6 @@ fn family_options(config: &RocksConfig, cache: &Cache, name: &str) -> Options {
     table.set_unpartitioned_pinning_tier(BlockBasedTablePinningTier::All);
     table.set_format_version(6);
     let mut options = Options::default();
-    let memtable_bytes = config.write_buffer_bytes / WRITE_BUFFERS_MAX;
-    options.set_write_buffer_size(memtable_bytes);
     options.set_max_bytes_for_level_base(merge_bytes(config) as u64);
     options.set_level_zero_file_num_compaction_trigger(i32::try_from(FILES_PER_MERGE).expect("a small constant"));
     options.set_level_zero_slowdown_writes_trigger(UNMERGED_FILES_MAX.0);
@@ -289,8 +295,11 @@ mod tests {
             let dir = tempfile::tempdir().unwrap();
             let config = RocksConfig { block_cache_bytes: 32 << 10, ..RocksConfig::new(dir.path(), SystemId::new(7)) };
             let old = || [DATA, REQUESTS, META].map(|name| ColumnFamilyDescriptor::new(name, unpartitioned())).into();
-            let families =
-                if is_old { old() } else { column_families(&config, &Blocks::new(&config), &Arc::default()) };
+            let families = if is_old {
+                old()
+            } else {
+                column_families(&config, &Sizes::new(&config), &Blocks::new(&config), &Arc::default())
+            };
             let db = DB::open_cf_descriptors(&database(&config), dir.path(), families).unwrap();
             let (mut batch, family) = (WriteBatch::default(), db.cf_handle(REQUESTS).unwrap());
             (0..IDS).for_each(|number| batch.put_cf(&family, key::encode_request(&id(number), Lsn::new(9)), [1; 20]));

@@ -21,6 +21,7 @@ use rocksdb::{BottommostLevelCompaction, CompactOptions, DB, LiveFile, ReadOptio
 use super::collect::{Collection, Fate, Versions, is_old_request};
 use super::options;
 use super::samples::Kind;
+use super::sizes::free_bytes;
 use super::writable::{wait_until_writable, write};
 use crate::key;
 
@@ -44,6 +45,8 @@ pub(super) struct Part {
     pub end: Option<Vec<u8>>,
     /// Its share of all files. A file that spans several parts counts equally for each.
     pub file_bytes: u64,
+    /// The free space that a rewrite needs; zero until the part is examined.
+    rewrite_bytes: u64,
     entries: u64,
     /// RocksDB's own deletions for this part. Whatever they hide is garbage, too, but cannot be read any more.
     deletions: u64,
@@ -56,6 +59,12 @@ pub(super) struct Part {
 struct Content {
     bytes: u64,
     garbage_bytes: u64,
+}
+
+/// The parts of the versions and then that of the request ids, the first one last.
+pub(super) fn all_parts(db: &DB) -> Result<Vec<Part>, rocksdb::Error> {
+    let files = db.live_files()?;
+    Ok([options::DATA, options::REQUESTS].into_iter().flat_map(|name| parts(db.path(), name, &files)).rev().collect())
 }
 
 /// Divides a column family into parts, in key order.
@@ -103,6 +112,7 @@ pub(super) fn join(mut parts: Vec<Part>, fits: impl Fn(u64) -> bool) -> Vec<Part
         let joins = part.end.as_ref() == Some(&next.start) && file_bytes <= JOINED_BYTES_MAX && fits(file_bytes);
         if joins {
             (part.end, part.file_bytes) = (next.end.take(), file_bytes);
+            part.rewrite_bytes += next.rewrite_bytes;
             part.entries += next.entries;
             part.deletions += next.deletions;
             part.age = part.age.min(next.age);
@@ -124,27 +134,39 @@ fn age(file: &Path) -> Duration {
     changed.ok().and_then(|changed| SystemTime::now().duration_since(changed).ok()).unwrap_or_default()
 }
 
-/// Whether the disk has space for a second copy of these files, and as much again afterwards.
+/// Whether new files of this size leave a quarter of the free space to the WAL and to flushes.
 pub(super) fn has_room(db: &DB, file_bytes: u64) -> bool {
-    let free = rustix::fs::statvfs(db.path()).map(|stat| stat.f_bavail.saturating_mul(stat.f_frsize));
-    free.is_ok_and(|free_bytes| free_bytes / 2 >= file_bytes)
+    free_bytes(db.path()) / 4 * 3 >= file_bytes
 }
 
 impl Part {
     pub(super) fn whole(family: &'static str) -> Self {
-        Self { family, start: Vec::new(), end: None, file_bytes: 0, entries: 0, deletions: 0, age: Duration::ZERO }
+        Self {
+            family,
+            start: Vec::new(),
+            end: None,
+            file_bytes: 0,
+            rewrite_bytes: 0,
+            entries: 0,
+            deletions: 0,
+            age: Duration::ZERO,
+        }
     }
 
-    /// Reads the part, and returns whether it is worth rewriting. `visit` sees each encoded key, with the kind of its entry.
+    /// Reads the part, and returns whether it is worth rewriting, which it is if one in `share` bytes is garbage. `visit` sees
+    /// each encoded key, with the kind of its entry.
     pub(super) fn examine(
-        &self,
+        &mut self,
         db: &DB,
         collection: &Collection,
+        share: u64,
         mut visit: impl FnMut(Kind, &[u8]),
     ) -> Result<bool, rocksdb::Error> {
         let horizon = collection.durable.get();
         let mut versions = Versions::new(horizon.versions_below);
         let mut content = Content::default();
+        let mut is_deleted = false;
+        let mut tombstone_bytes = 0;
         let is_complete = self.read(db, collection, |encoded, stored| {
             let (kind, fate) = if self.family == options::DATA {
                 (Kind::of_version(stored), versions.fate(encoded, stored))
@@ -155,25 +177,33 @@ impl Part {
             let bytes = (encoded.len() + stored.len()) as u64;
             content.bytes += bytes;
             content.garbage_bytes += if fate == Fate::Kept { 0 } else { bytes };
+            is_deleted = fate == Fate::Deletion || (fate == Fate::Dropped && is_deleted);
+            tombstone_bytes += if is_deleted { encoded.len() as u64 } else { 0 };
             visit(kind, encoded);
             Ok(())
         })?;
-        let is_worth = is_complete && self.is_worth_rewriting(content) && has_room(db, self.file_bytes);
+
+        // Garbage is not written again, so it needs no room however large it is.
+        self.rewrite_bytes = self.file_bytes.min(content.bytes - content.garbage_bytes + tombstone_bytes);
+        let is_worth = is_complete && self.is_worth_rewriting(content, share);
         if is_worth {
             tracing::debug!(part = ?self, ?content, "found a part of the store that contains garbage");
         }
         Ok(is_worth)
     }
 
-    fn is_worth_rewriting(&self, content: Content) -> bool {
+    fn is_worth_rewriting(&self, content: Content, share: u64) -> bool {
         let has_garbage = content.garbage_bytes > 0 || self.deletions > 0;
-        let has_much =
-            content.garbage_bytes * GARBAGE_SHARE >= content.bytes || self.deletions * GARBAGE_SHARE >= self.entries;
+        let has_much = content.garbage_bytes * share >= content.bytes || self.deletions * share >= self.entries;
         has_garbage && (has_much || self.age >= OLD_FILE_AGE)
     }
 
-    /// Removes the garbage of the part. Blocks until the compaction has ended or the store is closed.
-    pub(super) fn rewrite(&self, db: &DB, collection: &Collection) -> Result<(), rocksdb::Error> {
+    /// Removes the garbage of the part. Blocks until the compaction has ended or the store is closed. Returns false if the
+    /// disk has no room for what remains.
+    pub(super) fn rewrite(&self, db: &DB, collection: &Collection) -> Result<bool, rocksdb::Error> {
+        if !has_room(db, self.rewrite_bytes) {
+            return Ok(false);
+        }
         if self.family == options::DATA {
             self.sweep(db, collection)?;
         }
@@ -184,7 +214,7 @@ impl Part {
         how.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
         let family = db.cf_handle(self.family).expect("every column family is opened with the store");
         db.compact_range_cf_opt(&family, Some(&self.start), self.end.as_deref(), &how);
-        Ok(())
+        Ok(true)
     }
 
     /// For each key whose newest version at or below the durable horizon is a deletion, deletes all versions up to
@@ -251,9 +281,11 @@ impl Part {
 
 #[cfg(test)]
 mod tests {
-    use understudy_types::Lsn;
+    use understudy_types::{Lsn, SystemId};
+    use understudy_wal::GcHorizon;
 
     use super::*;
+    use crate::{RocksConfig, RocksStore};
 
     fn file(level: i32, start: &[u8], end: &[u8], num_deletions: u64) -> LiveFile {
         let key = |user_key| Some(key::encode(user_key, Lsn::new(7)));
@@ -300,9 +332,28 @@ mod tests {
             (1, old, 0, true),
             (0, old, 0, false),
         ] {
-            let is_worth = part(deletions, age).is_worth_rewriting(content(garbage_bytes));
+            let is_worth = part(deletions, age).is_worth_rewriting(content(garbage_bytes), GARBAGE_SHARE);
             assert_eq!(is_worth, expected, "{deletions} {age:?} {garbage_bytes}");
         }
+    }
+
+    #[test]
+    fn a_rewrite_needs_room_only_for_what_remains() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = RocksStore::open(&RocksConfig::new(dir.path(), SystemId::new(7))).unwrap();
+        let mut batch = WriteBatch::default();
+        for lsn in 1..=100 {
+            batch.put_cf(&store.family(options::DATA), key::encode(b"hot", Lsn::new(lsn)), [1; 1_000]);
+        }
+        write(&store.db, batch).unwrap();
+        let collection = Collection::default();
+        collection.raise_durable(GcHorizon { versions_below: Lsn::new(100), requests_below: Lsn::INVALID });
+
+        let mut part = Part { file_bytes: u64::MAX, rewrite_bytes: u64::MAX, ..Part::whole(options::DATA) };
+        assert_eq!(part.rewrite(&store.db, &collection), Ok(false));
+        assert_eq!(part.examine(&store.db, &collection, GARBAGE_SHARE, |_, _| {}), Ok(true));
+        assert!((1_000..1_100).contains(&part.rewrite_bytes), "{part:?}");
+        assert_eq!(part.rewrite(&store.db, &collection), Ok(true));
     }
 
     #[test]

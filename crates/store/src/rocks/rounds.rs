@@ -14,7 +14,7 @@ use understudy_types::Lsn;
 use understudy_wal::GcHorizon;
 
 use super::collect::Collection;
-use super::parts::{Part, parts};
+use super::parts::{GARBAGE_SHARE, Part, all_parts};
 use super::scrub::scrub;
 use super::{key_filter, options};
 use crate::key;
@@ -63,15 +63,13 @@ impl Rounds {
         let is_due = (now >= self.next_round_at && horizon != self.horizon)
             || (now >= self.early_round_at && collection.key_filters().is_outgrown());
         if self.parts.is_empty() && is_due {
-            let files = db.live_files()?;
-            let names = [options::DATA, options::REQUESTS];
-            self.parts = names.into_iter().flat_map(|name| parts(db.path(), name, &files)).rev().collect();
+            self.parts = all_parts(db)?;
             (self.horizon, self.next_round_at) = (horizon, now + ROUND_INTERVAL);
             collection.key_filters().begin_round();
         }
-        let Some(part) = self.parts.pop_if(|_| now >= self.resume_at) else { return Ok(()) };
+        let Some(mut part) = self.parts.pop_if(|_| now >= self.resume_at) else { return Ok(()) };
         let began = Instant::now();
-        let mut examined = self.examine(&part, db, collection);
+        let mut examined = self.examine(&mut part, db, collection);
         // In the first round after a start, what is cached was just read or written.
         if part.family == options::DATA && !self.unsampled_until.is_valid() {
             examined = examined.and_then(|is_worth| scrub(db, collection, &part).map(|()| is_worth));
@@ -83,7 +81,7 @@ impl Rounds {
         if !self.has_keys_left() {
             collection.key_filters().end_round();
         }
-        let done = examined.and_then(|is_worth| if is_worth { part.rewrite(db, collection) } else { Ok(()) });
+        let done = examined.and_then(|is_worth| if is_worth { part.rewrite(db, collection).map(drop) } else { Ok(()) });
         // The next round examines the part again, even if the horizon stays.
         done.inspect_err(|_| self.horizon = None)
     }
@@ -95,9 +93,9 @@ impl Rounds {
 
     /// Also does what the applier does with new entries: samples those that the durable horizon has not passed yet, and
     /// inserts the keys into filters that are filling.
-    fn examine(&self, part: &Part, db: &DB, collection: &Collection) -> Result<bool, rocksdb::Error> {
+    fn examine(&self, part: &mut Part, db: &DB, collection: &Collection) -> Result<bool, rocksdb::Error> {
         let (horizon, is_filling) = (collection.durable.get(), collection.key_filters().is_filling());
-        let examined = part.examine(db, collection, |kind, encoded| {
+        let examined = part.examine(db, collection, GARBAGE_SHARE, |kind, encoded| {
             let Some((prefix, lsn)) = key::split_version(encoded) else { return };
             if lsn <= self.unsampled_until && !kind.is_passed(lsn, horizon) {
                 collection.samples().offer(kind, encoded);

@@ -93,7 +93,7 @@ fn look_up(
 }
 
 /// Makes the applied horizon durable, because a quiet store may not be flushed for a long time.
-fn persist_horizon(db: &DB, collection: &Collection) -> Result<(), rocksdb::Error> {
+pub(super) fn persist_horizon(db: &DB, collection: &Collection) -> Result<(), rocksdb::Error> {
     if collection.durable.get() == collection.applied.get() {
         return Ok(());
     }
@@ -149,23 +149,23 @@ impl Findings {
         if self.bytes() < GARBAGE_BYTES_MIN {
             return Ok(());
         }
-        let mut suspects = self.suspects(parts(db.path(), family, &db.live_files()?), share);
-        suspects.retain(|part| has_room(db, part.file_bytes));
+        let suspects = self.suspects(parts(db.path(), family, &db.live_files()?), share);
         if suspects.is_empty() {
             return Ok(());
         }
         persist_horizon(db, collection)?;
         let mut worthwhile = Vec::new();
-        for part in suspects.into_iter().take_while(|_| !collection.stopping()) {
-            if part.examine(db, collection, |_, _| {})? {
+        for mut part in suspects.into_iter().take_while(|_| !collection.stopping()) {
+            if part.examine(db, collection, GARBAGE_SHARE, |_, _| {})? {
                 worthwhile.push(part);
             } else {
                 self.0.drain(self.within(&part));
             }
         }
         for part in join(worthwhile, |bytes| has_room(db, bytes)).iter().take_while(|_| !collection.stopping()) {
-            part.rewrite(db, collection)?;
-            self.0.drain(self.within(part));
+            if part.rewrite(db, collection)? {
+                self.0.drain(self.within(part));
+            }
         }
         Ok(())
     }

@@ -3,8 +3,9 @@
 //! RocksDB merges new writes with older files, and thereby drops what the horizon has released (see
 //! [`super::collect`]). It may never touch a key range again, though. The sweeper therefore rewrites the
 //! [parts](super::parts) that contain garbage. It finds them within a minute from [samples](super::samples) of the
-//! writes (see [`super::survey`]), and the rest in daily [rounds](super::rounds). In between, it
-//! looks after the [block cache](super::warmer).
+//! writes (see [`super::survey`]), and the rest in daily [rounds](super::rounds). On a full disk, it
+//! [reclaims](super::reclaim) all that it can. In between, it looks after the [block cache](super::warmer) and the
+//! [sizes of compactions](super::sizes).
 //!
 //! It never changes an answer: it removes only versions at or below the durable horizon, and a deletion only after the
 //! versions that it hides. It does not change the applied position.
@@ -24,7 +25,9 @@ use super::collect::Collection;
 use super::lookups::Lookups;
 use super::options;
 use super::parts::Part;
+use super::reclaim::Reclaimer;
 use super::rounds::Rounds;
+use super::sizes::{Sizes, free_bytes};
 use super::survey::Survey;
 use super::warmer::Warmer;
 use crate::api::is_no_space;
@@ -48,10 +51,11 @@ impl Sweeper {
         collection: &Arc<Collection>,
         lookups: &Arc<Lookups>,
         blocks: Blocks,
+        sizes: Sizes,
         applied: Lsn,
     ) -> std::io::Result<Self> {
         let (own_db, own, lookups) = (Arc::clone(db), Arc::clone(collection), Arc::clone(lookups));
-        let work = move || run(&own_db, &own, &lookups, blocks, applied);
+        let work = move || run(&own_db, &own, &lookups, blocks, sizes, applied);
         let thread = std::thread::Builder::new().name("store-sweeper".to_owned()).spawn(work)?;
         Ok(Self { collection: Arc::clone(collection), db: Arc::clone(db), thread: Some(thread) })
     }
@@ -68,20 +72,23 @@ impl Drop for Sweeper {
     }
 }
 
-fn run(db: &DB, collection: &Collection, lookups: &Lookups, mut blocks: Blocks, applied: Lsn) {
+fn run(db: &DB, collection: &Collection, lookups: &Lookups, mut blocks: Blocks, mut sizes: Sizes, applied: Lsn) {
     let (mut survey, mut rounds) = (Survey::new(Instant::now()), Rounds::new(applied, Instant::now()));
     let mut warmer = Warmer::new(Instant::now());
+    let mut reclaimer = Reclaimer::default();
     if applied.is_valid() {
         report(collection, read_request_ids(db, collection));
     }
     while collection.failure().is_none() && collection.sleep(TICK) {
         lookups.release_if_due(Instant::now());
+        report(collection, sizes.adapt(db, free_bytes(db.path())));
         let warmed = blocks.adapt(db, collection).and_then(|fill| {
             lookups.admission.set_outgrown(fill.is_outgrown());
             warmer.step(db, collection, fill, Instant::now())
         });
         report(collection, warmed);
         report(collection, survey.step(db, collection));
+        report(collection, reclaimer.step(db, collection, lookups));
         report(collection, rounds.step(db, collection, Instant::now()));
     }
 }
@@ -118,7 +125,7 @@ fn report(collection: &Collection, outcome: Result<(), rocksdb::Error>) {
 /// Rewrites all versions and request ids. Blocks until this is done or the store is closed.
 pub(super) fn compact_all(db: &DB, collection: &Collection) {
     for name in [options::DATA, options::REQUESTS] {
-        report(collection, Part::whole(name).rewrite(db, collection));
+        report(collection, Part::whole(name).rewrite(db, collection).map(drop));
     }
 }
 

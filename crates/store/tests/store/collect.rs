@@ -308,6 +308,25 @@ fn a_few_deletions_free_large_values_among_many_small_keys() {
     assert!(store.get(b"7", Lsn::new(140)).unwrap().is_some());
 }
 
+/// INV-WAY-OUT.
+#[test]
+fn a_full_disk_gets_back_thinly_spread_garbage_from_before_a_restart() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(dir.path());
+    let puts = (0..100_u64).map(|number| put(&number.to_be_bytes(), &noise(number, 20_000)));
+    let deletes = [10_u64, 50, 90].map(|number| delete(&number.to_be_bytes()));
+    store.apply(&[commit(110, puts.collect()), commit(120, deletes.into())]).unwrap();
+    store.flush().unwrap();
+    drop(store);
+
+    let store = open(dir.path());
+    let before = table_bytes(dir.path());
+    store.set_disk_full(true);
+    store.apply(&[raise(130, horizon(120, 0))]).unwrap();
+    eventually("the space is not freed", || table_bytes(dir.path()) < before - 40_000);
+    assert_eq!(scan_all(&store, &KeyRange::default(), Lsn::new(130), LIMIT).len(), 97);
+}
+
 #[test]
 fn expired_request_ids_are_removed_from_a_quiet_store() {
     let dir = tempfile::tempdir().unwrap();
