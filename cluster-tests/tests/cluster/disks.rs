@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use cluster_tests::cluster::{Options, WAIT_MAX};
+use cluster_tests::cluster::{Cluster, Options, WAIT_MAX};
 use cluster_tests::disk::SmallDisk;
 use cluster_tests::node_client::{put_request, random_request_id, refusal};
 use cluster_tests::scenario::{SOME, Scenario};
@@ -14,6 +14,7 @@ use understudy_api::error::Reason;
 use understudy_api::v1::Consistency;
 
 use crate::archive::Archive;
+use crate::members::at;
 use crate::seeding::fill;
 
 const MIB: u64 = 1 << 20;
@@ -91,6 +92,33 @@ async fn writes_resume_when_equally_full_disks_have_space_again() -> Result<()> 
     disks.give_back_all()?;
     scenario.verdict().await?;
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn deleting_keys_frees_three_full_disks() -> Result<()> {
+    // INV-WAY-OUT. The deletion needs both standbys.
+    let options = Options { segment_size: Some(MIB), ..Options::default() }.sync("ANY 2 (*)", "required");
+    let Some((disks, options)) = Disks::mount(options)? else { return Ok(()) };
+    let cluster = Cluster::start(&options).await?;
+    fill(&cluster, "kept", 10).await?;
+    fill(&cluster, "junk", 220).await?;
+
+    // The first filling takes all but the reserve file, and the second one a part of that.
+    disks.fill_all(HELD_BYTES / 2)?;
+    let is_released = |_: &View| disks.each.values().all(|disk| !disk.path().join("reserve").exists()).then_some(());
+    cluster.wait_for("the release of the reserve files", WAIT_MAX, is_released).await?;
+    disks.fill_all(HELD_BYTES - MIB)?;
+    let is_full = |view: &View| view.primary()?.not_writable_reason.contains("writes need").then_some(());
+    cluster.wait_for("a full disk", WAIT_MAX, is_full).await?;
+
+    at(&cluster, &["delete", "--prefix", "fill-junk"]).await?;
+    at(&cluster, &["config", "set", "history_retention=1s"]).await?;
+    let have_space = |view: &View| view.primary()?.members.iter().all(|it| it.handicaps.is_empty()).then_some(());
+    cluster.wait_for("space on every node", WAIT_MAX, have_space).await?;
+    fill(&cluster, "new", 1).await?;
+    let primary = cluster.client(&cluster.wait_settled().await?, WAIT_MAX);
+    ensure!(primary.scan(b"fill-", b"fill.", 100).await?.len() == 11);
+    cluster.finish().await
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -76,6 +76,7 @@ mod service;
 mod session;
 mod shared;
 mod slots;
+mod space;
 mod stamps;
 mod submit;
 mod subscriptions;

@@ -86,7 +86,7 @@ impl Action {
         self.txn().map_or(Ok(TxnSize::default()), |txn| txn.check())
     }
 
-    /// Whether a full disk refuses it. The others release keys or WAL, or keep a client from losing keys.
+    /// Whether it can add data. The others release keys or WAL, or keep a client from losing keys.
     pub(crate) fn needs_space(&self) -> bool {
         match self {
             Self::Txn(_) | Self::Grant { .. } | Self::Prepare { .. } | Self::Merge(_) => true,

@@ -15,7 +15,7 @@ impl Engine {
         self.shared().retention_settings.send_replace(Some(settings));
     }
 
-    /// Sets the free disk space, as last measured. New commits are refused while it is too low for writes, and
+    /// Sets the free disk space, as last measured. Commits that add data are refused while it is too low for writes, and
     /// checkpoints run more often the lower it gets. Until the first call, the space counts as unlimited.
     pub fn set_space(&self, space: DiskSpace) {
         self.store().set_disk_full(space.refuses_writes);

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
+use understudy_rules::disk::SpaceUse;
 use understudy_store::Snapshot;
 use understudy_types::{DurabilityLevel, Lsn, Position, WatchExt};
 use understudy_wal::{Appender, CommitRecord, Record, WalError};
@@ -27,6 +28,7 @@ use crate::reply::{Answer, Reply};
 use crate::request::{Action, Output};
 use crate::session::Session;
 use crate::shared::Shared;
+use crate::space;
 
 /// Bytes of commits that are appended at once, unless a single commit is larger.
 const BATCH_BYTES_MAX: usize = 1 << 20;
@@ -227,8 +229,8 @@ impl Sequencer {
             Verdict::Append { record, succeeded, output } => (record, succeeded, output),
             Verdict::Answer(decision) => return Ok(decision),
         };
-        if action.is_none_or(Action::needs_space) {
-            self.check_space()?;
+        if self.check_space().is_err() {
+            self.check_space_for(space::use_of(&record, action))?;
         }
         // The queue has admitted the requests by their size. This limits what they produce: the index of pending
         // commits, however small their operations are in the WAL, and the WAL of range deletions.
@@ -244,11 +246,17 @@ impl Sequencer {
         Ok(Decision::Appended { position, time_us: self.time_us, succeeded, output })
     }
 
-    /// On a full disk, nothing is written.
+    /// On a full disk, nothing is added.
     fn check_space(&self) -> Result<(), CommitError> {
+        self.check_space_for(SpaceUse::Adds)
+    }
+
+    fn check_space_for(&self, usage: SpaceUse) -> Result<(), CommitError> {
         let space = self.shared.space.get();
-        let (free_bytes, needed_bytes) = (space.free_bytes, space.needed_for_writes());
-        if space.refuses_writes { Err(CommitError::NoSpace { free_bytes, needed_bytes }) } else { Ok(()) }
+        match space.refusal(usage, self.shared.config.segment_size) {
+            Some(needed_bytes) => Err(CommitError::NoSpace { free_bytes: space.free_bytes, needed_bytes }),
+            None => Ok(()),
+        }
     }
 
     fn encode(&mut self, record: &Record) -> Position {

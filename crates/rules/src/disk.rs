@@ -4,10 +4,11 @@
 //! |---|---|
 //! | below twice the reserve | WAL for watches, slots and other members is given up, as far as space is missing |
 //! | below the reserve and a quarter | backups end, because they keep files that the store has removed |
-//! | below the reserve | a primary refuses writes; every node removes its reserve file |
-//! | below half of the reserve | a standby stops receiving WAL and cannot be seeded |
+//! | below the reserve | a primary refuses writes, except those that free space; every node removes its reserve file |
+//! | below half of the reserve | a standby stops receiving WAL and cannot be seeded; see [`DiskSpace::follows_full_primary`] |
+//! | below a quarter of the reserve | a primary also refuses deletions, until the earlier ones have freed space |
 //!
-//! Each of the last two states ends only when the free space is a quarter above its limit, so that a node does not
+//! Writes and the receiving of WAL resume only when the free space is a quarter above the limit, so that a node does not
 //! switch back and forth at the limit. The reserve is for what the node itself has to write: the end of the WAL,
 //! checkpoints, compactions, seals and the Raft log.
 //!
@@ -24,6 +25,20 @@ const RESERVE_SEGMENTS_MIN: u64 = 8;
 /// A disk counts as hung if it flushes nothing for `primary_timeout` plus this time, in milliseconds. A slow disk may
 /// need seconds for the largest group of commits, and a new primary would not make it faster.
 const HANG_MS: u64 = 5_000;
+/// However large the reserve is, deletions need only this much free space, or two segments.
+const DELETIONS_NEED_BYTES_MAX: u64 = 256 << 20;
+
+/// What a record does to the disk, once the history has passed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SpaceUse {
+    Adds,
+    /// It changes no key, like the deletion of a missing one. A flood of these must leave room for real deletions.
+    Neutral,
+    /// It only deletes keys.
+    Frees,
+    /// It ends or renews something that exists, such as a lease, and is never refused.
+    Upkeep,
+}
 
 /// The space on the disk of a node's data directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -70,6 +85,31 @@ impl DiskSpace {
     /// The free space that writes need. It is a quarter higher while writes are refused.
     pub fn needed_for_writes(&self) -> u64 {
         needed(self.reserve_bytes, self.refuses_writes)
+    }
+
+    /// INV-WAY-OUT: `None` if a primary appends such a record, and otherwise the free space at which it would.
+    pub fn refusal(&self, usage: SpaceUse, segment_size: SegmentSize) -> Option<u64> {
+        let for_deletions = self.needed_for_deletions(segment_size);
+        let needed_bytes = match usage {
+            SpaceUse::Adds => return self.refuses_writes.then(|| self.needed_for_writes()),
+            SpaceUse::Neutral => for_deletions + for_deletions / 2,
+            SpaceUse::Frees => for_deletions,
+            SpaceUse::Upkeep => 0,
+        };
+        (self.free_bytes < needed_bytes).then_some(needed_bytes)
+    }
+
+    /// A deletion takes space before it frees any, and the compaction that frees it needs room, too.
+    fn needed_for_deletions(&self, segment_size: SegmentSize) -> u64 {
+        (self.reserve_bytes / 4).min(DELETIONS_NEED_BYTES_MAX.max(2 * segment_size.get()))
+    }
+
+    /// Whether a standby that lacks `lag_bytes` of WAL receives it in spite of [`Self::refuses_wal`]. The new WAL of a full
+    /// primary frees space here too, and its deletions may wait for this standby (INV-WAY-OUT).
+    pub fn follows_full_primary(&self, primary: &DiskSpace, lag_bytes: u64, segment_size: SegmentSize) -> bool {
+        // The missing WAL is written twice: as WAL, and into the store.
+        let left_bytes = self.free_bytes.saturating_sub(lag_bytes.saturating_mul(2));
+        primary.refuses_writes && left_bytes > self.needed_for_deletions(segment_size) / 2
     }
 
     /// The free space that receiving WAL needs. It is a quarter higher while WAL is refused.
@@ -156,6 +196,30 @@ mod tests {
 1000: nothing
 ";
         assert_eq!(refusals(&[101, 100, 99, 124, 125, 100, 50, 49, 62, 63, 124, 125, 0, 1000]), expected);
+    }
+
+    #[test]
+    fn what_frees_space_is_refused_last() {
+        let needed_mib = |reserve_mib: u64, free_mib: u64| {
+            let space = DiskSpace::with_reserve(reserve_mib * MIB).measured(free_mib * MIB);
+            [SpaceUse::Adds, SpaceUse::Neutral, SpaceUse::Frees, SpaceUse::Upkeep]
+                .map(|usage| space.refusal(usage, SegmentSize::MIN).map(|bytes| bytes / MIB))
+        };
+        assert_eq!(needed_mib(80, 80), [None; 4]);
+        assert_eq!(needed_mib(80, 30), [Some(100), None, None, None]);
+        assert_eq!(needed_mib(80, 20), [Some(100), Some(30), None, None]);
+        assert_eq!(needed_mib(80, 0), [Some(100), Some(30), Some(20), None]);
+        assert_eq!(needed_mib(80_000, 255), [Some(100_000), Some(384), Some(256), None]);
+    }
+
+    #[test]
+    fn a_full_standby_follows_only_a_full_primary_whose_wal_fits() {
+        let space = |free_bytes| DiskSpace::with_reserve(80).measured(free_bytes);
+        let follows = |own, primary, lag| space(own).follows_full_primary(&space(primary), lag, SegmentSize::MIN);
+        assert!(follows(30, 79, 9));
+        assert!(follows(11, 20, 0), "the primary stops first");
+        assert!(!follows(30, 79, 10));
+        assert!(!follows(30, 80, 0));
     }
 
     #[test]

@@ -50,6 +50,9 @@ async fn a_full_disk_raises_the_alarm_of_etcd_until_there_is_space() -> Result<(
     .await?;
     ensure_failed(call("kv/put", &key).await, "etcdserver: mvcc: database space exceeded")?;
     ensure!(call("kv/range", &key).await?["count"] == "1");
+    let deleted = call("kv/deleterange", &key).await?;
+    ensure!(deleted["deleted"] == "1", "{deleted}");
+    call("kv/compaction", &json!({ "revision": deleted["header"]["revision"] })).await?;
     let status = call("maintenance/status", &nothing).await?;
     ensure!(status["errors"][0].as_str().is_some_and(|error| error.contains("alarm:NOSPACE")), "{status}");
     ensure!(http.json("/health", None, 503).await?["reason"] == "ALARM NOSPACE");

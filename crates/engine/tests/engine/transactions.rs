@@ -3,6 +3,7 @@
 mod ages;
 mod archive_timeout;
 mod expiry;
+mod full_disk;
 mod limits;
 mod link;
 mod model;

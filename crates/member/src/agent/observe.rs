@@ -67,7 +67,15 @@ impl Agent {
 
     pub(super) fn disk_refuses_wal(&self) -> bool {
         let timeout_ms = self.cluster.settings.primary_timeout_ms;
-        hangs(self.progress.flush.stuck_ms(), timeout_ms) || self.node.space.get().refuses_wal
+        hangs(self.progress.flush.stuck_ms(), timeout_ms)
+            || (self.node.space.get().refuses_wal && !self.follows_full_primary())
+    }
+
+    fn follows_full_primary(&self) -> bool {
+        let primary = self.cluster.primary().and_then(|entry| self.health.running(entry.node));
+        let Some((primary, wal)) = primary.zip(self.storage.engine().map(Engine::wal)) else { return false };
+        let lag_bytes = primary.report.wal.end.lsn.saturating_since(wal.end().lsn);
+        self.node.space.get().follows_full_primary(&primary.report.health.space, lag_bytes, wal.segment_size())
     }
 
     /// The input of [`understudy_rules::reconcile::reconcile`].

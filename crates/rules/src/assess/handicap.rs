@@ -4,7 +4,7 @@
 //! `why`, `doctor`, the log, probes and metrics need no change.
 
 use crate::disk::hangs;
-use crate::observation::{NodeReport, NodeRole};
+use crate::observation::{NodeReport, NodeRole, StreamState};
 use crate::state::ClusterState;
 
 /// The applier counts as stalled after `primary_timeout` plus this time, in milliseconds. The limit is higher than that of a
@@ -169,7 +169,8 @@ impl Handicap {
             }
             Self::DiskFull => {
                 let space = &health.space;
-                let (refusal, needed) = match space.refuses_wal && report.role == NodeRole::Standby {
+                let lacks_stream = report.role == NodeRole::Standby && report.stream_state == StreamState::Startup;
+                let (refusal, needed) = match space.refuses_wal && lacks_stream {
                     true => ("it receives no WAL", space.needed_for_wal()),
                     false => ("as the primary it accepts no writes", space.needed_for_writes()),
                 };
@@ -204,7 +205,9 @@ impl Handicap {
                 "check its disk, its log, and the connection from the Raft leader to its peer address"
             }
             Self::WithoutStandbys => "see understudy replication, and the logs of the standbys",
-            Self::DiskFull => "free some space or enlarge the disk",
+            Self::DiskFull => {
+                "free some space or enlarge the disk; docs/troubleshooting.md says what is safe to delete"
+            }
             Self::Duplicated => "stop the server on the cloned machine; its log says that it is a second process",
         }
     }
