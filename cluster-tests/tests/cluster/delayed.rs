@@ -10,6 +10,7 @@ use understudy_api::v1::{self, Consistency, MemberState};
 use understudy_types::Position;
 
 use crate::members::at;
+use crate::seeding::{ASKED, options_with_little_wal, stop_n3_until_its_wal_is_removed};
 
 const KEY: &[u8] = b"key";
 
@@ -74,5 +75,43 @@ async fn a_delayed_standby_keeps_old_data_until_it_is_promoted_on_request() -> R
     ensure!(cluster.wait_settled().await? == "n3");
     ensure!(n3.get(KEY, Consistency::Eventual).await?.value.is_some_and(|value| value == "new"));
     put(&cluster, b"own", v1::Durability::On).await?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_seed_waits_for_the_delay_also_over_a_switchover() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let file = dir.path().join("n3.toml");
+    let delay = |delay: &str| std::fs::write(&file, format!("recovery_min_apply_delay = \"{delay}\"\n"));
+    delay("1ms")?;
+    let options = options_with_little_wal().node("n3", &["--config", &file.display().to_string()]);
+    let mut cluster = Cluster::start(&options).await?;
+    let first = Position::from(put(&cluster, b"old", v1::Durability::On).await?.position.context("a position")?);
+    caught_up(&cluster, first.lsn).await?;
+    // The stop makes a checkpoint.
+    cluster.stop_node("n3").await?;
+    delay("1h")?;
+    cluster.start_node("n3")?;
+    put(&cluster, b"mistake", v1::Durability::On).await?;
+    stop_n3_until_its_wal_is_removed(&mut cluster).await?;
+
+    cluster.start_node("n3")?;
+    let waits = |view: &View| {
+        let status = view.answer("n3")?;
+        member(status, "n3")?.problem.contains("replaces its delayed data").then_some(status.timeline)
+    };
+    let timeline = cluster.wait_for("a postponed seed", WAIT_MAX, waits).await?;
+    at(&cluster, &["switchover"]).await?;
+    cluster
+        .wait_for("the same on the next timeline", WAIT_MAX, |view| waits(view).filter(|now| *now > timeline))
+        .await?;
+    let n3 = cluster.client("n3", WAIT_MAX);
+    ensure!(n3.get(KEY, Consistency::Eventual).await?.value.is_some_and(|value| value == "old"));
+    ensure!(!cluster.log("n3").contains(ASKED));
+
+    delay("1ms")?;
+    cluster.reload("n3")?;
+    at(&cluster, &["status", "--wait-for", "n3", "--timeout", "60s"]).await?;
+    ensure!(n3.get(KEY, Consistency::Eventual).await?.value.is_some_and(|value| value == "mistake"));
     cluster.finish().await
 }

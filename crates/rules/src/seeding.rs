@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use understudy_types::NodeId;
+use understudy_types::{NodeId, Position};
 
 use crate::assess::{Assessment, Health};
 use crate::observation::{NodeRole, StreamState};
@@ -16,6 +16,23 @@ const RETRY_MS_MAX: u64 = 15_000;
 const ATTEMPTS_PER_SOURCE: u32 = 3;
 /// How long to wait for a standby that may be starting, before the primary is used as the source.
 const STANDBY_GRACE_MS: u64 = 1_000;
+
+/// How long a delayed standby keeps its old data when it needs a seed. A seed brings every commit at once, also the mistake
+/// that the standby exists for. So it waits until all that the standby had missed when the need arose is as old as the delay.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct SeedDelay {
+    /// The end of the WAL at which this process first needed a seed, and the time. A failover changes neither.
+    needed: Option<(Position, u64)>,
+}
+
+impl SeedDelay {
+    /// Called while a seed is needed. The seed may run if the result is zero.
+    pub fn left_ms(&mut self, wal_end: Position, delay_ms: u64, now_ms: u64) -> u64 {
+        let since_ms = self.needed.filter(|(end, _)| *end == wal_end).map_or(now_ms, |(_, since_ms)| since_ms);
+        self.needed = Some((wal_end, since_ms));
+        delay_ms.saturating_sub(now_ms.saturating_sub(since_ms))
+    }
+}
 
 /// What a node that needs a seed does next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -85,7 +102,7 @@ impl SeedAttempts {
 
 #[cfg(test)]
 mod tests {
-    use understudy_types::TimelineId;
+    use understudy_types::{Lsn, TimelineId};
 
     use super::*;
     use crate::election::fixture::{Scenario, id};
@@ -135,6 +152,15 @@ mod tests {
     fn a_delayed_standby_is_no_source() {
         let cluster = cluster(3).member(2, |n2| n2.tags.apply_delay_ms = 1_000);
         assert_eq!(SeedAttempts::begin(0).next(&cluster.state, &cluster.assessment(), 0), SeedStep::Ask(id(1)));
+    }
+
+    #[test]
+    fn a_seed_waits_for_the_present_delay_since_it_was_first_needed() {
+        let mut delay = SeedDelay::default();
+        let end = |lsn| Position::new(TimelineId::FIRST, Lsn::new(lsn));
+        assert_eq!([500, 599, 600].map(|now_ms| delay.left_ms(end(7), 100, now_ms)), [100, 1, 0]);
+        assert_eq!([1_000, 0].map(|delay_ms| delay.left_ms(end(7), delay_ms, 600)), [900, 0]);
+        assert_eq!(delay.left_ms(end(8), 100, 900), 100, "it has received WAL meanwhile");
     }
 
     #[test]

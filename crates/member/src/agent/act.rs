@@ -64,7 +64,11 @@ impl Agent {
             NodeAction::Open { history, safe_lsn } => self.open(engine, history, safe_lsn),
             NodeAction::Follow { following } => self.follow(engine, following),
             NodeAction::StopFollowing => self.stop_following_and_wait(),
-            NodeAction::Seed { why } => self.prepare_seeding(why),
+            NodeAction::Seed { why } => {
+                if !self.repair.postpone_seed(&why, &self.node, engine, self.table.now_ms()) {
+                    self.prepare_seeding(why);
+                }
+            }
             NodeAction::ProposeClearDamage { generation, damage_epoch } => {
                 self.propose_clear_damage(generation, damage_epoch)
             }

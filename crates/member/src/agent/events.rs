@@ -56,6 +56,7 @@ impl Agent {
             self.orders.fetch = None;
             // The next primary may have what the last one has removed.
             self.repair.is_wal_gone = false;
+            self.repair.postponed = None;
             log_phase(new);
             self.outage.phase_changed(new, self.primary_heard_at());
         }

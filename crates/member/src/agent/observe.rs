@@ -183,7 +183,7 @@ impl Agent {
             health: HealthReport {
                 damaged: self.pledges.promises.damaged,
                 damage_epoch: self.pledges.promises.damage_epoch,
-                stays_out: self.repair.out_of_service(),
+                stays_out: self.repair.out_of_service().or_else(|| self.repair.postponed.clone()),
                 failed_to_open: self.attempts.failed_to_open,
                 could_not_fetch: self.attempts.could_not_fetch,
                 space: self.node.space.get(),

@@ -10,6 +10,8 @@
 //! reports that it is damaged and out of service, so no other node relies on its data (INV-DURABLE). The data is
 //! swapped only while there is no election, so that the position that the node reported with its seal remains true
 //! until the election ends.
+//!
+//! A delayed standby first waits for its delay ([`SeedDelay`]). It is out of service during that time, but not damaged.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -17,11 +19,14 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::Instant;
-use understudy_backup::seed::{SeedConfig, Seeded, SeedingStatus, receive_seed, swap};
+use tokio_util::sync::CancellationToken;
+use understudy_backup::checkpoint::DataSource;
+use understudy_backup::seed::{SeedConfig, SeedHooks, Seeded, SeedingStatus, receive_seed, swap};
 use understudy_engine::{Engine, Hold};
 use understudy_rules::assess::Assessment;
 use understudy_rules::observation::{SeedProgress, StreamState};
-use understudy_rules::seeding::{SeedAttempts, SeedStep};
+use understudy_rules::seeding::{SeedAttempts, SeedDelay, SeedStep};
+use understudy_rules::settings::format_ms;
 use understudy_rules::state::ClusterState;
 use understudy_store::{RocksConfig, RocksStore, Store};
 use understudy_types::{Lsn, NodeId, SystemId, WatchExt, run_blocking};
@@ -41,12 +46,16 @@ const SOURCE_TIMEOUT_MS: u64 = 10_000;
 const LATE_FAILURES_MAX: u32 = 3;
 /// How long WAL is kept for a node after its last beat.
 pub(super) const WAL_HOLD_TIMEOUT: Duration = Duration::from_secs(10);
+const MINUTE_MS: u64 = 60_000;
 
 /// Whether this node needs a seed, and what it keeps for the seeds of others.
 #[derive(Default)]
 pub(super) struct Repair {
     /// The primary of the current timeline does not have the WAL that comes next.
     pub is_wal_gone: bool,
+    delay: SeedDelay,
+    /// What `status` says while a seed waits for the delay.
+    pub postponed: Option<String>,
     seeding: Option<Seeding>,
     /// The node was seeded and does not stream yet: the other nodes keep WAL from here on.
     seeded_from: Option<Lsn>,
@@ -61,6 +70,9 @@ struct Seeding {
     source: Option<NodeId>,
     status: Option<watch::Receiver<SeedingStatus>>,
     attempts: SeedAttempts,
+    cancel: CancellationToken,
+    /// The old data, which others may copy again if the seed is cancelled.
+    data_source: Option<DataSource>,
     /// See [`LATE_FAILURES_MAX`].
     late_failures: u32,
     /// Set when the new data is complete and only has to be swapped in.
@@ -127,6 +139,46 @@ fn diverged(node: &NodeHandles, wal: &Wal, cluster: &ClusterState) -> Option<(Wa
 }
 
 impl Repair {
+    /// Called at each step while a seed is needed because of `why`. Returns whether it has to wait for the delay.
+    pub fn postpone_seed(&mut self, why: &str, node: &NodeHandles, engine: &Engine, now_ms: u64) -> bool {
+        let left_ms = self.delay_left_ms(node, engine, now_ms);
+        if left_ms == 0 {
+            self.postponed = None;
+            return false;
+        }
+
+        // In whole minutes, because each change is sent to the other nodes at once.
+        let left = format_ms(left_ms.next_multiple_of(MINUTE_MS));
+        let problem = format!(
+            "it needs a seed, which replaces its delayed data within {left}: {why}; copy the old keys that you need, and then \
+             lower recovery_min_apply_delay to seed it sooner"
+        );
+        if self.postponed.is_none() {
+            tracing::warn!(problem, "this delayed standby receives no wal, and keeps its old data");
+        }
+        self.postponed = Some(problem);
+        true
+    }
+
+    fn delay_left_ms(&mut self, node: &NodeHandles, engine: &Engine, now_ms: u64) -> u64 {
+        let wal = engine.wal();
+        let has_old_data = wal.end().lsn > wal.segment_size().log_start() && self.seeded_from.is_none();
+        // The own setting counts, because the cluster may not know yet of a delay that was raised for a rescue.
+        let delay_ms = if has_old_data { node.tags.with(|tags| tags.apply_delay_ms) } else { 0 };
+        self.delay.left_ms(wal.end(), delay_ms, now_ms)
+    }
+
+    /// Gives up an incomplete seed if the delay was raised after its beginning.
+    fn cancel_early_seed(&mut self, node: &NodeHandles, engine: &Engine, now_ms: u64) {
+        if self.seeding.is_some() && self.delay_left_ms(node, engine, now_ms) > 0 {
+            self.seeding.iter().for_each(|seeding| seeding.cancel.cancel());
+        }
+        // The running attempt has to end first. A complete seed keeps its source.
+        if let Some(ended) = self.seeding.take_if(|seeding| seeding.cancel.is_cancelled() && seeding.source.is_none()) {
+            node.upstream.set_data_source(ended.data_source);
+        }
+    }
+
     /// Called after the node has persisted that it is damaged.
     pub fn start_seeding(
         &mut self,
@@ -136,6 +188,7 @@ impl Repair {
         cluster: &ClusterState,
         now_ms: u64,
     ) {
+        let data_source = node.upstream.data_source();
         // No other node must be seeded with data that is about to be replaced.
         node.upstream.set_data_source(None);
         self.seeding = Some(Seeding {
@@ -143,6 +196,8 @@ impl Repair {
             source: None,
             status: None,
             attempts: SeedAttempts::begin(now_ms),
+            cancel: node.stop.child_token(),
+            data_source,
             late_failures: 0,
             complete: None,
             needed_from: None,
@@ -161,6 +216,7 @@ impl Repair {
         tasks: &Tasks,
         now_ms: u64,
     ) {
+        self.cancel_early_seed(node, engine, now_ms);
         let Some(seeding) = &mut self.seeding else { return };
         if node.space.get().refuses_wal || seeding.source.is_some() || seeding.complete.is_some() {
             return;
@@ -194,7 +250,7 @@ impl Repair {
             needs_older_wal: seeding.late_failures < LATE_FAILURES_MAX,
         };
         let (data_dir, system_id) = (node.config.data_dir.clone(), cluster.system_id);
-        let cancel = node.stop.child_token();
+        let cancel = seeding.cancel.child_token();
         let diverged = seeding.diverged.take();
         tasks.spawn(async move {
             if let Some((wal, from)) = diverged
