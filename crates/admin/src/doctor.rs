@@ -28,8 +28,8 @@ const BACKUP_DAYS_MAX: i64 = 7;
 const DAY_SECONDS: i64 = 86_400;
 
 /// What to do about the manifest of a backup that cannot be read.
-pub const UNREADABLE_ADVICE: &str =
-    "repair the file or delete it; until then, an expiry frees no space, because any file and any WAL may be needed";
+pub const UNREADABLE_ADVICE: &str = "repair the file or the access to it, and delete it only to give up that backup; until then, \
+     an expiry frees no space, because any file and any WAL may be needed";
 
 fn failure(problem: impl Into<String>, advice: impl Into<String>) -> Finding {
     Finding { failing: true, problem: problem.into(), advice: advice.into() }

@@ -60,7 +60,7 @@ pub(crate) fn explain(view: &NodeView) -> v1::ExplainResponse {
             };
             let last_resort = match &refused {
                 NoSuccessor::Blocked(blocked) if blocked.safe_override && !runs => {
-                    "; to go on without its last commits: understudy failover --allow-data-loss"
+                    "; start the missing nodes if you can; to go on without its last commits: understudy failover --allow-data-loss"
                 }
                 NoSuccessor::Blocked(_) | NoSuccessor::TooFewVoters { .. } | NoSuccessor::Rejected { .. } => "",
             };

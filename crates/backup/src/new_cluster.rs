@@ -104,7 +104,7 @@ pub enum NewClusterError {
         #[source]
         source: io::Error,
     },
-    #[error("{} is damaged: {source}; restore into an empty directory", path.display())]
+    #[error("{} is damaged: {source}; keep it, and restore into an empty directory", path.display())]
     Malformed {
         path: PathBuf,
         #[source]
@@ -112,7 +112,7 @@ pub enum NewClusterError {
     },
     #[error("cannot give the store its new system id")]
     Store(#[from] StoreError),
-    #[error("the store in {} ends at {applied}, but the data must end at {end}; restore into an empty directory", path.display())]
+    #[error("the store in {} ends at {applied}, but the data must end at {end}; keep it, and restore into an empty directory", path.display())]
     OtherEnd { path: PathBuf, applied: Position, end: Position },
     #[error("cannot continue the timeline history")]
     History(#[from] TimelineHistoryError),

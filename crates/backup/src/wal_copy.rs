@@ -45,12 +45,12 @@ pub enum WalCopyError {
     /// Only possible in mode `async`.
     #[error(
         "a failover took back WAL that was already received: the copy ends at {end}, which is not on the timeline history of \
-         the cluster; remove the directory \"received\" in the copy, and then make a new backup"
+         the cluster; keep this copy, which may alone have those commits, receive into a new directory, and make a backup there"
     )]
     Diverged { end: Position },
     #[error(
-        "this node no longer has the WAL after {end}; if no node has it, remove the directory \"received\" in the copy, start \
-         again, and then make a new backup (with --slot, the cluster keeps WAL during interruptions)"
+        "this node no longer has the WAL after {end}; if no node has it, keep this copy for restores up to there, \
+         receive into a new directory, and make a backup there (with --slot, the cluster keeps WAL during interruptions)"
     )]
     Removed { end: Lsn },
     #[error("this node has not learnt yet how timeline {timeline} began")]

@@ -149,7 +149,8 @@ fn summary_text(summary: &v1::VerifySummary) -> String {
         0 => format!("no problems: {read}\n"),
         _ => format!(
             "problems: {problems}; {read}\n\
-             delete the damaged files and make a new backup, which stores the files of backups again; missing WAL cannot be \
+             if the cluster still has its data, move the damaged files of backups away, and make a new backup, which stores \
+             them again; keep damaged WAL, whose beginning may be usable; missing WAL cannot be \
              replaced: moments between the backup before it and the new one cannot be restored\n"
         ),
     }

@@ -3,6 +3,7 @@
 use serde_json::json;
 use understudy_api::v1;
 use understudy_client::Client;
+use understudy_types::text::KEEP_OLD_DIRECTORY;
 
 use crate::args::{MembersCommand, Output, ReplaceArgs};
 use crate::exit::Exit;
@@ -18,7 +19,7 @@ pub async fn run(client: &Client, output: Output, command: MembersCommand) -> an
         }
         MembersCommand::Remove { name } => {
             let node_id = client.remove_member(&name).await?;
-            let text = format!("{name} is not a member any more; stop its server, and delete its data directory\n");
+            let text = format!("{name} is not a member any more; stop its server, and {KEEP_OLD_DIRECTORY}\n");
             (text, json!({ "removed": name, "node_id": node_id }))
         }
         MembersCommand::SetAddress { name, peer_address } => {

@@ -6,7 +6,7 @@ use understudy_backup::seed::SeedError;
 use understudy_engine::OpenError;
 use understudy_raft::ControlError;
 use understudy_store::StoreError;
-use understudy_types::text::with_causes;
+use understudy_types::text::{KEEP_OLD_DIRECTORY, with_causes};
 
 use crate::directory::identity::DataDirError;
 use crate::exposure::OpenPeerPort;
@@ -20,7 +20,8 @@ pub enum NodeError {
     Raft(#[from] ControlError),
     #[error(
         "data directory {path} belongs to a cluster, but its raft log is gone: this node may have voted and must not vote again \
-         under the same identity; restore the directory raft, or start with an empty data directory"
+         under the same identity; restore the directory raft, or start with a new, empty data directory and replace the \
+         member; {KEEP_OLD_DIRECTORY}"
     )]
     RaftLogLost { path: PathBuf },
     #[error(
@@ -48,7 +49,8 @@ pub enum NodeError {
     Engine(#[from] OpenError),
     /// The data was found damaged, while an earlier process ran or now, and no other node has it.
     #[error(
-        "the data in {path} was found damaged: {found}; no other node has it, so nothing of it is touched: restore it from a backup"
+        "the data in {path} was found damaged: {found}; no other node has it, so nothing of it is touched: restore it from a backup \
+         into another directory"
     )]
     Damaged { path: PathBuf, found: String },
     #[error(

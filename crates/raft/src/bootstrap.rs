@@ -141,7 +141,7 @@ fn find_member_in_use(
     Some(if used.system_id == SystemId::default() {
         format!(
             "no new cluster is created, because {name} is not empty; if {name} is creating one with this node, just wait; \
-             otherwise empty its data directory or remove it from the list"
+             otherwise remove it from the list, or give it a new data directory and keep its old one"
         )
     } else {
         format!(

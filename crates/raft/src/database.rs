@@ -342,5 +342,6 @@ mod tests {
         std::fs::write(&log, bytes).expect("written");
         let error = Database::open(dir.path(), NodeId::new(1)).err().expect("damaged");
         assert!(matches!(error, ControlError::Damaged { .. }), "{error}");
+        assert!(error.to_string().contains("keep the old directory"), "it may have the only copy: {error}");
     }
 }

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use understudy_types::text::KEEP_OLD_DIRECTORY;
 use understudy_types::{NodeId, NotAllowedYet, ProgramTooOld};
 
 /// The control plane cannot start or continue.
@@ -16,7 +17,10 @@ pub enum ControlError {
         "the raft log in {path} belongs to node {found}, but this is node {expected}; give each node its own data directory"
     )]
     WrongNode { path: PathBuf, found: NodeId, expected: NodeId },
-    #[error("the raft log in {path} is damaged: {what}; empty the data directory, and the node joins as a new one")]
+    #[error(
+        "the raft log in {path} is damaged: {what}; if the other members accept writes, start with a new, empty data \
+         directory and replace the member, and otherwise see docs/troubleshooting.md; {KEEP_OLD_DIRECTORY}"
+    )]
     Damaged { path: PathBuf, what: String },
     #[error("cannot start the writer thread of the raft log: {why}")]
     Thread { why: String },

@@ -17,6 +17,7 @@ use understudy_api::internal::raft_server::{Raft, RaftServer};
 use understudy_api::internal::{ProposeRequest, ProposeResponse, RaftMessage, RecallRequest, RecallResponse};
 use understudy_net::speaker::Speaker;
 use understudy_rules::command::Command;
+use understudy_types::text::KEEP_OLD_DIRECTORY;
 use understudy_types::{ClusterVersion, NodeId, SystemId, WatchExt};
 
 use crate::control::Core;
@@ -57,7 +58,8 @@ impl RaftService {
         match self.core.applied.get().state.former_members.get(&source) {
             None => Ok(()),
             Some(name) => Err(Status::failed_precondition(format!(
-                "node {source} ({name}) was removed or replaced; stop it, and empty its data directory before you use it again"
+                "node {source} ({name}) was removed or replaced; stop it, and use it again only with a new data \
+                 directory; {KEEP_OLD_DIRECTORY}"
             ))),
         }
     }

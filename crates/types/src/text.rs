@@ -7,6 +7,10 @@ use std::error::Error;
 
 const SHOWN_CHARS_MAX: usize = 80;
 
+/// Ends each advice to continue with another data directory. A node cannot know whether its own has the last copy of some
+/// commits, so no message advises to empty it.
+pub const KEEP_OLD_DIRECTORY: &str = "keep the old directory until you know that its data exists elsewhere";
+
 /// Truncates a text for a message. Names and addresses are short enough to stay whole.
 pub fn shown(text: &str) -> String {
     cut(text, SHOWN_CHARS_MAX)

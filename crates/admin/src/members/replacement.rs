@@ -10,7 +10,7 @@ use understudy_member::view::NodeView;
 use understudy_net::Dialer;
 use understudy_rules::command::Command;
 use understudy_rules::state::{ClusterState, Member};
-use understudy_types::text::shown;
+use understudy_types::text::{KEEP_OLD_DIRECTORY, shown};
 use understudy_types::{ClusterVersion, NodeId, NodeName};
 
 use super::parse_address;
@@ -50,8 +50,8 @@ pub(super) async fn plan_replacement(
 
 fn still_running(name: &NodeName) -> RpcError {
     RpcError::invalid_argument(format!(
-        "{name} still runs with its data directory, so it cannot be replaced; to replace it anyway, stop it, empty its data \
-         directory, start it again, and ask another node"
+        "{name} still runs with its data directory, so it cannot be replaced; to replace it anyway, stop it, check that \
+         the others accept writes, start it with a new data directory, and ask another node; {KEEP_OLD_DIRECTORY}"
     ))
 }
 
@@ -71,7 +71,9 @@ fn check_answer(
     let why = match () {
         () if !is_named => format!("it is named {}: start it with --name {name}", shown(&answer.name)),
         () if answer.system_id != 0 || !answer.empty => {
-            "its data directory is not empty: empty it, and start it again".to_owned()
+            format!(
+                "its data directory is not empty: check the address, or start it with a new one; {KEEP_OLD_DIRECTORY}"
+            )
         }
         () if answer.witness != member.witness => "only one of the two nodes is a witness".to_owned(),
         () if ClusterVersion::new(answer.newest_version) < cluster.version => format!(

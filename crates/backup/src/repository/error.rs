@@ -60,7 +60,7 @@ pub enum RepositoryError {
     Damaged { object: String, reason: String },
     #[error(
         "{object} has the newest users and is damaged: {reason}. A running cluster replaces it within a minute; otherwise put a copy \
-         back, or remove the directory with it and use \"understudy access regain\" on the restored data"
+         back, or move its directory out of the repository and use \"understudy access regain\" on the restored data"
     )]
     DamagedAccess { object: String, reason: String },
     #[error("{object} does not exist")]

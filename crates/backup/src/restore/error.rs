@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use understudy_engine::{BeginTimelineError, EngineFailure, OpenError, ReadError, ReceiveError, StopError};
 use understudy_store::StoreError;
-use understudy_types::text::with_causes;
+use understudy_types::text::{KEEP_OLD_DIRECTORY, with_causes};
 use understudy_types::{Lsn, NodeName, RestorePointName, SystemId, TimelineId};
 use understudy_wal::{TooNew, WalError};
 
@@ -63,8 +63,8 @@ pub enum RestoreError {
     #[error("there is no backup {id}; the last ones are {}", .known.join(", "))]
     UnknownBackup { id: String, known: Vec<String> },
     #[error(
-        "cannot continue with backup {id}, because it has expired or is damaged; empty the data directory, and run the same \
-         command again to begin with another backup"
+        "cannot continue with backup {id}, because it has expired or is damaged; run the same command with a new, empty \
+         directory to begin with another backup; {KEEP_OLD_DIRECTORY}"
     )]
     BackupGone { id: String },
     /// Every backup contains commits that are not wanted.
@@ -119,7 +119,7 @@ pub enum RestoreError {
     ForeignBackup { url: String, id: String },
     #[error(
         "{url} holds another history than the data in this directory ({conflict}), because a server was reverted to a \
-         snapshot or cloned; start with an empty directory"
+         snapshot or cloned; start with a new, empty directory; {KEEP_OLD_DIRECTORY}"
     )]
     OtherHistory { url: String, conflict: Conflict },
     #[error("the archive has no timeline {asked}; the latest one is {latest}")]
@@ -146,12 +146,12 @@ pub enum RestoreError {
     NoArchive { url: String, system_id: SystemId },
     #[error(
         "WAL segment {segment} is missing in the archive, but later ones exist; to follow the cluster again, start with an \
-         empty directory after the next backup"
+         empty directory after the next backup; {KEEP_OLD_DIRECTORY}"
     )]
     Gap { segment: String },
     #[error(
         "a failover to timeline {timeline} at {switch} took back commits that are replayed here, up to {end}; to follow the \
-         cluster again, start with an empty directory"
+         cluster again, start with a new, empty directory; {KEEP_OLD_DIRECTORY}"
     )]
     Diverged { timeline: TimelineId, switch: Lsn, end: Lsn },
     #[error("the restore command failed for {name}: {reason}")]

@@ -173,5 +173,5 @@ async fn a_standby_says_what_to_do_if_its_backup_expires_before_it_is_fetched() 
     cluster.back_up().await;
     cluster.repository.remove_manifest(&first).await.unwrap();
     let error = recovery.fetch(&watch::Sender::new(Progress::default())).await.unwrap_err().to_string();
-    assert!(error.contains(&first) && error.contains("empty the data directory"), "{error}");
+    assert!(error.contains(&first) && error.contains("keep the old directory"), "{error}");
 }

@@ -16,7 +16,7 @@ use understudy_backup::new_cluster::{self, NewCluster, NewClusterError};
 use understudy_backup::private;
 use understudy_backup::restore::recovery::Recovery;
 use understudy_backup::restore::{self, RestoreError};
-use understudy_types::text::with_causes;
+use understudy_types::text::{KEEP_OLD_DIRECTORY, with_causes};
 use understudy_types::{NodeId, NodeName, SegmentSize, SystemId, run_blocking};
 use understudy_wal::files::{Files, RealFiles, read_file, replace_file};
 use understudy_wal::placement;
@@ -67,7 +67,7 @@ pub enum DataDirError {
     OtherNode { path: PathBuf, found: NodeName, asked: NodeName },
     #[error(
         "data directory {path} was created on {found}, but this machine is {here}; start with an \
-         empty directory instead of copying the files"
+         empty directory instead of copying the files; {KEEP_OLD_DIRECTORY}"
     )]
     Architecture { path: PathBuf, found: String, here: String },
     #[error(
@@ -77,12 +77,12 @@ pub enum DataDirError {
     OtherCluster { path: PathBuf, found: SystemId, expected: SystemId },
     #[error(
         "cannot read {path}: {source}; this node must not run without knowing its promises: restore the file, or start \
-         with an empty data directory"
+         with a new, empty data directory; {KEEP_OLD_DIRECTORY}"
     )]
     MalformedPromises { path: PathBuf, source: serde_json::Error },
     #[error(
         "the file promises is missing in data directory {path}; this node must not run without knowing its promises: \
-         restore the file, or start with an empty data directory"
+         restore the file, or start with a new, empty data directory; {KEEP_OLD_DIRECTORY}"
     )]
     PromisesLost { path: PathBuf },
     #[error("data directory {path} contains an unfinished restore; run the same \"understudy restore\" command again")]

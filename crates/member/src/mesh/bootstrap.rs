@@ -259,8 +259,8 @@ async fn first_command(
         tracing::error!(
             ?voters,
             ?found,
-            "cannot create the cluster: a data directory was replaced in the meantime; empty the data directories of all \
-             initial members and start again"
+            "cannot create the cluster: a data directory was replaced in the meantime; start all initial members \
+             again with new data directories, and keep the old ones"
         );
         return None;
     }

@@ -25,6 +25,7 @@ use understudy_api::internal::joining_client::JoiningClient;
 use understudy_net::Tuning;
 use understudy_net::dial::describe;
 use understudy_types::SystemId;
+use understudy_types::text::KEEP_OLD_DIRECTORY;
 
 pub use self::service::JoinService;
 use crate::error::NodeError;
@@ -107,7 +108,7 @@ pub(crate) async fn warn_about_other_cluster(node: &NodeHandles, mine: SystemId)
             tracing::error!(
                 data_dir = %node.config.data_dir.display(), %address,
                 "did not join cluster {theirs}, because the data directory belongs to cluster {mine}, and this node continues \
-                 there; to join the other cluster, start with an empty data directory"
+                 there; to join the other cluster, start with a new, empty data directory; {KEEP_OLD_DIRECTORY}"
             );
         }
     }

@@ -13,6 +13,7 @@ use understudy_api::internal::mesh_server::Mesh;
 use understudy_api::internal::{Beat, IdentifyRequest, IdentifyResponse, MeshMessage};
 use understudy_net::member_channel::wrong_node;
 use understudy_net::speaker::Speaker;
+use understudy_types::text::KEEP_OLD_DIRECTORY;
 use understudy_types::{NodeId, SystemId, WatchExt, WatchReceiverExt};
 
 use super::exchange::{Exchange, MESSAGES_QUEUED_MAX};
@@ -42,7 +43,7 @@ fn check(handles: &MeshHandles, name: &str, beat: &Beat) -> Result<(), Status> {
     let (voter_state, me, from) = (handles.voter_state.get(), handles.me.node_id, NodeId::new(beat.node_id));
     if handles.removed.with(|removed| removed.contains(&from)) {
         return Err(Status::failed_precondition(format!(
-            "node {from} {REMOVED}: stop it, and empty its data directory before you use it again"
+            "node {from} {REMOVED}: stop it, and use it again only with a new data directory; {KEEP_OLD_DIRECTORY}"
         )));
     }
     if beat.target_node_id != me.get() {

@@ -40,7 +40,7 @@ impl DataOpener {
                 true => "it is a member with data, so start it without --witness",
                 false => "it is a witness, so start it with --witness",
             };
-            let why = format!("{why}; to change this, remove it, empty its data directory, and add it again");
+            let why = format!("{why}; to change this, remove the member, and add it again with a new data directory");
             return Err(NodeError::CannotJoin { why });
         }
         let keeping =

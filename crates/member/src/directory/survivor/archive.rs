@@ -67,7 +67,7 @@ impl OldArchive {
         let has_read_users = newer.is_ok();
         self.access = match newer {
             Err(RepositoryError::DamagedAccess { object, reason }) => Err(format!(
-                "{object} has newer users than this node and is damaged: {reason}; put a copy back, or remove it to accept the older users"
+                "{object} has newer users than this node and is damaged: {reason}; put a copy back, or move it away to accept the older users"
             )),
             Ok(found) => Ok(found),
             // The WAL may be readable all the same.

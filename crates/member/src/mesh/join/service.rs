@@ -10,7 +10,7 @@ use understudy_api::internal::{IdentifyResponse, JoinRequest, JoinResponse};
 use understudy_net::speaker::Speaker;
 use understudy_rules::command::{Command, Outcome, Rejection, apply};
 use understudy_rules::state::ClusterState;
-use understudy_types::text::shown;
+use understudy_types::text::{KEEP_OLD_DIRECTORY, shown};
 use understudy_types::{ClusterVersion, Feature, NodeId, NodeName, WatchExt, WatchReceiverExt};
 
 use crate::exposure::OpenPeerPort;
@@ -120,7 +120,7 @@ fn is_member(state: &ClusterState, node: NodeId) -> Result<bool, Status> {
     if let Some(name) = state.former_members.get(&node) {
         return Err(Status::invalid_argument(format!(
             "node {node} was {name} until it was removed or replaced, and cannot come back; to join as a new node, start it with \
-             an empty data directory"
+             an empty data directory; {KEEP_OLD_DIRECTORY}"
         )));
     }
     Ok(state.members.contains_key(&node))
@@ -157,7 +157,7 @@ fn check_identity(state: &ClusterState, identity: &IdentifyResponse) -> Result<N
     }
     if !identity.empty {
         return Err(Status::invalid_argument(
-            "the data directory of the new node is not empty; start it with an empty one",
+            "the data directory of the new node is not empty; keep it, and start the node with another, empty one",
         ));
     }
     identity.name.parse().map_err(|_| Status::invalid_argument(format!("invalid name \"{}\"", shown(&identity.name))))
