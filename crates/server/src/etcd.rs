@@ -3,6 +3,7 @@
 //! ```text
 //! connection   shares the places, the TLS and the orderly stop of the client port
 //! gateway      JSON becomes gRPC; answers /version, /health and /metrics
+//! starting     holds calls until a new process has caught up with its cluster
 //! admission    the caller, hasleader, and the limit of streams
 //! budget       shared with the client port
 //! service      kv, watch, lease, lock, election, auth, cluster, maintenance
@@ -55,6 +56,7 @@ use crate::grpc::Operating;
 use crate::grpc::budget::{Budget, Budgeted, Limits, SMALL_BYTES_MAX};
 use crate::grpc::metered::MeteredLayer;
 use crate::grpc::open_calls::OpenCalls;
+use crate::starting::{Front, StartingLayer, Startup};
 use crate::telemetry::Telemetry;
 
 use admission::{Admission, Gate};
@@ -84,6 +86,7 @@ pub(crate) struct Parts<'a> {
     /// Has only the health service of gRPC.
     pub health: Routes,
     pub telemetry: &'a Telemetry,
+    pub startup: Arc<Startup>,
     pub stop: CancellationToken,
 }
 
@@ -92,7 +95,7 @@ pub(crate) fn serve(
     listener: Box<dyn Listener>,
     parts: Parts<'_>,
 ) -> BoxFuture<'static, Result<(), tonic::transport::Error>> {
-    let Parts { node, backend, admin, operating, budget, places, server, health, telemetry, stop } = parts;
+    let Parts { node, backend, admin, operating, budget, places, server, health, telemetry, startup, stop } = parts;
     let Operating { logins, users, operators, strangers } = operating;
     macro_rules! budgeted {
         ($server:expr, $budget:expr, $bytes_max:expr) => {
@@ -124,8 +127,9 @@ pub(crate) fn serve(
         .add_service(with_open_calls!(AuthServer::new(auth)))
         .add_service(with_open_calls!(ClusterServer::new(cluster)));
 
-    let (leader_changes, has_leader) = tokio::sync::watch::channel(false);
-    tokio::spawn(stop.clone().run_until_cancelled_owned(leader::follow(node.view.subscribe(), leader_changes)));
+    let (leader_changes, has_leader) = tokio::sync::watch::channel(true);
+    let following = leader::follow(Arc::clone(&startup), node.view.subscribe(), leader_changes);
+    tokio::spawn(stop.clone().run_until_cancelled_owned(following));
     let streams = Arc::new(Semaphore::new(node.config.memory.etcd_streams));
     let gate = Arc::new(Gate { logins: Arc::clone(logins), has_leader, places: streams, stop: stop.clone() });
     let resources = Resources::new(budget);
@@ -136,6 +140,7 @@ pub(crate) fn serve(
         .layer(layer_fn(move |inner| Gateway { inner, backend: backend.clone(), resources: Arc::clone(&resources) }))
         .layer(MeteredLayer::new(telemetry.clone()))
         .layer(PlacedLayer)
+        .layer(StartingLayer { startup, front: Front::Etcd })
         .layer(layer_fn(move |inner| Admission { inner, gate: Arc::clone(&gate) }))
         .add_routes(routes)
         .serve_with_incoming_shutdown(incoming, stop.cancelled_owned())

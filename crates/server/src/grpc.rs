@@ -56,6 +56,7 @@ use understudy_types::limits::{self, COMMIT_BYTES_MAX};
 use crate::config::{RunningConfig, ServerConfig};
 use crate::etcd;
 use crate::http::console::Shared;
+use crate::starting::{Front, StartingLayer, Startup};
 use crate::telemetry::Telemetry;
 
 pub(crate) use applications::AnyNode;
@@ -153,6 +154,8 @@ pub async fn spawn(
         Budgeted::new(subscriptions.max_decoding_message_size(SMALL_BYTES_MAX), &budget, SMALL_BYTES_MAX);
     let operating = Operating::new(handles, logins, telemetry);
     let health_service = health_service.max_decoding_message_size(PROBE_BYTES_MAX);
+    let startup = Startup::begin(handles.view.subscribe(), handles.config.memory.etcd_streams, &port.stop);
+    let forwards = handles.control.state().with(|applied| applied.state.settings.forward_to_primary);
     let etcd = ports.etcd.map(|listener| {
         let settings = Arc::new(RunningConfig(config.clone()));
         let parts = etcd::Parts {
@@ -165,6 +168,7 @@ pub async fn spawn(
             server: client_builder(handles.config.memory.client_window_bytes),
             health: Routes::new(health_service.clone()),
             telemetry,
+            startup: Arc::clone(&startup),
             stop: port.stop.clone(),
         };
         etcd::serve(listener, parts)
@@ -172,6 +176,7 @@ pub async fn spawn(
     let clients = client_builder(handles.config.memory.client_window_bytes)
         .layer(metered::MeteredLayer::new(telemetry.clone()))
         .layer(PlacedLayer)
+        .layer(StartingLayer { startup, front: Front::Native { forwards } })
         .layer(CallerLayer::Clients(Arc::clone(&operating.logins)))
         .add_routes(
             client_services(handles, operating, backup.clone(), config, telemetry, Arc::clone(&database), for_clients)

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `allocator` | makes the allocator return large buffers |
 //! | `code_pages` | keeps the program in memory |
-//! | [`server`], `stopping`, `systemd`, [`exit`] | start and stop the process |
+//! | [`server`], `starting`, `stopping`, `systemd`, [`exit`] | start and stop the process |
 //! | [`config`] | the configuration from file, environment and flags |
 //! | [`grpc`] | the gRPC services, thin translations to [`understudy_database`] and [`understudy_admin`] |
 //! | `etcd` | the port for clients of etcd, which translates in the same way |
@@ -24,6 +24,7 @@ mod hooks;
 pub mod http;
 mod probes;
 pub mod server;
+mod starting;
 mod stopping;
 mod systemd;
 pub mod telemetry;

@@ -9,6 +9,8 @@ use understudy_member::view::NodeView;
 use understudy_rules::assess::Handicap;
 use understudy_types::NodeId;
 
+use crate::starting::Startup;
+
 /// A usual failover is shorter, and clients only see it as a pause.
 const ABSENCE_MAX: Duration = Duration::from_secs(3);
 
@@ -23,16 +25,21 @@ pub(super) fn leader_without_space(view: &NodeView) -> Option<NodeId> {
     view.open_primary().filter(|primary| view.health.of(*primary).is_some_and(|health| health.has(Handicap::DiskFull)))
 }
 
-/// Sets `has_leader` as soon as there is one, and clears it when there has been none for [`ABSENCE_MAX`]. Returns when the
-/// node has ended.
-pub(super) async fn follow(mut views: watch::Receiver<Arc<NodeView>>, has_leader: watch::Sender<bool>) {
-    while views.wait_for(|view| leader(view).is_some()).await.is_ok() {
-        has_leader.send_replace(true);
-        if views.wait_for(|view| leader(view).is_none()).await.is_err() {
-            return;
-        }
+/// Clears `has_leader` when there has been none for [`ABSENCE_MAX`], and sets it again as soon as there is one. The startup
+/// does not count as an absence. Returns when the node has ended.
+pub(super) async fn follow(
+    startup: Arc<Startup>,
+    mut views: watch::Receiver<Arc<NodeView>>,
+    has_leader: watch::Sender<bool>,
+) {
+    startup.completed().await;
+    while views.wait_for(|view| leader(view).is_none()).await.is_ok() {
         if timeout(ABSENCE_MAX, views.wait_for(|view| leader(view).is_some())).await.is_err() {
             has_leader.send_replace(false);
         }
+        if views.wait_for(|view| leader(view).is_some()).await.is_err() {
+            return;
+        }
+        has_leader.send_replace(true);
     }
 }

@@ -75,7 +75,7 @@ pub(super) fn wait_limit(given: Option<Duration>, default: Duration) -> Duration
 }
 
 /// Parses the `grpc-timeout` header: at most 8 digits and a unit.
-fn parse_timeout(text: &str) -> Option<Duration> {
+pub(crate) fn parse_timeout(text: &str) -> Option<Duration> {
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     let fits = (1..=8).contains(&digits.len()) && digits.bytes().all(|b| b.is_ascii_digit());
     let number: u64 = digits.parse().ok().filter(|_| fits)?;
