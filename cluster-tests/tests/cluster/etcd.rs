@@ -10,4 +10,5 @@ mod members;
 mod patroni;
 mod port;
 mod program;
+mod restart;
 mod watch;

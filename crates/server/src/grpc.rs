@@ -25,6 +25,7 @@ mod watch;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt;
 use futures::future::OptionFuture;
 use tokio::sync::watch::Receiver;
 use tokio::task::JoinHandle;
@@ -115,6 +116,13 @@ impl Operating {
     }
 }
 
+/// Stops the ports for clients before the node.
+pub struct ClientPorts {
+    pub all: Ending,
+    /// Has ended from the start on a node without this port.
+    pub etcd: Ending,
+}
+
 /// The tasks that serve the ports.
 pub type Serving = [JoinHandle<Result<(), tonic::transport::Error>>; 2];
 
@@ -126,7 +134,7 @@ pub async fn spawn(
     config: Receiver<Arc<ServerConfig>>,
     telemetry: &Telemetry,
     stop: &CancellationToken,
-) -> (Health, Ending, Serving, Shared) {
+) -> (Health, ClientPorts, Serving, Shared) {
     let (health, health_service) = Health::new().await;
     let handles = node.handles();
     let (view, confirmer) = (handles.view.subscribe(), handles.confirmer.clone());
@@ -135,6 +143,7 @@ pub async fn spawn(
     let max_wal_senders = handles.upstream.sender_settings_watch();
     let slots = SenderSlots::new(move || max_wal_senders.with(|settings| settings.senders_max));
     let port = Ending::with(stop);
+    let etcd_port = Ending::with(&port.stop);
     let backup = backup::BackupService(Backups::new(handles, slots.clone(), port.stop.clone(), stop.clone()));
     let Applications { database, for_clients, for_members, etcd: backend, budget: clients_budget } =
         Applications::new(handles, hot_standby, telemetry, stop, &port.stop);
@@ -154,7 +163,7 @@ pub async fn spawn(
         Budgeted::new(subscriptions.max_decoding_message_size(SMALL_BYTES_MAX), &budget, SMALL_BYTES_MAX);
     let operating = Operating::new(handles, logins, telemetry);
     let health_service = health_service.max_decoding_message_size(PROBE_BYTES_MAX);
-    let startup = Startup::begin(handles.view.subscribe(), handles.config.memory.etcd_streams, &port.stop);
+    let startup = Startup::begin(handles.view.subscribe(), handles.config.memory.etcd_streams, &etcd_port.stop);
     let forwards = handles.control.state().with(|applied| applied.state.settings.forward_to_primary);
     let etcd = ports.etcd.map(|listener| {
         let settings = Arc::new(RunningConfig(config.clone()));
@@ -169,7 +178,7 @@ pub async fn spawn(
             health: Routes::new(health_service.clone()),
             telemetry,
             startup: Arc::clone(&startup),
-            stop: port.stop.clone(),
+            stop: etcd_port.stop.clone(),
         };
         etcd::serve(listener, parts)
     });
@@ -195,14 +204,16 @@ pub async fn spawn(
     let incoming = listen::accept(ports.clients, ports.client_places, tls.clone(), listen::PREFACE_TIMEOUT);
     let clients = clients.serve_with_incoming_shutdown(incoming, port.stop.clone().cancelled_owned());
     let ended = port.ended.clone().drop_guard();
+    let etcd_ended = etcd_port.ended.clone().drop_guard();
+    let etcd = OptionFuture::from(etcd).inspect(move |_| drop(etcd_ended));
     let clients = async move {
-        let (clients, etcd) = tokio::join!(clients, OptionFuture::from(etcd));
+        let (clients, etcd) = tokio::join!(clients, etcd);
         drop(ended);
         clients.and(etcd.unwrap_or(Ok(())))
     };
     let incoming = listen::accept(ports.peers, ports.peer_places, tls, listen::PREFACE_TIMEOUT);
     let peers = peers.serve_with_incoming_shutdown(incoming, stop.clone().cancelled_owned());
-    (health, port, [tokio::spawn(clients), tokio::spawn(peers)], shared)
+    (health, ClientPorts { all: port, etcd: etcd_port }, [tokio::spawn(clients), tokio::spawn(peers)], shared)
 }
 
 fn builder() -> Server {

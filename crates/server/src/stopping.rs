@@ -6,7 +6,8 @@
 //!   -> mode smart: the client port takes no new requests, and the open ones end
 //!   -> archive_command and on_role_change end, while the node is still a standby
 //!   -> a Raft leader transfers its leadership
-//!   -> the node stops, then the ports
+//!   -> the etcd port takes no new requests, and the open ones end
+//!   -> the node stops, then the other ports
 //! ```
 //!
 //! An order in mode immediate ends the process at once, also if it arrives during these steps.
@@ -17,22 +18,24 @@ use std::time::Duration;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use understudy_admin::tasks::hand_over;
-use understudy_member::node::{Ending, NodeHandles, StopMode, StopOrder};
+use understudy_member::node::{NodeHandles, StopMode, StopOrder};
 
 use crate::exit;
-use crate::grpc::Health;
+use crate::grpc::{ClientPorts, Health};
 use crate::hooks::Hooks;
 use crate::telemetry::log;
 
 /// How long the transfer of Raft leadership may take. Without it, the others elect a leader a few seconds later.
 const TRANSFER_MAX: Duration = Duration::from_secs(2);
 const ANSWER_TIME: Duration = Duration::from_millis(50);
+/// How long the open requests of the etcd port may keep the node running.
+const DRAIN_MAX: Duration = Duration::from_secs(2);
 
 /// Waits for `signal` or an order of an operator, prepares the node, and then cancels `stop`.
 pub(crate) async fn stop_in_order(
     node: Arc<NodeHandles>,
     health: Health,
-    clients: Ending,
+    clients: ClientPorts,
     hooks: Option<Hooks>,
     signal: CancellationToken,
     stop: CancellationToken,
@@ -66,7 +69,7 @@ async fn prepare(
     node: &Arc<NodeHandles>,
     mode: StopMode,
     health: Health,
-    clients: Ending,
+    clients: ClientPorts,
     hooks: Option<Hooks>,
     signal: CancellationToken,
 ) {
@@ -74,9 +77,9 @@ async fn prepare(
     hand_over(node).await;
     if mode == StopMode::Smart {
         health.stopping().await;
-        clients.stop.cancel();
+        clients.all.stop.cancel();
         tokio::select! {
-            () = clients.ended.cancelled() => {}
+            () = clients.all.ended.cancelled() => {}
             // A second order or a signal ends the wait.
             () = signal.cancelled() => {}
             Ok(()) = orders.changed() => {}
@@ -92,6 +95,11 @@ async fn prepare(
     if timeout(TRANSFER_MAX, node.control.give_up_leadership()).await.is_err() {
         tracing::warn!("stopping without transferring raft leadership, because it takes too long");
     }
+
+    // etcd's clients repeat no write, so they must have left before the data closes. The native port stays open, because
+    // `understudy stop` takes its end for that of the node.
+    clients.etcd.stop.cancel();
+    timeout(DRAIN_MAX, clients.etcd.ended.cancelled()).await.ok();
 }
 
 /// Ends the process without cleaning up, as a crash does, but successfully, so that service managers do not start it again.

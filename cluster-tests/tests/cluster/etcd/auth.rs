@@ -16,30 +16,30 @@ fn refused<T: std::fmt::Debug>(answer: Result<T, Status>, code: Code, text: &str
     Ok(())
 }
 
-fn with<T>(token: &str, message: T) -> Result<Request<T>> {
+pub(super) fn with<T>(token: &str, message: T) -> Result<Request<T>> {
     let mut request = Request::new(message);
     request.metadata_mut().insert("token", token.parse()?);
     Ok(request)
 }
 
-fn user(name: &str) -> pb::AuthUserAddRequest {
+pub(super) fn user(name: &str) -> pb::AuthUserAddRequest {
     pb::AuthUserAddRequest { name: name.to_owned(), password: format!("{name}-secret"), ..Default::default() }
 }
 
-fn login(name: &str) -> pb::AuthenticateRequest {
+pub(super) fn login(name: &str) -> pb::AuthenticateRequest {
     pb::AuthenticateRequest { name: name.to_owned(), password: user(name).password }
 }
 
-fn grant_role(user: &str, role: &str) -> pb::AuthUserGrantRoleRequest {
+pub(super) fn grant_role(user: &str, role: &str) -> pb::AuthUserGrantRoleRequest {
     pb::AuthUserGrantRoleRequest { user: user.to_owned(), role: role.to_owned() }
 }
 
-fn put(key: &'static str) -> pb::PutRequest {
+pub(super) fn put(key: &'static str) -> pb::PutRequest {
     pb::PutRequest { key: key.into(), ..Default::default() }
 }
 
 /// The steps of `etcdctl auth enable`, and a user `app` who may use the keys under `app/`.
-async fn set_up(auth: &mut AuthClient<Channel>) -> Result<()> {
+pub(super) async fn set_up(auth: &mut AuthClient<Channel>) -> Result<()> {
     let early = Code::FailedPrecondition;
     refused(auth.authenticate(login("root")).await, early, "authentication is not enabled")?;
     refused(auth.auth_enable(pb::AuthEnableRequest {}).await, early, "root user does not exist")?;

@@ -27,6 +27,8 @@ use crate::telemetry::instruments::Instruments;
 
 /// The cluster state tells of a failover, so pings need only find dead connections. They may wait behind large commits.
 const TUNING: Tuning = Tuning { ping_timeout: Duration::from_secs(5), ..Tuning::PEER };
+/// How long a stopping node waits for the answers to what it has forwarded.
+const LAST_ANSWERS_WAIT: Duration = Duration::from_secs(2);
 
 #[derive(Clone)]
 pub enum Route {
@@ -49,17 +51,24 @@ impl Route {
         stop: &CancellationToken,
     ) -> watch::Receiver<Self> {
         let (routes, route) = watch::channel(Self::Off);
-        tokio::spawn(stop.clone().run_until_cancelled_owned(async move {
+        let stop = stop.clone();
+        tokio::spawn(async move {
             loop {
                 let view_now = view.get_and_update();
                 routes.send_if_modified(|route| route.update(&view_now, is_on(&view_now), &dialer));
                 // The view holds the engine, which must not stay open because of this task.
                 drop(view_now);
-                if view.changed().await.is_err() {
-                    return;
+                if !matches!(stop.run_until_cancelled(view.changed()).await, Some(Ok(()))) {
+                    break;
                 }
             }
-        }));
+            drop(view);
+
+            // The end of the channel gives up every forwarded request, and leaves the outcome of a write unknown.
+            if routes.with(|route| matches!(route, Self::Primary(_))) {
+                tokio::time::timeout(LAST_ANSWERS_WAIT, routes.closed()).await.ok();
+            }
+        });
         route
     }
 
