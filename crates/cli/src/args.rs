@@ -91,7 +91,8 @@ impl Global {
     pub fn options(&self) -> Options {
         let default = Options::default();
         let deadline = self.timeout.map_or(default.deadline, |timeout| timeout.0);
-        Options { deadline, wait_for_nodes: self.timeout.is_some(), ..default }
+        let attempt_timeout = default.attempt_timeout.min(deadline);
+        Options { deadline, attempt_timeout, wait_for_nodes: self.timeout.is_some(), ..default }
     }
 }
 

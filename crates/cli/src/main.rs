@@ -40,6 +40,7 @@ mod status;
 mod subscription;
 mod switchover;
 mod sync;
+mod timeout;
 mod txn;
 mod version;
 mod wal;
@@ -54,6 +55,7 @@ use understudy_server::telemetry::{handle, log};
 use crate::args::{Cli, Command, ImportCommand, ReadArgs, WalCommand};
 use crate::exit::Exit;
 use crate::output::{one_line, print_note};
+use crate::timeout::Timeout;
 
 fn main() {
     let cli = Cli::from_words(std::env::args_os().collect()).unwrap_or_else(|error| error.exit());
@@ -62,7 +64,8 @@ fn main() {
         print_note(format!("error: cannot start threads: {error}"));
         Exit::Failed.now()
     });
-    let outcome = runtime.block_on(run(cli));
+    let timeout = Timeout::of(&cli);
+    let outcome = runtime.block_on(timeout.limit(Box::pin(run(cli, &timeout))));
     match &outcome {
         // Its lines are escaped already.
         Err(error) if error.is::<ConfigErrors>() => log::print_last(&format!("error: {error}\n")),
@@ -103,10 +106,10 @@ fn error_text(error: &anyhow::Error) -> String {
     }
 }
 
-async fn run(cli: Cli) -> anyhow::Result<Exit> {
+async fn run(cli: Cli, timeout: &Timeout) -> anyhow::Result<Exit> {
     let output = cli.global.output;
     let deadline = cli.global.options().deadline;
-    let connect = || connect::client(&cli.global);
+    let connect = || timeout.connect(&cli.global);
     let connect_to_read = async |read: &mut ReadArgs| {
         let client = connect().await?;
         history::complete(&client, &mut read.at).await.map(|()| client)

@@ -36,8 +36,10 @@ impl Client {
     pub async fn ping(&self) -> Vec<NodeAnswer<()>> {
         let deadline = Instant::now() + self.options().deadline;
         loop {
+            let began = Instant::now();
             let answers = self.ping_once().await;
-            let is_last = !self.options().wait_for_nodes || Instant::now() + PAUSE >= deadline;
+            // The next round probably takes as long as this one.
+            let is_last = !self.options().wait_for_nodes || Instant::now() + PAUSE + began.elapsed() >= deadline;
             if is_last || answers.iter().all(|node| node.answer.is_ok()) {
                 return answers;
             }

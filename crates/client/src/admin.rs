@@ -161,7 +161,9 @@ impl Client {
             answers.sort_by_key(|status| std::cmp::Reverse((status.primary == status.answered_by, status.timeline)));
             for address in answers.iter().map(|status| &status.primary_address).filter(|address| !address.is_empty()) {
                 let cluster = self.nodes().cluster(address)?;
-                match timeout(attempt_timeout, call(cluster)).await {
+                // A frozen standby may have used up the time, which must not keep the primary from answering.
+                let left = deadline.saturating_duration_since(Instant::now()).max(self.options().attempt_timeout);
+                match timeout(attempt_timeout.min(left), call(cluster)).await {
                     Ok(Ok(answer)) => return Ok(answer),
                     Ok(Err(status)) => {
                         let failed = classify(&status);
@@ -174,6 +176,9 @@ impl Client {
                         why = format!("{address}: {}", failed.why);
                     }
                     Err(_) => why = format!("{address} did not answer"),
+                }
+                if Instant::now() >= deadline {
+                    break;
                 }
             }
             // The nodes know more than a failed connection shows.

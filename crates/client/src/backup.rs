@@ -148,14 +148,23 @@ impl Client {
     }
 
     /// Asks the given endpoints one after the other until one answers. There is no time limit for the answer: the client
-    /// notices when the node is gone.
+    /// notices when the node is gone or frozen.
     async fn first_backup_answer<T>(
         &self,
         ask: impl AsyncFn(BackupClient<Link>) -> Result<tonic::Response<T>, Status>,
     ) -> Result<(String, T), ClientError> {
         let mut whys = Vec::new();
         for address in self.nodes().seeds() {
-            match ask(self.nodes().backup(address)?).await {
+            let node = self.nodes().backup(address)?;
+            let answer = tokio::select! {
+                biased;
+                answer = ask(node) => answer,
+                why = self.until_silent(address) => {
+                    whys.push(why);
+                    continue;
+                }
+            };
+            match answer {
                 Ok(answer) => return Ok((address.clone(), answer.into_inner())),
                 Err(status) => {
                     let error = backup_error(address, &status);

@@ -74,6 +74,7 @@ mod nodes;
 mod options;
 mod pipeline;
 mod preferred;
+mod probe;
 mod reached;
 mod read;
 mod restart;

@@ -6,9 +6,10 @@
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use http::header::AUTHORIZATION;
+use http::header::{AUTHORIZATION, CONTENT_TYPE};
 use http::{HeaderValue, Request, Response};
 use http_body_util::{BodyExt, Full};
 use tonic::body::Body;
@@ -28,6 +29,9 @@ use crate::pipeline::NodePipeline;
 use crate::security::{Identity, Security};
 
 const USER_HEADER: &str = "understudy-user";
+const HEALTH_PATH: &str = "/grpc.health.v1.Health/Check";
+/// Only the header of a gRPC message: no compression, and the length zero.
+const EMPTY_MESSAGE: Bytes = Bytes::from_static(&[0; 5]);
 
 /// The status of a failed login, because of which the request itself was not carried out.
 #[derive(Debug, thiserror::Error)]
@@ -138,6 +142,15 @@ impl Link {
             Proof::Login(login) => login.token().await.map(drop),
             Proof::None | Proof::Token(_) | Proof::Withheld(_) => Ok(()),
         }
+    }
+
+    /// Succeeds if the process answers anything. The request needs no login, and waits behind no large message.
+    pub(crate) async fn probe(&self) -> Result<(), Status> {
+        let request = Request::post(HEALTH_PATH).header(CONTENT_TYPE, "application/grpc");
+        let request = request.body(Body::new(Full::new(EMPTY_MESSAGE))).expect("the request is well-formed");
+        let channel = self.0.urgent.as_ref().unwrap_or(&self.0.channel).clone();
+        let response = channel.oneshot(request).await.map_err(|error| Status::from_error(error.into()))?;
+        response.into_body().collect().await.map(drop)
     }
 
     async fn send(self, request: Request<Body>) -> Result<Response<Body>, BoxError> {

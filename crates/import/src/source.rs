@@ -62,7 +62,7 @@ pub struct SourceOptions {
     pub login: Option<(String, Zeroizing<String>)>,
     /// Whether the password may go to other addresses than loopback without TLS.
     pub allows_cleartext: bool,
-    /// How long a call is repeated after its first failure.
+    /// How long a call may take, with its retries.
     pub patience: Duration,
 }
 
@@ -172,12 +172,16 @@ impl Source {
         send: impl Fn(Link) -> F,
     ) -> Result<(ResponseHeader, T), ImportError> {
         let Shared { members, current, patience, cluster_id, .. } = &*self.0;
-        let (mut failures, mut failing_since) = (BTreeMap::new(), None);
+        let began = Instant::now();
+        let mut failures = BTreeMap::new();
+        // A frozen member leaves time for another one.
+        let attempt_timeout = ATTEMPT_TIMEOUT.min(if members.len() > 1 { *patience / 2 } else { *patience });
         loop {
             let index = current.load(Ordering::Relaxed);
             let Member { address, headers, .. } = &members[index];
-            let attempt = timeout(ATTEMPT_TIMEOUT, async { send(self.link(&members[index]).await?).await });
-            let late = |_| Err(Status::unavailable(format!("no answer within {} s", ATTEMPT_TIMEOUT.as_secs())));
+            let limit = attempt_timeout.min(patience.saturating_sub(began.elapsed())).max(RETRY_PAUSE);
+            let attempt = timeout(limit, async { send(self.link(&members[index]).await?).await });
+            let late = |_| Err(Status::unavailable(format!("no answer within {limit:.1?}")));
             let status = match attempt.await.unwrap_or_else(late) {
                 Ok((header, _)) if *cluster_id.get_or_init(|| header.cluster_id) != header.cluster_id => {
                     return Err(ImportError::MixedClusters(address.clone()));
@@ -189,7 +193,7 @@ impl Source {
             *headers.lock().await = None;
             current.store((index + 1) % members.len(), Ordering::Relaxed);
             failures.insert(index, format!("{address}: {}", describe(&status)));
-            let is_late = failing_since.get_or_insert_with(Instant::now).elapsed() >= *patience;
+            let is_late = began.elapsed() >= *patience;
             if is_late || (cluster_id.get().is_none() && failures.len() == members.len()) {
                 return Err(ImportError::Unreachable(failures.into_values().collect::<Vec<_>>().join("; ")));
             }

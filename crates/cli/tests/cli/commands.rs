@@ -16,7 +16,7 @@ struct Ran {
     err: String,
 }
 
-fn command(endpoints: &str, args: &[&str]) -> Command {
+pub fn command(endpoints: &str, args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_understudy"));
     command.env("UNDERSTUDY_ENDPOINTS", endpoints).args(args);
     command

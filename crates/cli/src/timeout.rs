@@ -1,0 +1,92 @@
+//! Applies `--timeout` to a command as a whole.
+//!
+//! The client limits single calls. But a command may ask each node only once, make many calls, or make one that takes hours. With
+//! `--timeout`, such a command first waits for a node, and it ends when no node has answered for that time.
+
+use std::time::Duration;
+
+use tokio::sync::SetOnce;
+use understudy_client::Client;
+
+use crate::args::{BackupCommand, Cli, Command, Global, WalCommand};
+use crate::connect;
+use crate::exit::Exit;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Scope {
+    /// The calls have deadlines, and must not be cancelled: they report whether they have written, or go on after an outage.
+    Calls,
+    /// The command waits for a node, and then goes on through every outage.
+    Start,
+    Whole,
+}
+
+impl Scope {
+    #[expect(clippy::wildcard_enum_match_arm, reason = "a new command is limited unless it is listed here")]
+    fn of(command: &Command) -> Self {
+        match command {
+            Command::Put(_)
+            | Command::Delete(_)
+            | Command::Incr(_)
+            | Command::Txn(_)
+            | Command::Prepare(_)
+            | Command::Prepared(_)
+            | Command::Load(_)
+            | Command::Lease(_)
+            | Command::Lock(_)
+            | Command::Slot(_)
+            | Command::Subscription(_) => Self::Calls,
+            Command::Status(args) if args.watch => Self::Calls,
+            Command::Watch(_) | Command::Wal(WalCommand::Receive { .. }) => Self::Start,
+            _ => Self::Whole,
+        }
+    }
+}
+
+pub struct Timeout {
+    scope: Scope,
+    /// For the list of backups, whose repository may hang while every node answers.
+    listing_max: Option<Duration>,
+    /// Stays empty for a command that works without a cluster.
+    watched: SetOnce<Client>,
+}
+
+impl Timeout {
+    pub fn of(cli: &Cli) -> Self {
+        let scope = if cli.global.timeout.is_some() { Scope::of(&cli.command) } else { Scope::Calls };
+        let listing_max = match (&cli.command, cli.global.timeout) {
+            (Command::Backup(BackupCommand::List { search_time, .. }), Some(timeout)) => {
+                Some(timeout.0 + search_time.0)
+            }
+            _ => None,
+        };
+        Self { scope, listing_max, watched: SetOnce::new() }
+    }
+
+    pub async fn connect(&self, global: &Global) -> anyhow::Result<Client> {
+        let client = connect::client(global).await?;
+        if self.scope != Scope::Calls {
+            client.wait_for_any_node().await?;
+        }
+        if self.scope == Scope::Whole {
+            self.watched.set(client.clone()).ok();
+        }
+        Ok(client)
+    }
+
+    pub async fn limit(&self, command: impl Future<Output = anyhow::Result<Exit>>) -> anyhow::Result<Exit> {
+        let unreachable = async {
+            let client = self.watched.wait().await.clone();
+            // The command may block its own task on a prompt or a full pipe, which must not look like a silent cluster.
+            tokio::spawn(async move { client.until_unreachable().await }).await
+        };
+        tokio::select! {
+            biased;
+            outcome = command => outcome,
+            error = unreachable => Err(anyhow::Error::from(error?).context("the command has not finished")),
+            () = tokio::time::sleep(self.listing_max.unwrap_or_default()), if self.listing_max.is_some() => {
+                anyhow::bail!("the backups were not listed in time; check the repository, or raise --timeout")
+            }
+        }
+    }
+}
