@@ -10,6 +10,8 @@ use crate::load::unpack::unpack;
 pub const RECORD_BYTES_MAX: usize = 32 << 20;
 /// The number of bytes that are read at once.
 const READ_BYTES: usize = 256 << 10;
+/// Joined tables may each bring a warning about their columns.
+const WARNINGS_MAX: usize = 100;
 const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 
 pub struct Input {
@@ -211,6 +213,8 @@ impl Input {
 
     /// Notes a warning, unless this input had it before. `what` must not differ from record to record.
     pub fn warn(&mut self, line: u64, what: &str) {
+        let what =
+            if self.warnings.len() < WARNINGS_MAX { what } else { "further warnings about this file are left out" };
         if self.warnings.iter().all(|(_, earlier)| earlier != what) {
             self.warnings.push((line, what.to_owned()));
         }

@@ -10,6 +10,7 @@
 mod record;
 mod scanner;
 
+use serde::de::DeserializeOwned;
 use understudy_types::text::shown;
 
 use crate::dump::format::{FORMAT, Header, Record, Trailer};
@@ -20,6 +21,8 @@ use crate::load::json::scanner::{Object, Place, Scanner, compact, expected};
 use crate::load::source::Parsed;
 
 const INCOMPLETE_DUMP: &str = "the dump is incomplete: it ends without its last line";
+/// For the header and the trailer of a dump.
+const DUMP_LINE_BYTES_MAX: usize = 16 << 10;
 
 #[derive(Default)]
 pub struct Json {
@@ -185,7 +188,7 @@ impl Json {
         if self.dump.replace(Trailer::default()).is_some() {
             return Err(INCOMPLETE_DUMP.to_owned());
         }
-        let header: Header = parse(&object.text)?;
+        let header: Header = parse_dump_line(object)?;
         if header.dump_format > FORMAT {
             return Err(format!("the dump has format {}; load it with a newer version", header.dump_format));
         }
@@ -200,7 +203,7 @@ impl Json {
                         delete its last line"
                 .to_owned());
         };
-        let written: Trailer = parse(&object.text)?;
+        let written: Trailer = parse_dump_line(object)?;
         if written == read {
             self.dump = None;
             return Ok(());
@@ -211,6 +214,14 @@ impl Json {
         };
         Err(format!("the dump was changed or damaged: {what}; to load it all the same, delete its first and last line"))
     }
+}
+
+/// The size is limited, because the error for a string in place of a number quotes all of it, with up to six bytes for each one.
+fn parse_dump_line<T: DeserializeOwned>(object: &Object) -> Result<T, String> {
+    if object.text.len() > DUMP_LINE_BYTES_MAX {
+        return Err(format!("the dump is damaged: its first or last line has more than {DUMP_LINE_BYTES_MAX} bytes"));
+    }
+    parse(&object.text)
 }
 
 /// Adds a line to the checksum. An object that was indented afterwards counts as the line that it was.

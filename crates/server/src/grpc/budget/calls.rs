@@ -60,6 +60,12 @@ impl Call {
             | "/etcdserverpb.Lease/LeaseLeases"
             | "/v3electionpb.Election/Leader" => (Kind::Other, None, Answer::Read),
             "/etcdserverpb.Watch/Watch" | "/v3electionpb.Election/Observe" => (Kind::Other, None, Answer::Watch),
+            "Access/AddUser"
+            | "Access/ChangeUser"
+            | "Access/AddRole"
+            | "Access/ChangeRole"
+            | "Backup/FetchBackup"
+            | "Cluster/SetSettings" => (Kind::Other, Some(Shape::Flat), Answer::Small),
             _ => (Kind::Other, None, Answer::Small),
         };
         Self { kind, shape, answer }
