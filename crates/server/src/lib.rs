@@ -35,3 +35,7 @@ pub use understudy_member::directory::{regain, survivor};
 pub use understudy_rules::access::Name as UserName;
 /// The cluster settings, for the same crates.
 pub use understudy_rules::settings;
+
+#[cfg(test)]
+#[global_allocator]
+static ALLOCATOR: understudy_testkit::heap::Counting = understudy_testkit::heap::Counting;

@@ -1,4 +1,6 @@
 //! What the tests of several crates share.
 
+pub mod fuzz;
+pub mod heap;
 pub mod isolation;
 pub mod requires;

@@ -99,6 +99,18 @@ enum Task {
     },
     /// Check that the simulation notices a missing safety rule: removes one after the other in a copy of the workspace.
     Mutants,
+    /// Feed mutated input to parsers; fails if one panics or needs too much memory.
+    Fuzz {
+        /// Without one, all targets run one after the other.
+        #[arg(value_parser = ["json_gateway", "protobuf_scanner", "load_readers"])]
+        target: Option<String>,
+        /// The time for each target.
+        #[arg(long, default_value_t = 600)]
+        seconds: u64,
+        /// Repeat the inputs of an earlier run.
+        #[arg(long)]
+        seed: Option<u64>,
+    },
     /// Check formatting, lints and tidy, and run the tests that need nothing but the build.
     Test {
         /// Add the checks and tests that need root, other programs or earlier releases. CI=true implies it.
@@ -152,6 +164,7 @@ fn main() -> Result<ExitCode> {
             prerequisites::for_building()?;
             mutants::run()
         }
+        Task::Fuzz { target, seconds, seed } => fuzz(&target.unwrap_or_default(), seconds, seed),
         Task::Test { all, mut options } => {
             // After a filter, clap leaves the flag among the options.
             let all = all || options.iter().any(|option| option == "--all");
@@ -207,6 +220,18 @@ fn bench_console() -> Result<ExitCode> {
     let chromium = console::install()?;
     let bench = cargo::build_benchmark()?;
     cargo::exit_code_of(with_server(&bench, &["console"]).arg("--chromium").arg(chromium))
+}
+
+/// The targets are tests, so they share the build of `cargo xtask test`.
+fn fuzz(target: &str, seconds: u64, seed: Option<u64>) -> Result<ExitCode> {
+    let seed = seed.unwrap_or(std::time::UNIX_EPOCH.elapsed()?.as_secs()).to_string();
+    let seconds = seconds.to_string();
+    let environment = [
+        ("NEXTEST_PROFILE", "fuzz"),
+        ("UNDERSTUDY_FUZZ_SECONDS", seconds.as_str()),
+        ("UNDERSTUDY_FUZZ_SEED", seed.as_str()),
+    ];
+    test::run(false, &[format!("::fuzz_{target}"), "--no-capture".to_owned()], &environment)
 }
 
 fn simulate(options: &[OsString]) -> Result<ExitCode> {

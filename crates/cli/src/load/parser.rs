@@ -147,4 +147,6 @@ fn table(input: &mut Input) -> Result<Option<Syntax>, LoadError> {
 }
 
 #[cfg(test)]
+mod memory_tests;
+#[cfg(test)]
 pub mod tests;

@@ -64,7 +64,7 @@ const ALLOWED: [(&str, &[&str]); 24] = [
     ),
     ("client", &["types", "api", "net"]),
     ("import", &["types", "api", "etcd-api", "net", "client"]),
-    ("cli", &["types", "rules", "wal", "api", "net", "client", "import", "backup", "admin", "server"]),
+    ("cli", &["types", "rules", "wal", "api", "net", "client", "import", "backup", "admin", "server", "testkit"]),
     ("sim", &["types", "rules", "wal", "engine", "net", "member", "server", "cluster-tests"]),
     ("macros", &[]),
     ("testkit", &[]),

@@ -6,7 +6,7 @@ use proptest::prelude::*;
 
 use super::*;
 
-fn parser(format: Format, raw: impl Read + 'static) -> Result<Parser, LoadError> {
+pub fn parser(format: Format, raw: impl Read + 'static) -> Result<Parser, LoadError> {
     Parser::new(format, Input::open(Box::new(raw), "input".into())?)
 }
 
@@ -64,11 +64,11 @@ pub fn gzip(bytes: &[u8]) -> Vec<u8> {
     encoder.finish().expect("memory")
 }
 
-fn zstd(bytes: &[u8]) -> Vec<u8> {
+pub fn zstd(bytes: &[u8]) -> Vec<u8> {
     zstd::encode_all(bytes, 1).expect("memory")
 }
 
-fn utf16(text: &str, bytes_of: fn(u16) -> [u8; 2]) -> Vec<u8> {
+pub fn utf16(text: &str, bytes_of: fn(u16) -> [u8; 2]) -> Vec<u8> {
     text.encode_utf16().flat_map(bytes_of).collect()
 }
 

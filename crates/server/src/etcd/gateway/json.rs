@@ -194,6 +194,9 @@ fn unconvertible(why: impl std::fmt::Display) -> Status {
 }
 
 #[cfg(test)]
+mod memory_tests;
+
+#[cfg(test)]
 mod tests {
     use understudy_etcd_api::etcdserverpb::{TxnRequest, compare, request_op};
 

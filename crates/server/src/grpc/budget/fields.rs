@@ -169,6 +169,9 @@ impl Fields {
 }
 
 #[cfg(test)]
+mod memory_tests;
+
+#[cfg(test)]
 mod tests {
     use prost::Message;
 
