@@ -23,7 +23,7 @@ use crate::queue::Decision;
 use crate::request::{Action, Output, Refusal, Request};
 use crate::session::Session;
 use crate::shared::Shared;
-use crate::stamps::{self, Stamper};
+use crate::stamps::{self, Cause, Stamper};
 use crate::tables::{self, StoredPrepared, millis};
 use crate::{leases, slots, subscriptions, two_phase};
 
@@ -78,8 +78,9 @@ impl Decider {
     }
 
     /// Stamps and takes the writes of a client or of expiry.
-    fn finish(&self, draft: &mut Draft<'_>, time_us: i64) -> Result<CommitRecord, Halt> {
-        Stamper { catalog: &self.catalog, time_us, may_omit_time: self.shared.store.has_metadata() }.stamp(draft)?;
+    fn finish(&self, draft: &mut Draft<'_>, cause: Cause, time_us: i64) -> Result<CommitRecord, Halt> {
+        let may_omit_time = self.shared.store.has_metadata();
+        Stamper { catalog: &self.catalog, cause, time_us, may_omit_time }.stamp(draft)?;
         Ok(draft.finish())
     }
 
@@ -125,7 +126,7 @@ impl Decider {
                 Op::Delete { key } => draft.set(key, previous.map(|previous| previous.meta), None),
             }
         }
-        let mut record = CommitRecord { request_id: asked.request_id, ..self.finish(draft, time_us)? };
+        let mut record = CommitRecord { request_id: asked.request_id, ..self.finish(draft, Cause::Write, time_us)? };
         if asked.request_id.is_some() && (record.ops.len() != asked.ops.len() || record.has_metadata()) {
             record.outcome = Some(asked.request_outcome());
         }
@@ -156,9 +157,10 @@ impl Decider {
                 return Ok(Verdict::Answer(Decision::Unwritten { output, basis: draft.basis }));
             }
             let outcome = request.request_id.map(|_| Outcome { digest, succeeded });
+            let cause = if matches!(request.action, Action::Revoke(_)) { Cause::Expiry } else { Cause::Write };
             // A source's writes keep their stamps.
             let is_merge = matches!(request.action, Action::Merge(_));
-            let writes = if is_merge { draft.finish() } else { self.finish(draft, time_us)? };
+            let writes = if is_merge { draft.finish() } else { self.finish(draft, cause, time_us)? };
             let record = CommitRecord { request_id: request.request_id, outcome, ..writes };
             if let Action::Txn(_) | Action::Merge(_) = request.action {
                 self.locks.check_writes(record.ops.iter().map(Op::key), draft)?;
@@ -241,7 +243,7 @@ impl Decider {
         let mut draft = Draft::new(snapshot, &self.pending, &|| false);
         let expired = self.expirer.step(&mut draft, (&self.session.timers, &self.locks), now_ms, has_space);
         let expired = expired.map_err(Halt::into_store_error)?;
-        let record = self.finish(&mut draft, time_us).map_err(Halt::into_store_error)?;
+        let record = self.finish(&mut draft, Cause::Expiry, time_us).map_err(Halt::into_store_error)?;
         self.shared.count(|stats| {
             stats.expired_keys += record.ops.len() as u64;
             stats.expired_leases += expired.leases;

@@ -141,7 +141,10 @@ fn merge(
     let mut conflict = None;
     if let Some(ours) = ours.filter(|ours| ours.origin != theirs.origin) {
         let (later, earlier) = if wins { (theirs, ours) } else { (ours, theirs) };
-        if later.seen_us < order(&earlier).0 {
+        // A write that knew a version has no conflict with the expiry of that version.
+        let is_deletion = if wins { present.is_none() } else { change.value.is_none() };
+        let known_us = later.seen_us.saturating_add(if is_deletion { stamps::EXPIRY_STEP_US } else { 0 });
+        if known_us < order(&earlier).0 {
             let value = draft.get(Space::User, key, Values::Read)?.map(|present| present.value);
             if value != change.value {
                 let [ours, theirs] =

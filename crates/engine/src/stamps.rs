@@ -5,6 +5,9 @@
 //! so the order in which changes arrive does not matter. A change that arrives again is not written, and thus not passed
 //! on: no arrangement of subscriptions has a loop.
 //!
+//! The end of a TTL or a lease is no new decision about the key. Its stamp directly follows that of the version that ends,
+//! so in other clusters it deletes that version, and none that has replaced it (INV-REPAIR).
+//!
 //! A deleted key has no metadata, and the store forgets it after `history_retention`. The stamps of the deletions of
 //! [replicated](Catalog::replicated) keys are therefore kept in a hidden table, until they are [swept](sweep).
 
@@ -18,10 +21,23 @@ use crate::draft::{Draft, Halt};
 use crate::tables;
 
 const DELETION_BYTES: usize = 24;
+/// How far the stamp of an expiry is above that of the version that expires.
+pub(crate) const EXPIRY_STEP_US: i64 = 1;
+/// The least step of any other write, which must also win over the expiry of the version that it replaces.
+const WRITE_STEP_US: i64 = 2;
+
+/// Why a commit of this cluster changes keys.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Cause {
+    Write,
+    /// Their TTL has passed, or their lease has expired or is revoked.
+    Expiry,
+}
 
 /// Stamps the writes that clients and expiry make in this cluster.
 pub(crate) struct Stamper<'a> {
     pub catalog: &'a Catalog,
+    pub cause: Cause,
     /// The time of the commit.
     pub time_us: i64,
     /// Whether the store would take the commit time for a stamp without a time.
@@ -43,7 +59,10 @@ impl Stamper<'_> {
                 }
                 None => Stamp::default(),
             };
-            let time_us = self.time_us.max(replaced.time_us.saturating_add(1));
+            let time_us = match self.cause {
+                Cause::Write => self.time_us.max(replaced.time_us.saturating_add(WRITE_STEP_US)),
+                Cause::Expiry => replaced.time_us.saturating_add(EXPIRY_STEP_US),
+            };
             let seen_us = if replaced.origin.is_some() { replaced.time_us } else { replaced.seen_us };
             let stamp = Stamp { time_us, origin: None, seen_us };
             match after {

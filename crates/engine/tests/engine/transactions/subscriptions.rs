@@ -1,12 +1,13 @@
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use proptest::collection::vec;
 use proptest::prelude::*;
-use understudy_engine::{Action, ConflictWrite, Refusal, Step, SubscriptionAction, SubscriptionState};
+use understudy_engine::{Action, ConflictWrite, Lifetime, Refusal, Step, SubscriptionAction, SubscriptionState};
 use understudy_store::{KeyRange, PageLimit, Scan};
-use understudy_types::SystemId;
 use understudy_types::limits::{CONFLICT_VALUE_BYTES_MAX, CONFLICTS_MAX};
+use understudy_types::{LeaseId, SystemId};
 
 use super::link::{Link, cluster_of, settle};
 use super::rig::*;
@@ -220,6 +221,40 @@ async fn a_key_expires_by_the_deletion_of_its_source() {
     a.until_gone("k").await;
     settle(&links).await;
     assert_eq!(contents(&b), []);
+}
+
+/// INV-REPAIR
+#[tokio::test]
+async fn the_end_of_a_ttl_or_lease_spares_a_version_that_another_cluster_has_written() {
+    for skew_s in [-600, 1] {
+        // The old cluster has the higher id, so it would win a tie.
+        let [new, old] = rigs();
+        new.shift_wall_s(skew_s);
+        let links = both_ways(&old, &new).await;
+        for (key, id, seconds) in [("expired", 1, 5), ("revoked", 2, 60)] {
+            let lease = LeaseId::new(id);
+            old.execute(None, Action::Grant { lease, ttl: Duration::from_secs(seconds) }).await.unwrap();
+            let keys = [key, &format!("{key}/untouched")].map(|key| put_for(key, Lifetime::Lease(lease)));
+            old.run(keys.into()).await.unwrap();
+        }
+        old.run(vec![put_for("ttl", ttl_ms(5_000))]).await.unwrap();
+        settle(&links).await;
+
+        let keys = ["expired", "revoked", "ttl"];
+        new.run(keys.map(|key| Step::put(key, "new")).into()).await.unwrap();
+        old.shift_wall_s(6);
+        old.advance_ms(6_000).await;
+        old.execute(None, Action::Revoke(LeaseId::new(2))).await.unwrap();
+        for key in keys {
+            old.until_gone(key).await;
+        }
+
+        settle(&links).await;
+        for link in &links {
+            assert_eq!(contents(link.subscriber), keys.map(|key| (Bytes::from(key), Bytes::from("new"))));
+            assert_eq!(link.progress().conflicts, 0);
+        }
+    }
 }
 
 #[derive(Debug, Clone)]
