@@ -229,6 +229,7 @@ fn other_calls() -> Vec<Row> {
         row("Subscriptions/CreateSubscription", ADMIN, ()),
         row("Subscriptions/PauseSubscription", ADMIN, named("absent")),
         row("Subscriptions/ResumeSubscription", ADMIN, named("absent")),
+        row("Subscriptions/ResyncSubscription", ADMIN, named("absent")),
         row("Subscriptions/DropSubscription", ADMIN, ()),
         row("Subscriptions/ListSubscriptions", MONITOR, ()),
         row("Subscriptions/WaitForSubscription", USER, ()),

@@ -141,7 +141,7 @@ async fn the_examples_for_subscriptions_work() -> Result<()> {
     let output = run_lines(&with_free_ports(&examples.concat())?, folder.path(), Vec::new()).await?;
     let one_way = ["copied 1 key ", "shop/apple", "shop/plum", "shop streaming", "paused", "resumed", "paid"];
     let both_ways = ["salad", "salad", "won", "\"salad\" lost this one", "\"soup\""];
-    let afterwards = ["may no longer write", "applied", "dropped subscription shop", "deleted 1 key", "salad"];
+    let afterwards = ["may no longer write", "applied", "dropped subscription shop", "set back 0 keys", "salad"];
     check_printed(&output, &[&one_way[..], &both_ways, &afterwards].concat())
 }
 

@@ -1,6 +1,7 @@
 //! Subscriptions between clusters of one node each. The module `two_clusters` has the failovers.
 
 mod faults;
+mod resync;
 pub mod site;
 
 use std::path::PathBuf;

@@ -101,8 +101,9 @@ impl Subscriptions {
         shows_keys: bool,
     ) -> Result<Option<v1::Subscription>, RpcError> {
         // In this order, the counters include everything up to the applied position.
-        let live = self.workers.live(name, subscription);
+        let mut live = self.workers.live(name, subscription);
         let progress = self.database.progress(&Caller::Server, subscription.id).await?;
+        live.tally = self.database.tally(&Caller::Server, subscription.id).await?;
         let keys = subscription.keys.iter().filter(|_| shows_keys).map(wire::range).collect();
         Ok(progress
             .map(|progress| v1::Subscription { keys, ..wire::subscription(name, subscription, &progress, &live) }))

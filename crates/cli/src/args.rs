@@ -25,7 +25,8 @@ pub use self::kv::{
 };
 pub use self::lease::{LeaseCommand, LockArgs};
 pub use self::slot::{
-    CreateSlotArgs, CreateSubscriptionArgs, KeySetArgs, SlotCommand, SourceArgs, SubscriptionCommand,
+    CreateSlotArgs, CreateSubscriptionArgs, KeySetArgs, LostWrites, ResyncArgs, SlotCommand, SourceArgs,
+    SubscriptionCommand,
 };
 pub use self::txn::{IncrArgs, PrepareArgs, PreparedCommand, TxnArgs};
 use self::values::accept_spellings;

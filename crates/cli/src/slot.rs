@@ -85,7 +85,12 @@ fn table(slots: &[v1::Slot]) -> String {
             consumer,
         ]);
         if let Some(cause) = cause_of_loss(slot.invalidation_reason()) {
-            remarks += &format!("\nslot {} is lost, and can only be dropped: {cause}", one_line(&slot.name));
+            let way = if slot.subscriber.is_empty() {
+                "can only be dropped"
+            } else {
+                "its subscriber needs `subscription resync`"
+            };
+            remarks += &format!("\nslot {} is lost, and {way}: {cause}", one_line(&slot.name));
         }
     }
     format!("{}{remarks}{}", grid.render(), if remarks.is_empty() { "" } else { "\n" })

@@ -2,6 +2,7 @@
 
 mod conflicts;
 mod create;
+mod resync;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -19,6 +20,7 @@ use crate::output::{Grid, bytes_text, duration_text, one_line, position_text, pr
 pub async fn run(client: &Client, global: &Global, command: SubscriptionCommand) -> anyhow::Result<Exit> {
     let (text, json) = match command {
         SubscriptionCommand::Create(args) => return create::run(client, global, *args).await,
+        SubscriptionCommand::Resync(args) => return resync::run(client, global, *args).await,
         SubscriptionCommand::List => {
             let all = client.list_subscriptions().await?.subscriptions;
             (table(&all), all.iter().map(subscription_json).collect())
@@ -100,8 +102,18 @@ fn table(subscriptions: &[v1::Subscription]) -> String {
     if subscriptions.is_empty() {
         return "no subscriptions\n".to_owned();
     }
-    let columns =
-        ["SUBSCRIPTION", "STATE", "KEYS", "APPLIED", ">LAG", ">STALENESS", ">COMMITS", ">CONFLICTS", "SOURCE"];
+    let columns = [
+        "SUBSCRIPTION",
+        "STATE",
+        "KEYS",
+        "APPLIED",
+        ">LAG",
+        ">STALENESS",
+        ">COMMITS",
+        ">CONFLICTS",
+        ">DROPPED",
+        "SOURCE",
+    ];
     let (mut grid, mut remarks) = (Grid::new(&columns), String::new());
     for it in subscriptions {
         grid.row(vec![
@@ -113,15 +125,30 @@ fn table(subscriptions: &[v1::Subscription]) -> String {
             value_or_dash(it.staleness.and_then(convert::duration).map(duration_text)),
             it.applied_commits.to_string(),
             it.conflicts.to_string(),
+            it.dropped_changes.to_string(),
             it.source.as_ref().map(|source| source.endpoints.join(",")).unwrap_or_default(),
         ]);
-        let is_copying = it.state() == v1::SubscriptionState::Copying;
-        let remark = if is_copying && it.reason.is_empty() { copied_text(it) } else { it.reason.clone() };
+        let remark = remark(it);
         if !remark.is_empty() {
             remarks += &format!("\n{}", one_line(&format!("{}: {remark}", it.name)));
         }
     }
     format!("{}{remarks}{}", grid.render(), if remarks.is_empty() { "" } else { "\n" })
+}
+
+/// Empty if there is nothing to say.
+fn remark(it: &v1::Subscription) -> String {
+    if !it.reason.is_empty() {
+        it.reason.clone()
+    } else if it.state() == v1::SubscriptionState::Copying {
+        copied_text(it)
+    } else if it.stale_changes > 0 {
+        format!("it has copies that the source no longer has; run `understudy subscription resync {}`", it.name)
+    } else if it.removed_keys > 0 || it.kept_keys > 0 {
+        format!("its last resync {}", resync::outcome_text(it))
+    } else {
+        String::new()
+    }
 }
 
 fn copied_text(subscription: &v1::Subscription) -> String {

@@ -53,6 +53,16 @@ impl Client {
         self.change(send).await
     }
 
+    /// Copies the keys of a subscription again, over those that the subscriber has. Returns when that copy can begin;
+    /// [`Client::wait_for_subscription`] waits for its end.
+    pub async fn resync_subscription(
+        &self,
+        request: v1::ResyncSubscriptionRequest,
+    ) -> Result<v1::ResyncSubscriptionResponse, CallError> {
+        let send = attempts(request, |link, request| async move { service(link).resync_subscription(request).await });
+        self.change(send).await
+    }
+
     /// Drops a subscription and its slot on the source. The copied keys stay.
     pub async fn drop_subscription(
         &self,

@@ -186,7 +186,7 @@ pub(crate) fn refusal_error(refusal: &Refusal) -> RpcError {
         Refusal::UnknownSlot(name) => RpcError::unknown_slot(name),
         Refusal::SlotLost { name, why } => slot_lost(name, *why),
         Refusal::TooManySlots(limit) => {
-            let message = format!("not created: {refusal}; drop a slot, or raise that setting");
+            let message = format!("not created: {refusal}; raise that setting, or drop a slot that nobody needs");
             RpcError::new(Reason::LimitExceeded, message).with("limit", limit)
         }
         Refusal::UnknownSubscription(name) => RpcError::unknown_subscription(name),
@@ -194,9 +194,10 @@ pub(crate) fn refusal_error(refusal: &Refusal) -> RpcError {
             let message = format!("not created: {refusal}; drop one, or give one several prefixes");
             RpcError::new(Reason::LimitExceeded, message).with("limit", SUBSCRIPTIONS_MAX)
         }
-        Refusal::RestoredSubscription(_) => {
-            RpcError::new(Reason::Refused, format!("{refusal}; drop it, and create a new one"))
-        }
+        Refusal::RestoredSubscription(name) => RpcError::new(
+            Reason::Refused,
+            format!("{refusal}; to follow its source, run `understudy subscription resync {name}`"),
+        ),
         Refusal::CursorMoved(_) => RpcError::new(Reason::Refused, refusal.to_string()),
     }
 }

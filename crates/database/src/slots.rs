@@ -19,7 +19,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::time::Instant;
 use understudy_api::error::{Reason, RpcError};
-use understudy_engine::{Action, Author, Engine, KeyChange, Lost, Slot, SlotAction};
+use understudy_engine::{Action, Author, Engine, KeyChange, Lost, Receipt, Slot, SlotAction};
 use understudy_member::audit;
 use understudy_rules::access::{Caller, Need};
 use understudy_rules::reading::{Verdict, judge};
@@ -54,6 +54,8 @@ pub struct NewSlot {
     pub keys: Option<Vec<KeyRange>>,
     pub is_temporary: bool,
     pub subscriber: Option<SystemId>,
+    /// Replaces the slot of this name, and ends the stream of this consumer.
+    pub replace_for: Option<ConsumerId>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -71,6 +73,7 @@ pub struct CopyPage {
     /// At which the page was read.
     pub position: Position,
     pub has_subscriber: bool,
+    pub receipts: Vec<Receipt>,
 }
 
 /// What the slots need on one node.
@@ -122,7 +125,7 @@ impl Database {
         &self,
         caller: &Caller,
         name: &ReplicationName,
-        NewSlot { keys, is_temporary, subscriber }: NewSlot,
+        NewSlot { keys, is_temporary, subscriber, replace_for }: NewSlot,
         request_id: Option<RequestId>,
         deadline: Instant,
     ) -> Result<Position, RpcError> {
@@ -136,11 +139,21 @@ impl Database {
         if subscriber == Some(cluster.system_id) {
             return Err(RpcError::invalid_argument("a cluster cannot subscribe to itself; check the addresses"));
         }
-        let action = SlotAction::Create {
-            slot: Slot { keys, is_temporary, subscriber, ..Slot::default() },
-            slots_max: usize::try_from(cluster.settings.max_replication_slots).unwrap_or(usize::MAX),
+
+        let slot = Slot { keys, is_temporary, subscriber, ..Slot::default() };
+        let creating = async {
+            let Some(consumer) = &replace_for else {
+                let slots_max = usize::try_from(cluster.settings.max_replication_slots).unwrap_or(usize::MAX);
+                let action = SlotAction::Create { slot, slots_max };
+                return self.change_slot(OPERATION, name, action, request_id, deadline).await;
+            };
+            let primary = self.confirmed_primary(OPERATION, None, None, deadline).await?;
+            let turn = self.slots.consumers.turn(OPERATION, name, primary.timeline, deadline).await?;
+            turn.check_free_for(Some(consumer))?;
+            drop(turn.forget());
+            self.change_slot(OPERATION, name, SlotAction::Replace(slot), request_id, deadline).await
         };
-        let created = self.change_slot(OPERATION, name, action, request_id, deadline).await;
+        let created = creating.await;
         audit::outcome(caller, OPERATION, name, &created);
         created
     }
@@ -219,12 +232,21 @@ impl Database {
         let Slot { keys, subscriber, .. } = usable_slot(&engine, name)?;
         let keys = keys.ok_or_else(|| RpcError::invalid_argument(physical()))?;
         self.slots.consumers.touch(name, timeline);
-        let page =
-            self.slots.disk_reads.run(OPERATION, newest, move || engine.copy_page(&keys, &start, newest.lsn)).await?;
+        let read = move || {
+            let receipts = subscriber.map_or(Ok(Vec::new()), |subscriber| engine.receipts(subscriber, newest.lsn))?;
+            engine.copy_page(&keys, &start, newest.lsn).map(|page| (page, receipts))
+        };
+        let (page, receipts) = self.slots.disk_reads.run(OPERATION, newest, read).await?;
         if let Some(quota) = quota {
             quota.charge(bytes_of(&page.items));
         }
-        Ok(CopyPage { changes: page.items, next: page.next, position: newest, has_subscriber: subscriber.is_some() })
+        Ok(CopyPage {
+            changes: page.items,
+            next: page.next,
+            position: newest,
+            has_subscriber: subscriber.is_some(),
+            receipts,
+        })
     }
 
     async fn drop_in_turn(

@@ -6,7 +6,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 use understudy_api::error::RpcError;
-use understudy_engine::{Action, Author, Committed, Conflict, Engine, Part, Progress, ReadError, SubscriptionAction};
+use understudy_engine::{
+    Action, Author, Committed, Conflict, Engine, KeyChange, Part, Progress, ReadError, SubscriptionAction, Tally,
+};
 use understudy_rules::access::{Caller, Need};
 use understudy_store::{KeyRange, KeySet};
 use understudy_types::{DurabilityLevel, Feature, Lsn, ReplicationName, RequestId, SubscriptionId, WatchExt};
@@ -40,6 +42,25 @@ impl Database {
         const OPERATION: &str = "reading the progress of a subscription";
         self.guard.authorize(caller, OPERATION, Need::Monitor, For::Primary)?;
         self.read_visible(OPERATION, move |engine, at| engine.progress(id, at)).await
+    }
+
+    pub async fn tally(&self, caller: &Caller, id: SubscriptionId) -> Result<Tally, RpcError> {
+        const OPERATION: &str = "reading the counts of a subscription";
+        self.guard.authorize(caller, OPERATION, Need::Monitor, For::Primary)?;
+        self.read_visible(OPERATION, move |engine, at| engine.tally(id, at)).await
+    }
+
+    /// See [`Engine::complete_page`].
+    pub async fn complete_page(
+        &self,
+        caller: &Caller,
+        keys: KeySet,
+        start: Bytes,
+        page: Part<KeyChange, Bytes>,
+    ) -> Result<Part<KeyChange, Bytes>, RpcError> {
+        const OPERATION: &str = "comparing a page of a resync";
+        self.guard.authorize(caller, OPERATION, Need::Admin, For::Primary)?;
+        self.read_visible(OPERATION, move |engine, at| engine.complete_page(&keys, &start, page, at)).await
     }
 
     /// A page of the kept conflicts whose number is below `before`, and the number of all conflicts.

@@ -14,7 +14,7 @@ use understudy_wal::{CommitRecord, Op};
 use crate::draft::{Draft, Halt, Visit};
 use crate::revisions::StoredRevisions;
 use crate::slots::Slot;
-use crate::subscriptions::{Subscription, SubscriptionState};
+use crate::subscriptions::Subscription;
 use crate::tables::{self, REVISIONS, SLOTS, SUBSCRIPTIONS, SWEPT};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -68,8 +68,9 @@ impl Catalog {
             (Some((&SLOTS, rest)), Some(value)) => {
                 let slot = Slot::decode(value.clone(), version, self.cluster).ok_or_else(malformed)?;
                 let lost = slot.lost;
+                let is_new = slot.is_new;
                 // Most changes only move a slot.
-                if self.slots.insert(name(rest)?, slot).is_some_and(|before| before.lost == lost) {
+                if self.slots.insert(name(rest)?, slot).is_some_and(|before| before.lost == lost) && !is_new {
                     return Ok(());
                 }
             }
@@ -86,7 +87,7 @@ impl Catalog {
             (Some(_) | None, _) => return Ok(()),
         }
         let sent = self.slots.values().filter(|slot| slot.subscriber.is_some() && slot.lost.is_none());
-        let received = self.subscriptions.values().filter(|it| it.state != SubscriptionState::Restored);
+        let received = self.subscriptions.values();
         let sets = sent.filter_map(|slot| slot.keys.as_ref()).chain(received.map(|it| &it.keys));
         self.replicated = KeySet::new(sets.flat_map(KeySet::iter));
         Ok(())

@@ -161,7 +161,14 @@ impl Decider {
             // A source's writes keep their stamps.
             let is_merge = matches!(request.action, Action::Merge(_));
             let writes = if is_merge { draft.finish() } else { self.finish(draft, cause, time_us)? };
-            let record = CommitRecord { request_id: request.request_id, outcome, ..writes };
+            let mut record = CommitRecord { request_id: request.request_id, outcome, ..writes };
+            // A source leaves no room for the tally in its largest commits, and a count must not stop a subscription.
+            if let Action::Merge(merge) = &request.action
+                && record.encoded_bytes() > self.record_bytes_max()
+            {
+                let tally = tables::tally_key(merge.id);
+                record.system.retain(|op| *op.key() != tally);
+            }
             if let Action::Txn(_) | Action::Merge(_) = request.action {
                 self.locks.check_writes(record.ops.iter().map(Op::key), draft)?;
             }
@@ -195,7 +202,7 @@ impl Decider {
                 return slots::run(draft, &self.catalog, name, action, self.keys_changed).map(done);
             }
             Action::Subscription(name, action) => {
-                return subscriptions::run(draft, &self.catalog, name, action).map(done);
+                return subscriptions::run(draft, &self.catalog, name, action, self.keys_changed).map(done);
             }
             Action::Merge(merge) => return merge.run(draft, &self.catalog, time_us, self.record_bytes_max()).map(done),
             Action::Revisions(revisions) => return revisions.store(draft).map(done),

@@ -74,6 +74,7 @@ impl Digest {
             }
             SlotAction::Advance { position, .. } => self.add(51, &[], &[position.lsn.get()]),
             SlotAction::Lose { .. } => self.add(52, &[], &[]),
+            SlotAction::Replace(_) => self.add(54, &[], &[]),
             SlotAction::Drop => self.add(53, &[], &[]),
         }
     }
@@ -84,6 +85,7 @@ impl Digest {
             SubscriptionAction::Create { subscription, .. } => self.add(60, &[], &[]).key_set(&subscription.keys),
             SubscriptionAction::Change { .. } => self.add(61, &[], &[]),
             SubscriptionAction::Drop { .. } => self.add(62, &[], &[]),
+            SubscriptionAction::Resync { .. } => self.add(63, &[], &[]),
         }
     }
 

@@ -17,7 +17,7 @@
 //! | `tables`, `leases`, `expiry`, `two_phase`, `locks` | system keys, and the features that they carry | the sequencer thread |
 //! | `catalog`, `slots`, `subscriptions` | what is stored about replication to and from other systems | the sequencer thread, and the applier |
 //! | `revisions` | what is stored about the revisions of etcd's API | the sequencer thread, and the applier |
-//! | `stamps`, `merge` | which write wins across clusters; applying a source's commits | the sequencer thread |
+//! | `stamps`, `merge`, `resync`, `tally` | which write wins across clusters; applying a source's commits | the sequencer thread |
 //! | `read`, `logical` | reads at a position; reads for slots and subscriptions | a thread that may block |
 //! | `applier`, `delay` | makes safe commits visible, on a delayed standby later | the applier thread |
 //! | `changes` | reads committed changes from the WAL | any thread that may block |
@@ -68,6 +68,7 @@ mod queue;
 mod read;
 mod reply;
 mod request;
+mod resync;
 mod retention;
 mod revisions;
 mod roles;
@@ -81,6 +82,7 @@ mod stamps;
 mod submit;
 mod subscriptions;
 mod tables;
+mod tally;
 mod threads;
 mod two_phase;
 mod txn;
@@ -107,10 +109,12 @@ pub use merge::{Conflict, ConflictWrite, KeyChange, Merge};
 pub use observe::{Finished, Mark, Observer, TraceContext, TxnStats};
 pub use read::{ItemPage, Lease, LeaseKeys, PreparedTxn};
 pub use request::{Action, Author, Executed, Output, Refusal, Request};
+pub use resync::{LostWrites, Receipt, Resync};
 pub use revisions::StoredRevisions;
 pub use roles::{Rejoined, Role};
 pub use slots::{Lost, SLOT_STEP_BYTES, Slot, SlotAction};
 pub use submit::QueuedCommit;
 pub use subscriptions::{Connection, Cursor, FirstCopy, Progress, Subscription, SubscriptionAction, SubscriptionState};
+pub use tally::Tally;
 pub use txn::{Compare, Deleted, Item, Lifetime, PutMode, Relation, Step, StepResult, Target, Txn, TxnResult, TxnSize};
 pub use waiting::{CancelWaiting, WAITING_COMMITS_MAX, WaitStage, Waiting, WaitingCommit};

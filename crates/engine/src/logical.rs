@@ -15,6 +15,7 @@ use crate::engine::Engine;
 use crate::error::ReadError;
 use crate::merge::{Conflict, KeyChange};
 use crate::subscriptions::Progress;
+use crate::tally::Tally;
 use crate::{stamps, tables};
 
 /// A page of keys, and as much of deletions, fit into a commit of the smallest segment. So does one value that the
@@ -108,9 +109,17 @@ impl Engine {
         })
     }
 
-    /// `None` if there is no such subscription.
+    /// `None` if there is no such subscription, or if `at` is before its last resync. The catalog shows a resync just before
+    /// that is visible, and the earlier cursor belongs to another slot.
     pub fn progress(&self, id: SubscriptionId, at: Lsn) -> Result<Option<Progress>, ReadError> {
-        self.read(at, |draft| Progress::read(draft, id))
+        let catalog = self.shared().catalog.get();
+        let resync = catalog.subscriptions.values().find(|it| it.id == id).and_then(|it| it.resync);
+        let stored = self.read(at, |draft| Progress::read_with_version(draft, id))?;
+        Ok(stored.filter(|(_, written)| resync.is_none_or(|it| *written > it.began)).map(|(progress, _)| progress))
+    }
+
+    pub fn tally(&self, id: SubscriptionId, at: Lsn) -> Result<Tally, ReadError> {
+        self.read(at, |draft| Tally::read(draft, id))
     }
 
     /// The kept conflicts whose number is below `before`, the newest first.
@@ -166,10 +175,13 @@ fn changes_of(commit: CommitRecord, end: Lsn, time_us: i64) -> (Vec<KeyChange>, 
     let remembered =
         || system.iter().filter_map(|op| Some((tables::deleted_key(op.key())?, stamps::decode(op.value()).ok()?)));
     let mut deleted: HashMap<Bytes, Stamp> = remembered().collect();
+    let is_merge = system.iter().any(|op| tables::is_progress(op.key()));
     let change = |op| match op {
         Op::Put { key, value, meta } => {
             KeyChange { key, value: Some(value), meta: meta.written_at(end).committed_at(time_us) }
         }
+        // Only the removal of a resync is merged without a tombstone.
+        Op::Delete { key } if is_merge && !deleted.contains_key(&key) => KeyChange::absent(key),
         Op::Delete { key } => {
             let stamp = deleted.remove(&key).unwrap_or_default().committed_at(time_us);
             deletion(key, stamp)

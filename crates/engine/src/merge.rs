@@ -2,23 +2,28 @@
 //! cursor of the subscription, so each step takes effect exactly once and in order (INV-APPLY-ONCE). For each
 //! key, the higher [stamp](crate::stamps) wins.
 
+mod keys;
+
 use bytes::{Buf, BufMut, Bytes};
-use understudy_store::{Space, Values};
 use understudy_types::limits::{self, CONFLICT_VALUE_BYTES_MAX, LimitError};
 use understudy_types::{ReplicationName, SubscriptionId, SystemId};
 use understudy_wal::{KeyMeta, Stamp};
 
+use self::keys::KeyMerger;
 use crate::catalog::Catalog;
 use crate::draft::{Draft, Halt};
 use crate::request::Refusal;
-use crate::stamps;
+use crate::resync::{Receipt, Resync};
 use crate::subscriptions::{Cursor, FirstCopy, Progress, SubscriptionState};
 use crate::tables;
+use crate::tally::Tally;
 
 /// The conflicts of one step that are kept. Further ones are only counted.
 const CONFLICTS_BYTES_MAX: u64 = 256 << 10;
 /// More than a change needs in a record beyond its value and three times its key.
 const CHANGE_OVERHEAD_BYTES: u64 = 96;
+/// The stamp of [`KeyChange::absent`]. It is the lowest one also for an older subscriber, which takes it for a deletion.
+const ABSENCE: Stamp = Stamp { time_us: -1, origin: Some(SystemId::new(1)), seen_us: 0 };
 
 /// A write as it travels between clusters.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,15 +36,36 @@ pub struct KeyChange {
     pub meta: KeyMeta,
 }
 
+impl KeyChange {
+    /// Says that a cluster lacks the key, without a deletion that could win anywhere.
+    pub(crate) fn absent(key: Bytes) -> Self {
+        Self { key, value: None, meta: KeyMeta { stamp: ABSENCE, ..KeyMeta::default() } }
+    }
+
+    fn is_absence(&self) -> bool {
+        self.value.is_none() && self.meta.stamp == ABSENCE
+    }
+
+    pub(crate) fn record_bytes_max(&self) -> u64 {
+        (3 * self.key.len() + self.value.as_ref().map_or(0, Bytes::len)) as u64 + CHANGE_OVERHEAD_BYTES
+    }
+}
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Merge {
     pub name: ReplicationName,
     pub id: SubscriptionId,
+    /// Of the subscription for which the step was made. A later resync refuses the step.
+    pub resync: Option<Resync>,
     /// The step is refused unless the subscription is enabled and has this cursor.
     pub from: Cursor,
     pub to: Cursor,
     /// May be empty, to move only the cursor.
     pub changes: Vec<KeyChange>,
+    /// Of a page.
+    pub receipts: Vec<Receipt>,
+    /// Whether the cluster version allows to store the [`Tally`].
+    pub has_tally: bool,
 }
 
 /// Two clusters have written different values, and the later write did not follow the earlier one.
@@ -88,21 +114,32 @@ impl Merge {
         record_bytes_max: u64,
     ) -> Result<(), Halt> {
         let subscription = catalog.subscriptions.get(&self.name);
-        let subscription = subscription.filter(|it| it.id == self.id && it.state == SubscriptionState::Enabled);
-        let progress = Progress::read(draft, self.id)?.filter(|progress| progress.cursor == self.from);
-        let (subscription, mut progress) =
+        let subscription = subscription
+            .filter(|it| it.id == self.id && it.resync == self.resync && it.state == SubscriptionState::Enabled);
+        let progress =
+            Progress::read_with_version(draft, self.id)?.filter(|(progress, _)| progress.cursor == self.from);
+        let (subscription, (mut progress, previous)) =
             subscription.zip(progress).ok_or_else(|| Refusal::CursorMoved(self.name.clone()))?;
+
+        let mut merger =
+            KeyMerger { draft: &mut *draft, step: self, subscription, catalog, time_us, previous, tally: None };
         let mut room = self.room_for_conflicts(record_bytes_max);
         // A source that sends other keys than were asked for must not write them.
         for change in self.changes.iter().filter(|change| subscription.keys.contains(&change.key)) {
-            let Some([winner, loser]) = merge(draft, change, subscription.source, catalog.cluster)? else { continue };
+            let Some([winner, loser]) = merger.merge(change)? else { continue };
             progress.conflicts += 1;
             let stored =
                 Conflict { number: progress.conflicts, time_us, key: change.key.clone(), winner, loser }.encode();
             if let Some(left) = room.checked_sub(stored.len() as u64 + CHANGE_OVERHEAD_BYTES) {
-                draft.set_system(tables::conflict_key(self.id, progress.conflicts), Some(stored));
+                merger.draft.set_system(tables::conflict_key(self.id, progress.conflicts), Some(stored));
                 room = left;
             }
+        }
+
+        if let Some(tally) = merger.tally.filter(|_| self.has_tally)
+            && tally != Tally::read(draft, self.id)?
+        {
+            tally.write(draft, self.id);
         }
         match self.from.copy {
             FirstCopy::From(_) => progress.copied_keys += self.changes.iter().flat_map(|it| &it.value).count() as u64,
@@ -114,55 +151,9 @@ impl Merge {
 
     /// Conflicts must never make a commit too large that would fit without them.
     fn room_for_conflicts(&self, record_bytes_max: u64) -> u64 {
-        let of_change = |it: &KeyChange| (3 * it.key.len() + it.value.as_ref().map_or(0, Bytes::len)) as u64;
-        let needed: u64 = self.changes.iter().map(|change| of_change(change) + CHANGE_OVERHEAD_BYTES).sum();
+        let needed = self.changes.iter().map(KeyChange::record_bytes_max).sum::<u64>() + Tally::BYTES_MAX;
         record_bytes_max.saturating_sub(needed + 2 * limits::KEY_BYTES_MAX as u64).min(CONFLICTS_BYTES_MAX)
     }
-}
-
-/// Writes the change if it wins. Returns the winner and the loser of a conflict.
-fn merge(
-    draft: &mut Draft<'_>,
-    change: &KeyChange,
-    source: SystemId,
-    cluster: SystemId,
-) -> Result<Option<[ConflictWrite; 2]>, Halt> {
-    let (key, sent) = (&change.key, change.meta.stamp);
-    let origin = Some(sent.origin.unwrap_or(source)).filter(|origin| *origin != cluster);
-    let theirs = Stamp { time_us: sent.time_us.max(1), origin, ..sent };
-    let present = draft.get(Space::User, key, Values::Omit)?;
-    let ours = match &present {
-        Some(present) => Some(present.meta.stamp),
-        None => stamps::deletion(draft, key)?,
-    };
-    // Keys from before cluster version 8 have no time, and are sent with the lowest one.
-    let order = |stamp: &Stamp| (stamp.time_us.max(1), stamp.origin.unwrap_or(cluster));
-    let wins = ours.is_none_or(|ours| order(&theirs) > order(&ours));
-    let mut conflict = None;
-    if let Some(ours) = ours.filter(|ours| ours.origin != theirs.origin) {
-        let (later, earlier) = if wins { (theirs, ours) } else { (ours, theirs) };
-        // A write that knew a version has no conflict with the expiry of that version.
-        let is_deletion = if wins { present.is_none() } else { change.value.is_none() };
-        let known_us = later.seen_us.saturating_add(if is_deletion { stamps::EXPIRY_STEP_US } else { 0 });
-        if known_us < order(&earlier).0 {
-            let value = draft.get(Space::User, key, Values::Read)?.map(|present| present.value);
-            if value != change.value {
-                let [ours, theirs] =
-                    [ConflictWrite::new(order(&ours), value), ConflictWrite::new(order(&theirs), change.value.clone())];
-                conflict = Some(if wins { [theirs, ours] } else { [ours, theirs] });
-            }
-        }
-    }
-    if wins {
-        if change.value.is_none() || (present.is_none() && ours.is_some()) {
-            stamps::set_deletion(draft, key, change.value.is_none().then_some(theirs));
-        }
-        let before = present.map(|present| present.meta);
-        let (created, writes) = before.map_or_else(Default::default, |before| (before.created, before.writes));
-        let meta = KeyMeta { created, writes: writes.saturating_add(1), stamp: theirs, ..KeyMeta::default() };
-        draft.set(key, before, change.value.clone().map(|value| (value, meta)));
-    }
-    Ok(conflict)
 }
 
 impl ConflictWrite {

@@ -47,6 +47,8 @@ pub enum SlotAction {
         slot: Slot,
         slots_max: usize,
     },
+    /// Like `Drop` and `Create`, but without a moment between them in which deletions are not remembered.
+    Replace(Slot),
     /// `position` must be visible. May write nothing: a slot never moves back, and a lazy confirmation is stored only if
     /// a key has changed since the last one, or after [`SLOT_STEP_BYTES`]. Otherwise each would cause the next.
     Advance {
@@ -113,10 +115,12 @@ pub(crate) fn run(
         (SlotAction::Create { slots_max, .. }, None) if catalog.slots.len() >= *slots_max => {
             return Err(Refusal::TooManySlots(*slots_max).into());
         }
-        (SlotAction::Create { slot, .. }, None) => {
+        (SlotAction::Create { slot, .. }, None) | (SlotAction::Replace(slot), Some(_)) => {
             Some(Slot { confirmed: Position::default(), lost: None, ..slot.clone() })
         }
-        (SlotAction::Advance { .. } | SlotAction::Drop, None) => return Err(Refusal::UnknownSlot(name.clone()).into()),
+        (SlotAction::Advance { .. } | SlotAction::Drop | SlotAction::Replace(_), None) => {
+            return Err(Refusal::UnknownSlot(name.clone()).into());
+        }
         (SlotAction::Advance { .. }, Some(&Slot { lost: Some(why), .. })) => {
             return Err(Refusal::SlotLost { name: name.clone(), why }.into());
         }

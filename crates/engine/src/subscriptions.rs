@@ -9,10 +9,15 @@ use understudy_types::{Lsn, Position, ReplicationName, SubscriptionId, SystemId}
 use crate::catalog::Catalog;
 use crate::draft::{Draft, Halt};
 use crate::request::Refusal;
+use crate::resync::{LostWrites, Resync};
 use crate::tables::{self, SUBSCRIPTIONS, put_text, take_string};
+use crate::tally::Tally;
 
-/// Stored as `cluster (8) | id (8) | source (8) | state: 0 enabled, 1 paused, 2 stopped (1) | reason | slot | connection |
-/// ranges`.
+/// A flag in the stored state.
+const RESYNCED: u8 = 128;
+
+/// Stored as `cluster (8) | id (8) | source (8) | state: 0 enabled, 1 paused, 2 stopped, plus 128 after a resync (1) |
+/// the LSNs of that resync (16) | reason | slot | connection | ranges`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Subscription {
     pub id: SubscriptionId,
@@ -22,6 +27,7 @@ pub struct Subscription {
     pub slot: ReplicationName,
     pub connection: Connection,
     pub keys: KeySet,
+    pub resync: Option<Resync>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -30,7 +36,7 @@ pub enum SubscriptionState {
     Paused,
     /// With the reason, for people.
     Stopped(String),
-    /// It belongs to the cluster from whose data this one was restored, and can only be dropped.
+    /// It belongs to the cluster from whose data this one was restored, and can only be resynced or dropped.
     Restored,
 }
 
@@ -86,6 +92,15 @@ pub enum SubscriptionAction {
         state: SubscriptionState,
         connection: Option<Connection>,
     },
+    /// Enables the subscription, and begins a new copy. Needs `Feature::Resync`.
+    Resync {
+        /// With the present id, and the new source, slot and connection.
+        subscription: Subscription,
+        /// Of the new slot.
+        position: Position,
+        /// `None` discards those that no earlier resync has kept.
+        lost_writes: Option<LostWrites>,
+    },
     Drop {
         id: SubscriptionId,
     },
@@ -100,7 +115,11 @@ impl Subscription {
             SubscriptionState::Paused | SubscriptionState::Restored => (1, ""),
             SubscriptionState::Stopped(reason) => (2, reason.as_str()),
         };
-        out.put_u8(state);
+        out.put_u8(state | self.resync.map_or(0, |_| RESYNCED));
+        if let Some(Resync { began, kept_until }) = self.resync {
+            out.put_u64_le(began.get());
+            out.put_u64_le(kept_until.get());
+        }
         [reason, self.slot.as_str()].iter().for_each(|text| put_text(&mut out, text.as_bytes()));
         let Connection { endpoints, user, password_file, tls, tls_ca_file, tls_cert_file, tls_key_file } =
             &self.connection;
@@ -117,7 +136,10 @@ impl Subscription {
     pub(crate) fn decode(mut stored: Bytes, cluster: SystemId) -> Option<Self> {
         let owner = tables::take_system_id(&mut stored)?;
         let (id, source) = (SubscriptionId::new(stored.try_get_u64_le().ok()?), tables::take_system_id(&mut stored)?);
-        let state = match (stored.try_get_u8().ok()?, take_string(&mut stored)?) {
+        let state = stored.try_get_u8().ok()?;
+        let mut lsn = || stored.try_get_u64_le().ok().map(Lsn::new);
+        let resync = if state & RESYNCED == 0 { None } else { Some(Resync { began: lsn()?, kept_until: lsn()? }) };
+        let state = match (state & !RESYNCED, take_string(&mut stored)?) {
             _ if owner != cluster => SubscriptionState::Restored,
             (0, _) => SubscriptionState::Enabled,
             (1, _) => SubscriptionState::Paused,
@@ -134,15 +156,20 @@ impl Subscription {
             tls_key_file: take_string(&mut stored)?,
             endpoints: (0..stored.try_get_u32_le().ok()?).map(|_| take_string(&mut stored)).collect::<Option<_>>()?,
         };
-        Some(Self { id, source, state, slot, connection, keys: tables::take_key_set(stored)? })
+        Some(Self { id, source, state, slot, connection, keys: tables::take_key_set(stored)?, resync })
     }
 }
 
 impl Progress {
     pub(crate) fn read(draft: &mut Draft<'_>, id: SubscriptionId) -> Result<Option<Self>, Halt> {
-        let stored = draft.get(Space::System, &tables::progress_key(id), Values::Read)?;
-        let decode = |stored| Self::decode(stored).ok_or_else(|| Halt::malformed("the progress of a subscription"));
-        stored.map(|stored| decode(stored.value)).transpose()
+        Ok(Self::read_with_version(draft, id)?.map(|(progress, _)| progress))
+    }
+
+    /// Also returns the end of the commit that has written it.
+    pub(crate) fn read_with_version(draft: &mut Draft<'_>, id: SubscriptionId) -> Result<Option<(Self, Lsn)>, Halt> {
+        let Some(stored) = draft.get(Space::System, &tables::progress_key(id), Values::Read)? else { return Ok(None) };
+        let progress = Self::decode(stored.value).ok_or_else(|| Halt::malformed("the progress of a subscription"))?;
+        Ok(Some((progress, stored.version.lsn)))
     }
 
     pub(crate) fn write(&self, draft: &mut Draft<'_>, id: SubscriptionId) {
@@ -174,11 +201,13 @@ impl Progress {
     }
 }
 
+/// No user's key has changed after `keys_changed`.
 pub(crate) fn run(
     draft: &mut Draft<'_>,
     catalog: &Catalog,
     name: &ReplicationName,
     action: &SubscriptionAction,
+    keys_changed: Lsn,
 ) -> Result<(), Halt> {
     let key = tables::named_key(SUBSCRIPTIONS, name);
     // The read makes the answer wait for a pending change of the subscription.
@@ -204,6 +233,17 @@ pub(crate) fn run(
             let connection = connection.clone().unwrap_or(present.connection);
             Some(Subscription { state: state.clone(), connection, ..present })
         }
+        SubscriptionAction::Resync { subscription, position, lost_writes } => {
+            let present = with_id(subscription.id)?;
+            let began = restart_copy(draft, present, *position)?.max(keys_changed);
+            let kept_until = match lost_writes {
+                Some(LostWrites::Keep) => began,
+                Some(LostWrites::Discard) => Lsn::INVALID,
+                None => present.resync.map_or(Lsn::INVALID, |earlier| earlier.kept_until),
+            };
+            let resync = Some(Resync { began, kept_until });
+            Some(Subscription { state: SubscriptionState::Enabled, resync, ..subscription.clone() })
+        }
         &SubscriptionAction::Drop { id } => {
             with_id(id)?;
             let conflicts = Progress::read(draft, id)?.map_or(0, |progress| progress.conflicts);
@@ -211,11 +251,25 @@ pub(crate) fn run(
                 draft.set_system(tables::conflict_key(id, number), None);
             }
             draft.set_system(tables::progress_key(id), None);
+            draft.set_system(tables::tally_key(id), None);
             None
         }
     };
     draft.set_system(key, changed.map(|subscription| subscription.encode(catalog.cluster)));
     Ok(())
+}
+
+/// Forgets the cursor and the counts of the earlier copy. Returns the end of its last step.
+fn restart_copy(draft: &mut Draft<'_>, present: &Subscription, position: Position) -> Result<Lsn, Halt> {
+    let progress = Progress::read_with_version(draft, present.id)?;
+    let (progress, last_step) = progress.ok_or_else(|| Halt::malformed("the progress of a subscription"))?;
+    let cursor = Cursor { position, copy: FirstCopy::From(Bytes::new()) };
+    Progress { cursor, copied_keys: 0, ..progress }.write(draft, present.id);
+
+    let mut tally = Tally { stale: 0, removed: 0, kept: 0, ..Tally::read(draft, present.id)? };
+    tally.note_origin(present.source, Lsn::INVALID);
+    tally.write(draft, present.id);
+    Ok(last_step)
 }
 
 #[cfg(test)]
@@ -239,6 +293,7 @@ mod tests {
                 ..Connection::default()
             },
             keys: KeySet::new(&[KeyRange::default()]),
+            resync: None,
         };
         let stored = subscription.encode(SystemId::new(1));
         let expected: [&[u8]; 4] = [
@@ -248,6 +303,12 @@ mod tests {
             b"\x01\0\0\0\x01\0\0\0e\x01\0\0\0\0",
         ];
         assert_eq!(stored, expected.concat());
+
+        let resync = Some(Resync { began: Lsn::new(8), kept_until: Lsn::new(9) });
+        let resynced = Subscription { resync, ..subscription.clone() };
+        let longer = resynced.encode(SystemId::new(1));
+        assert_eq!(longer, [&stored[..24], b"\x82\x08\0\0\0\0\0\0\0\x09\0\0\0\0\0\0\0", &stored[25..]].concat());
+        assert_eq!(Subscription::decode(longer, SystemId::new(1)), Some(resynced));
         assert_eq!(Subscription::decode(stored.clone(), SystemId::new(1)), Some(subscription));
         assert_eq!(Subscription::decode(stored, SystemId::new(7)).unwrap().state, SubscriptionState::Restored);
 

@@ -13,6 +13,7 @@
 //! | 7 subscriptions | name | see [`crate::Subscription`] |
 //! | 8 swept | nothing | the highest time of a stamp that was removed from table 11, 8 bytes |
 //! | 9 progress | subscription | see [`crate::Progress`] |
+//! | 9 progress | subscription, 1 | see [`crate::Tally`] |
 //! | 10 conflicts | subscription, number modulo `CONFLICTS_MAX` | see [`crate::Conflict`] |
 //! | 11 deletions | key | its [stamp](crate::stamps): time (8), origin or 0 (8), seen (8) |
 //! | 12 revisions | 0 for the raise, 1 for the compaction | see [`crate::StoredRevisions`], 8 bytes |
@@ -168,6 +169,14 @@ pub(crate) fn catalog() -> [KeyRange; 2] {
 
 pub(crate) fn progress_key(id: SubscriptionId) -> Bytes {
     key_of(PROGRESS, id.get(), &[])
+}
+
+pub(crate) fn tally_key(id: SubscriptionId) -> Bytes {
+    key_of(PROGRESS, id.get(), &[&[1]])
+}
+
+pub(crate) fn is_progress(key: &[u8]) -> bool {
+    key.first() == Some(&PROGRESS)
 }
 
 /// A conflict replaces the one that is [`CONFLICTS_MAX`] older.

@@ -134,6 +134,7 @@ interface Subscription {
   lag_bytes: number;
   applied_commits: number;
   conflicts: number;
+  dropped_changes: number;
 }
 
 interface PreparedTransaction {

@@ -57,6 +57,8 @@ pub enum Feature {
     Forwarding,
     /// Slots and subscriptions.
     Slots,
+    /// Subscriptions that copy their keys again, and count the changes that they drop.
+    Resync,
     /// Delayed standbys, and the other settings that an older member would ignore.
     StandbySettings,
     /// The tag that says where a member serves etcd's API.
@@ -121,6 +123,7 @@ impl Feature {
             Self::AddMember | Self::RestorePoints | Self::Archive => ClusterVersion(2),
             Self::Operation => ClusterVersion(3),
             Self::Sites => ClusterVersion(4),
+            Self::Resync => ClusterVersion(9),
             Self::Repairs => ClusterVersion(5),
             Self::Cascading | Self::MovesInElections => ClusterVersion(6),
             Self::Marks | Self::Access => ClusterVersion(7),
@@ -165,6 +168,7 @@ impl fmt::Display for Feature {
             Self::Transactions => "a transaction or lease",
             Self::Forwarding => "forwarding",
             Self::Slots => "a slot or subscription",
+            Self::Resync => "a resync",
             Self::StandbySettings => "this setting",
             Self::EtcdUrls => "the address of an etcd port",
             Self::AdaptiveTimeout => "adaptive_timeout",

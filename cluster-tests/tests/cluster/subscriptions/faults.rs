@@ -104,7 +104,7 @@ async fn expect_stop(subscriber: &Site, words: &str) -> Result<()> {
 }
 
 /// Pauses the subscription, and returns the name of its slot once nobody has it.
-async fn release_slot(subscriber: &Site, source: &Site) -> Result<String> {
+pub(super) async fn release_slot(subscriber: &Site, source: &Site) -> Result<String> {
     subscriber.pause().await?;
     until("the slot to be idle", async || {
         Ok(source.slots().await?.pop().filter(|slot| !slot.active).map(|slot| slot.name))
@@ -153,14 +153,14 @@ async fn a_gap_stops_a_subscription() -> Result<()> {
 }
 
 /// Returns the URL of a new backup.
-async fn back_up(site: &Site) -> Result<String> {
+pub(super) async fn back_up(site: &Site) -> Result<String> {
     let dir = site.cluster.dir().join("backup").display().to_string();
     understudy(&["--endpoints", site.cluster.address(NODE), "backup", "create", "--to", &dir]).await?;
     Ok(format!("file://{dir}"))
 }
 
 /// Replaces the cluster by a restored one at the same addresses.
-async fn restore(Site { mut cluster, .. }: Site, backup: &str) -> Result<Site> {
+pub(super) async fn restore(Site { mut cluster, .. }: Site, backup: &str) -> Result<Site> {
     cluster.kill9(NODE)?;
     cluster.empty(NODE)?;
     let dir = cluster.data_dir(NODE).display().to_string();

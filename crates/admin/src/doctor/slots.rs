@@ -16,8 +16,15 @@ const IDLE_RETAINED_BYTES_MAX: u64 = 64 << 20;
 
 pub(super) fn of(SlotReport { name, slot, status, usage }: &SlotReport) -> Option<Finding> {
     let drop = format!("understudy slot drop {name}");
+    // A resync needs the slot: it keeps the tombstones, and shows that a restored cluster descends from the source.
+    let resync = slot.subscriber.map(|cluster| {
+        format!(
+            "run `understudy subscription resync` on cluster {cluster}; if it is not to follow this one, run: {drop}"
+        )
+    });
     let lost = |cause: &str| {
-        failure(format!("slot {name} is lost: {cause}"), format!("run: {drop}; its consumer must copy the data again"))
+        let advice = resync.clone().unwrap_or_else(|| format!("run: {drop}; its consumer must copy the data again"));
+        failure(format!("slot {name} is lost: {cause}"), advice)
     };
     let retained = bytes_text(status.retained_bytes);
     let catch_up = "let its consumer catch up and confirm, or raise max_slot_wal_keep_size if the disks have room";
@@ -26,7 +33,7 @@ pub(super) fn of(SlotReport { name, slot, status, usage }: &SlotReport) -> Optio
         (Some(Lost::IdleTimeout), _) => lost("it had no consumer for idle_replication_slot_timeout"),
         (Some(Lost::Restored), _) => risk(
             format!("slot {name} belongs to the cluster from whose data this one was restored"),
-            format!("it keeps no WAL and cannot be used here; run: {drop}"),
+            resync.clone().unwrap_or_else(|| format!("it keeps no WAL and cannot be used here; run: {drop}")),
         ),
         (None, _) if status.wal_status == WalStatus::Unreserved => {
             failure(format!("slot {name} needs {retained} of WAL, which is not kept any more"), catch_up)

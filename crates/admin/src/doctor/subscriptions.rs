@@ -5,12 +5,12 @@ use understudy_api::v1::{self, Finding, SubscriptionState};
 use super::{failure, risk};
 
 pub(super) fn of(subscription: &v1::Subscription) -> impl Iterator<Item = Finding> {
-    let v1::Subscription { name, reason, conflicts, .. } = subscription;
+    let v1::Subscription { name, reason, conflicts, stale_changes, .. } = subscription;
     let state = match subscription.state() {
         SubscriptionState::Stopped => Some(failure(
             format!("subscription {name} has stopped: {reason}"),
             format!(
-                "run: understudy subscription drop {name}; or, once the cause is gone: understudy subscription resume {name}"
+                "run: understudy subscription resync {name}; or, once the cause is gone: understudy subscription resume {name}"
             ),
         )),
         SubscriptionState::Waiting => Some(failure(
@@ -32,7 +32,11 @@ pub(super) fn of(subscription: &v1::Subscription) -> impl Iterator<Item = Findin
             ),
         )
     });
-    state.into_iter().chain(conflicts)
+    let stale = (*stale_changes > 0).then(|| failure(
+format!("subscription {name} has copies that its source no longer has, and has dropped {stale_changes} of its changes"),
+format!("run: understudy subscription resync {name}"),
+));
+    state.into_iter().chain(stale).chain(conflicts)
 }
 
 #[cfg(test)]

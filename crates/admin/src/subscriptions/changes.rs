@@ -3,6 +3,8 @@
 //! A subscription exists in two clusters, and no commit spans both. The slot is therefore created first and dropped first:
 //! after an interruption, a retry finds either a slot that nobody uses, or a subscription without a slot.
 
+mod resync;
+
 use std::sync::Arc;
 
 use tokio::time::{Instant, timeout_at};
@@ -10,7 +12,7 @@ use understudy_api::error::{Reason, RpcError};
 use understudy_api::{convert, v1};
 use understudy_client::{CallError, Client};
 use understudy_database::slots::key_set;
-use understudy_engine::{Committed, Connection, Subscription, SubscriptionAction, SubscriptionState};
+use understudy_engine::{Catalog, Committed, Connection, Subscription, SubscriptionAction, SubscriptionState};
 use understudy_member::directory::identity::random_u64;
 use understudy_rules::access::{Caller, Need};
 use understudy_store::{KeyRange, KeySet};
@@ -179,6 +181,21 @@ impl Subscriptions {
         self.node.view.with(|view| view.cluster.system_id)
     }
 
+    /// The name of the slot that a subscription gets on `source`, or why it cannot have one.
+    fn slot_at(&self, source: SystemId, name: &ReplicationName, catalog: &Catalog) -> Result<ReplicationName, String> {
+        if source == self.system_id() {
+            return Err("the source is this cluster itself; give the endpoints of another cluster".to_owned());
+        }
+        let slot = slot_name(name, self.system_id());
+        match catalog.subscriptions.iter().find(|(other, it)| *other != name && it.source == source && it.slot == slot)
+        {
+            Some((other, _)) => Err(format!(
+                "it would get the slot of {other}; use a name that differs in its first {NAME_PART_BYTES} characters"
+            )),
+            None => Ok(slot),
+        }
+    }
+
     async fn create_both(&self, change: &Change, connection: Connection, keys: KeySet) -> Result<(), RpcError> {
         self.settle(change, None).await?;
         if let Some(present) = self.find(CREATE, &change.name)? {
@@ -191,19 +208,11 @@ impl Subscriptions {
         let client = source::connect(&connection, &self.node.config).await?;
         let refused = |why: &str| change.refused("created", why);
         let (source, slots) = change.identify(&client, &connection).await.map_err(|why| refused(&why))?;
-        if source == self.system_id() {
-            return Err(refused("the source is this cluster itself; give the endpoints of another cluster"));
-        }
-        let slot = slot_name(&change.name, self.system_id());
         let catalog = self.primary(CREATE)?.catalog().get();
-        if let Some((other, _)) = catalog.subscriptions.iter().find(|(_, it)| it.source == source && it.slot == slot) {
-            let why = format!(
-                "it would get the slot of {other}; use a name that differs in its first {NAME_PART_BYTES} characters"
-            );
-            return Err(refused(&why));
-        }
+        let slot = self.slot_at(source, &change.name, &catalog).map_err(|why| refused(&why))?;
         self.database.sweep_unreplicated(&Caller::Server, &keys).await?;
-        let subscription = Subscription { id, source, state: SubscriptionState::Enabled, slot, connection, keys };
+        let subscription =
+            Subscription { id, source, state: SubscriptionState::Enabled, slot, connection, keys, resync: None };
         let is_left_over = slots.iter().any(|found| found.name == subscription.slot.as_str());
         let created = change.at_source(create_slot(&client, &subscription, self.system_id(), is_left_over)).await;
         let position = created.map_err(|error| {
@@ -233,8 +242,11 @@ impl Subscriptions {
             let (found, _) =
                 change.identify(&client, connection).await.map_err(|why| change.refused("resumed", &why))?;
             if found != present.source {
-                let why =
-                    format!("its source is cluster {}, but these endpoints belong to cluster {found}", present.source);
+                let why = format!(
+                    "its source is cluster {}, but these endpoints belong to cluster {found}; to follow a restored \
+                     source, use `subscription resync --from`",
+                    present.source
+                );
                 return Err(change.refused("resumed", &why));
             }
         }
@@ -282,9 +294,6 @@ async fn create_slot(
     subscriber: SystemId,
     is_left_over: bool,
 ) -> Result<Position, CallError> {
-    if is_left_over {
-        drop_slot(source, subscription).await?;
-    }
     let keys = |range: &KeyRange| v1::Keys { keys: Some(v1::keys::Keys::Range(wire::range(range))) };
     let request = v1::CreateSlotRequest {
         name: subscription.slot.to_string(),
@@ -293,7 +302,17 @@ async fn create_slot(
         subscriber: subscriber.to_string(),
         ..Default::default()
     };
-    let position = source.create_slot(request).await?.position.map(Position::from);
+
+    let replace_for = if is_left_over { subscription.id.to_string() } else { String::new() };
+    let created = match source.create_slot(v1::CreateSlotRequest { replace_for, ..request.clone() }).await {
+        // An older source cannot replace a slot.
+        Err(error) if is_left_over && error.reason() == Some(Reason::NameInUse) => {
+            drop_slot(source, subscription).await?;
+            source.create_slot(request).await?
+        }
+        answer => answer?,
+    };
+    let position = created.position.map(Position::from);
     position.ok_or_else(|| CallError::Unknown { why: "the answer has no position".to_owned() })
 }
 

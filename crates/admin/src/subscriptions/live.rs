@@ -7,7 +7,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use understudy_api::v1;
 use understudy_client::Client;
-use understudy_engine::{Cursor, FirstCopy, Progress, Subscription};
+use understudy_engine::{Cursor, FirstCopy, Progress, Subscription, Tally};
 use understudy_types::{Position, ReplicationName, WatchExt};
 
 use super::trouble::Backoff;
@@ -42,6 +42,7 @@ pub(super) struct Worker {
 pub(super) struct Live {
     /// `None` until it was read. The cursor is acknowledged at level `on`; the counters may be a second old.
     pub progress: Option<Progress>,
+    pub tally: Tally,
     /// At or after the cursor, because progress without changes is rarely stored.
     pub applied: Option<Position>,
     pub received: Option<Position>,
@@ -75,11 +76,14 @@ impl Workers {
         self.0.with(|workers| workers.get(name).filter(|worker| worker.subscription == *subscription).cloned())
     }
 
-    /// What is known of the subscription. The worker of an earlier state passes on only its positions.
+    /// What is known of the subscription. The worker of an earlier state passes on only its positions, and
+    /// nothing over a resync.
     pub(super) fn live(&self, name: &ReplicationName, subscription: &Subscription) -> Live {
         match self.0.with(|workers| workers.get(name).cloned()) {
             Some(worker) if worker.subscription == *subscription => worker.live.get(),
-            Some(worker) if worker.subscription.id == subscription.id => {
+            Some(worker)
+                if worker.subscription.id == subscription.id && worker.subscription.resync == subscription.resync =>
+            {
                 Live { problem: None, backoff: Backoff::default(), source: None, ..worker.live.get() }
             }
             Some(_) | None => Live::default(),

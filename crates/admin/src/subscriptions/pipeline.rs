@@ -5,12 +5,15 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::FuturesOrdered;
 use futures::{FutureExt, StreamExt};
 use tokio::time::Instant;
 use understudy_api::v1;
-use understudy_engine::{Action, Author, Cursor, Engine, FirstCopy, KeyChange, Merge, Request, SLOT_STEP_BYTES};
+use understudy_engine::{
+    Action, Author, Cursor, Engine, FirstCopy, KeyChange, Merge, Part, Receipt, Request, SLOT_STEP_BYTES,
+};
 use understudy_types::{DurabilityLevel, Position};
 
 use super::live::{Worker, is_copied};
@@ -24,8 +27,26 @@ const STEP_BYTES: usize = 512;
 const CHANGE_BYTES: usize = 64;
 
 pub(super) enum Arrival {
-    Page(v1::CopySlotResponse),
+    Page(Page),
     Commits(v1::ConsumeResponse),
+}
+
+/// A page of the first copy or of a resync.
+pub(super) struct Page {
+    pub changes: Part<KeyChange, Bytes>,
+    /// At which the source has read it.
+    pub position: Position,
+    receipts: Vec<Receipt>,
+}
+
+impl Page {
+    pub fn new(sent: v1::CopySlotResponse) -> Result<Self, Trouble> {
+        Ok(Self {
+            changes: Part { items: changes(sent.changes)?, next: (!sent.next.is_empty()).then_some(sent.next) },
+            position: position(sent.position)?,
+            receipts: sent.receipts.into_iter().filter_map(wire::receipt).collect(),
+        })
+    }
 }
 
 /// An arrival whose commits are acknowledged at level `on`, like those of all earlier ones.
@@ -64,9 +85,16 @@ impl<'a> Pipeline<'a> {
         Some(self.pending.next().await?.inspect(|applied| self.pending_bytes -= applied.bytes))
     }
 
-    pub fn queue(&mut self, arrival: Arrival, deadline: Instant) -> Result<(), Trouble> {
+    /// For `has_tally`, see [`Merge`].
+    pub fn queue(&mut self, arrival: Arrival, has_tally: bool, deadline: Instant) -> Result<(), Trouble> {
+        let mut receipts = Vec::new();
         let (steps, position, is_success) = match arrival {
-            Arrival::Page(page) => (vec![step_of_page(&self.cursor, page)?], self.cursor.position, true),
+            Arrival::Page(page) => {
+                receipts = page.receipts;
+                let copy = page.changes.next.map_or(FirstCopy::Done(page.position.lsn), FirstCopy::From);
+                let position = self.cursor.position;
+                (vec![(Cursor { position, copy }, page.changes.items)], position, true)
+            }
             Arrival::Commits(message) => {
                 let (position, newest) = (position(message.position)?, position(message.newest)?);
                 let is_success = position.lsn > self.cursor.position.lsn || position.lsn >= newest.lsn;
@@ -74,7 +102,8 @@ impl<'a> Pipeline<'a> {
             }
         };
         let bytes = STEP_BYTES + steps.iter().map(|(_, changes)| STEP_BYTES + bytes_of(changes)).sum::<usize>();
-        let requests: Vec<Request> = steps.into_iter().map(|step| self.request(step)).collect();
+        let requests: Vec<Request> =
+            steps.into_iter().map(|step| self.request(step, receipts.clone(), has_tally)).collect();
         let outcomes = (!requests.is_empty()).then(|| self.engine.execute_all(requests, deadline));
         let applied = Applied { cursor: self.cursor.clone(), position, is_success, bytes };
         self.pending_bytes += bytes;
@@ -89,20 +118,21 @@ impl<'a> Pipeline<'a> {
         Ok(())
     }
 
-    fn request(&mut self, (to, changes): Step) -> Request {
+    fn request(&mut self, (to, changes): Step, receipts: Vec<Receipt>, has_tally: bool) -> Request {
         let from = std::mem::replace(&mut self.cursor, to.clone());
-        let merge = Merge { name: self.worker.name.clone(), id: self.worker.subscription.id, from, to, changes };
+        let merge = Merge {
+            name: self.worker.name.clone(),
+            id: self.worker.subscription.id,
+            resync: self.worker.subscription.resync,
+            from,
+            to,
+            changes,
+            receipts,
+            has_tally,
+        };
         let action = Action::Merge(Arc::new(merge));
         Request { request_id: None, action, author: Author::ANYONE, level: DurabilityLevel::On, trace: None }
     }
-}
-
-fn step_of_page(cursor: &Cursor, page: v1::CopySlotResponse) -> Result<Step, Trouble> {
-    let copy = match page.next.is_empty() {
-        true => FirstCopy::Done(position(page.position)?.lsn),
-        false => FirstCopy::From(page.next),
-    };
-    Ok((Cursor { position: cursor.position, copy }, changes(page.changes)?))
 }
 
 /// Progress without changes is rarely stored. Otherwise two idle clusters that subscribe to each other would each

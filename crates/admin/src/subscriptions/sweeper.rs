@@ -8,7 +8,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
-use understudy_engine::{Catalog, Engine, SubscriptionState};
+use understudy_engine::{Catalog, Engine};
 use understudy_member::view::NodeView;
 use understudy_rules::access::Caller;
 use understudy_store::KeySet;
@@ -23,7 +23,8 @@ struct Sample {
     /// All subscribers had the deletions up to here at the instant `taken`, except those in `copying`.
     written: Lsn,
     taken: Instant,
-    /// The keys of subscribers that may still get earlier deletions through their first copy.
+    /// The keys of subscribers that may still get earlier deletions through a copy: the first one, or the resync
+    /// that follows a lost slot.
     copying: KeySet,
 }
 
@@ -59,18 +60,18 @@ pub(super) async fn run(service: &Subscriptions, engine: &Engine) -> Infallible 
 
 fn take_sample(engine: &Engine) -> Sample {
     let (horizon, catalog) = (engine.horizon().get(), engine.catalog().get());
-    let subscribed = || catalog.slots.values().filter(|slot| slot.subscriber.is_some() && slot.lost.is_none());
-    let written = subscribed().map(|slot| slot.confirmed.lsn).fold(horizon, Lsn::min);
-    let copying = subscribed().filter(|slot| slot.is_new).filter_map(|slot| slot.keys.as_ref());
+    let subscribed = || catalog.slots.values().filter(|slot| slot.subscriber.is_some());
+    let written =
+        subscribed().filter(|slot| slot.lost.is_none()).map(|slot| slot.confirmed.lsn).fold(horizon, Lsn::min);
+    let copying = subscribed().filter(|slot| slot.is_new || slot.lost.is_some()).filter_map(|slot| slot.keys.as_ref());
     Sample { written, taken: Instant::now(), copying: KeySet::new(copying.flat_map(KeySet::iter)) }
 }
 
 /// The keys of the subscriptions that have not caught up as of `since`. Paused and stopped ones count, because they continue
-/// where they were.
+/// where they were, or are resynced.
 fn keys_behind(service: &Subscriptions, catalog: &Catalog, since: Instant) -> KeySet {
     let behind = catalog.subscriptions.iter().filter(|(name, subscription)| {
-        subscription.state != SubscriptionState::Restored
-            && service.workers.live(name, subscription).caught_up_at.is_none_or(|instant| instant <= since)
+        service.workers.live(name, subscription).caught_up_at.is_none_or(|instant| instant <= since)
     });
     KeySet::new(behind.flat_map(|(_, subscription)| subscription.keys.iter()))
 }

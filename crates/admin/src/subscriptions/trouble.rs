@@ -14,7 +14,7 @@ const CAUSE_CHARS_MAX: usize = 400;
 const PAUSES: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(2));
 /// Each attempt may cost the source a check of the password, and a line in its audit log.
 const PAUSES_AFTER_REFUSAL: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
-const BEGIN_ANEW: &str = "drop the subscription, delete its keys here, and create it again";
+const LOST_WRITES: &str = "a resync with `--lost-writes keep` keeps the writes that the source has lost";
 
 /// Why an attempt has ended. The texts are one line, and contain no key.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -24,7 +24,7 @@ pub(super) enum Trouble {
     Passing(String),
     /// The next attempt reads the files again.
     Refused(String),
-    /// The subscription stops.
+    /// The subscription stops. The advice to resync is added when the reason is shown.
     Lasting(String),
 }
 
@@ -37,20 +37,20 @@ impl Trouble {
                 false => Self::Refused(cause),
             };
         };
-        let lasting = |what: &str| Self::Lasting(format!("{what}; {BEGIN_ANEW}"));
+        let lasting = |what: &str| Self::Lasting(what.to_owned());
         if refusal.reason == Reason::SlotLost {
             let why = cause.split(';').next().unwrap_or_default();
             lasting(&format!("on the source, {why}"))
         } else if refusal.reason == Reason::UnknownSlot {
             lasting("its slot on the source was dropped")
         } else if refusal.reason == Reason::PositionAbandoned {
-            lasting("the source has lost commits in a failover that are applied here")
+            lasting(&format!("the source has lost commits in a failover that are applied here; {LOST_WRITES}"))
         } else if refusal.reason == Reason::PositionTooOld {
             lasting("its slot on the source has moved past commits that are not applied here")
         } else if refusal.reason == Reason::WrongCluster {
             Self::Lasting(format!(
-                "another cluster answers at the source's addresses, perhaps a restored one; resume the subscription with \
-                 the right --from, or {BEGIN_ANEW}"
+                "another cluster answers at the source's addresses; if they are wrong, resume with the right --from; if the \
+                 source was restored, {LOST_WRITES}"
             ))
         } else {
             Self::Refused(format!("the source refuses: {cause}"))
@@ -60,8 +60,8 @@ impl Trouble {
     pub fn of_commit(error: &CommitError) -> Self {
         let too_large = |what: &dyn std::fmt::Display| {
             Self::Lasting(format!(
-                "a commit of the source is too large for this cluster ({what}); use a subscriber with a larger \
-                 wal_segment_size, or {BEGIN_ANEW}"
+                "a commit of the source is too large for this cluster ({what}), whose wal_segment_size should be \
+                 at least that of the source"
             ))
         };
         match error {
@@ -95,7 +95,7 @@ impl Trouble {
 
     /// The source has sent what the slot of a subscription never sends.
     pub fn malformed(what: &str) -> Self {
-        Self::Lasting(format!("the source has sent {what}; {BEGIN_ANEW}"))
+        Self::Lasting(format!("the source has sent {what}"))
     }
 
     pub fn into_reason(self) -> Option<String> {

@@ -114,17 +114,13 @@ impl Subscriptions {
 
 async fn reach_with(worker: &Worker, goal: Goal) -> Result<Position, RpcError> {
     let Worker { name, subscription, .. } = worker;
-    let stopped = match &subscription.state {
-        SubscriptionState::Enabled | SubscriptionState::Paused => None,
-        SubscriptionState::Stopped(reason) => Some(reason.as_str()),
-        SubscriptionState::Restored => Some(wire::RESTORED),
-    };
+    let stopped = wire::stop_reason(name, &subscription.state);
     let mut lives = worker.live.subscribe();
     if let Goal::AsOf(_) = goal {
         worker.ask.notify_one();
     }
     loop {
-        match (lives.with(|live| goal.judge(live)), stopped) {
+        match (lives.with(|live| goal.judge(live)), &stopped) {
             (Verdict::Reached(applied), _) => return Ok(applied),
             (Verdict::AskSource { source, goal, applied }, _) => {
                 let token = SessionToken::new(subscription.source, goal);

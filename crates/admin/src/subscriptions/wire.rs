@@ -2,16 +2,30 @@
 
 use understudy_api::{convert, v1};
 use understudy_engine::{
-    Conflict, ConflictWrite, Connection, KeyChange, Progress, Subscription, SubscriptionState as State,
+    Conflict, ConflictWrite, Connection, KeyChange, Progress, Receipt, Subscription, SubscriptionState as State,
 };
-use understudy_store::KeyRange;
+use understudy_store::{KeyRange, KeySet};
 use understudy_types::{ReplicationName, SystemId};
 use understudy_wal::{KeyMeta, Stamp};
 
 use super::live::{Live, is_copied, later};
 
-pub(super) const RESTORED: &str =
-    "it belongs to the cluster from whose data this one was restored; drop it, and create a new one";
+/// Ends the reasons that earlier releases have stored. To follow it would delete the keys in other clusters, too.
+const UNSAFE_ADVICE: &str = "drop the subscription, delete its keys here, and create it again";
+const RESTORED: &str = "it belongs to the cluster from whose data this one was restored, and a new copy also brings back \
+                        what the restore has undone, if the source has that";
+
+/// Why a subscription has stopped, and what to do; `None` if it has not stopped.
+pub(super) fn stop_reason(name: &ReplicationName, state: &State) -> Option<String> {
+    let cause = match state {
+        State::Enabled | State::Paused => return None,
+        State::Stopped(stored) => {
+            stored.trim_end_matches(UNSAFE_ADVICE).trim_end_matches(", or ").trim_end_matches("; ")
+        }
+        State::Restored => RESTORED,
+    };
+    Some(format!("{cause}; to copy again, run `understudy subscription resync {name}`"))
+}
 
 /// Leaves the keys empty.
 pub(super) fn subscription(
@@ -25,8 +39,7 @@ pub(super) fn subscription(
         (State::Enabled, None) if is_copied(&progress.cursor) => (v1::SubscriptionState::Streaming, ""),
         (State::Enabled, None) => (v1::SubscriptionState::Copying, ""),
         (State::Paused, _) => (v1::SubscriptionState::Paused, ""),
-        (State::Stopped(reason), _) => (v1::SubscriptionState::Stopped, reason.as_str()),
-        (State::Restored, _) => (v1::SubscriptionState::Stopped, RESTORED),
+        (State::Stopped(_) | State::Restored, _) => (v1::SubscriptionState::Stopped, ""),
     };
     let applied = later(live.applied, progress.cursor.position);
     let Connection { endpoints, user, password_file, tls, tls_ca_file, tls_cert_file, tls_key_file } =
@@ -36,7 +49,7 @@ pub(super) fn subscription(
     v1::Subscription {
         name: name.to_string(),
         state: state.into(),
-        reason: reason.to_owned(),
+        reason: stop_reason(name, &subscription.state).unwrap_or_else(|| reason.to_owned()),
         source: Some(source),
         source_system_id: subscription.source.to_string(),
         slot: subscription.slot.to_string(),
@@ -52,11 +65,22 @@ pub(super) fn subscription(
         applied_commits: progress.commits,
         conflicts: progress.conflicts,
         keys_to_copy: live.keys_to_copy,
+        dropped_changes: live.tally.dropped,
+        stale_changes: live.tally.stale,
+        removed_keys: live.tally.removed,
+        kept_keys: live.tally.kept,
     }
 }
 
 pub(super) fn range(range: &KeyRange) -> v1::keys::Range {
     v1::keys::Range { start: range.start.clone(), end: range.end.clone().unwrap_or_default() }
+}
+
+/// `None` if it has no position.
+pub(super) fn receipt(receipt: v1::SlotReceipt) -> Option<Receipt> {
+    let range = |v1::keys::Range { start, end }| KeyRange { start, end: (!end.is_empty()).then_some(end) };
+    let ranges: Vec<KeyRange> = receipt.keys.into_iter().map(range).collect();
+    Some(Receipt { keys: KeySet::new(&ranges), position: receipt.position?.into() })
 }
 
 pub(super) fn conflict(Conflict { number, time_us, key, winner, loser }: Conflict) -> v1::Conflict {
@@ -81,4 +105,18 @@ pub(super) fn change(change: v1::SlotChange) -> Option<KeyChange> {
     let v1::Stamp { time_us, origin, seen_us } = change.stamp.filter(|stamp| stamp.time_us < STAMP_US_MAX)?;
     let stamp = Stamp { time_us, origin: (origin != 0).then(|| SystemId::new(origin)), seen_us };
     Some(KeyChange { key: change.key, value: change.value, meta: KeyMeta { stamp, ..KeyMeta::default() } })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// INV-REPAIR
+    #[test]
+    fn a_reason_that_an_earlier_release_has_stored_gets_the_safe_advice() {
+        for stored in ["gap".to_owned(), format!("gap; {UNSAFE_ADVICE}"), format!("gap, or {UNSAFE_ADVICE}")] {
+            let shown = stop_reason(&"s".parse().unwrap(), &State::Stopped(stored)).unwrap();
+            assert_eq!(shown, "gap; to copy again, run `understudy subscription resync s`");
+        }
+    }
 }

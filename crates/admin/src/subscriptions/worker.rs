@@ -8,16 +8,18 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::{Stream, StreamExt, stream};
+use bytes::Bytes;
+use futures::{Stream, StreamExt, TryStreamExt, stream};
 use tokio::time::{Instant, sleep};
+use understudy_api::error::RpcError;
 use understudy_api::{convert, v1};
 use understudy_client::{CallError, Client, ConsumeStream, Keys, ReadOptions};
-use understudy_engine::{Cursor, Engine, FirstCopy, Progress, SubscriptionAction, SubscriptionState};
+use understudy_engine::{Cursor, Engine, FirstCopy, Progress, SubscriptionAction, SubscriptionState, Tally};
 use understudy_rules::access::Caller;
 use understudy_types::{Position, WatchExt};
 
 use super::live::{Live, Worker, later};
-use super::pipeline::{Applied, Arrival, Pipeline};
+use super::pipeline::{Applied, Arrival, Page, Pipeline};
 use super::trouble::{Backoff, Trouble};
 use super::{Subscriptions, source, wire};
 
@@ -107,20 +109,25 @@ impl Task {
         }
     }
 
-    async fn read_progress(&self) -> Result<Progress, Trouble> {
-        match self.service.database.progress(&Caller::Server, self.worker.subscription.id).await {
-            Ok(progress) => progress.ok_or(Trouble::Overtaken),
-            Err(_) if self.engine.primary_timeline().is_none() => Err(Trouble::Overtaken),
-            Err(error) => Err(Trouble::Passing(error.message)),
-        }
+    async fn read_progress(&self) -> Result<(Progress, Tally), Trouble> {
+        let database = &self.service.database;
+        let id = self.worker.subscription.id;
+        let progress = database.progress(&Caller::Server, id).await.map_err(|error| self.trouble_of_read(error))?;
+        let tally = database.tally(&Caller::Server, id).await.map_err(|error| self.trouble_of_read(error))?;
+        Ok((progress.ok_or(Trouble::Overtaken)?, tally))
+    }
+
+    fn trouble_of_read(&self, error: RpcError) -> Trouble {
+        if self.engine.primary_timeline().is_none() { Trouble::Overtaken } else { Trouble::Passing(error.message) }
     }
 
     /// Returns the stored cursor.
     async fn load(&self) -> Result<Cursor, Trouble> {
-        let progress = self.read_progress().await?;
+        let (progress, tally) = self.read_progress().await?;
         let cursor = progress.cursor.clone();
         self.worker.live.send_modify(|live| {
             live.progress = Some(progress);
+            live.tally = tally;
             live.note_applied(cursor.clone(), cursor.position);
         });
         Ok(cursor)
@@ -129,33 +136,30 @@ impl Task {
     async fn apply(&self, source: &Client, cursor: Cursor) -> Result<Infallible, Trouble> {
         let mut arrivals = pin!(self.arrivals(source, cursor.clone()));
         let mut pipeline = Pipeline::new(&self.engine, &self.worker, cursor);
-        let error = loop {
+        let trouble = loop {
             let has_room = pipeline.has_room();
             tokio::select! {
-                biased;
-                Some(applied) = pipeline.next() => self.note_applied(applied?),
-                arrival = arrivals.next(), if has_room => match arrival.expect("only an error ends the stream") {
-                    Ok(arrival) => {
-                        self.note_arrival(&arrival);
-                        pipeline.queue(arrival, self.service.commit_deadline())?;
-                    }
-                    Err(error) => break error,
-                },
-            }
+                            biased;
+                            Some(applied) = pipeline.next() => self.note_applied(applied?),
+                            arrival = arrivals.next(), if has_room => match arrival.expect("only an error ends the stream") {
+                                Ok(arrival) => {
+                                    self.note_arrival(&arrival);
+                                    let has_tally = self.service.check_resync_allowed().is_ok();
+            pipeline.queue(arrival, has_tally, self.service.commit_deadline())?;
+                                }
+                                Err(trouble) => break trouble,
+                            },
+                        }
         };
         // What has arrived counts, also if the source never answers again.
         while let Some(applied) = pipeline.next().await {
             self.note_applied(applied?);
         }
-        Err(Trouble::of_source(&error, &self.worker.subscription.connection))
+        Err(trouble)
     }
 
     /// The rest of the first copy, and then the commits after the cursor.
-    fn arrivals<'a>(
-        &'a self,
-        source: &'a Client,
-        cursor: Cursor,
-    ) -> impl Stream<Item = Result<Arrival, CallError>> + 'a {
+    fn arrivals<'a>(&'a self, source: &'a Client, cursor: Cursor) -> impl Stream<Item = Result<Arrival, Trouble>> + 'a {
         let subscription = &self.worker.subscription;
         let names = move || (subscription.slot.to_string(), subscription.source.to_string());
         let (start, after) = match cursor.copy {
@@ -163,9 +167,9 @@ impl Task {
             FirstCopy::Done(_) => (None, cursor.position),
         };
         let pages = stream::try_unfold(start, move |start| async move {
-            let (Some(start), (name, system_id)) = (start, names()) else { return Ok::<_, CallError>(None) };
-            let page = source.copy_slot(v1::CopySlotRequest { name, start, system_id }).await?;
-            let next = Some(page.next.clone()).filter(|next| !next.is_empty());
+            let Some(start) = start else { return Ok::<_, Trouble>(None) };
+            let page = self.page(source, start).await?;
+            let next = page.changes.next.clone();
             Ok(Some((Arrival::Page(page), next)))
         });
         let commits = stream::try_unfold(None, move |open: Option<ConsumeStream>| async move {
@@ -177,12 +181,30 @@ impl Task {
             let open = open.await?;
             Ok(Some((Arrival::Commits(open.start().clone()), Some(open))))
         });
-        pages.chain(commits)
+        pages.chain(commits.map_err(move |error| Trouble::of_source(&error, &subscription.connection)))
+    }
+
+    async fn page(&self, source: &Client, start: Bytes) -> Result<Page, Trouble> {
+        let subscription = &self.worker.subscription;
+        let request = v1::CopySlotRequest {
+            name: subscription.slot.to_string(),
+            start: start.clone(),
+            system_id: subscription.source.to_string(),
+        };
+        let sent = source.copy_slot(request).await;
+        let mut page = Page::new(sent.map_err(|error| Trouble::of_source(&error, &subscription.connection))?)?;
+
+        if subscription.resync.is_some() {
+            let keys = subscription.keys.clone();
+            let completed = self.service.database.complete_page(&Caller::Server, keys, start, page.changes).await;
+            page.changes = completed.map_err(|error| self.trouble_of_read(error))?;
+        }
+        Ok(page)
     }
 
     fn note_arrival(&self, arrival: &Arrival) {
         let (received, newest, sent) = match arrival {
-            Arrival::Page(page) => (None, page.position, None),
+            Arrival::Page(page) => (None, Some(v1::Position::from(page.position)), None),
             Arrival::Commits(message) => (message.position, message.newest, message.time),
         };
         let now_us = self.service.node.machine.clock.now_us();
@@ -248,9 +270,10 @@ impl Task {
             sleep(TICK).await;
             let cursor = self.stored_cursor();
             if cursor != counted {
-                let stored = self.read_progress().await?;
+                let (stored, tally) = self.read_progress().await?;
                 self.worker.live.send_modify(|live| {
                     live.progress = live.progress.take().map(|known| Progress { cursor: known.cursor, ..stored });
+                    live.tally = tally;
                 });
                 counted = cursor;
             }

@@ -17,7 +17,10 @@ impl RpcError {
 
     /// `why` is for programs, and `cause` says the same for people.
     pub fn slot_lost(name: &ReplicationName, why: &str, cause: &str) -> Self {
-        let message = format!("slot {name} is lost: {cause}; drop it, create it again, and copy the data again");
+        let message = format!(
+            "slot {name} is lost: {cause}; resync its subscription, or if it has none, drop it, create it again, and copy \
+             the data again"
+        );
         Self::new(Reason::SlotLost, message).with("name", name).with("why", why)
     }
 
@@ -28,7 +31,7 @@ impl RpcError {
 
     /// `kind` is "slot" or "subscription".
     pub fn name_in_use(kind: &str, name: &ReplicationName) -> Self {
-        let message = format!("not created: a {kind} {name} exists already; use another name, or drop it first");
+        let message = format!("not created: a {kind} {name} exists already; use it, or choose another name");
         Self::new(Reason::NameInUse, message).with("name", name)
     }
 }

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::builder::NonEmptyStringValueParser;
-use clap::{ArgGroup, Args, Subcommand};
+use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 use understudy_types::{Position, ReplicationName};
 
 use super::kv::KeyArgs;
@@ -109,6 +109,8 @@ pub enum SubscriptionCommand {
         #[command(flatten)]
         source: Box<SourceArgs>,
     },
+    /// Copy the keys again, for example after a lost slot or a restore; local writes stay
+    Resync(Box<ResyncArgs>),
     /// Remove a subscription and its slot on the source; the copied keys stay
     Drop {
         /// Name of the subscription
@@ -154,6 +156,33 @@ pub struct CreateSubscriptionArgs {
     /// Show the progress of the first copy, and return when it is complete, or after --timeout if that is given
     #[arg(long)]
     pub wait: bool,
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+The keys stay readable meanwhile. A resync removes only what the source has had and no longer has, and other
+clusters do not apply these removals. With --from, the given flags replace all addresses and credentials.
+
+Example:
+  understudy subscription resync shop --wait")]
+pub struct ResyncArgs {
+    /// Name of the subscription
+    pub name: ReplicationName,
+    #[command(flatten)]
+    pub source: SourceArgs,
+    /// What becomes of copied writes that the source has lost, as in a restore [default: keep if the source also
+    /// subscribes to this cluster, otherwise discard]
+    #[arg(long, value_name = "WHAT")]
+    pub lost_writes: Option<LostWrites>,
+    /// Show the progress of the copy, and return when it is complete, or after --timeout if that is given
+    #[arg(long)]
+    pub wait: bool,
+}
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+pub enum LostWrites {
+    Keep,
+    Discard,
 }
 
 /// How the subscriber's primary reaches the source.

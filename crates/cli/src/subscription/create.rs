@@ -36,7 +36,7 @@ pub(super) async fn run(client: &Client, global: &Global, args: CreateSubscripti
     }
     if args.wait {
         let began = Instant::now();
-        subscription = first_copy(client, &name, global.timeout.map(|timeout| timeout.0)).await?;
+        subscription = follow_copy(client, &name, global.timeout.map(|timeout| timeout.0)).await?;
         let (keys, time) = (counted(subscription.copied_keys, "key"), duration_text(began.elapsed()));
         say(format!("copied {keys} in {time}; the subscription now follows the source"))?;
     }
@@ -62,7 +62,7 @@ async fn first_with_keys<'a>(client: &Client, ranges: &'a [Range]) -> Result<Opt
 }
 
 /// Returns the subscription when it streams. Shows a bar on standard error, if that is a terminal.
-async fn first_copy(
+pub(super) async fn follow_copy(
     client: &Client,
     name: &ReplicationName,
     timeout: Option<Duration>,
@@ -72,23 +72,22 @@ async fn first_copy(
     let bar = ProgressBar::no_length().with_style(style).with_finish(ProgressFinish::AndClear);
     let (began, mut last_reason) = (Instant::now(), String::new());
     loop {
-        let listed = client.list_subscriptions().await.context("cannot follow the first copy")?;
+        let listed = client.list_subscriptions().await.context("cannot follow the copy")?;
         let found = listed.subscriptions.into_iter().find(|it| it.name == name.as_str());
-        let it = found.with_context(|| format!("subscription {name} was dropped during its first copy"))?;
+        let it = found.with_context(|| format!("subscription {name} was dropped during its copy"))?;
         match it.state() {
             SubscriptionState::Streaming => return Ok(it),
             SubscriptionState::Stopped => bail!("subscription {name} has stopped: {}", it.reason),
             SubscriptionState::Paused => bail!("subscription {name} was paused; `subscription resume` continues it"),
             SubscriptionState::Waiting if it.reason != last_reason => {
-                bar.suspend(|| print_note(format!("warning: the first copy waits: {}", it.reason)));
+                bar.suspend(|| print_note(format!("warning: the copy waits: {}", it.reason)));
                 last_reason.clone_from(&it.reason);
             }
             SubscriptionState::Waiting | SubscriptionState::Copying | SubscriptionState::Unspecified => {}
         }
         if let Some(timeout) = timeout.filter(|timeout| began.elapsed() >= *timeout) {
             let (time, copied) = (duration_text(timeout), copied_text(&it));
-            let message =
-                format!("the first copy continues after {time}: {copied}; see `understudy subscription list`");
+            let message = format!("the copy continues after {time}: {copied}; see `understudy subscription list`");
             return Err(CallError::Refused(RpcError::new(Reason::PositionNotReached, message)).into());
         }
         if it.keys_to_copy > 0 {

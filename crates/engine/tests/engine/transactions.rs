@@ -7,6 +7,7 @@ mod full_disk;
 mod limits;
 mod link;
 mod model;
+mod resync;
 mod rig;
 mod slots;
 mod subscriptions;

@@ -11,7 +11,7 @@ use understudy_api::error::RpcError;
 use understudy_api::{convert, v1};
 use understudy_database::Database;
 use understudy_database::slots::{ConsumerId, NewSlot, SlotAddress, SlotMessage, SlotReport, Usage};
-use understudy_engine::{Clock, KeyChange, Lost, Slot, SlotCommit};
+use understudy_engine::{Clock, KeyChange, Lost, Receipt, Slot, SlotCommit};
 use understudy_rules::retention::WalStatus;
 use understudy_store::{KeyRange, KeySet};
 use understudy_types::text::shown;
@@ -130,6 +130,10 @@ fn change_to_wire(KeyChange { key, value, meta }: KeyChange, fields: Fields) -> 
     }
 }
 
+fn receipt_to_wire(receipt: &Receipt) -> v1::SlotReceipt {
+    v1::SlotReceipt { keys: ranges_to_wire(&receipt.keys).collect(), position: Some(receipt.position.into()) }
+}
+
 fn message_to_wire(message: SlotMessage, fields: Fields, now_us: i64) -> v1::ConsumeResponse {
     let commit_to_wire = |SlotCommit { position, time_us, changes }| v1::SlotCommit {
         position: Some(position.into()),
@@ -166,6 +170,7 @@ impl v1::slots_server::Slots for SlotsService {
             keys: slot_keys(request.kind, request.keys)?,
             is_temporary: request.temporary,
             subscriber: system_id("subscriber", &request.subscriber)?,
+            replace_for: consumer(&request.replace_for)?,
         };
         let position = self.database.create_slot(&caller, &name, slot, request_id, deadline).await?;
         Ok(Response::new(v1::CreateSlotResponse { position: Some(position.into()), system_id: self.own_system_id() }))
@@ -241,6 +246,7 @@ impl v1::slots_server::Slots for SlotsService {
             changes: page.changes.into_iter().map(|change| change_to_wire(change, fields)).collect(),
             next: page.next.unwrap_or_default(),
             position: Some(page.position.into()),
+            receipts: page.receipts.iter().map(receipt_to_wire).collect(),
         }))
     }
 }

@@ -43,6 +43,15 @@ impl v1::subscriptions_server::Subscriptions for SubscriptionsService {
         Ok(Response::new(Arc::clone(&self.0).resume(&caller, request.into_inner(), deadline).await?))
     }
 
+    async fn resync_subscription(
+        &self,
+        request: Request<v1::ResyncSubscriptionRequest>,
+    ) -> Result<Response<v1::ResyncSubscriptionResponse>, Status> {
+        let caller = caller(&request)?;
+        let deadline = deadline(&request, DEADLINE);
+        Ok(Response::new(Arc::clone(&self.0).resync(&caller, request.into_inner(), deadline).await?))
+    }
+
     async fn drop_subscription(
         &self,
         request: Request<v1::DropSubscriptionRequest>,

@@ -29,5 +29,7 @@ pub(super) fn collect(out: &mut Exposition, subscriptions: &[v1::Subscription]) 
         out.count(&table::SUBSCRIPTION_COPIED, &[name], subscription.copied_keys);
         out.count(&table::SUBSCRIPTION_COMMITS, &[name], subscription.applied_commits);
         out.count(&table::SUBSCRIPTION_CONFLICTS, &[name], subscription.conflicts);
+        out.count(&table::SUBSCRIPTION_DROPPED, &[name], subscription.dropped_changes);
+        out.count(&table::SUBSCRIPTION_STALE, &[name], subscription.stale_changes);
     }
 }

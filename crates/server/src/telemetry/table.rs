@@ -142,6 +142,8 @@ metrics! {
     SUBSCRIPTION_COPIED = Gauge "understudy_subscription_copied_keys" ["subscription"] "On the primary: the keys that the first copy has received.";
     SUBSCRIPTION_COMMITS = Gauge "understudy_subscription_applied_commits" ["subscription"] "On the primary: the source's commits that were applied since the subscription was created.";
     SUBSCRIPTION_CONFLICTS = Gauge "understudy_subscription_conflicts" ["subscription"] "On the primary: the conflicts that were found since the subscription was created.";
+    SUBSCRIPTION_DROPPED = Gauge "understudy_subscription_dropped_changes" ["subscription"] "On the primary: the source's changes that were not applied, because the key had a later version.";
+    SUBSCRIPTION_STALE = Gauge "understudy_subscription_stale_changes" ["subscription"] "On the primary: the dropped changes that call for a resync.";
     ANSWERS_REFUSED = Counter "understudy_answers_refused_total" [] "Answers to reads that ended early, because clients did not take what they had asked for.";
     HTTP_REFUSED = Counter "understudy_http_refused_total" [] "Connections to the HTTP port that were closed because too many were open.";
     LOGINS = Counter "understudy_logins_total" ["outcome"] "Logins with a password on this node, by outcome (ok or failed).";

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use understudy_engine::{
-    Action, Conflict, Connection, Cursor, FirstCopy, KeyChange, Merge, Progress, Slot, SlotAction, Subscription,
-    SubscriptionAction, SubscriptionState,
+    Action, Conflict, Connection, Cursor, FirstCopy, KeyChange, LostWrites, Merge, Progress, Slot, SlotAction,
+    Subscription, SubscriptionAction, SubscriptionState, Tally,
 };
 use understudy_store::{KeyRange, KeySet};
 use understudy_types::{ReplicationName, SubscriptionId, SystemId, WatchExt};
@@ -33,7 +33,8 @@ impl<'a> Link<'a> {
         let create = Action::Slot(name.clone(), SlotAction::Create { slot, slots_max: 9 }.into());
         let position = source.execute(None, create).await.unwrap().committed.position;
         let (state, connection) = (SubscriptionState::Enabled, Connection::default());
-        let subscription = Subscription { id, source: from, state, slot: name.clone(), connection, keys: keys.clone() };
+        let subscription =
+            Subscription { id, source: from, state, slot: name.clone(), connection, keys: keys.clone(), resync: None };
         let link = Self { source, subscriber, name, id, keys };
         link.change(SubscriptionAction::Create { subscription, position }).await;
         link
@@ -41,6 +42,27 @@ impl<'a> Link<'a> {
 
     pub async fn change(&self, action: SubscriptionAction) {
         self.subscriber.execute(None, Action::Subscription(self.name.clone(), action.into())).await.unwrap();
+    }
+
+    fn subscription(&self) -> Subscription {
+        self.subscriber.engine.catalog().get().subscriptions[&self.name].clone()
+    }
+
+    /// Begins a resync, which skips the commits that the link has not applied.
+    pub async fn resync(&self, lost_writes: Option<LostWrites>) {
+        let slot =
+            Slot { keys: Some(self.keys.clone()), subscriber: Some(cluster_of(self.subscriber)), ..Slot::default() };
+        let exists = self.source.engine.catalog().get().slots.contains_key(&self.name);
+        let action = if exists { SlotAction::Replace(slot) } else { SlotAction::Create { slot, slots_max: 9 } };
+        let created = self.source.execute(None, Action::Slot(self.name.clone(), action.into())).await.unwrap();
+
+        let subscription = Subscription { source: cluster_of(self.source), ..self.subscription() };
+        self.change(SubscriptionAction::Resync { subscription, position: created.committed.position, lost_writes })
+            .await;
+    }
+
+    pub fn tally(&self) -> Tally {
+        self.subscriber.engine.tally(self.id, self.subscriber.visible()).unwrap()
     }
 
     pub fn progress(&self) -> Progress {
@@ -60,10 +82,19 @@ impl<'a> Link<'a> {
     /// The next page or commit; `None` if the subscriber has everything.
     pub fn next(&self) -> Option<Action> {
         let (from, source) = (self.progress().cursor, &self.source.engine);
+        let resync = self.subscription().resync;
+        let receipts = source.receipts(cluster_of(self.subscriber), self.source.visible()).unwrap();
         let (to, changes): (Cursor, Vec<KeyChange>) = match &from.copy {
             FirstCopy::From(start) => {
                 let at = source.visible().get().lsn;
-                let page = source.copy_page(&self.keys, start, at).unwrap();
+                let mut page = source.copy_page(&self.keys, start, at).unwrap();
+                if resync.is_some() {
+                    page = self
+                        .subscriber
+                        .engine
+                        .complete_page(&self.keys, start, page, self.subscriber.visible())
+                        .unwrap();
+                }
                 (Cursor { copy: page.next.map_or(FirstCopy::Done(at), FirstCopy::From), ..from.clone() }, page.items)
             }
             FirstCopy::Done(_) => {
@@ -74,7 +105,16 @@ impl<'a> Link<'a> {
                 (Cursor { position: commit.position, ..from.clone() }, commit.changes)
             }
         };
-        Some(Action::Merge(Arc::new(Merge { name: self.name.clone(), id: self.id, from, to, changes })))
+        Some(Action::Merge(Arc::new(Merge {
+            name: self.name.clone(),
+            id: self.id,
+            resync,
+            from,
+            to,
+            changes,
+            receipts,
+            has_tally: true,
+        })))
     }
 
     /// Returns false if there was nothing to do.

@@ -12,39 +12,39 @@ use understudy_types::{LeaseId, SystemId};
 use super::link::{Link, cluster_of, settle};
 use super::rig::*;
 
-fn rigs<const N: usize>() -> [Rig; N] {
+pub fn rigs<const N: usize>() -> [Rig; N] {
     std::array::from_fn(|index| Rig::in_cluster(SystemId::new(index as u64 + 1)))
 }
 
-async fn link<'a>(source: &'a Rig, subscriber: &'a Rig) -> Link<'a> {
+pub async fn link<'a>(source: &'a Rig, subscriber: &'a Rig) -> Link<'a> {
     Link::new(source, subscriber, &[KeyRange::default()]).await
 }
 
-async fn both_ways<'a>(a: &'a Rig, b: &'a Rig) -> [Link<'a>; 2] {
+pub async fn both_ways<'a>(a: &'a Rig, b: &'a Rig) -> [Link<'a>; 2] {
     let links = [link(a, b).await, link(b, a).await];
     settle(&links).await;
     links
 }
 
-fn contents(rig: &Rig) -> Vec<(Bytes, Bytes)> {
+pub fn contents(rig: &Rig) -> Vec<(Bytes, Bytes)> {
     let everything = Scan::new(KeyRange::default(), PageLimit { entries_max: 99_999, bytes_max: usize::MAX });
     let page = rig.engine.scan(&everything, rig.visible()).unwrap();
     assert_eq!(page.next, None);
     page.entries.into_iter().map(|item| (item.key, item.value)).collect()
 }
 
-fn step(key: impl Into<Bytes>, value: Option<String>) -> Step {
+pub fn step(key: impl Into<Bytes>, value: Option<String>) -> Step {
     match value {
         Some(value) => Step::put(key.into(), Bytes::from(value)),
         None => Step::Delete { key: key.into(), previous: false },
     }
 }
 
-async fn write(rig: &Rig, key: &'static str, value: Option<&str>) {
+pub async fn write(rig: &Rig, key: &'static str, value: Option<&str>) {
     rig.run(vec![step(key, value.map(str::to_owned))]).await.unwrap();
 }
 
-fn value(rig: &Rig, key: &str) -> Option<Bytes> {
+pub fn value(rig: &Rig, key: &str) -> Option<Bytes> {
     rig.get(key).map(|item| item.value)
 }
 
@@ -52,7 +52,7 @@ fn deletions(rig: &Rig) -> Vec<Bytes> {
     rig.engine.deletions(Bytes::new(), rig.visible(), rig.visible()).unwrap().items
 }
 
-async fn sweep(rig: &Rig) {
+pub async fn sweep(rig: &Rig) {
     rig.execute(None, Action::Sweep { keys: deletions(rig).into(), written: rig.visible() }).await.unwrap();
 }
 
@@ -264,6 +264,8 @@ enum Move {
     Clock(usize, i64),
     /// One step of a link.
     Link(usize),
+    /// A link skips what it has not applied, and copies again.
+    Resync(usize),
 }
 
 /// A ring, a line and a full mesh, as pairs of a source and a subscriber.
@@ -283,11 +285,16 @@ async fn converge(shape: &[(usize, usize)], moves: Vec<Move>) {
                 rigs[rig].run(steps.collect()).await.unwrap();
             }
             Move::Clock(rig, seconds) => rigs[rig].shift_wall_s(seconds),
+            Move::Resync(index) => links[index % links.len()].resync(None).await,
             Move::Link(index) => drop(links[index % links.len()].step().await),
         }
     }
     settle(&links).await;
     assert_eq!([contents(&rigs[1]), contents(&rigs[2])], [contents(&rigs[0]), contents(&rigs[0])]);
+    for link in &links {
+        assert_eq!(link.tally().removed, 0, "no cluster has lost or forgotten anything");
+        assert_eq!(link.tally().stale, 0);
+    }
     // A write that follows all others wins, also on the cluster with the slowest clock.
     for (index, rig) in rigs.iter().enumerate() {
         rig.run((0..3).map(|key| step(vec![key], Some(index.to_string()))).collect()).await.unwrap();
@@ -307,6 +314,7 @@ proptest! {
         moves in vec(prop_oneof![
             4 => (0..3_usize, vec((0..3_u8, prop::bool::weighted(0.6)), 1..3)).prop_map(|(rig, keys)| Move::Write(rig, keys)),
             1 => (0..3_usize, -300..300_i64).prop_map(|(rig, seconds)| Move::Clock(rig, seconds)),
+            1 => (0..12_usize).prop_map(Move::Resync),
             6 => (0..12_usize).prop_map(Move::Link),
         ], 1..60),
     ) {

@@ -36,6 +36,7 @@ const subscriptionTable = ({ subscriptions }) =>
     ["Lag", (row) => bytes(row.lag_bytes), "number"],
     ["Commits", (row) => number(row.applied_commits), "number"],
     ["Conflicts", (row) => number(row.conflicts), "number"],
+    ["Dropped", (row) => number(row.dropped_changes), "number"],
   ]);
 
 /** @param {Calls["prepared"]} answer */

@@ -43,9 +43,9 @@ impl Call {
             "Slots/CreateSlot" => (Kind::Commit, Some(Shape::Flat), Answer::Small),
             "Slots/ListSlots" | "Slots/CopySlot" => (Kind::Other, None, Answer::Read),
             "Slots/Consume" => (Kind::Other, None, Answer::Watch),
-            "Subscriptions/CreateSubscription" | "Subscriptions/ResumeSubscription" => {
-                (Kind::Other, Some(Shape::Batch), Answer::Small)
-            }
+            "Subscriptions/CreateSubscription"
+            | "Subscriptions/ResumeSubscription"
+            | "Subscriptions/ResyncSubscription" => (Kind::Other, Some(Shape::Batch), Answer::Small),
             "Subscriptions/ListSubscriptions" | "Subscriptions/ListConflicts" => (Kind::Other, None, Answer::Read),
             "Kv/Watch" => (Kind::Other, Some(Shape::Flat), Answer::Watch),
             "/etcdserverpb.KV/Txn" => (Kind::Commit, Some(Shape::EtcdTxn), Answer::Txn),

@@ -1,0 +1,113 @@
+//! Resyncs after lost slots and restores (INV-REPAIR). The tests of the engine have the rules for single keys.
+
+use anyhow::{Result, ensure};
+use cluster_tests::cluster::WAIT_MAX;
+use cluster_tests::wait::until;
+use understudy_api::v1::{self, SubscriptionState};
+use understudy_client::{Commit, GlobalId, Reason, Step, Txn};
+
+use super::faults::{back_up, release_slot, restore};
+use super::outlast_sweeps;
+use super::site::{NAME, NODE, Site, expect_refusal};
+
+fn request() -> v1::ResyncSubscriptionRequest {
+    v1::ResyncSubscriptionRequest { name: NAME.to_owned(), ..Default::default() }
+}
+
+async fn resync(site: &Site) -> Result<v1::ResyncSubscriptionResponse> {
+    let answer = site.client.resync_subscription(request()).await?;
+    site.catch_up().await?;
+    Ok(answer)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_ring_converges_after_a_lost_slot_and_a_crash_during_the_resync() -> Result<()> {
+    let (a, mut b, c) = tokio::try_join!(Site::start(&["--history-retention=1s"]), Site::start(&[]), Site::start(&[]))?;
+    tokio::try_join!(b.subscribe(&a), c.subscribe(&b), a.subscribe(&c))?;
+    b.client.commit(Commit::new().put("k/stays", "1").put("k/deleted", "1")).await?;
+    c.catch_up().await?;
+    a.catch_up().await?;
+
+    release_slot(&b, &a).await?;
+    a.cluster.client(NODE, WAIT_MAX).set_settings(&[("idle_replication_slot_timeout", "1s")]).await?;
+    let is_lost = |slot: &v1::Slot| slot.wal_status() == v1::WalStatus::Lost;
+    until("the slot to be lost", async || Ok(a.slots().await?.pop().filter(is_lost))).await?;
+    a.cluster.client(NODE, WAIT_MAX).set_settings(&[("idle_replication_slot_timeout", "0")]).await?;
+    a.client.commit(Commit::new().put("k/missed", "1").delete("k/deleted")).await?;
+    outlast_sweeps(&a).await?;
+    b.resume(None).await?;
+    b.await_state(SubscriptionState::Stopped, "subscription resync copy").await?;
+
+    // This lock holds the resync until after the crash.
+    let holder: GlobalId = "holder".parse()?;
+    b.client.prepare(&holder, Txn::new().then(Step::put("k/missed", ""))).await?;
+    b.client.put("k/local", "1").await?;
+    ensure!(!b.client.resync_subscription(request()).await?.source_went_back);
+    b.await_state(SubscriptionState::Waiting, "locks a key").await?;
+    b.cluster.kill9(NODE)?;
+    b.cluster.start_node(NODE)?;
+    b.client.rollback_prepared(&holder).await?;
+
+    for site in [&b, &c, &a] {
+        site.catch_up().await?;
+        assert_eq!(site.values(&["k/stays", "k/missed", "k/local", "k/deleted"]).await?, ["1", "1", "1", ""]);
+    }
+    tokio::try_join!(a.finish(), b.finish(), c.finish()).map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_chain_follows_a_restored_source_one_resync_at_a_time_but_not_a_stranger() -> Result<()> {
+    const KEYS: [&str; 3] = ["k/changed", "k/deleted", "k/new"];
+    let (a, b, c) = tokio::try_join!(Site::start(&[]), Site::start(&[]), Site::start(&[]))?;
+    tokio::try_join!(b.subscribe(&a), c.subscribe(&b))?;
+    let stranger = v1::ResyncSubscriptionRequest { source: Some(c.source()), ..request() };
+    expect_refusal(b.client.resync_subscription(stranger).await, Reason::Refused, "is not its source")?;
+    ensure!(c.slots().await?.is_empty());
+
+    a.client.commit(Commit::new().put("k/changed", "1").put("k/deleted", "1")).await?;
+    let backup = back_up(&a).await?;
+    a.client.commit(Commit::new().put("k/changed", "2").delete("k/deleted").put("k/new", "2")).await?;
+    b.catch_up().await?;
+    let a = restore(a, &backup).await?;
+
+    ensure!(resync(&b).await?.source_went_back);
+    assert_eq!(b.values(&KEYS).await?, ["1", "1", ""]);
+    assert_eq!(b.subscription().await?.removed_keys, 3);
+    ensure!(c.await_finding("has dropped 3").await?.failing);
+    assert_eq!(c.values(&KEYS).await?, ["2", "", "2"]);
+
+    resync(&c).await?;
+    assert_eq!(c.values(&KEYS).await?, ["1", "1", ""]);
+    assert_eq!(c.subscription().await?.stale_changes, 0);
+    tokio::try_join!(a.finish(), b.finish(), c.finish()).map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn both_ways_a_cluster_that_went_back_regains_its_writes() -> Result<()> {
+    let (mut a, b) = tokio::try_join!(Site::start(&[]), Site::start(&[]))?;
+    tokio::try_join!(a.subscribe(&b), b.subscribe(&a))?;
+    a.wait(Some(b.client.put("k/deleted", "1").await?.position), WAIT_MAX).await?;
+    let backup = back_up(&a).await?;
+
+    a.cluster.freeze(NODE)?;
+    a.cluster.take_snapshot(NODE)?;
+    a.cluster.thaw(NODE)?;
+    b.wait(Some(a.client.put("k/lost", "1").await?.position), WAIT_MAX).await?;
+    a.cluster.kill9(NODE)?;
+    a.cluster.revert(NODE)?;
+    a.cluster.start_node(NODE)?;
+    assert_eq!(a.values(&["k/lost"]).await?, [""]);
+    ensure!(resync(&b).await?.keeps_lost_writes);
+    resync(&a).await?;
+    assert_eq!(a.values(&["k/lost"]).await?, ["1"]);
+
+    let a = restore(a, &backup).await?;
+    a.client.delete("k/deleted").await?;
+    ensure!(resync(&b).await?.keeps_lost_writes);
+    resync(&a).await?;
+    for site in [&a, &b] {
+        assert_eq!(site.values(&["k/lost", "k/deleted"]).await?, ["1", ""]);
+    }
+    assert_eq!(b.slots().await?.len(), 2, "the original cluster keeps its slot");
+    tokio::try_join!(a.finish(), b.finish()).map(drop)
+}

@@ -1,0 +1,139 @@
+//! Begins a resync: finds out what has become of the source, replaces the slot, and resets the cursor. The worker then copies.
+//!
+//! After an interruption between the last two steps, the subscription stops at the gap, and the call can be repeated.
+
+use std::sync::Arc;
+
+use tokio::time::Instant;
+use understudy_api::error::{Reason, RpcError};
+use understudy_api::v1;
+use understudy_client::Client;
+use understudy_engine::{Catalog, Connection, LostWrites, Subscription, SubscriptionAction};
+use understudy_rules::access::{Caller, Need};
+use understudy_store::KeyRange;
+use understudy_types::{Feature, SystemId, WatchExt};
+
+use super::{Change, create_slot};
+use crate::subscriptions::trouble::cause;
+use crate::subscriptions::{Subscriptions, source};
+
+const RESYNC: &str = "resyncing a subscription";
+const DONE: &str = "resynced";
+
+impl Subscriptions {
+    pub async fn resync(
+        self: Arc<Self>,
+        caller: &Caller,
+        request: v1::ResyncSubscriptionRequest,
+        deadline: Instant,
+    ) -> Result<v1::ResyncSubscriptionResponse, RpcError> {
+        let permit = self.door.admit(caller, RESYNC, Need::Admin)?;
+        let change = Change::new(&request.name, &[], deadline)?;
+        let connection = request.source.map(source::connection).transpose()?;
+        let (lost_writes, choice) = match v1::LostWrites::try_from(request.lost_writes) {
+            Ok(v1::LostWrites::Unspecified) => (None, ""),
+            Ok(v1::LostWrites::Keep) => (Some(LostWrites::Keep), ", keeping lost writes"),
+            Ok(v1::LostWrites::Discard) => (Some(LostWrites::Discard), ", discarding lost writes"),
+            Err(_) => return Err(RpcError::invalid_argument("lost_writes has an unknown value; use 0 to 2")),
+        };
+        let from = connection.as_ref().map(|it| format!(" from {}", it.endpoints.join(","))).unwrap_or_default();
+
+        let service = Arc::clone(&self);
+        let resyncing = async move {
+            permit.check_now()?;
+            let begun = service.begin_resync(&change, connection, lost_writes).await;
+            let answer = permit.audited(format!("{}{from}{choice}", change.name), begun)?;
+            let subscription = service.changed(RESYNC, &change).await?.subscription;
+            Ok(v1::ResyncSubscriptionResponse { subscription, ..answer })
+        };
+        self.in_turn(RESYNC, deadline, resyncing).await
+    }
+
+    /// An older member would pass on the removals of a resync as deletions.
+    pub(in crate::subscriptions) fn check_resync_allowed(&self) -> Result<(), RpcError> {
+        let version = self.node.view.with(|view| view.cluster.version);
+        version.check(Feature::Resync).map_err(|error| RpcError::not_ready(RESYNC, &error.to_string()))
+    }
+
+    async fn begin_resync(
+        &self,
+        change: &Change,
+        connection: Option<Connection>,
+        asked: Option<LostWrites>,
+    ) -> Result<v1::ResyncSubscriptionResponse, RpcError> {
+        self.settle(change, None).await?;
+        self.check_resync_allowed()?;
+        let present = self.named(RESYNC, &change.name)?;
+        let catalog = self.primary(RESYNC)?.catalog().get();
+        let refused = |why: String| change.refused(DONE, &why);
+
+        let connection = connection.unwrap_or_else(|| present.connection.clone());
+        let client = source::connect(&connection, &self.node.config).await?;
+        let (source, slots) = change.identify(&client, &connection).await.map_err(refused)?;
+        let slot = self.slot_at(source, &change.name, &catalog).map_err(refused)?;
+        let has_slot = |name: &str| slots.iter().any(|found| found.name == name);
+        // A wrong address, or an empty cluster in the place of the source, must not empty this one (INV-REPAIR).
+        if source != present.source && !has_slot(present.slot.as_str()) && asked.is_none() {
+            return Err(refused(format!(
+                "cluster {source} is not its source, and lacks the slot that a restored source would have; check --from, \
+                 or add `--lost-writes keep` to follow that cluster and keep the keys that it lacks"
+            )));
+        }
+
+        let subscription = Subscription { source, slot, connection, ..present.clone() };
+        let source_went_back =
+            source != present.source || self.has_lost_commits(change, &client, &subscription).await?;
+        // Both ways, this cluster is no mere copy: the source gets its lost writes back from here.
+        let is_both_ways = [present.source, source].into_iter().any(|cluster| sends_to(&catalog, cluster, &present));
+        let lost_writes = asked.or((source_went_back && is_both_ways).then_some(LostWrites::Keep));
+
+        let creating = create_slot(&client, &subscription, self.system_id(), has_slot(subscription.slot.as_str()));
+        let position = change.at_source(creating).await.map_err(|error| {
+            let cause = cause(&error, &subscription.connection);
+            refused(format!("cannot create slot {} on the source: {cause}", subscription.slot))
+        })?;
+        let committed = self.commit(change, SubscriptionAction::Resync { subscription, position, lost_writes }).await?;
+        Ok(v1::ResyncSubscriptionResponse {
+            subscription: None,
+            source_went_back,
+            keeps_lost_writes: lost_writes == Some(LostWrites::Keep),
+            position: Some(committed.position.into()),
+        })
+    }
+
+    /// Confirms the stored position. The source checks it against its history before it looks at the slot.
+    async fn has_lost_commits(
+        &self,
+        change: &Change,
+        source: &Client,
+        subscription: &Subscription,
+    ) -> Result<bool, RpcError> {
+        let progress = self.database.progress(&Caller::Server, subscription.id).await?;
+        let progress = progress.ok_or_else(|| RpcError::unknown_subscription(&change.name))?;
+        let request = v1::AdvanceSlotRequest {
+            name: subscription.slot.to_string(),
+            position: Some(progress.cursor.position.into()),
+            consumer: subscription.id.to_string(),
+            system_id: subscription.source.to_string(),
+        };
+
+        let Err(error) = change.at_source(source.advance_slot(request)).await else { return Ok(false) };
+        match error.reason() {
+            Some(Reason::PositionAbandoned) => Ok(true),
+            Some(Reason::UnknownSlot | Reason::SlotLost) => Ok(false),
+            Some(_) | None => {
+                let cause = cause(&error, &subscription.connection);
+                Err(change.refused(DONE, &format!("cannot use the source: {cause}")))
+            }
+        }
+    }
+}
+
+/// Whether `cluster` has a slot here, lost or not, for any key of the subscription.
+fn sends_to(catalog: &Catalog, cluster: SystemId, subscription: &Subscription) -> bool {
+    let overlaps = |sent: &KeyRange| {
+        subscription.keys.iter().any(|range| range.contains(&sent.start) || sent.contains(&range.start))
+    };
+    let slots = catalog.slots.values().filter(|slot| slot.subscriber == Some(cluster));
+    slots.filter_map(|slot| slot.keys.as_ref()).any(|keys| keys.iter().any(overlaps))
+}

@@ -1,0 +1,53 @@
+//! `understudy subscription resync`.
+
+use serde_json::json;
+use understudy_api::v1;
+use understudy_client::Client;
+
+use super::create::follow_copy;
+use super::{source_of, subscription_json};
+use crate::args::{Global, LostWrites, Output, ResyncArgs};
+use crate::exit::Exit;
+use crate::output::{counted, one_line, position_text, print, print_note, report};
+
+pub(super) async fn run(client: &Client, global: &Global, args: ResyncArgs) -> anyhow::Result<Exit> {
+    let ResyncArgs { name, source, lost_writes, wait } = args;
+    let source = (!source.from.is_empty()).then(|| source_of(source)).transpose()?;
+    let lost_writes = match lost_writes {
+        None => v1::LostWrites::Unspecified,
+        Some(LostWrites::Keep) => v1::LostWrites::Keep,
+        Some(LostWrites::Discard) => v1::LostWrites::Discard,
+    };
+    let request = v1::ResyncSubscriptionRequest { name: name.to_string(), source, lost_writes: lost_writes.into() };
+    let answer = client.resync_subscription(request).await?;
+    let mut subscription = answer.subscription.unwrap_or_default();
+
+    if global.output == Output::Table {
+        let source = one_line(&subscription.source_system_id);
+        let position = position_text(answer.position);
+        print(&format!(
+            "resyncing subscription {name} from cluster {source}; the changes here begin after {position}\n"
+        ))?;
+    }
+    if answer.source_went_back && answer.keeps_lost_writes {
+        print_note("note: the writes that the source has lost stay here; if it subscribes to them, resync there too");
+    } else if answer.source_went_back {
+        print_note("note: the writes that the source has lost are removed here too");
+    }
+
+    let mut text = String::new();
+    if wait {
+        subscription = follow_copy(client, &name, global.timeout.map(|timeout| timeout.0)).await?;
+        text = format!("copied {}, {}\n", counted(subscription.copied_keys, "key"), outcome_text(&subscription));
+    }
+    let mut json = subscription_json(&subscription);
+    json["first_position"] = json!(answer.position);
+    json["source_went_back"] = answer.source_went_back.into();
+    json["keeps_lost_writes"] = answer.keeps_lost_writes.into();
+    report(global.output, &text, &json)
+}
+
+pub(super) fn outcome_text(subscription: &v1::Subscription) -> String {
+    let removed = counted(subscription.removed_keys, "key");
+    format!("removed or set back {removed}, and kept {} that the source lacked", subscription.kept_keys)
+}
