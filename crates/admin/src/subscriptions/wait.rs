@@ -127,6 +127,15 @@ async fn reach_with(worker: &Worker, goal: Goal) -> Result<Position, RpcError> {
                 match source.read("-", ReadOptions::session(Some(token))).await {
                     Ok(_) => return Ok(applied),
                     Err(ClientError::Abandoned { .. }) => return Err(abandoned(name, goal)),
+                    // Host rules may admit only the calls of replication.
+                    Err(ClientError::Invalid { .. }) if source.system_id().await.ok() == Some(subscription.source) => {
+                        let answers = source.history().await;
+                        match answers.iter().find_map(|node| precedes(node.answer.as_ref().ok()?, goal, applied)) {
+                            Some(true) => return Ok(applied),
+                            Some(false) => return Err(abandoned(name, goal)),
+                            None => sleep(PAUSE).await,
+                        }
+                    }
                     Err(_) => sleep(PAUSE).await,
                 }
             }
@@ -138,6 +147,13 @@ async fn reach_with(worker: &Worker, goal: Goal) -> Result<Position, RpcError> {
     }
 }
 
+/// Whether `goal` has survived the failovers that led to `applied`; `None` if this history does not reach so far.
+fn precedes(history: &v1::HistoryResponse, goal: Position, applied: Position) -> Option<bool> {
+    history.entries.iter().find(|entry| entry.timeline == applied.timeline.get())?;
+    let mut later = history.entries.iter().filter(|entry| entry.timeline > goal.timeline.get());
+    Some(later.all(|entry| goal.lsn.get() <= entry.switch_lsn))
+}
+
 fn abandoned(name: &ReplicationName, position: Position) -> RpcError {
     let message = format!(
         "subscription {name} will never apply position {position}, which the source has lost in a failover; repeat the \
@@ -145,4 +161,22 @@ fn abandoned(name: &ReplicationName, position: Position) -> RpcError {
     );
     let error = RpcError::new(Reason::PositionAbandoned, message);
     error.with("timeline", position.timeline.get()).with("lsn", position.lsn.get())
+}
+
+#[cfg(test)]
+mod tests {
+    use understudy_types::Lsn;
+
+    use super::*;
+
+    #[test]
+    fn the_history_tells_whether_a_position_has_survived() {
+        let entry = |timeline, switch_lsn| v1::TimelineEntry { timeline, switch_lsn, ..Default::default() };
+        let history = v1::HistoryResponse { entries: vec![entry(1, 1), entry(2, 50), entry(3, 40)] };
+        let at = |timeline, lsn| Position::new(TimelineId::new(timeline), Lsn::new(lsn));
+
+        assert_eq!(precedes(&history, at(1, 40), at(3, 90)), Some(true));
+        assert_eq!(precedes(&history, at(1, 41), at(3, 90)), Some(false));
+        assert_eq!(precedes(&history, at(1, 40), at(4, 90)), None);
+    }
 }
