@@ -83,8 +83,9 @@ impl Credentials {
 }
 
 /// These calls have a connection of their own, because writes that wait for them may have taken all streams of the other one.
-const URGENT_PATHS: [&str; 3] = [
+const URGENT_PATHS: [&str; 4] = [
     "/understudy.v1.Leases/KeepAlive",
+    "/understudy.v1.Slots/AdvanceSlot",
     "/understudy.v1.TwoPhase/CommitPrepared",
     "/understudy.v1.TwoPhase/RollbackPrepared",
 ];

@@ -82,6 +82,12 @@ impl Guard {
         Ok(Admitted { author: author_of(user), is_monitor, quota })
     }
 
+    /// Takes nothing from the caller's limits, which must not end a lease (INV-WAIT).
+    pub fn authorize_keep_alive(&self, caller: &Caller, operation: &str) -> Result<Author, RpcError> {
+        let view = self.view.get();
+        user_in(&view, caller, operation, Need::Writer, For::Primary).map(author_of)
+    }
+
     /// The author of a request that writes keys without naming them. Takes nothing from the caller's limits.
     pub fn indirect_writer(&self, caller: &Caller, operation: &str) -> Result<Author, RpcError> {
         let view = self.view.get();
@@ -107,7 +113,7 @@ impl Guard {
     }
 
     /// For the calls that the consumer of a slot repeats all the time, which must not flood the audit log.
-    pub fn admit_repeated(&self, caller: &Caller, operation: &str) -> Result<Option<Quota>, RpcError> {
+    pub fn authorize_repeated(&self, caller: &Caller, operation: &str) -> Result<Option<Quota>, RpcError> {
         let view = self.view.get();
         if matches!(caller, Caller::Client(_)) && !view.knows_users() {
             return Err(view.refusal(operation));
@@ -117,7 +123,12 @@ impl Guard {
         if user.is_some() {
             audit::repeated_admission(caller, operation);
         }
-        let quota = self.quotas.of(user);
+        Ok(self.quotas.of(user))
+    }
+
+    /// Like [`Self::authorize_repeated`], but counts against the caller's limits.
+    pub fn admit_repeated(&self, caller: &Caller, operation: &str) -> Result<Option<Quota>, RpcError> {
+        let quota = self.authorize_repeated(caller, operation)?;
         admit(quota.as_ref(), caller, operation, 1, || 0).map(|()| quota)
     }
 

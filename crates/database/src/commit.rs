@@ -20,6 +20,8 @@ use crate::Database;
 const LOCK_PAUSES: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(128));
 /// No further attempt begins this close to the deadline, so that the client learns of the lock.
 const LOCK_MARGIN: Duration = Duration::from_millis(250);
+/// How often the first of the waiting writes looks at a full queue.
+const QUEUE_PAUSE: Duration = Duration::from_millis(1);
 
 impl Database {
     pub async fn commit(&self, caller: &Caller, commit: Commit, deadline: Instant) -> Result<Committed, RpcError> {
@@ -42,8 +44,8 @@ impl Database {
         self.write("a commit", deadline, attempt).await
     }
 
-    /// Makes one write on the primary, and repeats it while a prepared transaction locks its keys. `attempt` is told whether the write has
-    /// waited, and then checks the rights again (INV-RIGHTS).
+    /// Makes one write on the primary, and repeats it while a prepared transaction locks its keys or the queue is full. `attempt`
+    /// is told whether the write has waited, and then checks the rights again (INV-RIGHTS).
     pub(crate) async fn write<T, F: Future<Output = Result<T, CommitError>>>(
         &self,
         operation: &str,
@@ -61,14 +63,36 @@ impl Database {
             };
             let is_locked = matches!(error, CommitError::Refused(Refusal::Locked { .. }));
             let left = deadline.saturating_duration_since(Instant::now()).saturating_sub(LOCK_MARGIN);
-            let may_be_free = async { tokio::join!(tokio::time::sleep(pause), released.changed()) };
-            if is_locked && !left.is_zero() && tokio::time::timeout(left, may_be_free).await.is_ok() {
-                pause = LOCK_PAUSES.1.min(2 * pause);
-                has_waited = true;
-                continue;
+            let may_be_free = async move { tokio::join!(tokio::time::sleep(pause), released.changed()) };
+            let may_repeat = if matches!(error, CommitError::QueueFull { .. }) {
+                Box::pin(self.wait_for_queue(pause, deadline)).await
+            } else {
+                is_locked && !left.is_zero() && tokio::time::timeout(left, may_be_free).await.is_ok()
+            };
+            if !may_repeat {
+                return Err(self.write_error(operation, timeline, error, deadline).await);
             }
-            return Err(self.write_error(operation, timeline, error, deadline).await);
+
+            pause = LOCK_PAUSES.1.min(2 * pause);
+            has_waited = true;
         }
+    }
+
+    /// Waits for at least `pause`, and until the queue has room (INV-WAIT). Returns false if no time is left for an attempt.
+    async fn wait_for_queue(&self, pause: Duration, deadline: Instant) -> bool {
+        let has_room = async {
+            tokio::time::sleep(pause).await;
+            let _turn = self.queue_turn.lock().await;
+            while self.is_queue_full() {
+                tokio::time::sleep(QUEUE_PAUSE).await;
+            }
+        };
+        let left = deadline.saturating_duration_since(Instant::now()).saturating_sub(LOCK_MARGIN);
+        !left.is_zero() && tokio::time::timeout(left, has_room).await.is_ok()
+    }
+
+    fn is_queue_full(&self) -> bool {
+        self.view().engine.as_ref().is_some_and(Engine::is_queue_full)
     }
 
     /// The error for the client, after the last attempt on `timeline` has failed.
@@ -99,6 +123,10 @@ impl Database {
         mut commits: Vec<Commit>,
         deadline: Instant,
     ) -> Result<Vec<Result<Committed, RpcError>>, RpcError> {
+        // The check comes after the wait, during which the caller may lose a grant.
+        if self.is_queue_full() {
+            self.wait_for_queue(Duration::ZERO, deadline).await;
+        }
         let refusals = self.guard.admit_batch(caller, &mut commits)?;
         let (engine, timeline) = self.reads.primary("a commit")?;
         let outcomes = engine.commit_batch(commits, deadline).await;
@@ -227,9 +255,43 @@ fn describe_found(found: Option<Position>) -> String {
 
 #[cfg(test)]
 mod tests {
-    use understudy_types::Lsn;
+    use bytes::Bytes;
+    use understudy_types::{DurabilityLevel, Lsn};
+    use understudy_wal::Op;
 
     use super::*;
+    use crate::reads::tests::Node;
+
+    #[tokio::test]
+    async fn commits_wait_for_a_full_queue_until_their_deadline() {
+        let node = Node::primary();
+        let database = node.database();
+        let value = Bytes::from(vec![0; 900 << 10]);
+        while !node.engine.is_queue_full() {
+            node.put("k", value.clone()).await;
+        }
+        let caller = Caller::Server;
+        let put = || Commit {
+            ops: vec![Op::put("k".into(), value.clone())],
+            level: DurabilityLevel::Local,
+            ..Commit::default()
+        };
+        let refusal = database.commit(&caller, put(), Instant::now() + 2 * LOCK_MARGIN).await.unwrap_err();
+        assert_eq!(refusal.reason, Reason::QueueFull);
+
+        let deadline = Instant::now() + Duration::from_secs(60);
+        let begun = database.begin_commits(&caller, vec![put()]).remove(0);
+        let mut commits = Box::pin(futures::future::try_join3(
+            database.commit(&caller, put(), deadline),
+            database.finish_commit(begun, deadline),
+            database.commit_batch(&caller, vec![put()], deadline),
+        ));
+        assert!(futures::poll!(&mut commits).is_pending());
+
+        node.make_safe().await;
+        let (_, _, batch) = commits.await.unwrap();
+        assert!(batch[0].is_ok(), "{batch:?}");
+    }
 
     #[test]
     fn a_failed_precondition_names_the_version_that_it_met() {

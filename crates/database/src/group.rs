@@ -31,7 +31,7 @@ pub struct BegunCommit(Result<Begun, RpcError>);
 
 struct Begun {
     queued: QueuedCommit,
-    /// For further attempts, if a key is locked.
+    /// For further attempts, if a key is locked or the queue is full.
     commit: Commit,
     caller: Arc<Caller>,
     timeline: TimelineId,
@@ -71,7 +71,7 @@ impl Database {
         // The rare cases are boxed, so that the future stays small.
         match queued.outcome(deadline).await {
             Ok(committed) => Ok(committed),
-            Err(CommitError::Refused(Refusal::Locked { .. })) => {
+            Err(CommitError::Refused(Refusal::Locked { .. }) | CommitError::QueueFull { .. }) => {
                 self.guard.authorize_commit(&self.guard.view(), &caller, &commit)?;
                 Box::pin(self.write_commit(&caller, &commit, deadline)).await
             }

@@ -50,7 +50,7 @@ impl Database {
     /// Returns the TTL of the lease.
     pub async fn keep_alive(&self, caller: &Caller, lease: LeaseId, deadline: Instant) -> Result<Duration, RpcError> {
         const OPERATION: &str = "a keep-alive";
-        let author = self.guard.admit(caller, OPERATION, Need::Writer, For::Primary, 0)?.author;
+        let author = self.guard.authorize_keep_alive(caller, OPERATION)?;
         let (_, timeline) = self.reads.primary(OPERATION)?;
         let executed = self.execute(OPERATION, &author, &Action::KeepAlive(lease), with_id(None), deadline).await?;
         // Only this primary may know of the keep-alive. A later one begins after the confirmation, and gives the lease

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `access`, `quotas` | check the caller before anything else, and apply the caller's limits |
 //! | [`reads`] | decides whether this node may answer a read, at which position, and how long it waits for that |
+//! | [`memory`] | lets reads and streams wait for the memory of their answers |
 //! | [`scan`] | reads a range page by page, as fast as the caller takes the pages |
 //! | [`revisions`], [`ranges`] | the revisions of etcd's API, and its ranges with their counts |
 //! | [`watch`] | streams the committed changes of keys |
@@ -24,6 +25,7 @@ mod condition;
 pub mod group;
 mod leases;
 pub mod markers;
+pub mod memory;
 mod quotas;
 pub mod ranges;
 pub mod reads;
@@ -63,6 +65,9 @@ pub struct Database {
     store_reads: StoreReads,
     eras: revisions::KnownEras,
     counts: ranges::Counts,
+    range_bytes_max: usize,
+    /// Writes line up here while the queue of the sequencer is full.
+    queue_turn: tokio::sync::Mutex<()>,
 }
 
 /// The answer to a read of one key.
@@ -75,13 +80,31 @@ pub struct Found {
     pub token: SessionToken,
 }
 
+impl Found {
+    pub fn bytes(&self) -> usize {
+        self.value.as_ref().map_or(0, |item| item.value.len())
+    }
+}
+
 impl Database {
     pub fn new(parts: ReadParts) -> Self {
         let store_reads = StoreReads::new(parts.memory.store_reads);
-        let scans = Scans::new(parts.memory.scan_bytes, store_reads.clone());
+        let scans = Scans::new(store_reads.clone());
+        let range_bytes_max = parts.memory.range_bytes;
         let (watches, slots) = (Watches::new(parts.clone()), Slots::new(parts.clone()));
         let (guard, (eras, counts)) = (Guard::new(parts.view.clone()), Default::default());
-        Self { guard, reads: Reads::new(parts), scans, watches, slots, store_reads, eras, counts }
+        Self {
+            guard,
+            reads: Reads::new(parts),
+            scans,
+            watches,
+            slots,
+            store_reads,
+            eras,
+            counts,
+            range_bytes_max,
+            queue_turn: tokio::sync::Mutex::default(),
+        }
     }
 
     /// What this node knows of itself and the cluster.
@@ -142,7 +165,7 @@ impl Database {
         deadline: Instant,
     ) -> Result<Pages, RpcError> {
         self.guard.admit_read(caller, "the scan", keys_of(&request.range), consistency.answered_by())?;
-        let slot = self.scans.slot()?;
+        let slot = self.scans.slot(&self.reads, deadline).await?;
         let point = self.reads.point("the scan", consistency, deadline).await?;
         let reader = Reader { guard: self.guard.clone(), caller: caller.clone() };
         Ok(self.scans.start(reader, point, request, slot, IDLE_MAX))
@@ -159,7 +182,7 @@ impl Database {
         const OPERATION: &str = "the count";
         const PAGE: PageLimit = PageLimit { entries_max: 4_000, bytes_max: 1 << 20 };
         let quota = self.guard.admit_read(caller, OPERATION, keys_of(&range), consistency.answered_by())?;
-        let _slot = self.scans.slot()?;
+        let _slot = self.scans.slot(&self.reads, deadline).await?;
         let point = self.reads.point(OPERATION, consistency, deadline).await?;
         let (at, shutdown_requested) = (point.position.lsn, point.engine.shutdown_requested());
         let history = point.engine.hold_history(at);

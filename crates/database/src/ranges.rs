@@ -4,10 +4,9 @@
 //! counts the keys between its start and that of an earlier one.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
-use tokio::sync::OwnedSemaphorePermit;
 use understudy_api::error::{Reason, RpcError};
 use understudy_engine::{Engine, Hold, Item, ItemPage};
 use understudy_rules::access::{Caller, KeyUse};
@@ -18,7 +17,7 @@ use understudy_types::{Position, WatchExt};
 use crate::Database;
 use crate::access::{For, keys_of};
 use crate::quotas::Quota;
-use crate::scan::{COUNTED_BYTES_MIN, Scans, conflict};
+use crate::scan::conflict;
 
 const OPERATION: &str = "the read";
 const PAGE: PageLimit = PageLimit { entries_max: 4_000, bytes_max: 1 << 20 };
@@ -56,13 +55,31 @@ impl Database {
         Ok(RangeRead { database: self, engine, position, quota, history: None, rest, keys_read: 0 })
     }
 
-    /// Room for one answer, which is empty at first.
-    pub fn room(&self) -> Room<'_> {
-        Room { scans: &self.scans, held: None, kept_bytes: 0 }
+    /// The limit for all ranges of one answer.
+    pub fn range_bytes_max(&self) -> usize {
+        self.range_bytes_max
+    }
+
+    pub fn check_range_bytes(&self, bytes: usize) -> Result<(), RpcError> {
+        let max = self.range_bytes_max;
+        if bytes > max {
+            let why = format!("the answer has more than {max} bytes; read it in pages, or raise the setting memory");
+            return Err(RpcError::new(Reason::LimitExceeded, why));
+        }
+        Ok(())
+    }
+
+    /// Keeps `position` readable while a read waits.
+    pub fn hold_history(&self, position: Position) -> Option<Hold> {
+        self.view().engine.as_ref()?.hold_history(position.lsn)
     }
 }
 
 impl RangeRead<'_> {
+    pub fn is_at_end(&self) -> bool {
+        self.rest.is_none()
+    }
+
     /// The next keys, at most `entries_max`; `None` at the end.
     pub async fn next_page(&mut self, entries_max: usize) -> Result<Option<Vec<Item>>, RpcError> {
         let Some(mut scan) = self.rest.take() else { return Ok(None) };
@@ -124,41 +141,6 @@ impl RangeRead<'_> {
             quota.charge(page.entries.iter().map(|entry| entry.key.len() + entry.value.len()).sum());
         }
         Ok(page)
-    }
-}
-
-/// The memory of an answer while it is put together. It comes from the limit for the pages of scans.
-pub struct Room<'a> {
-    scans: &'a Scans,
-    held: Option<OwnedSemaphorePermit>,
-    /// The size of the finished parts.
-    kept_bytes: usize,
-}
-
-impl Room<'_> {
-    /// Makes room for a part that has `bytes` so far.
-    pub fn fit(&mut self, bytes: usize) -> Result<(), RpcError> {
-        let (bytes, max) = (self.kept_bytes + bytes, self.scans.bytes_max);
-        let missing = bytes.saturating_sub(self.held.as_ref().map_or(0, OwnedSemaphorePermit::num_permits));
-        if bytes < COUNTED_BYTES_MIN || missing == 0 {
-            return Ok(());
-        }
-        if bytes > max {
-            let why = format!("the answer has more than {max} bytes; read it in pages, or raise the setting memory");
-            return Err(RpcError::new(Reason::LimitExceeded, why));
-        }
-        let more = Arc::clone(&self.scans.room).try_acquire_many_owned(u32::try_from(missing).unwrap_or(u32::MAX));
-        let more = more.map_err(|_| RpcError::node_busy(OPERATION, max, "bytes of ranges are being read"))?;
-        match &mut self.held {
-            Some(held) => held.merge(more),
-            None => self.held = Some(more),
-        }
-        Ok(())
-    }
-
-    /// Counts a finished part until the room is dropped.
-    pub fn keep(&mut self, bytes: usize) {
-        self.kept_bytes += bytes;
     }
 }
 
@@ -248,19 +230,5 @@ mod tests {
             counts.keep(at, &range, 9_000);
             assert_eq!(counts.lock().len(), kept);
         }
-    }
-
-    #[test]
-    fn answers_share_a_limit() {
-        let scans = Scans::new(100_000, crate::StoreReads::new(1));
-        let room = || Room { scans: &scans, held: None, kept_bytes: 0 };
-        let (mut first, mut second) = (room(), room());
-        first.fit(40_000).unwrap();
-        first.keep(40_000);
-        first.fit(30_000).unwrap();
-        assert_eq!(first.fit(70_000).unwrap_err().reason, Reason::LimitExceeded);
-        assert_eq!(second.fit(40_000).unwrap_err().reason, Reason::NodeBusy);
-        drop(first);
-        second.fit(100_000).unwrap();
     }
 }

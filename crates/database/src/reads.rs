@@ -144,7 +144,7 @@ impl Reads {
         Self { waiting: Semaphore::new(parts.memory.waiting_reads), rounds, event_rounds, parts }
     }
 
-    fn begin_waiting(&self, operation: &str) -> Result<SemaphorePermit<'_>, RpcError> {
+    pub(crate) fn begin_waiting(&self, operation: &str) -> Result<SemaphorePermit<'_>, RpcError> {
         let full = |_| RpcError::too_many_reads(operation, self.parts.memory.waiting_reads, "reads wait");
         self.waiting.try_acquire().map_err(full)
     }

@@ -6,8 +6,7 @@
 //! to replace it or to stop: it releases the engine at once, however slowly its caller reads, and the error comes after
 //! the pages that were queued. It ends in the same way when its caller loses the grant.
 //!
-//! The pages of all scans together have a limit. A scan that finds no room ends with `NODE_BUSY`, and its client continues
-//! it later.
+//! Each page waits for its [memory](crate::memory), so a busy node slows a scan and does not end it.
 
 pub(crate) mod conflict;
 
@@ -18,24 +17,24 @@ use std::time::Duration;
 
 use futures::Stream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::time::{Instant, timeout_at};
 use understudy_api::error::RpcError;
-use understudy_engine::Item;
+use understudy_engine::{Item, ItemPage};
 use understudy_store::{KeyRange, Order, PageLimit, Scan, Space, Values};
 use understudy_types::limits::SCANS_MAX;
 use understudy_types::{Position, SessionToken};
 
 use crate::StoreReads;
 use crate::access::Reader;
+use crate::memory::{Grant, Room};
 use crate::quotas::paced_bytes;
-use crate::reads::ReadPoint;
+use crate::reads::{ReadPoint, Reads};
 
 /// Pages that wait for a caller that reads slowly.
 const PAGES_QUEUED_MAX: usize = 2;
 const PAGE_ENTRIES_MAX: usize = 1_000;
 /// Keys and values of a page; one entry may go beyond.
 const PAGE_BYTES_MAX: usize = 256 << 10;
-/// Smaller pages are not counted, so that short scans continue while slow callers hold all room.
-pub(crate) const COUNTED_BYTES_MIN: usize = 8 << 10;
 /// A caller that takes no page for this long has lost its scan.
 pub const IDLE_MAX: Duration = Duration::from_secs(60);
 
@@ -46,6 +45,8 @@ pub struct ScanRequest {
     pub entries_max: Option<u64>,
     pub order: Order,
     pub values: Values,
+    /// Gets the memory of each page when the caller takes that page.
+    pub room: Room,
 }
 
 /// All keys and values of the range, in ascending order.
@@ -68,24 +69,28 @@ pub struct Page {
 #[derive(Clone)]
 pub struct Scans {
     slots: Arc<Semaphore>,
-    /// One permit for each byte of pages that callers have not taken yet.
-    pub(crate) room: Arc<Semaphore>,
-    pub(crate) bytes_max: usize,
     store_reads: StoreReads,
 }
 
 /// A page with the room that it takes.
-type Queued = Result<(Page, OwnedSemaphorePermit), RpcError>;
+type Queued = Result<(Page, Option<Grant>), RpcError>;
 
 impl Scans {
-    pub(crate) fn new(bytes_max: usize, store_reads: StoreReads) -> Self {
-        let [slots, room] = [SCANS_MAX, bytes_max].map(|permits| Arc::new(Semaphore::new(permits)));
-        Self { slots, room, bytes_max, store_reads }
+    pub(crate) fn new(store_reads: StoreReads) -> Self {
+        Self { slots: Arc::new(Semaphore::new(SCANS_MAX)), store_reads }
     }
 
-    pub fn slot(&self) -> Result<OwnedSemaphorePermit, RpcError> {
-        let full = |_| RpcError::too_many_reads("the scan", SCANS_MAX, "scans are under way");
-        Arc::clone(&self.slots).try_acquire_owned().map_err(full)
+    /// A scan that waits for a slot counts as a waiting read.
+    pub async fn slot(&self, reads: &Reads, deadline: Instant) -> Result<OwnedSemaphorePermit, RpcError> {
+        if let Ok(slot) = Arc::clone(&self.slots).try_acquire_owned() {
+            return Ok(slot);
+        }
+
+        let _waiting = reads.begin_waiting("the scan")?;
+        match timeout_at(deadline, Arc::clone(&self.slots).acquire_owned()).await {
+            Ok(Ok(slot)) => Ok(slot),
+            Ok(Err(_)) | Err(_) => Err(RpcError::too_many_reads("the scan", SCANS_MAX, "scans are under way")),
+        }
     }
 
     /// Begins a scan at `point`. A caller that takes no page for `idle_max` loses it.
@@ -101,26 +106,24 @@ impl Scans {
         let queued = Arc::new(Mutex::new(queued));
         let output = Output { pages, queued: Arc::downgrade(&queued), idle_max };
         let scans = self.clone();
+        let room = request.room.clone();
         tokio::spawn(async move {
             run_until_given_up(&scans, &reader, point, request, &output).await;
             drop(slot);
             output.finish().await;
         });
-        Pages { queued }
+        Pages { queued, room }
     }
+}
 
-    fn reserve(&self, page: Page) -> Queued {
-        let size = |entry: &Item| size_of::<Item>() + entry.key.len() + entry.value.len();
-        let bytes: usize = page.entries.iter().map(size).sum();
-        let counted = if bytes < COUNTED_BYTES_MIN { 0 } else { u32::try_from(bytes).unwrap_or(u32::MAX) };
-        let full = |_| RpcError::node_busy("the scan", self.bytes_max, "bytes of scans wait for their clients");
-        Arc::clone(&self.room).try_acquire_many_owned(counted).map(|room| (page, room)).map_err(full)
-    }
+fn bytes_of(page: &ItemPage) -> usize {
+    page.entries.iter().map(|entry| size_of::<Item>() + entry.key.len() + entry.value.len()).sum()
 }
 
 /// The pages of one scan.
 pub struct Pages {
     queued: Arc<Mutex<mpsc::Receiver<Queued>>>,
+    room: Room,
 }
 
 impl Stream for Pages {
@@ -128,7 +131,12 @@ impl Stream for Pages {
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let next = self.queued.lock().unwrap_or_else(PoisonError::into_inner).poll_recv(context);
-        next.map_ok(|(page, _room)| page)
+        next.map_ok(|(page, grant)| {
+            if let Some(grant) = grant {
+                self.room.add(grant);
+            }
+            page
+        })
     }
 }
 
@@ -191,11 +199,12 @@ async fn run(
     scans: &Scans,
     reader: &Reader,
     point: ReadPoint,
-    ScanRequest { range, entries_max, order, values }: ScanRequest,
+    ScanRequest { range, entries_max, order, values, room }: ScanRequest,
     output: &Output,
 ) {
     let history = point.engine.hold_history(point.position.lsn);
     let mut left = entries_max.unwrap_or(u64::MAX);
+    let ahead = room.another();
     let mut is_first = true;
     let mut scan = Scan { space: Space::User, range, order, values, limit: PageLimit { entries_max: 0, bytes_max: 0 } };
     while left > 0 {
@@ -205,8 +214,11 @@ async fn run(
             entries_max: usize::try_from(left).unwrap_or(usize::MAX).min(PAGE_ENTRIES_MAX),
             bytes_max: paced_bytes(quota.as_ref(), PAGE_BYTES_MAX),
         };
-        let (engine, at, part) = (point.engine.clone(), point.position.lsn, scan.clone());
-        let page = match scans.store_reads.run("the scan", point.position, move || engine.scan(&part, at)).await {
+        let read = || {
+            let (engine, at, part) = (point.engine.clone(), point.position.lsn, scan.clone());
+            scans.store_reads.run("the scan", point.position, move || engine.scan(&part, at))
+        };
+        let page = match ahead.read(read, bytes_of).await {
             Ok(page) => page,
             Err(error) => {
                 let error = conflict::explain(error, "the scan", history.as_ref(), &reader.guard.view());
@@ -224,9 +236,7 @@ async fn run(
         let next = page.next;
         if is_sent {
             let page = Page { entries: page.entries, position: point.position, token: point.token };
-            let queued = scans.reserve(page);
-            let has_room = queued.is_ok();
-            if !output.send(queued).await || !has_room {
+            if !output.send(Ok((page, ahead.take()))).await {
                 return;
             }
         }

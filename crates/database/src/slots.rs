@@ -191,7 +191,7 @@ impl Database {
         deadline: Instant,
     ) -> Result<Advanced, RpcError> {
         const OPERATION: &str = "advancing a slot";
-        self.guard.admit_repeated(caller, OPERATION)?;
+        self.guard.authorize_repeated(caller, OPERATION)?;
         let name = &address.name;
         let advancing = async {
             let Primary { engine, timeline, newest } =

@@ -36,6 +36,13 @@ pub struct TxnAnswer {
     pub already_done: bool,
 }
 
+impl TxnAnswer {
+    /// The size of the keys and values.
+    pub fn bytes(&self) -> usize {
+        bytes_of(self.results.as_deref().unwrap_or_default())
+    }
+}
+
 impl Database {
     /// Runs a transaction that can write.
     pub async fn txn(

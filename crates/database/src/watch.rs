@@ -34,6 +34,7 @@ use understudy_wal::Op;
 
 use crate::access::{For, Reader, keys_of};
 use crate::condition::Condition;
+use crate::memory::Room;
 use crate::quotas::paced_bytes;
 use crate::reads::{Consistency, ReadParts};
 use crate::{Database, StoreReads, read_error};
@@ -152,6 +153,7 @@ impl Database {
             reader: Reader { guard: self.guard.clone(), caller: caller.clone() },
             access_revision,
             disk_reads: self.watches.disk_reads.clone(),
+            room: Room::default(),
             _slot: slot,
         })
     }
@@ -181,10 +183,16 @@ pub struct Watch {
     /// The revision of the users and roles that last allowed this watch.
     access_revision: u64,
     disk_reads: StoreReads,
+    room: Room,
     _slot: OwnedSemaphorePermit,
 }
 
 impl Watch {
+    /// Lets each batch wait for its memory, which the caller then takes from `room`.
+    pub fn within(self, room: Room) -> Self {
+        Self { room, ..self }
+    }
+
     /// Waits for the next events: at least one. The first event is progress with the position at which the watch
     /// begins, and further progress comes about once a second. After an error the watch is over.
     ///
@@ -233,7 +241,10 @@ impl Watch {
             Work::Read { after, pages } => (after, pages),
         };
         let quota = paced.flatten();
-        let batch = self.read(after, paced_bytes(quota.as_ref(), PAGE_BYTES), pages).await?;
+        let bytes_max = paced_bytes(quota.as_ref(), PAGE_BYTES);
+        // Watchers that wait for memory or for the disk do not keep pages beyond the limit of the dispatcher.
+        let pages: Vec<Weak<Page>> = pages.into_iter().map(|page| Arc::downgrade(&page)).collect();
+        let batch = self.room.read(|| self.read(after, bytes_max, &pages), Batch::memory_bytes).await?;
         if let Some(quota) = quota {
             quota.charge(batch.bytes);
         }
@@ -241,16 +252,13 @@ impl Watch {
     }
 
     /// Fills a batch from `pages`, or from the WAL if there are none.
-    async fn read(&self, after: Position, bytes_max: usize, pages: Vec<Arc<Page>>) -> Result<Batch, RpcError> {
-        if !pages.is_empty()
-            && let Some(batch) = self.read_cached(Batch::new(after, bytes_max), &pages)
-        {
+    async fn read(&self, after: Position, bytes_max: usize, pages: &[Weak<Page>]) -> Result<Batch, RpcError> {
+        if let Some(batch) = self.read_cached(Batch::new(after, bytes_max), pages) {
             return Ok(batch);
         }
         let with_previous = self.with_previous;
         let (dispatcher, ranges) = (Arc::clone(&self.subscription.dispatcher), Arc::clone(&self.subscription.ranges));
-        // Watchers that wait for their turn do not keep pages beyond the limit of the dispatcher.
-        let pages: Vec<Weak<Page>> = pages.into_iter().map(|page| Arc::downgrade(&page)).collect();
+        let pages = pages.to_vec();
         let read = move || {
             let engine = dispatcher.engine()?;
             let mut pages: Vec<Arc<Page>> = pages.iter().map_while(Weak::upgrade).collect();
@@ -265,8 +273,14 @@ impl Watch {
         self.disk_reads.run(OPERATION, after, move || Ok(read())).await?
     }
 
-    /// `None` if the previous entries are many, or not in the caches. Reading a few takes less time than waking a thread.
-    fn read_cached(&self, batch: Batch, pages: &[Arc<Page>]) -> Option<Batch> {
+    /// `None` if the pages are gone, or the previous entries are many or not in the caches. Reading a few takes less time than
+    /// waking a thread.
+    fn read_cached(&self, batch: Batch, pages: &[Weak<Page>]) -> Option<Batch> {
+        let pages: Vec<Arc<Page>> = pages.iter().map_while(Weak::upgrade).collect();
+        if pages.is_empty() {
+            return None;
+        }
+
         let Subscription { dispatcher, ranges, .. } = &self.subscription;
         let mut reads_left = CACHED_READS_MAX;
         let previous = self.with_previous.then_some(|key: &[u8], at: Lsn| -> Result<Option<Item>, ()> {

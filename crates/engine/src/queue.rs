@@ -129,6 +129,11 @@ struct State {
 }
 
 impl State {
+    fn is_full(&self, unconfirmed: u64, bytes_max: u64, factor: u64) -> bool {
+        self.bytes.saturating_add(unconfirmed) >= bytes_max.saturating_mul(factor)
+            || self.waiting.len() as u64 >= QUEUE_COMMITS_MAX as u64 * factor
+    }
+
     fn push(&mut self, commit: Queued, unconfirmed: u64, bytes_max: u64) -> Result<(), Refused> {
         if self.closed {
             return Err(Refused::Closed);
@@ -137,8 +142,7 @@ impl State {
         // large one would never get in.
         let held = self.bytes.saturating_add(unconfirmed);
         let is_urgent = matches!(&commit.entry, Entry::Request { request, .. } if request.action.is_urgent());
-        let bytes_max = if is_urgent { bytes_max.saturating_mul(URGENT_FACTOR) } else { bytes_max };
-        if held >= bytes_max || self.waiting.len() >= QUEUE_COMMITS_MAX {
+        if self.is_full(unconfirmed, bytes_max, if is_urgent { URGENT_FACTOR } else { 1 }) {
             return Err(Refused::Full { bytes: held.saturating_add(commit.charge()) });
         }
         self.bytes += commit.charge();
@@ -170,6 +174,10 @@ impl CommitQueue {
         self.state.lock().push(commit, unconfirmed, self.bytes_max)?;
         self.arrived.notify_one();
         Ok(())
+    }
+
+    pub(crate) fn is_full(&self, unconfirmed: u64) -> bool {
+        self.state.lock().is_full(unconfirmed, self.bytes_max, 1)
     }
 
     /// Queues several commits with no other commit between them. Returns a result for each.

@@ -103,9 +103,9 @@ impl Action {
         matches!(self, Self::KeepAlive(_) | Self::Slot(..) | Self::Sweep { .. } | Self::Revisions(_))
     }
 
-    /// Whether it gets in while the queue is full. A flood of commits must neither end a lease nor keep locks held.
+    /// Whether it gets in while the queue is full. A flood of commits must neither end a lease or a slot, nor keep locks held.
     pub(crate) fn is_urgent(&self) -> bool {
-        matches!(self, Self::KeepAlive(_) | Self::Finish { .. })
+        matches!(self, Self::KeepAlive(_) | Self::Finish { .. } | Self::Slot(..))
     }
 }
 

@@ -72,6 +72,11 @@ impl Engine {
         outcome
     }
 
+    /// Whether the queue would refuse an ordinary commit now. False on a standby.
+    pub fn is_queue_full(&self) -> bool {
+        self.shared().session().is_some_and(|session| session.queue.is_full(self.shared().unconfirmed_bytes()))
+    }
+
     pub(crate) fn enqueue(&self, session: &Session, queued: Queued) -> Result<(), CommitError> {
         let unconfirmed = self.shared().unconfirmed_bytes();
         session.queue.push(queued, unconfirmed).map_err(|refused| self.refusal_error(&refused))

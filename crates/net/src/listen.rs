@@ -8,6 +8,7 @@
 //! - when there is no place for it, or when another one displaces it from the places for operators,
 //! - when it has not completed the TLS handshake and sent the HTTP/2 preface within [`PREFACE_TIMEOUT`]. After that, the
 //!   server's HTTP/2 pings detect a dead connection.
+//! - when its client does not read, and others need the memory of its answers ([`Outflow`]).
 //! - when its handshake fails. Each handshake has a task of its own, and already holds the place of its connection.
 //! - when it lacks the TLS that the port requires. It stays for [`PREFACE_TIMEOUT`], and every request is told why.
 //!
@@ -22,6 +23,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -35,7 +37,7 @@ use tonic::transport::server::Connected;
 use crate::log_limit::LogLimit;
 use crate::tls::{Port, ServerTls, Subject};
 use crate::{ByteStream, Listener};
-pub use layer::{Placed, PlacedLayer};
+pub use layer::{Placed, PlacedLayer, keeps_alive};
 use places::Place;
 pub use places::Places;
 
@@ -229,6 +231,19 @@ impl Connection {
         Some(self)
     }
 
+    fn check_not_stalled(&self) -> io::Result<()> {
+        if self.place.is_stalled.load(Ordering::Acquire) {
+            Err(io::ErrorKind::ConnectionAborted.into())
+        } else {
+            Ok(())
+        }
+    }
+
+    fn count_sent(&self, bytes: usize) -> usize {
+        self.place.sent_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+        bytes
+    }
+
     /// Ready when the connection must be closed.
     fn poll_close(&mut self, context: &mut Context<'_>) -> Poll<CloseReason> {
         if self.displaced.poll_unpin(context).is_ready() {
@@ -253,6 +268,7 @@ impl AsyncRead for Connection {
     ) -> Poll<io::Result<()>> {
         let this = &mut *self;
         if let Poll::Ready(why) = this.poll_close(context) {
+            this.check_not_stalled()?;
             if !this.lacks_tls {
                 this.shared.on_closed(why);
             }
@@ -272,14 +288,17 @@ impl AsyncRead for Connection {
 
 impl AsyncWrite for Connection {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(context, bytes)
+        self.check_not_stalled()?;
+        Pin::new(&mut self.stream).poll_write(context, bytes).map_ok(|sent| self.count_sent(sent))
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.check_not_stalled()?;
         Pin::new(&mut self.stream).poll_flush(context)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.check_not_stalled()?;
         Pin::new(&mut self.stream).poll_shutdown(context)
     }
 
@@ -288,7 +307,8 @@ impl AsyncWrite for Connection {
         context: &mut Context<'_>,
         bytes: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(context, bytes)
+        self.check_not_stalled()?;
+        Pin::new(&mut self.stream).poll_write_vectored(context, bytes).map_ok(|sent| self.count_sent(sent))
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -308,6 +328,32 @@ pub struct ConnectionInfo {
 impl ConnectionInfo {
     pub fn remote(&self) -> &Remote {
         &self.remote
+    }
+
+    pub fn outflow(&self) -> Outflow {
+        Outflow { place: Arc::clone(&self.place), address: self.remote.address }
+    }
+}
+
+/// Shows whether the client of a connection reads, and ends the connection of one that does not.
+pub struct Outflow {
+    place: Arc<Place>,
+    address: SocketAddr,
+}
+
+impl Outflow {
+    pub fn sent_bytes(&self) -> u64 {
+        self.place.sent_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Returns false if this was done before.
+    pub fn close(&self) -> bool {
+        if self.place.is_stalled.swap(true, Ordering::AcqRel) {
+            return false;
+        }
+        tracing::warn!(client = %self.address, "disconnected a client that does not read, because calls wait for memory");
+        self.place.displaced().cancel();
+        true
     }
 }
 

@@ -38,8 +38,8 @@ pub struct MemoryPlan {
     pub large_request_bytes: usize,
     /// Answers that clients have not taken yet.
     pub answer_bytes: usize,
-    /// Pages that scans have read ahead.
-    pub scan_bytes: usize,
+    /// The largest answer to a range of etcd's API. One answer may go beyond `answer_bytes`.
+    pub range_bytes: usize,
     /// The parts of files that a backup prepares and sends.
     pub upload_bytes: usize,
     /// Concurrent reads of the store. Each needs a thread, and may hold two copies of the largest value.
@@ -70,7 +70,7 @@ impl MemoryPlan {
             small_other_bytes: share(128, 0, limits::SMALL_OTHER_REQUESTS_BYTES_MAX),
             large_request_bytes: share(16, 32 * MIB, limits::LARGE_REQUESTS_BYTES_MAX),
             answer_bytes: share(16, 0, limits::ANSWER_BYTES_MAX),
-            scan_bytes: share(32, 0, 256 * MIB),
+            range_bytes: share(32, 0, 256 * MIB),
             upload_bytes: share(16, 48 * MIB, 256 * MIB),
             store_reads: share(128 * MIB, 4, 64),
             client_window_bytes: u32::try_from(share(1_024, 0, 16 * MIB)).expect("at most 16 MiB"),
@@ -100,7 +100,7 @@ mod tests {
             let store = plan.block_cache_bytes + plan.write_buffer_bytes + plan.wal_ring_bytes;
             let requests = (plan.commit_requests + plan.other_requests) * (16 << 10)
                 + (plan.small_commit_bytes + plan.small_other_bytes + plan.large_request_bytes);
-            let reads = plan.answer_bytes + plan.scan_bytes + plan.store_reads * 2 * limits::VALUE_BYTES_MAX;
+            let reads = plan.answer_bytes + plan.range_bytes + plan.store_reads * 2 * limits::VALUE_BYTES_MAX;
             // What is not planned hardly grows with the memory.
             let room = (memory / 5).min(640 << 20).max(memory / 10);
             assert!((store + requests + reads) as u64 + plan.queue_bytes + room <= memory, "{memory}: {plan:?}");
@@ -108,7 +108,7 @@ mod tests {
             let largest_commit = limits::COMMIT_BYTES_MAX + 64 * (limits::COMMIT_OPERATIONS_MAX + 1);
             assert!(plan.queue_bytes >= largest_commit as u64, "one commit does not fill the queue: {plan:?}");
             let largest_entry = limits::KEY_BYTES_MAX + limits::VALUE_BYTES_MAX;
-            assert!(plan.answer_bytes / 2 > largest_entry && plan.scan_bytes > largest_entry, "{plan:?}");
+            assert!(plan.answer_bytes / 2 > largest_entry && plan.range_bytes > largest_entry, "{plan:?}");
             assert!(plan.other_requests > plan.waiting_reads + limits::SCANS_MAX, "{plan:?}");
         }
     }

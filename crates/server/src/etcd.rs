@@ -43,14 +43,13 @@ use understudy_etcd_api::etcdserverpb::cluster_server::ClusterServer;
 use understudy_etcd_api::etcdserverpb::kv_server::KvServer;
 use understudy_etcd_api::etcdserverpb::lease_server::LeaseServer;
 use understudy_etcd_api::etcdserverpb::maintenance_server::MaintenanceServer;
-use understudy_etcd_api::etcdserverpb::watch_server::WatchServer;
 use understudy_etcd_api::v3electionpb::election_server::ElectionServer;
 use understudy_etcd_api::v3lockpb::lock_server::LockServer;
 use understudy_member::node::NodeHandles;
 use understudy_net::Listener;
 use understudy_net::listen::{self, PlacedLayer, Places};
 use understudy_net::tls::Port;
-use understudy_types::limits::{COMMIT_BYTES_MAX, KEY_BYTES_MAX};
+use understudy_types::limits::{COMMIT_BYTES_MAX, ETCD_STREAMS_MAX, KEY_BYTES_MAX};
 
 use crate::grpc::Operating;
 use crate::grpc::budget::{Budget, Budgeted, Limits, SMALL_BYTES_MAX};
@@ -119,7 +118,7 @@ pub(crate) fn serve(
     let election = election::ElectionService::new(backend.clone());
     let routes = health
         .add_service(budgeted!(KvServer::new(kv::KvService::new(backend.clone())), &budget, REQUEST_BYTES_MAX))
-        .add_service(budgeted!(WatchServer::new(watch), &budget, STREAM_BYTES_MAX))
+        .add_service(Budgeted::new(watch, &budget, STREAM_BYTES_MAX))
         .add_service(budgeted!(LeaseServer::new(lease), &budget, STREAM_BYTES_MAX))
         .add_service(budgeted!(LockServer::new(lock::LockService::new(backend.clone())), &locks, LOCK_BYTES_MAX))
         .add_service(budgeted!(ElectionServer::new(election), &locks, LOCK_BYTES_MAX))
@@ -131,7 +130,9 @@ pub(crate) fn serve(
     let following = leader::follow(Arc::clone(&startup), node.view.subscribe(), leader_changes);
     tokio::spawn(stop.clone().run_until_cancelled_owned(following));
     let streams = Arc::new(Semaphore::new(node.config.memory.etcd_streams));
-    let gate = Arc::new(Gate { logins: Arc::clone(logins), has_leader, places: streams, stop: stop.clone() });
+    let keep_alives = Arc::new(Semaphore::new(ETCD_STREAMS_MAX));
+    let gate =
+        Arc::new(Gate { logins: Arc::clone(logins), has_leader, places: streams, keep_alives, stop: stop.clone() });
     let resources = Resources::new(budget);
     let tls = node.machine.dialer.tls().cloned();
     let incoming = listen::accept_as(Port::Etcd, listener, places, tls, listen::PREFACE_TIMEOUT);

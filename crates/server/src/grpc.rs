@@ -20,7 +20,7 @@ mod slots;
 mod subscriptions;
 mod two_phase;
 mod txn;
-mod watch;
+pub(crate) mod watch;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -62,7 +62,7 @@ use crate::telemetry::Telemetry;
 
 pub(crate) use applications::AnyNode;
 use applications::Applications;
-use budget::{Budget, Budgeted, Limits, SMALL_BYTES_MAX};
+use budget::{Budget, Budgeted, Limits, SMALL_BYTES_MAX, Windows};
 use caller::CallerLayer;
 pub use health::Health;
 pub(crate) use slots::slot_to_wire;
@@ -88,6 +88,7 @@ const PEER_STREAMS_MAX: u32 = (limits::COMMIT_REQUESTS_MAX + limits::OTHER_REQUE
 const CANCELLED_STREAMS_MAX: usize = 64 * STREAMS_PER_CONNECTION_MAX as usize;
 /// h2 also closes a connection whose unread small frames, at 256 bytes each, exceed half of its window.
 const CONNECTION_WINDOW_BYTES_MIN: u32 = 2 * 256 * 64 * STREAMS_PER_CONNECTION_MAX;
+const PEER_WINDOWS: Windows = Windows { stream_bytes: STREAM_WINDOW_BYTES, connection_bytes: CONNECTION_WINDOW_BYTES };
 
 /// The gRPC ports, bound but not served yet.
 pub struct Ports {
@@ -231,8 +232,12 @@ fn builder() -> Server {
 fn client_builder(window_bytes: u32) -> Server {
     builder()
         .initial_stream_window_size(window_bytes)
-        .initial_connection_window_size((2 * window_bytes).max(CONNECTION_WINDOW_BYTES_MIN))
+        .initial_connection_window_size(client_windows(window_bytes).connection_bytes)
         .max_frame_size(window_bytes / 16)
+}
+
+fn client_windows(stream_bytes: u32) -> Windows {
+    Windows { stream_bytes, connection_bytes: (2 * stream_bytes).max(CONNECTION_WINDOW_BYTES_MIN) }
 }
 
 fn client_services(

@@ -246,42 +246,42 @@ pub const LIMITS: &[Limit] = &[
     Limit {
         what: "bytes of pending commits on a primary",
         most: Bound::Bytes(QUEUE_BYTES_MAX),
-        doc: "Queued, or appended and not yet visible; beyond it `RESOURCE_EXHAUSTED`, retry later",
+        doc: "Queued, or appended and not yet visible; further ones wait",
     },
     Limit {
         what: "pending commits on a primary",
         most: Bound::Count(QUEUE_COMMITS_MAX as u64),
-        doc: "Whatever their size; beyond it `RESOURCE_EXHAUSTED`, retry later",
+        doc: "Whatever their size; further ones wait",
     },
     Limit {
         what: "commit requests in progress on a node",
         most: Bound::Count(COMMIT_REQUESTS_MAX as u64),
-        doc: "Including those that wait for a standby; a batch counts as one; beyond it `NODE_BUSY`, retry later",
+        doc: "Including those that wait for a standby; a batch counts as one; further ones wait",
     },
     Limit {
         what: "other client requests in progress on a node",
         most: Bound::Count(OTHER_REQUESTS_MAX as u64),
-        doc: "Reads and scans; operator requests have a limit of their own; beyond it `NODE_BUSY`, retry later",
+        doc: "Reads and scans; operator requests have a limit of their own; further ones wait",
     },
     Limit {
         what: "bytes of commit requests up to 64KiB on a node",
         most: Bound::Bytes(SMALL_COMMIT_REQUESTS_BYTES_MAX as u64),
-        doc: "Counted until they are answered; beyond it `NODE_BUSY`, retry later",
+        doc: "Counted until they are answered; further ones wait",
     },
     Limit {
         what: "bytes of other requests up to 64KiB on a node",
         most: Bound::Bytes(SMALL_OTHER_REQUESTS_BYTES_MAX as u64),
-        doc: "Counted until they are answered; beyond it `NODE_BUSY`, retry later",
+        doc: "Counted until they are answered; further ones wait",
     },
     Limit {
         what: "bytes of larger requests on a node",
         most: Bound::Bytes(LARGE_REQUESTS_BYTES_MAX as u64),
-        doc: "Counted until they are answered; beyond it `NODE_BUSY`, retry later",
+        doc: "Counted until they are answered; further ones wait",
     },
     Limit {
         what: "bytes of answers that clients have not taken yet, on a node",
         most: Bound::Bytes(ANSWER_BYTES_MAX as u64),
-        doc: "Reads, scans and watches; one connection gets at most half; beyond it `NODE_BUSY`, also within a scan, retry later",
+        doc: "Reads, scans and watches; one connection gets at most half; further reads wait, and streams are slowed",
     },
     Limit {
         what: "requests in progress on a connection",
@@ -311,12 +311,12 @@ pub const LIMITS: &[Limit] = &[
     Limit {
         what: "streams on the etcd port of a node",
         most: Bound::Count(ETCD_STREAMS_MAX as u64),
-        doc: "Including calls that wait for a lock or an election; fewer with less than 2GiB of `memory`; beyond it `too many requests`",
+        doc: "Including calls that wait for a lock or an election, but not keep-alives; fewer with less than 2GiB of `memory`; beyond it `too many requests`",
     },
     Limit {
         what: "scans in progress on a node",
         most: Bound::Count(SCANS_MAX as u64),
-        doc: "Beyond it `RESOURCE_EXHAUSTED`, retry later",
+        doc: "Further ones wait, for at most 10 seconds",
     },
     Limit {
         what: "watches on a node",

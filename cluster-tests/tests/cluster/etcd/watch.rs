@@ -1,5 +1,6 @@
 //! Watches, leases, locks and elections through etcd's API.
 
+mod busy;
 mod failover;
 mod leases;
 mod locks;

@@ -6,13 +6,13 @@ use futures::{FutureExt, StreamExt};
 use tokio::time::Instant;
 use understudy_engine::Precondition;
 use understudy_rules::access::{Access, Change, Credentials, Grant, Name, Range, RateLimits};
-use understudy_types::{ClusterVersion, DurabilityLevel};
+use understudy_types::{ClusterVersion, DurabilityLevel, RequestId};
 
 use super::*;
 use crate::Database;
 use crate::reads::Consistency;
 use crate::reads::tests::Node;
-use crate::slots::tests::follow_flushes;
+use crate::slots::tests::{Rig, follow_flushes};
 
 const EVENTUAL: Consistency = Consistency::Eventual { max_staleness_ms: None };
 
@@ -140,4 +140,17 @@ async fn a_write_that_has_waited_for_a_lock_needs_its_grant_again() {
     assert_eq!(reason(in_txn.await), denied);
     assert_eq!(reason(database.finish_commit(begun, deadline()).await), denied);
     safe.abort();
+}
+
+#[tokio::test]
+async fn a_user_at_its_limit_keeps_its_lease_alive() {
+    let rig = Rig::new().await;
+    let app = rig.only_user("readwrite", RateLimits { requests_per_second: 0, bytes_per_second: 1 });
+    let ttl = Duration::from_secs(600);
+    let (lease, _) = rig.database.grant_lease(&app, RequestId::new([1; 16]), None, ttl, deadline()).await.unwrap();
+    let large = Commit { ops: vec![Op::put("a".into(), vec![0; 1_000].into())], ..put("a") };
+    rig.database.commit(&app, large, deadline()).await.unwrap();
+
+    assert_eq!(reason(rig.database.commit(&app, put("a"), deadline()).await), Some(Reason::RateLimited));
+    assert_eq!(rig.database.keep_alive(&app, lease, deadline()).await.unwrap(), ttl);
 }

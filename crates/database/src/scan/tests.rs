@@ -1,11 +1,11 @@
 use futures::StreamExt;
-use tokio::time::Instant;
 use understudy_api::error::Reason;
 use understudy_rules::access::Caller;
 use understudy_types::WatchExt;
 
 use super::*;
 use crate::access::Guard;
+use crate::memory::AnswerPool;
 use crate::reads::Consistency;
 use crate::reads::tests::Node;
 
@@ -22,21 +22,25 @@ async fn with_data(node: Node) -> Node {
     node
 }
 
-fn scans(bytes_max: usize) -> Scans {
-    Scans::new(bytes_max, StoreReads::new(2))
+fn scans() -> Scans {
+    Scans::new(StoreReads::new(2))
 }
 
 async fn begin(node: &Node, scans: &Scans, idle_max: Duration) -> Pages {
+    begin_with(node, scans, ScanRequest::default(), idle_max).await
+}
+
+async fn begin_with(node: &Node, scans: &Scans, request: ScanRequest, idle_max: Duration) -> Pages {
     let eventual = Consistency::Eventual { max_staleness_ms: None };
     let deadline = Instant::now() + Duration::from_secs(60);
     let point = node.reads.point("the scan", &eventual, deadline).await.unwrap();
     let reader = Reader { guard: Guard::new(node.reads.view().clone()), caller: Caller::Server };
-    scans.start(reader, point, KeyRange::default().into(), scans.slot().unwrap(), idle_max)
+    scans.start(reader, point, request, scans.slot(&node.reads, deadline).await.unwrap(), idle_max)
 }
 
 #[tokio::test]
 async fn a_scan_is_complete_and_each_page_has_the_token() {
-    let (node, scans) = (node_with_data().await, scans(1 << 30));
+    let (node, scans) = (node_with_data().await, scans());
     let pages: Vec<Page> = begin(&node, &scans, IDLE_MAX).await.map(Result::unwrap).collect().await;
     assert!(pages.len() > PAGES_QUEUED_MAX + 1, "{}", pages.len());
     assert_eq!(pages.iter().map(|page| page.entries.len()).sum::<usize>(), 20);
@@ -47,7 +51,7 @@ async fn a_scan_is_complete_and_each_page_has_the_token() {
 
 #[tokio::test]
 async fn the_scan_of_a_client_that_does_not_read_expires() {
-    let (node, scans) = (node_with_data().await, scans(1 << 30));
+    let (node, scans) = (node_with_data().await, scans());
     let idle_max = Duration::from_millis(300);
     let began = Instant::now();
     let mut pages = begin(&node, &scans, idle_max).await;
@@ -67,7 +71,7 @@ async fn the_scan_of_a_client_that_does_not_read_expires() {
 
 #[tokio::test]
 async fn a_dropped_scan_frees_its_slot() {
-    let (node, scans) = (node_with_data().await, scans(1 << 30));
+    let (node, scans) = (node_with_data().await, scans());
     drop(begin(&node, &scans, IDLE_MAX).await);
     while scans.slots.available_permits() < SCANS_MAX {
         tokio::task::yield_now().await;
@@ -76,19 +80,23 @@ async fn a_dropped_scan_frees_its_slot() {
 
 #[tokio::test]
 async fn the_number_of_scans_is_limited() {
-    let scans = scans(1 << 30);
-    let slots: Vec<_> = (0..SCANS_MAX).map(|_| scans.slot().unwrap()).collect();
-    let error = scans.slot().expect_err("no place");
+    let scans = scans();
+    let node = Node::primary();
+    let slots = scans.slots.acquire_many(SCANS_MAX.try_into().unwrap()).await.unwrap();
+    let error = scans.slot(&node.reads, Instant::now()).await.expect_err("no place");
     assert!(error.message.contains("256 scans are under way"), "{}", error.message);
+
+    let mut waiting = Box::pin(scans.slot(&node.reads, Instant::now() + IDLE_MAX));
+    assert!(futures::poll!(&mut waiting).is_pending());
     drop(slots);
-    assert!(scans.slot().is_ok());
+    assert!(waiting.await.is_ok());
 }
 
 #[tokio::test]
 async fn a_scan_releases_a_closed_engine_although_its_client_does_not_read() {
     let store = Arc::new(understudy_store::MemoryStore::new());
     let held = Arc::downgrade(&store);
-    let (node, scans) = (with_data(Node::primary_with(store)).await, scans(1 << 30));
+    let (node, scans) = (with_data(Node::primary_with(store)).await, scans());
     let mut pages = begin(&node, &scans, IDLE_MAX).await;
     pages.next().await.expect("a page").expect("a page");
     node.close_engine().await;
@@ -109,7 +117,7 @@ async fn a_scan_releases_a_closed_engine_although_its_client_does_not_read() {
 
 #[tokio::test]
 async fn history_is_held_for_a_scan_until_it_ends() {
-    let (node, scans) = (node_with_data().await, scans(1 << 30));
+    let (node, scans) = (node_with_data().await, scans());
     let mut pages = begin(&node, &scans, IDLE_MAX).await;
     let page = pages.next().await.expect("a page").expect("a page");
     assert_eq!(node.engine.held_history(), Some(page.position.lsn));
@@ -120,22 +128,31 @@ async fn history_is_held_for_a_scan_until_it_ends() {
 }
 
 #[tokio::test]
-async fn a_scan_ends_as_busy_if_its_pages_find_no_room() {
-    let (node, scans) = (node_with_data().await, scans(300 << 10));
-    let pages = begin(&node, &scans, IDLE_MAX).await;
-    while scans.slots.available_permits() < SCANS_MAX {
-        tokio::task::yield_now().await;
+async fn a_scan_is_complete_with_memory_for_only_one_page() {
+    let node = node_with_data().await;
+    let pool = AnswerPool::new(100 << 10);
+    let room = Room::new(pool.account(None, None), None);
+    let request = ScanRequest { room: room.clone(), ..ScanRequest::default() };
+    let mut pages = begin_with(&node, &scans(), request, IDLE_MAX).await;
+
+    let mut entries = 0;
+    while let Some(page) = pages.next().await {
+        entries += page.unwrap().entries.len();
+        assert!(pool.held_bytes() < 400 << 10);
+        assert!(room.take().is_some());
     }
-    let reasons: Vec<_> = pages.map(|page| page.err().map(|error| error.reason)).collect().await;
-    assert_eq!(reasons, [None, Some(Reason::NodeBusy)]);
-    assert_eq!(scans.room.available_permits(), 300 << 10);
+    assert_eq!(entries, 20);
+    assert_eq!(pool.held_bytes(), 0);
 }
 
 #[tokio::test]
 async fn the_last_pages_of_a_scan_return_their_room_if_nobody_takes_them() {
-    let (node, scans) = (node_with_data().await, scans(300 << 10));
-    let pages = begin(&node, &scans, Duration::from_millis(50)).await;
-    while scans.slots.available_permits() < SCANS_MAX || scans.room.available_permits() < 300 << 10 {
+    let (node, scans) = (node_with_data().await, scans());
+    let pool = AnswerPool::new(1 << 20);
+    let room = Room::new(pool.account(None, None), None);
+    let request = ScanRequest { room, entries_max: Some(1), ..ScanRequest::default() };
+    let pages = begin_with(&node, &scans, request, Duration::from_millis(50)).await;
+    while scans.slots.available_permits() < SCANS_MAX || pool.held_bytes() > 0 {
         tokio::task::yield_now().await;
     }
     let reasons: Vec<_> = pages.map(|page| page.err().map(|error| error.reason)).collect().await;
@@ -144,7 +161,7 @@ async fn the_last_pages_of_a_scan_return_their_room_if_nobody_takes_them() {
 
 #[tokio::test]
 async fn a_scan_that_replay_has_passed_names_the_conflict_and_the_setting() {
-    let (primary, standby, scans) = (node_with_data().await, Node::standby(), scans(1 << 30));
+    let (primary, standby, scans) = (node_with_data().await, Node::standby(), scans());
     primary.send_wal(&standby).await;
     let mut pages = begin(&standby, &scans, IDLE_MAX).await;
     let at = pages.next().await.expect("a page").expect("a page").position;

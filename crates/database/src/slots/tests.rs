@@ -15,9 +15,9 @@ use crate::reads::tests::Node;
 const OTHER_CLUSTER: SystemId = SystemId::new(9);
 
 /// A confirmed primary. Its commits become safe automatically while `safe` runs.
-struct Rig {
+pub(crate) struct Rig {
     node: Node,
-    database: Arc<Database>,
+    pub database: Arc<Database>,
     safe: JoinHandle<()>,
 }
 
@@ -68,7 +68,7 @@ async fn end_of(stream: &mut SlotStream) -> RpcError {
 }
 
 impl Rig {
-    async fn new() -> Self {
+    pub async fn new() -> Self {
         Self::of(Node::primary()).await
     }
 
@@ -138,7 +138,7 @@ impl Rig {
     }
 
     /// Turns access control on, with one user who has this role.
-    fn only_user(&self, role: &str, limits: RateLimits) -> Caller {
+    pub fn only_user(&self, role: &str, limits: RateLimits) -> Caller {
         let (name, roles): (access::Name, _) = ("app".parse().unwrap(), [role.parse().unwrap()].into());
         let access =
             Access::default().changed(&access::Change::AddUser { name: name.clone(), password: None, roles, limits });

@@ -84,6 +84,11 @@ impl Batch {
         Self { events: vec![Event::Progress(position)], ..Self::new(position, 0) }
     }
 
+    pub fn memory_bytes(&self) -> usize {
+        let changes = |event: &Event| if let Event::Commit { changes, .. } = event { changes.len() } else { 0 };
+        self.bytes + ENTRY_BYTES * self.events.iter().map(changes).sum::<usize>()
+    }
+
     /// Adds the changes of `ranges` until the batch is full. No change between the position and the first page may
     /// match. `previous` reads a key at an LSN, if the watcher wants previous entries.
     pub fn fill<'a, E>(

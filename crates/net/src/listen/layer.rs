@@ -22,6 +22,14 @@ const OPERATORS_SERVICES: [&str; 5] = [
 const NEEDS_TLS: &str =
     "this port requires TLS; give a client the CA with --tls-ca, and a member its certificate with --tls-cert";
 
+/// Whether the call at `path` is small and keeps a lease or a slot alive. No limit of other calls applies to it (INV-WAIT).
+pub fn keeps_alive(path: &str) -> bool {
+    matches!(
+        path,
+        "/understudy.v1.Leases/KeepAlive" | "/understudy.v1.Slots/AdvanceSlot" | "/etcdserverpb.Lease/LeaseKeepAlive"
+    )
+}
+
 /// Refuses requests for which the connection has no place, or lacks TLS. The others get a [`Remote`](super::Remote).
 #[derive(Clone, Copy)]
 pub struct PlacedLayer;
@@ -61,7 +69,7 @@ where
             }
             let path = request.uri().path();
             let is_operators = OPERATORS_SERVICES.iter().any(|service| path.starts_with(service));
-            if !connection.shared.places.request(&connection.place, is_operators) {
+            if !connection.shared.places.request(&connection.place, is_operators || keeps_alive(path)) {
                 let max = connection.shared.places.max();
                 let refusal = RpcError::node_busy("the request", max, "connections are open");
                 return Either::Right(ready(Ok(Status::from(refusal).into_http())));

@@ -1,7 +1,7 @@
 //! Counts the connections of a port and decides which one gets a place. No IO, no clock.
 //!
 //! A new connection gets an ordinary place as long as there is one. The client port also has a few places for operators
-//! and health probes. There a connection serves their requests only, until an ordinary place is free. When these places
+//! and health probes. There a connection serves only their requests and keep-alives, until an ordinary place is free. When these places
 //! are taken, too, a new connection displaces one that has not sent a request yet, or else the one whose last request
 //! is the oldest. So idle clients, and clients that reconnect again and again, do not lock out an operator, nor the
 //! probe of an orchestrator that would restart a healthy primary.
@@ -28,11 +28,19 @@ pub(super) struct Place {
     is_ordinary: AtomicBool,
     /// Cancelled when another connection takes the place.
     displaced: CancellationToken,
+    pub sent_bytes: AtomicU64,
+    /// Set before `displaced` is cancelled, if the connection is closed because its client does not read.
+    pub is_stalled: AtomicBool,
 }
 
 impl Place {
     fn new(is_ordinary: bool) -> Arc<Self> {
-        Arc::new(Self { is_ordinary: AtomicBool::new(is_ordinary), displaced: CancellationToken::new() })
+        Arc::new(Self {
+            is_ordinary: AtomicBool::new(is_ordinary),
+            displaced: CancellationToken::new(),
+            sent_bytes: AtomicU64::new(0),
+            is_stalled: AtomicBool::new(false),
+        })
     }
 
     pub fn displaced(&self) -> &CancellationToken {

@@ -6,6 +6,7 @@ use understudy_api::error::{Reason, RpcError};
 use understudy_api::v1;
 use understudy_api::v1::cluster_client::ClusterClient;
 use understudy_api::v1::kv_client::KvClient;
+use understudy_api::v1::leases_client::LeasesClient;
 
 use super::*;
 use crate::{Dialer, Tuning};
@@ -107,6 +108,8 @@ async fn idle_clients_do_not_lock_out_operators_and_health_probes() {
     let refusal = read(&late).await;
     assert_eq!(RpcError::from_status(&refusal).map(|error| error.reason), Some(Reason::NodeBusy), "{refusal:?}");
     assert!(refusal.message().contains("10 connections"), "{refusal:?}");
+    let renewal = LeasesClient::new(late.clone()).keep_alive(v1::KeepAliveRequest::default()).await;
+    assert_eq!(renewal.expect_err("no service").code(), Code::Unimplemented, "a keep-alive gets through");
     drop(clients.pop());
     let served = async {
         while read(&late).await.code() != Code::Unimplemented {

@@ -24,6 +24,7 @@ use tower::Service;
 use understudy_admin::access::Logins;
 use understudy_api::error::RpcError;
 use understudy_member::view::NodeView;
+use understudy_net::listen::keeps_alive;
 use understudy_rules::access::{self, Caller, Denied, Need, Secret};
 use understudy_types::WatchExt;
 
@@ -39,6 +40,8 @@ pub(super) struct Gate {
     pub has_leader: watch::Receiver<bool>,
     /// One permit for each stream and waiting call.
     pub places: Arc<Semaphore>,
+    /// The streams of keep-alives have places of their own.
+    pub keep_alives: Arc<Semaphore>,
     pub stop: CancellationToken,
 }
 
@@ -79,7 +82,8 @@ impl Gate {
         if matches!(method.kind, Kind::Open | Kind::Plain) {
             return Ok(None);
         }
-        let place = Arc::clone(&self.places).try_acquire_owned().map_err(|_| EtcdError::TooManyRequests)?;
+        let places = if keeps_alive(method.path) { &self.keep_alives } else { &self.places };
+        let place = Arc::clone(places).try_acquire_owned().map_err(|_| EtcdError::TooManyRequests)?;
         let has_leader = (needs_leader && method.kind == Kind::Stream).then(|| self.has_leader.clone());
         Ok(Some(end(place, self.stop.child_token(), has_leader).boxed()))
     }
@@ -228,6 +232,7 @@ mod tests {
             logins: Arc::new(Logins::new(view, Arc::new(understudy_engine::SystemClock))),
             has_leader: has_leader.subscribe(),
             places: Arc::new(Semaphore::new(2)),
+            keep_alives: Arc::new(Semaphore::new(1)),
             stop: CancellationToken::new(),
         })
     }
@@ -259,6 +264,7 @@ mod tests {
         let (first, lock) = (call(&gate, WATCH, false).await, call(&gate, LOCK, false));
         assert_eq!(error(&mut call(&gate, WATCH, false).await), Some(EtcdError::TooManyRequests.to_string()));
         assert_eq!(error(&mut call(&gate, RANGE, false).await), None);
+        assert_eq!(error(&mut call(&gate, "/etcdserverpb.Lease/LeaseKeepAlive", false).await), None);
         drop(first);
         let mut second = call(&gate, WATCH, false).await;
         assert_eq!(error(&mut second), None);

@@ -22,6 +22,7 @@ use understudy_api::v1::leases_server::Leases;
 use understudy_api::v1::revisions_server::Revisions as _;
 use understudy_api::{convert, v1};
 use understudy_database::Database;
+use understudy_database::memory::Room;
 pub(super) use understudy_database::revisions::{Point, Revisions};
 use understudy_engine::Item;
 use understudy_etcd_api::etcdserverpb::ResponseHeader;
@@ -32,6 +33,7 @@ use understudy_types::{DurabilityLevel, LeaseId, Position};
 
 use super::error::{translate, translate_status};
 use crate::grpc::AnyNode;
+use crate::grpc::budget::room;
 use crate::grpc::caller::caller;
 use crate::grpc::kv::{READ_DEADLINE, deadline};
 
@@ -44,17 +46,18 @@ pub(super) struct Call {
     pub caller: Caller,
     /// `None` leaves only the limits of the server, which apply to each step.
     deadline: Option<Instant>,
+    pub room: Room,
 }
 
 impl Call {
     pub fn of<T>(request: &Request<T>) -> Result<Self, Status> {
         let deadline = request.metadata().contains_key("grpc-timeout").then(|| deadline(request, CALL_MAX));
-        Ok(Self { caller: caller(request)?, deadline })
+        Ok(Self { caller: caller(request)?, deadline, room: room(request) })
     }
 
     /// For streams, and for cleaning up after a call.
     pub fn without_deadline(caller: Caller) -> Self {
-        Self { caller, deadline: None }
+        Self { caller, deadline: None, room: Room::default() }
     }
 
     /// The deadline of a read that begins now.

@@ -72,6 +72,12 @@ errors! {
     MissingLeaderKey: Unknown, "\"leader\" field must be provided";
 }
 
+impl EtcdError {
+    pub fn is(self, status: &Status) -> bool {
+        status.code() == self.code() && status.message() == self.to_string()
+    }
+}
+
 impl From<EtcdError> for Status {
     fn from(error: EtcdError) -> Self {
         Status::new(error.code(), error.to_string())

@@ -23,15 +23,15 @@ use tokio::sync::Semaphore;
 use tonic::Status;
 use tonic::body::Body;
 use tower::{Layer, Service};
-use understudy_net::listen::{ConnectionInfo, PlacedLayer};
+use understudy_net::listen::PlacedLayer;
 use understudy_types::run_blocking;
 use understudy_types::text::shown;
 
 use super::admission::{HAS_LEADER, TOKEN};
 use super::backend::Backend;
-use super::methods::Method;
+use super::methods::{Kind, Method};
 use super::probes;
-use crate::grpc::budget::{Budget, SMALL_BYTES_MAX};
+use crate::grpc::budget::{Budget, FromGateway, SMALL_BYTES_MAX, SharedReserved};
 
 pub(super) use answers::json_response;
 
@@ -82,7 +82,7 @@ where
         self.inner.poll_ready(context)
     }
 
-    fn call(&mut self, request: Request<Body>) -> Self::Future {
+    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         let content_type = request.headers().get(CONTENT_TYPE).map_or(&[][..], HeaderValue::as_bytes);
         if request.version() == Version::HTTP_2 && content_type.starts_with(b"application/grpc") {
             return Either::Left(self.inner.call(request));
@@ -91,10 +91,13 @@ where
         if let Some(refusal) = refusal(&request) {
             return Either::Right(ready(Ok(refusal)).boxed());
         }
-        let connection = request.extensions().get::<ConnectionInfo>().map(|connection| connection.remote().address);
+        // Strangers take nothing from the budget of clients. Their calls are small and few.
+        let text = (method.kind != Kind::Open).then(SharedReserved::default);
+        let account = self.resources.budget.account(request.extensions());
+        request.extensions_mut().insert(FromGateway { account: account.clone(), text: text.clone() });
         let resources = Arc::clone(&self.resources);
-        let answer = self.inner.call(as_grpc(request, method, &resources));
-        Either::Right(Box::pin(async move { Ok(answers::to_json(answer.await?, method, resources, connection).await) }))
+        let answer = self.inner.call(as_grpc(request, method, &resources, text));
+        Either::Right(Box::pin(async move { Ok(answers::to_json(answer.await?, method, resources, account).await) }))
     }
 }
 
@@ -128,7 +131,12 @@ fn refusal(request: &Request<Body>) -> Option<Response<Body>> {
     request.headers().contains_key(ORIGIN).then(|| answers::error(&from_page()))
 }
 
-fn as_grpc(mut request: Request<Body>, method: &'static Method, resources: &Arc<Resources>) -> Request<Body> {
+fn as_grpc(
+    mut request: Request<Body>,
+    method: &'static Method,
+    resources: &Arc<Resources>,
+    text: Option<SharedReserved>,
+) -> Request<Body> {
     *request.uri_mut() = Uri::from_static(method.path);
     let headers = request.headers_mut();
     for name in [TOKEN, HAS_LEADER] {
@@ -136,7 +144,7 @@ fn as_grpc(mut request: Request<Body>, method: &'static Method, resources: &Arc<
             headers.insert(name, value);
         }
     }
-    request.map(|body| requests::from_json(body, method, Arc::clone(resources)))
+    request.map(|body| requests::from_json(body, method, Arc::clone(resources), text))
 }
 
 async fn next_frame(body: &mut Body) -> Result<Option<Frame<Bytes>>, Status> {

@@ -3,32 +3,40 @@
 //! A stream does one thing at a time: it handles a request, or sends the next events of one watch. So `created` precedes the
 //! events of a watch, nothing follows `canceled`, and the fragments of an answer are never mixed with other answers.
 
+mod route;
 mod watcher;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use bytes::Bytes;
+use futures::StreamExt;
 use futures::stream::try_unfold;
-use tonic::{Code, Request, Response, Status, Streaming};
+use tonic::{Code, Request, Status, Streaming};
 use understudy_api::error::{Reason, RpcError};
+use understudy_database::memory::Room;
 use understudy_database::watch::{self, Event, Turn, Watch, WatchGroup};
 use understudy_etcd_api::etcdserverpb::watch_request::RequestUnion;
-use understudy_etcd_api::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse, watch_server};
+use understudy_etcd_api::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 use understudy_store::KeyRange;
 use understudy_types::{Lsn, Position};
 
 use super::admission::StreamToken;
-use super::answers::{Answers, on_demand};
+use super::answers::Answers;
 use super::backend::{Backend, Call, Point, Revisions, key_range};
 use super::error::{EtcdError, translate};
+use crate::grpc::budget::room;
 use crate::telemetry::instruments::Instruments;
 use watcher::Watcher;
 pub(super) use watcher::event_of;
 
 /// The watch id of an answer that concerns all watches of the stream, or none.
 const NO_WATCH: i64 = -1;
+/// The pause before a watch is created again, after its user or the node was at a limit.
+const BUSY_PAUSE: Duration = Duration::from_millis(100);
 
+#[derive(Clone)]
 pub(super) struct WatchService {
     backend: Backend,
     instruments: Arc<Instruments>,
@@ -38,17 +46,13 @@ impl WatchService {
     pub(super) fn new(backend: Backend, instruments: Arc<Instruments>) -> Self {
         Self { backend, instruments }
     }
-}
 
-#[understudy_macros::grpc_service]
-impl watch_server::Watch for WatchService {
-    type WatchStream = Answers<WatchResponse>;
-
-    async fn watch(&self, request: Request<Streaming<WatchRequest>>) -> Result<Response<Self::WatchStream>, Status> {
+    fn watch(&self, request: Request<Streaming<WatchRequest>>) -> Result<Answers<Vec<WatchResponse>>, Status> {
         let session = Session {
             backend: self.backend.clone(),
             call: Call::without_deadline(Call::of(&request)?.caller),
             token: request.extensions().get::<StreamToken>().cloned(),
+            room: room(&request),
             requests: Some(request.into_inner()),
             group: WatchGroup::default(),
             next_id: 0,
@@ -59,7 +63,7 @@ impl watch_server::Watch for WatchService {
                 session,
                 |mut session| async move { session.step().await.map(|answers| Some((answers, session))) },
             );
-        Ok(Response::new(on_demand(batches)))
+        Ok(batches.boxed())
     }
 }
 
@@ -87,6 +91,7 @@ pub(super) async fn revisions_at(backend: &Backend, call: &Call, position: Posit
 struct Session {
     backend: Backend,
     call: Call,
+    room: Room,
     token: Option<StreamToken>,
     /// `None` after the client's last request. Its watches go on.
     requests: Option<Streaming<WatchRequest>>,
@@ -98,6 +103,9 @@ struct Session {
 impl Session {
     /// The next answers, possibly none. An error ends the stream.
     async fn step(&mut self) -> Result<Vec<WatchResponse>, Status> {
+        // Events that a filter has removed leave their memory behind.
+        drop(self.room.take());
+
         // Further requests wait until a progress request is answered.
         let turn = match self.requests.as_mut().filter(|_| !self.group.is_cut_requested()) {
             None => self.group.turn().await,
@@ -120,7 +128,7 @@ impl Session {
     async fn handle(&mut self, request: Option<WatchRequest>) -> Result<Vec<WatchResponse>, Status> {
         match request.map(|request| request.request_union) {
             Some(Some(RequestUnion::CreateRequest(request))) => {
-                return self.create(&request).await.or_else(|status| self.refusal_of(status));
+                return self.create_when_admitted(&request).await.or_else(|status| self.refusal_of(status));
             }
             Some(Some(RequestUnion::CancelRequest(request))) if self.remove(request.watch_id) => {
                 return Ok(vec![self.canceled(request.watch_id)]);
@@ -130,6 +138,16 @@ impl Session {
             None => self.requests = None,
         }
         Ok(Vec::new())
+    }
+
+    /// etcd's clients take a refused watch as final, also one that they resume after a lost connection.
+    async fn create_when_admitted(&mut self, request: &WatchCreateRequest) -> Result<Vec<WatchResponse>, Status> {
+        loop {
+            match self.create(request).await {
+                Err(status) if EtcdError::TooManyRequests.is(&status) => tokio::time::sleep(BUSY_PAUSE).await,
+                outcome => return outcome,
+            }
+        }
     }
 
     async fn create(&mut self, request: &WatchCreateRequest) -> Result<Vec<WatchResponse>, Status> {
@@ -153,7 +171,7 @@ impl Session {
         let created = WatchResponse { created: true, ..self.answer(id, point.revision()) };
         match opened {
             Ok(watch) => {
-                self.group.insert(id, watch, Watcher::new(request, point.revisions.base()));
+                self.group.insert(id, watch.within(self.room.clone()), Watcher::new(request, point.revisions.base()));
                 self.instruments.watches.fetch_add(1, Ordering::Relaxed);
                 Ok(vec![created])
             }

@@ -1,22 +1,23 @@
-//! Limits the memory that the requests of clients use on this node, over all connections. The limits apply before a
-//! message is decoded.
+//! The admission of all fronts: limits the memory that the requests of clients use on this node, over all connections. The
+//! limits apply before a message is decoded.
 //!
 //! Five bytes before each message announce its length, and the decoder allocates that much at once. Therefore the
 //! announced length is counted, from the moment it arrives until the request is answered. If a commit has many small
 //! [`fields`], these are counted before they are decoded, because they then need more memory.
 //!
-//! | what | limit for commits (see [`calls`]) | limit for other requests (reads and scans) | if exceeded |
-//! |---|---|---|---|
-//! | requests in progress | [`Limits::commits`] | [`Limits::others`] | refused |
-//! | bytes of messages up to [`SMALL_BYTES_MAX`] | [`Limits::commits`] | [`Limits::others`] | refused |
-//! | bytes of larger messages | [`Limits::large_bytes`] | the same, shared with commits | refused |
-//! | time until a message has arrived | [`Limits::arrival`], plus [`ARRIVAL_BYTES_PER_SECOND`] | the same | aborted |
-//! | bytes of [`answers`] that are not sent yet | [`Limits::answer_bytes`], for transactions | the same, shared | refused |
+//! | what | limit | if exceeded |
+//! |---|---|---|
+//! | requests in progress | [`RequestLimits`], for each kind of [`calls`] | waits |
+//! | bytes of messages up to [`SMALL_BYTES_MAX`] | the same | waits |
+//! | bytes of larger messages | [`Limits::large_bytes`] | waits |
+//! | bytes of [`answers`] that are not sent yet | [`Limits::answer_bytes`] | waits |
+//! | bytes of waiting requests | the [`queue`] of each kind | refused |
+//! | time until a message has arrived | [`Limits::arrival`], plus [`ARRIVAL_BYTES_PER_SECOND`] | aborted |
 //!
-//! A refused request gets `NODE_BUSY`: nothing was done, and it can be repeated a moment later. Small messages have
-//! limits of their own, so reads and ordinary commits continue while large messages exhaust theirs. A client that
-//! announces a large message but does not send it loses its reservation when the time is over. The sequencer counts
-//! commits again, because its queue has its own limit.
+//! A request gets `NODE_BUSY` only if the queue is full or its deadline has passed, and keep-alives share no limit with other
+//! requests (INV-WAIT). Small messages have limits of their own, so reads and ordinary commits continue while large messages
+//! exhaust theirs. A client that announces a large message but does not send it loses its reservation when the time is over.
+//! The sequencer counts commits again, because its queue has its own limit.
 //!
 //! Commits are counted separately from other requests because they may take long: without a standby, each of them waits
 //! until it is released or `commit_deadline` has passed, so that even a moderate rate of commits would exhaust any
@@ -29,18 +30,20 @@ mod answers;
 mod calls;
 mod fields;
 mod pipelines;
+mod queue;
 mod requests;
+mod shares;
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Either, Ready, ready};
-use http::{Request, Response};
+use http::{Extensions, HeaderMap, Request, Response};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::Status;
 use tonic::body::Body;
@@ -48,15 +51,20 @@ use tonic::server::NamedService;
 use tonic::transport::server::TcpConnectInfo;
 use tower::Service;
 use understudy_api::error::RpcError;
+use understudy_database::memory::{Account, AnswerPool, Grant, Room};
+use understudy_net::listen::ConnectionInfo;
 use understudy_rules::memory::MemoryPlan;
 use understudy_types::limits;
 
-use answers::{AnswerBody, Answers};
+use answers::{AnswerBody, Counting};
 use calls::{Answer, Call};
 use fields::Fields;
-pub use pipelines::Reserved;
+pub use queue::Windows;
 use requests::{Counted, CountedBody, Progress};
+pub use shares::Reserved;
+use shares::{Part, Share};
 
+use super::kv::{parse_timeout, wait_limit};
 use crate::telemetry::instruments::Instruments;
 
 /// A message up to this size is small. A read with the largest key fits.
@@ -67,6 +75,10 @@ const ARRIVAL_BYTES_PER_SECOND: usize = 128 << 10;
 const REQUEST_BYTES: usize = 16 << 10;
 /// Precede each message: a compression flag, and the length in four bytes.
 const HEADER_BYTES: usize = 5;
+/// How long a request without a deadline waits for memory.
+const WAIT_DEFAULT: Duration = Duration::from_secs(60);
+/// The limits of keep-alives do not depend on the setting `memory`.
+const KEEP_ALIVES: RequestLimits = RequestLimits { requests: 1_024, small_bytes: 1 << 20 };
 
 /// The limits for one kind of requests.
 #[derive(Debug, Clone, Copy)]
@@ -89,6 +101,7 @@ pub struct Limits {
     pub answer_bytes: usize,
     /// The time that each message may take to arrive, in addition to the time that its length needs.
     pub arrival: Duration,
+    pub windows: Windows,
 }
 
 impl Limits {
@@ -99,6 +112,7 @@ impl Limits {
             large_bytes: plan.large_request_bytes,
             answer_bytes: plan.answer_bytes,
             arrival: Duration::from_secs(10),
+            windows: super::client_windows(plan.client_window_bytes),
         }
     }
 
@@ -137,125 +151,138 @@ impl Limits {
     }
 }
 
-/// One limit and its current use.
-#[derive(Debug)]
-struct Share {
-    max: usize,
-    reserved: AtomicUsize,
-    /// For the error message, for example "requests are in progress".
-    doing: &'static str,
-}
-
-impl Share {
-    fn new(max: usize, doing: &'static str) -> Self {
-        Self { max, reserved: AtomicUsize::new(0), doing }
-    }
-}
-
 /// The kind of a request, which determines its limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
     Commit,
+    KeepAlive,
     Other,
 }
 
-impl Kind {
-    fn requests(self) -> fn(&Budget) -> &Share {
-        match self {
-            Self::Commit => |budget| &budget.commits,
-            Self::Other => |budget| &budget.others,
-        }
-    }
-
-    fn small(self) -> fn(&Budget) -> &Share {
-        match self {
-            Self::Commit => |budget| &budget.small_commits,
-            Self::Other => |budget| &budget.small_others,
-        }
-    }
+/// The shares of one kind of requests.
+struct Lane {
+    requests: Share,
+    small: Share,
+    queue: Share,
+    /// For decoded fields that do not fit beside the messages. Requests that have filled a share with their messages must
+    /// not wait for more of it.
+    overflow: Share,
 }
 
-/// A reserved part of a share. Dropping it returns the part.
-#[derive(Debug)]
-pub struct Reservation {
-    budget: Arc<Budget>,
-    share: fn(&Budget) -> &Share,
-    amount: usize,
-}
-
-impl Drop for Reservation {
-    fn drop(&mut self) {
-        (self.share)(&self.budget).reserved.fetch_sub(self.amount, Ordering::AcqRel);
+impl Lane {
+    fn new(limits: RequestLimits, queue_bytes: usize, in_progress: &'static str) -> Self {
+        Self {
+            requests: Share::new(limits.requests, in_progress),
+            small: Share::new(limits.small_bytes, "bytes of small requests are held"),
+            overflow: Share::new(queue_bytes / 8, "bytes of decoded requests are held"),
+            queue: Share::new(queue_bytes, "bytes of requests wait for memory"),
+        }
     }
 }
 
 /// The use of all limits. The process has one budget each for clients, operators and logins.
-#[derive(Debug)]
 pub struct Budget {
-    commits: Share,
-    others: Share,
-    small_commits: Share,
-    small_others: Share,
+    commits: Lane,
+    keep_alives: Lane,
+    others: Lane,
     large: Share,
     pipelines: Share,
-    answers: Arc<Answers>,
+    /// By connection: see [`queue`].
+    unread: Mutex<BTreeMap<Option<SocketAddr>, usize>>,
+    answers: Arc<AnswerPool>,
     arrival: Duration,
+    windows: Windows,
+    instruments: Arc<Instruments>,
 }
 
 impl Budget {
     pub fn new(limits: Limits, instruments: &Arc<Instruments>) -> Arc<Self> {
         Arc::new(Self {
-            commits: Share::new(limits.commits.requests, "commits are in progress"),
-            others: Share::new(limits.others.requests, "requests are in progress"),
-            small_commits: Share::new(limits.commits.small_bytes, "bytes of small commits are held"),
-            small_others: Share::new(limits.others.small_bytes, "bytes of small requests are held"),
+            commits: Lane::new(limits.commits, limits.large_bytes, "commits are in progress"),
+            keep_alives: Lane::new(KEEP_ALIVES, limits.large_bytes / 2, "keep-alives are in progress"),
+            others: Lane::new(limits.others, limits.large_bytes / 2, "requests are in progress"),
             large: Share::new(limits.large_bytes, "bytes of large requests are held"),
             pipelines: Share::new(
                 limits::PIPELINES_MAX * limits.others.requests / limits::OTHER_REQUESTS_MAX,
                 "pipelines are open",
             ),
-            answers: Answers::new(limits.answer_bytes, Arc::clone(instruments)),
+            unread: Mutex::default(),
+            answers: AnswerPool::new(limits.answer_bytes),
             arrival: limits.arrival,
+            windows: limits.windows,
+            instruments: Arc::clone(instruments),
         })
     }
 
-    /// The reserved bytes of all kinds and sizes.
-    #[cfg(test)]
-    fn held_bytes(&self) -> usize {
-        let shares = [&self.small_commits, &self.small_others, &self.large];
-        shares.iter().map(|share| share.reserved.load(Ordering::Acquire)).sum()
+    /// Waits for the memory of a request to `path` that is not a gRPC message yet. The caller must hold no other reservation.
+    pub async fn reserve_text(&self, path: &str, bytes: usize) -> Result<Reserved, RpcError> {
+        let kind = Call::of(path).kind;
+        let mut reserved = Reserved::default();
+        reserved.add(Part::Message, self.share_for(kind, bytes), bytes);
+        if reserved.is_complete() {
+            return Ok(reserved);
+        }
+
+        let buffered = bytes.min(self.windows.stream_bytes as usize);
+        self.wait(kind, reserved, buffered, wait_deadline(None))?.await
     }
 
-    fn reserve(self: &Arc<Self>, share: fn(&Budget) -> &Share, amount: usize) -> Result<Reservation, RpcError> {
-        let Share { max, reserved, doing } = share(self);
-        let more = |now: usize| now.checked_add(amount).filter(|then| then <= max);
-        match reserved.fetch_update(Ordering::AcqRel, Ordering::Acquire, more) {
-            Ok(_) => Ok(Reservation { budget: Arc::clone(self), share, amount }),
-            Err(_) => Err(RpcError::node_busy("the request", *max, doing)),
+    fn lane(&self, kind: Kind) -> &Lane {
+        match kind {
+            Kind::Commit => &self.commits,
+            Kind::KeepAlive => &self.keep_alives,
+            Kind::Other => &self.others,
         }
     }
 
-    /// For a request that is not a gRPC message yet.
-    pub fn reserve_other(self: &Arc<Self>, bytes: usize) -> Result<Reservation, RpcError> {
-        self.reserve_bytes(Kind::Other, bytes)
+    fn share_for(&self, kind: Kind, bytes: usize) -> &Share {
+        if bytes <= SMALL_BYTES_MAX { &self.lane(kind).small } else { &self.large }
     }
 
-    /// Counts an answer that is not a gRPC message any more, until the result is dropped.
-    pub fn hold_answer(&self, connection: Option<SocketAddr>, bytes: Bytes) -> Result<Bytes, RpcError> {
-        self.answers.hold(connection, bytes)
-    }
-
-    fn reserve_bytes(self: &Arc<Self>, kind: Kind, bytes: usize) -> Result<Reservation, RpcError> {
-        if bytes <= SMALL_BYTES_MAX {
-            self.reserve(kind.small(), bytes)
-        } else {
-            self.reserve(|budget| &budget.large, bytes)
+    /// Adds the memory of the decoded fields, if they are many.
+    fn add_fields(&self, reserved: &mut Reserved, kind: Kind, bytes: usize) {
+        if bytes > REQUEST_BYTES {
+            reserved.add_fields(self.share_for(kind, bytes), &self.lane(kind).overflow, bytes);
         }
     }
 }
 
-/// The reservations of one request. The request body adds to them, and they are returned when the request is answered.
-type Reservations = Arc<Mutex<Vec<Reservation>>>;
+/// Among the extensions of a request that has a timeout. It includes the time that the request has waited.
+#[derive(Clone, Copy)]
+pub struct Deadline(pub Instant);
+
+/// Among the extensions of a request of the JSON gateway.
+#[derive(Clone)]
+pub struct FromGateway {
+    /// The gateway counts the converted answer here.
+    pub account: Account,
+    /// `None` if the body reserves nothing, and therefore never waits.
+    pub text: Option<SharedReserved>,
+}
+
+/// What the body of a request has reserved so far.
+pub type SharedReserved = Arc<Mutex<Reserved>>;
+
+/// The memory for the answer to a request.
+pub fn room<T>(request: &tonic::Request<T>) -> Room {
+    request.extensions().get::<Room>().cloned().unwrap_or_default()
+}
+
+/// Until when a request that arrives now waits for memory.
+pub fn wait_deadline(timeout: Option<Duration>) -> Instant {
+    Instant::now() + wait_limit(timeout, timeout.unwrap_or(WAIT_DEFAULT))
+}
+
+fn timeout_of(headers: &HeaderMap) -> Option<Duration> {
+    parse_timeout(headers.get("grpc-timeout")?.to_str().ok()?)
+}
+
+fn remote_address(extensions: &Extensions) -> Option<SocketAddr> {
+    match extensions.get::<ConnectionInfo>() {
+        Some(connection) => Some(connection.remote().address),
+        None => extensions.get::<TcpConnectInfo>()?.remote_addr(),
+    }
+}
 
 /// A service whose unary requests are counted.
 #[derive(Clone)]
@@ -278,6 +305,58 @@ impl<S> Budgeted<S> {
     pub fn refusing_larger(self, too_large: fn() -> Status) -> Self {
         Self { too_large: Some(too_large), ..self }
     }
+
+    /// Lets the body of the request fill the result, which the caller empties when the request is answered.
+    fn count_request(
+        &self,
+        request: &mut Request<Body>,
+        call: &Call,
+        deadline: Instant,
+    ) -> Result<SharedReserved, RpcError> {
+        if calls::has_many_requests(request.uri().path()) {
+            return Ok(Arc::default());
+        }
+
+        let budget = &self.budget;
+        let mut reserved = Reserved::default();
+        reserved.add(Part::Slot, &budget.lane(call.kind).requests, 1);
+        let queued = if reserved.is_complete() { None } else { Some(budget.enqueue(call.kind, &reserved, 0)?) };
+        let held = Arc::new(Mutex::new(reserved));
+
+        let extensions = request.extensions();
+        let text = extensions.get::<FromGateway>().and_then(|gateway| gateway.text.clone());
+        let begins = if text.is_some() { wait_deadline(None) } else { Instant::now() };
+        let counted = Counted {
+            budget: Arc::clone(budget),
+            kind: call.kind,
+            fields: call.shape.map(Fields::new),
+            held: Arc::clone(&held),
+            text,
+            queued,
+            connection: remote_address(extensions),
+            windows: extensions.get().copied().unwrap_or(budget.windows),
+            message_bytes: 0,
+            message_bytes_max: self.message_bytes_max,
+            too_large: self.too_large,
+            progress: Progress::Header { seen: 0, length: 0 },
+            deadline,
+            until: begins + budget.arrival,
+        };
+        let inner = std::mem::take(request.body_mut());
+        *request.body_mut() = Body::new(CountedBody::new(inner, counted));
+        Ok(held)
+    }
+
+    /// Gives the request the room for its answer.
+    fn count_answer(&self, extensions: &mut Extensions, answer: Answer, deadline: Instant) -> Counting {
+        let gateway = extensions.remove::<FromGateway>();
+        let pass_on = if gateway.is_some() { Grant::attach } else { Grant::send };
+        let account = gateway.map_or_else(|| self.budget.account(extensions), |gateway| gateway.account);
+
+        let room = Room::new(account.clone(), (answer != Answer::Stream).then_some(deadline));
+        extensions.insert(room.clone());
+        Counting { budget: Arc::clone(&self.budget), account, room, answer, pass_on }
+    }
 }
 
 impl<S: NamedService> NamedService for Budgeted<S> {
@@ -298,35 +377,27 @@ where
         self.inner.poll_ready(context)
     }
 
-    fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let Call { kind, shape, answer } = Call::of(request.uri().path());
-        let slot = match self.budget.reserve(kind.requests(), 1) {
-            Ok(slot) => slot,
+    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
+        let call = Call::of(request.uri().path());
+        let timeout = timeout_of(request.headers());
+        let deadline = wait_deadline(timeout);
+        if timeout.is_some() {
+            request.extensions_mut().insert(Deadline(deadline));
+        }
+
+        let held = match self.count_request(&mut request, &call, deadline) {
+            Ok(held) => held,
             Err(refusal) => return Either::Right(ready(Ok(Status::from(refusal).into_http()))),
         };
-        let connection = request.extensions().get::<TcpConnectInfo>().and_then(TcpConnectInfo::remote_addr);
-        let answers = (answer != Answer::Small).then(|| Arc::clone(&self.budget.answers));
-        let held: Reservations = Arc::new(Mutex::new(vec![slot]));
-        let counted = Counted {
-            budget: Arc::clone(&self.budget),
-            kind,
-            fields: shape.map(Fields::new),
-            held: Arc::clone(&held),
-            message_bytes_max: self.message_bytes_max,
-            too_large: self.too_large,
-            progress: Progress::Header { seen: 0, length: 0 },
-            until: Instant::now() + self.budget.arrival,
-            waiting: None,
-        };
-        let counted_as = answer;
-        let is_stream = calls::has_many_requests(request.uri().path());
-        let request = if is_stream { request } else { request.map(|inner| Body::new(CountedBody { inner, counted })) };
+        let counting =
+            (call.answer != Answer::Small).then(|| self.count_answer(request.extensions_mut(), call.answer, deadline));
+
         let answer = self.inner.call(request);
         let answered = async move {
             let answer = answer.await;
-            drop(std::mem::take(&mut *held.lock().unwrap_or_else(PoisonError::into_inner)));
-            let Some(answers) = answers else { return answer };
-            answer.map(|answer| answer.map(|inner| Body::new(AnswerBody { inner, connection, answers, counted_as })))
+            *held.lock() = Reserved::default();
+            let Some(counting) = counting else { return answer };
+            answer.map(|answer| answer.map(|inner| Body::new(AnswerBody::new(inner, counting))))
         };
         Either::Left(answered.boxed())
     }

@@ -57,13 +57,15 @@ const OPERATION: &str = "the request";
 enum Kind {
     Read,
     Write,
+    /// A small write, such as a keep-alive, that must not wait behind commits.
+    Repeatable,
 }
 
 impl Kind {
     const fn as_str(self) -> &'static str {
         match self {
             Self::Read => "read",
-            Self::Write => "write",
+            Self::Write | Self::Repeatable => "write",
         }
     }
 }
@@ -206,7 +208,7 @@ impl Forwarder {
     fn split<M>(&self, kind: Kind, request: Request<M>) -> (Origin, M) {
         let deadline = match kind {
             Kind::Read => deadline(&request, READ_DEADLINE),
-            Kind::Write => deadline(&request, commit_deadline(&self.database.view())),
+            Kind::Write | Kind::Repeatable => deadline(&request, commit_deadline(&self.database.view())),
         };
         let (metadata, extensions, message) = request.into_parts();
         (Origin { kind, metadata, extensions, deadline }, message)
@@ -239,7 +241,7 @@ impl Forwarder {
         if !self.takes(&request) {
             return call.here(request).await;
         }
-        let (origin, message) = self.split(Kind::Write, request);
+        let (origin, message) = self.split(Kind::Repeatable, request);
         let attempt = |target| origin.send(target, message.clone(), &call);
         self.run_one(&origin, Attempts::default(), attempt).await.map(Response::new)
     }

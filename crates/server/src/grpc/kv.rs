@@ -12,7 +12,7 @@ use understudy_api::error::{Reason, RpcError};
 use understudy_api::{convert, v1};
 use understudy_database::reads::Consistency;
 use understudy_database::scan::{Page, ScanRequest};
-use understudy_database::txn::WriteOptions;
+use understudy_database::txn::{TxnAnswer, WriteOptions};
 use understudy_database::{Database, Found};
 use understudy_engine::{Commit, Committed, Condition, Precondition};
 use understudy_member::view::NodeView;
@@ -20,6 +20,7 @@ use understudy_store::Order;
 use understudy_types::{DurabilityLevel, Position, SessionToken, TimelineId, limits};
 use understudy_wal::Op;
 
+use super::budget::{Deadline, room};
 use super::caller::caller;
 use super::txn::{self, entry_to_wire, info_to_wire, keys_range};
 use super::watch;
@@ -66,7 +67,8 @@ const ANSWER_MARGIN: Duration = Duration::from_millis(20);
 /// maximum.
 pub(crate) fn deadline<T>(request: &Request<T>, default: Duration) -> Instant {
     let given = request.metadata().get("grpc-timeout").and_then(|value| value.to_str().ok()).and_then(parse_timeout);
-    Instant::now() + wait_limit(given, default)
+    let deadline = Instant::now() + wait_limit(given, default);
+    request.extensions().get::<Deadline>().map_or(deadline, |of_client| deadline.min(of_client.0))
 }
 
 /// How long a request with the timeout `given` waits at most.
@@ -194,17 +196,20 @@ impl v1::kv_server::Kv for KvService {
     type WatchStream = watch::WatchStream;
 
     async fn get(&self, request: Request<v1::GetRequest>) -> Result<Response<v1::GetResponse>, Status> {
-        let deadline = deadline(&request, READ_DEADLINE);
-        let (caller, request) = (caller(&request)?, request.into_inner());
-        limits::check_key(&request.key).map_err(RpcError::from)?;
-        let options = request.options.unwrap_or_default();
+        let caller = caller(&request)?;
+        let key = &request.get_ref().key;
+        limits::check_key(key).map_err(RpcError::from)?;
+        let options = request.get_ref().options.clone().unwrap_or_default();
         let consistency = read_consistency(&options)?;
         let _timed = self.telemetry.read(options.consistency());
-        let found = self.database.get(&caller, request.key, &consistency, deadline).await?;
+
+        let read = || self.database.get(&caller, key.clone(), &consistency, deadline(&request, READ_DEADLINE));
+        let found = room(&request).read(read, Found::bytes).await?;
         Ok(Response::new(found_to_wire(found)))
     }
 
     async fn scan(&self, request: Request<v1::ScanRequest>) -> Result<Response<Self::ScanStream>, Status> {
+        let room = room(&request);
         let deadline = deadline(&request, READ_DEADLINE);
         let (caller, request) = (caller(&request)?, request.into_inner());
         for key in [&request.start, &request.end] {
@@ -219,7 +224,7 @@ impl v1::kv_server::Kv for KvService {
         let (range, entries_max) = (txn::range(request.start, request.end), txn::limit(request.limit));
         let pages = self
             .database
-            .scan(&caller, ScanRequest { range, entries_max, order, values }, &consistency, deadline)
+            .scan(&caller, ScanRequest { range, entries_max, order, values, room }, &consistency, deadline)
             .await?;
         let instruments = Arc::clone(self.telemetry.instruments());
         let pages = pages.inspect_err(move |error| count_conflict(&instruments, error));
@@ -247,7 +252,8 @@ impl v1::kv_server::Kv for KvService {
         let consistency = read_consistency(&options)?;
         if !txn.can_write() {
             let _timed = self.telemetry.read(options.consistency());
-            let answer = self.database.read_txn(&caller, txn, &consistency, deadline(&request, READ_DEADLINE)).await?;
+            let read = || self.database.read_txn(&caller, txn.clone(), &consistency, deadline(&request, READ_DEADLINE));
+            let answer = room(&request).read(read, TxnAnswer::bytes).await?;
             return Ok(Response::new(txn::answer_to_wire(&view, answer)));
         }
         if consistency != (Consistency::Linearizable { token: None }) {

@@ -85,7 +85,8 @@ impl<K: Kv> PipelineService<K> {
         let messages = Streaming::new_request(ProstDecoder::default(), body, None, Some(PIPELINE_MESSAGE_BYTES_MAX));
         let is_metered = port.forwarder.is_some() && port.telemetry.is_on();
         let instruments = is_metered.then(|| Arc::clone(port.telemetry.instruments()));
-        let (outbox, frames) = Outbox::new(Arc::clone(&port.budget), head.remote_addr(), instruments, reserved);
+        let account = port.budget.account(head.extensions());
+        let (outbox, frames) = Outbox::new(Arc::clone(&port.budget), account, instruments, reserved);
         let task = tokio::spawn(session::run(Dispatcher { port, head, outbox }, admission, messages)).abort_handle();
         let mut response = Response::new(Body::new(Frames { frames, task }));
         response.headers_mut().insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);

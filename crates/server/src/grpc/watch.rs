@@ -17,23 +17,26 @@ use understudy_engine::Item;
 use understudy_types::Position;
 use understudy_wal::Op;
 
+use super::budget::room;
 use super::caller::caller;
 use super::kv::{READ_DEADLINE, deadline};
 use super::txn::{entry_to_wire, info_to_wire, keys_range};
 pub(super) use route::WatchRoute;
+pub(crate) use route::encode;
 
 pub(super) async fn watch(
     database: &Arc<Database>,
     request: Request<v1::WatchRequest>,
 ) -> Result<Response<WatchStream>, Status> {
     let deadline = deadline(&request, READ_DEADLINE);
+    let room = room(&request);
     let (caller, request) = (caller(&request)?, request.into_inner());
     let request = WatchRequest {
         ranges: request.keys.into_iter().map(|keys| keys_range(Some(keys))).collect::<Result<_, _>>()?,
         after: request.after.map(Position::from),
         with_previous: request.return_previous,
     };
-    let watch = database.watch(&caller, request, deadline).await?;
+    let watch = database.watch(&caller, request, deadline).await?.within(room);
     let batches = try_unfold(watch, |mut watch| async move { Ok(Some((watch.next().await?, watch))) });
     Ok(Response::new(WatchStream { batches: batches.boxed(), batch: Vec::new().into_iter() }))
 }

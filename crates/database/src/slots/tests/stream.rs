@@ -137,6 +137,8 @@ async fn a_user_at_the_limit_of_bytes_gets_only_progress_and_nothing_after_the_r
     let progress = stream.next().await.unwrap().unwrap();
     assert!(progress.position == first && progress.commits.is_empty(), "{progress:?}");
     assert_eq!(reason(rig.database.copy_slot(&app, &slot("s"), Bytes::new(), later()).await), Reason::RateLimited);
+    let confirmed = rig.database.advance_slot(&app, &slot("s"), Some(&id("c")), Some(first), later()).await;
+    assert_eq!(confirmed.unwrap().confirmed, first);
 
     rig.only_user("readwrite", RateLimits::default());
     assert_eq!(end_of(&mut stream).await.reason, Reason::PermissionDenied);

@@ -1,6 +1,5 @@
 //! Turns the answer of a gRPC call into JSON. A stream has one line and one HTTP chunk for each message.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::{Buf, Bytes};
@@ -11,24 +10,21 @@ use prost_reflect::MessageDescriptor;
 use serde_json::{Value, json};
 use tonic::body::Body;
 use tonic::{Code, Status};
+use understudy_database::memory::{Account, COUNTED_BYTES_MIN};
 
 use super::{HEADER_BYTES, Resources, json, next_frame};
-use crate::etcd::error::EtcdError;
 use crate::etcd::methods::{Kind, Method};
-
-/// A single answer below this size is not counted, as in gRPC.
-const COUNTED_BYTES_MIN: usize = 8 << 10;
 
 /// Waits for the first message, because an error in its place decides the HTTP status.
 pub(super) async fn to_json(
     response: Response<Body>,
     method: &Method,
     resources: Arc<Resources>,
-    connection: Option<SocketAddr>,
+    account: Account,
 ) -> Response<Body> {
     let (is_stream, output) = (method.kind == Kind::Stream, method.descriptor().output());
     let (head, body) = response.into_parts();
-    let mut texts = Texts { body, rest: Bytes::new(), is_stream, output, resources, connection };
+    let mut texts = Texts { body, rest: Bytes::new(), is_stream, output, resources, account };
     let first = match check(&head.headers) {
         Ok(()) => texts.next().await,
         Err(status) => Err(status),
@@ -58,7 +54,7 @@ struct Texts {
     is_stream: bool,
     output: MessageDescriptor,
     resources: Arc<Resources>,
-    connection: Option<SocketAddr>,
+    account: Account,
 }
 
 impl Texts {
@@ -66,6 +62,8 @@ impl Texts {
         let Some(message) = self.message().await? else { return Ok(None) };
         let (before, after) = if self.is_stream { ("{\"result\":", "}\n") } else { ("", "") };
         let (output, bytes) = (self.output.clone(), message.len());
+        // The message stays counted until its text is.
+        let _counted = message.clone();
         let convert = move || {
             let mut text = Vec::from(before);
             json::write_message(output, message, &mut text)?;
@@ -77,8 +75,7 @@ impl Texts {
         if !self.is_stream && text.len() < COUNTED_BYTES_MIN {
             return Ok(Some(text));
         }
-        // The call may have written something, so its outcome is unknown.
-        Ok(Some(self.resources.budget.hold_answer(self.connection, text).map_err(|_| EtcdError::Timeout)?))
+        Ok(Some(self.account.send_converted(text)))
     }
 
     async fn message(&mut self) -> Result<Option<Bytes>, Status> {

@@ -3,7 +3,6 @@
 use std::cmp::Ordering;
 
 use tonic::Status;
-use understudy_database::ranges::Room;
 use understudy_etcd_api::etcdserverpb::range_request::{SortOrder, SortTarget};
 use understudy_etcd_api::etcdserverpb::{RangeRequest, RangeResponse};
 use understudy_etcd_api::mvccpb::KeyValue;
@@ -14,20 +13,56 @@ use super::check;
 use crate::etcd::backend::{Backend, Call, Point, key_range, key_value};
 use crate::etcd::error::{EtcdError, translate};
 
+enum Attempt {
+    Read(RangeResponse),
+    /// There is no memory for this many bytes; `None` if the size is not known yet.
+    Needs(Option<usize>),
+}
+
 impl Backend {
     pub(in crate::etcd) async fn range(&self, call: &Call, request: RangeRequest) -> Result<RangeResponse, Status> {
         check::range(&request)?;
         let point = self.point_from(call, request.serializable, request.revision).await?;
-        self.range_at(call, &point, &request, &mut self.database().room()).await
+        let mut answers = self.ranges_at(call, &point, &[&request]).await?;
+        answers.pop().ok_or_else(super::wrong_result)
     }
 
-    pub(super) async fn range_at(
+    /// Reads the ranges of one answer. If the answer finds no memory, it is dropped, and read again after a wait.
+    pub(super) async fn ranges_at(
+        &self,
+        call: &Call,
+        point: &Point,
+        requests: &[&RangeRequest],
+    ) -> Result<Vec<RangeResponse>, Status> {
+        let mut answers = Vec::with_capacity(requests.len());
+        let mut bytes = 0;
+        let mut history = None;
+        while let Some(request) = requests.get(answers.len()) {
+            let needed_bytes = match self.range_at(call, point, request, &mut bytes).await? {
+                Attempt::Read(answer) => {
+                    answers.push(answer);
+                    continue;
+                }
+                Attempt::Needs(Some(bytes)) if requests.len() == 1 => bytes,
+                Attempt::Needs(_) => self.database().range_bytes_max(),
+            };
+
+            answers.clear();
+            bytes = 0;
+            history = history.or_else(|| self.database().hold_history(point.position));
+            call.room.wait_for(needed_bytes).await.map_err(translate)?;
+        }
+        Ok(answers)
+    }
+
+    /// Adds the size of the range to `answer_bytes`.
+    async fn range_at(
         &self,
         call: &Call,
         point: &Point,
         request: &RangeRequest,
-        room: &mut Room<'_>,
-    ) -> Result<RangeResponse, Status> {
+        answer_bytes: &mut usize,
+    ) -> Result<Attempt, Status> {
         let keys = key_range(request.key.clone(), request.range_end.clone());
         let (position, mut selection) = (position_of(point, request.revision)?, Selection::new(request));
         let read = self.database().read_range(&call.caller, position, keys, (selection.order(), selection.values()));
@@ -36,11 +71,18 @@ impl Backend {
             && let Some(page) = read.next_page(selection.wanted()).await.map_err(translate)?
         {
             selection.extend(page.into_iter().map(|item| key_value(&point.revisions, item)));
-            room.fit(selection.bytes).map_err(translate)?;
+
+            let bytes = *answer_bytes + selection.bytes;
+            self.database().check_range_bytes(bytes).map_err(translate)?;
+            if !call.room.try_fit(bytes) {
+                let is_whole = selection.wanted() == 0 || read.is_at_end();
+                return Ok(Attempt::Needs(is_whole.then_some(bytes)));
+            }
         }
-        room.keep(selection.bytes);
+
+        *answer_bytes += selection.bytes;
         let count = read.count().await.map_err(translate)?;
-        Ok(RangeResponse { header: Some(self.header_at(point.revision())), ..selection.finish(count) })
+        Ok(Attempt::Read(RangeResponse { header: Some(self.header_at(point.revision())), ..selection.finish(count) }))
     }
 }
 

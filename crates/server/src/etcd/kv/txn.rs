@@ -31,12 +31,11 @@ impl Backend {
             return self.read_txn(call, &request, &ranges).await;
         }
         ranges.retain(|range| Reading::of(range, true) == Reading::Apart);
-        let (mut room, mut apart) = (self.database().room(), Vec::new());
+        let mut apart = Vec::new();
         if !ranges.is_empty() {
             let point = self.point(call, false).await?;
-            for range in ranges {
-                apart.push((range, self.range_at(call, &point, range, &mut room).await?));
-            }
+            let answers = self.ranges_at(call, &point, &ranges).await?;
+            apart.extend(ranges.into_iter().zip(answers));
         }
         let revisions = self.revisions()?;
         let answer = self.write(call, &revisions, steps::txn(&request, &revisions, true).map_err(translate)?).await?;
@@ -59,11 +58,10 @@ impl Backend {
         let newest = ranges.iter().map(|range| range.revision).max().unwrap_or(0);
         let point = self.point_from(call, is_serializable, newest).await?;
         let answer = self.read(call, &point, steps::txn(request, &point.revisions, false).map_err(translate)?).await?;
-        let (mut room, mut chosen, mut apart) = (self.database().room(), Vec::new(), Vec::new());
+        let mut chosen = Vec::new();
         choose(branch(request, answer.succeeded), &answer.results, &mut chosen);
-        for range in chosen {
-            apart.push((range, self.range_at(call, &point, range, &mut room).await?));
-        }
+        let answers = self.ranges_at(call, &point, &chosen).await?;
+        let apart = chosen.into_iter().zip(answers).collect();
         let header = self.header_at(point.revision());
         let mut outcomes =
             Outcomes { revisions: &point.revisions, header, can_write: false, has_changed: false, apart };

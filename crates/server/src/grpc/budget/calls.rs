@@ -1,5 +1,7 @@
 //! How each call is counted.
 
+use understudy_net::listen::keeps_alive;
+
 use super::Kind;
 use super::fields::Shape;
 
@@ -11,8 +13,8 @@ pub(super) enum Answer {
     Read,
     /// A refused answer leaves the outcome unknown.
     Txn,
-    /// Like `Read`, but its parts are counted however small they are, because there is no end to them.
-    Watch,
+    /// Is slowed and never refused. Its messages are counted however small they are, because there is no end to them.
+    Stream,
 }
 
 pub(super) struct Call {
@@ -28,7 +30,7 @@ pub(super) fn has_many_requests(path: &str) -> bool {
 }
 
 impl Call {
-    /// Keep-alives and the ends of prepared transactions do not count as commits: the commits that fill that limit may
+    /// The ends of prepared transactions do not count as commits: the commits that fill that limit may
     /// be waiting for them. Nor do the calls that release the WAL of a slot.
     pub(super) fn of(path: &str) -> Self {
         let (kind, shape, answer) = match path.strip_prefix("/understudy.v1.").unwrap_or(path) {
@@ -37,17 +39,15 @@ impl Call {
             "Kv/Txn" => (Kind::Commit, Some(Shape::WithTxn(2)), Answer::Txn),
             "TwoPhase/Prepare" => (Kind::Commit, Some(Shape::WithTxn(3)), Answer::Txn),
             "Leases/Grant" | "Leases/Revoke" => (Kind::Commit, None, Answer::Small),
-            "Kv/Get" | "Kv/Scan" | "Leases/Show" | "Leases/List" | "TwoPhase/ListPrepared" => {
-                (Kind::Other, None, Answer::Read)
-            }
+            "Kv/Get" | "Leases/Show" | "Leases/List" | "TwoPhase/ListPrepared" => (Kind::Other, None, Answer::Read),
             "Slots/CreateSlot" => (Kind::Commit, Some(Shape::Flat), Answer::Small),
             "Slots/ListSlots" | "Slots/CopySlot" => (Kind::Other, None, Answer::Read),
-            "Slots/Consume" => (Kind::Other, None, Answer::Watch),
+            "Kv/Scan" | "Slots/Consume" => (Kind::Other, None, Answer::Stream),
             "Subscriptions/CreateSubscription"
             | "Subscriptions/ResumeSubscription"
             | "Subscriptions/ResyncSubscription" => (Kind::Other, Some(Shape::Batch), Answer::Small),
             "Subscriptions/ListSubscriptions" | "Subscriptions/ListConflicts" => (Kind::Other, None, Answer::Read),
-            "Kv/Watch" => (Kind::Other, Some(Shape::Flat), Answer::Watch),
+            "Kv/Watch" => (Kind::Other, Some(Shape::Flat), Answer::Stream),
             "/etcdserverpb.KV/Txn" => (Kind::Commit, Some(Shape::EtcdTxn), Answer::Txn),
             "/etcdserverpb.KV/Put" | "/etcdserverpb.KV/DeleteRange" => (Kind::Commit, None, Answer::Txn),
             "/etcdserverpb.Lease/LeaseGrant"
@@ -59,13 +59,14 @@ impl Call {
             | "/etcdserverpb.Lease/LeaseTimeToLive"
             | "/etcdserverpb.Lease/LeaseLeases"
             | "/v3electionpb.Election/Leader" => (Kind::Other, None, Answer::Read),
-            "/etcdserverpb.Watch/Watch" | "/v3electionpb.Election/Observe" => (Kind::Other, None, Answer::Watch),
+            "/etcdserverpb.Watch/Watch" | "/v3electionpb.Election/Observe" => (Kind::Other, None, Answer::Stream),
             "Access/AddUser"
             | "Access/ChangeUser"
             | "Access/AddRole"
             | "Access/ChangeRole"
             | "Backup/FetchBackup"
             | "Cluster/SetSettings" => (Kind::Other, Some(Shape::Flat), Answer::Small),
+            _ if keeps_alive(path) => (Kind::KeepAlive, None, Answer::Small),
             _ => (Kind::Other, None, Answer::Small),
         };
         Self { kind, shape, answer }

@@ -1,13 +1,15 @@
 //! Follows the body of a request as it arrives, and reserves memory for its message before the decoder allocates it.
 
+use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
 use futures::FutureExt;
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, Sleep};
 use tonic::Status;
 use tonic::body::Body;
@@ -15,9 +17,8 @@ use understudy_api::error::RpcError;
 use understudy_types::limits;
 
 use super::fields::{FIELD_BYTES, Fields};
-use super::{
-    ARRIVAL_BYTES_PER_SECOND, Budget, HEADER_BYTES, Kind, REQUEST_BYTES, Reservation, Reservations, SMALL_BYTES_MAX,
-};
+use super::queue::Waiting;
+use super::{ARRIVAL_BYTES_PER_SECOND, Budget, HEADER_BYTES, Kind, SMALL_BYTES_MAX, SharedReserved, Windows};
 
 /// The position within the body of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,20 +35,26 @@ pub(super) enum Progress {
     Done,
 }
 
-#[derive(Debug)]
 pub(super) struct Counted {
     pub budget: Arc<Budget>,
     pub kind: Kind,
     /// `None` for requests without repeated fields.
     pub fields: Option<Fields>,
-    pub held: Reservations,
+    pub held: SharedReserved,
+    /// The reservation of the JSON from which the message comes.
+    pub text: Option<SharedReserved>,
+    /// Counts a request without a slot until its length is known.
+    pub queued: Option<OwnedSemaphorePermit>,
+    pub connection: Option<SocketAddr>,
+    pub windows: Windows,
+    pub message_bytes: usize,
     pub message_bytes_max: usize,
     pub too_large: Option<fn() -> Status>,
     pub progress: Progress,
     /// The time by which the message must have arrived.
     pub until: Instant,
-    /// Created only if the body has to be awaited, because almost every body has already arrived.
-    pub waiting: Option<Pin<Box<Sleep>>>,
+    /// Ends the wait for memory.
+    pub deadline: Instant,
 }
 
 impl Counted {
@@ -88,11 +95,11 @@ impl Counted {
 
     fn reserve_message(&mut self, length: usize) -> Result<(), Status> {
         if length <= self.message_bytes_max {
-            let reserved = self.budget.reserve_bytes(self.kind, length)?;
-            self.hold(reserved);
+            self.message_bytes = length;
+            let text = self.text.take().map(|text| std::mem::take(&mut *text.lock())).unwrap_or_default();
+            self.held.lock().add_message(self.budget.share_for(self.kind, length), length, text);
             let slow = Duration::from_secs((length / ARRIVAL_BYTES_PER_SECOND) as u64);
             self.until += slow;
-            self.waiting = None;
         } else if let Some(too_large) = self.too_large {
             return Err(too_large());
         }
@@ -105,9 +112,8 @@ impl Counted {
         self.fields.as_ref().map_or(Ok(()), Fields::check).map_err(RpcError::from)?;
         let count = self.fields.as_ref().map_or(0, |fields| fields.count);
         // A large message shares the limit with its own fields. Beyond it, a retry could never succeed.
-        let held = self.held.lock().unwrap_or_else(PoisonError::into_inner).last().map(|message| message.amount);
-        let message_bytes = held.filter(|bytes| *bytes > SMALL_BYTES_MAX).unwrap_or(0);
-        let (bytes, max) = (count * FIELD_BYTES, self.budget.large.max - message_bytes);
+        let message_bytes = if self.message_bytes > SMALL_BYTES_MAX { self.message_bytes } else { 0 };
+        let (bytes, max) = (count * FIELD_BYTES, self.budget.large.max.saturating_sub(message_bytes));
         if bytes > max {
             let mut refusal = RpcError::limit_exceeded("the request", count, max / FIELD_BYTES, "fields");
             if self.budget.large.max < limits::LARGE_REQUESTS_BYTES_MAX {
@@ -115,21 +121,62 @@ impl Counted {
             }
             return Err(refusal.into());
         }
-        if bytes > REQUEST_BYTES {
-            let reserved = self.budget.reserve_bytes(self.kind, bytes)?;
-            self.hold(reserved);
-        }
+        self.budget.add_fields(&mut self.held.lock(), self.kind, bytes);
         Ok(())
     }
 
-    fn hold(&self, reserved: Reservation) {
-        self.held.lock().unwrap_or_else(PoisonError::into_inner).push(reserved);
+    /// Inspects the next bytes. The decoder must not get them before the returned wait has ended.
+    pub(super) fn admit(&mut self, bytes: &[u8]) -> Result<Option<Waiting>, Status> {
+        self.inspect(bytes)?;
+        let missing = match self.progress {
+            Progress::Header { .. } => return Ok(None),
+            Progress::Message { missing } => missing,
+            Progress::Done => 0,
+        };
+        let mut held = self.held.lock();
+        if held.is_complete() {
+            return Ok(None);
+        }
+
+        self.queued = None;
+        let unread = self.budget.leave_unread(self.connection, self.windows, missing)?;
+        let waiting =
+            self.budget.wait(self.kind, std::mem::take(&mut *held), bytes.len() + unread.bytes, self.deadline)?;
+        Ok(Some(waiting.inspect(move |_| drop(unread)).boxed()))
     }
 }
 
 pub(super) struct CountedBody {
-    pub inner: Body,
-    pub counted: Counted,
+    inner: Body,
+    counted: Counted,
+    /// Created only if the body has to be awaited, because almost every body has already arrived.
+    timer: Option<Pin<Box<Sleep>>>,
+    withheld: Option<Withheld>,
+}
+
+/// A frame whose request waits for memory.
+struct Withheld {
+    data: Bytes,
+    since: Instant,
+    waiting: Waiting,
+}
+
+impl CountedBody {
+    pub(super) fn new(inner: Body, counted: Counted) -> Self {
+        Self { inner, counted, timer: None, withheld: None }
+    }
+
+    fn poll_arrival(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        if let Poll::Ready(frame) = Pin::new(&mut self.inner).poll_frame(context) {
+            return Poll::Ready(frame);
+        }
+
+        let until = self.counted.until;
+        self.timer.take_if(|timer| timer.deadline() != until);
+        let timer = self.timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(until)));
+        ready!(timer.poll_unpin(context));
+        Poll::Ready(Some(Err(Status::deadline_exceeded("the request did not arrive in time; nothing was done"))))
+    }
 }
 
 impl HttpBody for CountedBody {
@@ -138,27 +185,27 @@ impl HttpBody for CountedBody {
 
     fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let this = &mut *self;
-        let frame = match Pin::new(&mut this.inner).poll_frame(context) {
-            Poll::Pending => {
-                let until = this.counted.until;
-                let waiting = this.counted.waiting.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(until)));
-                ready!(waiting.poll_unpin(context));
-                let late = "the request did not arrive in time; nothing was done";
-                return Poll::Ready(Some(Err(Status::deadline_exceeded(late))));
+        loop {
+            if let Some(withheld) = &mut this.withheld {
+                let reserved = ready!(withheld.waiting.poll_unpin(context));
+                let data = std::mem::take(&mut withheld.data);
+                // The client could not send meanwhile.
+                this.counted.until += withheld.since.elapsed();
+                this.withheld = None;
+                *this.counted.held.lock() = reserved?;
+                return Poll::Ready(Some(Ok(Frame::data(data))));
             }
-            Poll::Ready(frame) => frame,
-        };
-        Poll::Ready(match frame {
-            Some(Ok(frame)) => match frame.data_ref().map_or(Ok(()), |data| this.counted.inspect(data)) {
-                Ok(()) => Some(Ok(frame)),
-                Err(refusal) => Some(Err(refusal)),
-            },
-            other => other,
-        })
+
+            let Some(frame) = ready!(this.poll_arrival(context)).transpose()? else { return Poll::Ready(None) };
+            let Some(data) = frame.data_ref() else { return Poll::Ready(Some(Ok(frame))) };
+            let Some(waiting) = this.counted.admit(data)? else { return Poll::Ready(Some(Ok(frame))) };
+            // The frame is a part of the connection's buffer, all of which it would keep in memory.
+            this.withheld = Some(Withheld { data: Bytes::copy_from_slice(data), since: Instant::now(), waiting });
+        }
     }
 
     fn is_end_stream(&self) -> bool {
-        self.inner.is_end_stream()
+        self.withheld.is_none() && self.inner.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {

@@ -1,5 +1,6 @@
 use std::pin::Pin;
 
+use bytes::Bytes;
 use hyper::body::{Body as HttpBody, Frame};
 use tokio::net::TcpListener;
 use tokio_stream::wrappers::TcpListenerStream;
@@ -16,6 +17,17 @@ use crate::telemetry::collect::resident_bytes;
 
 const MESSAGE_BYTES_MAX: usize = 16 << 20;
 const MIB: usize = 1 << 20;
+
+fn used(share: &Share) -> usize {
+    share.max - share.free.available_permits()
+}
+
+impl Budget {
+    /// Includes what the first waiting request has collected so far.
+    fn held_bytes(&self) -> usize {
+        used(&self.commits.small) + used(&self.others.small) + used(&self.large) + used(&self.commits.overflow)
+    }
+}
 
 fn widest() -> Limits {
     Limits::for_clients(&MemoryPlan::new(1 << 40))
@@ -183,7 +195,8 @@ async fn many_incomplete_commits_take_bounded_memory() {
         })
         .collect();
     let (mut refusals, mut most) = (0, 0);
-    while refusals < COMMITS - 5 {
+    // Five times 12 MiB fit into 64 MiB, and as many wait.
+    while refusals < COMMITS - 10 {
         let status = tokio::time::timeout(Duration::from_secs(60), refused.recv()).await.expect("in time");
         let status = status.flatten().expect("a refusal");
         assert_eq!(status.code(), Code::ResourceExhausted, "{status:?}");
@@ -193,8 +206,8 @@ async fn many_incomplete_commits_take_bounded_memory() {
         most = most.max(resident_bytes().expect("the memory of this process"));
         refusals += 1;
     }
-    // Five times 12 MiB fit into 64 MiB. Their bytes arrive, and reads and small commits continue.
-    assert_eq!(budget.held_bytes(), 60 * MIB);
+    // Reads and small commits continue.
+    assert_eq!(budget.held_bytes(), 64 * MIB);
     let mut client = KvClient::new(channels[0].clone());
     client.commit(put(1_000)).await.expect("a small commit");
     client.get(v1::GetRequest::default()).await.expect("a read");
@@ -229,7 +242,7 @@ async fn a_message_that_does_not_arrive_in_time_loses_its_reservation() {
     let nothing = Incomplete { header: Some(Bytes::from_static(b"\0\0")), chunk: Bytes::new(), left: 0 };
     assert_eq!(send(channel, nothing).await.expect("a status").code(), Code::DeadlineExceeded);
     assert_eq!(budget.held_bytes(), 0);
-    assert_eq!(budget.commits.reserved.load(Ordering::Acquire), 0);
+    assert_eq!(used(&budget.commits.requests), 0);
 }
 
 fn reason(status: &Status) -> Option<Reason> {
@@ -247,18 +260,56 @@ async fn waiting_commits_do_not_block_reads() {
     // The limits of commits are exhausted, both in number and in bytes.
     until("the commits have reserved their bytes", || budget.held_bytes() == 1_000).await;
     let mut client = KvClient::new(channel);
-    let status = client.commit(put(1)).await.expect_err("no place for a commit");
-    assert_eq!(reason(&status), Some(Reason::NodeBusy), "{status:?}");
-    assert!(status.message().contains("2 commits are in progress"), "{status:?}");
-    let status = client.commit_batch(v1::CommitBatchRequest::default()).await.expect_err("a batch is one too");
-    assert_eq!(reason(&status), Some(Reason::NodeBusy), "{status:?}");
+    let mut writer = client.clone();
+    let third = tokio::spawn(async move { writer.commit(put(1)).await });
+    until("the third commit waits", || used(&budget.commits.queue) > 0).await;
     let read = v1::GetRequest { key: Bytes::from_static(b"k"), ..v1::GetRequest::default() };
     client.get(read).await.expect("a read");
     let status = client.scan(v1::ScanRequest::default()).await.expect_err("this server has no scans");
     assert_eq!(status.code(), Code::Unimplemented, "a scan is let in");
     waiting.iter().for_each(tokio::task::JoinHandle::abort);
-    until("all reservations are returned", || budget.held_bytes() == 0).await;
-    client.commit(put(1)).await.expect("there is room again");
+    third.await.expect("no panic").expect("there is room again");
+    until("all reservations are returned", || budget.held_bytes() + used(&budget.commits.queue) == 0).await;
+}
+
+/// INV-WAIT: the commits of one connection exceed its window, which those that wait must not fill.
+#[tokio::test(flavor = "multi_thread")]
+async fn waiting_commits_do_not_block_their_connection() {
+    let (budget, address) = served(widest()).await;
+    let all = budget.large.try_take(budget.large.max);
+    let mut client = KvClient::new(connect(&address).await);
+    let mut commits = tokio::task::JoinSet::new();
+    for _ in 0..8 {
+        let mut client = client.clone();
+        commits.spawn(async move { client.commit(put(7 * MIB)).await });
+    }
+
+    for _ in 0..5 {
+        let status = commits.join_next().await.unwrap().unwrap().expect_err("the window has room for three");
+        assert_eq!(reason(&status), Some(Reason::NodeBusy), "{status:?}");
+    }
+    client.commit(put(1)).await.expect("a small commit");
+
+    drop(all);
+    assert!(commits.join_all().await.iter().all(Result::is_ok));
+    assert!(budget.unread.lock().is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_call_waits_until_its_deadline_and_a_keep_alive_does_not_wait() {
+    const GET: &str = "/understudy.v1.Kv/Get";
+    let budget = Budget::new(widest(), &Arc::default());
+    let _slots = [&budget.commits, &budget.others].map(|lane| lane.requests.try_take(lane.requests.max));
+    let deadline = wait_deadline(Some(Duration::from_secs(90)));
+    let wait = || budget.wait_for_call(GET, budget.reserve_call(GET, b"").unwrap(), 0, deadline);
+    assert_eq!(wait().unwrap().await.unwrap_err().reason, Reason::NodeBusy);
+    assert!(Instant::now() >= deadline);
+
+    let _queue = budget.others.queue.try_take(budget.others.queue.max);
+    assert!(wait().is_err());
+    for path in ["/understudy.v1.Leases/KeepAlive", "/understudy.v1.Slots/AdvanceSlot"] {
+        assert!(budget.reserve_call(path, b"12").unwrap().is_complete());
+    }
 }
 
 #[tokio::test]
@@ -273,7 +324,7 @@ async fn other_requests_are_limited_and_do_not_block_commits() {
 
 #[tokio::test]
 async fn answers_are_counted_until_the_client_takes_them() {
-    let limits = Limits { answer_bytes: 18 * MIB, ..widest() };
+    let limits = Limits { answer_bytes: 8 * MIB, ..widest() };
     let (budget, address) = served_with(limits, vec![b'v'; 4 * MIB].into()).await;
     let (slow, other) = (connect(&address).await, connect(&address).await);
     let mut unread = Vec::new();
@@ -294,33 +345,22 @@ async fn answers_are_counted_until_the_client_takes_them() {
     read(&slow).await.expect("there is room again");
 }
 
-/// If pages waited for room, scans could block each other.
 #[tokio::test]
-async fn a_scan_ends_if_there_is_no_room_for_its_next_page() {
-    let instruments = Arc::<Instruments>::default();
-    let answers = Answers::new(3 * MIB, Arc::clone(&instruments));
-    let pages = Incomplete { header: None, chunk: vec![1; MIB].into(), left: 5 };
-    let mut scan = AnswerBody {
-        inner: Body::new(pages),
-        connection: None,
-        answers: Arc::clone(&answers),
-        counted_as: super::Answer::Read,
-    };
-    let mut next = async || std::future::poll_fn(|context| Pin::new(&mut scan).poll_frame(context)).await;
-    let mut waiting = Vec::new();
-    let trailers = loop {
-        match next().await.expect("a frame").expect("no error").into_data() {
-            Ok(page) => waiting.push(page),
-            Err(end) => break end.into_trailers().expect("the end of the scan"),
-        }
-    };
-    assert_eq!((waiting.len(), answers.held_bytes()), (2, 2 * MIB));
-    assert_eq!(instruments.answers_refused.get(), 1);
-    let status = Status::from_header_map(&trailers).expect("a status");
-    assert_eq!(reason(&status), Some(Reason::NodeBusy), "{status:?}");
-    assert!(next().await.is_none());
-    drop(waiting);
-    assert_eq!(answers.held_bytes(), 0);
+async fn a_stream_is_slowed_if_there_is_no_room_for_its_next_message() {
+    let budget = Budget::new(Limits { answer_bytes: 2 * MIB, ..widest() }, &Arc::default());
+    let messages = Incomplete { header: None, chunk: vec![1; MIB].into(), left: 5 };
+    let counting =
+        Budgeted::new((), &budget, 0).count_answer(&mut Extensions::new(), super::Answer::Stream, Instant::now());
+    let mut stream = AnswerBody::new(Body::new(messages), counting);
+    let mut next = || std::future::poll_fn(|context| Pin::new(&mut stream).poll_frame(context)).now_or_never();
+
+    let unsent = [next(), next()];
+    assert!(next().is_none());
+    assert_eq!(budget.answers.held_bytes(), 2 * MIB);
+
+    drop(unsent);
+    assert!(next().flatten().expect("a frame").expect("no error").is_data());
+    assert_eq!(budget.answers.held_bytes(), 0);
 }
 
 fn counted(budget: &Arc<Budget>) -> Counted {
@@ -333,7 +373,12 @@ fn counted(budget: &Arc<Budget>) -> Counted {
         too_large: None,
         progress: Progress::Header { seen: 0, length: 0 },
         until: Instant::now(),
-        waiting: None,
+        deadline: wait_deadline(None),
+        text: None,
+        queued: None,
+        connection: None,
+        windows: budget.windows,
+        message_bytes: 0,
     }
 }
 
@@ -362,8 +407,10 @@ fn many_small_commits_are_counted_with_the_memory_that_they_need() {
     let mut body = counted(&budget);
     body.inspect(&batch(1_000)).expect("a batch");
     assert_eq!(budget.held_bytes(), 2_000 + 1_000 * FIELD_BYTES);
-    let refused = counted(&budget).inspect(&batch(11_500)).expect_err("no room while the first one is there");
-    assert_eq!(reason(&refused), Some(Reason::NodeBusy), "{refused:?}");
+    let mut second = counted(&budget);
+    assert!(second.admit(&batch(11_500)).expect("a batch").is_none(), "one may exceed the limit");
+    assert!(counted(&budget).admit(&batch(11_500)).expect("a batch").is_some(), "the next one waits");
+    drop(second);
     let refused = counted(&budget).inspect(&batch(20_000)).expect_err("there is never room");
     assert_eq!(reason(&refused), Some(Reason::LimitExceeded), "{refused:?}");
     drop(body);

@@ -25,6 +25,7 @@ use understudy_rules::access::{Caller, Credentials, Login, Name, TokenProblem};
 use understudy_types::{NodeId, TimelineId, WatchExt};
 
 use super::OPERATION;
+use crate::grpc::PEER_WINDOWS;
 use crate::grpc::caller::{Admission, caller};
 use crate::grpc::kv::{READ_DEADLINE, deadline};
 
@@ -108,6 +109,7 @@ impl<S> FromMember<S> {
             head.extensions.insert(self.admission(request, forwarder, caller.clone()));
         }
         head.extensions.insert(caller);
+        head.extensions.insert(PEER_WINDOWS);
         Ok(http::Request::from_parts(head, body))
     }
 

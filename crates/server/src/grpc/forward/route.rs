@@ -104,7 +104,7 @@ impl Route {
 
 /// The connections to the primary of one timeline. They are opened when they are first used.
 ///
-/// Beats and WAL have other connections, so they never wait behind a commit. Neither do reads.
+/// Beats and WAL have other connections, so they never wait behind a commit. Neither do reads and keep-alives.
 pub struct Link {
     pub(super) forwarder: internal::Forwarder,
     name: NodeName,
@@ -129,7 +129,7 @@ impl Link {
 
     pub(super) fn channel(&self, kind: Kind) -> MemberChannel {
         match kind {
-            Kind::Read => self.reads.clone(),
+            Kind::Read | Kind::Repeatable => self.reads.clone(),
             Kind::Write => self.writes.clone(),
         }
     }

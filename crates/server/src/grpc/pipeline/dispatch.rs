@@ -1,6 +1,7 @@
 //! Begins the work of calls that have arrived together.
 //!
-//! Commits and plain reads that stay on this node share their work. All other calls go to the method of the unary service.
+//! Commits and plain reads that stay on this node share their work. All other calls go to the method of the unary service,
+//! and so do the calls that have to wait for memory.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,17 +9,19 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, join_all};
 use futures::stream::FuturesUnordered;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::metadata::{MetadataMap, MetadataValue};
-use tonic::{Extensions, Request, Response, Status};
+use tonic::{Extensions, Request, Status};
 use understudy_api::error::RpcError;
 use understudy_api::forwarding::NO_FORWARD_HEADER;
 use understudy_api::pipeline::PIPELINE_PATH;
 use understudy_api::v1::kv_server::Kv;
 use understudy_api::v1::{self, pipeline_answer::Result as Answer};
 use understudy_database::Found;
+use understudy_database::memory::{COUNTED_BYTES_MIN, Room};
 use understudy_database::reads::Consistency;
 use understudy_engine::Commit;
 use understudy_member::view::NodeView;
@@ -27,10 +30,11 @@ use understudy_types::limits;
 
 use super::outbox::{Outbox, Ticket};
 use super::{Port, wire};
+use crate::grpc::budget::{Deadline, Reserved, wait_deadline};
 use crate::grpc::kv::{self, READ_DEADLINE, commit_deadline, wait_limit};
 use crate::telemetry::handle::{CommitSpan, ReadTimer};
 
-/// Longer than any call waits. The header `grpc-timeout` cannot hold every number.
+/// Longer than any call waits. A deadline cannot hold every number.
 const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
 /// Each future puts its answers into the outbox.
@@ -72,11 +76,15 @@ struct Group {
     commits: Vec<Commit>,
     /// One for each of `commits`, with the longest wait.
     committing: Vec<(Ticket, CommitSpan, Duration)>,
-    /// The keys by whether they are read linearizably, and by the longest wait.
-    reads: BTreeMap<(bool, Duration), Vec<(Reading, Bytes)>>,
+    /// The keys by whether they are read linearizably, and by the timeout.
+    reads: BTreeMap<(bool, Option<Duration>), Vec<(Reading, Bytes)>>,
 }
 
-type Reading = (Ticket, ReadTimer);
+struct Reading {
+    ticket: Ticket,
+    key: Bytes,
+    _timer: ReadTimer,
+}
 
 const LINEARIZABLE: Consistency = Consistency::Linearizable { token: None };
 const EVENTUAL: Consistency = Consistency::Eventual { max_staleness_ms: None };
@@ -113,13 +121,53 @@ impl<K: Kv> Dispatcher<K> {
             };
             work.push(database.finish_commit(begun, now + limit).map(answer).boxed());
         }
-        for ((is_linearizable, limit), keys) in reads {
-            let (caller, consistency) = (caller.clone(), if is_linearizable { LINEARIZABLE } else { EVENTUAL });
-            let answer = move |(ticket, _timed): Reading, found: Result<Found, RpcError>| {
-                self.outbox.answer(ticket, found.map(kv::found_to_wire).map(Answer::Get).map_err(Status::from));
-            };
-            work.push(async move { database.get_each(&caller, keys, &consistency, now + limit, answer).await }.boxed());
+        for ((is_linearizable, timeout), keys) in reads {
+            let consistency = if is_linearizable { LINEARIZABLE } else { EVENTUAL };
+            work.push(self.read_together(caller.clone(), keys, consistency, timeout).boxed());
         }
+    }
+
+    /// A value that finds no memory is dropped, and read again when its turn has come.
+    async fn read_together(
+        &self,
+        caller: Caller,
+        keys: Vec<(Reading, Bytes)>,
+        consistency: Consistency,
+        timeout: Option<Duration>,
+    ) {
+        let database = &*self.port.database;
+        let deadline = wait_deadline(timeout);
+        let read_deadline = || deadline.min(Instant::now() + READ_DEADLINE);
+        let answer = |reading: Reading, found: Result<Found, RpcError>| {
+            self.outbox.answer(reading.ticket, found.map(kv::found_to_wire).map(Answer::Get).map_err(Status::from));
+        };
+
+        let postponed = Mutex::new(Vec::new());
+        let answer_or_postpone = |mut reading: Reading, found: Result<Found, RpcError>| {
+            let bytes = found.as_ref().map_or(0, Found::bytes);
+            if bytes >= COUNTED_BYTES_MIN {
+                reading.ticket.room = self.outbox.room(deadline);
+            }
+            if reading.ticket.room.try_fit(bytes) {
+                answer(reading, found);
+            } else {
+                postponed.lock().push((reading, bytes));
+            }
+        };
+        database.get_each(&caller, keys, &consistency, read_deadline(), answer_or_postpone).await;
+
+        let caller = &caller;
+        let mut reads = Vec::new();
+        for (reading, bytes) in postponed.into_inner() {
+            reads.push(async move {
+                let found = match reading.ticket.room.wait_for(bytes).await {
+                    Ok(()) => database.get(caller, reading.key.clone(), &consistency, read_deadline()).await,
+                    Err(refusal) => Err(refusal),
+                };
+                answer(reading, found);
+            });
+        }
+        join_all(reads).await;
     }
 
     /// Adds the call to `group`, or its own work to `work`.
@@ -127,69 +175,102 @@ impl<K: Kv> Dispatcher<K> {
         let missing = || RpcError::invalid_argument("the call has no request; set get, commit or txn");
         let request = call.request.as_ref().ok_or_else(missing)?;
         let (path, message) = request.unary();
-        let ticket = Ticket { id: call.id, path, _reserved: Some(self.port.budget.reserve_call(path, message)?) };
-        let (headers, Port { kv: service, telemetry, .. }) = (Headers::of(call), &*self.port);
+        let reserved = self.port.budget.reserve_call(path, message)?;
+        let ticket = |reserved| Ticket { id: call.id, path, _reserved: Some(reserved), room: Room::default() };
+        let headers = Headers::of(call);
+        let telemetry = &self.port.telemetry;
+
         match request {
-            wire::Request::Get(_) => {
+            wire::Request::Get(_) if reserved.is_complete() => {
                 let request: v1::GetRequest = decode(message)?;
                 limits::check_key(&request.key)?;
-                let options = request.options.clone().unwrap_or_default();
+                let options = request.options.unwrap_or_default();
                 let consistency = kv::read_consistency(&options)?;
                 if consistency == EVENTUAL || (consistency == LINEARIZABLE && !group.forwards_reads) {
-                    let kind = (consistency == LINEARIZABLE, wait_limit(headers.timeout, READ_DEADLINE));
-                    let reading = (ticket, telemetry.read(options.consistency()));
+                    let kind = (consistency == LINEARIZABLE, headers.timeout);
+                    let timer = telemetry.read(options.consistency());
+                    let reading = Reading { ticket: ticket(reserved), key: request.key.clone(), _timer: timer };
                     group.reads.entry(kind).or_default().push((reading, request.key));
-                } else {
-                    work.push(self.single(ticket, service.get(self.unary(request, headers, group)), Answer::Get));
+                    return Ok(());
                 }
             }
-            wire::Request::Commit(_) if group.forwards_commits => {
-                let request = self.unary(decode(message)?, headers, group);
-                work.push(self.single(ticket, service.commit(request), Answer::Commit));
-            }
-            wire::Request::Commit(_) => {
+            wire::Request::Commit(_) if reserved.is_complete() && !group.forwards_commits => {
                 let commit = kv::commit(decode(message)?, group.view.default_durability(&group.caller))?;
                 let span = telemetry.commit_span(&headers.metadata);
                 group.commits.push(Commit { trace: span.trace(), ..commit });
-                group.committing.push((ticket, span, wait_limit(headers.timeout, commit_deadline(&group.view))));
+                let limit = wait_limit(headers.timeout, commit_deadline(&group.view));
+                group.committing.push((ticket(reserved), span, limit));
+                return Ok(());
             }
-            wire::Request::Txn(_) => {
-                work.push(self.single(ticket, service.txn(self.unary(decode(message)?, headers, group)), Answer::Txn));
-            }
+            wire::Request::Get(_) | wire::Request::Commit(_) | wire::Request::Txn(_) => {}
         }
+
+        work.push(self.single(call.id, request.detached(), reserved, headers, group.caller.clone()).boxed());
         Ok(())
     }
 
-    fn unary<M>(&self, message: M, Headers { timeout, mut metadata }: Headers, group: &Group) -> Request<M> {
+    /// Waits for what `reserved` lacks, and calls the unary service.
+    async fn single(&self, id: u64, request: wire::Request, mut reserved: Reserved, headers: Headers, caller: Caller) {
+        let (path, message) = request.unary();
+        let bytes = message.len();
+        let deadline = wait_deadline(headers.timeout);
+        let room = self.outbox.room(deadline);
+        let head = self.head_of(headers, caller, room.clone(), deadline);
+
+        let result: Result<Answer, Status> = async {
+            if !reserved.is_complete() {
+                reserved =
+                    self.port.budget.wait_for_call(path, std::mem::take(&mut reserved), bytes, deadline)?.await?;
+            }
+            let service = &self.port.kv;
+            Ok(match request {
+                wire::Request::Get(message) => Answer::Get(service.get(unary(head, message)?).await?.into_inner()),
+                wire::Request::Commit(message) => {
+                    Answer::Commit(service.commit(unary(head, message)?).await?.into_inner())
+                }
+                wire::Request::Txn(message) => Answer::Txn(service.txn(unary(head, message)?).await?.into_inner()),
+            })
+        }
+        .await;
+        self.outbox.answer(Ticket { id, path, _reserved: Some(reserved), room }, result);
+    }
+
+    fn head_of(
+        &self,
+        Headers { timeout, mut metadata }: Headers,
+        caller: Caller,
+        room: Room,
+        deadline: Instant,
+    ) -> Request<()> {
         if let Some(value) = self.head.metadata().get(NO_FORWARD_HEADER) {
             metadata.insert(NO_FORWARD_HEADER, value.clone());
         }
-        let mut request = Request::from_parts(metadata, Extensions::new(), message);
-        request.extensions_mut().insert(group.caller.clone());
-        if let Some(timeout) = timeout {
-            request.set_timeout(timeout);
+        let mut request = Request::from_parts(metadata, Extensions::new(), ());
+        request.extensions_mut().insert(caller);
+        request.extensions_mut().insert(room);
+        if timeout.is_some() {
+            request.extensions_mut().insert(Deadline(deadline));
         }
         request
     }
+}
 
-    fn single<'a, A: 'static>(
-        &'a self,
-        ticket: Ticket,
-        response: BoxFuture<'a, Result<Response<A>, Status>>,
-        wrap: fn(A) -> Answer,
-    ) -> BoxFuture<'a, ()> {
-        response.map(move |response| self.outbox.answer(ticket, response.map(Response::into_inner).map(wrap))).boxed()
-    }
+fn unary<M: prost::Message + Default>(head: Request<()>, message: Bytes) -> Result<Request<M>, RpcError> {
+    let message = M::decode(message).map_err(malformed)?;
+    Ok(head.map(|()| message))
 }
 
 /// For a call that is refused at once.
 fn ticket(call: &wire::Call) -> Ticket {
     let path = call.request.as_ref().map_or(PIPELINE_PATH, |request| request.unary().0);
-    Ticket { id: call.id, path, _reserved: None }
+    Ticket { id: call.id, path, _reserved: None, room: Room::default() }
 }
 
 /// Decodes a copy, because a slow call must not keep the whole message in memory.
 fn decode<M: prost::Message + Default>(message: &[u8]) -> Result<M, RpcError> {
-    M::decode(Bytes::copy_from_slice(message))
-        .map_err(|error| RpcError::invalid_argument(format!("the request is malformed: {error}")))
+    M::decode(Bytes::copy_from_slice(message)).map_err(malformed)
+}
+
+fn malformed(error: prost::DecodeError) -> RpcError {
+    RpcError::invalid_argument(format!("the request is malformed: {error}"))
 }

@@ -1,10 +1,10 @@
 //! The answers of one stream on their way to the client.
 //!
 //! A call counts against the limit of its stream until the connection has taken its answer, and the bytes of answers count
-//! against the budget of the node. So a client that does not read holds up only its own stream. If the budget has no room
-//! for a message, its results are replaced by the refusals of unary calls, and what remains is small.
+//! against the budget of the node. So a client that does not read holds up only its own stream. Large reads have waited for
+//! their memory. If the budget has no room for another message, its results are replaced by the refusals of unary calls, and
+//! what remains is small.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll};
@@ -16,9 +16,11 @@ use hyper::body::Frame;
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 use tonic::{Code, Status};
 use understudy_api::error::{RpcError, UnknownWhy};
 use understudy_api::v1::{self, pipeline_answer::Result as Answer};
+use understudy_database::memory::{Account, Grant, Room};
 use understudy_types::limits::PIPELINE_CALLS_MAX;
 
 use crate::grpc::budget::{Budget, Reserved};
@@ -41,11 +43,12 @@ pub(super) struct Ticket {
     /// Of the unary call.
     pub path: &'static str,
     pub _reserved: Option<Reserved>,
+    pub room: Room,
 }
 
 pub(super) struct Outbox {
     budget: Arc<Budget>,
-    connection: Option<SocketAddr>,
+    account: Account,
     /// `None` if the calls are not counted in the metrics.
     instruments: Option<Arc<Instruments>>,
     next: Mutex<Next>,
@@ -59,6 +62,8 @@ pub(super) struct Outbox {
 struct Next {
     answers: Vec<v1::PipelineAnswer>,
     bytes: usize,
+    /// That of one answer, which then stands for the whole message.
+    grant: Option<Grant>,
 }
 
 /// The calls whose answers the connection has not taken yet.
@@ -92,13 +97,13 @@ impl Drop for Encoded {
 impl Outbox {
     pub fn new(
         budget: Arc<Budget>,
-        connection: Option<SocketAddr>,
+        account: Account,
         instruments: Option<Arc<Instruments>>,
         pipeline: Reserved,
     ) -> (Self, Frames) {
         let (frames, receiver) = mpsc::unbounded_channel();
         let unsent = Arc::new(Unsent { calls: AtomicUsize::new(0), session: AtomicWaker::new(), _pipeline: pipeline });
-        (Self { budget, connection, instruments, next: Mutex::default(), unsent, frames }, receiver)
+        (Self { budget, account, instruments, next: Mutex::default(), unsent, frames }, receiver)
     }
 
     /// Ready if the stream may read another message.
@@ -111,6 +116,10 @@ impl Outbox {
             }
         }
         Poll::Ready(())
+    }
+
+    pub fn room(&self, deadline: Instant) -> Room {
+        Room::new(self.account.clone(), Some(deadline))
     }
 
     /// Counts calls that have arrived. Each must get one [`Self::answer`].
@@ -131,6 +140,9 @@ impl Outbox {
         }
         next.answers.push(answer);
         next.bytes += bytes;
+        if let Some(grant) = ticket.room.take() {
+            next.grant = Some(grant);
+        }
     }
 
     pub fn flush(&self) {
@@ -143,15 +155,18 @@ impl Outbox {
     }
 
     fn send(&self, next: &mut Next) {
-        let Next { answers, bytes } = std::mem::take(next);
+        let Next { answers, bytes, grant } = std::mem::take(next);
         if answers.is_empty() {
             return;
         }
         let (calls, mut message) = (answers.len(), v1::PipelineResponse { answers });
-        let bytes = self.budget.hold_answers(self.connection, encode(&message, bytes)).unwrap_or_else(|refusal| {
-            message.answers.iter_mut().for_each(|answer| shorten(answer, &refusal));
-            encode(&message, message.encoded_len())
-        });
+        let bytes = match grant.map_or_else(|| self.budget.hold_answer(&self.account, bytes), Ok) {
+            Ok(grant) => grant.send(encode(&message, bytes)),
+            Err(refusal) => {
+                message.answers.iter_mut().for_each(|answer| shorten(answer, &refusal));
+                encode(&message, message.encoded_len())
+            }
+        };
         self.push(Ok(Frame::data(Bytes::from_owner(Encoded { bytes, calls, unsent: Arc::clone(&self.unsent) }))));
     }
 
@@ -196,12 +211,13 @@ mod tests {
     fn outbox(answer_bytes: usize) -> (Outbox, Frames) {
         let budget = Budget::new(Limits { answer_bytes, ..Limits::for_clients(&MemoryPlan::new(0)) }, &Arc::default());
         let pipeline = budget.reserve_pipeline().unwrap();
-        Outbox::new(budget, None, None, pipeline)
+        let account = budget.account(&http::Extensions::new());
+        Outbox::new(budget, account, None, pipeline)
     }
 
     fn answer(outbox: &Outbox, result: Answer) {
         outbox.expect(1);
-        outbox.answer(Ticket { id: 0, path: "", _reserved: None }, Ok(result));
+        outbox.answer(Ticket { id: 0, path: "", _reserved: None, room: Room::default() }, Ok(result));
     }
 
     fn value(bytes: usize) -> Answer {
@@ -229,7 +245,7 @@ mod tests {
 
     #[test]
     fn results_beyond_the_budget_are_refused_and_commits_are_still_answered() {
-        let (outbox, mut frames) = outbox(2 * MESSAGE_BYTES_MAX + 1_000);
+        let (outbox, mut frames) = outbox(MESSAGE_BYTES_MAX);
         let txn = v1::TxnResponse { token: vec![0; 1_000].into(), ..Default::default() };
         let commit = Answer::Commit(v1::CommitResponse::default());
         for result in [value(MESSAGE_BYTES_MAX), value(1_000), value(1), Answer::Txn(txn), commit] {

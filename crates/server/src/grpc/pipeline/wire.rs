@@ -34,6 +34,16 @@ pub enum Request {
 }
 
 impl Request {
+    /// A copy that does not keep the whole message of the pipeline in memory.
+    pub fn detached(&self) -> Self {
+        let copy = Bytes::copy_from_slice(self.unary().1);
+        match self {
+            Self::Get(_) => Self::Get(copy),
+            Self::Commit(_) => Self::Commit(copy),
+            Self::Txn(_) => Self::Txn(copy),
+        }
+    }
+
     /// The path of the unary call, and its message.
     pub fn unary(&self) -> (&'static str, &[u8]) {
         match self {

@@ -149,7 +149,7 @@ impl<M: Stream<Item = Result<v1::WatchResponse, Status>> + Unpin> HttpBody for W
     }
 }
 
-fn encode(batch: &[v1::WatchResponse]) -> Bytes {
+pub fn encode(batch: &[impl Message]) -> Bytes {
     let mut frame = Vec::with_capacity(batch.iter().map(|message| HEADER_BYTES + message.encoded_len()).sum());
     for message in batch {
         frame.put_u8(0);

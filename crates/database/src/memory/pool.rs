@@ -1,0 +1,325 @@
+//! Counts the bytes of answers, and grants them in the order of arrival.
+//!
+//! A reservation is granted while the pool is below its limit, whatever its size, so small answers cannot starve a large one.
+//! A connection that holds half of the limit is passed over, so one slow client delays nobody else.
+//!
+//! Several clients that do not read can still fill the pool, and only the end of a connection takes back what HTTP/2 has
+//! buffered. While calls wait, such clients are therefore disconnected: the largest first, and only as many as necessary.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep};
+use understudy_api::error::RpcError;
+
+/// A client that takes nothing for this long has stalled.
+pub(super) const STALL_MAX: Duration = Duration::from_secs(3);
+/// So has a client that leaves one message for this long, whatever else it takes.
+pub(super) const UNSENT_MAX: Duration = Duration::from_secs(30);
+/// Pings and keep-alives, which are smaller, do not count as progress.
+const PROGRESS_BYTES_MIN: u64 = 16 << 10;
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The connection of a client.
+pub trait Connection: Send + Sync {
+    /// Counts from the beginning of the connection.
+    fn sent_bytes(&self) -> u64;
+    /// Drops all that is not sent yet. May be called repeatedly.
+    fn close(&self);
+}
+
+#[derive(Clone, Copy)]
+pub(super) enum Tier {
+    /// A message that is small, or cannot be read again. It is in memory already, so it may use twice the limit.
+    Encoded,
+    /// An answer that is read when it has its memory.
+    Unread,
+}
+
+type Address = Option<SocketAddr>;
+
+pub struct AnswerPool(Mutex<State>);
+
+#[derive(Default)]
+struct State {
+    bytes_max: usize,
+    bytes: usize,
+    holders: BTreeMap<Address, Holder>,
+    /// By tier, and by the id of the grant. The limits of requests and streams bound them.
+    waiting: [BTreeMap<u64, Waiter>; 2],
+    last_id: u64,
+    is_supervised: bool,
+}
+
+#[derive(Default)]
+struct Holder {
+    bytes: usize,
+    /// When the connection got each message that it has not sent yet, by the id of the grant.
+    unsent: BTreeMap<u64, Instant>,
+    connection: Option<Arc<dyn Connection>>,
+    /// When progress was last seen, and the sent bytes at that time.
+    progress: Option<(Instant, u64)>,
+}
+
+struct Waiter {
+    address: Address,
+    bytes: usize,
+    /// Dropping it wakes the waiter.
+    _granted: oneshot::Sender<()>,
+}
+
+impl AnswerPool {
+    pub fn new(bytes_max: usize) -> Arc<Self> {
+        Arc::new(Self(Mutex::new(State { bytes_max, ..State::default() })))
+    }
+
+    /// Accounts with the same `address` share the limit of one connection.
+    pub fn account(self: &Arc<Self>, address: Option<SocketAddr>, connection: Option<Arc<dyn Connection>>) -> Account {
+        Account { pool: Arc::clone(self), address, connection }
+    }
+
+    pub fn held_bytes(&self) -> usize {
+        self.lock().bytes
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Runs while calls wait.
+    async fn supervise(self: Arc<Self>) {
+        loop {
+            sleep(CHECK_INTERVAL).await;
+            let stalled = {
+                let mut state = self.lock();
+                if state.waiting.iter().all(BTreeMap::is_empty) {
+                    state.is_supervised = false;
+                    return;
+                }
+                state.connections_to_close(Instant::now())
+            };
+            for connection in stalled {
+                connection.close();
+            }
+        }
+    }
+}
+
+impl State {
+    fn limit(&self, tier: Tier) -> usize {
+        match tier {
+            Tier::Encoded => 2 * self.bytes_max,
+            Tier::Unread => self.bytes_max,
+        }
+    }
+
+    /// If this holds, no call of the tier waits that could be served, so a new one overtakes nobody.
+    fn has_room(&self, tier: Tier, address: Address) -> bool {
+        let own = self.holders.get(&address).map_or(0, |holder| holder.bytes);
+        self.bytes < self.limit(tier) && own < self.limit(tier) / 2
+    }
+
+    fn next_id(&mut self) -> u64 {
+        self.last_id += 1;
+        self.last_id
+    }
+
+    fn add(&mut self, address: Address, bytes: usize) {
+        self.bytes += bytes;
+        self.holders.entry(address).or_default().bytes += bytes;
+    }
+
+    fn release(&mut self, address: Address, id: u64, bytes: usize) {
+        self.bytes -= bytes;
+        if let Some(holder) = self.holders.get_mut(&address) {
+            holder.bytes -= bytes;
+            holder.unsent.remove(&id);
+            if holder.bytes == 0 {
+                self.holders.remove(&address);
+            }
+        }
+
+        self.serve(Tier::Unread);
+        self.serve(Tier::Encoded);
+    }
+
+    fn serve(&mut self, tier: Tier) {
+        let mut from = 0;
+        while self.bytes < self.limit(tier) {
+            let mut waiting = self.waiting[tier as usize].range(from..);
+            let Some((&id, waiter)) = waiting.find(|(_, waiter)| self.has_room(tier, waiter.address)) else { return };
+            let Waiter { address, bytes, .. } = *waiter;
+
+            self.add(address, bytes);
+            self.waiting[tier as usize].remove(&id);
+            from = id;
+        }
+    }
+
+    fn connections_to_close(&mut self, now: Instant) -> Vec<Arc<dyn Connection>> {
+        let mut holders: Vec<_> = self.holders.iter_mut().collect();
+        holders.sort_by_key(|(_, holder)| Reverse(holder.bytes));
+
+        let mut remaining = self.bytes;
+        let mut closing = Vec::new();
+        for (address, holder) in holders {
+            let Some(unsent_for) = holder.unsent.values().min().map(|since| now - *since) else { continue };
+            let is_idle = holder.idle_for(now).min(unsent_for) >= STALL_MAX;
+            let is_overdue = unsent_for >= UNSENT_MAX;
+
+            let blocks_all = remaining >= self.bytes_max && (is_idle || is_overdue);
+            // The client may be waiting for one of its answers before it reads the others.
+            let blocks_itself = is_idle
+                && is_overdue
+                && holder.bytes >= self.bytes_max / 2
+                && self.waiting.iter().flat_map(BTreeMap::values).any(|waiter| waiter.address == *address);
+            if blocks_all || blocks_itself {
+                remaining -= holder.bytes;
+                closing.extend(holder.connection.clone());
+            }
+        }
+        closing
+    }
+}
+
+impl Holder {
+    fn idle_for(&mut self, now: Instant) -> Duration {
+        let sent = self.connection.as_ref().map_or(0, |connection| connection.sent_bytes());
+        match self.progress {
+            Some((since, before)) if sent.abs_diff(before) < PROGRESS_BYTES_MIN => now - since,
+            Some(_) | None => {
+                self.progress = Some((now, sent));
+                Duration::ZERO
+            }
+        }
+    }
+}
+
+/// The access of one connection to the pool.
+#[derive(Clone)]
+pub struct Account {
+    pool: Arc<AnswerPool>,
+    address: Address,
+    connection: Option<Arc<dyn Connection>>,
+}
+
+impl Account {
+    /// For a message that is encoded already.
+    pub fn try_hold(&self, bytes: usize) -> Result<Grant, RpcError> {
+        self.try_reserve(Tier::Encoded, bytes).ok_or_else(|| self.refusal())
+    }
+
+    /// Like [`Self::try_hold`], but waits.
+    pub async fn hold(self, bytes: usize) -> Grant {
+        self.reserve(Tier::Encoded, bytes).await
+    }
+
+    /// Like [`Grant::send`], for a conversion of a message that had a grant.
+    pub fn send_converted(&self, message: Bytes) -> Bytes {
+        let id = self.pool.lock().next_id();
+        Grant { account: self.clone(), id, bytes: 0 }.send(message)
+    }
+
+    pub(super) fn refusal(&self) -> RpcError {
+        let bytes_max = self.pool.lock().bytes_max;
+        RpcError::node_busy("the read", bytes_max, "bytes of answers wait for their clients")
+    }
+
+    pub(super) fn try_reserve(&self, tier: Tier, bytes: usize) -> Option<Grant> {
+        let mut state = self.pool.lock();
+        if !state.has_room(tier, self.address) {
+            return None;
+        }
+        state.add(self.address, bytes);
+        Some(Grant { account: self.clone(), id: state.next_id(), bytes })
+    }
+
+    pub(super) async fn reserve(&self, tier: Tier, bytes: usize) -> Grant {
+        let (sender, granted) = oneshot::channel();
+        let (id, was_supervised) = {
+            let mut state = self.pool.lock();
+            let id = state.next_id();
+            state.waiting[tier as usize].insert(id, Waiter { address: self.address, bytes, _granted: sender });
+            state.serve(tier);
+            (id, std::mem::replace(&mut state.is_supervised, true))
+        };
+        // If the caller gives up, dropping this leaves the queue.
+        let grant = Grant { account: self.clone(), id, bytes };
+
+        if !was_supervised {
+            tokio::spawn(Arc::clone(&self.pool).supervise());
+        }
+        granted.await.ok();
+        grant
+    }
+}
+
+/// Reserved bytes. Dropping the grant returns them.
+pub struct Grant {
+    account: Account,
+    id: u64,
+    bytes: usize,
+}
+
+impl Grant {
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Both grants must be of the same connection.
+    pub(super) fn merge(&mut self, mut other: Self) {
+        self.bytes += std::mem::take(&mut other.bytes);
+    }
+
+    /// Counts `message` instead of the reserved bytes, until the result is dropped.
+    pub fn attach(mut self, message: Bytes) -> Bytes {
+        drop(self.resize(message.len()));
+        Bytes::from_owner(Counted { message, _grant: self })
+    }
+
+    /// Like [`Self::attach`], for a message that from now on waits only for its client.
+    pub fn send(mut self, message: Bytes) -> Bytes {
+        let Self { account: Account { address, .. }, id, .. } = self;
+        let connection = self.account.connection.clone();
+        if let Some(holder) = self.resize(message.len()).holders.get_mut(&address) {
+            holder.unsent.insert(id, Instant::now());
+            holder.connection = connection;
+        }
+        Bytes::from_owner(Counted { message, _grant: self })
+    }
+
+    fn resize(&mut self, bytes: usize) -> MutexGuard<'_, State> {
+        let mut state = self.account.pool.lock();
+        if bytes != self.bytes {
+            state.add(self.account.address, bytes);
+            state.release(self.account.address, self.id, std::mem::replace(&mut self.bytes, bytes));
+        }
+        state
+    }
+}
+
+impl Drop for Grant {
+    fn drop(&mut self) {
+        let mut state = self.account.pool.lock();
+        let was_waiting = state.waiting.iter_mut().any(|waiting| waiting.remove(&self.id).is_some());
+        if !was_waiting {
+            state.release(self.account.address, self.id, self.bytes);
+        }
+    }
+}
+
+struct Counted {
+    message: Bytes,
+    _grant: Grant,
+}
+
+impl AsRef<[u8]> for Counted {
+    fn as_ref(&self) -> &[u8] {
+        &self.message
+    }
+}

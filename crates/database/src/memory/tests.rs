@@ -1,0 +1,131 @@
+//! INV-WAIT, for answers.
+
+use std::pin::pin;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::poll;
+use tokio::time::sleep;
+use understudy_api::error::Reason;
+
+use super::pool::{STALL_MAX, UNSENT_MAX};
+use super::*;
+
+const LIMIT: usize = 1 << 20;
+
+/// Never takes its message.
+#[derive(Default)]
+struct Client {
+    unsent: Mutex<Option<Bytes>>,
+    /// What it takes of other messages between two checks.
+    pace_bytes: u64,
+    sent_bytes: AtomicU64,
+}
+
+impl Connection for Client {
+    fn sent_bytes(&self) -> u64 {
+        self.sent_bytes.fetch_add(self.pace_bytes, Ordering::Relaxed)
+    }
+
+    fn close(&self) {
+        self.unsent.lock().unwrap().take();
+    }
+}
+
+impl Client {
+    fn holding(pool: &Arc<AnswerPool>, port: u16, bytes: usize, pace_bytes: u64) -> Arc<Self> {
+        let client = Arc::new(Self { pace_bytes, ..Self::default() });
+        let account = pool.account(Some(([127, 0, 0, 1], port).into()), Some(client.clone()));
+        *client.unsent.lock().unwrap() = Some(account.try_hold(bytes).unwrap().send(vec![0; bytes].into()));
+        client
+    }
+
+    fn is_closed(&self) -> bool {
+        self.unsent.lock().unwrap().is_none()
+    }
+}
+
+fn room(pool: &Arc<AnswerPool>, port: u16) -> Room {
+    Room::new(pool.account(Some(([127, 0, 0, 1], port).into()), None), None)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_read_waits_without_its_answer_and_is_not_overtaken() {
+    let pool = AnswerPool::new(LIMIT);
+    let [holder, large, small] = [1, 2, 3].map(|port| room(&pool, port));
+    assert!(holder.try_fit(LIMIT));
+
+    let answer = Arc::new(2 * LIMIT);
+    let mut first = pin!(large.read(|| std::future::ready(Ok(Arc::clone(&answer))), |bytes| **bytes));
+    let mut second = pin!(small.wait_for(COUNTED_BYTES_MIN));
+    assert!(poll!(&mut first).is_pending());
+    assert!(poll!(&mut second).is_pending());
+    assert_eq!(Arc::strong_count(&answer), 1);
+    assert!(room(&pool, 4).try_fit(COUNTED_BYTES_MIN - 1));
+
+    drop(holder);
+    assert!(poll!(&mut second).is_pending());
+    first.await.unwrap();
+    drop(large.take());
+    second.await.unwrap();
+    assert_eq!(pool.held_bytes(), COUNTED_BYTES_MIN);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_wait_that_ends_early_leaves_nothing_behind() {
+    let pool = AnswerPool::new(LIMIT);
+    let [holder, cancelled] = [1, 2].map(|port| room(&pool, port));
+    assert!(holder.try_fit(LIMIT));
+
+    let deadline = Instant::now() + Duration::from_secs(7);
+    let error = Room::new(pool.account(None, None), Some(deadline)).wait_for(LIMIT).await.unwrap_err();
+    assert_eq!(error.reason, Reason::NodeBusy);
+    assert!(Instant::now() >= deadline);
+
+    let mut waiting = Box::pin(cancelled.wait_for(LIMIT));
+    assert!(poll!(&mut waiting).is_pending());
+    drop(holder);
+    drop(waiting);
+    assert_eq!(pool.held_bytes(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_client_that_does_not_read_delays_only_itself() {
+    let pool = AnswerPool::new(LIMIT);
+    let client = Client::holding(&pool, 1, LIMIT / 2, 0);
+    let began = Instant::now();
+    let own = room(&pool, 1);
+    let mut waiting = pin!(own.wait_for(LIMIT));
+    assert!(poll!(&mut waiting).is_pending());
+    assert!(room(&pool, 2).try_fit(LIMIT));
+
+    waiting.await.unwrap();
+    assert!(client.is_closed());
+    assert!(began.elapsed() >= UNSENT_MAX);
+}
+
+#[tokio::test(start_paused = true)]
+async fn stalled_clients_are_disconnected_only_as_far_as_others_need_their_memory() {
+    let pool = AnswerPool::new(LIMIT);
+    let clients = [(1, LIMIT / 2, 1 << 20), (2, LIMIT / 4, 0), (3, LIMIT / 3, 0)]
+        .map(|(port, bytes, pace_bytes)| Client::holding(&pool, port, bytes, pace_bytes));
+    sleep(2 * STALL_MAX).await;
+    assert!(!clients.iter().any(|client| client.is_closed()));
+
+    let began = Instant::now();
+    room(&pool, 4).wait_for(LIMIT).await.unwrap();
+    assert!(began.elapsed() < 2 * STALL_MAX);
+    assert_eq!(clients.map(|client| client.is_closed()), [false, false, true]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn other_traffic_does_not_excuse_an_unread_message_forever() {
+    let pool = AnswerPool::new(LIMIT);
+    let client = Client::holding(&pool, 1, LIMIT, 1 << 20);
+    let began = Instant::now();
+
+    room(&pool, 2).wait_for(LIMIT).await.unwrap();
+    assert!(client.is_closed());
+    assert!(began.elapsed() >= UNSENT_MAX);
+}

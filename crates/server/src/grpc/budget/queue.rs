@@ -1,0 +1,89 @@
+//! Bounds the requests that wait for memory.
+//!
+//! The rest of a waiting message is not read, so flow control stops its client. What arrives until then uses up the HTTP/2
+//! window of the connection. If waiting requests could fill that window, the admitted requests of the connection would never
+//! arrive, nor would its keep-alives. So a quarter of the window always stays free.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::Instant;
+use understudy_api::error::RpcError;
+
+use super::{Budget, Kind, Reserved};
+
+/// What a waiting request needs besides its message.
+const WAITER_BYTES: usize = 8 << 10;
+
+pub type Waiting = BoxFuture<'static, Result<Reserved, RpcError>>;
+
+/// The HTTP/2 windows of a port. A request has them among its extensions if they are not those for clients.
+#[derive(Debug, Clone, Copy)]
+pub struct Windows {
+    pub stream_bytes: u32,
+    pub connection_bytes: u32,
+}
+
+/// A part of the window of a connection. Dropping it returns the part.
+pub(super) struct Unread {
+    budget: Arc<Budget>,
+    connection: Option<SocketAddr>,
+    pub bytes: usize,
+}
+
+impl Drop for Unread {
+    fn drop(&mut self) {
+        let mut unread = self.budget.unread.lock();
+        let left = unread.remove(&self.connection).unwrap_or(0) - self.bytes;
+        if left > 0 {
+            unread.insert(self.connection, left);
+        }
+    }
+}
+
+impl Budget {
+    /// Lets the last `missing_bytes` of a message stay unread.
+    pub(super) fn leave_unread(
+        self: &Arc<Self>,
+        connection: Option<SocketAddr>,
+        windows: Windows,
+        missing_bytes: usize,
+    ) -> Result<Unread, RpcError> {
+        let bytes = missing_bytes.min(windows.stream_bytes as usize);
+        let bytes_max = windows.connection_bytes as usize / 4 * 3;
+
+        let mut unread = self.unread.lock();
+        let total = unread.get(&connection).copied().unwrap_or(0) + bytes;
+        if total > bytes_max {
+            return Err(RpcError::node_busy("the request", bytes_max, "bytes of this connection wait for memory"));
+        }
+        unread.insert(connection, total);
+        Ok(Unread { budget: Arc::clone(self), connection, bytes })
+    }
+
+    /// A place in the queue, for a request that keeps `bytes` in memory while it waits.
+    pub(super) fn enqueue(
+        &self,
+        kind: Kind,
+        reserved: &Reserved,
+        bytes: usize,
+    ) -> Result<OwnedSemaphorePermit, RpcError> {
+        let queue = &self.lane(kind).queue;
+        queue.try_take(WAITER_BYTES + bytes).ok_or_else(|| reserved.refusal().unwrap_or_else(|| queue.refusal()))
+    }
+
+    /// Fails at once if the queue is full.
+    pub(super) fn wait(
+        &self,
+        kind: Kind,
+        reserved: Reserved,
+        bytes: usize,
+        deadline: Instant,
+    ) -> Result<Waiting, RpcError> {
+        let place = self.enqueue(kind, &reserved, bytes)?;
+        Ok(reserved.complete(deadline).inspect(move |_| drop(place)).boxed())
+    }
+}
