@@ -28,6 +28,7 @@ mod doctor;
 mod dump;
 mod emptied;
 mod etcd;
+mod everything;
 mod freeze;
 mod haproxy;
 mod identity;

@@ -227,7 +227,7 @@ fn fuzz(target: &str, seconds: u64, seed: Option<u64>) -> Result<ExitCode> {
     let seed = seed.unwrap_or(std::time::UNIX_EPOCH.elapsed()?.as_secs()).to_string();
     let seconds = seconds.to_string();
     let environment = [
-        ("NEXTEST_PROFILE", "fuzz"),
+        ("NEXTEST_PROFILE", "long"),
         ("UNDERSTUDY_FUZZ_SECONDS", seconds.as_str()),
         ("UNDERSTUDY_FUZZ_SEED", seed.as_str()),
     ];
