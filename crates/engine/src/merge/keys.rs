@@ -204,7 +204,14 @@ impl KeyMerger<'_, '_> {
             stamps::set_deletion(self.draft, &change.key, change.value.is_none().then_some(stamp));
         }
         let (created, writes) = before.map_or_else(Default::default, |before| (before.created, before.writes));
-        let meta = KeyMeta { created, writes: writes.saturating_add(1), stamp, ..KeyMeta::default() };
+        let mut meta = KeyMeta { created, writes: writes.saturating_add(1), stamp, ..KeyMeta::default() };
+        // A restored copy of this cluster sends the same write under its new id. That must not end a TTL or a lease.
+        if let Some(before) = before
+            && before.stamp.time_us == stamp.time_us
+            && self.value(&change.key)? == change.value
+        {
+            meta.expiry = before.expiry;
+        }
         self.draft.set(&change.key, before, change.value.clone().map(|value| (value, meta)));
         Ok(())
     }

@@ -56,6 +56,24 @@ pub async fn sweep(rig: &Rig) {
     rig.execute(None, Action::Sweep { keys: deletions(rig).into(), written: rig.visible() }).await.unwrap();
 }
 
+/// INV-NEW-LIFE
+#[tokio::test]
+async fn a_write_that_returns_from_a_restored_copy_still_expires() {
+    // The higher system id wins between equal times.
+    let [original, copy] = rigs();
+    original.run(vec![put_for("k", ttl_ms(5_000))]).await.unwrap();
+    let everything = understudy_store::KeySet::new(&[KeyRange::default()]);
+    let restored = original.engine.copy_page(&everything, &Bytes::new(), original.visible()).unwrap();
+
+    let Some(Action::Merge(mut page)) = link(&copy, &original).await.next() else { panic!("no first page") };
+    Arc::make_mut(&mut page).changes = restored.items;
+    original.execute(None, Action::Merge(page)).await.unwrap();
+
+    assert!(original.get("k").unwrap().ttl.is_some());
+    original.advance_ms(6_000).await;
+    original.until_gone("k").await;
+}
+
 /// INV-APPLY-ONCE
 #[tokio::test]
 async fn a_step_takes_effect_once_and_only_while_the_subscription_is_enabled() {
