@@ -167,5 +167,12 @@ async fn a_copied_disk_continues_as_its_member_after_a_move() -> Result<()> {
     neighbor.resume(Some(moved.source())).await?;
     check_flows(&moved, &neighbor, "there").await?;
     check_flows(&neighbor, &moved, "back").await?;
+
+    // The old disk is a copy now, and no other member can tell it so.
+    old.cluster.start_node(NODE)?;
+    old.await_state(SubscriptionState::Waiting, "the source refuses").await?;
+    expect_refusal(old.unsubscribe(false).await, Reason::Refused, "--keep-slot")?;
+    check_flows(&neighbor, &moved, "again").await?;
+    assert_eq!(old.values(&["k/flow"]).await?, [""]);
     tokio::try_join!(old.finish(), moved.finish(), neighbor.finish()).map(drop)
 }

@@ -66,6 +66,13 @@ impl Subscriptions {
         Self { door: Door::of(&node), node, database, workers, turn: Arc::default(), waits, port_stop }
     }
 
+    /// The text with which this cluster uses the slot of a subscription. The next primary has the same one, and so replaces
+    /// the stream at once. A copy of this primary's disk has another one, so the source refuses it while the stream is open.
+    fn consumer(&self, subscription: &Subscription) -> String {
+        let process = self.node.view.with(|view| view.cluster.last_restarted_primary());
+        format!("{}_{:x}", subscription.id, process.map_or(0, |process| process.get()))
+    }
+
     pub async fn list(&self, caller: &Caller) -> Result<v1::ListSubscriptionsResponse, RpcError> {
         const OPERATION: &str = "the list of subscriptions";
         self.door.admit(caller, OPERATION, Need::Monitor)?;

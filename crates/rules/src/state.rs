@@ -231,6 +231,13 @@ impl ClusterState {
         self.history.last()
     }
 
+    /// The last process that took over from its own node, or else the first primary. A failover to another node does not
+    /// change it. It differs between a cluster and a copy of its disks, once the copied primary has taken over.
+    pub fn last_restarted_primary(&self) -> Option<Incarnation> {
+        let restart = self.history.windows(2).rfind(|pair| pair[0].node == pair[1].node);
+        restart.map(|pair| &pair[1]).or(self.history.first()).map(|entry| entry.incarnation)
+    }
+
     /// Where `node` runs; empty if unknown.
     pub fn site_of(&self, node: NodeId) -> &str {
         self.members.get(&node).map_or("", |member| &member.tags.site)

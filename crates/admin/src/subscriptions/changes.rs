@@ -214,7 +214,7 @@ impl Subscriptions {
         let subscription =
             Subscription { id, source, state: SubscriptionState::Enabled, slot, connection, keys, resync: None };
         let is_left_over = slots.iter().any(|found| found.name == subscription.slot.as_str());
-        let created = change.at_source(create_slot(&client, &subscription, self.system_id(), is_left_over)).await;
+        let created = change.at_source(create_slot(self, &client, &subscription, is_left_over)).await;
         let position = created.map_err(|error| {
             let advice = if error.is_transient() { "; try again, or drop that slot if it exists" } else { "" };
             let (slot, cause) = (&subscription.slot, cause(&error, &subscription.connection));
@@ -228,7 +228,7 @@ impl Subscriptions {
             // At the next primary, a retry may already have made the slot its own.
             Err(error) => !error.reason.may_have_taken_effect() && self.settle(change, None).await.is_ok(),
         };
-        if is_unused && let Err(error) = drop_slot(&client, &subscription).await {
+        if is_unused && let Err(error) = drop_slot(self, &client, &subscription).await {
             let why = cause(&error, &subscription.connection);
             tracing::warn!(slot = %subscription.slot, why, "cannot drop an unused slot on the source; drop it there");
         }
@@ -271,7 +271,10 @@ impl Subscriptions {
             let Subscription { slot, connection, .. } = &subscription;
             let dropping = async {
                 let client = source::connect(connection, &self.node.config).await.map_err(|error| error.message)?;
-                change.at_source(drop_slot(&client, &subscription)).await.map_err(|error| cause(&error, connection))
+                change
+                    .at_source(drop_slot(self, &client, &subscription))
+                    .await
+                    .map_err(|error| cause(&error, connection))
             };
             dropping.await.map_err(|why| {
                 let advice = "if the source is gone, add --keep-slot";
@@ -289,9 +292,9 @@ fn slot_name(name: &ReplicationName, subscriber: SystemId) -> ReplicationName {
 
 /// Returns the position of the new slot.
 async fn create_slot(
+    subscriber: &Subscriptions,
     source: &Client,
     subscription: &Subscription,
-    subscriber: SystemId,
     is_left_over: bool,
 ) -> Result<Position, CallError> {
     let keys = |range: &KeyRange| v1::Keys { keys: Some(v1::keys::Keys::Range(wire::range(range))) };
@@ -299,15 +302,15 @@ async fn create_slot(
         name: subscription.slot.to_string(),
         kind: v1::SlotKind::Logical.into(),
         keys: subscription.keys.iter().map(keys).collect(),
-        subscriber: subscriber.to_string(),
+        subscriber: subscriber.system_id().to_string(),
         ..Default::default()
     };
 
-    let replace_for = if is_left_over { subscription.id.to_string() } else { String::new() };
+    let replace_for = if is_left_over { subscriber.consumer(subscription) } else { String::new() };
     let created = match source.create_slot(v1::CreateSlotRequest { replace_for, ..request.clone() }).await {
         // An older source cannot replace a slot.
         Err(error) if is_left_over && error.reason() == Some(Reason::NameInUse) => {
-            drop_slot(source, subscription).await?;
+            drop_slot(subscriber, source, subscription).await?;
             source.create_slot(request).await?
         }
         answer => answer?,
@@ -317,10 +320,10 @@ async fn create_slot(
 }
 
 /// Ends the stream of the subscription's own worker. A slot that does not exist is no error.
-async fn drop_slot(source: &Client, subscription: &Subscription) -> Result<(), CallError> {
+async fn drop_slot(subscriber: &Subscriptions, source: &Client, subscription: &Subscription) -> Result<(), CallError> {
     let request = v1::DropSlotRequest {
         name: subscription.slot.to_string(),
-        consumer: subscription.id.to_string(),
+        consumer: subscriber.consumer(subscription),
         system_id: subscription.source.to_string(),
         ..Default::default()
     };

@@ -176,7 +176,7 @@ impl Task {
             if let Some(mut open) = open {
                 return Ok::<_, CallError>(Some((Arrival::Commits(open.next().await?), Some(open))));
             }
-            let ((name, system_id), consumer) = (names(), subscription.id.to_string());
+            let ((name, system_id), consumer) = (names(), self.service.consumer(subscription));
             let open = source.consume_once(v1::ConsumeRequest { name, consumer, after: Some(after.into()), system_id });
             let open = open.await?;
             Ok(Some((Arrival::Commits(open.start().clone()), Some(open))))
@@ -237,7 +237,7 @@ impl Task {
             let request = v1::AdvanceSlotRequest {
                 name: subscription.slot.to_string(),
                 position: Some(self.stored_cursor().position.into()),
-                consumer: subscription.id.to_string(),
+                consumer: self.service.consumer(subscription),
                 system_id: subscription.source.to_string(),
             };
             let asked = Instant::now();

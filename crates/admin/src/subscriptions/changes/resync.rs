@@ -87,7 +87,7 @@ impl Subscriptions {
         let is_both_ways = [present.source, source].into_iter().any(|cluster| sends_to(&catalog, cluster, &present));
         let lost_writes = asked.or((source_went_back && is_both_ways).then_some(LostWrites::Keep));
 
-        let creating = create_slot(&client, &subscription, self.system_id(), has_slot(subscription.slot.as_str()));
+        let creating = create_slot(self, &client, &subscription, has_slot(subscription.slot.as_str()));
         let position = change.at_source(creating).await.map_err(|error| {
             let cause = cause(&error, &subscription.connection);
             refused(format!("cannot create slot {} on the source: {cause}", subscription.slot))
@@ -113,7 +113,7 @@ impl Subscriptions {
         let request = v1::AdvanceSlotRequest {
             name: subscription.slot.to_string(),
             position: Some(progress.cursor.position.into()),
-            consumer: subscription.id.to_string(),
+            consumer: self.consumer(subscription),
             system_id: subscription.source.to_string(),
         };
 
