@@ -150,8 +150,7 @@ impl Database {
             let primary = self.confirmed_primary(OPERATION, None, None, deadline).await?;
             let turn = self.slots.consumers.turn(OPERATION, name, primary.timeline, deadline).await?;
             turn.check_free_for(Some(consumer))?;
-            drop(turn.forget());
-            self.change_slot(OPERATION, name, SlotAction::Replace(slot), request_id, deadline).await
+            self.end_in_turn(OPERATION, &turn, SlotAction::Replace(slot), request_id, deadline).await
         };
         let created = creating.await;
         audit::outcome(caller, OPERATION, name, &created);
@@ -174,7 +173,7 @@ impl Database {
             let primary = self.confirmed_primary(OPERATION, address.cluster, None, deadline).await?;
             let turn = self.slots.consumers.turn(OPERATION, name, primary.timeline, deadline).await?;
             turn.check_free_for(consumer)?;
-            self.drop_in_turn(OPERATION, &turn, request_id, deadline).await
+            self.end_in_turn(OPERATION, &turn, SlotAction::Drop, request_id, deadline).await.map(drop)
         };
         let dropped = dropping.await;
         audit::outcome(caller, OPERATION, name, &dropped);
@@ -249,20 +248,22 @@ impl Database {
         })
     }
 
-    async fn drop_in_turn(
+    /// `action` drops or replaces the slot.
+    async fn end_in_turn(
         &self,
         operation: &str,
         turn: &Turn,
+        action: SlotAction,
         request_id: Option<RequestId>,
         deadline: Instant,
-    ) -> Result<(), RpcError> {
+    ) -> Result<Position, RpcError> {
         // Without this, a stream could miss the drop, and go on with a later slot of the same name.
         let stream = turn.forget();
-        self.change_slot(operation, &turn.name, SlotAction::Drop, request_id, deadline).await?;
+        let position = self.change_slot(operation, &turn.name, action, request_id, deadline).await?;
         if let Some(stream) = stream {
             stream.end(RpcError::unknown_slot(&turn.name));
         }
-        Ok(())
+        Ok(position)
     }
 
     async fn change_slot(

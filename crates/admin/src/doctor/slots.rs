@@ -19,7 +19,8 @@ pub(super) fn of(SlotReport { name, slot, status, usage }: &SlotReport) -> Optio
     // A resync needs the slot: it keeps the tombstones, and shows that a restored cluster descends from the source.
     let resync = slot.subscriber.map(|cluster| {
         format!(
-            "run `understudy subscription resync` on cluster {cluster}; if it is not to follow this one, run: {drop}"
+            "run `understudy subscription resync` on cluster {cluster}; deleted keys may take disk space until then, so \
+             if it is not to follow this one, run: {drop}"
         )
     });
     let lost = |cause: &str| {

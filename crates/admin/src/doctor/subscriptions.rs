@@ -32,10 +32,12 @@ pub(super) fn of(subscription: &v1::Subscription) -> impl Iterator<Item = Findin
             ),
         )
     });
-    let stale = (*stale_changes > 0).then(|| failure(
-format!("subscription {name} has copies that its source no longer has, and has dropped {stale_changes} of its changes"),
-format!("run: understudy subscription resync {name}"),
-));
+    let stale = (*stale_changes > 0).then(|| {
+        failure(
+            format!("subscription {name} has stale copies, and has dropped {stale_changes} of the source's changes"),
+            format!("run: understudy subscription resync {name}"),
+        )
+    });
     state.into_iter().chain(stale).chain(conflicts)
 }
 

@@ -51,10 +51,14 @@ impl Change {
     }
 
     /// The system id and the slots of the source.
-    async fn identify(&self, source: &Client, connection: &Connection) -> Result<(SystemId, Vec<v1::Slot>), String> {
+    async fn identify(
+        &self,
+        source: &Client,
+        connection: &Connection,
+    ) -> Result<(SystemId, v1::ListSlotsResponse), String> {
         let listed = self.at_source(source.list_slots()).await;
         let listed = listed.map_err(|error| format!("cannot use the source: {}", cause(&error, connection)))?;
-        Ok((listed.system_id.parse().map_err(|_| "the source has no system id")?, listed.slots))
+        Ok((listed.system_id.parse().map_err(|_| "the source has no system id")?, listed))
     }
 }
 
@@ -207,13 +211,13 @@ impl Subscriptions {
         let id = SubscriptionId::new(random_u64().map_err(|error| RpcError::internal(error.to_string()))?);
         let client = source::connect(&connection, &self.node.config).await?;
         let refused = |why: &str| change.refused("created", why);
-        let (source, slots) = change.identify(&client, &connection).await.map_err(|why| refused(&why))?;
+        let (source, listed) = change.identify(&client, &connection).await.map_err(|why| refused(&why))?;
         let catalog = self.primary(CREATE)?.catalog().get();
         let slot = self.slot_at(source, &change.name, &catalog).map_err(|why| refused(&why))?;
         self.database.sweep_unreplicated(&Caller::Server, &keys).await?;
         let subscription =
             Subscription { id, source, state: SubscriptionState::Enabled, slot, connection, keys, resync: None };
-        let is_left_over = slots.iter().any(|found| found.name == subscription.slot.as_str());
+        let is_left_over = listed.slots.iter().any(|found| found.name == subscription.slot.as_str());
         let created = change.at_source(create_slot(self, &client, &subscription, is_left_over)).await;
         let position = created.map_err(|error| {
             let advice = if error.is_transient() { "; try again, or drop that slot if it exists" } else { "" };

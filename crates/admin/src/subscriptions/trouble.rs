@@ -14,7 +14,7 @@ const CAUSE_CHARS_MAX: usize = 400;
 const PAUSES: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(2));
 /// Each attempt may cost the source a check of the password, and a line in its audit log.
 const PAUSES_AFTER_REFUSAL: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
-const LOST_WRITES: &str = "a resync with `--lost-writes keep` keeps the writes that the source has lost";
+const LOST_WRITES: &str = "a one-way resync also undoes the lost writes here, unless it has `--lost-writes keep`";
 
 /// Why an attempt has ended. The texts are one line, and contain no key.
 #[derive(Debug, Clone, PartialEq, Eq)]

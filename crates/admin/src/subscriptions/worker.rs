@@ -139,17 +139,17 @@ impl Task {
         let trouble = loop {
             let has_room = pipeline.has_room();
             tokio::select! {
-                            biased;
-                            Some(applied) = pipeline.next() => self.note_applied(applied?),
-                            arrival = arrivals.next(), if has_room => match arrival.expect("only an error ends the stream") {
-                                Ok(arrival) => {
-                                    self.note_arrival(&arrival);
-                                    let has_tally = self.service.check_resync_allowed().is_ok();
-            pipeline.queue(arrival, has_tally, self.service.commit_deadline())?;
-                                }
-                                Err(trouble) => break trouble,
-                            },
-                        }
+                biased;
+                Some(applied) = pipeline.next() => self.note_applied(applied?),
+                arrival = arrivals.next(), if has_room => match arrival.expect("only an error ends the stream") {
+                    Ok(arrival) => {
+                        self.note_arrival(&arrival);
+                        let has_tally = self.service.check_resync_allowed().is_ok();
+                        pipeline.queue(arrival, has_tally, self.service.commit_deadline())?;
+                    }
+                    Err(trouble) => break trouble,
+                },
+            }
         };
         // What has arrived counts, also if the source never answers again.
         while let Some(applied) = pipeline.next().await {

@@ -99,7 +99,7 @@ impl Database {
         match self.end_of(engine, timeline, name, slot) {
             None => {}
             Some(End::Drop) => {
-                self.drop_in_turn(OPERATION, &turn, None, deadline).await?;
+                self.end_in_turn(OPERATION, &turn, SlotAction::Drop, None, deadline).await?;
                 tracing::info!(slot = %name, "dropped an idle temporary slot");
             }
             Some(End::Lose(why)) => {

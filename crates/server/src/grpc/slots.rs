@@ -15,7 +15,7 @@ use understudy_engine::{Clock, KeyChange, Lost, Receipt, Slot, SlotCommit};
 use understudy_rules::retention::WalStatus;
 use understudy_store::{KeyRange, KeySet};
 use understudy_types::text::shown;
-use understudy_types::{Position, ReplicationName, SystemId};
+use understudy_types::{Position, ReplicationName, SystemId, WatchExt};
 use understudy_wal::Stamp;
 
 use super::caller::caller;
@@ -192,7 +192,11 @@ impl v1::slots_server::Slots for SlotsService {
         let (reports, position) =
             self.database.list_slots(&caller(&request)?, deadline(&request, READ_DEADLINE)).await?;
         let now_us = self.clock.now_us();
+        let catalog = self.database.view().engine.as_ref().map(|engine| engine.catalog().get());
+        let subscriptions = catalog.iter().flat_map(|catalog| catalog.subscriptions.values());
+        let sources = subscriptions.map(|it| it.source.to_string()).collect();
         Ok(Response::new(v1::ListSlotsResponse {
+            sources,
             slots: reports.into_iter().map(|report| slot_to_wire(report, now_us)).collect(),
             system_id: self.own_system_id(),
             position: Some(position.into()),

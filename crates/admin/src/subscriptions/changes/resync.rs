@@ -69,14 +69,17 @@ impl Subscriptions {
 
         let connection = connection.unwrap_or_else(|| present.connection.clone());
         let client = source::connect(&connection, &self.node.config).await?;
-        let (source, slots) = change.identify(&client, &connection).await.map_err(refused)?;
+        let (source, listed) = change.identify(&client, &connection).await.map_err(refused)?;
         let slot = self.slot_at(source, &change.name, &catalog).map_err(refused)?;
-        let has_slot = |name: &str| slots.iter().any(|found| found.name == name);
+        let is_left_over = listed.slots.iter().any(|it| it.name == slot.as_str());
+        let is_inherited = |it: &v1::Slot| {
+            it.name == present.slot.as_str() && it.invalidation_reason() == v1::InvalidationReason::Restored
+        };
         // A wrong address, or an empty cluster in the place of the source, must not empty this one (INV-REPAIR).
-        if source != present.source && !has_slot(present.slot.as_str()) && asked.is_none() {
+        if source != present.source && !listed.slots.iter().any(is_inherited) && asked.is_none() {
             return Err(refused(format!(
                 "cluster {source} is not its source, and lacks the slot that a restored source would have; check --from, \
-                 or add `--lost-writes keep` to follow that cluster and keep the keys that it lacks"
+                 or follow it with `--lost-writes keep`, or with `discard` to remove the copied keys that it lacks"
             )));
         }
 
@@ -84,10 +87,12 @@ impl Subscriptions {
         let source_went_back =
             source != present.source || self.has_lost_commits(change, &client, &subscription).await?;
         // Both ways, this cluster is no mere copy: the source gets its lost writes back from here.
-        let is_both_ways = [present.source, source].into_iter().any(|cluster| sends_to(&catalog, cluster, &present));
+        // Its slot here may have been dropped, or its backup may be older than its subscription.
+        let is_both_ways =
+            listed.sources.contains(&self.system_id().to_string()) || sends_to(&catalog, present.source, &present);
         let lost_writes = asked.or((source_went_back && is_both_ways).then_some(LostWrites::Keep));
 
-        let creating = create_slot(self, &client, &subscription, has_slot(subscription.slot.as_str()));
+        let creating = create_slot(self, &client, &subscription, is_left_over);
         let position = change.at_source(creating).await.map_err(|error| {
             let cause = cause(&error, &subscription.connection);
             refused(format!("cannot create slot {} on the source: {cause}", subscription.slot))
