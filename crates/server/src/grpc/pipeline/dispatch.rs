@@ -76,9 +76,11 @@ struct Group {
     commits: Vec<Commit>,
     /// One for each of `commits`, with the longest wait.
     committing: Vec<(Ticket, CommitSpan, Duration)>,
-    /// The keys by whether they are read linearizably, and by the timeout.
-    reads: BTreeMap<(bool, Option<Duration>), Vec<(Reading, Bytes)>>,
+    reads: BTreeMap<ReadKind, Vec<(Reading, Bytes)>>,
 }
+
+/// Whether a read is linearizable, and its timeout.
+type ReadKind = (bool, Option<Duration>);
 
 struct Reading {
     ticket: Ticket,
