@@ -63,6 +63,8 @@ struct Answer {
 
 /// A failed status request.
 struct NoStatus {
+    /// The failure says nothing to a call that began later, because the server may have started in between.
+    asked_at: Instant,
     why: String,
     /// No server listens at the address.
     unreachable: bool,
@@ -129,13 +131,13 @@ async fn search(locator: &Arc<Locator>, reported: &mut Reported, pause_min: Dura
         absent.remove(&address);
         match status {
             Ok(status) => on_status(locator, reported, &address, &status, began.elapsed() >= WRITABLE_WAIT),
-            Err(NoStatus { why, unreachable, denied }) => {
+            Err(NoStatus { asked_at, why, unreachable, denied }) => {
                 reported.seeds.insert(address.clone());
                 if reported.timeline == 0 {
                     locator.set_no_primary_reason(format!("{address}: {why}"));
                 }
                 if unreachable && denied.is_none() {
-                    absent.insert(address.clone(), (Instant::now(), why));
+                    absent.insert(address.clone(), (asked_at, why));
                 }
             }
         }
@@ -234,16 +236,18 @@ async fn probe(
 ) {
     let began = Instant::now();
     loop {
+        let asked_at = Instant::now();
         let status = match timeout(STATUS_TIMEOUT, client.status(v1::StatusRequest {})).await {
             Ok(Ok(response)) => Ok(response.into_inner()),
             Ok(Err(status)) => Err(NoStatus {
+                asked_at,
                 why: describe(&status),
                 unreachable: is_unreachable(&status),
                 denied: denial(&address, &status),
             }),
             Err(_) => {
                 let why = format!("no answer within {} ms", STATUS_TIMEOUT.as_millis());
-                Err(NoStatus { why, unreachable: false, denied: None })
+                Err(NoStatus { asked_at, why, unreachable: false, denied: None })
             }
         };
         if answers.send(Answer { address: address.clone(), status }).await.is_err() {
@@ -280,8 +284,12 @@ mod tests {
     }
 
     fn denied(node: &str) -> Answer {
-        let failed =
-            NoStatus { why: String::new(), unreachable: false, denied: Some(RpcError::invalid_argument(node)) };
+        let failed = NoStatus {
+            asked_at: Instant::now(),
+            why: String::new(),
+            unreachable: false,
+            denied: Some(RpcError::invalid_argument(node)),
+        };
         Answer { address: node.to_owned(), status: Err(failed) }
     }
 
