@@ -164,7 +164,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let open = |has_data| PromiseFile::open(Arc::new(RealFiles), dir.path(), has_data).map(|file| file.get());
         let Err(error) = open(true) else { panic!("the promises are unknown") };
-        assert!(error.to_string().contains("start with an empty data directory"), "{error}");
+        assert!(error.to_string().contains("a new, empty data directory; keep the old directory"), "{error}");
         assert_eq!(open(false).expect("a new directory"), Promises::default());
         assert_eq!(open(true).expect("the file exists now"), Promises::default());
     }
