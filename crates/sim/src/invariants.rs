@@ -88,6 +88,11 @@ impl Invariants {
     }
 
     fn check_state(&mut self, cluster: &Arc<ClusterState>) -> Result<()> {
+        // Generation 0 is no state of Raft. A starting node shows it, with the users that it knows so far.
+        if cluster.generation.get() == 0 {
+            return Ok(());
+        }
+
         let known = self.states.entry(cluster.generation).or_insert_with(|| Arc::clone(cluster));
         ensure!(known == cluster, "two cluster states have generation {}:\n{known:?}\n{cluster:?}", cluster.generation);
         if let Some(before) = self.states.get(&Generation::new(cluster.generation.get().saturating_sub(1))) {
