@@ -15,6 +15,7 @@ use understudy_database::Database;
 use understudy_database::reads::ReadParts;
 use understudy_member::node::NodeHandles;
 use understudy_member::view::NodeView;
+use understudy_types::WatchExt;
 
 use super::REQUEST_BYTES_MAX;
 use super::budget::{Budget, Budgeted, Limits, SMALL_BYTES_MAX};
@@ -60,7 +61,22 @@ impl Applications {
         let follow = |is_on: fn(&NodeView) -> bool| {
             Route::follow(node.view.subscribe(), is_on, node.machine.dialer.clone(), stop)
         };
-        let (route, any_route) = (follow(NodeView::forwards), follow(NodeView::can_forward));
+
+        // A request that has waited for the start may run before the routes have seen the first cluster state. It must then
+        // wait for its route, and not find it off.
+        let is_member = node.control.state().with(|applied| applied.state.is_bootstrapped());
+        let forwarded = node.control.state().with(|applied| applied.state.settings.forward_to_primary);
+        let route = if is_member && forwarded {
+            follow(|view| view.forwards() || !view.cluster.is_bootstrapped())
+        } else {
+            follow(NodeView::forwards)
+        };
+        let any_route = if is_member {
+            follow(|view| view.can_forward() || !view.cluster.is_bootstrapped())
+        } else {
+            follow(NodeView::can_forward)
+        };
+
         let database = Arc::new(Database::new(ReadParts {
             view: node.view.subscribe(),
             history: node.upstream.history_watch(),
