@@ -16,7 +16,7 @@ x-node: &node
   stop_grace_period: 90s
   networks: [cluster]
   environment:
-    # Every node takes every request. This is the first value of a cluster setting: see docs/any-node.md.
+    # Every node takes every request. This is the first value of a cluster setting: see docs/guide/any-node.md.
     UNDERSTUDY_FORWARD_TO_PRIMARY: "on"
     UNDERSTUDY_CONSOLE_SHOWS_DATA: ${UNDERSTUDY_CONSOLE_SHOWS_DATA:-false}
 

@@ -1,4 +1,4 @@
-//! Prints the results as Markdown tables, which are also used in `docs/performance.md`.
+//! Prints the results as Markdown tables, which are also used in `docs/reference/performance.md`.
 //!
 //! The tables compare the results with the raw speed of the machine. Latencies are divided by the *floor*: the latency
 //! of a null call, plus that of an `fdatasync` if the durability level needs one. The floor is the lower value of the

@@ -11,7 +11,7 @@ groups:
         expr: up{job="understudy"} == 0
         for: 2m
         labels: {severity: page}
-        annotations: {summary: "{{ $labels.instance }} does not answer", what_to_do: "Start it, or replace it: docs/members.md"}
+        annotations: {summary: "{{ $labels.instance }} does not answer", what_to_do: "Start it, or replace it: docs/operate/members.md"}
       - alert: UnderstudyMemberOut
         expr: avg by (member) (sum by (instance, member) (understudy_member_state{state=~"unreachable|stays_out"})) >= 0.5
         for: 2m

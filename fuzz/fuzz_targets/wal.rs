@@ -1,5 +1,5 @@
 //! Whatever the WAL decoder accepts, the appender writes with the same body, and a changed bit or a missing end is never accepted.
-//! The checksums of the input are corrected first, as docs/wal-format.md defines them, so that the bodies are reached.
+//! The checksums of the input are corrected first, as docs/internals/wal-format.md defines them, so that the bodies are reached.
 
 #![no_main]
 

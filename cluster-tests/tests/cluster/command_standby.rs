@@ -48,7 +48,7 @@ async fn a_standby_follows_an_archive_command_over_timelines_and_is_promoted() -
     at(&cluster, &["backup", "create", "--to", backups]).await?;
 
     let restore = format!("cp {}/%f %p", mount.display());
-    let script = blocks(&page("archive.md")?, Some("A standby with restore_command")).concat();
+    let script = blocks(&page("operate/archive.md")?, Some("A standby with restore_command")).concat();
     let path = cluster.dir().join("remove-wal-before");
     std::fs::write(&path, script.replace("/mnt/archive", &mount.display().to_string()))?;
     let clean = format!("sh {} %r", path.display());

@@ -66,7 +66,7 @@ async fn the_examples_for_transactions_expiry_and_two_phase_commit_work() -> Res
     let primary = cluster.address(&cluster.wait_settled().await?);
     let printed = |name| shell(&blocks(&page(name)?, None).concat(), cluster.dir(), &server_binary()?, &cluster);
     check_printed(
-        &printed("transactions.md")?,
+        &printed("guide/transactions.md")?,
         &[
             "1 11 7 1 committed",
             "incr stock 0 put order/17 written committed at",
@@ -81,7 +81,7 @@ async fn the_examples_for_transactions_expiry_and_two_phase_commit_work() -> Res
     )?;
     ensure!(understudy(&cluster, &["get", "logo"])?["value_base64"] == "iVBORw==");
     check_printed(
-        &printed("expiry.md")?,
+        &printed("guide/expiry.md")?,
         &[
             "expires in ",
             "lasts another 1min",
@@ -94,14 +94,14 @@ async fn the_examples_for_transactions_expiry_and_two_phase_commit_work() -> Res
     )?;
     ensure!(understudy(&cluster, &["get", "session/ada"])?["info"]["ttl_ms"].is_null());
     check_printed(
-        &printed("two-phase.md")?,
+        &printed("guide/two-phase.md")?,
         &["prepared \"transfer-1\"", "100GLOBAL ID", "transfer-1", "70STEP", "rolled back at", "not enough"],
     )?;
     assert_eq!(understudy(&cluster, &["prepared", "list"])?, json!([]));
     assert_eq!(understudy(&cluster, &["lease", "list"])?, json!([]));
 
     if let Some(grpcurl) = tool("grpcurl", "UNDERSTUDY_GRPCURL")? {
-        let text = page("grpcurl.md")?.replace("127.0.0.1:7402", "$PRIMARY");
+        let text = page("guide/grpcurl.md")?.replace("127.0.0.1:7402", "$PRIMARY");
         let sections = ["Transactions", "Watches", "Leases", "Two-phase commit", "Slots"];
         let lines = sections.map(|heading| blocks(&text, Some(heading)).concat()).concat();
         let printed = shell(&format!("PRIMARY={primary}\n{lines}"), cluster.dir(), &grpcurl, &cluster)?;

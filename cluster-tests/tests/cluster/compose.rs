@@ -234,7 +234,7 @@ async fn the_examples_in_the_grpcurl_document_work() -> Result<()> {
     cluster.wait_settled().await.with_context(|| compose.logs())?;
     let folder = grpcurl.parent().context("the folder of grpcurl")?;
     let path = format!("{}:{}", folder.display(), std::env::var("PATH").unwrap_or_default());
-    let text = std::fs::read_to_string(workspace().join("docs/grpcurl.md")).context("the cookbook")?;
+    let text = std::fs::read_to_string(workspace().join("docs/guide/grpcurl.md")).context("the cookbook")?;
     let (of_a_lost_node, blocks): (Vec<&str>, Vec<&str>) =
         blocks(&text, None).into_iter().partition(|block| block.contains("ReplaceMember"));
     ensure!(blocks.len() >= 12, "the cookbook has {} blocks", blocks.len());

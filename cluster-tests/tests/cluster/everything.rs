@@ -1,7 +1,7 @@
 //! Two clusters with every feature turned on, and an operator who does things to them in random order.
 //!
 //! After each event, every node must have exactly the keys of a model, and `doctor` must find nothing failing.
-//! `docs/testing.md` says how to choose the seed and the length.
+//! `docs/internals/testing.md` says how to choose the seed and the length.
 
 mod clients;
 mod events;

@@ -103,10 +103,10 @@ impl Script {
 #[test]
 fn the_code_on_the_pages_is_that_of_the_examples() -> Result<()> {
     for (name, language, folder) in [
-        ("rust.md", "rust", "crates/client/examples"),
-        ("grpc.md", "python", "examples/python"),
-        ("grpc.md", "json", "examples/python"),
-        ("any-node.md", "python", "examples/python"),
+        ("guide/rust.md", "rust", "crates/client/examples"),
+        ("guide/grpc.md", "python", "examples/python"),
+        ("guide/grpc.md", "json", "examples/python"),
+        ("guide/any-node.md", "python", "examples/python"),
     ] {
         let examples = files(folder)?.into_iter().map(std::fs::read_to_string).collect::<Result<Vec<_>, _>>()?;
         let text = page(name)?;
@@ -123,9 +123,9 @@ fn the_code_on_the_pages_is_that_of_the_examples() -> Result<()> {
 async fn the_tour_and_the_commands_for_writing_and_reading_work() -> Result<()> {
     let cluster = Cluster::start(&Options::default()).await?;
     let printed = |name| shell(&blocks(&page(name)?, None).concat(), cluster.dir(), &server_binary()?, &cluster);
-    let written = printed("writing.md")?;
+    let written = printed("guide/writing.md")?;
     ensure!(written.contains("somebody was faster") && written.contains("made by an earlier attempt"), "{written}");
-    let read = printed("reading.md")?;
+    let read = printed("guide/reading.md")?;
     // At a pipe, `get` ends its value without a line break.
     ensure!(["greengreen", "greenred", "\nred"].iter().all(|values| read.contains(values)), "{read}");
     tour::tour(&cluster.endpoints().join(",")).await?;
@@ -136,7 +136,7 @@ async fn the_tour_and_the_commands_for_writing_and_reading_work() -> Result<()> 
 async fn grpcurl_shows_the_reason_and_the_metadata_of_an_error() -> Result<()> {
     let Some(grpcurl) = tool("grpcurl", "UNDERSTUDY_GRPCURL")? else { return Ok(()) };
     let cluster = Cluster::start(&Options::default()).await?;
-    let text = page("grpcurl.md")?;
+    let text = page("guide/grpcurl.md")?;
     let example = fenced(&text, "console").first().and_then(|block| block.strip_prefix("$ ")?.split_once('\n'));
     let (command, documented) = example.context("the example of an error")?;
     let lines = format!("PRIMARY={}\n{command} 2>&1 || true", cluster.address(&cluster.wait_settled().await?));
@@ -152,7 +152,7 @@ async fn the_examples_follow_the_primary_and_count_each_call_once() -> Result<()
     let mut cluster = Cluster::start(&Options { segment_size: Some(8 << 20), ..Options::default() }).await?;
     let endpoints = cluster.endpoints().join(",");
     let folder = copy_examples(&cluster)?;
-    let printed = shell(&blocks(&page("grpc.md")?, None).concat(), &folder, &python, &cluster)?;
+    let printed = shell(&blocks(&page("guide/grpc.md")?, None).concat(), &folder, &python, &cluster)?;
     ensure!(printed.ends_with("\n1\n2\n3\n"), "{printed}");
     let length = run(Command::new(&python).args(["-c", LARGEST_VALUE, &endpoints]).current_dir(&folder))?;
     assert_eq!(length.trim(), (4 << 20).to_string());

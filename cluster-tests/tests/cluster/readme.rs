@@ -23,7 +23,7 @@ const POLL: Duration = Duration::from_millis(50);
 /// The timeout for the examples of one section, which start containers and wait for a failover.
 const LINES_TIMEOUT: Duration = Duration::from_secs(240);
 
-const TUTORIAL: &str = "tutorial";
+const TUTORIAL: &str = "start/tutorial";
 const START: &str = "Start three nodes";
 const CONTAINERS: &str = "The same in containers";
 /// A reader takes longer than the standbys of a new cluster need to join the sync list.
@@ -109,7 +109,7 @@ async fn the_tutorial_works() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_examples_for_daily_tasks_work() -> Result<()> {
-    let lines = blocks(&page("operations")?, None).concat();
+    let lines = blocks(&page("operate/operations")?, None).concat();
     // A switchover to the node that is the primary already is refused.
     let lines = format!("understudy switchover --to a || test $? = 1\n{lines}understudy get greeting\n");
     let output = run_on_cluster(&lines.replace("understudy doctor", "understudy doctor || test $? = 3 ")).await?;
@@ -122,7 +122,7 @@ async fn the_examples_for_members_work() -> Result<()> {
     const LOSE_ALL: &str = "until understudy status | grep -q '^w '; do sleep 0.1; done\n\
         for node in a c w b; do understudy stop $node --force \
         --endpoints 127.0.0.1:7401,127.0.0.1:7402,127.0.0.1:7404,127.0.0.1:7405; done\n";
-    let text = page("members")?;
+    let text = page("operate/members")?;
     let prepared = |block: &str| format!("{}{block}", if block.contains("recover --data-dir") { LOSE_ALL } else { "" });
     let output = run_on_cluster(&blocks(&text, None).into_iter().map(prepared).collect::<String>()).await?;
     ensure!(output.trim_end().ends_with("hello"), "{output}");
@@ -131,10 +131,10 @@ async fn the_examples_for_members_work() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_examples_for_subscriptions_work() -> Result<()> {
-    let text = page("subscriptions")?;
+    let text = page("guide/subscriptions")?;
     let mut examples: Vec<String> = blocks(&text, None).into_iter().map(str::to_owned).collect();
     if let Some(grpcurl) = tool("grpcurl", "UNDERSTUDY_GRPCURL")? {
-        let calls = blocks(&page("grpcurl")?.replace("```bash\n", "```sh\n"), Some("Subscriptions")).concat();
+        let calls = blocks(&page("guide/grpcurl")?.replace("```bash\n", "```sh\n"), Some("Subscriptions")).concat();
         examples.insert(1, calls.replace("grpcurl ", &format!("{} ", grpcurl.display())));
     }
     let folder = tempfile::tempdir()?;
@@ -155,7 +155,7 @@ async fn the_way_back_to_the_first_site_works() -> Result<()> {
         understudy server --name s --data-dir s --listen 127.0.0.1:7404 --peer-listen 127.0.0.1:7504 \
         --standby-of file:///mnt/backups &\n\
         understudy promote --endpoints 127.0.0.1:7404 --timeout 60s\n";
-    let steps = blocks(&page("failback")?, None).concat();
+    let steps = blocks(&page("operate/failback")?, None).concat();
     let steps = steps.replace("understudy wal switch", "understudy put site second\nunderstudy wal switch");
     let folder = tempfile::tempdir()?;
     let repository = folder.path().join("repository").display().to_string();
@@ -168,7 +168,7 @@ async fn the_way_back_to_the_first_site_works() -> Result<()> {
 
 #[tokio::test]
 async fn the_example_configuration_is_valid() -> Result<()> {
-    let text = page("deploy")?;
+    let text = page("operate/deploy")?;
     let (_, rest) = text.split_once("```toml\n").context("no configuration file")?;
     let (file, _) = rest.split_once("```").context("the block has no end")?;
     let folder = tempfile::tempdir()?;
@@ -181,7 +181,7 @@ async fn the_example_configuration_is_valid() -> Result<()> {
 #[tokio::test]
 async fn the_example_archive_command_accepts_a_repetition_and_replaces_nothing() -> Result<()> {
     let folder = tempfile::tempdir()?;
-    let script = blocks(&page("archive")?, Some("archive_command")).concat().replace("/mnt/archive", "archive");
+    let script = blocks(&page("operate/archive")?, Some("archive_command")).concat().replace("/mnt/archive", "archive");
     std::fs::write(folder.path().join("archive-wal"), script)?;
     let lines = "mkdir archive; echo first > first; echo second > second\n\
         for file in first first second; do sh archive-wal $file segment >&2 && echo stored || echo refused; done\n\
@@ -223,7 +223,7 @@ async fn the_examples_for_backups_work() -> Result<()> {
     let archive = Archive::begin(&cluster).await?;
     let system_id = cluster.client("n1", LINES_TIMEOUT).status().await?.system_id;
     let environment = vec![("UNDERSTUDY_ENDPOINTS".to_owned(), cluster.endpoints().join(","))];
-    let text = page("backup")? + &page("dump")?;
+    let text = page("operate/backup")? + &page("operate/dump")?;
     let text = text.replace("file:///mnt/backups", &archive.url());
     let text = text.replace("/mnt/usb", &cluster.dir().join("usb").display().to_string());
     let text = text.replace("/var/lib/understudy", &cluster.data_dir("n1").display().to_string());

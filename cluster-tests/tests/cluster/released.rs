@@ -1,4 +1,4 @@
-//! Holds this version to what was released: see `docs/compatibility.md`.
+//! Holds this version to what was released: see `docs/operate/compatibility.md`.
 
 mod data;
 mod fixture;

@@ -36,7 +36,7 @@ struct Reader {
 impl Reader {
     fn start_cluster() -> Result<Self> {
         let mut reader = Self { dir: tempfile::tempdir()?, ports: ports::free(PORTS.len())?, starter: None };
-        let lines = blocks(&page("security.md")?, Some("Start a secure cluster")).concat();
+        let lines = blocks(&page("operate/security.md")?, Some("Start a secure cluster")).concat();
         let log = std::fs::File::create(reader.dir.path().join("start.log"))?;
         let mut shell = reader.shell(&lines, None)?;
         shell.process_group(0).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
@@ -97,7 +97,7 @@ impl Drop for Reader {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_security_page_leads_to_a_cluster_that_applications_follow() -> Result<()> {
     let reader = Reader::start_cluster()?;
-    let printed = reader.run(&blocks(&page("security.md")?, Some("Connect")).concat(), None)?;
+    let printed = reader.run(&blocks(&page("operate/security.md")?, Some("Connect")).concat(), None)?;
     ensure!(
         printed.contains("password") && printed.contains("committed at") && printed.ends_with("refused\n"),
         "{printed}"
@@ -157,7 +157,7 @@ fn check_refusals(reader: &Reader) -> Result<()> {
 
 fn check_grpcurl(reader: &Reader) -> Result<()> {
     let Some(grpcurl) = tool("grpcurl", "UNDERSTUDY_GRPCURL")? else { return Ok(()) };
-    let text = page("grpcurl.md")?.replace("```bash\n", "```sh\n");
+    let text = page("guide/grpcurl.md")?.replace("```bash\n", "```sh\n");
     let printed = reader.run(&blocks(&text, Some("TLS and users")).concat(), Some(&grpcurl))?;
     for expected in [r#""method": "password""#, r#""method": "cert""#, r#""name": "reports""#] {
         ensure!(printed.contains(expected), "no {expected} in:\n{printed}");
@@ -169,7 +169,7 @@ fn check_python(reader: &Reader) -> Result<()> {
     let Some(python) = tool("Python with gRPC", "UNDERSTUDY_PYTHON")? else { return Ok(()) };
     std::os::unix::fs::symlink(workspace().join("proto"), reader.dir.path().join("proto"))?;
     std::fs::copy(workspace().join("examples/python/secure.py"), reader.dir.path().join("secure.py"))?;
-    let text = page("grpc.md")?.replace("```bash\n", "```sh\n").replace("../../proto", "proto");
+    let text = page("guide/grpc.md")?.replace("```bash\n", "```sh\n").replace("../../proto", "proto");
     let printed = reader.run(&blocks(&text, Some("TLS and users")).concat(), Some(&python))?;
     ensure!(printed.trim() == "shop", "{printed}");
     Ok(())

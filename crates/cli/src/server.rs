@@ -62,7 +62,7 @@ impl Args for ServerArgs {
             .long(CONFIG)
             .value_name("FILE")
             .value_parser(clap::value_parser!(PathBuf))
-            .help("The configuration file, TOML; see docs/configuration.md [env: UNDERSTUDY_CONFIG]");
+            .help("The configuration file, TOML; see docs/reference/configuration.md [env: UNDERSTUDY_CONFIG]");
         let command = command.arg(file).after_help(SERVER_HELP);
         let command = SERVER_SETTINGS.iter().fold(command, |command, setting| command.arg(server_flag(setting)));
         SETTINGS.iter().fold(command, |command, setting| command.arg(cluster_flag(setting)))

@@ -299,7 +299,7 @@ fn security_lines(status: &v1::StatusResponse) -> impl Iterator<Item = (&'static
         "not controlled: whoever can connect may do everything"
     };
     let warnings =
-        status.security_warnings.iter().map(|warning| ("warning", format!("{warning}; see docs/security.md")));
+        status.security_warnings.iter().map(|warning| ("warning", format!("{warning}; see docs/operate/security.md")));
     is_known.then(|| ("access", access.to_owned())).into_iter().chain(warnings)
 }
 

@@ -8,7 +8,7 @@
 //! | at a position | any node | the position to be visible |
 //! | eventual | any node | nothing |
 //!
-//! With a staleness limit, a read also waits until the data is fresh enough (docs/reading.md). A delayed standby fails instead of
+//! With a staleness limit, a read also waits until the data is fresh enough (docs/guide/reading.md). A delayed standby fails instead of
 //! waiting for data.
 //!
 //! The decisions are made by [`understudy_rules::reading`] and [`understudy_rules::staleness`]; the engine then refuses

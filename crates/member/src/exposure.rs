@@ -92,7 +92,7 @@ impl Exposure {
         };
         let missing = access.and_then(|access| missing_protection(&self.security(dialer, &access), access.enabled));
         if let Some(missing) = missing {
-            tracing::warn!("this server listens beyond loopback {missing}; see docs/security.md");
+            tracing::warn!("this server listens beyond loopback {missing}; see docs/operate/security.md");
         }
         let is_refused = |view: &Arc<NodeView>| view.cluster.access.enabled && is_current(view);
         if !self.suits_access(tls_mode(dialer)) && views.wait_for(is_refused).await.is_ok() {

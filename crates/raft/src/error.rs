@@ -19,7 +19,7 @@ pub enum ControlError {
     WrongNode { path: PathBuf, found: NodeId, expected: NodeId },
     #[error(
         "the raft log in {path} is damaged: {what}; if the other members accept writes, start with a new, empty data \
-         directory and replace the member, and otherwise see docs/troubleshooting.md; {KEEP_OLD_DIRECTORY}"
+         directory and replace the member, and otherwise see docs/operate/troubleshooting.md; {KEEP_OLD_DIRECTORY}"
     )]
     Damaged { path: PathBuf, what: String },
     #[error("cannot start the writer thread of the raft log: {why}")]

@@ -1,5 +1,5 @@
 //! Read leases: linearizable reads without asking the voters (the opt-in setting `linearizable_reads = lease`; see
-//! docs/reading.md, "Read leases").
+//! docs/guide/reading.md, "Read leases").
 //!
 //! A voter that answers a beat of the primary may grant it a lease: until the lease expires, the voter does not help to
 //! promote another primary. While a majority of voters has granted leases, the primary answers linearizable reads

@@ -1,4 +1,4 @@
-//! From which node a seed is requested, and when (docs/seeding.md).
+//! From which node a seed is requested, and when (docs/internals/seeding.md).
 
 use std::collections::BTreeMap;
 

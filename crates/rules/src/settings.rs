@@ -1,4 +1,4 @@
-//! The settings of the cluster. Validation, `config show` and docs/configuration.md are all based on one table.
+//! The settings of the cluster. Validation, `config show` and docs/reference/configuration.md are all based on one table.
 //!
 //! Raft stores [`Settings`]. Operators change them as texts, `name=value`, through
 //! [`crate::command::Command::Configure`]. [`SETTINGS`] is the only place that describes a setting: its name, type,

@@ -1,4 +1,4 @@
-//! How old the data of a standby may be, without comparing clocks (docs/reading.md, "Staleness").
+//! How old the data of a standby may be, without comparing clocks (docs/guide/reading.md, "Staleness").
 //!
 //! The primary answers a standby's beat with a claim: its timeline, its safe LSN, and how long ago it sent the newest
 //! round that a majority confirmed. When that round was sent, no newer primary had acknowledged anything, so everything

@@ -166,7 +166,7 @@ pub enum Bound {
     Count(u64),
 }
 
-/// A row of the limits table in `docs/limits.md`.
+/// A row of the limits table in `docs/reference/limits.md`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limit {
     pub what: &'static str,

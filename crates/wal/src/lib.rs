@@ -2,7 +2,7 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | [`record`], [`segment`] | the formats; `docs/wal-format.md` describes them byte by byte |
+//! | [`record`], [`segment`] | the formats; `docs/internals/wal-format.md` describes them byte by byte |
 //! | [`appender`], [`decoder`] | encode and decode records, without IO |
 //! | [`wal`] | the handle: append, flush, start a timeline, truncate, remove segments, close |
 //! | [`reader`] | reads whole records from memory or from the segment files |

@@ -30,7 +30,7 @@ pub fn record() -> Result<()> {
     cargo::checked(script.arg(cargo::binary("understudy")).arg(root.join(&data)))?;
     files::write(&root.join(COMMITS), &format!("{recorded}{commit}\n"), 0o644)?;
 
-    eprintln!("xtask: recorded {commit:.7}; add a test for {data}, as docs/contributing.md says, and commit");
+    eprintln!("xtask: recorded {commit:.7}; add a test for {data}, as docs/internals/contributing.md says, and commit");
     Ok(())
 }
 

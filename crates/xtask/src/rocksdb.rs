@@ -1,6 +1,6 @@
 //! Provides RocksDB once for a target directory. Every build of xtask then links that library, whatever its profile.
 //!
-//! The reasons are in `docs/decisions/0001-the-build.md`.
+//! The reasons are in `docs/internals/decisions/0001-the-build.md`.
 
 use std::ffi::OsString;
 use std::fs;

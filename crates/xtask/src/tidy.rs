@@ -2,10 +2,10 @@
 //!
 //! | check | rule |
 //! |---|---|
-//! | [`edges`] | dependencies between crates are those of `docs/architecture.md`; some libraries are restricted |
+//! | [`edges`] | dependencies between crates are those of `docs/internals/architecture.md`; some libraries are restricted |
 //! | [`sizes`] | a source file has at most 600 lines without its tests; there is a warning above 400 |
 //! | [`links`] | every relative link in the documentation leads to an existing file, every `#anchor` to a heading |
-//! | [`invariants`] | every `INV-...` of `docs/invariants.md` occurs in code and in a test; no other id is used |
+//! | [`invariants`] | every `INV-...` of `docs/internals/invariants.md` occurs in code and in a test; no other id is used |
 //! | [`words`] | there are no markers of unfinished work |
 //! | [`mutants`] | every mutant fits the code |
 //!

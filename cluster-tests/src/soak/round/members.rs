@@ -1,4 +1,4 @@
-//! Changes of the members, each with a fault meanwhile. They follow `docs/members.md`.
+//! Changes of the members, each with a fault meanwhile. They follow `docs/operate/members.md`.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;

@@ -159,7 +159,7 @@ pub(super) fn of_settings(status: &v1::StatusResponse) -> Vec<Finding> {
     match &status.archive {
         None => findings.push(risk(
             "WAL is not archived, so the loss of all nodes loses everything",
-            "set archive_url to a bucket or a directory that all nodes can reach: see docs/backup.md",
+            "set archive_url to a bucket or a directory that all nodes can reach: see docs/operate/backup.md",
         )),
         Some(archive) if !archive.error.is_empty() => findings.push(failure(
             format!("WAL cannot be archived: {}", archive.error),

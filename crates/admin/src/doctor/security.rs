@@ -13,7 +13,8 @@ use super::{DAY_SECONDS, failure, risk};
 const NOTICE_MS_MAX: i64 = 30 * DAY_SECONDS * 1_000;
 
 pub(super) fn of(status: &v1::StatusResponse, now_ms: i64) -> Vec<Finding> {
-    let advice = "whoever reaches these ports may read or change data; set up TLS and users as in docs/security.md";
+    let advice =
+        "whoever reaches these ports may read or change data; set up TLS and users as in docs/operate/security.md";
     let mut findings: Vec<Finding> = warnings(status).into_iter().map(|warning| risk(warning, advice)).collect();
     let optional_tls = grouped(status, |security| {
         matches!(security.tls_mode(), v1::TlsMode::Allow | v1::TlsMode::Prefer).then(|| security.tls_mode())
@@ -37,7 +38,7 @@ pub(super) fn of(status: &v1::StatusResponse, now_ms: i64) -> Vec<Finding> {
     if status.access_enabled && status.lenient_rights && status.recovery.is_none() {
         findings.push(risk(
             "strict rights are off: leases and prepared transactions outlast grants, and the role replication skips host rules",
-            "check your programs against \"Strict rights\" in docs/security.md, and run: understudy access strict",
+            "check your programs against \"Strict rights\" in docs/operate/security.md, and run: understudy access strict",
         ));
     }
     findings.extend(of_certificates(status, now_ms));

@@ -28,7 +28,7 @@ pub(super) fn of(node: &v1::StatusResponse, preferred: &v1::StatusResponse) -> V
                 format!("correct the command before the archive is full; {name} runs it again every few seconds")
             }
             "identity" => {
-                "find out which cluster the clients use; see \"There are two clusters\" in docs/troubleshooting.md"
+                "find out which cluster the clients use; see \"There are two clusters\" in docs/operate/troubleshooting.md"
                     .to_owned()
             }
             "backup" => format!("check the disk of {name} and the place to which the backup goes"),

@@ -1,4 +1,4 @@
-//! Checks that docs/grpc.md contains the table of error reasons. With `UPDATE_DOCS=1`, the test writes it.
+//! Checks that docs/guide/grpc.md contains the table of error reasons. With `UPDATE_DOCS=1`, the test writes it.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -46,7 +46,7 @@ fn explanation(reason: Reason) -> (&'static str, &'static str) {
         Reason::WalRemoved => ("The node no longer has the requested WAL.", "use another node or the archive"),
         Reason::WalDamaged => ("The requested WAL is damaged on this node.", "use another node or the archive"),
         Reason::Unauthenticated => {
-            ("The token or password is missing, wrong or expired.", "[log in](security.md) again")
+            ("The token or password is missing, wrong or expired.", "[log in](../operate/security.md) again")
         }
         Reason::PermissionDenied => ("The user's roles or the host rules do not allow the request.", "ask an admin"),
         Reason::RateLimited => ("The user is at a limit, or has tried too many passwords.", "after `retry_after_ms`"),
@@ -97,13 +97,13 @@ fn the_documentation_lists_every_reason() {
     let rows = Reason::ALL.map(row).concat();
     let table = format!("| reason | gRPC code | meaning | retry | metadata |\n|---|---|---|---|---|\n{rows}");
     let folder = std::env::var("CARGO_MANIFEST_DIR").expect("cargo runs tests");
-    let path = Path::new(&folder).join("../../docs/grpc.md");
-    let text = std::fs::read_to_string(&path).expect("docs/grpc.md");
+    let path = Path::new(&folder).join("../../docs/guide/grpc.md");
+    let text = std::fs::read_to_string(&path).expect("docs/guide/grpc.md");
     let (before, rest) = text.split_once(BEGIN).expect("the beginning of the table");
     let (documented, after) = rest.split_once(END).expect("the end of the table");
     if std::env::var_os("UPDATE_DOCS").is_some() {
         std::fs::write(&path, format!("{before}{BEGIN}{table}{END}{after}")).expect("written");
     } else {
-        assert!(documented == table, "docs/grpc.md is out of date; run this test with UPDATE_DOCS=1:\n{table}");
+        assert!(documented == table, "docs/guide/grpc.md is out of date; run this test with UPDATE_DOCS=1:\n{table}");
     }
 }

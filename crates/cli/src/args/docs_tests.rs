@@ -1,4 +1,4 @@
-//! Checks that docs/command-line.md describes the commands as they are defined. With `UPDATE_DOCS=1`, the test writes the page.
+//! Checks that docs/reference/command-line.md describes the commands as they are defined. With `UPDATE_DOCS=1`, the test writes the page.
 
 use clap::{Arg, Command, CommandFactory};
 use understudy_server::config::setting_names;
@@ -6,7 +6,7 @@ use understudy_server::config::setting_names;
 use super::Cli;
 use super::foreign::{COMMANDS, FLAGS, OTHERS};
 
-const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/command-line.md");
+const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/command-line.md");
 
 const INTRODUCTION: &str = "\
 # Command line
@@ -53,7 +53,7 @@ fn meaning(argument: &Arg) -> String {
     prose(&parts.join(". "))
 }
 
-/// The flags of the settings are left out, because docs/configuration.md has them.
+/// The flags of the settings are left out, because docs/reference/configuration.md has them.
 fn arguments(command: &Command) -> String {
     let is_setting =
         |argument: &Arg| command.get_name() == "server" && setting_names().any(|name| argument.get_id() == name);
@@ -108,5 +108,8 @@ fn the_documentation_matches_the_command_line() {
         std::fs::write(PAGE, page()).expect("written");
     }
     let written = std::fs::read_to_string(PAGE).expect(PAGE);
-    assert!(written == page(), "docs/command-line.md differs from the help texts; run this test with UPDATE_DOCS=1");
+    assert!(
+        written == page(),
+        "docs/reference/command-line.md differs from the help texts; run this test with UPDATE_DOCS=1"
+    );
 }

@@ -1,4 +1,4 @@
-//! Holds commands, flags and settings to what was released: see `docs/compatibility.md`.
+//! Holds commands, flags and settings to what was released: see `docs/operate/compatibility.md`.
 
 use std::collections::BTreeSet;
 

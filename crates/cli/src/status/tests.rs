@@ -125,7 +125,7 @@ fn access_control_and_unprotected_ports_are_shown() {
     status.members[0].security = Some(v1::NodeSecurity::default());
     status.security_warnings = vec!["a listens beyond loopback without TLS".to_owned()];
     let lines = "access    not controlled: whoever can connect may do everything\n\
-                 warning   a listens beyond loopback without TLS; see docs/security.md\n";
+                 warning   a listens beyond loopback without TLS; see docs/operate/security.md\n";
     assert!(text(&status, &[], &[]).contains(lines), "{}", text(&status, &[], &[]));
     status.access_enabled = true;
     assert!(text(&status, &[], &[]).contains("access    controlled by users and roles\n"));

@@ -1,6 +1,6 @@
 //! A program that uses every released item of the client, in each way that the compiler allows: struct literals, patterns
 //! without `..`, and matches without a wildcard. If it stops compiling, so do the programs of users. Add to this file, and
-//! never change what is there: see `docs/compatibility.md`.
+//! never change what is there: see `docs/operate/compatibility.md`.
 
 #![allow(dead_code, reason = "the calls need only compile")]
 

@@ -1,4 +1,4 @@
-//! Replaces the data of this node with a copy from another node (docs/seeding.md).
+//! Replaces the data of this node with a copy from another node (docs/internals/seeding.md).
 //!
 //! ```text
 //! reconcile returns Seed -> persist that the node is damaged -> try one source after another, until all data is here

@@ -194,7 +194,7 @@ impl Handicap {
     pub const fn advice(self) -> &'static str {
         match self {
             Self::DirectoryGone => {
-                "put the directory back and start the server; if its data is lost, replace the member: see docs/members.md"
+                "put the directory back and start the server; if its data is lost, replace the member: see docs/operate/members.md"
             }
             Self::OutOfService | Self::Damaged => "it repairs itself from another node; if this lasts, see its log",
             Self::FailedToOpen => "see its log",
@@ -206,7 +206,7 @@ impl Handicap {
             }
             Self::WithoutStandbys => "see understudy replication, and the logs of the standbys",
             Self::DiskFull => {
-                "free some space or enlarge the disk; docs/troubleshooting.md says what is safe to delete"
+                "free some space or enlarge the disk; docs/operate/troubleshooting.md says what is safe to delete"
             }
             Self::Duplicated => "stop the server on the cloned machine; its log says that it is a second process",
         }

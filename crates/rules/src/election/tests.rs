@@ -1,4 +1,4 @@
-//! Scenarios for the election rules (docs/failover.md): each test shows an execution that needs one of the rules.
+//! Scenarios for the election rules (docs/internals/failover.md): each test shows an execution that needs one of the rules.
 //!
 //! Unless a test changes it: there are three nodes, n1 was the primary of timeline 1, the sync list is {n2, n3} with
 //! one acknowledgement, n3 is the Raft leader, and the election is for timeline 2.

@@ -1,4 +1,4 @@
-//! The table of all cluster settings. Its texts also appear in docs/configuration.md.
+//! The table of all cluster settings. Its texts also appear in docs/reference/configuration.md.
 
 use understudy_types::limits::SLOTS_MAX;
 use understudy_types::{Feature, RepositoryUrl};

@@ -1,4 +1,4 @@
-//! Checks that docs/configuration.md and docs/limits.md contain the tables of settings and limits. With `UPDATE_DOCS=1`, the
+//! Checks that docs/reference/configuration.md and docs/reference/limits.md contain the tables of settings and limits. With `UPDATE_DOCS=1`, the
 //! test writes them.
 
 use std::fmt::Write as _;
@@ -74,9 +74,9 @@ fn replace_table(text: &str, name: &str, table: &str) -> String {
 fn the_documentation_matches_the_tables() {
     let folder = std::env::var("CARGO_MANIFEST_DIR").expect("cargo runs tests");
     for (page, name, table) in [
-        ("docs/configuration.md", "server", server_table()),
-        ("docs/configuration.md", "cluster", cluster_table()),
-        ("docs/limits.md", "limits", limits_table()),
+        ("docs/reference/configuration.md", "server", server_table()),
+        ("docs/reference/configuration.md", "cluster", cluster_table()),
+        ("docs/reference/limits.md", "limits", limits_table()),
     ] {
         let path = Path::new(&folder).join("../..").join(page);
         let text = std::fs::read_to_string(&path).expect(page);
@@ -95,7 +95,8 @@ fn the_documentation_matches_the_tables() {
 #[test]
 fn the_examples_in_the_documentation_are_valid() {
     let folder = std::env::var("CARGO_MANIFEST_DIR").expect("cargo runs tests");
-    let text = std::fs::read_to_string(Path::new(&folder).join("../../docs/configuration.md")).expect("the file");
+    let text =
+        std::fs::read_to_string(Path::new(&folder).join("../../docs/reference/configuration.md")).expect("the file");
     let examples: Vec<&str> = text.split("```toml\n").skip(1).filter_map(|rest| rest.split("```").next()).collect();
     assert!(examples.len() >= 2, "{} examples", examples.len());
     for example in examples {

@@ -1,4 +1,4 @@
-//! Lets every node take every request, while `forward_to_primary` is on (docs/any-node.md).
+//! Lets every node take every request, while `forward_to_primary` is on (docs/guide/any-node.md).
 //!
 //! ```text
 //! client -> Forwarding<KvService> -> this node is the primary -> KvService

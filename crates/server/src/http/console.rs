@@ -1,4 +1,4 @@
-//! The console: a page for operators, and the calls with which it reads and changes the cluster (docs/console.md).
+//! The console: a page for operators, and the calls with which it reads and changes the cluster (docs/operate/console.md).
 //!
 //! | module | what it does |
 //! |---|---|

@@ -1,6 +1,6 @@
 //! The table of all metrics: name, kind, labels and help text.
 //!
-//! `/metrics` shows only metrics of this table, and a test checks that `docs/monitoring.md` lists the same ones. To add
+//! `/metrics` shows only metrics of this table, and a test checks that `docs/operate/monitoring.md` lists the same ones. To add
 //! a gauge, add a line here and a call in [`super::collect`].
 //!
 //! Names begin with `understudy_` and contain the base unit; counters end with `_total`. The values of a label are
@@ -179,8 +179,8 @@ mod tests {
 
     #[test]
     fn the_documentation_lists_the_same_metrics() {
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/monitoring.md");
-        let text = std::fs::read_to_string(path).expect("docs/monitoring.md");
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/operate/monitoring.md");
+        let text = std::fs::read_to_string(path).expect("docs/operate/monitoring.md");
         let listed: Vec<&str> = text.lines().filter(|line| line.starts_with("| `understudy_")).collect();
         let expected: Vec<String> = TABLE
             .iter()

@@ -1,10 +1,10 @@
-//! Checks that each invariant of `docs/invariants.md` is named in the code that ensures it and in a test.
+//! Checks that each invariant of `docs/internals/invariants.md` is named in the code that ensures it and in a test.
 
 use std::collections::BTreeSet;
 
 use super::{Findings, Source};
 
-const DOCUMENT: &str = "docs/invariants.md";
+const DOCUMENT: &str = "docs/internals/invariants.md";
 const PREFIX: &str = "INV-";
 
 /// Checks that each id of the document occurs in the code and in a test, and that no other id is used.
@@ -77,7 +77,7 @@ mod tests {
     #[test]
     fn an_unlisted_invariant_is_an_error() {
         let found = errors("| INV-ORDER |", "// INV-ORDER INV-ODER", "// INV-ORDER");
-        assert_eq!(found, ["crates/wal/src/a.rs uses INV-ODER, which docs/invariants.md does not list"]);
+        assert_eq!(found, ["crates/wal/src/a.rs uses INV-ODER, which docs/internals/invariants.md does not list"]);
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Random requests. The same seed gives the same requests for each server, with that server's revisions.
 //!
-//! They avoid what etcd leaves unspecified or gets wrong, and the differences that docs/etcd.md lists.
+//! They avoid what etcd leaves unspecified or gets wrong, and the differences that docs/guide/etcd.md lists.
 
 use bytes::Bytes;
 use cluster_tests::soak::fault::Random;
