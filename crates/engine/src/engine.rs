@@ -12,26 +12,26 @@ use understudy_store::Store;
 use understudy_types::{Lsn, Position, TimelineHistory, TimelineId, WatchExt};
 use understudy_wal::{Files, Recovery, Wal, WalConfig};
 
-use crate::applier::Applier;
-use crate::catalog::Catalog;
-use crate::checkpointer::Checkpointer;
+use crate::apply::applier::Applier;
+use crate::apply::checkpointer::Checkpointer;
+use crate::apply::gc::ages::Ages;
+use crate::apply::hold::Hold;
 use crate::clock::Clock;
-use crate::commit::UnknownReason;
 use crate::config::EngineConfig;
-use crate::draft::{Draft, Halt};
 use crate::error::{
     BeginTimelineError, EngineFailure, OpenError, OpenPrimaryError, ReceiveError, RejoinError, RoleError, SealError,
     StopError,
 };
-use crate::gc::ages::Ages;
-use crate::hold::Hold;
-use crate::locks::PreparedSummary;
+use crate::logical::catalog::Catalog;
 use crate::observe::{Mark, Observer, TxnStats};
-use crate::pending::Pending;
 use crate::roles::{self, Rejoined, Role};
 use crate::session::Session;
 use crate::shared::Shared;
 use crate::threads;
+use crate::txn::locks::PreparedSummary;
+use crate::write::commit::UnknownReason;
+use crate::write::draft::{Draft, Halt};
+use crate::write::pending::Pending;
 
 /// The database of one node. Clones share one engine. Dropping the last clone ends the threads without a flush, as a
 /// crash does; [`Engine::stop`] shuts down cleanly.

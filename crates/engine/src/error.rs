@@ -6,8 +6,8 @@ use understudy_store::StoreError;
 use understudy_types::{Lsn, Position, TimelineId};
 use understudy_wal::{DecodeError, WalError};
 
-use crate::request::Refusal;
 use crate::roles::Role;
+use crate::write::request::Refusal;
 
 /// The engine cannot continue: the process must exit and recover from the disk.
 #[derive(Debug, Clone, thiserror::Error)]

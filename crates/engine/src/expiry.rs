@@ -7,6 +7,9 @@
 //! While anything can expire, a step also stores the cluster clock from time to time. A failover delays every deadline
 //! by the time since then.
 
+pub(crate) mod leases;
+pub(crate) mod service;
+
 use std::collections::HashMap;
 use std::time::Duration;
 
@@ -15,10 +18,10 @@ use understudy_store::{Space, Values};
 use understudy_types::{GlobalId, Lsn};
 use understudy_wal::{CommitRecord, Op};
 
-use crate::draft::{Draft, Halt, Visit};
-use crate::leases::{self, Ended, Timers};
-use crate::locks::Locks;
+use crate::expiry::leases::{Ended, Timers};
 use crate::tables::{self, Due};
+use crate::txn::locks::Locks;
+use crate::write::draft::{Draft, Halt, Visit};
 
 /// The least time between steps, unless there is a backlog. It gathers deadlines into fewer commits.
 const STEP_INTERVAL_MS: u64 = 10;

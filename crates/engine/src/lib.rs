@@ -38,83 +38,52 @@
 //! The engine makes no decisions about the cluster. Its caller sets the safe LSN, the time until which a majority
 //! confirms the primary, and the role. The engine refuses calls that do not fit its current role (INV-FENCED).
 
-mod applier;
-mod async_lag;
-mod catalog;
-mod changes;
-mod checkpointer;
+mod apply;
 mod clock;
-mod commit;
 mod config;
-mod contents;
-mod decider;
-mod delay;
-mod digest;
-mod draft;
 mod engine;
 mod error;
-mod evaluate;
 mod expiry;
-mod gc;
-mod hold;
-mod leases;
-mod locks;
 mod logical;
-mod markers;
-mod merge;
 mod observe;
-mod pending;
-mod queue;
 mod read;
-mod reply;
-mod request;
-mod resync;
-mod retention;
 mod revisions;
 mod roles;
-mod sequencer;
-mod service;
 mod session;
 mod shared;
-mod slots;
-mod space;
-mod stamps;
-mod submit;
-mod subscriptions;
 mod tables;
-mod tally;
 mod threads;
-mod two_phase;
 mod txn;
-mod waiters;
-mod waiting;
+mod write;
 
-pub use async_lag::AsyncLagState;
-pub use catalog::Catalog;
-pub use changes::{Changes, ChangesError, CommitChanges};
-pub use checkpointer::{Retention, RetentionSettings};
+pub use apply::checkpointer::{Retention, RetentionSettings};
+pub use apply::hold::Hold;
 pub use clock::{Clock, RECORD_TIME_AHEAD_US_MAX, SystemClock};
-pub use commit::{Commit, CommitError, Committed, Condition, Precondition, UnknownReason};
 pub use config::EngineConfig;
 pub use engine::{CommitPause, Engine};
 pub use error::{
     BeginTimelineError, EngineFailure, OpenError, OpenPrimaryError, ReadError, ReceiveError, RejoinError, RoleError,
     SealError, StopError,
 };
-pub use hold::Hold;
-pub use locks::PreparedSummary;
+pub use logical::catalog::Catalog;
+pub use logical::merge::{Conflict, ConflictWrite, KeyChange, Merge};
+pub use logical::resync::{LostWrites, Receipt, Resync};
+pub use logical::slots::{Lost, SLOT_STEP_BYTES, Slot, SlotAction};
+pub use logical::subscriptions::{
+    Connection, Cursor, FirstCopy, Progress, Subscription, SubscriptionAction, SubscriptionState,
+};
+pub use logical::tally::Tally;
 pub use logical::{Part, SlotChanges, SlotCommit};
-pub use markers::RestorePoint;
-pub use merge::{Conflict, ConflictWrite, KeyChange, Merge};
 pub use observe::{Finished, Mark, Observer, TraceContext, TxnStats};
+pub use read::changes::{Changes, ChangesError, CommitChanges};
 pub use read::{ItemPage, Lease, LeaseKeys, PreparedTxn};
-pub use request::{Action, Author, Executed, Output, Refusal, Request};
-pub use resync::{LostWrites, Receipt, Resync};
 pub use revisions::StoredRevisions;
 pub use roles::{Rejoined, Role};
-pub use slots::{Lost, SLOT_STEP_BYTES, Slot, SlotAction};
-pub use submit::QueuedCommit;
-pub use subscriptions::{Connection, Cursor, FirstCopy, Progress, Subscription, SubscriptionAction, SubscriptionState};
-pub use tally::Tally;
+pub use txn::locks::PreparedSummary;
 pub use txn::{Compare, Deleted, Item, Lifetime, PutMode, Relation, Step, StepResult, Target, Txn, TxnResult, TxnSize};
-pub use waiting::{CancelWaiting, WAITING_COMMITS_MAX, WaitStage, Waiting, WaitingCommit};
+pub use write::async_lag::AsyncLagState;
+pub use write::commit::{Commit, CommitError, Committed, Condition, Precondition, UnknownReason};
+pub use write::markers::RestorePoint;
+pub use write::request::{Action, Author, Executed, Output, Refusal, Request};
+pub use write::submit::QueuedCommit;
+pub use write::waiting::{CancelWaiting, WAITING_COMMITS_MAX, WaitStage, Waiting, WaitingCommit};

@@ -1,5 +1,13 @@
 //! The reads of logical replication: what a slot sends, and what is stored about a subscription. All of them block on IO.
 
+pub(crate) mod catalog;
+pub(crate) mod merge;
+pub(crate) mod resync;
+pub(crate) mod slots;
+pub(crate) mod stamps;
+pub(crate) mod subscriptions;
+pub(crate) mod tally;
+
 use std::collections::{BTreeMap, HashMap};
 use std::ops::ControlFlow;
 
@@ -9,14 +17,14 @@ use understudy_types::limits::CONFLICTS_MAX;
 use understudy_types::{Lsn, Position, SubscriptionId, SystemId, WatchExt};
 use understudy_wal::{CommitRecord, KeyMeta, Op, Record, Stamp};
 
-use crate::changes::ChangesError;
-use crate::draft::{Halt, Visit};
 use crate::engine::Engine;
 use crate::error::ReadError;
-use crate::merge::{Conflict, KeyChange};
-use crate::subscriptions::Progress;
-use crate::tally::Tally;
-use crate::{stamps, tables};
+use crate::logical::merge::{Conflict, KeyChange};
+use crate::logical::subscriptions::Progress;
+use crate::logical::tally::Tally;
+use crate::read::changes::ChangesError;
+use crate::tables;
+use crate::write::draft::{Halt, Visit};
 
 /// A page of keys, and as much of deletions, fit into a commit of the smallest segment. So does one value that the
 /// subscriber could store at all.

@@ -17,7 +17,7 @@ use std::time::Instant;
 use understudy_types::{DurabilityLevel, Lsn};
 use understudy_wal::observe::FlushObserver;
 
-use crate::commit::{CommitError, Committed};
+use crate::write::commit::{CommitError, Committed};
 
 /// A sampled trace of a commit, as in W3C Trace Context. It is sent separately from the WAL, never inside it
 /// (INV-BYTES).

@@ -1,5 +1,7 @@
 //! Reads at a position, which must be visible and not below the horizon. All but [`Engine::get_cached`] block on reads of the store.
 
+pub(crate) mod changes;
+
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,15 +11,16 @@ use understudy_store::{Scan, ScanEntry, Snapshot, Space, Values};
 use understudy_types::limits::TXN_PAGES_MAX;
 use understudy_types::{GlobalId, LeaseId, Lsn, Position};
 
-use crate::draft::{Draft, Halt, Visit};
 use crate::engine::Engine;
 use crate::error::{EngineFailure, ReadError};
-use crate::evaluate::{Evaluation, item};
-use crate::pending::Pending;
-use crate::request::Author;
+use crate::expiry::leases;
 use crate::tables::{self, StoredLease};
+use crate::txn::evaluate::{Evaluation, item};
+use crate::txn::two_phase;
 use crate::txn::{Item, Txn, TxnResult};
-use crate::{leases, two_phase};
+use crate::write::draft::{Draft, Halt, Visit};
+use crate::write::pending::Pending;
+use crate::write::request::Author;
 
 /// The leases of one page.
 const LEASES_MAX: usize = 1_000;

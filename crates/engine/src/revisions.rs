@@ -3,8 +3,8 @@
 use understudy_store::{Space, Values};
 use understudy_types::Lsn;
 
-use crate::draft::{Draft, Halt};
 use crate::tables::{COMPACTED_KEY, RAISED_KEY};
+use crate::write::draft::{Draft, Halt};
 
 /// Both numbers only rise.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

@@ -32,22 +32,23 @@ use parking_lot::MutexGuard;
 use understudy_types::{Lsn, Position, TimelineHistory, TimelineId, WatchExt};
 use understudy_wal::{Appender, Decoder, Record};
 
-use crate::catalog::Catalog;
 use crate::clock::next_record_time;
-use crate::commit::UnknownReason;
-use crate::decider::Decider;
-use crate::draft::{Draft, Halt};
 use crate::error::{
     BeginTimelineError, EngineFailure, OpenPrimaryError, ReceiveError, RejoinError, RoleError, SealError,
 };
-use crate::leases::Timers;
-use crate::locks::Locks;
-use crate::pending::Pending;
-use crate::sequencer::Sequencer;
-use crate::service::Service;
+use crate::expiry::leases::Timers;
+use crate::expiry::service::Service;
+use crate::logical::catalog::Catalog;
 use crate::session::Session;
 use crate::shared::Shared;
-use crate::{threads, two_phase};
+use crate::threads;
+use crate::txn::locks::Locks;
+use crate::txn::two_phase;
+use crate::write::commit::UnknownReason;
+use crate::write::decider::Decider;
+use crate::write::draft::{Draft, Halt};
+use crate::write::pending::Pending;
+use crate::write::sequencer::Sequencer;
 
 /// WAL that is read at once when the pending commits are rebuilt, in bytes.
 const REBUILD_BYTES_MAX: usize = 1 << 20;

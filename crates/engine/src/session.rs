@@ -7,12 +7,12 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use understudy_types::{TimelineId, WatchExt};
 
-use crate::async_lag::AsyncLag;
-use crate::commit::UnknownReason;
-use crate::leases::Timers;
-use crate::locks::PreparedSummary;
-use crate::queue::CommitQueue;
-use crate::waiters::LsnWaiters;
+use crate::expiry::leases::Timers;
+use crate::txn::locks::PreparedSummary;
+use crate::write::async_lag::AsyncLag;
+use crate::write::commit::UnknownReason;
+use crate::write::queue::CommitQueue;
+use crate::write::waiters::LsnWaiters;
 
 #[derive(Debug)]
 pub(crate) struct Session {

@@ -15,20 +15,20 @@ use understudy_types::{Lsn, Position, WatchExt};
 use understudy_wal::observe::FlushObserver;
 use understudy_wal::{Wal, WalReader};
 
-use crate::catalog::Catalog;
-use crate::checkpointer::{Retention, RetentionSettings};
+use crate::apply::checkpointer::{Retention, RetentionSettings};
+use crate::apply::contents::Contents;
+use crate::apply::delay::DelaySetting;
+use crate::apply::gc;
+use crate::apply::gc::ages::Ages;
+use crate::apply::hold::Holds;
 use crate::clock::Clock;
-use crate::commit::UnknownReason;
 use crate::config::EngineConfig;
-use crate::contents::Contents;
-use crate::delay::DelaySetting;
 use crate::error::{EngineFailure, ReadError};
-use crate::gc;
-use crate::gc::ages::Ages;
-use crate::hold::Holds;
+use crate::logical::catalog::Catalog;
 use crate::observe::{Observer, TxnStats};
 use crate::roles::{Role, RoleState};
 use crate::session::Session;
+use crate::write::commit::UnknownReason;
 
 pub(crate) struct Shared {
     pub config: EngineConfig,

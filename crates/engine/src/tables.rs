@@ -15,7 +15,7 @@
 //! | 9 progress | subscription | see [`crate::Progress`] |
 //! | 9 progress | subscription, 1 | see [`crate::Tally`] |
 //! | 10 conflicts | subscription, number modulo `CONFLICTS_MAX` | see [`crate::Conflict`] |
-//! | 11 deletions | key | its [stamp](crate::stamps): time (8), origin or 0 (8), seen (8) |
+//! | 11 deletions | key | its [stamp](crate::logical::stamps): time (8), origin or 0 (8), seen (8) |
 //! | 12 revisions | 0 for the raise, 1 for the compaction | see [`crate::StoredRevisions`], 8 bytes |
 
 use std::time::Duration;
@@ -47,7 +47,7 @@ pub(crate) const SWEPT_KEY: Bytes = Bytes::from_static(&[SWEPT]);
 pub(crate) const RAISED_KEY: Bytes = Bytes::from_static(&[REVISIONS, 0]);
 pub(crate) const COMPACTED_KEY: Bytes = Bytes::from_static(&[REVISIONS, 1]);
 
-/// Whether the operation only keeps time or a position, or forgets a deletion. See [`crate::contents`].
+/// Whether the operation only keeps time or a position, or forgets a deletion. See [`crate::apply::contents`].
 pub(crate) fn is_housekeeping(op: &Op) -> bool {
     let table = op.key().first().copied();
     match op {

@@ -1,4 +1,9 @@
-//! Transactions and their results. [`crate::evaluate`] gives them their meaning.
+//! Transactions and their results. [`crate::txn::evaluate`] gives them their meaning.
+
+pub(crate) mod digest;
+pub(crate) mod evaluate;
+pub(crate) mod locks;
+pub(crate) mod two_phase;
 
 use std::time::Duration;
 

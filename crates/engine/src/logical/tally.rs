@@ -1,0 +1,92 @@
+//! What a subscription has dropped or removed, and whose writes it has brought. It is apart from the progress, which every
+//! step reads and writes.
+
+use std::collections::BTreeMap;
+
+use bytes::{Buf, BufMut, Bytes};
+use understudy_store::{Space, Values};
+use understudy_types::{Lsn, SubscriptionId, SystemId};
+
+use crate::tables;
+use crate::write::draft::{Draft, Halt};
+
+/// A resync treats the writes of further clusters like local ones.
+const ORIGINS_MAX: usize = 64;
+
+/// Stored as `dropped (8) | stale (8) | removed (8) | kept (8)`, followed by `cluster (8) | LSN (8)` for each origin.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Tally {
+    /// The changes that were not applied, and that differ from what the key has here.
+    pub dropped: u64,
+    /// Those since the last resync which show that the source has gone back behind a copied version.
+    pub stale: u64,
+    /// The keys that the last resync has removed or set back.
+    pub removed: u64,
+    /// The keys that it has kept although the source lacks them.
+    pub kept: u64,
+    /// The other clusters whose writes the source has relayed, each with a local LSN before the first such write. An
+    /// earlier source has an invalid LSN.
+    pub(crate) origins: BTreeMap<SystemId, Lsn>,
+}
+
+impl Tally {
+    /// In a record.
+    pub(crate) const BYTES_MAX: u64 = 64 + 16 * ORIGINS_MAX as u64;
+
+    pub(crate) fn read(draft: &mut Draft<'_>, id: SubscriptionId) -> Result<Self, Halt> {
+        match draft.get(Space::System, &tables::tally_key(id), Values::Read)? {
+            Some(stored) => Self::decode(stored.value).ok_or_else(|| Halt::malformed("the tally of a subscription")),
+            None => Ok(Self::default()),
+        }
+    }
+
+    pub(crate) fn write(&self, draft: &mut Draft<'_>, id: SubscriptionId) {
+        draft.set_system(tables::tally_key(id), Some(self.encode()));
+    }
+
+    pub(crate) fn note_origin(&mut self, origin: SystemId, after: Lsn) {
+        if self.origins.len() < ORIGINS_MAX {
+            let known = self.origins.entry(origin).or_insert(after);
+            *known = after.min(*known);
+        }
+    }
+
+    fn encode(&self) -> Bytes {
+        let mut out = Vec::new();
+        for count in [self.dropped, self.stale, self.removed, self.kept] {
+            out.put_u64_le(count);
+        }
+        for (origin, after) in &self.origins {
+            out.put_u64_le(origin.get());
+            out.put_u64_le(after.get());
+        }
+        out.into()
+    }
+
+    fn decode(mut stored: Bytes) -> Option<Self> {
+        let mut count = || stored.try_get_u64_le().ok();
+        let mut tally =
+            Self { dropped: count()?, stale: count()?, removed: count()?, kept: count()?, origins: BTreeMap::new() };
+        while !stored.is_empty() {
+            tally.origins.insert(tables::take_system_id(&mut stored)?, Lsn::new(stored.try_get_u64_le().ok()?));
+        }
+        Some(tally)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_format_is_fixed_and_bounded() {
+        let mut tally = Tally { dropped: 1, stale: 2, removed: 3, kept: 4, ..Tally::default() };
+        tally.note_origin(SystemId::new(5), Lsn::new(6));
+        tally.note_origin(SystemId::new(5), Lsn::new(7));
+        assert_eq!(tally.encode(), [1, 2, 3, 4, 5, 6].map(u64::to_le_bytes).concat());
+
+        (0..1_000).for_each(|id| tally.note_origin(SystemId::new(id), Lsn::INVALID));
+        assert!((tally.encode().len() as u64) < Tally::BYTES_MAX);
+        assert_eq!(Tally::decode(tally.encode()), Some(tally));
+    }
+}

@@ -1,0 +1,336 @@
+//! The meaning of a transaction: one function from a transaction and a state to writes and results.
+//!
+//! It uses no clock and no IO but the reads of its [`Draft`]. The sequencer runs it on the latest state. A reader runs
+//! it on the store at one position; just before a commit, that gives the results of the commit again, so a retry needs
+//! no stored results.
+
+use std::ops::ControlFlow;
+use std::time::Duration;
+
+use bytes::Bytes;
+use understudy_store::{KeyRange, Order, ScanEntry, Space, Values, VersionedValue};
+use understudy_types::limits::{
+    COMMIT_OPERATIONS_MAX, TXN_KEYS_MAX, TXN_PAGES_MAX, TXN_READ_BYTES_MAX, TXN_RESULT_BYTES_MAX, at_most,
+};
+use understudy_types::{LeaseId, Lsn, Position};
+use understudy_wal::{Expiry, KeyMeta, Stamp};
+
+use crate::expiry::leases;
+use crate::tables::millis;
+use crate::txn::{Compare, Deleted, Item, Lifetime, PutMode, Step, StepResult, Target, Txn, TxnResult};
+use crate::write::draft::{Draft, Halt, Visit};
+use crate::write::request::{Author, Refusal};
+
+/// What each returned item costs beyond its key and value.
+const ITEM_BYTES: usize = 64;
+/// A range deletion with a limit ends after keys of this size, which fit into the smallest WAL segment.
+const LIMITED_DELETE_BYTES_MAX: usize = 256 << 10;
+
+pub(crate) struct Evaluation<'a, 'd> {
+    draft: &'a mut Draft<'d>,
+    author: &'a Author,
+    /// The cluster clock, from which TTLs count.
+    now_ms: u64,
+    keys_visited: usize,
+    /// The values that compares and ranges have read.
+    bytes_visited: usize,
+    /// The size of the results so far.
+    pub result_bytes: usize,
+    /// Collects what the outcome depends on, if it is set.
+    pub reads: Option<Vec<KeyRange>>,
+}
+
+/// The branch of a transaction, and those of the transactions in it.
+struct Path {
+    succeeded: bool,
+    nested: Vec<Path>,
+}
+
+fn branch(txn: &Txn, succeeded: bool) -> &[Step] {
+    if succeeded { &txn.then } else { &txn.otherwise }
+}
+
+/// The value as a decimal integer.
+fn number(value: &[u8]) -> Option<i64> {
+    std::str::from_utf8(value).ok()?.parse().ok()
+}
+
+/// What a reader sees of an entry.
+pub(crate) fn item(draft: &mut Draft<'_>, entry: ScanEntry) -> Result<Item, Halt> {
+    let ScanEntry { key, value, version, meta } = entry;
+    // Stamps are only for replication, and a transaction's own writes have none yet.
+    let meta = KeyMeta { stamp: Stamp::default(), ..meta };
+    let left_ms = match meta.expiry {
+        Expiry::Never => None,
+        Expiry::At(deadline_ms) => Some(deadline_ms.saturating_sub(draft.clock_ms()?)),
+        Expiry::Lease(id) => match leases::read(draft, id)? {
+            Some(lease) => Some(leases::left_at_most_ms(draft, &lease)?),
+            None => Some(0),
+        },
+    };
+    Ok(Item { key, value, version, meta, ttl: left_ms.map(|ms| Duration::from_millis(ms.max(1))) })
+}
+
+impl<'a, 'd> Evaluation<'a, 'd> {
+    pub(crate) fn new(draft: &'a mut Draft<'d>, author: &'a Author, now_ms: u64) -> Self {
+        Self { draft, author, now_ms, keys_visited: 0, bytes_visited: 0, result_bytes: 0, reads: None }
+    }
+
+    /// Leaves the writes in the draft.
+    pub(crate) fn run(&mut self, txn: &Txn) -> Result<TxnResult, Halt> {
+        let path = self.path(txn)?;
+        self.follow(txn, &path)
+    }
+
+    fn path(&mut self, txn: &Txn) -> Result<Path, Halt> {
+        let mut succeeded = true;
+        for compare in &txn.compares {
+            succeeded = succeeded && self.holds(compare)?;
+        }
+        let mut nested = Vec::new();
+        for step in branch(txn, succeeded) {
+            if let Step::Txn(inner) = step {
+                nested.push(self.path(inner)?);
+            }
+        }
+        Ok(Path { succeeded, nested })
+    }
+
+    fn follow(&mut self, txn: &Txn, path: &Path) -> Result<TxnResult, Halt> {
+        let mut nested = path.nested.iter();
+        let results = branch(txn, path.succeeded).iter().map(|step| self.step(step, &mut nested));
+        Ok(TxnResult { succeeded: path.succeeded, results: results.collect::<Result<_, _>>()? })
+    }
+
+    fn holds(&mut self, compare: &Compare) -> Result<bool, Halt> {
+        let Compare { keys, relation, target } = compare;
+        let (values, count_max) = match *target {
+            Target::Value(_) | Target::Number(_) => (Values::Read, u64::MAX),
+            Target::Version(_) | Target::Modified(_) | Target::Created(_) | Target::Writes(_) | Target::Lease(_) => {
+                (Values::Omit, u64::MAX)
+            }
+            Target::Exists(_) => (Values::Omit, 1),
+            Target::KeyCount(count) => (Values::Omit, count.saturating_add(1)),
+        };
+        let (mut count, mut all_hold) = (0, true);
+        self.visit(keys, Order::Ascending, values, count_max, |entry| {
+            count += 1;
+            all_hold = holds_for(compare, Some(&entry));
+            if all_hold && count < count_max { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        })?;
+        Ok(match target {
+            Target::Exists(exists) => relation.holds(&(count > 0), exists),
+            Target::KeyCount(expected) => relation.holds(&count, expected),
+            Target::Value(_)
+            | Target::Number(_)
+            | Target::Version(_)
+            | Target::Modified(_)
+            | Target::Created(_)
+            | Target::Writes(_)
+            | Target::Lease(_) => all_hold && (count > 0 || holds_for(compare, None)),
+        })
+    }
+
+    fn step<'p>(&mut self, step: &Step, nested: &mut impl Iterator<Item = &'p Path>) -> Result<StepResult, Halt> {
+        Ok(match step {
+            Step::Get { key } => {
+                let found = self.get(key, Values::Read)?;
+                StepResult::Get(self.returned(key, found)?)
+            }
+            Step::Range { keys, limit, order, values, count_only } => {
+                self.range(keys, limit.unwrap_or(u64::MAX), *order, (!count_only).then_some(*values))?
+            }
+            Step::Put { key, value, lifetime, previous, mode } => {
+                let found = match (previous, mode) {
+                    (true, _) | (false, PutMode::KeepValue) => self.get(key, Values::Read)?,
+                    (false, PutMode::Existing) => self.get(key, Values::Omit)?,
+                    (false, PutMode::Any) => self.draft.get(Space::User, key, Values::Omit)?,
+                };
+                let value = match (mode, &found) {
+                    (PutMode::Any, _) | (PutMode::Existing, Some(_)) => value.clone(),
+                    (PutMode::KeepValue, Some(found)) => {
+                        self.count_read(found.value.len())?;
+                        found.value.clone()
+                    }
+                    (_, None) => return Err(Refusal::MissingKey { key: key.clone() }.into()),
+                };
+                let previous = self.returned(key, found.clone().filter(|_| *previous))?;
+                self.put(key, found.as_ref(), value, *lifetime)?;
+                StepResult::Put { previous }
+            }
+            Step::Delete { key, previous } => {
+                StepResult::Delete(self.delete(&KeyRange::single(key.clone()), None, *previous)?)
+            }
+            Step::DeleteRange { keys, limit, previous } => {
+                StepResult::DeleteRange(self.delete(keys, *limit, *previous)?)
+            }
+            Step::Increment { key, by, ttl } => StepResult::Increment(self.increment(key, *by, *ttl)?),
+            Step::Txn(inner) => {
+                StepResult::Txn(self.follow(inner, nested.next().expect("a path for each transaction"))?)
+            }
+        })
+    }
+
+    fn get(&mut self, key: &Bytes, values: Values) -> Result<Option<VersionedValue>, Halt> {
+        self.reads.iter_mut().for_each(|reads| reads.push(KeyRange::single(key.clone())));
+        self.draft.get(Space::User, key, values)
+    }
+
+    fn visit(
+        &mut self,
+        range: &KeyRange,
+        order: Order,
+        values: Values,
+        expected: u64,
+        mut visitor: impl FnMut(ScanEntry) -> ControlFlow<()>,
+    ) -> Result<(), Halt> {
+        self.reads.iter_mut().for_each(|reads| reads.push(range.clone()));
+        let expected = usize::try_from(expected).unwrap_or(usize::MAX);
+        let (keys, bytes) = (&mut self.keys_visited, &mut self.bytes_visited);
+        let unread = self.draft.visit(&Visit { space: Space::User, range, order, values, expected }, |entry| {
+            (*keys, *bytes) = (*keys + 1, *bytes + entry.value.len());
+            if *keys > TXN_KEYS_MAX || *bytes > TXN_READ_BYTES_MAX { ControlFlow::Break(()) } else { visitor(entry) }
+        })?;
+        if self.keys_visited > TXN_KEYS_MAX {
+            return Err(too_much(TXN_KEYS_MAX, "keys in its ranges"));
+        }
+        self.count_read(0)?;
+        unread.map_or(Ok(()), |_| Err(too_much(TXN_PAGES_MAX, "pages of ranges and of recently deleted keys to read")))
+    }
+
+    /// `values` is `None` if only the count is wanted.
+    fn range(&mut self, keys: &KeyRange, limit: u64, order: Order, values: Option<Values>) -> Result<StepResult, Halt> {
+        let (mut entries, mut count, mut more) = (Vec::new(), 0, false);
+        let mut bytes = self.result_bytes;
+        self.visit(keys, order, values.unwrap_or(Values::Omit), limit.saturating_add(1), |entry| {
+            more = count == limit;
+            if !more {
+                count += 1;
+                if values.is_some() {
+                    bytes += returned_bytes(&entry);
+                    entries.push(entry);
+                }
+            }
+            if more || bytes > TXN_RESULT_BYTES_MAX { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        })?;
+        Ok(StepResult::Range { items: self.returned_all(entries)?, count, more })
+    }
+
+    fn put(
+        &mut self,
+        key: &Bytes,
+        found: Option<&VersionedValue>,
+        value: Bytes,
+        lifetime: Lifetime,
+    ) -> Result<(), Halt> {
+        let expiry = match lifetime {
+            Lifetime::Unlimited => Expiry::Never,
+            Lifetime::Unchanged => found.map_or(Expiry::Never, |found| found.meta.expiry),
+            Lifetime::Ttl(ttl) => {
+                self.draft.store_clock(self.now_ms)?;
+                Expiry::At(self.now_ms.saturating_add(millis(ttl)))
+            }
+            Lifetime::Lease(id) => leases::usable(self.draft, id, self.author).map(|_| Expiry::Lease(id))?,
+        };
+        self.draft.put(key, found, value, expiry);
+        Ok(())
+    }
+
+    fn delete(&mut self, keys: &KeyRange, limit: Option<u64>, previous: bool) -> Result<Deleted, Halt> {
+        let (mut entries, mut next, mut key_bytes) = (Vec::new(), None, 0);
+        let values = if previous { Values::Read } else { Values::Omit };
+        // Without results, this bounds the memory of keys that no commit could hold.
+        let mut bytes = if previous { self.result_bytes } else { 0 };
+        self.visit(keys, Order::Ascending, values, limit.map_or(u64::MAX, |limit| limit.saturating_add(1)), |entry| {
+            if limit.is_some_and(|limit| entries.len() as u64 >= limit || key_bytes >= LIMITED_DELETE_BYTES_MAX) {
+                next = Some(entry.key);
+                return ControlFlow::Break(());
+            }
+            key_bytes += entry.key.len();
+            bytes += returned_bytes(&entry);
+            entries.push(entry);
+            if bytes > TXN_RESULT_BYTES_MAX { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        })?;
+        entries.iter().for_each(|entry| self.draft.set(&entry.key, Some(entry.meta), None));
+        let (keys_written, bytes_written) = self.draft.written();
+        if bytes.max(bytes_written) > TXN_RESULT_BYTES_MAX {
+            return Err(too_much(TXN_RESULT_BYTES_MAX, "bytes of entries to delete"));
+        }
+        at_most("the transaction", keys_written, COMMIT_OPERATIONS_MAX, "keys to write")?;
+        self.count_result(next.as_ref().map_or(0, Bytes::len))?;
+        let count = entries.len() as u64;
+        Ok(Deleted { count, previous: if previous { self.returned_all(entries)? } else { Vec::new() }, next })
+    }
+
+    fn increment(&mut self, key: &Bytes, by: i64, ttl: Option<Duration>) -> Result<i64, Halt> {
+        let found = self.get(key, Values::Read)?;
+        let (value, lifetime) = match &found {
+            Some(found) => {
+                (number(&found.value).ok_or_else(|| Refusal::NotANumber { key: key.clone() })?, Lifetime::Unchanged)
+            }
+            None => (0, ttl.map_or(Lifetime::Unlimited, Lifetime::Ttl)),
+        };
+        let sum = value.checked_add(by).ok_or_else(|| Refusal::Overflow { key: key.clone(), value, by })?;
+        self.put(key, found.as_ref(), sum.to_string().into(), lifetime)?;
+        Ok(sum)
+    }
+
+    fn returned(&mut self, key: &Bytes, found: Option<VersionedValue>) -> Result<Option<Item>, Halt> {
+        Ok(self.returned_all(found.map(|found| ScanEntry::new(key.clone(), found)))?.pop())
+    }
+
+    fn returned_all(&mut self, entries: impl IntoIterator<Item = ScanEntry>) -> Result<Vec<Item>, Halt> {
+        let items = entries.into_iter().map(|entry| {
+            self.count_result(returned_bytes(&entry))?;
+            item(self.draft, entry)
+        });
+        items.collect()
+    }
+
+    fn count_read(&mut self, bytes: usize) -> Result<(), Halt> {
+        self.bytes_visited += bytes;
+        if self.bytes_visited > TXN_READ_BYTES_MAX {
+            return Err(too_much(TXN_READ_BYTES_MAX, "bytes of values to read"));
+        }
+        Ok(())
+    }
+
+    fn count_result(&mut self, bytes: usize) -> Result<(), Halt> {
+        self.result_bytes += bytes;
+        if self.result_bytes > TXN_RESULT_BYTES_MAX {
+            Err(too_much(TXN_RESULT_BYTES_MAX, "bytes of results"))
+        } else {
+            Ok(())
+        }
+    }
+}
+
+fn returned_bytes(entry: &ScanEntry) -> usize {
+    ITEM_BYTES + entry.key.len() + entry.value.len()
+}
+
+fn too_much(max: usize, unit: &'static str) -> Halt {
+    Refusal::TooMuch { max, unit }.into()
+}
+
+/// Whether a compare holds for one key, which is missing if `entry` is `None`.
+fn holds_for(Compare { relation, target, .. }: &Compare, entry: Option<&ScanEntry>) -> bool {
+    match target {
+        Target::Value(value) => entry.is_some_and(|entry| relation.holds(&entry.value, value)),
+        Target::Number(target) => {
+            entry.map_or(Some(0), |entry| number(&entry.value)).is_some_and(|found| relation.holds(&found, target))
+        }
+        Target::Version(target) => {
+            let ordered = |version: Position| (version.timeline, version.lsn);
+            relation.holds(&ordered(entry.map(|entry| entry.version).unwrap_or_default()), &ordered(*target))
+        }
+        Target::Modified(lsn) => relation.holds(&entry.map_or(Lsn::INVALID, |entry| entry.version.lsn), lsn),
+        Target::Created(lsn) => relation.holds(&entry.map_or(Lsn::INVALID, |entry| entry.meta.created), lsn),
+        Target::Writes(writes) => relation.holds(&entry.map_or(0, |entry| entry.meta.writes), writes),
+        Target::Lease(lease) => {
+            let found = entry.and_then(|entry| entry.meta.lease()).unwrap_or(LeaseId::new(0));
+            relation.holds(&found, lease)
+        }
+        Target::Exists(_) | Target::KeyCount(_) => true,
+    }
+}

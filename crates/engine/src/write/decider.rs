@@ -1,0 +1,358 @@
+//! What the sequencer makes of a request: a record to append, a refusal, or an answer without a write.
+//!
+//! The decider knows what the store does not know yet: the pending commits, the locks, the catalog, and how far expiry has
+//! come. It changes these only in [`Decider::note`], when a record was really appended.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use understudy_store::{Snapshot, Space, StoreError, UsedRequest, Values, VersionedValue};
+use understudy_types::limits::{LimitError, TXN_PAGES_MAX};
+use understudy_types::{Lsn, Position, RequestId};
+use understudy_wal::{CommitRecord, Expiry, Op, Outcome, max_commit_bytes, ops_digest};
+
+use crate::expiry::Expirer;
+use crate::expiry::leases;
+use crate::logical::catalog::Catalog;
+use crate::logical::slots;
+use crate::logical::stamps::{self, Cause, Stamper};
+use crate::logical::subscriptions;
+use crate::session::Session;
+use crate::shared::Shared;
+use crate::tables::{self, StoredPrepared, millis};
+use crate::txn::evaluate::Evaluation;
+use crate::txn::locks::Locks;
+use crate::txn::two_phase;
+use crate::write::commit::{CommitError, Condition, Precondition};
+use crate::write::draft::{Draft, Halt};
+use crate::write::pending::Pending;
+use crate::write::queue::Decision;
+use crate::write::request::{Action, Output, Refusal, Request};
+
+/// Larger results are read again by the caller, so that commits that wait for a standby hold little memory.
+const KEPT_RESULT_BYTES_MAX: usize = 16 << 10;
+/// However large a segment is, a record must fit into the messages of replication. The largest `Commit` does.
+const RECORD_BYTES_MAX: u64 = 16 << 20;
+
+pub(crate) enum Verdict {
+    Append { record: CommitRecord, succeeded: bool, output: Output },
+    Answer(Decision),
+}
+
+pub(crate) struct Decider {
+    shared: Arc<Shared>,
+    session: Arc<Session>,
+    pub pending: Pending,
+    locks: Locks,
+    catalog: Catalog,
+    /// No user's key has changed after this LSN.
+    keys_changed: Lsn,
+    pub expirer: Expirer,
+    /// Whether records may have metadata. Once one had, all must have it, whatever the cluster version says: the version
+    /// of a restored cluster begins anew.
+    has_metadata: bool,
+}
+
+impl Decider {
+    pub(crate) fn new(
+        shared: Arc<Shared>,
+        session: Arc<Session>,
+        pending: Pending,
+        (locks, catalog): (Locks, Catalog),
+        has_metadata: bool,
+    ) -> Self {
+        *session.prepared.lock() = locks.summary();
+        let expirer = Expirer::new(&session.timers, has_metadata);
+        let keys_changed = shared.wal.end().lsn;
+        Self { shared, session, pending, locks, catalog, keys_changed, expirer, has_metadata }
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.session.timers.clock_ms()
+    }
+
+    /// Announces the keys whose previous versions a batch will read.
+    pub(crate) fn prefetch<'a>(&self, snapshot: &mut dyn Snapshot, written: impl Iterator<Item = &'a Bytes>) {
+        if self.has_metadata {
+            let pending = self.pending.keys(Space::User);
+            snapshot.prefetch(&written.filter(|key| !pending.contains_key(*key)).collect::<Vec<_>>());
+        }
+    }
+
+    /// Stamps and takes the writes of a client or of expiry.
+    fn finish(&self, draft: &mut Draft<'_>, cause: Cause, time_us: i64) -> Result<CommitRecord, Halt> {
+        let may_omit_time = self.shared.store.has_metadata();
+        Stamper { catalog: &self.catalog, cause, time_us, may_omit_time }.stamp(draft)?;
+        Ok(draft.finish())
+    }
+
+    /// The time until [`Decider::expire`] has work; `None` if nothing can expire.
+    pub(crate) fn expiry_wait(&self) -> Option<Duration> {
+        self.expirer.wait(&self.session.timers, self.now_ms(), self.shared.visible_now().lsn)
+    }
+
+    /// `snapshot` must be at the visible LSN to which the pending commits were pruned. `time_us` is the time that the
+    /// record gets.
+    pub(crate) fn commit(
+        &mut self,
+        snapshot: &mut dyn Snapshot,
+        asked: CommitRecord,
+        preconditions: &[Precondition],
+        time_us: i64,
+    ) -> Result<Verdict, StoreError> {
+        if let Some(decision) = self.repeated(asked.request_id, || ops_digest(&asked.ops))? {
+            return Ok(Verdict::Answer(decision));
+        }
+        self.has_metadata |= self.shared.allows_metadata();
+        self.with_draft(snapshot, |draft| {
+            for precondition in preconditions {
+                let Precondition { key, condition } = precondition;
+                let values = if matches!(condition, Condition::ValueEquals(_)) { Values::Read } else { Values::Omit };
+                let found = draft.get(Space::User, key, values)?;
+                if !holds(condition, found.as_ref()) {
+                    let found = found.map(|found| found.version);
+                    let error = CommitError::PreconditionFailed { precondition: precondition.clone(), found };
+                    return Ok(Verdict::Answer(Decision::Rejected { error, basis: draft.basis }));
+                }
+            }
+            let record = if self.has_metadata { self.with_metadata(draft, &asked, time_us)? } else { asked };
+            Ok(Verdict::Append { record, succeeded: true, output: Output::None })
+        })
+    }
+
+    fn with_metadata(&self, draft: &mut Draft<'_>, asked: &CommitRecord, time_us: i64) -> Result<CommitRecord, Halt> {
+        for op in &asked.ops {
+            let previous = draft.get(Space::User, op.key(), Values::Omit)?;
+            match op {
+                Op::Put { key, value, .. } => draft.put(key, previous.as_ref(), value.clone(), Expiry::Never),
+                Op::Delete { key } => draft.set(key, previous.map(|previous| previous.meta), None),
+            }
+        }
+        let mut record = CommitRecord { request_id: asked.request_id, ..self.finish(draft, Cause::Write, time_us)? };
+        if asked.request_id.is_some() && (record.ops.len() != asked.ops.len() || record.has_metadata()) {
+            record.outcome = Some(asked.request_outcome());
+        }
+        self.locks.check_writes(record.ops.iter().map(Op::key), draft)?;
+        self.check_size(record.encoded_bytes())?;
+        self.check_replicated_size(&record)?;
+        Ok(record)
+    }
+
+    /// For `snapshot` and `time_us`, see [`Decider::commit`].
+    pub(crate) fn request(
+        &mut self,
+        snapshot: &mut dyn Snapshot,
+        request: &Request,
+        digest: u64,
+        time_us: i64,
+    ) -> Result<Verdict, StoreError> {
+        if let Some(decision) = self.repeated(request.request_id, || digest)? {
+            return Ok(Verdict::Answer(decision));
+        }
+        self.has_metadata = true;
+        self.with_draft(snapshot, |draft| {
+            let (succeeded, output) = self.run(draft, request, time_us)?;
+            if let Action::KeepAlive(_) = request.action {
+                self.shared.count(|stats| stats.keep_alives += 1);
+            }
+            if request.action.may_be_unwritten() && draft.written().0 == 0 {
+                return Ok(Verdict::Answer(Decision::Unwritten { output, basis: draft.basis }));
+            }
+            let outcome = request.request_id.map(|_| Outcome { digest, succeeded });
+            let cause = if matches!(request.action, Action::Revoke(_)) { Cause::Expiry } else { Cause::Write };
+            // A source's writes keep their stamps.
+            let is_merge = matches!(request.action, Action::Merge(_));
+            let writes = if is_merge { draft.finish() } else { self.finish(draft, cause, time_us)? };
+            let mut record = CommitRecord { request_id: request.request_id, outcome, ..writes };
+            // A source leaves no room for the tally in its largest commits, and a count must not stop a subscription.
+            if let Action::Merge(merge) = &request.action
+                && record.encoded_bytes() > self.record_bytes_max()
+            {
+                let tally = tables::tally_key(merge.id);
+                record.system.retain(|op| *op.key() != tally);
+            }
+            if let Action::Txn(_) | Action::Merge(_) = request.action {
+                self.locks.check_writes(record.ops.iter().map(Op::key), draft)?;
+            }
+            self.check_size(record.encoded_bytes())?;
+            if let Action::Txn(_) = request.action {
+                self.check_replicated_size(&record)?;
+            }
+            Ok(Verdict::Append { record, succeeded, output })
+        })
+    }
+
+    /// Leaves the writes of a request in the draft. Returns whether it succeeded, and its output.
+    fn run(&self, draft: &mut Draft<'_>, request: &Request, time_us: i64) -> Result<(bool, Output), Halt> {
+        let (author, now_ms) = (&request.author, self.now_ms());
+        let done = |()| (true, Output::None);
+        let (txn, id) = match &request.action {
+            Action::Txn(txn) => (txn, None),
+            Action::Prepare { id, txn } => two_phase::check_unused(draft, id).map(|()| (txn, Some(id)))?,
+            Action::Grant { lease, ttl } => {
+                return leases::grant(draft, *lease, millis(*ttl), author, now_ms).map(done);
+            }
+            Action::KeepAlive(lease) => {
+                let ttl_ms = leases::keep_alive(draft, &self.session.timers, *lease, author, now_ms)?;
+                return Ok((true, Output::Ttl(Duration::from_millis(ttl_ms))));
+            }
+            Action::Revoke(lease) => {
+                return Ok((leases::revoke(draft, &self.locks, *lease, author, now_ms)?, Output::None));
+            }
+            Action::Finish { id, commit } => return two_phase::finish(draft, id, *commit, author, now_ms).map(done),
+            Action::Slot(name, action) => {
+                return slots::run(draft, &self.catalog, name, action, self.keys_changed).map(done);
+            }
+            Action::Subscription(name, action) => {
+                return subscriptions::run(draft, &self.catalog, name, action, self.keys_changed).map(done);
+            }
+            Action::Merge(merge) => return merge.run(draft, &self.catalog, time_us, self.record_bytes_max()).map(done),
+            Action::Revisions(revisions) => return revisions.store(draft).map(done),
+            Action::Sweep { keys, written } => {
+                return stamps::sweep(draft, &self.catalog, keys, *written, time_us).map(done);
+            }
+        };
+        draft.pages_left = TXN_PAGES_MAX;
+        let mut evaluation = Evaluation::new(draft, author, now_ms);
+        evaluation.reads = id.map(|_| Vec::new());
+        let result = evaluation.run(txn)?;
+        let (succeeded, is_small) = (result.succeeded, evaluation.result_bytes <= KEPT_RESULT_BYTES_MAX);
+        if let (Some(id), Some(reads)) = (id, evaluation.reads) {
+            let writes = draft.finish();
+            // Committing must not fail, so its size is checked now.
+            let system_bytes: u64 = writes.system.iter().map(Op::encoded_bytes).sum();
+            self.check_size(stamps::stamped_bytes_max(writes.ops.iter()) + system_bytes + two_phase::FINISH_BYTES)?;
+            if writes.system.iter().any(|op| *op.key() == tables::CLOCK_KEY) {
+                draft.store_clock(now_ms)?;
+            }
+            if succeeded {
+                let user = author.user.clone();
+                let prepared = StoredPrepared {
+                    clock_ms: now_ms,
+                    time_us,
+                    user,
+                    user_id: author.user_id,
+                    writes: writes.ops,
+                    reads,
+                };
+                two_phase::prepare(draft, &self.locks, id, prepared)?;
+            }
+        }
+        Ok((succeeded, if is_small { Output::Results(result) } else { Output::None }))
+    }
+
+    /// The next commit of expiry, if a step finds anything to write. For `snapshot`, see [`Decider::commit`].
+    pub(crate) fn expire(
+        &mut self,
+        snapshot: &mut dyn Snapshot,
+        has_space: bool,
+        time_us: i64,
+    ) -> Result<Option<CommitRecord>, StoreError> {
+        let now_ms = self.now_ms();
+        let mut draft = Draft::new(snapshot, &self.pending, &|| false);
+        let expired = self.expirer.step(&mut draft, (&self.session.timers, &self.locks), now_ms, has_space);
+        let expired = expired.map_err(Halt::into_store_error)?;
+        let record = self.finish(&mut draft, Cause::Expiry, time_us).map_err(Halt::into_store_error)?;
+        self.shared.count(|stats| {
+            stats.expired_keys += record.ops.len() as u64;
+            stats.expired_leases += expired.leases;
+        });
+        Ok((!record.system.is_empty()).then_some(record))
+    }
+
+    /// Must see every commit that is appended.
+    pub(crate) fn note(&mut self, position: Position, time_us: i64, commit: &CommitRecord) {
+        self.pending.add(position, time_us, commit);
+        if !commit.ops.is_empty() {
+            self.keys_changed = position.lsn;
+        }
+        if commit.system.is_empty() {
+            return;
+        }
+        self.catalog.note(position, commit).expect("it was just encoded");
+        self.expirer.note(commit, self.now_ms());
+        for op in &commit.system {
+            if let (Op::Delete { .. }, Some(lease)) = (op, tables::lease_of(op.key())) {
+                self.session.timers.forget(lease);
+            }
+            let Some(id) = tables::global_id_of(op.key()) else { continue };
+            match op {
+                Op::Put { value, .. } => {
+                    let prepared = StoredPrepared::decode(value.clone()).expect("it was just encoded");
+                    self.locks.add(id, position.lsn, &prepared, value.len());
+                }
+                Op::Delete { .. } => {
+                    self.locks.remove(&id);
+                    self.shared.locks_released.send_replace(());
+                }
+            }
+            *self.session.prepared.lock() = self.locks.summary();
+        }
+    }
+
+    fn with_draft(
+        &self,
+        snapshot: &mut dyn Snapshot,
+        decide: impl FnOnce(&mut Draft<'_>) -> Result<Verdict, Halt>,
+    ) -> Result<Verdict, StoreError> {
+        let is_closed = || self.session.closed().is_some();
+        let mut draft = Draft::new(snapshot, &self.pending, &is_closed);
+        let (error, basis) = match decide(&mut draft) {
+            Ok(verdict) => return Ok(verdict),
+            Err(Halt::Store(error)) => return Err(error),
+            Err(Halt::Interrupted) => (CommitError::NotPrimary, Lsn::INVALID),
+            Err(Halt::Refused(refusal)) => {
+                if let Refusal::Locked { .. } = refusal {
+                    self.shared.count(|stats| stats.lock_conflicts += 1);
+                }
+                (CommitError::Refused(refusal), draft.basis)
+            }
+        };
+        Ok(Verdict::Answer(Decision::Rejected { error, basis }))
+    }
+
+    /// Answers a request with a known id: either it is the same request, or the id is misused.
+    fn repeated(&self, id: Option<RequestId>, digest: impl FnOnce() -> u64) -> Result<Option<Decision>, StoreError> {
+        let Some(request_id) = id else { return Ok(None) };
+        let used = match self.pending.request(&request_id) {
+            Some(used) => Some(used),
+            None => self.shared.store.request(&request_id)?,
+        };
+        Ok(used.map(|UsedRequest { position, digest: used, succeeded }| {
+            match used.is_none_or(|used| used == digest()) {
+                true => Decision::AlreadyDone { position, succeeded },
+                false => Decision::Rejected {
+                    error: CommitError::RequestIdReused { request_id, position },
+                    basis: position.lsn,
+                },
+            }
+        }))
+    }
+
+    /// A commit that a subscriber with the same size of segments could not store would stop its subscription.
+    fn check_replicated_size(&self, record: &CommitRecord) -> Result<(), LimitError> {
+        self.check_size(stamps::stamped_bytes_max(
+            record.ops.iter().filter(|op| self.catalog.replicated.contains(op.key())),
+        ))
+    }
+
+    fn record_bytes_max(&self) -> u64 {
+        max_commit_bytes(self.shared.config.segment_size).min(RECORD_BYTES_MAX)
+    }
+
+    fn check_size(&self, found: u64) -> Result<(), LimitError> {
+        let max = self.record_bytes_max();
+        let exceeded = LimitError::Exceeded { what: "the commit", found, max, unit: "bytes in the WAL" };
+        if found > max { Err(exceeded) } else { Ok(()) }
+    }
+}
+
+fn holds(condition: &Condition, found: Option<&VersionedValue>) -> bool {
+    match condition {
+        Condition::Absent => found.is_none(),
+        Condition::Present => found.is_some(),
+        Condition::ValueEquals(expected) => found.is_some_and(|found| found.value == *expected),
+        Condition::VersionEquals(expected) => found.is_some_and(|found| found.version == *expected),
+    }
+}

@@ -1,0 +1,331 @@
+//! The queue of commits in front of the sequencer: first in, first out, limited by bytes and by number.
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use parking_lot::{Condvar, Mutex};
+use understudy_types::limits::QUEUE_COMMITS_MAX;
+use understudy_types::{Lsn, Position, RestorePointName};
+use understudy_wal::{CommitRecord, Op};
+
+use crate::observe::TraceContext;
+use crate::txn::Step;
+use crate::write::commit::{CommitError, Precondition};
+use crate::write::reply::Reply;
+use crate::write::request::{Action, Output, Request};
+
+/// Fixed cost of a commit and of each of its operations and preconditions, in addition to keys and values. It bounds
+/// the memory for queue and index, and the reads of the store for one batch.
+pub(crate) const OVERHEAD_BYTES: u64 = 64;
+/// Urgent requests have a limit that is this much higher, which other requests cannot reach.
+const URGENT_FACTOR: u64 = 4;
+
+/// The sequencer's decision on a commit.
+#[derive(Debug)]
+pub(crate) enum Decision {
+    Appended {
+        position: Position,
+        /// Commit time.
+        time_us: i64,
+        succeeded: bool,
+        output: Output,
+    },
+    /// An earlier request with the same id made this commit; or the segment needs no filler, and its end or the end of
+    /// the WAL is here.
+    AlreadyDone { position: Position, succeeded: bool },
+    /// The request needed no record. The client may learn this once `basis` is visible.
+    Unwritten { output: Output, basis: Lsn },
+    /// The commit is refused because of another commit, which ends at `basis`. The client may learn this once `basis`
+    /// is visible.
+    Rejected {
+        error: CommitError,
+        /// Invalid if the refusal depends only on visible commits.
+        basis: Lsn,
+    },
+}
+
+/// What the sequencer appends.
+#[derive(Debug)]
+pub(crate) enum Entry {
+    Commit {
+        record: CommitRecord,
+        preconditions: Vec<Precondition>,
+    },
+    Request {
+        request: Request,
+        digest: u64,
+        /// The number of compares and steps.
+        parts: usize,
+    },
+    RestorePoint(RestorePointName),
+    Noop,
+    /// One piece of filler.
+    Filler {
+        /// The end of the segment to be filled.
+        until: Lsn,
+    },
+}
+
+#[derive(Debug)]
+pub(crate) struct Queued {
+    pub entry: Entry,
+    /// Size of all keys and values.
+    pub bytes: u64,
+    pub reply: Reply,
+    /// `None` if there is no observer.
+    pub queued: Option<Instant>,
+    pub trace: Option<TraceContext>,
+}
+
+impl Entry {
+    /// The single keys that it may write, in any branch.
+    pub(crate) fn written_keys(&self) -> impl Iterator<Item = &Bytes> {
+        let (ops, action): (&[Op], _) = match self {
+            Self::Commit { record, .. } => (&record.ops, None),
+            Self::Request { request, .. } => (&[], Some(&request.action)),
+            Self::RestorePoint(_) | Self::Noop | Self::Filler { .. } => (&[], None),
+        };
+        let steps = action.and_then(Action::txn).into_iter().flat_map(|txn| txn.all_steps());
+        let merged = if let Some(Action::Merge(merge)) = action { &merge.changes[..] } else { &[] };
+        ops.iter()
+            .map(Op::key)
+            .chain(steps.filter_map(Step::written_key))
+            .chain(merged.iter().map(|change| &change.key))
+    }
+}
+
+impl Queued {
+    fn charge(&self) -> u64 {
+        let parts = match &self.entry {
+            Entry::Commit { record, preconditions } => 1 + record.ops.len() + preconditions.len(),
+            Entry::Request { parts, .. } => 1 + parts,
+            Entry::RestorePoint(_) | Entry::Noop | Entry::Filler { .. } => 1,
+        };
+        self.bytes + OVERHEAD_BYTES * parts as u64
+    }
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Refused {
+    /// The session is closed.
+    Closed,
+    /// The limit for unconfirmed bytes is reached.
+    Full {
+        /// Queued and appended bytes, including this commit.
+        bytes: u64,
+    },
+}
+
+#[derive(Debug, Default)]
+struct State {
+    waiting: VecDeque<Queued>,
+    /// Cost of the commits that are queued, or taken by the sequencer and not released yet.
+    bytes: u64,
+    /// The part of `bytes` that the sequencer has taken.
+    taken: u64,
+    paused: bool,
+    closed: bool,
+}
+
+impl State {
+    fn is_full(&self, unconfirmed: u64, bytes_max: u64, factor: u64) -> bool {
+        self.bytes.saturating_add(unconfirmed) >= bytes_max.saturating_mul(factor)
+            || self.waiting.len() as u64 >= QUEUE_COMMITS_MAX as u64 * factor
+    }
+
+    fn push(&mut self, commit: Queued, unconfirmed: u64, bytes_max: u64) -> Result<(), Refused> {
+        if self.closed {
+            return Err(Refused::Closed);
+        }
+        // The size of this commit does not matter. Otherwise small commits would take every byte that becomes free, and a
+        // large one would never get in.
+        let held = self.bytes.saturating_add(unconfirmed);
+        let is_urgent = matches!(&commit.entry, Entry::Request { request, .. } if request.action.is_urgent());
+        if self.is_full(unconfirmed, bytes_max, if is_urgent { URGENT_FACTOR } else { 1 }) {
+            return Err(Refused::Full { bytes: held.saturating_add(commit.charge()) });
+        }
+        self.bytes += commit.charge();
+        self.waiting.push_back(commit);
+        Ok(())
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct CommitQueue {
+    state: Mutex<State>,
+    arrived: Condvar,
+    bytes_max: u64,
+}
+
+#[derive(Debug)]
+pub(crate) struct Batch {
+    pub commits: Vec<Queued>,
+    charge: u64,
+}
+
+impl CommitQueue {
+    pub(crate) fn new(bytes_max: u64) -> Self {
+        Self { state: Mutex::default(), arrived: Condvar::new(), bytes_max }
+    }
+
+    /// Queues a commit, unless the queue and the `unconfirmed` bytes of the WAL have reached the limit.
+    pub(crate) fn push(&self, commit: Queued, unconfirmed: u64) -> Result<(), Refused> {
+        self.state.lock().push(commit, unconfirmed, self.bytes_max)?;
+        self.arrived.notify_one();
+        Ok(())
+    }
+
+    pub(crate) fn is_full(&self, unconfirmed: u64) -> bool {
+        self.state.lock().is_full(unconfirmed, self.bytes_max, 1)
+    }
+
+    /// Queues several commits with no other commit between them. Returns a result for each.
+    pub(crate) fn push_all(&self, commits: Vec<Queued>, unconfirmed: u64) -> Vec<Result<(), Refused>> {
+        let mut state = self.state.lock();
+        let taken = commits.into_iter().map(|commit| state.push(commit, unconfirmed, self.bytes_max)).collect();
+        drop(state);
+        self.arrived.notify_one();
+        taken
+    }
+
+    /// While it is paused, the queue accepts commits, but none can be taken.
+    pub(crate) fn set_paused(&self, paused: bool) {
+        self.state.lock().paused = paused;
+        self.arrived.notify_all();
+    }
+
+    pub(crate) fn is_paused(&self) -> bool {
+        self.state.lock().paused
+    }
+
+    /// Waits for commits and takes up to `bytes_max` of them, but at least one. Returns an empty batch if there is none to
+    /// take within `wait`, and `None` once the queue is closed.
+    pub(crate) fn take(&self, bytes_max: u64, wait: Duration) -> Option<Batch> {
+        let idle = |state: &mut State| (state.waiting.is_empty() || state.paused) && !state.closed;
+        let mut state = self.state.lock();
+        self.arrived.wait_while_for(&mut state, idle, wait);
+        if state.closed {
+            return None;
+        }
+        let mut batch = Batch { commits: Vec::new(), charge: 0 };
+        while let Some(first) = state.waiting.front().filter(|_| !state.paused) {
+            if !batch.commits.is_empty() && batch.charge + first.charge() > bytes_max {
+                break;
+            }
+            batch.charge += first.charge();
+            batch.commits.extend(state.waiting.pop_front());
+        }
+        state.taken += batch.charge;
+        Some(batch)
+    }
+
+    /// Stops counting a batch as queued, after it was appended or refused.
+    pub(crate) fn release(&self, charge: u64) {
+        let mut state = self.state.lock();
+        state.taken = state.taken.checked_sub(charge).expect("only taken commits are released");
+        state.bytes -= charge;
+    }
+
+    /// Whether the sequencer works on a batch.
+    pub(crate) fn is_taken(&self) -> bool {
+        self.state.lock().taken > 0
+    }
+
+    /// Closes the queue. Commits that still wait end as not written.
+    pub(crate) fn close(&self) {
+        let waiting = {
+            let mut state = self.state.lock();
+            state.closed = true;
+            std::mem::take(&mut state.waiting)
+        };
+        self.arrived.notify_all();
+        for commit in waiting {
+            commit.reply.refuse(CommitError::NotPrimary);
+        }
+    }
+}
+
+impl Batch {
+    /// The argument for [`CommitQueue::release`].
+    pub(crate) fn charge(&self) -> u64 {
+        self.charge
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::write::reply::{self, Awaited};
+    use crate::write::waiters::LsnWaiters;
+    use crate::write::waiting::Waiter;
+
+    fn commit(bytes: u64) -> (Queued, Awaited) {
+        let (reply, answer) = reply::channel(Waiter::placeholder());
+        (
+            Queued {
+                entry: Entry::Commit { record: CommitRecord::default(), preconditions: Vec::new() },
+                bytes,
+                reply,
+                queued: None,
+                trace: None,
+            },
+            answer,
+        )
+    }
+
+    #[test]
+    fn queued_bytes_are_limited_until_they_are_released() {
+        let queue = CommitQueue::new(1_000);
+        assert_eq!(queue.push(commit(400).0, 0), Ok(()));
+        assert_eq!(queue.push(commit(400).0, 536), Err(Refused::Full { bytes: 464 + 464 + 536 }));
+        assert_eq!(queue.push(commit(400).0, 535), Ok(()));
+        let batch = queue.take(500, Duration::ZERO).expect("open");
+        assert_eq!((batch.commits.len(), batch.charge()), (1, 464));
+        assert_eq!(queue.push(commit(400).0, 72), Err(Refused::Full { bytes: 3 * 464 + 72 }));
+        queue.release(batch.charge());
+        assert_eq!(queue.push(commit(400).0, 72), Ok(()));
+        assert_eq!(queue.take(10_000, Duration::ZERO).expect("open").commits.len(), 2);
+    }
+
+    #[test]
+    fn a_large_commit_gets_in_whenever_a_small_one_would() {
+        let queue = CommitQueue::new(1_000);
+        assert_eq!(queue.push(commit(900).0, 999), Ok(()));
+        assert!(queue.push(commit(1).0, 999).is_err());
+    }
+
+    #[test]
+    fn a_batch_is_queued_without_the_commits_that_do_not_fit() {
+        let queue = CommitQueue::new(1_000);
+        let full = Err(Refused::Full { bytes: 464 * 2 + 164 + 65 });
+        let many = [400, 400, 100, 1].map(|bytes| commit(bytes).0).into();
+        assert_eq!(queue.push_all(many, 0), [Ok(()), Ok(()), Ok(()), full]);
+        assert_eq!(queue.take(10_000, Duration::ZERO).expect("open").commits.len(), 3);
+        queue.close();
+        assert_eq!(queue.push_all(vec![commit(1).0], 0), [Err(Refused::Closed)]);
+    }
+
+    #[test]
+    fn a_paused_queue_keeps_its_commits() {
+        let queue = CommitQueue::new(1_000);
+        queue.push(commit(1).0, 0).unwrap();
+        queue.set_paused(true);
+        queue.push(commit(1).0, 0).unwrap();
+        assert_eq!(queue.take(1_000, Duration::ZERO).expect("open").commits.len(), 0);
+        queue.set_paused(false);
+        assert_eq!(queue.take(1_000, Duration::ZERO).expect("open").commits.len(), 2);
+    }
+
+    #[tokio::test]
+    async fn closing_ends_queued_commits_as_not_written() {
+        let queue = CommitQueue::new(1_000);
+        let (waiting, answer) = commit(1);
+        queue.push(waiting, 0).unwrap();
+        queue.close();
+        let answer = answer.decided(&LsnWaiters::default(), tokio::time::Instant::now()).await;
+        assert!(matches!(answer, Err(CommitError::NotPrimary)));
+        assert_eq!(queue.push(commit(1).0, 0), Err(Refused::Closed));
+        assert!(queue.take(1, Duration::ZERO).is_none());
+    }
+}

@@ -1,0 +1,293 @@
+//! The sequencer: the thread that puts the commits of one timeline in order and appends them to the WAL.
+//!
+//! It takes a batch from the queue. The [decider](crate::write::decider) turns each request into a record or a refusal, by the
+//! latest state: first the pending commits, then the store. The sequencer encodes the records, and appends them at
+//! once. It blocks only on reads of the store. The flush, the acknowledgements and the visibility come later; the
+//! callers wait for them. Between batches it appends what time has made due: expiry, and the GC horizon.
+//!
+//! A commit is never missed while it moves from the pending commits to the store: see [`crate::write::pending`]. A decision
+//! may depend on commits that are not safe yet. Every answer except "appended" therefore names the LSN that must be
+//! visible before the client gets the answer (INV-VISIBLE).
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::BytesMut;
+use understudy_rules::disk::SpaceUse;
+use understudy_store::Snapshot;
+use understudy_types::{DurabilityLevel, Lsn, Position, WatchExt};
+use understudy_wal::{Appender, CommitRecord, Record, WalError};
+
+use crate::apply::gc::Horizons;
+use crate::clock::next_record_time;
+use crate::error::EngineFailure;
+use crate::session::Session;
+use crate::shared::Shared;
+use crate::write::commit::{CommitError, UnknownReason};
+use crate::write::decider::{Decider, Verdict};
+use crate::write::queue::{Decision, Entry, OVERHEAD_BYTES, Queued};
+use crate::write::reply::{Answer, Reply};
+use crate::write::request::{Action, Output};
+use crate::write::space;
+
+/// Bytes of commits that are appended at once, unless a single commit is larger.
+const BATCH_BYTES_MAX: usize = 1 << 20;
+/// How long the sequencer waits for commits before it checks for time-dependent work.
+const IDLE_WAIT: Duration = Duration::from_secs(1);
+/// How often it checks for expiry while commits are paused.
+const PAUSED_WAIT: Duration = Duration::from_millis(10);
+
+pub(crate) struct Sequencer {
+    shared: Arc<Shared>,
+    session: Arc<Session>,
+    appender: Appender,
+    decider: Decider,
+    horizons: Horizons,
+    /// Time of the last record.
+    time_us: i64,
+    /// Records that are encoded, but not appended yet.
+    encoded: BytesMut,
+}
+
+impl Sequencer {
+    /// `time_us` is the commit time of the last record before the first commit.
+    pub(crate) fn new(
+        shared: Arc<Shared>,
+        session: Arc<Session>,
+        appender: Appender,
+        decider: Decider,
+        time_us: i64,
+    ) -> Self {
+        // Assume that no horizon covers the commits of earlier primaries yet.
+        let mut horizons = Horizons::new(shared.store.horizon(), appender.next());
+        shared.ages.pass_on(&mut horizons, session.timers.service.now());
+        Self { shared, session, appender, decider, horizons, time_us, encoded: BytesMut::new() }
+    }
+
+    /// Runs until the session is closed.
+    pub(crate) fn run(mut self) {
+        while let Some(batch) = self.session.queue.take(BATCH_BYTES_MAX as u64, self.expiry_wait().min(IDLE_WAIT)) {
+            self.session.timers.service.note_sequencer_step();
+            let charge = batch.charge();
+            let (answers, failure) = self.sequence(batch.commits);
+            let failure = failure.or_else(|| self.advance_horizon().err().map(EngineFailure::from));
+            // This comes before the answers. Otherwise a client's next commit could be refused because this one still
+            // counts twice, as queued and as unconfirmed.
+            self.session.queue.release(charge);
+            for (reply, answer) in answers {
+                reply.send(answer, &self.session.visible);
+            }
+            if let Some(failure) = failure.or_else(|| self.expire().err()) {
+                self.shared.fail(failure);
+                self.session.close(UnknownReason::Failed);
+            }
+            self.session.timers.service.note_sequencer_step();
+        }
+    }
+
+    /// Drops the pending commits that the store has now, and returns the LSN at which to read it.
+    fn begin(&mut self) -> Lsn {
+        let visible = self.shared.visible_now().lsn;
+        self.decider.pending.prune(visible);
+        self.time_us = next_record_time(self.time_us, self.shared.clock.now_us());
+        visible
+    }
+
+    /// Decides on a batch of commits and appends those that are accepted. If the store or the WAL fails, their outcome
+    /// is unknown.
+    fn sequence(&mut self, commits: Vec<Queued>) -> (Vec<(Reply, Answer)>, Option<EngineFailure>) {
+        let (visible, store) = (self.begin(), Arc::clone(&self.shared.store));
+        let mut snapshot = store.snapshot(visible);
+        let taken = self.shared.observer().map(|_| Instant::now());
+        self.decider.prefetch(&mut *snapshot, commits.iter().flat_map(|commit| commit.entry.written_keys()));
+        let mut answers = Vec::with_capacity(commits.len());
+        let mut failure = None;
+        for commit in commits {
+            let Queued { entry, reply, queued, trace, .. } = commit;
+            if reply.is_closed() {
+                // The caller has gone away: the commit is dropped, not written.
+                continue;
+            }
+            if matches!(reply.level(), DurabilityLevel::RemoteWrite | DurabilityLevel::RemoteApply) {
+                *self.session.last_remote_commit.lock() = Some(self.shared.clock.monotonic());
+            }
+            // A seal waits for this batch, so commits that are not encoded yet are refused.
+            let over = failure.is_some() || self.session.closed().is_some();
+            let answer = match over {
+                true => Err(CommitError::NotPrimary),
+                false => self.decide(entry, &mut *snapshot).unwrap_or_else(|error| {
+                    failure = Some(error);
+                    Err(CommitError::NotDecided { why: UnknownReason::Failed })
+                }),
+            };
+            if let (Some(observer), Some(queued), Some(taken)) = (self.shared.observer(), queued, taken)
+                && let Ok(Decision::Appended { position, .. }) = &answer
+            {
+                observer.sequenced(queued, taken, position.lsn, trace);
+            }
+            answers.push((reply, answer));
+            // A small request may produce a large record.
+            if failure.is_none() && self.encoded.len() >= BATCH_BYTES_MAX {
+                failure = self.append(taken).err().map(EngineFailure::from);
+            }
+        }
+        if failure.is_none() {
+            failure = self.append(taken).err().map(EngineFailure::from);
+        }
+        if failure.is_some() {
+            answers.iter_mut().for_each(|(_, answer)| unknown_if_appended(answer));
+        }
+        (answers, failure)
+    }
+
+    /// Appends a GC horizon if one is due.
+    fn advance_horizon(&mut self) -> Result<(), WalError> {
+        let (now, visible) = (self.session.timers.service.now(), self.shared.visible_now().lsn);
+        if self.session.closed().is_some() {
+            return Ok(());
+        }
+        let Some(horizon) = self.horizons.next(now, visible, &self.shared.history_retention) else { return Ok(()) };
+        self.encode(&Record::GcHorizon(horizon));
+        self.append(None)
+    }
+
+    /// The time until expiry has work. It pauses with the commits, because a switchover waits for the end of the WAL.
+    fn expiry_wait(&self) -> Duration {
+        match self.decider.expiry_wait() {
+            Some(wait) if wait < PAUSED_WAIT && self.session.queue.is_paused() => PAUSED_WAIT,
+            wait => wait.unwrap_or(Duration::MAX),
+        }
+    }
+
+    /// Appends a commit of expiry if one is due.
+    fn expire(&mut self) -> Result<(), EngineFailure> {
+        if !self.expiry_wait().is_zero() || self.session.closed().is_some() {
+            return Ok(());
+        }
+        let (visible, store) = (self.begin(), Arc::clone(&self.shared.store));
+        let has_space = self.check_space().is_ok();
+        if let Some(record) = self.decider.expire(&mut *store.snapshot(visible), has_space, self.time_us)? {
+            let end = self.encode_commit(record).lsn;
+            self.decider.expirer.appended(end);
+            self.append(None)?;
+        }
+        Ok(())
+    }
+
+    fn append(&mut self, taken: Option<Instant>) -> Result<(), WalError> {
+        if self.encoded.is_empty() {
+            return Ok(());
+        }
+        let bytes = std::mem::take(&mut self.encoded).freeze();
+        let start = Lsn::new(self.appender.next().get() - bytes.len() as u64);
+        if let (Some(observer), Some(taken)) = (self.shared.observer(), taken) {
+            // Observed before the append: the WAL writer may flush the batch before this thread continues.
+            observer.appended(taken, start, self.appender.next(), Instant::now());
+        }
+        let end = self.shared.wal.append(start, bytes)?;
+        assert!(end == self.appender.next(), "the WAL must end where the appender ends");
+        Ok(())
+    }
+
+    /// Encodes an entry, unless it is refused or unnecessary.
+    fn decide(&mut self, entry: Entry, snapshot: &mut dyn Snapshot) -> Result<Answer, EngineFailure> {
+        Ok(match entry {
+            Entry::Commit { record, preconditions } => {
+                let verdict = self.decider.commit(snapshot, record, &preconditions, self.time_us)?;
+                self.carry_out(verdict, None)
+            }
+            Entry::Request { request, digest, .. } => {
+                let verdict = self.decider.request(snapshot, &request, digest, self.time_us)?;
+                let answer = self.carry_out(verdict, Some(&request.action));
+                if let (Ok(Decision::Appended { succeeded, .. }), Some(_)) = (&answer, request.action.txn()) {
+                    self.shared.count(|stats| {
+                        stats.transactions += 1;
+                        stats.failed_compares += u64::from(!succeeded);
+                    });
+                }
+                answer
+            }
+            Entry::RestorePoint(name) => self.encode_marker(&Record::RestorePoint(name)),
+            Entry::Noop => self.encode_marker(&Record::Noop),
+            Entry::Filler { until } => {
+                let position = Position::new(self.session.timeline, self.appender.next());
+                let is_empty = self.shared.config.segment_size.offset_of(position.lsn) == 0;
+                if position.lsn >= until || is_empty {
+                    return Ok(Ok(Decision::AlreadyDone { position, succeeded: true }));
+                }
+                self.check_space().map(|()| {
+                    let end = self.appender.fill(&mut self.encoded, self.time_us);
+                    self.marked(Position::new(self.session.timeline, end))
+                })
+            }
+        })
+    }
+
+    /// The limits are checked last, so that repeated requests and failed preconditions always get their usual answers.
+    fn carry_out(&mut self, verdict: Verdict, action: Option<&Action>) -> Answer {
+        let (record, succeeded, mut output) = match verdict {
+            Verdict::Append { record, succeeded, output } => (record, succeeded, output),
+            Verdict::Answer(decision) => return Ok(decision),
+        };
+        if self.check_space().is_err() {
+            self.check_space_for(space::use_of(&record, action))?;
+        }
+        // The queue has admitted the requests by their size. This limits what they produce: the index of pending
+        // commits, however small their operations are in the WAL, and the WAL of range deletions.
+        let (bytes, bytes_max) = (self.shared.unconfirmed_bytes(), self.shared.config.queue_bytes_max);
+        let is_full = self.decider.pending.operations() as u64 * OVERHEAD_BYTES >= bytes_max || bytes / 2 >= bytes_max;
+        if is_full && !action.is_some_and(Action::is_urgent) {
+            return Err(CommitError::QueueFull { bytes, bytes_max });
+        }
+        let position = self.encode_commit(record);
+        if let Output::Results(results) = &mut output {
+            results.written_at(position);
+        }
+        Ok(Decision::Appended { position, time_us: self.time_us, succeeded, output })
+    }
+
+    /// On a full disk, nothing is added.
+    fn check_space(&self) -> Result<(), CommitError> {
+        self.check_space_for(SpaceUse::Adds)
+    }
+
+    fn check_space_for(&self, usage: SpaceUse) -> Result<(), CommitError> {
+        let space = self.shared.space.get();
+        match space.refusal(usage, self.shared.config.segment_size) {
+            Some(needed_bytes) => Err(CommitError::NoSpace { free_bytes: space.free_bytes, needed_bytes }),
+            None => Ok(()),
+        }
+    }
+
+    fn encode(&mut self, record: &Record) -> Position {
+        let end = self.appender.append(&mut self.encoded, record, self.time_us).expect("its size was checked");
+        Position::new(self.session.timeline, end)
+    }
+
+    fn encode_commit(&mut self, commit: CommitRecord) -> Position {
+        let record = Record::Commit(commit);
+        let position = self.encode(&record);
+        if let Record::Commit(commit) = &record {
+            self.decider.note(position, self.time_us, commit);
+            self.horizons.note_commit(position.lsn);
+        }
+        position
+    }
+
+    fn encode_marker(&mut self, record: &Record) -> Answer {
+        self.check_space()?;
+        let position = self.encode(record);
+        Ok(self.marked(position))
+    }
+
+    fn marked(&self, position: Position) -> Decision {
+        Decision::Appended { position, time_us: self.time_us, succeeded: true, output: Output::None }
+    }
+}
+
+/// The WAL took an unknown part of the batch.
+fn unknown_if_appended(answer: &mut Answer) {
+    if let Ok(Decision::Appended { position, .. }) = *answer {
+        *answer = Err(CommitError::Unknown { position: Some(position), why: UnknownReason::Failed });
+    }
+}
