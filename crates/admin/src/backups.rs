@@ -27,7 +27,7 @@ use understudy_member::node::NodeHandles;
 use understudy_member::tasks::TaskProblems;
 use understudy_member::view::NodeView;
 use understudy_net::slots::{SenderSlot, SenderSlots};
-use understudy_rules::disk::DiskSpace;
+use understudy_rules::resources::disk::DiskSpace;
 use understudy_rules::state::Member;
 use understudy_types::text::cut;
 use understudy_types::{Lsn, WatchExt};

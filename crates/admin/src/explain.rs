@@ -4,7 +4,7 @@ use understudy_api::error::RpcError;
 use understudy_api::{convert, v1};
 use understudy_member::view::NodeView;
 use understudy_rules::access::{Caller, Need};
-use understudy_rules::election::{NoSuccessor, NotWinner, after_failure};
+use understudy_rules::failover::election::{NoSuccessor, NotWinner, after_failure};
 use understudy_rules::state::ClusterState;
 use understudy_types::WatchExt;
 

@@ -3,7 +3,7 @@
 //!
 //! An empty node has a new id. The checks here need contact to other nodes: which node answers at the address, and
 //! that no node still runs under the old id. The rules that keep the cluster safe are checked again when the command is
-//! applied ([`understudy_rules::command`]).
+//! applied ([`understudy_rules::state::command`]).
 
 mod replacement;
 
@@ -20,7 +20,7 @@ use understudy_member::node::NodeHandles;
 use understudy_member::view::NodeView;
 use understudy_raft::ProposeError;
 use understudy_rules::access::Caller;
-use understudy_rules::command::{Command, Outcome, Rejection, StillCounted, apply};
+use understudy_rules::state::command::{Command, Outcome, Rejection, StillCounted, apply};
 use understudy_rules::state::{ClusterState, majority};
 use understudy_types::text::shown;
 use understudy_types::{Generation, NodeId, WatchExt, WatchReceiverExt, address};

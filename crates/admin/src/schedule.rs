@@ -11,7 +11,7 @@ use understudy_api::v1;
 use understudy_member::node::NodeHandles;
 use understudy_raft::ProposeError;
 use understudy_rules::access::Caller;
-use understudy_rules::command::{Command, Outcome, Rejection};
+use understudy_rules::state::command::{Command, Outcome, Rejection};
 use understudy_rules::state::{ClusterState, ScheduledSwitchover};
 use understudy_types::{NodeName, WatchExt, WatchReceiverExt};
 

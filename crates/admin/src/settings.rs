@@ -15,11 +15,11 @@ use understudy_backup::base_backup::schedule::Schedule;
 use understudy_backup::repository::Repository;
 use understudy_raft::ProposeError;
 use understudy_rules::access::{Access, Caller, Need};
-use understudy_rules::command::{Command, Outcome, Rejection};
 use understudy_rules::settings::{
     SETTINGS, Setting, SettingError, Settings, Takes, apply_changes, canonical_changes, is_shell_command, nearest,
 };
 use understudy_rules::state::ClusterState;
+use understudy_rules::state::command::{Command, Outcome, Rejection};
 use understudy_rules::sync::unsatisfiable_standby_names;
 use understudy_types::keyword::spells;
 use understudy_types::text::{shown, with_causes, without_credentials};

@@ -17,13 +17,13 @@ use understudy_member::facts;
 use understudy_member::node::NodeHandles;
 use understudy_member::view::{NodeSeen, NodeView};
 use understudy_rules::access::{Caller, Need};
-use understudy_rules::assess::{Handicap, Health, Liveness};
-use understudy_rules::feedback::hold_of;
-use understudy_rules::observation::{NodeRole, StreamState};
-use understudy_rules::silence::{timeout_in_effect_ms, timeout_ms_min};
+use understudy_rules::failover::tolerance::tolerance;
+use understudy_rules::health::assess::{Handicap, Health, Liveness};
+use understudy_rules::health::observation::{NodeRole, StreamState};
+use understudy_rules::health::silence::{timeout_in_effect_ms, timeout_ms_min};
+use understudy_rules::retention::feedback::hold_of;
 use understudy_rules::state::{ClusterState, Member};
 use understudy_rules::sync::{StandbyNames, SyncMethod, unsatisfiable_standby_names};
-use understudy_rules::tolerance::tolerance;
 use understudy_types::{ClusterVersion, Feature, Lsn, NodeId, NodeName, WatchExt, unix_ms};
 
 pub use self::archive::archive_status;

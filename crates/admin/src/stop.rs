@@ -12,8 +12,8 @@ use understudy_api::v1;
 use understudy_member::mesh::bootstrap::identify;
 use understudy_member::node::{NodeHandles, StopMode, StopOrder};
 use understudy_rules::access::Caller;
-use understudy_rules::election::after_failure;
-use understudy_rules::tolerance::shortage;
+use understudy_rules::failover::election::after_failure;
+use understudy_rules::failover::tolerance::shortage;
 use understudy_types::text::without_credentials;
 use understudy_types::{NodeId, WatchExt, run_blocking};
 

@@ -28,10 +28,10 @@ use understudy_member::node::NodeHandles;
 use understudy_member::view::{NodeSeen, NodeView};
 use understudy_raft::ProposeError;
 use understudy_rules::access::{Caller, Need};
-use understudy_rules::assess::Liveness;
-use understudy_rules::command::{Command, Outcome};
-use understudy_rules::election::{NoSuccessor, Ranking, successor};
-use understudy_rules::observation::StreamState;
+use understudy_rules::failover::election::{NoSuccessor, Ranking, successor};
+use understudy_rules::health::assess::Liveness;
+use understudy_rules::health::observation::StreamState;
+use understudy_rules::state::command::{Command, Outcome};
 use understudy_types::{Lsn, NodeId, NodeName, TimelineId, WatchExt};
 
 pub(crate) use self::failover::fail_over;

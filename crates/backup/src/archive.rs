@@ -5,7 +5,7 @@
 //! agent: keeps WAL from the end of the archive  <----  how far the archive reaches ([`ArchiveStatus`])
 //! ```
 //!
-//! [`understudy_rules::archive`] decides which node archives which segment. A segment is archived when it lies below the
+//! [`understudy_rules::retention::archive`] decides which node archives which segment. A segment is archived when it lies below the
 //! safe LSN and is flushed here, so that no failover changes it (INV-BYTES). It is decoded first: a damaged file does not
 //! get into the archive.
 //!
@@ -26,7 +26,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use understudy_engine::Engine;
-use understudy_rules::archive::{ArchiveDuty, ArchiveProgress, WalRange};
+use understudy_rules::retention::archive::{ArchiveDuty, ArchiveProgress, WalRange};
 use understudy_rules::state::HistoryEntry;
 use understudy_types::{
     Lsn, Position, SegmentSize, SystemId, TimelineHistory, TimelineId, WatchExt, WatchReceiverExt, run_blocking,

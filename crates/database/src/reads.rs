@@ -11,7 +11,7 @@
 //! With a staleness limit, a read also waits until the data is fresh enough (docs/guide/reading.md). A delayed standby fails instead of
 //! waiting for data.
 //!
-//! The decisions are made by [`understudy_rules::reading`] and [`understudy_rules::staleness`]; the engine then refuses
+//! The decisions are made by [`understudy_rules::reads::reading`] and [`understudy_rules::reads::staleness`]; the engine then refuses
 //! positions below the GC horizon. A waiting read is
 //! judged again whenever the visible position, the timeline history or the freshness of the node changes, so that it
 //! notices a failover. It holds no engine while it waits, because the node may replace its data in the meantime. A node
@@ -32,9 +32,9 @@ use understudy_engine::{Clock, Engine};
 use understudy_member::mesh::confirmer::{Confirmer, Unconfirmed};
 use understudy_member::mesh::freshness::{Confirmed, Heard, boot_ms};
 use understudy_member::view::NodeView;
-use understudy_rules::memory::MemoryPlan;
-use understudy_rules::reading::{Verdict, Waiting, is_consistent, judge};
-use understudy_rules::staleness::Freshness;
+use understudy_rules::reads::reading::{Verdict, Waiting, is_consistent, judge};
+use understudy_rules::reads::staleness::Freshness;
+use understudy_rules::resources::memory::MemoryPlan;
 use understudy_types::{Position, SessionToken, TimelineHistory, TimelineId, WatchExt, WatchReceiverExt};
 
 use crate::access::For;

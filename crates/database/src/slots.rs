@@ -22,7 +22,7 @@ use understudy_api::error::{Reason, RpcError};
 use understudy_engine::{Action, Author, Engine, KeyChange, Lost, Receipt, Slot, SlotAction};
 use understudy_member::audit;
 use understudy_rules::access::{Caller, Need};
-use understudy_rules::reading::{Verdict, judge};
+use understudy_rules::reads::reading::{Verdict, judge};
 use understudy_store::{KeyRange, KeySet};
 use understudy_types::limits::{self, KEY_BYTES_MAX, REPLICATED_RANGES_BYTES_MAX, REPLICATED_RANGES_MAX};
 use understudy_types::{

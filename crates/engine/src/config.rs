@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use understudy_rules::memory::MemoryPlan;
+use understudy_rules::resources::memory::MemoryPlan;
 use understudy_types::limits::QUEUE_BYTES_MAX;
 use understudy_types::{SegmentSize, SystemId};
 

@@ -2,7 +2,7 @@
 //!
 //! Everything that can change the role arrives as an event: the applied cluster state, Raft leadership, messages of the
 //! other nodes, the end of an action, a tick. After each event the agent asks the pure rules what to do ([`reconcile`];
-//! on the Raft leader also [`plan`](understudy_rules::plan::plan)) and carries it out. It decides nothing itself. An
+//! on the Raft leader also [`plan`](understudy_rules::failover::plan::plan)) and carries it out. It decides nothing itself. An
 //! action that blocks runs beside the task, one at a time, and its end is an event: while a disk hangs in a seal,
 //! beats, confirmations and the planner go on.
 //!
@@ -42,12 +42,12 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use understudy_engine::Engine;
 use understudy_raft::Leadership;
-use understudy_rules::assess::Assessment;
-use understudy_rules::cascade::RelayChoice;
-use understudy_rules::observation::FetchOrder;
-use understudy_rules::plan::is_fit_to_lead;
-use understudy_rules::reconcile::reconcile;
-use understudy_rules::silence::{CHECK_MS, SilenceWatch, is_idle};
+use understudy_rules::failover::plan::is_fit_to_lead;
+use understudy_rules::failover::reconcile::reconcile;
+use understudy_rules::health::assess::Assessment;
+use understudy_rules::health::observation::FetchOrder;
+use understudy_rules::health::silence::{CHECK_MS, SilenceWatch, is_idle};
+use understudy_rules::members::cascade::RelayChoice;
 use understudy_rules::state::ClusterState;
 use understudy_types::{WatchExt, WatchReceiverExt};
 

@@ -6,7 +6,7 @@ use understudy_api::status::{decode, encode};
 use understudy_api::{convert, v1};
 use understudy_backup::base_backup::create::Progress;
 use understudy_engine::Engine;
-use understudy_rules::observation::{NodeReport, StreamState};
+use understudy_rules::health::observation::{NodeReport, StreamState};
 use understudy_rules::state::ClusterState;
 use understudy_types::{NodeId, WatchExt};
 

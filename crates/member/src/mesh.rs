@@ -39,9 +39,9 @@ use std::time::Duration;
 
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
-use understudy_rules::observation::{FetchOrder, NodeReport};
-use understudy_rules::read_lease::Grants;
-use understudy_rules::silence::BEAT_MS;
+use understudy_rules::health::observation::{FetchOrder, NodeReport};
+use understudy_rules::health::silence::BEAT_MS;
+use understudy_rules::reads::read_lease::Grants;
 use understudy_types::{Incarnation, NodeId, SystemId, TimelineId};
 
 use crate::machine::Machine;

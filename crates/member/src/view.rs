@@ -10,8 +10,8 @@ use understudy_backup::archive::ArchiveStatus;
 use understudy_engine::Engine;
 use understudy_raft::Leadership;
 use understudy_rules::access::{self, Caller, Credentials, Denied, Name, Need, User};
-use understudy_rules::assess::Assessment;
-use understudy_rules::observation::NodeReport;
+use understudy_rules::health::assess::Assessment;
+use understudy_rules::health::observation::NodeReport;
 use understudy_rules::state::ClusterState;
 use understudy_types::{DurabilityLevel, NodeId, NodeName, TimelineId, WatchReceiverExt};
 

@@ -10,7 +10,7 @@ use tokio::time::timeout;
 use tonic::Code;
 use understudy_api::internal::raft_client::RaftClient;
 use understudy_api::internal::{ProposeRequest, RaftMessage};
-use understudy_rules::command::{Command, Outcome, Rejection};
+use understudy_rules::state::command::{Command, Outcome, Rejection};
 use understudy_types::{ClusterVersion, Generation, NodeId, SystemId, TimelineId, WatchExt};
 
 use crate::database::Database;

@@ -13,7 +13,7 @@ use tokio::sync::{RwLock, Semaphore, watch};
 use tokio::time::{Instant, timeout};
 use understudy_api::internal::raft_server::RaftServer;
 use understudy_net::Dialer;
-use understudy_rules::command::{Command, Outcome};
+use understudy_rules::state::command::{Command, Outcome};
 use understudy_types::{NodeId, SystemId, WatchExt};
 
 use crate::database::{Database, DatabaseError};

@@ -2,7 +2,7 @@
 //!
 //! Only this crate uses the consensus library (openraft 0.10), so that another release or another library can replace
 //! it. Raft agrees on [`understudy_rules::state::ClusterState`]. The state machine here applies each command to it with
-//! `understudy_rules::command::apply`, on every node.
+//! `understudy_rules::state::command::apply`, on every node.
 //!
 //! | module | contents | runs on |
 //! |---|---|---|

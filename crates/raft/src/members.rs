@@ -1,6 +1,6 @@
 //! Changes of Raft's membership: voters, and learners, which only receive the log.
 //!
-//! The agent on the leader decides on a change with [`understudy_rules::membership`] and makes it here. After a lost
+//! The agent on the leader decides on a change with [`understudy_rules::members::membership`] and makes it here. After a lost
 //! call or a timeout, the agent decides again from the membership of that moment.
 //!
 //! Voters always change through a joint membership, which the library would skip for a single voter. [`crate::recall`] needs it
@@ -13,7 +13,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::error::NodeNotFound;
 use openraft::{BasicNode, ChangeMembers, EntryPayload, Precondition};
 use tokio::time::timeout;
-use understudy_rules::membership::RaftMembers;
+use understudy_rules::members::membership::RaftMembers;
 use understudy_types::NodeId;
 
 use crate::control::Control;

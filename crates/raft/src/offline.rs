@@ -4,8 +4,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use openraft::EntryPayload;
-use understudy_rules::command::apply;
 use understudy_rules::state::ClusterState;
+use understudy_rules::state::command::apply;
 use understudy_types::{NodeId, WatchExt};
 
 use crate::control::DIRECTORY;

@@ -9,7 +9,7 @@ use openraft::error::{ClientWriteError, ForwardReason, RaftError};
 use tokio::time::{Instant, timeout};
 use tonic::{Code, Request, Status};
 use understudy_api::internal::ProposeRequest;
-use understudy_rules::command::{Command, Outcome};
+use understudy_rules::state::command::{Command, Outcome};
 use understudy_types::{Feature, NodeId, WatchExt, unix_ms};
 
 use crate::control::Core;

@@ -16,7 +16,7 @@ use tonic::{Request, Response, Status, Streaming};
 use understudy_api::internal::raft_server::{Raft, RaftServer};
 use understudy_api::internal::{ProposeRequest, ProposeResponse, RaftMessage, RecallRequest, RecallResponse};
 use understudy_net::speaker::Speaker;
-use understudy_rules::command::Command;
+use understudy_rules::state::command::Command;
 use understudy_types::text::KEEP_OLD_DIRECTORY;
 use understudy_types::{ClusterVersion, NodeId, SystemId, WatchExt};
 

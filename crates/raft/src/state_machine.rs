@@ -5,7 +5,7 @@
 //! version, so its metadata always match its data. It is synced before it counts, and an older snapshot never replaces
 //! a newer one.
 //!
-//! `understudy_rules::command::apply` accepts every input. If it panics nevertheless, the panic is reported as a
+//! `understudy_rules::state::command::apply` accepts every input. If it panics nevertheless, the panic is reported as a
 //! failure of the state machine. This stops Raft and then the process. Otherwise callers would wait for a dead task.
 
 use std::io;
@@ -16,8 +16,8 @@ use futures::{Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use tokio::sync::{Mutex, watch};
-use understudy_rules::command::{self, Outcome};
 use understudy_rules::state::ClusterState;
+use understudy_rules::state::command::{self, Outcome};
 use understudy_types::{ClusterVersion, run_blocking};
 
 use crate::database::{COMMITTED_KEY, Change, Database, DatabaseError, SNAPSHOT_DATA_KEY, SNAPSHOT_KEY};

@@ -17,7 +17,7 @@ use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
 use understudy_api::internal::Greeting;
 use understudy_net::Dialer;
-use understudy_rules::command::{Command, Outcome};
+use understudy_rules::state::command::{Command, Outcome};
 use understudy_rules::state::{Member, Settings, Tags};
 use understudy_types::{ClusterVersion, NodeId, SegmentSize, SystemId, WatchExt};
 

@@ -7,7 +7,7 @@ use openraft::type_config::alias::{EntryOf, LogIdOf, SnapshotMetaOf, StoredMembe
 use openraft::{BasicNode, RaftMetrics};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use understudy_rules::command::{Command, Outcome};
+use understudy_rules::state::command::{Command, Outcome};
 
 use crate::state_machine::StateMachine;
 

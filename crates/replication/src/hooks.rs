@@ -7,7 +7,7 @@ use std::time::Instant;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use understudy_engine::Mark;
-use understudy_rules::observation::StreamState;
+use understudy_rules::health::observation::StreamState;
 use understudy_rules::sync::{AckPosition, ConnectionId};
 use understudy_types::{Incarnation, Lsn, NodeId, SystemId, TimelineHistory, TimelineId};
 use understudy_wal::Wal;

@@ -25,7 +25,7 @@
 
 use std::collections::VecDeque;
 
-use understudy_rules::observation::StreamState;
+use understudy_rules::health::observation::StreamState;
 use understudy_rules::sync::AckPosition;
 use understudy_types::{Lsn, TimelineHistory, TimelineId};
 

@@ -34,7 +34,7 @@ mod handshake;
 mod hold;
 
 use bytes::Bytes;
-use understudy_rules::observation::StreamState;
+use understudy_rules::health::observation::StreamState;
 use understudy_rules::sync::AckPosition;
 use understudy_types::{Lsn, NodeId, SystemId, TimelineHistory, TimelineId};
 

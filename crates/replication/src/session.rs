@@ -17,7 +17,7 @@ use tonic::{Status, Streaming};
 use understudy_api::error::RpcError;
 use understudy_api::internal;
 use understudy_engine::Mark;
-use understudy_rules::observation::StreamState;
+use understudy_rules::health::observation::StreamState;
 use understudy_rules::sync::{AckPosition, ConnectionId};
 use understudy_types::{Lsn, NodeId, WatchReceiverExt};
 use understudy_wal::{Chunk, Decoder, Wal, WalError, WalReader};

@@ -15,15 +15,21 @@
 //! The checkpointer of the engine runs this on every node, in every role. The WAL is removed in whole segments below
 //! the floor, so up to one segment more is kept. If the store has nothing durable, or a hold is at an invalid LSN, all
 //! WAL is kept.
+//!
+//! [`archive`] decides which node archives which WAL, [`feedback`] which scans on standbys keep history, and
+//! [`service_time`] which time counts against leases, TTLs, slots and history.
 
+pub mod archive;
+pub mod feedback;
 mod padding;
+pub mod service_time;
 
 use std::collections::VecDeque;
 
 use understudy_types::{Lsn, NodeId, SegmentSize};
 
-use crate::disk::DiskSpace;
-use crate::observation::WalReport;
+use crate::health::observation::WalReport;
+use crate::resources::disk::DiskSpace;
 use crate::state::ClusterState;
 pub use padding::Padding;
 

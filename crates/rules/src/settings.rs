@@ -1,7 +1,7 @@
 //! The settings of the cluster. Validation, `config show` and docs/reference/configuration.md are all based on one table.
 //!
 //! Raft stores [`Settings`]. Operators change them as texts, `name=value`, through
-//! [`crate::command::Command::Configure`]. [`SETTINGS`] is the only place that describes a setting: its name, type,
+//! [`crate::state::command::Command::Configure`]. [`SETTINGS`] is the only place that describes a setting: its name, type,
 //! bounds, documentation, and when a change takes effect. [`apply_changes`] runs before a command is proposed, and again
 //! on every node when the command is applied. Older versions know fewer spellings, so a command contains only
 //! [`canonical_changes`].
@@ -49,7 +49,7 @@ pub struct Settings {
     /// How long the primary may be unreachable before it is replaced, and unconfirmed before it stops acknowledging
     /// commits.
     pub primary_timeout_ms: u64,
-    /// Whether a silent primary is replaced sooner while beats arrive regularly; see [`crate::silence`].
+    /// Whether a silent primary is replaced sooner while beats arrive regularly; see [`crate::health::silence`].
     pub adaptive_timeout: bool,
     /// Whether a failed primary is replaced without an operator.
     pub automatic_failover: bool,
@@ -61,7 +61,7 @@ pub struct Settings {
     pub lease_drift_margin_percent: u64,
     /// In mode `async`: how far a standby may be behind the last known end of the primary's WAL and still be promoted.
     pub max_lag_on_failover_bytes: u64,
-    /// A [`crate::async_lag::LagLimit`]; empty if there is none.
+    /// A [`crate::sync::async_lag::LagLimit`]; empty if there is none.
     pub max_async_lag: String,
     /// Zero disables the timeout.
     pub wal_sender_timeout_ms: u64,

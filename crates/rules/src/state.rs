@@ -9,13 +9,16 @@
 //! | 5 | Promote b to 2 | 2 | b | none | {c}, 1 ack |
 //! | 6 | SetSync: a streams again | 2 | b | none | {a, c}, 1 ack |
 
+pub mod command;
+pub mod event;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::access::{self, Access};
-use crate::event::Event;
 pub use crate::settings::Settings;
+use crate::state::event::Event;
 use serde::{Deserialize, Serialize};
 use understudy_types::{
     ClusterVersion, Generation, Incarnation, Lsn, NodeId, NodeName, SegmentSize, SyncMode, SystemId, TimelineHistory,
@@ -49,11 +52,11 @@ pub struct ClusterState {
     /// confirms only a primary that uses the same voters.
     #[serde(default)]
     pub voters_generation: Generation,
-    /// The member that is becoming a voter (see [`crate::membership`]). No other member can be added or replaced until it
+    /// The member that is becoming a voter (see [`crate::members::membership`]). No other member can be added or replaced until it
     /// has joined.
     #[serde(default)]
     pub joining: Option<NodeId>,
-    /// The member that is being removed (see [`crate::membership`]). No other member can be added until this has
+    /// The member that is being removed (see [`crate::members::membership`]). No other member can be added until this has
     /// ended, and a repair cancels it.
     #[serde(default)]
     pub leaving: Option<NodeId>,
@@ -101,7 +104,7 @@ pub struct Tags {
     /// The data centre or zone in which the member runs; empty if unknown.
     #[serde(default)]
     pub site: String,
-    /// The standby from which the member prefers to stream ([`crate::cascade`]). Only set together with `no_sync`.
+    /// The standby from which the member prefers to stream ([`crate::members::cascade`]). Only set together with `no_sync`.
     #[serde(default)]
     pub upstream: Option<NodeName>,
     /// `recovery_min_apply_delay`; see [`ClusterState::is_delayed`]. Only set together with `no_sync`.

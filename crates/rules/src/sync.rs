@@ -10,6 +10,7 @@
 //! | `standbys` | what each standby has acknowledged, and which acknowledgements count |
 //! | `manager` | changes the list in Raft to the wanted one, so that the list in Raft is always correct |
 //! | `waiting` | which nodes a commit waits for |
+//! | [`async_lag`] | which commits may be acknowledged in mode `async` |
 //! | `lag` | how long acknowledgements take |
 //! | `status` | the state of the above for display |
 //!
@@ -18,6 +19,7 @@
 //! rules) and at most one proposal to Raft.
 
 mod applied;
+pub mod async_lag;
 mod lag;
 mod manager;
 mod named;

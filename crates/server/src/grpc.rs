@@ -343,7 +343,7 @@ mod tests {
             assert!(futures::future::join_all(expiring).await.iter().all(Result::is_err));
         }
         let incoming = listen::accept(listener, Arc::new(Places::for_peers()), None, listen::PREFACE_TIMEOUT);
-        let mut smallest = client_builder(understudy_rules::memory::MemoryPlan::new(0).client_window_bytes);
+        let mut smallest = client_builder(understudy_rules::resources::memory::MemoryPlan::new(0).client_window_bytes);
         tokio::spawn(smallest.add_service(tonic_health::server::health_reporter().1).serve_with_incoming(incoming));
         patient.await.expect("no panic").expect("an answer");
     }

@@ -124,8 +124,8 @@ pub fn lag_bytes_max(query: Option<&str>) -> Result<Option<u64>, String> {
 mod tests {
     use std::sync::Arc;
 
-    use understudy_rules::assess::Assessment;
-    use understudy_rules::observation::{HealthReport, NodeReport};
+    use understudy_rules::health::assess::Assessment;
+    use understudy_rules::health::observation::{HealthReport, NodeReport};
     use understudy_rules::state::{ClusterState, Member, Tags};
     use understudy_types::NodeId;
 

@@ -18,7 +18,7 @@ use understudy_member::node::{Ended, Node, NodeConfig, NodeDir, NodeError, NodeH
 use understudy_net::listen::{Places, raise_open_files_limit};
 use understudy_net::tls::TlsError;
 use understudy_net::{Dialer, Listener};
-use understudy_rules::memory::MemoryPlan;
+use understudy_rules::resources::memory::MemoryPlan;
 use understudy_rules::settings::for_log;
 use understudy_rules::state::Tags;
 use understudy_types::{Lsn, NodeId, SystemId, WatchExt, run_blocking};

@@ -18,7 +18,7 @@ use understudy_raft::ProposeError;
 use understudy_rules::access::{
     self, Access, Caller, Change, ChangeError, Credentials, Login, Name, Need, RateLimits, Secret, User,
 };
-use understudy_rules::command::{Command, Outcome, Rejection};
+use understudy_rules::state::command::{Command, Outcome, Rejection};
 use understudy_types::{NodeId, WatchExt, WatchReceiverExt};
 use zeroize::Zeroizing;
 

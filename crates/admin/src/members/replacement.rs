@@ -8,7 +8,7 @@ use understudy_member::exposure::OpenPeerPort;
 use understudy_member::mesh::bootstrap::{identify_new, runs_at, tags_of};
 use understudy_member::view::NodeView;
 use understudy_net::Dialer;
-use understudy_rules::command::Command;
+use understudy_rules::state::command::Command;
 use understudy_rules::state::{ClusterState, Member};
 use understudy_types::text::{KEEP_OLD_DIRECTORY, shown};
 use understudy_types::{ClusterVersion, NodeId, NodeName};

@@ -6,7 +6,7 @@ use understudy_backup::archive::{COMMAND_FORBIDDEN, COMMAND_PLACE};
 use understudy_member::directory::disk::format_mib;
 use understudy_member::tasks::{Task, TaskProblems};
 use understudy_member::view::{NodeSeen, NodeView};
-use understudy_rules::archive::ArchiveProgress;
+use understudy_rules::retention::archive::ArchiveProgress;
 use understudy_types::text::without_credentials;
 use understudy_types::{Lsn, WatchExt};
 

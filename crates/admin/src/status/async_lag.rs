@@ -3,8 +3,8 @@
 use understudy_api::v1;
 use understudy_engine::Engine;
 use understudy_member::view::NodeView;
-use understudy_rules::assess::Health;
-use understudy_rules::async_lag::{LagLimit, surviving_rule};
+use understudy_rules::health::assess::Health;
+use understudy_rules::sync::async_lag::{LagLimit, surviving_rule};
 
 use super::Primary;
 

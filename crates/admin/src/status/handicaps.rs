@@ -2,9 +2,9 @@
 
 use understudy_api::v1;
 use understudy_member::directory::disk::format_mib;
-use understudy_rules::assess::{Handicap, Health};
-use understudy_rules::disk::DiskSpace;
-use understudy_rules::observation::NodeReport;
+use understudy_rules::health::assess::{Handicap, Health};
+use understudy_rules::health::observation::NodeReport;
+use understudy_rules::resources::disk::DiskSpace;
 
 pub(super) fn to_wire(handicap: Handicap, report: &NodeReport) -> v1::Handicap {
     v1::Handicap {
@@ -41,8 +41,8 @@ mod tests {
 
     use understudy_api::internal;
     use understudy_member::mesh::convert::report_from_wire;
-    use understudy_rules::assess::Assessment;
-    use understudy_rules::observation::{HealthReport, NodeRole};
+    use understudy_rules::health::assess::Assessment;
+    use understudy_rules::health::observation::{HealthReport, NodeRole};
     use understudy_rules::state::ClusterState;
     use understudy_types::NodeId;
 

@@ -8,8 +8,8 @@ use understudy_api::v1;
 use understudy_member::node::NodeHandles;
 use understudy_member::view::NodeView;
 use understudy_rules::access::{Caller, Need};
-use understudy_rules::command::{Command, Outcome};
-use understudy_rules::election::NoSuccessor;
+use understudy_rules::failover::election::NoSuccessor;
+use understudy_rules::state::command::{Command, Outcome};
 use understudy_types::{NodeId, NodeName, TimelineId, WatchExt};
 
 use super::{

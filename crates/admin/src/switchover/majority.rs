@@ -41,8 +41,8 @@ pub async fn require_majority(mut views: watch::Receiver<Arc<NodeView>>, what: &
 
 #[cfg(test)]
 mod tests {
-    use understudy_rules::assess::assess;
-    use understudy_rules::observation::{Observations, Observed};
+    use understudy_rules::health::assess::assess;
+    use understudy_rules::health::observation::{Observations, Observed};
     use understudy_rules::state::{ClusterState, Member, Tags};
     use understudy_types::NodeId;
 

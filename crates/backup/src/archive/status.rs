@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::Instant;
-use understudy_rules::archive::ArchiveProgress;
+use understudy_rules::retention::archive::ArchiveProgress;
 
 use super::RETRY_MAX;
 

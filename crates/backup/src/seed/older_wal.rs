@@ -14,7 +14,7 @@ use bytes::Bytes;
 use tonic::Status;
 use understudy_api::internal::{self, from_seeded, from_seeder};
 use understudy_engine::Engine;
-use understudy_rules::disk::DiskSpace;
+use understudy_rules::resources::disk::DiskSpace;
 use understudy_types::text::with_causes;
 use understudy_types::{Lsn, SegmentNo, run_blocking};
 use understudy_wal::files::RealFiles;

@@ -7,7 +7,7 @@ use tokio::time::Instant;
 use understudy_api::error::RpcError;
 use understudy_engine::Engine;
 use understudy_rules::access::{Caller, Need};
-use understudy_rules::reading::{Verdict, judge};
+use understudy_rules::reads::reading::{Verdict, judge};
 use understudy_types::{Position, WatchExt};
 
 use super::{Consistency, Includes, Reads, Rounds};

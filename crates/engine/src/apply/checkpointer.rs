@@ -37,7 +37,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
-use understudy_rules::disk::DiskSpace;
+use understudy_rules::resources::disk::DiskSpace;
 use understudy_rules::retention::{Bound, REMOVAL_MEASURED_MS, RetentionNeeds, WalUsage, retention_floor};
 use understudy_rules::settings::Settings;
 use understudy_types::{Lsn, SegmentNo, SegmentSize, WatchExt, WatchReceiverExt};

@@ -1,7 +1,7 @@
 //! What the [checkpointer](crate::apply::checkpointer) is told about the WAL that must stay, and what it tells.
 
 use tokio::sync::watch;
-use understudy_rules::disk::DiskSpace;
+use understudy_rules::resources::disk::DiskSpace;
 use understudy_rules::retention::{Bound, KeptWal, SlotStatus, slot_status};
 use understudy_types::{Lsn, WatchExt};
 

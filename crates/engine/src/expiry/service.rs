@@ -1,4 +1,4 @@
-//! Measures the [service time](understudy_rules::service_time) of one primary (INV-NO-COST).
+//! Measures the [service time](understudy_rules::retention::service_time) of one primary (INV-NO-COST).
 //!
 //! A primary serves while a client could renew a lease: a majority confirms it, the sequencer takes requests, and commits
 //! become visible. The cause of an outage does not matter.
@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use understudy_rules::progress::ProgressWatch;
-use understudy_rules::service_time::ServiceClock;
+use understudy_rules::health::progress::ProgressWatch;
+use understudy_rules::retention::service_time::ServiceClock;
 use understudy_types::Lsn;
 
 use crate::clock::Clock;

@@ -1,13 +1,13 @@
 //! Holds back acknowledgements while the standbys are further behind than `max_async_lag`.
 //!
-//! [`understudy_rules::async_lag`] decides. The commit is in the WAL and may be visible already; only its answer waits.
+//! [`understudy_rules::sync::async_lag`] decides. The commit is in the WAL and may be visible already; only its answer waits.
 //! Without a limit, a commit reads one flag here.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use parking_lot::Mutex;
-use understudy_rules::async_lag::{LagGate, LagLimit};
+use understudy_rules::sync::async_lag::{LagGate, LagLimit};
 use understudy_types::Lsn;
 
 use crate::clock::Clock;

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
-use understudy_rules::disk::SpaceUse;
+use understudy_rules::resources::disk::SpaceUse;
 use understudy_store::Snapshot;
 use understudy_types::{DurabilityLevel, Lsn, Position, WatchExt};
 use understudy_wal::{Appender, CommitRecord, Record, WalError};

@@ -1,7 +1,7 @@
 //! What a commit does to a full disk (INV-WAY-OUT). Its writes decide that, not the call that has asked for them, so every
 //! API gets the same answer, and only the branch that a transaction takes counts.
 
-use understudy_rules::disk::SpaceUse;
+use understudy_rules::resources::disk::SpaceUse;
 use understudy_wal::{CommitRecord, Op};
 
 use crate::tables::{self, StoredPrepared};

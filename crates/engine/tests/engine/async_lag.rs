@@ -1,7 +1,7 @@
 //! `max_async_lag` holds back acknowledgements at every level.
 
 use understudy_engine::{CancelWaiting, Commit, CommitError, Engine, UnknownReason, WaitStage};
-use understudy_rules::async_lag::LagLimit;
+use understudy_rules::sync::async_lag::LagLimit;
 use understudy_types::{DurabilityLevel, Lsn};
 
 use crate::common::*;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use understudy_engine::{
     Action, Author, Engine, EngineFailure, Request, Retention, RetentionSettings, Slot, SlotAction,
 };
-use understudy_rules::disk::DiskSpace;
+use understudy_rules::resources::disk::DiskSpace;
 use understudy_rules::retention::WalStatus;
 use understudy_store::Store;
 use understudy_types::{DurabilityLevel, Lsn, Position, SegmentNo, WatchExt};

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 use understudy_engine::{Clock, Commit, CommitError, Condition, RetentionSettings, SystemClock};
-use understudy_rules::disk::DiskSpace;
+use understudy_rules::resources::disk::DiskSpace;
 use understudy_store::{RocksConfig, RocksStore, StoreError};
 use understudy_types::WatchExt;
 

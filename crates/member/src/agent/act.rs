@@ -1,4 +1,4 @@
-//! Carries out the actions that [`understudy_rules::reconcile`] returns.
+//! Carries out the actions that [`understudy_rules::failover::reconcile`] returns.
 //! An action that blocks runs outside the agent's task, one at a time. Its result comes back as [`Done`].
 
 use std::sync::Arc;
@@ -7,10 +7,10 @@ use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use understudy_engine::Engine;
 use understudy_replication::{FetchRange, ReceiverConfig, StreamConfig, WalFormat, fetch};
-use understudy_rules::command::{Command, Outcome, Rejection};
-use understudy_rules::observation::FetchOrder;
-use understudy_rules::reconcile::{Following, NodeAction};
+use understudy_rules::failover::reconcile::{Following, NodeAction};
+use understudy_rules::health::observation::FetchOrder;
 use understudy_rules::state::Member;
+use understudy_rules::state::command::{Command, Outcome, Rejection};
 use understudy_types::{Generation, Lsn, NodeId, TimelineHistory, TimelineId, WatchExt};
 
 use super::done::{Done, Promised};
@@ -29,7 +29,7 @@ pub(super) struct Pledges {
     pub file: Option<PromiseFile>,
     /// What was last written to disk.
     pub promises: Promises,
-    /// See [`understudy_rules::reconcile::NodeState::seal_complete`].
+    /// See [`understudy_rules::failover::reconcile::NodeState::seal_complete`].
     pub is_seal_complete: bool,
     /// Raft was asked to record the damage, and has not answered yet.
     pub is_clearing_damage: bool,

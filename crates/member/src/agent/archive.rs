@@ -12,8 +12,10 @@ use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use understudy_backup::archive::{ArchiveOrder, ArchivePlace, ArchivePlan, ArchiveStatus, Archiver, WalSource};
 use understudy_engine::{Engine, Hold};
-use understudy_rules::archive::{ArchiveProgress, ArchiveReport, ArchiveView, MemberWal, WalRange, archive_duty};
-use understudy_rules::observation::NodeRole;
+use understudy_rules::health::observation::NodeRole;
+use understudy_rules::retention::archive::{
+    ArchiveProgress, ArchiveReport, ArchiveView, MemberWal, WalRange, archive_duty,
+};
 use understudy_rules::settings::ArchiveMode;
 use understudy_rules::state::{ClusterState, HistoryEntry};
 use understudy_types::{Lsn, NodeId, NodeName, TimelineHistory, TimelineId, WatchExt};

@@ -3,8 +3,8 @@
 use tokio::time::Instant;
 use understudy_engine::RejoinError;
 use understudy_replication::FetchError;
-use understudy_rules::assess::Health;
-use understudy_rules::tenure::Tenure;
+use understudy_rules::health::assess::Health;
+use understudy_rules::health::tenure::Tenure;
 use understudy_types::{Lsn, TimelineId};
 
 use super::data::DataOpened;

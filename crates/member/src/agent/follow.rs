@@ -22,7 +22,7 @@ use understudy_backup::seed::swap;
 use understudy_engine::Engine;
 use understudy_raft::Applied;
 use understudy_replication::{ReceiverStatus, ReceiverTiming, StreamConfig, follow};
-use understudy_rules::observation::StreamState;
+use understudy_rules::health::observation::StreamState;
 use understudy_types::text::with_causes;
 use understudy_types::{Lsn, WatchExt, WatchReceiverExt, run_blocking};
 

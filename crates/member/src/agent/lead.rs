@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 use understudy_raft::{Control, ProposeError};
-use understudy_rules::assess::Assessment;
-use understudy_rules::command::{Command, Outcome};
-use understudy_rules::membership::{MembershipStep, next_step};
-use understudy_rules::observation::FetchOrder;
-use understudy_rules::plan::plan;
+use understudy_rules::failover::plan::plan;
+use understudy_rules::health::assess::Assessment;
+use understudy_rules::health::observation::FetchOrder;
+use understudy_rules::members::membership::{MembershipStep, next_step};
 use understudy_rules::state::ClusterState;
+use understudy_rules::state::command::{Command, Outcome};
 use understudy_types::{NodeId, unix_ms};
 
 use super::done::Done;

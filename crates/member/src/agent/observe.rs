@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use understudy_engine::Engine;
-use understudy_rules::assess::{Assessment, assess, raft_silence_ms};
-use understudy_rules::disk::hangs;
-use understudy_rules::feedback::lowest_hold;
-use understudy_rules::observation::{
+use understudy_rules::failover::reconcile::NodeState;
+use understudy_rules::health::assess::{Assessment, assess, raft_silence_ms};
+use understudy_rules::health::observation::{
     HealthReport, NodeReport, NodeRole, Observations, Observed, PeerReport, Seal, WalReport,
 };
-use understudy_rules::progress::ProgressWatch;
-use understudy_rules::reconcile::NodeState;
+use understudy_rules::health::progress::ProgressWatch;
+use understudy_rules::resources::disk::hangs;
+use understudy_rules::retention::feedback::lowest_hold;
 use understudy_rules::retention::{HeardWal, members_need};
 use understudy_types::{ClusterVersion, Lsn, NodeId, TimelineId, WatchExt};
 
@@ -78,7 +78,7 @@ impl Agent {
         self.node.space.get().follows_full_primary(&primary.report.health.space, lag_bytes, wal.segment_size())
     }
 
-    /// The input of [`understudy_rules::reconcile::reconcile`].
+    /// The input of [`understudy_rules::failover::reconcile::reconcile`].
     pub(super) fn node_state(&self, engine: Option<&Engine>) -> NodeState {
         let applied = engine.map_or(Lsn::INVALID, |engine| engine.visible().get().lsn);
         NodeState {

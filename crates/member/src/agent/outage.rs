@@ -6,8 +6,8 @@
 //! does not know the start of the outage and records nothing.
 
 use tokio::time::Instant;
-use understudy_rules::command::{Command, Outcome};
 use understudy_rules::state::ClusterState;
+use understudy_rules::state::command::{Command, Outcome};
 use understudy_types::TimelineId;
 
 use crate::node::NodeHandles;

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::Instant;
-use understudy_rules::assess::{Assessment, Handicap};
-use understudy_rules::observation::{FetchOrder, NodeReport};
+use understudy_rules::health::assess::{Assessment, Handicap};
+use understudy_rules::health::observation::{FetchOrder, NodeReport};
 use understudy_rules::state::ClusterState;
 use understudy_types::{NodeId, WatchExt};
 

@@ -1,7 +1,7 @@
 //! The roles that a node with data can have, each with the state that exists only in it.
 
 use tokio::time::Instant;
-use understudy_rules::tenure::Tenure;
+use understudy_rules::health::tenure::Tenure;
 use understudy_types::TimelineId;
 
 use super::standby::Standby;

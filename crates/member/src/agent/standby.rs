@@ -1,4 +1,4 @@
-//! The role of a standby: a walreceiver that streams from the primary, or from a relay ([`understudy_rules::cascade`]).
+//! The role of a standby: a walreceiver that streams from the primary, or from a relay ([`understudy_rules::members::cascade`]).
 
 use std::time::Duration;
 
@@ -10,8 +10,8 @@ use understudy_api::convert::duration_from_millis;
 use understudy_api::v1;
 use understudy_engine::Engine;
 use understudy_replication::ReceiverStatus;
-use understudy_rules::observation::StreamState;
-use understudy_rules::reconcile::Following;
+use understudy_rules::failover::reconcile::Following;
+use understudy_rules::health::observation::StreamState;
 use understudy_rules::state::ClusterState;
 use understudy_types::{NodeId, WatchExt};
 

@@ -15,9 +15,9 @@ use tokio_util::sync::CancellationToken;
 use understudy_engine::Engine;
 use understudy_raft::Control;
 use understudy_replication::StandbyInfo;
-use understudy_rules::command::{Command, Outcome};
-use understudy_rules::observation::{HealthReport, NodeReport, StreamState};
+use understudy_rules::health::observation::{HealthReport, NodeReport, StreamState};
 use understudy_rules::state::ClusterState;
+use understudy_rules::state::command::{Command, Outcome};
 use understudy_rules::sync::{AckPosition, ConnectionId, Report, SyncManager, SyncStatus, WaitsFor};
 use understudy_types::{DurabilityLevel, Lsn, NodeId, Position, TimelineId, WatchExt, WatchReceiverExt, unix_ms};
 

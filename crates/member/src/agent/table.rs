@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use tokio_util::sync::DropGuard;
-use understudy_rules::contact::{Contact, Dial};
-use understudy_rules::observation::{NodeReport, NodeRole, Observed};
+use understudy_rules::health::contact::{Contact, Dial};
+use understudy_rules::health::observation::{NodeReport, NodeRole, Observed};
 use understudy_rules::state::ClusterState;
 use understudy_types::{NodeId, TimelineId};
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use understudy_raft::Control;
-use understudy_rules::command::{Command, Outcome};
+use understudy_rules::state::command::{Command, Outcome};
 use understudy_rules::state::{ClusterState, Member, Tags};
 use understudy_types::{Feature, NodeId, WatchReceiverExt};
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
-use understudy_rules::observation::FetchOrder;
+use understudy_rules::health::observation::FetchOrder;
 
 use super::done::Done;
 

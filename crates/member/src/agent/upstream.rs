@@ -16,7 +16,7 @@ use understudy_backup::checkpoint::DataSource;
 use understudy_backup::seed::SeedHooks;
 use understudy_engine::Mark;
 use understudy_replication::{SenderSettings, ServingTimeline, Source, StandbyInfo, UpstreamHooks};
-use understudy_rules::observation::StreamState;
+use understudy_rules::health::observation::StreamState;
 use understudy_rules::sync::{AckPosition, ConnectionId};
 use understudy_types::{Incarnation, Lsn, NodeId, NodeName, TimelineHistory, TimelineId, WatchExt};
 

@@ -22,7 +22,7 @@ use std::time::Duration;
 use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::Errno;
 use tokio::sync::{mpsc, watch};
-use understudy_rules::disk::{DiskSpace, default_reserve};
+use understudy_rules::resources::disk::{DiskSpace, default_reserve};
 use understudy_types::{SegmentSize, WatchExt};
 use understudy_wal::files::Files;
 use understudy_wal::placement;

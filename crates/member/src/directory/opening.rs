@@ -15,7 +15,7 @@ use std::time::Instant;
 
 use tokio_util::sync::DropGuard;
 use understudy_engine::{Engine, EngineConfig};
-use understudy_rules::memory::MemoryPlan;
+use understudy_rules::resources::memory::MemoryPlan;
 use understudy_rules::state::ClusterState;
 use understudy_store::{RocksConfig, RocksStore};
 use understudy_types::text::with_causes;

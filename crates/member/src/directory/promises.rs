@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use understudy_rules::roster::Marks;
+use understudy_rules::members::roster::Marks;
 use understudy_types::TimelineId;
 use understudy_wal::files::{Files, read_file, replace_file};
 

@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use understudy_backup::{new_cluster, private, restore};
 use understudy_raft::ProposeError;
 use understudy_rules::access::{Change, ChangeError, HostRule, Name, Secret};
-use understudy_rules::command::{Command, Outcome, Rejection};
+use understudy_rules::state::command::{Command, Outcome, Rejection};
 use understudy_types::{WatchExt, run_blocking};
 
 use super::identity::random_u64;

@@ -1,6 +1,6 @@
 //! Decides whether this process may act as its member (INV-ONE-PROCESS, INV-NO-REVERT).
 //!
-//! [`understudy_rules::roster`] has the rules, and [`Gate`] applies them to every message. This module is what the process
+//! [`understudy_rules::members::roster`] has the rules, and [`Gate`] applies them to every message. This module is what the process
 //! does about the result, before the agent runs:
 //!
 //! ```text
@@ -23,7 +23,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
-use understudy_rules::roster::{Marks, PREDECESSOR_MS_MAX};
+use understudy_rules::members::roster::{Marks, PREDECESSOR_MS_MAX};
 use understudy_rules::state::Member;
 use understudy_types::{NodeId, WatchExt, run_blocking};
 

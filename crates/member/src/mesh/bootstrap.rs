@@ -16,7 +16,7 @@ use understudy_api::internal::{Greeting, IdentifyRequest, IdentifyResponse};
 use understudy_net::{Dialer, Tuning};
 use understudy_raft::Control;
 use understudy_raft::bootstrap::{Decision, IdentifyAnswer, decide};
-use understudy_rules::command::{Command, Origin, Outcome};
+use understudy_rules::state::command::{Command, Origin, Outcome};
 use understudy_rules::state::{Member, Settings, Tags};
 use understudy_types::address::is_loopback;
 use understudy_types::{ClusterVersion, Feature, NodeId, NodeName, SegmentSize, SystemId, WatchExt, WatchReceiverExt};

@@ -1,5 +1,5 @@
 //! Asks a majority of voters whether this node is still the primary (INV-LINEAR): the task around
-//! [`understudy_rules::confirm::Confirmation`].
+//! [`understudy_rules::reads::confirm::Confirmation`].
 //!
 //! The task starts a round whenever the agent has a new report, and otherwise every [beat](super::BEAT_INTERVAL). If a read waits and no
 //! round for reads is running, it starts one immediately. Reads that arrive during this round share the next one. In each round,
@@ -7,7 +7,7 @@
 //! majority has confirmed a round, the reads that waited for it continue, and the engine may acknowledge commits until
 //! `primary_timeout` after the round was *sent*.
 //!
-//! With `linearizable_reads = lease`, each round also asks for a lease ([`understudy_rules::read_lease`]). A read first
+//! With `linearizable_reads = lease`, each round also asks for a lease ([`understudy_rules::reads::read_lease`]). A read first
 //! determines its position and then checks [`Confirmer::holds_lease`]. Before this node seals, it drops the lease
 //! directly, not by a message to the task, so that the lease is gone immediately.
 

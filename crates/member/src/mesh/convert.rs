@@ -2,11 +2,11 @@
 
 use tonic::Status;
 use understudy_api::internal;
-use understudy_rules::archive::{ArchiveProgress, ArchiveReport, WalRange};
-use understudy_rules::disk::DiskSpace;
-use understudy_rules::observation::{
+use understudy_rules::health::observation::{
     FetchOrder, HealthReport, NodeReport, NodeRole, PeerReport, Seal, SeedProgress, StreamState, WalReport,
 };
+use understudy_rules::resources::disk::DiskSpace;
+use understudy_rules::retention::archive::{ArchiveProgress, ArchiveReport, WalRange};
 use understudy_types::{ClusterVersion, Generation, Incarnation, Lsn, NodeId, Position, TimelineId};
 
 pub fn report_to_wire(report: &NodeReport) -> internal::NodeReport {

@@ -9,8 +9,8 @@ use tokio::time::Instant;
 use tonic::Status;
 use understudy_api::internal::mesh_message::Kind;
 use understudy_api::internal::{Beat, BeatReply, Greeting, MeshMessage};
-use understudy_rules::confirm::confirms;
-use understudy_rules::roster::Route;
+use understudy_rules::members::roster::Route;
+use understudy_rules::reads::confirm::confirms;
 use understudy_types::{Incarnation, NodeId, TimelineId, WatchExt};
 
 use super::{Answer, MeshEvent, MeshHandles, Outgoing, VoterState};

@@ -1,4 +1,4 @@
-//! Provides the age of this node's data to reads that limit it ([`understudy_rules::staleness`]).
+//! Provides the age of this node's data to reads that limit it ([`understudy_rules::reads::staleness`]).
 //!
 //! On the primary, the confirmer publishes when it sent the newest round that a majority confirmed ([`Confirmed`]).
 //! Every answer to a beat contains this. The other nodes collect these answers in [`Heard`], where reads find them.
@@ -7,7 +7,7 @@
 use tokio::sync::watch;
 use understudy_api::internal;
 use understudy_engine::Clock;
-use understudy_rules::staleness::{Claim, Freshness};
+use understudy_rules::reads::staleness::{Claim, Freshness};
 use understudy_types::{Lsn, TimelineId};
 
 /// The time since the machine was booted, in milliseconds. It never decreases.

@@ -9,8 +9,8 @@
 //! ```
 //!
 //! The member checks what needs contact to the new node ([`service`]). The rules that keep the cluster safe are checked
-//! when the command is applied ([`understudy_rules::command`]). After that the node is a member like any other: it seeds
-//! itself, and the Raft leader makes it a voter ([`understudy_rules::membership`]).
+//! when the command is applied ([`understudy_rules::state::command`]). After that the node is a member like any other: it seeds
+//! itself, and the Raft leader makes it a voter ([`understudy_rules::members::membership`]).
 //!
 //! The change is one command in Raft, so a crash leaves nothing half done. A node that is restarted before it knows its
 //! cluster asks again.

@@ -10,7 +10,7 @@ use understudy_backup::seed::SeedSender;
 use understudy_engine::Engine;
 use understudy_raft::Control;
 use understudy_raft::bootstrap::format_initial_cluster;
-use understudy_rules::disk::DiskSpace;
+use understudy_rules::resources::disk::DiskSpace;
 use understudy_rules::state::Tags;
 use understudy_types::text::with_causes;
 use understudy_types::{ClusterVersion, SegmentSize, SystemId, WatchExt};

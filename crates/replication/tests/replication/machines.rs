@@ -9,7 +9,7 @@ use understudy_replication::WalFormat;
 use understudy_replication::message::{FromStandby, FromUpstream};
 use understudy_replication::receiver::{Action, LogPositions, ReceiverConfig, ReceiverTiming, WalReceiver};
 use understudy_replication::sender::{Transmit, Upstream, WalSender};
-use understudy_rules::observation::StreamState;
+use understudy_rules::health::observation::StreamState;
 use understudy_types::{Incarnation, Lsn, NodeId, SegmentSize, SystemId, TimelineHistory, TimelineId, TimelineSwitch};
 
 const SYSTEM: SystemId = SystemId::new(7);

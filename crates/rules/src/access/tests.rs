@@ -2,9 +2,9 @@ use understudy_types::ClusterVersion;
 use understudy_types::limits::{ACCESS_BYTES_MAX, USERS_MAX};
 
 use super::*;
-use crate::command::{Command, Outcome, Rejection, apply};
-use crate::election::fixture::new_cluster;
+use crate::failover::election::fixture::new_cluster;
 use crate::state::ClusterState;
+use crate::state::command::{Command, Outcome, Rejection, apply};
 
 fn name(text: &str) -> Name {
     text.parse().unwrap()

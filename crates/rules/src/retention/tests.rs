@@ -1,7 +1,7 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::election::fixture::{Scenario, id};
+use crate::failover::election::fixture::{Scenario, id};
 
 const MIB: u64 = 1 << 20;
 const SIZE: SegmentSize = SegmentSize::MIN;

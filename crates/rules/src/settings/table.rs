@@ -5,7 +5,7 @@ use understudy_types::{Feature, RepositoryUrl};
 
 use super::schedule::parse_schedule;
 use super::{ArchiveMode, Kind, LinearizableReads, Number, Setting, Settings, Takes};
-use crate::async_lag::LagLimit;
+use crate::sync::async_lag::LagLimit;
 
 const SECOND_MS: u64 = 1_000;
 const HOUR_MS: u64 = 3_600 * SECOND_MS;

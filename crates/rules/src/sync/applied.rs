@@ -7,8 +7,8 @@ use understudy_types::{Generation, NodeId, SyncMode, TimelineId};
 use super::names::{StandbyNames, StandbyNamesError, SyncMethod};
 use super::rule::SyncRule;
 use super::status::SyncState;
-use crate::async_lag::{LagLimit, surviving_rule};
 use crate::state::{ClusterState, Member, SyncList};
+use crate::sync::async_lag::{LagLimit, surviving_rule};
 
 #[derive(Debug, Clone)]
 pub(super) struct Applied {

@@ -72,8 +72,8 @@ use super::rule::{SyncRule, holds, safe_lsn};
 use super::standbys::{AckEffect, AckPosition, AckedPositions, ConnectionId, Report, Standby, Standbys};
 use super::waiting::{WaitsFor, waits_for};
 use super::wanted::{Nominee, wanted_list};
-use crate::command::Command;
-use crate::observation::StreamState;
+use crate::health::observation::StreamState;
+use crate::state::command::Command;
 use crate::state::{ClusterState, SyncList};
 
 /// Manages the sync-standby list of the primary of one timeline; see the module documentation.

@@ -33,8 +33,8 @@ use std::path::Path;
 use understudy_types::{DurabilityLevel, Generation, Incarnation, Lsn, NodeId, SystemId, TimelineId, TimelineSwitch};
 
 use super::{AckPosition, ConnectionId, Report, SyncManager};
-use crate::command::{Command, Outcome, apply};
-use crate::observation::StreamState;
+use crate::health::observation::StreamState;
+use crate::state::command::{Command, Outcome, apply};
 use crate::state::{ClusterState, HistoryEntry, Member, SyncList, Tags};
 
 const NAMES: [&str; 4] = ["a", "b", "c", "d"];

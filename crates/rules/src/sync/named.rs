@@ -71,7 +71,7 @@ pub fn unsatisfiable_standby_names(state: &ClusterState) -> Option<Unsatisfied> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::election::fixture::Scenario;
+    use crate::failover::election::fixture::Scenario;
 
     fn problem(rule: &str, mode: SyncMode) -> Option<String> {
         let scenario = Scenario::new(3).mode(mode).names(rule);

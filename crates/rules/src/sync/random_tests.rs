@@ -8,8 +8,8 @@ use proptest::prelude::*;
 use understudy_types::{Generation, Incarnation, Lsn, NodeId, SyncMode, TimelineId, TimelineSwitch};
 
 use super::{AckPosition, ConnectionId, Report, SyncManager};
-use crate::command::{Command, Outcome, apply};
-use crate::observation::StreamState;
+use crate::health::observation::StreamState;
+use crate::state::command::{Command, Outcome, apply};
 use crate::state::{ClusterState, HistoryEntry, Member, Settings, SyncList, Tags};
 
 const ME: NodeId = NodeId::new(1);

@@ -14,13 +14,13 @@
 //! - A newer connection of the node replaces the older one, whose events are ignored from then on.
 //! - The first acknowledgement on a connection replaces those of earlier connections.
 //! - A higher damage epoch voids all earlier acknowledgements, and acknowledgements on a connection that was made under
-//!   a lower epoch are ignored. [`crate::command::Command::SetSync`] contains the epochs.
+//!   a lower epoch are ignored. [`crate::state::command::Command::SetSync`] contains the epochs.
 
 use std::collections::BTreeMap;
 
 use understudy_types::{Incarnation, Lsn, NodeId};
 
-use crate::observation::StreamState;
+use crate::health::observation::StreamState;
 
 /// The number of a walsender's connection. It is unique within a process of the primary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

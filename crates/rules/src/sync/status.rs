@@ -6,7 +6,7 @@ use std::fmt;
 use understudy_types::{Generation, Lsn, NodeId, SyncMode};
 
 use super::standbys::AckPosition;
-use crate::observation::StreamState;
+use crate::health::observation::StreamState;
 use crate::state::SyncList;
 
 /// The result of [`super::SyncManager::status`].

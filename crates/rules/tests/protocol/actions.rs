@@ -3,10 +3,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use understudy_rules::command::Command;
-use understudy_rules::confirm::Confirmation;
-use understudy_rules::reconcile::{NodeAction, reconcile};
+use understudy_rules::failover::reconcile::{NodeAction, reconcile};
+use understudy_rules::reads::confirm::Confirmation;
 use understudy_rules::state::SyncList;
+use understudy_rules::state::command::Command;
 use understudy_types::{Lsn, NodeId, SyncMode, TimelineHistory, TimelineId};
 
 use crate::invariants::{self, Verdict};

@@ -1,6 +1,6 @@
 //! The invariants, which are checked after every event. Each check returns a description of the violation.
 
-use understudy_rules::command::Command;
+use understudy_rules::state::command::Command;
 use understudy_types::{Incarnation, NodeId, SyncMode, TimelineId};
 
 use crate::node::{Byte, Node, Read, length};

@@ -14,8 +14,8 @@ use std::collections::BTreeMap;
 
 use invariants::Verdict;
 use node::{Ack, Byte};
-use understudy_rules::command::Command;
 use understudy_rules::state::Tags;
+use understudy_rules::state::command::Command;
 use understudy_types::{NodeId, SyncMode};
 use world::{Cheat, Config, Message, World};
 

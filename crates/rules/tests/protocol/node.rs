@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use understudy_rules::confirm::Confirmation;
-use understudy_rules::observation::{
+use understudy_rules::failover::reconcile::{Following, NodeState};
+use understudy_rules::health::observation::{
     FetchOrder, HealthReport, NodeReport, NodeRole, Observations, Observed, PeerReport, Seal, StreamState, WalReport,
 };
-use understudy_rules::read_lease::Grants;
-use understudy_rules::reconcile::{Following, NodeState};
+use understudy_rules::reads::confirm::Confirmation;
+use understudy_rules::reads::read_lease::Grants;
 use understudy_rules::state::{ClusterState, SyncList};
 use understudy_types::{Generation, Incarnation, Lsn, NodeId, Position, TimelineId};
 

@@ -8,14 +8,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use understudy_rules::assess::assess;
-use understudy_rules::command::{Command, Outcome, apply};
-use understudy_rules::confirm::confirms;
-use understudy_rules::membership::{MembershipStep, RaftMembers, next_step};
-use understudy_rules::observation::{FetchOrder, NodeReport, Observed};
-use understudy_rules::plan::plan;
-use understudy_rules::read_lease::{Grants, counted_until_ms};
+use understudy_rules::failover::plan::plan;
+use understudy_rules::health::assess::assess;
+use understudy_rules::health::observation::{FetchOrder, NodeReport, Observed};
+use understudy_rules::members::membership::{MembershipStep, RaftMembers, next_step};
+use understudy_rules::reads::confirm::confirms;
+use understudy_rules::reads::read_lease::{Grants, counted_until_ms};
 use understudy_rules::settings::LinearizableReads;
+use understudy_rules::state::command::{Command, Outcome, apply};
 use understudy_rules::state::{ClusterState, Member, Settings, Tags};
 use understudy_types::{ClusterVersion, Generation, Incarnation, NodeId, SegmentSize, SyncMode, SystemId, TimelineId};
 

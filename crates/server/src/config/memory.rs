@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use understudy_rules::memory::default_memory;
+use understudy_rules::resources::memory::default_memory;
 
 /// Assumed where `/proc/meminfo` does not exist.
 const MACHINE_BYTES_ASSUMED: u64 = 4 << 30;

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use understudy_backup::base_backup::schedule::Schedule;
 use understudy_net::tls::TlsMode;
-use understudy_rules::memory::MEMORY_BYTES_MIN;
+use understudy_rules::resources::memory::MEMORY_BYTES_MIN;
 use understudy_rules::settings::{self, SETTINGS, SettingError, Settings, format_bytes, parse_bytes};
 use understudy_types::keyword::choose;
 use understudy_types::text::cut;

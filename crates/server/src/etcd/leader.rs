@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::timeout;
 use understudy_member::view::NodeView;
-use understudy_rules::assess::Handicap;
+use understudy_rules::health::assess::Handicap;
 use understudy_types::NodeId;
 
 use crate::starting::Startup;

@@ -53,7 +53,7 @@ use tower::Service;
 use understudy_api::error::RpcError;
 use understudy_database::memory::{Account, AnswerPool, Grant, Room};
 use understudy_net::listen::ConnectionInfo;
-use understudy_rules::memory::MemoryPlan;
+use understudy_rules::resources::memory::MemoryPlan;
 use understudy_types::limits;
 
 use answers::{AnswerBody, Counting};

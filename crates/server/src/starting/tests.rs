@@ -1,7 +1,7 @@
 use std::convert::Infallible;
 
 use understudy_member::view::NodeSeen;
-use understudy_rules::observation::NodeReport;
+use understudy_rules::health::observation::NodeReport;
 use understudy_types::{Generation, NodeId};
 
 use super::*;

@@ -23,8 +23,8 @@ use understudy_member::tasks::{Task, TaskProblems};
 use understudy_member::view::NodeView;
 use understudy_net::listen::Places;
 use understudy_net::tls::ServerTls;
-use understudy_rules::assess::Handicap;
-use understudy_rules::silence::timeout_in_effect_ms;
+use understudy_rules::health::assess::Handicap;
+use understudy_rules::health::silence::timeout_in_effect_ms;
 use understudy_types::{NodeId, WatchExt};
 
 use super::Telemetry;

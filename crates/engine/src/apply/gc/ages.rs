@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use bytes::{Buf, BufMut, Bytes};
 use parking_lot::Mutex;
-use understudy_rules::service_time::ServiceClock;
+use understudy_rules::retention::service_time::ServiceClock;
 use understudy_types::Lsn;
 use understudy_wal::files::{Files, read_file, replace_file};
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use understudy_engine::{Action, Author, CommitError, EngineConfig, Lifetime, Refusal, Request, Step};
-use understudy_rules::disk::DiskSpace;
+use understudy_rules::resources::disk::DiskSpace;
 use understudy_store::{KeyRange, KeySet, PageLimit, Scan, Space, Store};
 use understudy_types::LeaseId;
 use understudy_wal::Record;

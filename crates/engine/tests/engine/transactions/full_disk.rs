@@ -1,7 +1,7 @@
 //! What a full disk accepts (INV-WAY-OUT).
 
 use understudy_engine::{Action, CommitError, Step, Txn};
-use understudy_rules::disk::DiskSpace;
+use understudy_rules::resources::disk::DiskSpace;
 use understudy_store::KeyRange;
 
 use super::rig::*;

@@ -1,5 +1,5 @@
 use understudy_engine::{Action, CommitError, Executed, Lost, Refusal, SLOT_STEP_BYTES, Slot, SlotAction, Step};
-use understudy_rules::disk::DiskSpace;
+use understudy_rules::resources::disk::DiskSpace;
 use understudy_store::{KeyRange, KeySet};
 use understudy_types::{Position, WatchExt};
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use understudy_engine::{Action, CommitError, Compare, Executed, Lifetime, Refusal, Relation, Step, Target, Txn};
-use understudy_rules::disk::DiskSpace;
+use understudy_rules::resources::disk::DiskSpace;
 use understudy_store::KeyRange;
 use understudy_types::limits::PREPARED_MAX;
 use understudy_types::{GlobalId, LeaseId};

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use understudy_backup::new_cluster::NewCluster;
-use understudy_rules::command::Origin;
 use understudy_rules::state::ClusterState;
+use understudy_rules::state::command::Origin;
 use understudy_types::{SegmentSize, SystemId, WatchExt};
 
 use super::DataOpener;

@@ -8,7 +8,7 @@ use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
-use understudy_rules::roster::Marks;
+use understudy_rules::members::roster::Marks;
 use understudy_types::{NodeId, run_blocking};
 use understudy_wal::files::{Files, RealFiles, read_file, replace_file};
 

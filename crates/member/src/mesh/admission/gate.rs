@@ -7,7 +7,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use understudy_api::internal::{self, Greeting};
 use understudy_raft::{Applied, Stored};
-use understudy_rules::roster::{Marks, PREDECESSOR_MS_MAX, Roster, Route};
+use understudy_rules::members::roster::{Marks, PREDECESSOR_MS_MAX, Roster, Route};
 use understudy_types::{Feature, Incarnation, Lsn, NodeId, TimelineId, WatchExt};
 
 use super::Revert;

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use understudy_engine::Clock;
-use understudy_rules::confirm::Confirmation;
-use understudy_rules::read_lease::counted_until_ms;
+use understudy_rules::reads::confirm::Confirmation;
+use understudy_rules::reads::read_lease::counted_until_ms;
 use understudy_types::{NodeId, TimelineId, WatchExt};
 
 use super::{Claim, Lease, LeaseTerms, Order, Unconfirmed, WAITING_MAX};

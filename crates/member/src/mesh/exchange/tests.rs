@@ -1,5 +1,5 @@
 use tokio::sync::watch;
-use understudy_rules::read_lease::Grants;
+use understudy_rules::reads::read_lease::Grants;
 use understudy_types::{Incarnation, SystemId, WatchExt};
 
 use super::super::Me;

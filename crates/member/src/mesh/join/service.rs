@@ -8,8 +8,8 @@ use understudy_api::error::RpcError;
 use understudy_api::internal::joining_server::Joining;
 use understudy_api::internal::{IdentifyResponse, JoinRequest, JoinResponse};
 use understudy_net::speaker::Speaker;
-use understudy_rules::command::{Command, Outcome, Rejection, apply};
 use understudy_rules::state::ClusterState;
+use understudy_rules::state::command::{Command, Outcome, Rejection, apply};
 use understudy_types::text::{KEEP_OLD_DIRECTORY, shown};
 use understudy_types::{ClusterVersion, Feature, NodeId, NodeName, WatchExt, WatchReceiverExt};
 

@@ -20,7 +20,7 @@ use understudy_replication::{
     LogError, LogPositions, LogSink, ReceiverConfig, ReceiverStatus, ReceiverTiming, Source, StreamConfig, WalFormat,
     follow,
 };
-use understudy_rules::observation::StreamState;
+use understudy_rules::health::observation::StreamState;
 use understudy_types::{
     Incarnation, Lsn, NodeId, Position, SegmentNo, SegmentSize, SystemId, TimelineHistory, TimelineId, TimelineSwitch,
     WatchExt,

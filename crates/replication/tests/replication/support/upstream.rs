@@ -13,7 +13,7 @@ use tonic::service::Routes;
 use understudy_net::dial::{CONNECTION_WINDOW_BYTES, FRAME_BYTES_MAX, STREAM_WINDOW_BYTES};
 use understudy_net::slots::SenderSlots;
 use understudy_replication::{ReplicationService, SenderSettings, ServingTimeline, Source, StandbyInfo, UpstreamHooks};
-use understudy_rules::observation::StreamState;
+use understudy_rules::health::observation::StreamState;
 use understudy_rules::sync::{AckPosition, ConnectionId};
 use understudy_types::{Lsn, NodeId, TimelineHistory, TimelineId, WatchExt};
 

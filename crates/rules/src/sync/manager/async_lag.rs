@@ -1,4 +1,4 @@
-//! The position that [`crate::async_lag`] counts from.
+//! The position that [`crate::sync::async_lag`] counts from.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,7 +7,7 @@ use understudy_types::{Lsn, NodeId, Position};
 use super::super::rule::{SyncRule, holds, safe_lsn};
 use super::super::waiting::WaitsFor;
 use super::SyncManager;
-use crate::async_lag::LagLimit;
+use crate::sync::async_lag::LagLimit;
 
 impl SyncManager {
     /// A beat says that `node` has flushed its WAL up to `flushed`. The primary learns this only from beats if the node

@@ -1,7 +1,7 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::election::fixture::member;
+use crate::failover::election::fixture::member;
 
 fn named(text: &str) -> Member {
     Member { name: text.parse().expect("a node name"), ..member(1) }

@@ -203,7 +203,7 @@ fn encode(message: &v1::PipelineResponse, bytes_max: usize) -> Bytes {
 mod tests {
     use std::task::Waker;
 
-    use understudy_rules::memory::MemoryPlan;
+    use understudy_rules::resources::memory::MemoryPlan;
 
     use super::*;
     use crate::grpc::budget::Limits;

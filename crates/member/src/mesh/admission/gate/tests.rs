@@ -1,5 +1,5 @@
 use understudy_raft::Gate as _;
-use understudy_rules::observation::NodeReport;
+use understudy_rules::health::observation::NodeReport;
 use understudy_types::ClusterVersion;
 
 use super::*;

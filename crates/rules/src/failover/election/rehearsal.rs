@@ -1,0 +1,114 @@
+//! What an election would decide if it began now.
+
+use std::fmt;
+
+use understudy_types::{Lsn, NodeId};
+
+use super::blocked::Blocked;
+use super::rank::{NotWinner, Ranking};
+use super::{Decision, Reports, decide, decide_without_unreachable, primary_end};
+use crate::health::assess::{Assessment, Handicap, Health};
+use crate::health::observation::{NodeReport, Seal};
+use crate::state::{ClusterState, Election, majority};
+
+/// Decides as if an election had begun and every node of `reports` that can seal had sealed. The other arguments are those of [`decide`] and
+/// of the election. Without the primary among the reports, WAL that no candidate can fetch is given up in the end.
+pub fn rehearse(
+    state: &ClusterState,
+    reports: &Reports<'_>,
+    preferred: Option<NodeId>,
+    loss_accepted: bool,
+    primary_end: Option<Lsn>,
+    nodes: &Assessment,
+) -> Result<Decision, Blocked> {
+    let mut state = state.clone();
+    let timeline = state.timeline().next();
+    state.election = Some(Election { timeline, reason: String::new(), preferred, loss_accepted });
+    let sealed = |(node, report): (&NodeId, &&NodeReport)| {
+        let mut report = NodeReport::clone(report);
+        let can_seal = nodes.of(*node).is_some_and(|health| health.gravest(|effects| effects.no_seal).is_none());
+        report.seal = Some(Seal { timeline, complete: can_seal });
+        (report.wal.flush_lsn, report.lease_left_ms) = (report.wal.end.lsn, 0);
+        (*node, report)
+    };
+    let sealed: Vec<(NodeId, NodeReport)> = reports.iter().map(sealed).collect();
+    let has_primary = state.primary().is_some_and(|primary| reports.contains_key(&primary.node));
+    let decide = if has_primary { decide } else { decide_without_unreachable };
+    decide(&state, &sealed.iter().map(|(node, report)| (*node, report)).collect(), primary_end, nodes)
+}
+
+/// Why no other node can take over from the primary.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum NoSuccessor {
+    Blocked(Blocked),
+    /// Without the primary, too few voters could record and carry out an election.
+    TooFewVoters {
+        /// The other voters that do not run or cannot vote, by name, with the handicap if they run.
+        missing: Vec<(String, Option<Handicap>)>,
+    },
+    /// The requested node would not win the election.
+    Rejected {
+        name: String,
+        why: NotWinner,
+    },
+}
+
+impl fmt::Display for NoSuccessor {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Blocked(blocked) => blocked.fmt(f),
+            Self::TooFewVoters { missing } => {
+                let advice = missing.iter().map(|(name, handicap)| match handicap {
+                    Some(handicap) => format!("repair {name} ({})", handicap.summary()),
+                    None => format!("start {name}"),
+                });
+                let advice =
+                    if missing.is_empty() { "add a node".to_owned() } else { advice.collect::<Vec<_>>().join(", ") };
+                write!(f, "too few voters would be left: {advice}")
+            }
+            Self::Rejected { name, why } => write!(f, "{name} cannot take over now: {why}"),
+        }
+    }
+}
+
+/// The node that can take over from the primary now: the requested one, or else the best one.
+pub fn successor(
+    state: &ClusterState,
+    reports: &Reports<'_>,
+    requested: Option<NodeId>,
+    loss_accepted: bool,
+    nodes: &Assessment,
+) -> Result<Ranking, NoSuccessor> {
+    let mut state = state.clone();
+    let primary = state.primary().map(|primary| primary.node);
+    if requested != primary
+        && let Some(member) = primary.and_then(|primary| state.members.get_mut(&primary))
+    {
+        // Others may fetch its WAL, but it does not win.
+        member.tags.failover_priority = 0;
+    }
+    let decision = rehearse(&state, reports, requested, loss_accepted, None, nodes).map_err(NoSuccessor::Blocked)?;
+    let ranking = decision.into_ranking();
+    match ranking.rejected.iter().find(|(node, _)| Some(*node) == requested) {
+        Some((node, why)) => Err(NoSuccessor::Rejected { name: state.name_of(*node), why: why.clone() }),
+        None => Ok(ranking),
+    }
+}
+
+/// The node that would take over if the primary failed now. `why` and the number of nodes that may fail promise only this.
+pub fn after_failure(state: &ClusterState, nodes: &Assessment) -> Result<Ranking, NoSuccessor> {
+    let (voters, primary) = (state.voters(), state.primary().map(|primary| primary.node));
+    let others = voters.iter().copied().filter(|voter| Some(*voter) != primary);
+    let (left, missing): (Vec<NodeId>, Vec<NodeId>) =
+        others.partition(|voter| nodes.of(*voter).is_some_and(Health::votes));
+    if left.len() < majority(voters.len()) {
+        let handicap = |node| nodes.running(node)?.gravest(|effects| effects.prevents_voting());
+        let missing = missing.into_iter().map(|node| (state.name_of(node), handicap(node))).collect();
+        return Err(NoSuccessor::TooFewVoters { missing });
+    }
+    let mut reports = nodes.reports();
+    reports.retain(|node, _| Some(*node) != primary);
+    // Standbys always lag a little behind a primary that runs, and its report is not of the same moment as theirs.
+    let end = primary_end(state, nodes).filter(|_| primary.is_none_or(|primary| !nodes.runs(primary)));
+    rehearse(state, &reports, None, false, end, nodes).map(Decision::into_ranking).map_err(NoSuccessor::Blocked)
+}

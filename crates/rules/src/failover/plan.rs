@@ -1,0 +1,138 @@
+//! The failover agent of the Raft leader: which command to propose next, or why none.
+//!
+//! Only the Raft leader runs [`plan`], at every beat and whenever its input changes. It only proposes. A proposal takes
+//! effect when Raft has committed it, and only if the cluster state is still the one that it was planned against. So
+//! two nodes that both believe to be the leader do no harm, and a wrong suspicion costs an unnecessary failover, but
+//! never data.
+//!
+//! | state | plan |
+//! |---|---|
+//! | the leader's own disk hangs | transfer Raft leadership, and nothing else |
+//! | no timeline yet | BeginElection 1, when reports of a majority of voters arrive |
+//! | no election, the primary has failed ([`Suspicion`]) | BeginElection |
+//! | the same, but automatic failover is off | nothing; a restarted primary is promoted again |
+//! | no election, the primary is healthy, every member supports a newer cluster version | RaiseVersion |
+//! | no election, the primary is healthy | nothing, or transfer Raft leadership |
+//! | an election, but a reachable node has not sealed yet | nothing for [`GRACE_MS`] |
+//! | the first election, but a member has not sealed yet | nothing for [`FIRST_GRACE_MS`] |
+//! | an election, the reports qualify, the winner has all WAL up to S | Promote |
+//! | an election, the reports qualify, the winner is behind S | a fetch order |
+//! | an election, the reports do not qualify | nothing; [`Blocked`] tells what is missing |
+
+mod leadership;
+mod replace;
+mod suspect;
+mod version;
+
+use understudy_types::NodeId;
+
+pub use self::leadership::is_fit_to_lead;
+pub use self::suspect::{OPEN_MS_MAX, Suspicion, suspect};
+use crate::failover::election::{Blocked, Decision, decide, decide_without_unreachable, is_sealed, primary_end};
+use crate::health::assess::Assessment;
+use crate::health::observation::FetchOrder;
+use crate::state::command::Command;
+use crate::state::{ClusterState, Member, majority};
+
+/// How long an election waits for reachable nodes that have not sealed yet, in milliseconds since the leader saw the
+/// election. If all nodes have sealed, the best candidate is available and the new sync list is as long as possible,
+/// but one slow disk must not delay the others.
+pub const GRACE_MS: u64 = 200;
+/// How long the first election of a cluster waits for all members. They have just answered each other, but send no reports until
+/// they have created their data. Without them the first commits would be on one disk only, and no failover would be possible.
+pub const FIRST_GRACE_MS: u64 = 3_000;
+
+/// The next step of the Raft leader. It does nothing if all fields are empty.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Plan {
+    /// The command to propose to Raft.
+    pub command: Option<Command>,
+    /// The fetch order to send with every beat, until the plan changes.
+    pub fetch_order: Option<FetchOrder>,
+    /// Why the current election cannot continue.
+    pub blocked: Option<Blocked>,
+    /// Why an election would begin now if automatic failover was not off.
+    pub suspended: Option<Suspicion>,
+    /// The node that should lead Raft instead.
+    pub transfer_leadership_to: Option<NodeId>,
+}
+
+/// Plans the next step of a node that has led Raft for `leading_ms`. `unix_time_ms` is recorded in the history, but no decision
+/// depends on it.
+pub fn plan(state: &ClusterState, nodes: &Assessment, leading_ms: u64, unix_time_ms: i64) -> Plan {
+    if !state.is_bootstrapped() {
+        return Plan::default();
+    }
+    if let Some(to) = leadership::leader_with_working_disk(state, nodes) {
+        return Plan { transfer_leadership_to: Some(to), ..Plan::default() };
+    }
+    if state.election.is_some() {
+        return election(state, nodes, unix_time_ms);
+    }
+    if let Some(suspicion) = suspect(state, nodes) {
+        let is_paused = !state.settings.automatic_failover && suspicion != Suspicion::NewCluster;
+        let last = state.primary().map(|primary| primary.node);
+        let is_eligible = last.and_then(|last| state.members.get(&last)).is_some_and(Member::can_be_promoted);
+        let goes_on = matches!(suspicion, Suspicion::Restarted { .. }) && is_eligible;
+        if is_paused && !goes_on {
+            return Plan { suspended: Some(suspicion), ..Plan::default() };
+        }
+        let command = Command::BeginElection {
+            generation: state.generation,
+            timeline: state.timeline().next(),
+            reason: suspicion.to_string(),
+            preferred: last.filter(|_| is_paused),
+        };
+        return Plan { command: Some(command), ..Plan::default() };
+    }
+    Plan {
+        command: version::raise_version(state, nodes),
+        transfer_leadership_to: leadership::better_leader(state, nodes, leading_ms),
+        ..Plan::default()
+    }
+}
+
+/// Whether the election still waits for a seal that it could do without.
+fn awaits_seal(state: &ClusterState, nodes: &Assessment) -> bool {
+    let members = state.members.keys().map(|node| nodes.of(*node));
+    let mut unsealed = members.filter(|health| !health.is_some_and(|health| is_sealed(state, &health.report)));
+    match state.primary() {
+        None => nodes.phase_ms < FIRST_GRACE_MS && unsealed.next().is_some(),
+        Some(_) => nodes.phase_ms < GRACE_MS && unsealed.flatten().any(|health| health.is_responsive),
+    }
+}
+
+fn election(state: &ClusterState, nodes: &Assessment, unix_time_ms: i64) -> Plan {
+    if awaits_seal(state, nodes) {
+        return Plan::default();
+    }
+    // At first, some connections may still be missing.
+    let is_early = nodes.phase_ms < state.settings.primary_timeout_ms;
+    let decide = if is_early { decide } else { decide_without_unreachable };
+    match decide(state, &nodes.reports(), primary_end(state, nodes), nodes) {
+        Ok(Decision::Promote(promotion)) => {
+            let command = Command::Promote {
+                generation: state.generation,
+                timeline: state.fence(),
+                node: promotion.node,
+                incarnation: promotion.incarnation,
+                switch_lsn: promotion.switch_lsn,
+                safe_lsn: promotion.safe_lsn,
+                sync: promotion.sync,
+                time_ms: unix_time_ms,
+                is_lossy: promotion.is_lossy,
+            };
+            Plan { command: Some(command), ..Plan::default() }
+        }
+        Ok(Decision::Fetch { order, .. }) => Plan { fetch_order: Some(order), ..Plan::default() },
+        Err(blocked) => Plan { blocked: Some(blocked), ..Plan::default() },
+    }
+}
+
+/// Whether `count` voters are a majority.
+fn is_majority(state: &ClusterState, count: usize) -> bool {
+    count >= majority(state.voters().len())
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,113 @@
+//! When a primary that runs is replaced because of a handicap.
+//!
+//! There is one rule: a rehearsed election without the primary must choose a node whose handicaps are all lighter. Otherwise the
+//! next primary would have the same problem and would be replaced again, while the present one may still answer reads, or be the
+//! only node with all acknowledged commits.
+
+use understudy_types::{NodeId, SyncMode};
+
+use super::suspect::Suspicion;
+use crate::failover::election::{primary_end, rehearse, successor};
+use crate::failover::tolerance::standbys_for_lag;
+use crate::health::assess::{Assessment, Handicap, Health};
+use crate::health::observation::StreamState;
+use crate::state::ClusterState;
+use crate::sync::StandbyNames;
+use crate::sync::async_lag::{LagLimit, surviving_rule};
+
+/// How long after a promotion a primary is not replaced for lack of space, in milliseconds. The election has just
+/// preferred nodes with more space, so another one would give the same result.
+const FULL_MS_MIN: u64 = 5_000;
+
+/// The reason to replace `primary`, which runs; `None` if it stays.
+pub(super) fn replacement(state: &ClusterState, nodes: &Assessment, primary: NodeId) -> Option<Suspicion> {
+    let health = nodes.running(primary)?;
+    let case = Case { state, nodes, primary, health };
+    let mut faults = health.handicaps.iter().copied().filter(|handicap| handicap.effects().deposes);
+    faults.find(|fault| case.would_end(*fault)).map(|fault| case.suspicion(fault))
+}
+
+struct Case<'a> {
+    state: &'a ClusterState,
+    nodes: &'a Assessment,
+    primary: NodeId,
+    health: &'a Health,
+}
+
+impl Case<'_> {
+    /// Whether an election would put an end to `fault`.
+    fn would_end(&self, fault: Handicap) -> bool {
+        let Some((next, health)) = self.next().and_then(|next| Some((next, self.nodes.running(next)?))) else {
+            return false;
+        };
+        let is_lighter = health.handicaps.iter().all(|handicap| *handicap > fault);
+        // Nodes that share a disk or a load reach a limit one after the other, so the next primary must be far from it.
+        let (stuck_ms_max, own) = (self.state.settings.primary_timeout_ms / 2, &health.report.health);
+        let margins = [
+            (Handicap::DiskHangs, own.flush_stuck_ms < stuck_ms_max),
+            (Handicap::ApplierStalled, own.apply_stuck_ms < stuck_ms_max),
+            (Handicap::DiskFull, self.nodes.phase_ms >= FULL_MS_MIN && self.is_there_more_space()),
+            (Handicap::WithoutStandbys, self.would_have_standbys(next)),
+        ];
+        is_lighter && !margins.contains(&(fault, false))
+    }
+
+    /// The winner of an election that begins now. It can count on the primary's seal and WAL only if the primary merely lacks
+    /// space.
+    fn next(&self) -> Option<NodeId> {
+        let (state, nodes) = (self.state, self.nodes);
+        let mut reports = nodes.reports();
+        if self.health.handicaps.first() == Some(&Handicap::DiskFull) {
+            return successor(state, &reports, None, false, nodes).ok().map(|ranking| ranking.winner);
+        }
+        reports.remove(&self.primary);
+        let decision = rehearse(state, &reports, None, false, primary_end(state, nodes), nodes);
+        decision.ok().map(|decision| decision.into_ranking().winner)
+    }
+
+    fn is_there_more_space(&self) -> bool {
+        let candidates = self.state.members.iter().filter(|(_, member)| member.is_eligible());
+        let mut sound = candidates.filter_map(|(node, _)| self.nodes.of(*node)).filter(|health| health.is_sound());
+        sound.any(|other| other.report.health.space.has_clearly_more_than(&self.health.report.health.space))
+    }
+
+    /// Beats may arrive although streams do not work, for example behind a firewall.
+    fn would_have_standbys(&self, next: NodeId) -> bool {
+        // A standby that catches up has a stream, and soon acknowledges.
+        let could_stream = |node: &NodeId| {
+            let health = self.nodes.of(*node).filter(|health| health.is_responsive && health.takes_wal());
+            *node != self.primary && health.is_some_and(|health| health.report.stream_state != StreamState::Catchup)
+        };
+        let suits_lag = standbys_for_lag(self.state, next, could_stream).map(|(able, needed)| able >= needed);
+        let is_needed = match self.state.settings.sync_mode {
+            SyncMode::Required => {
+                let standbys = self.names().standbys_of(next, self.state).filter(could_stream).count();
+                standbys >= usize::try_from(self.acks_needed()).unwrap_or(usize::MAX) && suits_lag != Some(false)
+            }
+            // Without `max_async_lag`, the primary goes on alone, unless it cannot learn from Raft that the sync list has changed.
+            SyncMode::Preferred | SyncMode::Async => {
+                suits_lag.unwrap_or_else(|| self.health.has(Handicap::BehindInRaft))
+            }
+        };
+        is_needed && could_stream(&next)
+    }
+
+    fn names(&self) -> StandbyNames {
+        StandbyNames::parse(&self.state.settings.synchronous_standby_names).unwrap_or(StandbyNames::empty())
+    }
+
+    fn acks_needed(&self) -> u32 {
+        if self.state.settings.sync_mode != SyncMode::Required && LagLimit::in_force(self.state).is_some() {
+            return surviving_rule(self.state, self.primary).acks;
+        }
+        self.names().wanted_acks().max(self.state.sync.acks)
+    }
+
+    fn suspicion(&self, fault: Handicap) -> Suspicion {
+        let primary = self.state.name_of(self.primary);
+        match fault == Handicap::WithoutStandbys {
+            true => Suspicion::WithoutStandbys { primary, needed: self.acks_needed() },
+            false => Suspicion::Handicapped { primary, handicap: fault },
+        }
+    }
+}

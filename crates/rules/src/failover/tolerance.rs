@@ -1,0 +1,195 @@
+//! How many nodes may fail now, whichever they are, and whether certain nodes are enough for writes.
+
+use std::collections::BTreeSet;
+
+use understudy_types::{NodeId, SyncMode};
+
+use crate::failover::election::after_failure;
+use crate::health::assess::{Assessment, Health};
+use crate::state::{ClusterState, majority};
+use crate::sync::StandbyNames;
+use crate::sync::async_lag::{LagLimit, surviving_rule};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Tolerance {
+    /// If at most so many nodes fail at the same time, writes go on, after a failover if necessary.
+    pub for_writes: usize,
+    /// If at most so many nodes are lost with their disks, no acknowledged commit is lost.
+    pub for_data: usize,
+}
+
+/// A node counts only for what its handicaps allow, and no failure is tolerated unless a rehearsed election would find a sound
+/// successor of the primary.
+///
+/// The next primary must have every acknowledged commit. A commit is on the primary and on `acks` standbys, so that at most
+/// `acks` nodes may fail.
+pub fn tolerance(state: &ClusterState, nodes: &Assessment) -> Tolerance {
+    let acks = usize::try_from(state.sync.acks).unwrap_or(usize::MAX);
+    let primary = state.primary().map(|primary| primary.node);
+    let is = |node: NodeId, test: fn(&Health) -> bool| nodes.of(node).is_some_and(test);
+    let voters = state.voters();
+    let votes = voters.iter().filter(|node| is(**node, Health::votes)).count().saturating_sub(majority(voters.len()));
+    let others = || state.members.iter().filter(|(node, _)| Some(**node) != primary);
+    let sound = || others().filter(|(node, member)| member.is_eligible() && is(**node, Health::is_sound));
+    let has_successor = after_failure(state, nodes).is_ok_and(|next| is(next.winner, Health::is_sound));
+    let candidates = if has_successor { sound().count() } else { 0 };
+    let standbys =
+        others().filter(|(node, member)| !member.witness && !member.tags.no_sync && is(**node, Health::takes_wal));
+    let primaries = || sound().map(|(node, _)| *node).chain(primary);
+    let to_spare = match state.settings.sync_mode {
+        SyncMode::Required => {
+            let names = StandbyNames::parse(&state.settings.synchronous_standby_names).unwrap_or(StandbyNames::empty());
+            let able_beside = |next| names.standbys_of(next, state).filter(|node| is(*node, Health::takes_wal)).count();
+            primaries().map(able_beside).min().unwrap_or(0).saturating_sub(acks)
+        }
+        SyncMode::Preferred | SyncMode::Async => usize::MAX,
+    };
+    let for_lag = primaries().filter_map(|next| standbys_for_lag(state, next, |node| is(*node, Health::takes_wal)));
+    let to_spare = for_lag.map(|(able, needed)| able.saturating_sub(needed)).fold(to_spare, usize::min);
+    let with_data = if state.sync.mode == SyncMode::Async { candidates } else { acks };
+    let for_writes = votes.min(candidates).min(to_spare).min(with_data);
+    Tolerance { for_writes, for_data: acks.min(standbys.count()) }
+}
+
+/// How many standbys of `primary` count for `max_async_lag` and work, and how many the limit needs; `None` if it needs none.
+pub(crate) fn standbys_for_lag(
+    state: &ClusterState,
+    primary: NodeId,
+    works: impl Fn(&NodeId) -> bool,
+) -> Option<(usize, usize)> {
+    LagLimit::in_force(state)?;
+    let rule = surviving_rule(state, primary);
+    let needed = usize::try_from(rule.acks).unwrap_or(usize::MAX);
+    (needed > 0).then(|| (rule.members.into_iter().filter(works).count(), needed))
+}
+
+/// Why some nodes are not enough for writes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum Shortage {
+    #[error("only {running} of {all} voters would run, and writes need {}", majority(*.all))]
+    Voters { running: usize, all: usize },
+    #[error("no node could be the primary")]
+    Primary,
+    #[error(
+        "commits would wait for sync standbys, because sync_mode is required (needed: {needed}, running: {running})"
+    )]
+    Standbys { running: usize, needed: usize },
+    #[error("commits would wait for standbys, because max_async_lag is set (needed: {needed}, running: {running})")]
+    AsyncLag { running: usize, needed: usize },
+}
+
+/// What writes lack if only the nodes of `left` run. If the primary is not among them, it has handed its role over.
+pub fn shortage(state: &ClusterState, nodes: &Assessment, left: &BTreeSet<NodeId>) -> Option<Shortage> {
+    let voters = state.voters();
+    let running = voters.intersection(left).filter(|node| nodes.of(**node).is_some_and(Health::votes)).count();
+    if running < majority(voters.len()) {
+        return Some(Shortage::Voters { running, all: voters.len() });
+    }
+    let works = |node: &NodeId| left.contains(node) && nodes.of(*node).is_some_and(Health::takes_wal);
+    let names = StandbyNames::parse(&state.settings.synchronous_standby_names).unwrap_or(StandbyNames::empty());
+    let standbys_of = |primary| names.standbys_of(primary, state).filter(works).count();
+    let candidates = state.members.iter().filter(|(node, member)| member.is_eligible() && works(node));
+    let primaries: Vec<NodeId> = match state.primary().filter(|primary| works(&primary.node)) {
+        Some(primary) => vec![primary.node],
+        // The election does not consider the sync rule, so every candidate needs enough standbys.
+        None => candidates.map(|(node, _)| *node).collect(),
+    };
+    let Some(running) = primaries.iter().copied().map(standbys_of).min() else { return Some(Shortage::Primary) };
+    let needed = usize::try_from(names.wanted_acks()).unwrap_or(usize::MAX);
+    if state.settings.sync_mode == SyncMode::Required && running < needed {
+        return Some(Shortage::Standbys { running, needed });
+    }
+    let mut for_lag = primaries.into_iter().filter_map(|primary| standbys_for_lag(state, primary, works));
+    for_lag.find(|(running, needed)| running < needed).map(|(running, needed)| Shortage::AsyncLag { running, needed })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::failover::election::fixture::Scenario;
+
+    fn of(nodes: u64, acks: u32, running: &[u64], change: impl FnOnce(&mut ClusterState)) -> (usize, usize) {
+        let others: Vec<u64> = (2..=nodes).collect();
+        let mut cluster = running.iter().fold(Scenario::new(nodes), |cluster, node| cluster.sealed(*node, 100));
+        cluster = cluster.list(&others, acks);
+        change(&mut cluster.state);
+        let Tolerance { for_writes, for_data } = tolerance(&cluster.state, &cluster.assessment());
+        (for_writes, for_data)
+    }
+
+    #[test]
+    fn a_majority_and_a_node_with_every_commit_must_remain() {
+        assert_eq!(of(3, 1, &[1, 2, 3], |_| {}), (1, 1));
+        assert_eq!(of(3, 1, &[1, 2], |_| {}), (0, 1), "the majority needs both");
+        assert_eq!(of(5, 1, &[1, 2, 3, 4, 5], |_| {}), (1, 1), "a commit may be on two nodes only");
+        assert_eq!(of(5, 2, &[1, 2, 3, 4, 5], |_| {}), (2, 2));
+        assert_eq!(of(1, 0, &[1], |_| {}), (0, 0));
+    }
+
+    #[test]
+    fn witnesses_vote_but_hold_no_data() {
+        let with_witness = |state: &mut ClusterState| {
+            state.members.get_mut(&crate::failover::election::fixture::id(3)).expect("a member").witness = true;
+            state.sync.members.remove(&crate::failover::election::fixture::id(3));
+        };
+        assert_eq!(of(3, 1, &[1, 2, 3], with_witness), (1, 1));
+        let required = |state: &mut ClusterState| {
+            with_witness(state);
+            state.settings.sync_mode = SyncMode::Required;
+        };
+        assert_eq!(of(3, 1, &[1, 2, 3], required), (0, 1), "commits would wait for the lost standby");
+    }
+
+    #[test]
+    fn a_lag_limit_needs_its_standbys() {
+        let check = |has_witness: bool, limit: &str| {
+            let cluster = Scenario::new(3).member(3, |member| member.witness = has_witness);
+            let mut cluster =
+                (1..=3).fold(cluster, |cluster, node| cluster.sealed(node, 100)).list(&[], 0).mode(SyncMode::Async);
+            cluster.state.settings.max_async_lag = limit.to_owned();
+            let (state, nodes) = (&cluster.state, cluster.assessment());
+            let with = |left: [u64; 2]| shortage(state, &nodes, &left.map(NodeId::new).into());
+            (tolerance(state, &nodes).for_writes, [[1, 2], [1, 3], [2, 3]].map(with))
+        };
+        assert_eq!(check(true, "0"), (1, [None; 3]));
+        assert_eq!(check(false, "1MB"), (1, [None; 3]));
+        let no_standby = Some(Shortage::AsyncLag { running: 0, needed: 1 });
+        assert_eq!(check(true, "1MB"), (0, [None, no_standby, no_standby]));
+    }
+
+    #[test]
+    fn a_site_with_one_node_may_not_fail_if_commits_wait_for_another_site() {
+        let sites = |state: &mut ClusterState| {
+            state.settings.sync_mode = SyncMode::Required;
+            state.settings.synchronous_standby_names = "ANY 1 (@other_site)".to_owned();
+            for (node, member) in &mut state.members {
+                member.tags.site = if node.get() == 3 { "east" } else { "west" }.to_owned();
+            }
+        };
+        assert_eq!(of(3, 1, &[1, 2, 3], sites), (0, 1));
+        let two_each = |state: &mut ClusterState| {
+            sites(state);
+            state.members.get_mut(&crate::failover::election::fixture::id(4)).expect("a member").tags.site =
+                "east".to_owned();
+        };
+        assert_eq!(of(4, 1, &[1, 2, 3, 4], two_each), (1, 1));
+    }
+
+    #[test]
+    fn writes_need_a_majority_a_primary_and_the_required_standbys() {
+        let with = |cluster: &Scenario, running: &[u64]| {
+            let cluster = running.iter().fold(cluster.clone(), |cluster, node| cluster.sealed(*node, 100));
+            shortage(&cluster.state, &cluster.assessment(), &cluster.reports.keys().copied().collect())
+        };
+        let cluster = Scenario::new(3).member(3, |member| member.witness = true);
+        assert_eq!([with(&cluster, &[1, 3]), with(&cluster, &[2, 3])], [None; 2]);
+        assert_eq!(with(&cluster, &[1]), Some(Shortage::Voters { running: 1, all: 3 }));
+        let seeding =
+            cluster.clone().sealed(2, 100).report(2, |report| report.health.stays_out = Some("seed".to_owned()));
+        assert_eq!(with(&seeding, &[3]), Some(Shortage::Primary));
+        let required = cluster.mode(SyncMode::Required);
+        assert_eq!(with(&required, &[1, 2]), None);
+        let no_standby = Some(Shortage::Standbys { running: 0, needed: 1 });
+        assert_eq!([with(&required, &[1, 3]), with(&required, &[2, 3])], [no_standby; 2]);
+    }
+}

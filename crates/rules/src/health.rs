@@ -1,0 +1,14 @@
+//! Failure detection: what nodes observe, and what they conclude from it.
+//!
+//! | module | decides | runs on |
+//! |---|---|---|
+//! | [`observation`], [`contact`], [`progress`], [`tenure`] | what a node observes of other nodes, of its own work, and as the primary | every node |
+//! | [`assess`] | which nodes run, and what is wrong with them | every node |
+//! | [`silence`] | how long the primary may be silent before it is suspected | every voter |
+
+pub mod assess;
+pub mod contact;
+pub mod observation;
+pub mod progress;
+pub mod silence;
+pub mod tenure;

@@ -1,0 +1,205 @@
+//! The one answer to the question whether a node is well.
+//!
+//! [`assess`] turns raw [`Observations`] into a [`Liveness`] and a set of [`Handicap`]s for each node. Suspicion, ranking, Raft
+//! leadership, `status`, `why`, `doctor`, probes and metrics all read this answer, so they cannot contradict each other.
+//!
+//! A handicap comes from the node's own report, or from what other nodes report about it. The latter counts only while the node
+//! is [`Liveness::Up`]: the others need a moment to reconnect to a node that has just returned, and it must not lose an election
+//! for that.
+
+mod handicap;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use understudy_types::NodeId;
+
+pub use self::handicap::{Effects, Handicap};
+use crate::failover::election::Reports;
+use crate::health::observation::{NodeReport, Observations, Observed};
+use crate::health::silence::timeout_ms_min;
+use crate::state::{ClusterState, majority};
+
+/// How long a node that has started or returned may need until all others are connected to it, in milliseconds.
+const SETTLING_MS: u64 = 2_000;
+
+/// Whether a node runs, as far as the observing node can tell.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Liveness {
+    /// It was connected and now refuses connections: its process has ended, even if its last beat is recent.
+    Ended,
+    /// No beat has arrived for `primary_timeout`.
+    Silent,
+    /// Its beats have just begun to arrive again.
+    Settling,
+    Up,
+}
+
+/// The assessment of one node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Health {
+    pub liveness: Liveness,
+    /// The gravest comes first. A node that does not run keeps those of its last report.
+    pub handicaps: BTreeSet<Handicap>,
+    /// The age of the report; zero for the observing node.
+    pub age_ms: u64,
+    /// The node is connected and has missed few beats, so it is worth waiting for and can take over a task. This is stricter
+    /// than [`Health::runs`], so that a node that is about to fall silent is not chosen.
+    pub is_responsive: bool,
+    pub report: Arc<NodeReport>,
+}
+
+impl Health {
+    pub fn runs(&self) -> bool {
+        matches!(self.liveness, Liveness::Settling | Liveness::Up)
+    }
+
+    pub fn has(&self, handicap: Handicap) -> bool {
+        self.handicaps.contains(&handicap)
+    }
+
+    /// The gravest handicap whose effects match.
+    pub fn gravest(&self, matches: impl Fn(Effects) -> bool) -> Option<Handicap> {
+        self.handicaps.iter().copied().find(|handicap| matches(handicap.effects()))
+    }
+
+    /// Whether an election can rely on its seal and on its vote in Raft.
+    pub fn votes(&self) -> bool {
+        self.runs() && self.gravest(Effects::prevents_voting).is_none()
+    }
+
+    /// Whether it can receive WAL and acknowledge it.
+    pub fn takes_wal(&self) -> bool {
+        self.runs() && self.gravest(|effects| effects.no_wal).is_none() && !self.report.health.space.refuses_wal
+    }
+
+    /// Whether it would accept writes if it was promoted.
+    pub fn is_sound(&self) -> bool {
+        self.runs() && !self.handicaps.iter().any(|handicap| handicap.hinders())
+    }
+}
+
+/// What the observing node concludes about all nodes that it has ever heard, and about itself.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Assessment {
+    /// The observing node.
+    pub me: NodeId,
+    /// The Raft leader that the observing node knows.
+    pub raft_leader: Option<NodeId>,
+    /// How long the observing node has known the current timeline or election.
+    pub phase_ms: u64,
+    nodes: BTreeMap<NodeId, Health>,
+}
+
+/// `now_ms` uses the same clock as the times in `observations`.
+pub fn assess(state: &ClusterState, observations: &Observations, now_ms: u64) -> Assessment {
+    let me = observations.me;
+    let by_itself = |(node, seen): (&NodeId, &Observed)| (*node, own_health(state, *node, seen, *node == me, now_ms));
+    let mut assessment = Assessment {
+        me,
+        raft_leader: observations.nodes.get(&me).and_then(|seen| seen.report.peers.raft_leader),
+        phase_ms: now_ms.saturating_sub(observations.phase_since_ms),
+        nodes: observations.nodes.iter().map(by_itself).collect(),
+    };
+    for node in observations.nodes.keys() {
+        let by_others = [
+            assessment.is_lost(state, *node).then_some(Handicap::Unreachable),
+            assessment.misses_raft_leader(*node).then_some(Handicap::BehindInRaft),
+        ];
+        if let Some(health) = assessment.nodes.get_mut(node).filter(|health| health.liveness == Liveness::Up) {
+            health.handicaps.extend(by_others.into_iter().flatten());
+        }
+    }
+    assessment
+}
+
+/// What follows from the beats of one node alone.
+fn own_health(state: &ClusterState, node: NodeId, seen: &Observed, is_me: bool, now_ms: u64) -> Health {
+    let timeout_ms = state.settings.primary_timeout_ms;
+    let age_ms = if is_me { 0 } else { now_ms.saturating_sub(seen.heard_at_ms) };
+    let liveness = match () {
+        () if is_me => Liveness::Up,
+        () if seen.refused => Liveness::Ended,
+        () if age_ms > timeout_ms => Liveness::Silent,
+        () if now_ms.saturating_sub(seen.heard_since_ms) < SETTLING_MS => Liveness::Settling,
+        () => Liveness::Up,
+    };
+    // An election must not wait for the primary whose silence has caused it.
+    let is_primary = state.primary().is_some_and(|primary| primary.node == node);
+    let may_be_overdue = is_primary && timeout_ms_min(&state.settings).is_some_and(|min_ms| age_ms >= min_ms);
+    Health {
+        liveness,
+        handicaps: Handicap::ALL.into_iter().filter(|handicap| handicap.is_in(&seen.report, state)).collect(),
+        age_ms,
+        is_responsive: is_me || (seen.connected && !seen.refused && age_ms <= timeout_ms / 2 && !may_be_overdue),
+        report: Arc::clone(&seen.report),
+    }
+}
+
+/// After this time without an answer, the Raft leader reports a member as silent. It grows with `primary_timeout`, which
+/// operators match to the round trips of their network.
+pub fn raft_silence_ms(primary_timeout_ms: u64) -> u64 {
+    primary_timeout_ms.max(1_000).saturating_mul(3) / 2
+}
+
+impl Assessment {
+    /// The assessment by a node that knows no others.
+    pub fn alone(state: &ClusterState, me: NodeId, report: Arc<NodeReport>) -> Self {
+        assess(state, &Observations { me, phase_since_ms: 0, nodes: [(me, Observed::own(report, 0))].into() }, 0)
+    }
+
+    /// `None` if the node was never heard.
+    pub fn of(&self, node: NodeId) -> Option<&Health> {
+        self.nodes.get(&node)
+    }
+
+    /// `None` unless the node runs.
+    pub fn running(&self, node: NodeId) -> Option<&Health> {
+        self.of(node).filter(|health| health.runs())
+    }
+
+    pub fn runs(&self, node: NodeId) -> bool {
+        self.running(node).is_some()
+    }
+
+    /// The nodes that run, including the observing node.
+    pub fn all_running(&self) -> impl Iterator<Item = (NodeId, &Health)> {
+        self.nodes.iter().filter(|(_, health)| health.runs()).map(|(node, health)| (*node, health))
+    }
+
+    /// The reports of the nodes that run.
+    pub fn reports(&self) -> Reports<'_> {
+        self.all_running().map(|(node, health)| (node, &*health.report)).collect()
+    }
+
+    /// Whether the beats of `sender` reach `listener`. A node that has just returned has not told yet that it hears the observing
+    /// node, but it will, because one connection carries the beats of both.
+    pub fn hears(&self, listener: NodeId, sender: NodeId) -> bool {
+        self.running(listener).is_some_and(|health| {
+            let is_assumed = sender == listener || (sender == self.me && health.liveness == Liveness::Settling);
+            is_assumed || health.report.peers.hears.contains(&sender)
+        })
+    }
+
+    /// How many running voters have lost their connections to `node` and cannot reconnect.
+    pub fn lost_by(&self, state: &ClusterState, node: NodeId) -> usize {
+        let voters = state.voters().into_iter().filter_map(|voter| self.running(voter));
+        voters.filter(|voter| voter.report.peers.lost.contains(&node)).count()
+    }
+
+    /// Whether these voters are a majority.
+    pub fn is_lost(&self, state: &ClusterState, node: NodeId) -> bool {
+        self.lost_by(state, node) >= majority(state.voters().len())
+    }
+
+    fn misses_raft_leader(&self, node: NodeId) -> bool {
+        let Some(leader) = self.raft_leader else { return false };
+        self.of(leader).is_some_and(|health| {
+            let is_cut_off = health.report.peers.raft_silent.contains(&node) || !self.hears(node, leader);
+            health.liveness == Liveness::Up && is_cut_off
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,166 @@
+//! What one node knows of another one from its beats and from the connections to it.
+
+use std::sync::Arc;
+
+use crate::health::observation::{NodeReport, Observed};
+
+/// Without beats for this long, a node was cut off or frozen. Ten beats fit into it.
+const PAUSE_MS_MIN: u64 = 1_000;
+
+/// How the last attempt to open a beat stream to a node ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Dial {
+    Open,
+    /// No process listens at the address.
+    Refused,
+    Failed,
+}
+
+#[derive(Debug, Clone)]
+struct Beat {
+    at_ms: u64,
+    /// See [`Observed::heard_since_ms`].
+    since_ms: u64,
+    report: Arc<NodeReport>,
+}
+
+/// Times are milliseconds of the observing node's monotonic clock.
+#[derive(Debug, Clone, Default)]
+pub struct Contact {
+    last: Option<Beat>,
+    /// The open beat streams from the node. There can be several until a broken one is detected.
+    streams_in: u32,
+    dial: Option<Dial>,
+    /// The beat stream to the node has been open at least once.
+    was_open: bool,
+    /// Since when connections to the node are refused or not answered.
+    lost_since_ms: Option<u64>,
+}
+
+impl Contact {
+    pub fn on_beat(&mut self, report: Arc<NodeReport>, at_ms: u64) {
+        let continues = |last: &&Beat| {
+            at_ms.saturating_sub(last.at_ms) < PAUSE_MS_MIN && last.report.incarnation == report.incarnation
+        };
+        let since_ms = self.last.as_ref().filter(continues).map_or(at_ms, |last| last.since_ms);
+        self.last = Some(Beat { at_ms, since_ms, report });
+    }
+
+    /// The node has opened a beat stream to the observing node.
+    pub fn on_opened(&mut self, now_ms: u64) {
+        self.streams_in += 1;
+        self.update_lost(now_ms);
+    }
+
+    pub fn on_closed(&mut self) {
+        self.streams_in = self.streams_in.saturating_sub(1);
+        self.forget_ended_scans();
+    }
+
+    pub fn on_dialed(&mut self, dial: Dial, now_ms: u64) {
+        self.was_open |= dial == Dial::Open;
+        self.dial = Some(dial);
+        self.update_lost(now_ms);
+        self.forget_ended_scans();
+    }
+
+    /// A process that has ended has no scans. That remains true when its machine no longer refuses connections.
+    fn forget_ended_scans(&mut self) {
+        let has_ended = self.is_refused();
+        if let Some(last) = self.last.as_mut().filter(|last| has_ended && last.report.wal.scans_from.is_some()) {
+            Arc::make_mut(&mut last.report).wal.scans_from = None;
+        }
+    }
+
+    /// A node that was never connected in either direction may not have started yet, so it is not lost.
+    fn update_lost(&mut self, now_ms: u64) {
+        let has_started = self.was_open || self.streams_in > 0;
+        let is_lost = has_started && self.dial.is_some_and(|dial| dial != Dial::Open);
+        self.lost_since_ms = is_lost.then(|| self.lost_since_ms.unwrap_or(now_ms));
+    }
+
+    /// The node was connected, both streams are gone, and new connections are refused.
+    fn is_refused(&self) -> bool {
+        self.was_open && self.streams_in == 0 && self.dial == Some(Dial::Refused)
+    }
+
+    /// Whether the observing node has lost its connection and cannot reconnect: at once if the process has ended, and otherwise
+    /// after `patience_ms`. The node's beats may still arrive, for example through a firewall.
+    pub fn is_lost(&self, patience_ms: u64, now_ms: u64) -> bool {
+        self.is_refused() || self.lost_since_ms.is_some_and(|since_ms| now_ms.saturating_sub(since_ms) >= patience_ms)
+    }
+
+    /// The time since the last beat; `None` if there was none.
+    pub fn age_ms(&self, now_ms: u64) -> Option<u64> {
+        Some(now_ms.saturating_sub(self.last.as_ref()?.at_ms))
+    }
+
+    pub fn report(&self) -> Option<&Arc<NodeReport>> {
+        Some(&self.last.as_ref()?.report)
+    }
+
+    /// `None` before the first beat.
+    pub fn observed(&self) -> Option<Observed> {
+        let last = self.last.as_ref()?;
+        Some(Observed {
+            heard_at_ms: last.at_ms,
+            heard_since_ms: last.since_ms,
+            connected: self.dial == Some(Dial::Open),
+            refused: self.is_refused(),
+            report: Arc::clone(&last.report),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use understudy_types::Incarnation;
+
+    use super::*;
+
+    /// When the node counts as lost after these events at time zero, with a patience of one second.
+    fn lost(events: &str) -> &'static str {
+        let mut contact = Contact::default();
+        for event in events.split(' ') {
+            match event {
+                "in" => contact.on_opened(0),
+                "closed" => contact.on_closed(),
+                "out" => contact.on_dialed(Dial::Open, 0),
+                "refused" => contact.on_dialed(Dial::Refused, 0),
+                "failed" => contact.on_dialed(Dial::Failed, 0),
+                other => panic!("unknown event {other}"),
+            }
+        }
+        match (contact.is_lost(1_000, 999), contact.is_lost(1_000, 1_000)) {
+            (true, _) => "at once",
+            (false, true) => "later",
+            (false, false) => "never",
+        }
+    }
+
+    #[test]
+    fn a_node_is_lost_at_once_only_if_it_was_connected_and_both_streams_are_gone() {
+        assert_eq!(lost("out in closed refused"), "at once");
+        assert_eq!(lost("out in refused"), "later", "its own stream is still open");
+        assert_eq!(lost("in refused"), "later", "the observing node started after the firewall");
+        assert_eq!(lost("out failed"), "later", "a timeout is not a refusal");
+        assert_eq!([lost("out in refused failed"), lost("failed in")], ["later"; 2]);
+        assert_eq!([lost("refused"), lost("failed")], ["never"; 2], "it may not have started yet");
+        assert_eq!([lost("out refused out"), lost("out in failed out")], ["never"; 2]);
+    }
+
+    #[test]
+    fn a_pause_or_a_new_process_restarts_the_time_for_which_a_node_is_heard() {
+        let heard_since_ms = |beats: [(u64, u64); 3]| {
+            let mut contact = Contact::default();
+            for (at_ms, process) in beats {
+                let report = NodeReport { incarnation: Incarnation::new(process), ..NodeReport::default() };
+                contact.on_beat(Arc::new(report), at_ms);
+            }
+            contact.observed().expect("a beat").heard_since_ms
+        };
+        assert_eq!(heard_since_ms([(0, 1), (900, 1), (1_800, 1)]), 0);
+        assert_eq!(heard_since_ms([(0, 1), (900, 1), (1_900, 1)]), 1_900);
+        assert_eq!(heard_since_ms([(0, 1), (900, 2), (1_000, 2)]), 900);
+    }
+}

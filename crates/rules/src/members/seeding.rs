@@ -1,0 +1,175 @@
+//! From which node a seed is requested, and when (docs/internals/seeding.md).
+
+use std::collections::BTreeMap;
+
+use understudy_types::{NodeId, Position};
+
+use crate::health::assess::{Assessment, Health};
+use crate::health::observation::{NodeRole, StreamState};
+use crate::state::{ClusterState, Member};
+
+/// The pause between two attempts, in milliseconds. It doubles after each attempt that received nothing.
+const RETRY_MS_MIN: u64 = 250;
+const RETRY_MS_MAX: u64 = 15_000;
+/// Failed attempts before another source is tried. A change of the source is expensive: the files of one node are of no
+/// use with those of another.
+const ATTEMPTS_PER_SOURCE: u32 = 3;
+/// How long to wait for a standby that may be starting, before the primary is used as the source.
+const STANDBY_GRACE_MS: u64 = 1_000;
+
+/// How long a delayed standby keeps its old data when it needs a seed. A seed brings every commit at once, also the mistake
+/// that the standby exists for. So it waits until all that the standby had missed when the need arose is as old as the delay.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct SeedDelay {
+    /// The end of the WAL at which this process first needed a seed, and the time. A failover changes neither.
+    needed: Option<(Position, u64)>,
+}
+
+impl SeedDelay {
+    /// Called while a seed is needed. The seed may run if the result is zero.
+    pub fn left_ms(&mut self, wal_end: Position, delay_ms: u64, now_ms: u64) -> u64 {
+        let since_ms = self.needed.filter(|(end, _)| *end == wal_end).map_or(now_ms, |(_, since_ms)| since_ms);
+        self.needed = Some((wal_end, since_ms));
+        delay_ms.saturating_sub(now_ms.saturating_sub(since_ms))
+    }
+}
+
+/// What a node that needs a seed does next.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SeedStep {
+    Ask(NodeId),
+    Wait,
+    /// No other node can send its data now.
+    NoSource,
+}
+
+/// The attempts of one node to get a seed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SeedAttempts {
+    began_ms: u64,
+    retry_at_ms: u64,
+    failures: BTreeMap<NodeId, u32>,
+    /// The number of attempts since data was last received.
+    failures_in_a_row: u32,
+}
+
+impl SeedAttempts {
+    pub fn begin(now_ms: u64) -> Self {
+        Self { began_ms: now_ms, retry_at_ms: now_ms, failures: BTreeMap::new(), failures_in_a_row: 0 }
+    }
+
+    /// Prefers the sources that failed least, and among these the streaming standbys, to spare the primary the load.
+    pub fn next(&self, state: &ClusterState, nodes: &Assessment, now_ms: u64) -> SeedStep {
+        if now_ms < self.retry_at_ms {
+            return SeedStep::Wait;
+        }
+        let has_data = |health: &Health| {
+            let report = &health.report;
+            let is_current = report.role == NodeRole::Primary || report.stream_state == StreamState::Streaming;
+            is_current && report.timeline == state.timeline() && health.gravest(|effects| effects.no_wal).is_none()
+        };
+        // The other nodes may not have the WAL that follows the data of a delayed standby.
+        let is_source = |node: NodeId| node != nodes.me && !state.is_delayed(node);
+        let sources = nodes.all_running().filter(|(node, health)| is_source(*node) && has_data(health));
+        let ranked = sources.map(|(node, health)| (self.rounds(node), health.report.role == NodeRole::Primary, node));
+        let Some((_, is_primary, source)) = ranked.min() else { return SeedStep::NoSource };
+        let may_appear = |(node, member): (&NodeId, &Member)| {
+            is_source(*node) && *node != source && !member.witness && self.rounds(*node) == 0
+        };
+        let is_early = now_ms.saturating_sub(self.began_ms) < STANDBY_GRACE_MS;
+        if is_primary && is_early && state.members.iter().any(may_appear) {
+            SeedStep::Wait
+        } else {
+            SeedStep::Ask(source)
+        }
+    }
+
+    /// Returns the pause until the next attempt, in milliseconds.
+    pub fn failed(&mut self, source: NodeId, has_received: bool, now_ms: u64) -> u64 {
+        let failures = self.failures.entry(source).or_default();
+        *failures = failures.saturating_add(1);
+        self.failures_in_a_row = if has_received { 0 } else { self.failures_in_a_row.saturating_add(1) };
+        let pause_ms = RETRY_MS_MAX.min(RETRY_MS_MIN << self.failures_in_a_row.min(10));
+        self.retry_at_ms = now_ms.saturating_add(pause_ms);
+        pause_ms
+    }
+
+    /// How often `source` has used up its attempts.
+    fn rounds(&self, source: NodeId) -> u32 {
+        self.failures.get(&source).map_or(0, |failures| failures / ATTEMPTS_PER_SOURCE)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use understudy_types::{Lsn, TimelineId};
+
+    use super::*;
+    use crate::failover::election::fixture::{Scenario, id};
+    use crate::health::observation::NodeReport;
+
+    /// n1 is the primary, and the last node asks for a seed.
+    fn cluster(nodes: u64) -> Scenario {
+        let streams = |report: &mut NodeReport| {
+            (report.timeline, report.stream_state) = (TimelineId::FIRST, StreamState::Streaming);
+        };
+        let cluster = (1..=nodes).fold(Scenario::new(nodes), |cluster, n| cluster.sealed(n, 500).report(n, streams));
+        cluster.report(1, |n1| (n1.role, n1.stream_state) = (NodeRole::Primary, StreamState::Startup))
+    }
+
+    #[test]
+    fn streaming_standbys_come_first_and_failed_sources_last() {
+        let cluster = cluster(8)
+            .report(3, |report| report.stream_state = StreamState::Catchup)
+            .report(4, |report| report.health.stays_out = Some(String::new()))
+            .report(5, |report| report.timeline = TimelineId::NONE)
+            .report(6, |report| report.health.damaged = true);
+        let mut attempts = SeedAttempts::begin(0);
+        let asked = (1..=10).map(|minute| {
+            let now_ms = minute * 60_000;
+            let SeedStep::Ask(source) = attempts.next(&cluster.state, &cluster.assessment(), now_ms) else {
+                panic!("no source")
+            };
+            attempts.failed(source, false, now_ms);
+            source.get()
+        });
+        assert_eq!(asked.collect::<Vec<_>>(), [2, 2, 2, 7, 7, 7, 1, 1, 1, 2]);
+    }
+
+    #[test]
+    fn the_primary_is_no_source_while_a_standby_may_become_one() {
+        let next =
+            |cluster: &Scenario, now_ms| SeedAttempts::begin(0).next(&cluster.state, &cluster.assessment(), now_ms);
+        let mut starting = cluster(3).report(2, |n2| n2.stream_state = StreamState::Startup);
+        assert_eq!([next(&starting, 999), next(&starting, 1_000)], [SeedStep::Wait, SeedStep::Ask(id(1))]);
+        assert_eq!(next(&starting.clone().member(2, |n2| n2.witness = true), 0), SeedStep::Ask(id(1)));
+        assert_eq!(next(&cluster(2), 0), SeedStep::Ask(id(1)));
+        starting.reports.remove(&id(1));
+        assert_eq!(next(&starting, 0), SeedStep::NoSource);
+    }
+
+    #[test]
+    fn a_delayed_standby_is_no_source() {
+        let cluster = cluster(3).member(2, |n2| n2.tags.apply_delay_ms = 1_000);
+        assert_eq!(SeedAttempts::begin(0).next(&cluster.state, &cluster.assessment(), 0), SeedStep::Ask(id(1)));
+    }
+
+    #[test]
+    fn a_seed_waits_for_the_present_delay_since_it_was_first_needed() {
+        let mut delay = SeedDelay::default();
+        let end = |lsn| Position::new(TimelineId::FIRST, Lsn::new(lsn));
+        assert_eq!([500, 599, 600].map(|now_ms| delay.left_ms(end(7), 100, now_ms)), [100, 1, 0]);
+        assert_eq!([1_000, 0].map(|delay_ms| delay.left_ms(end(7), delay_ms, 600)), [900, 0]);
+        assert_eq!(delay.left_ms(end(8), 100, 900), 100, "it has received WAL meanwhile");
+    }
+
+    #[test]
+    fn the_pause_doubles_while_nothing_is_received() {
+        let mut attempts = SeedAttempts::begin(0);
+        let pauses =
+            [false, false, false, false, false, false, true].map(|received| attempts.failed(id(2), received, 0));
+        assert_eq!(pauses, [500, 1_000, 2_000, 4_000, 8_000, 15_000, 250]);
+        let cluster = cluster(3);
+        assert_eq!(attempts.next(&cluster.state, &cluster.assessment(), 249), SeedStep::Wait);
+    }
+}

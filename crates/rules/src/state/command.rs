@@ -1,0 +1,263 @@
+//! Commands: how the cluster state changes.
+//!
+//! A command is an entry of the Raft log. [`apply`] runs in the Raft state machine of every node. It never fails: a
+//! command that does not fit the state is rejected with a reason and changes nothing. Most commands carry the
+//! generation that they were planned against, so that a stale or repeated command is rejected.
+//!
+//! ReplaceMember and RemoveMember cancel an earlier removal until DropMember was applied.
+//!
+//! The proposer checks more than [`apply`] can, because the state does not show which nodes have sealed and which WAL
+//! they have. The checks in [`apply`] prevent two correct proposers from contradicting each other, and keep the state
+//! consistent.
+//!
+//! | command | applied only |
+//! |---|---|
+//! | Bootstrap | once |
+//! | BeginElection | for the timeline after the current one, while no election is in progress; only an eligible member can be preferred |
+//! | SteerElection | for the election in progress; only an eligible member can be preferred |
+//! | Promote | for the timeline of the election in progress and an eligible member, with F <= S |
+//! | SetSync | for the primary of the current timeline, while no election is in progress (INV-DURABLE) |
+//! | Configure | if every change is valid and the resulting settings fit together |
+//! | ClearDamage | for a node that is neither on the sync list nor the primary, while no election is in progress |
+//! | ReplaceMember | as ClearDamage, while no other node is joining, by a node that never was a member |
+//! | AddMember | while no other membership change or election is in progress, with a new id, name and address |
+//! | RemoveMember | while no other node is joining and no election is in progress, if the others can go on without the node |
+//! | DropMember | for the leaving node, as ClearDamage |
+//! | FinishRemoval | after DropMember |
+//! | SetAddress | if no other member has the address |
+//! | Retag | if a member stays eligible; `no_sync` only off the sync list |
+//! | AddVoter | for the joining node, before it is a voter, while no election is in progress |
+//! | FinishJoin | for the joining node, once it is a voter, while no election is in progress |
+//! | Schedule | for an eligible member, or to schedule nothing |
+//! | RecordOutage | once for each timeline |
+//! | ChangeAccess | to the revision of the users that it was planned against, if an admin remains |
+//! | At | like the command in it |
+//! | RaiseVersion | to a higher version |
+//!
+//! Members may run different programs. An older one cannot decode a new command and rejects a new setting, so both are
+//! proposed only when the cluster version allows it ([`Command::check_version`]). For the same reason, a change of how
+//! [`apply`] treats an existing command must depend on [`crate::state::ClusterState::version`].
+
+mod apply;
+mod members;
+mod rejection;
+mod versions;
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+use understudy_types::{
+    ClusterVersion, Generation, Incarnation, Lsn, NodeId, NodeName, SegmentSize, SystemId, TimelineId,
+};
+
+pub use self::apply::apply;
+pub(crate) use self::apply::still_counted;
+pub use self::rejection::{Rejection, StillCounted};
+use crate::access::{Access, Change, Secret};
+use crate::settings::for_log;
+use crate::state::{HistoryEntry, Member, ScheduledSwitchover, Settings, SyncList, Tags};
+
+/// An entry of the Raft log. `generation` is the generation of the cluster state that the command was planned against.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Command {
+    /// The first command of a cluster.
+    Bootstrap {
+        /// Chosen at random by the proposer.
+        system_id: SystemId,
+        members: BTreeMap<NodeId, Member>,
+        /// Applies to the WAL of every node.
+        segment_size: SegmentSize,
+        settings: Settings,
+        /// The newest version that all members support.
+        #[serde(default)]
+        version: ClusterVersion,
+        /// Set if the members start with data of an earlier cluster.
+        #[serde(default)]
+        origin: Option<Box<Origin>>,
+    },
+    /// Starts the election for the next timeline. An election is never aborted: it ends with a Promote.
+    BeginElection {
+        generation: Generation,
+        timeline: TimelineId,
+        /// Shown in the timeline history.
+        reason: String,
+        /// See [`crate::state::Election::preferred`].
+        #[serde(default)]
+        preferred: Option<NodeId>,
+    },
+    /// An operator changes what the election in progress goes by.
+    SteerElection {
+        generation: Generation,
+        timeline: TimelineId,
+        /// See [`crate::state::Election::preferred`].
+        preferred: Option<NodeId>,
+        /// See [`crate::state::Election::loss_accepted`].
+        loss_accepted: bool,
+    },
+    /// Ends the election: a node becomes the primary of the new timeline.
+    Promote {
+        generation: Generation,
+        timeline: TimelineId,
+        node: NodeId,
+        /// Only this process of `node` may open the timeline (INV-ONE-PRIMARY).
+        incarnation: Incarnation,
+        /// S: where the new timeline begins.
+        switch_lsn: Lsn,
+        /// F: the highest LSN that may have been acknowledged.
+        safe_lsn: Lsn,
+        /// The other nodes that have all WAL up to F.
+        sync: SyncList,
+        /// Unix time in milliseconds. Only displayed.
+        time_ms: i64,
+        /// Acknowledged commits may be missing; see [`crate::state::Election::loss_accepted`].
+        #[serde(default)]
+        is_lossy: bool,
+    },
+    /// The primary changes the sync-standby list.
+    SetSync {
+        generation: Generation,
+        /// The timeline that the proposer opened.
+        timeline: TimelineId,
+        sync: SyncList,
+        /// For each member of the list, the damage epoch under which it acknowledged.
+        damage_epochs: BTreeMap<NodeId, u64>,
+    },
+    /// A damaged node asks to count again. Rejected for the primary, because its seal alone allows a promotion, whether
+    /// it is on the sync list or not.
+    ClearDamage {
+        generation: Generation,
+        node: NodeId,
+        /// How often the node was marked as damaged.
+        damage_epoch: u64,
+    },
+    /// A new node takes over the name of a node that lost its data directory. The old node stops being a voter with
+    /// this command; the new one becomes a voter with AddVoter.
+    ReplaceMember {
+        generation: Generation,
+        /// The node whose data is lost.
+        old: NodeId,
+        new: NodeId,
+        /// `host:port` at which other nodes reach the new node.
+        address: String,
+        #[serde(flatten)]
+        tags: Tags,
+    },
+    /// A new node becomes a member without a vote. It becomes a voter with AddVoter.
+    AddMember {
+        generation: Generation,
+        node: NodeId,
+        name: NodeName,
+        /// `host:port` at which other nodes reach it.
+        address: String,
+        /// It votes and holds no data.
+        #[serde(default)]
+        witness: bool,
+        #[serde(flatten)]
+        tags: Tags,
+    },
+    /// An operator removes a member. The primary then takes it off the sync list, and DropMember follows.
+    RemoveMember { generation: Generation, node: NodeId },
+    /// The leaving node is a member and a voter no longer. Proposed by the Raft leader only: see [`crate::members::membership`].
+    DropMember { generation: Generation, node: NodeId },
+    /// The primary uses the voters without the node, so the next membership change may begin. Proposed by the Raft leader
+    /// only: see [`crate::members::membership`].
+    FinishRemoval { generation: Generation, node: NodeId },
+    /// A member has moved: other nodes reach it at this address, `host:port`.
+    SetAddress { generation: Generation, node: NodeId, address: String },
+    /// Changes the tags of a member that was restarted with other tags. Proposed by that member only.
+    Retag {
+        generation: Generation,
+        node: NodeId,
+        /// A node on the sync list first reports `no_sync` in its beats; the primary then removes it from the list.
+        #[serde(flatten)]
+        tags: Tags,
+    },
+    /// The joining node becomes a voter. Proposed by the Raft leader only: see [`crate::members::membership`].
+    AddVoter { generation: Generation, node: NodeId },
+    /// The primary uses the voters with the new node, so the next membership change may begin. Proposed by the Raft
+    /// leader only: see [`crate::members::membership`].
+    FinishJoin { generation: Generation, node: NodeId },
+    /// Schedules a switchover, or removes it from the schedule because it begins or is cancelled.
+    Schedule {
+        generation: Generation,
+        switchover: Option<ScheduledSwitchover>,
+        /// What has happened, for the log of decisions.
+        event: String,
+    },
+    /// Records how long writes were unavailable before a timeline was opened. Only displayed.
+    RecordOutage {
+        timeline: TimelineId,
+        /// From the last time the old primary was known to be healthy to the first acknowledgement of the new one.
+        outage_ms: u64,
+    },
+    /// An operator changes settings. The primary then adapts the sync list through SetSync.
+    Configure {
+        generation: Generation,
+        /// By setting name; the values are parsed by [`crate::settings::Setting::set`].
+        changes: BTreeMap<String, String>,
+    },
+    /// An admin changes users, roles or host rules.
+    ChangeAccess {
+        /// The [`Access::revision`] against which the author was checked.
+        revision: u64,
+        change: Change,
+        /// For the log of decisions.
+        author: String,
+        /// Random. It becomes the key for tokens if the cluster has none yet.
+        token_key: Secret,
+    },
+    /// Another command with the time at which it was proposed, for the log of decisions ([`crate::state::event`]).
+    At {
+        /// Unix time in milliseconds. Only displayed.
+        time_ms: i64,
+        command: Box<Command>,
+    },
+    /// Every member supports a newer cluster version. Proposed by the Raft leader only: see [`crate::failover::plan`].
+    RaiseVersion { generation: Generation, version: ClusterVersion },
+}
+
+/// Where the data of a new cluster comes from, for example from a backup of an earlier cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Origin {
+    /// The timelines of the earlier cluster, up to the end of the data.
+    pub history: Vec<HistoryEntry>,
+    /// Shown in the timeline history, as the reason for the first timeline of the new cluster.
+    pub reason: String,
+    /// The members of the earlier cluster, if they are known. They can never join the new one.
+    #[serde(default)]
+    pub former_members: BTreeMap<NodeId, NodeName>,
+    /// The users of the earlier cluster, with a new key for tokens.
+    #[serde(default, skip_serializing_if = "Access::is_unused")]
+    pub access: Access,
+}
+
+impl Command {
+    fn hide_shell_commands(&mut self) {
+        if let Self::At { command, .. } = self {
+            command.hide_shell_commands();
+        } else if let Self::Bootstrap { settings, .. } = self {
+            settings.archive_command = for_log("archive_command", &settings.archive_command).to_owned();
+        } else if let Self::Configure { changes, .. } = self {
+            changes.iter_mut().for_each(|(name, value)| *value = for_log(name, value).to_owned());
+        }
+    }
+}
+
+/// For logs: like `Debug`, but without the shell commands in settings, which may contain passwords.
+impl fmt::Display for Command {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut shown = self.clone();
+        shown.hide_shell_commands();
+        fmt::Debug::fmt(&shown, f)
+    }
+}
+
+/// The result of applying a command.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Outcome {
+    /// The state changed and now has this generation.
+    Applied { generation: Generation },
+    /// The state did not change.
+    Rejected { reason: Rejection },
+}

@@ -1,0 +1,356 @@
+//! Applies a committed command to the cluster state.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use understudy_types::{Feature, Generation, NodeId, SyncMode, SystemId, TimelineId, TimelineSwitch, limits};
+
+use super::members::{
+    add_member, add_voter, drop_member, finish_join, finish_removal, record_outage, remove_member, replace_member,
+    retag, set_address,
+};
+use super::rejection::{StillCounted, SyncListExclusion};
+use super::{Command, Origin, Outcome, Rejection};
+use crate::access::ChangeError;
+use crate::settings;
+use crate::state::event::{self, EVENTS_MAX, Event};
+use crate::state::{ClusterState, Election, HistoryEntry, Member, Settings, SyncList, timeline_history};
+
+/// Applies `command` and increments the generation, or rejects it and leaves the state unchanged. The result depends
+/// only on the arguments, so it is the same on every node.
+pub fn apply(state: &mut ClusterState, command: &Command) -> Outcome {
+    match next_state(state, command) {
+        Ok(mut next) => {
+            next.generation = state.generation.next();
+            *state = next;
+            Outcome::Applied { generation: state.generation }
+        }
+        Err(reason) => Outcome::Rejected { reason },
+    }
+}
+
+/// The state after `command`, still with the old generation. It is built as a copy, so that a check that fails late
+/// leaves no partial change.
+fn next_state(state: &ClusterState, command: &Command) -> Result<ClusterState, Rejection> {
+    match command {
+        Command::Bootstrap { system_id, members, segment_size, settings, version, origin } => {
+            check_bootstrap(state, *system_id, members, settings)?;
+            let mut access = origin.as_ref().map(|origin| origin.access.clone()).unwrap_or_default();
+            // Restored users keep the rights that their programs know.
+            if access.is_unused() {
+                access.strict = version.check(Feature::StrictRights).is_ok();
+            }
+            let next = ClusterState {
+                system_id: *system_id,
+                generation: state.generation,
+                version: *version,
+                members: members.clone(),
+                segment_size: Some(*segment_size),
+                settings: settings.clone(),
+                access: Arc::new(access),
+                ..ClusterState::default()
+            };
+            match origin {
+                Some(origin) => continue_from(next, origin),
+                None => Ok(next),
+            }
+        }
+        Command::BeginElection { generation, timeline, reason, preferred } => {
+            check_generation(state, *generation)?;
+            check_no_election(state)?;
+            preferred.map_or(Ok(()), |node| check_eligible(member(state, node)?))?;
+            let present = state.timeline();
+            if *timeline != present.next() {
+                return Err(Rejection::NotTheNextTimeline { asked: *timeline, present, next: present.next() });
+            }
+            let election = Some(Election {
+                timeline: *timeline,
+                reason: reason.clone(),
+                preferred: *preferred,
+                loss_accepted: false,
+            });
+            Ok(ClusterState { election, ..state.clone() })
+        }
+        Command::SteerElection { generation, timeline, preferred, loss_accepted } => {
+            check_generation(state, *generation)?;
+            let Some(election) = state.election.as_ref().filter(|election| election.timeline == *timeline) else {
+                let open = state.election.as_ref().map(|election| election.timeline);
+                return Err(Rejection::NoSuchElection { asked: *timeline, open });
+            };
+            preferred.map_or(Ok(()), |node| check_eligible(member(state, node)?))?;
+            let steered = Election { preferred: *preferred, loss_accepted: *loss_accepted, ..election.clone() };
+            Ok(ClusterState { election: Some(steered), ..state.clone() })
+        }
+        Command::Promote { generation, timeline, node, incarnation, switch_lsn, safe_lsn, sync, time_ms, is_lossy } => {
+            check_generation(state, *generation)?;
+            let switch = TimelineSwitch { timeline: *timeline, parent: state.timeline(), switch_lsn: *switch_lsn };
+            let (safe_lsn, node, incarnation, time_ms) = (*safe_lsn, *node, *incarnation, *time_ms);
+            let mut reason = state.election.as_ref().map_or_else(String::new, |election| election.reason.clone());
+            if *is_lossy {
+                reason += &format!("{}{switch_lsn}", crate::state::LOSS_ACCEPTED);
+            }
+            promote(state, HistoryEntry { switch, safe_lsn, node, incarnation, reason, time_ms }, sync)
+        }
+        Command::SetSync { generation, timeline, sync, damage_epochs } => {
+            check_generation(state, *generation)?;
+            set_sync(state, *timeline, sync, damage_epochs)
+        }
+        Command::ClearDamage { generation, node, damage_epoch } => {
+            check_generation(state, *generation)?;
+            clear_damage(state, *node, *damage_epoch)
+        }
+        Command::ReplaceMember { generation, old, new, address, tags } => {
+            check_generation(state, *generation)?;
+            replace_member(state, *old, *new, address, tags)
+        }
+        Command::AddMember { generation, node, name, address, witness, tags } => {
+            check_generation(state, *generation)?;
+            let (name, address, tags) = (name.clone(), address.clone(), tags.clone());
+            add_member(state, *node, Member { name, address, voter: false, witness: *witness, tags })
+        }
+        Command::RemoveMember { generation, node } => {
+            check_generation(state, *generation)?;
+            remove_member(state, *node)
+        }
+        Command::DropMember { generation, node } => {
+            check_generation(state, *generation)?;
+            drop_member(state, *node)
+        }
+        Command::FinishRemoval { generation, node } => {
+            check_generation(state, *generation)?;
+            finish_removal(state, *node)
+        }
+        Command::SetAddress { generation, node, address } => {
+            check_generation(state, *generation)?;
+            set_address(state, *node, address)
+        }
+        Command::Retag { generation, node, tags } => {
+            check_generation(state, *generation)?;
+            retag(state, *node, tags)
+        }
+        Command::AddVoter { generation, node } => {
+            check_generation(state, *generation)?;
+            add_voter(state, *node)
+        }
+        Command::FinishJoin { generation, node } => {
+            check_generation(state, *generation)?;
+            finish_join(state, *node)
+        }
+        Command::Schedule { generation, switchover, .. } => {
+            check_generation(state, *generation)?;
+            if *switchover != state.scheduled_switchover {
+                let to = switchover.as_ref().and_then(|switchover| switchover.to);
+                to.map_or(Ok(()), |node| check_eligible(member(state, node)?))?;
+            }
+            Ok(ClusterState { scheduled_switchover: switchover.clone(), ..state.clone() })
+        }
+        Command::ChangeAccess { revision, change, token_key, .. } => {
+            if !state.is_bootstrapped() {
+                return Err(Rejection::NotBootstrapped);
+            }
+            if *revision != state.access.revision {
+                return Err(Rejection::Access(ChangeError::Stale));
+            }
+            let mut access = state.access.changed_in(state.version, change).map_err(Rejection::Access)?;
+            access.token_key.get_or_insert_with(|| token_key.clone());
+            Ok(ClusterState { access: Arc::new(access), ..state.clone() })
+        }
+        Command::At { time_ms, command } => {
+            let mut next = next_state(state, command)?;
+            if let Some(text) = event::describe(state, &next, command) {
+                next.events.push_back(Event { time_ms: *time_ms, generation: state.generation.next(), text });
+                let excess = next.events.len().saturating_sub(EVENTS_MAX);
+                next.events.drain(..excess);
+            }
+            Ok(next)
+        }
+        Command::RecordOutage { timeline, outage_ms } => record_outage(state, *timeline, *outage_ms),
+        Command::Configure { generation, changes } => {
+            check_generation(state, *generation)?;
+            configure(state, changes)
+        }
+        Command::RaiseVersion { generation, version } => {
+            check_generation(state, *generation)?;
+            if *version <= state.version {
+                return Err(Rejection::VersionNotHigher { present: state.version });
+            }
+            Ok(ClusterState { version: *version, ..state.clone() })
+        }
+    }
+}
+
+fn check_generation(state: &ClusterState, planned: Generation) -> Result<(), Rejection> {
+    if !state.is_bootstrapped() {
+        return Err(Rejection::NotBootstrapped);
+    }
+    let present = state.generation;
+    (planned == present).then_some(()).ok_or(Rejection::Stale { planned, present })
+}
+
+pub(super) fn check_no_election(state: &ClusterState) -> Result<(), Rejection> {
+    state.election.as_ref().map_or(Ok(()), |open| Err(Rejection::ElectionOpen { election: open.timeline }))
+}
+
+pub(super) fn member(state: &ClusterState, node: NodeId) -> Result<&Member, Rejection> {
+    state.members.get(&node).ok_or(Rejection::NotAMember { node })
+}
+
+fn check_eligible(member: &Member) -> Result<(), Rejection> {
+    let Member { name, witness, .. } = member;
+    let refused = || Rejection::NotEligible { name: name.clone(), witness: *witness };
+    member.can_be_promoted().then_some(()).ok_or_else(refused)
+}
+
+fn check_bootstrap(
+    state: &ClusterState,
+    system_id: SystemId,
+    members: &BTreeMap<NodeId, Member>,
+    settings: &Settings,
+) -> Result<(), Rejection> {
+    if state.is_bootstrapped() {
+        return Err(Rejection::AlreadyBootstrapped { system_id: state.system_id });
+    }
+    let bad = |why: String| Rejection::BadBootstrap { why };
+    if system_id == SystemId::default() {
+        return Err(bad("the system identifier is zero".to_owned()));
+    }
+    if members.len() > limits::MEMBERS_MAX {
+        return Err(Rejection::too_many_members(members.len()));
+    }
+    if members.contains_key(&NodeId::default()) {
+        return Err(bad("a node id is zero".to_owned()));
+    }
+    if !members.values().any(|member| member.voter) {
+        return Err(bad("no member is a voter".to_owned()));
+    }
+    if !members.values().any(Member::is_eligible) {
+        let why =
+            "no member can be promoted: all are witnesses or have failover_priority 0 or recovery_min_apply_delay";
+        return Err(bad(why.to_owned()));
+    }
+    if let Some(error) = settings::check(settings).first() {
+        return Err(bad(error.to_string()));
+    }
+    let mut names: Vec<_> = members.values().map(|member| &member.name).collect();
+    names.sort();
+    if let Some(pair) = names.windows(2).find(|pair| pair[0] == pair[1]) {
+        return Err(bad(format!("two members are named {}", pair[0])));
+    }
+    Ok(())
+}
+
+/// Continues the timelines of an earlier cluster. The only member of the new cluster has the data, so it is on the sync
+/// list. The new cluster begins with an election for the next timeline, which this member wins.
+fn continue_from(next: ClusterState, origin: &Origin) -> Result<ClusterState, Rejection> {
+    let bad = |why: String| Rejection::BadBootstrap { why };
+    if next.members.len() != 1 {
+        return Err(bad(format!("a cluster that starts with data has one member, not {}", next.members.len())));
+    }
+    let timeline = timeline_history(&origin.history).map_err(|error| bad(error.to_string()))?.latest().next();
+    Ok(ClusterState {
+        history: origin.history.clone(),
+        former_members: origin.former_members.clone(),
+        election: Some(Election { timeline, reason: origin.reason.clone(), preferred: None, loss_accepted: false }),
+        sync: SyncList { mode: SyncMode::Preferred, members: next.members.keys().copied().collect(), acks: 1 },
+        ..next
+    })
+}
+
+fn promote(state: &ClusterState, entry: HistoryEntry, sync: &SyncList) -> Result<ClusterState, Rejection> {
+    let TimelineSwitch { timeline, switch_lsn, .. } = entry.switch;
+    let open = state.election.as_ref().map(|election| election.timeline);
+    if open != Some(timeline) {
+        return Err(Rejection::NoSuchElection { asked: timeline, open });
+    }
+    check_eligible(member(state, entry.node)?)?;
+    if entry.safe_lsn > switch_lsn {
+        return Err(Rejection::SafeBeyondSwitch { safe_lsn: entry.safe_lsn, switch_lsn });
+    }
+    check_sync_list(state, sync, entry.node)?;
+    state.timeline_history().push(entry.switch)?;
+    let mut next = state.clone();
+    next.history.push(entry);
+    next.election = None;
+    next.sync = sync.clone();
+    Ok(next)
+}
+
+fn set_sync(
+    state: &ClusterState,
+    timeline: TimelineId,
+    sync: &SyncList,
+    damage_epochs: &BTreeMap<NodeId, u64>,
+) -> Result<ClusterState, Rejection> {
+    check_no_election(state)?;
+    let Some(primary) = state.primary().filter(|primary| primary.switch.timeline == timeline) else {
+        return Err(Rejection::NotThePresentTimeline { asked: timeline, present: state.timeline() });
+    };
+    check_sync_list(state, sync, primary.node)?;
+    for node in sync.members.difference(&state.sync.members) {
+        let recorded = state.damage_epochs.get(node).copied().unwrap_or(0);
+        let acknowledged = damage_epochs.get(node).copied().unwrap_or(0);
+        if acknowledged < recorded {
+            let name = member(state, *node)?.name.clone();
+            return Err(Rejection::AcknowledgedBeforeDamage { name, acknowledged, recorded });
+        }
+    }
+    Ok(ClusterState { sync: sync.clone(), ..state.clone() })
+}
+
+/// Checks that the members of `sync` can be sync standbys of `primary`.
+fn check_sync_list(state: &ClusterState, sync: &SyncList, primary: NodeId) -> Result<(), Rejection> {
+    for node in &sync.members {
+        let listed = member(state, *node)?;
+        let why = match () {
+            () if *node == primary => SyncListExclusion::ThePrimary,
+            () if listed.witness => SyncListExclusion::Witness,
+            () if listed.tags.no_sync => SyncListExclusion::NoSync,
+            () => continue,
+        };
+        return Err(Rejection::NotForTheSyncList { name: listed.name.clone(), why });
+    }
+    // In mode `required` the list may be shorter than `acks`: commits then wait.
+    let members = sync.members.len();
+    let enough = sync.mode == SyncMode::Required || usize::try_from(sync.acks).is_ok_and(|acks| acks <= members);
+    enough.then_some(()).ok_or(Rejection::TooManyAcks { acks: sync.acks, members })
+}
+
+/// Records the damage epoch of `node`, so that the node may count again for what it acknowledges from now on.
+///
+/// This is rejected for the primary. The primary is never on the sync list, yet its seal alone allows a promotion. If a
+/// primary restarted with damaged WAL and cleared its damage before the restart was noticed, it would be promoted again
+/// without the lost WAL (INV-DURABLE). So it stays damaged until another node is the primary.
+fn clear_damage(state: &ClusterState, node: NodeId, damage_epoch: u64) -> Result<ClusterState, Rejection> {
+    check_no_election(state)?;
+    let name = &member(state, node)?.name;
+    if let Some(why) = still_counted(state, node) {
+        return Err(Rejection::StillCounted { name: name.clone(), why });
+    }
+    let mut next = state.clone();
+    let recorded = next.damage_epochs.entry(node).or_insert(0);
+    *recorded = damage_epoch.max(*recorded);
+    Ok(next)
+}
+
+/// Why the WAL of `node` is still relied on; `None` if it is not.
+pub(crate) fn still_counted(state: &ClusterState, node: NodeId) -> Option<StillCounted> {
+    match () {
+        () if state.sync.members.contains(&node) => Some(StillCounted::OnTheSyncList),
+        () if state.primary().is_some_and(|primary| primary.node == node) => Some(StillCounted::AsThePrimary),
+        () => None,
+    }
+}
+
+/// Applies all changes to the settings, or none.
+///
+/// Settings may change during an election. A promotion depends on the sync list, which stores its own mode, and on the
+/// seals, but not on the settings. The sync list that the promotion creates is valid under every mode and every rule,
+/// and a promotion that was planned before the change is stale.
+fn configure(state: &ClusterState, changes: &BTreeMap<String, String>) -> Result<ClusterState, Rejection> {
+    let settings =
+        settings::apply_changes(&state.settings, changes).map_err(|errors| Rejection::BadSettings { errors })?;
+    Ok(ClusterState { settings, ..state.clone() })
+}
+
+#[cfg(test)]
+mod tests;
