@@ -136,13 +136,6 @@ pub enum Step {
 }
 
 impl Step {
-    pub(crate) fn written_key(&self) -> Option<&Bytes> {
-        match self {
-            Self::Put { key, .. } | Self::Delete { key, .. } | Self::Increment { key, .. } => Some(key),
-            Self::Get { .. } | Self::Range { .. } | Self::DeleteRange { .. } | Self::Txn(_) => None,
-        }
-    }
-
     /// A put that never expires, and returns nothing.
     pub fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
         let (key, value) = (key.into(), value.into());

@@ -286,10 +286,6 @@ pub trait Snapshot {
 
     /// The first keys of the range that had a value. The limit and a fixed number of keys without a value bound the work.
     fn scan(&mut self, scan: &Scan) -> Result<ScanPage, StoreError>;
-
-    /// Announces that these keys of users will be read with [`Values::Omit`], so that they need not wait for the disk one
-    /// after the other. It changes no result.
-    fn prefetch(&mut self, _keys: &[&Bytes]) {}
 }
 
 /// The data of one node, see the module documentation.

@@ -29,7 +29,6 @@ mod newest;
 mod options;
 mod pace;
 mod parts;
-mod prefetch;
 mod reclaim;
 mod requests;
 mod rests;

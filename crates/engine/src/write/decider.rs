@@ -6,7 +6,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use understudy_store::{Snapshot, Space, StoreError, UsedRequest, Values, VersionedValue};
 use understudy_types::limits::{LimitError, TXN_PAGES_MAX};
 use understudy_types::{Lsn, Position, RequestId};
@@ -70,14 +69,6 @@ impl Decider {
 
     fn now_ms(&self) -> u64 {
         self.session.timers.clock_ms()
-    }
-
-    /// Announces the keys whose previous versions a batch will read.
-    pub(crate) fn prefetch<'a>(&self, snapshot: &mut dyn Snapshot, written: impl Iterator<Item = &'a Bytes>) {
-        if self.has_metadata {
-            let pending = self.pending.keys(Space::User);
-            snapshot.prefetch(&written.filter(|key| !pending.contains_key(*key)).collect::<Vec<_>>());
-        }
     }
 
     /// Stamps and takes the writes of a client or of expiry.

@@ -3,17 +3,15 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
 use understudy_types::limits::QUEUE_COMMITS_MAX;
 use understudy_types::{Lsn, Position, RestorePointName};
-use understudy_wal::{CommitRecord, Op};
+use understudy_wal::CommitRecord;
 
 use crate::observe::TraceContext;
-use crate::txn::Step;
 use crate::write::commit::{CommitError, Precondition};
 use crate::write::reply::Reply;
-use crate::write::request::{Action, Output, Request};
+use crate::write::request::{Output, Request};
 
 /// Fixed cost of a commit and of each of its operations and preconditions, in addition to keys and values. It bounds
 /// the memory for queue and index, and the reads of the store for one batch.
@@ -76,23 +74,6 @@ pub(crate) struct Queued {
     /// `None` if there is no observer.
     pub queued: Option<Instant>,
     pub trace: Option<TraceContext>,
-}
-
-impl Entry {
-    /// The single keys that it may write, in any branch.
-    pub(crate) fn written_keys(&self) -> impl Iterator<Item = &Bytes> {
-        let (ops, action): (&[Op], _) = match self {
-            Self::Commit { record, .. } => (&record.ops, None),
-            Self::Request { request, .. } => (&[], Some(&request.action)),
-            Self::RestorePoint(_) | Self::Noop | Self::Filler { .. } => (&[], None),
-        };
-        let steps = action.and_then(Action::txn).into_iter().flat_map(|txn| txn.all_steps());
-        let merged = if let Some(Action::Merge(merge)) = action { &merge.changes[..] } else { &[] };
-        ops.iter()
-            .map(Op::key)
-            .chain(steps.filter_map(Step::written_key))
-            .chain(merged.iter().map(|change| &change.key))
-    }
 }
 
 impl Queued {

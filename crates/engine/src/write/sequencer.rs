@@ -99,7 +99,6 @@ impl Sequencer {
         let (visible, store) = (self.begin(), Arc::clone(&self.shared.store));
         let mut snapshot = store.snapshot(visible);
         let taken = self.shared.observer().map(|_| Instant::now());
-        self.decider.prefetch(&mut *snapshot, commits.iter().flat_map(|commit| commit.entry.written_keys()));
         let mut answers = Vec::with_capacity(commits.len());
         let mut failure = None;
         for commit in commits {

@@ -1,14 +1,12 @@
 //! Reads of keys and ranges as of one LSN.
 
-use std::collections::HashMap;
-
 use bytes::Bytes;
 use understudy_types::{Lsn, Position};
 
 use super::encoding::{Stored, Version, decode_value};
 use super::lookups::{Lookup, RawIterator, Reach};
 use super::newest::NewestAt;
-use super::{RocksStore, key_filter, options, prefetch};
+use super::{RocksStore, key_filter, options};
 use crate::api::{Order, Scan, ScanEntry, ScanPage, Snapshot, Space, StoreError, Values, VersionedValue};
 use crate::key;
 
@@ -24,13 +22,11 @@ pub(super) struct RocksSnapshot<'a> {
     newest: Option<NewestAt<'a>>,
     /// Shared by the reads of single keys.
     lookup: Option<Lookup<'a>>,
-    /// Keys of users, without their values.
-    prefetched: HashMap<Bytes, Option<VersionedValue>>,
 }
 
 impl<'a> RocksSnapshot<'a> {
     pub(super) fn new(store: &'a RocksStore, at: Lsn, reach: Reach) -> Self {
-        Self { store, at, reach, newest: store.newest.at(at), lookup: None, prefetched: HashMap::new() }
+        Self { store, at, reach, newest: store.newest.at(at), lookup: None }
     }
 
     /// Asks the newest versions, the filters of the keys, and RocksDB, until one of them knows the answer.
@@ -52,36 +48,15 @@ impl<'a> RocksSnapshot<'a> {
             value_of(store, version, values)
         })
     }
-
-    /// `None` after an error, which the read of the key will meet again.
-    fn prefetch_one(&mut self, key: &Bytes) -> Option<(Bytes, Option<VersionedValue>)> {
-        Some((key.clone(), self.get(Space::User, key, Values::Omit).ok()?))
-    }
 }
 
 impl Snapshot for RocksSnapshot<'_> {
     fn get(&mut self, space: Space, key: &[u8], values: Values) -> Result<Option<VersionedValue>, StoreError> {
-        if let (Space::User, Values::Omit, Some(found)) = (space, values, self.prefetched.get(key)) {
-            return Ok(found.clone());
-        }
         let found = self.look_up(&key::with_version(key::encode_prefix_in(space, key), self.at), values);
         if (self.reach, space) == (Reach::Cache, Space::User) {
             self.store.lookups.hits.count(found.is_ok());
         }
         found
-    }
-
-    fn prefetch(&mut self, keys: &[&Bytes]) {
-        if keys.len() < prefetch::KEYS_MIN {
-            return;
-        }
-        let (store, at) = (self.store, self.at);
-        let open = || {
-            let mut snapshot = Self::new(store, at, Reach::Disk);
-            move |key: &&Bytes| snapshot.prefetch_one(key)
-        };
-        let found = prefetch::look_up(keys, |key| self.prefetch_one(key), open);
-        self.prefetched.extend(found);
     }
 
     fn scan(&mut self, scan: &Scan) -> Result<ScanPage, StoreError> {

@@ -106,7 +106,6 @@ proptest! {
             let range = KeyRange { start, end };
             prop_assert_eq!(scan_all(rocks, &range, at, limit), scan_all(&model, &range, at, limit));
             let mut snapshot = rocks.snapshot(at);
-            snapshot.prefetch(&[&range.start; 8]);
             prop_assert_eq!(snapshot.get(Space::User, &range.start, Values::Read).unwrap(), model.get(&range.start, at).unwrap());
             for (space, values) in [(Space::System, Values::Read), (Space::User, Values::Omit)] {
                 prop_assert_eq!(snapshot.get(space, &range.start, values).unwrap(), model.snapshot(at).get(space, &range.start, values).unwrap());
