@@ -331,7 +331,7 @@ pub trait Store: Send + Sync + 'static {
     fn snapshot(&self, at: Lsn) -> Box<dyn Snapshot + '_>;
 
     /// A snapshot whose [`Snapshot::get`] fails instead of reading the disk, so that async code can try it. It is not for scans.
-    /// `None` if this store cannot tell, or if the attempt would probably fail.
+    /// `None` if this store cannot tell.
     fn cached_snapshot(&self, _at: Lsn) -> Option<Box<dyn Snapshot + '_>> {
         None
     }

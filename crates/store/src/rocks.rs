@@ -21,7 +21,6 @@ mod bloom;
 mod checkpoint;
 mod collect;
 mod encoding;
-mod hits;
 mod id_filter;
 mod key_filter;
 mod lookups;
@@ -357,7 +356,7 @@ impl Store for RocksStore {
     }
 
     fn cached_snapshot(&self, at: Lsn) -> Option<Box<dyn Snapshot + '_>> {
-        self.lookups.hits.is_worth_trying().then(|| Box::new(RocksSnapshot::new(self, at, Reach::Cache)) as _)
+        Some(Box::new(RocksSnapshot::new(self, at, Reach::Cache)))
     }
 
     fn request(&self, id: &RequestId) -> Result<Option<UsedRequest>, StoreError> {

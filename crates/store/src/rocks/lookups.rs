@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 use rocksdb::{DB, DBRawIteratorWithThreadMode, ErrorKind};
 
 use super::admission::Admission;
-use super::hits::Hits;
 use super::options;
 
 /// How often the unused iterators are dropped.
@@ -39,8 +38,6 @@ self_cell::self_cell!(
 pub(super) struct Lookups {
     db: Arc<DB>,
     unused: Mutex<Unused>,
-    /// Of the lookups that may only read the caches.
-    pub hits: Hits,
     pub admission: Admission,
 }
 
@@ -63,7 +60,7 @@ impl Unused {
 impl Lookups {
     pub(super) fn new(db: &Arc<DB>) -> Self {
         let unused = Mutex::new(Unused::none(Instant::now()));
-        Self { db: Arc::clone(db), unused, hits: Hits::default(), admission: Admission::default() }
+        Self { db: Arc::clone(db), unused, admission: Admission::default() }
     }
 
     /// An iterator over the versions that sees everything that was written until now.

@@ -52,11 +52,7 @@ impl<'a> RocksSnapshot<'a> {
 
 impl Snapshot for RocksSnapshot<'_> {
     fn get(&mut self, space: Space, key: &[u8], values: Values) -> Result<Option<VersionedValue>, StoreError> {
-        let found = self.look_up(&key::with_version(key::encode_prefix_in(space, key), self.at), values);
-        if (self.reach, space) == (Reach::Cache, Space::User) {
-            self.store.lookups.hits.count(found.is_ok());
-        }
-        found
+        self.look_up(&key::with_version(key::encode_prefix_in(space, key), self.at), values)
     }
 
     fn scan(&mut self, scan: &Scan) -> Result<ScanPage, StoreError> {

@@ -315,8 +315,7 @@ fn a_cached_read_fails_or_gives_the_newest_version() {
     // All blocks fit into the default cache, so every read keeps its block.
     let store = RocksStore::open(&RocksConfig::new(dir.path(), SYSTEM)).unwrap();
     let cached = |number| {
-        // After many misses, the store lets only some reads try.
-        let mut snapshot = (0..100).find_map(|_| store.cached_snapshot(store.applied().lsn)).unwrap();
+        let mut snapshot = store.cached_snapshot(store.applied().lsn).unwrap();
         let found = snapshot.get(Space::User, &key(number), Values::Read);
         found.map(|found| found.map(|found| found.version.lsn))
     };
