@@ -14,7 +14,6 @@
 //!           "format"                                  ->  version u32 LE | system id u64 LE
 //! ```
 
-mod admission;
 mod batch;
 mod blocks;
 mod bloom;

@@ -8,13 +8,10 @@ use std::time::{Duration, Instant};
 
 use rocksdb::{DB, DBRawIteratorWithThreadMode, ErrorKind};
 
-use super::admission::Admission;
 use super::options;
 
 /// How often the unused iterators are dropped.
 const KEPT: Duration = Duration::from_millis(400);
-/// [`Admission`] decides again after this many seeks, or a large batch could read the same uncached filter for all its keys.
-const SEEKS_IN_PASSING_MAX: u32 = 16;
 
 pub(super) type RawIterator<'a> = DBRawIteratorWithThreadMode<'a, DB>;
 
@@ -23,8 +20,6 @@ pub(super) type RawIterator<'a> = DBRawIteratorWithThreadMode<'a, DB>;
 pub(super) enum Reach {
     Cache,
     Disk,
-    /// The disk, without adding blocks to the cache.
-    DiskInPassing,
 }
 
 self_cell::self_cell!(
@@ -38,13 +33,12 @@ self_cell::self_cell!(
 pub(super) struct Lookups {
     db: Arc<DB>,
     unused: Mutex<Unused>,
-    pub admission: Admission,
 }
 
 /// There are never more than were in use at once.
 struct Unused {
     since: Instant,
-    by_reach: [Vec<OwnedIterator>; 3],
+    by_reach: [Vec<OwnedIterator>; 2],
 }
 
 impl Unused {
@@ -60,12 +54,11 @@ impl Unused {
 impl Lookups {
     pub(super) fn new(db: &Arc<DB>) -> Self {
         let unused = Mutex::new(Unused::none(Instant::now()));
-        Self { db: Arc::clone(db), unused, admission: Admission::default() }
+        Self { db: Arc::clone(db), unused }
     }
 
     /// An iterator over the versions that sees everything that was written until now.
     pub(super) fn take(&self, reach: Reach) -> Lookup<'_> {
-        let reach = if reach == Reach::Disk && !self.admission.admits_next() { Reach::DiskInPassing } else { reach };
         let unused = self.lock().of(reach).pop();
         let refreshed = unused
             .and_then(|mut owned| owned.with_dependent_mut(|_, iterator| iterator.refresh()).is_ok().then_some(owned));
@@ -75,12 +68,11 @@ impl Lookups {
                 let options = match reach {
                     Reach::Cache => options::cached_key(),
                     Reach::Disk => options::single_key(),
-                    Reach::DiskInPassing => options::passing_key(),
                 };
                 db.raw_iterator_cf_opt(&family, options)
             })
         };
-        Lookup { lookups: self, reach, seeks: 0, iterator: Some(refreshed.unwrap_or_else(create)) }
+        Lookup { lookups: self, reach, iterator: Some(refreshed.unwrap_or_else(create)) }
     }
 
     /// Drops the unused iterators.
@@ -105,7 +97,6 @@ impl Lookups {
 pub(super) struct Lookup<'a> {
     lookups: &'a Lookups,
     reach: Reach,
-    seeks: u32,
     /// `None` only while it is dropped.
     iterator: Option<OwnedIterator>,
 }
@@ -113,10 +104,6 @@ pub(super) struct Lookup<'a> {
 impl Lookup<'_> {
     /// Moves to the first version at or after `encoded`, and lets `read` look at it.
     pub(super) fn seek<T>(&mut self, encoded: &[u8], read: impl FnOnce(&RawIterator<'_>) -> T) -> T {
-        if self.reach == Reach::DiskInPassing && self.seeks >= SEEKS_IN_PASSING_MAX {
-            *self = self.lookups.take(Reach::Disk);
-        }
-        self.seeks = self.seeks.saturating_add(1);
         self.iterator.as_mut().expect("it is not dropped yet").with_dependent_mut(|_, iterator| {
             iterator.seek(encoded);
             read(iterator)
@@ -186,47 +173,6 @@ mod tests {
                 assert_eq!(newest(&lookups, reach), Some(version(lsn)));
                 assert_eq!(lookups.lock().of(reach).len(), 1);
             }
-        }
-    }
-
-    #[test]
-    fn a_store_that_outgrows_the_cache_keeps_only_some_blocks() {
-        const KEYS: u8 = 200;
-        let encoded = |key| key::encode(&[key], Lsn::new(1));
-        let cached_after = |is_outgrown, reads| {
-            let dir = tempfile::tempdir().unwrap();
-            let (db, mut batch) = (open(&dir), WriteBatch::default());
-            // Each value fills a block.
-            (0..KEYS).for_each(|key| batch.put_cf(&db.cf_handle(options::DATA).unwrap(), encoded(key), [0; 5_000]));
-            db.write_without_wal(batch).unwrap();
-            flush(&db);
-            let lookups = Lookups::new(&db);
-            lookups.admission.set_outgrown(is_outgrown);
-            let finds = |reach, key| {
-                lookups.release(Instant::now());
-                lookups.take(reach).seek(&encoded(key), |iterator| iterator.valid())
-            };
-            assert!((0..reads).flat_map(|_| 0..KEYS).all(|key| finds(Reach::Disk, key)));
-            (0..KEYS).filter(|key| finds(Reach::Cache, *key)).count()
-        };
-        assert_eq!(cached_after(false, 1), 200);
-        assert!((10..50).contains(&cached_after(true, 1)));
-        assert_eq!(cached_after(true, 100), 200);
-    }
-
-    #[test]
-    fn a_long_series_of_seeks_keeps_its_blocks() {
-        let dir = tempfile::tempdir().unwrap();
-        let db = open(&dir);
-        write(&db, 1);
-        flush(&db);
-        let lookups = Lookups::new(&db);
-        lookups.admission.set_outgrown(true);
-        let mut lookup = lookups.take(Reach::DiskInPassing);
-        for (seeks, cached) in [(SEEKS_IN_PASSING_MAX, None), (2_000, Some(version(1)))] {
-            assert!((0..seeks).all(|_| lookup.seek(&version(1), |iterator| iterator.valid())));
-            lookups.release(Instant::now());
-            assert_eq!(newest(&lookups, Reach::Cache), cached);
         }
     }
 

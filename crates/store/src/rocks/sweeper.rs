@@ -82,10 +82,7 @@ fn run(db: &DB, collection: &Collection, lookups: &Lookups, mut blocks: Blocks, 
     while collection.failure().is_none() && collection.sleep(TICK) {
         lookups.release_if_due(Instant::now());
         report(collection, sizes.adapt(db, free_bytes(db.path())));
-        let warmed = blocks.adapt(db, collection).and_then(|fill| {
-            lookups.admission.set_outgrown(fill.is_outgrown());
-            warmer.step(db, collection, fill, Instant::now())
-        });
+        let warmed = blocks.adapt(db, collection).and_then(|fill| warmer.step(db, collection, fill, Instant::now()));
         report(collection, warmed);
         report(collection, survey.step(db, collection));
         report(collection, reclaimer.step(db, collection, lookups));
