@@ -38,7 +38,6 @@ mod snapshot;
 mod survey;
 mod sweeper;
 mod tiers;
-mod warmer;
 mod writable;
 
 pub use checkpoint::checkpoint_files;

@@ -6,12 +6,11 @@
 //!
 //! This cannot change while the store is open, because changing an option makes RocksDB forget a failed write of its manifest.
 
-use rocksdb::properties::LIVE_SST_FILES_SIZE;
-use rocksdb::{Cache, DB, LruCacheOptions, Options};
+use rocksdb::{Cache, LruCacheOptions, Options};
 
 use super::RocksConfig;
 use super::collect::Collection;
-use super::options::{DATA, merge_bytes, newest_bytes};
+use super::options::{merge_bytes, newest_bytes};
 
 /// A block that is larger than its shard is never cached. A block with the largest value has 4 MiB.
 const SHARD_BYTES_MIN: usize = 24 << 20;
@@ -48,39 +47,13 @@ impl Blocks {
         options.get_options_from_string(KEEP_WRITTEN).expect("the linked RocksDB knows these options")
     }
 
-    /// Makes room for the filters, and measures the cache.
-    pub(super) fn adapt(&mut self, db: &DB, collection: &Collection) -> Result<Fill, rocksdb::Error> {
+    /// Makes room for the filters.
+    pub(super) fn adapt(&mut self, collection: &Collection) {
         let id_bytes = collection.id_filters().bytes();
         let bytes = self.shared_bytes.saturating_sub(id_bytes + collection.key_filters().bytes());
         if std::mem::replace(&mut self.bytes, bytes) != bytes {
             self.cache.set_capacity(bytes);
         }
-        let family = db.cf_handle(DATA).expect("every column family is opened with the store");
-        let file_bytes = db.property_int_value_cf(&family, LIVE_SST_FILES_SIZE)?.unwrap_or(0);
-        Ok(Fill { cache_bytes: bytes as u64, used_bytes: self.cache.get_usage() as u64, file_bytes })
-    }
-}
-
-/// The sizes of the cache and of the table files. Blocks are compressed only in files, so the cache may lack more than this shows.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Fill {
-    pub cache_bytes: u64,
-    used_bytes: u64,
-    pub file_bytes: u64,
-}
-
-impl Fill {
-    pub(super) fn is_outgrown(self) -> bool {
-        self.file_bytes > self.cache_bytes
-    }
-
-    /// Whether the files fit, and a twentieth of the cache is free.
-    pub(super) fn has_room(self) -> bool {
-        !self.is_outgrown() && self.used_bytes < self.cache_bytes - self.cache_bytes / 20
-    }
-
-    pub(super) fn lacks_blocks(self) -> bool {
-        self.used_bytes < self.file_bytes
     }
 }
 
@@ -88,15 +61,14 @@ impl Fill {
 mod tests {
     use std::ops::Range;
     use std::sync::Arc;
-    use std::time::{Duration, Instant};
 
     use rocksdb::properties::BLOCK_CACHE_CAPACITY;
-    use rocksdb::{FlushOptions, WriteBatch};
+    use rocksdb::{DB, FlushOptions, WriteBatch};
     use understudy_types::{Lsn, SystemId};
 
+    use super::super::options::DATA;
     use super::super::samples::scramble;
     use super::super::sizes::Sizes;
-    use super::super::warmer::Warmer;
     use super::super::{key_filter, options, sweeper};
     use super::*;
     use crate::key;
@@ -130,12 +102,8 @@ mod tests {
 
         fn write(&self, keys: Range<u64>) {
             let value: Vec<u8> = (0..).map(scramble).flat_map(u64::to_le_bytes).take(5_000).collect();
-            self.write_value(keys, &value);
-        }
-
-        fn write_value(&self, keys: Range<u64>, value: &[u8]) {
             let (mut batch, family) = (WriteBatch::default(), self.db.cf_handle(DATA).unwrap());
-            keys.for_each(|number| batch.put_cf(&family, encoded(number), value));
+            keys.for_each(|number| batch.put_cf(&family, encoded(number), &value));
             self.db.write_without_wal(batch).unwrap();
             self.db.flush_cfs_opt(&[&family], &FlushOptions::default()).unwrap();
         }
@@ -185,67 +153,13 @@ mod tests {
     }
 
     #[test]
-    fn the_warmer_waits_a_minute_and_reads_only_a_store_that_fits() {
-        for (keys, seconds, cached) in [(300, 59, 0), (300, 60, 300), (1_000, 60, 0)] {
-            let (mut store, began) = (Fixture::new(64 << 20), Instant::now());
-            store.write(0..keys);
-            let fill = store.blocks.adapt(&store.db, &store.collection).unwrap();
-            Warmer::new(began).step(&store.db, &store.collection, fill, began + Duration::from_secs(seconds)).unwrap();
-            assert_eq!(store.cached(0..keys), cached, "{keys} keys after {seconds} s");
-        }
-    }
-
-    #[test]
-    fn the_warmer_reads_again_only_after_the_files_have_changed() {
-        let (mut store, began) = (Fixture::new(64 << 20), Instant::now());
-        let mut warmer = Warmer::new(began);
-        for (hours, keys, cached) in [(1, 0..100, 100), (2, 0..0, 0), (3, 100..101, 100)] {
-            store.write(keys);
-            store.blocks.cache.set_capacity(0);
-            store.blocks.cache.set_capacity(store.blocks.bytes);
-            let fill = store.blocks.adapt(&store.db, &store.collection).unwrap();
-            warmer.step(&store.db, &store.collection, fill, began + Duration::from_secs(hours * 3_600)).unwrap();
-            assert_eq!(store.cached(0..100), cached, "after {hours} hours");
-        }
-    }
-
-    #[test]
-    fn compression_hides_no_missing_blocks_after_the_start_or_a_full_cache() {
-        let (mut store, began) = (Fixture::new(64 << 20), Instant::now());
-        let mut warmer = Warmer::new(began);
-        store.write_value(0..300, &[0; 5_000]);
-        for now in [1, 2].map(|hours| began + Duration::from_secs(hours * 3_600)) {
-            store.read(0..100);
-            let fill = store.blocks.adapt(&store.db, &store.collection).unwrap();
-            assert!(!fill.lacks_blocks() && store.cached(0..300) < 300, "{fill:?}");
-            warmer.step(&store.db, &store.collection, fill, now).unwrap();
-            assert_eq!(store.cached(0..300), 300);
-
-            warmer.step(&store.db, &store.collection, Fill { used_bytes: fill.cache_bytes, ..fill }, now).unwrap();
-            store.blocks.cache.set_capacity(0);
-            store.blocks.cache.set_capacity(store.blocks.bytes);
-        }
-    }
-
-    #[test]
-    fn a_store_that_fits_only_compressed_does_not_push_out_what_is_read() {
-        let (mut store, began) = (Fixture::new(64 << 20), Instant::now());
-        store.write_value(0..2_000, &[0; 5_000]);
-        store.read(0..100);
-        let fill = store.blocks.adapt(&store.db, &store.collection).unwrap();
-        assert!(fill.has_room(), "{fill:?}");
-        Warmer::new(began).step(&store.db, &store.collection, fill, began + Duration::from_secs(60)).unwrap();
-        assert_eq!((store.cached(0..100), store.cached(100..2_000)), (100, 0));
-    }
-
-    #[test]
     fn the_blocks_make_room_for_the_filters() {
         let mut store = Fixture::new(1 << 20);
         let capacity = |db: &DB| db.property_int_value_cf(&db.cf_handle(DATA).unwrap(), BLOCK_CACHE_CAPACITY).unwrap();
         let before = capacity(&store.db).unwrap();
         store.collection.key_filters().insert(key_filter::bits_of(b"key"));
         let filter_bytes = store.collection.key_filters().bytes() as u64;
-        store.blocks.adapt(&store.db, &store.collection).unwrap();
+        store.blocks.adapt(&store.collection);
         assert!(filter_bytes > 0);
         assert_eq!(capacity(&store.db), Some(before - filter_bytes));
     }

@@ -16,7 +16,7 @@
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use rocksdb::{BottommostLevelCompaction, CompactOptions, DB, LiveFile, ReadOptions, WriteBatch};
+use rocksdb::{BottommostLevelCompaction, CompactOptions, DB, LiveFile, WriteBatch};
 
 use super::collect::{Collection, Fate, Versions, is_old_request};
 use super::options;
@@ -242,24 +242,10 @@ impl Part {
         &self,
         db: &DB,
         collection: &Collection,
-        visit: impl FnMut(&[u8], &[u8]) -> Result<(), rocksdb::Error>,
+        mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), rocksdb::Error>,
     ) -> Result<bool, rocksdb::Error> {
         let mut how = options::key_range(self.end.clone());
         how.fill_cache(false);
-        self.read_with(how, db, collection, visit)
-    }
-
-    pub(super) fn read_into_cache(&self, db: &DB, collection: &Collection) -> Result<(), rocksdb::Error> {
-        self.read_with(options::key_range(self.end.clone()), db, collection, |_, _| Ok(())).map(drop)
-    }
-
-    fn read_with(
-        &self,
-        how: ReadOptions,
-        db: &DB,
-        collection: &Collection,
-        mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), rocksdb::Error>,
-    ) -> Result<bool, rocksdb::Error> {
         let family = db.cf_handle(self.family).expect("every column family is opened with the store");
         let mut iterator = db.raw_iterator_cf_opt(&family, how);
         iterator.seek(&self.start);

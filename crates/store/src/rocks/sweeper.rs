@@ -4,7 +4,7 @@
 //! [`super::collect`]). It may never touch a key range again, though. The sweeper therefore rewrites the
 //! [parts](super::parts) that contain garbage. It finds them within a minute from [samples](super::samples) of the
 //! writes (see [`super::survey`]), and the rest in daily [rounds](super::rounds). On a full disk, it
-//! [reclaims](super::reclaim) all that it can. In between, it looks after the [block cache](super::warmer) and the
+//! [reclaims](super::reclaim) all that it can. In between, it looks after the [block cache](super::blocks) and the
 //! [sizes of compactions](super::sizes).
 //!
 //! It never changes an answer: it removes only versions at or below the durable horizon, and a deletion only after the
@@ -29,7 +29,6 @@ use super::reclaim::Reclaimer;
 use super::rounds::Rounds;
 use super::sizes::{Sizes, free_bytes};
 use super::survey::Survey;
-use super::warmer::Warmer;
 use crate::api::is_no_space;
 use crate::key;
 
@@ -74,7 +73,6 @@ impl Drop for Sweeper {
 
 fn run(db: &DB, collection: &Collection, lookups: &Lookups, mut blocks: Blocks, mut sizes: Sizes, applied: Lsn) {
     let (mut survey, mut rounds) = (Survey::new(Instant::now()), Rounds::new(applied, Instant::now()));
-    let mut warmer = Warmer::new(Instant::now());
     let mut reclaimer = Reclaimer::default();
     if applied.is_valid() {
         report(collection, read_request_ids(db, collection));
@@ -82,8 +80,7 @@ fn run(db: &DB, collection: &Collection, lookups: &Lookups, mut blocks: Blocks, 
     while collection.failure().is_none() && collection.sleep(TICK) {
         lookups.release_if_due(Instant::now());
         report(collection, sizes.adapt(db, free_bytes(db.path())));
-        let warmed = blocks.adapt(db, collection).and_then(|fill| warmer.step(db, collection, fill, Instant::now()));
-        report(collection, warmed);
+        blocks.adapt(collection);
         report(collection, survey.step(db, collection));
         report(collection, reclaimer.step(db, collection, lookups));
         report(collection, rounds.step(db, collection, Instant::now()));
