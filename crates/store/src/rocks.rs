@@ -27,9 +27,9 @@ mod newest;
 mod options;
 mod pace;
 mod parts;
+mod priority;
 mod reclaim;
 mod requests;
-mod rests;
 mod rounds;
 mod samples;
 mod scrub;
@@ -140,8 +140,6 @@ impl RocksStore {
         store.newest = NewestVersions::new(options::newest_bytes(config), applied.lsn);
         store.last_time_us = Mutex::new(store.read_last_time()?);
         store.collection.start_filters(config, applied.lsn);
-        let unmerged = pace::unmerged_files(&store.db).map_err(store.failed("count the unmerged files"))?;
-        store.collection.pressure.unmerged_files.store(unmerged, Ordering::Relaxed);
         let sweeper = Sweeper::start(&store.db, &store.collection, &store.lookups, blocks, sizes, applied.lsn)
             .map_err(|source| StoreError::Thread { path: store.dir.clone(), source })?;
         store._sweeper = Some(sweeper);
@@ -312,7 +310,7 @@ impl Store for RocksStore {
         let now = Instant::now();
         // The sweeper does this too, but may be busy while the writes replace memtables and files.
         self.lookups.release_if_due(now);
-        let counted = self.pace().count_write(&self.db, &self.collection.pressure, batch.size_in_bytes(), now);
+        let counted = self.pace().count_write(&self.db, batch.size_in_bytes(), now);
         counted.map_err(self.failed("count the unmerged files"))?;
         write(&self.db, batch).map_err(self.failed("apply records"))?;
         // After the write, and before the position moves: see `key_filter` and `newest`. Reads also take these locks, so they

@@ -37,10 +37,8 @@ use understudy_wal::GcHorizon;
 
 use super::id_filter::IdFilters;
 use super::key_filter::KeyFilters;
-use super::pace::Pressure;
-use super::rests::Rests;
 use super::samples::Samples;
-use super::{RocksConfig, TAG_DELETION, options};
+use super::{RocksConfig, TAG_DELETION, options, priority};
 use crate::key;
 
 /// The state that the store, the compaction filters and the sweeper share.
@@ -50,7 +48,6 @@ pub(super) struct Collection {
     pub applied: AtomicHorizon,
     /// Determines what may be dropped. Never above `applied`.
     pub durable: AtomicHorizon,
-    pub pressure: Pressure,
     pub is_disk_full: AtomicBool,
     samples: Mutex<Samples>,
     id_filters: Mutex<IdFilters>,
@@ -191,7 +188,8 @@ impl CompactionFilterFactory for VersionFilters {
     type Filter = VersionFilter;
 
     fn create(&mut self, _context: CompactionFilterContext) -> VersionFilter {
-        VersionFilter { versions: Versions::new(self.0.durable.get().versions_below), rests: Rests::begin(&self.0) }
+        priority::lower_for_this_thread();
+        VersionFilter { versions: Versions::new(self.0.durable.get().versions_below) }
     }
 
     fn name(&self) -> &CStr {
@@ -202,12 +200,10 @@ impl CompactionFilterFactory for VersionFilters {
 /// Filters the versions in a compaction.
 pub(super) struct VersionFilter {
     versions: Versions,
-    rests: Rests,
 }
 
 impl CompactionFilter for VersionFilter {
     fn filter(&mut self, _level: u32, encoded: &[u8], stored: &[u8]) -> CompactionDecision {
-        self.rests.take_if_due(encoded.len() + stored.len());
         match self.versions.fate(encoded, stored) {
             Fate::Kept | Fate::Deletion => CompactionDecision::Keep,
             Fate::Dropped => CompactionDecision::Remove,
@@ -225,7 +221,8 @@ impl CompactionFilterFactory for RequestFilters {
     type Filter = RequestFilter;
 
     fn create(&mut self, _context: CompactionFilterContext) -> RequestFilter {
-        RequestFilter { horizon: self.0.durable.get().requests_below, rests: Rests::begin(&self.0) }
+        priority::lower_for_this_thread();
+        RequestFilter { horizon: self.0.durable.get().requests_below }
     }
 
     fn name(&self) -> &CStr {
@@ -236,12 +233,10 @@ impl CompactionFilterFactory for RequestFilters {
 /// Drops the request ids below the horizon.
 pub(super) struct RequestFilter {
     horizon: Lsn,
-    rests: Rests,
 }
 
 impl CompactionFilter for RequestFilter {
-    fn filter(&mut self, _level: u32, encoded: &[u8], stored: &[u8]) -> CompactionDecision {
-        self.rests.take_if_due(encoded.len() + stored.len());
+    fn filter(&mut self, _level: u32, encoded: &[u8], _stored: &[u8]) -> CompactionDecision {
         if is_old_request(encoded, self.horizon) { CompactionDecision::Remove } else { CompactionDecision::Keep }
     }
 

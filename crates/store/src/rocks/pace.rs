@@ -7,7 +7,6 @@
 //!
 //! The store itself never waits. It names the [pause](crate::Store::pause), which the applier makes without holding a lock.
 
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use rocksdb::DB;
@@ -27,15 +26,6 @@ const PAUSED_PER_WARNING: Duration = Duration::from_secs(10);
 /// Counting the files takes a lock that compactions also take, so it is done only once for this many bytes.
 const BYTES_PER_CHECK: u64 = 64 << 10;
 
-/// Tells compactions how urgent they are.
-#[derive(Debug, Default)]
-pub(super) struct Pressure {
-    /// As counted at the start, or by a recent write.
-    pub unmerged_files: AtomicU64,
-    /// How long all writes would have taken at the rates that were allowed. It grows as fast as a clock while they are at the limit.
-    pub charged_us: AtomicU64,
-}
-
 #[derive(Debug, Default)]
 pub(super) struct Pace {
     /// What was written since the last check.
@@ -52,13 +42,7 @@ impl Pace {
         self.resumes_at.map_or(Duration::ZERO, |at| at.saturating_duration_since(now))
     }
 
-    pub(super) fn count_write(
-        &mut self,
-        db: &DB,
-        pressure: &Pressure,
-        bytes: usize,
-        now: Instant,
-    ) -> Result<(), rocksdb::Error> {
+    pub(super) fn count_write(&mut self, db: &DB, bytes: usize, now: Instant) -> Result<(), rocksdb::Error> {
         self.bytes += bytes as u64;
         if self.bytes < BYTES_PER_CHECK {
             return Ok(());
@@ -66,8 +50,6 @@ impl Pace {
         let unmerged = unmerged_files(db)?;
         let time = time_for(unmerged, std::mem::take(&mut self.bytes));
         self.charge(time, now);
-        pressure.unmerged_files.store(unmerged, Ordering::Relaxed);
-        pressure.charged_us.fetch_add(time.as_micros() as u64, Ordering::Relaxed);
         if self.paused >= PAUSED_PER_WARNING {
             let paused_ms = std::mem::take(&mut self.paused).as_millis();
             tracing::warn!(
@@ -88,7 +70,7 @@ impl Pace {
 }
 
 /// Of the column family that is further behind.
-pub(super) fn unmerged_files(db: &DB) -> Result<u64, rocksdb::Error> {
+fn unmerged_files(db: &DB) -> Result<u64, rocksdb::Error> {
     let files = |name| {
         let family = db.cf_handle(name).expect("opened with the store");
         db.property_int_value_cf(&family, num_files_at_level(0)).map(Option::unwrap_or_default)
@@ -106,8 +88,7 @@ fn time_for(unmerged_files: u64, bytes: u64) -> Duration {
 #[cfg(test)]
 mod tests {
     use rocksdb::WriteBatch;
-    use understudy_types::{Lsn, SystemId, TimelineId};
-    use understudy_wal::{CommitRecord, DecodedRecord, Op, Record};
+    use understudy_types::{Lsn, SystemId};
 
     use super::*;
     use crate::{RocksConfig, RocksStore, Store, key};
@@ -153,7 +134,7 @@ mod tests {
         }
         let mut now = Instant::now();
         let mut pause_after = |bytes| {
-            pace.count_write(&store.db, &store.collection.pressure, bytes, now).unwrap();
+            pace.count_write(&store.db, bytes, now).unwrap();
             let pause = pace.pause(now);
             now += pause;
             pause
@@ -162,23 +143,5 @@ mod tests {
         assert_eq!(pause_after(1_023 << 10), Duration::from_millis(250));
         store.compact();
         assert_eq!(pause_after(1 << 20), Duration::ZERO);
-        assert_eq!(store.collection.pressure.charged_us.load(Ordering::Relaxed), 250_000);
-    }
-
-    #[test]
-    fn compactions_learn_how_far_they_are_behind_from_writes_and_at_the_start() {
-        let dir = tempfile::tempdir().unwrap();
-        let open = || RocksStore::open(&RocksConfig::new(dir.path(), SystemId::new(7))).unwrap();
-        let store = open();
-        let counts = [(1, 100_000), (2, 100_000), (3, 10)].map(|(end, bytes)| {
-            let record = Record::Commit(CommitRecord::new(None, vec![Op::put("key".into(), vec![0; bytes].into())]));
-            let (start, end, timeline) = (Lsn::new(end - 1), Lsn::new(end), TimelineId::FIRST);
-            store.apply(&[DecodedRecord { start, end, timeline, time_us: 0, record }]).unwrap();
-            store.flush().unwrap();
-            store.collection.pressure.unmerged_files.load(Ordering::Relaxed)
-        });
-        assert_eq!(counts, [0, 1, 1]);
-        drop(store);
-        assert_eq!(open().collection.pressure.unmerged_files.load(Ordering::Relaxed), 3);
     }
 }
