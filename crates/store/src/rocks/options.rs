@@ -59,11 +59,6 @@ const BLOCK_BYTES: usize = 4 << 10;
 /// The parts of filters and indexes of the versions. A lookup first finds the right part in every unmerged file, so there
 /// should be few of them.
 const VERSION_PARTITION_BYTES: usize = 32 << 10;
-/// With a cache of this size, the versions have larger blocks and partitions. A miss then costs more, but compactions cost less, and
-/// far fewer misses bring back what they have pushed out. A smaller cache would hold too few of them.
-const LARGE_CACHE_BYTES: usize = 2 << 30;
-const LARGE_BLOCK_BYTES: usize = 32 << 10;
-const LARGE_PARTITION_BYTES: usize = 128 << 10;
 /// One lookup in 250 reads a block of a file that does not have the key.
 const BLOOM_BITS_PER_KEY: f64 = 12.0;
 /// A fiftieth of this cache is allocated at the start.
@@ -166,14 +161,10 @@ pub(super) fn newest_bytes(config: &RocksConfig) -> usize {
 }
 
 fn family_options(config: &RocksConfig, cache: &Cache, name: &str) -> Options {
-    let (block_bytes, partition_bytes) = match name {
-        DATA if config.block_cache_bytes >= LARGE_CACHE_BYTES => (LARGE_BLOCK_BYTES, LARGE_PARTITION_BYTES),
-        DATA => (BLOCK_BYTES, VERSION_PARTITION_BYTES),
-        _ => (BLOCK_BYTES, BLOCK_BYTES),
-    };
+    let partition_bytes = if name == DATA { VERSION_PARTITION_BYTES } else { BLOCK_BYTES };
     let mut table = BlockBasedOptions::default();
     table.set_block_cache(cache);
-    table.set_block_size(block_bytes);
+    table.set_block_size(BLOCK_BYTES);
     table.set_cache_index_and_filter_blocks(true);
     table.set_pin_l0_filter_and_index_blocks_in_cache(true);
     table.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
@@ -260,7 +251,7 @@ pub(super) fn key_range(end: Option<Vec<u8>>) -> ReadOptions {
 #[cfg(test)]
 mod tests {
     use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
-    use rocksdb::{DB, IteratorMode, WriteBatch};
+    use rocksdb::{DB, WriteBatch};
     use understudy_types::{Lsn, RequestId, SystemId};
 
     use super::super::id_filter::IdFilters;
@@ -319,30 +310,5 @@ mod tests {
             let bytes = counters.metric(PerfMetric::BlockReadByte) / 1_000;
             assert!(bytes < 8 << 10, "a lookup reads {bytes} bytes; old files: {is_old}");
         }
-    }
-
-    #[test]
-    fn a_large_cache_gives_large_blocks_which_a_small_one_reads_too() {
-        let blocks_written_with = |block_cache_bytes| {
-            let dir = tempfile::tempdir().unwrap();
-            let small = RocksConfig::new(dir.path(), SystemId::new(7));
-            let store = RocksStore::open(&RocksConfig { block_cache_bytes, ..small.clone() }).unwrap();
-            let mut batch = WriteBatch::default();
-            (1..=10_000)
-                .for_each(|lsn| batch.put_cf(&store.family(DATA), key::encode(b"key", Lsn::new(lsn)), [1; 100]));
-            store.db.write_without_wal(batch).unwrap();
-            store.flush().unwrap();
-            drop(store);
-
-            let store = RocksStore::open(&small).unwrap();
-            set_perf_stats(PerfStatsLevel::EnableCount);
-            let mut counters = PerfContext::default();
-            counters.reset();
-            let versions = store.db.iterator_cf_opt(&store.family(DATA), key_range(None), IteratorMode::Start);
-            assert_eq!(versions.map_while(Result::ok).count(), 10_000);
-            counters.metric(PerfMetric::BlockReadCount)
-        };
-        let [small, large] = [LARGE_CACHE_BYTES - 1, LARGE_CACHE_BYTES].map(blocks_written_with);
-        assert!(small > 6 * large, "{small} and {large} blocks");
     }
 }
