@@ -11,7 +11,7 @@
 //! | `stop` | the order to stop this server |
 //! | [`access`] | logins, and changes of users, roles and host rules |
 //! | [`backups`] | base backups and copies of the WAL |
-//! | [`subscriptions`] | copies of keys from other clusters |
+//! | [`subscriptions`] | creates, changes and lists subscriptions |
 //! | [`tasks`] | what the server does without an operator |
 //!
 //! A method checks its caller before it compares an argument with the cluster, so a stranger learns nothing from an error.
@@ -38,17 +38,16 @@ use understudy_api::error::RpcError;
 use understudy_database::Database;
 use understudy_member::node::NodeHandles;
 use understudy_rules::access::Caller;
+use understudy_subscriber::Workers;
 use understudy_types::{NameError, NodeName};
 
 use self::permit::Door;
 pub use self::settings::ServerSettings;
-use self::subscriptions::Workers;
 
 /// The work that the server starts itself. It has no caller, so no front may lead here.
 pub mod tasks {
     pub use crate::backups::scheduler::{BackupState, make_scheduled_backups};
     pub use crate::schedule::run_scheduled_switchovers;
-    pub use crate::subscriptions::supervisor::run_subscriptions;
     pub use crate::switchover::hand_over;
 }
 

@@ -1,34 +1,13 @@
-//! Subscriptions: the calls about them, and the tasks on the primary that copy from the sources.
-//!
-//! | module | contents |
-//! |---|---|
-//! | `changes`, `wait` | the calls that change a subscription, and the wait for a position of its source |
-//! | `supervisor` | runs a worker for each subscription, and the sweeper, while this node is the primary |
-//! | `worker`, `pipeline` | receive from a source, commit here, and confirm to the slot |
-//! | `trouble` | whether a worker waits or stops after an error, and what it tells the operator |
-//! | `source` | checks the addresses and files of a source, and connects to it |
-//! | `live` | what only the running workers know |
-//! | `sweeper` | forgets the deletions that no cluster needs any more |
-//! | `wire` | conversions from and to protobuf |
+//! The operator's calls about subscriptions. [`understudy_subscriber`] does the copying.
 //!
 //! The database is called as the server, after the check here, so that the audit log has one admission for each call.
 
 mod changes;
-mod live;
-mod pipeline;
-mod source;
-pub(crate) mod supervisor;
-mod sweeper;
-mod trouble;
 mod wait;
-mod wire;
-mod worker;
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use tokio::sync::{Mutex, Semaphore};
-use tokio::time::Instant;
+use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use understudy_api::error::{Reason, RpcError};
 use understudy_api::v1;
@@ -36,41 +15,31 @@ use understudy_database::Database;
 use understudy_engine::{Engine, Subscription};
 use understudy_member::node::NodeHandles;
 use understudy_rules::access::{self, Caller, KeyUse, Need};
+use understudy_subscriber::{Subscriber, wire};
 use understudy_types::limits::SUBSCRIPTION_WAITS_MAX;
 use understudy_types::{ReplicationName, ReplicationNameError, WatchExt};
 
-pub use self::live::Workers;
 use crate::permit::Door;
 
 pub struct Subscriptions {
     node: Arc<NodeHandles>,
     door: Door,
     database: Arc<Database>,
-    workers: Workers,
-    /// Held during a change that depends on the slot at the source.
-    turn: Arc<Mutex<()>>,
+    subscriber: Arc<Subscriber>,
     waits: Semaphore,
     /// Ends the waits.
     port_stop: CancellationToken,
 }
 
 impl Subscriptions {
-    /// Nothing is copied unless [`crate::tasks::run_subscriptions`] runs.
     pub fn new(
         node: Arc<NodeHandles>,
         database: Arc<Database>,
-        workers: Workers,
+        subscriber: Arc<Subscriber>,
         port_stop: CancellationToken,
     ) -> Self {
         let waits = Semaphore::new(SUBSCRIPTION_WAITS_MAX);
-        Self { door: Door::of(&node), node, database, workers, turn: Arc::default(), waits, port_stop }
-    }
-
-    /// The text with which this cluster uses the slot of a subscription. The next primary has the same one, and so replaces
-    /// the stream at once. A copy of this primary's disk has another one, so the source refuses it while the stream is open.
-    fn consumer(&self, subscription: &Subscription) -> String {
-        let process = self.node.view.with(|view| view.cluster.last_restarted_primary());
-        format!("{}_{:x}", subscription.id, process.map_or(0, |process| process.get()))
+        Self { door: Door::of(&node), node, database, subscriber, waits, port_stop }
     }
 
     pub async fn list(&self, caller: &Caller) -> Result<v1::ListSubscriptionsResponse, RpcError> {
@@ -108,7 +77,7 @@ impl Subscriptions {
         shows_keys: bool,
     ) -> Result<Option<v1::Subscription>, RpcError> {
         // In this order, the counters include everything up to the applied position.
-        let mut live = self.workers.live(name, subscription);
+        let mut live = self.subscriber.workers.live(name, subscription);
         let progress = self.database.progress(&Caller::Server, subscription.id).await?;
         live.tally = self.database.tally(&Caller::Server, subscription.id).await?;
         let keys = subscription.keys.iter().filter(|_| shows_keys).map(wire::range).collect();
@@ -146,10 +115,6 @@ impl Subscriptions {
                 Err(RpcError::new(Reason::UnknownSubscription, message))
             }
         }
-    }
-
-    fn commit_deadline(&self) -> Instant {
-        Instant::now() + Duration::from_millis(self.node.view.with(|view| view.cluster.settings.commit_deadline_ms))
     }
 }
 

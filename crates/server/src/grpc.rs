@@ -35,8 +35,7 @@ use tonic::transport::Server;
 use understudy_admin::Admin;
 use understudy_admin::access::{Logins, Users};
 use understudy_admin::backups::Backups;
-use understudy_admin::subscriptions::{Subscriptions, Workers};
-use understudy_admin::tasks::run_subscriptions;
+use understudy_admin::subscriptions::Subscriptions;
 use understudy_api::error::DETAILS_DESCRIPTOR_SET;
 use understudy_api::internal::examination_server::ExaminationServer;
 use understudy_api::internal::joining_server::JoiningServer;
@@ -51,6 +50,7 @@ use understudy_net::dial::{CONNECTION_WINDOW_BYTES, FRAME_BYTES_MAX, STREAM_WIND
 use understudy_net::listen::{self, PlacedLayer, Places};
 use understudy_net::slots::SenderSlots;
 use understudy_replication::ReplicationService;
+use understudy_subscriber::{Subscriber, Workers};
 use understudy_types::WatchExt;
 use understudy_types::limits::{self, COMMIT_BYTES_MAX};
 
@@ -149,10 +149,10 @@ pub async fn spawn(
     let Applications { database, for_clients, for_members, etcd: backend, budget: clients_budget } =
         Applications::new(handles, hot_standby, telemetry, stop, &port.stop);
     let workers = telemetry.instruments().subscriptions.clone();
-    let subscriptions =
-        Subscriptions::new(Arc::clone(handles), Arc::clone(&database), workers.clone(), port.stop.clone());
+    let subscriber = Arc::new(Subscriber::new(Arc::clone(handles), Arc::clone(&database), workers.clone()));
+    tokio::spawn(understudy_subscriber::run(Arc::clone(&subscriber)));
+    let subscriptions = Subscriptions::new(Arc::clone(handles), Arc::clone(&database), subscriber, port.stop.clone());
     let subscriptions = Arc::new(subscriptions);
-    tokio::spawn(run_subscriptions(Arc::clone(&subscriptions)));
     let shared = Shared {
         database: Arc::clone(&database),
         backups: backup.0.clone(),

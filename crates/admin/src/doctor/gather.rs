@@ -15,6 +15,7 @@ use understudy_database::slots::slot_reports;
 use understudy_member::node::NodeHandles;
 use understudy_net::{Dialer, Tuning};
 use understudy_rules::access::{Caller, Need};
+use understudy_subscriber::Workers;
 use understudy_types::{NodeId, WatchExt, unix_ms};
 
 use super::{examine, slots, subscriptions};
@@ -23,7 +24,6 @@ use crate::backups::Backups;
 use crate::explain::explain;
 use crate::permit::Door;
 use crate::status::{hide_commands, whole_status};
-use crate::subscriptions::Workers;
 
 /// How long a member may take to answer, including the connection.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);

@@ -16,10 +16,10 @@ use understudy_engine::{Catalog, Committed, Connection, Subscription, Subscripti
 use understudy_member::directory::identity::random_u64;
 use understudy_rules::access::{Caller, Need};
 use understudy_store::{KeyRange, KeySet};
+use understudy_subscriber::{Subscriber, cause, source, wire};
 use understudy_types::{Position, ReplicationName, RequestId, SubscriptionId, SystemId, WatchExt};
 
-use super::trouble::cause;
-use super::{Subscriptions, parse_name, source, wire};
+use super::{Subscriptions, parse_name};
 
 const CREATE: &str = "creating a subscription";
 const PAUSE: &str = "pausing a subscription";
@@ -145,7 +145,7 @@ impl Subscriptions {
         deadline: Instant,
         change: impl Future<Output = Result<T, RpcError>> + Send + 'static,
     ) -> Result<T, RpcError> {
-        let turn = timeout_at(deadline, Arc::clone(&self.turn).lock_owned()).await;
+        let turn = timeout_at(deadline, Arc::clone(&self.subscriber.turn).lock_owned()).await;
         let turn =
             turn.map_err(|_| RpcError::refused(operation, "another subscription is being changed; try again"))?;
         let running = tokio::spawn(async move {
@@ -181,16 +181,12 @@ impl Subscriptions {
         }
     }
 
-    fn system_id(&self) -> SystemId {
-        self.node.view.with(|view| view.cluster.system_id)
-    }
-
     /// The name of the slot that a subscription gets on `source`, or why it cannot have one.
     fn slot_at(&self, source: SystemId, name: &ReplicationName, catalog: &Catalog) -> Result<ReplicationName, String> {
-        if source == self.system_id() {
+        if source == self.subscriber.system_id() {
             return Err("the source is this cluster itself; give the endpoints of another cluster".to_owned());
         }
-        let slot = slot_name(name, self.system_id());
+        let slot = slot_name(name, self.subscriber.system_id());
         match catalog.subscriptions.iter().find(|(other, it)| *other != name && it.source == source && it.slot == slot)
         {
             Some((other, _)) => Err(format!(
@@ -218,7 +214,7 @@ impl Subscriptions {
         let subscription =
             Subscription { id, source, state: SubscriptionState::Enabled, slot, connection, keys, resync: None };
         let is_left_over = listed.slots.iter().any(|found| found.name == subscription.slot.as_str());
-        let created = change.at_source(create_slot(self, &client, &subscription, is_left_over)).await;
+        let created = change.at_source(create_slot(&self.subscriber, &client, &subscription, is_left_over)).await;
         let position = created.map_err(|error| {
             let advice = if error.is_transient() { "; try again, or drop that slot if it exists" } else { "" };
             let (slot, cause) = (&subscription.slot, cause(&error, &subscription.connection));
@@ -232,7 +228,7 @@ impl Subscriptions {
             // At the next primary, a retry may already have made the slot its own.
             Err(error) => !error.reason.may_have_taken_effect() && self.settle(change, None).await.is_ok(),
         };
-        if is_unused && let Err(error) = drop_slot(self, &client, &subscription).await {
+        if is_unused && let Err(error) = drop_slot(&self.subscriber, &client, &subscription).await {
             let why = cause(&error, &subscription.connection);
             tracing::warn!(slot = %subscription.slot, why, "cannot drop an unused slot on the source; drop it there");
         }
@@ -257,7 +253,7 @@ impl Subscriptions {
         let action = SubscriptionAction::Change { id: present.id, state: SubscriptionState::Enabled, connection };
         self.commit(change, action).await?;
         // If nothing has changed, the worker stays, and may be in a long pause.
-        if let Some(worker) = self.workers.of(&change.name, &present) {
+        if let Some(worker) = self.subscriber.workers.of(&change.name, &present) {
             worker.retry.notify_one();
         }
         Ok(())
@@ -266,7 +262,7 @@ impl Subscriptions {
     /// Returns the slot that may remain on the source.
     async fn drop_both(&self, change: &Change, keep_slot: bool) -> Result<Option<ReplicationName>, RpcError> {
         if self.settle(change, change.request_id).await? {
-            return Ok(keep_slot.then(|| slot_name(&change.name, self.system_id())));
+            return Ok(keep_slot.then(|| slot_name(&change.name, self.subscriber.system_id())));
         }
         let subscription = self.named(DROP, &change.name)?;
         // The slot of a restored subscription belongs to the original cluster, which may still use it.
@@ -276,7 +272,7 @@ impl Subscriptions {
             let dropping = async {
                 let client = source::connect(connection, &self.node.config).await.map_err(|error| error.message)?;
                 change
-                    .at_source(drop_slot(self, &client, &subscription))
+                    .at_source(drop_slot(&self.subscriber, &client, &subscription))
                     .await
                     .map_err(|error| cause(&error, connection))
             };
@@ -296,7 +292,7 @@ fn slot_name(name: &ReplicationName, subscriber: SystemId) -> ReplicationName {
 
 /// Returns the position of the new slot.
 async fn create_slot(
-    subscriber: &Subscriptions,
+    subscriber: &Subscriber,
     source: &Client,
     subscription: &Subscription,
     is_left_over: bool,
@@ -324,7 +320,7 @@ async fn create_slot(
 }
 
 /// Ends the stream of the subscription's own worker. A slot that does not exist is no error.
-async fn drop_slot(subscriber: &Subscriptions, source: &Client, subscription: &Subscription) -> Result<(), CallError> {
+async fn drop_slot(subscriber: &Subscriber, source: &Client, subscription: &Subscription) -> Result<(), CallError> {
     let request = v1::DropSlotRequest {
         name: subscription.slot.to_string(),
         consumer: subscriber.consumer(subscription),

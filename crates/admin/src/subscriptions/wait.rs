@@ -8,11 +8,11 @@ use understudy_api::{convert, v1};
 use understudy_client::{Client, ClientError, ReadOptions};
 use understudy_engine::SubscriptionState;
 use understudy_rules::access::{Caller, Need};
+use understudy_subscriber::{Live, Worker, wire};
 use understudy_types::limits::SUBSCRIPTION_WAITS_MAX;
 use understudy_types::{Position, ReplicationName, SessionToken, TimelineId, WatchExt};
 
-use super::live::{Live, Worker};
-use super::{Subscriptions, wire};
+use super::Subscriptions;
 
 const OPERATION: &str = "a wait for a subscription";
 /// After the source has not said whether it still has a position.
@@ -84,9 +84,9 @@ impl Subscriptions {
 
     /// Begins again when the workers change, which they also do when this node steps down.
     async fn reach(&self, name: &ReplicationName, goal: Goal) -> Result<Position, RpcError> {
-        let mut workers = self.workers.0.subscribe();
+        let mut workers = self.subscriber.workers.subscribe();
         loop {
-            let worker = self.workers.of(name, &self.named(OPERATION, name)?);
+            let worker = self.subscriber.workers.of(name, &self.named(OPERATION, name)?);
             tokio::select! {
                 Some(reached) = async { Some(reach_with(worker.as_deref()?, goal).await) } => return reached,
                 _ = workers.changed() => {}
@@ -96,7 +96,7 @@ impl Subscriptions {
 
     fn not_reached(&self, name: &ReplicationName, goal: Goal) -> Result<RpcError, RpcError> {
         let subscription = self.named(OPERATION, name)?;
-        let live = self.workers.live(name, &subscription);
+        let live = self.subscriber.workers.live(name, &subscription);
         let (needed, what) = match goal {
             Goal::Position(position) => (position, format!("position {position} of the source")),
             Goal::AsOf(_) => (live.newest.unwrap_or_default(), "the newest position of the source".to_owned()),

@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use tonic::{Request, Response, Status};
 use understudy_admin::doctor::own_status;
-use understudy_admin::subscriptions::Workers;
 use understudy_api::internal::examination_server::Examination;
 use understudy_api::internal::{OwnStatusRequest, OwnStatusResponse};
 use understudy_database::Database;
 use understudy_member::node::NodeHandles;
+use understudy_subscriber::Workers;
 
 use super::caller::caller;
 

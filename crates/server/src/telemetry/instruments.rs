@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 use std::time::Duration;
 
-use understudy_admin::subscriptions::Workers;
 use understudy_database::slots::Consumers;
+use understudy_subscriber::Workers;
 
 /// The upper bounds of the buckets, in microseconds.
 const BOUNDS_US: [u64; 18] = [

@@ -9,7 +9,7 @@ use serde::Deserialize;
 use super::{Findings, Source};
 
 /// The crates of the workspace on which each crate may depend, also in tests.
-const ALLOWED: [(&str, &[&str]); 24] = [
+const ALLOWED: [(&str, &[&str]); 25] = [
     ("types", &[]),
     ("rules", &["types"]),
     ("wal", &["types"]),
@@ -23,6 +23,7 @@ const ALLOWED: [(&str, &[&str]); 24] = [
     ("backup", &["types", "wal", "store", "rules", "engine", "api", "net", "testkit"]),
     ("member", &["types", "macros", "wal", "store", "rules", "engine", "api", "net", "raft", "replication", "backup"]),
     ("database", &["types", "wal", "store", "rules", "engine", "api", "member"]),
+    ("subscriber", &["types", "rules", "wal", "store", "engine", "api", "member", "database", "client"]),
     (
         "admin",
         &[
@@ -39,6 +40,7 @@ const ALLOWED: [(&str, &[&str]); 24] = [
             "member",
             "database",
             "client",
+            "subscriber",
         ],
     ),
     (
@@ -60,6 +62,7 @@ const ALLOWED: [(&str, &[&str]); 24] = [
             "etcd-api",
             "macros",
             "testkit",
+            "subscriber",
         ],
     ),
     ("client", &["types", "api", "net"]),

@@ -11,11 +11,11 @@ use understudy_client::Client;
 use understudy_engine::{Catalog, Connection, LostWrites, Subscription, SubscriptionAction};
 use understudy_rules::access::{Caller, Need};
 use understudy_store::KeyRange;
+use understudy_subscriber::{cause, source};
 use understudy_types::{Feature, SystemId, WatchExt};
 
 use super::{Change, create_slot};
-use crate::subscriptions::trouble::cause;
-use crate::subscriptions::{Subscriptions, source};
+use crate::subscriptions::Subscriptions;
 
 const RESYNC: &str = "resyncing a subscription";
 const DONE: &str = "resynced";
@@ -50,7 +50,7 @@ impl Subscriptions {
     }
 
     /// An older member would pass on the removals of a resync as deletions.
-    pub(in crate::subscriptions) fn check_resync_allowed(&self) -> Result<(), RpcError> {
+    fn check_resync_allowed(&self) -> Result<(), RpcError> {
         let version = self.node.view.with(|view| view.cluster.version);
         version.check(Feature::Resync).map_err(|error| RpcError::not_ready(RESYNC, &error.to_string()))
     }
@@ -88,11 +88,11 @@ impl Subscriptions {
             source != present.source || self.has_lost_commits(change, &client, &subscription).await?;
         // Both ways, this cluster is no mere copy: the source gets its lost writes back from here.
         // Its slot here may have been dropped, or its backup may be older than its subscription.
-        let is_both_ways =
-            listed.sources.contains(&self.system_id().to_string()) || sends_to(&catalog, present.source, &present);
+        let is_both_ways = listed.sources.contains(&self.subscriber.system_id().to_string())
+            || sends_to(&catalog, present.source, &present);
         let lost_writes = asked.or((source_went_back && is_both_ways).then_some(LostWrites::Keep));
 
-        let creating = create_slot(self, &client, &subscription, is_left_over);
+        let creating = create_slot(&self.subscriber, &client, &subscription, is_left_over);
         let position = change.at_source(creating).await.map_err(|error| {
             let cause = cause(&error, &subscription.connection);
             refused(format!("cannot create slot {} on the source: {cause}", subscription.slot))
@@ -118,7 +118,7 @@ impl Subscriptions {
         let request = v1::AdvanceSlotRequest {
             name: subscription.slot.to_string(),
             position: Some(progress.cursor.position.into()),
-            consumer: self.consumer(subscription),
+            consumer: self.subscriber.consumer(subscription),
             system_id: subscription.source.to_string(),
         };
 

@@ -18,7 +18,7 @@ const LOST_WRITES: &str = "a one-way resync also undoes the lost writes here, un
 
 /// Why an attempt has ended. The texts are one line, and contain no key.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Trouble {
+pub(crate) enum Trouble {
     /// The subscription or the role of this node is changing, so there is nothing to report.
     Overtaken,
     Passing(String),
@@ -108,7 +108,7 @@ impl Trouble {
 
 /// The attempts that have failed since the last success.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Backoff {
+pub(crate) struct Backoff {
     refusals: u32,
     others: u32,
 }
@@ -127,7 +127,7 @@ impl Backoff {
 }
 
 /// The error of a call to the source in one line. Advice that is meant for a client is left out or replaced.
-pub(super) fn cause(error: &CallError, connection: &Connection) -> String {
+pub fn cause(error: &CallError, connection: &Connection) -> String {
     let text = one_line(&cut(&error.to_string(), CAUSE_CHARS_MAX));
     if matches!(error, CallError::ServerTooOld { .. }) {
         return "the source is too old for slots, or this is not its client port; update its servers".to_owned();

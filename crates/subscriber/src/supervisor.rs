@@ -9,13 +9,13 @@ use tokio::task::{AbortHandle, JoinSet};
 use understudy_engine::Engine;
 use understudy_types::{ReplicationName, WatchExt, WatchReceiverExt};
 
-use super::live::Worker;
-use super::worker::Task;
-use super::{Subscriptions, sweeper};
+use crate::live::Worker;
+use crate::worker::Task;
+use crate::{Subscriber, sweeper};
 
 /// Returns when the node stops.
-pub async fn run_subscriptions(service: Arc<Subscriptions>) {
-    let (mut views, stop) = (service.node.view.subscribe(), &service.node.stop);
+pub async fn run(subscriber: Arc<Subscriber>) {
+    let (mut views, stop) = (subscriber.node.view.subscribe(), &subscriber.node.stop);
     loop {
         let primary = {
             let view = views.get_and_update();
@@ -33,10 +33,10 @@ pub async fn run_subscriptions(service: Arc<Subscriptions>) {
             () = stop.cancelled() => {}
             _ = shutdown.wait_for(|is_requested| *is_requested) => {}
             _ = views.wait_for(|view| view.primary_of != Some(timeline)) => {}
-            never = supervise(&service, &engine) => match never {},
-            never = sweeper::run(&service, &engine) => match never {},
+            never = supervise(&subscriber, &engine) => match never {},
+            never = sweeper::run(&subscriber, &engine) => match never {},
         }
-        service.workers.0.send_replace(BTreeMap::new());
+        subscriber.workers.0.send_replace(BTreeMap::new());
         if stop.is_cancelled() {
             return;
         }
@@ -44,7 +44,7 @@ pub async fn run_subscriptions(service: Arc<Subscriptions>) {
 }
 
 /// Dropping the future aborts the workers.
-async fn supervise(service: &Arc<Subscriptions>, engine: &Engine) -> Infallible {
+async fn supervise(subscriber: &Arc<Subscriber>, engine: &Engine) -> Infallible {
     let mut catalogs = engine.catalog();
     let mut tasks = JoinSet::new();
     let mut running: BTreeMap<ReplicationName, (Arc<Worker>, AbortHandle)> = BTreeMap::new();
@@ -70,17 +70,18 @@ async fn supervise(service: &Arc<Subscriptions>, engine: &Engine) -> Infallible 
                 let worker = Arc::new(Worker {
                     name: name.clone(),
                     subscription: subscription.clone(),
-                    live: watch::Sender::new(service.workers.live(name, subscription)),
+                    live: watch::Sender::new(subscriber.workers.live(name, subscription)),
                     ask: Notify::new(),
                     retry: Notify::new(),
                 });
-                let task = Task { service: Arc::clone(service), engine: engine.clone(), worker: Arc::clone(&worker) };
+                let task =
+                    Task { subscriber: Arc::clone(subscriber), engine: engine.clone(), worker: Arc::clone(&worker) };
                 (worker, tasks.spawn(task.run()))
             });
         }
         if is_changed {
             let workers = running.iter().map(|(name, (worker, _))| (name.clone(), Arc::clone(worker)));
-            service.workers.0.send_replace(workers.collect());
+            subscriber.workers.0.send_replace(workers.collect());
         }
         tokio::select! {
             changed = catalogs.changed() => changed.expect("the engine outlives this task"),

@@ -18,16 +18,16 @@ use understudy_engine::{Cursor, Engine, FirstCopy, Progress, SubscriptionAction,
 use understudy_rules::access::Caller;
 use understudy_types::{Position, WatchExt};
 
-use super::live::{Live, Worker, later};
-use super::pipeline::{Applied, Arrival, Page, Pipeline};
-use super::trouble::{Backoff, Trouble};
-use super::{Subscriptions, source, wire};
+use crate::live::{Live, Worker, later};
+use crate::pipeline::{Applied, Arrival, Page, Pipeline};
+use crate::trouble::{Backoff, Trouble};
+use crate::{Subscriber, source, wire};
 
 /// Between two confirmations, and between two reads of the counters.
 const TICK: Duration = Duration::from_secs(1);
 
-pub(super) struct Task {
-    pub service: Arc<Subscriptions>,
+pub(crate) struct Task {
+    pub subscriber: Arc<Subscriber>,
     pub engine: Engine,
     pub worker: Arc<Worker>,
 }
@@ -75,18 +75,18 @@ impl Task {
 
     /// Returns whether the subscription has stopped, or was changed meanwhile.
     async fn stop(&self, reason: &str) -> bool {
-        let (service, Worker { name, subscription, .. }) = (&self.service, &*self.worker);
+        let (subscriber, Worker { name, subscription, .. }) = (&self.subscriber, &*self.worker);
         // The slot may be gone because the subscription is being dropped.
-        let _turn = service.turn.lock().await;
+        let _turn = subscriber.turn.lock().await;
         if self.engine.catalog().get().subscriptions.get(name) != Some(subscription) {
             return true;
         }
         tracing::error!(subscription = %name, reason, "a subscription stops");
         let state = SubscriptionState::Stopped(reason.to_owned());
         let action = SubscriptionAction::Change { id: subscription.id, state, connection: None };
-        service
+        subscriber
             .database
-            .change_subscription(&Caller::Server, name, action, None, service.commit_deadline())
+            .change_subscription(&Caller::Server, name, action, None, subscriber.commit_deadline())
             .await
             .is_ok()
     }
@@ -95,7 +95,7 @@ impl Task {
         let cursor = self.load().await?;
         let source = match self.worker.live.with(|live| live.source.clone()) {
             Some(source) => source,
-            None => source::connect(&self.worker.subscription.connection, &self.service.node.config)
+            None => source::connect(&self.worker.subscription.connection, &self.subscriber.node.config)
                 .await
                 .map_err(|error| Trouble::Refused(error.message))?,
         };
@@ -110,7 +110,7 @@ impl Task {
     }
 
     async fn read_progress(&self) -> Result<(Progress, Tally), Trouble> {
-        let database = &self.service.database;
+        let database = &self.subscriber.database;
         let id = self.worker.subscription.id;
         let progress = database.progress(&Caller::Server, id).await.map_err(|error| self.trouble_of_read(error))?;
         let tally = database.tally(&Caller::Server, id).await.map_err(|error| self.trouble_of_read(error))?;
@@ -144,8 +144,8 @@ impl Task {
                 arrival = arrivals.next(), if has_room => match arrival.expect("only an error ends the stream") {
                     Ok(arrival) => {
                         self.note_arrival(&arrival);
-                        let has_tally = self.service.check_resync_allowed().is_ok();
-                        pipeline.queue(arrival, has_tally, self.service.commit_deadline())?;
+                        let has_tally = self.subscriber.can_resync();
+                        pipeline.queue(arrival, has_tally, self.subscriber.commit_deadline())?;
                     }
                     Err(trouble) => break trouble,
                 },
@@ -176,7 +176,7 @@ impl Task {
             if let Some(mut open) = open {
                 return Ok::<_, CallError>(Some((Arrival::Commits(open.next().await?), Some(open))));
             }
-            let ((name, system_id), consumer) = (names(), self.service.consumer(subscription));
+            let ((name, system_id), consumer) = (names(), self.subscriber.consumer(subscription));
             let open = source.consume_once(v1::ConsumeRequest { name, consumer, after: Some(after.into()), system_id });
             let open = open.await?;
             Ok(Some((Arrival::Commits(open.start().clone()), Some(open))))
@@ -196,7 +196,7 @@ impl Task {
 
         if subscription.resync.is_some() {
             let keys = subscription.keys.clone();
-            let completed = self.service.database.complete_page(&Caller::Server, keys, start, page.changes).await;
+            let completed = self.subscriber.database.complete_page(&Caller::Server, keys, start, page.changes).await;
             page.changes = completed.map_err(|error| self.trouble_of_read(error))?;
         }
         Ok(page)
@@ -207,7 +207,7 @@ impl Task {
             Arrival::Page(page) => (None, Some(v1::Position::from(page.position)), None),
             Arrival::Commits(message) => (message.position, message.newest, message.time),
         };
-        let now_us = self.service.node.machine.clock.now_us();
+        let now_us = self.subscriber.node.machine.clock.now_us();
         // Nobody waits for these.
         self.worker.live.send_if_modified(|live| {
             live.received = received.map(|it| later(live.received, it.into())).or(live.received);
@@ -237,7 +237,7 @@ impl Task {
             let request = v1::AdvanceSlotRequest {
                 name: subscription.slot.to_string(),
                 position: Some(self.stored_cursor().position.into()),
-                consumer: self.service.consumer(subscription),
+                consumer: self.subscriber.consumer(subscription),
                 system_id: subscription.source.to_string(),
             };
             let asked = Instant::now();

@@ -27,7 +27,7 @@ const CALL_TIME: Duration = Duration::from_secs(10);
 const CONNECT_TIME: Duration = Duration::from_secs(2);
 
 /// Checks the form of what a caller has given. The files are read by [`connect`].
-pub(super) fn connection(given: v1::SubscriptionSource) -> Result<Connection, RpcError> {
+pub fn connection(given: v1::SubscriptionSource) -> Result<Connection, RpcError> {
     let v1::SubscriptionSource { endpoints, user, password_file, mut tls, tls_ca_file, tls_cert_file, tls_key_file } =
         given;
     let invalid = |message: &str| RpcError::invalid_argument(message);
@@ -67,7 +67,7 @@ fn quoted(text: &str) -> String {
 }
 
 /// Reads the files. The client opens its connections with the first call.
-pub(super) async fn connect(connection: &Connection, node: &NodeConfig) -> Result<Client, RpcError> {
+pub async fn connect(connection: &Connection, node: &NodeConfig) -> Result<Client, RpcError> {
     // An admin could otherwise have the server send one of its files to any address.
     if !node.allow_shell_commands && !connection.password_file.is_empty() {
         let message = format!(

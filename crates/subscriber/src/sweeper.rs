@@ -14,7 +14,7 @@ use understudy_rules::access::Caller;
 use understudy_store::KeySet;
 use understudy_types::{Lsn, WatchExt};
 
-use super::Subscriptions;
+use crate::Subscriber;
 
 /// The first round of a primary comes early, because the next promotion may come before `history_retention` has passed.
 const FIRST_PAUSE_MAX: Duration = Duration::from_secs(60);
@@ -29,7 +29,7 @@ struct Sample {
 }
 
 /// Makes at most one round in each `history_retention`.
-pub(super) async fn run(service: &Subscriptions, engine: &Engine) -> Infallible {
+pub(crate) async fn run(subscriber: &Subscriber, engine: &Engine) -> Infallible {
     // No deletion up to here is left.
     let mut cleared = Lsn::INVALID;
     // An earlier sample that a subscription has held back. One that always lags by more than a round passes no other.
@@ -37,15 +37,15 @@ pub(super) async fn run(service: &Subscriptions, engine: &Engine) -> Infallible 
     let mut pause_max = FIRST_PAUSE_MAX;
     loop {
         let latest = take_sample(engine);
-        pause(service, pause_max).await;
+        pause(subscriber, pause_max).await;
         pause_max = Duration::MAX;
         for sample in held.take().into_iter().chain([latest]) {
             if sample.written <= cleared {
                 continue;
             }
-            let behind = keys_behind(service, &engine.catalog().get(), sample.taken);
+            let behind = keys_behind(subscriber, &engine.catalog().get(), sample.taken);
             let kept = KeySet::new(behind.iter().chain(sample.copying.iter()));
-            match service.database.sweep(&Caller::Server, sample.written, &kept).await {
+            match subscriber.database.sweep(&Caller::Server, sample.written, &kept).await {
                 Ok(false) if kept.is_empty() => cleared = sample.written,
                 // Deletions whose time has not come yet also stay for a later round.
                 Ok(_) => {}
@@ -69,16 +69,16 @@ fn take_sample(engine: &Engine) -> Sample {
 
 /// The keys of the subscriptions that have not caught up as of `since`. Paused and stopped ones count, because they continue
 /// where they were, or are resynced.
-fn keys_behind(service: &Subscriptions, catalog: &Catalog, since: Instant) -> KeySet {
+fn keys_behind(subscriber: &Subscriber, catalog: &Catalog, since: Instant) -> KeySet {
     let behind = catalog.subscriptions.iter().filter(|(name, subscription)| {
-        service.workers.live(name, subscription).caught_up_at.is_none_or(|instant| instant <= since)
+        subscriber.workers.live(name, subscription).caught_up_at.is_none_or(|instant| instant <= since)
     });
     KeySet::new(behind.flat_map(|(_, subscription)| subscription.keys.iter()))
 }
 
 /// Waits for `history_retention`, which may change meanwhile, but at most for `pause_max`.
-async fn pause(service: &Subscriptions, pause_max: Duration) {
-    let (mut views, began) = (service.node.view.subscribe(), Instant::now());
+async fn pause(subscriber: &Subscriber, pause_max: Duration) {
+    let (mut views, began) = (subscriber.node.view.subscribe(), Instant::now());
     let retention_of = |view: &NodeView| Duration::from_millis(view.cluster.settings.history_retention_ms);
     loop {
         let retention = views.with(|view| retention_of(view));

@@ -16,9 +16,9 @@ use understudy_engine::{
 };
 use understudy_types::{DurabilityLevel, Position};
 
-use super::live::{Worker, is_copied};
-use super::trouble::Trouble;
-use super::wire;
+use crate::live::{Worker, is_copied};
+use crate::trouble::Trouble;
+use crate::wire;
 
 /// Nothing more is read from the source while this much is in flight. It is a small part of the smallest commit queue.
 const PENDING_BYTES_MAX: usize = 4 << 20;
@@ -26,13 +26,13 @@ const PENDING_BYTES_MAX: usize = 4 << 20;
 const STEP_BYTES: usize = 512;
 const CHANGE_BYTES: usize = 64;
 
-pub(super) enum Arrival {
+pub(crate) enum Arrival {
     Page(Page),
     Commits(v1::ConsumeResponse),
 }
 
 /// A page of the first copy or of a resync.
-pub(super) struct Page {
+pub(crate) struct Page {
     pub changes: Part<KeyChange, Bytes>,
     /// At which the source has read it.
     pub position: Position,
@@ -50,7 +50,7 @@ impl Page {
 }
 
 /// An arrival whose commits are acknowledged at level `on`, like those of all earlier ones.
-pub(super) struct Applied {
+pub(crate) struct Applied {
     pub cursor: Cursor,
     /// The source has no further changes up to here.
     pub position: Position,
@@ -62,7 +62,7 @@ pub(super) struct Applied {
 /// The cursor after a step, and its changes.
 type Step = (Cursor, Vec<KeyChange>);
 
-pub(super) struct Pipeline<'a> {
+pub(crate) struct Pipeline<'a> {
     engine: &'a Engine,
     worker: &'a Worker,
     /// The cursor after the last queued step.

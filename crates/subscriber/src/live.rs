@@ -10,15 +10,15 @@ use understudy_client::Client;
 use understudy_engine::{Cursor, FirstCopy, Progress, Subscription, Tally};
 use understudy_types::{Position, ReplicationName, WatchExt};
 
-use super::trouble::Backoff;
-use super::wire;
+use crate::trouble::Backoff;
+use crate::wire;
 
 /// Beyond this, a new goal replaces the last one, and the staleness appears higher than it is.
 const GOALS_MAX: usize = 256;
 
 /// One worker for each subscription while this node is the primary. Clones share them.
 #[derive(Clone, Default)]
-pub struct Workers(pub(super) watch::Sender<BTreeMap<ReplicationName, Arc<Worker>>>);
+pub struct Workers(pub(crate) watch::Sender<BTreeMap<ReplicationName, Arc<Worker>>>);
 
 impl std::fmt::Debug for Workers {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -27,7 +27,7 @@ impl std::fmt::Debug for Workers {
 }
 
 /// A change of the subscription replaces its worker.
-pub(super) struct Worker {
+pub struct Worker {
     pub name: ReplicationName,
     pub subscription: Subscription,
     pub live: watch::Sender<Live>,
@@ -39,7 +39,7 @@ pub(super) struct Worker {
 
 /// All positions are those of the source.
 #[derive(Clone, Default)]
-pub(super) struct Live {
+pub struct Live {
     /// `None` until it was read. The cursor is acknowledged at level `on`; the counters may be a second old.
     pub progress: Option<Progress>,
     pub tally: Tally,
@@ -57,7 +57,7 @@ pub(super) struct Live {
     goals: VecDeque<(Instant, Position)>,
     /// Why the worker waits.
     pub problem: Option<String>,
-    pub backoff: Backoff,
+    pub(crate) backoff: Backoff,
     pub source: Option<Client>,
 }
 
@@ -71,14 +71,19 @@ impl Workers {
         self.0.get().values().filter_map(describe).collect()
     }
 
+    /// Changes whenever a worker starts or ends.
+    pub fn subscribe(&self) -> watch::Receiver<BTreeMap<ReplicationName, Arc<Worker>>> {
+        self.0.subscribe()
+    }
+
     /// `None` until the supervisor has seen this state of the subscription.
-    pub(super) fn of(&self, name: &ReplicationName, subscription: &Subscription) -> Option<Arc<Worker>> {
+    pub fn of(&self, name: &ReplicationName, subscription: &Subscription) -> Option<Arc<Worker>> {
         self.0.with(|workers| workers.get(name).filter(|worker| worker.subscription == *subscription).cloned())
     }
 
     /// What is known of the subscription. The worker of an earlier state passes on only its positions, and
     /// nothing over a resync.
-    pub(super) fn live(&self, name: &ReplicationName, subscription: &Subscription) -> Live {
+    pub fn live(&self, name: &ReplicationName, subscription: &Subscription) -> Live {
         match self.0.with(|workers| workers.get(name).cloned()) {
             Some(worker) if worker.subscription == *subscription => worker.live.get(),
             Some(worker)
@@ -92,12 +97,12 @@ impl Workers {
 }
 
 /// Whether the copied keys are a state of the source.
-pub(super) fn is_copied(cursor: &Cursor) -> bool {
+pub(crate) fn is_copied(cursor: &Cursor) -> bool {
     matches!(cursor.copy, FirstCopy::Done(lsn) if lsn <= cursor.position.lsn)
 }
 
 /// Both positions must have been visible on the source, so that they lie on one history.
-pub(super) fn later(known: Option<Position>, other: Position) -> Position {
+pub(crate) fn later(known: Option<Position>, other: Position) -> Position {
     known.filter(|known| (known.lsn, known.timeline) > (other.lsn, other.timeline)).unwrap_or(other)
 }
 

@@ -8,7 +8,7 @@ use understudy_store::{KeyRange, KeySet};
 use understudy_types::{ReplicationName, SystemId};
 use understudy_wal::{KeyMeta, Stamp};
 
-use super::live::{Live, is_copied, later};
+use crate::live::{Live, is_copied, later};
 
 /// Ends the reasons that earlier releases have stored. To follow it would delete the keys in other clusters, too.
 const UNSAFE_ADVICE: &str = "drop the subscription, delete its keys here, and create it again";
@@ -16,7 +16,7 @@ const RESTORED: &str = "it belongs to the cluster from whose data this one was r
                         what the restore has undone, if the source has that";
 
 /// Why a subscription has stopped, and what to do; `None` if it has not stopped.
-pub(super) fn stop_reason(name: &ReplicationName, state: &State) -> Option<String> {
+pub fn stop_reason(name: &ReplicationName, state: &State) -> Option<String> {
     let cause = match state {
         State::Enabled | State::Paused => return None,
         State::Stopped(stored) => {
@@ -28,7 +28,7 @@ pub(super) fn stop_reason(name: &ReplicationName, state: &State) -> Option<Strin
 }
 
 /// Leaves the keys empty.
-pub(super) fn subscription(
+pub fn subscription(
     name: &ReplicationName,
     subscription: &Subscription,
     progress: &Progress,
@@ -72,18 +72,18 @@ pub(super) fn subscription(
     }
 }
 
-pub(super) fn range(range: &KeyRange) -> v1::keys::Range {
+pub fn range(range: &KeyRange) -> v1::keys::Range {
     v1::keys::Range { start: range.start.clone(), end: range.end.clone().unwrap_or_default() }
 }
 
 /// `None` if it has no position.
-pub(super) fn receipt(receipt: v1::SlotReceipt) -> Option<Receipt> {
+pub(crate) fn receipt(receipt: v1::SlotReceipt) -> Option<Receipt> {
     let range = |v1::keys::Range { start, end }| KeyRange { start, end: (!end.is_empty()).then_some(end) };
     let ranges: Vec<KeyRange> = receipt.keys.into_iter().map(range).collect();
     Some(Receipt { keys: KeySet::new(&ranges), position: receipt.position?.into() })
 }
 
-pub(super) fn conflict(Conflict { number, time_us, key, winner, loser }: Conflict) -> v1::Conflict {
+pub fn conflict(Conflict { number, time_us, key, winner, loser }: Conflict) -> v1::Conflict {
     let write = |ConflictWrite { origin, time_us, value, value_bytes }| {
         let time = Some(convert::timestamp_from_micros(time_us));
         Some(v1::ConflictWrite { value, value_bytes, origin: origin.to_string(), time })
@@ -101,7 +101,7 @@ pub(super) fn conflict(Conflict { number, time_us, key, winner, loser }: Conflic
 const STAMP_US_MAX: i64 = 253_402_300_800_000_000;
 
 /// `None` if the change has no valid stamp.
-pub(super) fn change(change: v1::SlotChange) -> Option<KeyChange> {
+pub(crate) fn change(change: v1::SlotChange) -> Option<KeyChange> {
     let v1::Stamp { time_us, origin, seen_us } = change.stamp.filter(|stamp| stamp.time_us < STAMP_US_MAX)?;
     let stamp = Stamp { time_us, origin: (origin != 0).then(|| SystemId::new(origin)), seen_us };
     Some(KeyChange { key: change.key, value: change.value, meta: KeyMeta { stamp, ..KeyMeta::default() } })
