@@ -50,7 +50,7 @@ use anyhow::Context as _;
 use clap::CommandFactory;
 use understudy_client::{CallError, ClientError};
 use understudy_server::config::ConfigErrors;
-use understudy_server::telemetry::{handle, log};
+use understudy_telemetry::{handle, log};
 
 use crate::args::{Cli, Command, ImportCommand, ReadArgs, WalCommand};
 use crate::exit::Exit;

@@ -32,23 +32,7 @@ pub use origin::{Origin, flag, variable};
 pub use paths::{directory_repository, expand_home, repository};
 pub(crate) use running::RunningConfig;
 pub use table::{SERVER_SETTINGS, ServerConfig, ServerKind, ServerSetting};
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum LogFormat {
-    /// For terminals.
-    Text,
-    /// One JSON object per line.
-    Json,
-}
-
-impl LogFormat {
-    const fn as_str(self) -> &'static str {
-        match self {
-            Self::Text => "text",
-            Self::Json => "json",
-        }
-    }
-}
+pub use understudy_telemetry::LogFormat;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigError {

@@ -30,6 +30,7 @@ mod watch;
 
 use std::sync::Arc;
 
+use admission::{Admission, Gate};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::sync::Semaphore;
@@ -49,6 +50,7 @@ use understudy_member::node::NodeHandles;
 use understudy_net::Listener;
 use understudy_net::listen::{self, PlacedLayer, Places};
 use understudy_net::tls::Port;
+use understudy_telemetry::Telemetry;
 use understudy_types::limits::{COMMIT_BYTES_MAX, ETCD_STREAMS_MAX, KEY_BYTES_MAX};
 
 use crate::grpc::Operating;
@@ -56,9 +58,6 @@ use crate::grpc::budget::{Budget, Budgeted, Limits, SMALL_BYTES_MAX};
 use crate::grpc::metered::MeteredLayer;
 use crate::grpc::open_calls::OpenCalls;
 use crate::starting::{Front, StartingLayer, Startup};
-use crate::telemetry::Telemetry;
-
-use admission::{Admission, Gate};
 pub(crate) use backend::Backend;
 use error::EtcdError;
 use gateway::{Gateway, Resources};

@@ -2,7 +2,7 @@
 
 use std::backtrace::{Backtrace, BacktraceStatus};
 
-use crate::telemetry::log;
+use understudy_telemetry::log;
 
 /// Ends the process without running exit handlers. Those of RocksDB destroy its global locks, and abort the process if any
 /// thread still uses a database, for example after a start that failed halfway. The caller flushes the log first.

@@ -51,6 +51,7 @@ use understudy_net::listen::{self, PlacedLayer, Places};
 use understudy_net::slots::SenderSlots;
 use understudy_replication::ReplicationService;
 use understudy_subscriber::{Subscriber, Workers};
+use understudy_telemetry::Telemetry;
 use understudy_types::WatchExt;
 use understudy_types::limits::{self, COMMIT_BYTES_MAX};
 
@@ -58,7 +59,6 @@ use crate::config::{RunningConfig, ServerConfig};
 use crate::etcd;
 use crate::http::console::Shared;
 use crate::starting::{Front, StartingLayer, Startup};
-use crate::telemetry::Telemetry;
 
 pub(crate) use applications::AnyNode;
 use applications::Applications;

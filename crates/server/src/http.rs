@@ -6,7 +6,7 @@
 //! | `/liveness` | 200 as long as the process answers |
 //! | `/console/...` | the page for operators, and its calls: see [`console`] |
 //! | `/` | leads a browser to the console |
-//! | all others | 200, or 503 with a reason: see [`crate::probes`] |
+//! | all others | 200, or 503 with a reason: see [`understudy_telemetry::probes`] |
 //!
 //! This is a separate port, so that a firewall can hide it from clients. Each connection is cheap and short: at most
 //! [`CONNECTIONS_MAX`] are open, each carries one request with at most [`HEADER_BYTES_MAX`] of headers, and everything
@@ -34,11 +34,11 @@ use understudy_admin::access::Logins;
 use understudy_net::listen::Remote;
 use understudy_net::tls::{Accepted, Port, ServerTls};
 use understudy_net::{ByteStream, Listener};
+use understudy_telemetry::collect::Collector;
+use understudy_telemetry::exposition;
+use understudy_telemetry::probes::{self, Probe};
 
 use self::place::{Place, Places};
-use crate::probes::{self, Probe};
-use crate::telemetry::collect::Collector;
-use crate::telemetry::exposition;
 
 /// Further connections are closed at once.
 pub const CONNECTIONS_MAX: usize = 64;

@@ -9,8 +9,7 @@
 //! | [`grpc`] | the gRPC services, thin translations to [`understudy_database`] and [`understudy_admin`] |
 //! | `etcd` | the port for clients of etcd, which translates in the same way |
 //! | `hooks` | runs a command when the role of this node changes |
-//! | [`http`], `probes` | the HTTP port: the console, metrics, and probes for load balancers |
-//! | [`telemetry`] | logs, metrics and traces |
+//! | [`http`] | the HTTP port: the console, metrics, and probes for load balancers |
 
 mod allocator;
 #[cfg(target_os = "linux")]
@@ -22,12 +21,10 @@ pub mod exit;
 pub mod grpc;
 mod hooks;
 pub mod http;
-mod probes;
 pub mod server;
 mod starting;
 mod stopping;
 mod systemd;
-pub mod telemetry;
 
 /// For the command line.
 pub use understudy_member::directory::{regain, survivor};

@@ -21,6 +21,8 @@ use understudy_net::{Dialer, Listener};
 use understudy_rules::resources::memory::MemoryPlan;
 use understudy_rules::settings::for_log;
 use understudy_rules::state::Tags;
+use understudy_telemetry::collect::{Collector, CollectorParts};
+use understudy_telemetry::{FilterError, Telemetry};
 use understudy_types::{Lsn, NodeId, SystemId, WatchExt, run_blocking};
 
 use crate::config::{ListenAddress, ServerConfig, flag, misspelt_variables};
@@ -29,8 +31,6 @@ use crate::grpc::{self, Health, Ports, Serving};
 use crate::hooks::Hooks;
 use crate::http::{HttpPort, console};
 use crate::stopping::stop_in_order;
-use crate::telemetry::collect::{Collector, CollectorParts};
-use crate::telemetry::{self, FilterError, Telemetry};
 
 /// How long open streams and requests may take to end when the server stops.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -51,7 +51,7 @@ pub enum ServerError {
 
 /// Runs a server until SIGTERM or SIGINT. `commit` is the git commit of the binary, if it is known.
 pub async fn run(config: ServerConfig, commit: Option<&'static str>) -> Result<(), ServerError> {
-    telemetry::init(config.log_format, &config.log_level)?;
+    understudy_telemetry::init(config.log_format, &config.log_level)?;
     tracing::info!(version = env!("CARGO_PKG_VERSION"), commit, "starting understudy");
     exit::abort_on_panic();
     crate::allocator::configure(config.memory);
@@ -80,7 +80,7 @@ pub async fn run(config: ServerConfig, commit: Option<&'static str>) -> Result<(
 /// fails.
 fn start_again() -> std::io::Error {
     use std::os::unix::process::CommandExt as _;
-    telemetry::log::flush();
+    understudy_telemetry::log::flush();
     // The path that was given may be a link, which leads to another program after an update.
     let given = std::env::args_os().next().map(PathBuf::from);
     let given = given.filter(|path| path.components().count() > 1 && path.exists());

@@ -19,11 +19,11 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use understudy_admin::tasks::hand_over;
 use understudy_member::node::{NodeHandles, StopMode, StopOrder};
+use understudy_telemetry::log;
 
 use crate::exit;
 use crate::grpc::{ClientPorts, Health};
 use crate::hooks::Hooks;
-use crate::telemetry::log;
 
 /// How long the transfer of Raft leadership may take. Without it, the others elect a leader a few seconds later.
 const TRANSFER_MAX: Duration = Duration::from_secs(2);

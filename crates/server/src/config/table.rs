@@ -12,6 +12,7 @@ use understudy_backup::base_backup::schedule::Schedule;
 use understudy_net::tls::TlsMode;
 use understudy_rules::resources::memory::MEMORY_BYTES_MIN;
 use understudy_rules::settings::{self, SETTINGS, SettingError, Settings, format_bytes, parse_bytes};
+use understudy_telemetry::parse_filter;
 use understudy_types::keyword::choose;
 use understudy_types::text::cut;
 use understudy_types::{NodeName, RepositoryUrl, SegmentSize, SystemId};
@@ -22,7 +23,6 @@ use super::values::{
     switch,
 };
 use super::{ConfigError, ListenAddress, LogFormat, Origin, Sources, repository};
-use crate::telemetry::parse_filter;
 
 const APPLY_DELAY_MS_MAX: u64 = 30 * 24 * 3_600_000;
 

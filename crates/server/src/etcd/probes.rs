@@ -4,11 +4,11 @@ use http::header::CONTENT_TYPE;
 use http::{Response, StatusCode, Uri};
 use serde_json::json;
 use tonic::body::Body;
+use understudy_telemetry::collect::resident_bytes;
 
 use super::backend::Backend;
 use super::gateway::json_response;
 use super::leader::{leader, leader_without_space};
-use crate::telemetry::collect::resident_bytes;
 
 /// The release of etcd that the port claims to be. Kubernetes sends progress requests only to 3.5.13 and later.
 pub(super) const VERSION: &str = "3.5.21";

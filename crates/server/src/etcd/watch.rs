@@ -20,15 +20,15 @@ use understudy_database::watch::{self, Event, Turn, Watch, WatchGroup};
 use understudy_etcd_api::etcdserverpb::watch_request::RequestUnion;
 use understudy_etcd_api::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 use understudy_store::KeyRange;
+use understudy_telemetry::instruments::Instruments;
 use understudy_types::{Lsn, Position};
+use watcher::Watcher;
 
 use super::admission::StreamToken;
 use super::answers::Answers;
 use super::backend::{Backend, Call, Point, Revisions, key_range};
 use super::error::{EtcdError, translate};
 use crate::grpc::budget::room;
-use crate::telemetry::instruments::Instruments;
-use watcher::Watcher;
 pub(super) use watcher::event_of;
 
 /// The watch id of an answer that concerns all watches of the stream, or none.

@@ -15,6 +15,7 @@ use understudy_database::Database;
 use understudy_database::reads::ReadParts;
 use understudy_member::node::NodeHandles;
 use understudy_member::view::NodeView;
+use understudy_telemetry::Telemetry;
 use understudy_types::WatchExt;
 
 use super::REQUEST_BYTES_MAX;
@@ -30,7 +31,6 @@ use super::slots::SlotsService;
 use super::two_phase::TwoPhaseService;
 use super::watch::WatchRoute;
 use crate::etcd::Backend;
-use crate::telemetry::Telemetry;
 
 /// The services that reach the primary whatever `forward_to_primary` is.
 pub struct AnyNode {

@@ -40,10 +40,17 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use answers::{AnswerBody, Counting};
+use calls::{Answer, Call};
+use fields::Fields;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Either, Ready, ready};
 use http::{Extensions, HeaderMap, Request, Response};
 use parking_lot::Mutex;
+pub use queue::Windows;
+use requests::{Counted, CountedBody, Progress};
+pub use shares::Reserved;
+use shares::{Part, Share};
 use tokio::time::Instant;
 use tonic::Status;
 use tonic::body::Body;
@@ -54,18 +61,10 @@ use understudy_api::error::RpcError;
 use understudy_database::memory::{Account, AnswerPool, Grant, Room};
 use understudy_net::listen::ConnectionInfo;
 use understudy_rules::resources::memory::MemoryPlan;
+use understudy_telemetry::instruments::Instruments;
 use understudy_types::limits;
 
-use answers::{AnswerBody, Counting};
-use calls::{Answer, Call};
-use fields::Fields;
-pub use queue::Windows;
-use requests::{Counted, CountedBody, Progress};
-pub use shares::Reserved;
-use shares::{Part, Share};
-
 use super::kv::{parse_timeout, wait_limit};
-use crate::telemetry::instruments::Instruments;
 
 /// A message up to this size is small. A read with the largest key fits.
 pub const SMALL_BYTES_MAX: usize = limits::SMALL_REQUEST_BYTES_MAX;

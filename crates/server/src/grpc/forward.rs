@@ -28,7 +28,9 @@ mod services;
 use std::sync::Arc;
 use std::time::Duration;
 
+use attempts::Attempts;
 use bytes::Bytes;
+use route::{Link, Route};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 use tonic::metadata::MetadataMap;
@@ -38,12 +40,10 @@ use understudy_api::forwarding::NO_FORWARD_HEADER;
 use understudy_database::Database;
 use understudy_net::MemberChannel;
 use understudy_rules::access::Caller;
+use understudy_telemetry::instruments::Instruments;
 use understudy_types::{Lsn, WatchExt, WatchReceiverExt};
 
 use super::kv::{READ_DEADLINE, commit_deadline, deadline};
-use crate::telemetry::instruments::Instruments;
-use attempts::Attempts;
-use route::{Link, Route};
 pub use services::Forwarding;
 
 /// The pause after a failed attempt. It doubles each time, and ends early when another node becomes the primary.

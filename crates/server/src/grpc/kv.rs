@@ -17,6 +17,8 @@ use understudy_database::{Database, Found};
 use understudy_engine::{Commit, Committed, Condition, Precondition};
 use understudy_member::view::NodeView;
 use understudy_store::Order;
+use understudy_telemetry::Telemetry;
+use understudy_telemetry::instruments::Instruments;
 use understudy_types::{DurabilityLevel, Position, SessionToken, TimelineId, limits};
 use understudy_wal::Op;
 
@@ -24,8 +26,6 @@ use super::budget::{Deadline, room};
 use super::caller::caller;
 use super::txn::{self, entry_to_wire, info_to_wire, keys_range};
 use super::watch;
-use crate::telemetry::Telemetry;
-use crate::telemetry::instruments::Instruments;
 
 /// The longest time that a read waits for a majority, a position or fresher data.
 pub(crate) const READ_DEADLINE: Duration = Duration::from_secs(10);

@@ -10,8 +10,7 @@ use futures::FutureExt;
 use futures::future::{BoxFuture, Either};
 use http::{Request, Response};
 use tower::{Layer, Service};
-
-use crate::telemetry::Telemetry;
+use understudy_telemetry::Telemetry;
 
 /// The gRPC status code for an unknown method.
 const UNIMPLEMENTED: i32 = 12;
@@ -87,8 +86,9 @@ fn code<R>(response: &Response<R>) -> i32 {
 mod tests {
     use std::convert::Infallible;
 
+    use understudy_telemetry::handle::Telemetry;
+
     use super::*;
-    use crate::telemetry::handle::Telemetry;
 
     async fn call(telemetry: &Telemetry, path: &str, status: Option<&'static str>) {
         let inner = tower::service_fn(move |_: Request<()>| async move {

@@ -26,10 +26,12 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
+use dispatch::Dispatcher;
 use futures::future::{Ready, ready};
 use http::header::CONTENT_TYPE;
 use http::{Request, Response};
 use hyper::body::{Body as HttpBody, Frame};
+use outbox::Outbox;
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 use tokio_util::sync::CancellationToken;
@@ -43,14 +45,12 @@ use understudy_api::pipeline::PIPELINE_PATH;
 use understudy_api::v1::kv_server::Kv;
 use understudy_api::v1::pipeline_server::SERVICE_NAME;
 use understudy_database::Database;
+use understudy_telemetry::Telemetry;
 use understudy_types::limits::PIPELINE_MESSAGE_BYTES_MAX;
 
 use super::budget::Budget;
 use super::caller::{Admission, undetermined};
 use super::forward::Forwarder;
-use crate::telemetry::Telemetry;
-use dispatch::Dispatcher;
-use outbox::Outbox;
 
 /// What the pipelines of one port share.
 pub struct Port<K> {

@@ -34,13 +34,13 @@ use understudy_admin::subscriptions::Subscriptions;
 use understudy_api::error::{Reason, RpcError};
 use understudy_database::Database;
 use understudy_member::node::NodeHandles;
+use understudy_telemetry::instruments::Instruments;
 use understudy_types::WatchExt;
 
 use self::actions::BackupOutcome;
 use self::samples::Samples;
 use self::site::Site;
 use crate::config::{RunningConfig, ServerConfig};
-use crate::telemetry::instruments::Instruments;
 
 pub(super) const PATH: &str = "/console/";
 

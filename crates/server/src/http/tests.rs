@@ -12,11 +12,11 @@ use understudy_member::view::NodeView;
 use understudy_net::Dialer;
 use understudy_net::listen::Places;
 use understudy_rules::access::{Access, Change, Login, Secret, parse_host_rules};
+use understudy_telemetry::Telemetry;
+use understudy_telemetry::collect::CollectorParts;
 use understudy_types::NodeId;
 
 use super::*;
-use crate::telemetry::Telemetry;
-use crate::telemetry::collect::CollectorParts;
 
 /// The HTTP port of a node that belongs to no cluster yet.
 struct Port {

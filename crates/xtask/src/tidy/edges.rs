@@ -9,7 +9,7 @@ use serde::Deserialize;
 use super::{Findings, Source};
 
 /// The crates of the workspace on which each crate may depend, also in tests.
-const ALLOWED: [(&str, &[&str]); 25] = [
+const ALLOWED: [(&str, &[&str]); 26] = [
     ("types", &[]),
     ("rules", &["types"]),
     ("wal", &["types"]),
@@ -44,6 +44,10 @@ const ALLOWED: [(&str, &[&str]); 25] = [
         ],
     ),
     (
+        "telemetry",
+        &["types", "rules", "wal", "engine", "api", "net", "replication", "member", "database", "subscriber", "admin"],
+    ),
+    (
         "server",
         &[
             "types",
@@ -63,11 +67,28 @@ const ALLOWED: [(&str, &[&str]); 25] = [
             "macros",
             "testkit",
             "subscriber",
+            "telemetry",
         ],
     ),
     ("client", &["types", "api", "net"]),
     ("import", &["types", "api", "etcd-api", "net", "client"]),
-    ("cli", &["types", "rules", "wal", "api", "net", "client", "import", "backup", "admin", "server", "testkit"]),
+    (
+        "cli",
+        &[
+            "types",
+            "rules",
+            "wal",
+            "api",
+            "net",
+            "client",
+            "import",
+            "backup",
+            "admin",
+            "server",
+            "testkit",
+            "telemetry",
+        ],
+    ),
     ("sim", &["types", "rules", "wal", "engine", "net", "member", "server", "cluster-tests"]),
     ("macros", &[]),
     ("testkit", &[]),

@@ -18,10 +18,10 @@ use tonic::body::Body;
 use understudy_api::error::{RpcError, UnknownWhy};
 use understudy_database::memory::{Account, COUNTED_BYTES_MIN, Connection, Grant, Room};
 use understudy_net::listen::{ConnectionInfo, Outflow};
+use understudy_telemetry::instruments::Instruments;
 
 use super::calls::Answer;
 use super::{Budget, remote_address};
-use crate::telemetry::instruments::Instruments;
 
 struct Client {
     outflow: Outflow,

@@ -10,10 +10,10 @@ use understudy_api::error::Reason;
 use understudy_api::v1;
 use understudy_api::v1::kv_client::KvClient;
 use understudy_api::v1::kv_server::{Kv, KvServer};
+use understudy_telemetry::collect::resident_bytes;
 
 use super::fields::FIELD_BYTES;
 use super::*;
-use crate::telemetry::collect::resident_bytes;
 
 const MESSAGE_BYTES_MAX: usize = 16 << 20;
 const MIB: usize = 1 << 20;

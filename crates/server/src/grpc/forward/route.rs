@@ -17,13 +17,13 @@ use understudy_member::view::NodeView;
 use understudy_net::dial::describe;
 use understudy_net::member_channel::is_turned_away;
 use understudy_net::{Dialer, MemberChannel, Tuning};
+use understudy_telemetry::instruments::Instruments;
 use understudy_types::text::causes;
 use understudy_types::{Lsn, NodeName, Position, TimelineId, WatchExt, WatchReceiverExt};
 
 use super::pipelines::Pipelines;
 use super::{Kind, no_answer};
 use crate::grpc::kv::READ_DEADLINE;
-use crate::telemetry::instruments::Instruments;
 
 /// The cluster state tells of a failover, so pings need only find dead connections. They may wait behind large commits.
 const TUNING: Tuning = Tuning { ping_timeout: Duration::from_secs(5), ..Tuning::PEER };

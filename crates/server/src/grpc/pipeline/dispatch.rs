@@ -26,13 +26,13 @@ use understudy_database::reads::Consistency;
 use understudy_engine::Commit;
 use understudy_member::view::NodeView;
 use understudy_rules::access::Caller;
+use understudy_telemetry::handle::{CommitSpan, ReadTimer};
 use understudy_types::limits;
 
 use super::outbox::{Outbox, Ticket};
 use super::{Port, wire};
 use crate::grpc::budget::{Deadline, Reserved, wait_deadline};
 use crate::grpc::kv::{self, READ_DEADLINE, commit_deadline, wait_limit};
-use crate::telemetry::handle::{CommitSpan, ReadTimer};
 
 /// Longer than any call waits. A deadline cannot hold every number.
 const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 60 * 60);

@@ -21,10 +21,10 @@ use tonic::{Code, Status};
 use understudy_api::error::{RpcError, UnknownWhy};
 use understudy_api::v1::{self, pipeline_answer::Result as Answer};
 use understudy_database::memory::{Account, Grant, Room};
+use understudy_telemetry::instruments::Instruments;
 use understudy_types::limits::PIPELINE_CALLS_MAX;
 
 use crate::grpc::budget::{Budget, Reserved};
-use crate::telemetry::instruments::Instruments;
 
 /// Only a single answer makes a longer message.
 const MESSAGE_BYTES_MAX: usize = 64 << 10;

@@ -27,9 +27,8 @@ use tower::Service;
 use understudy_api::error::{Reason, RpcError};
 use understudy_api::v1;
 use understudy_api::v1::kv_server::Kv;
+use understudy_telemetry::instruments::Instruments;
 use understudy_types::limits::WATCH_REQUEST_BYTES_MAX;
-
-use crate::telemetry::instruments::Instruments;
 
 pub const WATCH_PATH: &str = "/understudy.v1.Kv/Watch";
 /// Precede each message: a compression flag, and the length in four bytes.

@@ -13,9 +13,8 @@ use tokio::time::{Instant, sleep};
 use understudy_admin::status::member_statuses;
 use understudy_api::v1::{self, MemberRole, MemberState};
 use understudy_member::node::NodeHandles;
+use understudy_telemetry::instruments::Instruments;
 use understudy_types::{WatchExt, unix_ms};
-
-use crate::telemetry::instruments::Instruments;
 
 const SAMPLES_MAX: usize = 3_600;
 

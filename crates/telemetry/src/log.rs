@@ -24,7 +24,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
 static STANDARD_ERROR: LazyLock<Arc<Log>> = LazyLock::new(|| Log::start(io::stderr()));
 
-pub(super) fn standard_error() -> Arc<Log> {
+pub(crate) fn standard_error() -> Arc<Log> {
     Arc::clone(&STANDARD_ERROR)
 }
 
@@ -45,7 +45,7 @@ pub fn flush() {
     STANDARD_ERROR.flush(FLUSH_TIMEOUT);
 }
 
-pub(super) struct Log {
+pub(crate) struct Log {
     queue: Mutex<Queue>,
     changed: Condvar,
 }
@@ -158,7 +158,7 @@ impl Write for &Log {
 }
 
 /// Formats the message and the fields of an event so that they stay on one line and contain no escape sequences.
-pub(super) struct EscapedFields;
+pub(crate) struct EscapedFields;
 
 impl<'writer> FormatFields<'writer> for EscapedFields {
     fn format_fields<R: RecordFields>(&self, mut writer: Writer<'writer>, fields: R) -> std::fmt::Result {

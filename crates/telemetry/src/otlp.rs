@@ -15,7 +15,7 @@ use opentelemetry_sdk::error::OTelSdkResult;
 use opentelemetry_sdk::trace::{BatchConfigBuilder, BatchSpanProcessor, SdkTracer, SdkTracerProvider, SpanData};
 use understudy_types::NodeId;
 
-use super::instruments::Instruments;
+use crate::instruments::Instruments;
 
 /// The service name if the environment sets none.
 const SERVICE_NAME: &str = "understudy";
@@ -102,7 +102,7 @@ impl Export {
     }
 
     /// The error for a collector that has accepted nothing.
-    pub(super) fn unanswered(&self) -> ExportError {
+    pub(crate) fn unanswered(&self) -> ExportError {
         ExportError { endpoint: self.endpoint.clone(), why: "no collector has accepted them".to_owned() }
     }
 

@@ -13,10 +13,10 @@ use understudy_api::v1;
 use understudy_engine::{Engine, TraceContext};
 use understudy_types::NodeId;
 
-use super::instruments::{Histogram, Instruments};
-use super::otlp::{Export, ExportError, ProcessKind};
-use super::spans::{Spans, trace_context};
-use super::stages::Stages;
+use crate::instruments::{Histogram, Instruments};
+use crate::otlp::{Export, ExportError, ProcessKind};
+use crate::spans::{Spans, trace_context};
+use crate::stages::Stages;
 
 /// The metrics and traces of one node. Clones share their state.
 #[derive(Clone)]

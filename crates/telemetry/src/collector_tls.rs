@@ -22,7 +22,7 @@ const TUNING: Tuning = Tuning {
 };
 
 /// Returns `None` if the endpoint has no TLS. `variable` reads the environment.
-pub(super) fn channel(endpoint: &str, variable: impl Fn(&str) -> Option<String>) -> Result<Option<Channel>, String> {
+pub(crate) fn channel(endpoint: &str, variable: impl Fn(&str) -> Option<String>) -> Result<Option<Channel>, String> {
     let setting = |name: &str| {
         variable(&format!("OTEL_EXPORTER_OTLP_TRACES_{name}"))
             .or_else(|| variable(&format!("OTEL_EXPORTER_OTLP_{name}")))

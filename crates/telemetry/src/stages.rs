@@ -22,8 +22,8 @@ use understudy_replication::message::TRACED_COMMITS_PER_DATA_MAX;
 use understudy_types::{Lsn, NodeId};
 use understudy_wal::observe::{Flush, FlushObserver};
 
-use super::instruments::Instruments;
-use super::spans::{Applied, Origin, Record, Spans};
+use crate::instruments::Instruments;
+use crate::spans::{Applied, Origin, Record, Spans};
 
 /// The maximum number of times of each kind. If more batches are unconfirmed, the oldest times are lost.
 const TIMES_MAX: usize = 8_192;

@@ -26,7 +26,7 @@ use tokio::sync::mpsc;
 use understudy_engine::{Mark, TraceContext};
 use understudy_types::NodeId;
 
-use super::instruments::Instruments;
+use crate::instruments::Instruments;
 
 /// The maximum number of records that wait to be made into spans.
 const RECORDS_MAX: usize = 8_192;

@@ -3,8 +3,8 @@
 use understudy_api::convert;
 use understudy_api::v1::{self, SubscriptionState};
 
-use super::exposition::Exposition;
-use super::table;
+use crate::exposition::Exposition;
+use crate::table;
 
 const STATES: [(SubscriptionState, &str); 5] = [
     (SubscriptionState::Copying, "copying"),
@@ -14,7 +14,7 @@ const STATES: [(SubscriptionState, &str); 5] = [
     (SubscriptionState::Stopped, "stopped"),
 ];
 
-pub(super) fn collect(out: &mut Exposition, subscriptions: &[v1::Subscription]) {
+pub(crate) fn collect(out: &mut Exposition, subscriptions: &[v1::Subscription]) {
     for subscription in subscriptions {
         let name = subscription.name.as_str();
         for (state, label) in STATES {

@@ -1,4 +1,4 @@
-//! Logs, metrics and traces of a node.
+//! Logs, metrics, traces and probes of a node.
 //!
 //! | module | contents |
 //! |---|---|
@@ -7,6 +7,7 @@
 //! | [`stages`] | combines the times that the engine's threads report for each commit |
 //! | [`spans`], [`otlp`] | make spans of these times and export them |
 //! | [`collect`], [`exposition`] | produce the response to a Prometheus scrape |
+//! | [`probes`] | decides the answers to load balancers and supervisors |
 //! | [`log`] | writes the log without waiting for its reader |
 //! | [`handle`] | the handle that the rest of the node uses |
 //!
@@ -20,6 +21,7 @@ pub mod handle;
 pub mod instruments;
 pub mod log;
 pub mod otlp;
+pub mod probes;
 mod slots;
 pub mod spans;
 pub mod stages;
@@ -31,11 +33,26 @@ use std::io::IsTerminal;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::LevelFilter;
 
-use crate::config::LogFormat;
-
 pub use handle::Telemetry;
 
 const LEVELS: &str = "error, warn, info, debug, trace or off";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LogFormat {
+    /// For terminals.
+    Text,
+    /// One JSON object per line.
+    Json,
+}
+
+impl LogFormat {
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Text => "text",
+            Self::Json => "json",
+        }
+    }
+}
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("invalid log filter \"{filter}\": {why}")]
@@ -103,7 +120,7 @@ mod tests {
 
     #[test]
     fn levels_and_filters_are_accepted() {
-        for filter in ["info", "WARN", "off", "understudy_wal=debug,info", "understudy_server::agent=trace, warn"] {
+        for filter in ["info", "WARN", "off", "understudy_wal=debug,info", "understudy_member::agent=trace, warn"] {
             assert!(parse_filter(filter).is_ok(), "{filter}");
         }
         let printed = |filter| parse_filter(filter).expect("a filter").to_string();

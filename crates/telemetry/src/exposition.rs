@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 use std::fmt::Write;
 
-use super::instruments::Histogram;
-use super::table::{Metric, TABLE};
+use crate::instruments::Histogram;
+use crate::table::{Metric, TABLE};
 
 pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
@@ -88,7 +88,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::telemetry::table;
+    use crate::table;
 
     #[test]
     fn samples_are_grouped_by_metric_in_the_order_of_the_table() {

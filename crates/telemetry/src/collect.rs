@@ -27,11 +27,11 @@ use understudy_rules::health::assess::Handicap;
 use understudy_rules::health::silence::timeout_in_effect_ms;
 use understudy_types::{NodeId, WatchExt};
 
-use super::Telemetry;
-use super::exposition::Exposition;
-use super::instruments::Instruments;
-use super::table;
+use crate::Telemetry;
+use crate::exposition::Exposition;
+use crate::instruments::Instruments;
 use crate::probes::Condition;
+use crate::table;
 
 const ROLES: [&str; 5] = ["starting", "standby", "sealed", "primary", "witness"];
 
