@@ -1,6 +1,6 @@
 //! A simple model of a store on sorted maps.
 //!
-//! The tests compare [`RocksStore`](crate::RocksStore) with it, and the engine's tests and simulations run on it. It
+//! The tests compare [`RocksStore`](crate::RocksStore) with it, and tests of the crates above the store run on it. It
 //! keeps two copies of its content, the applied and the flushed one. [`MemoryStore::crash`] returns to the flushed
 //! one, like a killed process.
 
