@@ -1,6 +1,6 @@
 //! Scenarios in which an invariant was once violated, or is violated as soon as a safety rule is missing.
 //!
-//! All scenarios run in the simulation (`crates/sim`), and some of them also with real servers (`tests/cluster/comeback.rs`).
+//! All scenarios run in the simulation (`crates/sim`), and some of them also with real servers (`tests/cluster/failover/comeback.rs`).
 
 use std::time::Duration;
 

@@ -18,9 +18,9 @@ use understudy_types::WatchExt;
 
 use self::api_server::{ApiServer, Kind, Watcher, name, names, resource_version};
 use super::program::ensure_failed;
-use crate::archive::Archive;
-use crate::recovery;
-use crate::wal::understudy;
+use crate::backup::archive::Archive;
+use crate::backup::recovery;
+use crate::backup::wal::understudy;
 
 const KINDS: [Kind; 2] = [Kind::ConfigMap, Kind::Secret];
 const RESTORE_POINT: &str = "before the mistake";

@@ -18,7 +18,7 @@ use understudy_etcd_api::etcdserverpb::{
     CompactionRequest, PutRequest, RangeRequest, RequestOp, ResponseHeader, TxnRequest,
 };
 
-use crate::members::at;
+use crate::membership::members::at;
 
 const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
 const FUTURE: &str = "etcdserver: mvcc: required revision is a future revision";

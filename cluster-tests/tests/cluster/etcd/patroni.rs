@@ -13,7 +13,7 @@ use cluster_tests::wait::eventually;
 use cluster_tests::{etcd, ports};
 use serde_json::{Value, json};
 
-use crate::wal::understudy;
+use crate::backup::wal::understudy;
 
 /// PostgreSQL does not run as root, so root runs everything as this user.
 const NOBODY: u32 = 65_534;

@@ -21,7 +21,7 @@ use understudy_etcd_api::etcdserverpb::maintenance_client::MaintenanceClient;
 use understudy_etcd_api::etcdserverpb::watch_client::WatchClient;
 use understudy_net::Dialer;
 
-use crate::recovery::understudy;
+use crate::backup::recovery::understudy;
 use crate::steps::channel;
 
 const TOO_LARGE: &str = "etcdserver: request is too large";

@@ -11,9 +11,9 @@ use understudy_etcd_api::etcdserverpb::request_op::Request as Operation;
 use understudy_etcd_api::etcdserverpb::{Compare, RangeRequest, TxnRequest};
 
 use super::{COMPACTED, client, ensure_out_of_range, get, put, revision, then, write};
-use crate::archive::Archive;
-use crate::members::{at, recover};
-use crate::recovery::{elsewhere, understudy};
+use crate::backup::archive::Archive;
+use crate::backup::recovery::{elsewhere, understudy};
+use crate::membership::members::{at, recover};
 
 /// Whether the key "a" had this mod revision. It is written if so.
 async fn update(kv: &mut KvClient<Channel>, mod_revision: i64) -> Result<bool> {

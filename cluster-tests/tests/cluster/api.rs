@@ -1,0 +1,13 @@
+//! The native API, as applications use it through plain stubs and the Rust client.
+
+mod any_node;
+pub mod bad_input;
+mod bad_txn;
+mod client_api;
+pub mod commands;
+mod pipeline;
+mod prepared;
+mod reads;
+pub mod slot_consumer;
+mod slots;
+mod watch_errors;

@@ -1,0 +1,15 @@
+//! Backups, the WAL archive, dumps, and the ways to make a cluster of them.
+
+pub mod archive;
+mod backups;
+mod carried;
+mod command_standby;
+mod dump;
+mod new_life;
+pub mod receive;
+pub mod recovery;
+mod restore;
+mod restored_users;
+mod reverted;
+mod undo;
+pub mod wal;

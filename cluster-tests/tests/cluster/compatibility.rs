@@ -1,0 +1,5 @@
+//! Released interfaces, released data, and upgrades.
+
+mod released;
+mod update;
+mod version;

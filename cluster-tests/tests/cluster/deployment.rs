@@ -1,0 +1,6 @@
+//! The shipped packages, containers and configuration files.
+
+mod compose;
+mod haproxy;
+mod observability;
+mod package;

@@ -1,0 +1,4 @@
+//! Long runs with random faults.
+
+mod everything;
+mod soak;

@@ -1,0 +1,5 @@
+//! The examples of the manual, and the demo.
+
+mod demo;
+pub mod languages;
+mod readme;

@@ -1,0 +1,7 @@
+//! Nodes that join, leave, lose their data or are mistaken for others.
+
+mod copies;
+mod emptied;
+mod identity;
+mod join;
+pub mod members;

@@ -1,0 +1,7 @@
+//! Disks that are full, hang, lose power or damage data.
+
+mod code_pages;
+mod damage;
+mod disks;
+mod power;
+mod wal_disk;
