@@ -6,12 +6,12 @@ use bytes::Bytes;
 use tonic::Status;
 use understudy_api::error::{Reason, RpcError};
 
-use crate::call::{Attempt, Delivery, TOO_OLD_KEY};
-use crate::classify::{Next, classify};
 use crate::client::Client;
 use crate::error::ClientError;
-use crate::link::Link;
-use crate::route::{Failure, RESEND_TIME};
+use crate::transport::call::{Attempt, Delivery, TOO_OLD_KEY};
+use crate::transport::classify::{Next, classify};
+use crate::transport::link::Link;
+use crate::transport::route::{Failure, RESEND_TIME};
 
 /// Unlike [`ClientError`], into which it converts, this error keeps the reason of every refusal.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

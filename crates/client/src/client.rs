@@ -15,22 +15,22 @@ use understudy_api::v1;
 use understudy_api::v1::cluster_client::ClusterClient;
 use understudy_types::{Position, SessionToken, limits};
 
-use crate::call::Attempt;
-use crate::classify::{denial, describe};
-use crate::commit::{Commit, CommitOutcome};
 use crate::error::ClientError;
-use crate::keys::KeyInfo;
-use crate::link::Link;
-use crate::locate::{self, Locator};
-use crate::nodes::Nodes;
+use crate::kv::commit::{Commit, CommitOutcome};
+use crate::kv::keys::KeyInfo;
+use crate::kv::read::{ReadOptions, ReadPreference};
+use crate::kv::scan::{Part, Scan, ScanStream};
+use crate::kv::session::Session;
 use crate::options::{EndpointError, Options, parse_endpoint};
-use crate::pipeline::{commit_at, get_from};
-use crate::read::{ReadOptions, ReadPreference};
-use crate::route::{Failure, route};
-use crate::scan::{Part, Scan, ScanStream};
 use crate::security::Security;
-use crate::session::Session;
-use crate::spread::{Spread, Wanted};
+use crate::transport::call::Attempt;
+use crate::transport::classify::{denial, describe};
+use crate::transport::link::Link;
+use crate::transport::locate::{self, Locator};
+use crate::transport::nodes::Nodes;
+use crate::transport::pipeline::{commit_at, get_from};
+use crate::transport::route::{Failure, route};
+use crate::transport::spread::{Spread, Wanted};
 
 /// Keeps the arithmetic with times in range: ten years.
 const DEADLINE_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60);
@@ -368,7 +368,7 @@ fn is_answered(answers: &[NodeAnswer<v1::StatusResponse>], address: &str) -> boo
 pub(crate) fn with_timeout<T>(message: T, left: Duration) -> Request<T> {
     let mut request = Request::new(message);
     request.set_timeout(left);
-    crate::trace::inject(request.metadata_mut());
+    crate::transport::trace::inject(request.metadata_mut());
     request
 }
 

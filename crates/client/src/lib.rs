@@ -28,94 +28,49 @@
 //! | module | what it does |
 //! |---|---|
 //! | `client` | [`Client`] and its calls |
-//! | `commit`, `scan`, `read`, `keys` | requests, options and results |
-//! | `txn` | transactions that the server evaluates |
-//! | `transact` | transactions that run the application's code, and retry after a conflict |
-//! | `two_phase` | prepared transactions |
-//! | `watch` | streams of changes that continue over failovers |
-//! | `slots`, `subscriptions`, `call_error` | replication slots and their consumers, and copies between clusters |
-//! | `lease`, `lock`, `election` | keys that last as long as their client, and what is built on them |
-//! | `call` | the request id and the outcome of every write |
-//! | `batch` | many commits in one call |
-//! | `session` | reads that never return an older state |
-//! | `admin` | calls for operators that only the primary answers |
-//! | `restart`, `preferred` | stops and rolling restarts, and the status by which they go |
-//! | `access` | users, roles and host rules |
-//! | `revisions` | raises the revisions of etcd's API |
-//! | `backup` | base backups |
-//! | `nodes` | one multiplexed connection per node |
-//! | `security`, `link`, `login` | TLS and credentials: what the caller gives, what a request carries, and the token |
-//! | `pipeline` | lets frequent calls share one stream to their node |
-//! | `locate` | the background task that finds the primary |
-//! | `reached` | the addresses at which members answer |
-//! | `route` | one call to the primary: attempts, races and backoff until the deadline |
-//! | `spread` | reads that standbys may answer, too |
-//! | `trace` | passes the caller's trace context to the server |
-//! | `classify` | what a gRPC status means for the next attempt |
+//! | `options`, `security` | deadlines, endpoints, TLS and credentials |
+//! | `error`, `call_error` | the errors of calls |
+//! | `kv` | reads, commits, transactions and sessions |
+//! | `coordination` | leases, locks and leader elections |
+//! | `streams` | watches, and the consumers of replication slots |
+//! | `admin` | calls for operators: the cluster, users, backups and subscriptions |
+//! | `transport` | connections, the search for the primary, and retries |
 
-mod access;
 mod admin;
-mod backup;
-mod batch;
-mod call;
 mod call_error;
-mod classify;
 mod client;
-mod commit;
-mod election;
+mod coordination;
 mod error;
-mod keys;
-mod lease;
-mod link;
-mod locate;
-mod lock;
-mod login;
-mod nodes;
+mod kv;
 mod options;
-mod pipeline;
-mod preferred;
-mod probe;
-mod reached;
-mod read;
-mod restart;
-mod revisions;
-mod route;
-mod scan;
 mod security;
-mod session;
-mod slots;
-mod spread;
-mod subscriptions;
-mod trace;
-mod transact;
-mod two_phase;
-mod txn;
-mod watch;
+mod streams;
+mod transport;
 
-pub use backup::BackupStream;
+pub use admin::backup::BackupStream;
+pub use admin::preferred::{StatusError, preferred_status};
+pub use admin::restart::{RestartError, Restarted, RollingRestart, Stopped};
 pub use call_error::CallError;
 pub use client::{Client, NodeAnswer, Read, Versioned};
-pub use commit::{Commit, CommitOutcome};
-pub use election::{Election, Leader, LeaderStream, Leadership};
+pub use coordination::election::{Election, Leader, LeaderStream, Leadership};
+pub use coordination::lease::{LeaseHandle, LeaseInfo, Revoked};
+pub use coordination::lock::Lock;
 pub use error::ClientError;
-pub use keys::{Item, KeyInfo, Keys};
-pub use lease::{LeaseHandle, LeaseInfo, Revoked};
-pub use lock::Lock;
-pub use options::{EndpointError, Options, parse_endpoint};
-pub use preferred::{StatusError, preferred_status};
-pub use read::{Consistency, ReadOptions, ReadPreference};
-pub use restart::{RestartError, Restarted, RollingRestart, Stopped};
-pub use scan::{Entry, Scan, ScanStream};
-pub use security::Security;
-pub use session::Session;
-pub use slots::{ConsumeStream, Consumer};
-pub use transact::{TransactOptions, Transacted, Transaction};
-pub use two_phase::{Finish, Prepared};
-pub use txn::{
+pub use kv::commit::{Commit, CommitOutcome};
+pub use kv::keys::{Item, KeyInfo, Keys};
+pub use kv::read::{Consistency, ReadOptions, ReadPreference};
+pub use kv::scan::{Entry, Scan, ScanStream};
+pub use kv::session::Session;
+pub use kv::transact::{TransactOptions, Transacted, Transaction};
+pub use kv::two_phase::{Finish, Prepared};
+pub use kv::txn::{
     Compare, Counted, DeleteRangeStep, DeleteStep, Deleted, IncrementStep, PutStep, RangeStep, Relation, Step,
     StepResult, Txn, TxnOutcome,
 };
+pub use options::{EndpointError, Options, parse_endpoint};
+pub use security::Security;
+pub use streams::slots::{ConsumeStream, Consumer};
+pub use streams::watch::{Change, Watch, WatchEvent, WatchStream};
 pub use understudy_api::error::{Reason, RpcError};
 pub use understudy_api::v1;
 pub use understudy_types::{DurabilityLevel, GlobalId, LeaseId, Lsn, Position, RequestId, SessionToken};
-pub use watch::{Change, Watch, WatchEvent, WatchStream};

@@ -10,11 +10,11 @@ use understudy_api::status::{is_from_leader, knowledge};
 use understudy_api::v1;
 
 use super::{Client, NodeAnswer};
-use crate::admin::PAUSE;
-use crate::classify::{classify, denial, describe};
+use crate::admin::cluster::PAUSE;
 use crate::error::ClientError;
-use crate::link::Link;
-use crate::nodes::Nodes;
+use crate::transport::classify::{classify, denial, describe};
+use crate::transport::link::Link;
+use crate::transport::nodes::Nodes;
 
 impl Client {
     /// The settings of the cluster, and those of the server that answers, which is the first of the given endpoints

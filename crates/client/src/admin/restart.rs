@@ -1,0 +1,273 @@
+//! Stops and restarts servers, and waits for the outcome. A client does this because it outlives the servers.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+use understudy_api::status::{describe, is_healthy, not_working};
+use understudy_api::v1;
+
+use crate::admin::cluster::PAUSE;
+use crate::admin::preferred::{StatusError, preferred_status};
+use crate::client::Client;
+use crate::error::ClientError;
+
+/// How long a restarted server may take by default to recover and to catch up.
+const RETURN_TIMEOUT: Duration = Duration::from_secs(600);
+/// How long a rolling restart waits by default for a member that is not healthy.
+const HEALTHY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Why a stop or a restart was not completed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum RestartError {
+    /// The server refused the order, or did not answer it.
+    #[error(transparent)]
+    Order(#[from] ClientError),
+    #[error(transparent)]
+    Status(#[from] StatusError),
+    #[error("{name} is not a member of the cluster")]
+    NoMember { name: String },
+    /// A rolling restart left the next server running, because its restart could interrupt writes.
+    #[error("{why}")]
+    Unhealthy { why: String },
+    #[error(
+        "{name} is not back {timeout:?} after its restart; see its log and understudy status, and repeat the command afterwards"
+    )]
+    NotBack { name: String, timeout: Duration },
+    #[error("{name} is still stopping; it ends when the open requests have ended")]
+    StillStopping { name: String },
+}
+
+/// What is known about a server after [`Client::stop_and_wait`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Stopped {
+    Ended,
+    /// The server takes no new requests. It may still answer open ones, and there is no other node that could tell.
+    Draining,
+}
+
+/// A server that works again after its restart.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Restarted {
+    pub name: String,
+    /// In a rolling restart, this includes the wait for the other members to be healthy.
+    pub took: Duration,
+}
+
+/// Restarts all members one after the other: standbys first, the primary last. Nothing happens between the calls of
+/// [`RollingRestart::next`], so dropping it ends the restart.
+///
+/// ```no_run
+/// # use understudy_client::{Client, RestartError};
+/// # async fn example(client: Client) -> Result<(), RestartError> {
+/// let mut rolling = client.rolling_restart(None).await?;
+/// while let Some(server) = rolling.next().await? {
+///     println!("{} is back, {} to go", server.name, rolling.remaining());
+/// }
+/// # Ok(())
+/// # }
+/// ```
+pub struct RollingRestart {
+    client: Client,
+    names: VecDeque<String>,
+    timeout: Option<Duration>,
+}
+
+impl RollingRestart {
+    /// The number of servers that have not been restarted yet.
+    pub fn remaining(&self) -> usize {
+        self.names.len()
+    }
+
+    /// Waits until all members are healthy, restarts the next one, and waits until it works again. Returns `None` after the last.
+    ///
+    /// # Errors
+    /// As [`Client::restart`], and [`RestartError::Unhealthy`]. The next call tries the same server again.
+    pub async fn next(&mut self) -> Result<Option<Restarted>, RestartError> {
+        let Some(name) = self.names.front() else { return Ok(None) };
+        let began = Instant::now();
+        self.client.wait_until_healthy(self.timeout.unwrap_or(HEALTHY_TIMEOUT)).await?;
+        let restarted = self.client.restart(name, self.timeout).await?;
+        self.names.pop_front();
+        Ok(Some(Restarted { took: began.elapsed(), ..restarted }))
+    }
+}
+
+impl Client {
+    /// Stops the server with this name, and waits until it no longer answers. With `force`, it stops even if writes depend on it.
+    ///
+    /// # Errors
+    /// [`RestartError::Order`] when the server refuses, [`RestartError::StillStopping`] after `timeout`.
+    pub async fn stop_and_wait(
+        &self,
+        name: &str,
+        mode: v1::StopMode,
+        force: bool,
+        timeout: Duration,
+    ) -> Result<Stopped, RestartError> {
+        let (began, is_smart) = (Instant::now(), mode == v1::StopMode::Smart);
+        let address = self.stop(name, v1::StopRequest { mode: mode.into(), restart: false, force }).await?;
+        // A node that was busy for a moment answers the second time. In mode smart, its port is closed first.
+        while self.answers_at(&address).await
+            || self.answers_at(&address).await
+            || (is_smart && self.is_heard(name).await)
+        {
+            if began.elapsed() >= timeout {
+                return Err(RestartError::StillStopping { name: name.to_owned() });
+            }
+            sleep(PAUSE).await;
+        }
+        let is_certain = !is_smart || self.status().await.iter().any(|node| node.answer.is_ok());
+        Ok(if is_certain { Stopped::Ended } else { Stopped::Draining })
+    }
+
+    /// Restarts the server with this name, and waits until the new process does the work of the old one: for `timeout`, by default
+    /// 10 minutes. A primary first hands its role over.
+    ///
+    /// # Errors
+    /// [`RestartError::Order`] when the server refuses, for example because it would not start again with its configuration.
+    /// [`RestartError::NotBack`] after `timeout`.
+    pub async fn restart(&self, name: &str, timeout: Option<Duration>) -> Result<Restarted, RestartError> {
+        let (began, timeout) = (Instant::now(), timeout.unwrap_or(RETURN_TIMEOUT));
+        let before = self.preferred_status().await?;
+        if member(&before, name).is_none() {
+            return Err(RestartError::NoMember { name: name.to_owned() });
+        }
+        self.stop(name, v1::StopRequest { restart: true, ..v1::StopRequest::default() }).await?;
+        let ordered = Instant::now();
+        loop {
+            sleep(PAUSE).await;
+            if self.preferred_status().await.is_ok_and(|status| is_back(name, &before, &status)) {
+                return Ok(Restarted { name: name.to_owned(), took: began.elapsed() });
+            }
+            if ordered.elapsed() >= timeout {
+                return Err(RestartError::NotBack { name: name.to_owned(), timeout });
+            }
+        }
+    }
+
+    /// Plans a restart of all members. `timeout` limits each wait: for the members to be healthy, by default 10 seconds, and for a
+    /// server to return, by default 10 minutes.
+    ///
+    /// # Errors
+    /// [`RestartError::Status`] when the members cannot be listed.
+    pub async fn rolling_restart(&self, timeout: Option<Duration>) -> Result<RollingRestart, RestartError> {
+        Ok(RollingRestart { client: self.clone(), names: in_order(&self.preferred_status().await?), timeout })
+    }
+
+    /// The status as the node that knows most reports it; see [`preferred_status`].
+    ///
+    /// # Errors
+    /// When no node answers, or when the nodes belong to several clusters.
+    pub async fn preferred_status(&self) -> Result<v1::StatusResponse, StatusError> {
+        preferred_status(&self.try_status().await?).cloned()
+    }
+
+    /// Another member may have failed since the last restart, or may only need a moment.
+    async fn wait_until_healthy(&self, timeout: Duration) -> Result<(), RestartError> {
+        let began = Instant::now();
+        loop {
+            let status = self.preferred_status().await.map_err(RestartError::from);
+            match status.and_then(|status| check_healthy(&status)) {
+                Err(_) if began.elapsed() < timeout => sleep(PAUSE).await,
+                outcome => return outcome,
+            }
+        }
+    }
+
+    async fn answers_at(&self, address: &str) -> bool {
+        self.status().await.iter().any(|node| node.address == address && node.answer.is_ok())
+    }
+
+    /// Whether another node still hears from the server.
+    async fn is_heard(&self, name: &str) -> bool {
+        let hears = |status: &v1::StatusResponse| {
+            member(status, name).is_some_and(|member| member.state() != v1::MemberState::Unreachable)
+        };
+        self.status().await.iter().any(|node| node.answer.as_ref().is_ok_and(hears))
+    }
+}
+
+fn member<'a>(status: &'a v1::StatusResponse, name: &str) -> Option<&'a v1::MemberStatus> {
+    status.members.iter().find(|member| member.name.eq_ignore_ascii_case(name))
+}
+
+/// Whether a new process does the work that the member did `before`.
+fn is_back(name: &str, before: &v1::StatusResponse, now: &v1::StatusResponse) -> bool {
+    let Some((old, new)) = member(before, name).zip(member(now, name)) else { return false };
+    let listed = |status: &v1::StatusResponse| status.sync.as_ref().map_or(0, |sync| sync.members.len());
+    // The member returns to the sync list unless another node has its place.
+    let is_awaited = new.sync_state() == v1::SyncState::Potential && listed(now) < listed(before);
+    not_working(now).is_none() && new.incarnation != old.incarnation && is_healthy(new) && !is_awaited
+}
+
+fn check_healthy(status: &v1::StatusResponse) -> Result<(), RestartError> {
+    let of_member = || {
+        let member = status.members.iter().find(|member| !is_healthy(member))?;
+        Some(format!(
+            "{}; bring it back first, so that the restart of another node interrupts nothing",
+            describe(member)
+        ))
+    };
+    not_working(status).or_else(of_member).map_or(Ok(()), |why| Err(RestartError::Unhealthy { why }))
+}
+
+/// All members in the order of a rolling restart.
+fn in_order(status: &v1::StatusResponse) -> VecDeque<String> {
+    let leader = status.raft.as_ref().map(|raft| raft.leader.as_str()).unwrap_or_default();
+    let mut members: Vec<&v1::MemberStatus> = status.members.iter().collect();
+    members.sort_by_key(|member| (member.name == status.primary, member.name == leader, &member.name));
+    members.into_iter().map(|member| member.name.clone()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn member(name: &str, state: v1::MemberState) -> v1::MemberStatus {
+        v1::MemberStatus { name: name.to_owned(), state: state.into(), ..v1::MemberStatus::default() }
+    }
+
+    #[test]
+    fn the_primary_is_restarted_last_and_only_if_all_are_healthy() {
+        let standby = |name| member(name, v1::MemberState::Streaming);
+        let mut status = v1::StatusResponse {
+            writable: true,
+            primary: "a".to_owned(),
+            raft: Some(v1::RaftStatus { leader: "b".to_owned(), ..v1::RaftStatus::default() }),
+            members: vec![member("a", v1::MemberState::Running), standby("b"), standby("c")],
+            ..v1::StatusResponse::default()
+        };
+        assert_eq!(in_order(&status), ["c", "b", "a"]);
+        check_healthy(&status).expect("all are healthy");
+        status.members[2].state = v1::MemberState::Unreachable.into();
+        assert!(check_healthy(&status).expect_err("refused").to_string().starts_with("c is unreachable"));
+        (status.writable, status.not_writable_reason) = (false, "an election".to_owned());
+        assert_eq!(
+            check_healthy(&status).expect_err("refused").to_string(),
+            "the cluster accepts no writes: an election"
+        );
+    }
+
+    #[test]
+    fn a_server_is_back_when_its_new_process_is_on_the_sync_list_again() {
+        let status = |incarnation: &str, state, sync_state: v1::SyncState| {
+            let (incarnation, is_listed) = (incarnation.to_owned(), sync_state == v1::SyncState::Quorum);
+            let members = is_listed.then(|| "b".to_owned()).into_iter().collect();
+            v1::StatusResponse {
+                writable: true,
+                sync: Some(v1::SyncStatus { members, ..v1::SyncStatus::default() }),
+                members: vec![v1::MemberStatus { incarnation, sync_state: sync_state.into(), ..member("b", state) }],
+                ..v1::StatusResponse::default()
+            }
+        };
+        let (streaming, listed) = (v1::MemberState::Streaming, v1::SyncState::Quorum);
+        let before = status("1", streaming, listed);
+        assert!(!is_back("B", &before, &before));
+        assert!(!is_back("B", &before, &status("2", v1::MemberState::Catchup, listed)));
+        assert!(!is_back("B", &before, &status("2", streaming, v1::SyncState::Potential)));
+        assert!(is_back("B", &before, &status("2", streaming, listed)));
+    }
+}

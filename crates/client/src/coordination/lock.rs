@@ -1,0 +1,331 @@
+//! A fair lock with a fencing token.
+//!
+//! Each contender puts the key `NAME/LEASE` with a lease of its own. The key that was created first holds the lock, and the
+//! LSN of its creation is the token. A waiter watches only the key before its own, so a release wakes one waiter.
+//!
+//! The queue is read by a scan and not in the transaction that joins it: it lies among the deleted keys of all earlier
+//! holders, and no commit should wait while the primary steps over them.
+
+use std::future::pending;
+use std::pin::pin;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::{FusedFuture, FutureExt};
+use tokio::time::sleep;
+use understudy_api::error::Reason;
+use understudy_types::limits::{self, KEY_BYTES_MAX};
+use understudy_types::{DurabilityLevel, LeaseId, Lsn, Position};
+
+use crate::client::Client;
+use crate::coordination::lease::LeaseHandle;
+use crate::error::ClientError;
+use crate::kv::keys::Keys;
+use crate::kv::scan::Scan;
+use crate::kv::txn::{Compare, Relation, Step, Txn};
+use crate::streams::watch::Watch;
+
+/// The length of a lease id in a key.
+const LEASE_DIGITS: usize = 16;
+/// The pause after a failure to observe the key of a lock that is held.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+/// A lock that is held. Dropping it releases the lock in the background; if the process ends first, the lock is released
+/// after its ttl.
+///
+/// A process can be paused at any moment, and then no longer holds the lock without knowing it. So guard writes to the
+/// cluster with [`Lock::guard`], and pass [`Lock::revision`] to other systems.
+#[must_use = "dropping the lock releases it"]
+pub struct Lock {
+    client: Client,
+    lease: LeaseHandle,
+    key: Bytes,
+    created_lsn: Lsn,
+    revision: Option<u64>,
+    /// The key is known to exist here.
+    position: Position,
+}
+
+impl Lock {
+    /// The fencing token. It is larger than that of every earlier holder, unless the cluster was restored or has lost
+    /// commits since. Prefer [`Lock::revision`].
+    pub fn token(&self) -> u64 {
+        self.created_lsn.get()
+    }
+
+    /// A fencing token that also rises across a restore, `promote`, `recover` and an accepted loss. It is never below
+    /// [`Lock::token`], and equals the create revision of the key in etcd's API. `None` if the primary has not sent it,
+    /// as those of cabef20 do not.
+    pub fn revision(&self) -> Option<u64> {
+        self.revision
+    }
+
+    /// Holds exactly as long as this lock is held.
+    pub fn guard(&self) -> Compare {
+        Compare::created_lsn(self.key.clone(), Relation::Equal, self.created_lsn)
+    }
+
+    /// The key that stands for this holder. Deleting it breaks the lock.
+    pub fn key(&self) -> &Bytes {
+        &self.key
+    }
+
+    /// Keys with this lease are deleted when the lock is released.
+    pub fn lease(&self) -> &LeaseHandle {
+        &self.lease
+    }
+
+    /// False once the lease of the lock may have ended; see [`LeaseHandle::remaining`]. That someone has deleted the key
+    /// is noticed only while [`Lock::lost`] is awaited.
+    pub fn is_held(&self) -> bool {
+        self.lease.is_alive()
+    }
+
+    /// Returns when the lock is lost, or may be: its lease may have ended, or someone has deleted its key.
+    pub async fn lost(&self) {
+        tokio::select! {
+            () = self.lease.lost() => {}
+            () = self.key_deleted() => self.lease.give_up(),
+        }
+    }
+
+    async fn key_deleted(&self) {
+        let mut position = self.position;
+        loop {
+            if let Err(error) = wait_for_change(&self.client, Watch::new(self.key.clone()).after(position)).await {
+                tracing::debug!(%error, "could not watch the key of a lock");
+                sleep(RETRY_PAUSE).await;
+            }
+            match self.client.txn(Txn::new().when(self.guard())).await {
+                Ok(outcome) if outcome.succeeded => position = outcome.position,
+                Ok(_) => return,
+                Err(_) => sleep(RETRY_PAUSE).await,
+            }
+        }
+    }
+
+    /// Releases the lock, and returns when the next contender can get it.
+    ///
+    /// # Errors
+    /// As [`LeaseHandle::revoke`]. The lock is then released after its ttl.
+    pub async fn unlock(self) -> Result<(), ClientError> {
+        self.lease.revoke().await
+    }
+
+    pub(crate) fn client(&self) -> &Client {
+        &self.client
+    }
+}
+
+impl std::fmt::Debug for Lock {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Lock").field("key", &self.key).field("token", &self.token()).finish_non_exhaustive()
+    }
+}
+
+/// The contenders of one lock or election.
+#[derive(Clone)]
+pub(crate) struct Queue {
+    pub(crate) client: Client,
+    pub(crate) name: Bytes,
+}
+
+pub(crate) struct Contender {
+    pub(crate) key: Bytes,
+    pub(crate) value: Bytes,
+    pub(crate) created_lsn: Lsn,
+}
+
+/// The place of a contender in the queue.
+enum Place {
+    First(Lsn),
+    /// The key before its own.
+    Behind(Bytes),
+    Gone,
+}
+
+impl Queue {
+    pub(crate) fn prefix(&self) -> Bytes {
+        [&self.name[..], b"/"].concat().into()
+    }
+
+    /// The contenders in the order of their arrival, and the position at which they were read.
+    pub(crate) async fn read(&self, has_values: bool) -> Result<(Vec<Contender>, Position), ClientError> {
+        self.check_name()?;
+        let prefix = self.prefix();
+        let scan = Scan { keys_only: !has_values, ..Scan::prefix(prefix.clone()) };
+        let (mut items, mut contenders) = (self.client.scan(scan).await?, Vec::new());
+        while let Some(item) = items.next_item().await.transpose()? {
+            let rest = item.key.strip_prefix(&prefix[..]).unwrap_or_default();
+            if let Some(info) = item.info.filter(|info| is_contender(rest, info.lease)) {
+                contenders.push(Contender { key: item.key, value: item.value, created_lsn: info.created_lsn });
+            }
+        }
+        contenders.sort_by_key(|contender| contender.created_lsn);
+        Ok((contenders, items.position()))
+    }
+
+    fn check_name(&self) -> Result<(), ClientError> {
+        if self.name.is_empty() {
+            return Err(ClientError::invalid("the name of a lock or an election is empty; give one"));
+        }
+        let max = KEY_BYTES_MAX - 1 - LEASE_DIGITS;
+        Ok(limits::at_most("the name of a lock or an election", self.name.len(), max, "bytes")?)
+    }
+
+    /// Waits for the lock. A contender that loses its lease while it waits joins the queue again.
+    pub(crate) async fn acquire(&self, value: Bytes, ttl: Duration) -> Result<Lock, ClientError> {
+        loop {
+            if let Some(lock) = self.contend(value.clone(), ttl, true, pending()).await? {
+                return Ok(lock);
+            }
+        }
+    }
+
+    /// Joins the queue once. `None` if the place was lost, or if others are ahead and the contender does not wait or
+    /// gives up.
+    async fn contend(
+        &self,
+        value: Bytes,
+        ttl: Duration,
+        waits: bool,
+        mut give_up: impl Future<Output = ()> + Unpin,
+    ) -> Result<Option<Lock>, ClientError> {
+        self.check_name()?;
+        let lease = self.client.hold_lease(ttl).await?;
+        let key: Bytes = [&self.prefix()[..], lease.id().to_string().as_bytes()].concat().into();
+        let join = Txn::new().then(Step::put(key.clone(), value).lease(lease.id())).level(DurabilityLevel::On);
+        let revision = match self.client.send_txn(join).await {
+            Ok(joined) => (joined.revision != 0).then_some(joined.revision),
+            // Dropping the lease deletes the key, if it was written.
+            // An outage that outlasts the lease also ends this way, because the retry is then refused.
+            Err(ClientError::Unknown { .. }) if waits => return Ok(None),
+            Err(ClientError::Unknown { why, .. }) => return Err(ClientError::Unavailable { why }),
+            Err(error) if waits && error.reason() == Some(Reason::UnknownLease) => return Ok(None),
+            Err(error) => return Err(error),
+        };
+        while lease.is_alive() {
+            let (contenders, position) = self.read(false).await?;
+            match place(&contenders, &key) {
+                Place::First(created_lsn) if lease.is_alive() => {
+                    return Ok(Some(Lock { client: self.client.clone(), lease, key, created_lsn, revision, position }));
+                }
+                Place::Behind(ahead) if waits => tokio::select! {
+                    changed = wait_for_change(&self.client, Watch::new(ahead).and(key.clone()).after(position)) => changed?,
+                    () = lease.lost() => {}
+                    () = &mut give_up => break,
+                },
+                Place::First(_) | Place::Behind(_) | Place::Gone => break,
+            }
+        }
+        if let Err(error) = lease.revoke().await {
+            tracing::debug!(%error, "could not leave the queue of a lock; the place will expire");
+        }
+        Ok(None)
+    }
+
+    /// Returns when the queue may have changed after `position`.
+    pub(crate) async fn changed(&self, position: Position) -> Result<(), ClientError> {
+        wait_for_change(&self.client, Watch::new(Keys::prefix(self.prefix())).after(position)).await
+    }
+}
+
+/// Whether a key with this lease is in the queue. `rest` follows the prefix, which also covers the application's own keys
+/// and locks with longer names.
+fn is_contender(rest: &[u8], lease: Option<LeaseId>) -> bool {
+    // A key that was overwritten without its lease keeps its place, because its guard still holds.
+    if rest.len() == LEASE_DIGITS && rest.iter().all(u8::is_ascii_hexdigit) {
+        return true;
+    }
+
+    // Clients of etcd write the id without leading zeros, and with a sign.
+    let named = str::from_utf8(rest).ok().and_then(|digits| i64::from_str_radix(digits, 16).ok());
+    lease.is_some_and(|lease| named == Some(lease.get().cast_signed()))
+}
+
+fn place(contenders: &[Contender], key: &Bytes) -> Place {
+    match contenders.iter().position(|contender| contender.key == key) {
+        None => Place::Gone,
+        Some(0) => Place::First(contenders[0].created_lsn),
+        Some(index) => Place::Behind(contenders[index - 1].key.clone()),
+    }
+}
+
+/// Returns at the first change, or when changes may have been missed.
+async fn wait_for_change(client: &Client, watch: Watch) -> Result<(), ClientError> {
+    let first = async { client.watch(watch).await?.next().await.transpose() };
+    match first.await {
+        Ok(_) | Err(ClientError::Abandoned { .. }) => Ok(()),
+        Err(error) => Err(error),
+    }
+}
+
+impl Client {
+    /// Waits for the lock `name`, without a time limit. Contenders get it in the order of their arrival. Dropping the
+    /// future leaves the queue. If the holder dies, the lock is released after `ttl`.
+    ///
+    /// ```no_run
+    /// # use std::time::Duration;
+    /// # use understudy_client::{Client, ClientError, Step, Txn};
+    /// # async fn example(client: Client) -> Result<(), ClientError> {
+    /// let lock = client.lock("locks/report", Duration::from_secs(10)).await?;
+    /// let written = client.txn(Txn::new().when(lock.guard()).then(Step::put("report", "done"))).await?;
+    /// println!("still held: {}", written.succeeded);
+    /// lock.unlock().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// [`ClientError::Unavailable`] when the cluster does not answer for [`crate::Options::deadline`]. The user must be
+    /// allowed to read and write the keys that begin with `name` and a slash.
+    pub async fn lock(&self, name: impl Into<Bytes>, ttl: Duration) -> Result<Lock, ClientError> {
+        Queue { client: self.clone(), name: name.into() }.acquire(Bytes::new(), ttl).await
+    }
+
+    /// Like [`Client::lock`], but returns `None` if someone else holds the lock or is ahead in its queue.
+    pub async fn try_lock(&self, name: impl Into<Bytes>, ttl: Duration) -> Result<Option<Lock>, ClientError> {
+        Queue { client: self.clone(), name: name.into() }.contend(Bytes::new(), ttl, false, pending()).await
+    }
+
+    /// Like [`Client::lock`], but stops waiting for other contenders when `give_up` ends, for example a timer. It returns
+    /// `None` only after it has left the queue, so the process may then exit without holding up the others.
+    pub async fn lock_until(
+        &self,
+        name: impl Into<Bytes>,
+        ttl: Duration,
+        give_up: impl Future<Output = ()>,
+    ) -> Result<Option<Lock>, ClientError> {
+        let (queue, mut give_up) = (Queue { client: self.clone(), name: name.into() }, pin!(give_up.fuse()));
+        loop {
+            let lock = queue.contend(Bytes::new(), ttl, true, give_up.as_mut()).await?;
+            if lock.is_some() || give_up.is_terminated() {
+                return Ok(lock);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_contender_of_either_api_counts_with_every_lease_id() {
+        let ids = (0..63).flat_map(|bit| [1_i64 << bit, -(1 << bit)]);
+        for id in ids.chain([i64::MIN, i64::MAX]) {
+            let lease = LeaseId::new(id.cast_unsigned());
+            let of_etcd = format!("{}{:x}", if id < 0 { "-" } else { "" }, id.unsigned_abs());
+            assert!(is_contender(of_etcd.as_bytes(), Some(lease)), "{of_etcd}");
+            assert!(is_contender(lease.to_string().as_bytes(), None), "{lease}");
+        }
+    }
+
+    #[test]
+    fn other_keys_under_the_name_do_not_block_a_lock() {
+        for rest in ["", "1", "face", "owner", "inner/2a", "inner/000000000000002a"] {
+            assert!(!is_contender(rest.as_bytes(), None), "{rest}");
+            assert!(!is_contender(rest.as_bytes(), Some(LeaseId::new(0x2A))), "{rest}");
+        }
+    }
+}

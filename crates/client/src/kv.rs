@@ -1,0 +1,20 @@
+//! Reads and writes of keys.
+//!
+//! | module | job |
+//! |---|---|
+//! | `commit`, `scan`, `read`, `keys` | requests, options and results |
+//! | `batch` | many commits in one call |
+//! | `session` | reads that never return an older state |
+//! | `txn` | transactions that the server evaluates |
+//! | `transact` | transactions that run the application's code, and retry after a conflict |
+//! | `two_phase` | prepared transactions |
+
+mod batch;
+pub(crate) mod commit;
+pub(crate) mod keys;
+pub(crate) mod read;
+pub(crate) mod scan;
+pub(crate) mod session;
+pub(crate) mod transact;
+pub(crate) mod two_phase;
+pub(crate) mod txn;

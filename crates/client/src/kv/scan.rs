@@ -1,0 +1,270 @@
+//! Scans: the requested range, and the stream of entries.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::stream::{BoxStream, StreamExt};
+use tokio::time::{Instant, sleep, timeout};
+use tonic::{Status, Streaming};
+use understudy_api::error::Reason;
+use understudy_api::v1;
+use understudy_types::{Position, SessionToken};
+
+use crate::client::{Client, with_timeout};
+use crate::error::ClientError;
+use crate::kv::keys::{Item, after_prefix};
+use crate::kv::read::{ReadOptions, ReadPreference, parse_token};
+use crate::transport::call::{position, server_too_old};
+use crate::transport::classify::{Next, classify};
+use crate::transport::link::Link;
+use crate::transport::nodes::kv;
+
+/// A scan continues at another node when its node sends nothing for this long.
+const IDLE_MAX: Duration = Duration::from_secs(10);
+
+/// The pause before a scan continues after a failure.
+const RESUME_PAUSE: Duration = Duration::from_millis(50);
+
+/// A range of keys, read in byte order.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[must_use]
+pub struct Scan {
+    pub(crate) start: Bytes,
+    pub(crate) end: Bytes,
+    pub(crate) limit: u64,
+    pub(crate) reverse: bool,
+    pub(crate) keys_only: bool,
+    pub(crate) options: ReadOptions,
+}
+
+impl Scan {
+    pub fn all() -> Self {
+        Self::default()
+    }
+
+    /// The keys from `start`, inclusive, to `end`, exclusive. An empty `end` means no upper bound.
+    pub fn range(start: impl Into<Bytes>, end: impl Into<Bytes>) -> Self {
+        Self { start: start.into(), end: end.into(), ..Self::default() }
+    }
+
+    /// The keys that begin with `prefix`.
+    pub fn prefix(prefix: impl Into<Bytes>) -> Self {
+        let start = prefix.into();
+        let end = after_prefix(&start);
+        Self { start, end, ..Self::default() }
+    }
+
+    /// The first key of the range; empty if there is no lower bound.
+    pub fn start(&self) -> &Bytes {
+        &self.start
+    }
+
+    /// The first key after the range; empty if there is no upper bound.
+    pub fn end(&self) -> &Bytes {
+        &self.end
+    }
+
+    /// The maximum number of entries; zero means no limit.
+    pub fn limit(mut self, entries: u64) -> Self {
+        self.limit = entries;
+        self
+    }
+
+    /// Begins with the last key of the range.
+    pub fn reverse(mut self) -> Self {
+        self.reverse = true;
+        self
+    }
+
+    /// Leaves the values empty.
+    pub fn keys_only(mut self) -> Self {
+        self.keys_only = true;
+        self
+    }
+
+    pub(crate) fn contains(&self, key: &[u8]) -> bool {
+        self.start[..] <= *key && (self.end.is_empty() || *key < self.end[..])
+    }
+
+    /// Reads what one of the given endpoints has applied, instead of a linearizable read at the primary.
+    pub fn eventual(self) -> Self {
+        self.read(ReadOptions::eventual().preference(ReadPreference::Endpoints))
+    }
+
+    pub fn read(mut self, options: ReadOptions) -> Self {
+        self.options = options;
+        self
+    }
+
+    pub(crate) fn to_wire(&self) -> v1::ScanRequest {
+        v1::ScanRequest {
+            start: self.start.clone(),
+            end: self.end.clone(),
+            limit: self.limit,
+            options: Some(self.options.to_wire()),
+            reverse: self.reverse,
+            keys_only: self.keys_only,
+        }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Entry {
+    pub key: Bytes,
+    pub value: Bytes,
+    /// The position of the commit that wrote the value.
+    pub version: Position,
+}
+
+/// The answer of one node to a scan or to the rest of one.
+pub(crate) struct Part {
+    stream: Streaming<v1::ScanResponse>,
+    /// The entries of the last message that were not taken yet.
+    entries: VecDeque<v1::Entry>,
+    position: Position,
+    token: Option<SessionToken>,
+}
+
+impl Part {
+    /// Waits for the first message, so that a refusal can be retried.
+    pub(crate) async fn begin(link: Link, request: v1::ScanRequest, left: Duration) -> Result<Self, Status> {
+        let reverse = request.reverse;
+        let mut stream = kv(link).scan(with_timeout(request, left)).await?.into_inner();
+        let first = receive(&mut stream).await?.unwrap_or(v1::ScanResponse { reverse, ..v1::ScanResponse::default() });
+        if first.reverse != reverse {
+            return Err(server_too_old("a scan in reverse order"));
+        }
+        let position = position(first.read_position);
+        Ok(Self { stream, entries: first.entries.into(), position, token: parse_token(&first.token) })
+    }
+}
+
+async fn receive(stream: &mut Streaming<v1::ScanResponse>) -> Result<Option<v1::ScanResponse>, Status> {
+    timeout(IDLE_MAX, stream.message()).await.map_err(|_| idle()).flatten()
+}
+
+/// The entries of one scan, all read at one position.
+///
+/// When the node fails, the scan continues at the same position on another one. An error ends the stream; the entries
+/// before it are valid.
+pub struct ScanStream {
+    client: Client,
+    part: Part,
+    /// What to request if the node fails: the entries after those of `part`.
+    rest: Scan,
+    /// The first key of `rest` was already received.
+    repeats_first: bool,
+    /// Since when nodes have failed without sending a new entry.
+    failing_since: Option<Instant>,
+    ended: bool,
+}
+
+impl ScanStream {
+    pub(crate) fn new(client: Client, scan: Scan, part: Part) -> Self {
+        let options = ReadOptions::at(part.position).preference(scan.options.preference);
+        let rest = scan.read(options);
+        let mut stream = Self { client, part, rest, repeats_first: false, failing_since: None, ended: false };
+        stream.note_entries();
+        stream
+    }
+
+    /// Stands for the position of the scan; `None` when the node sent no token.
+    pub fn token(&self) -> Option<SessionToken> {
+        self.part.token
+    }
+
+    /// The position at which all entries are read; zero when the node did not send it.
+    pub fn position(&self) -> Position {
+        self.part.position
+    }
+
+    /// The next entry; `None` after the last one.
+    ///
+    /// # Errors
+    /// [`ClientError::Unavailable`] when no node could continue the scan until the deadline, and
+    /// [`ClientError::Invalid`] when the history no longer reaches back to the position of the scan.
+    pub async fn next(&mut self) -> Option<Result<Entry, ClientError>> {
+        Some(self.next_item().await?.map(|Item { key, value, version, .. }| Entry { key, value, version }))
+    }
+
+    /// Like [`ScanStream::next`], with the [`crate::KeyInfo`] of the entry.
+    pub async fn next_item(&mut self) -> Option<Result<Item, ClientError>> {
+        loop {
+            if let Some(mut entry) = self.part.entries.pop_front() {
+                if self.rest.keys_only {
+                    // Servers before cluster version 8 send the values anyway.
+                    entry.value.clear();
+                }
+                return Some(Ok(Item::from_wire(entry)));
+            }
+            if self.ended {
+                return None;
+            }
+            match receive(&mut self.part.stream).await {
+                Ok(Some(message)) => {
+                    self.part.entries = message.entries.into();
+                    self.note_entries();
+                }
+                Ok(None) => self.ended = true,
+                Err(status) => {
+                    if let Err(error) = self.resume(&status).await {
+                        self.ended = true;
+                        return Some(Err(error));
+                    }
+                }
+            }
+        }
+    }
+
+    /// Shortens the rest by the entries that have just arrived.
+    fn note_entries(&mut self) {
+        let Some(last) = self.part.entries.back() else { return };
+        match self.rest.reverse {
+            true => self.rest.end = last.key.clone(),
+            false => (self.rest.start, self.repeats_first) = (last.key.clone(), true),
+        }
+        self.failing_since = None;
+        if self.rest.limit > 0 {
+            self.rest.limit = self.rest.limit.saturating_sub(self.part.entries.len() as u64);
+            self.ended = self.rest.limit == 0;
+        }
+    }
+
+    /// Requests the rest from another node, or from the same one once it answers again.
+    async fn resume(&mut self, status: &Status) -> Result<(), ClientError> {
+        let failed = classify(status);
+        // If the token has ended during the scan, the next request logs in again.
+        if let Next::Reject(error) = failed.next
+            && error.reason != Reason::Unauthenticated
+        {
+            return Err(ClientError::refused(error));
+        }
+        let failing_since = *self.failing_since.get_or_insert_with(Instant::now);
+        if self.part.position == Position::default() || failing_since.elapsed() >= self.client.options().deadline {
+            return Err(ClientError::Unavailable { why: format!("the scan ended early: {}", failed.why) });
+        }
+        tracing::debug!(why = failed.why, "continuing a scan at another node");
+        sleep(RESUME_PAUSE).await;
+        let mut rest = self.rest.clone();
+        if self.repeats_first && rest.limit > 0 {
+            rest.limit = rest.limit.saturating_add(1);
+        }
+        self.part = self.client.begin_scan(&rest).await?;
+        // The last received key comes again: the next possible key, one byte longer, may exceed the limit of keys.
+        if self.repeats_first {
+            self.part.entries.pop_front();
+        }
+        self.note_entries();
+        Ok(())
+    }
+
+    /// Converts the scan into a stream of [`futures`].
+    pub fn into_stream(self) -> BoxStream<'static, Result<Entry, ClientError>> {
+        futures::stream::unfold(self, |mut scan| async move { scan.next().await.map(|entry| (entry, scan)) }).boxed()
+    }
+}
+
+fn idle() -> Status {
+    Status::unavailable(format!("the node sent nothing for {} s", IDLE_MAX.as_secs()))
+}

@@ -1,0 +1,300 @@
+//! Optimistic transactions: the application's code reads at one position, and its writes are committed only if nothing
+//! that it read has changed.
+//!
+//! A key is unchanged if it has the version that was read. A range is unchanged if none of its keys was written after the
+//! position, and it has as many keys as were read. A scan with a limit depends only on the part of its range that it
+//! returned.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::{Instant, sleep};
+use understudy_api::error::Reason;
+use understudy_types::{DurabilityLevel, LeaseId, Position, SessionToken};
+
+use crate::client::{Client, Versioned};
+use crate::error::ClientError;
+use crate::kv::keys::{Keys, after_key};
+use crate::kv::read::{ReadOptions, ReadPreference};
+use crate::kv::scan::Scan;
+use crate::kv::txn::{Compare, Relation, Step, StepResult, Txn};
+use crate::transport::call::random_bytes;
+
+/// The pause after a conflict is a random part of a time that begins here and doubles with each conflict.
+const PAUSE_MIN: Duration = Duration::from_millis(2);
+const PAUSE_MAX: Duration = Duration::from_millis(250);
+
+/// The options of [`Client::transact_with`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[must_use]
+pub struct TransactOptions {
+    level: Option<DurabilityLevel>,
+    deadline: Option<Duration>,
+    /// The first read sees at least this.
+    token: Option<SessionToken>,
+}
+
+impl TransactOptions {
+    pub(crate) fn seeing(token: Option<SessionToken>) -> Self {
+        Self { token, ..Self::default() }
+    }
+
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// As [`Txn::level`].
+    pub fn level(self, level: DurabilityLevel) -> Self {
+        Self { level: Some(level), ..self }
+    }
+
+    /// The time after which a conflict is no longer retried, and the deadline of each commit. The default is
+    /// [`crate::Options::deadline`].
+    pub fn deadline(self, deadline: Duration) -> Self {
+        Self { deadline: Some(deadline), ..self }
+    }
+}
+
+/// The result of [`Client::transact_with`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Transacted<T> {
+    /// What the last run of the closure returned.
+    pub value: T,
+    /// The position of the commit, or of the reads if nothing was written. Zero if nothing was read either.
+    pub position: Position,
+    pub token: Option<SessionToken>,
+    /// How often the closure ran.
+    pub runs: u32,
+}
+
+/// One run of the closure of [`Client::transact`]. Reads see one position, and the writes of this run. Writes stay in
+/// the client until the closure returns.
+pub struct Transaction {
+    client: Client,
+    /// Set by the first read.
+    position: Option<Position>,
+    token: Option<SessionToken>,
+    keys_read: BTreeMap<Bytes, Option<Versioned>>,
+    /// Each range with the number of keys that it had.
+    ranges_read: Vec<(Keys, u64)>,
+    /// The new value of each key, and the step that writes it.
+    writes: BTreeMap<Bytes, (Option<Bytes>, Step)>,
+    required: Vec<Compare>,
+}
+
+impl Transaction {
+    fn new(client: Client, token: Option<SessionToken>) -> Self {
+        let (keys_read, writes) = (BTreeMap::new(), BTreeMap::new());
+        Self { client, position: None, token, keys_read, ranges_read: Vec::new(), writes, required: Vec::new() }
+    }
+
+    /// The value of `key`; `None` if it does not exist.
+    pub async fn get(&mut self, key: impl Into<Bytes>) -> Result<Option<Bytes>, ClientError> {
+        let key = key.into();
+        if let Some((value, _)) = self.writes.get(&key) {
+            return Ok(value.clone());
+        }
+        if !self.keys_read.contains_key(&key) {
+            let read = self.client.read(key.clone(), self.read_options()).await?;
+            (self.position, self.token) = (self.position.or(Some(read.position)), read.token);
+            self.keys_read.insert(key.clone(), read.found);
+        }
+        Ok(self.keys_read[&key].as_ref().map(|found| found.value.clone()))
+    }
+
+    /// The keys and values of a range. The read options of `scan` have no effect.
+    ///
+    /// The primary walks the range again for the commit, while other commits wait. Keep it short, or set a limit.
+    pub async fn scan(&mut self, scan: Scan) -> Result<Vec<(Bytes, Bytes)>, ClientError> {
+        let written = || self.writes.iter().filter(|(key, _)| scan.contains(key));
+        let mut request = scan.clone().read(self.read_options());
+        if scan.limit > 0 {
+            request.limit =
+                scan.limit.saturating_add(written().filter(|(_, (value, _))| value.is_none()).count() as u64);
+        }
+        let mut stream = self.client.scan(request).await?;
+        let mut merged = BTreeMap::new();
+        while let Some(entry) = stream.next().await.transpose()? {
+            merged.insert(entry.key, entry.value);
+        }
+        let stored: Vec<Bytes> = merged.keys().cloned().collect();
+        for (key, (value, _)) in written() {
+            match value {
+                Some(_) if scan.keys_only => merged.insert(key.clone(), Bytes::new()),
+                Some(value) => merged.insert(key.clone(), value.clone()),
+                None => merged.remove(key),
+            };
+        }
+        let (entries, seen) = cut(merged, scan);
+        let count = stored.iter().filter(|key| seen.contains(key)).count() as u64;
+        (self.position, self.token) = (self.position.or(Some(stream.position())), stream.token());
+        self.ranges_read.push((Keys::range(seen.start, seen.end), count));
+        Ok(entries)
+    }
+
+    pub fn put(&mut self, key: impl Into<Bytes>, value: impl Into<Bytes>) {
+        let (key, value) = (key.into(), value.into());
+        self.writes.insert(key.clone(), (Some(value.clone()), Step::put(key, value).into()));
+    }
+
+    /// The key is deleted `ttl` after the commit.
+    pub fn put_with_ttl(&mut self, key: impl Into<Bytes>, value: impl Into<Bytes>, ttl: Duration) {
+        let (key, value) = (key.into(), value.into());
+        self.writes.insert(key.clone(), (Some(value.clone()), Step::put(key, value).ttl(ttl).into()));
+    }
+
+    /// The key is deleted when `lease` ends.
+    pub fn put_with_lease(&mut self, key: impl Into<Bytes>, value: impl Into<Bytes>, lease: LeaseId) {
+        let (key, value) = (key.into(), value.into());
+        self.writes.insert(key.clone(), (Some(value.clone()), Step::put(key, value).lease(lease).into()));
+    }
+
+    pub fn delete(&mut self, key: impl Into<Bytes>) {
+        let key = key.into();
+        self.writes.insert(key.clone(), (None, Step::delete(key).into()));
+    }
+
+    /// Commits only if `compare` holds, for example [`crate::Lock::guard`]. Otherwise the transaction ends with
+    /// [`ClientError::Aborted`], and is not run again.
+    pub fn require(&mut self, compare: Compare) {
+        self.required.push(compare);
+    }
+
+    fn read_options(&self) -> ReadOptions {
+        match self.position {
+            Some(position) => ReadOptions::at(position).preference(ReadPreference::Primary),
+            None => ReadOptions { token: self.token, ..ReadOptions::linearizable() },
+        }
+    }
+
+    /// Returns the position and the token of the transaction; `None` after a conflict.
+    async fn commit(self, options: TransactOptions) -> Result<Option<(Position, Option<SessionToken>)>, ClientError> {
+        let position = self.position.unwrap_or_default();
+        if self.writes.is_empty() && self.required.is_empty() {
+            return Ok(Some((position, self.token)));
+        }
+        let mut txn = Txn::new();
+        (txn.delivery.level, txn.delivery.deadline) = (options.level, options.deadline);
+        if !self.required.is_empty() {
+            // The nested transaction tells a failed requirement from a conflict.
+            txn = txn.otherwise(self.required.iter().cloned().fold(Txn::new(), Txn::when));
+            txn = self.required.into_iter().fold(txn, Txn::when);
+        }
+        for (key, found) in self.keys_read {
+            txn =
+                txn.when(Compare::version(key, Relation::Equal, found.map(|found| found.version).unwrap_or_default()));
+        }
+        for (keys, count) in self.ranges_read {
+            txn = txn.when(Compare::version(keys.clone(), Relation::LessOrEqual, position));
+            txn = txn.when(Compare::key_count(keys, Relation::Equal, count));
+        }
+        let outcome = self.client.txn(self.writes.into_values().fold(txn, |txn, (_, step)| txn.then(step))).await?;
+        if outcome.succeeded {
+            return Ok(Some((outcome.position, outcome.token)));
+        }
+        match outcome.results[..] {
+            [StepResult::Txn { succeeded: false, .. }] => {
+                Err(not_committed("a compare that the transaction requires does not hold".to_owned()))
+            }
+            _ => Ok(None),
+        }
+    }
+}
+
+/// Puts `entries` in the order of `scan` and applies its limit. Also returns the range that the result depends on.
+fn cut(entries: BTreeMap<Bytes, Bytes>, mut scan: Scan) -> (Vec<(Bytes, Bytes)>, Scan) {
+    let limit = usize::try_from(scan.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
+    let entries: Vec<_> = match scan.reverse {
+        true => entries.into_iter().rev().take(limit).collect(),
+        false => entries.into_iter().take(limit).collect(),
+    };
+    match entries.last().filter(|_| entries.len() == limit) {
+        Some((last, _)) if scan.reverse => scan.start = last.clone(),
+        Some((last, _)) => scan.end = after_key(last),
+        None => {}
+    }
+    (entries, scan)
+}
+
+fn not_committed(why: String) -> ClientError {
+    ClientError::aborted(Reason::PreconditionFailed, "", format!("not written: {why}"))
+}
+
+impl Client {
+    /// Runs `body` as a serializable transaction, and returns its value. If a key or a range that it read has changed
+    /// before the commit, nothing is written, and a clone of `body` runs after a short random pause. So `body` should
+    /// have no effects outside of its [`Transaction`].
+    ///
+    /// ```no_run
+    /// # use understudy_client::{Client, ClientError};
+    /// # async fn example(client: Client) -> Result<(), ClientError> {
+    /// let moved = client.transact(async |tx| {
+    ///     let Some(job) = tx.get("todo/7").await? else { return Ok(false) };
+    ///     tx.delete("todo/7");
+    ///     tx.put("done/7", job);
+    ///     Ok::<_, ClientError>(true)
+    /// });
+    /// println!("moved: {}", moved.await?);
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// The error of `body`, at once and with nothing written. [`ClientError::Aborted`] when there are conflicts until
+    /// [`crate::Options::deadline`]. Otherwise as [`Client::txn`]; after [`ClientError::Unknown`], only a read tells
+    /// whether the commit was made.
+    pub async fn transact<T, E: From<ClientError>>(
+        &self,
+        // With `AsyncFnMut`, the compiler cannot prove that the future is `Send` if the closure borrows.
+        body: impl AsyncFnOnce(&mut Transaction) -> Result<T, E> + Clone,
+    ) -> Result<T, E> {
+        Ok(self.transact_with(TransactOptions::new(), body).await?.value)
+    }
+
+    /// Like [`Client::transact`], with options, and with the position of the commit in the result.
+    pub async fn transact_with<T, E: From<ClientError>>(
+        &self,
+        options: TransactOptions,
+        body: impl AsyncFnOnce(&mut Transaction) -> Result<T, E> + Clone,
+    ) -> Result<Transacted<T>, E> {
+        let (began, deadline) = (Instant::now(), options.deadline.unwrap_or(self.options().deadline));
+        let (mut runs, mut pause_max) = (0_u32, PAUSE_MIN);
+        loop {
+            runs = runs.saturating_add(1);
+            let mut transaction = Transaction::new(self.clone(), options.token);
+            let value = body.clone()(&mut transaction).await?;
+            if let Some((position, token)) = transaction.commit(options).await? {
+                return Ok(Transacted { value, position, token, runs });
+            }
+            let pause = pause_max * u32::from(u16::from_le_bytes(random_bytes())) / u32::from(u16::MAX);
+            if began.elapsed() + pause >= deadline {
+                let why =
+                    format!("others changed what the transaction read, in {runs} runs; read less, or allow more time");
+                return Err(not_committed(why).into());
+            }
+            sleep(pause).await;
+            pause_max = (pause_max * 2).min(PAUSE_MAX);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_scan_depends_on_its_whole_range_unless_it_reaches_its_limit() {
+        let seen = |scan: Scan| {
+            let (entries, seen) = cut(["b", "c", "d"].map(|key| (key.into(), Bytes::new())).into(), scan);
+            let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+            [entries.iter().map(|(key, _)| text(key)).collect(), text(&seen.start), text(&seen.end)]
+        };
+        let scan = || Scan::range("a", "z");
+        assert_eq!(seen(scan()), ["bcd", "a", "z"]);
+        assert_eq!(seen(scan().limit(4).reverse()), ["dcb", "a", "z"]);
+        assert_eq!(seen(scan().limit(2)), ["bc", "a", "c\0"]);
+        assert_eq!(seen(scan().limit(2).reverse()), ["dc", "c", "z"]);
+    }
+}

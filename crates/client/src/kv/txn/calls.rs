@@ -1,0 +1,153 @@
+//! Sends transactions, and the calls that are short for one.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use understudy_api::v1;
+use understudy_types::{Position, SessionToken};
+
+use super::{Step, StepResult, Txn, TxnOutcome};
+use crate::client::Client;
+use crate::error::ClientError;
+use crate::kv::keys::{Keys, check_keys};
+use crate::kv::read::{ReadOptions, parse_token};
+use crate::transport::call::{attempts, position};
+use crate::transport::nodes::kv;
+use crate::transport::pipeline::txn_at;
+
+/// The keys that one commit of [`Client::delete_range`] deletes. Other commits wait while the primary collects them.
+const DELETE_KEYS_MAX: u64 = 2_000;
+
+/// The result of [`Client::count`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Counted {
+    pub count: u64,
+    /// The position at which the keys were counted.
+    pub position: Position,
+    pub token: Option<SessionToken>,
+}
+
+/// The result of [`Client::delete_range`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Deleted {
+    /// The number of deleted keys.
+    pub count: u64,
+    /// The position of the last commit.
+    pub position: Position,
+    pub token: Option<SessionToken>,
+}
+
+impl Client {
+    /// Runs a transaction. One that can write is retried like a [`Client::commit`], and takes effect once. A compare
+    /// that does not hold is no error: see [`TxnOutcome::succeeded`].
+    ///
+    /// # Errors
+    /// As [`Client::commit`], or as [`Client::read`] if no step can write. [`ClientError::Aborted`] when the data does
+    /// not allow a step: see [`ClientError::reason`].
+    pub async fn txn(&self, txn: Txn) -> Result<TxnOutcome, ClientError> {
+        let request_id = txn.delivery.request_id;
+        Ok(TxnOutcome::from_wire(self.send_txn(txn).await?, request_id))
+    }
+
+    pub(crate) async fn send_txn(&self, txn: Txn) -> Result<v1::TxnResponse, ClientError> {
+        txn.check()?;
+        let can_write = txn.can_write();
+        let Txn { body, delivery, options } = txn;
+        let mut request = v1::TxnRequest { txn: Some(body), ..v1::TxnRequest::default() };
+        if can_write {
+            request.request_id = delivery.id_to_wire();
+            request.durability = delivery.level_to_wire(self.options().durability);
+        } else {
+            request.options = Some(options.to_wire());
+        }
+        let request = Arc::new(request);
+        let send = move |link, left| txn_at(link, Arc::clone(&request), left);
+        match can_write {
+            true => self.write(delivery, send).await,
+            false => self.read_within(delivery.deadline.unwrap_or(self.options().deadline), options, send).await,
+        }
+    }
+
+    /// Adds `by` to the decimal integer in `key`, exactly once, and returns the new value. A missing key counts as 0.
+    ///
+    /// # Errors
+    /// As [`Client::txn`]. After [`ClientError::Unknown`], repeat `Txn::new().then(Step::increment(key, by))` with its
+    /// request id.
+    pub async fn increment(&self, key: impl Into<Bytes>, by: i64) -> Result<i64, ClientError> {
+        let outcome = self.txn(Txn::new().then(Step::increment(key, by))).await?;
+        match outcome.results[..] {
+            [StepResult::Increment(value)] => Ok(value),
+            _ => Err(without_results(&outcome)),
+        }
+    }
+
+    /// Sets `key` to `value`. The cluster deletes the key after `ttl`, never earlier.
+    pub async fn put_with_ttl(
+        &self,
+        key: impl Into<Bytes>,
+        value: impl Into<Bytes>,
+        ttl: Duration,
+    ) -> Result<TxnOutcome, ClientError> {
+        self.txn(Txn::new().then(Step::put(key, value).ttl(ttl))).await
+    }
+
+    /// Deletes all keys that begin with `prefix`; see [`Client::delete_range`].
+    pub async fn delete_prefix(&self, prefix: impl Into<Bytes>) -> Result<Deleted, ClientError> {
+        self.delete_range(Keys::prefix(prefix)).await
+    }
+
+    /// Deletes any number of keys in byte order, in as many commits as that takes. Keys that others write meanwhile may
+    /// remain. [`Step::delete_range`] is atomic, but limited.
+    ///
+    /// # Errors
+    /// As [`Client::txn`]. The error concerns the last commit: earlier ones may have deleted keys. Calling again is safe.
+    pub async fn delete_range(&self, keys: Keys) -> Result<Deleted, ClientError> {
+        self.delete_range_with_progress(keys, |_| {}).await
+    }
+
+    /// Like [`Client::delete_range`], and calls `progress` with the position of each commit that is not the last one.
+    /// A restore undoes the deletion only if it ends before the first commit.
+    pub async fn delete_range_with_progress(
+        &self,
+        mut keys: Keys,
+        mut progress: impl FnMut(Position),
+    ) -> Result<Deleted, ClientError> {
+        let mut count = 0;
+        loop {
+            let outcome = self.txn(Txn::new().then(Step::delete_range(keys.clone()).limit(DELETE_KEYS_MAX))).await?;
+            let [StepResult::Delete { deleted, next, .. }] = &outcome.results[..] else {
+                return Err(without_results(&outcome));
+            };
+            count += deleted;
+            match next {
+                // Starting anew would make the primary step over all the keys that were just deleted.
+                Some(next) => keys = keys.starting_at(next.clone()),
+                None => return Ok(Deleted { count, position: outcome.position, token: outcome.token }),
+            }
+            progress(outcome.position);
+        }
+    }
+
+    /// Counts keys at one position, without sending them.
+    ///
+    /// # Errors
+    /// As [`Client::read`].
+    pub async fn count(&self, keys: impl Into<Keys>, options: ReadOptions) -> Result<Counted, ClientError> {
+        let request = v1::CountRequest { keys: Some(keys.into().into()), options: Some(options.to_wire()) };
+        check_keys(request.keys.as_ref())?;
+        let send = attempts(request, |link, request| async move { kv(link).count(request).await });
+        let v1::CountResponse { count, read_position, token } =
+            self.read_within(self.options().deadline, options, send).await?;
+        Ok(Counted { count, position: position(read_position), token: parse_token(&token) })
+    }
+}
+
+/// The error of a call that needs the results of a transaction that has taken effect. All other errors would say that
+/// it has not.
+fn without_results(outcome: &TxnOutcome) -> ClientError {
+    let why = format!("it took effect at {}, but the results are older than history_retention", outcome.position);
+    ClientError::Unknown { request_id: outcome.request_id, position: Some(outcome.position), why }
+}

@@ -1,0 +1,137 @@
+//! Receives the messages of one watch from whichever node answers, and keeps the position between nodes.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::FutureExt;
+use tokio::time::{sleep, timeout};
+use tonic::{Status, Streaming};
+use understudy_api::v1;
+use understudy_types::Position;
+
+use crate::client::{Client, with_timeout};
+use crate::error::ClientError;
+use crate::kv::read::ReadPreference;
+use crate::transport::call::{explain_unknown_call, position};
+use crate::transport::classify::{Next, classify, describe};
+use crate::transport::link::Link;
+use crate::transport::nodes::kv;
+use crate::transport::spread::Wanted;
+
+/// A node sends progress about once a second. After this time without a message, the watch moves to another node.
+const SILENCE_MIN: Duration = Duration::from_secs(4);
+/// The time doubles up to this while nodes stay silent, because a large message may take long on a slow connection.
+const SILENCE_MAX: Duration = Duration::from_secs(128);
+/// The pause before a watch continues. It doubles while streams end before their second message.
+const PAUSE_MIN: Duration = Duration::from_millis(10);
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+/// After this many streams in a row that end with a refusal before their second message, the refusal is final.
+const REFUSALS_MAX: u32 = 8;
+
+pub(super) struct Follower {
+    client: Client,
+    /// Its `after` is the position of the last message.
+    request: v1::WatchRequest,
+    preference: ReadPreference,
+    source: Option<Source>,
+    silence: Duration,
+    pause: Duration,
+    refusals: u32,
+}
+
+/// The stream from one node.
+struct Source {
+    address: String,
+    messages: Streaming<v1::WatchResponse>,
+    /// Occupies a place on the connection.
+    _link: Arc<Link>,
+}
+
+impl Follower {
+    pub(super) async fn begin(
+        client: Client,
+        mut request: v1::WatchRequest,
+        preference: ReadPreference,
+    ) -> Result<Self, ClientError> {
+        // A standby that lags would begin with changes that the caller has already seen.
+        let first = match preference {
+            ReadPreference::Any if request.after.is_none() => ReadPreference::Primary,
+            ReadPreference::Any
+            | ReadPreference::Primary
+            | ReadPreference::PreferStandby
+            | ReadPreference::Endpoints => preference,
+        };
+        let (source, start) = open(&client, &request, first).await?;
+        request.after = request.after.or(start);
+        let source = Some(source);
+        Ok(Self { client, request, preference, source, silence: SILENCE_MIN, pause: PAUSE_MIN, refusals: 0 })
+    }
+
+    pub(super) fn position(&self) -> Position {
+        position(self.request.after)
+    }
+
+    /// The next commit or progress.
+    pub(super) async fn next(&mut self) -> Result<v1::WatchResponse, ClientError> {
+        loop {
+            let mut source = match self.source.take() {
+                Some(source) => source,
+                None => open(&self.client, &self.request, self.preference).await?.0,
+            };
+            let status = match timeout(self.silence, source.messages.message()).await {
+                Ok(Ok(Some(message))) => {
+                    (self.silence, self.pause, self.refusals) = (SILENCE_MIN, PAUSE_MIN, 0);
+                    self.source = Some(source);
+                    if message.changes.is_empty() && position(message.position) < self.position() {
+                        // The node has not reached the position of the watch yet.
+                        continue;
+                    }
+                    self.request.after = message.position;
+                    return Ok(message);
+                }
+                Ok(Ok(None)) => ended(),
+                Ok(Err(status)) => status,
+                Err(_) => {
+                    self.silence = (self.silence * 2).min(SILENCE_MAX);
+                    Status::unavailable("the node sends no progress")
+                }
+            };
+            tracing::debug!(address = source.address, why = describe(&status), "continuing a watch at another node");
+            self.client.avoid(source.address.clone());
+            drop(source);
+            // A refusal may concern one node or one token, so a new request decides. But nodes may accept each new
+            // request, and then fail at the same commit.
+            if let Next::Reject(error) = classify(&status).next {
+                self.refusals += 1;
+                if self.refusals == REFUSALS_MAX {
+                    return Err(Wanted::Changes.refused(error));
+                }
+            }
+            sleep(self.pause).await;
+            self.pause = (self.pause * 2).min(PAUSE_MAX);
+        }
+    }
+}
+
+/// Starts a stream at some node, and waits for its first message, which tells where it begins.
+async fn open(
+    client: &Client,
+    request: &v1::WatchRequest,
+    preference: ReadPreference,
+) -> Result<(Source, Option<v1::Position>), ClientError> {
+    let send = |address: &str, left| {
+        let (link, request) = (client.nodes().watch_link(address)?, with_timeout(request.clone(), left));
+        let address = address.to_owned();
+        let attempt = async move {
+            let mut messages = kv(Link::clone(&link)).watch(request).await.map_err(explain_unknown_call)?.into_inner();
+            let first = messages.message().await?.ok_or_else(ended)?;
+            Ok((Source { address, messages, _link: link }, first.position))
+        };
+        Ok(attempt.boxed())
+    };
+    client.at_any_node(client.options().deadline, preference, Wanted::Changes, send).await
+}
+
+fn ended() -> Status {
+    Status::unavailable("the node ended the watch")
+}

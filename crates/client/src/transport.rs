@@ -1,0 +1,28 @@
+//! How a call reaches the right node.
+//!
+//! | module | job |
+//! |---|---|
+//! | `nodes` | one multiplexed connection per node |
+//! | `link`, `login` | the credentials that a request carries, and the token |
+//! | `pipeline` | lets frequent calls share one stream to their node |
+//! | `locate` | the background task that finds the primary |
+//! | `probe` | tells a node that is down from one that works on a long call |
+//! | `reached` | the addresses at which members answer |
+//! | `route` | one call to the primary: attempts, races and backoff until the deadline |
+//! | `spread` | reads that standbys may answer, too |
+//! | `call` | one attempt, and the request id and the outcome of every write |
+//! | `classify` | what a gRPC status means for the next attempt |
+//! | `trace` | passes the caller's trace context to the server |
+
+pub(crate) mod call;
+pub(crate) mod classify;
+pub(crate) mod link;
+pub(crate) mod locate;
+mod login;
+pub(crate) mod nodes;
+pub(crate) mod pipeline;
+mod probe;
+mod reached;
+pub(crate) mod route;
+pub(crate) mod spread;
+pub(crate) mod trace;

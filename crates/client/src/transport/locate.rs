@@ -1,0 +1,286 @@
+//! Finds the primary. One background task per client searches, and all calls share the result.
+//!
+//! The task sleeps until a call reports that an attempt failed (the primary is lost) or has no answer (the primary is
+//! in doubt). It then requests the status of every known node, in one loop per node with a pause of 5 to 50 ms, so
+//! that a dead or frozen node does not delay the others. The search ends when a node reports that it is itself the
+//! primary and accepts writes. Reports about another node are not enough: after a crash the nodes still name the dead
+//! primary for a while. A node whose timeline is below the latest reported one is ignored.
+//!
+//! A call without an answer triggers the search repeatedly, so that it follows a failover at once when the primary is
+//! frozen or cut off. If the primary answers that it is still the primary, the call is only waiting, for example for a
+//! sync standby, and the nodes are asked less often. `patience` decides when a call begins to do this.
+
+mod patience;
+mod search;
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
+use understudy_api::error::RpcError;
+use understudy_api::v1;
+use understudy_types::WatchExt;
+
+use self::patience::Patience;
+use self::search::no_primary_reason;
+pub(crate) use self::search::run;
+use crate::options::Options;
+use crate::transport::nodes::Nodes;
+use crate::transport::reached::Reached;
+
+/// For this time after the primary confirmed its role, no call triggers a new search. It is shorter while the client looks
+/// early, or it would miss a failover that comes just after it has connected.
+const ROLE_VALID: Duration = Duration::from_millis(500);
+
+/// The node that receives requests for the primary.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Primary {
+    pub(crate) name: String,
+    pub(crate) address: String,
+    /// Zero if the node is only known from a redirect.
+    pub(crate) timeline: u32,
+}
+
+/// What is known about the primary. The epoch grows whenever a primary is found, so that late reports about an earlier
+/// primary have no effect.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub(crate) struct View {
+    pub(crate) epoch: u64,
+    pub(crate) primary: Option<Primary>,
+    /// Set when no node can be reached, or when the only endpoint belongs to no cluster: the time of the oldest failed
+    /// attempt, and the reason. Only set if calls fail in this case.
+    pub(crate) unreachable: Option<(Instant, String)>,
+    /// Set when a search has ended because the cluster does not admit this client: the time, and the reason.
+    pub(crate) denied: Option<(Instant, RpcError)>,
+}
+
+impl View {
+    fn of(epoch: u64, primary: Option<Primary>) -> Self {
+        Self { epoch, primary, unreachable: None, denied: None }
+    }
+}
+
+pub(crate) struct Locator {
+    pub(crate) nodes: Nodes,
+    view: watch::Sender<View>,
+    search: Notify,
+    /// Why no primary is known, for the error of a call.
+    no_primary_reason: Mutex<String>,
+    cluster: Mutex<Cluster>,
+    reached: Mutex<Reached>,
+    /// When the current primary last confirmed its role.
+    primary_confirmed: Mutex<Option<Instant>>,
+    patience: Mutex<Patience>,
+    wait_for_nodes: bool,
+}
+
+/// The cluster to which the nodes belong. A client works with one cluster only: a commit that went to another one would
+/// be missing there.
+#[derive(Debug, Default)]
+struct Cluster {
+    /// The system id that was reported first, and the address of that node.
+    first: Option<(String, String)>,
+    /// Set permanently when a node reports another system id.
+    conflict: Option<String>,
+}
+
+impl Locator {
+    pub(crate) fn new(nodes: Nodes, options: &Options) -> Self {
+        let no_primary_reason = Mutex::new("no node answered".to_owned());
+        Self {
+            nodes,
+            view: watch::Sender::new(View::default()),
+            search: Notify::new(),
+            no_primary_reason,
+            cluster: Mutex::default(),
+            reached: Mutex::default(),
+            primary_confirmed: Mutex::default(),
+            patience: Mutex::default(),
+            wait_for_nodes: options.wait_for_nodes,
+        }
+    }
+
+    pub(crate) fn subscribe(&self) -> watch::Receiver<View> {
+        self.view.subscribe()
+    }
+
+    /// Reports that the primary of `epoch` does not work, which starts a search.
+    pub(crate) fn lost(&self, epoch: u64) {
+        self.view.send_if_modified(|view| view.epoch == epoch && view.primary.take().is_some());
+        self.search.notify_one();
+    }
+
+    /// When an attempt that begins at `now` should first call [`Self::doubt`].
+    pub(crate) fn doubt_at(&self, now: Instant, attempt_timeout: Duration) -> Instant {
+        now + self.lock_patience().within(now, attempt_timeout)
+    }
+
+    fn lock_patience(&self) -> MutexGuard<'_, Patience> {
+        self.patience.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Reports that a call has no answer, so there may be a new primary. The known primary stays in use until one is
+    /// found.
+    pub(crate) fn doubt(&self) {
+        if !self.is_settled() {
+            self.search.notify_one();
+        }
+    }
+
+    /// Whether a primary is known, and has confirmed its role a moment ago.
+    fn is_settled(&self) -> bool {
+        let confirmed_at = *self.primary_confirmed.lock().unwrap_or_else(PoisonError::into_inner);
+        let valid = self.lock_patience().within(Instant::now(), ROLE_VALID);
+        confirmed_at.is_some_and(|at| at.elapsed() < valid) && self.view.with(|view| view.primary.is_some())
+    }
+
+    fn note_primary_confirmed(&self) {
+        *self.primary_confirmed.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+    }
+
+    /// Whether calls fail while no node can be reached.
+    pub(crate) fn fails_if_unreachable(&self) -> bool {
+        let has_answered = self.cluster.lock().unwrap_or_else(PoisonError::into_inner).first.is_some();
+        !self.wait_for_nodes && !has_answered
+    }
+
+    /// Records that no known node can be reached. `absent` has the time and the reason by address.
+    fn note_unreachable(&self, absent: &BTreeMap<String, (Instant, String)>) {
+        if let Some(oldest) = absent.values().map(|(at, _)| *at).min()
+            && self.fails_if_unreachable()
+        {
+            let each: Vec<String> = absent.iter().map(|(address, (_, why))| format!("{address}: {why}")).collect();
+            let why = format!("no node answers ({})", each.join("; "));
+            self.view.send_modify(|view| view.unreachable = Some((oldest, why)));
+        }
+    }
+
+    /// Fails the calls that wait for a primary.
+    fn note_denied(&self, denied: RpcError) {
+        self.view.send_modify(|view| view.denied = Some((Instant::now(), denied)));
+    }
+
+    /// Records that the only endpoint has no primary until an operator promotes it.
+    fn note_recovering(&self, status: &v1::StatusResponse) {
+        if self.nodes.seeds().len() == 1 && !self.wait_for_nodes {
+            let why = no_primary_reason(status);
+            self.view.send_modify(|view| view.unreachable = Some((Instant::now(), why)));
+        }
+    }
+
+    /// The node at `from`, the primary of `epoch`, redirected to the primary `name` at `address`.
+    pub(crate) fn redirect(&self, epoch: u64, from: &str, name: String, address: &str) {
+        let Ok(advertised) = self.nodes.learn_one(address) else { return self.lost(epoch) };
+        let address = self.lock_reached().redirect_target(from, &name, &advertised).to_owned();
+        if address == from {
+            // Another member answers at the address of the primary.
+            self.nodes.reconnect(from);
+            return self.lost(epoch);
+        }
+        self.view.send_if_modified(|view| {
+            if view.epoch != epoch {
+                return false;
+            }
+            *view = View::of(epoch + 1, Some(Primary { name, address, timeline: 0 }));
+            true
+        });
+    }
+
+    /// Set when the nodes belong to two clusters, after which every call fails.
+    pub(crate) fn conflict(&self) -> Option<String> {
+        self.cluster.lock().unwrap_or_else(PoisonError::into_inner).conflict.clone()
+    }
+
+    /// Records the cluster and the members that the node at `address` reports. Returns `false` if the nodes belong to
+    /// different clusters.
+    pub(crate) fn learn(&self, address: &str, status: &v1::StatusResponse) -> bool {
+        let mut cluster = self.cluster.lock().unwrap_or_else(PoisonError::into_inner);
+        if status.system_id.is_empty() {
+            return cluster.conflict.is_none();
+        }
+        let (first, other) =
+            cluster.first.get_or_insert_with(|| (status.system_id.clone(), address.to_owned())).clone();
+        if first != status.system_id {
+            let message = format!(
+                "the endpoints belong to different clusters: {other} to cluster {first}, {address} to cluster \
+                 {}; give endpoints of one cluster",
+                status.system_id
+            );
+            cluster.conflict.get_or_insert(message);
+            // Wakes the calls that wait for a primary, so that they fail.
+            self.view.send_modify(|view| *view = View::of(view.epoch + 1, None));
+        }
+        if cluster.conflict.is_some() {
+            return false;
+        }
+        self.nodes.learn(status.generation, status.members.iter().map(|member| member.address.as_str()));
+        self.note_reached(address, status);
+        self.lock_patience().learn(status);
+        true
+    }
+
+    /// The timeline of the known primary; zero if there is none, or if it is only known from a redirect.
+    pub(crate) fn timeline(&self) -> u32 {
+        self.view.with(|view| view.primary.as_ref().map_or(0, |primary| primary.timeline))
+    }
+
+    /// The address at which the member `name` answers; `None` if it never did.
+    pub(crate) fn reached(&self, name: &str) -> Option<String> {
+        self.lock_reached().address(name).map(str::to_owned)
+    }
+
+    /// Records which member answers at `address`.
+    fn note_reached(&self, address: &str, status: &v1::StatusResponse) {
+        let named = |name: &str| status.members.iter().find(|member| member.name.eq_ignore_ascii_case(name));
+        let Some(member) = named(&status.answered_by) else { return };
+        let addresses = self.nodes.addresses();
+        let mut reached = self.lock_reached();
+        reached.retain(|name| named(name).is_some(), &addresses);
+        reached.note(&member.name, &member.address, address, Instant::now());
+    }
+
+    fn lock_reached(&self) -> MutexGuard<'_, Reached> {
+        self.reached.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Why the last search found no primary.
+    pub(crate) fn no_primary_reason(&self) -> String {
+        self.no_primary_reason.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    fn set_no_primary_reason(&self, text: String) {
+        *self.no_primary_reason.lock().unwrap_or_else(PoisonError::into_inner) = text;
+    }
+
+    fn found(&self, primary: Primary) {
+        tracing::debug!(name = primary.name, address = primary.address, timeline = primary.timeline, "primary found");
+        self.note_primary_confirmed();
+        self.view.send_modify(|view| *view = View::of(view.epoch + 1, Some(primary)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use understudy_api::convert;
+
+    use super::*;
+    use crate::Security;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_primary_that_was_just_found_is_doubted_before_the_earliest_failover() {
+        let (address, options) = ("127.0.0.1:1".to_owned(), Options::default());
+        let locator = Locator::new(Nodes::new(vec![address.clone()], &options, Security::new()).unwrap(), &options);
+        let shortest = Some(convert::duration_from_millis(250));
+        let adaptive_timeout = Some(v1::AdaptiveTimeoutStatus { shortest, ..Default::default() });
+        locator.lock_patience().learn(&v1::StatusResponse { adaptive_timeout, ..Default::default() });
+        locator.found(Primary { name: "n1".to_owned(), address, timeline: 1 });
+        assert!(locator.is_settled());
+        tokio::time::advance(Duration::from_millis(200)).await;
+        assert!(!locator.is_settled());
+
+        locator.lock_patience().note_needless_search(Instant::now());
+        assert!(locator.is_settled(), "a slow primary is not asked more often");
+    }
+}

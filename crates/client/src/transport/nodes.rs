@@ -1,0 +1,228 @@
+//! The nodes that the client knows, with one multiplexed connection to each, and further ones for watches and urgent calls.
+//!
+//! Two kinds of addresses: those that the caller gave, which stay, and those learnt from the members of the
+//! cluster, which follow the latest list. A connection is made when it is first used and again after it
+//! broke.
+//!
+//! A connection whose other end has gone without a word must not hold up its requests. Nothing is broken off for being
+//! slow, though: a large value on a slow link would be sent again for ever. So the operating system decides: it gives a
+//! connection up when nothing of what was sent is acknowledged. While a request is under way there is always something
+//! to acknowledge, because of HTTP/2 pings. A process that is frozen has an operating system that still acknowledges:
+//! see [`crate::transport::locate`].
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use tokio::time::Instant;
+use understudy_api::v1::access_client::AccessClient;
+use understudy_api::v1::backup_client::BackupClient;
+use understudy_api::v1::cluster_client::ClusterClient;
+use understudy_api::v1::kv_client::KvClient;
+use understudy_net::{Dialer, Tuning};
+
+use crate::error::ClientError;
+use crate::options::{EndpointError, Options, parse_endpoint};
+use crate::security::Security;
+use crate::streams::watch::links::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES, WatchLinks};
+use crate::transport::link::{Credentials, Link};
+
+/// The largest message either way, in bytes: a commit of 12 MiB with its framing.
+const MESSAGE_BYTES_MAX: usize = 16 << 20;
+/// The largest answer with keys and values. Results of 12 MiB grow with their framing and with the key at which each range
+/// delete has stopped. The limit must never be reached, because the commit of such an answer would seem refused.
+pub(crate) const ANSWER_BYTES_MAX: usize = 256 << 20;
+/// A WAL record may be a little larger than the request that made it.
+const RECORDS_BYTES_MAX: usize = 2 * MESSAGE_BYTES_MAX;
+/// Between two HTTP/2 pings while a request is under way and nothing arrives.
+const PING_INTERVAL: Duration = Duration::from_millis(500);
+/// A ping may wait behind a large value that was sent before it.
+const PING_TIMEOUT: Duration = Duration::from_secs(5);
+/// A connection ends when nothing of what was sent is acknowledged for this long.
+const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(1);
+/// The shortest time between two effective calls of [`Nodes::reconnect`]. A new connection may cost a handshake and a login.
+const RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
+/// Addresses learnt from one list of members, at most.
+const LEARNT_MAX: usize = understudy_types::limits::MEMBERS_MAX;
+
+pub(crate) struct Nodes {
+    seeds: Vec<String>,
+    dialer: Dialer,
+    tuning: Tuning,
+    credentials: Credentials,
+    inner: Mutex<Inner>,
+}
+
+#[derive(Default)]
+struct Inner {
+    learnt: BTreeSet<String>,
+    generation: u64,
+    links: BTreeMap<String, Link>,
+    watch_links: BTreeMap<String, WatchLinks>,
+    reconnected_at: Option<Instant>,
+}
+
+impl Nodes {
+    /// Knows `endpoints`, which must not be empty. Makes no connection yet.
+    pub(crate) fn new(mut endpoints: Vec<String>, options: &Options, security: Security) -> Result<Self, ClientError> {
+        let security = security.take_schemes(&mut endpoints)?;
+        let mut seeds: Vec<String> = Vec::with_capacity(endpoints.len());
+        for text in &endpoints {
+            let address = parse_endpoint(text)?;
+            if !seeds.contains(&address) {
+                seeds.push(address);
+            }
+        }
+        if seeds.is_empty() {
+            return Err(EndpointError { text: String::new() }.into());
+        }
+        let tuning = Tuning {
+            connect_timeout: options.connect_timeout,
+            ping_interval: PING_INTERVAL,
+            ping_timeout: PING_TIMEOUT,
+            ping_while_idle: false,
+            unacknowledged_max: Some(UNACKNOWLEDGED_MAX),
+        };
+        let (dialer, credentials) = (security.dialer()?, Credentials::new(security, options)?);
+        Ok(Self { seeds, dialer, tuning, credentials, inner: Mutex::default() })
+    }
+
+    pub(crate) fn credentials(&self) -> &Credentials {
+        &self.credentials
+    }
+
+    /// The addresses that the caller gave, in their order.
+    pub(crate) fn seeds(&self) -> &[String] {
+        &self.seeds
+    }
+
+    /// Every known address, each once.
+    pub(crate) fn addresses(&self) -> BTreeSet<String> {
+        let mut all: BTreeSet<String> = self.seeds.iter().cloned().collect();
+        all.extend(self.lock().learnt.iter().cloned());
+        all
+    }
+
+    /// Takes over the members' addresses of a cluster state, unless a later one was seen before. Connections to
+    /// nodes that are no longer known are dropped.
+    pub(crate) fn learn<'a>(&self, generation: u64, addresses: impl Iterator<Item = &'a str>) {
+        let learnt: BTreeSet<String> =
+            addresses.filter_map(|text| parse_endpoint(text).ok()).take(LEARNT_MAX).collect();
+        let mut inner = self.lock();
+        if generation < inner.generation || learnt.is_empty() {
+            return;
+        }
+        inner.generation = generation;
+        inner.learnt = learnt;
+        let Inner { learnt, links, watch_links, .. } = &mut *inner;
+        links.retain(|address, _| learnt.contains(address) || self.seeds.contains(address));
+        watch_links.retain(|address, _| learnt.contains(address) || self.seeds.contains(address));
+    }
+
+    /// Adds one address, from a redirect.
+    pub(crate) fn learn_one(&self, address: &str) -> Result<String, EndpointError> {
+        let address = parse_endpoint(address)?;
+        let mut inner = self.lock();
+        if inner.learnt.len() < LEARNT_MAX {
+            inner.learnt.insert(address.clone());
+        }
+        Ok(address)
+    }
+
+    /// Gives up the connections to `address`, because they have reached another member than the one that advertises it. Open
+    /// calls continue. The next call looks the name up again.
+    pub(crate) fn reconnect(&self, address: &str) {
+        let mut inner = self.lock();
+        if inner.reconnected_at.is_none_or(|at| at.elapsed() >= RECONNECT_INTERVAL) {
+            inner.reconnected_at = Some(Instant::now());
+            inner.links.remove(address);
+            inner.watch_links.remove(address);
+        }
+    }
+
+    /// For asking `address` about the cluster.
+    pub(crate) fn cluster(&self, address: &str) -> Result<ClusterClient<Link>, EndpointError> {
+        Ok(ClusterClient::new(self.link(address)?).max_decoding_message_size(MESSAGE_BYTES_MAX))
+    }
+
+    /// For backups of `address`.
+    pub(crate) fn backup(&self, address: &str) -> Result<BackupClient<Link>, EndpointError> {
+        Ok(BackupClient::new(self.link(address)?).max_decoding_message_size(RECORDS_BYTES_MAX))
+    }
+
+    /// For users and roles at `address`.
+    pub(crate) fn access(&self, address: &str) -> Result<AccessClient<Link>, EndpointError> {
+        Ok(AccessClient::new(self.link(address)?).max_decoding_message_size(MESSAGE_BYTES_MAX))
+    }
+
+    pub(crate) fn link(&self, address: &str) -> Result<Link, EndpointError> {
+        let mut inner = self.lock();
+        if let Some(link) = inner.links.get(address) {
+            return Ok(link.clone());
+        }
+        let channel =
+            || self.dialer.channel(address, &self.tuning).map_err(|_| EndpointError { text: address.to_owned() });
+        let link = Link::new(channel()?, Some(channel()?), address, &self.credentials);
+        inner.links.insert(address.to_owned(), link.clone());
+        Ok(link)
+    }
+
+    /// A connection for one watch at `address`. The watch must hold the result while it lasts.
+    pub(crate) fn watch_link(&self, address: &str) -> Result<Arc<Link>, EndpointError> {
+        let open = || self.new_link(address, STREAM_WINDOW_BYTES, CONNECTION_WINDOW_BYTES);
+        self.lock().watch_links.entry(address.to_owned()).or_default().take(open)
+    }
+
+    /// A connection that no other call shares, with these flow-control windows.
+    pub(crate) fn new_link(
+        &self,
+        address: &str,
+        stream_window_bytes: u32,
+        connection_window_bytes: u32,
+    ) -> Result<Link, EndpointError> {
+        let channel =
+            self.dialer.channel_with_windows(address, &self.tuning, stream_window_bytes, connection_window_bytes);
+        let channel = channel.map_err(|_| EndpointError { text: address.to_owned() })?;
+        Ok(Link::new(channel, None, address, &self.credentials))
+    }
+
+    fn lock(&self) -> std::sync::MutexGuard<'_, Inner> {
+        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// For reading and writing.
+pub(crate) fn kv(link: Link) -> KvClient<Link> {
+    KvClient::new(link).max_decoding_message_size(ANSWER_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn nodes(endpoints: &[&str]) -> Nodes {
+        let endpoints: Vec<String> = endpoints.iter().map(|&text| text.to_owned()).collect();
+        Nodes::new(endpoints, &Options::default(), Security::new()).expect("endpoints")
+    }
+
+    fn known(nodes: &Nodes) -> Vec<String> {
+        nodes.addresses().into_iter().collect()
+    }
+
+    #[test]
+    fn members_are_learnt_and_forgotten_with_the_latest_list() {
+        let nodes = nodes(&["a:1", "http://a:1", "b:1"]);
+        assert_eq!(nodes.seeds(), ["a:1", "b:1"]);
+        nodes.learn(5, ["a:1", "c:1"].into_iter());
+        assert_eq!(known(&nodes), ["a:1", "b:1", "c:1"]);
+        nodes.learn(4, std::iter::once("old:1"));
+        assert_eq!(known(&nodes), ["a:1", "b:1", "c:1"]);
+        nodes.learn(6, std::iter::once("d:1"));
+        assert_eq!(known(&nodes), ["a:1", "b:1", "d:1"]);
+    }
+
+    #[test]
+    fn no_endpoint_is_refused() {
+        assert!(Nodes::new(Vec::new(), &Options::default(), Security::new()).is_err());
+    }
+}

@@ -1,0 +1,103 @@
+//! Sends reads, commits and transactions over the pipeline of their node while they are frequent.
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use futures::{FutureExt, TryFutureExt};
+use http::HeaderValue;
+use tokio::runtime::Handle;
+use tonic::metadata::MetadataMap;
+use tonic::{Code, Request, Response, Status};
+use understudy_api::pipeline::Pipelined;
+use understudy_api::v1;
+use understudy_api::v1::pipeline_client::PipelineClient;
+use understudy_net::pipeline::{Pipeline, Requests};
+
+use crate::client::{Read, Versioned, with_timeout};
+use crate::kv::keys::KeyInfo;
+use crate::kv::read::parse_token;
+use crate::transport::call::{Attempt, explain_unknown_call, position};
+use crate::transport::link::Link;
+use crate::transport::nodes::{ANSWER_BYTES_MAX, kv};
+
+/// A stream keeps the token with which it was opened, so a new token gets a new stream.
+pub(crate) struct NodePipeline {
+    pipeline: Pipeline,
+    token: Mutex<Option<HeaderValue>>,
+}
+
+impl NodePipeline {
+    pub(crate) fn new() -> Self {
+        Self { pipeline: Pipeline::new(Handle::current()), token: Mutex::default() }
+    }
+
+    pub(crate) fn with_token(&self, token: Option<HeaderValue>) -> &Pipeline {
+        let mut last = self.token.lock().unwrap_or_else(PoisonError::into_inner);
+        if *last != token {
+            *last = token;
+            self.pipeline.renew();
+        }
+        &self.pipeline
+    }
+}
+
+pub(crate) fn get_from(link: Link, request: Arc<v1::GetRequest>, left: Duration) -> Attempt<(Read, Option<KeyInfo>)> {
+    async move {
+        let unary = |link, request| async move { kv(link).get(request).await };
+        // Only a single call ends its wait in the node when it is dropped, and a lagging standby has few places for waits.
+        let may_wait = request.options.as_ref().is_some_and(|options| {
+            !options.token.is_empty() || options.at.is_some() || options.max_staleness.is_some()
+        });
+        let response = match may_wait {
+            true => unary(link, with_timeout(v1::GetRequest::clone(&request), left)).boxed().await?.into_inner(),
+            false => send(link, request, left, unary).await?,
+        };
+        let found = response.value.map(|value| Versioned { value, version: position(response.version) });
+        let read = Read { found, position: position(response.read_position), token: parse_token(&response.token) };
+        Ok((read, response.info.map(KeyInfo::from_wire)))
+    }
+    .boxed()
+}
+
+pub(crate) fn commit_at(link: Link, request: Arc<v1::CommitRequest>, left: Duration) -> Attempt<v1::CommitResponse> {
+    async move {
+        let response = send(link, request, left, |link, request| async move { kv(link).commit(request).await }).await?;
+        match response.position {
+            Some(_) => Ok(response),
+            None => Err(Status::internal("the node acknowledged the commit without a position")),
+        }
+    }
+    .boxed()
+}
+
+pub(crate) fn txn_at(link: Link, request: Arc<v1::TxnRequest>, left: Duration) -> Attempt<v1::TxnResponse> {
+    let response = send(link, request, left, |link, request| async move { kv(link).txn(request).await });
+    response.map_err(explain_unknown_call).boxed()
+}
+
+/// One attempt: over the pipeline if that takes it, and otherwise by `unary`.
+async fn send<R, F>(
+    link: Link,
+    request: Arc<R>,
+    left: Duration,
+    unary: fn(Link, Request<R>) -> F,
+) -> Result<R::Response, Status>
+where
+    R: Pipelined,
+    F: Future<Output = Result<Response<R::Response>, Status>> + Send + 'static,
+{
+    let mut trace = MetadataMap::new();
+    crate::transport::trace::inject(&mut trace);
+    let open = |requests: Requests| {
+        let client = PipelineClient::new(link.clone());
+        async move { client.max_decoding_message_size(ANSWER_BYTES_MAX).run(requests).await }.boxed()
+    };
+    match link.pipeline().call(&*request, left, &trace, open).await {
+        // The refused request had no effect, and the unary call logs in again.
+        Some(Err(status)) if status.code() == Code::Unauthenticated => {}
+        Some(result) => return result,
+        None => {}
+    }
+    // The box keeps this future small.
+    unary(link, with_timeout(R::clone(&request), left)).boxed().await.map(Response::into_inner)
+}
