@@ -40,7 +40,7 @@ const POLL: Duration = Duration::from_millis(20);
 /// Runs the demo until it has a result or receives a signal. After an error or a signal, no server is left running.
 pub async fn run(output: Output, args: DemoArgs) -> Result<Exit> {
     let json = args.json || output == Output::Json;
-    let (mut stop, mut hangup) = (crate::load::signals()?, signal(SignalKind::hangup())?);
+    let (mut stop, mut hangup) = (crate::data::load::signals()?, signal(SignalKind::hangup())?);
     let report = tokio::select! {
         // Ctrl-C also ends the servers, which is then no error of theirs.
         biased;

@@ -4,47 +4,20 @@
 
 #![deny(clippy::print_stdout, clippy::print_stderr, reason = "the module output escapes what it prints")]
 
-mod access;
 mod args;
 mod backup;
-mod carried;
-mod cert;
-mod config;
+mod cluster;
 mod connect;
+mod data;
 mod demo;
-mod doctor;
-mod dump;
-mod events;
 mod exit;
-mod failover;
-mod history;
-mod import;
 mod input;
-mod kv;
-mod lease;
-mod load;
-mod lock;
-mod members;
 mod output;
-mod prepared;
-mod promote;
-mod recover;
-mod regain;
 mod replication;
-mod restart;
-mod restore;
-mod restore_point;
+mod security;
 mod server;
-mod slot;
-mod status;
-mod subscription;
-mod switchover;
-mod sync;
 mod timeout;
-mod txn;
 mod version;
-mod wal;
-mod watch;
 
 use anyhow::Context as _;
 use clap::CommandFactory;
@@ -53,8 +26,13 @@ use understudy_server::config::ConfigErrors;
 use understudy_telemetry::{handle, log};
 
 use crate::args::{Cli, Command, ImportCommand, ReadArgs, WalCommand};
+use crate::backup::{promote, recover, restore, restore_point, wal};
+use crate::cluster::{config, doctor, events, failover, history, members, restart, status, switchover};
+use crate::data::{dump, import, kv, lease, load, lock, prepared, txn, watch};
 use crate::exit::Exit;
 use crate::output::{one_line, print_note};
+use crate::replication::{slot, standbys, subscription, sync};
+use crate::security::{access, cert};
 use crate::timeout::Timeout;
 
 fn main() {
@@ -118,7 +96,7 @@ async fn run(cli: Cli, timeout: &Timeout) -> anyhow::Result<Exit> {
         Command::Server(args) => server::run(args).await,
         Command::Demo(args) => demo::run(output, args).await,
         Command::Status(args) => status::run(&connect().await?, output, deadline, args).await,
-        Command::Backup(command) => backup::run(command, output, connect).await,
+        Command::Backup(command) => backup::base::run(command, output, connect).await,
         Command::Restore(args) => restore::run(output, args).await,
         Command::Promote { allow_data_loss } => {
             promote::run(&connect().await?, output, deadline, allow_data_loss).await
@@ -138,7 +116,7 @@ async fn run(cli: Cli, timeout: &Timeout) -> anyhow::Result<Exit> {
         Command::Restart(args) => {
             restart::restart(&connect().await?, output, cli.global.timeout.map(|timeout| timeout.0), args).await
         }
-        Command::Replication => replication::run(&connect().await?, output).await,
+        Command::Replication => standbys::run(&connect().await?, output).await,
         Command::Sync(args) => sync::run(&connect().await?, output, args).await,
         Command::Slot(command) => slot::run(&connect().await?, output, command).await,
         Command::Subscription(command) => subscription::run(&connect().await?, &cli.global, command).await,

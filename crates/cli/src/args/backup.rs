@@ -9,7 +9,7 @@ use understudy_types::{NodeName, Position, RequestId, RestorePointName, SystemId
 
 use super::time::parse_time_us;
 use super::values::{Span, parse_position, parse_request_id, parse_size, repository_url};
-use crate::restore::{parse_then, parse_timeline};
+use crate::backup::restore::{parse_then, parse_timeline};
 
 #[derive(Debug, Subcommand)]
 pub enum BackupCommand {

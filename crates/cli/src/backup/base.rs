@@ -1,0 +1,173 @@
+//! `understudy backup`: makes, lists, verifies and removes base backups.
+
+mod fetch;
+mod list;
+mod local;
+mod progress;
+
+use understudy_admin::backups::backup_list;
+use understudy_admin::doctor::UNREADABLE_ADVICE;
+use understudy_api::convert::duration_message;
+use understudy_api::v1;
+use understudy_api::v1::{create_backup_response, verify_backups_response};
+use understudy_client::Client;
+use understudy_types::Position;
+
+pub use self::fetch::url_of;
+use self::list::list_text;
+use self::progress::BackupProgress;
+use crate::args::{BackupCommand, CreateBackupArgs, Output};
+use crate::exit::Exit;
+use crate::output::{bytes_text, counted, one_line, print, print_json, print_note, value_or_dash};
+
+pub async fn run(
+    command: BackupCommand,
+    output: Output,
+    connect: impl AsyncFnOnce() -> anyhow::Result<Client>,
+) -> anyhow::Result<Exit> {
+    match command {
+        BackupCommand::Create(args) => create(&connect().await?, output, args).await,
+        BackupCommand::List { search_time, repository } => {
+            let list = match repository.open().await? {
+                Some(repository) => backup_list(&repository, Some(search_time.0)).await?,
+                None => connect().await?.list_restorable(search_time.0).await?,
+            };
+            match output {
+                Output::Table => print(&list_text(&list))?,
+                Output::Json => print_json(&list)?,
+            }
+            Ok(Exit::Done)
+        }
+        BackupCommand::Verify { id, repository } => {
+            let id = id.unwrap_or_default();
+            let progress = BackupProgress::start();
+            let summary = match repository.open().await? {
+                Some(repository) => local::verify(&repository, &id, &progress).await?,
+                None => verify(&connect().await?, &id, &progress).await?,
+            };
+            progress.finish();
+            match output {
+                Output::Table => print(&summary_text(&summary))?,
+                Output::Json => print_json(&summary)?,
+            }
+            Ok(if summary.problems == 0 { Exit::Done } else { Exit::Failed })
+        }
+        BackupCommand::Expire { keep, older_than, repository } => {
+            let older_than = older_than.map(|age| duration_message(age.0));
+            let request = v1::ExpireBackupsRequest { keep: keep.unwrap_or_default(), older_than };
+            let expired = match repository.open().await? {
+                Some(repository) => local::expire(&repository, request).await?,
+                None => connect().await?.expire_backups(request).await?,
+            };
+            match output {
+                Output::Table => print(&expired_text(&expired))?,
+                Output::Json => print_json(&expired)?,
+            }
+            Ok(if expired.unreadable.is_empty() { Exit::Done } else { Exit::Failed })
+        }
+    }
+}
+
+async fn create(client: &Client, output: Output, args: CreateBackupArgs) -> anyhow::Result<Exit> {
+    let progress = BackupProgress::start();
+    let backup = match &args.to {
+        Some(to) => fetch::fetch(client, &args, to, &progress).await?,
+        None => create_in_repository(client, &args, &progress).await?,
+    };
+    progress.finish();
+    let text = created_text(&backup, &progress);
+    match output {
+        // The archive goes to standard output.
+        _ if fetch::is_archive(args.to.as_deref()) => print_note(text.trim_end()),
+        Output::Table => print(&text)?,
+        Output::Json => print_json(&backup)?,
+    }
+    Ok(Exit::Done)
+}
+
+async fn create_in_repository(
+    client: &Client,
+    args: &CreateBackupArgs,
+    progress: &BackupProgress,
+) -> anyhow::Result<v1::BackupInfo> {
+    use create_backup_response::Event;
+    let previous = client.list_backups().await.ok().and_then(|mut list| list.backups.pop()).map(|backup| backup.node);
+    let rate_limit = args.rate_limit.unwrap_or_default();
+    let request = v1::CreateBackupRequest { label: args.label.clone(), rate_limit, start_time: None };
+    let mut events = client.create_backup(request, previous.as_deref()).await?;
+    while let Some(message) = events.next().await? {
+        match message.event {
+            Some(Event::Progress(state)) => progress.update(&state),
+            Some(Event::Finished(backup)) => return Ok(backup),
+            None => {}
+        }
+    }
+    anyhow::bail!("the node ended the backup without a result; run the command again: what was stored is reused")
+}
+
+async fn verify(client: &Client, id: &str, progress: &BackupProgress) -> anyhow::Result<v1::VerifySummary> {
+    use verify_backups_response::Event;
+    let mut events = client.verify_backups(id).await?;
+    while let Some(message) = events.next().await? {
+        match message.event {
+            Some(Event::Progress(state)) => progress.update(&state),
+            Some(Event::Problem(problem)) => progress.report(&problem),
+            Some(Event::Finished(summary)) => return Ok(summary),
+            None => {}
+        }
+    }
+    anyhow::bail!("the node ended the verification without a result; run the command again")
+}
+
+fn position_text(backup: &v1::BackupInfo) -> String {
+    backup.position.map_or_else(|| "-".to_owned(), |position| Position::from(position).to_string())
+}
+
+fn created_text(backup: &v1::BackupInfo, progress: &BackupProgress) -> String {
+    let reused = progress.reused_bytes();
+    format!(
+        "{}: {} in {} files from {}, {} of them reused; contains everything up to {} ({})\n",
+        backup.id,
+        bytes_text(backup.bytes),
+        backup.files,
+        backup.node,
+        bytes_text(reused),
+        position_text(backup),
+        value_or_dash(backup.last_commit_time)
+    )
+}
+
+fn unreadable_text(unreadable: &[String]) -> String {
+    unreadable.iter().map(|why| format!("{}\n  -> {UNREADABLE_ADVICE}\n", one_line(why))).collect()
+}
+
+fn summary_text(summary: &v1::VerifySummary) -> String {
+    let v1::VerifySummary { backups, files, segments, problems } = summary;
+    let (backups, files) = (counted(*backups, "backup"), counted(*files, "file"));
+    let read = format!("read {backups} with {files}, and {}", counted(*segments, "WAL segment"));
+    match problems {
+        0 => format!("no problems: {read}\n"),
+        _ => format!(
+            "problems: {problems}; {read}\n\
+             if the cluster still has its data, move the damaged files of backups away, and make a new backup, which stores \
+             them again; keep damaged WAL, whose beginning may be usable; missing WAL cannot be \
+             replaced: moments between the backup before it and the new one cannot be restored\n"
+        ),
+    }
+}
+
+fn expired_text(expired: &v1::ExpireBackupsResponse) -> String {
+    let mut text = match expired.removed.len() {
+        0 => "no backup had to be removed\n".to_owned(),
+        _ => format!("removed {}\n", expired.removed.join(", ")),
+    };
+    if expired.files + expired.segments > 0 {
+        let size = bytes_text(expired.bytes);
+        text += &format!("freed {size} of backups, and removed {}\n", counted(expired.segments, "WAL segment"));
+    }
+    if expired.pending_bytes > 0 {
+        let size = bytes_text(expired.pending_bytes);
+        text += &format!("{size} are kept for another day, because a restore or a backup may be using them\n");
+    }
+    text + &unreadable_text(&expired.unreadable)
+}

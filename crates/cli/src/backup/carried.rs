@@ -1,0 +1,168 @@
+//! The report of what data has carried over into a new life. `restore`, `promote`, `recover` and a failover that has lost
+//! commits all print it.
+
+use chrono::{DateTime, Utc};
+use serde::Serialize;
+use understudy_backup::restore::{Leftovers, time_text};
+use understudy_client::Client;
+
+use crate::backup::restore::text::shell_word;
+use crate::output::{JsonPosition, counted, one_line, print_note};
+
+const FENCING_WARNING: &str = "fencing tokens can go back; use UNDERSTUDY_FENCING_REVISION, or reset the highest token that \
+                               other systems remember";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Life {
+    /// The data has a new system id.
+    NewCluster,
+    /// The same cluster continues without its last commits.
+    AfterLoss,
+}
+
+/// The lists are `None` if the data was not read.
+#[derive(Debug, Serialize)]
+pub struct CarriedOver {
+    prepared: Option<Vec<PreparedJson>>,
+    slots: Option<Vec<String>>,
+    subscriptions: Option<Vec<String>>,
+    leases: Option<usize>,
+    fencing_warning: &'static str,
+}
+
+#[derive(Debug, Serialize)]
+struct PreparedJson {
+    global_id: String,
+    user: String,
+    position: JsonPosition,
+    time: String,
+}
+
+impl CarriedOver {
+    pub const UNKNOWN: Self =
+        Self { prepared: None, slots: None, subscriptions: None, leases: None, fencing_warning: FENCING_WARNING };
+
+    pub fn of(leftovers: &Leftovers) -> Self {
+        let prepared = leftovers.prepared.iter().map(|txn| PreparedJson {
+            global_id: txn.id.to_string(),
+            user: txn.user.clone(),
+            position: txn.position.into(),
+            time: time_text(txn.time_us),
+        });
+        Self {
+            prepared: Some(prepared.collect()),
+            slots: Some(leftovers.slots.iter().map(ToString::to_string).collect()),
+            subscriptions: Some(leftovers.subscriptions.iter().map(ToString::to_string).collect()),
+            leases: Some(leftovers.leases),
+            ..Self::UNKNOWN
+        }
+    }
+
+    /// Asks a cluster that runs.
+    pub async fn ask(client: &Client) -> Self {
+        let asking = async {
+            let prepared = client.prepared().await?.into_iter().map(|txn| PreparedJson {
+                global_id: txn.global_id.to_string(),
+                user: txn.user,
+                position: txn.position.into(),
+                time: time_text(DateTime::<Utc>::from(txn.time).timestamp_micros()),
+            });
+            let slots = client.list_slots().await?.slots;
+            let subscriptions = client.list_subscriptions().await?.subscriptions;
+            anyhow::Ok(Self {
+                prepared: Some(prepared.collect()),
+                slots: Some(slots.into_iter().map(|slot| slot.name).collect()),
+                subscriptions: Some(subscriptions.into_iter().map(|subscription| subscription.name).collect()),
+                leases: Some(client.leases().await?.len()),
+                ..Self::UNKNOWN
+            })
+        };
+        asking.await.unwrap_or_else(|error| Self::unreadable(&error.to_string()))
+    }
+
+    /// Prints a warning. The command has taken effect, so it must not fail.
+    pub fn unreadable(why: &str) -> Self {
+        print_note(format!(
+            "warning: cannot list what was carried over: {}; later, run \"prepared list\", \"slot list\" and \"subscription list\"",
+            one_line(why)
+        ));
+        Self::UNKNOWN
+    }
+
+    /// The fields of the command's own `result`, followed by those of the report.
+    pub fn json(&self, result: impl Serialize) -> impl Serialize {
+        #[derive(Serialize)]
+        struct Both<'a, T> {
+            #[serde(flatten)]
+            result: T,
+            #[serde(flatten)]
+            carried: &'a CarriedOver,
+        }
+        Both { result, carried: self }
+    }
+
+    pub fn text(&self, life: Life) -> String {
+        let mut text = prepared_note(self.prepared.as_deref().unwrap_or_default());
+        let (fate, of_slots, of_subscriptions) = match life {
+            Life::NewCluster => (
+                "belong to the old cluster, and are inert in the new one",
+                "keep those whose subscriber will resync from here, and drop the others: understudy slot drop NAME",
+                "run in the new cluster: understudy subscription resync NAME, or drop NAME",
+            ),
+            Life::AfterLoss => (
+                "continue, unless their other side is ahead of this cluster now",
+                "check whether their consumers have seen a lost commit; a subscriber then stops, and needs a resync",
+                "for each one that stops, run: understudy subscription resync NAME",
+            ),
+        };
+        text += &names_note(&format!("these slots {fate}"), self.slots.as_deref(), of_slots);
+        text += &names_note(&format!("these subscriptions {fate}"), self.subscriptions.as_deref(), of_subscriptions);
+
+        if let Some(leases @ 1..) = self.leases {
+            let leases = counted(leases as u64, "lease");
+            text +=
+                &format!("the data has {leases}; a lock stays held until its lease ends: see understudy lease list\n");
+        }
+        text + &format!("warning: {}\n", self.fencing_warning)
+    }
+}
+
+/// Empty without prepared transactions.
+fn prepared_note(prepared: &[PreparedJson]) -> String {
+    let mut lines = String::new();
+    for txn in prepared {
+        let user = if txn.user.is_empty() { String::new() } else { format!(" by {}", one_line(&txn.user)) };
+        lines += &format!("  {}, prepared at {}{user}\n", shell_word(&txn.global_id), txn.time);
+    }
+    if lines.is_empty() {
+        return lines;
+    }
+    format!(
+        "these transactions are prepared, and lock their keys:\n{lines}\
+         find out how each one has ended elsewhere, and run in this cluster: understudy prepared commit ID, or rollback ID\n"
+    )
+}
+
+/// Empty without names.
+fn names_note(heading: &str, names: Option<&[String]>, advice: &str) -> String {
+    let lines: String = names.unwrap_or_default().iter().map(|name| format!("  {name}\n")).collect();
+    if lines.is_empty() { lines } else { format!("{heading}:\n{lines}{advice}\n") }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_new_cluster_is_advised_to_drop_its_slots() {
+        let carried = CarriedOver { slots: Some(vec!["search".to_owned()]), ..CarriedOver::UNKNOWN };
+        assert!(carried.text(Life::NewCluster).contains("slot drop"));
+        assert!(carried.text(Life::AfterLoss).contains("  search\n"));
+        assert!(!carried.text(Life::AfterLoss).contains("drop"));
+    }
+
+    #[test]
+    fn a_report_warns_of_tokens_even_if_the_data_was_not_read() {
+        assert!(CarriedOver::UNKNOWN.text(Life::NewCluster).starts_with("warning: fencing tokens can go back"));
+    }
+}

@@ -1,0 +1,88 @@
+//! `understudy promote`: makes restored data, or that of a standby of an archive, a cluster of its own.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+use understudy_api::v1;
+use understudy_client::Client;
+use understudy_types::Position;
+
+use crate::args::Output;
+use crate::backup::carried::{CarriedOver, Life};
+use crate::backup::restore::text::{archive_command_note, archive_note};
+use crate::exit::Exit;
+use crate::output::{print, print_json, print_note, value_or_dash};
+
+/// The pause between two requests for the status.
+const PAUSE: Duration = Duration::from_millis(200);
+
+/// Waits at most `timeout` until the new cluster accepts writes.
+pub async fn run(client: &Client, output: Output, timeout: Duration, allow_data_loss: bool) -> anyhow::Result<Exit> {
+    let before = client.status().await.into_iter().find_map(|node| node.answer.ok()).unwrap_or_default();
+    let promoted = client.promote(allow_data_loss).await?;
+    for task in before.task_problems.iter().filter(|task| !promoted.problem.contains(&task.problem)) {
+        print_note(format!("warning: {}", task.problem));
+    }
+
+    let until = Instant::now() + timeout;
+    let status = loop {
+        let mut answers = client.status().await.into_iter().filter_map(|node| node.answer.ok());
+        let is_ready = |status: &v1::StatusResponse| status.system_id == promoted.system_id && status.writable;
+        if let Some(status) = answers.find(is_ready) {
+            break status;
+        }
+        if Instant::now() >= until {
+            anyhow::bail!(
+                "the data belongs to the new cluster {}, which does not accept writes yet; see understudy status",
+                promoted.system_id
+            );
+        }
+        sleep(PAUSE).await;
+    };
+    let carried = CarriedOver::ask(client).await;
+    match output {
+        Output::Table => print(&text(&promoted, before.recovery.as_ref(), &status, &carried))?,
+        Output::Json => print_json(&carried.json(&promoted))?,
+    }
+    Ok(Exit::Done)
+}
+
+fn text(
+    promoted: &v1::PromoteResponse,
+    before: Option<&v1::RecoveryStatus>,
+    status: &v1::StatusResponse,
+    carried: &CarriedOver,
+) -> String {
+    let v1::PromoteResponse { system_id, old_system_id, position, last_commit_time, problem, old_archive_command } =
+        promoted;
+    let position: Position = position.unwrap_or_default().into();
+    let time = value_or_dash(*last_commit_time);
+    let mut text = format!(
+        "{} is the primary of the new cluster {system_id}, with the data of cluster {old_system_id} up to {position}, {time}\n",
+        status.primary
+    );
+    if !problem.is_empty() {
+        text += &format!(
+            "the archive may contain later commits or users, because a part of it could not be used: {problem}\n"
+        );
+    } else if let Some(before) = before {
+        text += match before.paused {
+            true => "the WAL ends there because the restore has paused there\n",
+            false => "the WAL ends there because the archive has no later segment\n",
+        };
+    }
+    text += match status.access_enabled {
+        true if !problem.is_empty() => {
+            "access control is on, but the users may be outdated: check \"understudy user list\"; all must log in again\n"
+        }
+        true => "access control is on, with the newest users; all must log in again\n",
+        false => "access control is off, so the cluster is open to everybody who can connect\n",
+    };
+    text += &carried.text(Life::NewCluster);
+    text += &archive_note(status.archive.as_ref().map_or("", |archive| &archive.place), old_system_id);
+    text += &archive_command_note(old_archive_command);
+    let address = status.members.first().map_or("ADDRESS", |member| member.peer_address.as_str());
+    text + &format!(
+        "\nadd other nodes, each with an empty directory:\n  understudy server --name b --data-dir ./b --join {address}\n"
+    )
+}

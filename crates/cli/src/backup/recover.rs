@@ -1,0 +1,210 @@
+//! `understudy recover`: makes a new cluster of one survivor, without a server.
+
+use serde_json::json;
+use understudy_api::convert::timestamp_from_micros;
+use understudy_server::survivor::{ArchiveGain, Preview, Recovered, Survivor};
+use understudy_types::SystemId;
+
+use crate::args::{Output, RecoverArgs};
+use crate::backup::carried::{CarriedOver, Life};
+use crate::backup::restore::text::{access_note, access_word, archive_command_note, archive_note, shell_word};
+use crate::exit::Exit;
+use crate::output::{one_line, print, print_json};
+
+/// What the texts say about the survivor and its cluster.
+struct Facts {
+    name: String,
+    others: Vec<String>,
+    has_everything: bool,
+    /// The command that restores the cluster; `None` if it has no archive.
+    restore: Option<String>,
+}
+
+impl Facts {
+    fn is_complete(&self, gain: &ArchiveGain) -> bool {
+        self.has_everything && !gain.is_behind
+    }
+
+    fn loss(&self, gain: &ArchiveGain) -> String {
+        let (name, others) = (&self.name, self.others.join(", "));
+        match (&self.restore, &gain.problem) {
+            _ if self.is_complete(gain) => format!("{name} has every acknowledged commit, as far as it knows"),
+            (None, _) => format!("commits that only {others} have are lost permanently"),
+            (Some(_), None) => format!("commits that only {others} have, and that are not in the archive, are lost"),
+            (Some(_), Some(_)) => format!("it may lack commits of {others}"),
+        }
+    }
+
+    fn users_may_be_outdated(&self, gain: &ArchiveGain) -> bool {
+        gain.users_unchecked && !self.others.is_empty()
+    }
+
+    /// Empty if the users are known to be the newest.
+    fn users_warning(&self, gain: &ArchiveGain) -> String {
+        if !self.users_may_be_outdated(gain) {
+            return String::new();
+        }
+        format!(
+            "warning: the users could not be compared with a repository, so a change that {} has missed is undone; check \
+             \"understudy user list\" in the new cluster\n",
+            self.name
+        )
+    }
+
+    /// Empty if a restore has nothing more.
+    fn restore_advice(&self, gain: &ArchiveGain) -> String {
+        let advice = |(problem, restore)| {
+            format!(
+                "\nThe archive may have later commits that this command cannot use: {problem}\n\
+                 A restore may have them. It needs a new directory:\n  {restore}\n"
+            )
+        };
+        gain.problem.as_deref().map(one_line).zip(self.restore.as_ref()).map(advice).unwrap_or_default()
+    }
+}
+
+fn restore_command(survivor: &Survivor, system_id: SystemId) -> Option<String> {
+    let settings = survivor.settings();
+    let source = match (settings.archive_url.as_str(), settings.archive_command.as_str()) {
+        ("", "") => return None,
+        ("", _) => "URL_OF_THE_BACKUPS --restore-command COMMAND".to_owned(),
+        (url, _) => shell_word(url),
+    };
+    Some(format!("understudy restore --from {source} --system-id {system_id} --data-dir DIR"))
+}
+
+pub async fn run(output: Output, args: RecoverArgs) -> anyhow::Result<Exit> {
+    let dir = one_line(&args.data_dir.to_string_lossy());
+    let path = args.data_dir.clone();
+    anyhow::ensure!(
+        path.join("identity").exists(),
+        "{dir} has no data of a member of a cluster: it is another directory, or was recovered already and its server can be started"
+    );
+    let survivor = tokio::task::spawn_blocking(move || Survivor::open(&path)).await??;
+    let system_id = survivor.identity().system_id;
+    let facts = Facts {
+        name: survivor.identity().name.to_string(),
+        others: survivor.others(),
+        has_everything: survivor.has_everything(),
+        restore: restore_command(&survivor, system_id),
+    };
+    if args.yes {
+        recover(output, survivor, &facts, args.no_archive).await?
+    } else {
+        preview(output, &survivor, &facts, &dir).await?
+    }
+    Ok(Exit::Done)
+}
+
+async fn preview(output: Output, survivor: &Survivor, facts: &Facts, dir: &str) -> anyhow::Result<()> {
+    let Facts { name, others, .. } = facts;
+    let Preview { last, gain } = survivor.preview().await;
+    let (lsn, time) = last.map(|last| (last.lsn, timestamp_from_micros(last.time_us).to_string())).unzip();
+    if let Output::Json = output {
+        return print_json(&json!({
+            "name": name, "others": others, "complete": facts.is_complete(&gain), "end_lsn": lsn, "end_time": time,
+            "archive_end_lsn": gain.until.map(|until| until.lsn), "archive_problem": gain.problem,
+            "users_may_be_outdated": facts.users_may_be_outdated(&gain),
+        }));
+    }
+    let reach = match lsn.zip(time) {
+        Some((lsn, time)) => {
+            format!("Its WAL reaches up to {lsn}, written at {time}. Of several survivors, take the latest.")
+        }
+        None => "It has no WAL that shows how far its data reaches.".to_owned(),
+    };
+    let (archived, source) = match gain.until {
+        Some(until) => {
+            (format!("The archive continues up to {until}; this WAL is replayed first.\n"), "and the archive")
+        }
+        None => (String::new(), "alone"),
+    };
+    let damage = survivor.damage().map_or_else(String::new, |found| {
+        format!("\nThe data of {name} is damaged, and parts of it may be unreadable: {}\n", one_line(found))
+    });
+    let with_others = if others.is_empty() { String::new() } else { format!(" with {}", others.join(", ")) };
+    let (system_id, loss, advice) = (survivor.identity().system_id, facts.loss(&gain), facts.restore_advice(&gain));
+    let users = facts.users_warning(&gain);
+    Ok(print(&format!(
+        "{dir} is the data of {name}, a member of cluster {system_id}{with_others}.\n\
+         If a majority of them can still be started, do that instead: nothing is lost then.\n\n\
+         {reach}\n{archived}\
+         A new cluster with the data of {name} {source}: {loss}.\n{users}{damage}{advice}\n\
+         To make the new cluster, repeat the command with --yes. Never start the other nodes with their old data again.\n"
+    ))?)
+}
+
+async fn recover(output: Output, survivor: Survivor, facts: &Facts, no_archive: bool) -> anyhow::Result<()> {
+    let Facts { name, others, restore, .. } = facts;
+    let recovered = survivor.recover(no_archive).await.map_err(|error| match restore {
+        Some(restore) => {
+            let error = understudy_types::text::with_causes(&error);
+            anyhow::anyhow!("{error}; or restore the cluster into a new directory: {restore}")
+        }
+        None => error.into(),
+    })?;
+    let Recovered { cluster: new, gain, leftovers } = recovered;
+    let carried = leftovers.map_or_else(|why| CarriedOver::unreadable(&why), |found| CarriedOver::of(&found));
+
+    if let Output::Json = output {
+        return print_json(&carried.json(json!({
+            "name": name, "system_id": new.system_id.to_string(), "complete": facts.is_complete(&gain),
+            "end_lsn": new.end.lsn, "archive_problem": gain.problem, "access": access_word(&new),
+            "users_may_be_outdated": facts.users_may_be_outdated(&gain),
+        })));
+    }
+    let next = others.first().map_or("NAME", String::as_str);
+    let archived = if gain.until.is_some() { " and of the archive" } else { "" };
+    Ok(print(&format!(
+        "the data of {name}{archived} up to {} belongs to the new cluster {}; {}\n{}{}{}{}\n\
+         start its server with its usual options, but without --initial-cluster and --join.\n\
+         then add other nodes, each with an empty directory and its own addresses:\n  \
+         understudy server --name {next} --data-dir DIR --listen ... --peer-listen ... --join ADDRESS\n\
+         where ADDRESS is the --peer-listen address of {name}\n\
+         with TLS, a node with the name of a former member also needs: understudy members add PEER_ADDRESS\n{}",
+        new.end,
+        new.system_id,
+        facts.loss(&gain),
+        access_note(&new, !facts.users_may_be_outdated(&gain)) + &facts.users_warning(&gain),
+        carried.text(Life::NewCluster),
+        archive_note(&new.settings.archive_url, new.old_system_id),
+        facts.restore_advice(&gain),
+        archive_command_note(&new.old_archive_command)
+    ))?)
+}
+
+#[cfg(test)]
+mod tests {
+    use understudy_backup::restore::Reachable;
+    use understudy_types::Lsn;
+
+    use super::*;
+
+    #[test]
+    fn commits_are_called_lost_only_if_no_archive_can_have_them() {
+        let restore = Some("understudy restore".to_owned());
+        let facts = Facts { name: "a".to_owned(), others: vec!["b".to_owned()], has_everything: false, restore };
+        let unusable = ArchiveGain { problem: Some("it is away".to_owned()), ..ArchiveGain::default() };
+        assert_eq!(facts.loss(&unusable), "it may lack commits of b");
+        assert!(facts.restore_advice(&unusable).ends_with("\n  understudy restore\n"));
+        let used = ArchiveGain {
+            until: Some(Reachable { lsn: Lsn::new(8), time_us: 0 }),
+            is_behind: true,
+            ..ArchiveGain::default()
+        };
+        let former_primary = Facts { has_everything: true, ..facts };
+        assert!(former_primary.loss(&used).contains("that are not in the archive"));
+        assert_eq!(former_primary.restore_advice(&used), "");
+        assert!(former_primary.is_complete(&unusable));
+        assert!(!former_primary.is_complete(&ArchiveGain { is_behind: true, ..unusable }));
+    }
+
+    #[test]
+    fn users_may_be_outdated_only_if_another_member_could_have_changed_them() {
+        let facts = Facts { name: "a".to_owned(), others: vec!["b".to_owned()], has_everything: true, restore: None };
+        let unchecked = ArchiveGain { users_unchecked: true, ..ArchiveGain::default() };
+        assert!(facts.users_warning(&unchecked).contains("a change that a has missed"));
+        assert_eq!(facts.users_warning(&ArchiveGain::default()), "");
+        assert_eq!(Facts { others: Vec::new(), ..facts }.users_warning(&unchecked), "");
+    }
+}

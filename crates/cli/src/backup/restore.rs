@@ -1,0 +1,202 @@
+//! `understudy restore`: restores a cluster from its repository, without a server.
+
+pub mod text;
+
+use indicatif::{ProgressBar, ProgressStyle};
+use serde::Serialize;
+use tokio::sync::watch;
+use understudy_backup::restore::{
+    FollowedTimeline, Phase, Progress, Request, Restored, Target, Then, dry_run, restore, time_text,
+};
+use understudy_types::keyword::spells;
+use understudy_types::{TimelineId, WatchReceiverExt};
+
+use self::text::{AccessWord, access_word, dry_run_summary, summary};
+use crate::args::{Output, RestoreArgs};
+use crate::backup::carried::CarriedOver;
+use crate::exit::Exit;
+use crate::output::{JsonPosition, print, print_json};
+
+/// What `-o json` prints.
+#[derive(Debug, Serialize)]
+struct RestoredJson {
+    /// Of the cluster that the data comes from.
+    from_system_id: String,
+    /// `None` after a pause or a dry run: the data belongs to no cluster yet.
+    system_id: Option<String>,
+    end: JsonPosition,
+    last_time: String,
+    /// Not set in the new cluster; empty if there was none.
+    old_archive_command: String,
+    /// `None` if the restore continues an earlier one.
+    backup: Option<String>,
+    /// Why no more WAL was restored, as a word and as a text.
+    end_reason: &'static str,
+    end_explanation: String,
+    warnings: Vec<String>,
+    /// Where the new cluster will archive; empty if it will not.
+    archive_url: String,
+    access: AccessWord,
+    dry_run: bool,
+}
+
+pub async fn run(output: Output, args: RestoreArgs) -> anyhow::Result<Exit> {
+    let (progress, seen) = watch::channel(Progress::default());
+    let showing = tokio::spawn(show(seen));
+    let written_dir = args.data_dir.as_deref().filter(|_| !args.dry_run);
+    let restored = match written_dir {
+        Some(dir) => restore(&args.request(), args.then, dir, &progress).await,
+        None => dry_run(&args.request(), args.data_dir.as_deref()).await,
+    };
+    drop(progress);
+    // It ends with the sender.
+    showing.await?;
+    let restored = restored?;
+    match (output, written_dir) {
+        (Output::Table, Some(dir)) => print(&summary(&restored, args.then, dir))?,
+        (Output::Table, None) => print(&dry_run_summary(&restored))?,
+        (Output::Json, _) => {
+            let Restored { cluster, backup, wal_end, warnings, leftovers } = restored;
+            let carried = leftovers.as_ref().map_or(CarriedOver::UNKNOWN, CarriedOver::of);
+            print_json(&carried.json(RestoredJson {
+                access: access_word(&cluster),
+                from_system_id: cluster.old_system_id.to_string(),
+                system_id: (args.then == Then::Promote && !args.dry_run).then(|| cluster.system_id.to_string()),
+                end: cluster.end.into(),
+                last_time: time_text(cluster.last_time_us),
+                old_archive_command: cluster.old_archive_command,
+                backup: backup.map(|(id, _)| id),
+                end_reason: wal_end.as_str(),
+                end_explanation: wal_end.to_string(),
+                warnings,
+                archive_url: cluster.settings.archive_url,
+                dry_run: args.dry_run,
+            }))?;
+        }
+    }
+    Ok(Exit::Done)
+}
+
+impl RestoreArgs {
+    fn request(&self) -> Request {
+        let Self { to_time, to_lsn, to_name, to_request_id, to_backup, .. } = self;
+        let timeline = match to_lsn.filter(|position| position.timeline != TimelineId::NONE) {
+            Some(position) if self.timeline == FollowedTimeline::Latest => {
+                FollowedTimeline::OfTarget(position.timeline)
+            }
+            Some(_) | None => self.timeline,
+        };
+        let to_lsn = to_lsn.map(|position| Target::Lsn(position.lsn));
+        let target = to_time.map(Target::Time).or(to_lsn).or(to_request_id.map(Target::RequestId));
+        let target = target.or(to_name.clone().map(Target::Name)).or(to_backup.clone().map(Target::Backup));
+        Request {
+            url: self.from.clone(),
+            system_id: self.system_id,
+            target: target.unwrap_or(Target::End),
+            exclusive: self.exclusive,
+            timeline,
+            archive_of: self.archive_of.clone(),
+            restore_command: self.restore_command.clone(),
+            absent_codes: self.absent_exit_codes.clone(),
+            no_archive: self.no_archive,
+        }
+    }
+}
+
+pub fn parse_timeline(text: &str) -> Result<FollowedTimeline, String> {
+    match text {
+        _ if spells(text, "latest") => Ok(FollowedTimeline::Latest),
+        _ if spells(text, "current") => Ok(FollowedTimeline::Current),
+        number => number.parse().map(FollowedTimeline::Numbered).map_err(|_| {
+            format!("\"{text}\" is not a timeline; give latest, current, or a number as understudy history prints it")
+        }),
+    }
+}
+
+pub fn parse_then(text: &str) -> Result<Then, String> {
+    match text {
+        _ if spells(text, "promote") => Ok(Then::Promote),
+        _ if spells(text, "pause") => Ok(Then::Pause),
+        _ => Err("give promote or pause".to_owned()),
+    }
+}
+
+/// Shows the progress on standard error, if that is a terminal.
+async fn show(mut seen: watch::Receiver<Progress>) {
+    let style = "{msg}  {bar:30} {percent:>3}%  {bytes} of {total_bytes}  {binary_bytes_per_sec}  {eta} left";
+    let style = ProgressStyle::with_template(style).expect("the template is well-formed");
+    let without_end = ProgressStyle::with_template("{msg}  {bytes}  {binary_bytes_per_sec}").expect("well-formed");
+    let (mut phase, mut bar) = (Phase::Planning, spinner(Phase::Planning));
+    while seen.changed().await.is_ok() {
+        let progress = seen.get_and_update();
+        if progress.phase != phase {
+            bar.finish_and_clear();
+            phase = progress.phase;
+            bar = spinner(phase);
+            if progress.total > 0 {
+                bar.set_style(style.clone());
+            } else if phase == Phase::Collecting {
+                bar.set_style(without_end.clone());
+            }
+        }
+        bar.set_length(progress.total);
+        bar.set_position(progress.done);
+    }
+    bar.finish_and_clear();
+}
+
+fn spinner(phase: Phase) -> ProgressBar {
+    let bar = ProgressBar::new_spinner().with_message(match phase {
+        Phase::Planning => "reading the repository",
+        Phase::Collecting => "running the restore command",
+        Phase::Fetching => "fetching the backup",
+        Phase::Replaying => "replaying the wal",
+        Phase::Finishing => "creating the new cluster",
+    });
+    bar.enable_steady_tick(std::time::Duration::from_millis(100));
+    bar
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+    use understudy_types::Lsn;
+
+    use super::*;
+    use crate::args::{Cli, Command};
+
+    fn request(flags: &[&str]) -> Result<Request, String> {
+        let base = ["understudy", "restore", "--from", "file:///mnt/backups", "--data-dir", "d"];
+        let cli = Cli::try_parse_from(base.iter().chain(flags)).map_err(|error| error.to_string())?;
+        let Command::Restore(args) = cli.command else { panic!("not a restore") };
+        Ok(args.request())
+    }
+
+    #[test]
+    fn a_restore_has_at_most_one_target() {
+        let all = request(&[]).expect("everything");
+        assert_eq!((all.target, all.exclusive, all.timeline), (Target::End, false, FollowedTimeline::Latest));
+        let time = request(&["--to-time", "2026-12-17T07:15:00Z", "--exclusive", "--timeline", "3"]).expect("a time");
+        assert_eq!((time.target, time.exclusive), (Target::Time(1_797_491_700_000_000), true));
+        assert_eq!(time.timeline, FollowedTimeline::Numbered(TimelineId::new(3)));
+        assert_eq!(request(&["--to-lsn", "0/100"]).expect("an lsn").target, Target::Lsn(Lsn::new(256)));
+        let timeline = |flags| request(flags).expect("a position").timeline;
+        assert_eq!(timeline(&["--to-lsn", "0/100"]), FollowedTimeline::Latest);
+        assert_eq!(timeline(&["--to-lsn", "0/100@3"]), FollowedTimeline::OfTarget(TimelineId::new(3)));
+        assert_eq!(timeline(&["--to-lsn", "0/100@2", "--timeline", "3"]), time.timeline);
+        for (flags, hint) in [
+            (&["--to-lsn", "0/100", "--to-name", "x"][..], "cannot be used with"),
+            (&["--exclusive"], "--to-time"),
+            (&["--to-backup", "x", "--exclusive"], "cannot be used with"),
+            (&["--to-time", "yesterday"], "2026-12-17T07:15:00Z"),
+            (&["--timeline", "first"], "latest, current"),
+            (&["--then", "shutdown"], "promote or pause"),
+            (&["--absent-exit-codes", "2"], "--restore-command"),
+            (&["--restore-command", "x", "--absent-exit-codes", "2,127"], "1..=125"),
+            (&["--restore-command", "x", "--dry-run"], "cannot be used with"),
+        ] {
+            let error = request(flags).expect_err("refused");
+            assert!(error.contains(hint), "{flags:?}: {error}");
+        }
+    }
+}

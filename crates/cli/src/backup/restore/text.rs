@@ -1,0 +1,219 @@
+//! What `restore`, `recover` and `promote` say about the new cluster.
+
+use std::fmt::Display;
+use std::path::Path;
+
+use serde::Serialize;
+use understudy_backup::new_cluster::NewCluster;
+use understudy_backup::restore::users::is_locked;
+use understudy_backup::restore::{Restored, Then, time_text};
+
+use crate::backup::carried::{CarriedOver, Life};
+use crate::output::{bytes_text, one_line};
+
+/// `text` as one argument of a shell command.
+pub fn shell_word(text: &str) -> String {
+    let is_plain = !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || "/.:_-+=@,".contains(c));
+    if is_plain { text.to_owned() } else { format!("'{}'", one_line(text).replace('\'', "'\\''")) }
+}
+
+/// Empty if the old cluster had no `archive_command`.
+pub fn archive_command_note(old: &str) -> String {
+    if old.is_empty() {
+        return String::new();
+    }
+    let old = one_line(old);
+    format!(
+        "\narchive_command is not set any more, because both clusters would use the same file names; it was:\n  {old}\n"
+    )
+}
+
+/// `url` is the `archive_url` of the new cluster.
+pub fn archive_note(url: &str, old_system_id: impl Display) -> String {
+    if url.is_empty() {
+        return "the new cluster does not archive and makes no backups\n".to_owned();
+    }
+    let url = one_line(url);
+    format!(
+        "the new cluster will archive to {url}, in a directory of its own; a restore of the old cluster from there then needs \
+         --system-id {old_system_id}\n"
+    )
+}
+
+/// Who may use the data. `is_newest` is whether the old cluster is known to have no later users.
+pub fn access_note(cluster: &NewCluster, is_newest: bool) -> String {
+    let which = if is_newest { "the newest users" } else { "the users that are known here" };
+    let (count, revision) = (cluster.access.users.len(), cluster.access.revision);
+    match access_word(cluster) {
+        AccessWord::Protected => {
+            format!("access control is on, with {which} ({count}, revision {revision}); all must log in again\n")
+        }
+        AccessWord::Locked => {
+            "the cluster was protected, but its users are not here, so the data admits nobody; to get in, run:\n  \
+                               understudy access regain --data-dir DIR --user NAME\n"
+                .to_owned()
+        }
+        AccessWord::Open if count == 0 => {
+            "no users were found, so the cluster is open to everybody who can connect\n".to_owned()
+        }
+        AccessWord::Open => format!(
+            "the users are kept ({count}), but access control was off, so the cluster is open to everybody who can connect\n"
+        ),
+    }
+}
+
+/// The field `access` in JSON.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum AccessWord {
+    Open,
+    Protected,
+    Locked,
+}
+
+pub fn access_word(cluster: &NewCluster) -> AccessWord {
+    match cluster.access.enabled {
+        false => AccessWord::Open,
+        true if is_locked(&cluster.access) => AccessWord::Locked,
+        true => AccessWord::Protected,
+    }
+}
+
+/// How far the data reaches, and why. `verb` begins the text.
+fn reach(verb: &str, restored: &Restored) -> String {
+    let Restored { cluster: NewCluster { old_system_id, end, last_time_us, .. }, backup, wal_end, warnings, .. } =
+        restored;
+    let mut text = format!("{verb} cluster {old_system_id} up to {end}, {}\n", time_text(*last_time_us));
+    if let Some((id, bytes)) = backup {
+        text += &format!("from backup {id} ({}) and the WAL after it\n", bytes_text(*bytes));
+    }
+    text += &format!("the WAL ends there because {}\n", one_line(&wal_end.to_string()));
+    text += &access_note(&restored.cluster, true);
+    text += &restored.leftovers.as_ref().map_or(CarriedOver::UNKNOWN, CarriedOver::of).text(Life::NewCluster);
+    text.extend(warnings.iter().map(|warning| format!("warning: {}\n", one_line(warning))));
+    text
+}
+
+fn archiving(cluster: &NewCluster) -> String {
+    let url = &cluster.settings.archive_url;
+    let advice =
+        if url.is_empty() { "" } else { "for a test or a temporary copy, restore with --no-archive instead\n" };
+    archive_note(url, cluster.old_system_id) + advice
+}
+
+pub(super) fn dry_run_summary(restored: &Restored) -> String {
+    let (reach, archiving) = (reach("would restore", restored), archiving(&restored.cluster));
+    format!(
+        "{reach}{archiving}nothing was written; the WAL was read, but only \"backup verify\" reads the files of the backup\n"
+    )
+}
+
+pub(super) fn summary(restored: &Restored, then: Then, data_dir: &Path) -> String {
+    let NewCluster { system_id, old_archive_command, .. } = &restored.cluster;
+    let (note, archiving) = (archive_command_note(old_archive_command), archiving(&restored.cluster));
+    let data_dir = shell_word(&data_dir.to_string_lossy());
+    reach("restored", restored)
+        + &match then {
+            Then::Promote => format!(
+                "the data now belongs to a new cluster, {system_id}\n{archiving}\n\
+                 start its first node:\n  understudy server --name a --data-dir {data_dir}\n\
+                 add other nodes, each with an empty directory:\n  understudy server --name b --data-dir ./b --listen HOST:PORT --peer-listen HOST:PORT --join ADDRESS\n\
+                 where ADDRESS is the --peer-listen address of the first node\n{note}"
+            ),
+            Then::Pause => format!(
+                "the data belongs to no cluster yet; after a promotion, {archiving}\n\
+                 look at it:\n  understudy server --name a --data-dir {data_dir} --listen 127.0.0.1:7405 --peer-listen 127.0.0.1:7505\n  \
+                 understudy scan --eventual --endpoints 127.0.0.1:7405\n\
+                 make it a new cluster:\n  understudy promote --endpoints 127.0.0.1:7405\n\
+                 or stop the server, and restore up to a later target into the same directory\n"
+            ),
+        }
+}
+
+#[cfg(test)]
+mod tests {
+    use understudy_backup::restore::{Leftovers, WalEnd};
+    use understudy_types::{Lsn, Position, SegmentSize, SystemId, TimelineId};
+
+    use super::*;
+
+    fn restored() -> Restored {
+        let cluster = NewCluster {
+            former_members: Default::default(),
+            system_id: SystemId::new(8),
+            old_system_id: SystemId::new(7),
+            segment_size: SegmentSize::MIN,
+            end: Position::new(TimelineId::FIRST, Lsn::new(256)),
+            last_time_us: 0,
+            history: Vec::new(),
+            settings: Default::default(),
+            old_archive_command: String::new(),
+            reason: String::new(),
+            access: Default::default(),
+        };
+        Restored { cluster, backup: None, wal_end: WalEnd::Target, warnings: Vec::new(), leftovers: None }
+    }
+
+    #[test]
+    fn the_summary_shows_an_archive_command_that_is_not_set_any_more() {
+        let mut restored = restored();
+        assert!(!summary(&restored, Then::Promote, Path::new("d")).contains("archive_command"));
+        restored.cluster.old_archive_command = "cp %p /mnt/%f".to_owned();
+        let text = summary(&restored, Then::Promote, Path::new("d"));
+        assert!(text.ends_with("it was:\n  cp %p /mnt/%f\n"), "{text}");
+    }
+
+    #[test]
+    fn the_summary_names_the_slots_and_subscriptions_that_are_inert() {
+        let mut restored = Restored { leftovers: Some(Leftovers::default()), ..restored() };
+        assert!(!summary(&restored, Then::Promote, Path::new("d")).contains("inert"));
+        let names = |name: &str| vec![name.parse().expect("a name")];
+        restored.leftovers =
+            Some(Leftovers { slots: names("copy"), subscriptions: names("eu"), ..Leftovers::default() });
+        let expected = "\
+these slots belong to the old cluster, and are inert in the new one:
+  copy
+keep those whose subscriber will resync from here, and drop the others: understudy slot drop NAME
+these subscriptions belong to the old cluster, and are inert in the new one:
+  eu
+run in the new cluster: understudy subscription resync NAME, or drop NAME
+";
+        let text = summary(&restored, Then::Promote, Path::new("d"));
+        assert!(text.contains(expected), "{text}");
+    }
+
+    #[test]
+    fn the_summary_says_who_may_use_the_data() {
+        let mut restored = restored();
+        assert!(dry_run_summary(&restored).contains("no users were found, so the cluster is open"));
+        restored.cluster.access.enabled = true;
+        assert!(dry_run_summary(&restored).contains("understudy access regain"));
+        restored.cluster.access.users.insert("ann".parse().expect("a name"), Default::default());
+        assert!(dry_run_summary(&restored).contains("access control is on"));
+        restored.cluster.access.enabled = false;
+        assert!(dry_run_summary(&restored).contains("was off, so the cluster is open"));
+    }
+
+    #[test]
+    fn texts_of_users_begin_no_line() {
+        let (mut restored, text) = (restored(), "x\nforged");
+        (restored.cluster.old_archive_command, restored.cluster.settings.archive_url) = (text.into(), text.into());
+        restored.warnings.push(text.into());
+        let summary = summary(&restored, Then::Promote, Path::new(text));
+        assert_eq!(summary.matches("x\\nforged").count(), 4, "{summary}");
+    }
+
+    #[test]
+    fn every_summary_says_why_the_wal_ended_and_whether_the_copy_archives() {
+        let mut restored = restored();
+        for (url, expected) in [("", "does not archive"), ("s3://production", "will archive to s3://production")] {
+            restored.cluster.settings.archive_url = url.to_owned();
+            let [promoted, paused] =
+                [Then::Promote, Then::Pause].map(|then| summary(&restored, then, Path::new("it's")));
+            assert!(promoted.contains("--data-dir 'it'\\''s'\n"), "{promoted}");
+            for text in [promoted, paused, dry_run_summary(&restored)] {
+                assert!(text.contains(expected) && text.contains("because the target is reached"), "{text}");
+            }
+        }
+    }
+}

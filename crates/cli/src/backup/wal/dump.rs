@@ -1,0 +1,202 @@
+//! `understudy wal dump`: prints the records in WAL files, which a server may be using.
+
+mod print;
+
+use std::io::Read;
+use std::ops::ControlFlow;
+use std::path::Path;
+use std::sync::Arc;
+
+use anyhow::{Context, bail};
+use bytes::Bytes;
+use understudy_types::{Lsn, RequestId, SegmentSize};
+use understudy_wal::{DecodeError, DecodedRecord, OfflineLog, OfflineSegment, Op, ReadOnlyFiles, Record};
+
+use self::print::Printer;
+use crate::args::{Output, RecordKind, WalDumpArgs};
+use crate::data::kv::key_of;
+use crate::exit::Exit;
+use crate::output::print_note;
+
+/// The first bytes of a file that is compressed with zstd.
+const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
+
+pub fn dump(output: Output, args: WalDumpArgs) -> anyhow::Result<Exit> {
+    let filter = Filter {
+        from: args.from.unwrap_or(Lsn::INVALID),
+        to: args.to.unwrap_or(Lsn::MAX),
+        since_us: args.since.map_or(i64::MIN, |time| time.timestamp_micros()),
+        until_us: args.until.map_or(i64::MAX, |time| time.timestamp_micros()),
+        kinds: args.kind,
+        prefix: args.prefix.map(|prefix| key_of(prefix, args.keys)).transpose()?,
+        request_id: args.request_id,
+    };
+    let mut printer = Printer::new(output, args.values, args.stats);
+    for path in &args.paths {
+        let read = if path.is_dir() {
+            dump_directory(path, &filter, &mut printer)
+        } else {
+            dump_file(path, &filter, &mut printer)
+        };
+        // What was read before the error is still printed.
+        printer.flush()?;
+        read?;
+    }
+    printer.finish()?;
+    Ok(Exit::Done)
+}
+
+struct Filter {
+    from: Lsn,
+    to: Lsn,
+    since_us: i64,
+    until_us: i64,
+    /// Empty for all kinds.
+    kinds: Vec<RecordKind>,
+    prefix: Option<Bytes>,
+    request_id: Option<RequestId>,
+}
+
+impl Filter {
+    /// The record without the operations that are filtered out; `None` if nothing is left of it.
+    fn apply(&self, mut record: DecodedRecord) -> Option<DecodedRecord> {
+        let in_range = (self.from..=self.to).contains(&record.end)
+            && (self.since_us..=self.until_us).contains(&record.time_us)
+            && (self.kinds.is_empty() || self.kinds.contains(&kind_of(&record.record)));
+        if !in_range {
+            return None;
+        }
+        if let Record::Commit(commit) = &mut record.record {
+            let other_request = self.request_id.is_some() && self.request_id != commit.request_id;
+            if let Some(prefix) = &self.prefix {
+                commit.ops.retain(|op: &Op| op.key().starts_with(prefix));
+                commit.system.clear();
+            }
+            let is_selected = !other_request && (self.prefix.is_none() || !commit.ops.is_empty());
+            return is_selected.then_some(record);
+        }
+        (self.prefix.is_none() && self.request_id.is_none()).then_some(record)
+    }
+}
+
+fn kind_of(record: &Record) -> RecordKind {
+    match record {
+        Record::Commit(_) => RecordKind::Commit,
+        Record::RestorePoint(_) => RecordKind::RestorePoint,
+        Record::EndOfRecovery { .. } => RecordKind::EndOfRecovery,
+        Record::GcHorizon(_) => RecordKind::GcHorizon,
+        Record::Filler => RecordKind::Filler,
+        Record::Noop => RecordKind::Noop,
+    }
+}
+
+fn dump_directory(path: &Path, filter: &Filter, printer: &mut Printer) -> anyhow::Result<()> {
+    let in_data_dir = path.join("wal");
+    let dir = if in_data_dir.is_dir() { in_data_dir } else { path.to_owned() };
+    let Some(log) = OfflineLog::find(Arc::new(ReadOnlyFiles), dir)? else {
+        return dump_diverged(path, filter, printer);
+    };
+    let mut printed = Ok(());
+    let end = log.visit(first_position(&log, filter.from), |record| {
+        if record.start >= filter.to {
+            return ControlFlow::Break(());
+        }
+        printed = filter.apply(record).map_or(Ok(()), |record| printer.print(&record));
+        if printed.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+    })?;
+    printed?;
+    if let Some(torn) = end.torn {
+        note_torn_tail(path, torn.from, &torn.found);
+    }
+    Ok(())
+}
+
+/// Prints the files of `wal/diverged`, by timeline and position.
+fn dump_diverged(dir: &Path, filter: &Filter, printer: &mut Printer) -> anyhow::Result<()> {
+    let mut files = std::fs::read_dir(dir)?.map(|entry| Ok(entry?.path())).collect::<std::io::Result<Vec<_>>>()?;
+    files.retain(|file| is_diverged(file));
+    if files.is_empty() {
+        bail!("{} contains no WAL; give a data directory or segment files", dir.display());
+    }
+    files.sort();
+    files.iter().try_for_each(|file| dump_file(file, filter, printer))
+}
+
+fn is_diverged(file: &Path) -> bool {
+    file.extension().is_some_and(|extension| extension == "wal")
+}
+
+fn first_position(log: &OfflineLog, from: Lsn) -> Lsn {
+    match from {
+        Lsn::INVALID => log.first(),
+        // An error of the log says what was removed.
+        _ if from < log.first() => from,
+        _ => log.start_before(from),
+    }
+}
+
+fn note_torn_tail(path: &Path, at: Lsn, found: &str) {
+    print_note(format!(
+        "{}: the WAL ends at {at} with an incomplete record (found {found}); this is normal after a crash and while a \
+         server writes",
+        path.display()
+    ));
+}
+
+fn dump_file(path: &Path, filter: &Filter, printer: &mut Printer) -> anyhow::Result<()> {
+    let shown = path.display();
+    let content = read_segment(path).with_context(|| format!("cannot read {shown}"))?;
+    let mut segment = if is_diverged(path) {
+        open_diverged(path, content)?
+    } else {
+        OfflineSegment::new(content).with_context(|| format!("{shown} is not a WAL segment of this version"))?
+    };
+    while let Some(record) = segment.next() {
+        match record {
+            Ok(record) => {
+                if let Some(record) = filter.apply(record) {
+                    printer.print(&record)?;
+                }
+            }
+            Err(DecodeError::TooNew(record)) => bail!("cannot read {shown}: {record}"),
+            Err(error) if is_unflushed(path, segment.position()) => {
+                note_torn_tail(path, segment.position(), &error.to_string());
+            }
+            Err(error) => bail!("{shown} is damaged: {error}; take the segment from another node or from a backup"),
+        }
+    }
+    Ok(())
+}
+
+/// Opens a file in `wal/diverged`. The log beside it shows how long segments are.
+fn open_diverged(path: &Path, content: Bytes) -> anyhow::Result<OfflineSegment> {
+    let path = std::path::absolute(path)?;
+    let wal = path.ancestors().nth(2).context("a file is in a directory")?;
+    let log = OfflineLog::find(Arc::new(ReadOnlyFiles), wal.to_owned())?;
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    let segment = log.and_then(|log| OfflineSegment::diverged(&log, &name, content));
+    segment.with_context(|| format!("{} can only be read in wal/diverged of its data directory", path.display()))
+}
+
+/// The content of a segment file, which may be compressed.
+fn read_segment(path: &Path) -> std::io::Result<Bytes> {
+    let mut file = std::fs::File::open(path)?;
+    let mut content = Vec::new();
+    file.by_ref().take(ZSTD_MAGIC.len() as u64).read_to_end(&mut content)?;
+    if content == ZSTD_MAGIC {
+        let compressed = std::io::Cursor::new(content).chain(file);
+        content = Vec::new();
+        zstd::Decoder::new(compressed)?.take(SegmentSize::MAX.get()).read_to_end(&mut content)?;
+    } else {
+        file.take(SegmentSize::MAX.get()).read_to_end(&mut content)?;
+    }
+    Ok(content.into())
+}
+
+/// Whether the segment belongs to a log that is not known to be flushed at `position`.
+fn is_unflushed(path: &Path, position: Lsn) -> bool {
+    let Some(dir) = path.parent() else { return false };
+    let dir = if dir.as_os_str().is_empty() { Path::new(".") } else { dir };
+    let log = OfflineLog::find(Arc::new(ReadOnlyFiles), dir.to_owned());
+    log.is_ok_and(|log| log.is_some_and(|log| log.watermark() <= position && dir.join("watermark").exists()))
+}

@@ -1,0 +1,11 @@
+//! The commands that show and change the cluster.
+
+pub mod config;
+pub mod doctor;
+pub mod events;
+pub mod failover;
+pub mod history;
+pub mod members;
+pub mod restart;
+pub mod status;
+pub mod switchover;

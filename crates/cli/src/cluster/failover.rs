@@ -1,0 +1,54 @@
+//! `understudy failover`, `pause` and `resume`: elections without the help of the primary, and without an operator.
+
+use std::collections::HashMap;
+
+use understudy_api::v1;
+use understudy_client::{Client, ClientError};
+
+use crate::args::{FailoverArgs, Output};
+use crate::backup::carried::{CarriedOver, Life};
+use crate::exit::Exit;
+use crate::output::{print, print_json, print_note, report};
+
+pub async fn run(client: &Client, output: Output, args: FailoverArgs) -> anyhow::Result<Exit> {
+    // The first attempt accepts no loss, because its refusal says what may be lost. Released servers tell this refusal
+    // from others only by its text.
+    let (done, is_loss_accepted) = match client.failover(args.to.clone(), false).await {
+        Err(ClientError::Invalid { message }) if args.allow_data_loss && message.contains("--allow-data-loss") => {
+            print_note(format!("warning: acknowledged commits may be lost: {}", possible_loss(&message)));
+            (client.failover(args.to, true).await?, true)
+        }
+        outcome => (outcome?, false),
+    };
+
+    let text = format!("{} is the primary now, on timeline {}\n", done.to, done.timeline);
+    if !is_loss_accepted {
+        return report(output, &text, &done);
+    }
+    let carried = CarriedOver::ask(client).await;
+    report(output, &(text + &carried.text(Life::AfterLoss)), &carried.json(&done))
+}
+
+/// The middle of a refusal of the form "not possible: what may be lost; advice".
+fn possible_loss(refusal: &str) -> &str {
+    let why = refusal.split_once("nothing was changed: ").map_or(refusal, |(_, why)| why);
+    why.rsplit_once("; ").map_or(why, |(loss, _)| loss)
+}
+
+/// Changes whether the cluster replaces a failed primary by itself.
+pub async fn set_automatic(client: &Client, output: Output, is_on: bool) -> anyhow::Result<Exit> {
+    let value = if is_on { "on" } else { "off" };
+    let settings = HashMap::from([("automatic_failover".to_owned(), value.to_owned())]);
+    let done = client.set_settings(v1::SetSettingsRequest { settings, reset: Vec::new() }).await?;
+    let text = match is_on {
+        true => "a failed primary is replaced by itself again\n",
+        false => {
+            "automatic failover is off: if the primary fails, no other node takes over until: understudy resume, or understudy failover\n"
+        }
+    };
+    match output {
+        Output::Table => print(text)?,
+        Output::Json => print_json(&done)?,
+    }
+    Ok(Exit::Done)
+}

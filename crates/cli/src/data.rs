@@ -1,0 +1,11 @@
+//! The commands that read, write and watch keys.
+
+pub mod dump;
+pub mod import;
+pub mod kv;
+pub mod lease;
+pub mod load;
+pub mod lock;
+pub mod prepared;
+pub mod txn;
+pub mod watch;

@@ -1,0 +1,149 @@
+//! `understudy import etcd`: its signals, its progress and its result.
+
+use std::io::IsTerminal;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Instant;
+
+use anyhow::{Context, anyhow};
+use indicatif::{HumanCount, ProgressBar, ProgressFinish, ProgressStyle};
+use serde_json::json;
+use understudy_client::{ClientError, Position};
+use understudy_import::{Import, ImportError, Imported, Progress, SourceOptions};
+use understudy_net::tls::TlsFiles;
+
+use crate::args::{Global, ImportEtcdArgs, Output};
+use crate::connect::password::{self, Secret, Source};
+use crate::connect::{self, Connection, expanded};
+use crate::data::load::signals;
+use crate::exit::{Exit, UsageError};
+use crate::output::{JsonPosition, counted, duration_text, print_note, report};
+
+const INCOMPLETE: &str = "the import is incomplete, and continues when it is run again with --replace";
+
+pub async fn etcd(global: &Global, args: ImportEtcdArgs) -> anyhow::Result<Exit> {
+    let (client, source) = (connect::client(global).await?, source_options(global, &args)?);
+    let style =
+        ProgressStyle::with_template("{spinner}  {elapsed_precise}  {msg}").expect("the template is well-formed");
+    let bar = ProgressBar::new_spinner().with_style(style).with_finish(ProgressFinish::AndClear);
+    let shown = bar.clone();
+    let prefix = args.prefix.unwrap_or_default().into();
+    let mut import = match Import::begin(source, client, prefix, args.replace, move |step| show(&shown, step)).await {
+        Ok(import) => import,
+        Err(ImportError::Options(why)) => return Err(UsageError(why).into()),
+        Err(error @ ImportError::NotEmpty(_)) => {
+            print_note(format!("error: {error}"));
+            return Ok(Exit::Negative);
+        }
+        Err(error) => return Err(error.into()),
+    };
+    let imported = run(&mut import, args.once, &bar).await;
+    bar.finish_and_clear();
+    let first = import.first_commit();
+    if let Some(first) = first {
+        print_note(format!("note: the first commit that has changed keys is at {first}"));
+    }
+    print_result(global.output, first, imported.map_err(|error| anyhow!("{}; {INCOMPLETE}", why(error)))?)
+}
+
+/// A signal ends the following. At any other time it ends the import.
+async fn run(import: &mut Import, once: bool, bar: &ProgressBar) -> anyhow::Result<Imported> {
+    let (mut signals, began) = (signals()?, Instant::now());
+    let note = |line: String| bar.suspend(|| print_note(line));
+    let is_following = AtomicBool::new(false);
+    let work = async {
+        let keys = import.copy().await?;
+        is_following.store(!once, Ordering::Relaxed);
+        note(format!("copied {} in {}", counted(keys, "key"), duration_text(began.elapsed())));
+        if !once {
+            note("following etcd; stop its clients, then press Ctrl-C to compare and finish".to_owned());
+            import.follow(|| !is_following.load(Ordering::Relaxed)).await?;
+        }
+        import.finish().await
+    };
+    let interrupted = async {
+        while signals.recv().await.is_some() && is_following.swap(false, Ordering::Relaxed) {
+            note("comparing; another Ctrl-C leaves the import incomplete".to_owned());
+        }
+    };
+    tokio::select! {
+        imported = work => Ok(imported?),
+        () = interrupted => Err(anyhow!("interrupted")),
+    }
+}
+
+/// A write with an unknown outcome needs no advice about its request id, because the next import compares its keys.
+fn why(error: anyhow::Error) -> String {
+    match error.downcast_ref() {
+        Some(ImportError::Target(ClientError::Unknown { why, .. })) => format!("cannot write to the target: {why}"),
+        Some(_) | None => error.to_string(),
+    }
+}
+
+fn source_options(global: &Global, args: &ImportEtcdArgs) -> anyhow::Result<SourceOptions> {
+    let [ca, cert, key] =
+        [&args.from_tls_ca, &args.from_tls_cert, &args.from_tls_key].map(|file| file.as_ref().map(expanded));
+    let login = args.from_user.as_ref().map(|user| anyhow::Ok((user.clone(), password_of(user, args)?)));
+    Ok(SourceOptions {
+        endpoints: args.members.clone(),
+        tls: TlsFiles { cert, key, ca, crl: None },
+        login: login.transpose()?,
+        allows_cleartext: Connection::of(global)?.allows_cleartext,
+        patience: global.options().deadline,
+    })
+}
+
+fn password_of(user: &str, args: &ImportEtcdArgs) -> anyhow::Result<Secret> {
+    let usage = |text: &str| Err(UsageError(text.to_owned()).into());
+    match &args.from_password_file {
+        _ if user.contains(':') => usage("--from-user takes only a name; give the password with --from-password-file"),
+        Some(file) => Source::File(file.clone()).read(),
+        None if std::io::stderr().is_terminal() => password::prompt(&format!("Password of {user} in etcd: ")),
+        None => usage("--from-user needs a password; give --from-password-file"),
+    }
+}
+
+/// The bar is only drawn on a terminal.
+fn show(bar: &ProgressBar, step: Progress) {
+    let message = match step {
+        Progress::Copying { keys, of } => format!("copied {} of {} keys", HumanCount(keys), HumanCount(of)),
+        Progress::Following { changes, revision } => {
+            format!("following: {} changes, up to revision {revision}", HumanCount(changes))
+        }
+        Progress::Comparing { keys, of } => format!("compared {} of {} keys", HumanCount(keys), HumanCount(of)),
+        Progress::Note(note) => return bar.suspend(|| print_note(format!("note: {note}"))),
+    };
+    bar.set_message(message);
+    bar.tick();
+}
+
+fn print_result(output: Output, first: Option<Position>, imported: Imported) -> anyhow::Result<Exit> {
+    let Imported { keys, leases, changes, repaired, source_revision, revision, is_source_written } = imported;
+    let text = format!(
+        "imported {} and {}: equal to etcd at its revision {source_revision}\n\
+         the revisions of this cluster continue at {revision}\n",
+        counted(keys, "key"),
+        counted(leases, "lease")
+    );
+    let json = json!({
+        "keys": keys,
+        "leases": leases,
+        "changes": changes,
+        "repaired": repaired,
+        "source_revision": source_revision,
+        "revision": revision,
+        "first_position": first.map(JsonPosition::from),
+        "source_still_written": is_source_written,
+    });
+    if repaired > 0 {
+        print_note(format!("note: the comparison has repaired {}", counted(repaired, "key")));
+    }
+    report(output, &text, &json).context("the import is complete, but its result cannot be printed")?;
+    if !is_source_written {
+        return Ok(Exit::Done);
+    }
+    print_note(format!(
+        "warning: etcd is still written, and its changes after revision {source_revision} are missing here; stop its \
+         clients, and run the command again with --replace"
+    ));
+    Ok(Exit::Negative)
+}

@@ -1,0 +1,377 @@
+//! `get`, `put`, `delete` and `scan`.
+
+pub mod item;
+pub mod outcome;
+pub mod range;
+
+use std::io::{IsTerminal, Read as _, stdout};
+use std::path::Path;
+
+use anyhow::Context;
+use bytes::Bytes;
+use serde_json::{Map, Value, json};
+use understudy_api::convert::escape;
+use understudy_api::error::RpcError;
+use understudy_client::{
+    Client, ClientError, Commit, Compare, Entry, Keys, PutStep, Reason, Relation, Scan, Step, Txn,
+};
+use understudy_types::limits::VALUE_BYTES_MAX;
+
+use self::item::{info_json, info_text};
+use self::outcome::{already_text, print_commit, reported, span_text};
+use crate::args::{CommitArgs, DeleteArgs, GetArgs, KeyArgs, Output, PutArgs, RangeArgs, ScanArgs};
+use crate::data::txn;
+use crate::exit::{Exit, UsageError, repeatable};
+use crate::output::{Grid, JsonPosition, counted, insert_bytes, json_line, print, print_bytes, print_json, print_note};
+
+/// The maximum length of a key in a message or in a table on a terminal, and of a value in any table, in characters.
+pub const KEY_CHARS_MAX: usize = 60;
+pub const VALUE_CHARS_MAX: usize = 40;
+/// The number of rows of a scan that are formatted together. Longer scans are printed in several parts, to limit the
+/// memory.
+const ROWS_MAX: usize = 500;
+
+/// Prints the bare value, or all details as JSON.
+pub async fn get(client: &Client, output: Output, args: GetArgs) -> anyhow::Result<Exit> {
+    let key = key_of(args.key, args.keys)?;
+    let (read, info) = client.read_with_info(key.clone(), args.read.options()).await?;
+    match (output, &read.found) {
+        (Output::Json, found) => {
+            let mut object = Map::new();
+            insert_bytes(&mut object, "key", &key);
+            object.insert("found".to_owned(), found.is_some().into());
+            if let Some(found) = found {
+                insert_bytes(&mut object, "value", &found.value);
+                object.insert("version".to_owned(), json!(JsonPosition::from(found.version)));
+            }
+            object.extend(info.map(|info| ("info".to_owned(), info_json(info))));
+            object.insert("read_position".to_owned(), json!(JsonPosition::from(read.position)));
+            object.insert("token".to_owned(), json!(read.token.map(|token| token.to_string())));
+            print_json(&object)?;
+        }
+        (Output::Table, Some(found)) if args.info => print(&info_text(&key, found, info))?,
+        (Output::Table, Some(found)) => {
+            print_bytes(&found.value)?;
+            if stdout().is_terminal() && !found.value.ends_with(b"\n") {
+                print("\n")?;
+            }
+        }
+        (Output::Table, None) => {
+            print_note(format!(
+                "error: key \"{}\" does not exist (position {})",
+                escape(&key, KEY_CHARS_MAX),
+                read.position
+            ));
+        }
+    }
+    Ok(if read.found.is_some() { Exit::Done } else { Exit::Negative })
+}
+
+pub fn key_of(text: String, keys: KeyArgs) -> Result<Bytes, UsageError> {
+    if !keys.hex_key {
+        return Ok(Bytes::from(text));
+    }
+    let refused = || {
+        let shown = escape(text.as_bytes(), KEY_CHARS_MAX);
+        UsageError(format!("\"{shown}\" is not a hexadecimal key; give two digits per byte, for example 6bff00"))
+    };
+    let digit = |byte: &u8| char::from(*byte).to_digit(16).and_then(|digit| u8::try_from(digit).ok());
+    let digits: Vec<u8> = text.as_bytes().iter().map(digit).collect::<Option<_>>().ok_or_else(refused)?;
+    let pairs = digits.chunks_exact(2);
+    if !pairs.remainder().is_empty() {
+        return Err(refused());
+    }
+    Ok(pairs.map(|pair| pair[0] << 4 | pair[1]).collect())
+}
+
+pub async fn put(client: &Client, output: Output, mut args: PutArgs) -> anyhow::Result<Exit> {
+    let value = match (args.value.take(), &args.file) {
+        (Some(text), None) => Bytes::from(text),
+        (None | Some(_), Some(path)) => read_value(path)?,
+        (None, None) => Bytes::new(),
+    };
+    let key = key_of(args.key.clone(), args.keys)?;
+    let step = || Step::put(key.clone(), value.clone());
+    if let Some(step) = args.ttl.map(|ttl| step().ttl(ttl.0)).or(args.lease.map(|lease| step().lease(lease))) {
+        return put_with_expiry(client, output, key, step, &args).await;
+    }
+    let mut commit = Commit::new().put(key.clone(), value);
+    if args.if_absent {
+        commit = commit.if_absent(key.clone());
+    }
+    let outcome = client.commit(apply_args(commit, key, &args.commit)).await;
+    print_commit(output, reported(output, outcome)?, "committed", None)
+}
+
+/// Only a transaction can set an expiry. A compare that does not hold is reported like the precondition of a commit.
+async fn put_with_expiry(
+    client: &Client,
+    output: Output,
+    key: Bytes,
+    step: PutStep,
+    args: &PutArgs,
+) -> anyhow::Result<Exit> {
+    let (compare, required) = match args.commit.if_version {
+        Some(version) => (Some(Compare::version(key.clone(), Relation::Equal, version)), format!("version {version}")),
+        None => (args.if_absent.then(|| Compare::absent(key.clone())), "no value".to_owned()),
+    };
+    let mut put = txn::with_args(Txn::new().then(step), args.commit.write);
+    if let Some(compare) = compare {
+        put = put.when(compare).otherwise(Step::range(key.clone()).keys_only());
+    }
+    let outcome = client.txn(put).await.and_then(|outcome| {
+        let found = match outcome.results.first().map(|result| result.items()) {
+            _ if outcome.succeeded => return Ok(outcome),
+            Some([item, ..]) => format!("version {}", item.version),
+            Some([]) => "no value".to_owned(),
+            None => "another state".to_owned(),
+        };
+        let message = RpcError::precondition_failed(&key, &required, &found).message;
+        Err(ClientError::Aborted {
+            key: escape(&key, KEY_CHARS_MAX),
+            precondition: required,
+            found: found.into(),
+            message,
+        })
+    });
+    let outcome = reported(output, outcome)?;
+    match output {
+        Output::Table => print(&format!("committed at {}{}\n", outcome.position, already_text(outcome.already_done)))?,
+        Output::Json => print_json(&txn::outcome_json(&outcome))?,
+    }
+    Ok(Exit::Done)
+}
+
+/// Deletes a key, and reports whether it existed. The commit requires that the key exists, so the report is correct
+/// even with concurrent writes. Deleting a key that does not exist counts as success.
+pub async fn delete(client: &Client, output: Output, args: DeleteArgs) -> anyhow::Result<Exit> {
+    let key = key_of(args.key, args.keys)?;
+    if args.prefix {
+        return delete_prefix(client, output, key, args.yes).await;
+    }
+    let mut commit = apply_args(Commit::new().delete(key.clone()), key.clone(), &args.commit);
+    let is_conditional = args.commit.if_version.is_some();
+    if !is_conditional {
+        commit = commit.if_present(key.clone());
+    }
+    let outcome = client.commit(commit).await;
+    if is_conditional || outcome.as_ref().err().and_then(ClientError::reason) != Some(Reason::PreconditionFailed) {
+        return print_commit(output, reported(output, outcome)?, "deleted, committed", Some(true));
+    }
+    match output {
+        Output::Table => {
+            print(&format!("nothing to delete: key \"{}\" does not exist\n", escape(&key, KEY_CHARS_MAX)))?
+        }
+        Output::Json => print_json(&json!({ "existed": false }))?,
+    }
+    Ok(Exit::Done)
+}
+
+async fn delete_prefix(client: &Client, output: Output, prefix: Bytes, may_delete_all: bool) -> anyhow::Result<Exit> {
+    if prefix.is_empty() && !may_delete_all {
+        return Err(UsageError("an empty prefix deletes all keys; if you mean that, add --yes".to_owned()).into());
+    }
+
+    let mut first = None;
+    // The position is printed at once, because whoever notices a mistake interrupts the command.
+    let note_first = |position| {
+        if first.is_none() {
+            first = Some(position);
+            print_note(format!("note: this takes several commits; the first one is at {position}"));
+        }
+    };
+    let deleted = client.delete_range_with_progress(Keys::prefix(prefix), note_first).await.map_err(repeatable);
+    let deleted = deleted.context("the deletion has not finished, and may have deleted some keys")?;
+
+    let first = first.unwrap_or(deleted.position);
+    match output {
+        Output::Table => {
+            print(&format!(
+                "deleted {}, committed {}\n",
+                counted(deleted.count, "key"),
+                span_text(first, deleted.position)
+            ))?;
+        }
+        Output::Json => print_json(&json!({
+            "deleted": deleted.count,
+            "first_position": JsonPosition::from(first),
+            "position": JsonPosition::from(deleted.position),
+            "token": deleted.token.map(|token| token.to_string()),
+        }))?,
+    }
+    Ok(Exit::Done)
+}
+
+fn apply_args(commit: Commit, key: Bytes, args: &CommitArgs) -> Commit {
+    let mut commit = args.write.durability.into_iter().fold(commit, Commit::level);
+    if let Some(version) = args.if_version {
+        commit = commit.if_version(key, version);
+    }
+    args.write.request_id.into_iter().fold(commit, Commit::request_id)
+}
+
+/// Reads a value from a file or standard input. Stops reading at the size limit of values.
+fn read_value(path: &Path) -> anyhow::Result<Bytes> {
+    let limit = VALUE_BYTES_MAX as u64 + 1;
+    let mut value = Vec::new();
+    if path == Path::new("-") {
+        std::io::stdin().lock().take(limit).read_to_end(&mut value).context("cannot read standard input")?;
+    } else {
+        let shown = path.display();
+        let file = std::fs::File::open(path).map_err(|error| anyhow::anyhow!("cannot open {shown}: {error}"))?;
+        file.take(limit).read_to_end(&mut value).map_err(|error| anyhow::anyhow!("cannot read {shown}: {error}"))?;
+    }
+    if value.len() > VALUE_BYTES_MAX {
+        let shown = path.display();
+        anyhow::bail!(
+            "{shown} has more than {VALUE_BYTES_MAX} bytes, the limit of a value; split it into several keys"
+        );
+    }
+    Ok(value.into())
+}
+
+pub fn range_of(args: RangeArgs) -> Result<Scan, UsageError> {
+    let key = |text: Option<String>| key_of(text.unwrap_or_default(), args.keys);
+    Ok(match args.prefix {
+        Some(prefix) => Scan::prefix(key(Some(prefix))?),
+        None => Scan::range(key(args.start)?, key(args.end)?),
+    })
+}
+
+/// Lists keys as a table, or as one JSON object per line.
+pub async fn scan(client: &Client, output: Output, args: ScanArgs) -> anyhow::Result<Exit> {
+    if args.count {
+        return count(client, output, args).await;
+    }
+    let range = range_of(args.range)?.limit(args.limit).read(args.read.options());
+    let range = if args.reverse { range.reverse() } else { range };
+    let mut scan = client.scan(if args.keys_only { range.keys_only() } else { range }).await?;
+    // Other programs may process the keys, so they are only truncated on a terminal.
+    let key_chars_max = if stdout().is_terminal() { KEY_CHARS_MAX } else { usize::MAX };
+    let mut rows: Vec<Entry> = Vec::new();
+    let mut first = true;
+    loop {
+        let entry = scan.next().await;
+        let ended = !matches!(entry, Some(Ok(_)));
+        if ended || rows.len() == ROWS_MAX {
+            print(&match args.keys_only {
+                true => keys_lines(output, &rows)?,
+                false => rows_text(output, &rows, first, key_chars_max)?,
+            })?;
+            first = false;
+            rows.clear();
+        }
+        match entry {
+            Some(entry) => rows.push(entry?),
+            None => return Ok(Exit::Done),
+        }
+    }
+}
+
+async fn count(client: &Client, output: Output, args: ScanArgs) -> anyhow::Result<Exit> {
+    let RangeArgs { prefix, start, end, keys } = args.range;
+    let key = |text: Option<String>| key_of(text.unwrap_or_default(), keys);
+    let keys = if prefix.is_some() { Keys::prefix(key(prefix)?) } else { Keys::range(key(start)?, key(end)?) };
+    let counted = client.count(keys, args.read.options()).await?;
+    match output {
+        Output::Table => print(&format!("{}\n", counted.count))?,
+        Output::Json => print_json(&json!({
+            "count": counted.count,
+            "read_position": JsonPosition::from(counted.position),
+            "token": counted.token.map(|token| token.to_string()),
+        }))?,
+    }
+    Ok(Exit::Done)
+}
+
+/// One whole key on each line, without a header.
+fn keys_lines(output: Output, rows: &[Entry]) -> anyhow::Result<String> {
+    let line = |entry: &Entry| match output {
+        Output::Table => Ok(format!("{}\n", escape(&entry.key, usize::MAX))),
+        Output::Json => {
+            let mut object = Map::new();
+            insert_bytes(&mut object, "key", &entry.key);
+            object.insert("version".to_owned(), json!(JsonPosition::from(entry.version)));
+            json_line(&object)
+        }
+    };
+    rows.iter().map(line).collect()
+}
+
+fn rows_text(output: Output, rows: &[Entry], first: bool, key_chars_max: usize) -> anyhow::Result<String> {
+    match output {
+        Output::Table if rows.is_empty() => Ok(String::new()),
+        Output::Table => {
+            let mut grid = Grid::new(&["KEY", "VERSION", ">BYTES", "VALUE"]);
+            for entry in rows {
+                grid.row(vec![
+                    escape(&entry.key, key_chars_max),
+                    entry.version.to_string(),
+                    entry.value.len().to_string(),
+                    escape(&entry.value, VALUE_CHARS_MAX),
+                ]);
+            }
+            let text = grid.render();
+            let body = text.split_once('\n').map_or("", |(_, body)| body);
+            Ok(if first { text } else { body.to_owned() })
+        }
+        Output::Json => {
+            let mut text = String::new();
+            for entry in rows {
+                let mut object = Map::new();
+                insert_bytes(&mut object, "key", &entry.key);
+                insert_bytes(&mut object, "value", &entry.value);
+                object.insert("version".to_owned(), json!(JsonPosition::from(entry.version)));
+                text.push_str(&serde_json::to_string(&Value::Object(object))?);
+                text.push('\n');
+            }
+            Ok(text)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use understudy_types::{Lsn, Position, TimelineId};
+
+    use super::*;
+
+    fn entry(key: &'static [u8], value: &'static [u8]) -> Entry {
+        let version = Position::new(TimelineId::new(2), Lsn::new(0x0100_00A0));
+        Entry { key: Bytes::from_static(key), value: Bytes::from_static(value), version }
+    }
+
+    #[test]
+    fn a_scan_is_printed_as_a_table_with_escaped_bytes() {
+        let rows = [entry(b"a", b"one\ntwo"), entry(b"b\xff", &[b'x'; 50])];
+        let text = rows_text(Output::Table, &rows, true, KEY_CHARS_MAX).expect("a table");
+        assert_eq!(
+            text,
+            "KEY    VERSION       BYTES  VALUE\n\
+             a      0/010000A0@2      7  one\\ntwo\n\
+             b\\xff  0/010000A0@2     50  xxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxx…\n"
+        );
+        let more = rows_text(Output::Table, &rows, false, KEY_CHARS_MAX).expect("a table");
+        assert!(!more.contains("VERSION"), "{more}");
+        assert_eq!(rows_text(Output::Table, &[], true, KEY_CHARS_MAX).expect("nothing"), "");
+    }
+
+    #[test]
+    fn a_hexadecimal_key_may_contain_any_bytes() {
+        let key = |text: &str, hex_key| key_of(text.to_owned(), KeyArgs { hex_key });
+        assert_eq!(key("6bff00", true).expect("a key"), Bytes::from_static(b"k\xff\x00"));
+        assert_eq!(key("6bff00", false).expect("a key"), "6bff00");
+        for text in ["6", "6bf", "xy", "6b ff", "0x6b", "ä1"] {
+            assert!(key(text, true).expect_err(text).to_string().contains("two digits per byte"), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_scan_in_json_has_one_object_per_line() {
+        let rows = [entry(b"a", b"1"), entry(b"\xff", b"")];
+        let text = rows_text(Output::Json, &rows, true, KEY_CHARS_MAX).expect("json");
+        let lines: Vec<Value> = text.lines().map(|line| serde_json::from_str(line).expect("an object")).collect();
+        assert_eq!(lines[0], json!({"key": "a", "value": "1", "version": {"timeline": 2, "lsn": 0x0100_00A0}}));
+        assert_eq!(lines[1]["key_base64"], "/w==");
+    }
+}

@@ -1,0 +1,116 @@
+//! `understudy lease`.
+
+use std::time::Duration;
+
+use serde_json::{Map, Value, json};
+use tokio::time::{Instant, sleep_until};
+use understudy_api::convert::escape;
+use understudy_client::{Client, ClientError, LeaseId, LeaseInfo};
+
+use crate::args::{LeaseCommand, Output};
+use crate::data::kv::outcome::span_text;
+use crate::exit::Exit;
+use crate::output::{Grid, JsonPosition, duration_text, fields, insert_bytes, millis, or_dash, print_note, report};
+
+/// Keep-alives in one ttl.
+const RENEWALS: u32 = 3;
+/// Timers stand still while the machine is suspended, so even the longest lease is renewed this often.
+const RENEWAL_INTERVAL_MAX: Duration = Duration::from_secs(600);
+/// The least time between two keep-alives, if the first one has failed.
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+
+pub async fn run(client: &Client, output: Output, command: LeaseCommand) -> anyhow::Result<Exit> {
+    let show = |text: String, json: Value| report(output, &text, &json);
+    match command {
+        LeaseCommand::Grant { ttl } => {
+            let id = client.grant_lease(ttl.0).await?;
+            show(format!("{id}\n"), json!({ "lease": id.to_string(), "ttl_ms": millis(ttl.0) }))?;
+        }
+        LeaseCommand::KeepAlive { lease, once } => {
+            let (id, sent) = (lease.id, Instant::now());
+            let ttl = client.keep_alive(id).await?;
+            let text = match once {
+                true => format!("lease {id} lasts another {}\n", duration_text(ttl)),
+                false => format!("keeping lease {id} alive; it ends {} after this command\n", duration_text(ttl)),
+            };
+            show(text, json!({ "lease": id.to_string(), "ttl_ms": millis(ttl) }))?;
+            if !once {
+                return Err(keep_alive(client, id, sent, ttl).await.into());
+            }
+        }
+        LeaseCommand::Revoke(lease) => {
+            let (first, revoked) = client.revoke_lease_with_start(lease.id).await.map_err(crate::exit::repeatable)?;
+            let token = revoked.token.map(|token| token.to_string());
+            let json = json!({
+                "first_position": first.map(JsonPosition::from),
+                "position": JsonPosition::from(revoked.position),
+                "token": token,
+            });
+            show(format!("revoked {}\n", span_text(first.unwrap_or(revoked.position), revoked.position)), json)?;
+        }
+        LeaseCommand::Show(lease) => {
+            let (lease, keys) = client.show_lease(lease.id).await?;
+            let mut lines = vec![
+                ("lease", lease.id.to_string()),
+                ("ttl", duration_text(lease.ttl)),
+                ("remaining", duration_text(lease.remaining)),
+                ("user", or_dash(&lease.user)),
+                ("keys", keys.len().to_string()),
+            ];
+            lines.extend(keys.iter().map(|key| ("", escape(key, usize::MAX))));
+            let key_json = |key| {
+                let mut object = Map::new();
+                insert_bytes(&mut object, "key", key);
+                Value::Object(object)
+            };
+            let mut json = lease_json(&lease);
+            json["keys"] = keys.iter().map(key_json).collect();
+            show(fields(11, lines), json)?;
+        }
+        LeaseCommand::List => {
+            let leases = client.leases().await?;
+            show(table(&leases), leases.iter().map(lease_json).collect())?;
+        }
+    }
+    Ok(Exit::Done)
+}
+
+/// Renews the lease until the cluster refuses that. An outage is no reason to stop: the lease may well survive it.
+async fn keep_alive(client: &Client, id: LeaseId, sent: Instant, ttl: Duration) -> ClientError {
+    let interval = (ttl / RENEWALS).min(RENEWAL_INTERVAL_MAX);
+    let (mut next, mut is_failing) = (sent + interval, false);
+    loop {
+        sleep_until(next).await;
+        let sent = Instant::now();
+        (next, is_failing) = match client.keep_alive(id).await {
+            Ok(_) => (sent + interval, false),
+            Err(ClientError::Unavailable { why }) => {
+                if !is_failing {
+                    print_note(format!("warning: cannot renew lease {id}, still trying: {why}"));
+                }
+                (sent + RETRY_INTERVAL, true)
+            }
+            Err(error) => return error,
+        };
+    }
+}
+
+fn table(leases: &[LeaseInfo]) -> String {
+    if leases.is_empty() {
+        return "no leases\n".to_owned();
+    }
+    let mut grid = Grid::new(&["LEASE", ">TTL", ">REMAINING", "USER"]);
+    for it in leases {
+        grid.row(vec![it.id.to_string(), duration_text(it.ttl), duration_text(it.remaining), or_dash(&it.user)]);
+    }
+    grid.render()
+}
+
+fn lease_json(lease: &LeaseInfo) -> Value {
+    json!({
+        "lease": lease.id.to_string(),
+        "ttl_ms": millis(lease.ttl),
+        "remaining_ms": millis(lease.remaining),
+        "user": lease.user,
+    })
+}

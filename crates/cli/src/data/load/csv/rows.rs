@@ -1,0 +1,97 @@
+//! Reads the rows of a table.
+//!
+//! The `csv` crate accepts any text: after a quote that is never closed, it returns the rest of the file as one cell. So
+//! each row is delimited and checked here, and then handed to the crate.
+
+use std::collections::VecDeque;
+
+use csv::{ReaderBuilder, StringRecord};
+
+use crate::data::load::LoadError;
+use crate::data::load::input::{Input, is_line_end};
+
+/// The maximum number of cells in a row, which is that of Excel.
+const CELLS_MAX: usize = 16_384;
+
+/// How the cells of a table are separated.
+#[derive(Debug, Clone, Copy)]
+pub struct Dialect {
+    pub separator: u8,
+    /// A space follows each separator of the header, so spaces at the start of a cell are not part of it.
+    pub is_padded: bool,
+}
+
+pub struct Row {
+    /// The first line of the row.
+    pub line: u64,
+    pub cells: StringRecord,
+    /// The row follows a byte order mark, so it is the first one of a file that was appended.
+    pub begins_file: bool,
+}
+
+pub struct Rows {
+    dialect: Dialect,
+    reader: csv::Reader<VecDeque<u8>>,
+}
+
+impl Rows {
+    pub fn new(dialect: Dialect) -> Self {
+        let mut builder = ReaderBuilder::new();
+        builder.delimiter(dialect.separator).has_headers(false).flexible(true);
+        Self { dialect, reader: builder.from_reader(VecDeque::new()) }
+    }
+
+    /// The next row that is not empty; `None` at the end.
+    pub fn next(&mut self, input: &mut Input) -> Result<Option<Row>, LoadError> {
+        while input.skip_while(is_line_end)?.is_some() {
+            let begins_file = input.skip_byte_order_mark()?;
+            let line = input.line();
+            let text = self.row_text(input, line)?;
+            let text = input.utf8(text, line)?;
+            if text.is_empty() {
+                continue;
+            }
+            self.reader.get_mut().extend(text.as_bytes());
+            self.reader.get_mut().push_back(b'\n');
+            let mut cells = StringRecord::new();
+            self.reader.read_record(&mut cells).map_err(|error| input.malformed(line, error.to_string()))?;
+            if cells.iter().any(|cell| !cell.trim_ascii().is_empty()) {
+                return Ok(Some(Row { line, cells, begins_file }));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Reads a row up to its line end, without the spaces that belong to no cell.
+    fn row_text(&self, input: &mut Input, line: u64) -> Result<Vec<u8>, LoadError> {
+        let Dialect { separator, is_padded } = self.dialect;
+        let mut text = Vec::new();
+        for _ in 0..CELLS_MAX {
+            let next = match input.skip_while(|byte| is_padded && byte == b' ')? {
+                Some(b'"') => quoted_cell(input, &mut text, line)?,
+                _ => input.take_until(|byte| byte == separator || is_line_end(byte), &mut text, line)?,
+            };
+            match next {
+                Some(byte) if byte == separator => input.take(&mut text),
+                Some(b'\n' | b'\r') | None => return Ok(text),
+                Some(_) => {
+                    let what = "text follows a closing quote; put the whole cell in quotes, and double those in it";
+                    return Err(input.malformed(line, what));
+                }
+            }
+        }
+        Err(input.malformed(line, format!("the row has more than {CELLS_MAX} cells")))
+    }
+}
+
+/// Appends a cell that begins with a quote to `text`, and returns the byte after it.
+fn quoted_cell(input: &mut Input, text: &mut Vec<u8>, line: u64) -> Result<Option<u8>, LoadError> {
+    while input.peek()? == Some(b'"') {
+        input.take(text);
+        if input.take_until(|byte| byte == b'"', text, line)?.is_none() {
+            return Err(input.malformed(line, "a quote is never closed; the file may be incomplete"));
+        }
+        input.take(text);
+    }
+    input.skip_while(|byte| byte == b' ')
+}

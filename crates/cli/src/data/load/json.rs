@@ -1,0 +1,239 @@
+//! Parses JSON in any layout. An input is a sequence of these:
+//!
+//! | text | meaning |
+//! |---|---|
+//! | `{"key": ..., "value": ...}` | a record, which may also have `ttl_ms` |
+//! | `[..., ...]` | an array of records |
+//! | `{"header": ..., "kvs": [...]}` | the output of `etcdctl get -w json` |
+//! | `{"dump_format": ...}`, `{"records": ...}` | the header and the trailer of a dump, see [`crate::data::dump::format`] |
+
+mod record;
+mod scanner;
+
+use serde::de::DeserializeOwned;
+use understudy_types::text::shown;
+
+use crate::data::dump::format::{FORMAT, Header, Record, Trailer};
+use crate::data::load::LoadError;
+use crate::data::load::input::Input;
+use crate::data::load::json::record::{Fields, Pair, parse};
+use crate::data::load::json::scanner::{Object, Place, Scanner, compact, expected};
+use crate::data::load::source::Parsed;
+
+const INCOMPLETE_DUMP: &str = "the dump is incomplete: it ends without its last line";
+/// For the header and the trailer of a dump.
+const DUMP_LINE_BYTES_MAX: usize = 16 << 10;
+
+#[derive(Default)]
+pub struct Json {
+    /// The arrays that are open. The inner one is etcdctl's, which may be an element of the outer one.
+    array: Option<List>,
+    etcd_records: Option<List>,
+    /// Where the last object begins.
+    place: Place,
+    /// What was read of the current dump; `None` outside of dumps.
+    dump: Option<Trailer>,
+}
+
+#[derive(Default)]
+struct List {
+    needs_comma: bool,
+}
+
+impl List {
+    /// Moves to the next element, or behind the closing bracket. Returns whether there is an element.
+    fn advance(&mut self, input: &mut Input) -> Result<bool, LoadError> {
+        loop {
+            match (skip_space(input)?, self.needs_comma) {
+                (Some(b']'), _) => {
+                    input.consume(1);
+                    return Ok(false);
+                }
+                (Some(b','), true) => {
+                    input.consume(1);
+                    self.needs_comma = false;
+                }
+                (_, true) => return Err(expected(input, input.line(), "`,` or `]`")),
+                (_, false) => {
+                    self.needs_comma = true;
+                    return Ok(true);
+                }
+            }
+        }
+    }
+}
+
+fn skip_space(input: &mut Input) -> Result<Option<u8>, LoadError> {
+    loop {
+        let next = input.skip_while(|byte| byte.is_ascii_whitespace())?;
+        if !input.skip_byte_order_mark()? {
+            return Ok(next);
+        }
+    }
+}
+
+impl Json {
+    /// Whether the last record, or the last error, was in a dump.
+    pub fn is_in_dump(&self) -> bool {
+        self.dump.is_some()
+    }
+
+    /// Whether the last record was an element of an array.
+    pub fn is_in_array(&self) -> bool {
+        self.array.is_some() || self.etcd_records.is_some()
+    }
+
+    /// An error about the last record.
+    pub fn refuse(&self, input: &Input, what: &str) -> LoadError {
+        self.place.refuse(input, what)
+    }
+
+    /// The next record; `None` at the end.
+    pub fn next(&mut self, input: &mut Input) -> Result<Option<Parsed>, LoadError> {
+        loop {
+            let fields = if let Some(list) = &mut self.etcd_records {
+                let has_record = list.advance(input)?;
+                self.place = Place::of(input);
+                if !has_record {
+                    let rest = Scanner::new(input).rest_of_object()?;
+                    self.etcd_output(&rest, input).map_err(|what| self.refuse(input, &what))?;
+                    continue;
+                }
+                Some((self.etcd_record(input)?, None))
+            } else if let Some(list) = &mut self.array {
+                if !list.advance(input)? {
+                    self.array = None;
+                    continue;
+                }
+                self.object(input)?
+            } else {
+                match skip_space(input)? {
+                    Some(b'[') => self.begin_array(input)?.map(|pair| (pair, None)),
+                    Some(_) => self.object(input)?,
+                    None if self.is_in_dump() => return Err(self.refuse(input, INCOMPLETE_DUMP)),
+                    None => return Ok(None),
+                }
+            };
+            if let Some(((key, value), ttl)) = fields {
+                return Ok(Some(Parsed { key, value: value.into(), ttl, line: self.place.line }));
+            }
+        }
+    }
+
+    /// Returns a record if the array itself is one: the released version reads the four fields of a [`Record`] from an
+    /// array, too.
+    fn begin_array(&mut self, input: &mut Input) -> Result<Option<Pair>, LoadError> {
+        self.place = Place::of(input);
+        input.consume(1);
+        if !matches!(skip_space(input)?, Some(b'"' | b'n')) {
+            self.array = Some(List::default());
+            return Ok(None);
+        }
+        let text = Scanner::new(input).rest_of_array()?;
+        add_to_dump(&mut self.dump, 1, &text);
+        let pair = parse::<Record<String>>(&text).and_then(Record::decode);
+        pair.map(Some)
+            .map_err(|_| self.refuse(input, "the elements of the array are not objects with `key` and `value`"))
+    }
+
+    /// Reads an object, and returns it if it is a record.
+    fn object(&mut self, input: &mut Input) -> Result<Option<Fields>, LoadError> {
+        self.place = Place::of(input);
+        let object = Scanner::new(input).object()?;
+        let result = if object.get("dump_format").is_some() {
+            self.begin_dump(&object).map(|()| None)
+        } else if object.get("records").is_some() && object.get("crc32c").is_some() {
+            self.end_dump(&object).map(|()| None)
+        } else {
+            add_to_dump(&mut self.dump, 1, &object.text);
+            // etcdctl prints only its header if it has found no keys.
+            if object.opens_etcd_records || object.get("header").is_some_and(|header| header.contains("\"revision\"")) {
+                self.etcd_output(&object, input).map(|()| None)
+            } else {
+                record::plain(&object).map(Some)
+            }
+        };
+        result.map_err(|what| self.refuse(input, &what))
+    }
+
+    /// Takes the fields before or after the records of etcdctl.
+    fn etcd_output(&mut self, object: &Object, input: &mut Input) -> Result<(), String> {
+        if let Some((name, _)) = object.fields().find(|(name, _)| !matches!(*name, "header" | "count" | "more")) {
+            return Err(format!("unknown field `{}`; expected the output of `etcdctl get -w json`", shown(name)));
+        }
+        if object.get("more") == Some("true") {
+            input.warn(self.place.line, "etcd has more keys than it printed; run etcdctl without --limit to get all");
+        }
+        self.etcd_records = object.opens_etcd_records.then(List::default);
+        Ok(())
+    }
+
+    fn etcd_record(&self, input: &mut Input) -> Result<Pair, LoadError> {
+        let object = Scanner::new(input).object()?;
+        let pair = match object.opens_etcd_records {
+            true => Err("unknown field `kvs`".to_owned()),
+            false => record::etcd(&object),
+        };
+        let pair = pair.map_err(|what| self.refuse(input, &what))?;
+        if object.get("lease").is_some_and(|lease| lease.trim_matches('"') != "0") {
+            input.warn(self.place.line, "keys that have a lease in etcd are loaded without it, and never expire");
+        }
+        if object.get("value").is_none() {
+            input.warn(self.place.line, "keys without a value get an empty one; was etcdctl run with --keys-only?");
+        }
+        Ok(pair)
+    }
+
+    fn begin_dump(&mut self, object: &Object) -> Result<(), String> {
+        if self.dump.replace(Trailer::default()).is_some() {
+            return Err(INCOMPLETE_DUMP.to_owned());
+        }
+        let header: Header = parse_dump_line(object)?;
+        if header.dump_format > FORMAT {
+            return Err(format!("the dump has format {}; load it with a newer version", header.dump_format));
+        }
+        add_to_dump(&mut self.dump, 0, &object.text);
+        Ok(())
+    }
+
+    fn end_dump(&mut self, object: &Object) -> Result<(), String> {
+        let Some(read) = self.dump else {
+            self.dump = Some(Trailer::default());
+            return Err("this is a dump without its first line, so records may be missing; to load it all the same, \
+                        delete its last line"
+                .to_owned());
+        };
+        let written: Trailer = parse_dump_line(object)?;
+        if written == read {
+            self.dump = None;
+            return Ok(());
+        }
+        let what = match read.records == written.records {
+            true => "its checksum does not match".to_owned(),
+            false => format!("it has {} records instead of {}", read.records, written.records),
+        };
+        Err(format!("the dump was changed or damaged: {what}; to load it all the same, delete its first and last line"))
+    }
+}
+
+/// The size is limited, because the error for a string in place of a number quotes all of it, with up to six bytes for each one.
+fn parse_dump_line<T: DeserializeOwned>(object: &Object) -> Result<T, String> {
+    if object.text.len() > DUMP_LINE_BYTES_MAX {
+        return Err(format!("the dump is damaged: its first or last line has more than {DUMP_LINE_BYTES_MAX} bytes"));
+    }
+    parse(&object.text)
+}
+
+/// Adds a line to the checksum. An object that was indented afterwards counts as the line that it was.
+fn add_to_dump(dump: &mut Option<Trailer>, records: u64, text: &str) {
+    if let Some(read) = dump {
+        match text.contains('\n') {
+            true => read.add(records, compact(text).as_bytes()),
+            false => read.add(records, text.as_bytes()),
+        }
+        read.add(0, b"\n");
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,152 @@
+//! Finds out the format of an input from its first lines, and parses it.
+
+use crate::args::Format;
+use crate::data::load::csv::{self, Csv};
+use crate::data::load::input::{Input, RECORD_BYTES_MAX, is_line_end};
+use crate::data::load::json::Json;
+use crate::data::load::lines::Lines;
+use crate::data::load::source::Parsed;
+use crate::data::load::{LoadError, deb822, foreign};
+
+/// How far the header of a table, or the cause of a refusal, is searched for, in bytes.
+const HEAD_BYTES_MAX: usize = 64 << 10;
+
+pub struct Parser {
+    input: Input,
+    syntax: Syntax,
+}
+
+enum Syntax {
+    /// The input has nothing but blank lines and comments.
+    Empty,
+    Json(Json),
+    Csv(Box<Csv>),
+    Deb822(Lines),
+}
+
+impl Parser {
+    pub fn new(format: Format, mut input: Input) -> Result<Self, LoadError> {
+        let syntax = detect(format, &mut input)?;
+        Ok(Self { input, syntax })
+    }
+
+    /// The next record; `None` at the end.
+    pub fn next(&mut self) -> Result<Option<Parsed>, LoadError> {
+        match &mut self.syntax {
+            Syntax::Empty => Ok(None),
+            Syntax::Json(json) => json.next(&mut self.input),
+            Syntax::Csv(csv) => csv.next(&mut self.input),
+            Syntax::Deb822(lines) => deb822::next(*lines, &mut self.input),
+        }
+    }
+
+    /// An error about the last record, which begins in `line`.
+    pub fn refuse(&self, line: u64, what: &str) -> LoadError {
+        match &self.syntax {
+            Syntax::Json(json) => json.refuse(&self.input, what),
+            Syntax::Empty | Syntax::Csv(_) | Syntax::Deb822(_) => self.input.malformed(line, what),
+        }
+    }
+
+    /// Whether the last record, or the last error, was in a dump.
+    pub fn is_in_dump(&self) -> bool {
+        matches!(&self.syntax, Syntax::Json(json) if json.is_in_dump())
+    }
+
+    /// The warnings since the last call.
+    pub fn take_warnings(&mut self) -> impl Iterator<Item = String> {
+        self.input.take_warnings()
+    }
+
+    /// Verifies the checksums of dumps and of compressed data, which come after the records that they cover. Other errors
+    /// are reported when their record is loaded.
+    pub fn verify(mut self) -> Result<(), LoadError> {
+        let mut last_key = Vec::new();
+        while matches!(&self.syntax, Syntax::Json(json) if json.is_in_dump() || !json.is_in_array()) {
+            match self.next() {
+                // Records with ascending keys may be a dump that has lost its first line.
+                Ok(Some(parsed)) if self.is_in_dump() || parsed.key > last_key => last_key = parsed.key,
+                Err(error) if self.is_in_dump() => return Err(error),
+                Ok(_) | Err(_) => break,
+            }
+        }
+        self.input.verify()
+    }
+}
+
+fn detect(format: Format, input: &mut Input) -> Result<Syntax, LoadError> {
+    skip_blank_lines(input)?;
+    let syntax = match format {
+        Format::Deb822 => Some(Syntax::Deb822(Lines::of(input)?)),
+        Format::Auto | Format::Jsonl if begins_json(input)? => Some(Syntax::Json(Json::default())),
+        Format::Jsonl => input.peek()?.is_none().then_some(Syntax::Empty),
+        Format::Csv => table(input)?,
+        Format::Auto => {
+            let lines = Lines::of(input)?;
+            if deb822::begins(lines, input)? { Some(Syntax::Deb822(lines)) } else { table(input)? }
+        }
+    };
+    if let Some(syntax) = syntax {
+        return Ok(syntax);
+    }
+    let line = input.line();
+    let head = input.ahead(HEAD_BYTES_MAX)?;
+    let cause = foreign::cause(&head[..head.len().min(HEAD_BYTES_MAX)], line, format);
+    Err(input.unknown_format(cause))
+}
+
+/// Stops at the start of a line, because its indentation may have a meaning.
+fn skip_blank_lines(input: &mut Input) -> Result<(), LoadError> {
+    loop {
+        let found = input.find(0, RECORD_BYTES_MAX, |byte| is_line_end(byte) || !byte.is_ascii_whitespace())?;
+        match found {
+            Some(at) if is_line_end(input.ahead(at + 1)?[at]) => input.consume(at + 1),
+            Some(_) => return Ok(()),
+            None => return input.skip_while(|byte| byte.is_ascii_whitespace()).map(|_| ()),
+        }
+    }
+}
+
+fn begins_json(input: &mut Input) -> Result<bool, LoadError> {
+    let Some(at) = input.find(0, RECORD_BYTES_MAX, |byte| !byte.is_ascii_whitespace())? else { return Ok(false) };
+    Ok(match input.ahead(at + "[null".len())?[at..] {
+        [b'[', b'n', b'u', b'l', b'l', ..] => true,
+        // This begins a section of an INI or TOML file.
+        [b'[', second, ..] if second.is_ascii_alphabetic() => false,
+        [first, ..] => matches!(first, b'{' | b'['),
+        [] => false,
+    })
+}
+
+/// Skips what may stand above a header: comments, empty rows and `sep=`. `None` if no header follows.
+fn table(input: &mut Input) -> Result<Option<Syntax>, LoadError> {
+    let mut separators = csv::SEPARATORS.to_vec();
+    while input.peek()?.is_some() {
+        let end = input.find(0, HEAD_BYTES_MAX, is_line_end)?;
+        let ahead = input.ahead(0)?;
+        let line = &ahead[..end.unwrap_or(ahead.len().min(HEAD_BYTES_MAX))];
+        // An archive, or a statement of SQL, may contain what looks like a header.
+        if !line.starts_with(b"#") && foreign::is_recognized(line) {
+            return Ok(None);
+        }
+        let is_empty = line.iter().all(|byte| byte.is_ascii_whitespace() || *byte == b'"' || separators.contains(byte));
+        let dialect = csv::dialect_of_header(line, &separators);
+        // A table may have a first column with the title `#`.
+        let is_comment =
+            matches!(line, [b'#', rest @ ..] if dialect.is_none_or(|it| rest.first() != Some(&it.separator)));
+        match (csv::announced_separator(line), dialect) {
+            (Some(separator), _) => separators = vec![separator],
+            _ if is_empty || is_comment => {}
+            (None, Some(dialect)) => return Ok(Some(Syntax::Csv(Box::new(Csv::new(input, dialect)?)))),
+            (None, None) => return Ok(None),
+        }
+        input.take_until(is_line_end, &mut Vec::new(), input.line())?;
+        input.skip_while(is_line_end)?;
+    }
+    Ok(Some(Syntax::Empty))
+}
+
+#[cfg(test)]
+mod memory_tests;
+#[cfg(test)]
+pub mod tests;

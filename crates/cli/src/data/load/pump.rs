@@ -1,0 +1,174 @@
+//! Sends the commits of a load in parallel, limited in number and bytes. Two commits with a common key are never in
+//! flight together.
+//!
+//! The pump stops reading input when the input ends or is invalid, when a commit is refused or has an unknown outcome,
+//! or at a signal. It then waits for the commits in flight. A second signal ends this wait, and the commits without an
+//! answer are counted as unknown.
+
+use std::collections::HashSet;
+use std::time::Instant;
+
+use bytes::Bytes;
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use understudy_client::{Client, ClientError};
+
+use crate::args::LoadArgs;
+use crate::data::load::LoadError;
+use crate::data::load::account::Account;
+use crate::data::load::acks::{Acks, unix_us};
+use crate::data::load::progress::{Progress, REDRAW_INTERVAL};
+use crate::data::load::source::{Batch, Record};
+use crate::data::load::write::{Mode, Outcome};
+
+/// The maximum size of keys and values in flight, in bytes. A larger commit is sent when no other one is in flight.
+const IN_FLIGHT_BYTES_MAX: usize = 64 << 20;
+
+/// A batch with the results of its commits: one for all records, or one for each.
+struct Answered {
+    batch: Batch,
+    results: Vec<Outcome>,
+    at_us: u64,
+}
+
+pub struct Pump {
+    client: Client,
+    mode: Mode,
+    in_flight_max: usize,
+    acks: Option<Acks>,
+    progress: Progress,
+    account: Account,
+    in_flight: JoinSet<Answered>,
+    keys: HashSet<Bytes>,
+    bytes: usize,
+    records: u64,
+    problem: Option<LoadError>,
+}
+
+impl Pump {
+    pub fn new(client: Client, args: &LoadArgs, acks: Option<Acks>, progress: Progress) -> Self {
+        Self {
+            client,
+            mode: Mode { level: args.durability, if_absent: args.if_absent },
+            in_flight_max: usize::from(args.in_flight),
+            acks,
+            progress,
+            account: Account::default(),
+            in_flight: JoinSet::new(),
+            keys: HashSet::new(),
+            bytes: 0,
+            records: 0,
+            problem: None,
+        }
+    }
+
+    /// Commits the batches of `input` until its end or the first problem. Returns the summary and the problem.
+    pub async fn run(
+        mut self,
+        mut input: mpsc::Receiver<Result<Batch, LoadError>>,
+        mut signals: mpsc::Receiver<()>,
+    ) -> (Account, Option<LoadError>) {
+        let began = Instant::now();
+        let mut redraw = tokio::time::interval(REDRAW_INTERVAL);
+        let mut waiting: Option<Batch> = None;
+        let mut open = true;
+        loop {
+            if self.problem.is_some() && open {
+                open = false;
+                self.account.not_sent += waiting.take().map_or(0, |batch| batch.records.len() as u64);
+            }
+            if let Some(batch) = waiting.take_if(|batch| self.admits(batch)) {
+                self.send(batch);
+            }
+            if self.in_flight.is_empty() && waiting.is_none() && !open {
+                break;
+            }
+            tokio::select! {
+                biased;
+                Some(joined) = self.in_flight.join_next(), if !self.in_flight.is_empty() => {
+                    self.settle(joined.expect("a commit neither panics nor is cancelled"));
+                }
+                Some(()) = signals.recv() => {
+                    if self.problem.is_some() {
+                        self.account.unknown += self.records;
+                        break;
+                    }
+                    self.problem = Some(LoadError::Interrupted);
+                }
+                item = input.recv(), if open && waiting.is_none() => match item {
+                    Some(Ok(batch)) => {
+                        batch.records.iter().for_each(|record| self.account.note_key(&record.key));
+                        waiting = Some(batch);
+                    }
+                    Some(Err(error)) => self.problem = Some(error),
+                    None => open = false,
+                },
+                _ = redraw.tick() => {}
+            }
+            self.progress.update(self.account.acknowledged, self.in_flight.len());
+        }
+        self.progress.finish();
+        self.account.close(began.elapsed());
+        (self.account, self.problem)
+    }
+
+    /// Whether `batch` can be sent now: it is within the limits, and none of its keys is in flight.
+    fn admits(&self, batch: &Batch) -> bool {
+        let fits = self.in_flight.is_empty() || self.bytes + batch.bytes <= IN_FLIGHT_BYTES_MAX;
+        self.in_flight.len() < self.in_flight_max
+            && fits
+            && !batch.records.iter().any(|record| self.keys.contains(&record.key))
+    }
+
+    fn send(&mut self, batch: Batch) {
+        self.bytes += batch.bytes;
+        self.records += batch.records.len() as u64;
+        self.keys.extend(batch.records.iter().map(|record| record.key.clone()));
+        let (client, mode) = (self.client.clone(), self.mode);
+        self.in_flight.spawn(async move {
+            let results = mode.write(&client, &batch).await;
+            Answered { batch, results, at_us: unix_us() }
+        });
+    }
+
+    fn settle(&mut self, answered: Answered) {
+        let Answered { batch, results, at_us } = answered;
+        self.bytes -= batch.bytes;
+        self.records -= batch.records.len() as u64;
+        for record in &batch.records {
+            self.keys.remove(&record.key);
+        }
+        let commits = batch.records.chunks(batch.records.len() / results.len());
+        for (records, result) in commits.zip(results) {
+            self.settle_commit(&batch, records, result, at_us);
+        }
+    }
+
+    fn settle_commit(&mut self, batch: &Batch, records: &[Record], result: Outcome, at_us: u64) {
+        let count = records.len() as u64;
+        match result {
+            Ok(Some(outcome)) => {
+                self.account.acknowledged += count;
+                self.account.already_done += if outcome.already_done { count } else { 0 };
+                self.account.note_commit(outcome.position);
+                self.account.bytes += records.iter().map(Record::bytes).sum::<usize>() as u64;
+                let noted = self.acks.as_mut().map_or(Ok(()), |acks| acks.note(records, &outcome, at_us));
+                if let Err(error) = noted {
+                    self.problem.get_or_insert(error);
+                }
+            }
+            Ok(None) => self.account.skipped += count,
+            Err(error) => {
+                match &error {
+                    ClientError::Unknown { .. } => self.account.unknown += count,
+                    ClientError::Aborted { .. }
+                    | ClientError::Unavailable { .. }
+                    | ClientError::Invalid { .. }
+                    | ClientError::Abandoned { .. } => self.account.failed += count,
+                }
+                let file = batch.file.to_string();
+                self.problem.get_or_insert(LoadError::NotAcknowledged { file, line: batch.line, source: error });
+            }
+        }
+    }
+}

@@ -1,0 +1,111 @@
+//! `understudy watch`: prints the changes of keys. A signal ends it, as it ends `tail -f`.
+
+mod slot;
+
+use rustix::event::{PollFd, PollFlags, poll};
+use rustix::io::Errno;
+use serde_json::{Map, Value, json};
+use understudy_api::convert::escape;
+use understudy_client::{Change, Client, ClientError, Keys, Position, Watch, WatchEvent};
+
+use crate::args::{Output, WatchArgs};
+use crate::cluster::history;
+use crate::data::kv::item::{info_json, item_json};
+use crate::data::kv::key_of;
+use crate::exit::Exit;
+use crate::output::{JsonPosition, insert_bytes, print, print_json, print_note, time_text};
+
+pub async fn run(client: &Client, output: Output, mut args: WatchArgs) -> anyhow::Result<Exit> {
+    if let Some(name) = &args.slot {
+        return slot::run(client, output, name, args.limit).await;
+    }
+    history::complete(client, &mut args.from).await?;
+    let watch = Watch::new(Keys::prefix(key_of(args.prefix.unwrap_or_default(), args.keys)?)).progress();
+    let watch = args.from.into_iter().fold(watch, Watch::after);
+    let mut events = client.watch(if args.previous { watch.previous() } else { watch }).await?;
+    let mut printed = events.position();
+    announce(output, printed)?;
+    let mut is_closed = tokio::task::spawn_blocking(wait_for_closed_output);
+    let (mut commits, mut is_failing) = (0, false);
+    while args.limit.is_none_or(|limit| commits < limit) {
+        let next = tokio::select! {
+            next = events.next() => next,
+            _ = &mut is_closed => break,
+        };
+        let event = match next {
+            Some(Ok(event)) => event,
+            Some(Err(ClientError::Unavailable { why })) => {
+                if !std::mem::replace(&mut is_failing, true) {
+                    print_note(format!(
+                        "warning: the watch has paused after {}, still trying: {why}",
+                        events.position()
+                    ));
+                }
+                continue;
+            }
+            Some(Err(error)) => anyhow::bail!("the watch has ended after {}: {error}", events.position()),
+            None => break,
+        };
+        match output {
+            Output::Table => print(&lines(&event))?,
+            Output::Json if event.position == printed => {}
+            Output::Json => print_json(&event_json(event.position, Some(&event)))?,
+        }
+        (printed, is_failing) = (event.position, false);
+        commits += u64::from(!event.changes.is_empty());
+    }
+    Ok(Exit::Done)
+}
+
+fn announce(output: Output, start: Position) -> anyhow::Result<()> {
+    match output {
+        Output::Table => print_note(format!("watching after {start}")),
+        Output::Json => print_json(&event_json(start, None))?,
+    }
+    Ok(())
+}
+
+/// Returns when the reader has closed the pipe. A write would notice that only with the next change.
+fn wait_for_closed_output() {
+    let stdout = std::io::stdout();
+    // Without requested events, only errors and hang-ups are reported.
+    while poll(&mut [PollFd::new(&stdout, PollFlags::empty())], None) == Err(Errno::INTR) {}
+}
+
+/// One line for each change. Keys and values are quoted and complete.
+fn lines(event: &WatchEvent) -> String {
+    let quoted = |bytes: &[u8]| format!("\"{}\"", escape(bytes, usize::MAX));
+    let line = |change: &Change| {
+        let what = match &change.value {
+            Some(value) => format!("put {} {}", quoted(&change.key), quoted(value)),
+            None => format!("delete {}", quoted(&change.key)),
+        };
+        let previous = match &change.previous {
+            Some(item) => format!(" was {}", quoted(&item.value)),
+            None if change.previous_omitted => " (previous value omitted)".to_owned(),
+            None => String::new(),
+        };
+        format!("{} {what}{previous}\n", event.position)
+    };
+    event.changes.iter().map(line).collect()
+}
+
+/// One commit; without changes, only how far the watch has come.
+fn event_json(position: Position, event: Option<&WatchEvent>) -> Value {
+    let changes: Value = event.into_iter().flat_map(|event| &event.changes).map(change_json).collect();
+    let time = event.and_then(|event| event.time).map(time_text);
+    json!({ "position": JsonPosition::from(position), "time": time, "changes": changes })
+}
+
+fn change_json(change: &Change) -> Value {
+    let mut object = Map::new();
+    insert_bytes(&mut object, "key", &change.key);
+    object.insert("deleted".to_owned(), change.value.is_none().into());
+    if let Some(value) = &change.value {
+        insert_bytes(&mut object, "value", value);
+    }
+    object.extend(change.info.map(|info| ("info".to_owned(), info_json(info))));
+    object.extend(change.previous.as_ref().map(|item| ("previous".to_owned(), item_json(item, true).into())));
+    object.extend(change.previous_omitted.then(|| ("previous_omitted".to_owned(), true.into())));
+    object.into()
+}

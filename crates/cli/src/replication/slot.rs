@@ -1,0 +1,112 @@
+//! `understudy slot`.
+
+use serde_json::{Value, json};
+use understudy_api::{convert, v1};
+use understudy_client::{Client, Position};
+use understudy_types::ReplicationName;
+
+use crate::args::{CreateSlotArgs, Output, SlotCommand};
+use crate::cluster::history;
+use crate::data::kv::range::{ranges_cell, ranges_json, ranges_of, to_wire};
+use crate::exit::Exit;
+use crate::output::{Grid, bytes_text, duration_text, one_line, position_text, report};
+
+pub async fn run(client: &Client, output: Output, command: SlotCommand) -> anyhow::Result<Exit> {
+    let (text, json) = match command {
+        SlotCommand::Create(args) => create(client, args).await?,
+        SlotCommand::List => {
+            let slots = client.list_slots().await?.slots;
+            (table(&slots), slots.iter().map(slot_json).collect())
+        }
+        SlotCommand::Advance { name, position } => advance(client, &name, position).await?,
+        SlotCommand::Drop { name } => {
+            client.drop_slot(v1::DropSlotRequest { name: name.to_string(), ..Default::default() }).await?;
+            (format!("dropped slot {name}\n"), json!({ "name": name.as_str() }))
+        }
+    };
+    report(output, &text, &json)
+}
+
+async fn create(client: &Client, args: CreateSlotArgs) -> anyhow::Result<(String, Value)> {
+    let CreateSlotArgs { name, logical, temporary, .. } = args;
+    let ranges = ranges_of(args.keys)?;
+    let kind = if logical || !ranges.is_empty() { v1::SlotKind::Logical } else { v1::SlotKind::Physical };
+    let (keys, mut request) = (to_wire(&ranges), v1::CreateSlotRequest::default());
+    request.set_kind(kind);
+    let created =
+        client.create_slot(v1::CreateSlotRequest { name: name.to_string(), keys, temporary, ..request }).await?;
+    let text = format!("created {} slot {name} at {}\n", kind_text(kind, temporary), position_text(created.position));
+    let json = json!({
+        "name": name.as_str(),
+        "kind": kind,
+        "temporary": temporary,
+        "position": created.position,
+        "system_id": created.system_id,
+    });
+    Ok((text, json))
+}
+
+async fn advance(client: &Client, name: &ReplicationName, mut to: Option<Position>) -> anyhow::Result<(String, Value)> {
+    history::complete(client, &mut to).await?;
+    let request = v1::AdvanceSlotRequest { name: name.to_string(), position: to.map(Into::into), ..Default::default() };
+    let confirmed = client.advance_slot(request).await?.confirmed;
+    let is_past = to.zip(confirmed).is_some_and(|(to, confirmed)| confirmed.lsn > to.lsn.get());
+    let remark = if is_past { " already; a slot never moves back" } else { "" };
+    let text = format!("slot {name} is at {}{remark}\n", position_text(confirmed));
+    Ok((text, json!({ "name": name.as_str(), "confirmed": confirmed })))
+}
+
+fn kind_text(kind: v1::SlotKind, is_temporary: bool) -> String {
+    if is_temporary { format!("temporary {kind}") } else { kind.to_string() }
+}
+
+fn table(slots: &[v1::Slot]) -> String {
+    if slots.is_empty() {
+        return "no slots\n".to_owned();
+    }
+    let mut grid = Grid::new(&["SLOT", "KIND", "KEYS", "CONFIRMED", "WAL", ">RETAINED", ">SAFE", "CONSUMER"]);
+    let mut remarks = String::new();
+    for slot in slots {
+        let is_lost = slot.wal_status() == v1::WalStatus::Lost;
+        let size = |bytes| if is_lost { "-".to_owned() } else { bytes_text(bytes) };
+        let consumer = match slot.idle.and_then(convert::duration) {
+            _ if slot.active => slot.active_by.clone(),
+            Some(idle) => format!("none for {}", duration_text(idle)),
+            None => "none".to_owned(),
+        };
+        grid.row(vec![
+            slot.name.clone(),
+            kind_text(slot.kind(), slot.temporary),
+            ranges_cell(&slot.keys),
+            position_text(slot.confirmed),
+            slot.wal_status().to_string(),
+            size(slot.retained_bytes),
+            size(slot.safe_wal_bytes),
+            consumer,
+        ]);
+        if let Some(cause) = cause_of_loss(slot.invalidation_reason()) {
+            let way = if slot.subscriber.is_empty() {
+                "can only be dropped"
+            } else {
+                "its subscriber needs `subscription resync`"
+            };
+            remarks += &format!("\nslot {} is lost, and {way}: {cause}", one_line(&slot.name));
+        }
+    }
+    format!("{}{remarks}{}", grid.render(), if remarks.is_empty() { "" } else { "\n" })
+}
+
+fn cause_of_loss(reason: v1::InvalidationReason) -> Option<&'static str> {
+    match reason {
+        v1::InvalidationReason::Unspecified => None,
+        v1::InvalidationReason::WalRemoved => Some("its WAL was removed"),
+        v1::InvalidationReason::IdleTimeout => Some("it had no consumer for idle_replication_slot_timeout"),
+        v1::InvalidationReason::Restored => Some("it belongs to the cluster from which this one was restored"),
+    }
+}
+
+fn slot_json(slot: &v1::Slot) -> Value {
+    let mut json = json!(slot);
+    json["keys"] = ranges_json(&slot.keys);
+    json
+}

@@ -1,0 +1,188 @@
+//! `understudy subscription`.
+
+mod conflicts;
+mod create;
+mod resync;
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use understudy_api::{convert, v1};
+use understudy_client::Client;
+use understudy_types::ReplicationName;
+
+use crate::args::{Global, SourceArgs, SubscriptionCommand};
+use crate::data::kv::range::{ranges_cell, ranges_json};
+use crate::exit::{Exit, UsageError};
+use crate::output::{Grid, bytes_text, duration_text, one_line, position_text, print_note, report, value_or_dash};
+
+pub async fn run(client: &Client, global: &Global, command: SubscriptionCommand) -> anyhow::Result<Exit> {
+    let (text, json) = match command {
+        SubscriptionCommand::Create(args) => return create::run(client, global, *args).await,
+        SubscriptionCommand::Resync(args) => return resync::run(client, global, *args).await,
+        SubscriptionCommand::List => {
+            let all = client.list_subscriptions().await?.subscriptions;
+            (table(&all), all.iter().map(subscription_json).collect())
+        }
+        SubscriptionCommand::Wait { position, name } => {
+            let request = v1::WaitForSubscriptionRequest { name: or_empty(name), position: position.map(Into::into) };
+            wait(client, request, global.options().deadline).await?
+        }
+        SubscriptionCommand::Conflicts { name, limit } => conflicts::list(client, or_empty(name), limit.into()).await?,
+        SubscriptionCommand::Pause { name } => {
+            changed("paused", client.pause_subscription(v1::PauseSubscriptionRequest { name: name.to_string() }).await?)
+        }
+        SubscriptionCommand::Resume { name, source } => {
+            let source = (!source.from.is_empty()).then(|| source_of(*source)).transpose()?;
+            let request = v1::ResumeSubscriptionRequest { name: name.to_string(), source };
+            changed("resumed", client.resume_subscription(request).await?)
+        }
+        SubscriptionCommand::Drop { name, keep_slot } => {
+            let request = v1::DropSubscriptionRequest { name: name.to_string(), keep_slot, ..Default::default() };
+            let slot = Some(client.drop_subscription(request).await?.kept_slot).filter(|slot| !slot.is_empty());
+            if let Some(slot) = &slot {
+                print_note(format!("note: the source may still keep WAL; there, run `understudy slot drop {slot}`"));
+            }
+            (
+                format!("dropped subscription {name}; its keys stay\n"),
+                json!({ "name": name.as_str(), "kept_slot": slot }),
+            )
+        }
+    };
+    report(global.output, &text, &json)
+}
+
+/// An empty name means the only subscription.
+fn or_empty(name: Option<ReplicationName>) -> String {
+    name.map(|name| name.to_string()).unwrap_or_default()
+}
+
+async fn wait(
+    client: &Client,
+    request: v1::WaitForSubscriptionRequest,
+    timeout: Duration,
+) -> anyhow::Result<(String, Value)> {
+    let reached = client.wait_for_subscription(request, timeout).await?;
+    let token = convert::token(&reached.token)?.map(|token| token.to_string());
+    let text = format!("applied the source's commits up to {}\n", position_text(reached.applied));
+    Ok((text, json!({ "applied": reached.applied, "token": token })))
+}
+
+fn changed(done: &str, answer: v1::SubscriptionChanged) -> (String, Value) {
+    let it = answer.subscription.unwrap_or_default();
+    let text = format!("{done} subscription {} at {} of the source\n", one_line(&it.name), position_text(it.applied));
+    (text, subscription_json(&it))
+}
+
+fn source_of(args: SourceArgs) -> Result<v1::SubscriptionSource, UsageError> {
+    let path = |path: Option<PathBuf>| path.map_or_else(|| Ok(String::new()), |path| path_for_servers(&path));
+    Ok(v1::SubscriptionSource {
+        endpoints: args.from,
+        user: args.from_user.unwrap_or_default(),
+        password_file: path(args.from_password_file)?,
+        tls: args.from_tls,
+        tls_ca_file: path(args.from_tls_ca)?,
+        tls_cert_file: path(args.from_tls_cert)?,
+        tls_key_file: path(args.from_tls_key)?,
+    })
+}
+
+/// The servers have other working directories than this command.
+fn path_for_servers(path: &Path) -> Result<String, UsageError> {
+    let refused = |why: &str| UsageError(format!("cannot use \"{}\": {why}", path.display()));
+    if path == Path::new("-") || path.starts_with("/dev/stdin") || path.starts_with("/dev/fd") {
+        return Err(refused("the servers read this file for each connection; give the path of a file that they have"));
+    }
+    let absolute = std::path::absolute(path).map_err(|error| refused(&format!("{error}; give an absolute path")))?;
+    absolute.into_os_string().into_string().map_err(|_| refused("the path is not UTF-8; rename the file"))
+}
+
+fn table(subscriptions: &[v1::Subscription]) -> String {
+    if subscriptions.is_empty() {
+        return "no subscriptions\n".to_owned();
+    }
+    let columns = [
+        "SUBSCRIPTION",
+        "STATE",
+        "KEYS",
+        "APPLIED",
+        ">LAG",
+        ">STALENESS",
+        ">COMMITS",
+        ">CONFLICTS",
+        ">DROPPED",
+        "SOURCE",
+    ];
+    let (mut grid, mut remarks) = (Grid::new(&columns), String::new());
+    for it in subscriptions {
+        grid.row(vec![
+            it.name.clone(),
+            it.state().to_string(),
+            ranges_cell(&it.keys),
+            position_text(it.applied),
+            value_or_dash(it.newest.map(|_| bytes_text(it.lag_bytes))),
+            value_or_dash(it.staleness.and_then(convert::duration).map(duration_text)),
+            it.applied_commits.to_string(),
+            it.conflicts.to_string(),
+            it.dropped_changes.to_string(),
+            it.source.as_ref().map(|source| source.endpoints.join(",")).unwrap_or_default(),
+        ]);
+        let remark = remark(it);
+        if !remark.is_empty() {
+            remarks += &format!("\n{}", one_line(&format!("{}: {remark}", it.name)));
+        }
+    }
+    format!("{}{remarks}{}", grid.render(), if remarks.is_empty() { "" } else { "\n" })
+}
+
+/// Empty if there is nothing to say.
+fn remark(it: &v1::Subscription) -> String {
+    if !it.reason.is_empty() {
+        it.reason.clone()
+    } else if it.state() == v1::SubscriptionState::Copying {
+        copied_text(it)
+    } else if it.stale_changes > 0 {
+        format!("it has copies that the source no longer has; run `understudy subscription resync {}`", it.name)
+    } else if it.removed_keys > 0 || it.kept_keys > 0 {
+        format!("its last resync {}", resync::outcome_text(it))
+    } else {
+        String::new()
+    }
+}
+
+fn copied_text(subscription: &v1::Subscription) -> String {
+    match (subscription.copied_keys, subscription.keys_to_copy) {
+        (copied, total) if copied < total => format!("{copied} of about {total} keys are copied"),
+        (copied, _) => format!("{copied} keys are copied"),
+    }
+}
+
+fn subscription_json(subscription: &v1::Subscription) -> Value {
+    let mut json = json!(subscription);
+    json["keys"] = ranges_json(&subscription.keys);
+    json
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_servers_get_absolute_paths_of_files() {
+        let here = std::env::current_dir().unwrap();
+        assert_eq!(Path::new(&path_for_servers(Path::new("ca.crt")).unwrap()), here.join("ca.crt"));
+        assert_eq!(path_for_servers(Path::new("/etc/ca.crt")).unwrap(), "/etc/ca.crt");
+        for path in ["-", "/dev/fd/63"] {
+            assert!(path_for_servers(Path::new(path)).unwrap_err().0.contains("the servers read"), "{path}");
+        }
+    }
+
+    #[test]
+    fn a_reason_from_the_source_stays_on_its_line() {
+        let state = v1::SubscriptionState::Stopped.into();
+        let stopped = v1::Subscription { name: "s".into(), state, reason: "a\nb\x1b".into(), ..Default::default() };
+        let table = table(&[stopped]);
+        assert!(table.contains(" stopped ") && table.ends_with("\n\ns: a\\nb\\x1b\n"), "{table}");
+    }
+}

@@ -1,0 +1,67 @@
+//! `understudy subscription conflicts`.
+
+use serde_json::{Map, Value, json};
+use understudy_api::convert::escape;
+use understudy_api::v1;
+use understudy_client::Client;
+
+use crate::data::kv::{KEY_CHARS_MAX, VALUE_CHARS_MAX};
+use crate::output::{Grid, insert_bytes, value_or_dash};
+
+/// The newest conflicts, as text and as JSON.
+pub(super) async fn list(client: &Client, name: String, limit: usize) -> anyhow::Result<(String, Value)> {
+    let mut page = client.list_conflicts(v1::ListConflictsRequest { name: name.clone(), before: 0 }).await?;
+    let (total, mut conflicts) = (page.total, std::mem::take(&mut page.conflicts));
+    while page.next != 0 && conflicts.len() < limit {
+        page = client.list_conflicts(v1::ListConflictsRequest { name: name.clone(), before: page.next }).await?;
+        conflicts.append(&mut page.conflicts);
+    }
+    conflicts.truncate(limit);
+    let json = json!({ "total": total, "conflicts": conflicts.iter().map(conflict_json).collect::<Value>() });
+    Ok((table(&conflicts, total, &client.system_id().await?.to_string()), json))
+}
+
+/// `here` is the system id of this cluster.
+fn table(conflicts: &[v1::Conflict], total: u64, here: &str) -> String {
+    if total == 0 {
+        return "no conflicts\n".to_owned();
+    }
+    let mut grid = Grid::new(&[">CONFLICT", "KEY", "WRITE", "CLUSTER", "TIME", "VALUE"]);
+    for conflict in conflicts {
+        let mut head = [conflict.number.to_string(), format!("\"{}\"", escape(&conflict.key, KEY_CHARS_MAX))];
+        for (outcome, write) in [("won", &conflict.winner), ("lost", &conflict.loser)] {
+            let Some(write) = write else { continue };
+            let [number, key] = std::mem::take(&mut head);
+            let origin = if write.origin == here { "this one" } else { &write.origin };
+            let value = write.value.as_ref().map(|value| format!("\"{}\"", escape(value, VALUE_CHARS_MAX)));
+            let value = value.unwrap_or_else(|| "deleted".to_owned());
+            grid.row(vec![number, key, outcome.to_owned(), origin.to_owned(), value_or_dash(write.time), value]);
+        }
+    }
+    match conflicts.len() as u64 {
+        shown if shown < total => format!("{}\nthese are the newest {shown} of {total} conflicts\n", grid.render()),
+        _ => grid.render(),
+    }
+}
+
+fn conflict_json(conflict: &v1::Conflict) -> Value {
+    let mut object = Map::new();
+    object.insert("number".to_owned(), conflict.number.into());
+    insert_bytes(&mut object, "key", &conflict.key);
+    object.insert("time".to_owned(), json!(conflict.time.map(|time| time.to_string())));
+    object.insert("winner".to_owned(), json!(conflict.winner.as_ref().map(write_json)));
+    object.insert("loser".to_owned(), json!(conflict.loser.as_ref().map(write_json)));
+    object.into()
+}
+
+fn write_json(write: &v1::ConflictWrite) -> Value {
+    let mut object = Map::new();
+    object.insert("origin".to_owned(), write.origin.as_str().into());
+    object.insert("time".to_owned(), json!(write.time.map(|time| time.to_string())));
+    object.insert("deleted".to_owned(), write.value.is_none().into());
+    if let Some(value) = &write.value {
+        insert_bytes(&mut object, "value", value);
+        object.insert("value_bytes".to_owned(), write.value_bytes.into());
+    }
+    object.into()
+}

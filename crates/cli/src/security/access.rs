@@ -1,0 +1,111 @@
+//! `understudy access`, `login`, `whoami` and `ping`. The modules have `user` and `role`.
+
+pub mod role;
+pub mod user;
+
+use serde_json::{Value, json};
+use understudy_api::v1;
+use understudy_client::{Client, StatusError};
+
+use crate::args::{AccessCommand, Global, Output};
+use crate::connect::{self, Connection};
+use crate::exit::Exit;
+use crate::input::read_text;
+use crate::output::{fields, or_dash, print_note, report};
+
+pub async fn run(global: &Global, command: AccessCommand) -> anyhow::Result<Exit> {
+    let output = global.output;
+    match command {
+        AccessCommand::Show => {
+            let access = connect::client(global).await?.show_access().await?;
+            let roles: Vec<Value> = access.roles.iter().map(role::json).collect();
+            let json = json!({
+                "enabled": access.enabled,
+                "strict_rights": access.strict_rights,
+                "users": access.users,
+                "roles": roles,
+                "host_rules": access.host_rules,
+            });
+            report(output, &overview(&access), &json)
+        }
+        AccessCommand::Enable => {
+            let done = connect::client(global).await?.enable_access(true).await?;
+            changed(output, "access control is on: every request needs a user", &done)
+        }
+        AccessCommand::Disable => {
+            let done = connect::client(global).await?.enable_access(false).await?;
+            changed(output, "access control is off: everybody who can connect may do everything", &done)
+        }
+        AccessCommand::Strict { off } => {
+            let done = connect::client(global).await?.set_strict_rights(!off).await?;
+            changed(output, if off { "strict rights are off" } else { "strict rights are on" }, &done)
+        }
+        AccessCommand::Regain(args) => crate::security::regain::run(global, args).await,
+        AccessCommand::SetHosts { file } => {
+            let client = connect::client(global).await?;
+            let done = client.set_host_rules(&read_text(&file)?).await?;
+            changed(output, "the host rules are replaced; see understudy access show", &done)
+        }
+    }
+}
+
+fn overview(access: &v1::ShowAccessResponse) -> String {
+    let state = if access.enabled { "on" } else { "off; `understudy access enable` turns it on" };
+    let strict = if access.strict_rights { "on" } else { "off; `understudy access strict` turns them on" };
+    let rules: String = access.host_rules.iter().map(|rule| format!("{rule}\n")).collect();
+    let (users, roles) = (user::table(&access.users), role::table(&access.roles));
+    format!("access control is {state}\nstrict rights are {strict}\n\n{users}\n{roles}\nHOST RULES\n{rules}")
+}
+
+/// Prints only the token, so that a script can use it.
+pub async fn login(global: &Global) -> anyhow::Result<Exit> {
+    let connection = Connection::of(global)?;
+    let (user, password) = connection.login()?;
+    let client = Client::connect_with(global.endpoints.clone(), global.options(), connection.transport()).await?;
+    let answer = client.login(user, &password).await?;
+    report(global.output, &format!("{}\n", answer.token), &answer)
+}
+
+pub async fn who_am_i(client: &Client, output: Output) -> anyhow::Result<Exit> {
+    let me = client.who_am_i().await?;
+    let text = fields(
+        16,
+        [
+            ("user", or_dash(&me.user)),
+            ("roles", or_dash(&me.roles.join(", "))),
+            ("method", or_dash(&me.method)),
+            ("address", me.address.clone()),
+            ("TLS", if me.tls { "yes" } else { "no" }.to_owned()),
+            ("access control", if me.enabled { "on" } else { "off" }.to_owned()),
+            ("durability", user::level_text(me.default_durability())),
+        ],
+    );
+    report(output, &text, &me)
+}
+
+pub async fn ping(global: &Global) -> anyhow::Result<Exit> {
+    let security = Connection::of(global)?.transport();
+    let answers = Client::connect_with(global.endpoints.clone(), global.options(), security).await?.ping().await;
+    if answers.iter().all(|node| node.answer.is_err()) {
+        return Err(StatusError::no_answer(&answers).into());
+    }
+    let (mut text, mut json) = (String::new(), Vec::new());
+    for node in &answers {
+        let why = node.answer.as_ref().err();
+        let said = why.map_or_else(|| "answers".to_owned(), |why| format!("does not answer: {why}"));
+        text += &format!("{} {said}\n", node.address);
+        json.push(json!({ "address": node.address, "answers": why.is_none(), "why": why }));
+    }
+    report(global.output, &text, &json)?;
+    Ok(if answers.iter().all(|node| node.answer.is_ok()) { Exit::Done } else { Exit::Failed })
+}
+
+fn changed(output: Output, what: &str, done: &v1::AccessChanged) -> anyhow::Result<Exit> {
+    if !done.pending_members.is_empty() {
+        let members = done.pending_members.join(", ");
+        print_note(format!(
+            "warning: the earlier rules apply at these members until they are in contact again: {members}"
+        ));
+    }
+    report(output, &format!("{what}\n"), done)
+}

@@ -1,0 +1,156 @@
+//! `understudy role`.
+
+use serde_json::{Map, Value, json};
+use understudy_api::v1;
+use understudy_client::Client;
+
+use super::{changed, report};
+use crate::args::{GrantArgs, Output, RoleCommand};
+use crate::data::kv::key_of;
+use crate::data::kv::range::{key_end, prefix_end};
+use crate::exit::{Exit, UsageError};
+use crate::output::{Grid, insert_bytes};
+
+pub async fn run(client: &Client, output: Output, command: RoleCommand) -> anyhow::Result<Exit> {
+    let change = v1::ChangeRoleRequest::default();
+    let (what, done) = match command {
+        RoleCommand::List => {
+            let roles = client.show_access().await?.roles;
+            return report(output, &table(&roles), &roles.iter().map(json).collect::<Vec<_>>());
+        }
+        RoleCommand::Add(args) => {
+            let is_bare = !has_keys(&args) && !args.read && !args.write;
+            let grant = if is_bare { None } else { Some(grant_of(&args)?) };
+            let may =
+                grant.as_ref().map_or_else(|| "has no keys yet".to_owned(), |grant| format!("may {}", text(grant)));
+            let what = format!("added role {}, which {may}", args.name);
+            (what, client.add_role(v1::AddRoleRequest { name: args.name, grants: Vec::from_iter(grant) }).await?)
+        }
+        RoleCommand::Remove { name } => (format!("removed role {name}"), client.remove_role(&name).await?),
+        RoleCommand::Grant(args) => {
+            let grant = grant_of(&args)?;
+            let what = format!("role {} may {}", args.name, text(&grant));
+            (what, client.change_role(v1::ChangeRoleRequest { name: args.name, grant: vec![grant], ..change }).await?)
+        }
+        RoleCommand::Revoke(mut args) => {
+            (args.read, args.write) = (args.read || !args.write, args.write || !args.read);
+            let grant = grant_of(&args)?;
+            let what = format!("role {} may no longer {}", args.name, text(&grant));
+            (what, client.change_role(v1::ChangeRoleRequest { name: args.name, revoke: vec![grant], ..change }).await?)
+        }
+    };
+    changed(output, &what, &done)
+}
+
+fn has_keys(args: &GrantArgs) -> bool {
+    [&args.prefix, &args.key, &args.from, &args.to].iter().any(|key| key.is_some())
+}
+
+fn grant_of(args: &GrantArgs) -> Result<v1::Grant, UsageError> {
+    let usage = |text: &str| Err(UsageError(text.to_owned()));
+    if !has_keys(args) {
+        return usage("give --prefix, --key, or --from and --to; the roles readonly and readwrite have all keys");
+    }
+    if !args.read && !args.write {
+        return usage("give --read, --write or both");
+    }
+    let key = |text: &Option<String>| text.clone().map(|text| key_of(text, args.keys)).transpose();
+    let (start, end) = match (key(&args.prefix)?, key(&args.key)?) {
+        (Some(prefix), _) => (prefix.clone(), prefix_end(&prefix)),
+        (None, Some(key)) => (key.clone(), key_end(&key)),
+        (None, None) => (key(&args.from)?.unwrap_or_default(), key(&args.to)?.unwrap_or_default()),
+    };
+    if !end.is_empty() && end <= start {
+        return usage("the range has no keys; --from must come before --to");
+    }
+    Ok(v1::Grant { start, end, read: args.read, write: args.write })
+}
+
+fn rights(grant: &v1::Grant) -> &'static str {
+    match (grant.read, grant.write) {
+        (true, true) => "read and write",
+        (true, false) => "read",
+        (false, true) => "write",
+        (false, false) => "-",
+    }
+}
+
+fn keys(grant: &v1::Grant) -> String {
+    let quoted = |key: &[u8]| match std::str::from_utf8(key) {
+        Ok(text) => format!("\"{text}\""),
+        Err(_) => format!("\"{}\"", key.escape_ascii()),
+    };
+    let v1::Grant { start, end, .. } = grant;
+    match (start.is_empty(), end.is_empty()) {
+        (true, true) => "all keys".to_owned(),
+        (true, false) => format!("the keys before {}", quoted(end)),
+        (false, true) => format!("the keys from {} on", quoted(start)),
+        (false, false) if *end == key_end(start) => format!("the key {}", quoted(start)),
+        (false, false) if *end == prefix_end(start) => format!("the keys with the prefix {}", quoted(start)),
+        (false, false) => format!("the keys from {} to before {}", quoted(start), quoted(end)),
+    }
+}
+
+fn text(grant: &v1::Grant) -> String {
+    format!("{} {}", rights(grant), keys(grant))
+}
+
+pub(super) fn table(roles: &[v1::Role]) -> String {
+    let mut grid = Grid::new(&["ROLE", "BUILT IN", "MAY", "KEYS"]);
+    for role in roles {
+        let built_in = if role.built_in { "yes" } else { "no" };
+        let mut row = |may: &str, keys| grid.row(vec![role.name.clone(), built_in.to_owned(), may.to_owned(), keys]);
+        if role.grants.is_empty() {
+            row("-", "-".to_owned());
+        }
+        role.grants.iter().for_each(|grant| row(rights(grant), keys(grant)));
+    }
+    grid.render()
+}
+
+/// Keys are text or base64, as in all other output.
+pub(super) fn json(role: &v1::Role) -> Value {
+    let grant = |grant: &v1::Grant| {
+        let mut object =
+            Map::from_iter([("read".to_owned(), grant.read.into()), ("write".to_owned(), grant.write.into())]);
+        insert_bytes(&mut object, "start", &grant.start);
+        insert_bytes(&mut object, "end", &grant.end);
+        Value::Object(object)
+    };
+    json!({ "name": role.name, "built_in": role.built_in, "grants": role.grants.iter().map(grant).collect::<Vec<_>>() })
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+    use crate::args::{Cli, Command};
+
+    fn grant(flags: &str) -> Result<String, String> {
+        let line = format!("understudy role grant r {flags}");
+        let cli = Cli::try_parse_from(line.split(' ')).map_err(|error| error.to_string())?;
+        let Command::Role(RoleCommand::Grant(args)) = cli.command else { panic!("not a grant") };
+        grant_of(&args).map(|grant| text(&grant)).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn a_range_is_shown_as_it_was_given() {
+        for (flags, shown) in [
+            ("--prefix shop/ --read --write", "read and write the keys with the prefix \"shop/\""),
+            ("--key k --read", "read the key \"k\""),
+            ("--from a --to c --write", "write the keys from \"a\" to before \"c\""),
+            ("--to c --read", "read the keys before \"c\""),
+            ("--prefix ff --hex-key --read", "read the keys from \"\\xff\" on"),
+        ] {
+            assert_eq!(grant(flags).as_deref(), Ok(shown));
+        }
+    }
+
+    #[test]
+    fn no_mistake_grants_all_keys() {
+        for flags in ["--read", "--prefix= --read", "--from= --read", "--prefix a", "--from b --to a --read"] {
+            grant(flags).expect_err(flags);
+        }
+    }
+}
