@@ -139,7 +139,7 @@ mod tests {
     use clap::Parser;
 
     use super::*;
-    use crate::args::Cli;
+    use crate::command_line::Cli;
 
     fn resolve(flags: &str, environment: &[(&str, &str)]) -> Result<Connection, UsageError> {
         let cli = Cli::try_parse_from(format!("understudy status {flags}").split_whitespace()).unwrap();

@@ -11,6 +11,7 @@
 //!
 //! The result rests on the data that is read back, not on what the servers report about themselves.
 
+pub mod args;
 mod audit;
 mod cluster;
 mod kill;
@@ -25,11 +26,12 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use tokio::signal::unix::{SignalKind, signal};
 
+use self::args::DemoArgs;
 use self::cluster::Cluster;
 use self::load::Loader;
 use self::place::Place;
 use self::report::{Printer, Report};
-use crate::args::{DemoArgs, Output};
+use crate::args::Output;
 use crate::exit::Exit;
 use crate::output::print_json;
 

@@ -7,6 +7,7 @@
 mod args;
 mod backup;
 mod cluster;
+mod command_line;
 mod connect;
 mod data;
 mod demo;
@@ -25,9 +26,12 @@ use understudy_client::{CallError, ClientError};
 use understudy_server::config::ConfigErrors;
 use understudy_telemetry::{handle, log};
 
-use crate::args::{Cli, Command, ImportCommand, ReadArgs, WalCommand};
+use crate::args::ReadArgs;
+use crate::backup::wal::args::WalCommand;
 use crate::backup::{promote, recover, restore, restore_point, wal};
 use crate::cluster::{config, doctor, events, failover, history, members, restart, status, switchover};
+use crate::command_line::{Cli, Command};
+use crate::data::import::ImportCommand;
 use crate::data::{dump, import, kv, lease, load, lock, prepared, txn, watch};
 use crate::exit::Exit;
 use crate::output::{one_line, print_note};

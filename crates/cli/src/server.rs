@@ -121,7 +121,7 @@ mod tests {
     use understudy_types::{SegmentSize, SyncMode};
 
     use super::*;
-    use crate::args::{Cli, Command};
+    use crate::command_line::{Cli, Command};
 
     fn config_of(flags: &[&str], environment: &[(&str, &str)]) -> Result<ServerConfig, String> {
         let base = ["understudy", "server", "--name", "a", "--data-dir", "d"];

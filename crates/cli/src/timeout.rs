@@ -8,7 +8,10 @@ use std::time::Duration;
 use tokio::sync::SetOnce;
 use understudy_client::Client;
 
-use crate::args::{BackupCommand, Cli, Command, Global, WalCommand};
+use crate::args::Global;
+use crate::backup::base::args::BackupCommand;
+use crate::backup::wal::args::WalCommand;
+use crate::command_line::{Cli, Command};
 use crate::connect;
 use crate::exit::Exit;
 

@@ -57,7 +57,7 @@ const LOCAL_ZONES: [(&str, &[&str]); 7] = [
     ("+08:00", &["CST", "PST"]),
 ];
 
-pub(super) fn parse_time(text: &str) -> Result<DateTime<Utc>, String> {
+pub fn parse_time(text: &str) -> Result<DateTime<Utc>, String> {
     parse(text.trim(), &Local::now()).map_err(|why| {
         format!(
             "this is not a time with a time zone: {why}; give for example 2026-12-17T07:15:00Z or \"10 minutes ago\""
@@ -66,7 +66,7 @@ pub(super) fn parse_time(text: &str) -> Result<DateTime<Utc>, String> {
 }
 
 /// In microseconds since 1970.
-pub(super) fn parse_time_us(text: &str) -> Result<i64, String> {
+pub fn parse_time_us(text: &str) -> Result<i64, String> {
     parse_time(text).map(|time| time.timestamp_micros())
 }
 

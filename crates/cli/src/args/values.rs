@@ -20,7 +20,7 @@ use understudy_types::{LeaseId, Lsn, Position, RequestId, SegmentSize, SessionTo
 use crate::output::print_note;
 
 /// Makes all keywords of a command and its subcommands independent of letter case, and expands `~` in all paths.
-pub(super) fn accept_spellings(command: Command) -> Command {
+pub fn accept_spellings(command: Command) -> Command {
     let accept = |argument: Arg| {
         if argument.get_value_parser().type_id() == TypeId::of::<PathBuf>() {
             let expand = |path: PathBuf| with_warnings(|warnings| expand_home(&path, warnings));
@@ -45,7 +45,7 @@ fn with_warnings<T>(parse: impl FnOnce(&mut Vec<String>) -> T) -> T {
 
 /// The URL of a repository that was given as a URL or a path. An invalid one is passed on, because the repository reports it
 /// without its password, and `clap` would repeat that.
-pub(super) fn repository_url(text: String) -> String {
+pub fn repository_url(text: String) -> String {
     with_warnings(|warnings| repository(&text, warnings)).map_or(text, |url| url.to_string())
 }
 
@@ -77,7 +77,7 @@ impl FromStr for Ttl {
     }
 }
 
-pub(super) fn parse_lease_ttl(text: &str) -> Result<Ttl, &'static str> {
+pub fn parse_lease_ttl(text: &str) -> Result<Ttl, &'static str> {
     let ttl = text.parse().ok().filter(|Ttl(ttl)| *ttl >= LEASE_TTL_MIN);
     ttl.ok_or("expected a duration from 1s to 100 years, with a unit such as 30s, 5min or 7d")
 }
@@ -89,17 +89,17 @@ pub fn parse_lease(text: &str) -> Result<LeaseId, &'static str> {
     text.parse().ok().or_else(decimal).ok_or("expected 16 hexadecimal digits, as `understudy lease grant` prints them")
 }
 
-pub(super) fn parse_size(text: &str) -> Result<u64, &'static str> {
+pub fn parse_size(text: &str) -> Result<u64, &'static str> {
     parse_bytes(text).filter(|bytes| *bytes > 0).ok_or("expected a size such as 64kB, 50MB or 1.5GiB")
 }
 
-pub(super) fn parse_assignment(text: &str) -> Result<(String, String), &'static str> {
+pub fn parse_assignment(text: &str) -> Result<(String, String), &'static str> {
     let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE, for example sync_mode=required")?;
     Ok((name.trim().to_owned(), value.to_owned()))
 }
 
 /// Parses an LSN with or without its timeline. A missing timeline is [`TimelineId::NONE`].
-pub(super) fn parse_position(text: &str) -> Result<Position, &'static str> {
+pub fn parse_position(text: &str) -> Result<Position, &'static str> {
     position(text.trim()).ok_or("expected an LSN such as 16/B374D848, its number from -o json, or LSN@TIMELINE")
 }
 
@@ -132,7 +132,7 @@ fn lsn(text: &str) -> Option<Lsn> {
     number.map(Lsn::new).or_else(|| text.parse().ok())
 }
 
-pub(super) fn parse_request_id(text: &str) -> Result<RequestId, String> {
+pub fn parse_request_id(text: &str) -> Result<RequestId, String> {
     let text = text.trim();
     let from_base64 = || BASE64_STANDARD.decode(text).ok()?.try_into().ok().map(RequestId::new);
     text.parse().ok().or_else(from_base64).ok_or_else(|| {
@@ -143,7 +143,7 @@ pub(super) fn parse_request_id(text: &str) -> Result<RequestId, String> {
     })
 }
 
-pub(super) fn parse_token(text: &str) -> Result<SessionToken, String> {
+pub fn parse_token(text: &str) -> Result<SessionToken, String> {
     let text = text.trim();
     let from_base64 = || SessionToken::from_bytes(&BASE64_STANDARD.decode(text).ok()?).ok();
     text.parse::<SessionToken>().or_else(|error| from_base64().ok_or_else(|| error.to_string()))

@@ -1,5 +1,6 @@
 //! `understudy backup`: makes, lists, verifies and removes base backups.
 
+pub mod args;
 mod fetch;
 mod list;
 mod local;
@@ -13,10 +14,11 @@ use understudy_api::v1::{create_backup_response, verify_backups_response};
 use understudy_client::Client;
 use understudy_types::Position;
 
+use self::args::{BackupCommand, CreateBackupArgs};
 pub use self::fetch::url_of;
 use self::list::list_text;
 use self::progress::BackupProgress;
-use crate::args::{BackupCommand, CreateBackupArgs, Output};
+use crate::args::Output;
 use crate::exit::Exit;
 use crate::output::{bytes_text, counted, one_line, print, print_json, print_note, value_or_dash};
 

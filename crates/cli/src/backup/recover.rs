@@ -1,15 +1,31 @@
 //! `understudy recover`: makes a new cluster of one survivor, without a server.
 
+use std::path::PathBuf;
+
+use clap::Args;
 use serde_json::json;
 use understudy_api::convert::timestamp_from_micros;
 use understudy_server::survivor::{ArchiveGain, Preview, Recovered, Survivor};
 use understudy_types::SystemId;
 
-use crate::args::{Output, RecoverArgs};
+use crate::args::Output;
 use crate::backup::carried::{CarriedOver, Life};
 use crate::backup::restore::text::{access_note, access_word, archive_command_note, archive_note, shell_word};
 use crate::exit::Exit;
 use crate::output::{one_line, print, print_json};
+
+#[derive(Debug, Args)]
+pub struct RecoverArgs {
+    /// Data directory of the survivor
+    #[arg(long, value_name = "DIR")]
+    pub data_dir: PathBuf,
+    /// Make the new cluster; without this option, only the consequences are shown
+    #[arg(long)]
+    pub yes: bool,
+    /// The new cluster neither archives nor makes backups; for a copy of a disk whose cluster still runs
+    #[arg(long)]
+    pub no_archive: bool,
+}
 
 /// What the texts say about the survivor and its cluster.
 struct Facts {

@@ -1,5 +1,6 @@
 //! `understudy restore`: restores a cluster from its repository, without a server.
 
+pub mod args;
 pub mod text;
 
 use indicatif::{ProgressBar, ProgressStyle};
@@ -11,8 +12,9 @@ use understudy_backup::restore::{
 use understudy_types::keyword::spells;
 use understudy_types::{TimelineId, WatchReceiverExt};
 
+use self::args::RestoreArgs;
 use self::text::{AccessWord, access_word, dry_run_summary, summary};
-use crate::args::{Output, RestoreArgs};
+use crate::args::Output;
 use crate::backup::carried::CarriedOver;
 use crate::exit::Exit;
 use crate::output::{JsonPosition, print, print_json};
@@ -163,7 +165,7 @@ mod tests {
     use understudy_types::Lsn;
 
     use super::*;
-    use crate::args::{Cli, Command};
+    use crate::command_line::{Cli, Command};
 
     fn request(flags: &[&str]) -> Result<Request, String> {
         let base = ["understudy", "restore", "--from", "file:///mnt/backups", "--data-dir", "d"];

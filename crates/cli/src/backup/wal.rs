@@ -1,5 +1,6 @@
 //! `understudy wal`: reads WAL files, and ends the current segment.
 
+pub mod args;
 mod dump;
 mod receive;
 

@@ -1,16 +1,57 @@
 //! `understudy config`: shows, changes and checks settings.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
+use clap::builder::NonEmptyStringValueParser;
+use clap::{Args, Subcommand};
 use serde::Serialize;
 use understudy_api::v1;
 use understudy_client::{Client, ClientError};
 use understudy_server::config::{Checked, check_file};
 
-use crate::args::{ConfigCommand, Output};
+use crate::args::{Output, parse_assignment};
 use crate::exit::Exit;
 use crate::output::{Grid, fields, one_line, print, print_json, print_note};
+
+#[derive(Debug, Args)]
+pub struct ConfigArgs {
+    #[command(subcommand)]
+    pub command: ConfigCommand,
+}
+
+#[derive(Debug, Subcommand)]
+pub enum ConfigCommand {
+    /// Show the settings of the cluster and of the server that answers, with their values and origins
+    Show {
+        /// Show all details of this setting
+        name: Option<String>,
+    },
+    /// Print only the value of a setting
+    Get {
+        /// A setting of the cluster, or of the server that answers
+        #[arg(value_parser = NonEmptyStringValueParser::new())]
+        name: String,
+    },
+    /// Change settings of the running cluster, all of them or none
+    Set {
+        /// For example sync_mode=required primary_timeout=2s; NAME= sets an empty value
+        #[arg(required = true, value_name = "NAME=VALUE", value_parser = parse_assignment)]
+        assignments: Vec<(String, String)>,
+    },
+    /// Reset settings of the cluster to their defaults
+    Reset {
+        /// Settings of the cluster
+        #[arg(required = true, value_name = "NAME")]
+        names: Vec<String>,
+    },
+    /// Check a configuration file without a server; lists all errors and exits with 1 if there are any
+    Check {
+        /// A configuration file in TOML
+        #[arg(value_name = "FILE")]
+        file: PathBuf,
+    },
+}
 
 /// Runs a subcommand. `connect` is only called if the subcommand needs a cluster.
 pub async fn run(

@@ -2,13 +2,25 @@
 
 use std::collections::HashMap;
 
+use clap::Args;
+use clap::builder::NonEmptyStringValueParser;
 use understudy_api::v1;
 use understudy_client::{Client, ClientError};
 
-use crate::args::{FailoverArgs, Output};
+use crate::args::Output;
 use crate::backup::carried::{CarriedOver, Life};
 use crate::exit::Exit;
 use crate::output::{print, print_json, print_note, report};
+
+#[derive(Debug, Args)]
+pub struct FailoverArgs {
+    /// Name of the next primary [default: the best node]
+    #[arg(long, value_name = "NODE", value_parser = NonEmptyStringValueParser::new())]
+    pub to: Option<String>,
+    /// Go on although acknowledged commits may be missing; without this option, the error says how much WAL may be lost
+    #[arg(long)]
+    pub allow_data_loss: bool,
+}
 
 pub async fn run(client: &Client, output: Output, args: FailoverArgs) -> anyhow::Result<Exit> {
     // The first attempt accepts no loss, because its refusal says what may be lost. Released servers tell this refusal

@@ -1,13 +1,50 @@
 //! `understudy members`: lists and changes the members of the cluster.
 
+use clap::{Args, Subcommand};
 use serde_json::json;
 use understudy_api::v1;
 use understudy_client::Client;
 use understudy_types::text::KEEP_OLD_DIRECTORY;
 
-use crate::args::{MembersCommand, Output, ReplaceArgs};
+use crate::args::Output;
 use crate::exit::Exit;
 use crate::output::{Grid, or_dash, print, print_json};
+
+#[derive(Debug, Subcommand)]
+pub enum MembersCommand {
+    /// List the members with their ids, addresses and roles
+    List,
+    /// Add the empty server at this address; it can also add itself, with server --join
+    Add {
+        /// Address of the new node for the other nodes
+        #[arg(value_name = "HOST:PORT")]
+        peer_address: String,
+    },
+    /// Remove a member permanently; the primary first hands its role over
+    Remove {
+        /// Name of the member
+        name: String,
+    },
+    /// Replace a member that lost its data directory; first start its server with an empty directory
+    Replace(ReplaceArgs),
+    /// Tell the cluster the new address of a member; first start its server there
+    SetAddress {
+        /// Name of the member
+        name: String,
+        /// Its new address for the other nodes
+        #[arg(value_name = "HOST:PORT")]
+        peer_address: String,
+    },
+}
+
+#[derive(Debug, Args)]
+pub struct ReplaceArgs {
+    /// Name of the member
+    pub name: String,
+    /// Address of the new node for the other nodes, host:port [default: the one of the old node]
+    #[arg(long, value_name = "HOST:PORT")]
+    pub peer_address: Option<String>,
+}
 
 pub async fn run(client: &Client, output: Output, command: MembersCommand) -> anyhow::Result<Exit> {
     let (text, json) = match command {

@@ -2,12 +2,46 @@
 
 use std::time::Duration;
 
+use clap::{Args, ValueEnum};
 use understudy_api::v1;
 use understudy_client::{Client, Restarted, Stopped};
 
-use crate::args::{Output, RestartArgs, StopArgs, StopMode};
+use crate::args::Output;
 use crate::exit::Exit;
 use crate::output::{millis_text, print, print_json};
+
+#[derive(Debug, Args)]
+pub struct StopArgs {
+    /// Name of the server
+    pub name: String,
+    /// What happens to the open requests of clients
+    #[arg(long, value_enum, default_value_t = StopMode::Fast)]
+    pub mode: StopMode,
+    /// Stop it even if the cluster accepts no writes without it
+    #[arg(long)]
+    pub force: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum StopMode {
+    /// Wait until they have ended
+    Smart,
+    /// They have a few seconds to end
+    Fast,
+    /// Stop at once, like a crash
+    Immediate,
+}
+
+#[derive(Debug, Args)]
+#[command(group(clap::ArgGroup::new("which").required(true)))]
+pub struct RestartArgs {
+    /// Name of the server
+    #[arg(group = "which")]
+    pub name: Option<String>,
+    /// All servers: the standbys first, the primary last; clients that retry see no error
+    #[arg(long, group = "which")]
+    pub rolling: bool,
+}
 
 /// Waits until the server has stopped, or until `deadline`.
 pub async fn stop(client: &Client, output: Output, deadline: Duration, args: StopArgs) -> anyhow::Result<Exit> {

@@ -5,6 +5,7 @@
 //! nodes that did not answer, and the nodes that belong to no cluster, with the reason why they wait.
 
 mod archive;
+pub mod args;
 mod members;
 
 use std::io::{IsTerminal, stdout};
@@ -18,8 +19,9 @@ use understudy_client::{Client, NodeAnswer, preferred_status};
 use understudy_types::Position;
 
 use self::archive::{archive_line, archiver_line, backup_lines};
+use self::args::StatusArgs;
 use self::members::{binaries, members};
-use crate::args::{Output, StatusArgs};
+use crate::args::Output;
 use crate::exit::Exit;
 use crate::output::{
     bytes_text, fields, json_line, millis_text, one_line, or_dash, print, print_bytes, print_note, value_or_dash,

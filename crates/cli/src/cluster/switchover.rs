@@ -1,12 +1,27 @@
 //! `understudy switchover`: makes another node the primary.
 
 use chrono::{DateTime, Utc};
+use clap::Args;
+use clap::builder::NonEmptyStringValueParser;
 use understudy_api::{convert, v1};
 use understudy_client::Client;
 
-use crate::args::{Output, SwitchoverArgs};
+use crate::args::{Output, parse_time};
 use crate::exit::Exit;
 use crate::output::{millis_text, print, print_json};
+
+#[derive(Debug, Args)]
+pub struct SwitchoverArgs {
+    /// Name of the next primary [default: the best standby]
+    #[arg(long, value_name = "NODE", value_parser = NonEmptyStringValueParser::new())]
+    pub to: Option<String>,
+    /// Do it at this time instead of now, for example "in 2 hours", or a date and time with a zone
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    pub at: Option<DateTime<Utc>>,
+    /// Cancel the scheduled switchover
+    #[arg(long, conflicts_with_all = ["to", "at"])]
+    pub cancel: bool,
+}
 
 pub async fn run(client: &Client, output: Output, args: SwitchoverArgs) -> anyhow::Result<Exit> {
     let SwitchoverArgs { to, at, cancel } = args;

@@ -10,9 +10,9 @@ use understudy_types::limits::PASSWORD_BYTES_MAX;
 use understudy_types::variable;
 use zeroize::Zeroizing;
 
-use crate::args::NewPasswordArgs;
 use crate::input::decode_text;
 use crate::output::one_line;
+use crate::security::access::args::NewPasswordArgs;
 
 /// More than any password needs, also in UTF-16 and with blank lines after it.
 const READ_BYTES_MAX: usize = 4 * PASSWORD_BYTES_MAX;

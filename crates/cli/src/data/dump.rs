@@ -3,6 +3,7 @@
 //! All records are read at one position. The scan keeps the history of this position on every node while it runs, and
 //! continues at another node after a failure.
 
+pub mod args;
 pub mod format;
 
 use std::io::{IsTerminal, stdout};
@@ -17,7 +18,8 @@ use understudy_backup::restore::RestoredKeys;
 use understudy_client::{Client, ScanStream};
 use understudy_types::{Position, SystemId};
 
-use crate::args::{DumpArgs, RangeArgs, ReadArgs, ReadFrom};
+use self::args::DumpArgs;
+use crate::args::{RangeArgs, ReadArgs, ReadFrom};
 use crate::data::dump::format::{Expiring, FORMAT, Header, Record, Trailer};
 use crate::data::kv::range_of;
 use crate::exit::Exit;

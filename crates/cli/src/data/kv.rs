@@ -1,5 +1,6 @@
 //! `get`, `put`, `delete` and `scan`.
 
+pub mod args;
 pub mod item;
 pub mod outcome;
 pub mod range;
@@ -17,9 +18,10 @@ use understudy_client::{
 };
 use understudy_types::limits::VALUE_BYTES_MAX;
 
+use self::args::{CommitArgs, DeleteArgs, GetArgs, PutArgs, ScanArgs};
 use self::item::{info_json, info_text};
 use self::outcome::{already_text, print_commit, reported, span_text};
-use crate::args::{CommitArgs, DeleteArgs, GetArgs, KeyArgs, Output, PutArgs, RangeArgs, ScanArgs};
+use crate::args::{KeyArgs, Output, RangeArgs};
 use crate::data::txn;
 use crate::exit::{Exit, UsageError, repeatable};
 use crate::output::{Grid, JsonPosition, counted, insert_bytes, json_line, print, print_bytes, print_json, print_note};

@@ -2,15 +2,47 @@
 
 use std::time::Duration;
 
+use clap::{Args, Subcommand};
 use serde_json::{Map, Value, json};
 use tokio::time::{Instant, sleep_until};
 use understudy_api::convert::escape;
 use understudy_client::{Client, ClientError, LeaseId, LeaseInfo};
 
-use crate::args::{LeaseCommand, Output};
+use crate::args::{Output, Ttl, parse_lease, parse_lease_ttl};
 use crate::data::kv::outcome::span_text;
 use crate::exit::Exit;
 use crate::output::{Grid, JsonPosition, duration_text, fields, insert_bytes, millis, or_dash, print_note, report};
+
+#[derive(Debug, Subcommand)]
+pub enum LeaseCommand {
+    /// Make a lease, and print its id; put --lease attaches keys to it
+    Grant {
+        /// How long the lease lasts without a keep-alive; at least 1s
+        #[arg(value_parser = parse_lease_ttl)]
+        ttl: Ttl,
+    },
+    /// Keep a lease alive until Ctrl-C; fails when the lease has ended
+    KeepAlive {
+        #[command(flatten)]
+        lease: LeaseArg,
+        /// Renew the lease once, and exit
+        #[arg(long)]
+        once: bool,
+    },
+    /// End a lease, and delete its keys
+    Revoke(LeaseArg),
+    /// Show the remaining time and the keys of a lease
+    Show(LeaseArg),
+    /// List the leases that you may use
+    List,
+}
+
+#[derive(Debug, Clone, Copy, Args)]
+pub struct LeaseArg {
+    /// The id that lease grant has printed
+    #[arg(value_parser = parse_lease)]
+    pub id: LeaseId,
+}
 
 /// Keep-alives in one ttl.
 const RENEWALS: u32 = 3;

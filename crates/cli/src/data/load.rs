@@ -17,6 +17,7 @@
 
 mod account;
 mod acks;
+pub mod args;
 mod csv;
 mod deb822;
 mod foreign;
@@ -37,7 +38,8 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 use understudy_client::Client;
 
-use crate::args::{LoadArgs, Output};
+use self::args::LoadArgs;
+use crate::args::Output;
 use crate::data::load::acks::Acks;
 use crate::data::load::progress::Progress;
 use crate::data::load::pump::Pump;

@@ -1,5 +1,6 @@
 //! `understudy lock`: runs a command while a lock is held.
 
+pub mod args;
 mod process;
 
 use std::io::ErrorKind;
@@ -12,8 +13,8 @@ use tokio::time::{Instant, sleep, timeout};
 use understudy_client::{Client, Lock};
 use understudy_types::text::shown;
 
+use self::args::LockArgs;
 use self::process::{Process, Signals, code_of_signal};
-use crate::args::LockArgs;
 use crate::exit::Exit;
 use crate::output::print_note;
 

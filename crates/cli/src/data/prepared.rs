@@ -1,12 +1,32 @@
 //! `understudy prepared`: lists and finishes prepared transactions.
 
+use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use understudy_client::{Client, Finish, Prepared};
+use understudy_types::GlobalId;
 
-use crate::args::{Output, PreparedCommand};
+use crate::args::{Output, WriteArgs};
 use crate::data::kv::outcome::{print_commit, reported};
 use crate::exit::Exit;
 use crate::output::{Grid, JsonPosition, duration_text, millis, or_dash, print, print_json, time_text};
+
+#[derive(Debug, Subcommand)]
+pub enum PreparedCommand {
+    /// List the prepared transactions with their age, the oldest first
+    List,
+    /// Apply the writes of a prepared transaction, and release its locks
+    Commit(FinishArgs),
+    /// Drop the writes of a prepared transaction, and release its locks
+    Rollback(FinishArgs),
+}
+
+#[derive(Debug, Args)]
+pub struct FinishArgs {
+    /// The name under which it was prepared
+    pub global_id: GlobalId,
+    #[command(flatten)]
+    pub write: WriteArgs,
+}
 
 pub async fn run(client: &Client, output: Output, command: PreparedCommand) -> anyhow::Result<Exit> {
     let (finish, args, done) = match command {

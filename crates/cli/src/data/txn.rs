@@ -1,5 +1,6 @@
 //! `txn`, `incr` and `prepare`.
 
+pub mod args;
 mod parse;
 mod results;
 mod words;
@@ -9,9 +10,10 @@ use understudy_client::{Client, Step, StepResult, Txn, TxnOutcome};
 use understudy_types::GlobalId;
 use understudy_types::limits::COMMIT_BYTES_MAX;
 
+use self::args::{IncrArgs, TxnArgs};
 use self::parse::{Label, parse};
 use self::words::Words;
-use crate::args::{IncrArgs, Output, TxnArgs, WriteArgs};
+use crate::args::{Output, WriteArgs};
 use crate::data::kv::key_of;
 use crate::data::kv::outcome::{already_text, reported};
 use crate::exit::Exit;

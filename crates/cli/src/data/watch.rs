@@ -1,5 +1,6 @@
 //! `understudy watch`: prints the changes of keys. A signal ends it, as it ends `tail -f`.
 
+pub mod args;
 mod slot;
 
 use rustix::event::{PollFd, PollFlags, poll};
@@ -8,7 +9,8 @@ use serde_json::{Map, Value, json};
 use understudy_api::convert::escape;
 use understudy_client::{Change, Client, ClientError, Keys, Position, Watch, WatchEvent};
 
-use crate::args::{Output, WatchArgs};
+use self::args::WatchArgs;
+use crate::args::Output;
 use crate::cluster::history;
 use crate::data::kv::item::{info_json, item_json};
 use crate::data::kv::key_of;

@@ -17,10 +17,10 @@ use bytes::Bytes;
 use serde::Deserialize;
 use understudy_types::{Lsn, TimelineId};
 
+use super::args::DemoArgs;
 use super::cluster::Cluster;
 use super::process::Process;
 use super::{POLL, WAIT_MAX};
-use crate::args::DemoArgs;
 
 /// A line of the file of acknowledgements.
 #[derive(Debug, Deserialize)]

@@ -9,11 +9,11 @@ use serde::Serialize;
 use understudy_api::v1::TimelineEntry;
 use understudy_types::{Lsn, TimelineId};
 
+use super::args::DemoArgs;
 use super::cluster::{Cluster, NAMES};
 use super::kill::{Kill, millis};
 use super::load::Ledger;
 use super::verify::Verified;
-use crate::args::DemoArgs;
 use crate::output::{one_line, print_note};
 
 #[derive(Debug, Clone, Serialize)]

@@ -1,15 +1,58 @@
 //! `understudy slot`.
 
+use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use understudy_api::{convert, v1};
 use understudy_client::{Client, Position};
 use understudy_types::ReplicationName;
 
-use crate::args::{CreateSlotArgs, Output, SlotCommand};
+use crate::args::{KEY_FLAGS, KeySetArgs, Output, parse_position};
 use crate::cluster::history;
 use crate::data::kv::range::{ranges_cell, ranges_json, ranges_of, to_wire};
 use crate::exit::Exit;
 use crate::output::{Grid, bytes_text, duration_text, one_line, position_text, report};
+
+#[derive(Debug, Subcommand)]
+pub enum SlotCommand {
+    /// Make a slot, which keeps the WAL from now on until its consumer confirms it
+    Create(CreateSlotArgs),
+    /// List the slots with their consumers, and the WAL that they keep
+    List,
+    /// Confirm a position instead of the consumer, which then never gets the commits up to there
+    Advance {
+        /// Name of the slot
+        name: ReplicationName,
+        /// As other commands print it [default: the newest position]
+        #[arg(value_parser = parse_position)]
+        position: Option<Position>,
+    },
+    /// Remove a slot that has no consumer, and release its WAL
+    Drop {
+        /// Name of the slot
+        name: ReplicationName,
+    },
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  understudy slot create search --prefix shop/ && understudy watch --slot search
+  understudy slot create vault && understudy wal receive --slot vault --to /mnt/vault")]
+pub struct CreateSlotArgs {
+    /// 1 to 63 characters of a-z, 0-9 and _
+    pub name: ReplicationName,
+    /// A slot for wal receive; this is the default without keys
+    #[arg(long, conflicts_with = "logical", conflicts_with_all = KEY_FLAGS)]
+    pub physical: bool,
+    /// A slot for watch; it has all keys unless some are given
+    #[arg(long)]
+    pub logical: bool,
+    #[command(flatten)]
+    pub keys: KeySetArgs,
+    /// Drop the slot when it has had no consumer for a minute
+    #[arg(long)]
+    pub temporary: bool,
+}
 
 pub async fn run(client: &Client, output: Output, command: SlotCommand) -> anyhow::Result<Exit> {
     let (text, json) = match command {

@@ -1,5 +1,6 @@
 //! `understudy subscription`.
 
+pub mod args;
 mod conflicts;
 mod create;
 mod resync;
@@ -12,7 +13,8 @@ use understudy_api::{convert, v1};
 use understudy_client::Client;
 use understudy_types::ReplicationName;
 
-use crate::args::{Global, SourceArgs, SubscriptionCommand};
+use self::args::{SourceArgs, SubscriptionCommand};
+use crate::args::Global;
 use crate::data::kv::range::{ranges_cell, ranges_json};
 use crate::exit::{Exit, UsageError};
 use crate::output::{Grid, bytes_text, duration_text, one_line, position_text, print_note, report, value_or_dash};

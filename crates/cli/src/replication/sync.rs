@@ -1,13 +1,41 @@
 //! `understudy sync`: shows which standbys acknowledge commits, and lists or cancels waiting commits.
 
+use clap::{Args, Subcommand};
 use serde_json::json;
 use understudy_api::{convert, v1};
 use understudy_client::Client;
+use understudy_types::RequestId;
 
-use crate::args::{Output, SyncArgs, SyncCommand};
+use crate::args::{Output, parse_request_id};
 use crate::exit::Exit;
 use crate::output::{Grid, bytes_text, lsn_text, millis_text, or_dash, print, print_json, value_or_dash};
 use crate::replication::standbys::has_reported;
+
+#[derive(Debug, Args)]
+pub struct SyncArgs {
+    #[command(subcommand)]
+    pub command: Option<SyncCommand>,
+}
+
+#[derive(Debug, Subcommand)]
+pub enum SyncCommand {
+    /// List the commits that wait for acknowledgement, oldest first, and the nodes for which they wait
+    Waiting {
+        /// Maximum number of commits to list
+        #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=1000))]
+        limit: u32,
+    },
+    /// Cancel waits for acknowledgement: the outcome of these commits is then unknown to their clients
+    #[command(group(clap::ArgGroup::new("which").required(true)))]
+    Cancel {
+        /// Only the commit with this request id
+        #[arg(long, value_name = "ID", group = "which", value_parser = parse_request_id)]
+        request_id: Option<RequestId>,
+        /// All commits that are waiting now
+        #[arg(long, group = "which")]
+        all: bool,
+    },
+}
 
 /// Runs the subcommand; without one, shows the sync list.
 pub async fn run(client: &Client, output: Output, args: SyncArgs) -> anyhow::Result<Exit> {

@@ -1,5 +1,6 @@
 //! `understudy access`, `login`, `whoami` and `ping`. The modules have `user` and `role`.
 
+pub mod args;
 pub mod role;
 pub mod user;
 
@@ -7,7 +8,8 @@ use serde_json::{Value, json};
 use understudy_api::v1;
 use understudy_client::{Client, StatusError};
 
-use crate::args::{AccessCommand, Global, Output};
+use self::args::AccessCommand;
+use crate::args::{Global, Output};
 use crate::connect::{self, Connection};
 use crate::exit::Exit;
 use crate::input::read_text;

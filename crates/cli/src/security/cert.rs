@@ -1,5 +1,6 @@
 //! `understudy cert`: makes a CA, certificates and revocation lists in a directory. No server is needed.
 
+pub mod args;
 mod files;
 
 use std::path::{Path, PathBuf};
@@ -12,8 +13,9 @@ use understudy_net::cert::{Ca, CertError, Issued, Validity};
 use understudy_server::UserName;
 use zeroize::Zeroizing;
 
+use self::args::{CertCommand, IssueArgs, NodeHosts};
 use self::files::{Existing, Files};
-use crate::args::{CertCommand, IssueArgs, NodeHosts, Output};
+use crate::args::Output;
 use crate::exit::{Exit, UsageError};
 use crate::input::read_text;
 use crate::output::{print, print_json};
@@ -183,7 +185,7 @@ mod tests {
     use clap::Parser;
 
     use super::*;
-    use crate::args::{Cli, Command};
+    use crate::command_line::{Cli, Command};
 
     fn cert(dir: &Path, words: &str) -> Result<Exit, String> {
         let line = format!("understudy cert {words} --dir {}", dir.display());

@@ -1,17 +1,36 @@
 //! `understudy access regain`: makes a user an admin through the data directory of a node, without a connection.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::bail;
+use clap::Args;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 use understudy_admin::access::hash_password;
 use understudy_server::regain::{Regain, RegainError};
 
-use crate::args::{Global, Output, RegainArgs};
+use crate::args::{Global, Output};
 use crate::connect::password::read_new_password;
 use crate::exit::{Exit, UsageError};
 use crate::output::{one_line, print, print_json};
+
+#[derive(Debug, Args)]
+pub struct RegainArgs {
+    /// The data directory of a node, running or not, or restored data
+    #[arg(long, value_name = "DIR")]
+    pub data_dir: PathBuf,
+    /// The user, who is added if necessary
+    #[arg(long, value_name = "NAME")]
+    pub user: String,
+    /// The address or range from which a new first host rule admits the user
+    #[arg(long, default_value = "127.0.0.0/8")]
+    pub address: String,
+    /// A file with the new password; - is a line of standard input [default: UNDERSTUDY_NEW_PASSWORD, or a prompt, or standard
+    /// input]
+    #[arg(long, value_name = "FILE")]
+    pub new_password_file: Option<PathBuf>,
+}
 
 const WAIT_DEFAULT: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_millis(50);

@@ -19,8 +19,8 @@ use understudy_backup::seed::manifest::Digest;
 use understudy_client::{BackupStream, Client};
 use understudy_types::SystemId;
 
+use super::args::CreateBackupArgs;
 use super::progress::BackupProgress;
-use crate::args::CreateBackupArgs;
 use crate::exit::UsageError;
 
 /// The maximum number of files that are compressed at the same time.

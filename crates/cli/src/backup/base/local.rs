@@ -11,8 +11,8 @@ use understudy_backup::base_backup::{expire, verify};
 use understudy_backup::repository::Repository;
 use understudy_types::{Lsn, WatchExt};
 
+use super::args::RepositoryArgs;
 use super::progress::BackupProgress;
-use crate::args::RepositoryArgs;
 
 /// How often the progress is shown.
 const INTERVAL: Duration = Duration::from_millis(100);

@@ -13,7 +13,8 @@ use understudy_types::{Lsn, RequestId, SegmentSize};
 use understudy_wal::{DecodeError, DecodedRecord, OfflineLog, OfflineSegment, Op, ReadOnlyFiles, Record};
 
 use self::print::Printer;
-use crate::args::{Output, RecordKind, WalDumpArgs};
+use super::args::{RecordKind, WalDumpArgs};
+use crate::args::Output;
 use crate::data::kv::key_of;
 use crate::exit::Exit;
 use crate::output::print_note;

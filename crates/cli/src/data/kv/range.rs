@@ -77,7 +77,8 @@ mod tests {
     use clap::Parser;
 
     use super::*;
-    use crate::args::{Cli, Command, SlotCommand};
+    use crate::command_line::{Cli, Command};
+    use crate::replication::slot::SlotCommand;
 
     #[test]
     fn a_table_shows_keys_as_they_were_given() {

@@ -127,7 +127,7 @@ pub fn split_field(line: &[u8]) -> Option<(&[u8], &[u8])> {
 
 #[cfg(test)]
 mod tests {
-    use crate::args::Format;
+    use crate::data::load::args::Format;
     use crate::data::load::parser::tests::parse;
 
     fn all(text: &[u8]) -> Vec<(String, String, u64)> {

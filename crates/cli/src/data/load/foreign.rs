@@ -2,7 +2,7 @@
 
 use understudy_types::text::shown;
 
-use crate::args::Format;
+use super::args::Format;
 use crate::data::load::{csv, deb822};
 
 const FROM_POSTGRESQL: &str = "export the table with psql: \\copy (select ... as key, ... as value) to FILE csv header";
@@ -107,7 +107,7 @@ fn is_yaml(first: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use crate::args::Format;
+    use crate::data::load::args::Format;
     use crate::data::load::parser::tests::{gzip, parse, refusal};
 
     #[test]

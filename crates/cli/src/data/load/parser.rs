@@ -1,6 +1,6 @@
 //! Finds out the format of an input from its first lines, and parses it.
 
-use crate::args::Format;
+use super::args::Format;
 use crate::data::load::csv::{self, Csv};
 use crate::data::load::input::{Input, RECORD_BYTES_MAX, is_line_end};
 use crate::data::load::json::Json;

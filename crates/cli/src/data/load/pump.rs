@@ -13,7 +13,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use understudy_client::{Client, ClientError};
 
-use crate::args::LoadArgs;
+use super::args::LoadArgs;
 use crate::data::load::LoadError;
 use crate::data::load::account::Account;
 use crate::data::load::acks::{Acks, unix_us};

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use tokio::sync::mpsc;
 use understudy_types::limits::{self, BATCH_COMMITS_MAX, TXN_STEPS_MAX};
 
-use crate::args::{Format, LoadArgs};
+use super::args::{Format, LoadArgs};
 use crate::data::load::LoadError;
 use crate::data::load::input::Input;
 use crate::data::load::parser::Parser;

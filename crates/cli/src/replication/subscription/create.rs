@@ -9,8 +9,9 @@ use understudy_api::v1::{self, SubscriptionState, keys::Range};
 use understudy_client::{CallError, Client, ClientError, Reason, RpcError, Scan};
 use understudy_types::ReplicationName;
 
+use super::args::CreateSubscriptionArgs;
 use super::{copied_text, source_of, subscription_json};
-use crate::args::{CreateSubscriptionArgs, Global, Output};
+use crate::args::{Global, Output};
 use crate::data::kv::range::{ranges_cell, ranges_of, to_wire};
 use crate::exit::Exit;
 use crate::output::{counted, duration_text, one_line, print, print_json, print_note};

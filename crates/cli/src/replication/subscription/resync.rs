@@ -4,9 +4,10 @@ use serde_json::json;
 use understudy_api::v1;
 use understudy_client::Client;
 
+use super::args::{LostWrites, ResyncArgs};
 use super::create::follow_copy;
 use super::{source_of, subscription_json};
-use crate::args::{Global, LostWrites, Output, ResyncArgs};
+use crate::args::{Global, Output};
 use crate::exit::Exit;
 use crate::output::{counted, one_line, position_text, print, print_note, report};
 

@@ -4,8 +4,9 @@ use serde_json::{Map, Value, json};
 use understudy_api::v1;
 use understudy_client::Client;
 
+use super::args::{GrantArgs, RoleCommand};
 use super::{changed, report};
-use crate::args::{GrantArgs, Output, RoleCommand};
+use crate::args::Output;
 use crate::data::kv::key_of;
 use crate::data::kv::range::{key_end, prefix_end};
 use crate::exit::{Exit, UsageError};
@@ -125,7 +126,7 @@ mod tests {
     use clap::Parser;
 
     use super::*;
-    use crate::args::{Cli, Command};
+    use crate::command_line::{Cli, Command};
 
     fn grant(flags: &str) -> Result<String, String> {
         let line = format!("understudy role grant r {flags}");

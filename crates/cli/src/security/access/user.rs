@@ -5,8 +5,9 @@ use understudy_api::v1;
 use understudy_client::Client;
 use understudy_types::DurabilityLevel;
 
+use super::args::{UserCommand, UserRolesArgs};
 use super::{changed, report};
-use crate::args::{Output, UserCommand, UserRolesArgs};
+use crate::args::Output;
 use crate::connect::password::new_password;
 use crate::exit::{Exit, UsageError};
 use crate::output::{Grid, bytes_text, or_dash, value_or_dash};

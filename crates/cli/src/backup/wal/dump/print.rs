@@ -8,7 +8,8 @@ use understudy_api::convert::escape;
 use understudy_wal::{CommitRecord, DecodedRecord, Expiry, KeyMeta, Op, Record, Stamp};
 
 use super::kind_of;
-use crate::args::{Output, RecordKind};
+use crate::args::Output;
+use crate::backup::wal::args::RecordKind;
 use crate::backup::wal::time_text;
 use crate::output::{Grid, JsonPosition, bytes_text, insert_bytes, json_line, print};
 

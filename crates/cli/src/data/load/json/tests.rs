@@ -1,7 +1,7 @@
 use proptest::prelude::*;
 
-use crate::args::Format;
 use crate::data::dump::format::{Record, Trailer};
+use crate::data::load::args::Format;
 use crate::data::load::parser::tests::{pairs, parse, refusal, warnings};
 
 const HEADER: &str =

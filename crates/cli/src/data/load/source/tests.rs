@@ -2,7 +2,7 @@ use clap::Parser as _;
 use understudy_types::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 
 use super::*;
-use crate::args::{Cli, Command};
+use crate::command_line::{Cli, Command};
 use crate::data::load::parser::tests::gzip;
 
 fn args(flags: &[&str]) -> LoadArgs {

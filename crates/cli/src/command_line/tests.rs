@@ -5,6 +5,7 @@ use understudy_client::{ReadOptions, ReadPreference};
 use understudy_types::{Lsn, Position, SessionToken, TimelineId};
 
 use super::*;
+use crate::args::Output;
 
 fn parse(line: &str) -> Result<Cli, clap::Error> {
     Cli::try_parse_from(line.split_whitespace())

@@ -1,4 +1,4 @@
-//! The arguments of `demo`.
+//! The arguments of `understudy demo`.
 
 use std::path::PathBuf;
 

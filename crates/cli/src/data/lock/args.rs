@@ -1,43 +1,11 @@
-//! The arguments of leases and locks.
+//! The arguments of `understudy lock`.
 
 use std::ffi::OsString;
 
+use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
-use clap::{Args, Subcommand};
-use understudy_types::LeaseId;
 
-use super::values::{Span, Ttl, parse_lease, parse_lease_ttl};
-
-#[derive(Debug, Subcommand)]
-pub enum LeaseCommand {
-    /// Make a lease, and print its id; put --lease attaches keys to it
-    Grant {
-        /// How long the lease lasts without a keep-alive; at least 1s
-        #[arg(value_parser = parse_lease_ttl)]
-        ttl: Ttl,
-    },
-    /// Keep a lease alive until Ctrl-C; fails when the lease has ended
-    KeepAlive {
-        #[command(flatten)]
-        lease: LeaseArg,
-        /// Renew the lease once, and exit
-        #[arg(long)]
-        once: bool,
-    },
-    /// End a lease, and delete its keys
-    Revoke(LeaseArg),
-    /// Show the remaining time and the keys of a lease
-    Show(LeaseArg),
-    /// List the leases that you may use
-    List,
-}
-
-#[derive(Debug, Clone, Copy, Args)]
-pub struct LeaseArg {
-    /// The id that lease grant has printed
-    #[arg(value_parser = parse_lease)]
-    pub id: LeaseId,
-}
+use crate::args::{Span, Ttl, parse_lease_ttl};
 
 #[derive(Debug, Args)]
 #[command(after_help = "\

@@ -1,12 +1,12 @@
+//! The arguments of `understudy wal`.
+
 use std::path::PathBuf;
 
 use chrono::{DateTime, Utc};
 use clap::{Args, Subcommand, ValueEnum};
 use understudy_types::{Lsn, ReplicationName, RequestId};
 
-use super::KeyArgs;
-use super::time::parse_time;
-use super::values::{parse_lsn, parse_request_id};
+use crate::args::{KeyArgs, parse_lsn, parse_request_id, parse_time};
 
 #[derive(Debug, Subcommand)]
 pub enum WalCommand {

@@ -1,12 +1,11 @@
-//! The arguments of transactions and of two-phase commit.
+//! The arguments of `txn`, `incr` and `prepare`.
 
 use std::path::PathBuf;
 
-use clap::{Args, Subcommand};
+use clap::Args;
 use understudy_types::GlobalId;
 
-use super::kv::{KeyArgs, WriteArgs};
-use super::values::Ttl;
+use crate::args::{KeyArgs, Ttl, WriteArgs};
 
 const GRAMMAR: &str = "\
 A transaction is a list of steps. Each key and each value is one argument.
@@ -83,22 +82,4 @@ pub struct PrepareArgs {
     pub global_id: GlobalId,
     #[command(flatten)]
     pub txn: TxnArgs,
-}
-
-#[derive(Debug, Subcommand)]
-pub enum PreparedCommand {
-    /// List the prepared transactions with their age, the oldest first
-    List,
-    /// Apply the writes of a prepared transaction, and release its locks
-    Commit(FinishArgs),
-    /// Drop the writes of a prepared transaction, and release its locks
-    Rollback(FinishArgs),
-}
-
-#[derive(Debug, Args)]
-pub struct FinishArgs {
-    /// The name under which it was prepared
-    pub global_id: GlobalId,
-    #[command(flatten)]
-    pub write: WriteArgs,
 }

@@ -1,4 +1,4 @@
-//! The arguments for credentials, users, roles and host rules.
+//! The arguments of `user`, `role` and `access`.
 
 use std::path::PathBuf;
 
@@ -7,34 +7,8 @@ use clap::{ArgGroup, Args, Subcommand};
 use understudy_server::settings::parse_bytes;
 use understudy_types::DurabilityLevel;
 
-use super::KeyArgs;
-
-// `understudy server` has settings with the names of the first three. `clap` keeps one value for a name, so these must be text
-// too, and it must not read their variables: `crate::connect` does.
-#[derive(Debug, Clone, Default, Args)]
-#[command(next_help_heading = "TLS and user")]
-pub struct SecurityArgs {
-    /// Use TLS, and trust this CA; with https:// endpoints, the default is the CAs of the system [env: UNDERSTUDY_CLIENT_CA, or a
-    /// node's UNDERSTUDY_TLS_CA]
-    #[arg(long, global = true, value_name = "FILE", value_parser = NonEmptyStringValueParser::new())]
-    pub tls_ca: Option<String>,
-    /// A client certificate, which names the user [env: UNDERSTUDY_CLIENT_CERT]
-    #[arg(long, global = true, value_name = "FILE", value_parser = NonEmptyStringValueParser::new())]
-    pub tls_cert: Option<String>,
-    /// The key of the client certificate [env: UNDERSTUDY_CLIENT_KEY]
-    #[arg(long, global = true, value_name = "FILE", value_parser = NonEmptyStringValueParser::new())]
-    pub tls_key: Option<String>,
-    /// Log in as this user, with the password from --password-file, UNDERSTUDY_PASSWORD or a prompt. A token in UNDERSTUDY_TOKEN
-    /// replaces both [env: UNDERSTUDY_USER]
-    #[arg(long, global = true, value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
-    pub user: Option<String>,
-    /// A file with the password; - is the first line of standard input [env: UNDERSTUDY_PASSWORD_FILE]
-    #[arg(long, global = true, value_name = "FILE")]
-    pub password_file: Option<PathBuf>,
-    /// Send passwords and tokens over the network without TLS [env: UNDERSTUDY_ALLOW_CLEARTEXT_PASSWORD]
-    #[arg(long, global = true)]
-    pub allow_cleartext_password: bool,
-}
+use crate::args::KeyArgs;
+use crate::security::regain::RegainArgs;
 
 #[derive(Debug, Subcommand)]
 pub enum UserCommand {
@@ -181,21 +155,4 @@ pub enum AccessCommand {
     },
     /// Make a user an admin with a new password, through the data directory of a node on this machine; this needs no login
     Regain(RegainArgs),
-}
-
-#[derive(Debug, Args)]
-pub struct RegainArgs {
-    /// The data directory of a node, running or not, or restored data
-    #[arg(long, value_name = "DIR")]
-    pub data_dir: PathBuf,
-    /// The user, who is added if necessary
-    #[arg(long, value_name = "NAME")]
-    pub user: String,
-    /// The address or range from which a new first host rule admits the user
-    #[arg(long, default_value = "127.0.0.0/8")]
-    pub address: String,
-    /// A file with the new password; - is a line of standard input [default: UNDERSTUDY_NEW_PASSWORD, or a prompt, or standard
-    /// input]
-    #[arg(long, value_name = "FILE")]
-    pub new_password_file: Option<PathBuf>,
 }

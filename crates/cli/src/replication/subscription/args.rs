@@ -1,4 +1,4 @@
-//! The arguments of slots and subscriptions.
+//! The arguments of `understudy subscription`.
 
 use std::path::PathBuf;
 
@@ -6,71 +6,7 @@ use clap::builder::NonEmptyStringValueParser;
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 use understudy_types::{Position, ReplicationName};
 
-use super::kv::KeyArgs;
-use super::values::{parse_position, parse_version};
-
-const KEY_FLAGS: [&str; 4] = ["prefix", "key", "start", "end"];
-
-/// The keys of a slot or a subscription.
-#[derive(Debug, Args)]
-pub struct KeySetArgs {
-    /// The keys that begin with this; '' for all keys; may be repeated
-    #[arg(long)]
-    pub prefix: Vec<String>,
-    /// One key; may be repeated
-    #[arg(long, value_parser = NonEmptyStringValueParser::new())]
-    pub key: Vec<String>,
-    /// First key of a range
-    #[arg(long, value_name = "KEY")]
-    pub start: Option<String>,
-    /// End of the range; this key is not included
-    #[arg(long, value_name = "KEY")]
-    pub end: Option<String>,
-    #[command(flatten)]
-    pub keys: KeyArgs,
-}
-
-#[derive(Debug, Subcommand)]
-pub enum SlotCommand {
-    /// Make a slot, which keeps the WAL from now on until its consumer confirms it
-    Create(CreateSlotArgs),
-    /// List the slots with their consumers, and the WAL that they keep
-    List,
-    /// Confirm a position instead of the consumer, which then never gets the commits up to there
-    Advance {
-        /// Name of the slot
-        name: ReplicationName,
-        /// As other commands print it [default: the newest position]
-        #[arg(value_parser = parse_position)]
-        position: Option<Position>,
-    },
-    /// Remove a slot that has no consumer, and release its WAL
-    Drop {
-        /// Name of the slot
-        name: ReplicationName,
-    },
-}
-
-#[derive(Debug, Args)]
-#[command(after_help = "\
-Examples:
-  understudy slot create search --prefix shop/ && understudy watch --slot search
-  understudy slot create vault && understudy wal receive --slot vault --to /mnt/vault")]
-pub struct CreateSlotArgs {
-    /// 1 to 63 characters of a-z, 0-9 and _
-    pub name: ReplicationName,
-    /// A slot for wal receive; this is the default without keys
-    #[arg(long, conflicts_with = "logical", conflicts_with_all = KEY_FLAGS)]
-    pub physical: bool,
-    /// A slot for watch; it has all keys unless some are given
-    #[arg(long)]
-    pub logical: bool,
-    #[command(flatten)]
-    pub keys: KeySetArgs,
-    /// Drop the slot when it has had no consumer for a minute
-    #[arg(long)]
-    pub temporary: bool,
-}
+use crate::args::{KEY_FLAGS, KeySetArgs, parse_version};
 
 #[derive(Debug, Subcommand)]
 pub enum SubscriptionCommand {

@@ -155,7 +155,7 @@ mod tests {
     use clap::{Command, CommandFactory};
 
     use super::*;
-    use crate::args::Cli;
+    use crate::command_line::Cli;
 
     fn has_flag(command: &Command, flag: &str) -> bool {
         command.get_arguments().any(|argument| argument.get_long() == flag.strip_prefix("--"))
