@@ -31,12 +31,14 @@ mod watch;
 use std::sync::Arc;
 
 use admission::{Admission, Gate};
+pub(crate) use backend::Backend;
+use error::EtcdError;
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use gateway::{Gateway, Resources};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
-use tonic::transport::Server;
 use tower::layer::layer_fn;
 use understudy_admin::Admin;
 use understudy_etcd_api::etcdserverpb::auth_server::AuthServer;
@@ -46,21 +48,18 @@ use understudy_etcd_api::etcdserverpb::lease_server::LeaseServer;
 use understudy_etcd_api::etcdserverpb::maintenance_server::MaintenanceServer;
 use understudy_etcd_api::v3electionpb::election_server::ElectionServer;
 use understudy_etcd_api::v3lockpb::lock_server::LockServer;
+use understudy_front::Operating;
+use understudy_front::budget::{Budget, Budgeted, Limits, SMALL_BYTES_MAX};
+use understudy_front::http2::client_builder;
+use understudy_front::metered::MeteredLayer;
+use understudy_front::open_calls::OpenCalls;
+use understudy_front::starting::{Front, StartingLayer, Startup};
 use understudy_member::node::NodeHandles;
 use understudy_net::Listener;
 use understudy_net::listen::{self, PlacedLayer, Places};
 use understudy_net::tls::Port;
 use understudy_telemetry::Telemetry;
 use understudy_types::limits::{COMMIT_BYTES_MAX, ETCD_STREAMS_MAX, KEY_BYTES_MAX};
-
-use crate::grpc::Operating;
-use crate::grpc::budget::{Budget, Budgeted, Limits, SMALL_BYTES_MAX};
-use crate::grpc::metered::MeteredLayer;
-use crate::grpc::open_calls::OpenCalls;
-use crate::starting::{Front, StartingLayer, Startup};
-pub(crate) use backend::Backend;
-use error::EtcdError;
-use gateway::{Gateway, Resources};
 
 const REQUEST_BYTES_MAX: usize = COMMIT_BYTES_MAX;
 /// For locks and elections. It is more than etcd takes by default.
@@ -79,8 +78,6 @@ pub(crate) struct Parts<'a> {
     /// The budget of clients.
     pub budget: Arc<Budget>,
     pub places: Arc<Places>,
-    /// Has the settings of HTTP/2.
-    pub server: Server,
     /// Has only the health service of gRPC.
     pub health: Routes,
     pub telemetry: &'a Telemetry,
@@ -93,7 +90,7 @@ pub(crate) fn serve(
     listener: Box<dyn Listener>,
     parts: Parts<'_>,
 ) -> BoxFuture<'static, Result<(), tonic::transport::Error>> {
-    let Parts { node, backend, admin, operating, budget, places, server, health, telemetry, startup, stop } = parts;
+    let Parts { node, backend, admin, operating, budget, places, health, telemetry, startup, stop } = parts;
     let Operating { logins, users, operators, strangers } = operating;
     macro_rules! budgeted {
         ($server:expr, $budget:expr, $bytes_max:expr) => {
@@ -135,7 +132,7 @@ pub(crate) fn serve(
     let resources = Resources::new(budget);
     let tls = node.machine.dialer.tls().cloned();
     let incoming = listen::accept_as(Port::Etcd, listener, places, tls, listen::PREFACE_TIMEOUT);
-    server
+    client_builder(node.config.memory.client_window_bytes)
         .accept_http1(true)
         .layer(layer_fn(move |inner| Gateway { inner, backend: backend.clone(), resources: Arc::clone(&resources) }))
         .layer(MeteredLayer::new(telemetry.clone()))

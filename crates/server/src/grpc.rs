@@ -1,18 +1,14 @@
 //! The gRPC port of a node: sets up all services and their limits.
 
-pub(crate) mod access;
+mod access;
 mod applications;
 mod backup;
-pub(crate) mod budget;
-pub(crate) mod caller;
 mod cluster;
 mod examination;
 mod forward;
 mod health;
 pub(crate) mod kv;
 mod leases;
-pub(crate) mod metered;
-pub(crate) mod open_calls;
 mod peers;
 mod pipeline;
 mod revisions;
@@ -20,10 +16,9 @@ mod slots;
 mod subscriptions;
 mod two_phase;
 mod txn;
-pub(crate) mod watch;
+mod watch;
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::OptionFuture;
@@ -31,9 +26,8 @@ use tokio::sync::watch::Receiver;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
-use tonic::transport::Server;
 use understudy_admin::Admin;
-use understudy_admin::access::{Logins, Users};
+use understudy_admin::access::Logins;
 use understudy_admin::backups::Backups;
 use understudy_admin::subscriptions::Subscriptions;
 use understudy_api::error::DETAILS_DESCRIPTOR_SET;
@@ -44,32 +38,32 @@ use understudy_api::v1;
 use understudy_api::v1::subscriptions_server::SubscriptionsServer;
 use understudy_backup::seed::SeedingService;
 use understudy_database::Database;
+use understudy_front::budget::{Budget, Budgeted, Limits, SMALL_BYTES_MAX, Windows};
+use understudy_front::caller::CallerLayer;
+use understudy_front::http2::{builder, client_builder};
+use understudy_front::starting::{Front, StartingLayer, Startup};
+use understudy_front::{Operating, metered, open_calls};
 use understudy_member::node::{Ending, Node, NodeHandles};
 use understudy_net::Listener;
-use understudy_net::dial::{CONNECTION_WINDOW_BYTES, FRAME_BYTES_MAX, STREAM_WINDOW_BYTES};
+use understudy_net::dial::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES};
 use understudy_net::listen::{self, PlacedLayer, Places};
 use understudy_net::slots::SenderSlots;
 use understudy_replication::ReplicationService;
 use understudy_subscriber::{Subscriber, Workers};
 use understudy_telemetry::Telemetry;
 use understudy_types::WatchExt;
-use understudy_types::limits::{self, COMMIT_BYTES_MAX};
+use understudy_types::limits;
 
 use crate::config::{RunningConfig, ServerConfig};
 use crate::etcd;
 use crate::http::console::Shared;
-use crate::starting::{Front, StartingLayer, Startup};
 
 pub(crate) use applications::AnyNode;
 use applications::Applications;
-use budget::{Budget, Budgeted, Limits, SMALL_BYTES_MAX, Windows};
-use caller::CallerLayer;
 pub use health::Health;
 pub(crate) use slots::slot_to_wire;
 pub(crate) use two_phase::prepared_to_wire;
 
-/// The maximum size of a client request: the largest commit and its protobuf overhead.
-const REQUEST_BYTES_MAX: usize = COMMIT_BYTES_MAX + (4 << 20);
 /// The maximum size of an operator request. A change of all settings fits.
 const OPERATOR_REQUEST_BYTES_MAX: usize = 1 << 20;
 /// The maximum size of a request for a backup. The SHA-256 of all files of the largest backup fit.
@@ -78,16 +72,9 @@ const BACKUP_REQUEST_BYTES_MAX: usize = 8 << 20;
 const LOGIN_BYTES_MAX: usize = 4 << 10;
 /// The maximum size of a health or reflection request. It has only a name, and needs neither a user nor a budget.
 const PROBE_BYTES_MAX: usize = 1 << 10;
-/// The maximum number of concurrent requests on a connection. Beyond it, a client waits or opens another connection.
-const STREAMS_PER_CONNECTION_MAX: u32 = limits::CONNECTION_REQUESTS_MAX;
 /// A member forwards the requests of all its clients over one connection. None may wait there for a place: the others may
 /// be waiting for it, as for the end of a prepared transaction.
 const PEER_STREAMS_MAX: u32 = (limits::COMMIT_REQUESTS_MAX + limits::OTHER_REQUESTS_MAX) as u32;
-/// How many requests a client may cancel before the server has seen them. Beyond it, the connection is closed. While the server
-/// stalls, every request that expires counts, and the client sends another one in its place.
-const CANCELLED_STREAMS_MAX: usize = 64 * STREAMS_PER_CONNECTION_MAX as usize;
-/// h2 also closes a connection whose unread small frames, at 256 bytes each, exceed half of its window.
-const CONNECTION_WINDOW_BYTES_MIN: u32 = 2 * 256 * 64 * STREAMS_PER_CONNECTION_MAX;
 const PEER_WINDOWS: Windows = Windows { stream_bytes: STREAM_WINDOW_BYTES, connection_bytes: CONNECTION_WINDOW_BYTES };
 
 /// The gRPC ports, bound but not served yet.
@@ -98,23 +85,6 @@ pub struct Ports {
     pub peer_places: Arc<Places>,
     /// Shares the places of clients.
     pub etcd: Option<Box<dyn Listener>>,
-}
-
-/// What the services for operators and logins share, on the client port and the etcd port.
-pub(crate) struct Operating {
-    pub logins: Arc<Logins>,
-    pub users: Arc<Users>,
-    /// Clients may exhaust their own budget, and then an operator must still be able to end the waits of commits.
-    pub operators: Arc<Budget>,
-    pub strangers: Arc<Budget>,
-}
-
-impl Operating {
-    fn new(node: &Arc<NodeHandles>, logins: Arc<Logins>, telemetry: &Telemetry) -> Self {
-        let [operators, strangers] = [Limits::for_operators, Limits::for_logins]
-            .map(|limits| Budget::new(limits(&node.config.memory), telemetry.instruments()));
-        Self { users: Arc::new(Users::new(Arc::clone(node), Arc::clone(&logins))), logins, operators, strangers }
-    }
 }
 
 /// Stops the ports for clients before the node.
@@ -175,7 +145,6 @@ pub async fn spawn(
             operating: &operating,
             budget: clients_budget,
             places: Arc::clone(&ports.client_places),
-            server: client_builder(handles.config.memory.client_window_bytes),
             health: Routes::new(health_service.clone()),
             telemetry,
             startup: Arc::clone(&startup),
@@ -215,29 +184,6 @@ pub async fn spawn(
     let incoming = listen::accept(ports.peers, ports.peer_places, tls, listen::PREFACE_TIMEOUT);
     let peers = peers.serve_with_incoming_shutdown(incoming, stop.clone().cancelled_owned());
     (health, ClientPorts { all: port, etcd: etcd_port }, [tokio::spawn(clients), tokio::spawn(peers)], shared)
-}
-
-fn builder() -> Server {
-    Server::builder()
-        .initial_stream_window_size(STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-        .max_frame_size(FRAME_BYTES_MAX)
-        .max_concurrent_streams(STREAMS_PER_CONNECTION_MAX)
-        .http2_max_pending_accept_reset_streams(Some(CANCELLED_STREAMS_MAX))
-        .http2_keepalive_interval(Some(Duration::from_secs(10)))
-        .http2_keepalive_timeout(Some(Duration::from_secs(10)))
-}
-
-/// Each connection may buffer its window and one frame, and clients have many connections.
-fn client_builder(window_bytes: u32) -> Server {
-    builder()
-        .initial_stream_window_size(window_bytes)
-        .initial_connection_window_size(client_windows(window_bytes).connection_bytes)
-        .max_frame_size(window_bytes / 16)
-}
-
-fn client_windows(stream_bytes: u32) -> Windows {
-    Windows { stream_bytes, connection_bytes: (2 * stream_bytes).max(CONNECTION_WINDOW_BYTES_MIN) }
 }
 
 fn client_services(
@@ -320,31 +266,5 @@ mod tests {
     fn the_reflection_services_can_be_built() {
         reflection_v1();
         reflection_v1alpha();
-    }
-
-    #[tokio::test]
-    async fn requests_that_expire_during_a_stall_do_not_close_the_connection() {
-        use tonic_health::pb::HealthCheckRequest;
-        use tonic_health::pb::health_client::HealthClient;
-        use understudy_net::{Dialer, Tuning};
-
-        // The kernel accepts the connection and keeps its bytes until the server begins.
-        let listener = Dialer::default().bind("127.0.0.1:0".parse().expect("an address")).await.expect("a port");
-        let address = listener.local_address().expect("an address").to_string();
-        let tuning = Tuning { ping_timeout: Duration::from_secs(60), ..Tuning::PEER };
-        let channel = Dialer::default().connect(&address, &tuning).await.expect("a connection");
-        let check = move || {
-            let mut client = HealthClient::new(channel.clone());
-            async move { client.check(HealthCheckRequest::default()).await }
-        };
-        let patient = tokio::spawn(check());
-        for _ in 0..60 {
-            let expiring = (0..80).map(|_| tokio::time::timeout(Duration::from_millis(30), check()));
-            assert!(futures::future::join_all(expiring).await.iter().all(Result::is_err));
-        }
-        let incoming = listen::accept(listener, Arc::new(Places::for_peers()), None, listen::PREFACE_TIMEOUT);
-        let mut smallest = client_builder(understudy_rules::resources::memory::MemoryPlan::new(0).client_window_bytes);
-        tokio::spawn(smallest.add_service(tonic_health::server::health_reporter().1).serve_with_incoming(incoming));
-        patient.await.expect("no panic").expect("an answer");
     }
 }

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `allocator` | makes the allocator return large buffers |
 //! | `code_pages` | keeps the program in memory |
-//! | [`server`], `starting`, `stopping`, `systemd`, [`exit`] | start and stop the process |
+//! | [`server`], `stopping`, `systemd`, [`exit`] | start and stop the process |
 //! | [`config`] | the configuration from file, environment and flags |
 //! | [`grpc`] | the gRPC services, thin translations to [`understudy_database`] and [`understudy_admin`] |
 //! | `etcd` | the port for clients of etcd, which translates in the same way |
@@ -15,14 +15,12 @@ mod allocator;
 #[cfg(target_os = "linux")]
 mod code_pages;
 pub mod config;
-mod credentials;
 mod etcd;
 pub mod exit;
 pub mod grpc;
 mod hooks;
 pub mod http;
 pub mod server;
-mod starting;
 mod stopping;
 mod systemd;
 

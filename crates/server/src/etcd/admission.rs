@@ -23,6 +23,7 @@ use tonic::body::Body;
 use tower::Service;
 use understudy_admin::access::Logins;
 use understudy_api::error::RpcError;
+use understudy_front::credentials::{authorization, credentials};
 use understudy_member::view::NodeView;
 use understudy_net::listen::keeps_alive;
 use understudy_rules::access::{self, Caller, Denied, Need, Secret};
@@ -30,7 +31,6 @@ use understudy_types::WatchExt;
 
 use super::error::{EtcdError, translate, translate_status};
 use super::methods::{Kind, Method};
-use crate::credentials::{authorization, credentials};
 
 pub(super) const TOKEN: &str = "token";
 pub(super) const HAS_LEADER: &str = "hasleader";

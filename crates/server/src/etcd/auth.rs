@@ -12,13 +12,13 @@ use understudy_admin::access::{Logins, Users, parse_name};
 use understudy_api::error::{Reason, RpcError};
 use understudy_etcd_api::etcdserverpb::auth_server::Auth;
 use understudy_etcd_api::etcdserverpb::{self as pb, ResponseHeader};
+use understudy_front::caller::caller;
 use understudy_rules::access::{Access, BuiltIn, Caller, Change, ChangeError, Name, RateLimits, User};
 use zeroize::Zeroizing;
 
 use self::roles::ROOT;
 use super::backend::Backend;
 use super::error::{EtcdError, translate};
-use crate::grpc::caller::caller;
 
 type Answer<T> = Result<Response<T>, Status>;
 

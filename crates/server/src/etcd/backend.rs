@@ -27,15 +27,16 @@ pub(super) use understudy_database::revisions::{Point, Revisions};
 use understudy_engine::Item;
 use understudy_etcd_api::etcdserverpb::ResponseHeader;
 use understudy_etcd_api::mvccpb::KeyValue;
+use understudy_front::budget::room;
+use understudy_front::caller::caller;
+use understudy_front::deadline::deadline;
 use understudy_rules::access::Caller;
 use understudy_store::KeyRange;
 use understudy_types::{DurabilityLevel, LeaseId, Position};
 
 use super::error::{translate, translate_status};
 use crate::grpc::AnyNode;
-use crate::grpc::budget::room;
-use crate::grpc::caller::caller;
-use crate::grpc::kv::{READ_DEADLINE, deadline};
+use crate::grpc::kv::READ_DEADLINE;
 
 /// Longer than any limit of the server, which therefore applies to a call without a timeout.
 const CALL_MAX: Duration = Duration::from_secs(24 * 60 * 60);

@@ -23,6 +23,7 @@ use tokio::sync::Semaphore;
 use tonic::Status;
 use tonic::body::Body;
 use tower::{Layer, Service};
+use understudy_front::budget::{Budget, FromGateway, SMALL_BYTES_MAX, SharedReserved};
 use understudy_net::listen::PlacedLayer;
 use understudy_types::run_blocking;
 use understudy_types::text::shown;
@@ -31,7 +32,6 @@ use super::admission::{HAS_LEADER, TOKEN};
 use super::backend::Backend;
 use super::methods::{Kind, Method};
 use super::probes;
-use crate::grpc::budget::{Budget, FromGateway, SMALL_BYTES_MAX, SharedReserved};
 
 pub(super) use answers::json_response;
 

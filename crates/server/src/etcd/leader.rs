@@ -5,11 +5,10 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::timeout;
+use understudy_front::starting::Startup;
 use understudy_member::view::NodeView;
 use understudy_rules::health::assess::Handicap;
 use understudy_types::NodeId;
-
-use crate::starting::Startup;
 
 /// A usual failover is shorter, and clients only see it as a pause.
 const ABSENCE_MAX: Duration = Duration::from_secs(3);

@@ -109,8 +109,9 @@ impl Method {
 
 #[cfg(test)]
 mod tests {
+    use understudy_front::caller::OPEN_PATHS;
+
     use super::*;
-    use crate::grpc::caller::OPEN_PATHS;
 
     /// A call without an entry would get no caller, and no place among the streams.
     #[test]

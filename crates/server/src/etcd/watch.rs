@@ -19,6 +19,7 @@ use understudy_database::memory::Room;
 use understudy_database::watch::{self, Event, Turn, Watch, WatchGroup};
 use understudy_etcd_api::etcdserverpb::watch_request::RequestUnion;
 use understudy_etcd_api::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
+use understudy_front::budget::room;
 use understudy_store::KeyRange;
 use understudy_telemetry::instruments::Instruments;
 use understudy_types::{Lsn, Position};
@@ -28,7 +29,6 @@ use super::admission::StreamToken;
 use super::answers::Answers;
 use super::backend::{Backend, Call, Point, Revisions, key_range};
 use super::error::{EtcdError, translate};
-use crate::grpc::budget::room;
 pub(super) use watcher::event_of;
 
 /// The watch id of an answer that concerns all watches of the stream, or none.

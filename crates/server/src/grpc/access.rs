@@ -6,14 +6,13 @@ use tonic::{Request, Response, Status};
 use understudy_admin::access::{Logins, Users, parse_name, parse_names};
 use understudy_api::error::RpcError;
 use understudy_api::{convert, v1};
+use understudy_front::caller::caller;
 use understudy_rules::access::{
     Access, BuiltIn, Caller, Change, Credentials, DefaultDurability, Grant, Name, Range, RateLimits, Role,
     parse_host_rules,
 };
 use understudy_types::limits;
 use zeroize::Zeroizing;
-
-use super::caller::caller;
 
 #[derive(Clone)]
 pub struct AccessService {

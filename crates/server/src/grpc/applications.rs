@@ -13,13 +13,13 @@ use understudy_api::v1::slots_server::SlotsServer;
 use understudy_api::v1::two_phase_server::TwoPhaseServer;
 use understudy_database::Database;
 use understudy_database::reads::ReadParts;
+use understudy_front::REQUEST_BYTES_MAX;
+use understudy_front::budget::{Budget, Budgeted, Limits, SMALL_BYTES_MAX};
 use understudy_member::node::NodeHandles;
 use understudy_member::view::NodeView;
 use understudy_telemetry::Telemetry;
 use understudy_types::WatchExt;
 
-use super::REQUEST_BYTES_MAX;
-use super::budget::{Budget, Budgeted, Limits, SMALL_BYTES_MAX};
 use super::forward::peer::{FromMember, PositionService};
 use super::forward::route::{Positions, Route};
 use super::forward::{Forwarder, Forwarding};

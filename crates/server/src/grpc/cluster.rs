@@ -7,11 +7,12 @@ use tonic::{Request, Response, Status};
 use understudy_admin::Admin;
 use understudy_admin::backups::Backups;
 use understudy_api::v1;
+use understudy_front::caller::caller;
+use understudy_front::deadline::deadline;
 use understudy_member::view::NodeView;
 use understudy_types::WatchExt;
 
-use super::caller::caller;
-use super::kv::{commit_deadline, deadline};
+use super::kv::commit_deadline;
 
 pub struct ClusterService {
     pub admin: Admin,

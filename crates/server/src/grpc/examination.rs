@@ -7,10 +7,9 @@ use understudy_admin::doctor::own_status;
 use understudy_api::internal::examination_server::Examination;
 use understudy_api::internal::{OwnStatusRequest, OwnStatusResponse};
 use understudy_database::Database;
+use understudy_front::caller::caller;
 use understudy_member::node::NodeHandles;
 use understudy_subscriber::Workers;
-
-use super::caller::caller;
 
 pub struct ExaminationService(pub Arc<NodeHandles>, pub Arc<Database>, pub Workers);
 

@@ -38,12 +38,13 @@ use tonic::{Extensions, Request, Response, Status};
 use understudy_api::error::{Reason, RpcError};
 use understudy_api::forwarding::NO_FORWARD_HEADER;
 use understudy_database::Database;
+use understudy_front::deadline::deadline;
 use understudy_net::MemberChannel;
 use understudy_rules::access::Caller;
 use understudy_telemetry::instruments::Instruments;
 use understudy_types::{Lsn, WatchExt, WatchReceiverExt};
 
-use super::kv::{READ_DEADLINE, commit_deadline, deadline};
+use super::kv::{READ_DEADLINE, commit_deadline};
 pub use services::Forwarding;
 
 /// The pause after a failed attempt. It doubles each time, and ends early when another node becomes the primary.

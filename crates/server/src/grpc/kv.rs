@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt, TryStreamExt};
-use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 use understudy_api::error::{Reason, RpcError};
 use understudy_api::{convert, v1};
@@ -15,6 +14,9 @@ use understudy_database::scan::{Page, ScanRequest};
 use understudy_database::txn::{TxnAnswer, WriteOptions};
 use understudy_database::{Database, Found};
 use understudy_engine::{Commit, Committed, Condition, Precondition};
+use understudy_front::budget::room;
+use understudy_front::caller::caller;
+use understudy_front::deadline::deadline;
 use understudy_member::view::NodeView;
 use understudy_store::Order;
 use understudy_telemetry::Telemetry;
@@ -22,8 +24,6 @@ use understudy_telemetry::instruments::Instruments;
 use understudy_types::{DurabilityLevel, Position, SessionToken, TimelineId, limits};
 use understudy_wal::Op;
 
-use super::budget::{Deadline, room};
-use super::caller::caller;
 use super::txn::{self, entry_to_wire, info_to_wire, keys_range};
 use super::watch;
 
@@ -57,39 +57,6 @@ pub(super) fn committed_to_wire(view: &NodeView, committed: Committed) -> v1::Co
 
 pub(super) fn token_at(view: &NodeView, position: Position) -> Bytes {
     convert::token_bytes(SessionToken::new(view.cluster.system_id, position))
-}
-
-/// Time reserved for the response: the transport aborts the call at its deadline, and an unknown outcome with its
-/// position should reach the client before that.
-const ANSWER_MARGIN: Duration = Duration::from_millis(20);
-
-/// When to stop waiting, according to the `grpc-timeout` of the request. `default` applies if there is none, and is the
-/// maximum.
-pub(crate) fn deadline<T>(request: &Request<T>, default: Duration) -> Instant {
-    let given = request.metadata().get("grpc-timeout").and_then(|value| value.to_str().ok()).and_then(parse_timeout);
-    let deadline = Instant::now() + wait_limit(given, default);
-    request.extensions().get::<Deadline>().map_or(deadline, |of_client| deadline.min(of_client.0))
-}
-
-/// How long a request with the timeout `given` waits at most.
-pub(super) fn wait_limit(given: Option<Duration>, default: Duration) -> Duration {
-    given.map_or(default, |given| given.saturating_sub(ANSWER_MARGIN.min(given / 10)).min(default))
-}
-
-/// Parses the `grpc-timeout` header: at most 8 digits and a unit.
-pub(crate) fn parse_timeout(text: &str) -> Option<Duration> {
-    let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
-    let fits = (1..=8).contains(&digits.len()) && digits.bytes().all(|b| b.is_ascii_digit());
-    let number: u64 = digits.parse().ok().filter(|_| fits)?;
-    match unit {
-        "H" => Some(Duration::from_secs(number * 3600)),
-        "M" => Some(Duration::from_secs(number * 60)),
-        "S" => Some(Duration::from_secs(number)),
-        "m" => Some(Duration::from_millis(number)),
-        "u" => Some(Duration::from_micros(number)),
-        "n" => Some(Duration::from_nanos(number)),
-        _ => None,
-    }
 }
 
 fn operation(operation: v1::Operation) -> Result<Op, RpcError> {

@@ -7,11 +7,12 @@ use understudy_api::error::RpcError;
 use understudy_api::{convert, v1};
 use understudy_database::Database;
 use understudy_engine::Lease;
+use understudy_front::caller::caller;
+use understudy_front::deadline::deadline;
 use understudy_types::limits::LEASE_TTL_MIN;
 use understudy_types::{LeaseId, RequestId};
 
-use super::caller::caller;
-use super::kv::{READ_DEADLINE, commit_deadline, deadline, token_at};
+use super::kv::{READ_DEADLINE, commit_deadline, token_at};
 use super::txn::ttl;
 
 pub struct LeasesService(pub Arc<Database>);

@@ -45,11 +45,11 @@ use understudy_api::pipeline::PIPELINE_PATH;
 use understudy_api::v1::kv_server::Kv;
 use understudy_api::v1::pipeline_server::SERVICE_NAME;
 use understudy_database::Database;
+use understudy_front::budget::Budget;
+use understudy_front::caller::{Admission, undetermined};
 use understudy_telemetry::Telemetry;
 use understudy_types::limits::PIPELINE_MESSAGE_BYTES_MAX;
 
-use super::budget::Budget;
-use super::caller::{Admission, undetermined};
 use super::forward::Forwarder;
 
 /// What the pipelines of one port share.

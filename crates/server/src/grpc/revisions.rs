@@ -5,9 +5,10 @@ use std::sync::Arc;
 use tonic::{Request, Response, Status};
 use understudy_api::v1;
 use understudy_database::Database;
+use understudy_front::caller::caller;
+use understudy_front::deadline::deadline;
 
-use super::caller::caller;
-use super::kv::{commit_deadline, deadline};
+use super::kv::commit_deadline;
 
 type Answer = Result<Response<v1::RevisionsResponse>, Status>;
 

@@ -12,14 +12,15 @@ use understudy_api::{convert, v1};
 use understudy_database::Database;
 use understudy_database::slots::{ConsumerId, NewSlot, SlotAddress, SlotMessage, SlotReport, Usage};
 use understudy_engine::{Clock, KeyChange, Lost, Receipt, Slot, SlotCommit};
+use understudy_front::caller::caller;
+use understudy_front::deadline::deadline;
 use understudy_rules::retention::WalStatus;
 use understudy_store::{KeyRange, KeySet};
 use understudy_types::text::shown;
 use understudy_types::{Position, ReplicationName, SystemId, WatchExt};
 use understudy_wal::Stamp;
 
-use super::caller::caller;
-use super::kv::{READ_DEADLINE, commit_deadline, deadline};
+use super::kv::{READ_DEADLINE, commit_deadline};
 use super::leases::random_request_id;
 use super::txn::{info_to_wire, keys_range};
 

@@ -6,9 +6,9 @@ use std::time::Duration;
 use tonic::{Request, Response, Status};
 use understudy_admin::subscriptions::Subscriptions;
 use understudy_api::v1;
+use understudy_front::caller::caller;
+use understudy_front::deadline::deadline;
 
-use super::caller::caller;
-use super::kv::deadline;
 use super::slots::ranges_from_wire;
 
 /// The longest time for a change or a wait, also if the caller allows more.

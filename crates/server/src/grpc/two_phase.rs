@@ -8,10 +8,11 @@ use understudy_api::error::RpcError;
 use understudy_api::{convert, v1};
 use understudy_database::Database;
 use understudy_engine::{Clock, PreparedTxn};
+use understudy_front::caller::caller;
+use understudy_front::deadline::deadline;
 use understudy_types::{GlobalId, GlobalIdError};
 
-use super::caller::caller;
-use super::kv::{READ_DEADLINE, commit_deadline, committed_to_wire, deadline};
+use super::kv::{READ_DEADLINE, commit_deadline, committed_to_wire};
 use super::txn;
 
 pub struct TwoPhaseService {

@@ -14,15 +14,15 @@ use understudy_api::{convert, v1};
 use understudy_database::Database;
 use understudy_database::watch::{Change, Event, Previous, WatchRequest};
 use understudy_engine::Item;
+use understudy_front::budget::room;
+use understudy_front::caller::caller;
+use understudy_front::deadline::deadline;
 use understudy_types::Position;
 use understudy_wal::Op;
 
-use super::budget::room;
-use super::caller::caller;
-use super::kv::{READ_DEADLINE, deadline};
+use super::kv::READ_DEADLINE;
 use super::txn::{entry_to_wire, info_to_wire, keys_range};
 pub(super) use route::WatchRoute;
-pub(crate) use route::encode;
 
 pub(super) async fn watch(
     database: &Arc<Database>,

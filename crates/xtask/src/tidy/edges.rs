@@ -9,7 +9,7 @@ use serde::Deserialize;
 use super::{Findings, Source};
 
 /// The crates of the workspace on which each crate may depend, also in tests.
-const ALLOWED: [(&str, &[&str]); 26] = [
+const ALLOWED: [(&str, &[&str]); 27] = [
     ("types", &[]),
     ("rules", &["types"]),
     ("wal", &["types"]),
@@ -48,6 +48,23 @@ const ALLOWED: [(&str, &[&str]); 26] = [
         &["types", "rules", "wal", "engine", "api", "net", "replication", "member", "database", "subscriber", "admin"],
     ),
     (
+        "front",
+        &[
+            "types",
+            "rules",
+            "api",
+            "net",
+            "member",
+            "database",
+            "admin",
+            "telemetry",
+            "engine",
+            "etcd-api",
+            "macros",
+            "testkit",
+        ],
+    ),
+    (
         "server",
         &[
             "types",
@@ -68,6 +85,7 @@ const ALLOWED: [(&str, &[&str]); 26] = [
             "testkit",
             "subscriber",
             "telemetry",
+            "front",
         ],
     ),
     ("client", &["types", "api", "net"]),
@@ -103,7 +121,7 @@ const FENCED: [(&str, &[&str]); 6] = [
     // The store keeps the data in RocksDB, and raft its log.
     ("rocksdb", &["store", "raft"]),
     // The server encodes the messages of watches itself. The tests compare the descriptors of the API with the released ones.
-    ("prost", &["api", "etcd-api", "server", "cluster-tests"]),
+    ("prost", &["api", "etcd-api", "server", "cluster-tests", "front"]),
     ("anyhow", &["cli", "sim", "testkit", "xtask", "cluster-tests", "benches"]),
     ("etcd-client", &["benches", "cluster-tests"]),
     ("tokio-postgres", &["benches"]),

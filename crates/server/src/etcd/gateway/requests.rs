@@ -11,13 +11,13 @@ use tokio::time::error::Elapsed;
 use tokio::time::{Instant, timeout, timeout_at};
 use tonic::Status;
 use tonic::body::Body;
+use understudy_front::budget::{Reserved, SMALL_BYTES_MAX, SharedReserved};
 
 use super::json::{self, Scanner};
 use super::{Resources, next_frame};
 use crate::etcd::error::{EtcdError, translate};
 use crate::etcd::methods::{Kind, Method};
 use crate::etcd::{OPEN_BYTES_MAX, REQUEST_BYTES_MAX, STREAM_BYTES_MAX};
-use crate::grpc::budget::{Reserved, SMALL_BYTES_MAX, SharedReserved};
 
 /// The time within which an object must arrive once it has begun, and for which the rest of a body is discarded.
 const ARRIVAL_MAX: Duration = Duration::from_secs(10);

@@ -18,11 +18,11 @@ use tonic::{Status, Streaming};
 use tonic_prost::ProstDecoder;
 use tower::Service;
 use understudy_etcd_api::etcdserverpb::{WatchResponse, watch_server};
+use understudy_front::frames::encode;
 
 use super::WatchService;
 use crate::etcd::STREAM_BYTES_MAX;
 use crate::etcd::answers::Answers;
-use crate::grpc::watch::encode;
 
 impl NamedService for WatchService {
     const NAME: &'static str = watch_server::SERVICE_NAME;

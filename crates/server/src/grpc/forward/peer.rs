@@ -19,6 +19,8 @@ use understudy_api::internal::{self, ConfirmPositionRequest, ConfirmPositionResp
 use understudy_api::pipeline::PIPELINE_PATH;
 use understudy_database::Database;
 use understudy_database::reads::Includes;
+use understudy_front::caller::{Admission, caller};
+use understudy_front::deadline::deadline;
 use understudy_member::view::NodeView;
 use understudy_net::speaker::Speaker;
 use understudy_rules::access::{Caller, Credentials, Login, Name, TokenProblem};
@@ -26,8 +28,7 @@ use understudy_types::{NodeId, TimelineId, WatchExt};
 
 use super::OPERATION;
 use crate::grpc::PEER_WINDOWS;
-use crate::grpc::caller::{Admission, caller};
-use crate::grpc::kv::{READ_DEADLINE, deadline};
+use crate::grpc::kv::READ_DEADLINE;
 
 pub(super) fn credentials_to_wire(forwarder: internal::Forwarder, from: &Credentials) -> Forwarded {
     let token = from.login.as_ref().map(|login| match login {

@@ -22,16 +22,6 @@ fn a_commit_without_a_level_uses_the_default_of_the_cluster() {
 }
 
 #[test]
-fn grpc_timeouts_are_parsed() {
-    assert_eq!(parse_timeout("100m"), Some(Duration::from_millis(100)));
-    assert_eq!(parse_timeout("5S"), Some(Duration::from_secs(5)));
-    assert_eq!(parse_timeout("99999999H"), Some(Duration::from_secs(99_999_999 * 3600)));
-    for text in ["", "S", "5", "5x", "123456789S", "-1S", "ä", "1ä"] {
-        assert_eq!(parse_timeout(text), None, "{text:?}");
-    }
-}
-
-#[test]
 fn malformed_commits_are_refused() {
     let empty = commit(v1::CommitRequest::default(), LEVEL).expect_err("no operations");
     assert!(empty.to_string().contains("no operations"), "{empty}");

@@ -24,6 +24,8 @@ use understudy_database::Found;
 use understudy_database::memory::{COUNTED_BYTES_MIN, Room};
 use understudy_database::reads::Consistency;
 use understudy_engine::Commit;
+use understudy_front::budget::{Reserved, wait_deadline};
+use understudy_front::deadline::{Deadline, wait_limit};
 use understudy_member::view::NodeView;
 use understudy_rules::access::Caller;
 use understudy_telemetry::handle::{CommitSpan, ReadTimer};
@@ -31,8 +33,7 @@ use understudy_types::limits;
 
 use super::outbox::{Outbox, Ticket};
 use super::{Port, wire};
-use crate::grpc::budget::{Deadline, Reserved, wait_deadline};
-use crate::grpc::kv::{self, READ_DEADLINE, commit_deadline, wait_limit};
+use crate::grpc::kv::{self, READ_DEADLINE, commit_deadline};
 
 /// Longer than any call waits. A deadline cannot hold every number.
 const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 60 * 60);

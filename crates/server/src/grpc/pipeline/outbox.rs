@@ -21,15 +21,13 @@ use tonic::{Code, Status};
 use understudy_api::error::{RpcError, UnknownWhy};
 use understudy_api::v1::{self, pipeline_answer::Result as Answer};
 use understudy_database::memory::{Account, Grant, Room};
+use understudy_front::budget::{Budget, Reserved};
+use understudy_front::frames::HEADER_BYTES;
 use understudy_telemetry::instruments::Instruments;
 use understudy_types::limits::PIPELINE_CALLS_MAX;
 
-use crate::grpc::budget::{Budget, Reserved};
-
 /// Only a single answer makes a longer message.
 const MESSAGE_BYTES_MAX: usize = 64 << 10;
-/// Precede each message: a compression flag, and the length in four bytes.
-const HEADER_BYTES: usize = 5;
 /// The key and the length of an answer in its message.
 const FRAMING_BYTES_MAX: usize = 6;
 /// Replacing a result that is shorter than a refusal would save nothing.
@@ -203,10 +201,10 @@ fn encode(message: &v1::PipelineResponse, bytes_max: usize) -> Bytes {
 mod tests {
     use std::task::Waker;
 
+    use understudy_front::budget::Limits;
     use understudy_rules::resources::memory::MemoryPlan;
 
     use super::*;
-    use crate::grpc::budget::Limits;
 
     fn outbox(answer_bytes: usize) -> (Outbox, Frames) {
         let budget = Budget::new(Limits { answer_bytes, ..Limits::for_clients(&MemoryPlan::new(0)) }, &Arc::default());

@@ -13,12 +13,12 @@ use tokio::task::coop::unconstrained;
 use tonic::{Code, Status, Streaming};
 use understudy_api::error::{Reason, RpcError};
 use understudy_api::v1::kv_server::Kv;
+use understudy_front::caller::Admission;
 use understudy_types::limits::{PIPELINE_CALLS_MAX, PIPELINE_MESSAGE_BYTES_MAX, at_most};
 
 use super::dispatch::Dispatcher;
 use super::outbox::Outbox;
 use super::wire;
-use crate::grpc::caller::Admission;
 
 /// The messages that are read before their calls begin.
 const MESSAGES_AT_ONCE: usize = 16;

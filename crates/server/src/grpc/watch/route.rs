@@ -10,13 +10,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 
-use bytes::{BufMut, Bytes};
+use bytes::Bytes;
 use futures::future::{BoxFuture, Either};
 use futures::{FutureExt, Stream, StreamExt};
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, Request, Response};
 use hyper::body::{Body as HttpBody, Frame};
-use prost::Message;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tonic::body::Body;
 use tonic::metadata::GRPC_CONTENT_TYPE;
@@ -27,12 +26,11 @@ use tower::Service;
 use understudy_api::error::{Reason, RpcError};
 use understudy_api::v1;
 use understudy_api::v1::kv_server::Kv;
+use understudy_front::frames::encode;
 use understudy_telemetry::instruments::Instruments;
 use understudy_types::limits::WATCH_REQUEST_BYTES_MAX;
 
 pub const WATCH_PATH: &str = "/understudy.v1.Kv/Watch";
-/// Precede each message: a compression flag, and the length in four bytes.
-const HEADER_BYTES: usize = 5;
 
 /// Passes all other calls on to `others`.
 pub struct WatchRoute<K, S> {
@@ -146,14 +144,4 @@ impl<M: Stream<Item = Result<v1::WatchResponse, Status>> + Unpin> HttpBody for W
             }
         }))
     }
-}
-
-pub fn encode(batch: &[impl Message]) -> Bytes {
-    let mut frame = Vec::with_capacity(batch.iter().map(|message| HEADER_BYTES + message.encoded_len()).sum());
-    for message in batch {
-        frame.put_u8(0);
-        frame.put_u32(u32::try_from(message.encoded_len()).expect("a commit and its previous entries are limited"));
-        message.encode(&mut frame).expect("a vector grows");
-    }
-    frame.into()
 }

@@ -11,11 +11,11 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
 use tonic::{Code, Status};
 use understudy_api::error::{Reason, RpcError};
+use understudy_front::credentials::credentials;
 use understudy_rules::access::{Caller, Credentials};
 use understudy_types::text::cut;
 
 use super::Console;
-use crate::credentials::credentials;
 use crate::http::json;
 
 /// The keys of one page of the browser fit.

@@ -64,7 +64,8 @@ use understudy_rules::resources::memory::MemoryPlan;
 use understudy_telemetry::instruments::Instruments;
 use understudy_types::limits;
 
-use super::kv::{parse_timeout, wait_limit};
+use crate::deadline::{Deadline, parse_timeout, wait_limit};
+use crate::frames::HEADER_BYTES;
 
 /// A message up to this size is small. A read with the largest key fits.
 pub const SMALL_BYTES_MAX: usize = limits::SMALL_REQUEST_BYTES_MAX;
@@ -72,8 +73,6 @@ pub const SMALL_BYTES_MAX: usize = limits::SMALL_REQUEST_BYTES_MAX;
 const ARRIVAL_BYTES_PER_SECOND: usize = 128 << 10;
 /// What each request needs, whatever it contains.
 const REQUEST_BYTES: usize = 16 << 10;
-/// Precede each message: a compression flag, and the length in four bytes.
-const HEADER_BYTES: usize = 5;
 /// How long a request without a deadline waits for memory.
 const WAIT_DEFAULT: Duration = Duration::from_secs(60);
 /// The limits of keep-alives do not depend on the setting `memory`.
@@ -111,7 +110,7 @@ impl Limits {
             large_bytes: plan.large_request_bytes,
             answer_bytes: plan.answer_bytes,
             arrival: Duration::from_secs(10),
-            windows: super::client_windows(plan.client_window_bytes),
+            windows: crate::http2::client_windows(plan.client_window_bytes),
         }
     }
 
@@ -245,10 +244,6 @@ impl Budget {
         }
     }
 }
-
-/// Among the extensions of a request that has a timeout. It includes the time that the request has waited.
-#[derive(Clone, Copy)]
-pub struct Deadline(pub Instant);
 
 /// Among the extensions of a request of the JSON gateway.
 #[derive(Clone)]

@@ -18,7 +18,7 @@ use understudy_api::error::RpcError;
 use understudy_net::listen::Remote;
 use understudy_types::limits::ADDRESS_LOGINS_MAX;
 
-use super::caller::OPEN_PATHS;
+use crate::caller::OPEN_PATHS;
 
 /// More than may wait for a hash, because a password that was right before needs none.
 const ADDRESS_CALLS_MAX: usize = 2 * ADDRESS_LOGINS_MAX;

@@ -21,7 +21,7 @@ use understudy_api::forwarding::NO_FORWARD_HEADER;
 use understudy_member::view::NodeView;
 use understudy_types::WatchExt;
 
-use crate::grpc::kv::parse_timeout;
+use crate::deadline::parse_timeout;
 
 /// How long a node with open data waits to hear of a primary. Without one, it then answers from what it has.
 const PRIMARY_WAIT: Duration = Duration::from_secs(3);
@@ -38,7 +38,7 @@ const APPLICATION_CALLS: [&str; 5] = ["Kv/", "Pipeline/", "Leases/", "TwoPhase/"
 const OPERATION: &str = "the request";
 
 /// Whether this process has caught up with its cluster. That happens once.
-pub(crate) struct Startup {
+pub struct Startup {
     views: watch::Receiver<Arc<NodeView>>,
     complete: SetOnce<()>,
     hold_until: Instant,
@@ -127,7 +127,7 @@ fn with_retryable_denial(response: Response<Body>) -> Response<Body> {
 }
 
 #[derive(Clone, Copy)]
-pub(crate) enum Front {
+pub enum Front {
     /// Requests wait only with `forward_to_primary`. Other clients look for a working node themselves.
     Native { forwards: bool },
     /// Every request waits, and none is served early.
@@ -151,7 +151,7 @@ fn is_exempt(path: &str) -> bool {
 
 /// Belongs outside the layer that finds the caller, which already needs the users.
 #[derive(Clone)]
-pub(crate) struct StartingLayer {
+pub struct StartingLayer {
     pub startup: Arc<Startup>,
     pub front: Front,
 }
@@ -165,7 +165,7 @@ impl<S> Layer<S> for StartingLayer {
 }
 
 #[derive(Clone)]
-pub(crate) struct Starting<S> {
+pub struct Starting<S> {
     inner: S,
     layer: StartingLayer,
 }

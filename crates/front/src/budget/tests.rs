@@ -37,7 +37,7 @@ fn widest() -> Limits {
 fn the_largest_commit_fits_into_the_smallest_memory() {
     let limits = Limits::for_clients(&MemoryPlan::new(0));
     let fields = limits::COMMIT_OPERATIONS_MAX + 2 * limits::BATCH_COMMITS_MAX;
-    assert!(super::super::REQUEST_BYTES_MAX + fields * FIELD_BYTES <= limits.large_bytes);
+    assert!(crate::REQUEST_BYTES_MAX + fields * FIELD_BYTES <= limits.large_bytes);
 }
 
 /// A service that accepts everything. Each read finds the value.
@@ -94,8 +94,8 @@ async fn served_with(limits: Limits, value: Bytes) -> (Arc<Budget>, String) {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = format!("http://{}", listener.local_addr().expect("an address"));
     let router = Server::builder()
-        .initial_stream_window_size(super::super::STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(super::super::CONNECTION_WINDOW_BYTES)
+        .initial_stream_window_size(understudy_net::dial::STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(understudy_net::dial::CONNECTION_WINDOW_BYTES)
         .add_service(service);
     tokio::spawn(router.serve_with_incoming(TcpListenerStream::new(listener)));
     (budget, address)

@@ -9,7 +9,7 @@ use understudy_testkit::fuzz;
 use understudy_testkit::heap::peak_of;
 
 use super::*;
-use crate::grpc::budget::calls::Call;
+use crate::budget::calls::Call;
 
 /// A vector with one item has room for four.
 const CAPACITY_FACTOR: usize = 4;

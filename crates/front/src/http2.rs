@@ -1,0 +1,75 @@
+//! The HTTP/2 settings of the gRPC ports.
+
+use std::time::Duration;
+
+use tonic::transport::Server;
+use understudy_net::dial::{CONNECTION_WINDOW_BYTES, FRAME_BYTES_MAX, STREAM_WINDOW_BYTES};
+use understudy_types::limits;
+
+use crate::budget::Windows;
+
+/// The maximum number of concurrent requests on a connection. Beyond it, a client waits or opens another connection.
+const STREAMS_PER_CONNECTION_MAX: u32 = limits::CONNECTION_REQUESTS_MAX;
+/// How many requests a client may cancel before the server has seen them. Beyond it, the connection is closed. While the server
+/// stalls, every request that expires counts, and the client sends another one in its place.
+const CANCELLED_STREAMS_MAX: usize = 64 * STREAMS_PER_CONNECTION_MAX as usize;
+/// h2 also closes a connection whose unread small frames, at 256 bytes each, exceed half of its window.
+const CONNECTION_WINDOW_BYTES_MIN: u32 = 2 * 256 * 64 * STREAMS_PER_CONNECTION_MAX;
+
+pub fn builder() -> Server {
+    Server::builder()
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .max_frame_size(FRAME_BYTES_MAX)
+        .max_concurrent_streams(STREAMS_PER_CONNECTION_MAX)
+        .http2_max_pending_accept_reset_streams(Some(CANCELLED_STREAMS_MAX))
+        .http2_keepalive_interval(Some(Duration::from_secs(10)))
+        .http2_keepalive_timeout(Some(Duration::from_secs(10)))
+}
+
+/// Each connection may buffer its window and one frame, and clients have many connections.
+pub fn client_builder(window_bytes: u32) -> Server {
+    builder()
+        .initial_stream_window_size(window_bytes)
+        .initial_connection_window_size(client_windows(window_bytes).connection_bytes)
+        .max_frame_size(window_bytes / 16)
+}
+
+pub fn client_windows(stream_bytes: u32) -> Windows {
+    Windows { stream_bytes, connection_bytes: (2 * stream_bytes).max(CONNECTION_WINDOW_BYTES_MIN) }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use understudy_net::listen::{self, Places};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn requests_that_expire_during_a_stall_do_not_close_the_connection() {
+        use tonic_health::pb::HealthCheckRequest;
+        use tonic_health::pb::health_client::HealthClient;
+        use understudy_net::{Dialer, Tuning};
+
+        // The kernel accepts the connection and keeps its bytes until the server begins.
+        let listener = Dialer::default().bind("127.0.0.1:0".parse().expect("an address")).await.expect("a port");
+        let address = listener.local_address().expect("an address").to_string();
+        let tuning = Tuning { ping_timeout: Duration::from_secs(60), ..Tuning::PEER };
+        let channel = Dialer::default().connect(&address, &tuning).await.expect("a connection");
+        let check = move || {
+            let mut client = HealthClient::new(channel.clone());
+            async move { client.check(HealthCheckRequest::default()).await }
+        };
+        let patient = tokio::spawn(check());
+        for _ in 0..60 {
+            let expiring = (0..80).map(|_| tokio::time::timeout(Duration::from_millis(30), check()));
+            assert!(futures::future::join_all(expiring).await.iter().all(Result::is_err));
+        }
+        let incoming = listen::accept(listener, Arc::new(Places::for_peers()), None, listen::PREFACE_TIMEOUT);
+        let mut smallest = client_builder(understudy_rules::resources::memory::MemoryPlan::new(0).client_window_bytes);
+        tokio::spawn(smallest.add_service(tonic_health::server::health_reporter().1).serve_with_incoming(incoming));
+        patient.await.expect("no panic").expect("an answer");
+    }
+}
