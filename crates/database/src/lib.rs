@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `access`, `quotas` | check the caller before anything else, and apply the caller's limits |
 //! | [`reads`] | decides whether this node may answer a read, at which position, and how long it waits for that |
-//! | [`memory`] | lets reads and streams wait for the memory of their answers |
+//! | [`memory`] | lets calls wait for the memory of their requests and answers |
 //! | [`scan`] | reads a range page by page, as fast as the caller takes the pages |
 //! | [`revisions`], [`ranges`] | the revisions of etcd's API, and its ranges with their counts |
 //! | [`watch`] | streams the committed changes of keys |
@@ -39,7 +39,11 @@ pub mod watch;
 
 use std::sync::Arc;
 
+use access::{Guard, Reader, keys_of};
 use bytes::Bytes;
+use reads::{Consistency, ReadParts, ReadPoint, Reads};
+use scan::{IDLE_MAX, Pages, ScanRequest, Scans};
+use slots::Slots;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 use understudy_api::error::{Reason, RpcError};
@@ -48,11 +52,6 @@ use understudy_member::view::NodeView;
 use understudy_rules::access::{Caller, KeyUse};
 use understudy_store::{KeyRange, PageLimit, Scan, Values};
 use understudy_types::{Lsn, Position, SessionToken, WatchExt};
-
-use access::{Guard, Reader, keys_of};
-use reads::{Consistency, ReadParts, ReadPoint, Reads};
-use scan::{IDLE_MAX, Pages, ScanRequest, Scans};
-use slots::Slots;
 use watch::Watches;
 
 /// The database as this node serves it.

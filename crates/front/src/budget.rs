@@ -3,16 +3,16 @@
 //!
 //! Five bytes before each message announce its length, and the decoder allocates that much at once. Therefore the
 //! announced length is counted, from the moment it arrives until the request is answered. If a commit has many small
-//! [`fields`], these are counted before they are decoded, because they then need more memory.
+//! fields, these are counted before they are decoded, because they then need more memory.
 //!
 //! | what | limit | if exceeded |
 //! |---|---|---|
-//! | requests in progress | [`RequestLimits`], for each kind of [`calls`] | waits |
+//! | requests in progress | in the [`RequestPool`], for each kind of calls | waits |
 //! | bytes of messages up to [`SMALL_BYTES_MAX`] | the same | waits |
 //! | bytes of larger messages | [`Limits::large_bytes`] | waits |
-//! | bytes of [`answers`] that are not sent yet | [`Limits::answer_bytes`] | waits |
-//! | bytes of waiting requests | the [`queue`] of each kind | refused |
-//! | time until a message has arrived | [`Limits::arrival`], plus [`ARRIVAL_BYTES_PER_SECOND`] | aborted |
+//! | bytes of answers that are not sent yet | [`Limits::answer_bytes`] | waits |
+//! | bytes of waiting requests | a queue for each kind | refused |
+//! | time until a message has arrived | [`Limits::arrival`], plus `ARRIVAL_BYTES_PER_SECOND` | aborted |
 //!
 //! A request gets `NODE_BUSY` only if the queue is full or its deadline has passed, and keep-alives share no limit with other
 //! requests (INV-WAIT). Small messages have limits of their own, so reads and ordinary commits continue while large messages
@@ -22,8 +22,8 @@
 //! Commits are counted separately from other requests because they may take long: without a standby, each of them waits
 //! until it is released or `commit_deadline` has passed, so that even a moderate rate of commits would exhaust any
 //! common limit. The number of reads that wait for a position is lower than the limit of the other requests
-//! ([`limits::WAITING_READS_MAX`]), so there is always room for reads that can be answered at once. Only the limit of a
-//! single connection is shared ([`limits::CONNECTION_REQUESTS_MAX`]): waiting commits count there, and the client holds
+//! (`WAITING_READS_MAX`), so there is always room for reads that can be answered at once. Only the limit of a
+//! single connection is shared (`CONNECTION_REQUESTS_MAX`): waiting commits count there, and the client holds
 //! further requests back.
 
 mod answers;
@@ -32,7 +32,7 @@ mod fields;
 mod pipelines;
 mod queue;
 mod requests;
-mod shares;
+mod sizes;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -49,8 +49,7 @@ use http::{Extensions, HeaderMap, Request, Response};
 use parking_lot::Mutex;
 pub use queue::Windows;
 use requests::{Counted, CountedBody, Progress};
-pub use shares::Reserved;
-use shares::{Part, Share};
+pub use sizes::Limits;
 use tokio::time::Instant;
 use tonic::Status;
 use tonic::body::Body;
@@ -58,133 +57,24 @@ use tonic::server::NamedService;
 use tonic::transport::server::TcpConnectInfo;
 use tower::Service;
 use understudy_api::error::RpcError;
+pub use understudy_database::memory::Reserved;
+pub use understudy_database::memory::requests::SMALL_BYTES_MAX;
+use understudy_database::memory::requests::{Kind, RequestPool, Waiting};
 use understudy_database::memory::{Account, AnswerPool, Grant, Room};
 use understudy_net::listen::ConnectionInfo;
-use understudy_rules::resources::memory::MemoryPlan;
 use understudy_telemetry::instruments::Instruments;
-use understudy_types::limits;
 
 use crate::deadline::{Deadline, parse_timeout, wait_limit};
 use crate::frames::HEADER_BYTES;
 
-/// A message up to this size is small. A read with the largest key fits.
-pub const SMALL_BYTES_MAX: usize = limits::SMALL_REQUEST_BYTES_MAX;
 /// Allows for slow connections of 1 Mbit/s.
 const ARRIVAL_BYTES_PER_SECOND: usize = 128 << 10;
-/// What each request needs, whatever it contains.
-const REQUEST_BYTES: usize = 16 << 10;
 /// How long a request without a deadline waits for memory.
 const WAIT_DEFAULT: Duration = Duration::from_secs(60);
-/// The limits of keep-alives do not depend on the setting `memory`.
-const KEEP_ALIVES: RequestLimits = RequestLimits { requests: 1_024, small_bytes: 1 << 20 };
-
-/// The limits for one kind of requests.
-#[derive(Debug, Clone, Copy)]
-pub struct RequestLimits {
-    /// The number of requests. Each needs about [`REQUEST_BYTES`].
-    pub requests: usize,
-    /// The total size of small messages.
-    pub small_bytes: usize,
-}
-
-#[derive(Debug, Clone, Copy)]
-pub struct Limits {
-    /// Commits and batches of commits.
-    pub commits: RequestLimits,
-    /// All other requests.
-    pub others: RequestLimits,
-    /// The total size of large messages of both kinds.
-    pub large_bytes: usize,
-    /// The total size of the answers to reads that are not sent yet.
-    pub answer_bytes: usize,
-    /// The time that each message may take to arrive, in addition to the time that its length needs.
-    pub arrival: Duration,
-    pub windows: Windows,
-}
-
-impl Limits {
-    pub fn for_clients(plan: &MemoryPlan) -> Self {
-        Self {
-            commits: RequestLimits { requests: plan.commit_requests, small_bytes: plan.small_commit_bytes },
-            others: RequestLimits { requests: plan.other_requests, small_bytes: plan.small_other_bytes },
-            large_bytes: plan.large_request_bytes,
-            answer_bytes: plan.answer_bytes,
-            arrival: Duration::from_secs(10),
-            windows: crate::http2::client_windows(plan.client_window_bytes),
-        }
-    }
-
-    /// For the services of operators, which receive no commits.
-    pub fn for_operators(plan: &MemoryPlan) -> Self {
-        Self {
-            commits: RequestLimits { requests: 0, small_bytes: 0 },
-            others: RequestLimits { requests: 512, small_bytes: plan.small_other_bytes.min(8 << 20) },
-            large_bytes: (plan.large_request_bytes / 2).min(32 << 20),
-            ..Self::for_clients(plan)
-        }
-    }
-
-    /// The calls that wait for a subscription have a lower limit, which leaves room for operators.
-    pub fn for_subscriptions(plan: &MemoryPlan) -> Self {
-        let operators = Self::for_operators(plan);
-        let others = RequestLimits { requests: limits::SUBSCRIPTION_WAITS_MAX + 128, ..operators.others };
-        Self { others, large_bytes: 4 << 20, answer_bytes: 16 << 20, ..operators }
-    }
-
-    /// For etcd's locks and elections, whose waiting calls must leave room for all others.
-    pub fn for_etcd_locks(plan: &MemoryPlan) -> Self {
-        let short = RequestLimits { requests: 1_024, small_bytes: 4 << 20 };
-        let others = RequestLimits { requests: plan.etcd_streams + short.requests, ..short };
-        Self { commits: short, others, large_bytes: 8 << 20, answer_bytes: 16 << 20, ..Self::for_clients(plan) }
-    }
-
-    /// For the small calls that need no user, so that strangers take nothing from the other budgets.
-    pub fn for_logins(plan: &MemoryPlan) -> Self {
-        Self {
-            others: RequestLimits { requests: 2 * limits::WAITING_LOGINS_MAX, small_bytes: 4 << 20 },
-            large_bytes: 0,
-            arrival: Duration::from_secs(3),
-            ..Self::for_operators(plan)
-        }
-    }
-}
-
-/// The kind of a request, which determines its limits.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Kind {
-    Commit,
-    KeepAlive,
-    Other,
-}
-
-/// The shares of one kind of requests.
-struct Lane {
-    requests: Share,
-    small: Share,
-    queue: Share,
-    /// For decoded fields that do not fit beside the messages. Requests that have filled a share with their messages must
-    /// not wait for more of it.
-    overflow: Share,
-}
-
-impl Lane {
-    fn new(limits: RequestLimits, queue_bytes: usize, in_progress: &'static str) -> Self {
-        Self {
-            requests: Share::new(limits.requests, in_progress),
-            small: Share::new(limits.small_bytes, "bytes of small requests are held"),
-            overflow: Share::new(queue_bytes / 8, "bytes of decoded requests are held"),
-            queue: Share::new(queue_bytes, "bytes of requests wait for memory"),
-        }
-    }
-}
 
 /// The use of all limits. The process has one budget each for clients, operators and logins.
 pub struct Budget {
-    commits: Lane,
-    keep_alives: Lane,
-    others: Lane,
-    large: Share,
-    pipelines: Share,
+    requests: RequestPool,
     /// By connection: see [`queue`].
     unread: Mutex<BTreeMap<Option<SocketAddr>, usize>>,
     answers: Arc<AnswerPool>,
@@ -196,14 +86,7 @@ pub struct Budget {
 impl Budget {
     pub fn new(limits: Limits, instruments: &Arc<Instruments>) -> Arc<Self> {
         Arc::new(Self {
-            commits: Lane::new(limits.commits, limits.large_bytes, "commits are in progress"),
-            keep_alives: Lane::new(KEEP_ALIVES, limits.large_bytes / 2, "keep-alives are in progress"),
-            others: Lane::new(limits.others, limits.large_bytes / 2, "requests are in progress"),
-            large: Share::new(limits.large_bytes, "bytes of large requests are held"),
-            pipelines: Share::new(
-                limits::PIPELINES_MAX * limits.others.requests / limits::OTHER_REQUESTS_MAX,
-                "pipelines are open",
-            ),
+            requests: RequestPool::new(limits.commits, limits.others, limits.large_bytes),
             unread: Mutex::default(),
             answers: AnswerPool::new(limits.answer_bytes),
             arrival: limits.arrival,
@@ -216,32 +99,13 @@ impl Budget {
     pub async fn reserve_text(&self, path: &str, bytes: usize) -> Result<Reserved, RpcError> {
         let kind = Call::of(path).kind;
         let mut reserved = Reserved::default();
-        reserved.add(Part::Message, self.share_for(kind, bytes), bytes);
+        self.requests.add_message(&mut reserved, kind, bytes, None);
         if reserved.is_complete() {
             return Ok(reserved);
         }
 
         let buffered = bytes.min(self.windows.stream_bytes as usize);
-        self.wait(kind, reserved, buffered, wait_deadline(None))?.await
-    }
-
-    fn lane(&self, kind: Kind) -> &Lane {
-        match kind {
-            Kind::Commit => &self.commits,
-            Kind::KeepAlive => &self.keep_alives,
-            Kind::Other => &self.others,
-        }
-    }
-
-    fn share_for(&self, kind: Kind, bytes: usize) -> &Share {
-        if bytes <= SMALL_BYTES_MAX { &self.lane(kind).small } else { &self.large }
-    }
-
-    /// Adds the memory of the decoded fields, if they are many.
-    fn add_fields(&self, reserved: &mut Reserved, kind: Kind, bytes: usize) {
-        if bytes > REQUEST_BYTES {
-            reserved.add_fields(self.share_for(kind, bytes), &self.lane(kind).overflow, bytes);
-        }
+        self.requests.wait(kind, reserved, buffered, wait_deadline(None))?.await
     }
 }
 
@@ -312,9 +176,9 @@ impl<S> Budgeted<S> {
         }
 
         let budget = &self.budget;
-        let mut reserved = Reserved::default();
-        reserved.add(Part::Slot, &budget.lane(call.kind).requests, 1);
-        let queued = if reserved.is_complete() { None } else { Some(budget.enqueue(call.kind, &reserved, 0)?) };
+        let reserved = budget.requests.reserve_slot(call.kind);
+        let queued =
+            if reserved.is_complete() { None } else { Some(budget.requests.enqueue(call.kind, &reserved, 0)?) };
         let held = Arc::new(Mutex::new(reserved));
 
         let extensions = request.extensions();

@@ -8,28 +8,24 @@ use understudy_types::limits::at_most;
 
 use super::calls::Call;
 use super::fields::{FIELD_BYTES, Fields};
-use super::queue::Waiting;
-use super::{Budget, Part, Reserved, SMALL_BYTES_MAX};
+use super::{Budget, Reserved, SMALL_BYTES_MAX, Waiting};
 
 impl Budget {
-    /// Does not wait, because the client can send single calls instead.
     pub fn reserve_pipeline(&self) -> Result<Reserved, RpcError> {
-        let mut reserved = Reserved::default();
-        if reserved.try_add(Part::Slot, &self.pipelines, 1) { Ok(reserved) } else { Err(self.pipelines.refusal()) }
+        self.requests.reserve_pipeline()
     }
 
     /// `message` is the encoded request of the unary call at `path`. An incomplete result needs [`Self::wait_for_call`].
     pub fn reserve_call(&self, path: &str, message: &[u8]) -> Result<Reserved, RpcError> {
         at_most("a request in a pipeline", message.len(), SMALL_BYTES_MAX, "bytes")?;
         let Call { kind, shape, .. } = Call::of(path);
-        let mut reserved = Reserved::default();
-        reserved.add(Part::Slot, &self.lane(kind).requests, 1);
-        reserved.add(Part::Message, &self.lane(kind).small, message.len());
+        let mut reserved = self.requests.reserve_slot(kind);
+        self.requests.add_message(&mut reserved, kind, message.len(), None);
 
         if let Some(mut fields) = shape.map(Fields::new) {
             fields.inspect(message);
             fields.check()?;
-            self.add_fields(&mut reserved, kind, fields.count * FIELD_BYTES);
+            self.requests.add_fields(&mut reserved, kind, fields.count * FIELD_BYTES);
         }
         Ok(reserved)
     }
@@ -42,6 +38,6 @@ impl Budget {
         bytes: usize,
         deadline: Instant,
     ) -> Result<Waiting, RpcError> {
-        self.wait(Call::of(path).kind, reserved, bytes, deadline)
+        self.requests.wait(Call::of(path).kind, reserved, bytes, deadline)
     }
 }

@@ -1,4 +1,4 @@
-//! Bounds the requests that wait for memory.
+//! Bounds the requests of one connection that wait for memory.
 //!
 //! The rest of a waiting message is not read, so flow control stops its client. What arrives until then uses up the HTTP/2
 //! window of the connection. If waiting requests could fill that window, the admitted requests of the connection would never
@@ -7,18 +7,9 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use futures::FutureExt;
-use futures::future::BoxFuture;
-use tokio::sync::OwnedSemaphorePermit;
-use tokio::time::Instant;
 use understudy_api::error::RpcError;
 
-use super::{Budget, Kind, Reserved};
-
-/// What a waiting request needs besides its message.
-const WAITER_BYTES: usize = 8 << 10;
-
-pub type Waiting = BoxFuture<'static, Result<Reserved, RpcError>>;
+use super::Budget;
 
 /// The HTTP/2 windows of a port. A request has them among its extensions if they are not those for clients.
 #[derive(Debug, Clone, Copy)]
@@ -62,28 +53,5 @@ impl Budget {
         }
         unread.insert(connection, total);
         Ok(Unread { budget: Arc::clone(self), connection, bytes })
-    }
-
-    /// A place in the queue, for a request that keeps `bytes` in memory while it waits.
-    pub(super) fn enqueue(
-        &self,
-        kind: Kind,
-        reserved: &Reserved,
-        bytes: usize,
-    ) -> Result<OwnedSemaphorePermit, RpcError> {
-        let queue = &self.lane(kind).queue;
-        queue.try_take(WAITER_BYTES + bytes).ok_or_else(|| reserved.refusal().unwrap_or_else(|| queue.refusal()))
-    }
-
-    /// Fails at once if the queue is full.
-    pub(super) fn wait(
-        &self,
-        kind: Kind,
-        reserved: Reserved,
-        bytes: usize,
-        deadline: Instant,
-    ) -> Result<Waiting, RpcError> {
-        let place = self.enqueue(kind, &reserved, bytes)?;
-        Ok(reserved.complete(deadline).inspect(move |_| drop(place)).boxed())
     }
 }

@@ -17,8 +17,7 @@ use understudy_api::error::RpcError;
 use understudy_types::limits;
 
 use super::fields::{FIELD_BYTES, Fields};
-use super::queue::Waiting;
-use super::{ARRIVAL_BYTES_PER_SECOND, Budget, HEADER_BYTES, Kind, SMALL_BYTES_MAX, SharedReserved, Windows};
+use super::{ARRIVAL_BYTES_PER_SECOND, Budget, HEADER_BYTES, Kind, SMALL_BYTES_MAX, SharedReserved, Waiting, Windows};
 
 /// The position within the body of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -96,8 +95,8 @@ impl Counted {
     fn reserve_message(&mut self, length: usize) -> Result<(), Status> {
         if length <= self.message_bytes_max {
             self.message_bytes = length;
-            let text = self.text.take().map(|text| std::mem::take(&mut *text.lock())).unwrap_or_default();
-            self.held.lock().add_message(self.budget.share_for(self.kind, length), length, text);
+            let text = self.text.take().map(|text| std::mem::take(&mut *text.lock()));
+            self.budget.requests.add_message(&mut self.held.lock(), self.kind, length, text);
             let slow = Duration::from_secs((length / ARRIVAL_BYTES_PER_SECOND) as u64);
             self.until += slow;
         } else if let Some(too_large) = self.too_large {
@@ -113,15 +112,16 @@ impl Counted {
         let count = self.fields.as_ref().map_or(0, |fields| fields.count);
         // A large message shares the limit with its own fields. Beyond it, a retry could never succeed.
         let message_bytes = if self.message_bytes > SMALL_BYTES_MAX { self.message_bytes } else { 0 };
-        let (bytes, max) = (count * FIELD_BYTES, self.budget.large.max.saturating_sub(message_bytes));
+        let bytes = count * FIELD_BYTES;
+        let max = self.budget.requests.large_bytes_max().saturating_sub(message_bytes);
         if bytes > max {
             let mut refusal = RpcError::limit_exceeded("the request", count, max / FIELD_BYTES, "fields");
-            if self.budget.large.max < limits::LARGE_REQUESTS_BYTES_MAX {
+            if self.budget.requests.large_bytes_max() < limits::LARGE_REQUESTS_BYTES_MAX {
                 refusal.message += "; the limit grows with the server setting memory";
             }
             return Err(refusal.into());
         }
-        self.budget.add_fields(&mut self.held.lock(), self.kind, bytes);
+        self.budget.requests.add_fields(&mut self.held.lock(), self.kind, bytes);
         Ok(())
     }
 
@@ -140,8 +140,12 @@ impl Counted {
 
         self.queued = None;
         let unread = self.budget.leave_unread(self.connection, self.windows, missing)?;
-        let waiting =
-            self.budget.wait(self.kind, std::mem::take(&mut *held), bytes.len() + unread.bytes, self.deadline)?;
+        let waiting = self.budget.requests.wait(
+            self.kind,
+            std::mem::take(&mut *held),
+            bytes.len() + unread.bytes,
+            self.deadline,
+        )?;
         Ok(Some(waiting.inspect(move |_| drop(unread)).boxed()))
     }
 }

@@ -10,24 +10,16 @@ use understudy_api::error::Reason;
 use understudy_api::v1;
 use understudy_api::v1::kv_client::KvClient;
 use understudy_api::v1::kv_server::{Kv, KvServer};
+use understudy_database::memory::requests::RequestLimits;
+use understudy_rules::resources::memory::MemoryPlan;
 use understudy_telemetry::collect::resident_bytes;
+use understudy_types::limits;
 
 use super::fields::FIELD_BYTES;
 use super::*;
 
 const MESSAGE_BYTES_MAX: usize = 16 << 20;
 const MIB: usize = 1 << 20;
-
-fn used(share: &Share) -> usize {
-    share.max - share.free.available_permits()
-}
-
-impl Budget {
-    /// Includes what the first waiting request has collected so far.
-    fn held_bytes(&self) -> usize {
-        used(&self.commits.small) + used(&self.others.small) + used(&self.large) + used(&self.commits.overflow)
-    }
-}
 
 fn widest() -> Limits {
     Limits::for_clients(&MemoryPlan::new(1 << 40))
@@ -207,7 +199,7 @@ async fn many_incomplete_commits_take_bounded_memory() {
         refusals += 1;
     }
     // Reads and small commits continue.
-    assert_eq!(budget.held_bytes(), 64 * MIB);
+    assert_eq!(budget.requests.held_bytes(), 64 * MIB);
     let mut client = KvClient::new(channels[0].clone());
     client.commit(put(1_000)).await.expect("a small commit");
     client.get(v1::GetRequest::default()).await.expect("a read");
@@ -219,7 +211,7 @@ async fn many_incomplete_commits_take_bounded_memory() {
         "commits={COMMITS} announced_mib={} sent_mib={} held_mib={} resident_before_mib={} resident_most_mib={} grown_mib={grown}",
         COMMITS * 12,
         COMMITS * 11,
-        budget.held_bytes() / MIB,
+        budget.requests.held_bytes() / MIB,
         before / MIB as u64,
         most / MIB as u64
     );
@@ -227,7 +219,7 @@ async fn many_incomplete_commits_take_bounded_memory() {
     assert!(grown < 350, "{grown} MiB for {COMMITS} commits");
     // An aborted request returns its reservations.
     tasks.iter().for_each(tokio::task::JoinHandle::abort);
-    until("all reservations are returned", || budget.held_bytes() == 0).await;
+    until("all reservations are returned", || budget.requests.held_bytes() == 0).await;
     client.commit(put(8 * MIB)).await.expect("there is room again");
 }
 
@@ -241,8 +233,8 @@ async fn a_message_that_does_not_arrive_in_time_loses_its_reservation() {
     // The same applies if not even the length arrives.
     let nothing = Incomplete { header: Some(Bytes::from_static(b"\0\0")), chunk: Bytes::new(), left: 0 };
     assert_eq!(send(channel, nothing).await.expect("a status").code(), Code::DeadlineExceeded);
-    assert_eq!(budget.held_bytes(), 0);
-    assert_eq!(used(&budget.commits.requests), 0);
+    assert_eq!(budget.requests.held_bytes(), 0);
+    assert_eq!(budget.requests.usage(Kind::Commit).requests, 0);
 }
 
 fn reason(status: &Status) -> Option<Reason> {
@@ -258,25 +250,28 @@ async fn waiting_commits_do_not_block_reads() {
     let waiting: Vec<_> =
         (0..2).map(|_| tokio::spawn(send(channel.clone(), Incomplete::new(500, &chunk, 1)))).collect();
     // The limits of commits are exhausted, both in number and in bytes.
-    until("the commits have reserved their bytes", || budget.held_bytes() == 1_000).await;
+    until("the commits have reserved their bytes", || budget.requests.held_bytes() == 1_000).await;
     let mut client = KvClient::new(channel);
     let mut writer = client.clone();
     let third = tokio::spawn(async move { writer.commit(put(1)).await });
-    until("the third commit waits", || used(&budget.commits.queue) > 0).await;
+    until("the third commit waits", || budget.requests.usage(Kind::Commit).queued_bytes > 0).await;
     let read = v1::GetRequest { key: Bytes::from_static(b"k"), ..v1::GetRequest::default() };
     client.get(read).await.expect("a read");
     let status = client.scan(v1::ScanRequest::default()).await.expect_err("this server has no scans");
     assert_eq!(status.code(), Code::Unimplemented, "a scan is let in");
     waiting.iter().for_each(tokio::task::JoinHandle::abort);
     third.await.expect("no panic").expect("there is room again");
-    until("all reservations are returned", || budget.held_bytes() + used(&budget.commits.queue) == 0).await;
+    until("all reservations are returned", || {
+        budget.requests.held_bytes() + budget.requests.usage(Kind::Commit).queued_bytes == 0
+    })
+    .await;
 }
 
 /// INV-WAIT: the commits of one connection exceed its window, which those that wait must not fill.
 #[tokio::test(flavor = "multi_thread")]
 async fn waiting_commits_do_not_block_their_connection() {
     let (budget, address) = served(widest()).await;
-    let all = budget.large.try_take(budget.large.max);
+    let all = budget.reserve_text("", widest().large_bytes).await.unwrap();
     let mut client = KvClient::new(connect(&address).await);
     let mut commits = tokio::task::JoinSet::new();
     for _ in 0..8 {
@@ -298,14 +293,15 @@ async fn waiting_commits_do_not_block_their_connection() {
 #[tokio::test(start_paused = true)]
 async fn a_call_waits_until_its_deadline_and_a_keep_alive_does_not_wait() {
     const GET: &str = "/understudy.v1.Kv/Get";
-    let budget = Budget::new(widest(), &Arc::default());
-    let _slots = [&budget.commits, &budget.others].map(|lane| lane.requests.try_take(lane.requests.max));
+    let one = RequestLimits { requests: 1, small_bytes: MIB };
+    let budget = Budget::new(Limits { commits: one, others: one, large_bytes: MIB, ..widest() }, &Arc::default());
+    let _slots = [Kind::Commit, Kind::Other].map(|kind| budget.requests.reserve_slot(kind));
     let deadline = wait_deadline(Some(Duration::from_secs(90)));
     let wait = || budget.wait_for_call(GET, budget.reserve_call(GET, b"").unwrap(), 0, deadline);
     assert_eq!(wait().unwrap().await.unwrap_err().reason, Reason::NodeBusy);
     assert!(Instant::now() >= deadline);
 
-    let _queue = budget.others.queue.try_take(budget.others.queue.max);
+    let _queue: Vec<_> = (0..1_000).map_while(|_| wait().ok()).collect();
     assert!(wait().is_err());
     for path in ["/understudy.v1.Leases/KeepAlive", "/understudy.v1.Slots/AdvanceSlot"] {
         assert!(budget.reserve_call(path, b"12").unwrap().is_complete());
@@ -389,12 +385,12 @@ fn a_header_is_counted_however_it_is_split() {
     // The length is 0x01_02_03.
     for byte in [0, 0, 1, 2] {
         body.inspect(&[byte]).expect("a header");
-        assert_eq!(budget.held_bytes(), 0);
+        assert_eq!(budget.requests.held_bytes(), 0);
     }
     body.inspect(&[3, 9, 9]).expect("the end of the header and two bytes");
-    assert_eq!((budget.held_bytes(), body.progress), (0x010203, Progress::Message { missing: 0x010203 - 2 }));
+    assert_eq!((budget.requests.held_bytes(), body.progress), (0x010203, Progress::Message { missing: 0x010203 - 2 }));
     drop(body);
-    assert_eq!(budget.held_bytes(), 0);
+    assert_eq!(budget.requests.held_bytes(), 0);
 }
 
 #[test]
@@ -406,7 +402,7 @@ fn many_small_commits_are_counted_with_the_memory_that_they_need() {
     };
     let mut body = counted(&budget);
     body.inspect(&batch(1_000)).expect("a batch");
-    assert_eq!(budget.held_bytes(), 2_000 + 1_000 * FIELD_BYTES);
+    assert_eq!(budget.requests.held_bytes(), 2_000 + 1_000 * FIELD_BYTES);
     let mut second = counted(&budget);
     assert!(second.admit(&batch(11_500)).expect("a batch").is_none(), "one may exceed the limit");
     assert!(counted(&budget).admit(&batch(11_500)).expect("a batch").is_some(), "the next one waits");
@@ -414,7 +410,7 @@ fn many_small_commits_are_counted_with_the_memory_that_they_need() {
     let refused = counted(&budget).inspect(&batch(20_000)).expect_err("there is never room");
     assert_eq!(reason(&refused), Some(Reason::LimitExceeded), "{refused:?}");
     drop(body);
-    assert_eq!(budget.held_bytes(), 0);
+    assert_eq!(budget.requests.held_bytes(), 0);
 }
 
 #[test]
@@ -426,7 +422,7 @@ fn a_second_message_and_an_oversized_message_reserve_nothing() {
     // The decoder refuses this length.
     let mut body = counted(&budget);
     body.inspect(&[0, 0xff, 0xff, 0xff, 0xff]).expect("a header");
-    assert_eq!(budget.held_bytes(), 1);
+    assert_eq!(budget.requests.held_bytes(), 1);
 }
 
 #[test]

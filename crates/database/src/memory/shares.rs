@@ -10,7 +10,7 @@ use understudy_api::error::RpcError;
 #[derive(Debug, Clone)]
 pub(super) struct Share {
     pub max: usize,
-    pub free: Arc<Semaphore>,
+    free: Arc<Semaphore>,
     /// For the error message, for example "requests are in progress".
     doing: &'static str,
 }
@@ -18,6 +18,10 @@ pub(super) struct Share {
 impl Share {
     pub fn new(max: usize, doing: &'static str) -> Self {
         Self { max, free: Arc::new(Semaphore::new(max)), doing }
+    }
+
+    pub fn used(&self) -> usize {
+        self.max - self.free.available_permits()
     }
 
     pub fn try_take(&self, amount: usize) -> Option<OwnedSemaphorePermit> {
