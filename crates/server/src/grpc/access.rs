@@ -3,13 +3,12 @@
 use std::sync::Arc;
 
 use tonic::{Request, Response, Status};
-use understudy_admin::access::{Logins, Users, parse_name, parse_names};
+use understudy_admin::access::{Logins, Users, built_in_grants, grants_to_wire, parse_name, parse_names};
 use understudy_api::error::RpcError;
 use understudy_api::{convert, v1};
 use understudy_front::caller::caller;
 use understudy_rules::access::{
-    Access, BuiltIn, Caller, Change, Credentials, DefaultDurability, Grant, Name, Range, RateLimits, Role,
-    parse_host_rules,
+    Access, BuiltIn, Caller, Change, Credentials, DefaultDurability, Grant, Name, Range, RateLimits, parse_host_rules,
 };
 use understudy_types::limits;
 use zeroize::Zeroizing;
@@ -53,27 +52,6 @@ fn default_durability(request: &v1::ChangeUserRequest) -> Result<Option<DefaultD
         (None, true) => Ok(Some(DefaultDurability::OfCluster)),
         (level, false) => Ok(level.map(DefaultDurability::Own)),
     }
-}
-
-fn grant_to_wire(range: &Range, read: bool, write: bool) -> v1::Grant {
-    v1::Grant { start: range.start.clone().into(), end: range.end.clone().unwrap_or_default().into(), read, write }
-}
-
-/// A range that is both readable and writable becomes one grant.
-pub(crate) fn grants_to_wire(role: &Role) -> Vec<v1::Grant> {
-    let (read, write) = (role.read.as_slice(), role.write.as_slice());
-    let has = |sorted: &[Range], range: &Range| {
-        sorted.binary_search_by(|other| other.start.cmp(&range.start)).is_ok_and(|at| sorted[at] == *range)
-    };
-    let readable = read.iter().map(|range| grant_to_wire(range, true, has(write, range)));
-    let others = write.iter().filter(|range| !has(read, range)).map(|range| grant_to_wire(range, false, true));
-    let mut grants: Vec<v1::Grant> = readable.chain(others).collect();
-    grants.sort_by(|one, other| one.start.cmp(&other.start));
-    grants
-}
-
-pub(crate) fn built_in_grants(role: BuiltIn) -> Vec<v1::Grant> {
-    role.reads_all_keys().then(|| grant_to_wire(&Range::default(), true, role.writes_all_keys())).into_iter().collect()
 }
 
 fn access_to_wire(access: &Access) -> v1::ShowAccessResponse {

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use tonic::Status;
+use understudy_admin::access::{built_in_grants, grants_to_wire};
 use understudy_api::error::RpcError;
 use understudy_api::v1;
 use understudy_etcd_api::authpb::Permission;
@@ -17,7 +18,6 @@ use understudy_types::limits::check_key;
 
 use crate::etcd::backend::key_range;
 use crate::etcd::error::EtcdError;
-use crate::grpc::access::{built_in_grants, grants_to_wire};
 
 /// The name of etcd's user and role that may do everything.
 pub(super) const ROOT: &str = "root";
