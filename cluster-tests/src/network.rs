@@ -26,10 +26,11 @@ mod traffic;
 use std::collections::BTreeMap;
 use std::net::UdpSocket;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use anyhow::{Context, Result, ensure};
+use parking_lot::Mutex;
 
 pub use fault::{Fault, Inbound, Rule};
 pub use relay::Delay;
@@ -170,7 +171,7 @@ impl Network {
 
     /// Starts a relay for every pair of nodes in each direction. Call this before the servers start.
     pub fn start_relays(&self) -> Result<()> {
-        let mut relays = self.relays.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut relays = self.relays.lock();
         ensure!(relays.is_empty(), "the relays are already running");
         let (server, relayed) = (PEER_PORT.to_string(), RELAYED_PORT.to_string());
         for from in self.hosts.keys() {
@@ -193,7 +194,7 @@ impl Network {
 
     /// Sets the delay of all links between nodes.
     pub fn set_delay(&self, delay: Delay) {
-        for relay in self.relays.lock().unwrap_or_else(PoisonError::into_inner).values() {
+        for relay in self.relays.lock().values() {
             relay.set(delay);
         }
     }
@@ -254,7 +255,7 @@ pub fn other_peer_address(address: &str) -> String {
 impl Drop for Network {
     fn drop(&mut self) {
         // The threads of the relays run in the namespaces.
-        self.relays.get_mut().unwrap_or_else(PoisonError::into_inner).clear();
+        self.relays.get_mut().clear();
         let ours = namespaces().unwrap_or_default().into_iter().filter(|name| name.starts_with(&self.prefix));
         let removed = ours.map(|name| ip(&["netns", "delete", &name])).chain([tools::remove_link(&self.client_link)]);
         for folder in self.hosts.keys().map(|name| self.files_of(name)).filter(|folder| folder.exists()) {

@@ -1,8 +1,8 @@
 //! Records the operations of the workload's clients and counts their progress.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use understudy_api::v1;
@@ -63,7 +63,7 @@ impl Recorder {
     }
 
     pub(crate) fn with<T>(&self, change: impl FnOnce(&mut History) -> T) -> T {
-        change(&mut self.history.lock().unwrap_or_else(PoisonError::into_inner))
+        change(&mut self.history.lock())
     }
 
     pub(crate) fn count(&self, event: &'static str) {

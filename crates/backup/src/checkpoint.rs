@@ -7,11 +7,12 @@
 use std::io;
 use std::panic::resume_unwind;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{self, ScopedJoinHandle};
 use std::time::Instant;
 
+use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use understudy_engine::{Engine, Hold};
 use understudy_store::StoreError;
@@ -145,7 +146,7 @@ impl Checkpoints {
     /// Lists the files in `dir` with their digests.
     fn list_files(&self, dir: &Path, algorithm: Algorithm, cancel: &CancellationToken) -> io::Result<Vec<FileEntry>> {
         let entries = Mutex::new(std::fs::read_dir(dir)?);
-        let next = || entries.lock().unwrap_or_else(PoisonError::into_inner).next();
+        let next = || entries.lock().next();
         let list_some = || {
             let (mut files, mut used) = (Vec::new(), UsedFiles::default());
             while let Some(entry) = next() {

@@ -4,9 +4,10 @@ mod placeholders;
 
 use std::io;
 use std::process::{ExitStatus, Stdio};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::io::AsyncReadExt;
 use tokio::process::{Child, ChildStderr, Command};
@@ -98,7 +99,7 @@ async fn wait(child: &mut Child) -> io::Result<Ended> {
     {
         tracing::debug!("a command has left a process in the background");
     }
-    let output = beginning.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    let output = beginning.lock().clone();
     let output = String::from_utf8_lossy(&output).split_whitespace().collect::<Vec<_>>().join(" ");
     Ok(Ended { status, output: cut(&without_credentials(&output), OUTPUT_CHARS_MAX) })
 }
@@ -107,7 +108,7 @@ async fn wait(child: &mut Child) -> io::Result<Ended> {
 async fn read(mut stderr: ChildStderr, beginning: Arc<Mutex<Vec<u8>>>) {
     let mut buffer = [0; 4096];
     while let Ok(count @ 1..) = stderr.read(&mut buffer).await {
-        let mut beginning = beginning.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut beginning = beginning.lock();
         let room = OUTPUT_BYTES_READ_MAX.saturating_sub(beginning.len());
         beginning.extend_from_slice(&buffer[..count.min(room)]);
     }

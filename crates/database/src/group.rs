@@ -183,7 +183,7 @@ fn bytes_of(value: Option<&Item>) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Mutex;
+    use parking_lot::Mutex;
 
     use super::*;
     use crate::reads::tests::Node;
@@ -210,11 +210,11 @@ mod tests {
         let keep = |number, found: Result<Found, RpcError>| {
             let found = found.unwrap();
             assert!(found.position == position && found.value.map(|item| item.value) == value(number), "{number}");
-            answers.lock().unwrap().push(number);
+            answers.lock().push(number);
         };
         let deadline = Instant::now() + Duration::from_secs(60);
         node.database().get_each(&Caller::Server, keys, &Consistency::At(position), deadline, keep).await;
-        let mut answers = answers.into_inner().unwrap();
+        let mut answers = answers.into_inner();
         answers.sort_unstable();
         assert_eq!(answers, Vec::from_iter(0..count));
     }

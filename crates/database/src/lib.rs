@@ -257,8 +257,8 @@ mod tests {
         let (caller, deadline) = (Caller::Server, Instant::now() + Duration::from_secs(60));
         let (eventual, at) = (Consistency::Eventual { max_staleness_ms: None }, Consistency::At(first));
         let txn = Txn { then: vec![Step::Get { key: "k".into() }], ..Txn::default() };
-        let grouped = std::sync::Mutex::new(None);
-        let keep = |(), found| *grouped.lock().unwrap() = Some(found);
+        let grouped = parking_lot::Mutex::new(None);
+        let keep = |(), found| *grouped.lock() = Some(found);
         let threads = &database.store_reads.0;
         let all_threads = threads.acquire_many(u32::try_from(threads.available_permits()).unwrap()).await;
         let mut reads = Box::pin(futures::future::join(
@@ -278,7 +278,7 @@ mod tests {
         }
         drop(all_threads);
         let ((), (single, txn, fixed)) = reads.await;
-        for found in [single.unwrap(), grouped.lock().unwrap().take().unwrap().unwrap()] {
+        for found in [single.unwrap(), grouped.lock().take().unwrap().unwrap()] {
             assert_eq!((&found.value.unwrap().value[..], found.token.position), (&b"new"[..], found.position));
             assert!(found.position.lsn > first.lsn);
         }

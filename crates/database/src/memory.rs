@@ -11,8 +11,9 @@ mod pool;
 pub mod requests;
 mod shares;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use pool::Tier;
 pub use pool::{Account, AnswerPool, Connection, Grant};
 pub use shares::Reserved;
@@ -35,7 +36,7 @@ struct Limited {
 
 impl Limited {
     fn reserved(&self) -> MutexGuard<'_, Option<Grant>> {
-        self.reserved.lock().unwrap_or_else(PoisonError::into_inner)
+        self.reserved.lock()
     }
 }
 

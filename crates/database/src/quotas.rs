@@ -4,9 +4,10 @@
 //! while anything is left, and may overdraw the bucket: a large request gets through, and the following ones wait for it.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use understudy_api::error::RpcError;
 use understudy_rules::access::{Name, RateLimits, User};
@@ -23,7 +24,7 @@ impl Quotas {
     /// `None` for a caller without limits. New limits and new users begin with full buckets.
     pub fn of(&self, user: Option<(&Name, &User)>) -> Option<Quota> {
         let (name, user) = user.filter(|(_, user)| user.limits != RateLimits::default())?;
-        let mut quotas = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut quotas = self.0.lock();
         if let Some(quota) = quotas.get(name).filter(|quota| quota.limits == user.limits && quota.user_id == user.id) {
             return Some(quota.clone());
         }
@@ -49,7 +50,7 @@ pub(crate) struct Quota {
 impl Quota {
     /// Takes the amounts, or nothing if a bucket is empty.
     pub fn admit(&self, requests: usize, bytes: usize) -> Result<(), RpcError> {
-        let (mut full_at, now) = (self.full_at.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
+        let (mut full_at, now) = (self.full_at.lock(), Instant::now());
         let limits = [(self.limits.requests_per_second, "requests"), (self.limits.bytes_per_second, "bytes")];
         let waits = full_at.iter().zip(limits).filter_map(|(full_at, limit)| Some((wait(*full_at, now)?, limit)));
         if let Some((wait, (limit, unit))) = waits.max() {
@@ -64,13 +65,13 @@ impl Quota {
 
     /// Takes bytes that were read, whose amount was not known before.
     pub fn charge(&self, bytes: usize) {
-        let mut full_at = self.full_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut full_at = self.full_at.lock();
         take(&mut full_at[1], Instant::now(), bytes, self.limits.bytes_per_second);
     }
 
     /// How long a scan waits. It leaves half of the bucket to the user's other requests, which do not wait but are refused.
     pub fn bytes_wait(&self) -> Option<Duration> {
-        wait(self.full_at.lock().unwrap_or_else(PoisonError::into_inner)[1] + BURST / 2, Instant::now())
+        wait(self.full_at.lock()[1] + BURST / 2, Instant::now())
     }
 }
 
@@ -137,6 +138,6 @@ mod tests {
     fn removed_users_do_not_fill_the_memory() {
         let quotas = Quotas::default();
         (0..3 * USERS_MAX).for_each(|number| drop(quota(&quotas, &number.to_string(), 1, 1)));
-        assert!(quotas.0.lock().unwrap().len() <= 2 * USERS_MAX);
+        assert!(quotas.0.lock().len() <= 2 * USERS_MAX);
     }
 }

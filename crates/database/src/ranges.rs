@@ -4,9 +4,9 @@
 //! counts the keys between its start and that of an earlier one.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use understudy_api::error::{Reason, RpcError};
 use understudy_engine::{Engine, Hold, Item, ItemPage};
 use understudy_rules::access::{Caller, KeyUse};
@@ -156,7 +156,7 @@ pub(crate) struct Counts(Mutex<VecDeque<Count>>);
 
 impl Counts {
     fn lock(&self) -> MutexGuard<'_, VecDeque<Count>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Removes the count of the smallest range that extends `keys` at one end. Returns it with that extension.

@@ -11,9 +11,10 @@
 //!
 //! The raise for an import and the compaction are system keys ([`StoredRevisions`]).
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use understudy_api::error::{Reason, RpcError};
 use understudy_engine::{Action, Engine, StoredRevisions};
@@ -156,7 +157,7 @@ pub(crate) struct KnownEras(Mutex<(SystemId, Revisions)>);
 impl KnownEras {
     fn of(&self, view: &NodeView) -> Revisions {
         let (cluster, timeline) = (&view.cluster, view.cluster.timeline());
-        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.0.lock();
         if (known.0, known.1.timeline) != (cluster.system_id, timeline) {
             *known =
                 (cluster.system_id, Revisions { eras: eras_of(&cluster.history), timeline, ..Revisions::default() });

@@ -11,11 +11,12 @@
 pub(crate) mod conflict;
 
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::Stream;
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::{Instant, timeout_at};
 use understudy_api::error::RpcError;
@@ -130,7 +131,7 @@ impl Stream for Pages {
     type Item = Result<Page, RpcError>;
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        let next = self.queued.lock().unwrap_or_else(PoisonError::into_inner).poll_recv(context);
+        let next = self.queued.lock().poll_recv(context);
         next.map_ok(|(page, grant)| {
             if let Some(grant) = grant {
                 self.room.add(grant);
@@ -170,7 +171,7 @@ impl Output {
     /// Drops what is queued: only the error is left for the caller to find.
     fn expire(&self) {
         let Some(queued) = self.queued.upgrade() else { return };
-        let mut queued = queued.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut queued = queued.lock();
         while queued.try_recv().is_ok() {}
         if self.pages.try_send(Err(RpcError::scan_expired(self.idle_max))).is_err() {
             tracing::debug!("the caller of an idle scan is gone");

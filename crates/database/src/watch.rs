@@ -19,9 +19,10 @@ mod group;
 mod index;
 mod page;
 
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use futures::FutureExt;
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 use understudy_api::error::RpcError;
@@ -118,7 +119,7 @@ impl Watches {
     /// The running dispatcher, or a new one. A node opens an engine only after the last one has shut down, so a
     /// dispatcher that passes the check belongs to `engine` if that passes it afterwards.
     fn dispatcher(&self, engine: &Engine) -> Result<Arc<Dispatcher>, RpcError> {
-        let mut present = self.dispatcher.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut present = self.dispatcher.lock();
         let is_running =
             |dispatcher: &Arc<Dispatcher>| dispatcher.engine().is_ok_and(|its| self.condition.check(&its).is_ok());
         let running = present.upgrade().filter(is_running);

@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use understudy_api::error::{Reason, RpcError};
 use understudy_rules::access::{Caller, Name};
@@ -59,7 +59,7 @@ pub(crate) fn admission(caller: &Caller, operation: &str) {
 /// Logs a call that its caller repeats all the time, once in each window.
 pub fn repeated_admission(caller: &Caller, operation: &str) {
     let Some((user, address)) = who(caller) else { return };
-    let (mut window, now) = (lock(&REPEATED), Instant::now());
+    let (mut window, now) = (REPEATED.lock(), Instant::now());
     window.end_window(now);
     let is_first = window.admit(now, address, format!("{user} {operation}"));
     drop(window);
@@ -118,7 +118,7 @@ pub fn refusal(caller: &Caller, operation: &str, error: &RpcError) {
 
 /// Whether there is room for a line. If not, it is counted.
 fn is_logged(limit: &'static Mutex<Window>, address: IpAddr, what: String) -> bool {
-    let (mut window, now) = (lock(limit), Instant::now());
+    let (mut window, now) = (limit.lock(), Instant::now());
     let earlier = window.end_window(now);
     let is_logged = window.admit(now, address, what);
     let first_left_out = window.window_end.filter(|_| !is_logged && window.left_out == 1);
@@ -127,7 +127,7 @@ fn is_logged(limit: &'static Mutex<Window>, address: IpAddr, what: String) -> bo
     if let (Some(window_end), Ok(runtime)) = (first_left_out, tokio::runtime::Handle::try_current()) {
         runtime.spawn(async move {
             tokio::time::sleep_until(window_end).await;
-            let left_out = lock(limit).end_window(Instant::now());
+            let left_out = limit.lock().end_window(Instant::now());
             log_left_out(left_out);
         });
     }
@@ -138,10 +138,6 @@ fn log_left_out(left_out: u64) {
     if left_out > 0 {
         tracing::info!(target: TARGET, left_out, "further refusals or logins were not logged");
     }
-}
-
-fn lock(limit: &Mutex<Window>) -> MutexGuard<'_, Window> {
-    limit.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The lines of the current window.

@@ -34,9 +34,10 @@ mod service;
 pub mod strangers;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use understudy_rules::health::observation::{FetchOrder, NodeReport};
@@ -183,12 +184,12 @@ impl Answered {
     const TIMEOUT: Duration = BEAT_INTERVAL.saturating_mul(3);
 
     fn record(&self, peer: NodeId) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(peer, Instant::now());
+        self.0.lock().insert(peer, Instant::now());
     }
 
     /// Whether this node's own stream to `peer` works.
     fn is_recent(&self, peer: NodeId) -> bool {
-        let answered = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let answered = self.0.lock();
         answered.get(&peer).is_some_and(|at| at.elapsed() < Self::TIMEOUT)
     }
 }

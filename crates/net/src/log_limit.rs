@@ -1,8 +1,8 @@
 //! Limits log messages that anybody who can connect may cause.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// The minimum time between two messages.
@@ -20,7 +20,7 @@ struct Since {
 impl LogLimit {
     /// Counts an event. If a message is due, returns the number of events since the last one.
     pub fn count(&self) -> Option<u64> {
-        let mut since = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut since = self.0.lock();
         since.events += 1;
         let is_due = since.logged_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL);
         is_due.then(|| std::mem::replace(&mut *since, Since { logged_at: Some(Instant::now()), events: 0 }).events)

@@ -5,12 +5,13 @@
 //! names its target, the peer port refuses requests for other nodes, and the channel then gives up its connection. The next
 //! request looks the name up again.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use futures::FutureExt;
 use futures::future::{BoxFuture, poll_fn};
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response};
+use parking_lot::Mutex;
 use tonic::body::Body;
 use tonic::transport::{Channel, Error};
 use tonic::{Code, Status};
@@ -86,7 +87,7 @@ impl Shared {
             request.headers_mut().insert(TARGET_HEADER, target.clone());
         }
 
-        let used = Arc::clone(&self.lock());
+        let used = Arc::clone(&self.channel.lock());
         let mut channel = Channel::clone(&used);
         poll_fn(|context| channel.poll_ready(context)).await?;
         let response = channel.call(request).await?;
@@ -100,16 +101,12 @@ impl Shared {
 
     /// The old connection closes when its open requests have ended.
     fn replace(&self, used: &Arc<Channel>) {
-        let mut present = self.lock();
+        let mut present = self.channel.lock();
         if Arc::ptr_eq(&present, used)
             && let Ok(channel) = self.dialer.channel(&self.address, &self.tuning)
         {
             *present = Arc::new(channel);
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Arc<Channel>> {
-        self.channel.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -4,13 +4,14 @@
 use std::collections::HashMap;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, LazyLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
 use hyper_util::client::legacy::connect::dns::Name;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::task::JoinError;
 use tower::Service;
 
@@ -32,7 +33,7 @@ type Lookup = Shared<BoxFuture<'static, Result<Vec<SocketAddr>, Arc<io::Error>>>
 static KNOWN: LazyLock<Mutex<HashMap<String, Host>>> = LazyLock::new(Mutex::default);
 
 fn known() -> MutexGuard<'static, HashMap<String, Host>> {
-    KNOWN.lock().unwrap_or_else(PoisonError::into_inner)
+    KNOWN.lock()
 }
 
 #[derive(Debug, Clone, Copy)]

@@ -7,9 +7,10 @@
 mod peer;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tonic::{Code, Status};
 use understudy_api::internal::raft_client::RaftClient;
@@ -77,11 +78,11 @@ impl Network {
     }
 
     pub(crate) fn require_log(&self, last: Option<LogId>) {
-        *self.shared.required_log.lock().unwrap_or_else(PoisonError::into_inner) = last;
+        *self.shared.required_log.lock() = last;
     }
 
     pub(crate) fn required_log(&self) -> Option<LogId> {
-        *self.shared.required_log.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.shared.required_log.lock()
     }
 
     /// Checks that this node may support a candidate, which may be this node itself.
@@ -102,13 +103,13 @@ impl Network {
     /// Where a member is reached; `None` if the cluster state does not have it.
     pub(crate) fn address_of(&self, node: NodeId) -> Option<String> {
         let known = self.shared.applied.with(|applied| applied.state.address_of(node))?;
-        let mut redirects = self.shared.redirects.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut redirects = self.shared.redirects.lock();
         redirects.retain(|moved, (old, _)| *moved != node || *old == known);
         Some(redirects.get(&node).map_or(known, |(_, new)| new.clone()))
     }
 
     pub(crate) fn redirect(&self, node: NodeId, old: String, new: String) {
-        self.shared.redirects.lock().unwrap_or_else(PoisonError::into_inner).insert(node, (old, new));
+        self.shared.redirects.lock().insert(node, (old, new));
     }
 
     /// A client on the connection to `target`, which is made now if there is none to this address.
@@ -122,7 +123,7 @@ impl Network {
 
     fn channel(&self, target: NodeId, address: &str) -> Result<MemberChannel, DialError> {
         let name = self.certified_name_of(target);
-        let mut channels = self.shared.channels.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut channels = self.shared.channels.lock();
         if let Some(opened) = channels.get(&target).filter(|opened| opened.address == address && opened.name == name) {
             return Ok(opened.channel.clone());
         }
@@ -142,7 +143,7 @@ impl Network {
     }
 
     fn note_refusal(&self, target: NodeId, address: &str, status: &Status) {
-        let mut refusals = self.shared.refusals.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut refusals = self.shared.refusals.lock();
         if !matches!(status.code(), Code::FailedPrecondition | Code::PermissionDenied | Code::Unauthenticated) {
             return;
         }
@@ -153,7 +154,7 @@ impl Network {
     }
 
     fn note_answer(&self, target: NodeId) {
-        self.shared.refusals.lock().unwrap_or_else(PoisonError::into_inner).remove(&target);
+        self.shared.refusals.lock().remove(&target);
     }
 }
 

@@ -8,9 +8,10 @@
 //! broken.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -142,7 +143,7 @@ impl<H: UpstreamHooks> ReplicationService<H> {
     }
 
     fn lock_streams(&self) -> MutexGuard<'_, BTreeMap<NodeId, StreamHandle>> {
-        let mut streams = self.streams.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut streams = self.streams.lock();
         streams.retain(|_, handle| !handle.ended.is_cancelled());
         streams
     }

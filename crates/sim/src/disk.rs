@@ -10,11 +10,12 @@ use std::fmt;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use cluster_tests::cluster::DiskFault;
 use cluster_tests::soak::fault::Random;
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use understudy_wal::files::{File, Files, RealFiles, Space, read_full_at};
 
 use crate::clock;
@@ -68,7 +69,7 @@ impl fmt::Debug for Disk {
 
 impl Disk {
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// The files as the next process sees them. See [`State::sync_time`].
@@ -164,7 +165,7 @@ impl Process {
             } else if !state.is_hung {
                 return Ok(state);
             }
-            state = self.disk.released.wait(state).unwrap_or_else(PoisonError::into_inner);
+            self.disk.released.wait(&mut state);
         }
     }
 }

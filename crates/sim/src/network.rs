@@ -12,13 +12,14 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::Waker;
 use std::time::Duration;
 
 use bytes::Bytes;
 use cluster_tests::network::{Fault, Inbound, Rule, Traffic};
 use cluster_tests::soak::fault::Random;
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use understudy_net::transport::SocketOptions;
 
@@ -144,13 +145,9 @@ impl Network {
         Arc::new(Self { state: Mutex::new(state) })
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn change<T>(&self, change: impl FnOnce(&mut State, &mut Later) -> T) -> T {
         let mut later = Later::new();
-        let result = change(&mut self.lock(), &mut later);
+        let result = change(&mut self.state.lock(), &mut later);
         later.into_iter().for_each(|act| act());
         result
     }

@@ -4,7 +4,6 @@ use std::fs::File;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -12,6 +11,7 @@ use anyhow::{Context, Result};
 use clap::Parser;
 use cluster_tests::comeback::Scene;
 use cluster_tests::soak::{self, Report};
+use parking_lot::Mutex;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::time::FormatTime;
@@ -121,7 +121,7 @@ fn run_all(options: &Options) -> Result<bool> {
     }
     let work = |worker: usize| -> Result<()> {
         loop {
-            let has_failed = !found.lock().unwrap_or_else(PoisonError::into_inner).report.violations.is_empty();
+            let has_failed = !found.lock().report.violations.is_empty();
             let seed = next.fetch_add(1, Ordering::Relaxed);
             if seed >= options.seed + options.seeds || (options.fail_fast && has_failed) {
                 return Ok(());
@@ -129,7 +129,7 @@ fn run_all(options: &Options) -> Result<bool> {
             let log = logs.join(format!("{seed}.log"));
             let arguments = ["--seed", &seed.to_string(), "--seconds", &options.seconds.to_string()];
             let (output, is_good) = simulate(worker, &arguments, &log)?;
-            let mut found = found.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut found = found.lock();
             found.seeds += 1;
             let result = output.lines().find_map(|line| line.strip_prefix(RESULT)).filter(|_| is_good);
             match result.map(serde_json::from_str::<(Duration, Report)>) {
@@ -155,7 +155,7 @@ fn run_all(options: &Options) -> Result<bool> {
         let workers: Vec<_> = (first..first + jobs).map(|worker| scope.spawn(move || work(worker))).collect();
         workers.into_iter().try_for_each(|worker| worker.join().expect("a worker does not panic"))
     })?;
-    let Found { report, simulated, seeds } = found.into_inner().unwrap_or_else(PoisonError::into_inner);
+    let Found { report, simulated, seeds } = found.into_inner();
     let took = began.elapsed().as_secs_f64();
     #[expect(clippy::cast_precision_loss, reason = "for people")]
     let rate = seeds as f64 / took;
@@ -171,7 +171,7 @@ fn play_scenes(logs: &Path, found: &Mutex<Found>) -> Result<()> {
         let (output, is_good) = simulate(0, &["--scene", &number.to_string()], &log)?;
         if !is_good {
             println!("{scene:?}\n{output}\nthe log of the servers is {}\n", log.display());
-            let mut found = found.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut found = found.lock();
             found.report.violations.push(format!("{scene:?}; to repeat it, run: cargo xtask sim --scenes --seeds 0"));
         }
     }

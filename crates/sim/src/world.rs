@@ -6,12 +6,13 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use cluster_tests::cluster::{Cluster, ExternalNode, Options};
 use cluster_tests::soak::fault::Random;
+use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use understudy_member::machine::Machine;
@@ -225,7 +226,7 @@ impl World {
                 restarting.push(name.clone());
                 continue;
             }
-            self.wishes.lock().unwrap_or_else(PoisonError::into_inner).running.remove(name);
+            self.wishes.lock().running.remove(name);
             match ended {
                 Ok(Ok(ended)) => tracing::error!(%name, ?ended, "a server ended"),
                 Ok(Err(error)) => tracing::error!(%name, error = ?anyhow::Error::from(error), "a server ended"),
@@ -240,7 +241,7 @@ impl World {
     }
 
     fn grant_wishes(&mut self) -> Result<()> {
-        let mut wishes = self.wishes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut wishes = self.wishes.lock();
         let Wishes { start, kill, freeze, thaw, has_reverted, running } = std::mem::take(&mut *wishes);
         wishes.running = running;
         drop(wishes);

@@ -6,9 +6,9 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use understudy_types::{Lsn, Position, RequestId, TimelineId};
 use understudy_wal::{DecodedRecord, GcHorizon, KeyMeta, Op, Record};
 
@@ -66,7 +66,7 @@ impl MemoryStore {
 
     fn lock(&self) -> MutexGuard<'_, State> {
         // Changes cannot fail halfway, so the content is valid even after a panic in another thread.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

@@ -42,10 +42,11 @@ mod writable;
 
 pub use checkpoint::checkpoint_files;
 pub use options::RocksConfig;
+use parking_lot::{Mutex, MutexGuard};
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use rocksdb::{BoundColumnFamily, DB, ReadTier, WriteBatch, properties};
@@ -228,7 +229,7 @@ impl RocksStore {
     }
 
     fn pace(&self) -> MutexGuard<'_, Pace> {
-        self.pace.lock().unwrap_or_else(PoisonError::into_inner)
+        self.pace.lock()
     }
 
     fn family(&self, name: &'static str) -> Arc<BoundColumnFamily<'_>> {
@@ -250,7 +251,7 @@ impl RocksStore {
     }
 
     fn applied_lock(&self) -> MutexGuard<'_, Position> {
-        self.applied.lock().unwrap_or_else(PoisonError::into_inner)
+        self.applied.lock()
     }
 }
 
@@ -260,7 +261,7 @@ impl Store for RocksStore {
     }
 
     fn last_time_us(&self) -> Result<Option<i64>, StoreError> {
-        Ok(*self.last_time_us.lock().unwrap_or_else(PoisonError::into_inner))
+        Ok(*self.last_time_us.lock())
     }
 
     fn size_bytes(&self) -> Result<u64, StoreError> {
@@ -323,7 +324,7 @@ impl Store for RocksStore {
         self.newest.note_all_written(last.end);
         *present = last.position();
         self.has_metadata.store(has_metadata, Ordering::Release);
-        *self.last_time_us.lock().unwrap_or_else(PoisonError::into_inner) = Some(last.time_us);
+        *self.last_time_us.lock() = Some(last.time_us);
         let Some(horizon) = horizon else { return Ok(()) };
         self.collection.applied.raise(horizon);
         self.collection.id_filters().expire(horizon.requests_below);

@@ -5,9 +5,10 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use parking_lot::RwLock;
 use understudy_database::slots::Consumers;
 use understudy_subscriber::Workers;
 
@@ -77,10 +78,10 @@ impl<T: Default, const N: usize> Family<T, N> {
         let found = |series: &[([&'static str; N], Arc<T>)]| {
             series.iter().find(|(known, _)| *known == labels).map(|(_, one)| Arc::clone(one))
         };
-        if let Some(one) = found(&self.series.read().unwrap_or_else(PoisonError::into_inner)) {
+        if let Some(one) = found(&self.series.read()) {
             return one;
         }
-        let mut series = self.series.write().unwrap_or_else(PoisonError::into_inner);
+        let mut series = self.series.write();
         found(&series).unwrap_or_else(|| {
             let one = Arc::new(T::default());
             if series.len() < SERIES_MAX {
@@ -92,7 +93,7 @@ impl<T: Default, const N: usize> Family<T, N> {
 
     /// Calls `visit` for each combination.
     pub fn each(&self, mut visit: impl FnMut(&[&'static str; N], &T)) {
-        for (labels, one) in &*self.series.read().unwrap_or_else(PoisonError::into_inner) {
+        for (labels, one) in &*self.series.read() {
             visit(labels, one);
         }
     }
@@ -109,11 +110,11 @@ impl Requests {
     pub fn record(&self, method: &str, code: i32) {
         // Invalid codes count as UNKNOWN, which is 2.
         let code = usize::try_from(code).ok().filter(|code| *code < CODES).unwrap_or(2);
-        if let Some(codes) = self.methods.read().unwrap_or_else(PoisonError::into_inner).get(method) {
+        if let Some(codes) = self.methods.read().get(method) {
             codes[code].fetch_add(1, Ordering::Relaxed);
             return;
         }
-        let mut methods = self.methods.write().unwrap_or_else(PoisonError::into_inner);
+        let mut methods = self.methods.write();
         if methods.len() < METHODS_MAX {
             methods.entry(method.into()).or_default()[code].fetch_add(1, Ordering::Relaxed);
         }
@@ -121,7 +122,7 @@ impl Requests {
 
     /// Calls `visit` for each method and code that has occurred, with the count.
     pub fn each(&self, mut visit: impl FnMut(&str, i32, u64)) {
-        for (method, codes) in &*self.methods.read().unwrap_or_else(PoisonError::into_inner) {
+        for (method, codes) in &*self.methods.read() {
             for (code, count) in (0..).zip(codes) {
                 match count.load(Ordering::Relaxed) {
                     0 => {}

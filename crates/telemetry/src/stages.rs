@@ -13,10 +13,11 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
+use parking_lot::{Mutex, MutexGuard};
 use understudy_engine::{CommitError, Finished, Mark, Observer, TraceContext};
 use understudy_replication::message::TRACED_COMMITS_PER_DATA_MAX;
 use understudy_types::{Lsn, NodeId};
@@ -141,8 +142,7 @@ impl Stages {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        // A panic cannot leave the state inconsistent, so a poisoned lock is usable.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     fn emit(&self, record: Record) {

@@ -12,7 +12,9 @@ mod disk;
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard};
+use std::sync::Arc;
+
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use self::disk::{Disk, Inode, NameChange, Random, apply_name};
 use crate::files::{File, Files, Space};
@@ -45,7 +47,7 @@ impl SimFiles {
     }
 
     fn lock(&self) -> MutexGuard<'_, Disk> {
-        self.disk.0.lock().expect("the simulated disk does not panic")
+        self.disk.0.lock()
     }
 
     /// An independent copy of the disk, with its cache and planned faults.
@@ -273,7 +275,7 @@ impl File for SimFile {
     fn sync_data(&self) -> io::Result<()> {
         let mut disk = self.files.lock();
         while disk.syncs_held && disk.epoch == self.epoch {
-            disk = self.files.disk.1.wait(disk).expect("the simulated disk does not panic");
+            self.files.disk.1.wait(&mut disk);
         }
         self.check_epoch(&disk)?;
         let fault = if disk.failing_syncs { Some(Fault::Error) } else { None };

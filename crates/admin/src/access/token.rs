@@ -1,9 +1,9 @@
 //! Signs and verifies tokens, with an HMAC-SHA-256 and the cluster's key. Every member can verify a token, and none stores it on disk.
 
 use std::collections::HashMap;
-use std::sync::{PoisonError, RwLock};
 
 use aws_lc_rs::hmac;
+use parking_lot::RwLock;
 use understudy_rules::access::{Login, Secret, TokenProblem, token};
 
 /// The number of tokens that are remembered. When it is reached, all are forgotten.
@@ -42,14 +42,14 @@ impl Verifier {
     }
 
     fn recall(&self, key: &Secret, token: &str) -> Option<Claims> {
-        let remembered = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        let remembered = self.0.read();
         remembered.tokens.get(token).filter(|_| remembered.key.as_ref() == Some(key)).cloned()
     }
 
     fn learn(&self, key: &Secret, token: &str) -> Option<Claims> {
         let claims =
             token::parse(token, |signed, signature| hmac::verify(&signing_key(key), signed, signature).is_ok())?;
-        let mut remembered = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        let mut remembered = self.0.write();
         if remembered.key.as_ref() != Some(key) || remembered.tokens.len() >= REMEMBERED_MAX {
             *remembered = Remembered { key: Some(key.clone()), tokens: HashMap::new() };
         }
@@ -93,7 +93,7 @@ mod tests {
         for expiry in (1..).take(REMEMBERED_MAX + 1) {
             verifier.verify(&key(), &sign(&key(), &login, expiry), 0).unwrap();
         }
-        assert_eq!(verifier.0.read().unwrap().tokens.len(), 1);
+        assert_eq!(verifier.0.read().tokens.len(), 1);
     }
 
     proptest! {

@@ -1,8 +1,8 @@
 //! Limits how many bytes per second a backup reads.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 
 /// Shared by everything that reads for one backup.
@@ -22,7 +22,7 @@ impl Throttle {
 
     /// Whether the limit holds readers back now.
     pub fn is_limiting(&self) -> bool {
-        *self.free_at.lock().unwrap_or_else(PoisonError::into_inner) > Instant::now()
+        *self.free_at.lock() > Instant::now()
     }
 
     /// Waits until the limit allows to read `bytes` more.
@@ -31,7 +31,7 @@ impl Throttle {
             return;
         }
         let begin = {
-            let mut free_at = self.free_at.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut free_at = self.free_at.lock();
             let begin = (*free_at).max(Instant::now());
             *free_at = begin + Duration::from_secs_f64(bytes as f64 / self.bytes_per_second as f64);
             begin

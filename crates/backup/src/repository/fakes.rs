@@ -1,7 +1,7 @@
 //! An object store in memory that fails on request.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use futures::StreamExt;
 use object_store::memory::InMemory;
@@ -10,6 +10,7 @@ use object_store::{
     CopyOptions, GetOptions, GetResult, ListResult, MultipartUpload, ObjectMeta, ObjectStore, PutMultipartOptions,
     PutOptions, PutPayload, PutResult, Result, UploadPart,
 };
+use parking_lot::Mutex;
 use tokio_stream::Stream;
 
 type Stored<T> = std::pin::Pin<Box<dyn Stream<Item = Result<T>> + Send>>;
@@ -53,7 +54,7 @@ fn error(text: &str) -> object_store::Error {
 
 impl FaultyStore {
     pub fn set(&self, fault: Fault) {
-        *self.fault.lock().unwrap_or_else(PoisonError::into_inner) = fault;
+        *self.fault.lock() = fault;
     }
 
     /// From now on, requests of concurrent tasks arrive in a random order. `seed` must not be zero.
@@ -73,7 +74,7 @@ impl FaultyStore {
     }
 
     fn fault(&self) -> Fault {
-        *self.fault.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.fault.lock()
     }
 
     /// Concurrent writes take turns on the link.

@@ -10,10 +10,10 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::time::timeout;
 use understudy_rules::state::HistoryEntry;
 use understudy_types::{Lsn, SegmentNo, TimelineId, run_blocking};
@@ -119,7 +119,7 @@ pub(super) async fn fetch_wal(
     }
     // Otherwise a command that never works would look like an archive without WAL.
     missing.filter(|_| found == 0 && damage.is_none()).map_or(Ok(()), Err)?;
-    Ok(Undelivered { absent: command.absent.into_inner().unwrap_or_else(PoisonError::into_inner), damage })
+    Ok(Undelivered { absent: command.absent.into_inner(), damage })
 }
 
 impl<'a> RestoreCommand<'a> {
@@ -163,7 +163,7 @@ impl<'a> RestoreCommand<'a> {
     /// Returns `None` if the archive does not have the file.
     pub async fn get(&self, name: &str) -> Result<Option<Bytes>, RestoreError> {
         let answer = self.run(name).await?;
-        let note = |why| self.absent.lock().unwrap_or_else(PoisonError::into_inner).insert(name.to_owned(), why);
+        let note = |why| self.absent.lock().insert(name.to_owned(), why);
         Ok(answer.map_err(note).ok())
     }
 

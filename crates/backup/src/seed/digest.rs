@@ -10,9 +10,9 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
 
 use aws_lc_rs::digest::{Context, SHA256};
+use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use super::manifest::Digest;
@@ -125,18 +125,18 @@ impl DigestCache {
             changed_ns: metadata.mtime_nsec(),
         };
         used.0.insert(key);
-        let known = self.known.lock().unwrap_or_else(PoisonError::into_inner).get(&(key, algorithm)).copied();
+        let known = self.known.lock().get(&(key, algorithm)).copied();
         if let Some(digest) = known {
             return Ok(digest);
         }
         let digest = hash_file(path, algorithm, cancel)?.finish();
-        self.known.lock().unwrap_or_else(PoisonError::into_inner).insert((key, algorithm), digest);
+        self.known.lock().insert((key, algorithm), digest);
         Ok(digest)
     }
 
     /// Removes all files that are not in `used`.
     pub fn retain(&self, used: &UsedFiles) {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner).retain(|(key, _), _| used.0.contains(key));
+        self.known.lock().retain(|(key, _), _| used.0.contains(key));
     }
 }
 
@@ -164,8 +164,8 @@ mod tests {
         assert_eq!(cache.digest(&link, Algorithm::Sha256, &mut used, &cancel).unwrap(), digest);
         assert_ne!(cache.digest(&other, Algorithm::Sha256, &mut used, &cancel).unwrap(), digest);
         assert_ne!(cache.digest(&link, Algorithm::Blake3, &mut used, &cancel).unwrap(), digest);
-        assert_eq!(cache.known.lock().unwrap().len(), 3);
+        assert_eq!(cache.known.lock().len(), 3);
         cache.retain(&UsedFiles::default());
-        assert_eq!(cache.known.lock().unwrap().len(), 0);
+        assert_eq!(cache.known.lock().len(), 0);
     }
 }

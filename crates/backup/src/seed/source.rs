@@ -15,10 +15,11 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::{Status, Streaming};
@@ -90,17 +91,12 @@ impl SeedSender {
         Self { checkpoints, settings, slots: Arc::new(Semaphore::new(settings.seeds_max)), entries: Mutex::default() }
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, Entry>> {
-        // Every change under the lock is a single assignment, so the state is consistent even after a panic.
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Ends the previous stream of `node`, if there is one, and takes the slots for the new stream.
     async fn admit(&self, node: NodeId, slots: &SenderSlots) -> Result<Admission, Status> {
         let (replaced, ended) = (CancellationToken::new(), CancellationToken::new());
         let guard = ended.clone().drop_guard();
         let older = {
-            let mut entries = self.lock();
+            let mut entries = self.entries.lock();
             let entry = entries.entry(node).or_insert_with(|| {
                 let ended = CancellationToken::new();
                 ended.cancel();
@@ -168,7 +164,7 @@ impl SeedSender {
             return;
         }
         let checkpoint = {
-            let entries = self.lock();
+            let entries = self.entries.lock();
             entries.get(&node).and_then(|entry| entry.checkpoint.as_ref().map(Arc::downgrade))
         };
         let (seed_sender, grace) = (Arc::downgrade(self), self.settings.grace);
@@ -184,7 +180,7 @@ impl SeedSender {
 
     /// Removes the checkpoint of `node`. With `only`, it is kept if it is another one or a stream uses it.
     fn remove_checkpoint(&self, node: NodeId, only: Option<&Arc<Checkpoint>>) {
-        let mut entries = self.lock();
+        let mut entries = self.entries.lock();
         let Some(entry) = entries.get_mut(&node) else { return };
         let is_unused = |only: &Arc<Checkpoint>| {
             entry.checkpoint.as_ref().is_some_and(|own| Arc::ptr_eq(own, only)) && entry.ended.is_cancelled()
@@ -245,7 +241,7 @@ impl SeedSender {
     ) -> Result<Arc<Checkpoint>, Status> {
         let (node, resume) = (NodeId::new(start.node_id), Lsn::new(start.resume_lsn));
         let algorithm = if start.blake3 { Algorithm::Blake3 } else { Algorithm::Sha256 };
-        let old = self.lock().get(&node).and_then(|entry| entry.checkpoint.clone());
+        let old = self.entries.lock().get(&node).and_then(|entry| entry.checkpoint.clone());
         if let Some(checkpoint) = old.filter(|checkpoint| {
             let manifest = &checkpoint.manifest;
             manifest.at.lsn == resume && resume.is_valid() && manifest.algorithm == algorithm
@@ -253,7 +249,7 @@ impl SeedSender {
             tracing::info!(seeded = %node, at = %checkpoint.manifest.at, "continuing the seed of another node");
             return Ok(checkpoint);
         }
-        let replaced = self.lock().get_mut(&node).and_then(|entry| entry.checkpoint.take());
+        let replaced = self.entries.lock().get_mut(&node).and_then(|entry| entry.checkpoint.take());
         drop_in_background(replaced);
         let (checkpoints, source) = (Arc::clone(&self.checkpoints), source.clone());
         // If this stream ends in any way, stop reading the files of the checkpoint.
@@ -266,7 +262,7 @@ impl SeedSender {
             Status::unavailable(why)
         })?;
         let checkpoint = Arc::new(checkpoint);
-        let mut entries = self.lock();
+        let mut entries = self.entries.lock();
         let Some(entry) = entries.get_mut(&node) else {
             drop_in_background(Some(checkpoint));
             return Err(Status::aborted("the seed was cancelled"));

@@ -4,9 +4,10 @@ use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::process::{Command, Stdio};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::task::{Context, Wake, Waker};
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use understudy_backup::new_cluster;
 use understudy_backup::restore::{Progress, Request, Target, Then, is_begun, restore};
@@ -24,7 +25,7 @@ struct Inline(Mutex<Pin<Box<dyn Future<Output = ()> + Send>>>);
 impl Wake for Inline {
     fn wake(self: Arc<Self>) {
         let waker = Waker::from(Arc::clone(&self));
-        assert!(self.0.lock().unwrap().as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
+        assert!(self.0.lock().as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
     }
 }
 

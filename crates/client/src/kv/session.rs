@@ -6,9 +6,10 @@
 //! therefore reported by the next read, even if the session has made another commit in between.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use understudy_types::{SessionToken, TimelineId};
 
 use crate::client::{Client, Read};
@@ -87,7 +88,7 @@ impl Session {
     /// Continues a session from its token, for example in another process.
     #[must_use]
     pub fn resume(self, token: SessionToken) -> Self {
-        self.lock().add(token);
+        self.tokens.lock().add(token);
         self
     }
 
@@ -101,16 +102,12 @@ impl Session {
     /// The token of the latest position that the session has read or written; `None` before its first call. After a
     /// commit on a new timeline it is the token of that commit.
     pub fn token(&self) -> Option<SessionToken> {
-        self.lock().by_timeline.values().next_back().copied()
+        self.tokens.lock().by_timeline.values().next_back().copied()
     }
 
     /// Starts the session anew, which is necessary after [`ClientError::Abandoned`].
     pub fn reset(&self) {
-        self.lock().by_timeline.clear();
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Tokens> {
-        self.tokens.lock().unwrap_or_else(PoisonError::into_inner)
+        self.tokens.lock().by_timeline.clear();
     }
 
     /// Reads one key. The read sees at least what the session has already read or written.
@@ -146,9 +143,9 @@ impl Session {
     ) -> Result<T, ClientError> {
         let goal = self.token();
         loop {
-            let asked = self.lock().oldest();
+            let asked = self.tokens.lock().oldest();
             let answer = read(ReadOptions::session(asked).preference(self.preference)).await?;
-            self.lock().on_answer(asked, token_of(&answer));
+            self.tokens.lock().on_answer(asked, token_of(&answer));
             if covers(asked, token_of(&answer), goal) {
                 return Ok(answer);
             }
@@ -157,7 +154,7 @@ impl Session {
 
     fn note(&self, token: Option<SessionToken>) {
         if let Some(token) = token {
-            self.lock().add(token);
+            self.tokens.lock().add(token);
         }
     }
 

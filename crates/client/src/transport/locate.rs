@@ -14,9 +14,9 @@ mod patience;
 mod search;
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use understudy_api::error::RpcError;
@@ -118,7 +118,7 @@ impl Locator {
     }
 
     fn lock_patience(&self) -> MutexGuard<'_, Patience> {
-        self.patience.lock().unwrap_or_else(PoisonError::into_inner)
+        self.patience.lock()
     }
 
     /// Reports that a call has no answer, so there may be a new primary. The known primary stays in use until one is
@@ -131,18 +131,18 @@ impl Locator {
 
     /// Whether a primary is known, and has confirmed its role a moment ago.
     fn is_settled(&self) -> bool {
-        let confirmed_at = *self.primary_confirmed.lock().unwrap_or_else(PoisonError::into_inner);
+        let confirmed_at = *self.primary_confirmed.lock();
         let valid = self.lock_patience().within(Instant::now(), ROLE_VALID);
         confirmed_at.is_some_and(|at| at.elapsed() < valid) && self.view.with(|view| view.primary.is_some())
     }
 
     fn note_primary_confirmed(&self) {
-        *self.primary_confirmed.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+        *self.primary_confirmed.lock() = Some(Instant::now());
     }
 
     /// Whether calls fail while no node can be reached.
     pub(crate) fn fails_if_unreachable(&self) -> bool {
-        let has_answered = self.cluster.lock().unwrap_or_else(PoisonError::into_inner).first.is_some();
+        let has_answered = self.cluster.lock().first.is_some();
         !self.wait_for_nodes && !has_answered
     }
 
@@ -173,7 +173,7 @@ impl Locator {
     /// The node at `from`, the primary of `epoch`, redirected to the primary `name` at `address`.
     pub(crate) fn redirect(&self, epoch: u64, from: &str, name: String, address: &str) {
         let Ok(advertised) = self.nodes.learn_one(address) else { return self.lost(epoch) };
-        let address = self.lock_reached().redirect_target(from, &name, &advertised).to_owned();
+        let address = self.reached.lock().redirect_target(from, &name, &advertised).to_owned();
         if address == from {
             // Another member answers at the address of the primary.
             self.nodes.reconnect(from);
@@ -190,13 +190,13 @@ impl Locator {
 
     /// Set when the nodes belong to two clusters, after which every call fails.
     pub(crate) fn conflict(&self) -> Option<String> {
-        self.cluster.lock().unwrap_or_else(PoisonError::into_inner).conflict.clone()
+        self.cluster.lock().conflict.clone()
     }
 
     /// Records the cluster and the members that the node at `address` reports. Returns `false` if the nodes belong to
     /// different clusters.
     pub(crate) fn learn(&self, address: &str, status: &v1::StatusResponse) -> bool {
-        let mut cluster = self.cluster.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cluster = self.cluster.lock();
         if status.system_id.is_empty() {
             return cluster.conflict.is_none();
         }
@@ -228,7 +228,7 @@ impl Locator {
 
     /// The address at which the member `name` answers; `None` if it never did.
     pub(crate) fn reached(&self, name: &str) -> Option<String> {
-        self.lock_reached().address(name).map(str::to_owned)
+        self.reached.lock().address(name).map(str::to_owned)
     }
 
     /// Records which member answers at `address`.
@@ -236,22 +236,18 @@ impl Locator {
         let named = |name: &str| status.members.iter().find(|member| member.name.eq_ignore_ascii_case(name));
         let Some(member) = named(&status.answered_by) else { return };
         let addresses = self.nodes.addresses();
-        let mut reached = self.lock_reached();
+        let mut reached = self.reached.lock();
         reached.retain(|name| named(name).is_some(), &addresses);
         reached.note(&member.name, &member.address, address, Instant::now());
     }
 
-    fn lock_reached(&self) -> MutexGuard<'_, Reached> {
-        self.reached.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Why the last search found no primary.
     pub(crate) fn no_primary_reason(&self) -> String {
-        self.no_primary_reason.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.no_primary_reason.lock().clone()
     }
 
     fn set_no_primary_reason(&self, text: String) {
-        *self.no_primary_reason.lock().unwrap_or_else(PoisonError::into_inner) = text;
+        *self.no_primary_reason.lock() = text;
     }
 
     fn found(&self, primary: Primary) {

@@ -8,12 +8,13 @@
 //! works with credentials that the cluster does not need or know yet. A refusal is remembered for its node only, because that
 //! node may be behind the others.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
 use http::HeaderValue;
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
@@ -79,19 +80,19 @@ impl Account {
     /// Notes that this client has given `user` a new password, which ends the user's tokens.
     pub(crate) fn note_password(&self, user: &str, password: &str) {
         if user == self.user {
-            *lock(&self.password) = Zeroizing::new(password.to_owned());
-            *lock(&self.token) = None;
+            *self.password.lock() = Zeroizing::new(password.to_owned());
+            *self.token.lock() = None;
             self.forget_refusals();
         }
     }
 
     /// Makes the next request without a token log in first, because the cluster may know the password by now.
     pub(crate) fn forget_refusals(&self) {
-        *lock(&self.forgotten_at) = Instant::now();
+        *self.forgotten_at.lock() = Instant::now();
     }
 
     fn valid_token(&self) -> Option<Token> {
-        lock(&self.token).clone().filter(|token| Instant::now() < token.expires_at)
+        self.token.lock().clone().filter(|token| Instant::now() < token.expires_at)
     }
 
     /// Gets a token that is newer than `began`.
@@ -118,7 +119,7 @@ impl Account {
     }
 
     async fn buy_token(&self, node: &mut AccessClient<Channel>, limit: Duration) -> Result<(), Status> {
-        let request = v1::LoginRequest { user: self.user.clone(), password: lock(&self.password).as_str().to_owned() };
+        let request = v1::LoginRequest { user: self.user.clone(), password: self.password.lock().as_str().to_owned() };
         let sent_at = Instant::now();
         let answer = within(limit, node.login(request)).await?;
         let valid_for = answer.valid_for.and_then(|time| Duration::try_from(time).ok());
@@ -127,7 +128,7 @@ impl Account {
         };
         let (valid_for, received_at) = (valid_for.min(VALID_MAX), Instant::now());
         let (renew_at, expires_at) = (sent_at + valid_for * 2 / 3, sent_at + valid_for);
-        *lock(&self.token) = Some(Token { header, received_at, renew_at, expires_at });
+        *self.token.lock() = Some(Token { header, received_at, renew_at, expires_at });
         Ok(())
     }
 }
@@ -200,9 +201,9 @@ impl Login {
 
     /// The login that is in progress, or the last one if it `stands`, or else a new one.
     fn attempt(&self, stands: impl Fn(&Outcome) -> bool) -> Attempt {
-        let forgotten_at = *lock(&self.account.forgotten_at);
+        let forgotten_at = *self.account.forgotten_at.lock();
         let stands = |last: &Outcome| last.ended_at >= forgotten_at && stands(last);
-        let mut last = lock(&self.last);
+        let mut last = self.last.lock();
         if let Some(attempt) = last.as_ref().filter(|attempt| attempt.peek().is_none_or(stands)) {
             return attempt.clone();
         }
@@ -221,8 +222,4 @@ async fn within<T>(
 ) -> Result<T, Status> {
     let late = |_| Status::deadline_exceeded(format!("no answer within {limit:.0?}"));
     timeout(limit, call).await.map_err(late)?.map(tonic::Response::into_inner)
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

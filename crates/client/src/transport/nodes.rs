@@ -11,9 +11,10 @@
 //! see [`crate::transport::locate`].
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use understudy_api::v1::access_client::AccessClient;
 use understudy_api::v1::backup_client::BackupClient;
@@ -99,7 +100,7 @@ impl Nodes {
     /// Every known address, each once.
     pub(crate) fn addresses(&self) -> BTreeSet<String> {
         let mut all: BTreeSet<String> = self.seeds.iter().cloned().collect();
-        all.extend(self.lock().learnt.iter().cloned());
+        all.extend(self.inner.lock().learnt.iter().cloned());
         all
     }
 
@@ -108,7 +109,7 @@ impl Nodes {
     pub(crate) fn learn<'a>(&self, generation: u64, addresses: impl Iterator<Item = &'a str>) {
         let learnt: BTreeSet<String> =
             addresses.filter_map(|text| parse_endpoint(text).ok()).take(LEARNT_MAX).collect();
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         if generation < inner.generation || learnt.is_empty() {
             return;
         }
@@ -122,7 +123,7 @@ impl Nodes {
     /// Adds one address, from a redirect.
     pub(crate) fn learn_one(&self, address: &str) -> Result<String, EndpointError> {
         let address = parse_endpoint(address)?;
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         if inner.learnt.len() < LEARNT_MAX {
             inner.learnt.insert(address.clone());
         }
@@ -132,7 +133,7 @@ impl Nodes {
     /// Gives up the connections to `address`, because they have reached another member than the one that advertises it. Open
     /// calls continue. The next call looks the name up again.
     pub(crate) fn reconnect(&self, address: &str) {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         if inner.reconnected_at.is_none_or(|at| at.elapsed() >= RECONNECT_INTERVAL) {
             inner.reconnected_at = Some(Instant::now());
             inner.links.remove(address);
@@ -156,7 +157,7 @@ impl Nodes {
     }
 
     pub(crate) fn link(&self, address: &str) -> Result<Link, EndpointError> {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         if let Some(link) = inner.links.get(address) {
             return Ok(link.clone());
         }
@@ -170,7 +171,7 @@ impl Nodes {
     /// A connection for one watch at `address`. The watch must hold the result while it lasts.
     pub(crate) fn watch_link(&self, address: &str) -> Result<Arc<Link>, EndpointError> {
         let open = || self.new_link(address, STREAM_WINDOW_BYTES, CONNECTION_WINDOW_BYTES);
-        self.lock().watch_links.entry(address.to_owned()).or_default().take(open)
+        self.inner.lock().watch_links.entry(address.to_owned()).or_default().take(open)
     }
 
     /// A connection that no other call shares, with these flow-control windows.
@@ -184,10 +185,6 @@ impl Nodes {
             self.dialer.channel_with_windows(address, &self.tuning, stream_window_bytes, connection_window_bytes);
         let channel = channel.map_err(|_| EndpointError { text: address.to_owned() })?;
         Ok(Link::new(channel, None, address, &self.credentials))
-    }
-
-    fn lock(&self) -> std::sync::MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

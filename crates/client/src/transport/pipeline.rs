@@ -1,10 +1,11 @@
 //! Sends reads, commits and transactions over the pipeline of their node while they are frequent.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{FutureExt, TryFutureExt};
 use http::HeaderValue;
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Request, Response, Status};
@@ -32,7 +33,7 @@ impl NodePipeline {
     }
 
     pub(crate) fn with_token(&self, token: Option<HeaderValue>) -> &Pipeline {
-        let mut last = self.token.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.token.lock();
         if *last != token {
             *last = token;
             self.pipeline.renew();

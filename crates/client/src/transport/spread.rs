@@ -13,11 +13,12 @@
 mod progress;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use futures::stream::{FuturesUnordered, StreamExt};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
 use understudy_api::v1::{self, MemberRole, MemberState};
@@ -219,7 +220,7 @@ impl Spread {
 
     pub(crate) fn avoid(&self, address: String) {
         let now = Instant::now();
-        let mut avoided = self.avoided.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut avoided = self.avoided.lock();
         avoided.retain(|_, until| *until > now);
         avoided.insert(address, now + AVOID_TIME);
     }
@@ -256,7 +257,7 @@ impl Spread {
         let mut seen = BTreeSet::new();
         order.retain(|address| seen.insert(address.clone()));
         let now = Instant::now();
-        let avoided = self.avoided.lock().unwrap_or_else(PoisonError::into_inner);
+        let avoided = self.avoided.lock();
         // The sort is stable: avoided addresses move to the end and keep their order.
         order.sort_by_key(|address| avoided.get(address).is_some_and(|until| *until > now));
         order
@@ -320,14 +321,14 @@ impl Spread {
     }
 
     fn is_poll_paused(&self, locator: &Locator, address: &String) -> bool {
-        let paused_polls = self.paused_polls.lock().unwrap_or_else(PoisonError::into_inner);
+        let paused_polls = self.paused_polls.lock();
         let is_given = locator.nodes.seeds().contains(address);
         !is_given && paused_polls.get(address).is_some_and(|until| *until > Instant::now())
     }
 
     fn pause_polls<'a>(&self, addresses: impl Iterator<Item = &'a String>) {
         let now = Instant::now();
-        let mut paused_polls = self.paused_polls.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut paused_polls = self.paused_polls.lock();
         paused_polls.retain(|_, until| *until > now);
         paused_polls.extend(addresses.map(|address| (address.clone(), now + POLL_PAUSE)));
     }

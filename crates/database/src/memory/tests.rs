@@ -29,7 +29,7 @@ impl Connection for Client {
     }
 
     fn close(&self) {
-        self.unsent.lock().unwrap().take();
+        self.unsent.lock().take();
     }
 }
 
@@ -37,12 +37,12 @@ impl Client {
     fn holding(pool: &Arc<AnswerPool>, port: u16, bytes: usize, pace_bytes: u64) -> Arc<Self> {
         let client = Arc::new(Self { pace_bytes, ..Self::default() });
         let account = pool.account(Some(([127, 0, 0, 1], port).into()), Some(client.clone()));
-        *client.unsent.lock().unwrap() = Some(account.try_hold(bytes).unwrap().send(vec![0; bytes].into()));
+        *client.unsent.lock() = Some(account.try_hold(bytes).unwrap().send(vec![0; bytes].into()));
         client
     }
 
     fn is_closed(&self) -> bool {
-        self.unsent.lock().unwrap().is_none()
+        self.unsent.lock().is_none()
     }
 }
 

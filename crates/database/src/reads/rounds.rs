@@ -64,7 +64,7 @@ pub mod tests {
 
     /// A primary whose answers the test gives.
     #[derive(Default)]
-    pub struct Questions(std::sync::Mutex<Vec<(Includes, oneshot::Sender<Position>)>>);
+    pub struct Questions(parking_lot::Mutex<Vec<(Includes, oneshot::Sender<Position>)>>);
 
     impl Questions {
         pub fn answer(&self, position: Position) {
@@ -73,7 +73,7 @@ pub mod tests {
 
         /// Answers the only open question of this kind.
         pub fn answer_for(&self, includes: Includes, position: Position) {
-            let mut open = self.0.lock().unwrap();
+            let mut open = self.0.lock();
             let mut open: Vec<_> = open.extract_if(.., |(kind, it)| *kind == includes && !it.is_closed()).collect();
             assert_eq!(open.len(), 1);
             open.remove(0).1.send(position).unwrap();
@@ -83,7 +83,7 @@ pub mod tests {
     impl PrimaryLink for Questions {
         fn confirmed_position(&self, includes: Includes) -> BoxFuture<'_, Result<Position, RpcError>> {
             let (question, answer) = oneshot::channel();
-            self.0.lock().unwrap().push((includes, question));
+            self.0.lock().push((includes, question));
             answer.map(|answer| Ok(answer.unwrap())).boxed()
         }
     }

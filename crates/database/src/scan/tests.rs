@@ -57,12 +57,12 @@ async fn the_scan_of_a_client_that_does_not_read_expires() {
     let mut pages = begin(&node, &scans, idle_max).await;
     let mut most = 0;
     while scans.slots.available_permits() < SCANS_MAX {
-        most = most.max(pages.queued.lock().unwrap().len());
+        most = most.max(pages.queued.lock().len());
         tokio::task::yield_now().await;
     }
     assert!(began.elapsed() >= idle_max, "{:?}", began.elapsed());
     assert_eq!(most, PAGES_QUEUED_MAX);
-    assert_eq!(pages.queued.lock().unwrap().len(), 1, "only the error is left");
+    assert_eq!(pages.queued.lock().len(), 1, "only the error is left");
     let last = pages.next().await.expect("not a clean end").expect_err("not a page");
     assert_eq!(last.reason, Reason::ScanExpired);
     assert!(last.message.contains("300 ms"), "{}", last.message);

@@ -6,9 +6,10 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{OwnedMutexGuard, oneshot};
 use tokio::time::Instant;
 use understudy_api::error::{Reason, RpcError};
@@ -82,7 +83,7 @@ impl OpenStream {
 
 impl Consumers {
     fn lock(&self, timeline: TimelineId) -> MutexGuard<'_, State> {
-        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.0.lock();
         if timeline > state.timeline {
             state.timeline = timeline;
             state.streams.clear();

@@ -4,11 +4,12 @@
 //! consumer, has the engine and the slot. It gives both up as soon as the stream must end, however slowly the consumer
 //! reads.
 
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::Stream;
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use understudy_api::error::{Reason, RpcError};
@@ -63,7 +64,7 @@ impl Stream for SlotStream {
     fn poll_next(mut self: std::pin::Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Queued>> {
         match self.first.take() {
             Some(first) => Poll::Ready(Some(Ok(first))),
-            None => self.queued.lock().unwrap_or_else(PoisonError::into_inner).poll_recv(context),
+            None => self.queued.lock().poll_recv(context),
         }
     }
 }
@@ -129,7 +130,7 @@ impl Output {
     /// The error takes the place of a queued message, so that ended streams keep no commits in memory.
     fn end(self, error: RpcError) {
         let Some(queued) = self.queued.upgrade() else { return };
-        drop(queued.lock().unwrap_or_else(PoisonError::into_inner).try_recv());
+        drop(queued.lock().try_recv());
         drop(self.messages.try_send(Err(error)));
     }
 }

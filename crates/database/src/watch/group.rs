@@ -9,9 +9,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
 use std::ops::Bound;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Poll, Wake, Waker};
 
+use parking_lot::{Mutex, MutexGuard};
 use understudy_api::error::RpcError;
 use understudy_types::{Position, WatchExt};
 
@@ -143,7 +144,7 @@ struct WokenState {
 
 impl Woken {
     fn lock(&self) -> MutexGuard<'_, WokenState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// If there is none, `waker` is woken when there is one.

@@ -331,7 +331,7 @@ async fn bad_requests_and_too_many_watches_are_refused() {
     let last = open(&database, everything(None)).await;
     assert_eq!(refusal(&database, everything(None)).await, Reason::TooManyWatchers);
     drop(last);
-    assert_eq!(database.watches.dispatcher.lock().unwrap().strong_count(), 0, "nothing runs without watches");
+    assert_eq!(database.watches.dispatcher.lock().strong_count(), 0, "nothing runs without watches");
     open(&database, everything(None)).await;
 }
 

@@ -1,8 +1,9 @@
 //! The calls that an observer receives, and their order.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Instant;
 
+use parking_lot::Mutex;
 use understudy_engine::{Commit, Finished, Mark, Observer, TraceContext};
 use understudy_types::{DurabilityLevel, Lsn};
 use understudy_wal::observe::{Flush, FlushObserver};
@@ -31,11 +32,11 @@ struct Recorder {
 impl Recorder {
     fn record(&self, event: Event, times: &[Instant]) {
         assert!(times.is_sorted(), "{event:?}: {times:?}");
-        self.events.lock().unwrap().push(event);
+        self.events.lock().push(event);
     }
 
     fn events(&self) -> Vec<Event> {
-        self.events.lock().unwrap().clone()
+        self.events.lock().clone()
     }
 
     fn index_of(&self, event: &Event) -> usize {

@@ -1,8 +1,9 @@
 //! Checkpoints and the removal of WAL (INV-RETAIN).
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use understudy_engine::{
     Action, Author, Engine, EngineFailure, Request, Retention, RetentionSettings, Slot, SlotAction,
 };
@@ -267,17 +268,17 @@ async fn wal_that_is_needed_since_a_checkpoint_began_is_kept() {
     let (asking, held) = (Arc::new(Mutex::new(None::<Engine>)), Arc::new(Mutex::new(None)));
     let (asks, holds) = (Arc::clone(&asking), Arc::clone(&held));
     let engine = disk.open_flush_watched(move || {
-        if let Some(engine) = asks.lock().unwrap().take() {
-            *holds.lock().unwrap() = Some(engine.hold_wal("a test", boundary(2)));
+        if let Some(engine) = asks.lock().take() {
+            *holds.lock() = Some(engine.hold_wal("a test", boundary(2)));
         }
     });
     promote(&engine);
-    *asking.lock().unwrap() = Some(engine.clone());
+    *asking.lock() = Some(engine.clone());
     engine.set_retention(settings());
     fill(&engine, 8 * MIB).await;
     let kept = wait_for_retention(&engine, "segment 1 gone", |retention| retention.oldest > SIZE.log_start()).await;
     assert_eq!(kept.oldest, boundary(2));
-    drop(held.lock().unwrap().take());
+    drop(held.lock().take());
 }
 
 #[tokio::test(flavor = "multi_thread")]

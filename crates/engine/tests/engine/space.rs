@@ -137,10 +137,10 @@ async fn an_applier_is_stalled_while_a_write_of_the_store_hangs() {
     let (advance, seconds) = watch::channel(0);
     let (entered, mut is_entered) = watch::channel(false);
     let (release, released) = std::sync::mpsc::channel::<()>();
-    let released = std::sync::Mutex::new(released);
+    let released = parking_lot::Mutex::new(released);
     let engine = Disk::new().open_checked(Arc::new(Stepped(Instant::now(), seconds)), move |_| {
         entered.send_replace(true);
-        released.lock().unwrap().recv().unwrap_err();
+        released.lock().recv().unwrap_err();
         Ok(())
     });
     promote(&engine);

@@ -6,9 +6,10 @@
 //! of the list to Raft, one at a time.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -81,7 +82,7 @@ impl SyncListHandle {
 
     fn lock(&self) -> MutexGuard<'_, SyncManager> {
         // The manager changes only by complete events, so it is consistent after a panic.
-        self.shared.manager.lock().unwrap_or_else(PoisonError::into_inner)
+        self.shared.manager.lock()
     }
 
     /// Handles an event and passes the resulting positions to the engine, in order.
@@ -137,7 +138,7 @@ impl SyncListHandle {
 
     pub fn connected(&self, id: ConnectionId, standby: StandbyInfo) {
         let StandbyInfo { node, incarnation, damage_epoch, address, .. } = standby;
-        self.stats().connected(id, node, address, unix_ms());
+        self.shared.stats.lock().connected(id, node, address, unix_ms());
         self.handle(|manager| manager.handle_connected(id, node, incarnation, damage_epoch));
     }
 
@@ -149,12 +150,12 @@ impl SyncListHandle {
     /// All WAL up to `sent` was sent.
     pub fn sent(&self, id: ConnectionId, sent: Lsn) {
         let now_us = self.now_us();
-        self.stats().sent(id, sent, now_us);
+        self.shared.stats.lock().sent(id, sent, now_us);
     }
 
     pub fn acked(&self, id: ConnectionId, ack: AckPosition) {
         let now_us = self.now_us();
-        self.stats().acked(id, ack, now_us, unix_ms());
+        self.shared.stats.lock().acked(id, ack, now_us, unix_ms());
         self.handle(|manager| manager.handle_ack(id, ack));
     }
 
@@ -184,7 +185,7 @@ impl SyncListHandle {
     /// The statistics of a standby's stream; `None` if it was never connected on this timeline.
     pub fn stream(&self, node: NodeId) -> Option<StreamStats> {
         let now_us = self.now_us();
-        self.stats().of(node, now_us)
+        self.shared.stats.lock().of(node, now_us)
     }
 
     /// Returns the nodes for which each commit waits. A commit is given by its level and the position that it waits
@@ -192,11 +193,6 @@ impl SyncListHandle {
     pub fn waits_for(&self, commits: impl Iterator<Item = (DurabilityLevel, Lsn)>) -> Vec<WaitsFor> {
         let manager = self.lock();
         commits.map(|(level, lsn)| manager.waits_for(level, lsn)).collect()
-    }
-
-    fn stats(&self) -> MutexGuard<'_, StandbyStats> {
-        // Nothing depends on the statistics, so an incomplete update after a panic does no harm.
-        self.shared.stats.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn now_us(&self) -> u64 {

@@ -6,9 +6,10 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use understudy_backup::base_backup::create::Progress;
@@ -75,44 +76,39 @@ impl Upstream {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
-        // Every change under the lock is a single assignment, so the state is consistent after a panic.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Called when the engine is open.
     pub fn set_source(&self, source: Source) {
-        self.lock().source = Some(source);
+        self.state.lock().source = Some(source);
     }
 
     /// Sets the data that other nodes and backups can copy; `None` if there is none.
     pub fn set_data_source(&self, source: Option<DataSource>) {
-        self.lock().data_source = source;
+        self.state.lock().data_source = source;
     }
 
     /// Returns the progress of a new base backup, which this node reports until the sender is dropped.
     pub fn track_backup(&self) -> watch::Sender<Progress> {
         let (sender, progress) = watch::channel(Progress::default());
-        self.lock().backups.push(progress);
+        self.state.lock().backups.push(progress);
         sender
     }
 
     /// The base backups that are running.
     pub fn backups(&self) -> Vec<Progress> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.backups.retain(|progress| progress.has_changed().is_ok());
         state.backups.iter().map(WatchExt::get).collect()
     }
 
     /// Called before the engine is closed.
     pub fn clear_source(&self) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         (state.source, state.data_source) = (None, None);
     }
 
     /// Called with every new cluster state.
     pub fn learn(&self, history: TimelineHistory, members: BTreeMap<NodeId, NodeName>) {
-        self.lock().members = members;
+        self.state.lock().members = members;
         self.history.send_if_modified(|known| {
             let changed = **known != history;
             *known = Arc::new(history);
@@ -137,35 +133,35 @@ impl Upstream {
     pub fn serve(&self, history: TimelineHistory, sync: Option<SyncListHandle>) {
         self.stop_serving();
         let timeline = ServingTimeline { history, ended: CancellationToken::new() };
-        self.lock().served = Some(Served { timeline, sync });
+        self.state.lock().served = Some(Served { timeline, sync });
         self.serving_begins.send_replace(());
     }
 
     /// Stops serving the timeline and ends all its streams.
     pub fn stop_serving(&self) {
-        if let Some(served) = self.lock().served.take() {
+        if let Some(served) = self.state.lock().served.take() {
             served.timeline.ended.cancel();
         }
     }
 
     /// Sets the timeline for which this node is completely sealed; zero without a seal.
     pub fn set_sealed_for(&self, timeline: TimelineId) {
-        self.lock().sealed_for = timeline;
+        self.state.lock().sealed_for = timeline;
     }
 
     /// The sync list of the served timeline; `None` if this node is not its primary.
     pub fn sync(&self) -> Option<SyncListHandle> {
-        self.lock().served.as_ref().and_then(|served| served.sync.clone())
+        self.state.lock().served.as_ref().and_then(|served| served.sync.clone())
     }
 }
 
 impl UpstreamHooks for Upstream {
     fn source(&self) -> Option<Source> {
-        self.lock().source.clone()
+        self.state.lock().source.clone()
     }
 
     fn serving(&self) -> Option<ServingTimeline> {
-        self.lock().served.as_ref().map(|served| served.timeline.clone())
+        self.state.lock().served.as_ref().map(|served| served.timeline.clone())
     }
 
     fn serving_begins(&self) -> watch::Receiver<()> {
@@ -173,7 +169,7 @@ impl UpstreamHooks for Upstream {
     }
 
     fn sealed_for(&self) -> TimelineId {
-        self.lock().sealed_for
+        self.state.lock().sealed_for
     }
 
     fn history(&self) -> TimelineHistory {
@@ -181,7 +177,7 @@ impl UpstreamHooks for Upstream {
     }
 
     fn is_member(&self, node: NodeId) -> bool {
-        self.lock().members.contains_key(&node)
+        self.state.lock().members.contains_key(&node)
     }
 
     fn has_rival(&self, node: NodeId, incarnation: Incarnation) -> bool {
@@ -189,12 +185,12 @@ impl UpstreamHooks for Upstream {
     }
 
     fn name_of(&self, node: NodeId) -> String {
-        self.lock().members.get(&node).map_or_else(|| node.to_string(), ToString::to_string)
+        self.state.lock().members.get(&node).map_or_else(|| node.to_string(), ToString::to_string)
     }
 
     fn on_damaged_wal(&self, standby: NodeId, at: Lsn) -> bool {
         let (source, sync) = {
-            let state = self.lock();
+            let state = self.state.lock();
             (state.data_source.clone(), state.served.as_ref().and_then(|served| served.sync.clone()))
         };
         let (Some(DataSource { engine, .. }), Some(sync)) = (source, sync) else { return false };
@@ -219,7 +215,7 @@ impl UpstreamHooks for Upstream {
     }
 
     fn connected(&self, standby: StandbyInfo) -> Option<ConnectionId> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let served = state.served.as_ref().filter(|served| served.timeline.history.latest() == standby.timeline)?;
         let sync = served.sync.clone();
         state.next_connection += 1;
@@ -266,7 +262,7 @@ impl UpstreamHooks for Upstream {
 
 impl SeedHooks for Upstream {
     fn data_source(&self) -> Option<DataSource> {
-        self.lock().data_source.clone()
+        self.state.lock().data_source.clone()
     }
 
     fn is_member(&self, node: NodeId) -> bool {

@@ -7,9 +7,10 @@ use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use understudy_types::run_blocking;
 
@@ -71,7 +72,7 @@ impl WatchedPaths {
             |path| Anchor::open(path).inspect_err(|error| tracing::warn!(error, "cannot watch a directory")).ok();
         let ended = CancellationToken::new();
         let group = Group { anchors: paths.into_iter().filter_map(open).collect(), ended: ended.clone() };
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).push(Arc::new(group));
+        self.0.lock().push(Arc::new(group));
         ended.drop_guard()
     }
 
@@ -98,7 +99,7 @@ impl WatchedPaths {
 
     async fn find_vanished(&self) -> Option<String> {
         let groups = {
-            let mut watched = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut watched = self.0.lock();
             // The copy includes the groups that have ended, so that the other thread closes their files.
             let groups = watched.clone();
             watched.retain(|group| !group.ended.is_cancelled());
@@ -165,6 +166,6 @@ mod tests {
         drop(paths.add([dir.path().to_owned()]));
         dir.close().expect("a removal");
         assert_eq!(paths.find_vanished().await, None);
-        assert!(paths.0.lock().unwrap().is_empty());
+        assert!(paths.0.lock().is_empty());
     }
 }

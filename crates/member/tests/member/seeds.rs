@@ -1,7 +1,8 @@
 //! A server with the replication and the seeding service.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
@@ -23,13 +24,13 @@ impl Seeds {
     }
 
     pub fn forget(&self) {
-        *self.0.lock().expect("unpoisoned") = None;
+        *self.0.lock() = None;
     }
 }
 
 impl SeedHooks for Seeds {
     fn data_source(&self) -> Option<DataSource> {
-        self.0.lock().expect("unpoisoned").clone()
+        self.0.lock().clone()
     }
 
     /// All nodes except 99.

@@ -10,9 +10,10 @@
 //! behind the same address translation.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use super::CloseReason;
@@ -108,7 +109,7 @@ impl Places {
 
     /// The open connections: in ordinary places, and in those for operators.
     pub fn taken(&self) -> (usize, usize) {
-        let taken = self.lock();
+        let taken = self.taken.lock();
         (taken.ordinary, taken.new.len() + taken.operators.len())
     }
 
@@ -123,7 +124,7 @@ impl Places {
 
     /// Returns a place for a new connection, if there is one.
     pub(super) fn admit(&self) -> Option<Arc<Place>> {
-        let mut taken = self.lock();
+        let mut taken = self.taken.lock();
         if taken.ordinary < self.ordinary_max {
             taken.ordinary += 1;
             return Some(Place::new(true));
@@ -145,7 +146,7 @@ impl Places {
         if place.is_ordinary.load(Ordering::Acquire) {
             return true;
         }
-        let mut taken = self.lock();
+        let mut taken = self.taken.lock();
         if !taken.remove(place) {
             // It was displaced, unless another request moved it to an ordinary place in between.
             return place.is_ordinary.load(Ordering::Acquire);
@@ -166,16 +167,12 @@ impl Places {
 
     /// The connection is closed.
     pub(super) fn release(&self, place: &Arc<Place>) {
-        let mut taken = self.lock();
+        let mut taken = self.taken.lock();
         if place.is_ordinary.load(Ordering::Acquire) {
             taken.ordinary -= 1;
         } else {
             taken.remove(place);
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Taken> {
-        self.taken.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -2,10 +2,11 @@
 
 use std::collections::VecDeque;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use futures::Stream;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 use understudy_api::v1::{self, pipeline_answer};
 use understudy_types::limits::{PIPELINE_CALLS_MAX, PIPELINE_MESSAGE_BYTES_MAX};
@@ -134,7 +135,7 @@ impl Calls {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -1,8 +1,9 @@
 //! The files of a client. They are read again for new connections, so an application outlives its certificate.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use rustls::ClientConfig;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::client::{Resumption, WebPkiServerVerifier};
@@ -34,7 +35,7 @@ impl ClientTls {
 
     /// Blocks while it reads the files. If they cannot be used at the moment, the earlier ones apply.
     pub(super) fn config(&self) -> Arc<ClientConfig> {
-        let mut loaded = self.shared.loaded.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut loaded = self.shared.loaded.lock();
         let reloaded = Contents::read(&self.shared.files).and_then(|contents| {
             if contents != loaded.0 {
                 let config = build(&contents)?;

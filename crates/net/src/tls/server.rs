@@ -2,9 +2,10 @@
 
 use std::fmt;
 use std::ops::RangeInclusive;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rustls::client::verify_server_name;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::{NoServerSessionStorage, ParsedCertificate};
@@ -89,7 +90,7 @@ impl ServerTls {
 
     /// Why the files on disk are not in full use, or why others refuse the certificate.
     pub fn problem(&self) -> Option<String> {
-        self.shared.problem.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.shared.problem.lock().clone()
     }
 
     /// Whether clients that connect to `address`, which is `host:port`, accept the certificate.
@@ -110,12 +111,12 @@ impl ServerTls {
 
     /// Reads the files now, and blocks meanwhile. [`Self::problem`] has the outcome.
     pub fn reload(&self) {
-        let _reloading = self.shared.previous_read.lock().unwrap_or_else(PoisonError::into_inner);
+        let _reloading = self.shared.previous_read.lock();
         self.apply(Contents::read(&self.shared.files));
     }
 
     pub(super) fn reload_if_stable(&self) {
-        let mut previous = self.shared.previous_read.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut previous = self.shared.previous_read.lock();
         let read = Contents::read(&self.shared.files);
         if previous.as_ref() == Some(&read) { self.apply(read) } else { *previous = Some(read) }
     }
@@ -125,7 +126,7 @@ impl ServerTls {
             Ok(loaded) => loaded.problem(),
             Err(error) => Some(format!("{error} (the earlier files stay in use)")),
         };
-        let mut reported = self.shared.problem.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut reported = self.shared.problem.lock();
         if let Some(problem) = problem.as_ref().filter(|_| problem != *reported) {
             tracing::error!(problem, "the tls files need attention");
         }

@@ -3,8 +3,9 @@
 //! A member is known by the name in its certificate and not by its host, so it can move without a new certificate.
 
 use std::ops::RangeInclusive;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, ServerName, UnixTime};
@@ -70,7 +71,7 @@ impl Trust {
 
     pub fn verify(&self, own: &CertificateDer<'_>, others: &[CertificateDer<'_>], now: UnixTime) -> Result<(), Error> {
         let verifier = {
-            let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut current = self.current.lock();
             if now.as_secs() > current.until {
                 let rest = Unexpired::new(&self.authorities, &self.revocations, now);
                 *current = rest.map_err(|_| CertificateError::Expired)?;

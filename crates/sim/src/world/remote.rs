@@ -1,10 +1,11 @@
 //! How a test controls the nodes of its world.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use cluster_tests::cluster::{Control, DiskFault};
 use cluster_tests::network::Fault;
+use parking_lot::Mutex;
 
 use crate::disk::Disk;
 use crate::network::Network;
@@ -54,7 +55,7 @@ pub(super) struct Remote {
 
 impl Remote {
     fn wish(&self, wish: impl FnOnce(&mut Wishes)) {
-        wish(&mut self.wishes.lock().unwrap_or_else(PoisonError::into_inner));
+        wish(&mut self.wishes.lock());
     }
 }
 

@@ -26,9 +26,10 @@
 
 use std::ffi::CStr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use rocksdb::CompactionDecision;
 use rocksdb::compaction_filter::CompactionFilter;
 use rocksdb::compaction_filter_factory::{CompactionFilterContext, CompactionFilterFactory};
@@ -87,15 +88,15 @@ impl Collection {
     }
 
     pub(super) fn samples(&self) -> MutexGuard<'_, Samples> {
-        self.samples.lock().unwrap_or_else(PoisonError::into_inner)
+        self.samples.lock()
     }
 
     pub(super) fn id_filters(&self) -> MutexGuard<'_, IdFilters> {
-        self.id_filters.lock().unwrap_or_else(PoisonError::into_inner)
+        self.id_filters.lock()
     }
 
     pub(super) fn key_filters(&self) -> MutexGuard<'_, KeyFilters> {
-        self.key_filters.lock().unwrap_or_else(PoisonError::into_inner)
+        self.key_filters.lock()
     }
 
     /// Sets the horizon that is on disk.
@@ -116,8 +117,9 @@ impl Collection {
 
     /// Returns false at once if the store is being closed.
     pub(super) fn sleep(&self, time: Duration) -> bool {
-        let waited = self.stopped.wait_timeout_while(self.stopping_lock(), time, |stopping| !*stopping);
-        !*waited.unwrap_or_else(PoisonError::into_inner).0
+        let mut stopping = self.stopping_lock();
+        self.stopped.wait_while_for(&mut stopping, |stopping| !*stopping, time);
+        !*stopping
     }
 
     pub(super) fn stop(&self) {
@@ -130,7 +132,7 @@ impl Collection {
     }
 
     fn stopping_lock(&self) -> MutexGuard<'_, bool> {
-        self.stopping.lock().unwrap_or_else(PoisonError::into_inner)
+        self.stopping.lock()
     }
 }
 

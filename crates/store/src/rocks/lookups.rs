@@ -3,9 +3,10 @@
 //! A new iterator opens every unmerged file, which costs several times as much as a lookup. But an iterator keeps its
 //! memtables and files from being freed, so unused ones are dropped again and again.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use rocksdb::{DB, DBRawIteratorWithThreadMode, ErrorKind};
 
 use super::options;
@@ -89,7 +90,7 @@ impl Lookups {
     }
 
     fn lock(&self) -> MutexGuard<'_, Unused> {
-        self.unused.lock().unwrap_or_else(PoisonError::into_inner)
+        self.unused.lock()
     }
 }
 

@@ -11,8 +11,8 @@
 //!   newer version, whose write has found no entry to replace.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use understudy_types::Lsn;
 
 use super::bloom::Bits;
@@ -75,7 +75,7 @@ impl NewestVersions {
     }
 
     fn set_of(&self, key: Bits) -> MutexGuard<'_, Set> {
-        self.sets[key.index_among(self.sets.len())].lock().unwrap_or_else(PoisonError::into_inner)
+        self.sets[key.index_among(self.sets.len())].lock()
     }
 }
 

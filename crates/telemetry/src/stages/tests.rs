@@ -29,7 +29,7 @@ struct MemoryExporter(Arc<Mutex<Vec<SpanData>>>);
 
 impl SpanExporter for MemoryExporter {
     async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
-        self.0.lock().unwrap().extend(batch);
+        self.0.lock().extend(batch);
         Ok(())
     }
 }
@@ -52,13 +52,13 @@ impl Traced {
     /// Waits until `wanted` spans are made, and returns all of them in the order of their start.
     async fn spans(self, wanted: usize) -> Vec<SpanData> {
         let made = async {
-            while self.exporter.0.lock().unwrap().len() < wanted {
+            while self.exporter.0.lock().len() < wanted {
                 tokio::task::yield_now().await;
             }
         };
         tokio::time::timeout(Duration::from_secs(30), made).await.expect("the spans are made");
         drop(self.provider);
-        let mut spans = self.exporter.0.lock().unwrap().clone();
+        let mut spans = self.exporter.0.lock().clone();
         spans.sort_by_key(|span| span.start_time);
         spans
     }
@@ -147,7 +147,7 @@ async fn a_walsender_gets_only_the_traced_commits_in_the_wal_that_it_sends() {
     // The parent of the standby's spans is the `send` span, not the commit span.
     assert_ne!(marks[0].trace.span_id, 7);
     assert_eq!(stages.sent()[&standby], lsn(200));
-    let sends = traced.exporter.0.lock().unwrap().clone();
+    let sends = traced.exporter.0.lock().clone();
     let send = sends.iter().find(|span| span.name == "send").unwrap();
     assert_eq!(u64::from_be_bytes(send.span_context.span_id().to_bytes()), marks[0].trace.span_id);
 }
@@ -182,7 +182,7 @@ async fn a_truncated_commit_has_no_spans() {
     assert_eq!(stages.lock().marks.len(), 0);
     assert_eq!(count(&stages.instruments.stages.remote_flush), 1);
     tokio::task::yield_now().await;
-    assert!(traced.exporter.0.lock().unwrap().is_empty());
+    assert!(traced.exporter.0.lock().is_empty());
 }
 
 #[tokio::test]

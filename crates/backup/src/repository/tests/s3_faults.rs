@@ -1,9 +1,9 @@
 //! Buckets that are slow, fail, or bend the protocol.
 
-use std::sync::Mutex;
 use std::sync::atomic::Ordering;
 
 use futures::future::try_join_all;
+use parking_lot::Mutex;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpListener;
 
@@ -40,13 +40,13 @@ async fn nothing_is_stored_in_a_bucket_that_ignores_conditional_writes() {
     let requests = Arc::new(Mutex::new(Vec::new()));
     let seen = Arc::clone(&requests);
     let endpoint = serve(move |request| {
-        seen.lock().expect("a lock").push(request.to_owned());
+        seen.lock().push(request.to_owned());
         200
     });
     let store = bucket(&endpoint.await, &[("AWS_BUCKET", "other"), ("AWS_BUCKET_NAME", "other")]).expect("valid");
     let refused = store.create("segment", Bytes::new()).await.expect_err("refused").to_string();
     assert!(refused.contains("ignores If-None-Match"), "{refused}");
-    assert_eq!(*requests.lock().expect("a lock"), ["PUT /backups/conditional-write-test HTTP/1.1"; 2]);
+    assert_eq!(*requests.lock(), ["PUT /backups/conditional-write-test HTTP/1.1"; 2]);
 }
 
 #[tokio::test]
@@ -55,7 +55,7 @@ async fn a_conflict_does_not_mean_that_the_object_exists() {
     let endpoint = serve(move |request| match request.split(' ').collect::<Vec<_>>()[..2] {
         ["PUT", "/backups/conditional-write-test"] => 412,
         ["HEAD", "/backups/conditional-write-test"] => 200,
-        ["PUT", "/backups/later"] if conflicts.lock().expect("a lock").next().is_none() => 200,
+        ["PUT", "/backups/later"] if conflicts.lock().next().is_none() => 200,
         ["PUT", _] => 409,
         _ => 404,
     });

@@ -1,10 +1,11 @@
 //! One stream of a slot, from one primary.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
 use http_body_util::BodyExt;
+use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 use tonic::body::Body;
 use tonic::{Request, Status, Streaming};
@@ -37,11 +38,11 @@ struct LastByte(Arc<Mutex<Instant>>);
 
 impl LastByte {
     fn note(&self) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+        *self.0.lock() = Instant::now();
     }
 
     fn deadline(&self) -> Instant {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) + SILENCE_MAX
+        *self.0.lock() + SILENCE_MAX
     }
 
     fn observe(self, body: Body) -> Body {

@@ -48,7 +48,7 @@ impl Node {
                     next.is_some()
                 });
                 drop(found.await.ok()?);
-                if shared.lock().expect("the world").nodes[me].frozen {
+                if shared.lock().nodes[me].frozen {
                     std::future::pending::<()>().await;
                 }
                 next.map(|next| (Ok(next.clone()), (log, lsn(&next))))

@@ -10,11 +10,12 @@ pub mod users;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt};
+use parking_lot::Mutex;
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 use tokio_stream::wrappers::TcpListenerStream;
@@ -117,7 +118,7 @@ impl Forwarder {
         let (target, resets) = (Arc::clone(&to), reset.subscribe());
         tokio::spawn(async move {
             while let Ok((mut client, _)) = listener.accept().await {
-                let Some(to) = target.lock().expect("the target").clone() else { continue };
+                let Some(to) = target.lock().clone() else { continue };
                 let mut reset = resets.clone();
                 reset.mark_unchanged();
                 tokio::spawn(async move {
@@ -144,7 +145,7 @@ impl Forwarder {
 
     /// Keeps the existing connections, as the change of a host name does.
     pub fn forward_new_to(&self, address: String) {
-        *self.to.lock().expect("the target") = Some(address);
+        *self.to.lock() = Some(address);
     }
 }
 
@@ -195,8 +196,8 @@ impl Cluster {
         runtime
     }
 
-    pub fn users(&self) -> std::sync::MutexGuard<'_, users::State> {
-        self.users.lock().expect("the users")
+    pub fn users(&self) -> parking_lot::MutexGuard<'_, users::State> {
+        self.users.lock()
     }
 
     pub fn address(&self, node: usize) -> String {
@@ -330,8 +331,8 @@ impl Cluster {
         self.lock().done.len()
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, World> {
-        self.world.lock().expect("the world")
+    fn lock(&self) -> parking_lot::MutexGuard<'_, World> {
+        self.world.lock()
     }
 }
 
@@ -397,15 +398,15 @@ fn token_bytes(position: v1::Position) -> Bytes {
 
 impl Node {
     /// The shared state. Waits for ever if this node is frozen.
-    async fn world(&self) -> std::sync::MutexGuard<'_, World> {
-        if self.world.lock().expect("the world").nodes[self.me].frozen {
+    async fn world(&self) -> parking_lot::MutexGuard<'_, World> {
+        if self.world.lock().nodes[self.me].frozen {
             std::future::pending::<()>().await;
         }
-        self.world.lock().expect("the world")
+        self.world.lock()
     }
 
     /// The shared state, for a call that old servers do not know.
-    async fn new_world(&self) -> Result<std::sync::MutexGuard<'_, World>, Status> {
+    async fn new_world(&self) -> Result<parking_lot::MutexGuard<'_, World>, Status> {
         Some(self.world().await).filter(|world| !world.is_old).ok_or_else(|| Status::unimplemented(""))
     }
 }

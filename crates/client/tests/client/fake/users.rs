@@ -1,8 +1,9 @@
 //! The logins of a fake cluster, which has one user.
 
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tonic::service::Interceptor;
 use tonic::{Request, Response, Status};
 use understudy_api::convert::duration_message;
@@ -40,18 +41,16 @@ pub struct Users {
 
 impl Users {
     async fn state(&self) -> Result<MutexGuard<'_, State>, Status> {
-        if self.state.lock().expect("the users").frozen == Some(self.me) {
+        if self.state.lock().frozen == Some(self.me) {
             std::future::pending::<()>().await;
         }
-        Some(self.state.lock().expect("the users"))
-            .filter(|state| state.is_new)
-            .ok_or_else(|| Status::unimplemented(""))
+        Some(self.state.lock()).filter(|state| state.is_new).ok_or_else(|| Status::unimplemented(""))
     }
 }
 
 impl Interceptor for Users {
     fn call(&mut self, request: Request<()>) -> Result<Request<()>, Status> {
-        let mut state = self.state.lock().expect("the users");
+        let mut state = self.state.lock();
         let token =
             request.metadata().get("authorization").and_then(|value| value.to_str().ok()?.strip_prefix("Bearer "));
         let is_valid = state.behind != Some(self.me) && state.tokens.iter().any(|valid| Some(valid.as_str()) == token);

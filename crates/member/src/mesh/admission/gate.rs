@@ -1,8 +1,9 @@
 //! Checks the messages between members: whether their sender counts, and what they say about this process.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use understudy_api::internal::{self, Greeting};
@@ -90,12 +91,8 @@ impl Gate {
 
     /// Must be called before the port for other nodes is served.
     pub(crate) fn connect(&self, sources: Sources, Promises { reverts, damage_epoch, .. }: Promises) {
-        self.lock().had = Marks { reverts, damage_epoch, ..Marks::default() };
+        self.state.lock().had = Marks { reverts, damage_epoch, ..Marks::default() };
         self.sources.set(sources).expect("a gate is connected once");
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn now_ms(&self) -> u64 {
@@ -104,18 +101,18 @@ impl Gate {
 
     /// Admits this process, unless a member has objected.
     pub(crate) fn open(&self) -> Result<(), Objection> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         self.objection(&mut state).map_or(Ok(()), Err)?;
         state.standing = Standing::Admitted;
         Ok(())
     }
 
     pub(crate) fn set_standing(&self, standing: Standing) {
-        self.lock().standing = standing;
+        self.state.lock().standing = standing;
     }
 
     pub(crate) fn is_open(&self) -> bool {
-        self.lock().standing == Standing::Admitted
+        self.state.lock().standing == Standing::Admitted
     }
 
     /// Waits until a member objects to the admitted process. The gate is closed by then.
@@ -127,7 +124,7 @@ impl Gate {
 
     /// Compares the opened WAL with what the others remember. Returns whether the node may use it.
     pub(crate) fn check_wal(&self, damage_epoch: u64, end: Lsn) -> bool {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.had = state.had.max(Marks { damage_epoch, lsn: end, ..state.had });
         state.has_opened = true;
         self.close_on_objection(&mut state);
@@ -135,35 +132,35 @@ impl Gate {
     }
 
     pub(crate) fn forget_rival(&self) {
-        self.lock().rival_heard_by.clear();
+        self.state.lock().rival_heard_by.clear();
     }
 
     /// Whether no member hears a rival any more, and one has connected to this process since the last call.
     pub(crate) fn has_replaced_rival(&self) -> bool {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         std::mem::take(&mut state.was_reached) && state.rival_heard_by.is_empty()
     }
 
     /// Whether a refused second process of `node` runs.
     pub fn has_copy(&self, node: NodeId) -> bool {
-        self.lock().roster.has_copy(node, self.now_ms())
+        self.state.lock().roster.has_copy(node, self.now_ms())
     }
 
     /// Whether a process other than this one runs as `node`.
     pub(crate) fn has_rival(&self, node: NodeId, incarnation: Incarnation) -> bool {
-        self.lock().roster.running(node, self.now_ms()).is_some_and(|running| running != incarnation)
+        self.state.lock().roster.running(node, self.now_ms()).is_some_and(|running| running != incarnation)
     }
 
     /// Whether `node` may get reports of this process. It first gets the chance to object.
     pub(crate) fn may_report_to(&self, node: NodeId) -> bool {
-        let state = self.lock();
+        let state = self.state.lock();
         state.standing == Standing::Admitted && state.met.contains(&node)
     }
 
     /// Also forgets the nodes that are no members.
     pub(crate) fn marks_of_members(&self) -> BTreeMap<NodeId, Marks> {
         let Some(applied) = self.sources.get().map(|sources| sources.applied.get()) else { return BTreeMap::new() };
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.roster.retain(|node| applied.state.members.contains_key(&node));
         state.met.retain(|node| applied.state.members.contains_key(node));
         state.roster.marks().filter(|(_, marks)| *marks != Marks::default()).collect()
@@ -171,19 +168,19 @@ impl Gate {
 
     /// The number for a new beat stream.
     pub(crate) fn begin_stream(&self) -> u64 {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.streams += 1;
         state.streams
     }
 
     pub(crate) fn end_stream(&self, node: NodeId, stream: u64) {
-        self.lock().roster.close(node, stream);
+        self.state.lock().roster.close(node, stream);
     }
 
     /// What this process tells `node`, which may be its own member.
     pub(crate) fn greeting(&self, node: NodeId) -> Option<Greeting> {
         let version = self.sources.get()?.applied.with(|applied| applied.state.version);
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let marks = self.own_marks(&mut state);
         let running = match node == self.me.node_id {
             true => (state.standing != Standing::Copy).then_some(self.me.incarnation),
@@ -216,7 +213,7 @@ impl Gate {
         let is_former =
             |sources: &Sources| sources.applied.with(|applied| applied.state.former_members.contains_key(&node));
         let greeting = greeting.filter(|_| !self.sources.get().is_some_and(is_former));
-        let (mut state, now_ms) = (self.lock(), self.now_ms());
+        let (mut state, now_ms) = (self.state.lock(), self.now_ms());
         let counts = node != self.me.node_id && state.roster.admit(node, incarnation, route, now_ms);
         if counts {
             state.met.insert(node);
@@ -312,7 +309,7 @@ impl Gate {
     }
 
     fn check_raft_allowed(&self) -> Result<(), String> {
-        let why = match self.lock().standing {
+        let why = match self.state.lock().standing {
             Standing::Admitted | Standing::CatchingUp => return Ok(()),
             Standing::Starting => "is starting",
             Standing::Copy => "is a second process of its member",

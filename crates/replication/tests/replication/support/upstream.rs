@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -76,32 +77,32 @@ impl TestUpstream {
 
     /// Runs `action` once, when the next standby has connected and before WAL is read for it.
     pub fn on_next_connection(&self, action: impl FnOnce() + Send + 'static) {
-        *self.on_connected.lock().expect("unpoisoned") = Some(Box::new(action));
+        *self.on_connected.lock() = Some(Box::new(action));
     }
 
     /// All calls of `on_damaged_wal`.
     pub fn reported_damage(&self) -> Vec<(NodeId, Lsn)> {
-        self.damage.lock().expect("unpoisoned").clone()
+        self.damage.lock().clone()
     }
 
     /// `on_damaged_wal` returns true from now on.
     pub fn allow_seeding_past_damage(&self) {
-        *self.on_damaged_wal.lock().expect("unpoisoned") = true;
+        *self.on_damaged_wal.lock() = true;
     }
 
     pub fn forget_source(&self) {
-        *self.source.lock().expect("unpoisoned") = None;
+        *self.source.lock() = None;
     }
 
     pub fn step_down(&self) {
-        if let Some(serving) = self.serving.lock().expect("unpoisoned").take() {
+        if let Some(serving) = self.serving.lock().take() {
             serving.ended.cancel();
         }
     }
 
     /// Serves the timeline only after a standby has asked for it in vain.
     pub fn open_late(&self) {
-        *self.opening.lock().expect("unpoisoned") = self.serving.lock().expect("unpoisoned").take();
+        *self.opening.lock() = self.serving.lock().take();
     }
 
     pub fn connections(&self) -> watch::Receiver<BTreeMap<u64, Connection>> {
@@ -136,13 +137,13 @@ impl TestUpstream {
 
 impl UpstreamHooks for TestUpstream {
     fn source(&self) -> Option<Source> {
-        self.source.lock().expect("unpoisoned").clone()
+        self.source.lock().clone()
     }
 
     fn serving(&self) -> Option<ServingTimeline> {
-        let serving = self.serving.lock().expect("unpoisoned").clone();
-        if let Some(opened) = self.opening.lock().expect("unpoisoned").take() {
-            *self.serving.lock().expect("unpoisoned") = Some(opened);
+        let serving = self.serving.lock().clone();
+        if let Some(opened) = self.opening.lock().take() {
+            *self.serving.lock() = Some(opened);
             let begins = self.serving_begins.clone();
             tokio::spawn(async move { begins.send_replace(()) });
         }
@@ -154,11 +155,11 @@ impl UpstreamHooks for TestUpstream {
     }
 
     fn sealed_for(&self) -> TimelineId {
-        *self.sealed.lock().expect("unpoisoned")
+        *self.sealed.lock()
     }
 
     fn history(&self) -> TimelineHistory {
-        self.history.lock().expect("unpoisoned").clone()
+        self.history.lock().clone()
     }
 
     /// All nodes except 99.
@@ -167,12 +168,12 @@ impl UpstreamHooks for TestUpstream {
     }
 
     fn on_damaged_wal(&self, standby: NodeId, at: Lsn) -> bool {
-        self.damage.lock().expect("unpoisoned").push((standby, at));
-        *self.on_damaged_wal.lock().expect("unpoisoned")
+        self.damage.lock().push((standby, at));
+        *self.on_damaged_wal.lock()
     }
 
     fn connected(&self, standby: StandbyInfo) -> Option<ConnectionId> {
-        if let Some(action) = self.on_connected.lock().expect("unpoisoned").take() {
+        if let Some(action) = self.on_connected.lock().take() {
             action();
         }
         let connection =
