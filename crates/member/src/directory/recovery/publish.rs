@@ -1,0 +1,104 @@
+//! Fills the [`NodeView`] of a node that belongs to no cluster, as the agent does on a member.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use understudy_backup::repository::successor::Successor;
+use understudy_backup::restore::recovery::Recovery;
+use understudy_engine::Engine;
+use understudy_rules::health::assess::Assessment;
+use understudy_rules::health::observation::{HealthReport, NodeReport, WalReport};
+use understudy_rules::settings::Settings;
+use understudy_rules::state::{ClusterState, Member};
+use understudy_types::{ClusterVersion, WatchExt};
+
+use crate::directory::users::new_token_key;
+use crate::node::NodeHandles;
+use crate::tasks::Task;
+use crate::view::{NodeSeen, NodeView, RecoveryState};
+
+impl NodeHandles {
+    /// Puts the users of the restored data in force. The key for tokens exists only in this process; `ends_tokens` replaces it.
+    pub(super) fn publish_users(&self, recovery: &Recovery, ends_tokens: bool) {
+        let present = self.view.with(|view| Arc::clone(&view.cluster.access));
+        let kept = present.token_key.clone().filter(|_| !ends_tokens);
+        let mut access = recovery.access();
+        // Without a key, nobody can log in.
+        access.token_key = if access.is_unused() { None } else { kept.or_else(|| new_token_key().ok()) };
+        if access != *present {
+            self.publish_access(&Arc::new(access));
+        }
+    }
+
+    /// Shows in `status` why the archive cannot be replayed, and logs when this changes.
+    pub(super) fn show_problem(&self, problem: Option<String>) {
+        let state = self.view.with(|view| view.recovery.clone());
+        let Some(RecoveryState { url, .. }) = state.filter(|state| state.problem != problem) else { return };
+        match &problem {
+            Some(problem) => tracing::warn!(url, problem, "cannot replay the archive; trying again"),
+            None => tracing::info!(url, "replaying the archive again"),
+        }
+        self.change_view(|view| {
+            if let Some(state) = &mut view.recovery {
+                state.problem = problem;
+            }
+        });
+    }
+
+    pub(super) fn show_successor(&self, successor: Option<Successor>) {
+        match successor {
+            Some(successor) => self.problems.set(Task::Identity, successor.to_string()),
+            None => self.problems.clear(Task::Identity),
+        }
+    }
+
+    pub(super) fn change_view(&self, change: impl FnOnce(&mut NodeView)) {
+        self.view.send_modify(|view| change(Arc::make_mut(view)));
+    }
+
+    /// Publishes the timelines of the old cluster, before any WAL of a new one is applied. The node appears as the only
+    /// member.
+    pub(super) fn publish_history(&self, recovery: &Recovery) {
+        let (config, data) = (&self.config, recovery.data());
+        let (name, address, tags) = (config.name.clone(), config.address.clone(), config.tags.clone());
+        let me = Member { name, address, voter: false, witness: false, tags };
+        let cluster = ClusterState {
+            system_id: data.old_system_id,
+            members: BTreeMap::from([(self.me.node_id, me)]),
+            segment_size: Some(data.segment_size),
+            history: data.history.clone(),
+            access: self.view.with(|view| Arc::clone(&view.cluster.access)),
+            // There is no commit that could wait for a standby.
+            settings: Settings { synchronous_standby_names: String::new(), ..data.settings.clone() },
+            ..ClusterState::default()
+        };
+        self.upstream.learn(cluster.timeline_history(), BTreeMap::new());
+        self.change_view(|view| view.cluster = Arc::new(cluster));
+    }
+
+    pub(super) fn publish_report(&self, engine: &Engine) {
+        let space = self.space.get();
+        engine.set_space(space);
+        let apply_stuck_ms = u64::try_from(engine.applier_stalled_for().as_millis()).unwrap_or(u64::MAX);
+        let report = NodeReport {
+            incarnation: self.me.incarnation,
+            newest_version: ClusterVersion::NEWEST,
+            confirmed: true,
+            wal: WalReport {
+                end: engine.wal().end(),
+                flush_lsn: engine.wal().flushed().get(),
+                apply_lsn: engine.visible().get().lsn,
+                safe_lsn: engine.safe().get(),
+                ..WalReport::default()
+            },
+            health: HealthReport { space, apply_stuck_ms, ..HealthReport::default() },
+            facts: crate::facts::own(self, &self.view.get().cluster, None, None),
+            ..NodeReport::default()
+        };
+        let me = NodeSeen { heard_ms_ago: 0, report: Arc::new(report), problem: None };
+        self.change_view(|view| {
+            view.health = Arc::new(Assessment::alone(&view.cluster, self.me.node_id, Arc::clone(&me.report)));
+            view.nodes = BTreeMap::from([(self.me.node_id, me)]);
+        });
+    }
+}
