@@ -57,7 +57,7 @@ groups:
         labels: {severity: ticket}
         annotations: {summary: "{{ $labels.member }} is {{ $value | humanize1024 }}B behind", what_to_do: "understudy replication"}
       - alert: UnderstudySlotNearlyLost
-        expr: max by (slot) (understudy_slot_retained_bytes > 3 * understudy_slot_safe_bytes)
+        expr: max by (slot) (understudy_slot_at_risk) == 1
         for: 1m
         labels: {severity: page}
         annotations: {summary: "Slot {{ $labels.slot }} needs most of the WAL that can be kept for it", what_to_do: "Let its consumer catch up, or raise max_slot_wal_keep_size"}

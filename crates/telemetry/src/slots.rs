@@ -19,6 +19,7 @@ pub(crate) fn collect(out: &mut Exposition, reports: &[SlotReport]) {
         out.count(&table::SLOT_ACTIVE, &[name], matches!(usage, Usage::Active(_)).into());
         out.count(&table::SLOT_RETAINED, &[name], status.retained_bytes);
         out.count(&table::SLOT_SAFE, &[name], status.safe_bytes);
+        out.count(&table::SLOT_AT_RISK, &[name], status.is_at_risk.into());
         for (wal_status, word) in STATUSES {
             out.count(&table::SLOT_STATUS, &[name, word], (status.wal_status == wal_status).into());
         }

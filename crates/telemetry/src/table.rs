@@ -135,6 +135,7 @@ metrics! {
     SLOT_ACTIVE = Gauge "understudy_slot_active" ["slot"] "On the primary: 1 while a consumer has the slot.";
     SLOT_RETAINED = Gauge "understudy_slot_retained_bytes" ["slot"] "On the primary: the WAL after the confirmed position of the slot; 0 if it is lost.";
     SLOT_SAFE = Gauge "understudy_slot_safe_bytes" ["slot"] "On the primary: how much more WAL can be written before the slot is unreserved.";
+    SLOT_AT_RISK = Gauge "understudy_slot_at_risk" ["slot"] "On the primary: 1 if the slot has used three quarters of the WAL that can be kept for it.";
     SLOT_STATUS = Gauge "understudy_slot_wal_status" ["slot", "wal_status"] "On the primary: 1 for the status of each slot (reserved, extended, unreserved or lost), 0 for the others.";
     SUBSCRIPTION_STATE = Gauge "understudy_subscription_state" ["subscription", "state"] "On the primary: 1 for the state of each subscription (copying, streaming, waiting, paused or stopped), 0 for the others.";
     SUBSCRIPTION_LAG = Gauge "understudy_subscription_lag_bytes" ["subscription"] "On the primary: the source's WAL that is not applied yet, as of its last message; absent until the source has answered.";
