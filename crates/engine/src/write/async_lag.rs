@@ -3,11 +3,12 @@
 //! [`understudy_rules::sync::async_lag`] decides. The commit is in the WAL and may be visible already; only its answer waits.
 //! Without a limit, a commit reads one flag here.
 
+use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use parking_lot::Mutex;
-use understudy_rules::sync::async_lag::{LagGate, LagLimit};
+use understudy_rules::sync::async_lag::{LagGate, LagLimit, RecentPadding};
 use understudy_types::Lsn;
 
 use crate::clock::Clock;
@@ -21,6 +22,8 @@ pub(crate) struct AsyncLag {
     is_limited: AtomicBool,
     /// The gate, and the start of its clock.
     gate: Mutex<Option<(LagGate, Instant)>>,
+    /// Also noted without a gate. Locked after `gate`.
+    padding: Mutex<RecentPadding>,
     /// The commits that are held back, each by the position that must be replicated before it asks again.
     pub held: LsnWaiters,
 }
@@ -48,6 +51,16 @@ impl AsyncLag {
         self.gate.lock().as_mut().map_or(Ok(()), |(gate, began)| gate.admit(end, elapsed_ms(clock, *began)))
     }
 
+    /// Must be called before the filler is appended, so that it never counts as lag.
+    pub(crate) fn note_padding(&self, filler: Range<Lsn>) {
+        let mut gate = self.gate.lock();
+        let mut padding = self.padding.lock();
+        padding.push(filler);
+        if let Some((gate, _)) = gate.as_mut() {
+            gate.set_padding(padding.clone());
+        }
+    }
+
     fn set(&self, wanted: Option<(LagLimit, Lsn)>, wal_end: impl Fn() -> Lsn, clock: &dyn Clock) {
         let mut present = self.gate.lock();
         self.is_limited.store(wanted.is_some(), Ordering::Release);
@@ -65,6 +78,7 @@ impl AsyncLag {
             self.held.release(replicated);
         } else {
             gate.set_limit(limit, wal_end());
+            gate.set_padding(self.padding.lock().clone());
             self.held.restart(replicated);
         }
     }
@@ -77,6 +91,11 @@ impl Engine {
         if let Some(session) = shared.session() {
             session.async_lag.set(limit_and_replicated, || shared.wal.end().lsn, &*shared.clock);
         }
+    }
+
+    /// Empty if this node is not the primary.
+    pub fn recent_padding(&self) -> RecentPadding {
+        self.shared().session().map(|session| session.async_lag.padding.lock().clone()).unwrap_or_default()
     }
 
     /// `None` if this node is not the primary, or has no limit.

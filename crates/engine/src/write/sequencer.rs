@@ -216,6 +216,7 @@ impl Sequencer {
                 }
                 self.check_space().map(|()| {
                     let end = self.appender.fill(&mut self.encoded, self.time_us);
+                    self.session.async_lag.note_padding(position.lsn..end);
                     self.marked(Position::new(self.session.timeline, end))
                 })
             }

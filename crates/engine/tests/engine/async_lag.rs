@@ -91,3 +91,25 @@ async fn a_retry_is_held_too_and_a_cancel_or_a_seal_leaves_the_outcome_unknown()
         assert!(matches!(error, CommitError::Unknown { position: Some(_), why } if why == expected), "{error}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn padding_from_before_and_after_the_limit_was_set_holds_no_commit_back() {
+    let disk = Disk::new();
+    let engine = disk.open_primary();
+    let _safe = follow_flush(&engine);
+    let replicated = engine.wal().end().lsn;
+
+    for _ in 0..2 {
+        let deadline = tokio::time::Instant::now() + std::time::Duration::from_secs(30);
+        engine.switch_segment(deadline).await.unwrap().expect("the segment has a record");
+        engine.set_async_lag(Some((LIMIT, replicated)));
+        assert!(!engine.async_lag().unwrap().is_at_limit);
+        commit(&engine, at(DurabilityLevel::On, vec![put("small", "v")])).await.unwrap();
+    }
+    assert_eq!(engine.recent_padding().runs().count(), 2);
+
+    let held = start(&engine, large(DurabilityLevel::On));
+    let end = wait_held(&engine, 1).await;
+    engine.set_async_lag(Some((LIMIT, end)));
+    held.await.unwrap().unwrap();
+}

@@ -15,7 +15,7 @@ use understudy_rules::health::progress::ProgressWatch;
 use understudy_rules::resources::disk::hangs;
 use understudy_rules::retention::feedback::lowest_hold;
 use understudy_rules::retention::{HeardWal, members_need};
-use understudy_types::{ClusterVersion, Lsn, NodeId, TimelineId, WatchExt};
+use understudy_types::{ClusterVersion, Lsn, NodeId, SyncMode, TimelineId, WatchExt};
 
 use super::Agent;
 use super::standby::Standby;
@@ -157,6 +157,11 @@ impl Agent {
             needed_from: self.repair.needs_wal_from(),
             // The horizon that ends a scan on a delayed standby is in the WAL already.
             scans_from: engine.held_history().filter(|_| !self.cluster.is_delayed(self.node.me.node_id)),
+            padding: if self.cluster.sync.mode == SyncMode::Async {
+                engine.recent_padding()
+            } else {
+                Default::default()
+            },
         });
         NodeReport {
             incarnation: self.node.me.incarnation,

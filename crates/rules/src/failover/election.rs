@@ -39,6 +39,7 @@ use crate::health::assess::{Assessment, Handicap};
 use crate::health::observation::{FetchOrder, NodeReport, WalReport};
 use crate::state::{ClusterState, SyncList};
 use crate::sync::StandbyNames;
+use crate::sync::async_lag::RecentPadding;
 
 /// The reports from which an election is decided, usually [`Assessment::reports`].
 pub type Reports<'a> = BTreeMap<NodeId, &'a NodeReport>;
@@ -106,7 +107,9 @@ pub fn decide_without_unreachable(
         Ok(decision) => return Ok(give_up_source(state, reports, primary_end, nodes, decision)),
         Err(blocked) => blocked,
     };
-    let Ok(Qualified { positions, switch_lsn, .. }) = may_promote(state, reports, primary_end) else {
+    let Ok(Qualified { positions, switch_lsn, .. }) =
+        may_promote(state, reports, primary_end, &primary_padding(state, nodes))
+    else {
         return Err(blocked);
     };
     let given_up = |node: NodeId| positions.get(&node) == Some(&switch_lsn);
@@ -119,7 +122,7 @@ fn choose(
     primary_end: Option<Lsn>,
     nodes: &Assessment,
 ) -> Result<Decision, Blocked> {
-    let qualified = may_promote(state, reports, primary_end)?;
+    let qualified = may_promote(state, reports, primary_end, &primary_padding(state, nodes))?;
     let ranking = rank(state, reports, &qualified, nodes)?;
     let winner = ranking.winner;
     if let Some(source) = ranking.source {
@@ -178,7 +181,7 @@ fn promote_complete(
     primary_end: Option<Lsn>,
     nodes: &Assessment,
 ) -> Option<Decision> {
-    let qualified = may_promote(state, reports, primary_end).ok()?;
+    let qualified = may_promote(state, reports, primary_end, &primary_padding(state, nodes)).ok()?;
     let mut complete = qualified.clone();
     complete.positions.retain(|_, position| *position >= qualified.switch_lsn);
     Some(promote(state, &qualified, rank(state, reports, &complete, nodes).ok()?))
@@ -261,9 +264,18 @@ pub fn is_sealed(state: &ClusterState, report: &NodeReport) -> bool {
 
 /// The last known position of the current primary, however old its report is.
 pub fn primary_end(state: &ClusterState, nodes: &Assessment) -> Option<Lsn> {
+    primary_wal(state, nodes).map(|wal| state.timeline_history().position(wal.end))
+}
+
+fn primary_padding(state: &ClusterState, nodes: &Assessment) -> RecentPadding {
+    primary_wal(state, nodes).map(|wal| wal.padding.clone()).unwrap_or_default()
+}
+
+/// `None` unless the current primary has reported WAL of its own timeline.
+fn primary_wal<'a>(state: &ClusterState, nodes: &'a Assessment) -> Option<&'a WalReport> {
     let primary = state.primary()?;
-    let end = nodes.of(primary.node)?.report.wal.end;
-    (end.timeline == primary.switch.timeline).then(|| state.timeline_history().position(end))
+    let wal = &nodes.of(primary.node)?.report.wal;
+    (wal.end.timeline == primary.switch.timeline).then_some(wal)
 }
 
 /// The positions of the counted nodes.

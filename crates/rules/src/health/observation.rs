@@ -9,6 +9,7 @@ use understudy_types::{ClusterVersion, Generation, Incarnation, Lsn, NodeId, Pos
 
 use crate::resources::disk::DiskSpace;
 use crate::retention::archive::ArchiveReport;
+use crate::sync::async_lag::RecentPadding;
 
 /// The input of [`crate::health::assess::assess`], besides the cluster state.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -123,6 +124,8 @@ pub struct WalReport {
     pub needed_from: Option<Lsn>,
     /// The lowest position at which a scan of the node runs: the primary must keep history from there on.
     pub scans_from: Option<Lsn>,
+    /// On the timeline of `end`. Only a primary in mode `async` reports any.
+    pub padding: RecentPadding,
 }
 
 /// Which other nodes a node hears and reaches.

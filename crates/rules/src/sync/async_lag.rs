@@ -7,8 +7,10 @@
 //!
 //! | limit | the acknowledged commits that are not replicated |
 //! |---|---|
-//! | bytes | end at most this far after the replicated position |
+//! | bytes | end at most this far after the replicated position, without [padding](RecentPadding) |
 //! | time | were all acknowledged within one period of this length |
+
+mod padding;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::fmt;
@@ -16,6 +18,7 @@ use std::fmt;
 use understudy_types::keyword::spells;
 use understudy_types::{Lsn, NodeId, SyncMode};
 
+pub use self::padding::RecentPadding;
 use crate::settings::{format_bytes, format_ms, parse_bytes, parse_ms};
 use crate::state::{ClusterState, majority};
 use crate::sync::SyncRule;
@@ -101,12 +104,19 @@ pub struct LagGate {
     groups: VecDeque<Group>,
     /// The gate does not know when the commits up to here were acknowledged, so a time limit counts them as too old.
     undated_until: Lsn,
+    padding: RecentPadding,
 }
 
 impl LagGate {
     /// Any commit up to `wal_end` may have been acknowledged already.
     pub fn new(limit: LagLimit, wal_end: Lsn) -> Self {
-        Self { limit, replicated: Lsn::INVALID, groups: VecDeque::new(), undated_until: wal_end }
+        Self {
+            limit,
+            replicated: Lsn::INVALID,
+            groups: VecDeque::new(),
+            undated_until: wal_end,
+            padding: RecentPadding::default(),
+        }
     }
 
     pub fn limit(&self) -> LagLimit {
@@ -124,6 +134,10 @@ impl LagGate {
         self.limit = limit;
     }
 
+    pub fn set_padding(&mut self, padding: RecentPadding) {
+        self.padding = padding;
+    }
+
     /// The position goes back when a standby loses its WAL, or the voters change.
     pub fn set_replicated(&mut self, replicated: Lsn) {
         self.replicated = replicated;
@@ -137,7 +151,7 @@ impl LagGate {
     /// before the answer can change.
     pub fn awaited(&self, end: Lsn, now_ms: u64) -> Option<Lsn> {
         let awaited = match self.limit {
-            LagLimit::Bytes(bytes) => Lsn::new(end.get().saturating_sub(bytes)),
+            LagLimit::Bytes(bytes) => self.padding.lowest_within(bytes, end),
             LagLimit::Ms(ms) => {
                 let overdue = self.groups.iter().take_while(|group| now_ms.saturating_sub(group.first_at_ms) >= ms);
                 overdue.map(|group| group.end).fold(self.undated_until, Lsn::max).min(end)

@@ -65,7 +65,7 @@ pub fn report(number: u64, timeline: u32, lsn: u64) -> NodeReport {
         incarnation: Incarnation::new(number * 10),
         generation: Generation::new(1),
         confirmed: true,
-        wal: WalReport { end, flush_lsn: lsn, apply_lsn: begin, safe_lsn: begin, needed_from: None, scans_from: None },
+        wal: WalReport { end, flush_lsn: lsn, apply_lsn: begin, safe_lsn: begin, ..WalReport::default() },
         peers: PeerReport { hears, ..PeerReport::default() },
         ..NodeReport::default()
     }

@@ -7,6 +7,7 @@ use understudy_types::{Lsn, NodeId, SyncMode};
 use super::blocked::{Blocked, Unmet};
 use super::{Reports, counted_positions, is_sealed};
 use crate::state::{ClusterState, HistoryEntry, SyncList, majority};
+use crate::sync::async_lag::RecentPadding;
 
 /// A set of reports that allows a promotion.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -47,14 +48,15 @@ pub enum Basis {
 ///
 /// The last known end is the maximum of `primary_end`, the last known position of the old primary, and the safe LSNs
 /// that the counted nodes report. In mode `async` these are the flush LSN of the primary when it last sent them. If no
-/// end is known, no lag is assumed.
+/// end is known, no lag is assumed. The `padding` of the old primary is no part of the lag.
 pub fn may_promote(
     state: &ClusterState,
     reports: &Reports<'_>,
     primary_end: Option<Lsn>,
+    padding: &RecentPadding,
 ) -> Result<Qualified, Blocked> {
     let positions = counted_positions(state, reports);
-    let ballot = Ballot { state, reports, positions: &positions };
+    let ballot = Ballot { state, reports, positions: &positions, padding };
     let mut unmet = Vec::new();
     let fenced =
         ballot.majority_sealed().and_then(|()| ballot.leases_run_out()).map_err(|missing| unmet.push(missing)).is_ok();
@@ -131,6 +133,7 @@ struct Ballot<'a> {
     state: &'a ClusterState,
     reports: &'a Reports<'a>,
     positions: &'a BTreeMap<NodeId, Lsn>,
+    padding: &'a RecentPadding,
 }
 
 impl Ballot<'_> {
@@ -210,7 +213,7 @@ impl Ballot<'_> {
         // A safe LSN that was reported on an earlier timeline may have been abandoned since.
         let safe = counted.filter(|report| report.wal.end.timeline == timeline).map(|report| report.wal.safe_lsn).max();
         let known_end = primary_end.max(safe).unwrap_or(highest);
-        let lag_bytes = known_end.saturating_since(highest);
+        let lag_bytes = self.padding.lag_bytes(highest, known_end);
         let lag_bytes_max = self.state.settings.max_lag_on_failover_bytes;
         if lag_bytes <= lag_bytes_max {
             return Ok((Basis::WithinLag, highest));

@@ -26,7 +26,7 @@ fn a_minority_of_voters_never_promotes() {
         alone.decide(),
         "no node can be promoted to timeline 2 yet: 1 of 3 voters sealed, 2 are needed: bring back 1 of n2, n3"
     );
-    let blocked = may_promote(&alone.state, &alone.reports(), None).unwrap_err();
+    let blocked = may_promote(&alone.state, &alone.reports(), None, &Default::default()).unwrap_err();
     assert!(!blocked.safe_override, "fencing cannot be overridden");
 }
 
@@ -78,7 +78,7 @@ fn a_lease_that_may_still_run_blocks_the_promotion() {
         "no node can be promoted to timeline 2 yet: leases that n2 granted to the old primary may still run: they expire \
          within primary_lease"
     );
-    let blocked = may_promote(&bound.state, &bound.reports(), None).unwrap_err();
+    let blocked = may_promote(&bound.state, &bound.reports(), None, &Default::default()).unwrap_err();
     assert!(!blocked.safe_override, "a lease cannot be overridden");
     let run_out = bound.report(2, |report| report.lease_left_ms = 0);
     assert_eq!(run_out.decide(), "n2 opens 2 at 500, safe 500, sync 1 of n3");
@@ -142,7 +142,7 @@ fn fewer_acknowledgements_need_more_members_of_the_sync_list() {
                 // All others have sealed too, so that (a) is met, but their data does not count.
                 scenario = scenario.report(node, |report| report.health.damaged = node - 1 > counted);
             }
-            let result = may_promote(&scenario.state, &scenario.reports(), None);
+            let result = may_promote(&scenario.state, &scenario.reports(), None, &Default::default());
             assert_eq!(result.is_ok(), counted >= needed, "{acks} acks, {counted} counted");
         }
     }

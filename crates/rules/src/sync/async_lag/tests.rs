@@ -151,7 +151,7 @@ proptest! {
             }
         }
         let replicated = safe_lsn(&surviving_rule(&scenario.state, id(1)), Lsn::MAX, &flushes);
-        if let Ok(qualified) = may_promote(&scenario.state, &scenario.reports(), None) {
+        if let Ok(qualified) = may_promote(&scenario.state, &scenario.reports(), None, &Default::default()) {
             prop_assert!(qualified.switch_lsn >= replicated, "{qualified:?} lacks {replicated}");
         }
     }
@@ -177,4 +177,21 @@ proptest! {
             }
         }
     }
+}
+
+#[test]
+fn padding_that_the_standbys_lack_blocks_no_failover() {
+    let decide = |end: u64| {
+        let scenario = Scenario::new(3).mode(SyncMode::Async).list(&[], 0).sealed(2, 400).sealed(3, 500).leader(2);
+        let mut scenario = scenario.sealed(1, end).report(1, |n1| {
+            n1.seal = None;
+            n1.wal.padding.push(lsn(600)..lsn(9_000));
+        });
+        scenario.state.settings.max_lag_on_failover_bytes = 200;
+        scenario.primary_end = Some(lsn(end));
+        scenario.decide()
+    };
+
+    assert!(decide(9_100).starts_with("n3 opens 2 at 500"), "{}", decide(9_100));
+    assert!(decide(9_101).contains("201 bytes behind"), "{}", decide(9_101));
 }
