@@ -53,6 +53,7 @@ use understudy_types::{WatchExt, WatchReceiverExt};
 
 use crate::directory::identity::DataDirError;
 use crate::directory::promises::PromiseFile;
+use crate::directory::seed_wait::SeedWait;
 use crate::mesh::MeshEvent;
 use crate::node::{NodeError, NodeHandles};
 
@@ -131,7 +132,12 @@ pub struct Agent {
 
 impl Agent {
     /// The node has no role until [`Agent::run`] finds one.
-    pub(crate) fn new(node: Arc<NodeHandles>, opener: DataOpener, promise_file: PromiseFile) -> Self {
+    pub(crate) fn new(
+        node: Arc<NodeHandles>,
+        opener: DataOpener,
+        promise_file: PromiseFile,
+        seed_wait: SeedWait,
+    ) -> Self {
         let leadership = node.control.leadership().get();
         Self {
             tasks: Tasks::new(),
@@ -147,7 +153,7 @@ impl Agent {
             role: Role::Idle,
             attempts: Attempts::default(),
             relay: RelayChoice::default(),
-            repair: Repair::default(),
+            repair: Repair::new(seed_wait),
             settings: AppliedSettings::default(),
             archiving: Archiving::start(&node),
             outage: Outage::default(),

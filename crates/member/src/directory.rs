@@ -5,6 +5,7 @@
 //! | [`identity`], [`promises`], [`damage`] | its identity, the node's persistent promises, and damaged data |
 //! | `opening` | joins the cluster and opens the data |
 //! | [`disk`] | measures the free space and keeps a reserve |
+//! | `seed_wait` | how long a delayed standby has waited for its seed |
 //! | `vanish` | notices a data directory that is no longer at its path |
 //! | [`recovery`] | restored data that belongs to no cluster yet, such as a standby that follows an archive |
 //! | [`users`], [`regain`] | keep the users in the repository, and let the owner of the directory become an admin |
@@ -17,6 +18,7 @@ pub(crate) mod opening;
 pub mod promises;
 pub mod recovery;
 pub mod regain;
+pub(crate) mod seed_wait;
 pub mod survivor;
 pub mod users;
 pub(crate) mod vanish;

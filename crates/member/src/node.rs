@@ -38,6 +38,7 @@ use crate::directory::identity::{DataDir, DataDirError, random_u64};
 use crate::directory::opening::DataOpener;
 use crate::directory::promises::PromiseFile;
 use crate::directory::recovery::{Promoter, RecoveryTask, StandbyOf};
+use crate::directory::seed_wait::SeedWait;
 use crate::directory::{users, vanish};
 pub use crate::error::NodeError;
 use crate::exposure::Exposure;
@@ -194,6 +195,7 @@ impl Node {
         // Before the port is served: what this node has promised binds its first answer to a beat.
         let (files, path, has_data) = (Arc::clone(&machine.files), data_dir.path().to_owned(), data_dir.has_data());
         let promises = run_blocking(move || PromiseFile::open(files, &path, has_data)).await?;
+        let seed_wait = SeedWait::open(Arc::clone(&machine.files), data_dir.path()).await;
         let promised = promises.get();
         let voter_state = watch::Sender::new(VoterState {
             system_id: known_system_id,
@@ -273,7 +275,7 @@ impl Node {
         let restored = data_dir.recovery().cloned();
         let recovery = is_recovering.then(|| RecoveryTask::new(Arc::clone(&handles), promotions, restored));
         let opener = DataOpener::new(Arc::clone(&handles), data_dir);
-        let agent = Agent::new(Arc::clone(&handles), opener, promises);
+        let agent = Agent::new(Arc::clone(&handles), opener, promises, seed_wait);
         Ok(Self { handles, segment_size, known_system_id, agent, events, recovery })
     }
 

@@ -11,7 +11,7 @@
 //! swapped only while there is no election, so that the position that the node reported with its seal remains true
 //! until the election ends.
 //!
-//! A delayed standby first waits for its delay ([`SeedDelay`]). It is out of service during that time, but not damaged.
+//! A delayed standby first waits for its delay ([`SeedWait`]). It is out of service during that time, but not damaged.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -25,7 +25,7 @@ use understudy_backup::seed::{SeedConfig, SeedHooks, Seeded, SeedingStatus, rece
 use understudy_engine::{Engine, Hold};
 use understudy_rules::health::assess::Assessment;
 use understudy_rules::health::observation::{SeedProgress, StreamState};
-use understudy_rules::members::seeding::{SeedAttempts, SeedDelay, SeedStep};
+use understudy_rules::members::seeding::{SeedAttempts, SeedStep};
 use understudy_rules::settings::format_ms;
 use understudy_rules::state::ClusterState;
 use understudy_store::{RocksConfig, RocksStore, Store};
@@ -37,6 +37,7 @@ use super::standby::Standby;
 use super::table::Table;
 use super::tasks::Tasks;
 use crate::directory::damage::damaged_dir;
+use crate::directory::seed_wait::SeedWait;
 use crate::node::NodeHandles;
 
 /// An attempt fails after the source has sent nothing for this time.
@@ -49,11 +50,10 @@ pub(super) const WAL_HOLD_TIMEOUT: Duration = Duration::from_secs(10);
 const MINUTE_MS: u64 = 60_000;
 
 /// Whether this node needs a seed, and what it keeps for the seeds of others.
-#[derive(Default)]
 pub(super) struct Repair {
     /// The primary of the current timeline does not have the WAL that comes next.
     pub is_wal_gone: bool,
-    delay: SeedDelay,
+    wait: SeedWait,
     /// What `status` says while a seed waits for the delay.
     pub postponed: Option<String>,
     seeding: Option<Seeding>,
@@ -139,6 +139,10 @@ fn diverged(node: &NodeHandles, wal: &Wal, cluster: &ClusterState) -> Option<(Wa
 }
 
 impl Repair {
+    pub fn new(wait: SeedWait) -> Self {
+        Self { is_wal_gone: false, wait, postponed: None, seeding: None, seeded_from: None, wal_holds: BTreeMap::new() }
+    }
+
     /// Called at each step while a seed is needed because of `why`. Returns whether it has to wait for the delay.
     pub fn postpone_seed(&mut self, why: &str, node: &NodeHandles, engine: &Engine, now_ms: u64) -> bool {
         let left_ms = self.delay_left_ms(node, engine, now_ms);
@@ -165,7 +169,7 @@ impl Repair {
         let has_old_data = wal.end().lsn > wal.segment_size().log_start() && self.seeded_from.is_none();
         // The own setting counts, because the cluster may not know yet of a delay that was raised for a rescue.
         let delay_ms = if has_old_data { node.tags.with(|tags| tags.apply_delay_ms) } else { 0 };
-        self.delay.left_ms(wal.end(), delay_ms, now_ms)
+        self.wait.left_ms(wal.end(), delay_ms, now_ms)
     }
 
     /// Gives up an incomplete seed if the delay was raised after its beginning.
@@ -310,7 +314,11 @@ impl Repair {
 
     /// The old data is being closed.
     pub fn on_swap(&mut self, seeded: &Seeded) {
-        *self = Self { seeded_from: Some(seeded.at.lsn), ..Self::default() };
+        self.is_wal_gone = false;
+        self.postponed = None;
+        self.seeding = None;
+        self.seeded_from = Some(seeded.at.lsn);
+        self.wal_holds.clear();
     }
 
     /// Why the node is out of service; `None` if it is in service.

@@ -21,16 +21,32 @@ const STANDBY_GRACE_MS: u64 = 1_000;
 /// that the standby exists for. So it waits until all that the standby had missed when the need arose is as old as the delay.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct SeedDelay {
-    /// The end of the WAL at which this process first needed a seed, and the time. A failover changes neither.
-    needed: Option<(Position, u64)>,
+    /// Where the node needs a seed. A failover does not change it.
+    wal_end: Position,
+    waited_ms: u64,
+    /// `None` until this process finds the need. Downtime does not count, because nobody can read the old data then.
+    counted_at_ms: Option<u64>,
 }
 
 impl SeedDelay {
+    /// Continues the wait of an earlier process, if a seed is still needed at `wal_end`.
+    pub fn resume(wal_end: Position, waited_ms: u64) -> Self {
+        Self { wal_end, waited_ms, counted_at_ms: None }
+    }
+
+    pub fn waited_ms(&self) -> u64 {
+        self.waited_ms
+    }
+
     /// Called while a seed is needed. The seed may run if the result is zero.
     pub fn left_ms(&mut self, wal_end: Position, delay_ms: u64, now_ms: u64) -> u64 {
-        let since_ms = self.needed.filter(|(end, _)| *end == wal_end).map_or(now_ms, |(_, since_ms)| since_ms);
-        self.needed = Some((wal_end, since_ms));
-        delay_ms.saturating_sub(now_ms.saturating_sub(since_ms))
+        if wal_end != self.wal_end {
+            *self = Self::resume(wal_end, 0);
+        }
+
+        let since_ms = self.counted_at_ms.replace(now_ms).unwrap_or(now_ms);
+        self.waited_ms = self.waited_ms.saturating_add(now_ms.saturating_sub(since_ms));
+        delay_ms.saturating_sub(self.waited_ms)
     }
 }
 
@@ -161,6 +177,15 @@ mod tests {
         assert_eq!([500, 599, 600].map(|now_ms| delay.left_ms(end(7), 100, now_ms)), [100, 1, 0]);
         assert_eq!([1_000, 0].map(|delay_ms| delay.left_ms(end(7), delay_ms, 600)), [900, 0]);
         assert_eq!(delay.left_ms(end(8), 100, 900), 100, "it has received WAL meanwhile");
+    }
+
+    #[test]
+    fn a_restart_continues_the_wait_for_the_same_need() {
+        let end = |lsn| Position::new(TimelineId::FIRST, Lsn::new(lsn));
+        let mut delay = SeedDelay::resume(end(7), 60);
+        assert_eq!([500, 530].map(|now_ms| delay.left_ms(end(7), 100, now_ms)), [40, 10]);
+        assert_eq!(delay.waited_ms(), 90);
+        assert_eq!(SeedDelay::resume(end(7), 60).left_ms(end(8), 100, 500), 100);
     }
 
     #[test]
