@@ -121,6 +121,41 @@ async fn ask_all(dialer: &Dialer, initial_cluster: &InitialCluster) -> BTreeMap<
     join_all(asked).await.into_iter().collect()
 }
 
+/// Gives an existing cluster the time to call. That time begins when all initial members answer at their advertised addresses,
+/// which may be long after their start: no call can arrive before a host name or a route leads to the new machine.
+struct Listening {
+    time: Duration,
+    since: Option<Instant>,
+}
+
+impl Listening {
+    fn new(initial_cluster: &InitialCluster, is_restored: bool) -> Self {
+        let time = if is_restored {
+            Duration::ZERO
+        } else if initial_cluster.values().all(|address| is_loopback(address)) {
+            LOOPBACK_LISTEN_TIME
+        } else {
+            LISTEN_TIME
+        };
+        Self { time, since: None }
+    }
+
+    /// `decision` follows from the answers to questions that were sent at `asked_at`.
+    fn hold_back(&mut self, decision: Decision, asked_at: Instant) -> Decision {
+        if !matches!(decision, Decision::Initialize { .. }) {
+            return decision;
+        }
+
+        let since = *self.since.get_or_insert_with(Instant::now);
+        if asked_at.saturating_duration_since(since) < self.time {
+            return Decision::Wait {
+                why: "this node listens for an existing cluster before it creates one".to_owned(),
+            };
+        }
+        decision
+    }
+}
+
 /// Waits until this node belongs to a Raft group, and creates the group if this is the task of this node. Calls
 /// `on_waiting` with the reason whenever the reason for waiting changes.
 pub async fn initialize_raft(
@@ -132,10 +167,7 @@ pub async fn initialize_raft(
     on_waiting: impl Fn(&str),
 ) {
     let is_restored = founding.origin.is_some();
-    if !is_restored && control.is_pristine() {
-        let is_local = initial_cluster.values().all(|address| is_loopback(address));
-        tokio::time::sleep(if is_local { LOOPBACK_LISTEN_TIME } else { LISTEN_TIME }).await;
-    }
+    let mut listening = Listening::new(initial_cluster, is_restored);
 
     let mut reported = String::new();
     let mut states = control.state();
@@ -156,13 +188,14 @@ pub async fn initialize_raft(
             }
             continue;
         }
+        let asked_at = Instant::now();
         let answers = ask_all(dialer, initial_cluster).await.into_iter();
         let identity = |answer: Answer| match is_restored {
             true => IdentifyAnswer { called_by: SystemId::default(), ..answer.identity },
             false => answer.identity,
         };
         let identities = answers.map(|(name, answer)| (name, answer.map(identity))).collect();
-        let why = match decide(me, initial_cluster, &identities) {
+        let why = match listening.hold_back(decide(me, initial_cluster, &identities), asked_at) {
             Decision::Initialize { members } => match control.initialize(members).await {
                 Ok(()) => {
                     tracing::info!("initialized raft for a new cluster");
@@ -276,4 +309,27 @@ pub fn explain_not_a_member(name: &NodeName, node_id: NodeId, system_id: SystemI
         "node \"{name}\" ({node_id}) is not a member of cluster {system_id}: it was removed, or its data directory was \
          replaced; to add it in place of the lost one, run: understudy members replace {name} --endpoints (any other node)"
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn creates(listening: &mut Listening) -> bool {
+        let decision = listening.hold_back(Decision::Initialize { members: BTreeMap::new() }, Instant::now());
+        matches!(decision, Decision::Initialize { .. })
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_time_in_which_a_founder_cannot_be_reached_is_no_listening() {
+        let members = InitialCluster::from([("a".parse().expect("a name"), "a.example:7500".to_owned())]);
+        let mut listening = Listening::new(&members, false);
+        listening.hold_back(Decision::Wait { why: "a does not answer".to_owned() }, Instant::now());
+
+        for (passed, expected) in [(10 * LISTEN_TIME, false), (LISTEN_TIME / 2, false), (LISTEN_TIME / 2, true)] {
+            tokio::time::advance(passed).await;
+            assert_eq!(creates(&mut listening), expected);
+        }
+        assert!(creates(&mut Listening::new(&members, true)), "restored data is meant to replace its cluster");
+    }
 }
