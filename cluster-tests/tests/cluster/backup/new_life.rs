@@ -157,7 +157,8 @@ async fn a_copied_disk_continues_as_its_member_after_a_move() -> Result<()> {
     let mut copy = copy_disk(&old.cluster)?;
     copy.start_node(NODE)?;
     wait_for_log(&copy, "members set-address").await?;
-    at(&copy, &["members", "set-address", NODE, copy.peer_address(NODE), "--timeout", "60s"]).await?;
+    let set_address = ["members", "set-address", NODE, copy.peer_address(NODE), "--timeout", "60s", "-o", "json"];
+    state.check_report(&at(&copy, &set_address).await?)?;
     let moved = Site::of(copy).await?;
     state.check(&moved).await?;
     let next = Tokens::next(&moved).await?;

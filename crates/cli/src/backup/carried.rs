@@ -1,5 +1,7 @@
-//! The report of what data has carried over into a new life. `restore`, `promote`, `recover` and a failover that has lost
-//! commits all print it.
+//! The report of what data has carried over into a new life. `restore`, `promote`, `recover`, a failover that has lost
+//! commits, and the move of a stopped cluster all print it.
+
+use std::time::Duration;
 
 use chrono::{DateTime, Utc};
 use serde::Serialize;
@@ -11,6 +13,10 @@ use crate::output::{JsonPosition, counted, one_line, print_note};
 
 const FENCING_WARNING: &str = "fencing tokens can go back; use UNDERSTUDY_FENCING_REVISION, or reset the highest token that \
                                other systems remember";
+const MOVE_WARNING: &str = "if the cluster now runs on older copies of its disks, fencing tokens and revisions go back; \
+                            docs/operate/new-life.md says what to do then";
+/// How long several moved members get to elect a primary.
+const ELECTION_WAIT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Life {
@@ -18,6 +24,8 @@ pub enum Life {
     NewCluster,
     /// The same cluster continues without its last commits.
     AfterLoss,
+    /// The same cluster continues at other addresses, perhaps on copies of its disks.
+    Moved,
 }
 
 /// The lists are `None` if the data was not read.
@@ -80,6 +88,24 @@ impl CarriedOver {
         asking.await.unwrap_or_else(|error| Self::unreadable(&error.to_string()))
     }
 
+    /// Like [`Self::ask`], but does not wait for a primary that may need the move of further members.
+    pub async fn ask_after_move(client: &Client) -> Self {
+        let needs_others = async {
+            loop {
+                tokio::time::sleep(ELECTION_WAIT).await;
+                if client.preferred_status().await.is_ok_and(|status| !status.writable && status.members.len() > 1) {
+                    break;
+                }
+            }
+        };
+
+        let carried = tokio::select! {
+            carried = Self::ask(client) => carried,
+            () = needs_others => Self::unreadable("the cluster has no primary yet"),
+        };
+        Self { fencing_warning: MOVE_WARNING, ..carried }
+    }
+
     /// Prints a warning. The command has taken effect, so it must not fail.
     pub fn unreadable(why: &str) -> Self {
         print_note(format!(
@@ -109,7 +135,7 @@ impl CarriedOver {
                 "keep those whose subscriber will resync from here, and drop the others: understudy slot drop NAME",
                 "run in the new cluster: understudy subscription resync NAME, or drop NAME",
             ),
-            Life::AfterLoss => (
+            Life::AfterLoss | Life::Moved => (
                 "continue, unless their other side is ahead of this cluster now",
                 "check whether their consumers have seen a lost commit; a subscriber then stops, and needs a resync",
                 "for each one that stops, run: understudy subscription resync NAME",

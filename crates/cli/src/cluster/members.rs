@@ -7,8 +7,9 @@ use understudy_client::Client;
 use understudy_types::text::KEEP_OLD_DIRECTORY;
 
 use crate::args::Output;
+use crate::backup::carried::{CarriedOver, Life};
 use crate::exit::Exit;
-use crate::output::{Grid, or_dash, print, print_json};
+use crate::output::{Grid, or_dash, print, print_json, report};
 
 #[derive(Debug, Subcommand)]
 pub enum MembersCommand {
@@ -60,9 +61,7 @@ pub async fn run(client: &Client, output: Output, command: MembersCommand) -> an
             (text, json!({ "removed": name, "node_id": node_id }))
         }
         MembersCommand::SetAddress { name, peer_address } => {
-            client.set_member_address(&name, &peer_address).await?;
-            let text = format!("the cluster reaches {name} at {peer_address} now\n");
-            (text, json!({ "name": name, "peer_address": peer_address }))
+            return set_address(client, output, &name, &peer_address).await;
         }
     };
     match output {
@@ -70,6 +69,21 @@ pub async fn run(client: &Client, output: Output, command: MembersCommand) -> an
         Output::Json => print_json(&json)?,
     }
     Ok(Exit::Done)
+}
+
+async fn set_address(client: &Client, output: Output, name: &str, peer_address: &str) -> anyhow::Result<Exit> {
+    let was_writable = client.preferred_status().await.is_ok_and(|status| status.writable);
+    client.set_member_address(name, peer_address).await?;
+
+    let text = format!("the cluster reaches {name} at {peer_address} now\n");
+    let json = json!({ "name": name, "peer_address": peer_address });
+    if was_writable {
+        // The member catches up with the primary, so its disk brings nothing back.
+        return report(output, &text, &json);
+    }
+
+    let carried = CarriedOver::ask_after_move(client).await;
+    report(output, &(text + &carried.text(Life::Moved)), &carried.json(&json))
 }
 
 async fn list(client: &Client, output: Output) -> anyhow::Result<Exit> {
