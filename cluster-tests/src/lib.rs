@@ -23,9 +23,11 @@
 //! | [`availability`] | the share of time in which commits were acknowledged |
 //! | [`scenario`] | a cluster under a workload, from the start to the final checks |
 //! | [`comeback`] | scenarios in which an invariant was once violated |
+//! | [`alias`] | peer addresses that a test can lead to another member |
 //! | [`audit`] | reads the WAL files: finds duplicate commits and segments that differ |
 //! | [`soak`] | `cargo xtask soak` |
 
+pub mod alias;
 pub mod applications;
 pub mod audit;
 pub mod availability;

@@ -1,64 +1,16 @@
 //! INV-IDENTITY: addresses that lead to other nodes, and nodes that could be mistaken about their cluster.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use cluster_tests::alias::install_aliases;
 use cluster_tests::cluster::{Cluster, Options, WAIT_MAX};
 use cluster_tests::node_client::{put_request, random_request_id};
 use cluster_tests::wait::eventually;
-use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::watch;
-use understudy_types::WatchExt;
 
 use crate::api::bad_input::refused;
 use crate::backup::archive::Archive;
 use crate::backup::recovery::{elsewhere, understudy};
-
-/// Stands for a host name: a change affects only later connections.
-struct Alias {
-    address: String,
-    target: watch::Sender<String>,
-}
-
-impl Alias {
-    async fn of(target: &str) -> Result<Self> {
-        let listener = TcpListener::bind("127.0.0.1:0").await?;
-        let address = listener.local_addr()?.to_string();
-        let (target, present) = watch::channel(target.to_owned());
-        tokio::spawn(async move {
-            while let Ok((mut near, _)) = listener.accept().await {
-                let target = present.get();
-                tokio::spawn(async move {
-                    let mut far = TcpStream::connect(target).await?;
-                    near.set_nodelay(true)?;
-                    far.set_nodelay(true)?;
-                    tokio::io::copy_bidirectional(&mut near, &mut far).await
-                });
-            }
-        });
-        Ok(Self { address, target })
-    }
-
-    fn point_to(&self, target: &str) {
-        self.target.send_replace(target.to_owned());
-    }
-}
-
-/// Makes the members reach each other through aliases.
-async fn install_aliases(cluster: &mut Cluster) -> Result<BTreeMap<String, Alias>> {
-    let mut aliases = BTreeMap::new();
-    for name in cluster.names() {
-        aliases.insert(name.clone(), Alias::of(cluster.peer_address(&name)).await?);
-    }
-
-    let members: Vec<String> = aliases.iter().map(|(name, alias)| format!("{name}={}", alias.address)).collect();
-    for (name, alias) in &aliases {
-        cluster.launch_mut(name).set_flag("--peer-advertise", &alias.address);
-        cluster.launch_mut(name).set_flag("--initial-cluster", &members.join(","));
-    }
-    Ok(aliases)
-}
 
 async fn write_at(cluster: &Cluster, name: &str) -> Result<()> {
     cluster.client(name, Duration::from_secs(2)).commit(put_request(random_request_id(), b"key", b"value")).await?;

@@ -1,6 +1,7 @@
 //! A standby with `recovery_min_apply_delay`.
 
 use anyhow::{Context, Result, ensure};
+use cluster_tests::alias::install_aliases;
 use cluster_tests::cluster::{Cluster, Options, WAIT_MAX};
 use cluster_tests::node_client::{put_request, random_request_id, read_options, refusal};
 use cluster_tests::scenario::caught_up;
@@ -79,13 +80,15 @@ async fn a_delayed_standby_keeps_old_data_until_it_is_promoted_on_request() -> R
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_seed_waits_for_the_delay_also_over_a_switchover() -> Result<()> {
+async fn a_seed_waits_for_the_delay_over_a_switchover_and_is_cancelled_by_a_longer_one() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let file = dir.path().join("n3.toml");
     let delay = |delay: &str| std::fs::write(&file, format!("recovery_min_apply_delay = \"{delay}\"\n"));
     delay("1ms")?;
     let options = options_with_little_wal().node("n3", &["--config", &file.display().to_string()]);
-    let mut cluster = Cluster::start(&options).await?;
+    let mut cluster = Cluster::prepare(&options)?;
+    let aliases = install_aliases(&mut cluster).await?;
+    cluster.start_all()?;
     let first = Position::from(put(&cluster, b"old", v1::Durability::On).await?.position.context("a position")?);
     caught_up(&cluster, first.lsn).await?;
     // The stop makes a checkpoint.
@@ -108,6 +111,23 @@ async fn a_seed_waits_for_the_delay_also_over_a_switchover() -> Result<()> {
     let n3 = cluster.client("n3", WAIT_MAX);
     ensure!(n3.get(KEY, Consistency::Eventual).await?.value.is_some_and(|value| value == "old"));
     ensure!(!cluster.log("n3").contains(ASKED));
+
+    // The beats keep their connections, but each attempt reaches the wrong member, so the seed stays incomplete.
+    aliases["n1"].point_to(cluster.peer_address("n2"));
+    aliases["n2"].point_to(cluster.peer_address("n1"));
+    delay("1ms")?;
+    cluster.reload("n3")?;
+    let is_refusal = |line: &str| line.contains("the seed was interrupted") && line.contains("at this address");
+    cluster.wait_for("a refused seed", WAIT_MAX, |_| cluster.log("n3").lines().any(is_refusal).then_some(())).await?;
+
+    delay("2h")?;
+    cluster.reload("n3")?;
+    let is_cancelled = |view: &View| member(view.answer("n3")?, "n3")?.problem.contains("within 2h").then_some(());
+    cluster.wait_for("a cancelled seed", WAIT_MAX, is_cancelled).await?;
+    for (name, alias) in &aliases {
+        alias.point_to(cluster.peer_address(name));
+    }
+    ensure!(n3.get(KEY, Consistency::Eventual).await?.value.is_some_and(|value| value == "old"));
 
     delay("1ms")?;
     cluster.reload("n3")?;
