@@ -102,6 +102,8 @@ async fn an_import_follows_etcd_through_a_compaction_and_a_failover_on_both_side
 
     let result: Value = serde_json::from_slice(&ended.stdout)?;
     let figures = ["keys", "leases", "repaired", "source_revision"].map(|name| result[name].as_i64());
+    let lowest_key = client.get(&b"\0\xff"[..]).await?.found.context("the key that is copied first")?;
+    ensure!(result["first_position"]["lsn"] == lowest_key.version.lsn.get(), "{result}");
     ensure!(figures == [504, 2, 0, last].map(Some), "{result}");
     let survivor = cluster.names().into_iter().find(|name| *name != primary).context("a survivor")?;
     let mut ours = Etcd::connect([cluster.etcd_url(&survivor)], None).await?;
@@ -166,6 +168,7 @@ async fn an_import_of_a_prefix_logs_in_over_tls_and_replaces_keys_only_on_reques
     expect(&[&reader], 1, "must be allowed to read all imported keys").await?;
     expect(&[&reader, &["--prefix", "app/"]], 3, "already has keys, such as \"app/a\"").await?;
     expect(&[&reader, &["--prefix", "app/", "--replace"]], 0, "\"keys\":2").await?;
+    expect(&[&reader, &["--prefix", "app/", "--replace"]], 0, "\"first_position\":null").await?;
 
     let mut values = Vec::new();
     for key in ["app/a", "app/b", "app/c\n", "mine", "other"] {

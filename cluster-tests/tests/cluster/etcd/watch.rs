@@ -141,6 +141,7 @@ async fn a_standby_serves_watches_leases_locks_and_elections_as_etcd_does() -> R
     let node = Node::connect(cluster.etcd_url(&standby)).await?;
     behaves_as_etcd(&node).await?;
     locks::abandoned(&node).await?;
+    locks::exclude_native_clients(&node, cluster.endpoints()).await?;
     streams::access(&node).await?;
     cluster.client(&standby, WAIT_MAX).set_settings(&[("token_lifetime", "5s")]).await?;
     streams::expired_token(&node).await?;

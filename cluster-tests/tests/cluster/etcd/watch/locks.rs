@@ -55,6 +55,20 @@ pub async fn abandoned(node: &Node) -> Result<()> {
     refused(unknown, Code::NotFound, "etcdserver: requested lease not found")
 }
 
+pub async fn exclude_native_clients(node: &Node, endpoints: Vec<String>) -> Result<()> {
+    let native = understudy_client::Client::connect(endpoints, Default::default()).await?;
+    let ttl = std::time::Duration::from_secs(60);
+    let chosen = node.grant(0, 600).await?.id;
+    ensure!(chosen >= 1 << 60, "released clients see only ids of 16 digits, and not {chosen:x}");
+
+    for lease in [chosen, node.grant(0x7a, 600).await?.id, node.grant(-i64::MAX, 600).await?.id] {
+        LockClient::new(node.0.clone()).lock(LockRequest { name: "both".into(), lease }).await?;
+        ensure!(native.try_lock("both", ttl).await?.is_none(), "the lock has two holders with lease {lease}");
+        node.revoke(lease).await?;
+    }
+    Ok(())
+}
+
 pub async fn elections(node: &Node) -> Result<()> {
     let (mut client, name) = (ElectionClient::new(node.0.clone()), LeaderRequest { name: "chief".into() });
     refused(client.leader(name.clone()).await, Code::Unknown, "election: no leader")?;
