@@ -105,3 +105,35 @@ async fn the_primary_checks_the_client_and_not_the_member() -> Result<()> {
         .await?;
     cluster.finish().await
 }
+
+/// INV-WAIT holds on both nodes of a forwarded call, although all clients share the connection between the two.
+#[tokio::test(flavor = "multi_thread")]
+async fn forwarded_calls_beyond_the_memory_of_the_primary_wait() -> Result<()> {
+    // Together they exceed the 32 MiB that the primary has for large requests.
+    const CLIENTS: usize = 48;
+    const VALUE_BYTES: usize = 900 << 10;
+
+    let options = Options { names: vec!["n1".to_owned(), "n2".to_owned()], ..Options::default() }.forwarding();
+    let options =
+        options.node("n1", &["--memory", "384MiB"]).node("n2", &["--memory", "2GiB", "--failover-priority", "0"]);
+    let (cluster, certificates) = Cluster::start_with_tls(&options).await?;
+    let dialer = certificates.dialer(None)?;
+    let connect = || steps::channel(&dialer, cluster.address("n2"));
+    let mut leases = LeasesClient::new(connect()?);
+    let ttl = Some(understudy_api::convert::duration_message(Duration::from_secs(60)));
+    let lease = leases.grant(v1::GrantLeaseRequest { ttl, ..Default::default() }).await?.into_inner().lease;
+
+    let write_and_read = async |number: usize| {
+        let mut kv = KvClient::new(connect()?);
+        let key = format!("large/{number}");
+        let value = vec![b'v'; VALUE_BYTES];
+        let commit = put_request(cluster_tests::node_client::random_request_id(), key.as_bytes(), &value);
+        assert_eq!(kv.commit(commit).await?.into_inner().node_name, "n1");
+
+        leases.clone().keep_alive(v1::KeepAliveRequest { lease }).await?;
+        ensure!(kv.get(get(&key)).await?.into_inner().value.is_some_and(|read| read == value));
+        anyhow::Ok(())
+    };
+    futures::future::try_join_all((0..CLIENTS).map(write_and_read)).await?;
+    cluster.finish().await
+}
