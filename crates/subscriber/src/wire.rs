@@ -111,7 +111,7 @@ pub(crate) fn change(change: v1::SlotChange) -> Option<KeyChange> {
 mod tests {
     use super::*;
 
-    /// INV-REPAIR
+    /// INV-REPAIR: the stored advice was to delete the keys, which other clusters would copy.
     #[test]
     fn a_reason_that_an_earlier_release_has_stored_gets_the_safe_advice() {
         for stored in ["gap".to_owned(), format!("gap; {UNSAFE_ADVICE}"), format!("gap, or {UNSAFE_ADVICE}")] {

@@ -107,7 +107,7 @@ async fn check_prepared(owner: &mut User, other: &mut User, admin: &mut User, mo
     Ok(())
 }
 
-/// INV-RIGHTS
+/// INV-RIGHTS: a user that is added under an earlier name owns nothing of its predecessor.
 async fn check_namesake(client: &Client, owner: &mut User, admin: &mut User) -> Result<()> {
     let lease = owner.leases.grant(grant(TTL_MAX)).await?.into_inner().lease;
     owner.two_phase.prepare(prepare("left", then([put("left", "prepared")]))).await?;
@@ -128,7 +128,7 @@ async fn check_namesake(client: &Client, owner: &mut User, admin: &mut User) -> 
     Ok(())
 }
 
-/// INV-RIGHTS
+/// INV-RIGHTS: owning a lease or a prepared transaction does not replace a grant that was revoked.
 async fn check_lost_grant(client: &Client, tenant: &mut User) -> Result<()> {
     let name = || "tenant".to_owned();
     let from =

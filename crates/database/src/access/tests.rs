@@ -114,7 +114,7 @@ async fn a_scan_is_paced_and_counts_against_other_requests() {
     assert!(began.elapsed() > Duration::from_secs(900), "{:?}", began.elapsed());
 }
 
-/// INV-RIGHTS
+/// INV-RIGHTS: the wait can last until the deadline, long after an admin was told that the grant is revoked.
 #[tokio::test]
 async fn a_write_that_has_waited_for_a_lock_needs_its_grant_again() {
     let node = Node::primary();

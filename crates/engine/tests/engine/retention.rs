@@ -234,7 +234,7 @@ async fn wal_for_other_members_is_kept_within_the_bound() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn padding_counts_against_no_consumer_also_after_a_restart() {
-    // INV-NO-COST.
+    // INV-NO-COST: with an archive, a quiet cluster writes far more padding than commits.
     let disk = Disk::new();
     let engine = disk.open_primary();
     let safe = follow_flush(&engine);

@@ -278,7 +278,7 @@ fn older_members_never_see_a_default_durability() {
     assert_eq!(serde_json::from_str::<Access>(&serde_json::to_string(&access).unwrap()).unwrap(), access);
 }
 
-/// INV-RIGHTS
+/// INV-RIGHTS: giving a user the role `replication` must not take its other calls past a rule that rejects them.
 #[test]
 fn strict_rights_exempt_only_the_calls_of_replication_from_a_rule_for_all() {
     let needs = [

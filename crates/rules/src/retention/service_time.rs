@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     proptest! {
-        /// INV-NO-COST, INV-EXPIRY.
+        /// INV-NO-COST, INV-EXPIRY: the clock stands still in an outage, and never makes up for it.
         #[test]
         fn only_the_moment_after_each_proof_counts(gaps_ms in proptest::collection::vec(0_u64..1_000, 0..50)) {
             let mut clock = ServiceClock::default();

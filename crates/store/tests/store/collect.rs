@@ -308,7 +308,7 @@ fn a_few_deletions_free_large_values_among_many_small_keys() {
     assert!(store.get(b"7", Lsn::new(140)).unwrap().is_some());
 }
 
-/// INV-WAY-OUT.
+/// INV-WAY-OUT: the usual sweep leaves this garbage, because there is too little of it in each range.
 #[test]
 fn a_full_disk_gets_back_thinly_spread_garbage_from_before_a_restart() {
     let dir = tempfile::tempdir().unwrap();

@@ -1,6 +1,7 @@
 //! Begins a resync: finds out what has become of the source, replaces the slot, and resets the cursor. The worker then copies.
 //!
-//! After an interruption between the last two steps, the subscription stops at the gap, and the call can be repeated.
+//! After an interruption between the last two steps, the subscription stops at the gap, and the call can be repeated. A
+//! restored source then lacks its inherited slot, so the repetition needs `lost_writes`.
 
 use std::sync::Arc;
 

@@ -22,7 +22,7 @@ async fn write(rig: &Rig) -> Lsn {
 
 #[tokio::test]
 async fn history_ages_over_promotions_and_restarts_but_not_in_an_outage() {
-    // INV-NO-COST.
+    // INV-NO-COST: history ages only while clients can read it, whichever process is the primary.
     let mut rig = Rig::new();
     let written = write(&rig).await;
     assert!(pass(&rig, true, None).await < written);

@@ -147,7 +147,7 @@ async fn time_without_a_confirmation_counts_against_no_lease_and_no_ttl() {
 
 #[tokio::test]
 async fn time_in_which_commits_are_stuck_or_paused_counts_against_no_lease() {
-    // INV-NO-COST.
+    // INV-NO-COST: a holder must not lose its lease for a time in which it could not renew it.
     let mut rig = leased(3_000, 1).await;
     rig.hold().await;
     barrier(&rig.engine).await;
@@ -203,7 +203,7 @@ async fn only_its_user_and_admins_use_a_lease() {
     assert!(by("root", Action::Revoke(LEASE)).await.unwrap().succeeded);
 }
 
-/// INV-RIGHTS
+/// INV-RIGHTS: a revocation deletes keys that the request does not name.
 #[tokio::test]
 async fn a_lease_is_not_revoked_while_any_of_its_keys_is_unwritable() {
     let rig = leased(100_000, 2_500).await;

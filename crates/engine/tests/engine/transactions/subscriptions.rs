@@ -56,7 +56,7 @@ pub async fn sweep(rig: &Rig) {
     rig.execute(None, Action::Sweep { keys: deletions(rig).into(), written: rig.visible() }).await.unwrap();
 }
 
-/// INV-NEW-LIFE
+/// INV-NEW-LIFE: the copy sends the write under its new system id and without a TTL, so it can win over itself.
 #[tokio::test]
 async fn a_write_that_returns_from_a_restored_copy_still_expires() {
     // The higher system id wins between equal times.
@@ -241,7 +241,7 @@ async fn a_key_expires_by_the_deletion_of_its_source() {
     assert_eq!(contents(&b), []);
 }
 
-/// INV-REPAIR
+/// INV-REPAIR: with the time of its commit as its stamp, an expiry would win over the newer write.
 #[tokio::test]
 async fn the_end_of_a_ttl_or_lease_spares_a_version_that_another_cluster_has_written() {
     for skew_s in [-600, 1] {

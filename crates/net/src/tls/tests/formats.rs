@@ -139,7 +139,7 @@ fn a_revocation_list_counts_in_every_form() {
     assert_unusable(files, "from an unknown CA");
 }
 
-/// INV-RIGHTS
+/// INV-RIGHTS: the TLS library alone skips a list whose distribution point the certificate does not name.
 #[test]
 fn a_revocation_counts_whatever_the_scope_of_its_list_is() {
     let Some(openssl) = Openssl::new() else { return };
