@@ -10,7 +10,8 @@ pub(super) fn of(subscription: &v1::Subscription) -> impl Iterator<Item = Findin
         SubscriptionState::Stopped => Some(failure(
             format!("subscription {name} has stopped: {reason}"),
             format!(
-                "run: understudy subscription resync {name}; or, once the cause is gone: understudy subscription resume {name}"
+                "run: understudy subscription resync {name}; or, once the cause is gone: understudy subscription resume {name}; \
+                 until then, the tombstones of its keys stay on disk"
             ),
         )),
         SubscriptionState::Waiting => Some(failure(
