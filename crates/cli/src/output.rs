@@ -16,7 +16,7 @@ use understudy_api::convert::timestamp_from_millis;
 use understudy_api::v1;
 use understudy_server::settings::format_ms;
 pub use understudy_types::text::{bytes_text, one_line};
-use understudy_types::{Lsn, Position};
+use understudy_types::{Lsn, Position, millis};
 
 use crate::args::Output;
 use crate::exit::Exit;
@@ -153,11 +153,6 @@ pub fn value_or_dash(value: Option<impl Display>) -> String {
 
 pub fn millis_text(duration: Duration) -> String {
     format!("{} ms", duration.as_millis())
-}
-
-/// A duration in JSON.
-pub fn millis(duration: Duration) -> u64 {
-    duration.as_millis().try_into().unwrap_or(u64::MAX)
 }
 
 /// A duration in its two largest units, as commands accept it.

@@ -56,8 +56,8 @@ pub(crate) fn is_housekeeping(op: &Op) -> bool {
     }
 }
 
-/// Rounds up, so that nothing expires early.
-pub(crate) fn millis(duration: Duration) -> u64 {
+/// For lifetimes, so that nothing expires early.
+pub(crate) fn millis_rounded_up(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
 }
 

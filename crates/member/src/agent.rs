@@ -49,7 +49,7 @@ use understudy_rules::health::observation::FetchOrder;
 use understudy_rules::health::silence::{CHECK_MS, SilenceWatch, is_idle};
 use understudy_rules::members::cascade::RelayChoice;
 use understudy_rules::state::ClusterState;
-use understudy_types::{WatchExt, WatchReceiverExt};
+use understudy_types::{WatchExt, WatchReceiverExt, millis};
 
 use crate::directory::identity::DataDirError;
 use crate::directory::promises::PromiseFile;
@@ -69,7 +69,7 @@ use publish::Publisher;
 use role::{Attempts, Role};
 use seeding::Repair;
 use settings::AppliedSettings;
-use table::{Table, millis};
+use table::Table;
 use tasks::Tasks;
 
 /// How often the agent runs without an event, unless the cluster is idle: timeouts are noticed this late at most.

@@ -20,6 +20,7 @@ use understudy_api::error::RpcError;
 use understudy_api::pipeline::Pipelined;
 use understudy_api::v1::{self, pipeline_answer};
 use understudy_types::limits::SMALL_REQUEST_BYTES_MAX;
+use understudy_types::millis;
 
 use crate::dial::describe;
 pub use calls::Requests;
@@ -87,7 +88,7 @@ impl Pipeline {
         }
         let outcome = {
             let calls = self.stream(open)?;
-            let timeout_ms = u64::try_from(limit.as_millis()).unwrap_or(u64::MAX).max(1);
+            let timeout_ms = millis(limit).max(1);
             let request = Some(request.clone().into_call());
             calls.push(v1::PipelineCall { id: 0, timeout_ms, traceparent, tracestate, request }, bytes)?
         };

@@ -11,6 +11,7 @@
 use std::time::Duration;
 
 use openraft::{Config, SnapshotPolicy};
+use understudy_types::millis;
 
 /// The interval of a leader's heartbeats.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(200);
@@ -74,7 +75,6 @@ const SNAPSHOT_ENTRIES: u64 = 512;
 const KEPT_ENTRIES: u64 = 512;
 
 pub(crate) fn raft_config() -> Config {
-    let millis = |duration: Duration| u64::try_from(duration.as_millis()).expect("a constant of a few seconds");
     Config {
         cluster_name: "understudy".to_owned(),
         heartbeat_interval: millis(HEARTBEAT_INTERVAL),

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::Instant;
+use understudy_types::millis;
 
 /// The wait before an overdue deadline is checked again.
 const OVERDUE_POLL_MS: u64 = 10;
@@ -26,7 +27,7 @@ pub(crate) fn next_poll(began: Instant, deadline_ms: Option<u64>, now_ms: u64) -
 
 /// Milliseconds since `began`.
 pub(crate) fn elapsed_ms(began: Instant) -> u64 {
-    u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX)
+    millis(began.elapsed())
 }
 
 pub(crate) async fn wait_until(deadline: Option<Instant>) {

@@ -39,6 +39,12 @@ pub use url::{ParseRepositoryUrlError, RepositoryUrl};
 pub use version::{ClusterVersion, Feature, NotAllowedYet, ProgramTooOld};
 pub use watch::{WatchExt, WatchReceiverExt};
 
+/// Whole milliseconds, rounded down. Saturates at `u64::MAX`.
+#[inline]
+pub fn millis(duration: std::time::Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
 /// The present Unix time in milliseconds, for display.
 pub fn unix_ms() -> i64 {
     let since = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();

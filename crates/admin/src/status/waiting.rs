@@ -7,7 +7,7 @@ use understudy_api::error::RpcError;
 use understudy_api::{convert, v1};
 use understudy_engine::{CancelWaiting, WaitStage, WaitingCommit};
 use understudy_rules::sync::WaitsFor;
-use understudy_types::{DurabilityLevel, Lsn, WatchExt};
+use understudy_types::{DurabilityLevel, Lsn, WatchExt, millis};
 
 use super::{Primary, async_lag};
 
@@ -81,10 +81,6 @@ pub(super) fn selected_waits(request: &v1::CancelWaitingRequest) -> Result<Cance
         Some(Which::All(true)) => Ok(CancelWaiting::All),
         Some(Which::All(false)) | None => Err(RpcError::invalid_argument(neither)),
     }
-}
-
-fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// The level whose rule the commit still has to fulfil. It may differ from the level of the commit: a repeated request

@@ -16,7 +16,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use understudy_net::Dialer;
-use understudy_types::{Lsn, NodeId, Position, SegmentSize, SystemId, TimelineHistory, WatchExt};
+use understudy_types::{Lsn, NodeId, Position, SegmentSize, SystemId, TimelineHistory, WatchExt, millis};
 use understudy_wal::files::RealFiles;
 use understudy_wal::{WalConfig, seeded};
 
@@ -143,7 +143,7 @@ async fn blocking<T: Send + 'static>(
 }
 
 fn rate(bytes: u64, elapsed: Duration) -> u64 {
-    let ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX).max(1);
+    let ms = millis(elapsed).max(1);
     (bytes.saturating_mul(1000) / ms) >> 20
 }
 

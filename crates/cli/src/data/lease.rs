@@ -7,11 +7,12 @@ use serde_json::{Map, Value, json};
 use tokio::time::{Instant, sleep_until};
 use understudy_api::convert::escape;
 use understudy_client::{Client, ClientError, LeaseId, LeaseInfo};
+use understudy_types::millis;
 
 use crate::args::{Output, Ttl, parse_lease, parse_lease_ttl};
 use crate::data::kv::outcome::span_text;
 use crate::exit::Exit;
-use crate::output::{Grid, JsonPosition, duration_text, fields, insert_bytes, millis, or_dash, print_note, report};
+use crate::output::{Grid, JsonPosition, duration_text, fields, insert_bytes, or_dash, print_note, report};
 
 #[derive(Debug, Subcommand)]
 pub enum LeaseCommand {

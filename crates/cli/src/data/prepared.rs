@@ -3,12 +3,12 @@
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use understudy_client::{Client, Finish, Prepared};
-use understudy_types::GlobalId;
+use understudy_types::{GlobalId, millis};
 
 use crate::args::{Output, WriteArgs};
 use crate::data::kv::outcome::{print_commit, reported};
 use crate::exit::Exit;
-use crate::output::{Grid, JsonPosition, duration_text, millis, or_dash, print, print_json, time_text};
+use crate::output::{Grid, JsonPosition, duration_text, or_dash, print, print_json, time_text};
 
 #[derive(Debug, Subcommand)]
 pub enum PreparedCommand {

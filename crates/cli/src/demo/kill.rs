@@ -1,11 +1,11 @@
 //! One round of the demo: kills the primary under load, waits for the new primary, and restarts the killed node.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::Result;
 use serde::Serialize;
 use understudy_api::v1::TimelineEntry;
-use understudy_types::{Lsn, TimelineId};
+use understudy_types::{Lsn, TimelineId, millis};
 
 use super::cluster::Cluster;
 use super::load::Loader;
@@ -65,10 +65,6 @@ pub async fn round(cluster: &mut Cluster, loader: &mut Loader, number: u32, of: 
         rejoined: waited.is_ok(),
         rejoin_ms: millis(rejoin),
     })
-}
-
-pub fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// The timeline's entry in the cluster's history, from the first node that has it.

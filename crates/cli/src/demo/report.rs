@@ -7,11 +7,11 @@ use std::time::Duration;
 use anyhow::Result;
 use serde::Serialize;
 use understudy_api::v1::TimelineEntry;
-use understudy_types::{Lsn, TimelineId};
+use understudy_types::{Lsn, TimelineId, millis};
 
 use super::args::DemoArgs;
 use super::cluster::{Cluster, NAMES};
-use super::kill::{Kill, millis};
+use super::kill::Kill;
 use super::load::Ledger;
 use super::verify::Verified;
 use crate::output::{one_line, print_note};

@@ -40,7 +40,7 @@ use tokio::sync::watch;
 use understudy_rules::resources::disk::DiskSpace;
 use understudy_rules::retention::{Bound, REMOVAL_MEASURED_MS, RetentionNeeds, WalUsage, retention_floor};
 use understudy_rules::settings::Settings;
-use understudy_types::{Lsn, SegmentNo, SegmentSize, WatchExt, WatchReceiverExt};
+use understudy_types::{Lsn, SegmentNo, SegmentSize, WatchExt, WatchReceiverExt, millis};
 
 use crate::apply::contents::read_earlier;
 use crate::error::EngineFailure;
@@ -271,7 +271,7 @@ impl Checkpointer {
     ) -> Result<(), EngineFailure> {
         let Shared { wal, config, retention, .. } = &*self.shared;
         let (size, wal_end) = (config.segment_size, wal.flushed().get());
-        let now_ms = || u64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let now_ms = || millis(self.started_at.elapsed());
         let removable_spares = wal.spares().saturating_sub(wal.spares_ready()) as u64;
         let bytes = wal_end.saturating_since(wal.first()) + removable_spares * size.get();
         let fitting_bytes = self.usage.fitting_bytes(bytes, space, now_ms());

@@ -20,7 +20,7 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use understudy_types::Lsn;
+use understudy_types::{Lsn, millis};
 use understudy_wal::GcHorizon;
 
 /// The default of `history_retention`.
@@ -53,7 +53,7 @@ struct Scans {
 
 impl Default for Scans {
     fn default() -> Self {
-        Self { needed_from: AtomicU64::new(u64::MAX), held_ms_max: AtomicU64::new(milliseconds(HISTORY_HELD_MAX)) }
+        Self { needed_from: AtomicU64::new(u64::MAX), held_ms_max: AtomicU64::new(millis(HISTORY_HELD_MAX)) }
     }
 }
 
@@ -70,11 +70,11 @@ impl Default for HistoryRetention {
 
 impl HistoryRetention {
     pub(crate) fn set_history(&self, retention: Duration) {
-        self.history_ms.store(milliseconds(retention), Ordering::Relaxed);
+        self.history_ms.store(millis(retention), Ordering::Relaxed);
     }
 
     pub(crate) fn set_request_ids(&self, retention: Duration) {
-        self.request_ids_ms.store(milliseconds(retention), Ordering::Relaxed);
+        self.request_ids_ms.store(millis(retention), Ordering::Relaxed);
     }
 
     pub(crate) fn set_needed(&self, here: Option<Lsn>, by_standbys: Option<Lsn>) {
@@ -84,7 +84,7 @@ impl HistoryRetention {
     }
 
     pub(crate) fn set_standby_delay(&self, delay: Duration) {
-        self.standby_scans.held_ms_max.store(milliseconds(delay), Ordering::Relaxed);
+        self.standby_scans.held_ms_max.store(millis(delay), Ordering::Relaxed);
     }
 
     pub(crate) fn history(&self) -> Duration {
@@ -94,10 +94,6 @@ impl HistoryRetention {
     pub(crate) fn request_ids(&self) -> Duration {
         Duration::from_millis(self.request_ids_ms.load(Ordering::Relaxed))
     }
-}
-
-fn milliseconds(retention: Duration) -> u64 {
-    u64::try_from(retention.as_millis()).unwrap_or(u64::MAX)
 }
 
 fn sample_interval(retention: Duration) -> Duration {

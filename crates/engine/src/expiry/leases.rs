@@ -13,7 +13,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use understudy_store::{Space, Values};
 use understudy_types::limits::TXN_PAGES_MAX;
-use understudy_types::{GlobalId, LeaseId};
+use understudy_types::{GlobalId, LeaseId, millis};
 
 use crate::expiry::service::Service;
 use crate::tables::{self, StoredLease};
@@ -49,7 +49,7 @@ impl Timers {
 
     /// Rounds down, so a deadline has passed only when the clock is above it.
     pub(crate) fn clock_ms(&self) -> u64 {
-        let elapsed_ms = u64::try_from(self.service.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let elapsed_ms = millis(self.service.elapsed());
         self.began_ms.saturating_add(elapsed_ms)
     }
 
@@ -59,7 +59,7 @@ impl Timers {
 
     /// The deadline of a lease that has not ended, with the keep-alives that were not written.
     pub(crate) fn deadline_ms(&self, id: LeaseId, lease: &StoredLease) -> u64 {
-        let resumed_ms = self.began_ms + tables::millis(self.service.resumed());
+        let resumed_ms = self.began_ms + tables::millis_rounded_up(self.service.resumed());
         let restarted = if is_short(lease) { resumed_ms + lease.ttl_ms } else { 0 };
         lease.deadline_ms.max(restarted).max(self.renewed.lock().get(&id).copied().unwrap_or(0))
     }

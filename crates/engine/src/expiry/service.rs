@@ -15,7 +15,7 @@ use understudy_types::Lsn;
 
 use crate::clock::Clock;
 use crate::engine::Engine;
-use crate::tables::millis;
+use crate::tables::millis_rounded_up;
 
 /// A primary whose work makes no progress for this long is not merely slow.
 const STUCK_MS_MIN: u64 = 1_000;
@@ -78,8 +78,8 @@ impl Service {
         let mut state = self.state.lock();
         let now = self.since_promotion();
 
-        state.sequencer.check(steps.next_multiple_of(2), steps, millis(now));
-        state.commits.check(appended.get(), visible.get(), millis(now));
+        state.sequencer.check(steps.next_multiple_of(2), steps, millis_rounded_up(now));
+        state.commits.check(appended.get(), visible.get(), millis_rounded_up(now));
         if state.sequencer.stuck_ms().max(state.commits.stuck_ms()) >= STUCK_MS_MIN {
             return;
         }

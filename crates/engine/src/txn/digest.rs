@@ -8,7 +8,7 @@ use understudy_store::{KeyRange, KeySet, Order, Values};
 
 use crate::logical::slots::SlotAction;
 use crate::logical::subscriptions::SubscriptionAction;
-use crate::tables::millis;
+use crate::tables::millis_rounded_up;
 use crate::txn::{Compare, Lifetime, PutMode, Step, Target, Txn};
 use crate::write::request::Action;
 
@@ -16,7 +16,7 @@ pub(crate) fn digest(action: &Action) -> u64 {
     let mut digest = Digest(blake3::Hasher::new());
     match action {
         Action::Txn(txn) => digest.add(1, &[], &[]).txn(txn),
-        Action::Grant { lease, ttl } => digest.add(2, &[], &[lease.get(), millis(*ttl)]),
+        Action::Grant { lease, ttl } => digest.add(2, &[], &[lease.get(), millis_rounded_up(*ttl)]),
         Action::KeepAlive(lease) => digest.add(3, &[], &[lease.get()]),
         Action::Revoke(lease) => digest.add(4, &[], &[lease.get()]),
         Action::Prepare { id, txn } => digest.add(5, &[id.as_str().as_bytes()], &[]).txn(txn),
@@ -118,7 +118,7 @@ impl Digest {
                 }
                 let (kind, number) = match lifetime {
                     Lifetime::Unlimited => (0, 0),
-                    Lifetime::Ttl(ttl) => (1, millis(*ttl)),
+                    Lifetime::Ttl(ttl) => (1, millis_rounded_up(*ttl)),
                     Lifetime::Lease(lease) => (2, lease.get()),
                     Lifetime::Unchanged => (3, 0),
                 };
@@ -129,7 +129,7 @@ impl Digest {
                 self.add(44, &[], &[limit.unwrap_or(u64::MAX), u64::from(*previous)]).range(keys)
             }
             Step::Increment { key, by, ttl } => {
-                self.add(45, &[key], &[by.cast_unsigned(), millis(ttl.unwrap_or(Duration::ZERO))])
+                self.add(45, &[key], &[by.cast_unsigned(), millis_rounded_up(ttl.unwrap_or(Duration::ZERO))])
             }
             Step::Txn(txn) => self.txn(txn),
         }

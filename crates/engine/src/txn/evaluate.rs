@@ -16,7 +16,7 @@ use understudy_types::{LeaseId, Lsn, Position};
 use understudy_wal::{Expiry, KeyMeta, Stamp};
 
 use crate::expiry::leases;
-use crate::tables::millis;
+use crate::tables::millis_rounded_up;
 use crate::txn::{Compare, Deleted, Item, Lifetime, PutMode, Step, StepResult, Target, Txn, TxnResult};
 use crate::write::draft::{Draft, Halt, Visit};
 use crate::write::request::{Author, Refusal};
@@ -228,7 +228,7 @@ impl<'a, 'd> Evaluation<'a, 'd> {
             Lifetime::Unchanged => found.map_or(Expiry::Never, |found| found.meta.expiry),
             Lifetime::Ttl(ttl) => {
                 self.draft.store_clock(self.now_ms)?;
-                Expiry::At(self.now_ms.saturating_add(millis(ttl)))
+                Expiry::At(self.now_ms.saturating_add(millis_rounded_up(ttl)))
             }
             Lifetime::Lease(id) => leases::usable(self.draft, id, self.author).map(|_| Expiry::Lease(id))?,
         };

@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use parking_lot::Mutex;
 use understudy_rules::sync::async_lag::{LagGate, LagLimit, RecentPadding};
-use understudy_types::Lsn;
+use understudy_types::{Lsn, millis};
 
 use crate::clock::Clock;
 use crate::engine::Engine;
@@ -39,7 +39,7 @@ pub struct AsyncLagState {
 }
 
 fn elapsed_ms(clock: &dyn Clock, began: Instant) -> u64 {
-    u64::try_from(clock.monotonic().saturating_duration_since(began).as_millis()).unwrap_or(u64::MAX)
+    millis(clock.monotonic().saturating_duration_since(began))
 }
 
 impl AsyncLag {

@@ -19,7 +19,7 @@ use crate::logical::stamps::{self, Cause, Stamper};
 use crate::logical::subscriptions;
 use crate::session::Session;
 use crate::shared::Shared;
-use crate::tables::{self, StoredPrepared, millis};
+use crate::tables::{self, StoredPrepared, millis_rounded_up};
 use crate::txn::evaluate::Evaluation;
 use crate::txn::locks::Locks;
 use crate::txn::two_phase;
@@ -182,7 +182,7 @@ impl Decider {
             Action::Txn(txn) => (txn, None),
             Action::Prepare { id, txn } => two_phase::check_unused(draft, id).map(|()| (txn, Some(id)))?,
             Action::Grant { lease, ttl } => {
-                return leases::grant(draft, *lease, millis(*ttl), author, now_ms).map(done);
+                return leases::grant(draft, *lease, millis_rounded_up(*ttl), author, now_ms).map(done);
             }
             Action::KeepAlive(lease) => {
                 let ttl_ms = leases::keep_alive(draft, &self.session.timers, *lease, author, now_ms)?;

@@ -18,7 +18,7 @@ use understudy_rules::retention::archive::{
 };
 use understudy_rules::settings::ArchiveMode;
 use understudy_rules::state::{ClusterState, HistoryEntry};
-use understudy_types::{Lsn, NodeId, NodeName, TimelineHistory, TimelineId, WatchExt};
+use understudy_types::{Lsn, NodeId, NodeName, TimelineHistory, TimelineId, WatchExt, millis};
 
 use super::Agent;
 use super::seeding::WAL_HOLD_TIMEOUT;
@@ -113,10 +113,6 @@ impl Archiving {
     }
 }
 
-fn milliseconds(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
-}
-
 impl Agent {
     pub(super) fn update_archive(&mut self, engine: &Engine) {
         self.archiving.hold_wal(engine);
@@ -150,7 +146,7 @@ impl Agent {
         // In mode `always`, every node has an archive of its own.
         if self.cluster.settings.archive_mode == ArchiveMode::On {
             view.is_primary = is_primary;
-            view.primary_for_ms = self.role.primary().map_or(0, |primary| milliseconds(primary.opened_at.elapsed()));
+            view.primary_for_ms = self.role.primary().map_or(0, |primary| millis(primary.opened_at.elapsed()));
             view.others = self.wal_of_others();
             let reported = self.table.reports().filter_map(|(_, report)| report.archive.progress);
             let here = reported.filter(|progress| progress.archive == id);
@@ -181,7 +177,7 @@ impl Agent {
         };
         others
             .map(|(id, _)| {
-                let reported_ms_ago = self.archiving.wal_reported_at.get(id).map(|at| milliseconds(now - *at));
+                let reported_ms_ago = self.archiving.wal_reported_at.get(id).map(|at| millis(now - *at));
                 let (is_primary, wal) = wal(*id).map_or((false, None), |(is_primary, wal)| (is_primary, Some(wal)));
                 MemberWal { is_primary, wal, reported_ms_ago }
             })

@@ -10,10 +10,9 @@ use understudy_rules::health::observation::FetchOrder;
 use understudy_rules::members::membership::{MembershipStep, next_step};
 use understudy_rules::state::ClusterState;
 use understudy_rules::state::command::{Command, Outcome};
-use understudy_types::{NodeId, unix_ms};
+use understudy_types::{NodeId, millis, unix_ms};
 
 use super::done::Done;
-use super::table::millis;
 use super::tasks::{RETRY_INTERVAL, Tasks};
 
 /// The pause after a failed transfer of leadership. During a transfer Raft accepts no commands, so some time must

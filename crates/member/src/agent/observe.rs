@@ -15,11 +15,10 @@ use understudy_rules::health::progress::ProgressWatch;
 use understudy_rules::resources::disk::hangs;
 use understudy_rules::retention::feedback::lowest_hold;
 use understudy_rules::retention::{HeardWal, members_need};
-use understudy_types::{ClusterVersion, Lsn, NodeId, SyncMode, TimelineId, WatchExt};
+use understudy_types::{ClusterVersion, Lsn, NodeId, SyncMode, TimelineId, WatchExt, millis};
 
 use super::Agent;
 use super::standby::Standby;
-use super::table::millis;
 use crate::mesh::freshness::boot_ms;
 use crate::view::{NodeSeen, NodeView};
 

@@ -8,7 +8,7 @@
 use tokio::time::Instant;
 use understudy_rules::state::ClusterState;
 use understudy_rules::state::command::{Command, Outcome};
-use understudy_types::TimelineId;
+use understudy_types::{TimelineId, millis};
 
 use crate::node::NodeHandles;
 
@@ -35,7 +35,7 @@ impl Outage {
         }
         self.recorded = timeline;
         let Some(began) = self.began.take() else { return };
-        let outage_ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let outage_ms = millis(began.elapsed());
         tracing::info!(%timeline, outage_ms, "writes are possible again");
         let control = node.control.clone();
         tokio::spawn(async move {

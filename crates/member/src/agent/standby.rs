@@ -13,10 +13,9 @@ use understudy_replication::ReceiverStatus;
 use understudy_rules::failover::reconcile::Following;
 use understudy_rules::health::observation::StreamState;
 use understudy_rules::state::ClusterState;
-use understudy_types::{NodeId, WatchExt};
+use understudy_types::{NodeId, WatchExt, millis};
 
 use super::follow::WalSources;
-use super::table::millis;
 use crate::agent::upstream::Upstream;
 use crate::facts;
 

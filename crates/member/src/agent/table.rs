@@ -9,7 +9,7 @@ use tokio_util::sync::DropGuard;
 use understudy_rules::health::contact::{Contact, Dial};
 use understudy_rules::health::observation::{NodeReport, NodeRole, Observed};
 use understudy_rules::state::ClusterState;
-use understudy_types::{NodeId, TimelineId};
+use understudy_types::{NodeId, TimelineId, millis};
 
 use crate::mesh::{Link, MeshEvent, spawn_dialer};
 use crate::node::NodeHandles;
@@ -28,10 +28,6 @@ pub struct Table {
     peers: BTreeMap<NodeId, Peer>,
     /// The tasks that keep the beat streams open, with the addresses that they dial.
     dialers: BTreeMap<NodeId, (String, DropGuard)>,
-}
-
-pub(super) fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 impl Table {

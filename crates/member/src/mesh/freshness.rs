@@ -8,11 +8,11 @@ use tokio::sync::watch;
 use understudy_api::internal;
 use understudy_engine::Clock;
 use understudy_rules::reads::staleness::{Claim, Freshness};
-use understudy_types::{Lsn, TimelineId};
+use understudy_types::{Lsn, TimelineId, millis};
 
 /// The time since the machine was booted, in milliseconds. It never decreases.
 pub fn boot_ms(clock: &dyn Clock) -> u64 {
-    u64::try_from(clock.boot_time().as_millis()).unwrap_or(u64::MAX)
+    millis(clock.boot_time())
 }
 
 /// The newest confirmation of this primary by a majority.

@@ -21,7 +21,7 @@ use understudy_member::view::NodeView;
 use understudy_store::Order;
 use understudy_telemetry::Telemetry;
 use understudy_telemetry::instruments::Instruments;
-use understudy_types::{DurabilityLevel, Position, SessionToken, TimelineId, limits};
+use understudy_types::{DurabilityLevel, Position, SessionToken, TimelineId, limits, millis};
 use understudy_wal::Op;
 
 use super::txn::{self, entry_to_wire, info_to_wire, keys_range};
@@ -114,7 +114,7 @@ pub(super) fn read_consistency(options: &v1::ReadOptions) -> Result<Consistency,
     }
     let max_staleness_ms = match max_staleness.map(convert::duration) {
         None => None,
-        Some(Some(age)) if age >= STALENESS_MIN => Some(u64::try_from(age.as_millis()).unwrap_or(u64::MAX)),
+        Some(Some(age)) if age >= STALENESS_MIN => Some(millis(age)),
         Some(_) => {
             return refuse(
                 "max_staleness must be a duration of at least 1 ms; for the latest data, use consistency linearizable",

@@ -3,8 +3,9 @@
 use serde_json::{Map, Value, json};
 use understudy_api::convert::escape;
 use understudy_client::{Item, KeyInfo, Versioned};
+use understudy_types::millis;
 
-use crate::output::{JsonPosition, duration_text, fields, insert_bytes, millis, value_or_dash};
+use crate::output::{JsonPosition, duration_text, fields, insert_bytes, value_or_dash};
 
 pub fn item_json(item: &Item, has_value: bool) -> Map<String, Value> {
     let mut object = Map::new();

@@ -16,10 +16,10 @@ use std::time::{Duration, Instant};
 use bytes::{Buf, BufMut, Bytes};
 use parking_lot::Mutex;
 use understudy_rules::retention::service_time::ServiceClock;
-use understudy_types::Lsn;
+use understudy_types::{Lsn, millis};
 use understudy_wal::files::{Files, read_file, replace_file};
 
-use super::{Horizons, VisibleSamples, milliseconds};
+use super::{Horizons, VisibleSamples};
 use crate::engine::Engine;
 use crate::shared::Shared;
 use crate::tables;
@@ -82,7 +82,7 @@ impl Ages {
         for list in lists {
             body.put_u64_le(list.len() as u64);
             for (age, lsn) in list {
-                body.put_u64_le(milliseconds(age));
+                body.put_u64_le(millis(age));
                 body.put_u64_le(lsn.get());
             }
         }

@@ -10,7 +10,7 @@ use understudy_rules::health::assess::Assessment;
 use understudy_rules::health::observation::{HealthReport, NodeReport, WalReport};
 use understudy_rules::settings::Settings;
 use understudy_rules::state::{ClusterState, Member};
-use understudy_types::{ClusterVersion, WatchExt};
+use understudy_types::{ClusterVersion, WatchExt, millis};
 
 use crate::directory::users::new_token_key;
 use crate::node::NodeHandles;
@@ -79,7 +79,7 @@ impl NodeHandles {
     pub(super) fn publish_report(&self, engine: &Engine) {
         let space = self.space.get();
         engine.set_space(space);
-        let apply_stuck_ms = u64::try_from(engine.applier_stalled_for().as_millis()).unwrap_or(u64::MAX);
+        let apply_stuck_ms = millis(engine.applier_stalled_for());
         let report = NodeReport {
             incarnation: self.me.incarnation,
             newest_version: ClusterVersion::NEWEST,

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use understudy_api::internal::{self, Greeting};
 use understudy_raft::{Applied, Stored};
 use understudy_rules::members::roster::{Marks, PREDECESSOR_MS_MAX, Roster, Route};
-use understudy_types::{Feature, Incarnation, Lsn, NodeId, TimelineId, WatchExt};
+use understudy_types::{Feature, Incarnation, Lsn, NodeId, TimelineId, WatchExt, millis};
 
 use super::Revert;
 use crate::directory::promises::Promises;
@@ -96,7 +96,7 @@ impl Gate {
     }
 
     fn now_ms(&self) -> u64 {
-        u64::try_from(self.began.elapsed().as_millis()).unwrap_or(u64::MAX)
+        millis(self.began.elapsed())
     }
 
     /// Admits this process, unless a member has objected.

@@ -8,7 +8,7 @@ use tokio::sync::{Notify, mpsc, oneshot, watch};
 use understudy_engine::Clock;
 use understudy_rules::reads::confirm::Confirmation;
 use understudy_rules::reads::read_lease::counted_until_ms;
-use understudy_types::{NodeId, TimelineId, WatchExt};
+use understudy_types::{NodeId, TimelineId, WatchExt, millis};
 
 use super::{Claim, Lease, LeaseTerms, Order, Unconfirmed, WAITING_MAX};
 use crate::mesh::freshness::{Confirmed, boot_ms};
@@ -191,7 +191,7 @@ impl Task {
                 reply(done, Ok(()));
             }
         }
-        let timeout_ms = u64::try_from(self.timeout.get().as_millis()).unwrap_or(u64::MAX);
+        let timeout_ms = millis(self.timeout.get());
         let until_ms = primary.confirmation.confirmed_until_ms(timeout_ms);
         if primary.engine_until_ms != until_ms {
             primary.engine_until_ms = until_ms;
