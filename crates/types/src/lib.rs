@@ -11,6 +11,7 @@ mod id;
 pub mod keyword;
 mod level;
 pub mod limits;
+pub mod lock_protocol;
 mod lsn;
 mod name;
 mod replication_name;

@@ -1,7 +1,4 @@
-//! A fair lock with a fencing token.
-//!
-//! Each contender puts the key `NAME/LEASE` with a lease of its own. The key that was created first holds the lock, and the
-//! LSN of its creation is the token. A waiter watches only the key before its own, so a release wakes one waiter.
+//! A fair lock with a fencing token. [`lock_protocol`] describes its keys.
 //!
 //! The queue is read by a scan and not in the transaction that joins it: it lies among the deleted keys of all earlier
 //! holders, and no commit should wait while the primary steps over them.
@@ -14,8 +11,8 @@ use bytes::Bytes;
 use futures::future::{FusedFuture, FutureExt};
 use tokio::time::sleep;
 use understudy_api::error::Reason;
-use understudy_types::limits::{self, KEY_BYTES_MAX};
-use understudy_types::{DurabilityLevel, LeaseId, Lsn, Position};
+use understudy_types::lock_protocol::{self, NAME_BYTES_MAX, is_contender};
+use understudy_types::{DurabilityLevel, Lsn, Position, limits};
 
 use crate::client::Client;
 use crate::coordination::lease::LeaseHandle;
@@ -25,8 +22,6 @@ use crate::kv::scan::Scan;
 use crate::kv::txn::{Compare, Relation, Step, Txn};
 use crate::streams::watch::Watch;
 
-/// The length of a lease id in a key.
-const LEASE_DIGITS: usize = 16;
 /// The pause after a failure to observe the key of a lock that is held.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
@@ -146,7 +141,7 @@ enum Place {
 
 impl Queue {
     pub(crate) fn prefix(&self) -> Bytes {
-        [&self.name[..], b"/"].concat().into()
+        lock_protocol::prefix(&self.name).into()
     }
 
     /// The contenders in the order of their arrival, and the position at which they were read.
@@ -169,8 +164,7 @@ impl Queue {
         if self.name.is_empty() {
             return Err(ClientError::invalid("the name of a lock or an election is empty; give one"));
         }
-        let max = KEY_BYTES_MAX - 1 - LEASE_DIGITS;
-        Ok(limits::at_most("the name of a lock or an election", self.name.len(), max, "bytes")?)
+        Ok(limits::at_most("the name of a lock or an election", self.name.len(), NAME_BYTES_MAX, "bytes")?)
     }
 
     /// Waits for the lock. A contender that loses its lease while it waits joins the queue again.
@@ -193,7 +187,7 @@ impl Queue {
     ) -> Result<Option<Lock>, ClientError> {
         self.check_name()?;
         let lease = self.client.hold_lease(ttl).await?;
-        let key: Bytes = [&self.prefix()[..], lease.id().to_string().as_bytes()].concat().into();
+        let key = Bytes::from(lock_protocol::key(&self.name, lease.id()));
         let join = Txn::new().then(Step::put(key.clone(), value).lease(lease.id())).level(DurabilityLevel::On);
         let revision = match self.client.send_txn(join).await {
             Ok(joined) => (joined.revision != 0).then_some(joined.revision),
@@ -228,19 +222,6 @@ impl Queue {
     pub(crate) async fn changed(&self, position: Position) -> Result<(), ClientError> {
         wait_for_change(&self.client, Watch::new(Keys::prefix(self.prefix())).after(position)).await
     }
-}
-
-/// Whether a key with this lease is in the queue. `rest` follows the prefix, which also covers the application's own keys
-/// and locks with longer names.
-fn is_contender(rest: &[u8], lease: Option<LeaseId>) -> bool {
-    // A key that was overwritten without its lease keeps its place, because its guard still holds.
-    if rest.len() == LEASE_DIGITS && rest.iter().all(u8::is_ascii_hexdigit) {
-        return true;
-    }
-
-    // Clients of etcd write the id without leading zeros, and with a sign.
-    let named = str::from_utf8(rest).ok().and_then(|digits| i64::from_str_radix(digits, 16).ok());
-    lease.is_some_and(|lease| named == Some(lease.get().cast_signed()))
 }
 
 fn place(contenders: &[Contender], key: &Bytes) -> Place {
@@ -302,30 +283,6 @@ impl Client {
             if lock.is_some() || give_up.is_terminated() {
                 return Ok(lock);
             }
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_contender_of_either_api_counts_with_every_lease_id() {
-        let ids = (0..63).flat_map(|bit| [1_i64 << bit, -(1 << bit)]);
-        for id in ids.chain([i64::MIN, i64::MAX]) {
-            let lease = LeaseId::new(id.cast_unsigned());
-            let of_etcd = format!("{}{:x}", if id < 0 { "-" } else { "" }, id.unsigned_abs());
-            assert!(is_contender(of_etcd.as_bytes(), Some(lease)), "{of_etcd}");
-            assert!(is_contender(lease.to_string().as_bytes(), None), "{lease}");
-        }
-    }
-
-    #[test]
-    fn other_keys_under_the_name_do_not_block_a_lock() {
-        for rest in ["", "1", "face", "owner", "inner/2a", "inner/000000000000002a"] {
-            assert!(!is_contender(rest.as_bytes(), None), "{rest}");
-            assert!(!is_contender(rest.as_bytes(), Some(LeaseId::new(0x2A))), "{rest}");
         }
     }
 }

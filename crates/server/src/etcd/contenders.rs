@@ -1,7 +1,4 @@
-//! The queue behind locks and elections, with the keys that etcd's Go library uses, so that both can contend for one name.
-//!
-//! Each contender has the key `NAME/LEASE`, with its lease attached. The key that was created first wins. A contender watches
-//! only the one before it, so the end of a key wakes a single contender.
+//! The queue behind locks and elections: the steps of [`lock_protocol`] as requests of etcd's API.
 
 use bytes::Bytes;
 use tonic::Status;
@@ -16,6 +13,7 @@ use understudy_etcd_api::etcdserverpb::{
 };
 use understudy_etcd_api::mvccpb::KeyValue;
 use understudy_store::KeyRange;
+use understudy_types::lock_protocol;
 
 use super::backend::{Backend, Call};
 use super::error::{EtcdError, translate};
@@ -26,13 +24,7 @@ const DEFAULT_TTL_SECONDS: i64 = 60;
 
 /// The keys of all contenders for a name.
 pub(super) fn keys_of(name: &[u8]) -> KeyRange {
-    KeyRange::prefix([name, b"/"].concat().into())
-}
-
-/// The lease is in hexadecimal digits, with a sign if it is negative.
-fn key_of(name: &[u8], lease: i64) -> Bytes {
-    let suffix = format!("/{}{:x}", if lease < 0 { "-" } else { "" }, lease.unsigned_abs());
-    [name, suffix.as_bytes()].concat().into()
+    KeyRange::prefix(lock_protocol::prefix(name).into())
 }
 
 /// Asks for the oldest contender, or in descending order for the newest one.
@@ -92,7 +84,7 @@ pub(super) async fn win(
         0 => lease::grant(backend, call, LeaseGrantRequest { ttl: DEFAULT_TTL_SECONDS, id: 0 }).await?.id,
         given => given,
     };
-    let key = key_of(name, lease);
+    let key = Bytes::from(lock_protocol::etcd_key(name, lease));
     let put = Op::RequestPut(PutRequest { key: key.clone(), value, lease, ..PutRequest::default() });
     let get = Op::RequestRange(RangeRequest { key: key.clone(), keys_only: true, ..RangeRequest::default() });
     let own = found(backend.txn(call, txn(None, [put, get])).await?).ok_or(EtcdError::SessionExpired)?;
@@ -156,10 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_keys_are_those_of_the_go_library() {
-        assert_eq!(key_of(b"jobs", 0x0A1B), "jobs/a1b");
-        assert_eq!(key_of(b"jobs", -26), "jobs/-1a");
-        assert_eq!(key_of(b"", i64::MIN), "/-8000000000000000");
+    fn the_range_is_that_of_the_go_library() {
         let RangeRequest { key, range_end, .. } = first(b"\xFF", SortOrder::Ascend);
         assert_eq!([&key[..], &range_end[..]], [b"\xFF/", b"\xFF0"]);
     }
