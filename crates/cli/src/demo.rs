@@ -6,13 +6,12 @@
 //! | `cluster`, `process` | start, watch, kill and stop the servers |
 //! | `load` | loads the input again and again, and keeps a ledger of every acknowledgement |
 //! | `kill` | kills the primary of a settled cluster, waits for the new one, and restarts the killed node |
-//! | `verify`, `audit` | read all records back from every node, and compare the WAL files |
+//! | `verify` | reads all records back from every node, and compares the WAL files |
 //! | `report` | prints the result as text or as JSON |
 //!
 //! The result rests on the data that is read back, not on what the servers report about themselves.
 
 pub mod args;
-mod audit;
 mod cluster;
 mod kill;
 mod load;

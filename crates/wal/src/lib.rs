@@ -7,6 +7,7 @@
 //! | [`wal`] | the handle: append, flush, start a timeline, truncate, remove segments, close |
 //! | [`reader`] | reads whole records from memory or from the segment files |
 //! | [`offline`] | reads a log or a single segment without opening it |
+//! | [`audit`] | compares the logs of several nodes, and finds duplicate commits |
 //! | [`seeded`] | creates a log that begins in the middle, for a node that is seeded |
 //! | [`placement`] | replaces or sets aside a closed log, which may have a disk of its own |
 //! | [`files`] | the trait for all file IO |
@@ -18,6 +19,7 @@
 //! log, and only [`Wal::remove_before`] removes segments of the chain (INV-RETAIN).
 
 pub mod appender;
+pub mod audit;
 mod chain;
 mod cut;
 pub mod decoder;

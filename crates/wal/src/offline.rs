@@ -79,6 +79,10 @@ impl OfflineLog {
         self.chain.history()
     }
 
+    pub fn system_id(&self) -> SystemId {
+        self.directory.system_id
+    }
+
     pub fn segment_size(&self) -> SegmentSize {
         self.directory.segment_size
     }

@@ -42,7 +42,7 @@ impl Report {
         Report {
             acknowledged: ledger.values.len() as u64,
             lost: verified.lost,
-            duplicated: verified.wal.duplicated,
+            duplicated: verified.wal.duplicated.len() as u64,
             identical_segments: verified.wal.identical(),
             endpoints: cluster.endpoints(),
             console: cluster.console(),

@@ -1,12 +1,16 @@
 //! Verifies the result: reads every acknowledged record back from every node, and audits the WAL files.
 
 use std::collections::HashSet;
+use std::path::PathBuf;
+use std::sync::Arc;
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
 use understudy_client::{Client, Entry, Options, ReadOptions, ReadPreference, Scan};
+use understudy_types::Lsn;
+use understudy_wal::audit::{Audit, Findings};
+use understudy_wal::{OfflineLog, ReadOnlyFiles};
 
-use super::audit::{Findings, audit};
 use super::cluster::{Cluster, NAMES};
 use super::load::Ledger;
 
@@ -34,9 +38,20 @@ pub async fn verify(cluster: &mut Cluster, ledger: &Ledger) -> Result<Verified> 
         examples.extend(shown.map(|key| format!("{} at {name}", String::from_utf8_lossy(key))));
         lost.extend(missing);
     }
-    let dirs = NAMES.map(|name| (name, cluster.data_dir(name).join("wal")));
+    let dirs = NAMES.map(|name| (name.to_owned(), cluster.data_dir(name).join("wal")));
     let wal = tokio::task::spawn_blocking(move || audit(&dirs, applied)).await??;
     Ok(Verified { lost: lost.len() as u64, examples, wal })
+}
+
+/// Takes the timeline history from the first node. Blocks on IO.
+fn audit(dirs: &[(String, PathBuf); NAMES.len()], upto: Lsn) -> Result<Findings> {
+    let (_, dir) = &dirs[0];
+    let log = OfflineLog::find(Arc::new(ReadOnlyFiles), dir.clone())?;
+    let log = log.with_context(|| format!("{} contains no WAL", dir.display()))?;
+
+    let timelines = log.history().clone();
+    let audit = Audit { system_id: log.system_id(), segment_size: log.segment_size(), timelines, upto };
+    Ok(audit.run(dirs)?)
 }
 
 /// The acknowledged keys that the node at `address` lacks or has with another value.
