@@ -1,24 +1,12 @@
-//! Clocks behind a trait, so that tests and simulations can supply their own.
+//! The clocks of the machine, and the time of WAL records.
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use rustix::time::{ClockId, clock_gettime};
+pub use understudy_types::Clock;
 
 /// How far the time of a WAL record may be ahead of the clock, in microseconds.
 pub const RECORD_TIME_AHEAD_US_MAX: i64 = 1_000_000;
-
-pub trait Clock: Send + Sync + 'static {
-    /// Wall-clock time in microseconds since 1970. It may jump back. WAL records contain it, for people and for recovery
-    /// up to a point in time. In a running cluster it decides only which of two concurrent writes wins a conflict.
-    fn now_us(&self) -> i64;
-
-    /// Measures how long commits wait and how long history is kept.
-    fn monotonic(&self) -> Instant;
-
-    /// Time since the machine started, including the time it was suspended. It decides whether the primary is still
-    /// confirmed: after a suspension the confirmation has expired.
-    fn boot_time(&self) -> Duration;
-}
 
 /// The time of the next WAL record. Times stay in order although clocks differ a little. After a larger step back, the
 /// clock wins: otherwise one wrong time in the future would replace the time of all later commits.

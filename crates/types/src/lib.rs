@@ -6,6 +6,7 @@
 
 pub mod address;
 mod blocking;
+mod clock;
 mod global_id;
 mod id;
 pub mod keyword;
@@ -26,6 +27,7 @@ mod version;
 mod watch;
 
 pub use blocking::run_blocking;
+pub use clock::Clock;
 pub use global_id::{GlobalId, GlobalIdError};
 pub use id::{Generation, Incarnation, LeaseId, NodeId, ParseIdError, RequestId, SubscriptionId, SystemId};
 pub use level::{DurabilityLevel, ParseLevelError, ParseModeError, SyncMode};

@@ -5,8 +5,7 @@ use std::fs::{self, File};
 use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use tempfile::TempDir;
@@ -20,6 +19,7 @@ use understudy_engine::{Clock, Commit, Engine, EngineConfig, Hold, SystemClock};
 use understudy_rules::settings::Settings;
 use understudy_rules::state::{HistoryEntry, timeline_history};
 use understudy_store::{KeyRange, PageLimit, RocksConfig, RocksStore, checkpoint_files};
+use understudy_testkit::clock::TestClock;
 use understudy_types::{
     DurabilityLevel, Incarnation, Lsn, NodeId, Position, RequestId, SegmentSize, SystemId, TimelineHistory, TimelineId,
     TimelineSwitch, WatchExt, WatchReceiverExt,
@@ -43,30 +43,13 @@ pub struct Made {
     pub name: Option<String>,
 }
 
-/// The time of commits comes from the test.
-struct TestClock(Arc<AtomicI64>);
-
-impl Clock for TestClock {
-    fn now_us(&self) -> i64 {
-        self.0.load(Ordering::SeqCst)
-    }
-
-    fn monotonic(&self) -> Instant {
-        SystemClock.monotonic()
-    }
-
-    fn boot_time(&self) -> Duration {
-        SystemClock.boot_time()
-    }
-}
-
 pub struct Cluster {
     dir: TempDir,
     repository_dir: TempDir,
     pub repository: Repository,
     pub engine: Engine,
     _hold: Hold,
-    now_us: Arc<AtomicI64>,
+    clock: Arc<TestClock>,
     last_time_us: i64,
     /// Of the next backup.
     pub settings: Settings,
@@ -105,8 +88,9 @@ fn promotion(timeline: TimelineId, switch_lsn: Lsn) -> HistoryEntry {
 impl Cluster {
     pub async fn start() -> Self {
         let (dir, repository_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let now_us = Arc::new(AtomicI64::new(1_000_000));
-        let engine = open(dir.path(), SYSTEM, Arc::new(TestClock(Arc::clone(&now_us))));
+        let clock = TestClock::new(SystemClock);
+        clock.set_now_us(1_000_000);
+        let engine = open(dir.path(), SYSTEM, clock.clone());
         let repository = Repository::open(&url_of(repository_dir.path()), SYSTEM).unwrap();
         let mut cluster = Self {
             access_revision: None,
@@ -115,7 +99,7 @@ impl Cluster {
             repository_dir,
             repository,
             engine,
-            now_us,
+            clock,
             last_time_us: 0,
             settings: settings(),
             history: Vec::new(),
@@ -163,7 +147,7 @@ impl Cluster {
 
     /// Moves the clock, which may go back.
     pub fn move_clock(&mut self, by_us: i64) {
-        self.now_us.fetch_add(by_us, Ordering::SeqCst);
+        self.clock.shift_now_us(by_us);
     }
 
     /// Commits, but another primary may still lose it. `None` deletes the key.

@@ -1,13 +1,13 @@
 use std::net::Ipv4Addr;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use understudy_api::error::Reason;
-use understudy_engine::{Clock, Commit, SystemClock};
+use understudy_engine::{Commit, SystemClock};
 use understudy_member::mesh::freshness::boot_ms;
 use understudy_rules::access::{self, Access, Credentials, Grant, Range, RateLimits};
 use understudy_store::MemoryStore;
+use understudy_testkit::clock::TestClock;
 use understudy_types::{DurabilityLevel, Lsn, SegmentSize, WatchExt};
 
 use super::*;
@@ -18,29 +18,18 @@ mod group;
 const START: Lsn = Lsn::new(SegmentSize::MIN.get());
 
 /// The boot time stands still until a test moves it, so that no node counts as cut off by chance.
-#[derive(Default)]
-struct StillClock(AtomicU64);
-
-impl Clock for StillClock {
-    fn boot_time(&self) -> Duration {
-        Duration::from_secs(1_000 + self.0.load(Ordering::Relaxed))
-    }
-
-    fn now_us(&self) -> i64 {
-        SystemClock.now_us()
-    }
-
-    fn monotonic(&self) -> std::time::Instant {
-        SystemClock.monotonic()
-    }
+fn still_clock() -> Arc<TestClock> {
+    let clock = TestClock::new(SystemClock);
+    clock.set_boot_time(Duration::from_secs(1_000));
+    clock
 }
 
-fn database_at(node: &Node, clock: Arc<StillClock>) -> Database {
+fn database_at(node: &Node, clock: Arc<TestClock>) -> Database {
     Database::new(ReadParts { clock, ..node.parts() })
 }
 
 fn database(node: &Node) -> Database {
-    database_at(node, Arc::default())
+    database_at(node, still_clock())
 }
 
 async fn primary() -> Node {
@@ -249,11 +238,11 @@ async fn a_node_whose_data_leaves_the_history_ends_its_watches() {
 
 #[tokio::test]
 async fn a_node_that_is_cut_off_ends_and_refuses_watches_until_it_hears_of_a_primary() {
-    let (primary, standby, clock) = (primary().await, Node::standby(), Arc::new(StillClock::default()));
+    let (primary, standby, clock) = (primary().await, Node::standby(), still_clock());
     let visible = primary.send_wal(&standby).await;
     let database = database_at(&standby, Arc::clone(&clock));
     let mut watch = open(&database, everything(None)).await;
-    clock.0.store(11, Ordering::Relaxed);
+    clock.set_boot_time(Duration::from_secs(1_011));
     let error = end_of(&mut watch).await;
     assert!(error.reason == Reason::NotReady && error.message.contains("cut off"), "{error}");
     assert_eq!(refusal(&database, everything(None)).await, Reason::NotReady);

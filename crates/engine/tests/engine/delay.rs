@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use understudy_engine::{Clock, Engine, SystemClock};
+use understudy_testkit::clock::TestClock;
 use understudy_types::{Lsn, WatchExt};
 
 use crate::common::*;
@@ -12,47 +13,48 @@ use crate::common::*;
 const MINUTE: Duration = Duration::from_secs(60);
 const HOUR: Duration = Duration::from_secs(3_600);
 
-/// Shows the minutes that the test sets.
-struct SetClock {
-    of_day: AtomicU32,
-    running: AtomicU32,
-    start: Instant,
-    /// How often the applier has read the time of day.
+/// Counts how often the applier reads the time of day.
+struct CountingClock {
+    time: Arc<TestClock>,
     looks: AtomicU32,
 }
 
-impl Clock for SetClock {
+impl Clock for CountingClock {
     fn now_us(&self) -> i64 {
         if std::thread::current().name() == Some("applier") {
             self.looks.fetch_add(1, Ordering::SeqCst);
         }
-        i64::from(self.of_day.load(Ordering::SeqCst)) * 60_000_000
+        self.time.now_us()
     }
 
     fn monotonic(&self) -> Instant {
-        self.start + MINUTE * self.running.load(Ordering::SeqCst)
+        self.time.monotonic()
     }
 
     fn boot_time(&self) -> Duration {
-        SystemClock.boot_time()
+        self.time.boot_time()
     }
 }
 
 struct Node {
     disk: Disk,
-    clock: Arc<SetClock>,
+    clock: Arc<CountingClock>,
     engine: Engine,
 }
 
 impl Node {
     fn new() -> Self {
-        let clock = Arc::new(SetClock { of_day: 0.into(), running: 0.into(), start: Instant::now(), looks: 0.into() });
+        let time = TestClock::new(SystemClock);
+        time.set_now_us(0);
+        time.set_monotonic(Duration::ZERO);
+
+        let clock = Arc::new(CountingClock { time, looks: 0.into() });
         let disk = Disk::new();
-        Self { engine: disk.open_at(Arc::<SetClock>::clone(&clock)), disk, clock }
+        Self { engine: disk.open_at(Arc::<CountingClock>::clone(&clock)), disk, clock }
     }
 
     async fn put_at(&self, minute: u32, value: &str) -> Lsn {
-        self.clock.of_day.store(minute, Ordering::SeqCst);
+        self.clock.time.set_now_us(i64::from(minute) * 60_000_000);
         commit(&self.engine, local(vec![put("k", value)])).await.unwrap().position.lsn
     }
 
@@ -64,7 +66,7 @@ impl Node {
     /// Sets the time of day, at which the applier must hold back the commit of `held_minute`. Returns the visible value.
     /// The process is a minute older afterwards.
     async fn shows_at(&self, minute: u32, held_minute: u32) -> Option<String> {
-        self.clock.of_day.store(minute, Ordering::SeqCst);
+        self.clock.time.set_now_us(i64::from(minute) * 60_000_000);
         let (looks, until) = (self.clock.looks.load(Ordering::SeqCst), deadline());
         // The first look may belong to a step that began earlier, and the third one shows that the second has ended.
         while self.clock.looks.load(Ordering::SeqCst) < looks + 3 {
@@ -73,7 +75,7 @@ impl Node {
             tokio::task::yield_now().await;
         }
         assert_eq!(self.engine.delayed_data_age(), MINUTE * (minute - held_minute));
-        self.clock.running.fetch_add(1, Ordering::SeqCst);
+        self.clock.time.advance_monotonic(MINUTE);
         while !self.engine.applier_stalled_for().is_zero() {
             assert!(tokio::time::Instant::now() < until, "waiting counts as a stall");
             tokio::task::yield_now().await;
@@ -102,7 +104,7 @@ async fn a_commit_waits_until_it_is_old_enough_also_over_a_seal_and_a_restart() 
     standby.engine.seal().unwrap();
     assert_eq!(standby.shows_at(75, 20).await.as_deref(), Some("first"));
     standby.engine.stop().unwrap();
-    standby.engine = standby.disk.open_at(Arc::<SetClock>::clone(&standby.clock));
+    standby.engine = standby.disk.open_at(Arc::<CountingClock>::clone(&standby.clock));
     standby.engine.set_apply_delay(HOUR);
     standby.receive_all(&primary);
     assert_eq!(standby.shows_at(79, 20).await.as_deref(), Some("first"));
@@ -120,10 +122,10 @@ async fn a_commit_from_the_future_waits_for_one_delay() {
     let future = primary.put_at(1_000_000, "future").await;
     standby.receive_all(&primary);
     for running in [1, 58] {
-        standby.clock.running.store(running, Ordering::SeqCst);
+        standby.clock.time.set_monotonic(MINUTE * running);
         assert_eq!(standby.shows_at(2, 0).await, None);
     }
-    standby.clock.running.store(61, Ordering::SeqCst);
+    standby.clock.time.set_monotonic(MINUTE * 61);
     standby.engine.set_apply_delay(HOUR);
     wait_visible(&standby.engine, future).await;
 }

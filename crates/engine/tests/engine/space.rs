@@ -1,12 +1,12 @@
 //! The engine on a nearly full disk.
 
-use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tokio::sync::watch;
-use understudy_engine::{Clock, Commit, CommitError, Condition, RetentionSettings, SystemClock};
+use understudy_engine::{Commit, CommitError, Condition, RetentionSettings, SystemClock};
 use understudy_rules::resources::disk::DiskSpace;
 use understudy_store::{RocksConfig, RocksStore, StoreError};
+use understudy_testkit::clock::TestClock;
 use understudy_types::WatchExt;
 
 use crate::common::*;
@@ -63,24 +63,6 @@ async fn low_disk_space_triggers_a_checkpoint_and_a_removal() {
     removed.expect("a checkpoint, and a removal after it").unwrap();
 }
 
-/// A clock whose boot time is this number of seconds.
-#[derive(Debug)]
-struct Seconds(watch::Receiver<u64>);
-
-impl Clock for Seconds {
-    fn now_us(&self) -> i64 {
-        SystemClock.now_us()
-    }
-
-    fn monotonic(&self) -> Instant {
-        SystemClock.monotonic()
-    }
-
-    fn boot_time(&self) -> Duration {
-        Duration::from_secs(self.0.get())
-    }
-}
-
 /// Only RocksDB can create its errors.
 fn no_space() -> StoreError {
     let dir = tempfile::tempdir().unwrap();
@@ -91,9 +73,12 @@ fn no_space() -> StoreError {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_store_that_refuses_writes_ends_the_engine_only_if_the_disk_has_space() {
     // INV-ALIVE.
+    let clock = TestClock::new(SystemClock);
+    clock.set_boot_time(Duration::ZERO);
     let (advance, mut seconds) = watch::channel(0);
-    let engine = Disk::new().open_checked(Arc::new(Seconds(seconds.clone())), move |_| {
+    let engine = Disk::new().open_checked(clock.clone(), move |_| {
         advance.send_modify(|seconds| *seconds += 5);
+        clock.set_boot_time(Duration::from_secs(advance.get()));
         Err(no_space())
     });
     promote(&engine);
@@ -114,43 +99,26 @@ async fn a_store_that_refuses_writes_ends_the_engine_only_if_the_disk_has_space(
     assert!(seconds.get() >= freed_at + 15, "the store has time to recover");
 }
 
-/// A clock whose monotonic time is this number of seconds after a fixed start.
-#[derive(Debug)]
-struct Stepped(Instant, watch::Receiver<u64>);
-
-impl Clock for Stepped {
-    fn now_us(&self) -> i64 {
-        SystemClock.now_us()
-    }
-
-    fn monotonic(&self) -> Instant {
-        self.0 + Duration::from_secs(self.1.get())
-    }
-
-    fn boot_time(&self) -> Duration {
-        SystemClock.boot_time()
-    }
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn an_applier_is_stalled_while_a_write_of_the_store_hangs() {
-    let (advance, seconds) = watch::channel(0);
+    let clock = TestClock::new(SystemClock);
+    clock.set_monotonic(Duration::ZERO);
     let (entered, mut is_entered) = watch::channel(false);
     let (release, released) = std::sync::mpsc::channel::<()>();
     let released = parking_lot::Mutex::new(released);
-    let engine = Disk::new().open_checked(Arc::new(Stepped(Instant::now(), seconds)), move |_| {
+    let engine = Disk::new().open_checked(clock.clone(), move |_| {
         entered.send_replace(true);
         released.lock().recv().unwrap_err();
         Ok(())
     });
     promote(&engine);
     let position = barrier(&engine).await;
-    advance.send_replace(10);
+    clock.set_monotonic(Duration::from_secs(10));
     assert_eq!(engine.applier_stalled_for(), Duration::ZERO, "nothing is safe yet");
 
     engine.advance_safe(position.lsn);
     is_entered.wait_for(|is_entered| *is_entered).await.unwrap();
-    advance.send_replace(17);
+    clock.set_monotonic(Duration::from_secs(17));
     let stalled_for = engine.applier_stalled_for();
     drop(release);
     assert!(stalled_for >= Duration::from_secs(7), "{stalled_for:?}");

@@ -1,33 +1,14 @@
 //! Commit times stay in order although the clocks of the nodes differ a little, and follow a clock that is corrected.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, Ordering};
-use std::time::{Duration, Instant};
 
 use proptest::prelude::*;
 use understudy_engine::{Clock, Engine, SystemClock};
+use understudy_testkit::clock::TestClock;
 use understudy_types::Lsn;
 use understudy_wal::{DecodedRecord, Record};
 
 use crate::common::*;
-
-/// Shows the time that the test sets.
-#[derive(Default)]
-struct SetClock(AtomicI64);
-
-impl Clock for SetClock {
-    fn now_us(&self) -> i64 {
-        self.0.load(Ordering::Relaxed)
-    }
-
-    fn monotonic(&self) -> Instant {
-        SystemClock.monotonic()
-    }
-
-    fn boot_time(&self) -> Duration {
-        SystemClock.boot_time()
-    }
-}
 
 #[derive(Debug, Clone)]
 enum Step {
@@ -57,13 +38,15 @@ fn step() -> impl Strategy<Value = Step> {
 
 struct Node {
     disk: Disk,
-    clock: Arc<SetClock>,
+    clock: Arc<TestClock>,
     engine: Option<Engine>,
 }
 
 impl Node {
     fn new() -> Self {
-        let mut node = Self { disk: Disk::new(), clock: Arc::default(), engine: None };
+        let clock = TestClock::new(SystemClock);
+        clock.set_now_us(0);
+        let mut node = Self { disk: Disk::new(), clock, engine: None };
         node.start();
         node
     }
@@ -112,7 +95,7 @@ async fn run(steps: Vec<Step>) -> Vec<DecodedRecord> {
     for step in steps {
         match step {
             Step::Commit => drop(commit(primary.engine(), local(vec![put("a", "1")])).await.unwrap()),
-            Step::SetClock(now_us) => primary.clock.0.store(now_us, Ordering::Relaxed),
+            Step::SetClock(now_us) => primary.clock.set_now_us(now_us),
             Step::Failover(before) => {
                 let end = primary.engine().seal().unwrap();
                 standby.prepare(primary.engine(), before).await;

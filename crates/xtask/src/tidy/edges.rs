@@ -8,7 +8,7 @@ use serde::Deserialize;
 
 use super::{Findings, Source};
 
-/// The crates of the workspace on which each crate may depend, also in tests.
+/// The crates of the workspace on which each crate may depend, also in tests. All tests may use `testkit`.
 const ALLOWED: [(&str, &[&str]); 27] = [
     ("types", &[]),
     ("rules", &["types"]),
@@ -109,7 +109,7 @@ const ALLOWED: [(&str, &[&str]); 27] = [
     ),
     ("sim", &["types", "rules", "wal", "engine", "net", "member", "server", "cluster-tests"]),
     ("macros", &[]),
-    ("testkit", &[]),
+    ("testkit", &["types"]),
     ("xtask", &[]),
     ("cluster-tests", &["types", "wal", "store", "api", "etcd-api", "net", "backup", "client", "testkit"]),
     ("benches", &["types", "wal", "store", "rules", "engine", "api", "etcd-api", "client", "cluster-tests"]),
@@ -148,6 +148,7 @@ struct Package {
 struct Dependency {
     name: String,
     path: Option<String>,
+    kind: Option<String>,
 }
 
 /// Checks the output of `cargo metadata --no-deps`.
@@ -189,7 +190,8 @@ pub fn check_connections(sources: &[Source], findings: &mut Findings) {
 
 fn check_one(package: &str, allowed: &[&str], dependency: &Dependency, findings: &mut Findings) {
     let name = if dependency.path.is_some() { short(&dependency.name) } else { dependency.name.as_str() };
-    if dependency.path.is_some() && !allowed.contains(&name) {
+    let is_test_support = name == "testkit" && dependency.kind.as_deref() == Some("dev");
+    if dependency.path.is_some() && !allowed.contains(&name) && !is_test_support {
         findings.error(format!("crate {package} must not depend on {name}: the dependency direction forbids it"));
     }
     if let Some((_, inside)) = FENCED.iter().find(|(library, _)| *library == name)

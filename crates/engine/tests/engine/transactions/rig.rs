@@ -1,43 +1,22 @@
 //! A primary whose commits are safe as soon as they are flushed, with a clock that stands still.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use understudy_engine::{
     Action, Author, Clock, CommitError, Engine, Executed, Item, Lifetime, Output, PutMode, Refusal, Request, Step,
     StepResult, SystemClock, Txn,
 };
+use understudy_testkit::clock::TestClock;
 use understudy_types::{DurabilityLevel, Lsn, RequestId, SystemId, WatchExt};
 
 use crate::common::*;
 
-pub struct StillClock {
-    began: Instant,
-    elapsed_ms: AtomicU64,
-    wall_us: AtomicI64,
-}
-
-impl Clock for StillClock {
-    /// Runs backwards, which must not matter.
-    fn now_us(&self) -> i64 {
-        self.wall_us.load(Ordering::SeqCst) - self.elapsed_ms.load(Ordering::SeqCst).cast_signed() * 1_000
-    }
-
-    fn monotonic(&self) -> Instant {
-        self.began + Duration::from_millis(self.elapsed_ms.load(Ordering::SeqCst))
-    }
-
-    fn boot_time(&self) -> Duration {
-        SystemClock.boot_time()
-    }
-}
-
 pub struct Rig {
     pub engine: Engine,
     pub disk: Disk,
-    clock: Arc<StillClock>,
+    clock: Arc<TestClock>,
     timelines: Vec<(u32, Lsn)>,
     following: tokio::task::JoinHandle<()>,
 }
@@ -48,9 +27,11 @@ impl Rig {
     }
 
     pub fn in_cluster(system_id: SystemId) -> Self {
-        let clock =
-            StillClock { began: Instant::now(), elapsed_ms: AtomicU64::new(0), wall_us: AtomicI64::new(1 << 50) };
-        let (disk, clock) = (Disk::new(), Arc::new(clock));
+        let clock = TestClock::new(SystemClock);
+        clock.set_monotonic(Duration::ZERO);
+        clock.set_now_us(1 << 50);
+
+        let disk = Disk::new();
         let engine = disk.open_in(system_id, Arc::clone(&clock) as Arc<dyn Clock>);
         promote(&engine);
         engine.allow_metadata();
@@ -86,12 +67,14 @@ impl Rig {
     }
 
     pub fn move_clock_ms(&self, ms: u64) {
-        self.clock.elapsed_ms.fetch_add(ms, Ordering::SeqCst);
+        // The wall clock runs backwards, which must not matter.
+        self.clock.shift_now_us(-ms.cast_signed() * 1_000);
+        self.clock.advance_monotonic(Duration::from_millis(ms));
     }
 
     /// Moves only the wall clock.
     pub fn shift_wall_s(&self, seconds: i64) {
-        self.clock.wall_us.fetch_add(seconds * 1_000_000, Ordering::SeqCst);
+        self.clock.shift_now_us(seconds * 1_000_000);
     }
 
     /// Moves the clock, and returns when the sequencer has had its turn to expire something, and that is visible.
