@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use understudy_types::TimelineId;
 
-use crate::cluster::{Cluster, Options, WAIT_MAX};
+use crate::cluster::{Cluster, DiskFault, Options, WAIT_MAX};
 use crate::network::{Fault, Traffic};
 use crate::scenario::Scenario;
 use crate::view::View;
@@ -52,6 +52,8 @@ pub enum Scene {
     RestartBehindFirewall,
     /// No standby can stream from the primary, and it cannot go on alone, because it gets no Raft messages.
     NoStreamsAndNoRaft,
+    /// The disk of the only sync standby hangs, and a change of `linearizable_reads` then makes its agent write a promise.
+    ActionOnHungDisk,
 }
 
 /// A cluster under load, and the initial roles.
@@ -124,7 +126,7 @@ fn choose_node_ids(cluster: &Cluster, ids: [u64; 3]) -> Result<()> {
 }
 
 impl Scene {
-    pub const ALL: [Self; 11] = [
+    pub const ALL: [Self; 12] = [
         Self::PrimaryCutOff,
         Self::UnreachableLeader { nodes: 3 },
         Self::UnreachableLeader { nodes: 5 },
@@ -136,6 +138,7 @@ impl Scene {
         Self::NoStreamsFromNewPrimary,
         Self::RestartBehindFirewall,
         Self::NoStreamsAndNoRaft,
+        Self::ActionOnHungDisk,
     ];
 
     /// The cluster in which it plays.
@@ -146,6 +149,10 @@ impl Scene {
                 options.sync("", "preferred").node("n1", &["--failover-priority", "2"])
             }
             Self::UnreachableLeader { nodes } => of_size(nodes),
+            Self::ActionOnHungDisk => {
+                let options = Options { listed: Some(1), ..Options::default() };
+                options.node("n1", &["--failover-priority", "2"]).node("n3", &["--no-sync"])
+            }
             Self::UnrecordedSyncList => of_size(5),
             Self::OnlyCompleteCopy => {
                 let mut options = Options { listed: Some(0), ..Options::default() };
@@ -175,6 +182,7 @@ impl Scene {
             Self::RestartBehindFirewall => case.restart_behind_firewall().await,
             Self::NoStreamsAnywhere => case.no_streams_anywhere().await,
             Self::UnrecordedSyncList => case.unrecorded_sync_list().await,
+            Self::ActionOnHungDisk => case.action_on_hung_disk().await,
             Self::NoRaftMessages => case.no_raft_messages().await,
             Self::NoStreamsFromNewPrimary => case.no_streams_from_new_primary().await,
         }
@@ -207,6 +215,21 @@ impl Case {
         self.apply(&second)?;
         self.fails_over(old, "two healthy nodes of three did not elect a primary").await?;
         self.heal(&second)?;
+        self.scenario.verdict().await.map(drop)
+    }
+
+    async fn action_on_hung_disk(self) -> Result<()> {
+        let cluster = &self.scenario.cluster;
+        ensure!(self.primary == "n1", "{} was promoted despite the priorities", self.primary);
+
+        ensure!(cluster.set_disk_fault("n2", DiskFault::Hung, true), "this scene needs simulated disks");
+        cluster.client("n1", BACK_WITHIN).set_settings(&[("linearizable_reads", "lease")]).await?;
+
+        let is_alone = |view: &View| view.primary()?.sync.as_ref()?.members.is_empty().then_some(());
+        cluster.wait_for("an empty sync list", STREAMS_AGAIN_WITHIN, is_alone).await.context("INV-ALIVE")?;
+        self.comes_back("commits wait for a standby whose disk hangs").await?;
+
+        cluster.set_disk_fault("n2", DiskFault::Hung, false);
         self.scenario.verdict().await.map(drop)
     }
 

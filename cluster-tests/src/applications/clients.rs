@@ -14,6 +14,7 @@ use tokio::time::{Instant, sleep};
 use tonic::Status;
 use understudy_api::error::Reason;
 use understudy_api::v1;
+use understudy_testkit::random::Random;
 use understudy_types::{Lsn, Position};
 
 use super::replay::Action;
@@ -21,7 +22,6 @@ use super::{Rule, generate};
 use crate::cluster::WAIT_MAX;
 use crate::history::{Consistency, Nanos};
 use crate::node_client::{NodeClient, refusal};
-use crate::soak::fault::Random;
 use crate::workload::Session;
 
 /// The shortest pause between two operations, because their records are large.
@@ -53,7 +53,7 @@ impl Clients {
             let mut session = session();
             session.pause = session.pause.max(PAUSE_MIN);
             Client {
-                random: Random(seed.rotate_left(32) ^ session.number as u64),
+                random: Random::new(seed.rotate_left(32) ^ session.number as u64),
                 session,
                 recent: Position::default(),
             }

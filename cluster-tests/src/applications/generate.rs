@@ -4,10 +4,10 @@ use bytes::Bytes;
 use understudy_api::v1::compare::Target;
 use understudy_api::v1::step::Step;
 use understudy_api::v1::{self, Relation};
+use understudy_testkit::random::Random;
 use understudy_types::Position;
 
 use super::MODELLED;
-use crate::soak::fault::Random;
 
 /// This key is only incremented, so its final value shows every commit that was lost or applied twice.
 pub const COUNTER: &str = "txn/counter";

@@ -3,6 +3,7 @@
 use anyhow::{Context, Result};
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
+use understudy_testkit::random::Random;
 
 use super::alive::Broken;
 use super::disks::Disks;
@@ -73,21 +74,6 @@ pub struct Fault {
     network: network::Fault,
     /// Frozen disks; dropping them unfreezes the disks. A process that writes to a frozen disk cannot be killed.
     hung: Vec<Frozen>,
-}
-
-/// A random number generator that returns the same numbers for the same seed: SplitMix64 (Steele, Lea, Flood, 2014).
-#[derive(Debug)]
-pub struct Random(pub u64);
-
-impl Random {
-    pub fn pick<T: Copy>(&mut self, from: &[T]) -> T {
-        self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
-        let mut mixed = self.0;
-        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-        mixed ^= mixed >> 31;
-        from[usize::try_from(mixed % from.len() as u64).expect("an index")]
-    }
 }
 
 impl Fault {
@@ -232,7 +218,7 @@ mod tests {
     fn drawn(seed: u64, order: [&str; 3]) -> Vec<Fault> {
         let names = ["n1", "n2", "n3"].map(str::to_owned);
         let target = |name: &str| Target { name: name.to_owned(), label: name.to_owned() };
-        let mut random = Random(seed);
+        let mut random = Random::new(seed);
         (0..200).map(|_| Fault::draw(&mut random, &KINDS, &order.map(target), &names)).collect()
     }
 

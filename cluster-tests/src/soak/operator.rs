@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::Instant;
+use understudy_testkit::random::Random;
 use understudy_types::WatchExt;
 
 use super::Plan;
-use super::fault::Random;
 use crate::cluster::Cluster;
 use crate::node_client::NodeClient;
 
@@ -64,7 +64,7 @@ pub fn operate(cluster: &Cluster, plan: &Plan, restarts: Restarts) -> impl Futur
     let clients: Vec<NodeClient> = cluster.expected().iter().map(|name| cluster.client(name, TIMEOUT)).collect();
     // Commits cannot wait for a witness or a delayed standby.
     let lacks_spare = cluster.with_data().len() < clients.len() || (plan.is_delayed && clients.len() == 3);
-    let (mut random, names, time) = (Random(!plan.seed), cluster.expected(), plan.time);
+    let (mut random, names, time) = (Random::new(!plan.seed), cluster.expected(), plan.time);
     async move {
         loop {
             tokio::time::sleep(Duration::from_secs(random.pick(&[1, 2, 4, 8]))).await;

@@ -9,10 +9,11 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context, Result, bail, ensure};
 use tokio::time::Instant;
+use understudy_testkit::random::Random;
 
 use super::alive::{Broken, must_accept_writes};
 use super::disks::Disks;
-use super::fault::{Fault, Kind, Random, Target};
+use super::fault::{Fault, Kind, Target};
 use super::operator::{Restarts, operate};
 use super::{Plan, Report};
 use crate::cluster::WAIT_MAX;
@@ -72,7 +73,7 @@ impl<'a> Round<'a> {
         scenario.wal_may_be_removed = true;
         let last_change = scenario.workload.recorder.now();
         let (random, active, last_restart_check, may_exit) =
-            (Random(plan.seed), Vec::new(), Instant::now(), BTreeSet::new());
+            (Random::new(plan.seed), Vec::new(), Instant::now(), BTreeSet::new());
         Round {
             plan,
             report,

@@ -14,8 +14,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cluster_tests::cluster::DiskFault;
-use cluster_tests::soak::fault::Random;
 use parking_lot::{Condvar, Mutex, MutexGuard};
+use understudy_testkit::random::Random;
 use understudy_wal::files::{File, Files, RealFiles, Space, read_full_at};
 
 use crate::clock;
@@ -265,7 +265,7 @@ mod tests {
             file.write_all_at(0, &[1; 2048]).unwrap();
             file.sync_data().unwrap();
             file.write_all_at(512, &[2; 1024]).unwrap();
-            disk.lose_power(&mut Random(seed)).unwrap();
+            disk.lose_power(&mut Random::new(seed)).unwrap();
             assert!(file.write_all_at(0, &[3]).is_err(), "the process is dead");
             let content = std::fs::read(&path).unwrap();
             assert!(content[..512].iter().chain(&content[1536..]).all(|byte| *byte == 1));

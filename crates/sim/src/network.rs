@@ -18,10 +18,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cluster_tests::network::{Fault, Inbound, Rule, Traffic};
-use cluster_tests::soak::fault::Random;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use understudy_net::transport::SocketOptions;
+use understudy_testkit::random::Random;
 
 pub use self::host::HostNetwork;
 use self::host::Stream;
@@ -133,7 +133,7 @@ impl Network {
     pub fn new(seed: u64, names: BTreeMap<IpAddr, String>) -> Arc<Self> {
         let state = State {
             now: Duration::ZERO,
-            random: Random(seed),
+            random: Random::new(seed),
             names,
             ports: BTreeMap::new(),
             connections: BTreeMap::new(),

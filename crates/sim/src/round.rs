@@ -6,12 +6,12 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use cluster_tests::comeback::Scene;
 use cluster_tests::scenario::Scenario;
-use cluster_tests::soak::fault::Random;
 use cluster_tests::soak::round::Round;
 use cluster_tests::soak::{self, Plan, Report};
 use cluster_tests::workload::Load;
 use tempfile::TempDir;
 use tokio::time::Instant;
+use understudy_testkit::random::Random;
 
 use crate::clock;
 use crate::settle::Settle;
@@ -58,7 +58,7 @@ pub fn play(scene: Scene, settle: Settle) -> Result<()> {
 /// Runs a cluster under faults for `time`. Returns what happened; a violation is an error.
 pub fn run(options: &soak::Options, seed: u64, time: Duration, settle: Settle) -> Result<Report> {
     // Not the numbers from which the faults are drawn.
-    let mut random = Random(seed.reverse_bits());
+    let mut random = Random::new(seed.reverse_bits());
     let nodes = random.pick(&NODES.map(|(nodes, weight)| vec![nodes; weight]).concat());
     let step = Duration::from_millis(random.pick(&STEPS_MS));
     let mut plan = Plan::new(&soak::Options { nodes: Some(nodes), ..options.clone() }, seed);

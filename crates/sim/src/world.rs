@@ -11,7 +11,6 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use cluster_tests::cluster::{Cluster, ExternalNode, Options};
-use cluster_tests::soak::fault::Random;
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -20,6 +19,7 @@ use understudy_member::node::{Ended, NodeHandles};
 use understudy_net::Dialer;
 use understudy_server::config::{Sources, load};
 use understudy_server::server::{Server, ServerError};
+use understudy_testkit::random::Random;
 
 use self::remote::{Flags, Remote, Wishes, flags};
 use crate::clock::{self, NodeClock};
@@ -126,7 +126,7 @@ impl World {
             step,
             settle,
             invariants: Invariants::default(),
-            random: Random(seed),
+            random: Random::new(seed),
         })
     }
 

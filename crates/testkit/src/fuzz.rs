@@ -4,10 +4,11 @@
 //! mutations repeat a part many thousand times, because faults of memory show only in large inputs.
 
 use std::collections::HashSet;
-use std::hash::{DefaultHasher, Hash, Hasher};
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, Instant};
+
+use crate::random::Random;
 
 /// The number of inputs if no time is given.
 const SHORT_RUN: usize = 1_000;
@@ -22,7 +23,7 @@ pub fn run(examples: &[Vec<u8>], words: &[&[u8]], mut target: impl FnMut(&[u8]) 
     let seed = variable("UNDERSTUDY_FUZZ_SEED").unwrap_or(0);
     println!("fuzzing with seed {seed}");
 
-    let mut random = Random { seed, drawn: 0 };
+    let mut random = Random::new(seed);
     let mut corpus = examples.to_vec();
     let mut outcomes = HashSet::new();
     let began = Instant::now();
@@ -53,9 +54,9 @@ fn variable(name: &str) -> Option<u64> {
 }
 
 fn mutation(random: &mut Random, parents: &[Vec<u8>], words: &[&[u8]]) -> Vec<u8> {
-    let mut input = random.pick(parents).clone();
+    let mut input = random.pick(parents);
     for _ in 0..=random.below(3) {
-        let part = random.part(input.len());
+        let part = random_part(random, input.len());
         let before = part.start..part.start;
         let (replaced, bytes) = match random.below(7) {
             0 => (part, Vec::new()),
@@ -64,12 +65,12 @@ fn mutation(random: &mut Random, parents: &[Vec<u8>], words: &[&[u8]]) -> Vec<u8
             3 => (before, random.pick(words).to_vec()),
             4 => {
                 let other = random.pick(parents);
-                (part, other[random.part(other.len())].to_vec())
+                (part, other[random_part(random, other.len())].to_vec())
             }
-            5 => (before, random.repeat(&input[part])),
+            5 => (before, repeat(random, &input[part])),
             _ => {
-                let word = *random.pick(words);
-                (before, random.repeat(word))
+                let word = random.pick(words);
+                (before, repeat(random, word))
             }
         };
         input = [&input[..replaced.start], &bytes[..], &input[replaced.end..]].concat();
@@ -78,34 +79,16 @@ fn mutation(random: &mut Random, parents: &[Vec<u8>], words: &[&[u8]]) -> Vec<u8
     input
 }
 
-struct Random {
-    seed: u64,
-    drawn: u64,
+/// A part of `0..length`, usually a short one.
+fn random_part(random: &mut Random, length: usize) -> Range<usize> {
+    let start = random.below(length + 1);
+    let longest = 2 << random.below(8);
+    start..length.min(start + random.below(longest))
 }
 
-impl Random {
-    fn below(&mut self, end: usize) -> usize {
-        self.drawn += 1;
-        let mut hasher = DefaultHasher::new();
-        (self.seed, self.drawn).hash(&mut hasher);
-        hasher.finish() as usize % end
-    }
-
-    fn pick<'a, T>(&mut self, items: &'a [T]) -> &'a T {
-        &items[self.below(items.len())]
-    }
-
-    /// A part of `0..length`, usually a short one.
-    fn part(&mut self, length: usize) -> Range<usize> {
-        let start = self.below(length + 1);
-        let longest = 2 << self.below(8);
-        start..length.min(start + self.below(longest))
-    }
-
-    /// Large results are rare, because they are slow to parse.
-    fn repeat(&mut self, bytes: &[u8]) -> Vec<u8> {
-        let doublings_max = if self.below(8) == 0 { 21 } else { 7 };
-        let times: usize = 1 << self.below(doublings_max);
-        bytes.repeat(times.min(INPUT_BYTES_MAX / 2 / bytes.len().max(1)))
-    }
+/// Large results are rare, because they are slow to parse.
+fn repeat(random: &mut Random, bytes: &[u8]) -> Vec<u8> {
+    let doublings_max = if random.below(8) == 0 { 21 } else { 7 };
+    let times: usize = 1 << random.below(doublings_max);
+    bytes.repeat(times.min(INPUT_BYTES_MAX / 2 / bytes.len().max(1)))
 }

@@ -4,4 +4,5 @@ pub mod clock;
 pub mod fuzz;
 pub mod heap;
 pub mod isolation;
+pub mod random;
 pub mod requires;

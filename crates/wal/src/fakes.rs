@@ -14,9 +14,10 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use fastrand::Rng;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
-use self::disk::{Disk, Inode, NameChange, Random, apply_name};
+use self::disk::{Disk, Inode, NameChange, apply_name};
 use crate::files::{File, Files, Space};
 
 /// What a planned fault does.
@@ -116,15 +117,15 @@ impl SimFiles {
     /// Simulates a power loss and a restart: unsynced changes are lost, torn or kept, depending on the seed. Planned
     /// faults and blocked syncs are cleared, and open files fail from now on.
     pub fn crash(&self, seed: u64) {
-        let mut random = Random(seed);
+        let mut random = Rng::with_seed(seed);
         let mut disk = self.lock();
         for inode in disk.inodes.values_mut() {
             inode.tear(&mut random);
         }
         let mut names = disk.durable_names.clone();
         let changes = std::mem::take(&mut disk.pending_names);
-        let all_lost = random.one_in(4);
-        for change in changes.into_iter().filter(|_| !all_lost && random.one_in(2)) {
+        let all_lost = random.u8(..4) == 0;
+        for change in changes.into_iter().filter(|_| !all_lost && random.bool()) {
             apply_name(&mut names, change);
         }
         let kept: BTreeSet<u64> = names.values().copied().collect();

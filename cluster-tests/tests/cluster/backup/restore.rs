@@ -18,12 +18,12 @@ use cluster_tests::node_client::random_request_id;
 use cluster_tests::process::{run, server_binary};
 use cluster_tests::recorder::{Recorder, read};
 use cluster_tests::scenario::{SOME, Scenario, caught_up};
-use cluster_tests::soak::fault::Random;
 use futures::{StreamExt, TryStreamExt, stream};
 use tokio::sync::{mpsc, watch};
 use understudy_backup::new_cluster::{self, NewCluster};
 use understudy_backup::restore::{Progress, Request, Target, Then, restore, time_text};
 use understudy_store::{RocksConfig, RocksStore, Store};
+use understudy_testkit::random::Random;
 use understudy_types::{Lsn, Position, RequestId};
 use understudy_wal::{DecodedRecord, OfflineLog, ReadOnlyFiles, Record};
 
@@ -73,7 +73,7 @@ async fn a_cluster_with_three_failovers_is_restored_exactly_to_any_moment() -> R
     let seed = u64::from(u16::from_le_bytes(random_request_id()[..2].try_into()?));
     let outcome = async {
         let mut lost = Lost::run(dir.path()).await?;
-        lost.restore_all(&mut Random(seed)).await
+        lost.restore_all(&mut Random::new(seed)).await
     };
     let outcome = outcome.await;
     if outcome.is_err() {

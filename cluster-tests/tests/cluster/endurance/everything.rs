@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use cluster_tests::certificates::Certificates;
-use cluster_tests::soak::fault::Random;
 use cluster_tests::wait::eventually;
+use understudy_testkit::random::Random;
 
 use self::events::{Event, Stage};
 use self::model::Model;
@@ -29,7 +29,7 @@ async fn two_clusters_with_all_features_survive_their_operator() -> Result<()> {
     let sites = [Site::prepare("east", dir.path(), &certificates)?, Site::prepare("west", dir.path(), &certificates)?];
     let [Some(east), Some(west)] = sites else { return Ok(()) };
 
-    let outcome = Box::pin(run([east, west], Random(seed), Duration::from_secs(60 * minutes))).await;
+    let outcome = Box::pin(run([east, west], Random::new(seed), Duration::from_secs(60 * minutes))).await;
     outcome.with_context(|| format!("seed {seed}; the logs are in {}", dir.keep().display()))
 }
 

@@ -8,11 +8,11 @@ use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use cluster_tests::cluster::{Cluster, Options, WAIT_MAX};
 use cluster_tests::network::{Fault, Network};
-use cluster_tests::soak::fault::Random;
 use cluster_tests::wait::{eventually, until};
 use futures::future::try_join_all;
 use understudy_api::v1;
 use understudy_client::{Client, Commit, Keys, Position, Scan, Watch, WatchStream};
+use understudy_testkit::random::Random;
 
 use crate::api::slot_consumer::wait_until_history_has_passed;
 use crate::failover::ten_failovers::{Failure, Rounds, connect, fail_over};
@@ -189,7 +189,7 @@ impl Side {
     async fn write_randomly(&self, rounds: &Rounds, moves: &Cell<u64>) -> Result<()> {
         let window = Vec::from_iter(0..WINDOW_KEYS);
         let writer = async |writer: u64| {
-            let mut random = Random(u64::from(self.name.as_bytes()[0]) * RANDOM_WRITERS + writer);
+            let mut random = Random::new(u64::from(self.name.as_bytes()[0]) * RANDOM_WRITERS + writer);
             let write = async |round| {
                 let first = moves.replace(moves.get() + 1) / COMMITS_PER_MOVE;
                 let commit = (0..random.pick(&[1, 1, 2, 5])).fold(Commit::new(), |commit, _| {

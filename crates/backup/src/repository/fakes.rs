@@ -12,6 +12,7 @@ use object_store::{
 };
 use parking_lot::Mutex;
 use tokio_stream::Stream;
+use understudy_testkit::random::Random;
 
 type Stored<T> = std::pin::Pin<Box<dyn Stream<Item = Result<T>> + Send>>;
 
@@ -35,8 +36,8 @@ pub enum Fault {
 pub struct FaultyStore {
     inner: Arc<InMemory>,
     fault: Arc<Mutex<Fault>>,
-    /// The state of the random numbers by which requests are delayed; zero for no delays.
-    delays: Arc<AtomicU64>,
+    /// `None` while requests are not delayed.
+    delays: Arc<Mutex<Option<Random>>>,
     link: Arc<tokio::sync::Mutex<()>>,
     /// The multipart uploads that are neither complete nor aborted.
     pub uploads: Arc<AtomicU64>,
@@ -57,18 +58,14 @@ impl FaultyStore {
         *self.fault.lock() = fault;
     }
 
-    /// From now on, requests of concurrent tasks arrive in a random order. `seed` must not be zero.
+    /// From now on, requests of concurrent tasks arrive in a random order.
     pub fn shuffle(&self, seed: u64) {
-        self.delays.store(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15), Ordering::Relaxed);
+        *self.delays.lock() = Some(Random::new(seed));
     }
 
     async fn delay(&self) {
-        let mut state = self.delays.load(Ordering::Relaxed);
-        state ^= state << 13;
-        state ^= state >> 7;
-        state ^= state << 17;
-        self.delays.store(state, Ordering::Relaxed);
-        for _ in 0..state % 8 {
+        let turns = self.delays.lock().as_mut().map_or(0, |random| random.below(8));
+        for _ in 0..turns {
             tokio::task::yield_now().await;
         }
     }

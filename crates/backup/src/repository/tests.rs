@@ -2,6 +2,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use understudy_rules::state::HistoryEntry;
+use understudy_testkit::random::noise;
 use understudy_types::{Incarnation, Lsn, NodeId, Position, TimelineSwitch};
 
 use super::fakes::{Fault, FaultyStore};
@@ -119,13 +120,8 @@ async fn histories_and_manifests_are_created_once(repository: &Repository) {
 
 async fn files_are_stored_by_content(repository: &Repository, dir: &Path) {
     // The last file is large and hard to compress, so that it has several parts.
-    let mut state = 1_u64;
-    let random = std::iter::repeat_with(|| {
-        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-        (state >> 56) as u8
-    });
     let mut stored = Vec::new();
-    for content in [Vec::new(), vec![1; 100], random.take(20 << 20).collect()] {
+    for content in [Vec::new(), vec![1; 100], noise(1, 20 << 20)] {
         let (file, copy) = (dir.join("file"), dir.join("copy"));
         std::fs::write(&file, &content).expect("written");
         let digest = hash_file(&file, Algorithm::Sha256, &Default::default()).expect("hashed").finish();

@@ -17,6 +17,7 @@ use understudy_engine::{
 };
 use understudy_replication::{SenderSettings, ServingTimeline, Source};
 use understudy_store::{RocksConfig, RocksStore};
+use understudy_testkit::random::noise;
 use understudy_types::{
     DurabilityLevel, Lsn, NodeId, SystemId, TimelineHistory, TimelineId, TimelineSwitch, WatchExt, WatchReceiverExt,
 };
@@ -31,18 +32,6 @@ fn open(dir: &Path) -> Engine {
     let store = RocksStore::open(&RocksConfig::new(dir.join("store"), SYSTEM)).expect("a store");
     let config = EngineConfig { segment_size: SIZE, ..EngineConfig::new(dir, SYSTEM) };
     Engine::open(config, Arc::new(RealFiles), Arc::new(store), Arc::new(SystemClock)).expect("an engine")
-}
-
-/// Random bytes, which do not compress.
-fn noise(seed: u64) -> Vec<u8> {
-    let mut state = seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1;
-    let next = || {
-        state ^= state << 13;
-        state ^= state >> 7;
-        state ^= state << 17;
-        state.to_le_bytes()[3]
-    };
-    std::iter::repeat_with(next).take(VALUE_BYTES).collect()
 }
 
 /// A primary that is the source of seeds.
@@ -83,7 +72,7 @@ impl Primary {
         for _ in 0..tables {
             for _ in 0..64 {
                 self.written += 1;
-                let op = Op::put(format!("key-{:08}", self.written).into(), noise(self.written).into());
+                let op = Op::put(format!("key-{:08}", self.written).into(), noise(self.written, VALUE_BYTES).into());
                 let commit = Commit { ops: vec![op], level: DurabilityLevel::Local, ..Commit::default() };
                 let committed = self.engine.commit(commit, tokio::time::Instant::now() + TIMEOUT).await;
                 end = committed.expect("a commit").position.lsn;
@@ -173,7 +162,7 @@ impl Primary {
         assert_eq!(engine.visible().get(), seeded.at);
         for number in 1..=self.written {
             let found = engine.get(format!("key-{number:08}").as_bytes(), seeded.at.lsn).expect("readable");
-            assert_eq!(found.expect("a value").value, noise(number), "key {number}");
+            assert_eq!(found.expect("a value").value, noise(number, VALUE_BYTES), "key {number}");
         }
         engine
     }
@@ -200,7 +189,7 @@ async fn a_seeded_node_has_all_data_and_streams() {
     primary.hooks.until_acked(NodeId::new(2), end).await;
     until("visibility", &mut log.visible(), |visible| visible.lsn >= end).await;
     let value = log.get(format!("key-{:08}", primary.written).as_bytes(), end).unwrap().unwrap();
-    assert_eq!(value.value, noise(primary.written));
+    assert_eq!(value.value, noise(primary.written, VALUE_BYTES));
     following.stop().await;
     // The new WAL starts with the segment that contains the position of the seed.
     let compared = compare_segments(&primary.history, &primary.dir.path().join("wal"), &dir.path().join("wal"), end);

@@ -1,5 +1,7 @@
 //! A seeded random number generator: SplitMix64 (Steele, Lea, Flood: "Fast splittable pseudorandom number generators",
 //! 2014).
+//!
+//! The seeds in `REGRESSIONS` need exactly these numbers, so this test cannot use a library, whose numbers may change.
 
 pub struct Rng(u64);
 

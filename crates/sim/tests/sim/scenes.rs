@@ -67,3 +67,8 @@ fn a_restarted_node_reports_a_primary_that_it_hears_but_cannot_connect_to() {
 fn a_primary_without_streams_that_cannot_change_the_sync_list_is_replaced() {
     play(Scene::NoStreamsAndNoRaft);
 }
+
+#[test]
+fn a_standby_disconnects_although_an_action_hangs_on_its_disk() {
+    play(Scene::ActionOnHungDisk);
+}

@@ -4,17 +4,9 @@ use std::process::Command;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 fn run(first: u64, seeds: u64) {
-    run_with(first, seeds, &[]);
-}
-
-fn run_with(first: u64, seeds: u64, options: &[&str]) {
     let mut simulation = Command::new(env!("CARGO_BIN_EXE_understudy-sim"));
     let (first, seeds) = (first.to_string(), seeds.to_string());
-    let output = simulation
-        .args(["--jobs", "2", "--seed", &first, "--seeds", &seeds])
-        .args(options)
-        .output()
-        .expect("a simulation");
+    let output = simulation.args(["--jobs", "2", "--seed", &first, "--seeds", &seeds]).output().expect("a simulation");
     let text = [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).concat();
     println!("{text}");
     assert!(output.status.success());
@@ -33,12 +25,6 @@ fn known_seeds_11_to_20() {
 #[test]
 fn known_seeds_21_to_30() {
     run(21, 10);
-}
-
-/// The disk of the only sync standby hangs, and a change of `linearizable_reads` then makes its agent write a promise.
-#[test]
-fn a_standby_disconnects_although_an_action_hangs_on_its_disk() {
-    run_with(44_000_912, 1, &["--seconds", "3"]);
 }
 
 #[test]

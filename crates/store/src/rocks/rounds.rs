@@ -119,6 +119,7 @@ mod tests {
 
     use bytes::Bytes;
     use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
+    use understudy_testkit::random::noise;
     use understudy_types::{SystemId, TimelineId};
     use understudy_wal::{CommitRecord, DecodedRecord, Op, Record};
 
@@ -127,18 +128,6 @@ mod tests {
     use super::super::{RocksConfig, RocksStore};
     use super::*;
     use crate::api::{Space, Store, Values};
-
-    /// Does not compress.
-    fn noise(seed: u64) -> Bytes {
-        let mut state = seed.wrapping_add(1).wrapping_mul(0x9E37_79B9_7F4A_7C15);
-        let words = (0..12_500).map(|_| {
-            state ^= state << 13;
-            state ^= state >> 7;
-            state ^= state << 17;
-            state
-        });
-        words.flat_map(u64::to_le_bytes).collect::<Vec<u8>>().into()
-    }
 
     fn open(dir: &tempfile::TempDir) -> RocksStore {
         RocksStore::open(&RocksConfig::new(dir.path(), SystemId::new(7))).unwrap()
@@ -198,7 +187,7 @@ mod tests {
         store.db.set_options_cf(&store.family(options::DATA), &options).unwrap();
         let mut keys: Vec<String> = (0..20).map(|number| format!("m{number}")).collect();
         for end in [8, 9] {
-            apply(&store, end, puts(&keys, &noise(end)));
+            apply(&store, end, puts(&keys, &Bytes::from(noise(end, 100_000))));
             store.flush().unwrap();
         }
         store.compact();
@@ -229,7 +218,7 @@ mod tests {
     fn a_round_that_cannot_read_every_key_rules_none_out() {
         let dir = tempfile::tempdir().unwrap();
         let store = open(&dir);
-        apply(&store, 10, puts(&["a", "b", "c"].map(String::from), &noise(1)));
+        apply(&store, 10, puts(&["a", "b", "c"].map(String::from), &Bytes::from(noise(1, 100_000))));
         store.flush().unwrap();
         let file = dir.path().join(table_files(&store).first().unwrap().trim_start_matches('/'));
         drop(store);
@@ -286,7 +275,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let store = open(&dir);
         let put = |number: u64, end: u64| {
-            let op = Op::put(number.to_be_bytes().to_vec().into(), noise(end));
+            let op = Op::put(number.to_be_bytes().to_vec().into(), Bytes::from(noise(end, 100_000)));
             apply(&store, end, Record::Commit(CommitRecord::new(None, vec![op])));
         };
         (0..2_000).for_each(|number| put(number, 100 + number));
@@ -307,7 +296,10 @@ mod tests {
         let after = table_files(&store);
         assert!(after.intersection(&before).count() >= before.len() - 2, "{before:?} {after:?}");
         assert!(store.get(&0_u64.to_be_bytes(), Lsn::new(5_000 - 1)).unwrap().is_none(), "the old version is gone");
-        assert_eq!(store.get(&7_u64.to_be_bytes(), Lsn::new(6_000)).unwrap().unwrap().value, noise(5_007));
+        assert_eq!(
+            store.get(&7_u64.to_be_bytes(), Lsn::new(6_000)).unwrap().unwrap().value,
+            Bytes::from(noise(5_007, 100_000))
+        );
         run_round(&store);
         assert_eq!(table_files(&store), after, "nothing is left to do");
     }

@@ -8,6 +8,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 use understudy_store::{KeyRange, PageLimit, RocksConfig, RocksStore, Scan, ScanEntry, Store};
+pub use understudy_testkit::random::noise;
 use understudy_types::{Lsn, RequestId, SystemId, TimelineId};
 use understudy_wal::{CommitRecord, DecodedRecord, Op, Record};
 
@@ -39,18 +40,6 @@ pub fn commit(lsn: u64, ops: Vec<Op>) -> DecodedRecord {
 
 pub fn commit_as(request_id: Option<RequestId>, lsn: u64, ops: Vec<Op>) -> DecodedRecord {
     record(lsn, Record::Commit(CommitRecord::new(request_id, ops)))
-}
-
-/// Incompressible bytes.
-pub fn noise(seed: u64, bytes: usize) -> Vec<u8> {
-    let mut state = seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1;
-    let next = || {
-        state ^= state << 13;
-        state ^= state >> 7;
-        state ^= state << 17;
-        state.to_le_bytes()[0]
-    };
-    std::iter::repeat_with(next).take(bytes).collect()
 }
 
 /// All entries of a scan, read page by page.

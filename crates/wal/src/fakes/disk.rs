@@ -4,6 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;
 
+use fastrand::Rng;
+
 use super::Fault;
 
 const SECTOR_BYTES: usize = 512;
@@ -74,14 +76,14 @@ impl Inode {
 
     /// Each sector gets one of the contents that it had since the last sync. In one of four cases, all sectors are
     /// old.
-    pub(super) fn tear(&mut self, random: &mut Random) {
+    pub(super) fn tear(&mut self, random: &mut Rng) {
         let mut content = std::mem::take(&mut self.durable);
-        let all_lost = random.one_in(4);
+        let all_lost = random.u8(..4) == 0;
         for (offset, bytes) in std::mem::take(&mut self.pending) {
             let mut at = offset;
             while at < offset + bytes.len() {
                 let end = (at / SECTOR_BYTES * SECTOR_BYTES + SECTOR_BYTES).min(offset + bytes.len());
-                if !all_lost && random.one_in(2) {
+                if !all_lost && random.bool() {
                     if content.len() < end {
                         content.resize(end, 0);
                     }
@@ -134,22 +136,5 @@ impl Disk {
             Some(capacity) if more > 0 && used + more > capacity => Err(io::Error::from(ErrorKind::StorageFull)),
             Some(_) | None => Ok(()),
         }
-    }
-}
-
-/// SplitMix64, a deterministic random number generator.
-pub(super) struct Random(pub u64);
-
-impl Random {
-    pub(super) fn one_in(&mut self, count: u64) -> bool {
-        self.next().is_multiple_of(count)
-    }
-
-    fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
-        let mut mixed = self.0;
-        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-        mixed ^ (mixed >> 31)
     }
 }

@@ -107,7 +107,7 @@ const ALLOWED: [(&str, &[&str]); 27] = [
             "telemetry",
         ],
     ),
-    ("sim", &["types", "rules", "wal", "engine", "net", "member", "server", "cluster-tests"]),
+    ("sim", &["types", "rules", "wal", "engine", "net", "member", "server", "cluster-tests", "testkit"]),
     ("macros", &[]),
     ("testkit", &["types"]),
     ("xtask", &[]),

@@ -5,7 +5,6 @@ use std::ops::Range;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use cluster_tests::soak::fault::Random;
 use cluster_tests::wait::until;
 use futures::future::try_join_all;
 use tonic::transport::Channel;
@@ -13,6 +12,7 @@ use tonic::{Code, Response, Status};
 use understudy_client::{Client, Lock, Step, Txn};
 use understudy_etcd_api::etcdserverpb::kv_client::KvClient;
 use understudy_etcd_api::etcdserverpb::{DeleteRangeRequest, PutRequest};
+use understudy_testkit::random::Random;
 
 use super::model::{Model, SHARED};
 use super::site::Site;

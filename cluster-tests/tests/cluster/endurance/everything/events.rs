@@ -3,10 +3,10 @@
 use anyhow::{Result, ensure};
 use cluster_tests::cluster::WAIT_MAX;
 use cluster_tests::node_client::{put_request, random_request_id, refusal};
-use cluster_tests::soak::fault::Random;
 use cluster_tests::view::View;
 use cluster_tests::wait::eventually;
 use understudy_client::Reason;
+use understudy_testkit::random::Random;
 
 use super::all_is_well;
 use super::clients::{Application, under_load};
@@ -63,11 +63,11 @@ impl<'a, 'site> Stage<'a, 'site> {
     }
 
     async fn application_here(&self) -> Result<Application<'a>> {
-        Application::new(self.here, 0..40, self.model, Random(self.random.0.rotate_left(16))).await
+        Application::new(self.here, 0..40, self.model, Random::new(self.random.state().rotate_left(16))).await
     }
 
     async fn application_there(&self) -> Result<Application<'a>> {
-        Application::new(self.there, 40..80, self.model, Random(self.random.0.rotate_left(32))).await
+        Application::new(self.there, 40..80, self.model, Random::new(self.random.state().rotate_left(32))).await
     }
 
     /// Kills one node, perhaps in the middle of a resync.

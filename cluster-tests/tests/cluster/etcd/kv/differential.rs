@@ -7,7 +7,6 @@ use std::collections::BTreeSet;
 use anyhow::{Context, Result, ensure};
 use cluster_tests::cluster::WAIT_MAX;
 use cluster_tests::etcd::{self, RealEtcd};
-use cluster_tests::soak::fault::Random;
 use futures::{StreamExt, stream};
 use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
@@ -18,6 +17,7 @@ use understudy_etcd_api::etcdserverpb::watch_client::WatchClient;
 use understudy_etcd_api::etcdserverpb::watch_request::RequestUnion;
 use understudy_etcd_api::etcdserverpb::{self as pb, ResponseHeader};
 use understudy_etcd_api::mvccpb::{Event, KeyValue};
+use understudy_testkit::random::Random;
 
 use super::requests::{Request, Requests};
 use super::{get, put};
@@ -235,8 +235,8 @@ impl Pair {
         for _ in 0..REQUESTS_OF_A_SEED {
             let [(to_etcd, _), (to_us, next)] = [&self.etcd, &self.ours].map(|server| {
                 let mut requests =
-                    Requests { random: Random(state), revisions: &server.revisions, compacted: self.compacted };
-                (requests.draw(), requests.random.0)
+                    Requests { random: Random::new(state), revisions: &server.revisions, compacted: self.compacted };
+                (requests.draw(), requests.random.state())
             });
             state = next;
             let Request::Compact(revision) = to_etcd else {

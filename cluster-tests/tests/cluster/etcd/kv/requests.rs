@@ -3,12 +3,12 @@
 //! They avoid what etcd leaves unspecified or gets wrong, and the differences that docs/guide/etcd.md lists.
 
 use bytes::Bytes;
-use cluster_tests::soak::fault::Random;
 use understudy_etcd_api::etcdserverpb::compare::TargetUnion;
 use understudy_etcd_api::etcdserverpb::request_op::Request as Operation;
 use understudy_etcd_api::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest,
 };
+use understudy_testkit::random::Random;
 
 /// etcd's sort is stable only for up to 12 keys.
 const KEYS: [&str; 9] = ["a", "a\0", "a/1", "a/2", "b", "b/1", "c", "d", "e"];
