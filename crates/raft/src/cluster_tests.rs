@@ -11,10 +11,11 @@ use tonic::Code;
 use understudy_api::internal::raft_client::RaftClient;
 use understudy_api::internal::{ProposeRequest, RaftMessage};
 use understudy_rules::state::command::{Command, Outcome, Rejection};
+use understudy_testkit::wait::until_value;
 use understudy_types::{ClusterVersion, Generation, NodeId, SystemId, TimelineId, WatchExt};
 
 use crate::database::Database;
-use crate::test_cluster::{PATIENCE, SYSTEM, TestCluster, TestGate, TestNode, id, wait_until};
+use crate::test_cluster::{PATIENCE, SYSTEM, TestCluster, TestGate, TestNode, id};
 use crate::wire::{BallotReply, BallotRequest, Metrics, Vote, decode, encode};
 use crate::{Control, ControlError, HandoverError, Leadership, ProposeError, timing};
 
@@ -108,7 +109,7 @@ async fn a_dead_leader_is_replaced_and_follows_after_its_restart() {
     cluster.stop(dead).await;
     let survivor = cluster.nodes.values().next().expect("two are left");
     let gone = |seen: &crate::Leadership| seen.leader.is_some_and(|leader| leader != dead);
-    wait_until(&survivor.control.leadership(), "another leader", gone).await;
+    until_value("another leader", &mut survivor.control.leadership(), gone).await;
     let outcome = survivor.propose(begin_election(1)).await;
     assert_eq!(outcome, Outcome::Applied { generation: Generation::new(2) });
     cluster.restart(dead).await;
@@ -125,9 +126,11 @@ async fn leadership_is_handed_to_the_given_node() {
             .run(move |control| async move { control.transfer_leadership(to).await })
             .await
             .expect("handed");
-        wait_until(&cluster.nodes[&to].control.leadership(), "the target leads", |seen| seen.is_leader).await;
-        wait_until(&cluster.nodes[&from].control.leadership(), "the old one follows", |seen| seen.leader == Some(to))
-            .await;
+        until_value("the target leads", &mut cluster.nodes[&to].control.leadership(), |seen| seen.is_leader).await;
+        until_value("the old one follows", &mut cluster.nodes[&from].control.leadership(), |seen| {
+            seen.leader == Some(to)
+        })
+        .await;
         let outcome = cluster.nodes[&from].propose(begin_election(1)).await;
         assert_eq!(outcome, Outcome::Applied { generation: Generation::new(2) });
     }
@@ -243,7 +246,8 @@ async fn an_unfit_node_leaves_leadership_to_the_others() {
     cluster.nodes[&unfit].control.set_fit_to_lead(false);
     cluster.stop(dead).await;
     let other = *cluster.nodes.keys().find(|id| **id != unfit).expect("two are left");
-    let seen = wait_until(&cluster.nodes[&unfit].control.leadership(), "another leader", is_led_by_other(dead)).await;
+    let seen =
+        until_value("another leader", &mut cluster.nodes[&unfit].control.leadership(), is_led_by_other(dead)).await;
     assert_eq!(seen.leader, Some(other));
 }
 
@@ -261,9 +265,10 @@ async fn an_unfit_node_leads_until_a_fit_one_has_the_whole_log() {
     cluster.stop(dead).await;
     cluster.restart(behind).await;
     // At first no other node can be elected.
-    wait_until(&cluster.nodes[&unfit].control.leadership(), "the unfit node leads", |seen| seen.is_leader).await;
+    until_value("the unfit node leads", &mut cluster.nodes[&unfit].control.leadership(), |seen| seen.is_leader).await;
     let seen =
-        wait_until(&cluster.nodes[&behind].control.leadership(), "the fit node leads", |seen| seen.is_leader).await;
+        until_value("the fit node leads", &mut cluster.nodes[&behind].control.leadership(), |seen| seen.is_leader)
+            .await;
     assert_eq!(seen.leader, Some(behind));
     cluster.all_at_generation(2).await;
 }
@@ -278,7 +283,7 @@ async fn a_leader_that_becomes_unfit_gives_leadership_to_a_fit_node() {
         }
         // The leader is last, because it may hand over at once.
         cluster.nodes[&leader].control.set_fit_to_lead(false);
-        wait_until(&cluster.nodes[&leader].control.leadership(), "another leader", is_led_by_other(leader)).await;
+        until_value("another leader", &mut cluster.nodes[&leader].control.leadership(), is_led_by_other(leader)).await;
         assert_eq!(cluster.leader().await, fit);
     }
 }
@@ -301,7 +306,7 @@ async fn an_unfit_node_leads_if_no_other_node_can() {
     }
     cluster.stop(dead).await;
     let survivor = cluster.nodes.values().next().expect("two are left");
-    wait_until(&survivor.control.leadership(), "another leader", is_led_by_other(dead)).await;
+    until_value("another leader", &mut survivor.control.leadership(), is_led_by_other(dead)).await;
 }
 
 #[tokio::test]
@@ -441,7 +446,7 @@ async fn a_node_that_was_down_for_long_receives_a_snapshot() {
     wait.metrics(is_purged, "the log is cut").await.expect("in time");
     cluster.restart(away).await;
     let back = &cluster.nodes[&away].control;
-    wait_until(&back.state(), "it caught up", |applied| applied.index >= end).await;
+    until_value("it caught up", &mut back.state(), |applied| applied.index >= end).await;
     assert_eq!(back.state().get().state, leader_applied.get().state);
     assert!(back.core.raft.metrics().borrow_watched().snapshot.is_some_and(|log_id| log_id.index > 100));
 
@@ -449,7 +454,7 @@ async fn a_node_that_was_down_for_long_receives_a_snapshot() {
     cluster.stop(away).await;
     cluster.restart(away).await;
     let back = &cluster.nodes[&away].control;
-    wait_until(&back.state(), "it is there again", |applied| applied.index >= end).await;
+    until_value("it is there again", &mut back.state(), |applied| applied.index >= end).await;
 }
 
 #[tokio::test]
@@ -474,12 +479,12 @@ async fn a_node_that_forgot_a_committed_entry_elects_no_leader_without_it() {
     let gate = Arc::new(TestGate { is_closed: true.into() });
     let node = TestNode::start_behind(Arc::clone(&gate), reverted, snapshot.path(), cluster.address(reverted)).await;
     cluster.restart(behind).await;
-    let (missing, seen_missing) = tokio::sync::watch::channel(BTreeSet::new());
+    let (missing, mut seen_missing) = tokio::sync::watch::channel(BTreeSet::new());
     let recall = node.run(|control| async move {
         control.recall(BTreeSet::new(), |nodes| drop(missing.send_replace(nodes.clone()))).await
     });
     let leader_returns = async {
-        wait_until(&seen_missing, "only the leader is missing", |nodes| *nodes == BTreeSet::from([leader])).await;
+        until_value("only the leader is missing", &mut seen_missing, |nodes| *nodes == BTreeSet::from([leader])).await;
         // It answers, but takes no part yet, so that the other two could elect each other.
         let closed = Arc::new(TestGate { is_closed: true.into() });
         TestNode::start_behind(closed, leader, cluster.dir(leader), cluster.address(leader)).await

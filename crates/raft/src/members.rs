@@ -110,10 +110,11 @@ fn members_of(metrics: &Metrics) -> RaftMembers {
 
 #[cfg(test)]
 mod tests {
+    use understudy_testkit::wait::until_value;
     use understudy_types::WatchExt;
 
     use super::*;
-    use crate::test_cluster::{TestCluster, wait_until};
+    use crate::test_cluster::TestCluster;
 
     fn membership(sets: &[&[u64]], nodes: &[u64]) -> Membership {
         let sets = sets.iter().map(|set| set.iter().copied().collect()).collect();
@@ -153,10 +154,10 @@ mod tests {
         cluster.stop(lost).await;
 
         let control = &cluster.nodes[&cluster.leader().await].control;
-        wait_until(&control.leadership(), "the leader's first entry", |seen| seen.last_applied > written).await;
+        until_value("the leader's first entry", &mut control.leadership(), |seen| seen.last_applied > written).await;
         assert!(control.members().is_joint);
         control.set_voters(staying.clone()).await.unwrap();
-        wait_until(&control.leadership(), "the new voters", |seen| seen.voters == staying).await;
+        until_value("the new voters", &mut control.leadership(), |seen| seen.voters == staying).await;
         assert!(!control.members().is_joint);
     }
 }

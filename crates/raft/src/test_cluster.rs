@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
-use tokio::sync::watch;
 use tokio::time::timeout;
 use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
@@ -19,6 +18,7 @@ use understudy_api::internal::Greeting;
 use understudy_net::Dialer;
 use understudy_rules::state::command::{Command, Outcome};
 use understudy_rules::state::{Member, Settings, Tags};
+use understudy_testkit::wait::until_value;
 use understudy_types::{ClusterVersion, NodeId, SegmentSize, SystemId, WatchExt};
 
 use crate::{Control, ControlConfig, Gate, Leadership};
@@ -27,13 +27,6 @@ use crate::{Control, ControlConfig, Gate, Leadership};
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 
 pub(crate) const SYSTEM: u64 = 0x5757;
-
-/// Waits until the watched value meets a condition.
-pub(crate) async fn wait_until<T: Clone>(rx: &watch::Receiver<T>, what: &str, is_met: impl FnMut(&T) -> bool) -> T {
-    let mut rx = rx.clone();
-    let waited = timeout(PATIENCE, rx.wait_for(is_met)).await;
-    waited.unwrap_or_else(|_| panic!("timed out after {PATIENCE:?}: {what}")).expect("watched").clone()
-}
 
 /// Lets all messages pass, or none.
 #[derive(Debug, Default)]
@@ -210,7 +203,8 @@ impl TestCluster {
         let agreeing = async {
             loop {
                 for node in self.nodes.values() {
-                    wait_until(&node.control.leadership(), "a leader is known", |seen| seen.leader.is_some()).await;
+                    until_value("a leader is known", &mut node.control.leadership(), |seen| seen.leader.is_some())
+                        .await;
                 }
                 let seen: Vec<Leadership> = self.nodes.values().map(|node| node.control.leadership().get()).collect();
                 let leader = seen.iter().find(|one| one.is_leader).and_then(|one| one.leader);
@@ -231,7 +225,7 @@ impl TestCluster {
     pub(crate) async fn all_at_generation(&self, generation: u64) {
         for node in self.nodes.values() {
             let what = format!("node {} at generation {generation}", node.id);
-            wait_until(&node.control.state(), &what, |applied| applied.state.generation.get() >= generation).await;
+            until_value(&what, &mut node.control.state(), |applied| applied.state.generation.get() >= generation).await;
         }
     }
 

@@ -6,3 +6,4 @@ pub mod heap;
 pub mod isolation;
 pub mod random;
 pub mod requires;
+pub mod wait;

@@ -1,6 +1,7 @@
 use futures::StreamExt;
 use understudy_api::error::Reason;
 use understudy_rules::access::Caller;
+use understudy_testkit::wait::until;
 use understudy_types::WatchExt;
 
 use super::*;
@@ -73,9 +74,7 @@ async fn the_scan_of_a_client_that_does_not_read_expires() {
 async fn a_dropped_scan_frees_its_slot() {
     let (node, scans) = (node_with_data().await, scans());
     drop(begin(&node, &scans, IDLE_MAX).await);
-    while scans.slots.available_permits() < SCANS_MAX {
-        tokio::task::yield_now().await;
-    }
+    until("the end of the scan", async || scans.slots.available_permits() >= SCANS_MAX).await;
 }
 
 #[tokio::test]
@@ -122,9 +121,7 @@ async fn history_is_held_for_a_scan_until_it_ends() {
     let page = pages.next().await.expect("a page").expect("a page");
     assert_eq!(node.engine.held_history(), Some(page.position.lsn));
     drop(pages);
-    while node.engine.held_history().is_some() {
-        tokio::task::yield_now().await;
-    }
+    until("the release of the history", async || node.engine.held_history().is_none()).await;
 }
 
 #[tokio::test]

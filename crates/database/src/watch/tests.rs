@@ -8,6 +8,7 @@ use understudy_member::mesh::freshness::boot_ms;
 use understudy_rules::access::{self, Access, Credentials, Grant, Range, RateLimits};
 use understudy_store::MemoryStore;
 use understudy_testkit::clock::TestClock;
+use understudy_testkit::wait;
 use understudy_types::{DurabilityLevel, Lsn, SegmentSize, WatchExt};
 
 use super::*;
@@ -334,9 +335,7 @@ async fn a_watch_that_nobody_reads_does_not_keep_a_closed_engine() {
     node.put("k", "v").await;
     node.make_safe().await;
     node.close_engine().await;
-    while held.strong_count() > 0 {
-        tokio::task::yield_now().await;
-    }
+    wait::until("the release of the store", async || held.strong_count() == 0).await;
     assert_eq!(end_of(&mut watch).await.reason, Reason::NotReady);
 }
 

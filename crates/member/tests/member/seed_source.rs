@@ -15,6 +15,7 @@ use understudy_backup::seed::{
 use understudy_engine::{Engine, EngineConfig, SystemClock};
 use understudy_replication::{SenderSettings, ServingTimeline, Source};
 use understudy_store::{MemoryStore, Snapshot, Store, StoreError, UsedRequest};
+use understudy_testkit::wait::until;
 use understudy_types::{Lsn, NodeId, Position, RequestId, TimelineHistory, TimelineId, TimelineSwitch};
 use understudy_wal::{DecodedRecord, GcHorizon, RealFiles};
 
@@ -141,12 +142,7 @@ impl Giant {
     }
 
     async fn until_checkpoints(&self, what: &str, wanted: impl Fn(&[PathBuf]) -> bool) {
-        let looking = async {
-            while !wanted(&self.checkpoints()) {
-                tokio::task::yield_now().await;
-            }
-        };
-        within(what, looking).await;
+        until(what, async || wanted(&self.checkpoints())).await;
     }
 
     async fn until_cleaned_up(&self) {
@@ -194,12 +190,10 @@ async fn reading_a_checkpoint_stops_when_the_source_shuts_down() {
     let Giant { dir, server, .. } = giant;
     server.stop().await;
     assert!(within("the attempt to end", seeding).await.unwrap().is_err());
-    let looking = async {
-        while std::fs::read_dir(dir.path().join("checkpoints")).is_ok_and(|mut entries| entries.next().is_some()) {
-            tokio::task::yield_now().await;
-        }
-    };
-    within("the removal of the checkpoint", looking).await;
+    until("the removal of the checkpoint", async || {
+        !std::fs::read_dir(dir.path().join("checkpoints")).is_ok_and(|mut entries| entries.next().is_some())
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -215,12 +209,7 @@ async fn a_seed_ends_with_an_error_when_the_engine_of_the_source_stops() {
     giant.until_cleaned_up().await;
     let Giant { engine, store, server, .. } = giant;
     drop(engine);
-    let closed = async {
-        while store.strong_count() > 0 {
-            tokio::task::yield_now().await;
-        }
-    };
-    within("the store to be closed", closed).await;
+    until("the store to be closed", async || store.strong_count() == 0).await;
     server.stop().await;
 }
 

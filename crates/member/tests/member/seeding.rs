@@ -18,6 +18,7 @@ use understudy_engine::{
 use understudy_replication::{SenderSettings, ServingTimeline, Source};
 use understudy_store::{RocksConfig, RocksStore};
 use understudy_testkit::random::noise;
+use understudy_testkit::wait::until;
 use understudy_types::{
     DurabilityLevel, Lsn, NodeId, SystemId, TimelineHistory, TimelineId, TimelineSwitch, WatchExt, WatchReceiverExt,
 };
@@ -78,7 +79,7 @@ impl Primary {
                 end = committed.expect("a commit").position.lsn;
             }
             self.engine.advance_safe(end);
-            until("visibility", &mut self.engine.visible(), |visible| visible.lsn >= end).await;
+            until_value("visibility", &mut self.engine.visible(), |visible| visible.lsn >= end).await;
             let engine = self.engine.clone();
             let flushed = tokio::task::spawn_blocking(move || engine.store().flush()).await;
             flushed.expect("no panic").expect("a flush");
@@ -100,7 +101,7 @@ impl Primary {
     async fn forget_history(&self) {
         let (end, mut horizon) = (self.engine.visible().get().lsn, self.engine.horizon());
         self.engine.set_history_retention(Duration::from_millis(1));
-        self.confirming(until("the horizon", &mut horizon, |horizon| *horizon >= end)).await;
+        self.confirming(until_value("the horizon", &mut horizon, |horizon| *horizon >= end)).await;
     }
 
     /// Makes all flushed WAL safe while `work` runs.
@@ -121,12 +122,7 @@ impl Primary {
     }
 
     async fn until_cleaned_up(&self) {
-        let looking = async {
-            while !self.checkpoints().is_empty() {
-                tokio::task::yield_now().await;
-            }
-        };
-        within("the removal of the checkpoint", looking).await;
+        until("the removal of the checkpoint", async || self.checkpoints().is_empty()).await;
         until_wal_is_released(&self.engine).await;
     }
 
@@ -187,7 +183,7 @@ async fn a_seeded_node_has_all_data_and_streams() {
     following.until_streaming().await;
     let end = primary.fill(3).await;
     primary.hooks.until_acked(NodeId::new(2), end).await;
-    until("visibility", &mut log.visible(), |visible| visible.lsn >= end).await;
+    until_value("visibility", &mut log.visible(), |visible| visible.lsn >= end).await;
     let value = log.get(format!("key-{:08}", primary.written).as_bytes(), end).unwrap().unwrap();
     assert_eq!(value.value, noise(primary.written, VALUE_BYTES));
     following.stop().await;
@@ -208,7 +204,7 @@ async fn a_seed_copies_exactly_the_wal_that_the_source_keeps_for_consumers() {
         let floor = (bytes_max > 0).then(|| Lsn::new(end.get().saturating_sub(bytes_max)));
         // The fillers at the ends of the segments do not count, and lower the floor a little.
         let segment_of = |floor: Option<Lsn>| floor.map(|floor| SIZE.segment_of(floor));
-        until("the setting", &mut primary.engine.watch_retention(), |kept| {
+        until_value("the setting", &mut primary.engine.watch_retention(), |kept| {
             segment_of(kept.consumer_floor) == segment_of(floor)
         })
         .await;
@@ -234,7 +230,7 @@ async fn keep_only_for_slot(engine: &Engine, slot: Lsn) {
     let checkpoint_timeout = Duration::from_millis(10);
     engine.set_retention(RetentionSettings { wal_keep_size_bytes: 0, checkpoint_timeout, ..Default::default() });
     let end = engine.visible().get().lsn;
-    until("a checkpoint", &mut engine.watch_retention(), |kept| {
+    until_value("a checkpoint", &mut engine.watch_retention(), |kept| {
         kept.checkpoint_lsn >= end
             && kept.consumer_floor == Some(slot)
             && kept.oldest >= SIZE.start_of(SIZE.segment_of(slot))
@@ -268,7 +264,7 @@ async fn the_wal_of_slots_passes_from_one_seeded_standby_to_the_next() {
     let first = Arc::new(primary.assert_complete(first_dir.path(), &seeded).await);
     let following = Following::start(&first, NodeId::new(2), &primary.server.address(), &primary.history);
     let end = primary.fill(1).await;
-    until("visibility", &mut first.visible(), |visible| visible.lsn >= end).await;
+    until_value("visibility", &mut first.visible(), |visible| visible.lsn >= end).await;
     following.stop().await;
     keep_only_for_slot(&first, old).await;
 
@@ -294,7 +290,7 @@ async fn an_attempt_that_is_interrupted_in_the_older_wal_fails_unless_that_wal_i
     // Without retention settings, this fetches only the files, which the next attempts reuse.
     primary.seed(dir.path()).await.unwrap();
     primary.engine.set_retention(RetentionSettings::default());
-    until("the setting", &mut primary.engine.watch_retention(), |kept| kept.consumer_floor.is_some()).await;
+    until_value("the setting", &mut primary.engine.watch_retention(), |kept| kept.consumer_floor.is_some()).await;
     let relay = Relay::start(primary.server.address).await;
     relay.limit(Some(3 << 20));
     let newest_older = dir.path().join("seed/new/wal/000000010000000000000004");
@@ -320,7 +316,7 @@ async fn a_seed_is_complete_although_older_wal_cannot_be_read() {
     // More than the source has in memory.
     primary.fill(8).await;
     primary.engine.set_retention(RetentionSettings::default());
-    until("the setting", &mut primary.engine.watch_retention(), |kept| kept.consumer_floor.is_some()).await;
+    until_value("the setting", &mut primary.engine.watch_retention(), |kept| kept.consumer_floor.is_some()).await;
     std::fs::write(primary.dir.path().join("wal/000000010000000000000002"), "damaged").unwrap();
     let dir = tempfile::tempdir().unwrap();
     let seeded = primary.seed(dir.path()).await.unwrap();

@@ -11,9 +11,10 @@ use understudy_backup::seed::{SeedHooks, SeedSender, SeedingService};
 use understudy_engine::Engine;
 use understudy_net::slots::SenderSlots;
 use understudy_replication::{ReplicationService, SenderSettings};
+use understudy_testkit::wait::until;
 use understudy_types::NodeId;
 
-use crate::support::{Server, TestUpstream, within};
+use crate::support::{Server, TestUpstream};
 
 /// The hooks of the seeding service.
 pub struct Seeds(Mutex<Option<DataSource>>);
@@ -54,10 +55,5 @@ pub async fn serve(
 }
 
 pub async fn until_wal_is_released(engine: &Engine) {
-    let looking = async {
-        while engine.held_wal().is_some() {
-            tokio::task::yield_now().await;
-        }
-    };
-    within("the release of the WAL", looking).await;
+    until("the release of the WAL", async || engine.held_wal().is_none()).await;
 }

@@ -61,7 +61,7 @@ impl Node {
     }
 
     async fn visible(&self, position: Position) {
-        until("visibility", &mut self.engine.visible(), |visible| visible.lsn >= position.lsn).await;
+        until_value("visibility", &mut self.engine.visible(), |visible| visible.lsn >= position.lsn).await;
     }
 
     fn get(&self, key: &str) -> Option<Bytes> {
@@ -164,7 +164,7 @@ async fn commits_become_visible_everywhere_and_survive_a_failover_with_a_fetch()
         assert_eq!(node.get("b-only/9").unwrap().len(), 30_000);
         assert_eq!(node.get("after/39").unwrap().len(), 40_000);
         assert_eq!(node.get("a-only"), None, "it was acknowledged only at level local");
-        until("the flush", &mut node.engine.wal().flushed(), |flushed| *flushed >= last.lsn).await;
+        until_value("the flush", &mut node.engine.wal().flushed(), |flushed| *flushed >= last.lsn).await;
     }
     c.assert_same_log(&a);
     c.assert_same_log(&b);

@@ -54,7 +54,7 @@ async fn the_safe_lsn_is_sent_without_new_wal() {
     let following = Following::start(&standby, standby.id, &server.address(), &history);
     hooks.until_acked(standby.id, end).await;
     upstream.safe.send_replace(end);
-    until("the safe lsn", &mut standby.safe.subscribe(), |safe| *safe == end).await;
+    until_value("the safe lsn", &mut standby.safe.subscribe(), |safe| *safe == end).await;
     following.stop().await;
     server.stop().await;
 }

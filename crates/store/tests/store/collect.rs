@@ -1,18 +1,17 @@
 //! Garbage collection removes data below the horizon and nothing else, after any compaction, sweep, restart or crash.
 
 use std::path::Path;
-use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use proptest::prelude::*;
 use understudy_store::{KeyRange, MemoryStore, PageLimit, RocksStore, Store, UsedRequest};
+use understudy_testkit::wait::until_blocking;
 use understudy_types::{Lsn, Position, RequestId, TimelineId};
 use understudy_wal::{DecodedRecord, GcHorizon, Op, Record, ops_digest};
 
 use crate::common::*;
 
 const LIMIT: PageLimit = PageLimit { entries_max: 3, bytes_max: 1 << 20 };
-const WAIT_MAX: Duration = Duration::from_secs(120);
 
 fn at(lsn: u64) -> Position {
     Position::new(TimelineId::FIRST, Lsn::new(lsn))
@@ -234,15 +233,6 @@ fn table_bytes(dir: &Path) -> u64 {
     tables.map(|entry| entry.metadata().map_or(0, |metadata| metadata.len())).sum()
 }
 
-/// Waits for background work of the store, whose end is not reported.
-fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
-    let end = Instant::now() + WAIT_MAX;
-    while !holds() {
-        assert!(Instant::now() < end, "{what}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
-}
-
 #[test]
 fn the_space_of_overwritten_versions_is_freed_automatically() {
     let dir = tempfile::tempdir().unwrap();
@@ -265,7 +255,7 @@ fn the_space_of_overwritten_versions_is_freed_automatically() {
     let kept = lsn - 10 * 900;
     store.apply(&[raise(lsn + 8, horizon(kept, kept))]).unwrap();
     store.flush().unwrap();
-    eventually("the space is not freed", || table_bytes(dir.path()) < 1 << 20);
+    until_blocking("the space to be freed", || table_bytes(dir.path()) < 1 << 20);
     for at in (kept..=lsn).step_by(900) {
         assert_eq!(store.get(b"hot", Lsn::new(at)).unwrap().unwrap().value, noise(at, 800));
     }
@@ -285,7 +275,7 @@ fn deleted_keys_are_removed_completely() {
     store.flush().unwrap();
     // After the horizon, nothing is written, flushed or compacted from outside.
     store.apply(&[raise(140, horizon(125, 0))]).unwrap();
-    eventually("the deletions are not removed", || table_bytes(dir.path()) < 64 << 10);
+    until_blocking("the deletions to be removed", || table_bytes(dir.path()) < 64 << 10);
     let entries = scan_all(&store, &KeyRange::default(), Lsn::new(140), LIMIT);
     assert_eq!(entries.len(), 1);
     assert_eq!((&entries[0].key[..], &entries[0].value[..]), (&name(7)[..], &b"again"[..]));
@@ -304,7 +294,7 @@ fn a_few_deletions_free_large_values_among_many_small_keys() {
     store.flush().unwrap();
     store.apply(&[commit(130, (0..8).map(|number| delete(&large(number))).collect())]).unwrap();
     store.apply(&[raise(140, horizon(130, 0))]).unwrap();
-    eventually("the space is not freed", || table_bytes(dir.path()) < 500_000);
+    until_blocking("the space to be freed", || table_bytes(dir.path()) < 500_000);
     assert!(store.get(b"7", Lsn::new(140)).unwrap().is_some());
 }
 
@@ -323,7 +313,7 @@ fn a_full_disk_gets_back_thinly_spread_garbage_from_before_a_restart() {
     let before = table_bytes(dir.path());
     store.set_disk_full(true);
     store.apply(&[raise(130, horizon(120, 0))]).unwrap();
-    eventually("the space is not freed", || table_bytes(dir.path()) < before - 40_000);
+    until_blocking("the space to be freed", || table_bytes(dir.path()) < before - 40_000);
     assert_eq!(scan_all(&store, &KeyRange::default(), Lsn::new(130), LIMIT).len(), 97);
 }
 
@@ -337,7 +327,7 @@ fn expired_request_ids_are_removed_from_a_quiet_store() {
     store.flush().unwrap();
     assert!(table_bytes(dir.path()) > 1 << 20);
     store.apply(&[raise(50_000, horizon(0, 40_099))]).unwrap();
-    eventually("the space is not freed", || table_bytes(dir.path()) < 64 << 10);
+    until_blocking("the space to be freed", || table_bytes(dir.path()) < 64 << 10);
     assert!(store.request(&id(40_099)).unwrap().is_some());
 }
 

@@ -2,10 +2,10 @@
 
 use std::fs;
 use std::path::Path;
-use std::time::{Duration, Instant};
 
 use rustix::fs::{CWD, Mode, mkfifoat};
 use understudy_store::{RocksConfig, RocksStore, Store, StoreError};
+use understudy_testkit::wait::until_blocking;
 use understudy_types::Lsn;
 
 use crate::common::*;
@@ -26,14 +26,6 @@ fn end_redirection(dir: &Path) {
 
 fn had_space<T>(outcome: Result<T, StoreError>) -> bool {
     outcome.inspect_err(|error| assert!(error.is_no_space(), "{error:?}")).is_ok()
-}
-
-fn wait_for(what: &str, mut has_happened: impl FnMut() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(30);
-    while !has_happened() {
-        assert!(Instant::now() < deadline, "timed out waiting for {what}");
-        std::thread::yield_now();
-    }
 }
 
 /// Delays the flushes of all stores while `action` runs. They share one thread, which is made to write to a pipe.
@@ -62,7 +54,7 @@ fn the_store_recovers_from_a_full_disk_while_flushes_are_retried() {
     assert!(store.flush().unwrap_err().is_no_space());
     end_redirection(dir.path());
 
-    wait_for("a flush", || had_space(store.flush()));
+    until_blocking("a flush", || had_space(store.flush()));
     store.apply(&[commit(20, vec![put(b"after", b"2")])]).unwrap();
     assert_eq!(store.flush().unwrap().lsn, Lsn::new(20));
     let copy = copy_of_files(dir.path());
@@ -81,17 +73,17 @@ fn the_store_recovers_if_the_disk_becomes_full_while_a_write_waits_for_a_flush()
     let write = move || {
         for number in 1..=20 {
             let record = [commit(number * 10, vec![put(b"key", &noise(number, 100_000))])];
-            wait_for("a write", || had_space(store.apply(&record)));
+            until_blocking("a write", || had_space(store.apply(&record)));
         }
     };
     let writer = without_flushes(|| {
         redirect_new_tables(dir.path(), Path::new("/dev/full"));
         let writer = std::thread::spawn(write);
-        wait_for("full memtables", || has_logged("Stopping writes"));
+        until_blocking("full memtables", || has_logged("Stopping writes"));
         writer
     });
-    wait_for("a failed flush", || has_logged("No space left"));
+    until_blocking("a failed flush", || has_logged("No space left"));
     end_redirection(dir.path());
-    wait_for("the remaining writes", || writer.is_finished());
+    until_blocking("the remaining writes", || writer.is_finished());
     writer.join().unwrap();
 }

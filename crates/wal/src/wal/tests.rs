@@ -1,18 +1,13 @@
 use std::io::ErrorKind;
 
-use understudy_types::{SegmentNo, WatchExt, WatchReceiverExt};
+use understudy_testkit::wait::until_blocking;
+use understudy_types::{SegmentNo, WatchExt};
 
 use super::*;
 use crate::fakes::Fault;
 use crate::tests::{
     Log, SIZE, commit, config, forget_unsynced_watermark, history, open, path_of, position, read_all, start,
 };
-
-fn wait_until(watch: &mut watch::Receiver<Lsn>, at_least: Lsn) {
-    while watch.get_and_update() < at_least {
-        std::thread::yield_now();
-    }
-}
 
 #[test]
 fn appended_bytes_are_readable_before_they_are_flushed() {
@@ -21,7 +16,7 @@ fn appended_bytes_are_readable_before_they_are_flushed() {
     let flushed = log.wal.flush().expect("no fault");
     log.files.hold_syncs(true);
     let end = log.append(&commit(1, 100)).expect("open");
-    wait_until(&mut log.wal.written(), end);
+    until_blocking("the write", || log.wal.written().get() >= end);
     let later = log.append(&commit(2, 100)).expect("open");
     assert_eq!(log.end(), position(1, later));
     let mut reader = log.wal.reader(flushed);
@@ -43,7 +38,7 @@ fn a_group_is_everything_appended_during_the_previous_sync() {
     log.wal.flush().expect("no fault");
     log.files.hold_syncs(true);
     let first = log.append(&commit(1, 100)).expect("open");
-    wait_until(&mut log.wal.written(), first);
+    until_blocking("the write", || log.wal.written().get() >= first);
     for number in 0..50 {
         log.append(&commit(number, 100)).expect("open");
     }

@@ -2,9 +2,9 @@
 
 use std::net::TcpListener;
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
 
 use understudy_testkit::requires::tool;
+use understudy_testkit::wait::until;
 
 use super::*;
 
@@ -25,15 +25,6 @@ impl Drop for Server {
 
 fn free_port() -> u16 {
     TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr()).expect("a port").port()
-}
-
-async fn wait_until(what: &str, condition: impl AsyncFn() -> bool) {
-    let waiting = async {
-        while !condition().await {
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(60), waiting).await.expect(what);
 }
 
 impl Server {
@@ -75,7 +66,7 @@ impl Server {
 async fn an_s3_bucket_is_a_repository() {
     let Some(server) = Server::start() else { return };
     let repository = server.repository("s3://backups/a/prefix/", CREDENTIALS);
-    wait_until("the server answers", async || repository.segments(T1, None).await.is_ok()).await;
+    until("the server", async || repository.segments(T1, None).await.is_ok()).await;
     let files = tempfile::tempdir().expect("a directory");
     behaves(&repository, files.path()).await;
     assert!(server.dir.path().join("backups/a/prefix").join(SYSTEM.to_string()).join("wal/00000002.history").is_file());
@@ -102,7 +93,7 @@ async fn an_s3_bucket_is_a_repository() {
 async fn minio_is_a_repository_and_keeps_no_parts_of_unfinished_uploads() {
     let Some(server) = Server::start_minio() else { return };
     let repository = server.repository("s3://backups/prefix", CREDENTIALS);
-    wait_until("the server answers", async || repository.segments(T1, None).await.is_ok()).await;
+    until("the server", async || repository.segments(T1, None).await.is_ok()).await;
     let files = tempfile::tempdir().expect("a directory");
     // One of its uploads fails, because the file has changed.
     behaves(&repository, files.path()).await;
@@ -111,12 +102,12 @@ async fn minio_is_a_repository_and_keeps_no_parts_of_unfinished_uploads() {
         let objects = std::fs::read_dir(server.dir.path().join("data/.minio.sys/multipart")).expect("a directory");
         objects.flatten().filter_map(|object| std::fs::read_dir(object.path()).ok()).flatten().count()
     };
-    wait_until("the failed upload is aborted", async || uploads() == 0).await;
+    until("the failed upload to be aborted", async || uploads() == 0).await;
     let mut upload = repository.store.upload("cancelled").await.expect("begun");
     upload.put(vec![1; 5 << 20].into()).await.expect("sent");
     assert_eq!(uploads(), 1);
     drop(upload);
-    wait_until("the cancelled upload is aborted", async || uploads() == 0).await;
+    until("the cancelled upload to be aborted", async || uploads() == 0).await;
 
     let wrong_bucket = server.repository("s3://no-such-bucket", CREDENTIALS).put_history(&[promotion(1)]).await;
     assert!(wrong_bucket.expect_err("refused").to_string().contains("create the bucket"));

@@ -1,4 +1,5 @@
 use understudy_store::MemoryStore;
+use understudy_testkit::wait;
 
 use super::*;
 use crate::slots::stream::STALL_MAX;
@@ -119,9 +120,7 @@ async fn neither_the_keeper_nor_a_stream_that_nobody_reads_keeps_a_closed_engine
     rig.hold_commits().await;
     rig.node.parts().confirmer.claim(None).await;
     rig.node.close_engine().await;
-    while held.strong_count() > 0 {
-        tokio::task::yield_now().await;
-    }
+    wait::until("the release of the store", async || held.strong_count() == 0).await;
     assert!(matches!(end_of(&mut stream).await.reason, Reason::NotReady | Reason::NoPrimary));
 }
 

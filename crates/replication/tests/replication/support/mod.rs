@@ -28,6 +28,7 @@ use understudy_types::{
 use understudy_wal::{Appender, CommitRecord, Decoder, Op, RealFiles, Record, Wal, WalConfig, seeded};
 
 pub use relay::Relay;
+pub use understudy_testkit::wait::{until_value, within};
 pub use upstream::{Server, TestUpstream};
 
 pub const SYSTEM: SystemId = SystemId::new(7);
@@ -207,7 +208,7 @@ impl Following {
     }
 
     pub async fn until(&mut self, what: &str, wanted: impl FnMut(&ReceiverStatus) -> bool) -> ReceiverStatus {
-        until(what, &mut self.status, wanted).await
+        until_value(what, &mut self.status, wanted).await
     }
 
     pub async fn until_streaming(&mut self) {
@@ -240,28 +241,9 @@ pub fn config(id: NodeId, address: &str, timeline: TimelineId) -> StreamConfig {
     StreamConfig { dialer: Dialer::default(), address: address.to_owned(), receiver }
 }
 
-/// Waits until `wanted` returns true for the watched value.
-pub async fn until<T: Clone + std::fmt::Debug>(
-    what: &str,
-    watched: &mut watch::Receiver<T>,
-    wanted: impl FnMut(&T) -> bool,
-) -> T {
-    let reached = tokio::time::timeout(TIMEOUT, watched.wait_for(wanted))
-        .await
-        .map(|value| value.expect("the sender exists").clone());
-    reached.unwrap_or_else(|_| panic!("timed out waiting for {what}: {:?}", watched.get()))
-}
-
-pub async fn within<F: Future>(what: &str, future: F) -> F::Output {
-    match tokio::time::timeout(TIMEOUT, future).await {
-        Ok(output) => output,
-        Err(_) => panic!("timed out waiting for {what}"),
-    }
-}
-
 /// Waits until `node` has flushed everything below `lsn`.
 pub async fn flushed(node: &TestNode, lsn: Lsn) {
-    until("the standby's flush", &mut node.wal.flushed(), |flushed| *flushed >= lsn).await;
+    until_value("the standby's flush", &mut node.wal.flushed(), |flushed| *flushed >= lsn).await;
 }
 
 /// INV-BYTES: asserts that segments of the same name have the same bytes below `end` on both nodes. Returns the number

@@ -18,7 +18,7 @@ use understudy_rules::health::observation::StreamState;
 use understudy_rules::sync::{AckPosition, ConnectionId};
 use understudy_types::{Lsn, NodeId, TimelineHistory, TimelineId, WatchExt};
 
-use super::{TestNode, until, within};
+use super::{TestNode, until_value, within};
 
 /// The recorded calls of one connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -115,7 +115,7 @@ impl TestUpstream {
         what: &str,
         wanted: impl FnMut(&BTreeMap<u64, Connection>) -> bool,
     ) -> BTreeMap<u64, Connection> {
-        until(what, &mut self.connections.subscribe(), wanted).await
+        until_value(what, &mut self.connections.subscribe(), wanted).await
     }
 
     /// Waits until `node` is streaming and has acknowledged the flush up to `lsn`.
