@@ -11,7 +11,7 @@ const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/co
 const INTRODUCTION: &str = "\
 # Command line
 
-<!-- crates/cli/src/args/docs_tests.rs generates this page from the help texts. -->
+<!-- crates/cli/src/command_line/docs_tests.rs generates this page from the help texts. -->
 
 `understudy COMMAND --help` prints the same texts. Results go to standard output, errors and warnings to standard error.
 [Configuration](configuration.md#spellings) lists the spellings of sizes, durations, times and positions.
