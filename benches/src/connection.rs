@@ -1,176 +1,278 @@
-//! A client's connection to one of the compared systems. All of them offer the same calls.
+//! A client's connection, which offers the same operations on every API.
+//!
+//! A write returns when it is on the disks of two nodes. Reads are linearizable, except in PostgreSQL.
 
-use std::pin::pin;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
-use futures::future::try_join_all;
-use tokio_postgres::binary_copy::BinaryCopyInWriter;
-use tokio_postgres::types::Type;
+use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
 use tokio_postgres::{NoTls, Statement};
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
+use understudy_api::v1;
+use understudy_api::v1::operation::Operation;
 use understudy_client::{Client, Commit, Scan};
-use understudy_etcd_api::etcdserverpb::kv_client::KvClient;
+use understudy_etcd_api::etcdserverpb as etcd;
+use understudy_etcd_api::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use understudy_etcd_api::etcdserverpb::request_op::Request;
-use understudy_etcd_api::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest};
+use understudy_etcd_api::etcdserverpb::watch_request::RequestUnion;
+use understudy_net::{Dialer, Tuning};
 
-use crate::dataset::{self, Dataset, key};
+use crate::floor::FloorClient;
+use crate::systems::Api;
 
-/// The free space in each page lets PostgreSQL update a row without changing the index.
-const TABLE: &str = "CREATE TABLE kv (key bytea NOT NULL, value bytea NOT NULL) WITH (fillfactor = 90)";
-const PUT: &str = "INSERT INTO kv VALUES ($1, $2) ON CONFLICT (key) DO UPDATE SET value = excluded.value";
-const GET: &str = "SELECT value FROM kv WHERE key = $1";
-const SCAN: &str = "SELECT key, value FROM kv WHERE key >= $1 ORDER BY key LIMIT $2";
+const MINUTE: Duration = Duration::from_secs(60);
+/// An overloaded server keeps its connections, and etcd would close one that pings often.
+const TUNING: Tuning = Tuning { connect_timeout: MINUTE, ping_interval: MINUTE, ping_timeout: MINUTE, ..Tuning::PEER };
+const UPSERT: &str = "ON CONFLICT (key) DO UPDATE SET value = excluded.value";
 
-/// The size of the commits that load a dataset. etcd refuses requests above 1.5 MiB.
-const LOAD_BYTES: usize = 1_000_000;
-const LOAD_KEYS_MAX: usize = 2_000;
-/// etcd's default limit for the operations of a transaction.
-const ETCD_LOAD_KEYS_MAX: usize = 128;
-
-pub enum Connection {
-    Understudy(Client),
-    Postgres(Box<Session>),
-    /// To etcd, or to Understudy's etcd port.
-    Etcd(KvClient<Channel>),
+/// Where the clients of a system connect.
+pub struct Target {
+    pub api: Api,
+    pub dialer: Dialer,
+    /// The `host:port` of each node; for PostgreSQL, the connection string.
+    pub addresses: Vec<String>,
 }
 
-/// A connection to PostgreSQL with its prepared statements.
-pub struct Session {
+/// The number of changes in each message of a watch.
+pub type Watch = BoxStream<'static, Result<usize, tonic::Status>>;
+
+#[derive(Clone)]
+pub enum Connection {
+    Understudy(Channel),
+    /// Finds the primary, retries, and sends concurrent calls through a pipeline.
+    RustClient(Client),
+    Etcd(Channel),
+    Floor(Channel),
+    Postgres(Arc<SqlSession>),
+}
+
+pub struct SqlSession {
     client: tokio_postgres::Client,
     put: Statement,
+    delete: Statement,
     get: Statement,
     scan: Statement,
 }
 
+impl Target {
+    pub async fn connect(&self, node: usize) -> Result<Connection> {
+        let address = &self.addresses[node];
+        let channel = self.dialer.connect(address, &TUNING);
+        Ok(match self.api {
+            Api::Understudy => Connection::Understudy(channel.await?),
+            Api::Etcd => Connection::Etcd(channel.await?),
+            Api::Floor => Connection::Floor(channel.await?),
+            Api::Postgres => Connection::Postgres(Arc::new(SqlSession::connect(address).await?)),
+        })
+    }
+
+    pub async fn rust_client(&self) -> Result<Client> {
+        Ok(Client::connect(self.addresses.clone(), understudy_client::Options::default()).await?)
+    }
+}
+
+impl SqlSession {
+    async fn connect(address: &str) -> Result<Self> {
+        let (client, socket) = tokio_postgres::connect(address, NoTls).await.context("cannot connect to PostgreSQL")?;
+        // The task ends with the client. If the connection fails, the client's next call fails.
+        tokio::spawn(socket);
+
+        Ok(Self {
+            put: client.prepare(&format!("INSERT INTO kv VALUES ($1, $2) {UPSERT}")).await?,
+            delete: client.prepare("DELETE FROM kv WHERE key = $1").await?,
+            get: client.prepare("SELECT value FROM kv WHERE key = $1").await?,
+            scan: client
+                .prepare("SELECT key, value FROM kv WHERE key >= $1 AND key < $2 ORDER BY key LIMIT $3")
+                .await?,
+            client,
+        })
+    }
+}
+
 impl Connection {
-    /// The table must exist: see [`load_postgres`].
-    pub async fn postgres(config: &tokio_postgres::Config) -> Result<Self> {
-        let client = connect_postgres(config).await?;
-        let (put, get, scan) = tokio::try_join!(client.prepare(PUT), client.prepare(GET), client.prepare(SCAN))?;
-        Ok(Self::Postgres(Box::new(Session { client, put, get, scan })))
-    }
-
-    pub async fn etcd(address: &str) -> Result<Self> {
-        Ok(Self::Etcd(etcd_kv(address).await?))
-    }
-
-    /// Returns when the value is on the disks of two nodes, or of the only one.
     pub async fn put(&self, key: Bytes, value: Bytes) -> Result<()> {
         match self {
-            Self::Understudy(client) => client.put(key, value).await.map(drop)?,
-            Self::Postgres(session) => {
-                session.client.execute(&session.put, &[&&key[..], &&value[..]]).await.map(drop)?;
+            Self::Understudy(_) | Self::RustClient(_) | Self::Floor(_) => self.put_all(vec![(key, value)]).await?,
+            Self::Etcd(channel) => {
+                etcd_kv(channel).put(etcd::PutRequest { key, value, ..Default::default() }).await?;
             }
-            Self::Etcd(kv) => kv.clone().put(PutRequest { key, value, ..PutRequest::default() }).await.map(drop)?,
+            Self::Postgres(sql) => {
+                sql.client.execute(&sql.put, &[&&key[..], &&value[..]]).await?;
+            }
         }
         Ok(())
     }
 
-    /// Returns whether the key exists. The read is linearizable, except in PostgreSQL.
-    pub async fn get(&self, key: Bytes) -> Result<bool> {
-        Ok(match self {
-            Self::Understudy(client) => client.get(key).await?.found.is_some(),
-            Self::Postgres(session) => session.client.query_opt(&session.get, &[&&key[..]]).await?.is_some(),
-            Self::Etcd(kv) => {
-                let range = RangeRequest { key, ..RangeRequest::default() };
-                !kv.clone().range(range).await?.into_inner().kvs.is_empty()
-            }
-        })
-    }
-
-    pub async fn get_existing(&self, key: Bytes) -> Result<()> {
-        ensure!(self.get(key).await?, "a written key is missing");
-        Ok(())
-    }
-
-    /// Reads up to `limit` keys from `start` on, with their values. Returns how many it has read.
-    pub async fn scan(&self, start: Bytes, limit: u16) -> Result<usize> {
-        Ok(match self {
-            Self::Understudy(client) => {
-                let mut entries = client.scan(Scan::range(start, dataset::END).limit(limit.into())).await?;
-                let mut count = 0;
-                while entries.next().await.transpose()?.is_some() {
-                    count += 1;
-                }
-                count
-            }
-            Self::Postgres(session) => {
-                session.client.query(&session.scan, &[&&start[..], &i64::from(limit)]).await?.len()
-            }
-            Self::Etcd(kv) => {
-                let (range_end, limit) = (dataset::END.into(), limit.into());
-                let range = RangeRequest { key: start, range_end, limit, ..RangeRequest::default() };
-                kv.clone().range(range).await?.into_inner().kvs.len()
-            }
-        })
-    }
-
-    async fn put_all(&self, entries: impl Iterator<Item = (Bytes, Bytes)>) -> Result<()> {
+    /// Writes the keys and values in one commit.
+    pub async fn put_all(&self, entries: Vec<(Bytes, Bytes)>) -> Result<()> {
         match self {
-            Self::Understudy(client) => {
-                let commit = entries.fold(Commit::new(), |commit, (key, value)| commit.put(key, value));
-                client.commit(commit).await.map(drop)?;
+            Self::Understudy(channel) => {
+                kv(channel).commit(commit_of_puts(entries)).await?;
             }
-            Self::Postgres(_) => bail!("PostgreSQL is loaded with COPY"),
-            Self::Etcd(kv) => {
-                let success = entries.map(|(key, value)| put_operation(key, value)).collect();
-                kv.clone().txn(TxnRequest { success, ..TxnRequest::default() }).await.map(drop)?;
+            Self::Floor(channel) => {
+                FloorClient::new(channel.clone()).commit(commit_of_puts(entries)).await?;
+            }
+            Self::RustClient(client) => {
+                let commit = entries.into_iter().fold(Commit::new(), |commit, (key, value)| commit.put(key, value));
+                client.commit(commit).await?;
+            }
+            Self::Etcd(channel) => {
+                let success = entries.into_iter().map(|(key, value)| etcd_put(key, value)).collect();
+                etcd_kv(channel).txn(etcd::TxnRequest { success, ..Default::default() }).await?;
+            }
+            Self::Postgres(sql) => {
+                let (keys, values): (Vec<_>, Vec<_>) =
+                    entries.iter().map(|(key, value)| (&key[..], &value[..])).unzip();
+                let insert = format!("INSERT INTO kv SELECT * FROM unnest($1::bytea[], $2::bytea[]) {UPSERT}");
+                sql.client.execute(insert.as_str(), &[&keys, &values]).await?;
             }
         }
         Ok(())
     }
-}
 
-pub fn put_operation(key: Bytes, value: Bytes) -> RequestOp {
-    RequestOp { request: Some(Request::RequestPut(PutRequest { key, value, ..PutRequest::default() })) }
-}
-
-/// Opens a new connection to `host:port`.
-pub async fn channel(address: &str) -> Result<Channel> {
-    let endpoint = Endpoint::from_shared(format!("http://{address}"))?.tcp_nodelay(true);
-    endpoint.connect().await.with_context(|| format!("cannot connect to {address}"))
-}
-
-pub async fn etcd_kv(address: &str) -> Result<KvClient<Channel>> {
-    Ok(KvClient::new(channel(address).await?).max_decoding_message_size(usize::MAX))
-}
-
-async fn connect_postgres(config: &tokio_postgres::Config) -> Result<tokio_postgres::Client> {
-    let (client, connection) = config.connect(NoTls).await.context("cannot connect to PostgreSQL")?;
-    // The task ends with the client. If the connection fails, the client's next call fails.
-    tokio::spawn(connection);
-    Ok(client)
-}
-
-/// Writes all keys of the dataset in large commits, on all connections at once.
-pub async fn load(connections: &[Connection], dataset: Dataset) -> Result<()> {
-    let next = AtomicU64::new(0);
-    let loader = async |connection: &Connection| {
-        let most = if matches!(connection, Connection::Etcd(_)) { ETCD_LOAD_KEYS_MAX } else { LOAD_KEYS_MAX };
-        let step = (LOAD_BYTES / dataset.value_bytes).clamp(1, most) as u64;
-        loop {
-            let first = next.fetch_add(step, Ordering::Relaxed);
-            if first >= dataset.keys {
-                return anyhow::Ok(());
+    pub async fn delete(&self, key: Bytes) -> Result<()> {
+        match self {
+            Self::Understudy(channel) => {
+                kv(channel).commit(commit_of([Operation::Delete(v1::Delete { key })])).await?;
             }
-            let numbers = first..dataset.keys.min(first + step);
-            connection.put_all(numbers.map(|number| (key(number), dataset.value(number)))).await?;
+            Self::RustClient(client) => {
+                client.delete(key).await?;
+            }
+            Self::Etcd(channel) => {
+                etcd_kv(channel).delete_range(etcd::DeleteRangeRequest { key, ..Default::default() }).await?;
+            }
+            Self::Postgres(sql) => {
+                sql.client.execute(&sql.delete, &[&&key[..]]).await?;
+            }
+            Self::Floor(_) => bail!("the floor stores no keys"),
         }
-    };
-    try_join_all(connections.iter().map(loader)).await.map(drop)
+        Ok(())
+    }
+
+    /// Fails unless the key exists.
+    pub async fn get(&self, key: Bytes) -> Result<()> {
+        let exists = match self {
+            Self::Understudy(channel) => {
+                kv(channel).get(v1::GetRequest { key, options: Some(linearizable()) }).await?.get_ref().value.is_some()
+            }
+            Self::RustClient(client) => client.get(key).await?.found.is_some(),
+            Self::Etcd(channel) => {
+                etcd_kv(channel).range(etcd::RangeRequest { key, ..Default::default() }).await?.get_ref().kvs.len() == 1
+            }
+            Self::Postgres(sql) => sql.client.query_opt(&sql.get, &[&&key[..]]).await?.is_some(),
+            Self::Floor(channel) => {
+                FloorClient::new(channel.clone()).get(v1::GetRequest { key, options: Some(linearizable()) }).await?;
+                return Ok(());
+            }
+        };
+        ensure!(exists, "a written key is missing");
+        Ok(())
+    }
+
+    /// Reads the first `limit` keys of a range with their values. Fails unless there are that many.
+    pub async fn scan(&self, keys: Range<Bytes>, limit: u64) -> Result<()> {
+        let Range { start, end } = keys;
+        let mut found = 0;
+        match self {
+            Self::Understudy(channel) => {
+                let scan = v1::ScanRequest { start, end, limit, options: Some(linearizable()), ..Default::default() };
+                let mut pages = kv(channel).scan(scan).await?.into_inner();
+                while let Some(page) = pages.message().await? {
+                    found += page.entries.len();
+                }
+            }
+            Self::RustClient(client) => {
+                let mut entries = client.scan(Scan::range(start, end).limit(limit)).await?;
+                while entries.next().await.transpose()?.is_some() {
+                    found += 1;
+                }
+            }
+            Self::Etcd(channel) => {
+                let range =
+                    etcd::RangeRequest { key: start, range_end: end, limit: limit as i64, ..Default::default() };
+                found = etcd_kv(channel).range(range).await?.get_ref().kvs.len();
+            }
+            Self::Postgres(sql) => {
+                found = sql.client.query(&sql.scan, &[&&start[..], &&end[..], &(limit as i64)]).await?.len();
+            }
+            Self::Floor(_) => bail!("the floor stores no keys"),
+        }
+        ensure!(found as u64 == limit, "a scan has returned {found} keys instead of {limit}");
+        Ok(())
+    }
+
+    /// Kubernetes' transaction: put the key if it still has `revision`, and otherwise read it. Returns the new revision.
+    pub async fn update(&self, key: Bytes, value: Bytes, revision: i64) -> Result<i64> {
+        let Self::Etcd(channel) = self else { bail!("Kubernetes needs etcd's API") };
+        let unchanged = etcd::Compare {
+            key: key.clone(),
+            target: CompareTarget::Mod.into(),
+            target_union: Some(TargetUnion::ModRevision(revision)),
+            ..Default::default()
+        };
+        let read = Request::RequestRange(etcd::RangeRequest { key: key.clone(), ..Default::default() });
+        let txn = etcd::TxnRequest {
+            compare: vec![unchanged],
+            success: vec![etcd_put(key, value)],
+            failure: vec![etcd::RequestOp { request: Some(read) }],
+        };
+
+        let answer = etcd_kv(channel).txn(txn).await?.into_inner();
+        ensure!(answer.succeeded, "a key that only one client writes has changed");
+        Ok(answer.header.unwrap_or_default().revision)
+    }
+
+    /// Returns when the node has confirmed the watch.
+    pub async fn watch(&self, key: Bytes) -> Result<Watch> {
+        let mut watch = match self {
+            Self::Understudy(channel) => {
+                let keys = vec![v1::Keys { keys: Some(v1::keys::Keys::Key(key)) }];
+                let messages = kv(channel).watch(v1::WatchRequest { keys, ..Default::default() }).await?;
+                messages.into_inner().map_ok(|message| message.changes.len()).boxed()
+            }
+            Self::Etcd(channel) => {
+                let create = RequestUnion::CreateRequest(etcd::WatchCreateRequest { key, ..Default::default() });
+                let requests =
+                    stream::iter([etcd::WatchRequest { request_union: Some(create) }]).chain(stream::pending());
+                let messages = etcd::watch_client::WatchClient::new(channel.clone()).watch(requests).await?;
+                messages.into_inner().map_ok(|message| message.events.len()).boxed()
+            }
+            Self::RustClient(_) | Self::Floor(_) | Self::Postgres(_) => bail!("this connection has no watches"),
+        };
+        watch.try_next().await?.context("a watch has ended")?;
+        Ok(watch)
+    }
 }
 
-/// Creates the table and fills it as PostgreSQL's manual recommends: with `COPY`, and with the index last.
-pub async fn load_postgres(config: &tokio_postgres::Config, dataset: Dataset) -> Result<()> {
-    let client = connect_postgres(config).await?;
-    client.batch_execute(&format!("BEGIN; {TABLE}")).await?;
-    let sink = client.copy_in("COPY kv FROM STDIN (FORMAT binary, FREEZE)").await?;
-    let mut rows = pin!(BinaryCopyInWriter::new(sink, &[Type::BYTEA, Type::BYTEA]));
-    for number in 0..dataset.keys {
-        rows.as_mut().write(&[&&key(number)[..], &&dataset.value(number)[..]]).await?;
+fn kv(channel: &Channel) -> v1::kv_client::KvClient<Channel> {
+    v1::kv_client::KvClient::new(channel.clone()).max_decoding_message_size(usize::MAX)
+}
+
+fn etcd_kv(channel: &Channel) -> etcd::kv_client::KvClient<Channel> {
+    etcd::kv_client::KvClient::new(channel.clone()).max_decoding_message_size(usize::MAX)
+}
+
+fn linearizable() -> v1::ReadOptions {
+    v1::ReadOptions { consistency: v1::Consistency::Linearizable.into(), ..Default::default() }
+}
+
+fn commit_of_puts(entries: Vec<(Bytes, Bytes)>) -> v1::CommitRequest {
+    commit_of(entries.into_iter().map(|(key, value)| Operation::Put(v1::Put { key, value })))
+}
+
+/// The request id begins with the time, as the API recommends.
+fn commit_of(operations: impl IntoIterator<Item = Operation>) -> v1::CommitRequest {
+    let id = (UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() << 80) | fastrand::u128(..1 << 80);
+    v1::CommitRequest {
+        request_id: Bytes::copy_from_slice(&id.to_be_bytes()),
+        operations: operations.into_iter().map(|operation| v1::Operation { operation: Some(operation) }).collect(),
+        ..Default::default()
     }
-    rows.finish().await?;
-    Ok(client.batch_execute("ALTER TABLE kv ADD PRIMARY KEY (key); ANALYZE kv; COMMIT").await?)
+}
+
+fn etcd_put(key: Bytes, value: Bytes) -> etcd::RequestOp {
+    etcd::RequestOp { request: Some(Request::RequestPut(etcd::PutRequest { key, value, ..Default::default() })) }
 }

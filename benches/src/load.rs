@@ -1,90 +1,145 @@
-//! Runs concurrent clients for a fixed time. Each client has one call in flight.
+//! Measures one turn of a load, as a closed loop: a client sends its next call when it has the answer to the last one.
 //!
-//! This is a closed loop: a client sends its next call when it has received the response to the last one. Calls that
-//! complete during the warm-up or after the end are not counted.
+//! A long turn consists of intervals, so that the report shows a rate that falls, and memory that grows.
 
-use std::future::Future;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use futures::future::join_all;
+use cluster_tests::cluster::WAIT_MAX;
+use cluster_tests::process::{Launch, Server, tail};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
 
-use crate::figures::Figures;
+use crate::options::Options;
+use crate::rows::Load;
+use crate::sample::{Sample, Turn};
+use crate::servers::Servers;
+use crate::systems::Api;
+use crate::usage::{self, CpuMeter};
+use crate::worker::{self, Worker};
 
-/// The warm-up before each measurement, in which connections and pipelines are opened and caches are filled, takes half as long
-/// as the measurement, within these bounds.
-const WARM_UP: (Duration, Duration) = (Duration::from_millis(300), Duration::from_secs(1));
+const WARM_UP: Duration = Duration::from_millis(300);
+const INTERVAL_SECONDS: u64 = 10;
+const PAUSE_AFTER_ERROR: Duration = Duration::from_millis(100);
+const QUIET_WAIT_MAX: Duration = Duration::from_secs(2);
 
-/// The results of one client.
-#[derive(Default)]
-struct ClientResults {
-    durations: Vec<Duration>,
-    failed: u64,
-    why: Option<String>,
-}
+pub async fn measure(
+    servers: &Servers,
+    api: Api,
+    load: Load,
+    options: &Options,
+    profile: Option<&Path>,
+) -> Result<Turn> {
+    let target = servers.target(api);
+    let connect = |node| worker::connect(&target, node, load, servers.dataset, options.connections.into());
+    let mut primary = servers.primary().await?;
+    let mut workers = connect(primary.node).await?;
 
-/// Runs `clients` clients, which repeat `call(client, number)`, and measures them for `window`.
-pub async fn closed_loop<F, Fut>(clients: usize, window: Duration, call: F) -> Result<Figures>
-where
-    F: Fn(usize, u64) -> Fut + Clone + Send + 'static,
-    Fut: Future<Output = Result<()>> + Send + 'static,
-{
-    let begin = Instant::now() + (window / 2).clamp(WARM_UP.0, WARM_UP.1);
-    let tasks: Vec<_> =
-        (0..clients).map(|client| tokio::spawn(one_client(client, begin, begin + window, call.clone()))).collect();
-    let mut all = ClientResults::default();
-    for results in join_all(tasks).await {
-        let results = results.context("a client panicked")?;
-        all.durations.extend(results.durations);
-        all.failed += results.failed;
-        all.why = results.why.or(all.why);
-    }
-    let why = all.why.unwrap_or_default();
-    ensure!(!all.durations.is_empty(), "no call succeeded within {} ms: {why}", window.as_millis());
-    if all.failed > 0 {
-        eprintln!("bench: {} calls failed; last error: {why}", all.failed);
-    }
-    Ok(Figures::new(all.durations, window, all.failed))
-}
+    // PostgreSQL has a process for each connection, so the list is complete only now.
+    let nodes = servers.processes()?;
+    let perf = profile.map(|file| Perf::start(&nodes[primary.node], file)).transpose()?;
+    ensure!(repeat_calls(&mut workers, WARM_UP).await?.calls > 0, "no call succeeds");
 
-async fn one_client<F, Fut>(client: usize, begin: Instant, end: Instant, call: F) -> ClientResults
-where
-    F: Fn(usize, u64) -> Fut,
-    Fut: Future<Output = Result<()>>,
-{
-    let mut results = ClientResults::default();
-    let mut number = 0;
+    let mut node_meters: Vec<CpuMeter> = nodes.iter().cloned().map(CpuMeter::start).collect();
+    let mut own_meter = CpuMeter::start(vec![std::process::id()]);
+    let mut seconds_left = options.seconds;
+    let mut calls_left = options.calls.unwrap_or(u64::MAX);
+    let mut turn = Turn::new();
     loop {
-        let asked = Instant::now();
-        if asked >= end {
-            return results;
+        let seconds = seconds_left.min(INTERVAL_SECONDS);
+        let mut sample = repeat_calls(&mut workers, Duration::from_secs(seconds)).await?;
+        sample.clients_cpu = own_meter.lap();
+        seconds_left -= seconds;
+        calls_left = calls_left.saturating_sub(sample.calls);
+
+        // Deferred work, such as applying on a standby, counts for this turn, and must not disturb the next one.
+        let is_last = seconds_left == 0 || calls_left == 0;
+        if is_last {
+            servers.wait_until_quiet(QUIET_WAIT_MAX).await?;
         }
-        let answer = call(client, number).await;
-        let answered = Instant::now();
-        number += 1;
-        match answer {
-            Ok(()) if answered >= begin && answered <= end => results.durations.push(answered - asked),
-            Ok(()) => {}
-            Err(error) => {
-                results.failed += 1;
-                results.why = Some(format!("{error:#}"));
+        let cpu: Vec<Duration> = node_meters.iter_mut().map(CpuMeter::lap).collect();
+        sample.servers_cpu = cpu.iter().sum();
+        sample.primary_cpu = cpu[primary.node];
+        sample.memory_mib = nodes.iter().map(|node| usage::memory_mib(node)).max().unwrap_or(0);
+
+        let earlier = std::mem::replace(&mut primary, servers.primary().await?);
+        sample.failovers = primary.term.saturating_sub(earlier.term);
+        turn.push(sample);
+        if is_last {
+            break;
+        }
+
+        eprintln!("bench: {:.0} calls a second, {seconds_left} s left", sample.rate());
+        if sample.failovers > 0 {
+            workers = connect(primary.node).await?;
+        }
+    }
+
+    if let Some(perf) = perf {
+        perf.stop().await?;
+    }
+    Ok(turn)
+}
+
+/// The sample lasts until the last call has ended, so a stall at the end of the window is not lost.
+async fn repeat_calls(workers: &mut Vec<Worker>, window: Duration) -> Result<Sample> {
+    let began = Instant::now();
+    let mut tasks = JoinSet::new();
+    for mut worker in workers.drain(..) {
+        tasks.spawn(async move {
+            let mut outcomes = Vec::new();
+            while outcomes.is_empty() || began.elapsed() < window {
+                let asked = Instant::now();
+                let outcome = worker.call().await.map(|()| asked.elapsed());
+                if outcome.is_err() {
+                    sleep(PAUSE_AFTER_ERROR).await;
+                }
+                outcomes.push(outcome);
+            }
+            (worker, outcomes)
+        });
+    }
+    let ended = timeout(window + WAIT_MAX, tasks.join_all()).await.context("a call gets no answer")?;
+    let elapsed = began.elapsed();
+
+    let mut latencies = Vec::new();
+    let mut errors = Vec::new();
+    for (worker, outcomes) in ended {
+        workers.push(worker);
+        for outcome in outcomes {
+            match outcome {
+                Ok(latency) => latencies.push(latency),
+                Err(error) => errors.push(error),
             }
         }
     }
+    if let Some(error) = errors.first() {
+        eprintln!("bench: {} calls have failed, for example: {error:#}", errors.len());
+    }
+    Ok(Sample { failed: errors.len() as u64, ..Sample::new(&latencies, elapsed) })
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+struct Perf {
+    launch: Launch,
+    process: Server,
+}
 
-    async fn refused(_client: usize, _number: u64) -> Result<()> {
-        tokio::time::sleep(Duration::from_millis(1)).await;
-        anyhow::bail!("no such thing")
+impl Perf {
+    fn start(processes: &[u32], file: &Path) -> Result<Self> {
+        let ids: Vec<String> = processes.iter().map(u32::to_string).collect();
+        let arguments = vec![
+            "record".to_owned(),
+            "--no-buildid-cache".to_owned(),
+            format!("--pid={}", ids.join(",")),
+            format!("--output={}", file.display()),
+        ];
+        let launch = Launch { binary: "perf".into(), arguments, log: file.with_extension("log") };
+        Ok(Self { process: Server::start(&launch)?, launch })
     }
 
-    #[tokio::test]
-    async fn the_error_of_a_failing_call_is_returned() {
-        let error = closed_loop(2, Duration::from_millis(10), refused).await;
-        assert!(error.expect_err("refused").to_string().contains("no such thing"));
+    async fn stop(mut self) -> Result<()> {
+        ensure!(self.process.is_running(), "perf has failed: {}", tail(&self.launch.log, usize::MAX));
+        self.process.stop(WAIT_MAX).await.map(drop)
     }
 }

@@ -1,358 +1,207 @@
-//! Prints the results as Markdown tables, which are also used in `docs/reference/performance.md`.
-//!
-//! The tables compare the results with the raw speed of the machine. Latencies are divided by the *floor*: the latency
-//! of a null call, plus that of an `fdatasync` if the durability level needs one. The floor is the lower value of the
-//! first and the last probes. Rates are divided by the rate of null calls with the same number of clients, averaged
-//! over both probes.
-//!
-//! If a run ended early, the report contains the results so far and the error.
+//! Prints the results as Markdown tables: figures, ratios, costs, and long turns over time.
 
-mod applications;
-mod bounds;
-mod compare;
-mod cost;
-mod growth;
-mod lasting;
-mod logical;
+use std::collections::BTreeMap;
+use std::fmt::{self, Formatter};
+use std::time::Duration;
 
-use std::fmt;
+use crate::rows::{Row, Work};
+use crate::sample::{Sample, Turn, median, quantiles};
+use crate::systems::System;
 
-use serde::Serialize;
+const COSTS: [&str; 11] = [
+    "calls",
+    "a second",
+    "p50 ms",
+    "p99 ms",
+    "max ms",
+    "servers µs",
+    "primary µs",
+    "clients µs",
+    "peak MiB",
+    "failed",
+    "failovers",
+];
 
-use crate::applications::Applications;
-use crate::archive::Archiving;
-use crate::compare::Compared;
-use crate::figures::Figures;
-use crate::growth::Growth;
-use crate::lasting::Lasting;
-use crate::logical::Logical;
-use crate::planned::{Joining, Pauses, Planned};
-use crate::probes::Probes;
-use crate::profile::{CLIENTS, Profile};
-use crate::recovery::{CatchUp, Seeding};
-use crate::security::{self, SecurityCost};
-use crate::workloads::{BATCH_COMMITS, Case, VALUE_BYTES};
-
-/// The results of a run. Missing parts were not measured.
-#[derive(Debug, Clone, Default, Serialize)]
 pub struct Report {
-    pub processors: usize,
-    /// The duration of each measurement.
-    pub seconds: u64,
-    /// The probes at the beginning.
-    pub first: Option<Probes>,
-    /// The probes at the end.
-    pub last: Option<Probes>,
-    /// One case per durability level and number of clients.
-    pub puts: Vec<Case>,
-    /// One case per kind of read and number of clients.
-    pub reads: Vec<Case>,
-    /// One case per number of clients; each call is a batch.
-    pub batches: Vec<Case>,
-    pub profile: Option<Profile>,
-    pub archiving: Option<Archiving>,
-    pub catch_up: Option<CatchUp>,
-    pub seeding: Option<Seeding>,
-    pub planned: Option<Planned>,
-    pub security: Option<SecurityCost>,
-    pub applications: Option<Applications>,
-    pub logical: Option<Logical>,
-    pub lasting: Option<Lasting>,
-    pub compared: Option<Compared>,
-    pub growth: Option<Growth>,
-    /// The error that ended the run early.
-    pub error: Option<String>,
-}
-
-/// Marks a case with a failover.
-const FAILOVER: &str = " (failover)";
-
-fn ms(us: f64) -> String {
-    format!("{:.2}", us / 1e3)
-}
-
-fn mib(bytes: u64) -> String {
-    count(bytes as f64 / f64::from(1 << 20))
-}
-
-/// Formats a number with a comma between thousands.
-fn count(number: f64) -> String {
-    let digits = format!("{number:.0}");
-    let mut text = String::new();
-    for (index, digit) in digits.chars().enumerate() {
-        if index > 0 && (digits.len() - index).is_multiple_of(3) {
-            text.push(',');
-        }
-        text.push(digit);
-    }
-    text
-}
-
-/// Returns an empty text if there is no value to compare with.
-fn ratio(figure: f64, raw: Option<f64>) -> String {
-    raw.filter(|raw| *raw > 0.0).map_or_else(String::new, |raw| format!("{:.2}", figure / raw))
-}
-
-fn row(f: &mut fmt::Formatter<'_>, cells: &[String]) -> fmt::Result {
-    writeln!(f, "| {} |", cells.join(" | "))
-}
-
-fn head(f: &mut fmt::Formatter<'_>, title: &str, columns: &[&str]) -> fmt::Result {
-    writeln!(f, "\n### {title}\n")?;
-    row(f, &columns.iter().map(|column| (*column).to_owned()).collect::<Vec<_>>())?;
-    writeln!(f, "|{}", "---|".repeat(columns.len()))
+    systems: Vec<&'static System>,
+    rows: Vec<Row>,
+    /// By the names of the row and the system.
+    turns: BTreeMap<(&'static str, &'static str), Vec<Turn>>,
 }
 
 impl Report {
-    fn probes_taken(&self) -> impl Iterator<Item = &Probes> {
-        self.first.iter().chain(&self.last)
+    pub fn new(systems: Vec<&'static System>) -> Self {
+        Self { systems, rows: Vec::new(), turns: BTreeMap::new() }
     }
 
-    /// Returns `None` if there are no probes.
-    fn floor_us(&self, flushed: bool) -> Option<f64> {
-        self.probes_taken().map(|probes| probes.floor_us(flushed)).reduce(f64::min)
+    pub fn add(&mut self, row: &Row, system: &System, turn: Turn) {
+        if self.rows.last().is_none_or(|last| last.name != row.name) {
+            self.rows.push(*row);
+        }
+        self.turns.entry((row.name, system.name)).or_default().push(turn);
     }
 
-    fn calls_per_second(&self, clients: usize) -> Option<f64> {
-        let rates: Vec<f64> = self.probes_taken().filter_map(|probes| probes.calls_per_second(clients)).collect();
-        (!rates.is_empty()).then(|| rates.iter().sum::<f64>() / rates.len() as f64)
+    /// One sample for each turn.
+    fn totals(&self, row: &Row, system: &'static str) -> Vec<Sample> {
+        self.turns.get(&(row.name, system)).into_iter().flatten().map(|turn| Sample::total(turn)).collect()
     }
 
-    fn failovers(&self) -> usize {
-        let cases = self.puts.iter().chain(&self.reads).chain(&self.batches);
-        let profile = self.profile.iter().filter(|profile| profile.had_failover);
-        cases.filter(|case| case.had_failover()).count() + profile.count()
+    fn figures(&self, row: &Row) -> Vec<String> {
+        let what = match row.work {
+            Work::Load(load) if is_rate(row) => format!("{}, {} in flight, a second", row.what, load.clients),
+            Work::Load(_) => format!("{}, one client, median ms", row.what),
+            Work::Event(_) => format!("{}, ms", row.what),
+        };
+
+        let mut cells = vec![row.name.to_owned(), what];
+        for system in &self.systems {
+            let turns = self.totals(row, system.name);
+            let mut cell = number(median(turns.iter().map(|turn| figure(row, turn))));
+            if turns.iter().any(|turn| turn.failed > 0 || turn.failovers > 0) {
+                cell.push_str(" (disturbed)");
+            }
+            cells.push(cell);
+        }
+        cells
     }
 
-    /// Prints the rows of a table. Each call of a case counts as `per_call` operations.
-    fn cases(
-        &self,
-        f: &mut fmt::Formatter<'_>,
-        cases: &[Case],
-        per_call: usize,
-        flushed: fn(&str) -> bool,
-    ) -> fmt::Result {
-        for case in cases {
-            let Case { name, clients, figures: Figures { per_second, p50_us, p99_us, .. }, .. } = case;
-            let mark = if case.had_failover() { FAILOVER } else { "" };
-            let rate = per_second * per_call as f64;
-            row(
-                f,
-                &[
-                    format!("{name}{mark}"),
-                    clients.to_string(),
-                    count(rate),
-                    ms(*p50_us),
-                    ms(*p99_us),
-                    ratio(*p50_us, self.floor_us(flushed(name))),
-                    ratio(rate, self.calls_per_second(*clients)),
-                ],
-            )?;
+    /// Each turn is divided by the other system's turn of the same number, which ran at about the same time.
+    fn ratios(&self, row: &Row, system: &'static str, other: &'static str) -> Option<Vec<String>> {
+        let pairs: Vec<_> = self.totals(row, system).into_iter().zip(self.totals(row, other)).collect();
+        if pairs.is_empty() {
+            return None;
         }
-        Ok(())
-    }
 
-    fn probes(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let columns = [
-            "probe",
-            "first p50, ms",
-            "first p99, ms",
-            "first, per second",
-            "last p50, ms",
-            "last p99, ms",
-            "last, per second",
-        ];
-        let Some(first) = &self.first else { return Ok(()) };
-        head(f, "Raw probes", &columns)?;
-        for (index, first) in first.all.iter().enumerate() {
-            let of = |figures: &Figures| [ms(figures.p50_us), ms(figures.p99_us), count(figures.per_second)];
-            let last = self.last.as_ref().and_then(|last| last.all.get(index));
-            let last = last.map_or_else(|| [const { String::new() }; 3], |last| of(&last.figures));
-            row(f, &[vec![first.name.clone()], of(&first.figures).to_vec(), last.to_vec()].concat())?;
-        }
-        writeln!(
-            f,
-            "\nFloor: {} ms (a null call), or {} ms for commits that wait for a flush (with the fastest fdatasync).",
-            self.floor_us(false).map_or_else(String::new, ms),
-            self.floor_us(true).map_or_else(String::new, ms)
-        )
-    }
-
-    fn workloads(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let columns = |name, rate| [name, "clients", rate, "p50, ms", "p99, ms", "p50 / floor", "rate / null calls"];
-        if !self.puts.is_empty() {
-            head(f, &format!("Puts of {VALUE_BYTES} bytes"), &columns("level", "commits per second"))?;
-            self.cases(f, &self.puts, 1, |level| level != "off")?;
-        }
-        if !self.batches.is_empty() {
-            let title = format!("Batches of {BATCH_COMMITS} puts; the latency is that of the whole batch");
-            head(f, &title, &columns("level", "commits per second"))?;
-            self.cases(f, &self.batches, BATCH_COMMITS, |_| true)?;
-        }
-        if !self.reads.is_empty() {
-            head(f, "Reads of one key", &columns("kind", "reads per second"))?;
-            self.cases(f, &self.reads, 1, |_| false)?;
-        }
-        Ok(())
-    }
-
-    fn archiving(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Some(Archiving { off_per_second, on_per_second, ratio, segments }) = &self.archiving else { return Ok(()) };
-        let title = format!("Archiving: batches of {BATCH_COMMITS} puts in turns, medians");
-        head(f, &title, &["commits per second without", "with an archive", "ratio", "archived segments"])?;
-        let rates = [off_per_second, on_per_second].map(|rate| count(rate * BATCH_COMMITS as f64));
-        row(f, &[rates.to_vec(), vec![format!("{ratio:.3}"), segments.to_string()]].concat())
-    }
-
-    fn security(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Some(cost) = &self.security else { return Ok(()) };
-        let title = format!("TLS and tokens: medians of {} turns", cost.turns);
-        head(f, &title, &["measurement", "open", "protected", "comparison"])?;
-        let what = format!("commits per second, {} clients", security::CLIENTS);
-        row(
-            f,
-            &[what, count(cost.open_per_second), count(cost.protected_per_second), format!("{:.2} times", cost.ratio)],
-        )?;
-        let (open, protected) = (cost.open_failover_ms, cost.protected_failover_ms);
-        row(f, &["failover, ms".to_owned(), count(open), count(protected), format!("{:+.0} ms", protected - open)])
-    }
-
-    fn profile(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Some(Profile { seen, had_failover, commits, stages, cpu }) = &self.profile else { return Ok(()) };
-        let (commits, mark) = (count(*commits as f64), if *had_failover { FAILOVER } else { "" });
-        let title = format!("Latency of a commit by stage: level on, {CLIENTS} clients, {commits} commits{mark}");
-        head(f, &title, &["node", "stage", "p50, ms", "p99, ms", "mean, ms", "recorded"])?;
-        for line in stages {
-            let (node, time) = (format!("{} {}", line.role, line.node), line.time);
-            let times = [time.p50_us, time.p99_us, time.mean_us].map(ms);
-            row(f, &[vec![node, line.stage.to_owned()], times.to_vec(), vec![count(time.count as f64)]].concat())?;
-        }
-        let seen_times = [ms(seen.p50_us), ms(seen.p99_us), String::new(), count(seen.count as f64)];
-        row(f, &[vec!["client".to_owned(), "total, measured by the client".to_owned()], seen_times.to_vec()].concat())?;
-        head(f, "CPU time of 1,000 commits by thread", &["node", "threads", "CPU, s"])?;
-        for line in cpu {
-            let node = format!("{} {}", line.role, line.node);
-            row(f, &[node, line.threads.clone(), format!("{:.3}", line.seconds_per_1000)])?;
-        }
-        Ok(())
-    }
-
-    fn planned(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Some(Planned { pauses, joining }) = &self.planned else { return Ok(()) };
-        let columns = [
-            "change",
-            "runs",
-            "median pause, ms",
-            "longest pause, ms",
-            "failed requests",
-            "longest sync of the disk meanwhile, ms",
-        ];
-        head(f, "Pauses of one writing client during planned changes", &columns)?;
-        for Pauses { change, runs, median_ms, max_ms, failed, disk_ms } in pauses {
-            let [median, max, disk] = [median_ms, max_ms, disk_ms].map(|ms| format!("{ms:.0}"));
-            let cells = [runs.to_string(), median, max, failed.to_string(), disk];
-            row(f, &[vec![change.clone()], cells.to_vec()].concat())?;
-        }
-        let Some(Joining { runs, mib, join_s, copy_s }) = joining else { return Ok(()) };
-        writeln!(
-            f,
-            "\nA new member of a cluster with {mib:.0} MiB votes after {join_s:.1} s; copying the files takes {copy_s:.1} s (medians of \
-             {runs} runs)."
-        )
-    }
-
-    fn recovery(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.catch_up.is_none() && self.seeding.is_none() {
-            return Ok(());
-        }
-        let columns =
-            ["method", "MiB", "sent, MiB", "MiB per second", "until connected, ms", "transfer, ms", "afterwards, ms"];
-        head(f, "Recovery of a standby", &columns)?;
-        if let Some(CatchUp { wal_mib, until_connected_ms, until_streaming_ms, until_applied_ms, mib_per_second }) =
-            self.catch_up
-        {
-            let caught = [wal_mib, wal_mib, mib_per_second, until_connected_ms, until_streaming_ms, until_applied_ms];
-            let caught = caught.map(|it| format!("{it:.0}"));
-            row(f, &std::iter::once("catch-up".to_owned()).chain(caught).collect::<Vec<_>>())?;
-        }
-        if let Some(seeding) = self.seeding {
-            let cells = [seeding.total_mib, seeding.received_mib, seeding.mib_per_second].map(|it| format!("{it:.0}"));
-            let transfer = format!("{:.0}", seeding.transfer_ms);
-            let whole = format!("{:.0} from start to streaming", seeding.until_streaming_ms);
-            row(f, &[vec!["seeding".to_owned()], cells.to_vec(), vec![String::new(), transfer, whole]].concat())?;
-        }
-        writeln!(
-            f,
-            "\nAfterwards: for a catch-up the time until everything was applied; for a seed the total time from the start."
-        )
+        let cpu = |turn: &Sample| turn.us_per_call(turn.servers_cpu);
+        Some(vec![
+            row.name.to_owned(),
+            format!("{system} / {other}"),
+            if is_rate(row) { "rate" } else { "time" }.to_owned(),
+            median_and_range(pairs.iter().map(|(ours, theirs)| figure(row, ours) / figure(row, theirs))),
+            median_and_range(pairs.iter().map(|(ours, theirs)| cpu(ours) / cpu(theirs))),
+        ])
     }
 }
 
 impl fmt::Display for Report {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Report { processors, seconds, .. } = self;
-        writeln!(
-            f,
-            "The servers and the clients on one machine with {processors} processors; {seconds} s per measurement."
-        )?;
-        match self.failovers() {
-            0 => {}
-            n => writeln!(f, "\nMeasurements with a failover, marked{FAILOVER}, are not valid: {n}.")?,
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        let names = self.systems.iter().map(|system| system.name);
+        let figures = self.rows.iter().map(|row| self.figures(row)).collect();
+        table(f, "Medians of the turns", ["row", "what"].into_iter().chain(names), figures)?;
+
+        let mut ratios = Vec::new();
+        let mut totals = Vec::new();
+        for row in &self.rows {
+            for system in &self.systems {
+                ratios.extend(system.versus.iter().filter_map(|other| self.ratios(row, system.name, other)));
+                let turns = self.totals(row, system.name);
+                if matches!(row.work, Work::Load(_)) && !turns.is_empty() {
+                    totals.push(costs(&[row.name, system.name], &Sample::total(&turns)));
+                }
+            }
         }
-        self.probes(f)?;
-        self.workloads(f)?;
-        self.archiving(f)?;
-        self.profile(f)?;
-        self.recovery(f)?;
-        self.planned(f)?;
-        self.security(f)?;
-        self.applications.iter().try_for_each(|applications| write!(f, "{applications}"))?;
-        self.logical.iter().try_for_each(|logical| write!(f, "{logical}"))?;
-        self.lasting.iter().try_for_each(|lasting| write!(f, "{lasting}"))?;
-        self.compared.iter().try_for_each(|compared| write!(f, "{compared}"))?;
-        self.growth.iter().try_for_each(|growth| write!(f, "{growth}"))?;
-        match &self.error {
-            Some(error) => writeln!(f, "\nThe run ended early: {error}."),
-            None => Ok(()),
+        table(f, "Ratios, turn by turn", ["row", "systems", "of", "ratio", "servers' CPU time a call"], ratios)?;
+        table(f, "All turns together, with CPU time a call", ["row", "system"].into_iter().chain(COSTS), totals)?;
+
+        for ((row, system), turns) in &self.turns {
+            let mut elapsed = Duration::ZERO;
+            let mut lines = Vec::new();
+            for interval in turns.iter().filter(|turn| turn.len() > 1).flatten() {
+                elapsed += interval.elapsed;
+                lines.push(costs(&[&elapsed.as_secs().to_string()], interval));
+            }
+            table(f, &format!("Over time: {row} on {system}"), ["until s"].into_iter().chain(COSTS), lines)?;
         }
+        Ok(())
     }
+}
+
+/// The figure of a single client, or of an event, is a time.
+fn is_rate(row: &Row) -> bool {
+    matches!(row.work, Work::Load(load) if load.clients > 1)
+}
+
+fn figure(row: &Row, turn: &Sample) -> f64 {
+    if is_rate(row) { turn.rate() } else { turn.median_ms }
+}
+
+/// The labels, and then the columns of [`COSTS`].
+fn costs(labels: &[&str], sample: &Sample) -> Vec<String> {
+    let mut cells: Vec<String> = labels.iter().map(|label| (*label).to_owned()).collect();
+    cells.push(sample.calls.to_string());
+    cells.extend([sample.rate(), sample.median_ms, sample.p99_ms, sample.longest_ms].map(number));
+    cells.extend(
+        [sample.servers_cpu, sample.primary_cpu, sample.clients_cpu].map(|cpu| number(sample.us_per_call(cpu))),
+    );
+    cells.extend([sample.memory_mib, sample.failed, sample.failovers].map(|count| count.to_string()));
+    cells
+}
+
+/// Empty for what was not measured.
+fn number(value: f64) -> String {
+    let decimals = usize::from(value < 100.0) + usize::from(value < 10.0);
+    if value.is_finite() { format!("{value:.decimals$}") } else { String::new() }
+}
+
+fn median_and_range(values: impl Iterator<Item = f64>) -> String {
+    let [least, middle, most] = quantiles(values, [0.0, 0.5, 1.0]).map(number);
+    if least == most { middle } else { format!("{middle} ({least} to {most})") }
+}
+
+/// Prints nothing without lines.
+fn table<'a>(
+    f: &mut Formatter<'_>,
+    title: &str,
+    head: impl IntoIterator<Item = &'a str>,
+    mut lines: Vec<Vec<String>>,
+) -> fmt::Result {
+    let Some(columns) = lines.first().map(Vec::len) else { return Ok(()) };
+    lines.insert(0, head.into_iter().map(str::to_owned).collect());
+    let width = |column: usize| lines.iter().map(|line| line[column].chars().count()).max().unwrap_or(0);
+    let widths: Vec<usize> = (0..columns).map(width).collect();
+    lines.insert(1, widths.iter().map(|width| "-".repeat(*width)).collect());
+
+    writeln!(f, "\n## {title}\n")?;
+    for line in lines {
+        for (cell, &width) in line.iter().zip(&widths) {
+            write!(f, "| {cell:width$} ")?;
+        }
+        writeln!(f, "|")?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::rows::ROWS;
+    use crate::systems::SYSTEMS;
 
-    #[test]
-    fn numbers_are_grouped_and_ratios_need_a_second_value() {
-        assert_eq!((count(7.4), count(999.6), count(1_234_567.0)), ("7".into(), "1,000".into(), "1,234,567".into()));
-        assert_eq!(
-            (ratio(3.0, Some(2.0)), ratio(3.0, None), ratio(3.0, Some(0.0))),
-            ("1.50".into(), "".into(), "".into())
-        );
-    }
-
-    fn case(name: &str, timelines: (u32, u32)) -> Case {
-        let figures = Figures { count: 2, per_second: 1_000.0, p50_us: 500.0, p99_us: 900.0, failed: 0 };
-        Case { name: name.to_owned(), clients: 1, figures, timelines }
+    fn second_with(calls: u64) -> Sample {
+        let second = Duration::from_secs(1);
+        Sample { calls, elapsed: second, servers_cpu: second, ..Sample::default() }
     }
 
     #[test]
-    fn a_case_with_a_failover_is_marked() {
-        let mut report = Report { puts: vec![case("on", (3, 3))], ..Report::default() };
-        assert!(!report.to_string().contains("failover"), "{report}");
-        report.puts.push(case("local", (3, 4)));
+    fn ratios_are_paired_by_turn_so_that_drift_cancels() {
+        let mut report = Report::new(SYSTEMS.iter().collect());
+        for (ours, theirs) in [(200, 100), (300, 300), (800, 400)] {
+            report.add(&ROWS[0], &SYSTEMS[0], vec![second_with(ours)]);
+            report.add(&ROWS[0], &SYSTEMS[1], vec![second_with(theirs)]);
+        }
+
         let text = report.to_string();
-        assert!(text.contains("marked (failover), are not valid: 1."), "{text}");
-        assert!(text.contains("| local (failover) | 1 | 1,000 |") && text.contains("| on | 1 | 1,000 |"), "{text}");
+        assert!(text.contains("understudy / baseline | rate | 2.00 (1.00 to 2.00) | 0.50 (0.50 to 1.00)"), "{text}");
+        assert!(!text.contains("Over time"), "{text}");
     }
 
     #[test]
-    fn results_before_an_error_are_printed() {
-        let reads = vec![case("eventual, standbys", (1, 1))];
-        let report = Report { reads, error: Some("no node answers".to_owned()), ..Report::default() };
-        let text = report.to_string();
-        assert!(text.contains("| eventual, standbys | 1 | 1,000 |"), "{text}");
-        assert!(text.ends_with("The run ended early: no node answers.\n"), "{text}");
-        assert!(!text.contains("Recovery of a standby") && !text.contains("Puts of"), "{text}");
+    fn a_failover_marks_the_figure_and_shows_in_its_interval() {
+        let mut report = Report::new(vec![&SYSTEMS[0]]);
+        report.add(&ROWS[0], &SYSTEMS[0], vec![second_with(900), Sample { failovers: 1, ..second_with(100) }]);
+
+        let text = report.to_string().replace(' ', "");
+        assert!(text.contains("|500(disturbed)|"), "{text}");
+        assert!(text.ends_with("|2|100|100|0.00|0.00|0.00|10000|0.00|0.00|0|0|1|\n"), "{text}");
     }
 }

@@ -93,6 +93,11 @@ impl RealEtcd {
 
     /// Starts `count` servers with their data and logs in `dir`, and waits until each answers a linearizable read.
     pub async fn start(dir: &Path, count: usize, more_arguments: &[&str]) -> Result<RealEtcd> {
+        Self::start_binary(Path::new("etcd"), dir, count, more_arguments).await
+    }
+
+    /// Like [`Self::start`], with another version of etcd than the one in `PATH`.
+    pub async fn start_binary(binary: &Path, dir: &Path, count: usize, more_arguments: &[&str]) -> Result<RealEtcd> {
         std::fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
         let ports = ports::free(2 * count)?;
         let (clients, peers) = ports.split_at(count);
@@ -113,7 +118,7 @@ impl RealEtcd {
             ];
             let arguments = flags.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value]);
             let arguments = arguments.chain(more_arguments.iter().map(|argument| (*argument).to_owned())).collect();
-            Launch { binary: "etcd".into(), arguments, log: dir.join(format!("{name}.log")) }
+            Launch { binary: binary.to_owned(), arguments, log: dir.join(format!("{name}.log")) }
         };
         let launches: Vec<Launch> = clients.iter().zip(peers).enumerate().map(launch).collect();
         let servers = launches.iter().map(Server::start).collect::<Result<_>>()?;

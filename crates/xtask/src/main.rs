@@ -49,33 +49,14 @@ enum Task {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         options: Vec<OsString>,
     },
-    /// Run the benchmarks: commits at every level, all kinds of reads, catch-up and seeding, and the raw speed of the
-    /// machine.
-    ///
-    /// All options are passed to the benchmark; `cargo xtask bench --help` lists them.
-    #[command(disable_help_flag = true)]
-    Bench {
-        /// Options of the benchmark.
-        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
-        options: Vec<OsString>,
-    },
     /// Measure what ten open pages of the console cost the primary.
     BenchConsole,
-    /// Measure three nodes beside three of PostgreSQL and three of etcd, and check the goals of speed.
+    /// Run the benchmarks, beside PostgreSQL, etcd or another binary of Understudy.
     ///
     /// All options are passed to the comparison; `cargo xtask compare --help` lists them.
-    #[command(disable_help_flag = true)]
+    #[command(disable_help_flag = true, visible_alias = "bench")]
     Compare {
         /// Options of the comparison.
-        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
-        options: Vec<OsString>,
-    },
-    /// Measure how rate, latency and memory change with nodes, values, connections and keys.
-    ///
-    /// All options are passed to the measurement; `cargo xtask growth --help` lists them.
-    #[command(disable_help_flag = true)]
-    Growth {
-        /// Options of the measurement.
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         options: Vec<OsString>,
     },
@@ -145,10 +126,8 @@ fn main() -> Result<ExitCode> {
             cargo::build_only(&["understudy"])?;
             cargo::exit_code_of(Command::new(cargo::binary("understudy")).arg("demo").args(options))
         }
-        Task::Bench { options } => bench(options),
         Task::BenchConsole => bench_console(),
-        Task::Compare { options } => beside_peers("compare", options),
-        Task::Growth { options } => beside_peers("growth", options),
+        Task::Compare { options } => compare(&options),
         Task::Soak { options } => {
             prerequisites::for_networks()?;
             prerequisites::for_building()?;
@@ -190,30 +169,16 @@ fn with_server(binary: &Path, task: &[&str]) -> Command {
     command
 }
 
-fn bench(mut options: Vec<OsString>) -> Result<ExitCode> {
-    let has = |words: &[&str]| options.iter().any(|option| words.iter().any(|word| option == *word));
-    if has(&["logical", "--only=logical"]) {
-        add_postgres(&mut options)?;
+fn compare(options: &[OsString]) -> Result<ExitCode> {
+    let mut command = with_server(&cargo::build_benchmark()?, &["compare"]);
+    if let Some(postgres) = prerequisites::postgres()? {
+        command.arg("--postgres").arg(postgres);
     }
-    cargo::exit_code_of(with_server(&cargo::build_benchmark()?, &[]).args(options))
-}
-
-/// Runs a task of the benchmark that needs PostgreSQL or etcd.
-fn beside_peers(task: &str, mut options: Vec<OsString>) -> Result<ExitCode> {
-    add_postgres(&mut options)?;
-    let mut command = with_server(&cargo::build_benchmark()?, &[task]);
-    prerequisites::etcd::provide_to(&mut command)?;
+    if let Some(etcd) = prerequisites::etcd::version_3_5() {
+        command.arg("--etcd").arg(etcd);
+    }
+    // The user's options come last, and override these.
     cargo::exit_code_of(command.args(options))
-}
-
-/// Installs PostgreSQL and names it in the options, unless they name one.
-fn add_postgres(options: &mut Vec<OsString>) -> Result<()> {
-    if !options.iter().any(|option| option.to_string_lossy().starts_with("--postgres"))
-        && let Some(postgres) = prerequisites::postgres()?
-    {
-        options.extend(["--postgres".into(), postgres.into()]);
-    }
-    Ok(())
 }
 
 fn bench_console() -> Result<ExitCode> {

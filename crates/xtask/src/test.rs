@@ -148,6 +148,7 @@ fn provide_programs(tests: &mut Command) -> Result<()> {
         ("UNDERSTUDY_PYTHON", Some(python::interpreter()?)),
         ("UNDERSTUDY_GRPCURL", prerequisites::grpcurl()?),
         ("UNDERSTUDY_MINIO", prerequisites::minio()?),
+        ("UNDERSTUDY_ETCD_3_5", etcd::version_3_5()),
         ("UNDERSTUDY_KUBE_APISERVER", etcd::kube_apiserver()?),
         ("UNDERSTUDY_PATRONI", etcd::patroni()?),
         ("UNDERSTUDY_POSTGRES", prerequisites::postgres()?),

@@ -112,7 +112,7 @@ const ALLOWED: [(&str, &[&str]); 27] = [
     ("testkit", &["types"]),
     ("xtask", &[]),
     ("cluster-tests", &["types", "wal", "store", "api", "etcd-api", "net", "backup", "client", "testkit"]),
-    ("benches", &["types", "wal", "store", "rules", "engine", "api", "etcd-api", "client", "cluster-tests"]),
+    ("benches", &["types", "wal", "api", "etcd-api", "net", "client", "cluster-tests"]),
 ];
 
 /// Libraries on which only the listed crates may depend.
@@ -121,9 +121,9 @@ const FENCED: [(&str, &[&str]); 6] = [
     // The store keeps the data in RocksDB, and raft its log.
     ("rocksdb", &["store", "raft"]),
     // The server encodes the messages of watches itself. The tests compare the descriptors of the API with the released ones.
-    ("prost", &["api", "etcd-api", "server", "cluster-tests", "front"]),
+    ("prost", &["api", "etcd-api", "server", "cluster-tests", "front", "benches"]),
     ("anyhow", &["cli", "sim", "testkit", "xtask", "cluster-tests", "benches"]),
-    ("etcd-client", &["benches", "cluster-tests"]),
+    ("etcd-client", &["cluster-tests"]),
     ("tokio-postgres", &["benches"]),
 ];
 
