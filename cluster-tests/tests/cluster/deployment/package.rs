@@ -80,7 +80,9 @@ fn package() -> Result<std::path::PathBuf> {
 #[test]
 fn lintian_finds_no_error_in_the_package() -> Result<()> {
     if requires::program("lintian", "--version")? {
-        run(Command::new("lintian").args(["--no-cfg", "--fail-on", "error"]).arg(package()?))?;
+        // The spelling check of the binary's strings is slow, and its findings are never errors.
+        let options = ["--no-cfg", "--fail-on", "error", "--dont-check-part", "binaries/spelling"];
+        run(Command::new("lintian").args(options).arg(package()?))?;
     }
     Ok(())
 }
