@@ -15,29 +15,14 @@
 //! ```
 
 mod batch;
-mod blocks;
-mod bloom;
+mod cache;
 mod checkpoint;
-mod collect;
+mod compaction;
 mod encoding;
-mod id_filter;
-mod key_filter;
-mod lookups;
-mod newest;
+mod gc;
 mod options;
-mod pace;
-mod parts;
-mod priority;
-mod reclaim;
 mod requests;
-mod rounds;
-mod samples;
-mod scrub;
-mod sizes;
 mod snapshot;
-mod survey;
-mod sweeper;
-mod tiers;
 mod writable;
 
 pub use checkpoint::checkpoint_files;
@@ -54,18 +39,19 @@ use understudy_types::{Lsn, Position, RequestId, SystemId};
 use understudy_wal::{DecodedRecord, GcHorizon, Record};
 
 use self::batch::Entries;
-use self::blocks::Blocks;
-use self::collect::Collection;
+use self::cache::blocks::Blocks;
+use self::cache::iterators::{Lookups, Reach};
+use self::cache::key_filter;
+use self::cache::newest::NewestVersions;
+use self::compaction::pacing::Pace;
+use self::compaction::sizes::Sizes;
 use self::encoding::{
     FORMAT_PLAIN, FORMAT_WITH_METADATA, TAG_DELETION, decode_horizon, decode_position, encode_format, encode_horizon,
     encode_position,
 };
-use self::lookups::{Lookups, Reach};
-use self::newest::NewestVersions;
-use self::pace::Pace;
-use self::sizes::Sizes;
+use self::gc::filter::Collection;
+use self::gc::sweeper::{self, Sweeper};
 use self::snapshot::RocksSnapshot;
-use self::sweeper::Sweeper;
 use self::writable::write;
 use crate::api::{Snapshot, Store, StoreError, UsedRequest, check_order, raised_horizon};
 use crate::key;

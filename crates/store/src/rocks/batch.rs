@@ -3,12 +3,12 @@
 use rocksdb::{AsColumnFamilyRef, WriteBatch};
 use understudy_wal::{CommitRecord, DecodedRecord};
 
-use super::collect::Collection;
-use super::encoding::{Version, encode_value};
-use super::requests;
-use super::samples::Kind;
 use crate::api::Space;
 use crate::key;
+use crate::rocks::encoding::{Version, encode_value};
+use crate::rocks::gc::filter::Collection;
+use crate::rocks::gc::samples::Kind;
+use crate::rocks::requests;
 
 /// Encoded keys with their stored values.
 #[derive(Default)]

@@ -13,8 +13,8 @@ use std::path::{Path, PathBuf};
 use rocksdb::checkpoint::Checkpoint;
 use understudy_types::Position;
 
-use super::RocksStore;
 use crate::api::{CheckpointFile, Store, StoreError};
+use crate::rocks::RocksStore;
 
 /// The suffix of RocksDB's table files, the only ones that never change.
 const TABLE_FILE_SUFFIX: &str = ".sst";

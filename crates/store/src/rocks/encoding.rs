@@ -61,7 +61,7 @@ pub(super) fn encode_value(op: &Op, timeline: TimelineId, time_us: i64) -> Vec<u
 
 /// One version of a key, as it is stored.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Version<'a> {
+pub(crate) struct Version<'a> {
     /// The encoded key without its version.
     pub prefix: &'a [u8],
     pub lsn: Lsn,

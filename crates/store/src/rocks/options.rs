@@ -3,10 +3,10 @@
 //! | resource | limit |
 //! |---|---|
 //! | memtables of all column families | `write_buffer_bytes`; the largest are flushed when it is reached |
-//! | [data, index and filter blocks](super::blocks) | what the next three leave of `block_cache_bytes` |
-//! | [filters of the request ids](super::id_filter) | at most a quarter |
-//! | [filters of the keys](super::key_filter) | at most an eighth |
-//! | [newest versions](super::newest) | a sixteenth, at most 256 MiB |
+//! | [data, index and filter blocks](crate::rocks::cache::blocks) | what the next three leave of `block_cache_bytes` |
+//! | [filters of the request ids](crate::rocks::cache::id_filter) | at most a quarter |
+//! | [filters of the keys](crate::rocks::cache::key_filter) | at most an eighth |
+//! | [newest versions](crate::rocks::cache::newest) | a sixteenth, at most 256 MiB |
 //! | open table files | 1,000 |
 //! | RocksDB's own LOG | 4 files of 8 MiB |
 //!
@@ -18,7 +18,7 @@
 //! * Filters and indexes are partitioned, so that a cache miss reads one partition. Files of earlier versions have
 //!   one filter and one index of several megabytes. Those stay in the cache until their file is rewritten.
 //! * Versions use leveled compaction, which can rewrite one key range and leave the other files to incremental backups.
-//! * Request ids use [tiered compaction](super::tiers).
+//! * Request ids use [tiered compaction](crate::rocks::compaction::universal).
 //!
 //! None of this changes the format: RocksDB reads the files with any of these options.
 
@@ -31,11 +31,11 @@ use rocksdb::{
 };
 use understudy_types::SystemId;
 
-use super::blocks::Blocks;
-use super::collect::{Collection, RequestFilters, VersionFilters};
-use super::sizes::Sizes;
-use super::tiers;
 use crate::key::VERSION_BYTES;
+use crate::rocks::cache::blocks::Blocks;
+use crate::rocks::compaction::sizes::Sizes;
+use crate::rocks::compaction::universal;
+use crate::rocks::gc::filter::{Collection, RequestFilters, VersionFilters};
 
 /// The versions of all keys, see [`crate::key::encode`].
 pub(super) const DATA: &str = "data";
@@ -65,7 +65,7 @@ const BLOOM_BITS_PER_KEY: f64 = 12.0;
 const NEWEST_BYTES_MAX: usize = 256 << 20;
 /// Flushed files that are merged at once. Each merge rewrites the next level, so fewer merges cost less.
 pub(super) const FILES_PER_MERGE: usize = 8;
-/// Unmerged files at which RocksDB slows writes down, and at which it stops them. [`super::pace`] acts long before that.
+/// Unmerged files at which RocksDB slows writes down, and at which it stops them. [`crate::rocks::compaction::pacing`] acts long before that.
 /// RocksDB allows a second compaction only a quarter of the way from [`FILES_PER_MERGE`] to the first number, so at 11 files.
 /// That must come before writes are paced hard.
 pub(super) const UNMERGED_FILES_MAX: (i32, i32) = (23, 48);
@@ -121,7 +121,7 @@ pub(super) fn column_families(
     };
     let family = |name| with_memtable(family_options(config, &blocks.cache, name));
     let (mut data, mut requests) = (blocks.configure(family(DATA)), family(REQUESTS));
-    tiers::configure(&mut requests);
+    universal::configure(&mut requests);
     requests.set_compression_type(DBCompressionType::None);
     data.set_compaction_filter_factory(VersionFilters(Arc::clone(collection)));
     requests.set_compaction_filter_factory(RequestFilters(Arc::clone(collection)));
@@ -254,8 +254,8 @@ mod tests {
     use rocksdb::{DB, WriteBatch};
     use understudy_types::{Lsn, RequestId, SystemId};
 
-    use super::super::id_filter::IdFilters;
     use super::*;
+    use crate::rocks::cache::id_filter::IdFilters;
     use crate::{RocksStore, Store, key};
 
     const IDS: u128 = 60_000;

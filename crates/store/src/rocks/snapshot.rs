@@ -3,12 +3,13 @@
 use bytes::Bytes;
 use understudy_types::{Lsn, Position};
 
-use super::encoding::{Stored, Version, decode_value};
-use super::lookups::{Lookup, RawIterator, Reach};
-use super::newest::NewestAt;
-use super::{RocksStore, key_filter, options};
 use crate::api::{Order, Scan, ScanEntry, ScanPage, Snapshot, Space, StoreError, Values, VersionedValue};
 use crate::key;
+use crate::rocks::cache::iterators::{Lookup, RawIterator, Reach};
+use crate::rocks::cache::key_filter;
+use crate::rocks::cache::newest::NewestAt;
+use crate::rocks::encoding::{Stored, Version, decode_value};
+use crate::rocks::{RocksStore, options};
 
 /// A scan steps over this many older versions of a key before it seeks to the next key.
 const VERSIONS_STEPPED_OVER_MAX: usize = 8;

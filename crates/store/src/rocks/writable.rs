@@ -11,7 +11,7 @@ use std::time::Duration;
 use rocksdb::properties::IS_WRITE_STOPPED;
 use rocksdb::{DB, ErrorKind, FlushOptions, WriteBatch, WriteOptions};
 
-use super::options::{DATA, META, REQUESTS};
+use crate::rocks::options::{DATA, META, REQUESTS};
 
 /// How often to check whether flushes and compactions have caught up.
 const STOPPED_INTERVAL: Duration = Duration::from_millis(2);

@@ -1,6 +1,6 @@
 //! Passes through the whole store while a full disk refuses writes (INV-WAY-OUT).
 //!
-//! The [survey](super::survey) and the [rounds](super::rounds) spare the disk: they leave thinly spread garbage for a week,
+//! The [survey](crate::rocks::gc::survey) and the [rounds](crate::rocks::gc::rounds) spare the disk: they leave thinly spread garbage for a week,
 //! and a restart loses their samples. A pass needs no samples, and takes nearly all garbage. Passes repeat until one finds
 //! nothing, and begin again when the horizon moves.
 
@@ -10,11 +10,11 @@ use std::time::{Duration, Instant};
 use rocksdb::DB;
 use understudy_wal::GcHorizon;
 
-use super::collect::Collection;
-use super::lookups::Lookups;
-use super::options;
-use super::parts::{Part, all_parts};
-use super::survey::persist_horizon;
+use crate::rocks::cache::iterators::Lookups;
+use crate::rocks::gc::filter::Collection;
+use crate::rocks::gc::parts::{Part, all_parts};
+use crate::rocks::gc::survey::persist_horizon;
+use crate::rocks::options;
 
 /// A part is rewritten if at least one in this many bytes is garbage.
 const GARBAGE_SHARE: u64 = 100;
@@ -25,7 +25,7 @@ const PAUSE_MIN: Duration = Duration::from_secs(2);
 const PAUSE_MAX: Duration = Duration::from_secs(300);
 
 #[derive(Debug, Default)]
-pub(super) struct Reclaimer {
+pub(crate) struct Reclaimer {
     /// The running pass, or the last one.
     pass: Option<Pass>,
 }
@@ -53,7 +53,7 @@ impl Pass {
 }
 
 impl Reclaimer {
-    pub(super) fn step(&mut self, db: &DB, collection: &Collection, lookups: &Lookups) -> Result<(), rocksdb::Error> {
+    pub(crate) fn step(&mut self, db: &DB, collection: &Collection, lookups: &Lookups) -> Result<(), rocksdb::Error> {
         let now = Instant::now();
         let is_due = |pass: &Pass| pass.needs_successor(collection.applied.get(), now);
         if collection.is_disk_full.load(Ordering::Relaxed) && self.pass.as_ref().is_none_or(is_due) {

@@ -1,11 +1,11 @@
 //! The sweeper, a thread of the store that frees the space of garbage.
 //!
 //! RocksDB merges new writes with older files, and thereby drops what the horizon has released (see
-//! [`super::collect`]). It may never touch a key range again, though. The sweeper therefore rewrites the
-//! [parts](super::parts) that contain garbage. It finds them within a minute from [samples](super::samples) of the
-//! writes (see [`super::survey`]), and the rest in daily [rounds](super::rounds). On a full disk, it
-//! [reclaims](super::reclaim) all that it can. In between, it looks after the [block cache](super::blocks) and the
-//! [sizes of compactions](super::sizes).
+//! [`crate::rocks::gc::filter`]). It may never touch a key range again, though. The sweeper therefore rewrites the
+//! [parts](crate::rocks::gc::parts) that contain garbage. It finds them within a minute from [samples](crate::rocks::gc::samples) of the
+//! writes (see [`crate::rocks::gc::survey`]), and the rest in daily [rounds](crate::rocks::gc::rounds). On a full disk, it
+//! [reclaims](crate::rocks::gc::reclaim) all that it can. In between, it looks after the [block cache](crate::rocks::cache::blocks) and the
+//! [sizes of compactions](crate::rocks::compaction::sizes).
 //!
 //! It never changes an answer: it removes only versions at or below the durable horizon, and a deletion only after the
 //! versions that it hides. It does not change the applied position.
@@ -20,24 +20,24 @@ use std::time::{Duration, Instant};
 use rocksdb::{DB, ErrorKind};
 use understudy_types::{Lsn, RequestId};
 
-use super::blocks::Blocks;
-use super::collect::Collection;
-use super::lookups::Lookups;
-use super::options;
-use super::parts::Part;
-use super::reclaim::Reclaimer;
-use super::rounds::Rounds;
-use super::sizes::{Sizes, free_bytes};
-use super::survey::Survey;
 use crate::api::is_no_space;
 use crate::key;
+use crate::rocks::cache::blocks::Blocks;
+use crate::rocks::cache::iterators::Lookups;
+use crate::rocks::compaction::sizes::{Sizes, free_bytes};
+use crate::rocks::gc::filter::Collection;
+use crate::rocks::gc::parts::Part;
+use crate::rocks::gc::reclaim::Reclaimer;
+use crate::rocks::gc::rounds::Rounds;
+use crate::rocks::gc::survey::Survey;
+use crate::rocks::options;
 
 /// How often the thread checks whether it has work.
 const TICK: Duration = Duration::from_millis(500);
 
 /// The handle of the thread, which ends when the handle is dropped.
 #[derive(Debug)]
-pub(super) struct Sweeper {
+pub(crate) struct Sweeper {
     collection: Arc<Collection>,
     db: Arc<DB>,
     thread: Option<JoinHandle<()>>,
@@ -45,7 +45,7 @@ pub(super) struct Sweeper {
 
 impl Sweeper {
     /// `applied` is the position of the store, which was just opened.
-    pub(super) fn start(
+    pub(crate) fn start(
         db: &Arc<DB>,
         collection: &Arc<Collection>,
         lookups: &Arc<Lookups>,
@@ -87,7 +87,7 @@ fn run(db: &DB, collection: &Collection, lookups: &Lookups, mut blocks: Blocks, 
     }
 }
 
-/// Adds the stored request ids to the [filters](super::id_filter).
+/// Adds the stored request ids to the [filters](crate::rocks::cache::id_filter).
 fn read_request_ids(db: &DB, collection: &Collection) -> Result<(), rocksdb::Error> {
     let horizon = collection.applied.get().requests_below;
     let is_complete = Part::whole(options::REQUESTS).read(db, collection, |encoded, _| {
@@ -117,7 +117,7 @@ fn report(collection: &Collection, outcome: Result<(), rocksdb::Error>) {
 }
 
 /// Rewrites all versions and request ids. Blocks until this is done or the store is closed.
-pub(super) fn compact_all(db: &DB, collection: &Collection) {
+pub(crate) fn compact_all(db: &DB, collection: &Collection) {
     for name in [options::DATA, options::REQUESTS] {
         report(collection, Part::whole(name).rewrite(db, collection).map(drop));
     }
@@ -130,9 +130,9 @@ mod tests {
     use understudy_types::{SystemId, TimelineId};
     use understudy_wal::{CommitRecord, DecodedRecord, GcHorizon, Op, Record};
 
-    use super::super::{RocksConfig, RocksStore};
     use super::*;
     use crate::api::Store;
+    use crate::rocks::{RocksConfig, RocksStore};
 
     #[test]
     fn the_stored_request_ids_are_read_into_the_filters_after_a_start() {

@@ -7,8 +7,8 @@
 use understudy_types::Lsn;
 use understudy_wal::GcHorizon;
 
-use super::TAG_DELETION;
 use crate::key;
+use crate::rocks::TAG_DELETION;
 
 /// The memory for the samples of one kind.
 const POOL_BYTES_MAX: usize = 512 << 10;
@@ -17,18 +17,18 @@ const SAMPLE_OVERHEAD_BYTES: usize = 64;
 
 /// Each kind is sampled separately, so that many puts do not crowd out a few deletions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(crate) enum Kind {
     Put,
     Deletion,
     Request,
 }
 
 impl Kind {
-    pub(super) fn of_version(stored: &[u8]) -> Self {
+    pub(crate) fn of_version(stored: &[u8]) -> Self {
         if stored.first() == Some(&TAG_DELETION) { Self::Deletion } else { Self::Put }
     }
 
-    pub(super) fn is_passed(self, lsn: Lsn, horizon: GcHorizon) -> bool {
+    pub(crate) fn is_passed(self, lsn: Lsn, horizon: GcHorizon) -> bool {
         match self {
             Self::Put | Self::Deletion => lsn <= horizon.versions_below,
             Self::Request => lsn < horizon.requests_below,
@@ -37,7 +37,7 @@ impl Kind {
 }
 
 #[derive(Debug)]
-pub(super) struct Sample {
+pub(crate) struct Sample {
     /// The key with its version.
     pub encoded: Vec<u8>,
     /// The sample stands for `2^level` entries.
@@ -48,7 +48,7 @@ pub(super) struct Sample {
 
 impl Sample {
     /// The number of entries that the sample stands for.
-    pub(super) fn weight(&self) -> u64 {
+    pub(crate) fn weight(&self) -> u64 {
         1 << self.level
     }
 
@@ -58,7 +58,7 @@ impl Sample {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Samples([Pool; 3]);
+pub(crate) struct Samples([Pool; 3]);
 
 #[derive(Debug, Default)]
 struct Pool {
@@ -70,7 +70,7 @@ struct Pool {
 }
 
 impl Samples {
-    pub(super) fn offer(&mut self, kind: Kind, encoded: &[u8]) {
+    pub(crate) fn offer(&mut self, kind: Kind, encoded: &[u8]) {
         let pool = &mut self.0[kind as usize];
         pool.offered += 1;
         // No pattern of writes may be in step with the sample.
@@ -92,7 +92,7 @@ impl Samples {
     }
 
     /// Removes and returns the samples that `horizon` has passed.
-    pub(super) fn take_passed(&mut self, kind: Kind, horizon: GcHorizon) -> Vec<Sample> {
+    pub(crate) fn take_passed(&mut self, kind: Kind, horizon: GcHorizon) -> Vec<Sample> {
         let pool = &mut self.0[kind as usize];
         let is_passed = |sample: &mut Sample| {
             key::split_version(&sample.encoded).is_none_or(|(_, lsn)| kind.is_passed(lsn, horizon))
@@ -107,7 +107,7 @@ impl Samples {
 }
 
 /// Maps numbers one to one to numbers whose upper bits look random.
-pub(super) fn scramble(number: u64) -> u64 {
+pub(crate) fn scramble(number: u64) -> u64 {
     const ODD: u64 = 0x9E37_79B9_7F4A_7C15;
     let mixed = (number ^ (number >> 32)).wrapping_mul(ODD);
     (mixed ^ (mixed >> 32)).wrapping_mul(ODD)

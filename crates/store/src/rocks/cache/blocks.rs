@@ -8,9 +8,9 @@
 
 use rocksdb::{Cache, LruCacheOptions, Options};
 
-use super::RocksConfig;
-use super::collect::Collection;
-use super::options::{merge_bytes, newest_bytes};
+use crate::rocks::RocksConfig;
+use crate::rocks::gc::filter::Collection;
+use crate::rocks::options::{merge_bytes, newest_bytes};
 
 /// A block that is larger than its shard is never cached. A block with the largest value has 4 MiB.
 const SHARD_BYTES_MIN: usize = 24 << 20;
@@ -20,7 +20,7 @@ const SHARD_BITS_MAX: u32 = 6;
 const KEEP_WRITTEN: &str =
     "uncache_aggressiveness=10000;block_based_table_factory={prepopulate_block_cache=kFlushAndCompaction;}";
 
-pub(super) struct Blocks {
+pub(crate) struct Blocks {
     pub cache: Cache,
     /// For the blocks, and for the filters of the keys and the request ids.
     shared_bytes: usize,
@@ -29,7 +29,7 @@ pub(super) struct Blocks {
 }
 
 impl Blocks {
-    pub(super) fn new(config: &RocksConfig) -> Self {
+    pub(crate) fn new(config: &RocksConfig) -> Self {
         let bytes = config.block_cache_bytes - newest_bytes(config);
         let mut options = LruCacheOptions::default();
         options.set_capacity(bytes);
@@ -40,7 +40,7 @@ impl Blocks {
     }
 
     /// Completes the options of the versions.
-    pub(super) fn configure(&self, mut options: Options) -> Options {
+    pub(crate) fn configure(&self, mut options: Options) -> Options {
         if !self.keeps_written {
             return options;
         }
@@ -48,7 +48,7 @@ impl Blocks {
     }
 
     /// Makes room for the filters.
-    pub(super) fn adapt(&mut self, collection: &Collection) {
+    pub(crate) fn adapt(&mut self, collection: &Collection) {
         let id_bytes = collection.id_filters().bytes();
         let bytes = self.shared_bytes.saturating_sub(id_bytes + collection.key_filters().bytes());
         if std::mem::replace(&mut self.bytes, bytes) != bytes {
@@ -66,12 +66,14 @@ mod tests {
     use rocksdb::{DB, FlushOptions, WriteBatch};
     use understudy_types::{Lsn, SystemId};
 
-    use super::super::options::DATA;
-    use super::super::samples::scramble;
-    use super::super::sizes::Sizes;
-    use super::super::{key_filter, options, sweeper};
     use super::*;
     use crate::key;
+    use crate::rocks::cache::key_filter;
+    use crate::rocks::compaction::sizes::Sizes;
+    use crate::rocks::gc::samples::scramble;
+    use crate::rocks::gc::sweeper;
+    use crate::rocks::options;
+    use crate::rocks::options::DATA;
 
     /// A cache for about 750 values, each of which fills a block.
     struct Fixture {

@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 use rocksdb::DB;
 use rocksdb::properties::num_files_at_level;
 
-use super::options::{DATA, FILES_PER_MERGE, REQUESTS};
-use super::tiers::FILES_PER_UNMERGED;
+use crate::rocks::compaction::universal::FILES_PER_UNMERGED;
+use crate::rocks::options::{DATA, FILES_PER_MERGE, REQUESTS};
 
 /// The number of unmerged files at which writes are limited to [`BYTES_PER_SECOND_FIRST`].
 /// Reads ask every unmerged file, so a longer backlog would speed up a burst of writes at the cost of the reads after it.
@@ -21,13 +21,13 @@ const UNMERGED_FILES_PACED: u64 = FILES_PER_MERGE as u64 + 1;
 const BYTES_PER_SECOND_FIRST: u64 = 64 << 20;
 const BYTES_PER_SECOND_MIN: u64 = 256 << 10;
 /// Far below the time after which an applier counts as stalled.
-pub(super) const PAUSE_MAX: Duration = Duration::from_secs(4);
+pub(crate) const PAUSE_MAX: Duration = Duration::from_secs(4);
 const PAUSED_PER_WARNING: Duration = Duration::from_secs(10);
 /// Counting the files takes a lock that compactions also take, so it is done only once for this many bytes.
 const BYTES_PER_CHECK: u64 = 64 << 10;
 
 #[derive(Debug, Default)]
-pub(super) struct Pace {
+pub(crate) struct Pace {
     /// What was written since the last check.
     bytes: u64,
     /// The time of the last check, or the end of the pause that it began.
@@ -38,11 +38,11 @@ pub(super) struct Pace {
 
 impl Pace {
     /// How long to wait before the next write.
-    pub(super) fn pause(&self, now: Instant) -> Duration {
+    pub(crate) fn pause(&self, now: Instant) -> Duration {
         self.resumes_at.map_or(Duration::ZERO, |at| at.saturating_duration_since(now))
     }
 
-    pub(super) fn count_write(&mut self, db: &DB, bytes: usize, now: Instant) -> Result<(), rocksdb::Error> {
+    pub(crate) fn count_write(&mut self, db: &DB, bytes: usize, now: Instant) -> Result<(), rocksdb::Error> {
         self.bytes += bytes as u64;
         if self.bytes < BYTES_PER_CHECK {
             return Ok(());

@@ -9,19 +9,19 @@
 
 use rocksdb::{DBCompactionStyle, Options, UniversalCompactOptions};
 
-use super::options::UNMERGED_FILES_MAX;
+use crate::rocks::options::UNMERGED_FILES_MAX;
 
 /// Sorted runs at which some are merged.
 const RUNS_MAX: i32 = 10;
-/// This many files of ids count as one unmerged file. Few lookups reach them while the [filters](super::id_filter) fit, and nearly
+/// This many files of ids count as one unmerged file. Few lookups reach them while the [filters](crate::rocks::cache::id_filter) fit, and nearly
 /// [`RUNS_MAX`] may remain after a merge. More arrive while the versions are compacted, which is no reason to
-/// [slow writes down](super::pace).
-pub(super) const FILES_PER_UNMERGED: u8 = 3;
+/// [slow writes down](crate::rocks::compaction::pacing).
+pub(crate) const FILES_PER_UNMERGED: u8 = 3;
 /// In effect no limit. RocksDB takes newer runs for overwrites of the oldest one, and would merge all to free space. But ids are
-/// not overwritten, and the [survey](super::survey) removes those that have expired.
+/// not overwritten, and the [survey](crate::rocks::gc::survey) removes those that have expired.
 const NEWER_RUNS_PERCENT_MAX: i32 = 1_000_000;
 
-pub(super) fn configure(options: &mut Options) {
+pub(crate) fn configure(options: &mut Options) {
     let mut tiers = UniversalCompactOptions::default();
     tiers.set_max_size_amplification_percent(NEWER_RUNS_PERCENT_MAX);
     options.set_compaction_style(DBCompactionStyle::Universal);
@@ -38,9 +38,9 @@ mod tests {
     use rocksdb::{WaitForCompactOptions, WriteBatch};
     use understudy_types::{Lsn, RequestId, SystemId};
 
-    use super::super::options::REQUESTS;
-    use super::super::samples::scramble;
     use super::*;
+    use crate::rocks::gc::samples::scramble;
+    use crate::rocks::options::REQUESTS;
     use crate::{RocksConfig, RocksStore, Store, key};
 
     #[test]

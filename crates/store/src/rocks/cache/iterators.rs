@@ -9,16 +9,16 @@ use std::time::{Duration, Instant};
 use parking_lot::{Mutex, MutexGuard};
 use rocksdb::{DB, DBRawIteratorWithThreadMode, ErrorKind};
 
-use super::options;
+use crate::rocks::options;
 
 /// How often the unused iterators are dropped.
 const KEPT: Duration = Duration::from_millis(400);
 
-pub(super) type RawIterator<'a> = DBRawIteratorWithThreadMode<'a, DB>;
+pub(crate) type RawIterator<'a> = DBRawIteratorWithThreadMode<'a, DB>;
 
 /// Where a lookup may read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Reach {
+pub(crate) enum Reach {
     Cache,
     Disk,
 }
@@ -31,7 +31,7 @@ self_cell::self_cell!(
     }
 );
 
-pub(super) struct Lookups {
+pub(crate) struct Lookups {
     db: Arc<DB>,
     unused: Mutex<Unused>,
 }
@@ -53,13 +53,13 @@ impl Unused {
 }
 
 impl Lookups {
-    pub(super) fn new(db: &Arc<DB>) -> Self {
+    pub(crate) fn new(db: &Arc<DB>) -> Self {
         let unused = Mutex::new(Unused::none(Instant::now()));
         Self { db: Arc::clone(db), unused }
     }
 
     /// An iterator over the versions that sees everything that was written until now.
-    pub(super) fn take(&self, reach: Reach) -> Lookup<'_> {
+    pub(crate) fn take(&self, reach: Reach) -> Lookup<'_> {
         let unused = self.lock().of(reach).pop();
         let refreshed = unused
             .and_then(|mut owned| owned.with_dependent_mut(|_, iterator| iterator.refresh()).is_ok().then_some(owned));
@@ -77,12 +77,12 @@ impl Lookups {
     }
 
     /// Drops the unused iterators.
-    pub(super) fn release(&self, now: Instant) {
+    pub(crate) fn release(&self, now: Instant) {
         let unused = std::mem::replace(&mut *self.lock(), Unused::none(now));
         drop(unused);
     }
 
-    pub(super) fn release_if_due(&self, now: Instant) {
+    pub(crate) fn release_if_due(&self, now: Instant) {
         let since = self.lock().since;
         if now.saturating_duration_since(since) >= KEPT {
             self.release(now);
@@ -95,7 +95,7 @@ impl Lookups {
 }
 
 /// An iterator that goes back to its [`Lookups`].
-pub(super) struct Lookup<'a> {
+pub(crate) struct Lookup<'a> {
     lookups: &'a Lookups,
     reach: Reach,
     /// `None` only while it is dropped.
@@ -104,7 +104,7 @@ pub(super) struct Lookup<'a> {
 
 impl Lookup<'_> {
     /// Moves to the first version at or after `encoded`, and lets `read` look at it.
-    pub(super) fn seek<T>(&mut self, encoded: &[u8], read: impl FnOnce(&RawIterator<'_>) -> T) -> T {
+    pub(crate) fn seek<T>(&mut self, encoded: &[u8], read: impl FnOnce(&RawIterator<'_>) -> T) -> T {
         self.iterator.as_mut().expect("it is not dropped yet").with_dependent_mut(|_, iterator| {
             iterator.seek(encoded);
             read(iterator)
@@ -131,9 +131,9 @@ mod tests {
     use rocksdb::{FlushOptions, WriteBatch};
     use understudy_types::{Lsn, SystemId};
 
-    use super::super::blocks::Blocks;
-    use super::super::sizes::Sizes;
     use super::*;
+    use crate::rocks::cache::blocks::Blocks;
+    use crate::rocks::compaction::sizes::Sizes;
     use crate::{RocksConfig, key};
 
     fn open(dir: &tempfile::TempDir) -> Arc<DB> {

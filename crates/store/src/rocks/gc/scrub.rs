@@ -1,16 +1,16 @@
 //! Checks table files for damage that the block cache hides.
 //!
-//! A [cached file](super::blocks) may never be read from the disk, but backups and seeds copy it from there. RocksDB has no read that
+//! A [cached file](crate::rocks::cache::blocks) may never be read from the disk, but backups and seeds copy it from there. RocksDB has no read that
 //! bypasses its cache, so the files are opened a second time.
 
 use rocksdb::{ColumnFamilyDescriptor, DB};
 
-use super::collect::Collection;
-use super::options;
-use super::parts::Part;
+use crate::rocks::gc::filter::Collection;
+use crate::rocks::gc::parts::Part;
+use crate::rocks::options;
 
 /// Reads the data and index blocks of the part from their files, which verifies their checksums.
-pub(super) fn scrub(db: &DB, collection: &Collection, part: &Part) -> Result<(), rocksdb::Error> {
+pub(crate) fn scrub(db: &DB, collection: &Collection, part: &Part) -> Result<(), rocksdb::Error> {
     // RocksDB takes a missing file for damage.
     db.disable_file_deletions()?;
     let family = ColumnFamilyDescriptor::new(part.family, options::second_reader());

@@ -15,8 +15,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::{Mutex, MutexGuard};
 use understudy_types::Lsn;
 
-use super::bloom::Bits;
-use super::encoding::Version;
+use crate::rocks::cache::bloom::Bits;
+use crate::rocks::encoding::Version;
 
 /// The memory of a set, of which the least recently read entries go first.
 const SET_BYTES: usize = 2 << 10;
@@ -25,7 +25,7 @@ const ENTRY_BYTES_MAX: usize = SET_BYTES / 2;
 /// The entry itself, the spare room of its list, and the header of its allocation.
 const ENTRY_OVERHEAD_BYTES: usize = 80;
 
-pub(super) struct NewestVersions {
+pub(crate) struct NewestVersions {
     sets: Box<[Mutex<Set>]>,
     /// All writes up to this LSN have been noted.
     noted: AtomicU64,
@@ -49,19 +49,19 @@ struct Entry {
 
 impl NewestVersions {
     /// `applied` is the position of the store, which was just opened.
-    pub(super) fn new(bytes_max: usize, applied: Lsn) -> Self {
+    pub(crate) fn new(bytes_max: usize, applied: Lsn) -> Self {
         let empty = |_| Mutex::new(Set { written: applied, entries: Vec::new() });
         let count = bytes_max / (SET_BYTES + size_of::<Mutex<Set>>());
         Self { sets: (0..count.max(1)).map(empty).collect(), noted: AtomicU64::new(applied.get()) }
     }
 
     /// Must be called before RocksDB is read. `None` if a write up to `lsn` may still come.
-    pub(super) fn at(&self, lsn: Lsn) -> Option<NewestAt<'_>> {
+    pub(crate) fn at(&self, lsn: Lsn) -> Option<NewestAt<'_>> {
         (lsn.get() <= self.noted.load(Ordering::Acquire)).then_some(NewestAt { cache: self, at: lsn })
     }
 
     /// Notes a version that RocksDB has now. Of two with the same key and LSN, the later one counts.
-    pub(super) fn note_write(&self, key: Bits, version: Version<'_>) {
+    pub(crate) fn note_write(&self, key: Bits, version: Version<'_>) {
         let mut set = self.set_of(key);
         set.written = set.written.max(version.lsn);
         if let Some(index) = set.find(key, version.prefix).filter(|index| set.entries[*index].lsn <= version.lsn) {
@@ -70,7 +70,7 @@ impl NewestVersions {
         }
     }
 
-    pub(super) fn note_all_written(&self, until: Lsn) {
+    pub(crate) fn note_all_written(&self, until: Lsn) {
         self.noted.store(until.get(), Ordering::Release);
     }
 
@@ -81,14 +81,14 @@ impl NewestVersions {
 
 /// The cache for the reads at one LSN.
 #[derive(Clone, Copy)]
-pub(super) struct NewestAt<'a> {
+pub(crate) struct NewestAt<'a> {
     cache: &'a NewestVersions,
     at: Lsn,
 }
 
 impl NewestAt<'_> {
     /// `None` if RocksDB must be asked.
-    pub(super) fn get<T>(self, key: Bits, prefix: &[u8], read: impl FnOnce(Version<'_>) -> T) -> Option<T> {
+    pub(crate) fn get<T>(self, key: Bits, prefix: &[u8], read: impl FnOnce(Version<'_>) -> T) -> Option<T> {
         let mut set = self.cache.set_of(key);
         let index = set.find(key, prefix).filter(|index| set.entries[*index].lsn <= self.at)?;
         set.entries[index..].rotate_left(1);
@@ -96,7 +96,7 @@ impl NewestAt<'_> {
     }
 
     /// Offers the version that RocksDB has found for this LSN.
-    pub(super) fn offer(self, key: Bits, version: Version<'_>) {
+    pub(crate) fn offer(self, key: Bits, version: Version<'_>) {
         let mut set = self.cache.set_of(key);
         if set.written <= self.at && set.find(key, version.prefix).is_none() {
             let end = set.entries.len();

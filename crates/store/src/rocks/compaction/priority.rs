@@ -8,7 +8,7 @@ const NICENESS: i32 = 15;
 thread_local!(static IS_LOWERED: std::cell::Cell<bool> = const { std::cell::Cell::new(false) });
 
 /// Does nothing outside Linux, where the niceness belongs to the whole process.
-pub(super) fn lower_for_this_thread() {
+pub(crate) fn lower_for_this_thread() {
     if cfg!(target_os = "linux")
         && !IS_LOWERED.replace(true)
         && let Err(error) = rustix::process::nice(NICENESS)

@@ -4,7 +4,7 @@
 //! samples what is not garbage yet. After that, a round begins each day if the horizon has moved. Reading takes at most a
 //! tenth of the time.
 //!
-//! A round also fills the [filters of the keys](super::key_filter), if they are missing. It begins early when they have
+//! A round also fills the [filters of the keys](crate::rocks::cache::key_filter), if they are missing. It begins early when they have
 //! run out of memory, because many of their keys may be gone.
 
 use std::time::{Duration, Instant};
@@ -13,23 +13,24 @@ use rocksdb::DB;
 use understudy_types::Lsn;
 use understudy_wal::GcHorizon;
 
-use super::collect::Collection;
-use super::parts::{GARBAGE_SHARE, Part, all_parts};
-use super::scrub::scrub;
-use super::{key_filter, options};
 use crate::key;
+use crate::rocks::cache::key_filter;
+use crate::rocks::gc::filter::Collection;
+use crate::rocks::gc::parts::{GARBAGE_SHARE, Part, all_parts};
+use crate::rocks::gc::scrub::scrub;
+use crate::rocks::options;
 
 const ROUND_INTERVAL: Duration = Duration::from_secs(24 * 3_600);
 /// Filters that barely hold the stored keys run out of memory again soon after each round.
 const EARLY_ROUND_INTERVAL: Duration = Duration::from_secs(3_600);
 /// Leaves the disk to the recovery and the first reads.
-pub(super) const FIRST_ROUND_AFTER: Duration = Duration::from_secs(60);
+pub(crate) const FIRST_ROUND_AFTER: Duration = Duration::from_secs(60);
 /// After reading a part, the round pauses for this many times as long.
-pub(super) const PAUSE_FACTOR: u32 = 9;
+pub(crate) const PAUSE_FACTOR: u32 = 9;
 
 /// The state of the present round.
 #[derive(Debug)]
-pub(super) struct Rounds {
+pub(crate) struct Rounds {
     /// The parts that are still to be examined, the next one last.
     parts: Vec<Part>,
     /// The horizon at the beginning of the round; `None` before the first one.
@@ -45,7 +46,7 @@ pub(super) struct Rounds {
 
 impl Rounds {
     /// `applied` is the position of the store when it was opened.
-    pub(super) fn new(applied: Lsn, now: Instant) -> Self {
+    pub(crate) fn new(applied: Lsn, now: Instant) -> Self {
         let next_round_at = now + if applied.is_valid() { FIRST_ROUND_AFTER } else { ROUND_INTERVAL };
         Self {
             parts: Vec::new(),
@@ -58,7 +59,7 @@ impl Rounds {
     }
 
     /// Begins a round if one is due, and examines one part if the pause after the last one is over.
-    pub(super) fn step(&mut self, db: &DB, collection: &Collection, now: Instant) -> Result<(), rocksdb::Error> {
+    pub(crate) fn step(&mut self, db: &DB, collection: &Collection, now: Instant) -> Result<(), rocksdb::Error> {
         let horizon = Some(collection.durable.get());
         let is_due = (now >= self.next_round_at && horizon != self.horizon)
             || (now >= self.early_round_at && collection.key_filters().is_outgrown());
@@ -123,11 +124,11 @@ mod tests {
     use understudy_types::{SystemId, TimelineId};
     use understudy_wal::{CommitRecord, DecodedRecord, Op, Record};
 
-    use super::super::key_filter::KeyFilters;
-    use super::super::samples::Kind;
-    use super::super::{RocksConfig, RocksStore};
     use super::*;
     use crate::api::{Space, Store, Values};
+    use crate::rocks::cache::key_filter::KeyFilters;
+    use crate::rocks::gc::samples::Kind;
+    use crate::rocks::{RocksConfig, RocksStore};
 
     fn open(dir: &tempfile::TempDir) -> RocksStore {
         RocksStore::open(&RocksConfig::new(dir.path(), SystemId::new(7))).unwrap()

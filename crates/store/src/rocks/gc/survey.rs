@@ -1,4 +1,4 @@
-//! Estimates from the [samples](super::samples) where the garbage is, and rewrites those parts.
+//! Estimates from the [samples](crate::rocks::gc::samples) where the garbage is, and rewrites those parts.
 //!
 //! When the horizon passes a sample, one lookup tells how much garbage the entry has left. The results add up until they
 //! reach the share of a part at which it is rewritten. A load that leaves no garbage therefore costs only these lookups.
@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 
 use rocksdb::{DB, ReadTier};
 
-use super::collect::Collection;
-use super::parts::{GARBAGE_SHARE, Part, has_room, join, parts};
-use super::samples::{Kind, Sample};
-use super::{META_HORIZON, decode_horizon, options, requests, writable};
 use crate::key;
+use crate::rocks::gc::filter::Collection;
+use crate::rocks::gc::parts::{GARBAGE_SHARE, Part, has_room, join, parts};
+use crate::rocks::gc::samples::{Kind, Sample};
+use crate::rocks::{META_HORIZON, decode_horizon, options, requests, writable};
 
 /// Less garbage in a column family is left to the rounds.
 const GARBAGE_BYTES_MIN: u64 = 1 << 20;
@@ -27,7 +27,7 @@ const PAUSE_MIN: Duration = Duration::from_secs(10);
 const PAUSE_MAX: Duration = Duration::from_secs(300);
 
 #[derive(Debug)]
-pub(super) struct Survey {
+pub(crate) struct Survey {
     versions: Findings,
     requests: Findings,
     resume_at: Instant,
@@ -38,12 +38,12 @@ pub(super) struct Survey {
 struct Findings(Vec<(Vec<u8>, u64)>);
 
 impl Survey {
-    pub(super) fn new(now: Instant) -> Self {
+    pub(crate) fn new(now: Instant) -> Self {
         Self { versions: Findings::default(), requests: Findings::default(), resume_at: now }
     }
 
     /// Does nothing during the pause after the last work.
-    pub(super) fn step(&mut self, db: &DB, collection: &Collection) -> Result<(), rocksdb::Error> {
+    pub(crate) fn step(&mut self, db: &DB, collection: &Collection) -> Result<(), rocksdb::Error> {
         let began = Instant::now();
         if began < self.resume_at {
             return Ok(());
@@ -93,7 +93,7 @@ fn look_up(
 }
 
 /// Makes the applied horizon durable, because a quiet store may not be flushed for a long time.
-pub(super) fn persist_horizon(db: &DB, collection: &Collection) -> Result<(), rocksdb::Error> {
+pub(crate) fn persist_horizon(db: &DB, collection: &Collection) -> Result<(), rocksdb::Error> {
     if collection.durable.get() == collection.applied.get() {
         return Ok(());
     }

@@ -8,7 +8,7 @@ use std::path::Path;
 
 use rocksdb::DB;
 
-use super::options::{self, DATA, FILES_PER_MERGE, META, REQUESTS, RocksConfig};
+use crate::rocks::options::{self, DATA, FILES_PER_MERGE, META, REQUESTS, RocksConfig};
 
 /// RocksDB's defaults.
 const FILE_BYTES_MAX: u64 = 64 << 20;
@@ -19,7 +19,7 @@ const BUDGET_BYTES_MIN: u64 = 32 << 20;
 const BUDGET_BYTES_MAX: u64 = COMPACTION_BYTES_MAX.next_power_of_two();
 
 /// The free space on the disk of `dir`, which need not exist yet. Unlimited if it cannot be measured.
-pub(super) fn free_bytes(dir: &Path) -> u64 {
+pub(crate) fn free_bytes(dir: &Path) -> u64 {
     let stat = dir.ancestors().find_map(|dir| rustix::fs::statvfs(dir).ok());
     stat.map_or(u64::MAX, |stat| stat.f_bavail.saturating_mul(stat.f_frsize))
 }
@@ -36,7 +36,7 @@ fn next_budget(budget_bytes: u64, free_bytes: u64) -> u64 {
 
 /// The sizes that RocksDB uses now.
 #[derive(Debug)]
-pub(super) struct Sizes {
+pub(crate) struct Sizes {
     config: RocksConfig,
     budget_bytes: u64,
     base_level_bytes: u64,
@@ -46,7 +46,7 @@ pub(super) struct Sizes {
 impl Sizes {
     /// The sizes with which the store is opened. Only the memtables fit the disk from the start, because after a failed
     /// flush RocksDB waits for as much free space as they had at that time.
-    pub(super) fn new(config: &RocksConfig) -> Self {
+    pub(crate) fn new(config: &RocksConfig) -> Self {
         Self {
             config: config.clone(),
             budget_bytes: BUDGET_BYTES_MAX,
@@ -55,7 +55,7 @@ impl Sizes {
         }
     }
 
-    pub(super) fn adapt(&mut self, db: &DB, free_bytes: u64) -> Result<(), rocksdb::Error> {
+    pub(crate) fn adapt(&mut self, db: &DB, free_bytes: u64) -> Result<(), rocksdb::Error> {
         let budget_bytes = next_budget(self.budget_bytes, free_bytes);
         if budget_bytes != self.budget_bytes {
             set(db, DATA, "target_file_size_base", FILE_BYTES_MAX.min(budget_bytes / FILES_PER_BUDGET))?;
@@ -103,8 +103,8 @@ fn set(db: &DB, family: &str, option: &str, bytes: u64) -> Result<(), rocksdb::E
 mod tests {
     use understudy_types::SystemId;
 
-    use super::super::blocks::Blocks;
     use super::*;
+    use crate::rocks::cache::blocks::Blocks;
 
     const MIB: u64 = 1 << 20;
 

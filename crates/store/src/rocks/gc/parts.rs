@@ -18,15 +18,15 @@ use std::time::{Duration, SystemTime};
 
 use rocksdb::{BottommostLevelCompaction, CompactOptions, DB, LiveFile, WriteBatch};
 
-use super::collect::{Collection, Fate, Versions, is_old_request};
-use super::options;
-use super::samples::Kind;
-use super::sizes::free_bytes;
-use super::writable::{wait_until_writable, write};
 use crate::key;
+use crate::rocks::compaction::sizes::free_bytes;
+use crate::rocks::gc::filter::{Collection, Fate, Versions, is_old_request};
+use crate::rocks::gc::samples::Kind;
+use crate::rocks::options;
+use crate::rocks::writable::{wait_until_writable, write};
 
 /// A part is rewritten if at least one in this many bytes, or entries, is garbage.
-pub(super) const GARBAGE_SHARE: u64 = 10;
+pub(crate) const GARBAGE_SHARE: u64 = 10;
 /// Any garbage is enough for a file of this age.
 const OLD_FILE_AGE: Duration = Duration::from_secs(7 * 24 * 3_600);
 /// How many bytes are read before the thread checks whether it must stop.
@@ -37,7 +37,7 @@ const BATCH_BYTES_MAX: usize = 32 << 10;
 const JOINED_BYTES_MAX: u64 = 1 << 30;
 
 #[derive(Debug)]
-pub(super) struct Part {
+pub(crate) struct Part {
     pub family: &'static str,
     /// An encoded key without a version; empty for the first part.
     pub start: Vec<u8>,
@@ -62,13 +62,13 @@ struct Content {
 }
 
 /// The parts of the versions and then that of the request ids, the first one last.
-pub(super) fn all_parts(db: &DB) -> Result<Vec<Part>, rocksdb::Error> {
+pub(crate) fn all_parts(db: &DB) -> Result<Vec<Part>, rocksdb::Error> {
     let files = db.live_files()?;
     Ok([options::DATA, options::REQUESTS].into_iter().flat_map(|name| parts(db.path(), name, &files)).rev().collect())
 }
 
 /// Divides a column family into parts, in key order.
-pub(super) fn parts(dir: &Path, family: &'static str, files: &[LiveFile]) -> Vec<Part> {
+pub(crate) fn parts(dir: &Path, family: &'static str, files: &[LiveFile]) -> Vec<Part> {
     let files: Vec<&LiveFile> = files.iter().filter(|file| file.column_family_name == family).collect();
     let deepest = files.iter().map(|file| file.level).max().unwrap_or(0);
     // Files at level 0 overlap.
@@ -106,7 +106,7 @@ pub(super) fn parts(dir: &Path, family: &'static str, files: &[LiveFile]) -> Vec
 }
 
 /// Joins adjacent parts, as far as `fits` accepts their size.
-pub(super) fn join(mut parts: Vec<Part>, fits: impl Fn(u64) -> bool) -> Vec<Part> {
+pub(crate) fn join(mut parts: Vec<Part>, fits: impl Fn(u64) -> bool) -> Vec<Part> {
     parts.dedup_by(|next, part| {
         let file_bytes = part.file_bytes + next.file_bytes;
         let joins = part.end.as_ref() == Some(&next.start) && file_bytes <= JOINED_BYTES_MAX && fits(file_bytes);
@@ -135,12 +135,12 @@ fn age(file: &Path) -> Duration {
 }
 
 /// Whether new files of this size leave a quarter of the free space to the WAL and to flushes.
-pub(super) fn has_room(db: &DB, file_bytes: u64) -> bool {
+pub(crate) fn has_room(db: &DB, file_bytes: u64) -> bool {
     free_bytes(db.path()) / 4 * 3 >= file_bytes
 }
 
 impl Part {
-    pub(super) fn whole(family: &'static str) -> Self {
+    pub(crate) fn whole(family: &'static str) -> Self {
         Self {
             family,
             start: Vec::new(),
@@ -155,7 +155,7 @@ impl Part {
 
     /// Reads the part, and returns whether it is worth rewriting, which it is if one in `share` bytes is garbage. `visit` sees
     /// each encoded key, with the kind of its entry.
-    pub(super) fn examine(
+    pub(crate) fn examine(
         &mut self,
         db: &DB,
         collection: &Collection,
@@ -200,7 +200,7 @@ impl Part {
 
     /// Removes the garbage of the part. Blocks until the compaction has ended or the store is closed. Returns false if the
     /// disk has no room for what remains.
-    pub(super) fn rewrite(&self, db: &DB, collection: &Collection) -> Result<bool, rocksdb::Error> {
+    pub(crate) fn rewrite(&self, db: &DB, collection: &Collection) -> Result<bool, rocksdb::Error> {
         if !has_room(db, self.rewrite_bytes) {
             return Ok(false);
         }
@@ -238,7 +238,7 @@ impl Part {
     }
 
     /// Passes each key and stored value to `visit`. Returns false if the thread had to stop before the end.
-    pub(super) fn read(
+    pub(crate) fn read(
         &self,
         db: &DB,
         collection: &Collection,

@@ -22,7 +22,7 @@
 //! * **Request ids** of commits below the horizon are dropped by the filter alone.
 //!
 //! Compactions free the space on two occasions: when RocksDB merges new writes with older files, and when the sweeper
-//! thread finds that a part of the store contains enough garbage. See [`super::sweeper`].
+//! thread finds that a part of the store contains enough garbage. See [`crate::rocks::gc::sweeper`].
 
 use std::ffi::CStr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -36,15 +36,16 @@ use rocksdb::compaction_filter_factory::{CompactionFilterContext, CompactionFilt
 use understudy_types::Lsn;
 use understudy_wal::GcHorizon;
 
-use super::id_filter::IdFilters;
-use super::key_filter::KeyFilters;
-use super::samples::Samples;
-use super::{RocksConfig, TAG_DELETION, options, priority};
 use crate::key;
+use crate::rocks::cache::id_filter::IdFilters;
+use crate::rocks::cache::key_filter::KeyFilters;
+use crate::rocks::compaction::priority;
+use crate::rocks::gc::samples::Samples;
+use crate::rocks::{RocksConfig, TAG_DELETION, options};
 
 /// The state that the store, the compaction filters and the sweeper share.
 #[derive(Debug, Default)]
-pub(super) struct Collection {
+pub(crate) struct Collection {
     /// Determines the answers.
     pub applied: AtomicHorizon,
     /// Determines what may be dropped. Never above `applied`.
@@ -61,20 +62,20 @@ pub(super) struct Collection {
 
 /// Both values only rise, and independently, so they need not be read atomically.
 #[derive(Debug, Default)]
-pub(super) struct AtomicHorizon {
+pub(crate) struct AtomicHorizon {
     versions_below: AtomicU64,
     requests_below: AtomicU64,
 }
 
 impl AtomicHorizon {
-    pub(super) fn get(&self) -> GcHorizon {
+    pub(crate) fn get(&self) -> GcHorizon {
         GcHorizon {
             versions_below: Lsn::new(self.versions_below.load(Ordering::Acquire)),
             requests_below: Lsn::new(self.requests_below.load(Ordering::Acquire)),
         }
     }
 
-    pub(super) fn raise(&self, to: GcHorizon) {
+    pub(crate) fn raise(&self, to: GcHorizon) {
         self.versions_below.fetch_max(to.versions_below.get(), Ordering::AcqRel);
         self.requests_below.fetch_max(to.requests_below.get(), Ordering::AcqRel);
     }
@@ -82,52 +83,52 @@ impl AtomicHorizon {
 
 impl Collection {
     /// `applied` is the position of the store, which was just opened.
-    pub(super) fn start_filters(&self, config: &RocksConfig, applied: Lsn) {
+    pub(crate) fn start_filters(&self, config: &RocksConfig, applied: Lsn) {
         *self.id_filters() = IdFilters::new(options::id_filter_bytes(config), applied);
         *self.key_filters() = KeyFilters::new(options::key_filter_bytes(config), !applied.is_valid());
     }
 
-    pub(super) fn samples(&self) -> MutexGuard<'_, Samples> {
+    pub(crate) fn samples(&self) -> MutexGuard<'_, Samples> {
         self.samples.lock()
     }
 
-    pub(super) fn id_filters(&self) -> MutexGuard<'_, IdFilters> {
+    pub(crate) fn id_filters(&self) -> MutexGuard<'_, IdFilters> {
         self.id_filters.lock()
     }
 
-    pub(super) fn key_filters(&self) -> MutexGuard<'_, KeyFilters> {
+    pub(crate) fn key_filters(&self) -> MutexGuard<'_, KeyFilters> {
         self.key_filters.lock()
     }
 
     /// Sets the horizon that is on disk.
-    pub(super) fn raise_durable(&self, to: GcHorizon) {
+    pub(crate) fn raise_durable(&self, to: GcHorizon) {
         // Reads below it must fail before a compaction drops what they need.
         self.applied.raise(to);
         self.durable.raise(to);
     }
 
     /// Reports damage that the sweeper has found.
-    pub(super) fn fail(&self, error: rocksdb::Error) {
+    pub(crate) fn fail(&self, error: rocksdb::Error) {
         self.failure.get_or_init(|| error);
     }
 
-    pub(super) fn failure(&self) -> Option<&rocksdb::Error> {
+    pub(crate) fn failure(&self) -> Option<&rocksdb::Error> {
         self.failure.get()
     }
 
     /// Returns false at once if the store is being closed.
-    pub(super) fn sleep(&self, time: Duration) -> bool {
+    pub(crate) fn sleep(&self, time: Duration) -> bool {
         let mut stopping = self.stopping_lock();
         self.stopped.wait_while_for(&mut stopping, |stopping| !*stopping, time);
         !*stopping
     }
 
-    pub(super) fn stop(&self) {
+    pub(crate) fn stop(&self) {
         *self.stopping_lock() = true;
         self.stopped.notify_all();
     }
 
-    pub(super) fn stopping(&self) -> bool {
+    pub(crate) fn stopping(&self) -> bool {
         *self.stopping_lock()
     }
 
@@ -138,7 +139,7 @@ impl Collection {
 
 /// What becomes of a version in a compaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Fate {
+pub(crate) enum Fate {
     Kept,
     /// Kept, although the sweeper can remove it: a deletion at or below the horizon.
     Deletion,
@@ -147,7 +148,7 @@ pub(super) enum Fate {
 
 /// Decides the fate of versions, which must be passed in order, the newest version of a key first.
 #[derive(Debug)]
-pub(super) struct Versions {
+pub(crate) struct Versions {
     horizon: Lsn,
     /// The prefix of the current key.
     prefix: Vec<u8>,
@@ -156,11 +157,11 @@ pub(super) struct Versions {
 }
 
 impl Versions {
-    pub(super) fn new(horizon: Lsn) -> Self {
+    pub(crate) fn new(horizon: Lsn) -> Self {
         Self { horizon, prefix: Vec::new(), shadowed: false }
     }
 
-    pub(super) fn fate(&mut self, encoded: &[u8], stored: &[u8]) -> Fate {
+    pub(crate) fn fate(&mut self, encoded: &[u8], stored: &[u8]) -> Fate {
         // Malformed keys are kept, so that reads report them.
         let Some((prefix, lsn)) = key::split_version(encoded) else { return Fate::Kept };
         if self.prefix != prefix {
@@ -180,11 +181,11 @@ impl Versions {
 }
 
 /// Whether a compaction drops the entry of a request id.
-pub(super) fn is_old_request(encoded: &[u8], horizon: Lsn) -> bool {
+pub(crate) fn is_old_request(encoded: &[u8], horizon: Lsn) -> bool {
     key::split_version(encoded).is_some_and(|(_, lsn)| lsn < horizon)
 }
 
-pub(super) struct VersionFilters(pub Arc<Collection>);
+pub(crate) struct VersionFilters(pub Arc<Collection>);
 
 impl CompactionFilterFactory for VersionFilters {
     type Filter = VersionFilter;
@@ -200,7 +201,7 @@ impl CompactionFilterFactory for VersionFilters {
 }
 
 /// Filters the versions in a compaction.
-pub(super) struct VersionFilter {
+pub(crate) struct VersionFilter {
     versions: Versions,
 }
 
@@ -217,7 +218,7 @@ impl CompactionFilter for VersionFilter {
     }
 }
 
-pub(super) struct RequestFilters(pub Arc<Collection>);
+pub(crate) struct RequestFilters(pub Arc<Collection>);
 
 impl CompactionFilterFactory for RequestFilters {
     type Filter = RequestFilter;
@@ -233,7 +234,7 @@ impl CompactionFilterFactory for RequestFilters {
 }
 
 /// Drops the request ids below the horizon.
-pub(super) struct RequestFilter {
+pub(crate) struct RequestFilter {
     horizon: Lsn,
 }
 

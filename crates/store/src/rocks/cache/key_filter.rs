@@ -4,17 +4,17 @@
 //! a cost that grows with the store. These filters answer with a few reads of memory.
 //!
 //! They rule keys out only while they are complete. After a start, and when they have outgrown their memory, every lookup goes
-//! to RocksDB until a [round](super::rounds) has filled them again. That leaves out the keys that no longer have a version.
+//! to RocksDB until a [round](crate::rocks::gc::rounds) has filled them again. That leaves out the keys that no longer have a version.
 //!
 //! A key must be inserted before its write counts as applied, but after the write itself. Insertions are ignored until a round
 //! begins, so that round must be able to read every key that was ignored.
 
 use std::hash::{DefaultHasher, Hasher};
 
-use super::bloom::{Bits, Bloom};
+use crate::rocks::cache::bloom::{Bits, Bloom};
 
 #[derive(Debug, Default)]
-pub(super) struct KeyFilters {
+pub(crate) struct KeyFilters {
     state: State,
     /// The newest last.
     filters: Vec<Bloom>,
@@ -34,7 +34,7 @@ enum State {
 }
 
 /// `prefix` is an encoded key without its version.
-pub(super) fn bits_of(prefix: &[u8]) -> Bits {
+pub(crate) fn bits_of(prefix: &[u8]) -> Bits {
     let mut hasher = DefaultHasher::new();
     hasher.write(prefix);
     Bits::of_hash(hasher.finish())
@@ -42,20 +42,20 @@ pub(super) fn bits_of(prefix: &[u8]) -> Bits {
 
 impl KeyFilters {
     /// For a store that was just opened.
-    pub(super) fn new(bytes_max: usize, is_empty: bool) -> Self {
+    pub(crate) fn new(bytes_max: usize, is_empty: bool) -> Self {
         Self { state: if is_empty { State::Complete } else { State::Unused }, filters: Vec::new(), bytes_max }
     }
 
     /// False only if no version of the key is stored.
-    pub(super) fn may_contain(&self, key: Bits) -> bool {
+    pub(crate) fn may_contain(&self, key: Bits) -> bool {
         self.state != State::Complete || self.has(key)
     }
 
-    pub(super) fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.filters.iter().map(Bloom::bytes).sum()
     }
 
-    pub(super) fn insert(&mut self, key: Bits) {
+    pub(crate) fn insert(&mut self, key: Bits) {
         // Further versions of a key take no room.
         if self.is_off() || self.has(key) {
             return;
@@ -71,29 +71,29 @@ impl KeyFilters {
     }
 
     /// Whether a round should begin now. After a round that has not completed the filters, another one would hardly do better.
-    pub(super) fn is_outgrown(&self) -> bool {
+    pub(crate) fn is_outgrown(&self) -> bool {
         self.state == State::Outgrown
     }
 
     /// A round begins, which will insert every stored key while the filters [are filling](Self::is_filling).
-    pub(super) fn begin_round(&mut self) {
+    pub(crate) fn begin_round(&mut self) {
         if self.is_off() {
             self.state = State::Filling;
         }
     }
 
-    pub(super) fn is_filling(&self) -> bool {
+    pub(crate) fn is_filling(&self) -> bool {
         self.state == State::Filling
     }
 
     /// The round has not read some of the keys.
-    pub(super) fn note_gap(&mut self) {
+    pub(crate) fn note_gap(&mut self) {
         if self.is_filling() {
             self.give_up();
         }
     }
 
-    pub(super) fn end_round(&mut self) {
+    pub(crate) fn end_round(&mut self) {
         if self.is_filling() {
             self.state = State::Complete;
         }

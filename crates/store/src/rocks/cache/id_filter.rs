@@ -11,13 +11,13 @@ use std::collections::VecDeque;
 
 use understudy_types::{Lsn, RequestId};
 
-use super::bloom::{Bits, Bloom};
-use super::samples::scramble;
+use crate::rocks::cache::bloom::{Bits, Bloom};
+use crate::rocks::gc::samples::scramble;
 
 const FILTER_BYTES_MAX: usize = 32 << 20;
 
 #[derive(Debug, Default)]
-pub(super) struct IdFilters {
+pub(crate) struct IdFilters {
     /// The oldest first.
     filters: VecDeque<Filter>,
     bytes_max: usize,
@@ -42,18 +42,18 @@ fn bits_of(id: &RequestId) -> Bits {
 
 impl IdFilters {
     /// `applied` is the position of the store, which was just opened.
-    pub(super) fn new(bytes_max: usize, applied: Lsn) -> Self {
+    pub(crate) fn new(bytes_max: usize, applied: Lsn) -> Self {
         Self { bytes_max, unread_until: applied.is_valid().then_some(applied), ..Self::default() }
     }
 
     /// False only if no commit at or above `horizon` has used `id`.
-    pub(super) fn may_contain(&self, id: &RequestId, horizon: Lsn) -> bool {
+    pub(crate) fn may_contain(&self, id: &RequestId, horizon: Lsn) -> bool {
         let bits = bits_of(id);
         self.unread_until.max(self.dropped_until).is_some_and(|missing| missing >= horizon)
             || self.filters.iter().any(|filter| filter.ids.may_contain(bits))
     }
 
-    pub(super) fn insert(&mut self, id: &RequestId, lsn: Lsn) {
+    pub(crate) fn insert(&mut self, id: &RequestId, lsn: Lsn) {
         if self.filters.back().is_none_or(|filter| filter.ids.is_full()) {
             self.add_filter();
         }
@@ -63,11 +63,11 @@ impl IdFilters {
     }
 
     /// Called when all ids from before the start have been inserted.
-    pub(super) fn note_all_read(&mut self) {
+    pub(crate) fn note_all_read(&mut self) {
         self.unread_until = None;
     }
 
-    pub(super) fn expire(&mut self, horizon: Lsn) {
+    pub(crate) fn expire(&mut self, horizon: Lsn) {
         self.filters.retain(|filter| filter.last >= horizon);
     }
 
@@ -79,7 +79,7 @@ impl IdFilters {
         self.filters.push_back(Filter { ids: Bloom::new(bytes), last: Lsn::INVALID });
     }
 
-    pub(super) fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.filters.iter().map(|filter| filter.ids.bytes()).sum()
     }
 }

@@ -1,0 +1,6 @@
+//! How compactions share the CPU and the disk with commits.
+
+pub(super) mod pacing;
+pub(super) mod priority;
+pub(super) mod sizes;
+pub(super) mod universal;
