@@ -22,12 +22,13 @@ mod encoding;
 mod gc;
 mod options;
 mod requests;
+mod shared;
 mod snapshot;
 mod writable;
 
 pub use checkpoint::checkpoint_files;
 pub use options::RocksConfig;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -39,18 +40,18 @@ use understudy_types::{Lsn, Position, RequestId, SystemId};
 use understudy_wal::{DecodedRecord, GcHorizon, Record};
 
 use self::batch::Entries;
-use self::cache::blocks::Blocks;
-use self::cache::iterators::{Lookups, Reach};
+use self::cache::blocks::BlockCache;
+use self::cache::iterators::{IteratorPool, ReadMode};
 use self::cache::key_filter;
 use self::cache::newest::NewestVersions;
-use self::compaction::pacing::Pace;
+use self::compaction::pacing::Pacer;
 use self::compaction::sizes::Sizes;
 use self::encoding::{
     FORMAT_PLAIN, FORMAT_WITH_METADATA, TAG_DELETION, decode_horizon, decode_position, encode_format, encode_horizon,
     encode_position,
 };
-use self::gc::filter::Collection;
 use self::gc::sweeper::{self, Sweeper};
+use self::shared::Shared;
 use self::snapshot::RocksSnapshot;
 use self::writable::write;
 use crate::api::{Snapshot, Store, StoreError, UsedRequest, check_order, raised_horizon};
@@ -64,16 +65,16 @@ const META_FORMAT: &[u8] = b"format";
 pub struct RocksStore {
     /// Always set after [`Self::open`].
     _sweeper: Option<Sweeper>,
-    lookups: Arc<Lookups>,
+    iterators: Arc<IteratorPool>,
     newest: NewestVersions,
     db: Arc<DB>,
     dir: PathBuf,
     system_id: SystemId,
     has_metadata: AtomicBool,
-    collection: Arc<Collection>,
+    shared: Arc<Shared>,
     /// Locked while a batch is written, so that batches are written one after the other.
     applied: Mutex<Position>,
-    pace: Mutex<Pace>,
+    pacer: Mutex<Pacer>,
     /// Has a lock of its own, so that async code can read it while a write waits.
     last_time_us: Mutex<Option<i64>>,
     /// The last field, so that it is dropped after the sweeper has ended and the files are closed.
@@ -84,7 +85,7 @@ impl std::fmt::Debug for RocksStore {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("RocksStore")
             .field("dir", &self.dir)
-            .field("applied", &*self.applied_lock())
+            .field("applied", &*self.applied.lock())
             .finish_non_exhaustive()
     }
 }
@@ -97,37 +98,37 @@ impl RocksStore {
 
     /// Opens the store, or creates it if it does not exist.
     pub fn open(config: &RocksConfig) -> Result<Self, StoreError> {
-        let (dir, blocks, collection) = (config.dir.clone(), Blocks::new(config), Arc::new(Collection::default()));
+        let (dir, blocks, shared) = (config.dir.clone(), BlockCache::new(config), Arc::new(Shared::default()));
         let sizes = Sizes::new(config);
-        let families = options::column_families(config, &sizes, &blocks, &collection);
+        let families = options::column_families(config, &sizes, &blocks, &shared);
         let db = DB::open_cf_descriptors(&options::database(config), &dir, families)
             .map_err(|source| StoreError::Rocks { path: dir.clone(), action: "open it", source })?;
         let db = Arc::new(db);
-        let (lookups, applied) = (Arc::new(Lookups::new(&db)), Mutex::new(Position::default()));
-        let (system_id, (has_metadata, pace, last_time_us, held)) = (config.system_id, Default::default());
+        let (iterators, applied) = (Arc::new(IteratorPool::new(&db)), Mutex::new(Position::default()));
+        let (system_id, (has_metadata, pacer, last_time_us, held)) = (config.system_id, Default::default());
         let mut store = Self {
             _sweeper: None,
-            lookups,
+            iterators,
             newest: NewestVersions::new(0, Lsn::INVALID),
             db,
             dir,
             system_id,
             has_metadata,
-            collection,
+            shared,
             applied,
-            pace,
+            pacer,
             last_time_us,
             held,
         };
         store.check_format(config.system_id)?;
-        store.collection.applied.raise(store.read_horizon(ReadTier::All)?);
+        store.shared.applied.raise(store.read_horizon(ReadTier::All)?);
         store.refresh_durable_horizon()?;
         let applied = store.read_applied(ReadTier::All)?;
-        *store.applied_lock() = applied;
+        *store.applied.lock() = applied;
         store.newest = NewestVersions::new(options::newest_bytes(config), applied.lsn);
         store.last_time_us = Mutex::new(store.read_last_time()?);
-        store.collection.start_filters(config, applied.lsn);
-        let sweeper = Sweeper::start(&store.db, &store.collection, &store.lookups, blocks, sizes, applied.lsn)
+        store.shared.start_caches(config, applied.lsn);
+        let sweeper = Sweeper::start(&store.db, &store.shared, &store.iterators, blocks, sizes, applied.lsn)
             .map_err(|source| StoreError::Thread { path: store.dir.clone(), source })?;
         store._sweeper = Some(sweeper);
         Ok(store)
@@ -203,19 +204,15 @@ impl RocksStore {
     /// Reads back the horizon on disk, which limits what is dropped. RocksDB also flushes by itself, so only it
     /// knows.
     fn refresh_durable_horizon(&self) -> Result<(), StoreError> {
-        self.collection.raise_durable(self.read_horizon(ReadTier::Persisted)?);
+        self.shared.raise_durable(self.read_horizon(ReadTier::Persisted)?);
         Ok(())
     }
 
-    /// Rewrites all table files, which frees the space of everything below the durable horizon. Blocks until this is
+    /// Rewrites all table files, which frees the space of everything below the durable horizon. BlockCache until this is
     /// done; reads and commits continue.
     pub fn compact(&self) {
-        self.lookups.release(Instant::now());
-        sweeper::compact_all(&self.db, &self.collection);
-    }
-
-    fn pace(&self) -> MutexGuard<'_, Pace> {
-        self.pace.lock()
+        self.iterators.release(Instant::now());
+        sweeper::compact_all(&self.db, &self.shared);
     }
 
     fn family(&self, name: &'static str) -> Arc<BoundColumnFamily<'_>> {
@@ -228,22 +225,18 @@ impl RocksStore {
 
     /// Returns the damage that the sweeper thread has found, if any.
     fn check_sweeper(&self) -> Result<(), StoreError> {
-        let failure = self.collection.failure().cloned();
+        let failure = self.shared.failure().cloned();
         failure.map_or(Ok(()), |error| Err(self.failed("remove old versions")(error)))
     }
 
     fn corrupt(&self, what: &'static str) -> StoreError {
         StoreError::Corrupt { path: self.dir.clone(), what }
     }
-
-    fn applied_lock(&self) -> MutexGuard<'_, Position> {
-        self.applied.lock()
-    }
 }
 
 impl Store for RocksStore {
     fn applied(&self) -> Position {
-        *self.applied_lock()
+        *self.applied.lock()
     }
 
     fn last_time_us(&self) -> Result<Option<i64>, StoreError> {
@@ -267,7 +260,7 @@ impl Store for RocksStore {
 
     fn apply(&self, records: &[DecodedRecord]) -> Result<(), StoreError> {
         let Some(last) = records.last() else { return Ok(()) };
-        let mut present = self.applied_lock();
+        let mut present = self.applied.lock();
         check_order(*present, records)?;
         self.check_sweeper()?;
         let [data, request_ids, meta] = [options::DATA, options::REQUESTS, options::META].map(|name| self.family(name));
@@ -286,7 +279,7 @@ impl Store for RocksStore {
                 has_metadata = true;
                 batch.put_cf(&meta, META_FORMAT, encode_format(has_metadata, self.system_id));
             }
-            entries.add(commit, decoded, has_metadata, &self.collection);
+            entries.add(commit, decoded, has_metadata, &self.shared);
         }
         entries.put_sorted(&mut batch, &data, &request_ids);
         if let Some(horizon) = horizon {
@@ -296,15 +289,15 @@ impl Store for RocksStore {
         batch.put_cf(&meta, META_LAST_TIME, last.time_us.to_le_bytes());
         let now = Instant::now();
         // The sweeper does this too, but may be busy while the writes replace memtables and files.
-        self.lookups.release_if_due(now);
-        let counted = self.pace().count_write(&self.db, batch.size_in_bytes(), now);
-        counted.map_err(self.failed("count the unmerged files"))?;
+        self.iterators.release_if_due(now);
+        let counted = self.pacer.lock().count_write(&self.db, batch.size_in_bytes(), now);
+        counted.map_err(self.failed("count the L0 files"))?;
         write(&self.db, batch).map_err(self.failed("apply records"))?;
         // After the write, and before the position moves: see `key_filter` and `newest`. Reads also take these locks, so they
         // are not held for the whole batch.
         for version in entries.versions() {
             let key = key_filter::bits_of(version.prefix);
-            self.collection.key_filters().insert(key);
+            self.shared.key_filters().insert(key);
             self.newest.note_write(key, version);
         }
         self.newest.note_all_written(last.end);
@@ -312,22 +305,22 @@ impl Store for RocksStore {
         self.has_metadata.store(has_metadata, Ordering::Release);
         *self.last_time_us.lock() = Some(last.time_us);
         let Some(horizon) = horizon else { return Ok(()) };
-        self.collection.applied.raise(horizon);
-        self.collection.id_filters().expire(horizon.requests_below);
+        self.shared.applied.raise(horizon);
+        self.shared.id_filters().expire(horizon.requests_below);
         drop(present);
         self.refresh_durable_horizon()
     }
 
     fn pause(&self) -> Duration {
-        self.pace().pause(Instant::now())
+        self.pacer.lock().pause(Instant::now())
     }
 
     fn set_disk_full(&self, is_full: bool) {
-        self.collection.is_disk_full.store(is_full, Ordering::Relaxed);
+        self.shared.is_disk_full.store(is_full, Ordering::Relaxed);
     }
 
     fn horizon(&self) -> GcHorizon {
-        self.collection.applied.get()
+        self.shared.applied.get()
     }
 
     fn has_metadata(&self) -> bool {
@@ -335,15 +328,15 @@ impl Store for RocksStore {
     }
 
     fn snapshot(&self, at: Lsn) -> Box<dyn Snapshot + '_> {
-        Box::new(RocksSnapshot::new(self, at, Reach::Disk))
+        Box::new(RocksSnapshot::new(self, at, ReadMode::Disk))
     }
 
     fn cached_snapshot(&self, at: Lsn) -> Option<Box<dyn Snapshot + '_>> {
-        Some(Box::new(RocksSnapshot::new(self, at, Reach::Cache)))
+        Some(Box::new(RocksSnapshot::new(self, at, ReadMode::CacheOnly)))
     }
 
     fn request(&self, id: &RequestId) -> Result<Option<UsedRequest>, StoreError> {
-        if !self.collection.id_filters().may_contain(id, self.horizon().requests_below) {
+        if !self.shared.id_filters().may_contain(id, self.horizon().requests_below) {
             return Ok(None);
         }
         let mut iterator = self.db.raw_iterator_cf_opt(&self.family(options::REQUESTS), options::single_key());

@@ -6,9 +6,9 @@ use understudy_wal::{CommitRecord, DecodedRecord};
 use crate::api::Space;
 use crate::key;
 use crate::rocks::encoding::{Version, encode_value};
-use crate::rocks::gc::filter::Collection;
 use crate::rocks::gc::samples::Kind;
 use crate::rocks::requests;
+use crate::rocks::shared::Shared;
 
 /// Encoded keys with their stored values.
 #[derive(Default)]
@@ -19,15 +19,9 @@ pub(super) struct Entries {
 
 impl Entries {
     /// Adds the commit in `record`. Also offers its entries as samples, and inserts its request id into the filters.
-    pub(super) fn add(
-        &mut self,
-        commit: &CommitRecord,
-        record: &DecodedRecord,
-        has_metadata: bool,
-        collection: &Collection,
-    ) {
+    pub(super) fn add(&mut self, commit: &CommitRecord, record: &DecodedRecord, has_metadata: bool, shared: &Shared) {
         let DecodedRecord { end, timeline, time_us, .. } = *record;
-        let mut samples = collection.samples();
+        let mut samples = shared.samples();
         for (space, op) in Space::ops_of(commit) {
             let encoded = key::with_version(key::encode_prefix_in(space, op.key()), end);
             let stored = encode_value(op, timeline, space.stamp_time_us(has_metadata, time_us));
@@ -37,12 +31,12 @@ impl Entries {
         if let Some(id) = &commit.request_id {
             let encoded = key::encode_request(id, end);
             samples.offer(Kind::Request, &encoded);
-            collection.id_filters().insert(id, end);
+            shared.id_filters().insert(id, end);
             self.requests.push((encoded, requests::encode(timeline, time_us, commit.request_outcome())));
         }
     }
 
-    /// Sorted keys share much of their way through a memtable, which is then in the processor's caches.
+    /// Sorted keys share much of their way through a memtable, which is then in the CPU's caches.
     pub(super) fn put_sorted<F: AsColumnFamilyRef>(&mut self, batch: &mut WriteBatch, data: &F, requests: &F) {
         for (family, entries) in [(data, &mut self.versions), (requests, &mut self.requests)] {
             // The sort must be stable: several operations of one commit on one key write the same entry, and the last one wins.

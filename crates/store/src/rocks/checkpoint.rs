@@ -25,7 +25,7 @@ impl RocksStore {
             return Err(StoreError::CheckpointExists { path: dir.to_path_buf() });
         }
         self.flush()?;
-        let applied = self.applied_lock();
+        let applied = self.applied.lock();
         let durable = self.flush()?;
         assert!(durable == *applied, "a flush with the applier blocked makes everything applied durable");
         let made = Checkpoint::new(&self.db).and_then(|checkpoint| checkpoint.create_checkpoint(dir));

@@ -32,10 +32,11 @@ use rocksdb::{
 use understudy_types::SystemId;
 
 use crate::key::VERSION_BYTES;
-use crate::rocks::cache::blocks::Blocks;
+use crate::rocks::cache::blocks::BlockCache;
 use crate::rocks::compaction::sizes::Sizes;
 use crate::rocks::compaction::universal;
-use crate::rocks::gc::filter::{Collection, RequestFilters, VersionFilters};
+use crate::rocks::gc::filter::{RequestFilters, VersionFilters};
+use crate::rocks::shared::Shared;
 
 /// The versions of all keys, see [`crate::key::encode`].
 pub(super) const DATA: &str = "data";
@@ -49,14 +50,14 @@ const SECOND_READER_FILES_MAX: i32 = 64;
 const LOG_FILE_BYTES_MAX: usize = 8 << 20;
 const LOG_FILES_MAX: usize = 4;
 const MANIFEST_BYTES_MAX: usize = 16 << 20;
-/// One flush, and one to three compactions, depending on the processors. RocksDB runs more than one compaction only while
+/// One flush, and one to three compactions, depending on the CPUs. RocksDB runs more than one compaction only while
 /// it is behind.
 const BACKGROUND_JOBS: (usize, usize) = (2, 4);
 /// Makes the kernel write table files evenly, instead of in one burst that delays an fsync of the WAL.
 const BYTES_PER_SYNC: u64 = 1 << 20;
 /// A read that misses the cache reads a whole block.
 const BLOCK_BYTES: usize = 4 << 10;
-/// The parts of filters and indexes of the versions. A lookup first finds the right part in every unmerged file, so there
+/// The parts of filters and indexes of the versions. A lookup first finds the right part in every L0 file, so there
 /// should be few of them.
 const VERSION_PARTITION_BYTES: usize = 32 << 10;
 /// One lookup in 250 reads a block of a file that does not have the key.
@@ -65,7 +66,7 @@ const BLOOM_BITS_PER_KEY: f64 = 12.0;
 const NEWEST_BYTES_MAX: usize = 256 << 20;
 /// Flushed files that are merged at once. Each merge rewrites the next level, so fewer merges cost less.
 pub(super) const FILES_PER_MERGE: usize = 8;
-/// Unmerged files at which RocksDB slows writes down, and at which it stops them. [`crate::rocks::compaction::pacing`] acts long before that.
+/// L0 files at which RocksDB slows writes down, and at which it stops them. [`crate::rocks::compaction::pacing`] acts long before that.
 /// RocksDB allows a second compaction only a quarter of the way from [`FILES_PER_MERGE`] to the first number, so at 11 files.
 /// That must come before writes are paced hard.
 pub(super) const UNMERGED_FILES_MAX: (i32, i32) = (23, 48);
@@ -112,8 +113,8 @@ pub(super) fn database(config: &RocksConfig) -> Options {
 pub(super) fn column_families(
     config: &RocksConfig,
     sizes: &Sizes,
-    blocks: &Blocks,
-    collection: &Arc<Collection>,
+    blocks: &BlockCache,
+    shared: &Arc<Shared>,
 ) -> Vec<ColumnFamilyDescriptor> {
     let with_memtable = |mut options: Options| {
         options.set_write_buffer_size(usize::try_from(sizes.memtable_bytes).expect("at most the configured size"));
@@ -123,8 +124,8 @@ pub(super) fn column_families(
     let (mut data, mut requests) = (blocks.configure(family(DATA)), family(REQUESTS));
     universal::configure(&mut requests);
     requests.set_compression_type(DBCompressionType::None);
-    data.set_compaction_filter_factory(VersionFilters(Arc::clone(collection)));
-    requests.set_compaction_filter_factory(RequestFilters(Arc::clone(collection)));
+    data.set_compaction_filter_factory(VersionFilters(Arc::clone(shared)));
+    requests.set_compaction_filter_factory(RequestFilters(Arc::clone(shared)));
     vec![
         ColumnFamilyDescriptor::new(DATA, data),
         ColumnFamilyDescriptor::new(REQUESTS, requests),
@@ -144,7 +145,7 @@ pub(super) fn second_reader() -> Options {
 }
 
 /// The flushed files that one compaction merges.
-pub(super) fn merge_bytes(config: &RocksConfig) -> usize {
+pub(super) fn level_base_bytes(config: &RocksConfig) -> usize {
     config.write_buffer_bytes / WRITE_BUFFERS_MAX * FILES_PER_MERGE
 }
 
@@ -174,7 +175,7 @@ fn family_options(config: &RocksConfig, cache: &Cache, name: &str) -> Options {
     table.set_unpartitioned_pinning_tier(BlockBasedTablePinningTier::All);
     table.set_format_version(6);
     let mut options = Options::default();
-    options.set_max_bytes_for_level_base(merge_bytes(config) as u64);
+    options.set_max_bytes_for_level_base(level_base_bytes(config) as u64);
     options.set_level_zero_file_num_compaction_trigger(i32::try_from(FILES_PER_MERGE).expect("a small constant"));
     options.set_level_zero_slowdown_writes_trigger(UNMERGED_FILES_MAX.0);
     options.set_level_zero_stop_writes_trigger(UNMERGED_FILES_MAX.1);
@@ -232,7 +233,7 @@ pub(super) fn cached_key() -> ReadOptions {
 }
 
 /// Like [`single_key`], but adds no block to the cache.
-pub(super) fn passing_key() -> ReadOptions {
+pub(super) fn no_fill_cache() -> ReadOptions {
     let mut options = single_key();
     options.fill_cache(false);
     options
@@ -289,7 +290,7 @@ mod tests {
             let families = if is_old {
                 old()
             } else {
-                column_families(&config, &Sizes::new(&config), &Blocks::new(&config), &Arc::default())
+                column_families(&config, &Sizes::new(&config), &BlockCache::new(&config), &Arc::default())
             };
             let db = DB::open_cf_descriptors(&database(&config), dir.path(), families).unwrap();
             let (mut batch, family) = (WriteBatch::default(), db.cf_handle(REQUESTS).unwrap());
@@ -301,7 +302,7 @@ mod tests {
 
             let store = RocksStore::open(&config).unwrap();
             // Lets every lookup reach RocksDB.
-            *store.collection.id_filters() = IdFilters::new(0, Lsn::MAX);
+            *store.shared.id_filters() = IdFilters::new(0, Lsn::MAX);
             assert!((0..IDS).step_by(7).all(|number| store.request(&id(number)).unwrap().is_some()));
             set_perf_stats(PerfStatsLevel::EnableCount);
             let mut counters = PerfContext::default();

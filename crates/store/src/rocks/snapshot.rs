@@ -5,7 +5,7 @@ use understudy_types::{Lsn, Position};
 
 use crate::api::{Order, Scan, ScanEntry, ScanPage, Snapshot, Space, StoreError, Values, VersionedValue};
 use crate::key;
-use crate::rocks::cache::iterators::{Lookup, RawIterator, Reach};
+use crate::rocks::cache::iterators::{PooledIterator, RawIterator, ReadMode};
 use crate::rocks::cache::key_filter;
 use crate::rocks::cache::newest::NewestAt;
 use crate::rocks::encoding::{Stored, Version, decode_value};
@@ -19,29 +19,29 @@ const PAGE_KEYS_MAX: usize = 4_096;
 pub(super) struct RocksSnapshot<'a> {
     store: &'a RocksStore,
     at: Lsn,
-    reach: Reach,
+    mode: ReadMode,
     newest: Option<NewestAt<'a>>,
     /// Shared by the reads of single keys.
-    lookup: Option<Lookup<'a>>,
+    lookup: Option<PooledIterator<'a>>,
 }
 
 impl<'a> RocksSnapshot<'a> {
-    pub(super) fn new(store: &'a RocksStore, at: Lsn, reach: Reach) -> Self {
-        Self { store, at, reach, newest: store.newest.at(at), lookup: None }
+    pub(super) fn new(store: &'a RocksStore, at: Lsn, mode: ReadMode) -> Self {
+        Self { store, at, mode, newest: store.newest.at(at), lookup: None }
     }
 
     /// Asks the newest versions, the filters of the keys, and RocksDB, until one of them knows the answer.
     fn look_up(&mut self, encoded: &[u8], values: Values) -> Result<Option<VersionedValue>, StoreError> {
-        let Self { store, reach, newest, .. } = *self;
+        let Self { store, mode, newest, .. } = *self;
         let prefix = &encoded[..encoded.len() - key::VERSION_BYTES];
         let bits = key_filter::bits_of(prefix);
         if let Some(found) = newest.and_then(|it| it.get(bits, prefix, |version| value_of(store, version, values))) {
             return found;
         }
-        if !store.collection.key_filters().may_contain(bits) {
+        if !store.shared.key_filters().may_contain(bits) {
             return Ok(None);
         }
-        self.lookup.get_or_insert_with(|| store.lookups.take(reach)).seek(encoded, |iterator| {
+        self.lookup.get_or_insert_with(|| store.iterators.take(mode)).seek(encoded, |iterator| {
             let Some(version) = version_at(store, iterator, prefix)? else { return Ok(None) };
             if let Some(newest) = newest {
                 newest.offer(bits, version);

@@ -9,8 +9,8 @@
 use rocksdb::{Cache, LruCacheOptions, Options};
 
 use crate::rocks::RocksConfig;
-use crate::rocks::gc::filter::Collection;
-use crate::rocks::options::{merge_bytes, newest_bytes};
+use crate::rocks::options::{level_base_bytes, newest_bytes};
+use crate::rocks::shared::Shared;
 
 /// A block that is larger than its shard is never cached. A block with the largest value has 4 MiB.
 const SHARD_BYTES_MIN: usize = 24 << 20;
@@ -20,7 +20,7 @@ const SHARD_BITS_MAX: u32 = 6;
 const KEEP_WRITTEN: &str =
     "uncache_aggressiveness=10000;block_based_table_factory={prepopulate_block_cache=kFlushAndCompaction;}";
 
-pub(crate) struct Blocks {
+pub(crate) struct BlockCache {
     pub cache: Cache,
     /// For the blocks, and for the filters of the keys and the request ids.
     shared_bytes: usize,
@@ -28,14 +28,14 @@ pub(crate) struct Blocks {
     keeps_written: bool,
 }
 
-impl Blocks {
+impl BlockCache {
     pub(crate) fn new(config: &RocksConfig) -> Self {
         let bytes = config.block_cache_bytes - newest_bytes(config);
         let mut options = LruCacheOptions::default();
         options.set_capacity(bytes);
         options.set_num_shard_bits((bytes / SHARD_BYTES_MIN).max(1).ilog2().min(SHARD_BITS_MAX).cast_signed());
         // A single compaction would replace all that a smaller cache holds.
-        let keeps_written = bytes > merge_bytes(config);
+        let keeps_written = bytes > level_base_bytes(config);
         Self { cache: Cache::new_lru_cache_opts(&options), shared_bytes: bytes, bytes, keeps_written }
     }
 
@@ -48,9 +48,9 @@ impl Blocks {
     }
 
     /// Makes room for the filters.
-    pub(crate) fn adapt(&mut self, collection: &Collection) {
-        let id_bytes = collection.id_filters().bytes();
-        let bytes = self.shared_bytes.saturating_sub(id_bytes + collection.key_filters().bytes());
+    pub(crate) fn adapt(&mut self, shared: &Shared) {
+        let id_bytes = shared.id_filters().bytes();
+        let bytes = self.shared_bytes.saturating_sub(id_bytes + shared.key_filters().bytes());
         if std::mem::replace(&mut self.bytes, bytes) != bytes {
             self.cache.set_capacity(bytes);
         }
@@ -78,8 +78,8 @@ mod tests {
     /// A cache for about 750 values, each of which fills a block.
     struct Fixture {
         db: DB,
-        blocks: Blocks,
-        collection: Arc<Collection>,
+        blocks: BlockCache,
+        shared: Arc<Shared>,
         _dir: tempfile::TempDir,
     }
 
@@ -95,11 +95,11 @@ mod tests {
                 write_buffer_bytes,
                 ..RocksConfig::new(dir.path(), SystemId::new(7))
             };
-            let (blocks, collection) = (Blocks::new(&config), Arc::<Collection>::default());
-            collection.start_filters(&config, Lsn::INVALID);
-            let families = options::column_families(&config, &Sizes::new(&config), &blocks, &collection);
+            let (blocks, shared) = (BlockCache::new(&config), Arc::<Shared>::default());
+            shared.start_caches(&config, Lsn::INVALID);
+            let families = options::column_families(&config, &Sizes::new(&config), &blocks, &shared);
             let db = DB::open_cf_descriptors(&options::database(&config), dir.path(), families).unwrap();
-            Self { db, blocks, collection, _dir: dir }
+            Self { db, blocks, shared, _dir: dir }
         }
 
         fn write(&self, keys: Range<u64>) {
@@ -130,7 +130,7 @@ mod tests {
         let once = store.blocks.cache.get_usage();
         assert_eq!(store.cached(0..100), 100);
         store.write(0..100);
-        sweeper::compact_all(&store.db, &store.collection);
+        sweeper::compact_all(&store.db, &store.shared);
         store.db.wait_for_compact(&rocksdb::WaitForCompactOptions::default()).unwrap();
         assert_eq!(store.cached(0..100), 100);
         assert!(store.blocks.cache.get_usage() < once * 3 / 2);
@@ -159,9 +159,9 @@ mod tests {
         let mut store = Fixture::new(1 << 20);
         let capacity = |db: &DB| db.property_int_value_cf(&db.cf_handle(DATA).unwrap(), BLOCK_CACHE_CAPACITY).unwrap();
         let before = capacity(&store.db).unwrap();
-        store.collection.key_filters().insert(key_filter::bits_of(b"key"));
-        let filter_bytes = store.collection.key_filters().bytes() as u64;
-        store.blocks.adapt(&store.collection);
+        store.shared.key_filters().insert(key_filter::bits_of(b"key"));
+        let filter_bytes = store.shared.key_filters().bytes() as u64;
+        store.blocks.adapt(&store.shared);
         assert!(filter_bytes > 0);
         assert_eq!(capacity(&store.db), Some(before - filter_bytes));
     }

@@ -1,6 +1,6 @@
 //! Keeps the iterators that look up single keys, for the next reads.
 //!
-//! A new iterator opens every unmerged file, which costs several times as much as a lookup. But an iterator keeps its
+//! A new iterator opens every L0 file, which costs several times as much as a lookup. But an iterator keeps its
 //! memtables and files from being freed, so unused ones are dropped again and again.
 
 use std::sync::Arc;
@@ -16,9 +16,9 @@ const KEPT: Duration = Duration::from_millis(400);
 
 pub(crate) type RawIterator<'a> = DBRawIteratorWithThreadMode<'a, DB>;
 
-/// Where a lookup may read.
+/// Whether a read may wait for the disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Reach {
+pub(crate) enum ReadMode {
     Cache,
     Disk,
 }
@@ -31,7 +31,7 @@ self_cell::self_cell!(
     }
 );
 
-pub(crate) struct Lookups {
+pub(crate) struct IteratorPool {
     db: Arc<DB>,
     unused: Mutex<Unused>,
 }
@@ -39,41 +39,41 @@ pub(crate) struct Lookups {
 /// There are never more than were in use at once.
 struct Unused {
     since: Instant,
-    by_reach: [Vec<OwnedIterator>; 2],
+    by_mode: [Vec<OwnedIterator>; 2],
 }
 
 impl Unused {
     fn none(since: Instant) -> Self {
-        Self { since, by_reach: Default::default() }
+        Self { since, by_mode: Default::default() }
     }
 
-    fn of(&mut self, reach: Reach) -> &mut Vec<OwnedIterator> {
-        &mut self.by_reach[reach as usize]
+    fn of(&mut self, mode: ReadMode) -> &mut Vec<OwnedIterator> {
+        &mut self.by_mode[mode as usize]
     }
 }
 
-impl Lookups {
+impl IteratorPool {
     pub(crate) fn new(db: &Arc<DB>) -> Self {
         let unused = Mutex::new(Unused::none(Instant::now()));
         Self { db: Arc::clone(db), unused }
     }
 
     /// An iterator over the versions that sees everything that was written until now.
-    pub(crate) fn take(&self, reach: Reach) -> Lookup<'_> {
-        let unused = self.lock().of(reach).pop();
+    pub(crate) fn take(&self, mode: ReadMode) -> PooledIterator<'_> {
+        let unused = self.lock().of(mode).pop();
         let refreshed = unused
             .and_then(|mut owned| owned.with_dependent_mut(|_, iterator| iterator.refresh()).is_ok().then_some(owned));
         let create = || {
             OwnedIterator::new(Arc::clone(&self.db), |db| {
                 let family = db.cf_handle(options::DATA).expect("every column family is opened with the store");
-                let options = match reach {
-                    Reach::Cache => options::cached_key(),
-                    Reach::Disk => options::single_key(),
+                let options = match mode {
+                    ReadMode::CacheOnly => options::cached_key(),
+                    ReadMode::Disk => options::single_key(),
                 };
                 db.raw_iterator_cf_opt(&family, options)
             })
         };
-        Lookup { lookups: self, reach, iterator: Some(refreshed.unwrap_or_else(create)) }
+        PooledIterator { iterators: self, mode, iterator: Some(refreshed.unwrap_or_else(create)) }
     }
 
     /// Drops the unused iterators.
@@ -94,15 +94,15 @@ impl Lookups {
     }
 }
 
-/// An iterator that goes back to its [`Lookups`].
-pub(crate) struct Lookup<'a> {
-    lookups: &'a Lookups,
-    reach: Reach,
+/// An iterator that goes back to its [`IteratorPool`].
+pub(crate) struct PooledIterator<'a> {
+    iterators: &'a IteratorPool,
+    mode: ReadMode,
     /// `None` only while it is dropped.
     iterator: Option<OwnedIterator>,
 }
 
-impl Lookup<'_> {
+impl PooledIterator<'_> {
     /// Moves to the first version at or after `encoded`, and lets `read` look at it.
     pub(crate) fn seek<T>(&mut self, encoded: &[u8], read: impl FnOnce(&RawIterator<'_>) -> T) -> T {
         self.iterator.as_mut().expect("it is not dropped yet").with_dependent_mut(|_, iterator| {
@@ -112,7 +112,7 @@ impl Lookup<'_> {
     }
 }
 
-impl Drop for Lookup<'_> {
+impl Drop for PooledIterator<'_> {
     fn drop(&mut self) {
         // An iterator that could not open a file would fail again, even if the next attempt to open it succeeded. One that has
         // missed the cache may report the next key of that file as a miss too, which only sends that read to a thread.
@@ -121,7 +121,7 @@ impl Drop for Lookup<'_> {
             error.is_none_or(|error| error.kind() == ErrorKind::Incomplete)
         };
         if let Some(owned) = self.iterator.take().filter(is_sound) {
-            self.lookups.lock().of(self.reach).push(owned);
+            self.iterators.lock().of(self.mode).push(owned);
         }
     }
 }
@@ -132,13 +132,14 @@ mod tests {
     use understudy_types::{Lsn, SystemId};
 
     use super::*;
-    use crate::rocks::cache::blocks::Blocks;
+    use crate::rocks::cache::blocks::BlockCache;
     use crate::rocks::compaction::sizes::Sizes;
     use crate::{RocksConfig, key};
 
     fn open(dir: &tempfile::TempDir) -> Arc<DB> {
         let config = RocksConfig::new(dir.path(), SystemId::new(7));
-        let families = options::column_families(&config, &Sizes::new(&config), &Blocks::new(&config), &Arc::default());
+        let families =
+            options::column_families(&config, &Sizes::new(&config), &BlockCache::new(&config), &Arc::default());
         Arc::new(DB::open_cf_descriptors(&options::database(&config), dir.path(), families).unwrap())
     }
 
@@ -156,23 +157,23 @@ mod tests {
         db.flush_cfs_opt(&[&db.cf_handle(options::DATA).unwrap()], &FlushOptions::default()).unwrap();
     }
 
-    fn newest(lookups: &Lookups, reach: Reach) -> Option<Vec<u8>> {
-        lookups.take(reach).seek(&version(u64::MAX), |iterator| iterator.key().map(<[u8]>::to_vec))
+    fn newest(iterators: &IteratorPool, mode: ReadMode) -> Option<Vec<u8>> {
+        iterators.take(mode).seek(&version(u64::MAX), |iterator| iterator.key().map(<[u8]>::to_vec))
     }
 
     #[test]
     fn a_reused_iterator_sees_later_writes_and_files() {
         let dir = tempfile::tempdir().unwrap();
         let db = open(&dir);
-        let lookups = Lookups::new(&db);
+        let iterators = IteratorPool::new(&db);
         for lsn in 1..=6 {
             write(&db, lsn);
             if lsn % 3 == 0 {
                 flush(&db);
             }
-            for reach in [Reach::Disk, Reach::Cache] {
-                assert_eq!(newest(&lookups, reach), Some(version(lsn)));
-                assert_eq!(lookups.lock().of(reach).len(), 1);
+            for mode in [ReadMode::Disk, ReadMode::CacheOnly] {
+                assert_eq!(newest(&iterators, mode), Some(version(lsn)));
+                assert_eq!(iterators.lock().of(mode).len(), 1);
             }
         }
     }
@@ -181,13 +182,13 @@ mod tests {
     fn unused_iterators_are_dropped_after_a_while() {
         let dir = tempfile::tempdir().unwrap();
         let db = open(&dir);
-        let (lookups, began) = (Lookups::new(&db), Instant::now());
-        lookups.release(began);
-        drop([Reach::Disk, Reach::Disk, Reach::Cache].map(|reach| lookups.take(reach)));
+        let (iterators, began) = (IteratorPool::new(&db), Instant::now());
+        iterators.release(began);
+        drop([ReadMode::Disk, ReadMode::Disk, ReadMode::CacheOnly].map(|mode| iterators.take(mode)));
         let iterators = || Arc::strong_count(&db) - 2;
-        lookups.release_if_due(began + KEPT / 2);
+        iterators.release_if_due(began + KEPT / 2);
         assert_eq!(iterators(), 3);
-        lookups.release_if_due(began + KEPT);
+        iterators.release_if_due(began + KEPT);
         assert_eq!(iterators(), 0);
     }
 }

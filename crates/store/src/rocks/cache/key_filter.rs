@@ -1,6 +1,6 @@
 //! Bloom filters in memory over all keys of which any version is stored.
 //!
-//! Every write reads the previous version of its key. For a new key, RocksDB would check each unmerged file and each level, at
+//! Every write reads the previous version of its key. For a new key, RocksDB would check each L0 file and each level, at
 //! a cost that grows with the store. These filters answer with a few reads of memory.
 //!
 //! They rule keys out only while they are complete. After a start, and when they have outgrown their memory, every lookup goes

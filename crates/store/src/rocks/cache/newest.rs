@@ -1,6 +1,6 @@
 //! A cache of the newest versions of keys that were read recently.
 //!
-//! Even if all its blocks are cached, a lookup in RocksDB searches the memtables and every unmerged file. A key that is written
+//! Even if all its blocks are cached, a lookup in RocksDB searches the memtables and every L0 file. A key that is written
 //! often is in all of them, and each of its writes reads the previous version.
 //!
 //! Only reads add keys, so a standby without readers keeps nothing. The hash of a key chooses a small set with its own lock.

@@ -2,7 +2,7 @@
 //!
 //! RocksDB's own slowdown begins at 16 MiB a second and hardly adapts during one long compaction. If compactions get less
 //! than that done, for example on a busy machine, it soon stops all writes until the compaction ends. That can take minutes,
-//! and looks like a stalled applier. Here the rate is halved with each further unmerged file, so writes settle at the rate of
+//! and looks like a stalled applier. Here the rate is halved with each further L0 file, so writes settle at the rate of
 //! the compactions and always make progress.
 //!
 //! The store itself never waits. It names the [pause](crate::Store::pause), which the applier makes without holding a lock.
@@ -15,8 +15,8 @@ use rocksdb::properties::num_files_at_level;
 use crate::rocks::compaction::universal::FILES_PER_UNMERGED;
 use crate::rocks::options::{DATA, FILES_PER_MERGE, REQUESTS};
 
-/// The number of unmerged files at which writes are limited to [`BYTES_PER_SECOND_FIRST`].
-/// Reads ask every unmerged file, so a longer backlog would speed up a burst of writes at the cost of the reads after it.
+/// The number of L0 files at which writes are limited to [`BYTES_PER_SECOND_FIRST`].
+/// Reads ask every L0 file, so a longer backlog would speed up a burst of writes at the cost of the reads after it.
 const UNMERGED_FILES_PACED: u64 = FILES_PER_MERGE as u64 + 1;
 const BYTES_PER_SECOND_FIRST: u64 = 64 << 20;
 const BYTES_PER_SECOND_MIN: u64 = 256 << 10;
@@ -27,7 +27,7 @@ const PAUSED_PER_WARNING: Duration = Duration::from_secs(10);
 const BYTES_PER_CHECK: u64 = 64 << 10;
 
 #[derive(Debug, Default)]
-pub(crate) struct Pace {
+pub(crate) struct Pacer {
     /// What was written since the last check.
     bytes: u64,
     /// The time of the last check, or the end of the pause that it began.
@@ -36,7 +36,7 @@ pub(crate) struct Pace {
     paused: Duration,
 }
 
-impl Pace {
+impl Pacer {
     /// How long to wait before the next write.
     pub(crate) fn pause(&self, now: Instant) -> Duration {
         self.resumes_at.map_or(Duration::ZERO, |at| at.saturating_duration_since(now))
@@ -47,15 +47,15 @@ impl Pace {
         if self.bytes < BYTES_PER_CHECK {
             return Ok(());
         }
-        let unmerged = unmerged_files(db)?;
-        let time = time_for(unmerged, std::mem::take(&mut self.bytes));
+        let l0_files = l0_files(db)?;
+        let time = time_for(l0_files, std::mem::take(&mut self.bytes));
         self.charge(time, now);
         if self.paused >= PAUSED_PER_WARNING {
             let paused_ms = std::mem::take(&mut self.paused).as_millis();
             tracing::warn!(
-                unmerged,
+                l0_files,
                 paused_ms,
-                "writes are slowed down, because compactions are behind; check the disk and the processors"
+                "writes are slowed down, because compactions are behind; check the disk and the CPUs"
             );
         }
         Ok(())
@@ -70,7 +70,7 @@ impl Pace {
 }
 
 /// Of the column family that is further behind.
-fn unmerged_files(db: &DB) -> Result<u64, rocksdb::Error> {
+fn l0_files(db: &DB) -> Result<u64, rocksdb::Error> {
     let files = |name| {
         let family = db.cf_handle(name).expect("opened with the store");
         db.property_int_value_cf(&family, num_files_at_level(0)).map(Option::unwrap_or_default)
@@ -79,8 +79,8 @@ fn unmerged_files(db: &DB) -> Result<u64, rocksdb::Error> {
 }
 
 /// How long `bytes` take at the rate that is allowed.
-fn time_for(unmerged_files: u64, bytes: u64) -> Duration {
-    let Some(halvings) = unmerged_files.checked_sub(UNMERGED_FILES_PACED) else { return Duration::ZERO };
+fn time_for(l0_files: u64, bytes: u64) -> Duration {
+    let Some(halvings) = l0_files.checked_sub(UNMERGED_FILES_PACED) else { return Duration::ZERO };
     let rate = (BYTES_PER_SECOND_FIRST >> halvings.min(63)).max(BYTES_PER_SECOND_MIN);
     Duration::from_secs_f64(bytes as f64 / rate as f64)
 }
@@ -101,7 +101,7 @@ mod tests {
 
     #[test]
     fn the_time_between_writes_counts_but_cannot_be_saved_up() {
-        let (mut pace, mut now) = (Pace::default(), Instant::now());
+        let (mut pace, mut now) = (Pacer::default(), Instant::now());
         let mut write_after = |elapsed_ms, time_ms| {
             now += Duration::from_millis(elapsed_ms);
             pace.charge(Duration::from_millis(time_ms), now);
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn writes_are_paced_while_files_are_unmerged() {
+    fn writes_are_paced_while_l0_files_pile_up() {
         assert_paced_until_merged(DATA, 13);
         assert_paced_until_merged(REQUESTS, 39);
     }
@@ -124,7 +124,7 @@ mod tests {
     fn assert_paced_until_merged(family: &'static str, files: u64) {
         let dir = tempfile::tempdir().unwrap();
         let store = RocksStore::open(&RocksConfig::new(dir.path(), SystemId::new(7))).unwrap();
-        let (family, mut pace) = (store.family(family), Pace::default());
+        let (family, mut pace) = (store.family(family), Pacer::default());
         store.db.set_options_cf(&family, &[("disable_auto_compactions", "true")]).unwrap();
         for end in 1..=files {
             let mut batch = WriteBatch::default();

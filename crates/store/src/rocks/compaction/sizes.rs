@@ -50,7 +50,7 @@ impl Sizes {
         Self {
             config: config.clone(),
             budget_bytes: BUDGET_BYTES_MAX,
-            base_level_bytes: options::merge_bytes(config) as u64,
+            base_level_bytes: options::level_base_bytes(config) as u64,
             memtable_bytes: memtable_bytes(config, budget_for(free_bytes(&config.dir))),
         }
     }
@@ -82,7 +82,7 @@ impl Sizes {
 }
 
 fn memtable_bytes(config: &RocksConfig, budget_bytes: u64) -> u64 {
-    ((options::merge_bytes(config) / FILES_PER_MERGE) as u64).min(budget_bytes / FILES_PER_BUDGET)
+    ((options::level_base_bytes(config) / FILES_PER_MERGE) as u64).min(budget_bytes / FILES_PER_BUDGET)
 }
 
 fn l0_bytes(db: &DB) -> Result<u64, rocksdb::Error> {
@@ -104,7 +104,7 @@ mod tests {
     use understudy_types::SystemId;
 
     use super::*;
-    use crate::rocks::cache::blocks::Blocks;
+    use crate::rocks::cache::blocks::BlockCache;
 
     const MIB: u64 = 1 << 20;
 
@@ -123,7 +123,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let config = RocksConfig::new(dir.path(), SystemId::new(7));
         let mut sizes = Sizes::new(&config);
-        let families = options::column_families(&config, &sizes, &Blocks::new(&config), &Default::default());
+        let families = options::column_families(&config, &sizes, &BlockCache::new(&config), &Default::default());
         let db = DB::open_cf_descriptors(&options::database(&config), dir.path(), families).unwrap();
 
         let names = ["write_buffer_size", "target_file_size_base", "max_bytes_for_level_base", "max_compaction_bytes"];

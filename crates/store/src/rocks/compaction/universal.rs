@@ -13,7 +13,7 @@ use crate::rocks::options::UNMERGED_FILES_MAX;
 
 /// Sorted runs at which some are merged.
 const RUNS_MAX: i32 = 10;
-/// This many files of ids count as one unmerged file. Few lookups reach them while the [filters](crate::rocks::cache::id_filter) fit, and nearly
+/// This many files of ids count as one L0 file. Few lookups reach them while the [filters](crate::rocks::cache::id_filter) fit, and nearly
 /// [`RUNS_MAX`] may remain after a merge. More arrive while the versions are compacted, which is no reason to
 /// [slow writes down](crate::rocks::compaction::pacing).
 pub(crate) const FILES_PER_UNMERGED: u8 = 3;

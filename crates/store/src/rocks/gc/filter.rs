@@ -25,117 +25,17 @@
 //! thread finds that a part of the store contains enough garbage. See [`crate::rocks::gc::sweeper`].
 
 use std::ffi::CStr;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::sync::Arc;
 
-use parking_lot::{Condvar, Mutex, MutexGuard};
 use rocksdb::CompactionDecision;
 use rocksdb::compaction_filter::CompactionFilter;
 use rocksdb::compaction_filter_factory::{CompactionFilterContext, CompactionFilterFactory};
 use understudy_types::Lsn;
-use understudy_wal::GcHorizon;
 
 use crate::key;
-use crate::rocks::cache::id_filter::IdFilters;
-use crate::rocks::cache::key_filter::KeyFilters;
+use crate::rocks::TAG_DELETION;
 use crate::rocks::compaction::priority;
-use crate::rocks::gc::samples::Samples;
-use crate::rocks::{RocksConfig, TAG_DELETION, options};
-
-/// The state that the store, the compaction filters and the sweeper share.
-#[derive(Debug, Default)]
-pub(crate) struct Collection {
-    /// Determines the answers.
-    pub applied: AtomicHorizon,
-    /// Determines what may be dropped. Never above `applied`.
-    pub durable: AtomicHorizon,
-    pub is_disk_full: AtomicBool,
-    samples: Mutex<Samples>,
-    id_filters: Mutex<IdFilters>,
-    key_filters: Mutex<KeyFilters>,
-    stopping: Mutex<bool>,
-    stopped: Condvar,
-    /// The damage that stopped the sweeper, if any.
-    failure: OnceLock<rocksdb::Error>,
-}
-
-/// Both values only rise, and independently, so they need not be read atomically.
-#[derive(Debug, Default)]
-pub(crate) struct AtomicHorizon {
-    versions_below: AtomicU64,
-    requests_below: AtomicU64,
-}
-
-impl AtomicHorizon {
-    pub(crate) fn get(&self) -> GcHorizon {
-        GcHorizon {
-            versions_below: Lsn::new(self.versions_below.load(Ordering::Acquire)),
-            requests_below: Lsn::new(self.requests_below.load(Ordering::Acquire)),
-        }
-    }
-
-    pub(crate) fn raise(&self, to: GcHorizon) {
-        self.versions_below.fetch_max(to.versions_below.get(), Ordering::AcqRel);
-        self.requests_below.fetch_max(to.requests_below.get(), Ordering::AcqRel);
-    }
-}
-
-impl Collection {
-    /// `applied` is the position of the store, which was just opened.
-    pub(crate) fn start_filters(&self, config: &RocksConfig, applied: Lsn) {
-        *self.id_filters() = IdFilters::new(options::id_filter_bytes(config), applied);
-        *self.key_filters() = KeyFilters::new(options::key_filter_bytes(config), !applied.is_valid());
-    }
-
-    pub(crate) fn samples(&self) -> MutexGuard<'_, Samples> {
-        self.samples.lock()
-    }
-
-    pub(crate) fn id_filters(&self) -> MutexGuard<'_, IdFilters> {
-        self.id_filters.lock()
-    }
-
-    pub(crate) fn key_filters(&self) -> MutexGuard<'_, KeyFilters> {
-        self.key_filters.lock()
-    }
-
-    /// Sets the horizon that is on disk.
-    pub(crate) fn raise_durable(&self, to: GcHorizon) {
-        // Reads below it must fail before a compaction drops what they need.
-        self.applied.raise(to);
-        self.durable.raise(to);
-    }
-
-    /// Reports damage that the sweeper has found.
-    pub(crate) fn fail(&self, error: rocksdb::Error) {
-        self.failure.get_or_init(|| error);
-    }
-
-    pub(crate) fn failure(&self) -> Option<&rocksdb::Error> {
-        self.failure.get()
-    }
-
-    /// Returns false at once if the store is being closed.
-    pub(crate) fn sleep(&self, time: Duration) -> bool {
-        let mut stopping = self.stopping_lock();
-        self.stopped.wait_while_for(&mut stopping, |stopping| !*stopping, time);
-        !*stopping
-    }
-
-    pub(crate) fn stop(&self) {
-        *self.stopping_lock() = true;
-        self.stopped.notify_all();
-    }
-
-    pub(crate) fn stopping(&self) -> bool {
-        *self.stopping_lock()
-    }
-
-    fn stopping_lock(&self) -> MutexGuard<'_, bool> {
-        self.stopping.lock()
-    }
-}
+use crate::rocks::shared::Shared;
 
 /// What becomes of a version in a compaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -185,7 +85,7 @@ pub(crate) fn is_old_request(encoded: &[u8], horizon: Lsn) -> bool {
     key::split_version(encoded).is_some_and(|(_, lsn)| lsn < horizon)
 }
 
-pub(crate) struct VersionFilters(pub Arc<Collection>);
+pub(crate) struct VersionFilters(pub Arc<Shared>);
 
 impl CompactionFilterFactory for VersionFilters {
     type Filter = VersionFilter;
@@ -218,7 +118,7 @@ impl CompactionFilter for VersionFilter {
     }
 }
 
-pub(crate) struct RequestFilters(pub Arc<Collection>);
+pub(crate) struct RequestFilters(pub Arc<Shared>);
 
 impl CompactionFilterFactory for RequestFilters {
     type Filter = RequestFilter;
@@ -251,7 +151,7 @@ impl CompactionFilter for RequestFilter {
 #[cfg(test)]
 mod tests {
     use understudy_types::{SystemId, TimelineId};
-    use understudy_wal::{DecodedRecord, Record};
+    use understudy_wal::{DecodedRecord, GcHorizon, Record};
 
     use super::*;
     use crate::{RocksConfig, RocksStore, Store};
@@ -260,9 +160,9 @@ mod tests {
         GcHorizon { versions_below: Lsn::new(lsn), requests_below: Lsn::new(lsn) }
     }
 
-    fn filter(collection: &Arc<Collection>) -> VersionFilter {
+    fn filter(shared: &Arc<Shared>) -> VersionFilter {
         let context = CompactionFilterContext { is_full_compaction: false, is_manual_compaction: false };
-        VersionFilters(Arc::clone(collection)).create(context)
+        VersionFilters(Arc::clone(shared)).create(context)
     }
 
     fn kept(filter: &mut VersionFilter, key: &[u8], lsn: u64, tag: u8) -> bool {
@@ -271,10 +171,10 @@ mod tests {
 
     #[test]
     fn drops_a_version_only_after_a_newer_one_below_the_horizon() {
-        let collection = Arc::new(Collection::default());
-        collection.applied.raise(horizon(1_000));
-        collection.raise_durable(horizon(80));
-        let mut filter = filter(&collection);
+        let shared = Arc::new(Shared::default());
+        shared.applied.raise(horizon(1_000));
+        shared.raise_durable(horizon(80));
+        let mut filter = filter(&shared);
         for (key, lsn, expected) in [
             (b"a", 90, true),
             (b"a", 81, true),
@@ -301,23 +201,23 @@ mod tests {
             store.apply(&[DecodedRecord { start, end, timeline, time_us: 0, record }]).unwrap();
         }
         assert_eq!(store.horizon(), horizon(85));
-        assert_eq!(store.collection.durable.get(), GcHorizon::default());
-        let mut present = filter(&store.collection);
+        assert_eq!(store.shared.durable.get(), GcHorizon::default());
+        let mut present = filter(&store.shared);
         assert!(kept(&mut present, b"a", 70, 1) && kept(&mut present, b"a", 60, 1));
         store.flush().unwrap();
-        assert_eq!(store.collection.durable.get(), horizon(85));
-        let mut next = filter(&store.collection);
+        assert_eq!(store.shared.durable.get(), horizon(85));
+        let mut next = filter(&store.shared);
         assert!(kept(&mut next, b"a", 70, 1) && !kept(&mut next, b"a", 60, 1));
         drop(store);
         let reopened = RocksStore::open(&RocksConfig::new(dir.path(), SystemId::new(7))).unwrap();
-        assert_eq!((reopened.horizon(), reopened.collection.durable.get()), (horizon(85), horizon(85)));
+        assert_eq!((reopened.horizon(), reopened.shared.durable.get()), (horizon(85), horizon(85)));
     }
 
     #[test]
     fn a_deletion_is_kept() {
-        let collection = Arc::new(Collection::default());
-        collection.raise_durable(horizon(80));
-        let mut filter = filter(&collection);
+        let shared = Arc::new(Shared::default());
+        shared.raise_durable(horizon(80));
+        let mut filter = filter(&shared);
         assert!(kept(&mut filter, b"a", 90, TAG_DELETION), "above the horizon");
         assert!(kept(&mut filter, b"b", 70, TAG_DELETION));
         assert!(!kept(&mut filter, b"b", 60, TAG_DELETION), "shadowed by another");

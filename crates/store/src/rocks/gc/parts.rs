@@ -20,9 +20,10 @@ use rocksdb::{BottommostLevelCompaction, CompactOptions, DB, LiveFile, WriteBatc
 
 use crate::key;
 use crate::rocks::compaction::sizes::free_bytes;
-use crate::rocks::gc::filter::{Collection, Fate, Versions, is_old_request};
+use crate::rocks::gc::filter::{Fate, Versions, is_old_request};
 use crate::rocks::gc::samples::Kind;
 use crate::rocks::options;
+use crate::rocks::shared::Shared;
 use crate::rocks::writable::{wait_until_writable, write};
 
 /// A part is rewritten if at least one in this many bytes, or entries, is garbage.
@@ -158,16 +159,16 @@ impl Part {
     pub(crate) fn examine(
         &mut self,
         db: &DB,
-        collection: &Collection,
+        shared: &Shared,
         share: u64,
         mut visit: impl FnMut(Kind, &[u8]),
     ) -> Result<bool, rocksdb::Error> {
-        let horizon = collection.durable.get();
+        let horizon = shared.durable.get();
         let mut versions = Versions::new(horizon.versions_below);
         let mut content = Content::default();
         let mut is_deleted = false;
         let mut tombstone_bytes = 0;
-        let is_complete = self.read(db, collection, |encoded, stored| {
+        let is_complete = self.read(db, shared, |encoded, stored| {
             let (kind, fate) = if self.family == options::DATA {
                 (Kind::of_version(stored), versions.fate(encoded, stored))
             } else {
@@ -198,14 +199,14 @@ impl Part {
         has_garbage && (has_much || self.age >= OLD_FILE_AGE)
     }
 
-    /// Removes the garbage of the part. Blocks until the compaction has ended or the store is closed. Returns false if the
+    /// Removes the garbage of the part. BlockCache until the compaction has ended or the store is closed. Returns false if the
     /// disk has no room for what remains.
-    pub(crate) fn rewrite(&self, db: &DB, collection: &Collection) -> Result<bool, rocksdb::Error> {
+    pub(crate) fn rewrite(&self, db: &DB, shared: &Shared) -> Result<bool, rocksdb::Error> {
         if !has_room(db, self.rewrite_bytes) {
             return Ok(false);
         }
         if self.family == options::DATA {
-            self.sweep(db, collection)?;
+            self.sweep(db, shared)?;
         }
         // A compaction begins with a flush.
         wait_until_writable(db)?;
@@ -219,12 +220,12 @@ impl Part {
 
     /// For each key whose newest version at or below the durable horizon is a deletion, deletes all versions up to
     /// there. The deletion goes last, so that it hides the older versions wherever a batch ends.
-    fn sweep(&self, db: &DB, collection: &Collection) -> Result<(), rocksdb::Error> {
+    fn sweep(&self, db: &DB, shared: &Shared) -> Result<(), rocksdb::Error> {
         let family = db.cf_handle(self.family).expect("every column family is opened with the store");
-        let mut versions = Versions::new(collection.durable.get().versions_below);
+        let mut versions = Versions::new(shared.durable.get().versions_below);
         let mut batch = WriteBatch::default();
         let mut deletion: Option<Vec<u8>> = None;
-        let is_complete = self.read(db, collection, |encoded, stored| {
+        let is_complete = self.read(db, shared, |encoded, stored| {
             let obsolete = match versions.fate(encoded, stored) {
                 Fate::Kept => deletion.take(),
                 Fate::Deletion => deletion.replace(encoded.to_vec()),
@@ -241,7 +242,7 @@ impl Part {
     pub(crate) fn read(
         &self,
         db: &DB,
-        collection: &Collection,
+        shared: &Shared,
         mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), rocksdb::Error>,
     ) -> Result<bool, rocksdb::Error> {
         let mut how = options::key_range(self.end.clone());
@@ -254,7 +255,7 @@ impl Part {
             unchecked_bytes += encoded.len() + stored.len();
             if unchecked_bytes >= BYTES_PER_CHECK {
                 unchecked_bytes = 0;
-                if collection.stopping() {
+                if shared.stopping() {
                     return Ok(false);
                 }
             }
@@ -332,14 +333,14 @@ mod tests {
             batch.put_cf(&store.family(options::DATA), key::encode(b"hot", Lsn::new(lsn)), [1; 1_000]);
         }
         write(&store.db, batch).unwrap();
-        let collection = Collection::default();
-        collection.raise_durable(GcHorizon { versions_below: Lsn::new(100), requests_below: Lsn::INVALID });
+        let shared = Shared::default();
+        shared.raise_durable(GcHorizon { versions_below: Lsn::new(100), requests_below: Lsn::INVALID });
 
         let mut part = Part { file_bytes: u64::MAX, rewrite_bytes: u64::MAX, ..Part::whole(options::DATA) };
-        assert_eq!(part.rewrite(&store.db, &collection), Ok(false));
-        assert_eq!(part.examine(&store.db, &collection, GARBAGE_SHARE, |_, _| {}), Ok(true));
+        assert_eq!(part.rewrite(&store.db, &shared), Ok(false));
+        assert_eq!(part.examine(&store.db, &shared, GARBAGE_SHARE, |_, _| {}), Ok(true));
         assert!((1_000..1_100).contains(&part.rewrite_bytes), "{part:?}");
-        assert_eq!(part.rewrite(&store.db, &collection), Ok(true));
+        assert_eq!(part.rewrite(&store.db, &shared), Ok(true));
     }
 
     #[test]

@@ -10,11 +10,11 @@ use std::time::{Duration, Instant};
 use rocksdb::DB;
 use understudy_wal::GcHorizon;
 
-use crate::rocks::cache::iterators::Lookups;
-use crate::rocks::gc::filter::Collection;
+use crate::rocks::cache::iterators::IteratorPool;
 use crate::rocks::gc::parts::{Part, all_parts};
 use crate::rocks::gc::survey::persist_horizon;
 use crate::rocks::options;
+use crate::rocks::shared::Shared;
 
 /// A part is rewritten if at least one in this many bytes is garbage.
 const GARBAGE_SHARE: u64 = 100;
@@ -53,37 +53,37 @@ impl Pass {
 }
 
 impl Reclaimer {
-    pub(crate) fn step(&mut self, db: &DB, collection: &Collection, lookups: &Lookups) -> Result<(), rocksdb::Error> {
+    pub(crate) fn step(&mut self, db: &DB, shared: &Shared, iterators: &IteratorPool) -> Result<(), rocksdb::Error> {
         let now = Instant::now();
-        let is_due = |pass: &Pass| pass.needs_successor(collection.applied.get(), now);
-        if collection.is_disk_full.load(Ordering::Relaxed) && self.pass.as_ref().is_none_or(is_due) {
-            self.begin_pass(db, collection, now)?;
+        let is_due = |pass: &Pass| pass.needs_successor(shared.applied.get(), now);
+        if shared.is_disk_full.load(Ordering::Relaxed) && self.pass.as_ref().is_none_or(is_due) {
+            self.begin_pass(db, shared, now)?;
         }
 
         // A pass continues when writes resume, or the disk would soon be full again.
         let Some(pass) = &mut self.pass else { return Ok(()) };
-        while let Some(mut part) = pass.parts.pop_if(|_| now.elapsed() < STEP_TIME && !collection.stopping()) {
-            let is_worth = part.examine(db, collection, GARBAGE_SHARE, |_, _| {});
+        while let Some(mut part) = pass.parts.pop_if(|_| now.elapsed() < STEP_TIME && !shared.stopping()) {
+            let is_worth = part.examine(db, shared, GARBAGE_SHARE, |_, _| {});
             pass.has_found_garbage |= is_worth != Ok(false);
             pass.worked_at = Instant::now();
             if is_worth? {
                 // Unused iterators would keep the replaced files on the disk.
-                lookups.release(Instant::now());
-                part.rewrite(db, collection)?;
+                iterators.release(Instant::now());
+                part.rewrite(db, shared)?;
             }
         }
         Ok(())
     }
 
-    fn begin_pass(&mut self, db: &DB, collection: &Collection, now: Instant) -> Result<(), rocksdb::Error> {
-        persist_horizon(db, collection)?;
+    fn begin_pass(&mut self, db: &DB, shared: &Shared, now: Instant) -> Result<(), rocksdb::Error> {
+        persist_horizon(db, shared)?;
         if self.pass.as_ref().is_some_and(|last| last.has_found_garbage) {
             // After a compaction has run out of space, RocksDB refuses large ones until the input of the last admitted one
             // would fit, however little of it remains. This tiny compaction becomes the last one.
-            Part::whole(options::META).rewrite(db, collection)?;
+            Part::whole(options::META).rewrite(db, shared)?;
         }
 
-        let horizon = collection.durable.get();
+        let horizon = shared.durable.get();
         let repeated = self.pass.as_ref().filter(|last| last.horizon == horizon);
         let repeats = repeated.map_or(0, |last| last.repeats.saturating_add(1));
         let parts = all_parts(db)?;

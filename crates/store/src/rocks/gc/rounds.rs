@@ -15,10 +15,10 @@ use understudy_wal::GcHorizon;
 
 use crate::key;
 use crate::rocks::cache::key_filter;
-use crate::rocks::gc::filter::Collection;
 use crate::rocks::gc::parts::{GARBAGE_SHARE, Part, all_parts};
 use crate::rocks::gc::scrub::scrub;
 use crate::rocks::options;
+use crate::rocks::shared::Shared;
 
 const ROUND_INTERVAL: Duration = Duration::from_secs(24 * 3_600);
 /// Filters that barely hold the stored keys run out of memory again soon after each round.
@@ -59,30 +59,30 @@ impl Rounds {
     }
 
     /// Begins a round if one is due, and examines one part if the pause after the last one is over.
-    pub(crate) fn step(&mut self, db: &DB, collection: &Collection, now: Instant) -> Result<(), rocksdb::Error> {
-        let horizon = Some(collection.durable.get());
+    pub(crate) fn step(&mut self, db: &DB, shared: &Shared, now: Instant) -> Result<(), rocksdb::Error> {
+        let horizon = Some(shared.durable.get());
         let is_due = (now >= self.next_round_at && horizon != self.horizon)
-            || (now >= self.early_round_at && collection.key_filters().is_outgrown());
+            || (now >= self.early_round_at && shared.key_filters().is_outgrown());
         if self.parts.is_empty() && is_due {
             self.parts = all_parts(db)?;
             (self.horizon, self.next_round_at) = (horizon, now + ROUND_INTERVAL);
-            collection.key_filters().begin_round();
+            shared.key_filters().begin_round();
         }
         let Some(mut part) = self.parts.pop_if(|_| now >= self.resume_at) else { return Ok(()) };
         let began = Instant::now();
-        let mut examined = self.examine(&mut part, db, collection);
+        let mut examined = self.examine(&mut part, db, shared);
         // In the first round after a start, what is cached was just read or written.
         if part.family == options::DATA && !self.unsampled_until.is_valid() {
-            examined = examined.and_then(|is_worth| scrub(db, collection, &part).map(|()| is_worth));
+            examined = examined.and_then(|is_worth| scrub(db, shared, &part).map(|()| is_worth));
         }
         self.resume_at = now + began.elapsed() * (PAUSE_FACTOR + 1);
         if self.parts.is_empty() {
             (self.unsampled_until, self.early_round_at) = (Lsn::INVALID, now + EARLY_ROUND_INTERVAL);
         }
         if !self.has_keys_left() {
-            collection.key_filters().end_round();
+            shared.key_filters().end_round();
         }
-        let done = examined.and_then(|is_worth| if is_worth { part.rewrite(db, collection).map(drop) } else { Ok(()) });
+        let done = examined.and_then(|is_worth| if is_worth { part.rewrite(db, shared).map(drop) } else { Ok(()) });
         // The next round examines the part again, even if the horizon stays.
         done.inspect_err(|_| self.horizon = None)
     }
@@ -94,20 +94,20 @@ impl Rounds {
 
     /// Also does what the applier does with new entries: samples those that the durable horizon has not passed yet, and
     /// inserts the keys into filters that are filling.
-    fn examine(&self, part: &mut Part, db: &DB, collection: &Collection) -> Result<bool, rocksdb::Error> {
-        let (horizon, is_filling) = (collection.durable.get(), collection.key_filters().is_filling());
-        let examined = part.examine(db, collection, GARBAGE_SHARE, |kind, encoded| {
+    fn examine(&self, part: &mut Part, db: &DB, shared: &Shared) -> Result<bool, rocksdb::Error> {
+        let (horizon, is_filling) = (shared.durable.get(), shared.key_filters().is_filling());
+        let examined = part.examine(db, shared, GARBAGE_SHARE, |kind, encoded| {
             let Some((prefix, lsn)) = key::split_version(encoded) else { return };
             if lsn <= self.unsampled_until && !kind.is_passed(lsn, horizon) {
-                collection.samples().offer(kind, encoded);
+                shared.samples().offer(kind, encoded);
             }
             if is_filling {
                 let bits = key_filter::bits_of(prefix);
-                collection.key_filters().insert(bits);
+                shared.key_filters().insert(bits);
             }
         });
-        if examined.is_err() || collection.stopping() {
-            collection.key_filters().note_gap();
+        if examined.is_err() || shared.stopping() {
+            shared.key_filters().note_gap();
         }
         examined
     }
@@ -164,7 +164,7 @@ mod tests {
         let mut rounds = Rounds::new(store.applied().lsn, now);
         while rounds.horizon.is_none() || !rounds.parts.is_empty() {
             now += ROUND_INTERVAL;
-            rounds.step(&store.db, &store.collection, now).unwrap();
+            rounds.step(&store.db, &store.shared, now).unwrap();
         }
     }
 
@@ -176,7 +176,7 @@ mod tests {
         let store = open(&dir);
         run_round(&store);
         let horizon = GcHorizon { versions_below: Lsn::new(100), requests_below: Lsn::INVALID };
-        assert_eq!(store.collection.samples().take_passed(Kind::Deletion, horizon).len(), 1);
+        assert_eq!(store.shared.samples().take_passed(Kind::Deletion, horizon).len(), 1);
     }
 
     #[test]
@@ -206,7 +206,7 @@ mod tests {
             keys.extend([format!("a{end}"), format!("z{end}")]);
             apply(&store, end, puts(&keys[keys.len() - 2..], &Bytes::new()));
             now += ROUND_INTERVAL;
-            rounds.step(&store.db, &store.collection, now).unwrap();
+            rounds.step(&store.db, &store.shared, now).unwrap();
         }
         assert!(end > 13, "too few parts");
         assert!(!asks_rocksdb(&store, "new"));
@@ -226,7 +226,7 @@ mod tests {
         std::fs::File::options().write(true).open(file).unwrap().write_all_at(&[0xA5; 64], 150_000).unwrap();
         let (store, now) = (open(&dir), Instant::now());
         let mut rounds = Rounds::new(store.applied().lsn, now);
-        let steps = [1, 2].map(|days| rounds.step(&store.db, &store.collection, now + ROUND_INTERVAL * days).is_ok());
+        let steps = [1, 2].map(|days| rounds.step(&store.db, &store.shared, now + ROUND_INTERVAL * days).is_ok());
         assert_eq!((steps, rounds.parts.len()), ([false, true], 0));
         assert!(store.get(b"c", Lsn::new(10)).unwrap().is_some());
     }
@@ -241,17 +241,17 @@ mod tests {
     #[test]
     fn early_rounds_keep_a_distance() {
         let dir = tempfile::tempdir().unwrap();
-        // The sweeper of the store does not see this collection.
-        let (store, collection, mut now) = (open(&dir), Collection::default(), Instant::now());
+        // The sweeper of the store does not see this state.
+        let (store, shared, mut now) = (open(&dir), Shared::default(), Instant::now());
         let mut rounds = Rounds::new(Lsn::INVALID, now);
         let is_filled_after = |pause| {
-            *collection.key_filters() = outgrown_filters();
+            *shared.key_filters() = outgrown_filters();
             now += pause;
             for _ in [options::DATA, options::REQUESTS] {
                 now = now.max(rounds.resume_at);
-                rounds.step(&store.db, &collection, now).unwrap();
+                rounds.step(&store.db, &shared, now).unwrap();
             }
-            !collection.key_filters().is_outgrown()
+            !shared.key_filters().is_outgrown()
         };
         let half = EARLY_ROUND_INTERVAL / 2;
         assert_eq!([Duration::ZERO, half, half].map(is_filled_after), [true, false, true]);
@@ -262,7 +262,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let store = open(&dir);
         apply(&store, 10, puts(&["kept".to_owned()], &Bytes::new()));
-        *store.collection.key_filters() = outgrown_filters();
+        *store.shared.key_filters() = outgrown_filters();
         let deadline = Instant::now() + Duration::from_secs(50);
         while asks_rocksdb(&store, "new") {
             assert!(Instant::now() < deadline, "the sweeper does not fill the filters");
@@ -289,7 +289,7 @@ mod tests {
 
         (0..200).for_each(|number| put(number, 5_000 + number));
         // Only the round is to find this garbage.
-        *store.collection.samples() = Default::default();
+        *store.shared.samples() = Default::default();
         let horizon = GcHorizon { versions_below: Lsn::new(6_000), requests_below: Lsn::new(6_000) };
         apply(&store, 6_000, Record::GcHorizon(horizon));
         store.flush().unwrap();

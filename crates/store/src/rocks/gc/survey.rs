@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 use rocksdb::{DB, ReadTier};
 
 use crate::key;
-use crate::rocks::gc::filter::Collection;
 use crate::rocks::gc::parts::{GARBAGE_SHARE, Part, has_room, join, parts};
 use crate::rocks::gc::samples::{Kind, Sample};
+use crate::rocks::shared::Shared;
 use crate::rocks::{META_HORIZON, decode_horizon, options, requests, writable};
 
 /// Less garbage in a column family is left to the rounds.
@@ -43,24 +43,24 @@ impl Survey {
     }
 
     /// Does nothing during the pause after the last work.
-    pub(crate) fn step(&mut self, db: &DB, collection: &Collection) -> Result<(), rocksdb::Error> {
+    pub(crate) fn step(&mut self, db: &DB, shared: &Shared) -> Result<(), rocksdb::Error> {
         let began = Instant::now();
         if began < self.resume_at {
             return Ok(());
         }
-        let horizon = collection.applied.get();
+        let horizon = shared.applied.get();
         let [puts, deletions, ids] =
-            [Kind::Put, Kind::Deletion, Kind::Request].map(|kind| collection.samples().take_passed(kind, horizon));
+            [Kind::Put, Kind::Deletion, Kind::Request].map(|kind| shared.samples().take_passed(kind, horizon));
         let has_samples = !(puts.is_empty() && deletions.is_empty() && ids.is_empty());
         if !has_samples && self.versions.bytes().max(self.requests.bytes()) < GARBAGE_BYTES_MIN {
             return Ok(());
         }
         let id_bytes = ids.iter().map(|id| id.weight() * (id.encoded.len() + requests::STORED_BYTES) as u64).sum();
         self.requests.add(vec![(Vec::new(), id_bytes)]);
-        let done = look_up(db, collection, puts.into_iter().chain(deletions)).and_then(|found| {
+        let done = look_up(db, shared, puts.into_iter().chain(deletions)).and_then(|found| {
             self.versions.add(found);
-            self.versions.collect(db, collection, options::DATA, GARBAGE_SHARE)?;
-            self.requests.collect(db, collection, options::REQUESTS, REQUESTS_GARBAGE_SHARE)
+            self.versions.collect(db, shared, options::DATA, GARBAGE_SHARE)?;
+            self.requests.collect(db, shared, options::REQUESTS, REQUESTS_GARBAGE_SHARE)
         });
         self.resume_at = Instant::now() + (began.elapsed() * PAUSE_FACTOR).clamp(PAUSE_MIN, PAUSE_MAX);
         done
@@ -70,14 +70,14 @@ impl Survey {
 /// The garbage that each sample stands for: the next older version of its key, and the entry itself if it is a deletion.
 fn look_up(
     db: &DB,
-    collection: &Collection,
+    shared: &Shared,
     samples: impl Iterator<Item = Sample>,
 ) -> Result<Vec<(Vec<u8>, u64)>, rocksdb::Error> {
     let family = db.cf_handle(options::DATA).expect("every column family is opened with the store");
     let mut found = Vec::new();
-    for sample in samples.take_while(|_| !collection.stopping()) {
+    for sample in samples.take_while(|_| !shared.stopping()) {
         let Some((prefix, _)) = key::split_version(&sample.encoded) else { continue };
-        let mut iterator = db.raw_iterator_cf_opt(&family, options::passing_key());
+        let mut iterator = db.raw_iterator_cf_opt(&family, options::no_fill_cache());
         iterator.seek(&sample.encoded);
         let mut bytes = 0;
         if let Some((encoded, stored)) = iterator.item().filter(|(encoded, _)| *encoded == sample.encoded) {
@@ -93,15 +93,15 @@ fn look_up(
 }
 
 /// Makes the applied horizon durable, because a quiet store may not be flushed for a long time.
-pub(crate) fn persist_horizon(db: &DB, collection: &Collection) -> Result<(), rocksdb::Error> {
-    if collection.durable.get() == collection.applied.get() {
+pub(crate) fn persist_horizon(db: &DB, shared: &Shared) -> Result<(), rocksdb::Error> {
+    if shared.durable.get() == shared.applied.get() {
         return Ok(());
     }
     writable::flush(db)?;
     let meta = db.cf_handle(options::META).expect("every column family is opened with the store");
     let stored = db.get_cf_opt(&meta, META_HORIZON, &options::from_tier(ReadTier::Persisted))?;
     // The store reports a malformed horizon at its next flush.
-    collection.raise_durable(stored.and_then(|stored| decode_horizon(&stored)).unwrap_or_default());
+    shared.raise_durable(stored.and_then(|stored| decode_horizon(&stored)).unwrap_or_default());
     Ok(())
 }
 
@@ -139,13 +139,7 @@ impl Findings {
     }
 
     /// Rewrites the suspects that do contain garbage. The findings of a part stay if there is an error or no room.
-    fn collect(
-        &mut self,
-        db: &DB,
-        collection: &Collection,
-        family: &'static str,
-        share: u64,
-    ) -> Result<(), rocksdb::Error> {
+    fn collect(&mut self, db: &DB, shared: &Shared, family: &'static str, share: u64) -> Result<(), rocksdb::Error> {
         if self.bytes() < GARBAGE_BYTES_MIN {
             return Ok(());
         }
@@ -153,17 +147,17 @@ impl Findings {
         if suspects.is_empty() {
             return Ok(());
         }
-        persist_horizon(db, collection)?;
+        persist_horizon(db, shared)?;
         let mut worthwhile = Vec::new();
-        for mut part in suspects.into_iter().take_while(|_| !collection.stopping()) {
-            if part.examine(db, collection, GARBAGE_SHARE, |_, _| {})? {
+        for mut part in suspects.into_iter().take_while(|_| !shared.stopping()) {
+            if part.examine(db, shared, GARBAGE_SHARE, |_, _| {})? {
                 worthwhile.push(part);
             } else {
                 self.0.drain(self.within(&part));
             }
         }
-        for part in join(worthwhile, |bytes| has_room(db, bytes)).iter().take_while(|_| !collection.stopping()) {
-            if part.rewrite(db, collection)? {
+        for part in join(worthwhile, |bytes| has_room(db, bytes)).iter().take_while(|_| !shared.stopping()) {
+            if part.rewrite(db, shared)? {
                 self.0.drain(self.within(part));
             }
         }

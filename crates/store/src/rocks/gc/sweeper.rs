@@ -22,15 +22,15 @@ use understudy_types::{Lsn, RequestId};
 
 use crate::api::is_no_space;
 use crate::key;
-use crate::rocks::cache::blocks::Blocks;
-use crate::rocks::cache::iterators::Lookups;
+use crate::rocks::cache::blocks::BlockCache;
+use crate::rocks::cache::iterators::IteratorPool;
 use crate::rocks::compaction::sizes::{Sizes, free_bytes};
-use crate::rocks::gc::filter::Collection;
 use crate::rocks::gc::parts::Part;
 use crate::rocks::gc::reclaim::Reclaimer;
 use crate::rocks::gc::rounds::Rounds;
 use crate::rocks::gc::survey::Survey;
 use crate::rocks::options;
+use crate::rocks::shared::Shared;
 
 /// How often the thread checks whether it has work.
 const TICK: Duration = Duration::from_millis(500);
@@ -38,7 +38,7 @@ const TICK: Duration = Duration::from_millis(500);
 /// The handle of the thread, which ends when the handle is dropped.
 #[derive(Debug)]
 pub(crate) struct Sweeper {
-    collection: Arc<Collection>,
+    shared: Arc<Shared>,
     db: Arc<DB>,
     thread: Option<JoinHandle<()>>,
 }
@@ -47,22 +47,22 @@ impl Sweeper {
     /// `applied` is the position of the store, which was just opened.
     pub(crate) fn start(
         db: &Arc<DB>,
-        collection: &Arc<Collection>,
-        lookups: &Arc<Lookups>,
-        blocks: Blocks,
+        shared: &Arc<Shared>,
+        iterators: &Arc<IteratorPool>,
+        blocks: BlockCache,
         sizes: Sizes,
         applied: Lsn,
     ) -> std::io::Result<Self> {
-        let (own_db, own, lookups) = (Arc::clone(db), Arc::clone(collection), Arc::clone(lookups));
-        let work = move || run(&own_db, &own, &lookups, blocks, sizes, applied);
+        let (own_db, own, iterators) = (Arc::clone(db), Arc::clone(shared), Arc::clone(iterators));
+        let work = move || run(&own_db, &own, &iterators, blocks, sizes, applied);
         let thread = std::thread::Builder::new().name("store-sweeper".to_owned()).spawn(work)?;
-        Ok(Self { collection: Arc::clone(collection), db: Arc::clone(db), thread: Some(thread) })
+        Ok(Self { shared: Arc::clone(shared), db: Arc::clone(db), thread: Some(thread) })
     }
 }
 
 impl Drop for Sweeper {
     fn drop(&mut self) {
-        self.collection.stop();
+        self.shared.stop();
         // Cancels a compaction that the thread may be waiting for.
         self.db.cancel_all_background_work(false);
         if let Some(thread) = self.thread.take() {
@@ -71,44 +71,44 @@ impl Drop for Sweeper {
     }
 }
 
-fn run(db: &DB, collection: &Collection, lookups: &Lookups, mut blocks: Blocks, mut sizes: Sizes, applied: Lsn) {
+fn run(db: &DB, shared: &Shared, iterators: &IteratorPool, mut blocks: BlockCache, mut sizes: Sizes, applied: Lsn) {
     let (mut survey, mut rounds) = (Survey::new(Instant::now()), Rounds::new(applied, Instant::now()));
     let mut reclaimer = Reclaimer::default();
     if applied.is_valid() {
-        report(collection, read_request_ids(db, collection));
+        report(shared, read_request_ids(db, shared));
     }
-    while collection.failure().is_none() && collection.sleep(TICK) {
-        lookups.release_if_due(Instant::now());
-        report(collection, sizes.adapt(db, free_bytes(db.path())));
-        blocks.adapt(collection);
-        report(collection, survey.step(db, collection));
-        report(collection, reclaimer.step(db, collection, lookups));
-        report(collection, rounds.step(db, collection, Instant::now()));
+    while shared.failure().is_none() && shared.sleep(TICK) {
+        iterators.release_if_due(Instant::now());
+        report(shared, sizes.adapt(db, free_bytes(db.path())));
+        blocks.adapt(shared);
+        report(shared, survey.step(db, shared));
+        report(shared, reclaimer.step(db, shared, iterators));
+        report(shared, rounds.step(db, shared, Instant::now()));
     }
 }
 
 /// Adds the stored request ids to the [filters](crate::rocks::cache::id_filter).
-fn read_request_ids(db: &DB, collection: &Collection) -> Result<(), rocksdb::Error> {
-    let horizon = collection.applied.get().requests_below;
-    let is_complete = Part::whole(options::REQUESTS).read(db, collection, |encoded, _| {
+fn read_request_ids(db: &DB, shared: &Shared) -> Result<(), rocksdb::Error> {
+    let horizon = shared.applied.get().requests_below;
+    let is_complete = Part::whole(options::REQUESTS).read(db, shared, |encoded, _| {
         if let Some((id, lsn)) = key::split_version(encoded).filter(|(_, lsn)| *lsn >= horizon)
             && let Ok(id) = id.try_into()
         {
-            collection.id_filters().insert(&RequestId::new(id), lsn);
+            shared.id_filters().insert(&RequestId::new(id), lsn);
         }
         Ok(())
     })?;
     if is_complete {
-        collection.id_filters().note_all_read();
+        shared.id_filters().note_all_read();
     }
     Ok(())
 }
 
-fn report(collection: &Collection, outcome: Result<(), rocksdb::Error>) {
+fn report(shared: &Shared, outcome: Result<(), rocksdb::Error>) {
     let Err(error) = outcome else { return };
     if error.kind() == ErrorKind::Corruption {
-        collection.fail(error);
-    } else if !is_no_space(&error) && !collection.stopping() {
+        shared.fail(error);
+    } else if !is_no_space(&error) && !shared.stopping() {
         tracing::warn!(
             error = &error as &dyn std::error::Error,
             "cannot read or rewrite a part of the store; trying again later"
@@ -116,10 +116,10 @@ fn report(collection: &Collection, outcome: Result<(), rocksdb::Error>) {
     }
 }
 
-/// Rewrites all versions and request ids. Blocks until this is done or the store is closed.
-pub(crate) fn compact_all(db: &DB, collection: &Collection) {
+/// Rewrites all versions and request ids. BlockCache until this is done or the store is closed.
+pub(crate) fn compact_all(db: &DB, shared: &Shared) {
     for name in [options::DATA, options::REQUESTS] {
-        report(collection, Part::whole(name).rewrite(db, collection).map(drop));
+        report(shared, Part::whole(name).rewrite(db, shared).map(drop));
     }
 }
 
@@ -144,7 +144,7 @@ mod tests {
         open().apply(&[DecodedRecord { start, end, timeline, time_us: 0, record }]).unwrap();
         let store = open();
         let deadline = Instant::now() + Duration::from_secs(60);
-        while store.collection.id_filters().may_contain(&new, Lsn::INVALID) {
+        while store.shared.id_filters().may_contain(&new, Lsn::INVALID) {
             assert!(store.request(&used).unwrap().is_some());
             assert!(Instant::now() < deadline, "the filters stay incomplete");
             std::thread::yield_now();
@@ -186,11 +186,11 @@ mod tests {
         let round = || {
             let mut rounds = Rounds::new(Lsn::INVALID, Instant::now());
             let next_week = Instant::now() + Duration::from_secs(7 * 24 * 3_600);
-            rounds.step(&store.db, &store.collection, next_week).map_err(|error| error.kind())
+            rounds.step(&store.db, &store.shared, next_week).map_err(|error| error.kind())
         };
         assert_eq!(round(), Ok(()));
         damage(&dir);
-        let read = Part::whole(options::DATA).read(&store.db, &store.collection, |_, _| Ok(()));
+        let read = Part::whole(options::DATA).read(&store.db, &store.shared, |_, _| Ok(()));
         assert_eq!(read, Ok(true), "all blocks are cached");
         assert_eq!(round(), Err(ErrorKind::Corruption));
         let deletes = store.db.property_int_value(rocksdb::properties::IS_FILE_DELETIONS_ENABLED);
