@@ -24,6 +24,7 @@ mod options;
 mod requests;
 mod shared;
 mod snapshot;
+mod tuning;
 mod writable;
 
 pub use checkpoint::checkpoint_files;
@@ -208,7 +209,7 @@ impl RocksStore {
         Ok(())
     }
 
-    /// Rewrites all table files, which frees the space of everything below the durable horizon. BlockCache until this is
+    /// Rewrites all table files, which frees the space of everything below the durable horizon. Blocks until this is
     /// done; reads and commits continue.
     pub fn compact(&self) {
         self.iterators.release(Instant::now());

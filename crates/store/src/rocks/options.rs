@@ -37,6 +37,12 @@ use crate::rocks::compaction::sizes::Sizes;
 use crate::rocks::compaction::universal;
 use crate::rocks::gc::filter::{RequestFilters, VersionFilters};
 use crate::rocks::shared::Shared;
+use crate::rocks::tuning::{
+    BACKGROUND_JOBS_MAX, BACKGROUND_JOBS_MIN, BLOCK_BYTES, BLOOM_BITS_PER_KEY, BYTES_PER_SYNC, ID_FILTER_SHARE,
+    KEY_FILTER_SHARE, L0_COMPACTION_TRIGGER, L0_SLOWDOWN_WRITES_TRIGGER, L0_STOP_WRITES_TRIGGER, LOG_FILE_BYTES_MAX,
+    LOG_FILES_MAX, MANIFEST_BYTES_MAX, MEMTABLE_BLOOM_RATIO, METADATA_BLOCK_BYTES, NEWEST_BYTES_MAX, NEWEST_SHARE,
+    OPEN_FILES_MAX, SECOND_READER_FILES_MAX, WRITE_BUFFERS_MAX,
+};
 
 /// The versions of all keys, see [`crate::key::encode`].
 pub(super) const DATA: &str = "data";
@@ -44,34 +50,6 @@ pub(super) const DATA: &str = "data";
 pub(super) const REQUESTS: &str = "requests";
 /// The format, the cluster, the applied position and the horizon.
 pub(super) const META: &str = "meta";
-
-const OPEN_FILES_MAX: i32 = 1_000;
-const SECOND_READER_FILES_MAX: i32 = 64;
-const LOG_FILE_BYTES_MAX: usize = 8 << 20;
-const LOG_FILES_MAX: usize = 4;
-const MANIFEST_BYTES_MAX: usize = 16 << 20;
-/// One flush, and one to three compactions, depending on the CPUs. RocksDB runs more than one compaction only while
-/// it is behind.
-const BACKGROUND_JOBS: (usize, usize) = (2, 4);
-/// Makes the kernel write table files evenly, instead of in one burst that delays an fsync of the WAL.
-const BYTES_PER_SYNC: u64 = 1 << 20;
-/// A read that misses the cache reads a whole block.
-const BLOCK_BYTES: usize = 4 << 10;
-/// The parts of filters and indexes of the versions. A lookup first finds the right part in every L0 file, so there
-/// should be few of them.
-const VERSION_PARTITION_BYTES: usize = 32 << 10;
-/// One lookup in 250 reads a block of a file that does not have the key.
-const BLOOM_BITS_PER_KEY: f64 = 12.0;
-/// A fiftieth of this cache is allocated at the start.
-const NEWEST_BYTES_MAX: usize = 256 << 20;
-/// Flushed files that are merged at once. Each merge rewrites the next level, so fewer merges cost less.
-pub(super) const FILES_PER_MERGE: usize = 8;
-/// L0 files at which RocksDB slows writes down, and at which it stops them. [`crate::rocks::compaction::pacing`] acts long before that.
-/// RocksDB allows a second compaction only a quarter of the way from [`FILES_PER_MERGE`] to the first number, so at 11 files.
-/// That must come before writes are paced hard.
-pub(super) const UNMERGED_FILES_MAX: (i32, i32) = (23, 48);
-/// Memtables per column family: one that is written to, and the others while they are flushed.
-const WRITE_BUFFERS_MAX: usize = 4;
 
 #[derive(Debug, Clone)]
 pub struct RocksConfig {
@@ -99,7 +77,8 @@ pub(super) fn database(config: &RocksConfig) -> Options {
     options.set_atomic_flush(true);
     options.set_db_write_buffer_size(config.write_buffer_bytes);
     options.set_max_open_files(OPEN_FILES_MAX);
-    let jobs = std::thread::available_parallelism().map_or(1, usize::from).clamp(BACKGROUND_JOBS.0, BACKGROUND_JOBS.1);
+    let jobs =
+        std::thread::available_parallelism().map_or(1, usize::from).clamp(BACKGROUND_JOBS_MIN, BACKGROUND_JOBS_MAX);
     options.set_max_background_jobs(i32::try_from(jobs).expect("a small number"));
     options.set_bytes_per_sync(BYTES_PER_SYNC);
     options.set_log_level(LogLevel::Info);
@@ -146,23 +125,23 @@ pub(super) fn second_reader() -> Options {
 
 /// The flushed files that one compaction merges.
 pub(super) fn level_base_bytes(config: &RocksConfig) -> usize {
-    config.write_buffer_bytes / WRITE_BUFFERS_MAX * FILES_PER_MERGE
+    config.write_buffer_bytes / WRITE_BUFFERS_MAX * L0_COMPACTION_TRIGGER
 }
 
 pub(super) fn id_filter_bytes(config: &RocksConfig) -> usize {
-    config.block_cache_bytes / 4
+    config.block_cache_bytes / ID_FILTER_SHARE
 }
 
 pub(super) fn key_filter_bytes(config: &RocksConfig) -> usize {
-    config.block_cache_bytes / 8
+    config.block_cache_bytes / KEY_FILTER_SHARE
 }
 
 pub(super) fn newest_bytes(config: &RocksConfig) -> usize {
-    (config.block_cache_bytes / 16).min(NEWEST_BYTES_MAX)
+    (config.block_cache_bytes / NEWEST_SHARE).min(NEWEST_BYTES_MAX)
 }
 
 fn family_options(config: &RocksConfig, cache: &Cache, name: &str) -> Options {
-    let partition_bytes = if name == DATA { VERSION_PARTITION_BYTES } else { BLOCK_BYTES };
+    let partition_bytes = if name == DATA { METADATA_BLOCK_BYTES } else { BLOCK_BYTES };
     let mut table = BlockBasedOptions::default();
     table.set_block_cache(cache);
     table.set_block_size(BLOCK_BYTES);
@@ -176,9 +155,9 @@ fn family_options(config: &RocksConfig, cache: &Cache, name: &str) -> Options {
     table.set_format_version(6);
     let mut options = Options::default();
     options.set_max_bytes_for_level_base(level_base_bytes(config) as u64);
-    options.set_level_zero_file_num_compaction_trigger(i32::try_from(FILES_PER_MERGE).expect("a small constant"));
-    options.set_level_zero_slowdown_writes_trigger(UNMERGED_FILES_MAX.0);
-    options.set_level_zero_stop_writes_trigger(UNMERGED_FILES_MAX.1);
+    options.set_level_zero_file_num_compaction_trigger(i32::try_from(L0_COMPACTION_TRIGGER).expect("a small constant"));
+    options.set_level_zero_slowdown_writes_trigger(L0_SLOWDOWN_WRITES_TRIGGER);
+    options.set_level_zero_stop_writes_trigger(L0_STOP_WRITES_TRIGGER);
     options.set_max_write_buffer_number(i32::try_from(WRITE_BUFFERS_MAX).expect("a small constant"));
     options.set_compression_type(DBCompressionType::Lz4);
     options.set_level_compaction_dynamic_level_bytes(true);
@@ -194,7 +173,7 @@ fn family_options(config: &RocksConfig, cache: &Cache, name: &str) -> Options {
             drop_version,
             Some(has_version),
         ));
-        options.set_memtable_prefix_bloom_ratio(0.05);
+        options.set_memtable_prefix_bloom_ratio(MEMTABLE_BLOOM_RATIO);
         table.set_bloom_filter(BLOOM_BITS_PER_KEY, false);
         table.set_whole_key_filtering(false);
     }

@@ -9,12 +9,8 @@ use crate::rocks::cache::iterators::{PooledIterator, RawIterator, ReadMode};
 use crate::rocks::cache::key_filter;
 use crate::rocks::cache::newest::NewestAt;
 use crate::rocks::encoding::{Stored, Version, decode_value};
+use crate::rocks::tuning::{PAGE_KEYS_MAX, SEQUENTIAL_SKIPS_MAX};
 use crate::rocks::{RocksStore, options};
-
-/// A scan steps over this many older versions of a key before it seeks to the next key.
-const VERSIONS_STEPPED_OVER_MAX: usize = 8;
-/// The number of keys that one page of a scan reads. Many deleted keys in a row end the page early.
-const PAGE_KEYS_MAX: usize = 4_096;
 
 pub(super) struct RocksSnapshot<'a> {
     store: &'a RocksStore,
@@ -141,7 +137,7 @@ fn value_of(store: &RocksStore, version: Version<'_>, values: Values) -> Result<
 
 /// Moves from any version of `prefix` to the next key.
 fn skip_key(iterator: &mut RawIterator<'_>, prefix: &[u8]) {
-    for _ in 0..VERSIONS_STEPPED_OVER_MAX {
+    for _ in 0..SEQUENTIAL_SKIPS_MAX {
         if !is_at(iterator, prefix) {
             return;
         }

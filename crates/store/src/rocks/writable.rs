@@ -6,15 +6,11 @@
 //! - The recovery waits until the background threads are idle. Each refused flush occupies one for a second.
 //! - The recovery waits for earlier writes. A write that waits inside RocksDB for a free memtable never ends without it.
 
-use std::time::Duration;
-
 use rocksdb::properties::IS_WRITE_STOPPED;
 use rocksdb::{DB, ErrorKind, FlushOptions, WriteBatch, WriteOptions};
 
 use crate::rocks::options::{DATA, META, REQUESTS};
-
-/// How often to check whether flushes and compactions have caught up.
-const STOPPED_INTERVAL: Duration = Duration::from_millis(2);
+use crate::rocks::tuning::WRITE_STALL_POLL_INTERVAL;
 
 /// Waits while RocksDB would make a write wait, and fails while it refuses writes. Must precede each write and flush.
 pub(super) fn wait_until_writable(db: &DB) -> Result<(), rocksdb::Error> {
@@ -32,7 +28,7 @@ pub(super) fn wait_until_writable(db: &DB) -> Result<(), rocksdb::Error> {
         if db.property_int_value(IS_WRITE_STOPPED)? != Some(1) {
             return Ok(());
         }
-        std::thread::sleep(STOPPED_INTERVAL);
+        std::thread::sleep(WRITE_STALL_POLL_INTERVAL);
     }
 }
 

@@ -11,10 +11,8 @@ use rocksdb::{Cache, LruCacheOptions, Options};
 use crate::rocks::RocksConfig;
 use crate::rocks::options::{level_base_bytes, newest_bytes};
 use crate::rocks::shared::Shared;
+use crate::rocks::tuning::{CACHE_SHARD_BITS_MAX, CACHE_SHARD_BYTES_MIN};
 
-/// A block that is larger than its shard is never cached. A block with the largest value has 4 MiB.
-const SHARD_BYTES_MIN: usize = 24 << 20;
-const SHARD_BITS_MAX: u32 = 6;
 /// RocksDB's Rust API has these options only as text. The search for the blocks of a removed file never gives up, because its
 /// first blocks are also the first to be pushed out.
 const KEEP_WRITTEN: &str =
@@ -33,7 +31,8 @@ impl BlockCache {
         let bytes = config.block_cache_bytes - newest_bytes(config);
         let mut options = LruCacheOptions::default();
         options.set_capacity(bytes);
-        options.set_num_shard_bits((bytes / SHARD_BYTES_MIN).max(1).ilog2().min(SHARD_BITS_MAX).cast_signed());
+        options
+            .set_num_shard_bits((bytes / CACHE_SHARD_BYTES_MIN).max(1).ilog2().min(CACHE_SHARD_BITS_MAX).cast_signed());
         // A single compaction would replace all that a smaller cache holds.
         let keeps_written = bytes > level_base_bytes(config);
         Self { cache: Cache::new_lru_cache_opts(&options), shared_bytes: bytes, bytes, keeps_written }

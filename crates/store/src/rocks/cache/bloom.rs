@@ -1,14 +1,9 @@
 //! A Bloom filter in memory, whose answer takes one read of memory.
 
 use crate::rocks::gc::samples::scramble;
-
-/// With 16 bits for each entry, a full filter mistakes one new entry in 200 for a known one.
-const ENTRIES_PER_WORD: usize = 4;
-const BITS_SET_PER_ENTRY: u32 = 5;
-const BYTES_MIN: usize = 256 << 10;
-/// The first filter has this share of the memory for all, up to [`FIRST_BYTES_MAX`].
-const FIRST_SHARE: usize = 32;
-const FIRST_BYTES_MAX: usize = 16 << 20;
+use crate::rocks::tuning::{
+    FILTER_BITS_SET_PER_ENTRY, FILTER_BYTES_MIN, FILTER_ENTRIES_PER_WORD, FILTER_FIRST_BYTES_MAX, FILTER_FIRST_SHARE,
+};
 
 #[derive(Debug)]
 pub(crate) struct Bloom {
@@ -26,7 +21,10 @@ pub(crate) struct Bits {
 impl Bits {
     pub(crate) fn of_hash(hash: u64) -> Self {
         let more = scramble(hash);
-        Self { hash, mask: (1..=BITS_SET_PER_ENTRY).fold(0, |mask, bit| mask | 1 << (more.rotate_left(6 * bit) & 63)) }
+        Self {
+            hash,
+            mask: (1..=FILTER_BITS_SET_PER_ENTRY).fold(0, |mask, bit| mask | 1 << (more.rotate_left(6 * bit) & 63)),
+        }
     }
 
     /// The place of the entry in a table of `len` places.
@@ -41,10 +39,11 @@ impl Bits {
 }
 
 impl Bloom {
-    /// The size of the filter that follows full ones of `bytes` in all, if all may have `bytes_max`. Filters grow, so that few entries
-    /// need little memory. But a small full filter makes as many mistakes as a large one, so there should be few.
+    /// The size of the filter that follows full ones of `bytes` in all, if all may have `bytes_max`. Filters grow, so that
+    /// few entries need little memory. But a small full filter makes as many mistakes as a large one, so there should be
+    /// few.
     pub(crate) fn bytes_after(bytes: usize, bytes_max: usize) -> usize {
-        (2 * bytes).max((bytes_max / FIRST_SHARE).clamp(BYTES_MIN, FIRST_BYTES_MAX))
+        (2 * bytes).max((bytes_max / FILTER_FIRST_SHARE).clamp(FILTER_BYTES_MIN, FILTER_FIRST_BYTES_MAX))
     }
 
     /// Has at least one word.
@@ -63,7 +62,7 @@ impl Bloom {
     }
 
     pub(crate) fn is_full(&self) -> bool {
-        self.entries >= self.words.len() * ENTRIES_PER_WORD
+        self.entries >= self.words.len() * FILTER_ENTRIES_PER_WORD
     }
 
     pub(crate) fn bytes(&self) -> usize {

@@ -13,8 +13,7 @@ use understudy_types::{Lsn, RequestId};
 
 use crate::rocks::cache::bloom::{Bits, Bloom};
 use crate::rocks::gc::samples::scramble;
-
-const FILTER_BYTES_MAX: usize = 32 << 20;
+use crate::rocks::tuning::ID_FILTER_BYTES_MAX;
 
 #[derive(Debug, Default)]
 pub(crate) struct IdFilters {
@@ -72,7 +71,7 @@ impl IdFilters {
     }
 
     fn add_filter(&mut self) {
-        let bytes = Bloom::bytes_after(self.bytes(), self.bytes_max).min(FILTER_BYTES_MAX).min(self.bytes_max / 8);
+        let bytes = Bloom::bytes_after(self.bytes(), self.bytes_max).min(ID_FILTER_BYTES_MAX).min(self.bytes_max / 8);
         while !self.filters.is_empty() && self.bytes() + bytes > self.bytes_max {
             self.dropped_until = self.dropped_until.max(self.filters.pop_front().map(|filter| filter.last));
         }

@@ -4,15 +4,13 @@
 //! memtables and files from being freed, so unused ones are dropped again and again.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use parking_lot::{Mutex, MutexGuard};
 use rocksdb::{DB, DBRawIteratorWithThreadMode, ErrorKind};
 
 use crate::rocks::options;
-
-/// How often the unused iterators are dropped.
-const KEPT: Duration = Duration::from_millis(400);
+use crate::rocks::tuning::ITERATOR_IDLE_MAX;
 
 pub(crate) type RawIterator<'a> = DBRawIteratorWithThreadMode<'a, DB>;
 
@@ -84,7 +82,7 @@ impl IteratorPool {
 
     pub(crate) fn release_if_due(&self, now: Instant) {
         let since = self.lock().since;
-        if now.saturating_duration_since(since) >= KEPT {
+        if now.saturating_duration_since(since) >= ITERATOR_IDLE_MAX {
             self.release(now);
         }
     }
@@ -186,9 +184,9 @@ mod tests {
         iterators.release(began);
         drop([ReadMode::Disk, ReadMode::Disk, ReadMode::CacheOnly].map(|mode| iterators.take(mode)));
         let iterators = || Arc::strong_count(&db) - 2;
-        iterators.release_if_due(began + KEPT / 2);
+        iterators.release_if_due(began + ITERATOR_IDLE_MAX / 2);
         assert_eq!(iterators(), 3);
-        iterators.release_if_due(began + KEPT);
+        iterators.release_if_due(began + ITERATOR_IDLE_MAX);
         assert_eq!(iterators(), 0);
     }
 }

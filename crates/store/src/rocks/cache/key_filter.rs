@@ -3,8 +3,9 @@
 //! Every write reads the previous version of its key. For a new key, RocksDB would check each L0 file and each level, at
 //! a cost that grows with the store. These filters answer with a few reads of memory.
 //!
-//! They rule keys out only while they are complete. After a start, and when they have outgrown their memory, every lookup goes
-//! to RocksDB until a [round](crate::rocks::gc::rounds) has filled them again. That leaves out the keys that no longer have a version.
+//! They rule keys out only while they are complete. After a start, and when they have outgrown their memory, every lookup
+//! goes to RocksDB until a [round](crate::rocks::gc::rounds) has filled them again. That leaves out the keys that no longer
+//! have a version.
 //!
 //! A key must be inserted before its write counts as applied, but after the write itself. Insertions are ignored until a round
 //! begins, so that round must be able to read every key that was ignored.

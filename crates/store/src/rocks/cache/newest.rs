@@ -17,11 +17,8 @@ use understudy_types::Lsn;
 
 use crate::rocks::cache::bloom::Bits;
 use crate::rocks::encoding::Version;
+use crate::rocks::tuning::{NEWEST_ENTRY_BYTES_MAX, NEWEST_SET_BYTES};
 
-/// The memory of a set, of which the least recently read entries go first.
-const SET_BYTES: usize = 2 << 10;
-/// Of a key and its stored value. For larger ones, the lookup is a small part of the cost.
-const ENTRY_BYTES_MAX: usize = SET_BYTES / 2;
 /// The entry itself, the spare room of its list, and the header of its allocation.
 const ENTRY_OVERHEAD_BYTES: usize = 80;
 
@@ -51,7 +48,7 @@ impl NewestVersions {
     /// `applied` is the position of the store, which was just opened.
     pub(crate) fn new(bytes_max: usize, applied: Lsn) -> Self {
         let empty = |_| Mutex::new(Set { written: applied, entries: Vec::new() });
-        let count = bytes_max / (SET_BYTES + size_of::<Mutex<Set>>());
+        let count = bytes_max / (NEWEST_SET_BYTES + size_of::<Mutex<Set>>());
         Self { sets: (0..count.max(1)).map(empty).collect(), noted: AtomicU64::new(applied.get()) }
     }
 
@@ -112,12 +109,12 @@ impl Set {
 
     /// Ignores a version that is too large.
     fn insert(&mut self, index: usize, key: Bits, Version { prefix, lsn, stored }: Version<'_>) {
-        if prefix.len() + stored.len() > ENTRY_BYTES_MAX {
+        if prefix.len() + stored.len() > NEWEST_ENTRY_BYTES_MAX {
             return;
         }
         let prefix_len = u16::try_from(prefix.len()).expect("an entry is small");
         self.entries.insert(index, Entry { tag: key.tag(), prefix_len, lsn, bytes: [prefix, stored].concat().into() });
-        while self.bytes() > SET_BYTES {
+        while self.bytes() > NEWEST_SET_BYTES {
             self.entries.remove(0);
         }
     }
@@ -197,20 +194,20 @@ mod tests {
     fn a_large_write_removes_the_entry() {
         let cache = opened_at(10);
         offer(&cache, 10, version("a", 5, "small"));
-        write(&cache, &[version("a", 30, &"x".repeat(ENTRY_BYTES_MAX)), version("a", 20, "small")]);
+        write(&cache, &[version("a", 30, &"x".repeat(NEWEST_ENTRY_BYTES_MAX)), version("a", 20, "small")]);
         assert_eq!(get(&cache, "a", 30), None);
     }
 
     #[test]
     fn the_least_recently_read_entries_make_room() {
-        let (cache, value) = (opened_at(10), "x".repeat(SET_BYTES / 4));
+        let (cache, value) = (opened_at(10), "x".repeat(NEWEST_SET_BYTES / 4));
         for key in ["a", "b", "c", "d", "e"] {
             offer(&cache, 10, version(key, 5, &value));
             assert!(get(&cache, "a", 10).is_some());
         }
         let kept = |at| ["b", "c", "d", "e", "a"].map(|key| get(&cache, key, at).is_some());
         assert_eq!(kept(10), [false, false, true, true, true]);
-        write(&cache, &[version("a", 20, &"x".repeat(ENTRY_BYTES_MAX - 1))]);
+        write(&cache, &[version("a", 20, &"x".repeat(NEWEST_ENTRY_BYTES_MAX - 1))]);
         assert_eq!(kept(20), [false, false, false, true, true]);
     }
 }

@@ -12,19 +12,11 @@ use std::time::{Duration, Instant};
 use rocksdb::DB;
 use rocksdb::properties::num_files_at_level;
 
-use crate::rocks::compaction::universal::FILES_PER_UNMERGED;
-use crate::rocks::options::{DATA, FILES_PER_MERGE, REQUESTS};
-
-/// The number of L0 files at which writes are limited to [`BYTES_PER_SECOND_FIRST`].
-/// Reads ask every L0 file, so a longer backlog would speed up a burst of writes at the cost of the reads after it.
-const UNMERGED_FILES_PACED: u64 = FILES_PER_MERGE as u64 + 1;
-const BYTES_PER_SECOND_FIRST: u64 = 64 << 20;
-const BYTES_PER_SECOND_MIN: u64 = 256 << 10;
-/// Far below the time after which an applier counts as stalled.
-pub(crate) const PAUSE_MAX: Duration = Duration::from_secs(4);
-const PAUSED_PER_WARNING: Duration = Duration::from_secs(10);
-/// Counting the files takes a lock that compactions also take, so it is done only once for this many bytes.
-const BYTES_PER_CHECK: u64 = 64 << 10;
+use crate::rocks::options::{DATA, REQUESTS};
+use crate::rocks::tuning::{
+    L0_PACING_TRIGGER, PACING_BYTES_PER_CHECK, PACING_BYTES_PER_SECOND_FIRST, PACING_BYTES_PER_SECOND_MIN,
+    PACING_PAUSE_MAX, PACING_PAUSED_PER_WARNING, SORTED_RUNS_PER_L0_FILE,
+};
 
 #[derive(Debug, Default)]
 pub(crate) struct Pacer {
@@ -44,13 +36,13 @@ impl Pacer {
 
     pub(crate) fn count_write(&mut self, db: &DB, bytes: usize, now: Instant) -> Result<(), rocksdb::Error> {
         self.bytes += bytes as u64;
-        if self.bytes < BYTES_PER_CHECK {
+        if self.bytes < PACING_BYTES_PER_CHECK {
             return Ok(());
         }
         let l0_files = l0_files(db)?;
         let time = time_for(l0_files, std::mem::take(&mut self.bytes));
         self.charge(time, now);
-        if self.paused >= PAUSED_PER_WARNING {
+        if self.paused >= PACING_PAUSED_PER_WARNING {
             let paused_ms = std::mem::take(&mut self.paused).as_millis();
             tracing::warn!(
                 l0_files,
@@ -64,7 +56,7 @@ impl Pacer {
     /// The writes since the last check should have taken `time`. The pause is what they have not taken of it.
     fn charge(&mut self, time: Duration, now: Instant) {
         let before = self.pause(now);
-        self.resumes_at = Some((self.resumes_at.unwrap_or(now) + time).clamp(now, now + PAUSE_MAX));
+        self.resumes_at = Some((self.resumes_at.unwrap_or(now) + time).clamp(now, now + PACING_PAUSE_MAX));
         self.paused += self.pause(now).saturating_sub(before);
     }
 }
@@ -75,13 +67,13 @@ fn l0_files(db: &DB) -> Result<u64, rocksdb::Error> {
         let family = db.cf_handle(name).expect("opened with the store");
         db.property_int_value_cf(&family, num_files_at_level(0)).map(Option::unwrap_or_default)
     };
-    Ok(files(DATA)?.max(files(REQUESTS)? / u64::from(FILES_PER_UNMERGED)))
+    Ok(files(DATA)?.max(files(REQUESTS)? / u64::from(SORTED_RUNS_PER_L0_FILE)))
 }
 
 /// How long `bytes` take at the rate that is allowed.
 fn time_for(l0_files: u64, bytes: u64) -> Duration {
-    let Some(halvings) = l0_files.checked_sub(UNMERGED_FILES_PACED) else { return Duration::ZERO };
-    let rate = (BYTES_PER_SECOND_FIRST >> halvings.min(63)).max(BYTES_PER_SECOND_MIN);
+    let Some(halvings) = l0_files.checked_sub(L0_PACING_TRIGGER) else { return Duration::ZERO };
+    let rate = (PACING_BYTES_PER_SECOND_FIRST >> halvings.min(63)).max(PACING_BYTES_PER_SECOND_MIN);
     Duration::from_secs_f64(bytes as f64 / rate as f64)
 }
 
@@ -112,7 +104,7 @@ mod tests {
         assert_eq!(write_after(60_000, 100), 0);
         assert_eq!(write_after(0, 100), 100);
         assert_eq!(write_after(0, 100), 200, "a pause that was skipped is still owed");
-        assert_eq!(write_after(0, 60_000), PAUSE_MAX.as_millis());
+        assert_eq!(write_after(0, 60_000), PACING_PAUSE_MAX.as_millis());
     }
 
     #[test]

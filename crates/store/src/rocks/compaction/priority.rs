@@ -2,8 +2,7 @@
 //!
 //! RocksDB's own `LowerThreadPoolCPUPriority` sets the lowest priority, at which compactions starve on a busy machine.
 
-/// How much the niceness of compaction threads is raised.
-const NICENESS: i32 = 15;
+use crate::rocks::tuning::COMPACTION_NICENESS;
 
 thread_local!(static IS_LOWERED: std::cell::Cell<bool> = const { std::cell::Cell::new(false) });
 
@@ -11,7 +10,7 @@ thread_local!(static IS_LOWERED: std::cell::Cell<bool> = const { std::cell::Cell
 pub(crate) fn lower_for_this_thread() {
     if cfg!(target_os = "linux")
         && !IS_LOWERED.replace(true)
-        && let Err(error) = rustix::process::nice(NICENESS)
+        && let Err(error) = rustix::process::nice(COMPACTION_NICENESS)
     {
         tracing::debug!(%error, "cannot lower the priority of compactions");
     }

@@ -8,15 +8,11 @@ use std::path::Path;
 
 use rocksdb::DB;
 
-use crate::rocks::options::{self, DATA, FILES_PER_MERGE, META, REQUESTS, RocksConfig};
-
-/// RocksDB's defaults.
-const FILE_BYTES_MAX: u64 = 64 << 20;
-const COMPACTION_BYTES_MAX: u64 = 25 * FILE_BYTES_MAX;
-/// A merge reads the L0 files and a base level of the same size.
-const FILES_PER_BUDGET: u64 = 2 * FILES_PER_MERGE as u64;
-const BUDGET_BYTES_MIN: u64 = 32 << 20;
-const BUDGET_BYTES_MAX: u64 = COMPACTION_BYTES_MAX.next_power_of_two();
+use crate::rocks::options::{self, DATA, META, REQUESTS, RocksConfig};
+use crate::rocks::tuning::{
+    COMPACTION_BUDGET_BYTES_MAX, COMPACTION_BUDGET_BYTES_MIN, COMPACTION_BYTES_MAX, COMPACTION_FILES_PER_BUDGET,
+    L0_COMPACTION_TRIGGER, TARGET_FILE_BYTES_MAX,
+};
 
 /// The free space on the disk of `dir`, which need not exist yet. Unlimited if it cannot be measured.
 pub(crate) fn free_bytes(dir: &Path) -> u64 {
@@ -26,7 +22,7 @@ pub(crate) fn free_bytes(dir: &Path) -> u64 {
 
 /// The space that one compaction may take. It is a power of two, so that it rarely changes.
 fn budget_for(free_bytes: u64) -> u64 {
-    1 << (free_bytes / 2).clamp(BUDGET_BYTES_MIN, BUDGET_BYTES_MAX).ilog2()
+    1 << (free_bytes / 2).clamp(COMPACTION_BUDGET_BYTES_MIN, COMPACTION_BUDGET_BYTES_MAX).ilog2()
 }
 
 /// The budget shrinks at once, but grows only with a margin, because each change writes RocksDB's file of options.
@@ -49,7 +45,7 @@ impl Sizes {
     pub(crate) fn new(config: &RocksConfig) -> Self {
         Self {
             config: config.clone(),
-            budget_bytes: BUDGET_BYTES_MAX,
+            budget_bytes: COMPACTION_BUDGET_BYTES_MAX,
             base_level_bytes: options::level_base_bytes(config) as u64,
             memtable_bytes: memtable_bytes(config, budget_for(free_bytes(&config.dir))),
         }
@@ -58,7 +54,12 @@ impl Sizes {
     pub(crate) fn adapt(&mut self, db: &DB, free_bytes: u64) -> Result<(), rocksdb::Error> {
         let budget_bytes = next_budget(self.budget_bytes, free_bytes);
         if budget_bytes != self.budget_bytes {
-            set(db, DATA, "target_file_size_base", FILE_BYTES_MAX.min(budget_bytes / FILES_PER_BUDGET))?;
+            set(
+                db,
+                DATA,
+                "target_file_size_base",
+                TARGET_FILE_BYTES_MAX.min(budget_bytes / COMPACTION_FILES_PER_BUDGET),
+            )?;
             set(db, DATA, "max_compaction_bytes", COMPACTION_BYTES_MAX.min(budget_bytes))?;
             self.budget_bytes = budget_bytes;
         }
@@ -72,7 +73,7 @@ impl Sizes {
         }
 
         // A smaller base level starts a merge of the L0 files. If another program has just filled the disk, they may not fit.
-        let base_level_bytes = memtable_bytes * FILES_PER_MERGE as u64;
+        let base_level_bytes = memtable_bytes * L0_COMPACTION_TRIGGER as u64;
         if base_level_bytes != self.base_level_bytes && l0_bytes(db)? <= free_bytes / 2 {
             set(db, DATA, "max_bytes_for_level_base", base_level_bytes)?;
             self.base_level_bytes = base_level_bytes;
@@ -82,7 +83,7 @@ impl Sizes {
 }
 
 fn memtable_bytes(config: &RocksConfig, budget_bytes: u64) -> u64 {
-    ((options::level_base_bytes(config) / FILES_PER_MERGE) as u64).min(budget_bytes / FILES_PER_BUDGET)
+    ((options::level_base_bytes(config) / L0_COMPACTION_TRIGGER) as u64).min(budget_bytes / COMPACTION_FILES_PER_BUDGET)
 }
 
 fn l0_bytes(db: &DB) -> Result<u64, rocksdb::Error> {
@@ -110,7 +111,7 @@ mod tests {
 
     #[test]
     fn the_budget_shrinks_at_once_and_grows_with_a_margin() {
-        let mut budget_bytes = BUDGET_BYTES_MAX;
+        let mut budget_bytes = COMPACTION_BUDGET_BYTES_MAX;
         let budgets_mib = [4_096, 4_095, 255, 256, 342, 0, 1_000_000].map(|free_mib| {
             budget_bytes = next_budget(budget_bytes, free_mib * MIB);
             budget_bytes / MIB

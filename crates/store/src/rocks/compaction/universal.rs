@@ -9,26 +9,19 @@
 
 use rocksdb::{DBCompactionStyle, Options, UniversalCompactOptions};
 
-use crate::rocks::options::UNMERGED_FILES_MAX;
-
-/// Sorted runs at which some are merged.
-const RUNS_MAX: i32 = 10;
-/// This many files of ids count as one L0 file. Few lookups reach them while the [filters](crate::rocks::cache::id_filter) fit, and nearly
-/// [`RUNS_MAX`] may remain after a merge. More arrive while the versions are compacted, which is no reason to
-/// [slow writes down](crate::rocks::compaction::pacing).
-pub(crate) const FILES_PER_UNMERGED: u8 = 3;
-/// In effect no limit. RocksDB takes newer runs for overwrites of the oldest one, and would merge all to free space. But ids are
-/// not overwritten, and the [survey](crate::rocks::gc::survey) removes those that have expired.
-const NEWER_RUNS_PERCENT_MAX: i32 = 1_000_000;
+use crate::rocks::tuning::{
+    L0_SLOWDOWN_WRITES_TRIGGER, L0_STOP_WRITES_TRIGGER, SIZE_AMPLIFICATION_PERCENT_MAX, SORTED_RUNS_MAX,
+    SORTED_RUNS_PER_L0_FILE,
+};
 
 pub(crate) fn configure(options: &mut Options) {
     let mut tiers = UniversalCompactOptions::default();
-    tiers.set_max_size_amplification_percent(NEWER_RUNS_PERCENT_MAX);
+    tiers.set_max_size_amplification_percent(SIZE_AMPLIFICATION_PERCENT_MAX);
     options.set_compaction_style(DBCompactionStyle::Universal);
     options.set_universal_compaction_options(&tiers);
-    options.set_level_zero_file_num_compaction_trigger(RUNS_MAX);
-    options.set_level_zero_slowdown_writes_trigger(UNMERGED_FILES_MAX.0 * i32::from(FILES_PER_UNMERGED));
-    options.set_level_zero_stop_writes_trigger(UNMERGED_FILES_MAX.1 * i32::from(FILES_PER_UNMERGED));
+    options.set_level_zero_file_num_compaction_trigger(SORTED_RUNS_MAX);
+    options.set_level_zero_slowdown_writes_trigger(L0_SLOWDOWN_WRITES_TRIGGER * i32::from(SORTED_RUNS_PER_L0_FILE));
+    options.set_level_zero_stop_writes_trigger(L0_STOP_WRITES_TRIGGER * i32::from(SORTED_RUNS_PER_L0_FILE));
 }
 
 #[cfg(test)]
@@ -60,7 +53,7 @@ mod tests {
             store.db.wait_for_compact(&WaitForCompactOptions::default()).unwrap();
             let mut files = store.db.live_files().unwrap();
             files.retain(|file| file.column_family_name == REQUESTS);
-            assert!(files.len() <= RUNS_MAX as usize, "{} files", files.len());
+            assert!(files.len() <= SORTED_RUNS_MAX as usize, "{} files", files.len());
             written.extend(files.into_iter().map(|file| (file.name, file.num_entries)));
         }
         let times = written.values().sum::<u64>() as f64 / ids as f64;

@@ -22,7 +22,7 @@
 //! * **Request ids** of commits below the horizon are dropped by the filter alone.
 //!
 //! Compactions free the space on two occasions: when RocksDB merges new writes with older files, and when the sweeper
-//! thread finds that a part of the store contains enough garbage. See [`crate::rocks::gc::sweeper`].
+//! thread finds that a part of the store contains enough garbage. See [`super::sweeper`].
 
 use std::ffi::CStr;
 use std::sync::Arc;

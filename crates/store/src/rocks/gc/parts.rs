@@ -24,18 +24,10 @@ use crate::rocks::gc::filter::{Fate, Versions, is_old_request};
 use crate::rocks::gc::samples::Kind;
 use crate::rocks::options;
 use crate::rocks::shared::Shared;
+use crate::rocks::tuning::{
+    MANUAL_COMPACTION_BYTES_MAX, OLD_FILE_AGE, SWEEPER_BATCH_BYTES_MAX, SWEEPER_BYTES_PER_CHECK,
+};
 use crate::rocks::writable::{wait_until_writable, write};
-
-/// A part is rewritten if at least one in this many bytes, or entries, is garbage.
-pub(crate) const GARBAGE_SHARE: u64 = 10;
-/// Any garbage is enough for a file of this age.
-const OLD_FILE_AGE: Duration = Duration::from_secs(7 * 24 * 3_600);
-/// How many bytes are read before the thread checks whether it must stop.
-const BYTES_PER_CHECK: usize = 1 << 20;
-/// The size of a batch of RocksDB's own deletions. The applier may have to wait for one.
-const BATCH_BYTES_MAX: usize = 32 << 10;
-/// Adjacent parts are joined up to this size, because each rewrite also merges all flushed files that overlap it.
-const JOINED_BYTES_MAX: u64 = 1 << 30;
 
 #[derive(Debug)]
 pub(crate) struct Part {
@@ -110,7 +102,8 @@ pub(crate) fn parts(dir: &Path, family: &'static str, files: &[LiveFile]) -> Vec
 pub(crate) fn join(mut parts: Vec<Part>, fits: impl Fn(u64) -> bool) -> Vec<Part> {
     parts.dedup_by(|next, part| {
         let file_bytes = part.file_bytes + next.file_bytes;
-        let joins = part.end.as_ref() == Some(&next.start) && file_bytes <= JOINED_BYTES_MAX && fits(file_bytes);
+        let joins =
+            part.end.as_ref() == Some(&next.start) && file_bytes <= MANUAL_COMPACTION_BYTES_MAX && fits(file_bytes);
         if joins {
             (part.end, part.file_bytes) = (next.end.take(), file_bytes);
             part.rewrite_bytes += next.rewrite_bytes;
@@ -199,7 +192,7 @@ impl Part {
         has_garbage && (has_much || self.age >= OLD_FILE_AGE)
     }
 
-    /// Removes the garbage of the part. BlockCache until the compaction has ended or the store is closed. Returns false if the
+    /// Removes the garbage of the part. Blocks until the compaction has ended or the store is closed. Returns false if the
     /// disk has no room for what remains.
     pub(crate) fn rewrite(&self, db: &DB, shared: &Shared) -> Result<bool, rocksdb::Error> {
         if !has_room(db, self.rewrite_bytes) {
@@ -232,7 +225,11 @@ impl Part {
                 Fate::Dropped => deletion.is_some().then(|| encoded.to_vec()),
             };
             obsolete.into_iter().for_each(|encoded| batch.delete_cf(&family, encoded));
-            if batch.size_in_bytes() >= BATCH_BYTES_MAX { write(db, std::mem::take(&mut batch)) } else { Ok(()) }
+            if batch.size_in_bytes() >= SWEEPER_BATCH_BYTES_MAX {
+                write(db, std::mem::take(&mut batch))
+            } else {
+                Ok(())
+            }
         })?;
         deletion.filter(|_| is_complete).into_iter().for_each(|encoded| batch.delete_cf(&family, encoded));
         if batch.is_empty() { Ok(()) } else { write(db, batch) }
@@ -253,7 +250,7 @@ impl Part {
         let mut unchecked_bytes = 0;
         while let Some((encoded, stored)) = iterator.item() {
             unchecked_bytes += encoded.len() + stored.len();
-            if unchecked_bytes >= BYTES_PER_CHECK {
+            if unchecked_bytes >= SWEEPER_BYTES_PER_CHECK {
                 unchecked_bytes = 0;
                 if shared.stopping() {
                     return Ok(false);

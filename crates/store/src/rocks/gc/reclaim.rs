@@ -1,11 +1,11 @@
 //! Passes through the whole store while a full disk refuses writes (INV-WAY-OUT).
 //!
-//! The [survey](crate::rocks::gc::survey) and the [rounds](crate::rocks::gc::rounds) spare the disk: they leave thinly spread garbage for a week,
+//! The [survey](super::survey) and the [rounds](super::rounds) spare the disk: they leave thinly spread garbage for a week,
 //! and a restart loses their samples. A pass needs no samples, and takes nearly all garbage. Passes repeat until one finds
 //! nothing, and begin again when the horizon moves.
 
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use rocksdb::DB;
 use understudy_wal::GcHorizon;
@@ -15,14 +15,7 @@ use crate::rocks::gc::parts::{Part, all_parts};
 use crate::rocks::gc::survey::persist_horizon;
 use crate::rocks::options;
 use crate::rocks::shared::Shared;
-
-/// A part is rewritten if at least one in this many bytes is garbage.
-const GARBAGE_SHARE: u64 = 100;
-/// After this time, the other work of the sweeper gets its turn.
-const STEP_TIME: Duration = Duration::from_secs(2);
-/// The pause after a pass is as long as the pass, within these bounds. It doubles while the horizon stays.
-const PAUSE_MIN: Duration = Duration::from_secs(2);
-const PAUSE_MAX: Duration = Duration::from_secs(300);
+use crate::rocks::tuning::{RECLAIM_GARBAGE_SHARE, RECLAIM_PAUSE_MAX, RECLAIM_PAUSE_MIN, RECLAIM_STEP_TIME};
 
 #[derive(Debug, Default)]
 pub(crate) struct Reclaimer {
@@ -47,7 +40,8 @@ impl Pass {
     fn needs_successor(&self, horizon: GcHorizon, now: Instant) -> bool {
         let has_moved = horizon != self.horizon;
         let factor = if has_moved { 1 } else { 2_u32.saturating_pow(self.repeats) };
-        let pause = (self.worked_at - self.began_at).max(PAUSE_MIN).saturating_mul(factor).min(PAUSE_MAX);
+        let pause =
+            (self.worked_at - self.began_at).max(RECLAIM_PAUSE_MIN).saturating_mul(factor).min(RECLAIM_PAUSE_MAX);
         self.parts.is_empty() && (has_moved || self.has_found_garbage) && now >= self.worked_at + pause
     }
 }
@@ -62,8 +56,8 @@ impl Reclaimer {
 
         // A pass continues when writes resume, or the disk would soon be full again.
         let Some(pass) = &mut self.pass else { return Ok(()) };
-        while let Some(mut part) = pass.parts.pop_if(|_| now.elapsed() < STEP_TIME && !shared.stopping()) {
-            let is_worth = part.examine(db, shared, GARBAGE_SHARE, |_, _| {});
+        while let Some(mut part) = pass.parts.pop_if(|_| now.elapsed() < RECLAIM_STEP_TIME && !shared.stopping()) {
+            let is_worth = part.examine(db, shared, RECLAIM_GARBAGE_SHARE, |_, _| {});
             pass.has_found_garbage |= is_worth != Ok(false);
             pass.worked_at = Instant::now();
             if is_worth? {
@@ -94,6 +88,8 @@ impl Reclaimer {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use understudy_types::Lsn;
 
     use super::*;

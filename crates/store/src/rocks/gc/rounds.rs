@@ -4,10 +4,10 @@
 //! samples what is not garbage yet. After that, a round begins each day if the horizon has moved. Reading takes at most a
 //! tenth of the time.
 //!
-//! A round also fills the [filters of the keys](crate::rocks::cache::key_filter), if they are missing. It begins early when they have
-//! run out of memory, because many of their keys may be gone.
+//! A round also fills the [filters of the keys](crate::rocks::cache::key_filter), if they are missing. It begins early when
+//! they have run out of memory, because many of their keys may be gone.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use rocksdb::DB;
 use understudy_types::Lsn;
@@ -15,18 +15,13 @@ use understudy_wal::GcHorizon;
 
 use crate::key;
 use crate::rocks::cache::key_filter;
-use crate::rocks::gc::parts::{GARBAGE_SHARE, Part, all_parts};
+use crate::rocks::gc::parts::{Part, all_parts};
 use crate::rocks::gc::scrub::scrub;
 use crate::rocks::options;
 use crate::rocks::shared::Shared;
-
-const ROUND_INTERVAL: Duration = Duration::from_secs(24 * 3_600);
-/// Filters that barely hold the stored keys run out of memory again soon after each round.
-const EARLY_ROUND_INTERVAL: Duration = Duration::from_secs(3_600);
-/// Leaves the disk to the recovery and the first reads.
-pub(crate) const FIRST_ROUND_AFTER: Duration = Duration::from_secs(60);
-/// After reading a part, the round pauses for this many times as long.
-pub(crate) const PAUSE_FACTOR: u32 = 9;
+use crate::rocks::tuning::{
+    EARLY_ROUND_INTERVAL, FIRST_ROUND_AFTER, GARBAGE_SHARE, ROUND_INTERVAL, SWEEPER_PAUSE_FACTOR,
+};
 
 /// The state of the present round.
 #[derive(Debug)]
@@ -75,7 +70,7 @@ impl Rounds {
         if part.family == options::DATA && !self.unsampled_until.is_valid() {
             examined = examined.and_then(|is_worth| scrub(db, shared, &part).map(|()| is_worth));
         }
-        self.resume_at = now + began.elapsed() * (PAUSE_FACTOR + 1);
+        self.resume_at = now + began.elapsed() * (SWEEPER_PAUSE_FACTOR + 1);
         if self.parts.is_empty() {
             (self.unsampled_until, self.early_round_at) = (Lsn::INVALID, now + EARLY_ROUND_INTERVAL);
         }
@@ -117,6 +112,7 @@ impl Rounds {
 mod tests {
     use std::collections::BTreeSet;
     use std::os::unix::fs::FileExt;
+    use std::time::Duration;
 
     use bytes::Bytes;
     use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};

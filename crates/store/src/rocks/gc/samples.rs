@@ -9,9 +9,8 @@ use understudy_wal::GcHorizon;
 
 use crate::key;
 use crate::rocks::TAG_DELETION;
+use crate::rocks::tuning::SAMPLE_POOL_BYTES_MAX;
 
-/// The memory for the samples of one kind.
-const POOL_BYTES_MAX: usize = 512 << 10;
 /// The memory that a sample needs in addition to its key.
 const SAMPLE_OVERHEAD_BYTES: usize = 64;
 
@@ -81,7 +80,7 @@ impl Samples {
         let sample = Sample { encoded: encoded.to_vec(), level: pool.level, level_max };
         pool.bytes += sample.bytes();
         pool.samples.push(sample);
-        while pool.bytes > POOL_BYTES_MAX {
+        while pool.bytes > SAMPLE_POOL_BYTES_MAX {
             pool.level += 1;
             pool.samples.retain_mut(|sample| {
                 sample.level = sample.level.max(pool.level);
@@ -99,7 +98,7 @@ impl Samples {
         };
         let passed = pool.samples.extract_if(.., is_passed).collect();
         pool.bytes = pool.samples.iter().map(Sample::bytes).sum();
-        if pool.bytes < POOL_BYTES_MAX / 4 {
+        if pool.bytes < SAMPLE_POOL_BYTES_MAX / 4 {
             pool.level = 0;
         }
         passed
@@ -128,7 +127,7 @@ mod tests {
             samples.offer(Kind::Put, &key::encode(b"key", Lsn::new(lsn)));
         }
         samples.offer(Kind::Deletion, &key::encode(b"key", Lsn::new(7)));
-        assert!(samples.0.iter().all(|pool| pool.bytes <= POOL_BYTES_MAX));
+        assert!(samples.0.iter().all(|pool| pool.bytes <= SAMPLE_POOL_BYTES_MAX));
         let mut count = |kind, lsn| samples.take_passed(kind, below(lsn)).iter().map(Sample::weight).sum::<u64>();
         assert_eq!([6, 7, 8].map(|lsn| count(Kind::Deletion, lsn)), [0, 1, 0]);
         for lsn in [100_000, 200_000] {

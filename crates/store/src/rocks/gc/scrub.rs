@@ -1,7 +1,7 @@
 //! Checks table files for damage that the block cache hides.
 //!
-//! A [cached file](crate::rocks::cache::blocks) may never be read from the disk, but backups and seeds copy it from there. RocksDB has no read that
-//! bypasses its cache, so the files are opened a second time.
+//! A [cached file](crate::rocks::cache::blocks) may never be read from the disk, but backups and seeds copy it from there.
+//! RocksDB has no read that bypasses its cache, so the files are opened a second time.
 
 use rocksdb::{ColumnFamilyDescriptor, DB};
 

@@ -1,30 +1,24 @@
-//! Estimates from the [samples](crate::rocks::gc::samples) where the garbage is, and rewrites those parts.
+//! Estimates from the [samples](super::samples) where the garbage is, and rewrites those parts.
 //!
 //! When the horizon passes a sample, one lookup tells how much garbage the entry has left. The results add up until they
 //! reach the share of a part at which it is rewritten. A load that leaves no garbage therefore costs only these lookups.
 //! The estimate only chooses the parts: [`Part::examine`] decides.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use rocksdb::{DB, ReadTier};
 
 use crate::key;
-use crate::rocks::gc::parts::{GARBAGE_SHARE, Part, has_room, join, parts};
+use crate::rocks::gc::parts::{Part, has_room, join, parts};
 use crate::rocks::gc::samples::{Kind, Sample};
 use crate::rocks::shared::Shared;
+use crate::rocks::tuning::{
+    FINDINGS_BYTES_MAX, GARBAGE_BYTES_MIN, GARBAGE_SHARE, REQUESTS_GARBAGE_SHARE, SURVEY_PAUSE_MAX, SURVEY_PAUSE_MIN,
+    SWEEPER_PAUSE_FACTOR,
+};
 use crate::rocks::{META_HORIZON, decode_horizon, options, requests, writable};
 
-/// Less garbage in a column family is left to the rounds.
-const GARBAGE_BYTES_MIN: u64 = 1 << 20;
-/// All request ids are rewritten at once, and under load some are always expiring. So more of them must be garbage.
-const REQUESTS_GARBAGE_SHARE: u64 = 3;
-/// The memory for the findings of a column family.
-const FINDINGS_BYTES_MAX: usize = 1 << 20;
 const FINDING_OVERHEAD_BYTES: usize = 64;
-/// After its work, the survey pauses for this many times as long, within [`PAUSE_MIN`] and [`PAUSE_MAX`].
-const PAUSE_FACTOR: u32 = 9;
-const PAUSE_MIN: Duration = Duration::from_secs(10);
-const PAUSE_MAX: Duration = Duration::from_secs(300);
 
 #[derive(Debug)]
 pub(crate) struct Survey {
@@ -62,7 +56,8 @@ impl Survey {
             self.versions.collect(db, shared, options::DATA, GARBAGE_SHARE)?;
             self.requests.collect(db, shared, options::REQUESTS, REQUESTS_GARBAGE_SHARE)
         });
-        self.resume_at = Instant::now() + (began.elapsed() * PAUSE_FACTOR).clamp(PAUSE_MIN, PAUSE_MAX);
+        self.resume_at =
+            Instant::now() + (began.elapsed() * SWEEPER_PAUSE_FACTOR).clamp(SURVEY_PAUSE_MIN, SURVEY_PAUSE_MAX);
         done
     }
 }

@@ -1,10 +1,10 @@
 //! The sweeper, a thread of the store that frees the space of garbage.
 //!
 //! RocksDB merges new writes with older files, and thereby drops what the horizon has released (see
-//! [`crate::rocks::gc::filter`]). It may never touch a key range again, though. The sweeper therefore rewrites the
-//! [parts](crate::rocks::gc::parts) that contain garbage. It finds them within a minute from [samples](crate::rocks::gc::samples) of the
-//! writes (see [`crate::rocks::gc::survey`]), and the rest in daily [rounds](crate::rocks::gc::rounds). On a full disk, it
-//! [reclaims](crate::rocks::gc::reclaim) all that it can. In between, it looks after the [block cache](crate::rocks::cache::blocks) and the
+//! [`super::filter`]). It may never touch a key range again, though. The sweeper therefore rewrites the
+//! [parts](super::parts) that contain garbage. It finds them within a minute from [samples](super::samples) of the
+//! writes (see [`super::survey`]), and the rest in daily [rounds](super::rounds). On a full disk, it
+//! [reclaims](super::reclaim) all that it can. In between, it looks after the [block cache](crate::rocks::cache::blocks) and the
 //! [sizes of compactions](crate::rocks::compaction::sizes).
 //!
 //! It never changes an answer: it removes only versions at or below the durable horizon, and a deletion only after the
@@ -15,7 +15,7 @@
 
 use std::sync::Arc;
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use rocksdb::{DB, ErrorKind};
 use understudy_types::{Lsn, RequestId};
@@ -31,9 +31,7 @@ use crate::rocks::gc::rounds::Rounds;
 use crate::rocks::gc::survey::Survey;
 use crate::rocks::options;
 use crate::rocks::shared::Shared;
-
-/// How often the thread checks whether it has work.
-const TICK: Duration = Duration::from_millis(500);
+use crate::rocks::tuning::SWEEPER_TICK;
 
 /// The handle of the thread, which ends when the handle is dropped.
 #[derive(Debug)]
@@ -77,7 +75,7 @@ fn run(db: &DB, shared: &Shared, iterators: &IteratorPool, mut blocks: BlockCach
     if applied.is_valid() {
         report(shared, read_request_ids(db, shared));
     }
-    while shared.failure().is_none() && shared.sleep(TICK) {
+    while shared.failure().is_none() && shared.sleep(SWEEPER_TICK) {
         iterators.release_if_due(Instant::now());
         report(shared, sizes.adapt(db, free_bytes(db.path())));
         blocks.adapt(shared);
@@ -116,7 +114,7 @@ fn report(shared: &Shared, outcome: Result<(), rocksdb::Error>) {
     }
 }
 
-/// Rewrites all versions and request ids. BlockCache until this is done or the store is closed.
+/// Rewrites all versions and request ids. Blocks until this is done or the store is closed.
 pub(crate) fn compact_all(db: &DB, shared: &Shared) {
     for name in [options::DATA, options::REQUESTS] {
         report(shared, Part::whole(name).rewrite(db, shared).map(drop));
@@ -126,6 +124,7 @@ pub(crate) fn compact_all(db: &DB, shared: &Shared) {
 #[cfg(test)]
 mod tests {
     use std::os::unix::fs::FileExt;
+    use std::time::Duration;
 
     use understudy_types::{SystemId, TimelineId};
     use understudy_wal::{CommitRecord, DecodedRecord, GcHorizon, Op, Record};

@@ -1,0 +1,153 @@
+//! Every tuning constant of the store. None of them changes an answer or the stored format.
+//!
+//! A `_SHARE` is a divisor: 8 means an eighth. `docs/internals/store.md` describes the mechanisms.
+
+use std::time::Duration;
+
+// RocksDB's options
+
+pub(super) const OPEN_FILES_MAX: i32 = 1_000;
+pub(super) const SECOND_READER_FILES_MAX: i32 = 64;
+pub(super) const LOG_FILE_BYTES_MAX: usize = 8 << 20;
+pub(super) const LOG_FILES_MAX: usize = 4;
+pub(super) const MANIFEST_BYTES_MAX: usize = 16 << 20;
+/// One flush, and one to three compactions, depending on the CPUs. RocksDB runs more than one compaction only while
+/// it is behind.
+pub(super) const BACKGROUND_JOBS_MIN: usize = 2;
+pub(super) const BACKGROUND_JOBS_MAX: usize = 4;
+/// Makes the kernel write table files evenly, instead of in one burst that delays an fsync of the WAL.
+pub(super) const BYTES_PER_SYNC: u64 = 1 << 20;
+/// A read that misses the cache reads a whole block.
+pub(super) const BLOCK_BYTES: usize = 4 << 10;
+/// The partitions of filters and indexes of the versions. A lookup first finds the right partition in every L0 file, so there
+/// should be few of them.
+pub(super) const METADATA_BLOCK_BYTES: usize = 32 << 10;
+/// One lookup in 250 reads a block of a file that does not have the key.
+pub(super) const BLOOM_BITS_PER_KEY: f64 = 12.0;
+/// A fiftieth of the cache of the newest versions is allocated at the start.
+pub(super) const NEWEST_BYTES_MAX: usize = 256 << 20;
+/// L0 files that are compacted at once. Each such compaction rewrites the base level, so fewer of them cost less.
+pub(super) const L0_COMPACTION_TRIGGER: usize = 8;
+/// L0 files at which RocksDB slows writes down, and at which it stops them. Pacing acts long before a write stall. RocksDB
+/// allows a second compaction only a quarter of the way from [`L0_COMPACTION_TRIGGER`] to the first number, so at 11 files.
+/// That must come before writes are paced hard.
+pub(super) const L0_SLOWDOWN_WRITES_TRIGGER: i32 = 23;
+pub(super) const L0_STOP_WRITES_TRIGGER: i32 = 48;
+/// Memtables per column family: one that is written to, and the others while they are flushed.
+pub(super) const WRITE_BUFFERS_MAX: usize = 4;
+pub(super) const MEMTABLE_BLOOM_RATIO: f64 = 0.05;
+/// Of the memory of the block cache, like the next two.
+pub(super) const ID_FILTER_SHARE: usize = 4;
+pub(super) const KEY_FILTER_SHARE: usize = 8;
+pub(super) const NEWEST_SHARE: usize = 16;
+
+// Universal compaction of the request ids
+
+/// Sorted runs at which some are merged.
+pub(super) const SORTED_RUNS_MAX: i32 = 10;
+/// This many files of ids count as one L0 file. Few lookups reach them while the filters fit, and nearly
+/// [`SORTED_RUNS_MAX`] may remain after a merge. More arrive while the versions are compacted, which is no reason to
+/// slow writes down.
+pub(super) const SORTED_RUNS_PER_L0_FILE: u8 = 3;
+/// In effect no limit. RocksDB takes newer runs for overwrites of the oldest one, and would merge all to free space. But ids are
+/// not overwritten, and the survey removes those that have expired.
+pub(super) const SIZE_AMPLIFICATION_PERCENT_MAX: i32 = 1_000_000;
+
+// Pacing and write stalls
+
+/// The number of L0 files at which writes are limited to [`PACING_BYTES_PER_SECOND_FIRST`].
+/// Reads ask every L0 file, so a longer backlog would speed up a burst of writes at the cost of the reads after it.
+pub(super) const L0_PACING_TRIGGER: u64 = L0_COMPACTION_TRIGGER as u64 + 1;
+pub(super) const PACING_BYTES_PER_SECOND_FIRST: u64 = 64 << 20;
+pub(super) const PACING_BYTES_PER_SECOND_MIN: u64 = 256 << 10;
+/// Far below the time after which an applier counts as stalled.
+pub(super) const PACING_PAUSE_MAX: Duration = Duration::from_secs(4);
+pub(super) const PACING_PAUSED_PER_WARNING: Duration = Duration::from_secs(10);
+/// Counting the files takes a lock that compactions also take, so it is done only once for this many bytes.
+pub(super) const PACING_BYTES_PER_CHECK: u64 = 64 << 10;
+/// How often to check whether flushes and compactions have caught up.
+pub(super) const WRITE_STALL_POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+// The size and priority of compactions
+
+/// RocksDB's defaults.
+pub(super) const TARGET_FILE_BYTES_MAX: u64 = 64 << 20;
+pub(super) const COMPACTION_BYTES_MAX: u64 = 25 * TARGET_FILE_BYTES_MAX;
+/// A compaction of L0 reads the L0 files and a base level of the same size.
+pub(super) const COMPACTION_FILES_PER_BUDGET: u64 = 2 * L0_COMPACTION_TRIGGER as u64;
+pub(super) const COMPACTION_BUDGET_BYTES_MIN: u64 = 32 << 20;
+pub(super) const COMPACTION_BUDGET_BYTES_MAX: u64 = COMPACTION_BYTES_MAX.next_power_of_two();
+/// How much the niceness of compaction threads is raised.
+pub(super) const COMPACTION_NICENESS: i32 = 15;
+
+// Caches
+
+/// A block that is larger than its shard is never cached. A block with the largest value has 4 MiB.
+pub(super) const CACHE_SHARD_BYTES_MIN: usize = 24 << 20;
+pub(super) const CACHE_SHARD_BITS_MAX: u32 = 6;
+/// How often the unused iterators are dropped.
+pub(super) const ITERATOR_IDLE_MAX: Duration = Duration::from_millis(400);
+/// The memory of a set of the newest versions, of which the least recently read entries go first.
+pub(super) const NEWEST_SET_BYTES: usize = 2 << 10;
+/// Of a key and its stored value. For larger ones, the lookup is a small part of the cost.
+pub(super) const NEWEST_ENTRY_BYTES_MAX: usize = NEWEST_SET_BYTES / 2;
+
+// Bloom filters in memory
+
+/// With 16 bits for each entry, a full filter mistakes one new entry in 200 for a known one.
+pub(super) const FILTER_ENTRIES_PER_WORD: usize = 4;
+pub(super) const FILTER_BITS_SET_PER_ENTRY: u32 = 5;
+pub(super) const FILTER_BYTES_MIN: usize = 256 << 10;
+/// The first filter has this share of the memory for all, up to [`FILTER_FIRST_BYTES_MAX`].
+pub(super) const FILTER_FIRST_SHARE: usize = 32;
+pub(super) const FILTER_FIRST_BYTES_MAX: usize = 16 << 20;
+pub(super) const ID_FILTER_BYTES_MAX: usize = 32 << 20;
+
+// Garbage collection
+
+/// How often the sweeper checks whether it has work.
+pub(super) const SWEEPER_TICK: Duration = Duration::from_millis(500);
+/// A part is rewritten if at least one in this many bytes, or entries, is garbage.
+pub(super) const GARBAGE_SHARE: u64 = 10;
+/// Any garbage is enough for a file of this age.
+pub(super) const OLD_FILE_AGE: Duration = Duration::from_secs(7 * 24 * 3_600);
+/// How many bytes are read before the sweeper checks whether it must stop.
+pub(super) const SWEEPER_BYTES_PER_CHECK: usize = 1 << 20;
+/// The size of a batch of RocksDB's tombstones. The applier may have to wait for one.
+pub(super) const SWEEPER_BATCH_BYTES_MAX: usize = 32 << 10;
+/// Adjacent parts are joined up to this size, because each rewrite also merges all L0 files that overlap it.
+pub(super) const MANUAL_COMPACTION_BYTES_MAX: u64 = 1 << 30;
+/// The memory for the samples of one kind.
+pub(super) const SAMPLE_POOL_BYTES_MAX: usize = 512 << 10;
+/// Less garbage in a column family is left to the rounds.
+pub(super) const GARBAGE_BYTES_MIN: u64 = 1 << 20;
+/// All request ids are rewritten at once, and under load some are always expiring. So more of them must be garbage.
+pub(super) const REQUESTS_GARBAGE_SHARE: u64 = 3;
+/// The memory for the findings of a column family.
+pub(super) const FINDINGS_BYTES_MAX: usize = 1 << 20;
+pub(super) const SURVEY_PAUSE_MIN: Duration = Duration::from_secs(10);
+pub(super) const SURVEY_PAUSE_MAX: Duration = Duration::from_secs(300);
+pub(super) const ROUND_INTERVAL: Duration = Duration::from_secs(24 * 3_600);
+/// Filters that barely hold the stored keys run out of memory again soon after each round.
+pub(super) const EARLY_ROUND_INTERVAL: Duration = Duration::from_secs(3_600);
+/// Leaves the disk to the recovery and the first reads.
+pub(super) const FIRST_ROUND_AFTER: Duration = Duration::from_secs(60);
+/// After their work, rounds and the survey pause for this many times as long.
+pub(super) const SWEEPER_PAUSE_FACTOR: u32 = 9;
+
+// Garbage collection on a full disk
+
+/// A part is rewritten if at least one in this many bytes is garbage.
+pub(super) const RECLAIM_GARBAGE_SHARE: u64 = 100;
+/// After this time, the other work of the sweeper gets its turn.
+pub(super) const RECLAIM_STEP_TIME: Duration = Duration::from_secs(2);
+/// The pause after a pass is as long as the pass, within these bounds. It doubles while the horizon stays.
+pub(super) const RECLAIM_PAUSE_MIN: Duration = Duration::from_secs(2);
+pub(super) const RECLAIM_PAUSE_MAX: Duration = Duration::from_secs(300);
+
+// Scans
+
+/// A scan steps over this many older versions of a key before it seeks to the next key.
+pub(super) const SEQUENTIAL_SKIPS_MAX: usize = 8;
+/// The number of keys that one page of a scan reads. Many deleted keys in a row end the page early.
+pub(super) const PAGE_KEYS_MAX: usize = 4_096;
