@@ -56,8 +56,8 @@ pub(super) const SIZE_AMPLIFICATION_PERCENT_MAX: i32 = 1_000_000;
 // Pacing and write stalls
 
 /// The number of L0 files at which writes are limited to [`PACING_BYTES_PER_SECOND_FIRST`].
-/// Reads ask every L0 file, so a longer backlog would speed up a burst of writes at the cost of the reads after it.
-pub(super) const L0_PACING_TRIGGER: u64 = L0_COMPACTION_TRIGGER as u64 + 1;
+/// Some files arrive during any compaction of L0, which is no backlog. The lowest rate comes before the slowdown trigger.
+pub(super) const L0_PACING_TRIGGER: u64 = L0_COMPACTION_TRIGGER as u64 * 3 / 2;
 pub(super) const PACING_BYTES_PER_SECOND_FIRST: u64 = 64 << 20;
 pub(super) const PACING_BYTES_PER_SECOND_MIN: u64 = 256 << 10;
 /// Far below the time after which an applier counts as stalled.

@@ -87,7 +87,7 @@ mod tests {
 
     #[test]
     fn each_further_file_halves_the_rate_but_writes_never_stop() {
-        let millis = [8, 9, 13, 15, 17, 1_000].map(|files| time_for(files, 1 << 20).as_millis());
+        let millis = [11, 12, 16, 18, 20, 1_000].map(|files| time_for(files, 1 << 20).as_millis());
         assert_eq!(millis, [0, 15, 250, 1_000, 4_000, 4_000]);
     }
 
@@ -109,8 +109,8 @@ mod tests {
 
     #[test]
     fn writes_are_paced_while_l0_files_pile_up() {
-        assert_paced_until_merged(DATA, 13);
-        assert_paced_until_merged(REQUESTS, 39);
+        assert_paced_until_merged(DATA, 16);
+        assert_paced_until_merged(REQUESTS, 48);
     }
 
     fn assert_paced_until_merged(family: &'static str, files: u64) {
