@@ -167,7 +167,8 @@ impl ScanEntry {
     }
 }
 
-/// A part of the result of a scan.
+/// A part of the result of a scan. Neighbouring entries may share a buffer of a few kilobytes, so a caller that keeps only
+/// some of many entries should copy them.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ScanPage {
     /// In the order of the scan. May be empty although `next` is set, because a page also limits the number of deleted keys that
@@ -330,7 +331,7 @@ pub trait Store: Send + Sync + 'static {
     /// `at` must be applied already.
     fn snapshot(&self, at: Lsn) -> Box<dyn Snapshot + '_>;
 
-    /// A snapshot whose [`Snapshot::get`] fails instead of reading the disk, so that async code can try it. It is not for scans.
+    /// A snapshot that fails instead of reading the disk, and whose pages are short, so that async code can try it.
     /// `None` if this store cannot tell.
     fn cached_snapshot(&self, _at: Lsn) -> Option<Box<dyn Snapshot + '_>> {
         None

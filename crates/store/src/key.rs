@@ -15,6 +15,8 @@
 //!
 //! A request id always has 16 bytes, so it needs no escape: `id | complement of the LSN`.
 
+use std::borrow::Cow;
+
 use understudy_types::{Lsn, RequestId};
 
 use crate::api::Space;
@@ -76,8 +78,12 @@ pub fn split_version(encoded: &[u8]) -> Option<(&[u8], Lsn)> {
 }
 
 /// The user key of a prefix; `None` if it is malformed.
-pub fn decode_prefix(prefix: &[u8]) -> Option<Vec<u8>> {
+pub fn decode_prefix(prefix: &[u8]) -> Option<Cow<'_, [u8]>> {
     let body = prefix.strip_suffix(&TERMINATOR)?;
+    if !body.contains(&0) {
+        return Some(Cow::Borrowed(body));
+    }
+
     let mut out = Vec::with_capacity(body.len());
     let mut bytes = body.iter();
     while let Some(byte) = bytes.next() {
@@ -86,16 +92,21 @@ pub fn decode_prefix(prefix: &[u8]) -> Option<Vec<u8>> {
         }
         out.push(*byte);
     }
-    Some(out)
+    Some(Cow::Owned(out))
 }
 
 /// A key that sorts after all versions of the user key with this prefix, and before all versions of larger keys.
 pub fn after_prefix(prefix: &[u8]) -> Vec<u8> {
     let mut out = prefix.to_vec();
-    if let Some(last) = out.last_mut() {
+    move_after(&mut out);
+    out
+}
+
+/// [`after_prefix`] in place.
+pub(crate) fn move_after(prefix: &mut [u8]) {
+    if let Some(last) = prefix.last_mut() {
         *last = AFTER_TERMINATOR;
     }
-    out
 }
 
 #[cfg(test)]
@@ -143,7 +154,7 @@ mod tests {
             let encoded = encode(&key, Lsn::new(lsn));
             let (prefix, version) = split_version(&encoded).unwrap();
             prop_assert_eq!(version, Lsn::new(lsn));
-            prop_assert_eq!(decode_prefix(prefix), Some(key));
+            prop_assert_eq!(decode_prefix(prefix).map(Cow::into_owned), Some(key));
         }
 
         #[test]

@@ -18,9 +18,11 @@ mod batch;
 mod cache;
 mod checkpoint;
 mod compaction;
+mod cursor;
 mod encoding;
 mod gc;
 mod options;
+mod page;
 mod requests;
 mod shared;
 mod snapshot;
@@ -29,13 +31,13 @@ mod writable;
 
 pub use checkpoint::checkpoint_files;
 pub use options::RocksConfig;
-use parking_lot::Mutex;
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use rocksdb::{BoundColumnFamily, DB, ReadTier, WriteBatch, properties};
 use understudy_types::{Lsn, Position, RequestId, SystemId};
 use understudy_wal::{DecodedRecord, GcHorizon, Record};
@@ -264,6 +266,7 @@ impl Store for RocksStore {
         let mut present = self.applied.lock();
         check_order(*present, records)?;
         self.check_sweeper()?;
+
         let [data, request_ids, meta] = [options::DATA, options::REQUESTS, options::META].map(|name| self.family(name));
         let (mut batch, mut entries) = (WriteBatch::default(), Entries::default());
         let (mut horizon, mut has_metadata) = (None, self.has_metadata());
@@ -282,18 +285,26 @@ impl Store for RocksStore {
             }
             entries.add(commit, decoded, has_metadata, &self.shared);
         }
+
+        // Before the write, and in the order of the LSNs: see `empty_spans`.
+        for version in entries.versions() {
+            self.shared.empty_spans().note_write(version);
+        }
+
         entries.put_sorted(&mut batch, &data, &request_ids);
         if let Some(horizon) = horizon {
             batch.put_cf(&meta, META_HORIZON, encode_horizon(horizon));
         }
         batch.put_cf(&meta, META_APPLIED, encode_position(last.position()));
         batch.put_cf(&meta, META_LAST_TIME, last.time_us.to_le_bytes());
+
         let now = Instant::now();
         // The sweeper does this too, but may be busy while the writes replace memtables and files.
         self.iterators.release_if_due(now);
         let counted = self.pacer.lock().count_write(&self.db, batch.size_in_bytes(), now);
         counted.map_err(self.failed("count the L0 files"))?;
         write(&self.db, batch).map_err(self.failed("apply records"))?;
+
         // After the write, and before the position moves: see `key_filter` and `newest`. Reads also take these locks, so they
         // are not held for the whole batch.
         for version in entries.versions() {
@@ -302,6 +313,8 @@ impl Store for RocksStore {
             self.newest.note_write(key, version);
         }
         self.newest.note_all_written(last.end);
+        self.shared.empty_spans().note_all_written(last.end);
+
         *present = last.position();
         self.has_metadata.store(has_metadata, Ordering::Release);
         *self.last_time_us.lock() = Some(last.time_us);

@@ -8,6 +8,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 use understudy_types::Lsn;
 use understudy_wal::GcHorizon;
 
+use crate::rocks::cache::empty_spans::EmptySpans;
 use crate::rocks::cache::id_filter::IdFilters;
 use crate::rocks::cache::key_filter::KeyFilters;
 use crate::rocks::gc::samples::Samples;
@@ -23,6 +24,7 @@ pub(crate) struct Shared {
     samples: Mutex<Samples>,
     id_filters: Mutex<IdFilters>,
     key_filters: Mutex<KeyFilters>,
+    empty_spans: Mutex<EmptySpans>,
     stopping: Mutex<bool>,
     stopped: Condvar,
     /// The damage that stopped the sweeper, if any.
@@ -55,6 +57,11 @@ impl Shared {
     pub(crate) fn start_caches(&self, config: &RocksConfig, applied: Lsn) {
         *self.id_filters() = IdFilters::new(options::id_filter_bytes(config), applied);
         *self.key_filters() = KeyFilters::new(options::key_filter_bytes(config), !applied.is_valid());
+        *self.empty_spans() = EmptySpans::new(options::empty_spans_bytes(config), applied);
+    }
+
+    pub(crate) fn empty_spans(&self) -> MutexGuard<'_, EmptySpans> {
+        self.empty_spans.lock()
     }
 
     pub(crate) fn samples(&self) -> MutexGuard<'_, Samples> {

@@ -147,7 +147,23 @@ pub(super) const RECLAIM_PAUSE_MAX: Duration = Duration::from_secs(300);
 
 // Scans
 
-/// A scan steps over this many older versions of a key before it seeks to the next key.
+/// A scan steps over at most this many versions of a key before it seeks. RocksDB takes a seek for as many steps.
 pub(super) const SEQUENTIAL_SKIPS_MAX: usize = 8;
 /// The number of keys that one page of a scan reads. Many deleted keys in a row end the page early.
 pub(super) const PAGE_KEYS_MAX: usize = 4_096;
+/// The same for a page that is read in an async task.
+pub(super) const CACHED_PAGE_KEYS_MAX: usize = 512;
+/// Entries of a page share buffers, within these limits. One entry keeps its whole buffer alive.
+pub(super) const PAGE_BUFFER_BYTES_MAX: usize = 8 << 10;
+pub(super) const PAGE_BUFFER_ENTRIES_MAX: usize = 64;
+/// An iterator gives up after this many of RocksDB's own tombstones in a row.
+pub(super) const SKIPPABLE_INTERNAL_KEYS_MAX: u64 = 128;
+/// Stepping over fewer deleted keys in a row is cheaper than a seek and the upkeep of an empty span.
+pub(super) const EMPTY_SPAN_KEYS_MIN: u64 = 8;
+/// Of the memory of the block cache. The upper limit keeps an eviction short, for which the applier may wait.
+pub(super) const EMPTY_SPANS_SHARE: usize = 16;
+pub(super) const EMPTY_SPANS_BYTES_MAX: usize = 8 << 20;
+/// Of the memory of the empty spans. The keys of puts are needed only while one page is read.
+pub(super) const PUT_LOG_SHARE: usize = 8;
+/// The keys of deletions decide how far a reader may be behind and still jump.
+pub(super) const DELETION_LOG_SHARE: usize = 4;

@@ -8,3 +8,4 @@ mod common;
 mod damage;
 mod full_disk;
 mod model;
+mod queues;

@@ -136,15 +136,19 @@ impl<'a> Selection<'a> {
         usize::try_from(self.request.limit).ok().filter(|limit| *limit > 0).map_or(usize::MAX, |limit| limit + 1)
     }
 
-    /// How many keys are worth reading next: 0 if no later key can change the result, and `usize::MAX` if that is unknown.
-    pub(super) fn wanted(&self) -> usize {
+    /// Whether neither a filter nor sorting picks among the keys.
+    fn takes_keys_in_a_row(&self) -> bool {
         let RangeRequest { min_mod_revision, max_mod_revision, min_create_revision, max_create_revision, .. } =
             *self.request;
-        let has_filter = [min_mod_revision, max_mod_revision, min_create_revision, max_create_revision] != [0; 4];
+        self.is_by_key() && [min_mod_revision, max_mod_revision, min_create_revision, max_create_revision] == [0; 4]
+    }
+
+    /// How many keys are worth reading next: 0 if no later key can change the result, and `usize::MAX` if that is unknown.
+    pub(super) fn wanted(&self) -> usize {
         let missing = self.kept_max().saturating_sub(self.kvs.len());
         match () {
             () if self.request.count_only || (self.is_by_key() && missing == 0) => 0,
-            () if self.is_by_key() && !has_filter => missing,
+            () if self.takes_keys_in_a_row() => missing,
             () => usize::MAX,
         }
     }
@@ -158,6 +162,11 @@ impl<'a> Selection<'a> {
             {
                 if values == Values::Omit {
                     kv.value.clear();
+                }
+                // A key shares its buffer with its neighbours, which `bytes` does not count if they are dropped.
+                if !self.takes_keys_in_a_row() {
+                    kv.key = kv.key.to_vec().into();
+                    kv.value = kv.value.to_vec().into();
                 }
                 self.bytes += bytes_of(&kv);
                 self.kvs.push(kv);

@@ -1,0 +1,347 @@
+//! Moves through the keys of a range, in either order, at a cost that does not grow with the garbage between them.
+//!
+//! | in the way | what the cursor does |
+//! |---|---|
+//! | older versions of a key | steps over a few, and then seeks |
+//! | deleted keys | steps over a few, and then looks for an [empty span](super::cache::empty_spans); leaves one behind |
+//! | RocksDB's own tombstones, which an iterator hides | makes the iterator give up after a few, and then does the same |
+
+use rocksdb::ErrorKind;
+use understudy_types::Lsn;
+
+use crate::api::{Order, Scan, Space, StoreError};
+use crate::key;
+use crate::rocks::cache::empty_spans::SpanReader;
+use crate::rocks::cache::iterators::{RawIterator, ReadMode};
+use crate::rocks::encoding::Version;
+use crate::rocks::snapshot::version_at;
+use crate::rocks::tuning::{EMPTY_SPAN_KEYS_MIN, SEQUENTIAL_SKIPS_MAX, SKIPPABLE_INTERNAL_KEYS_MAX};
+use crate::rocks::{RocksStore, TAG_DELETION, options};
+
+pub(super) struct Cursor<'a> {
+    store: &'a RocksStore,
+    at: Lsn,
+    mode: ReadMode,
+    order: Order,
+    range: EncodedRange,
+    iterator: RawIterator<'a>,
+    spans: SpanReader,
+    /// The current key without its version; empty before the first one.
+    prefix: Vec<u8>,
+    /// The LSN of the current key's deletion, if the key has a value neither now nor for this reader.
+    deleted_at: Option<Lsn>,
+    /// Separates the keys that were passed from the others. Empty at the beginning of a descending scan without an end.
+    bound: Vec<u8>,
+    gap: Gap,
+    /// The steps to try before a seek. Neighbouring keys tend to have a similar number of versions.
+    steps_before_seek: usize,
+}
+
+struct EncodedRange {
+    start: Vec<u8>,
+    end: Option<Vec<u8>>,
+}
+
+/// The run of deleted keys that ends at the cursor's bound.
+#[derive(Default)]
+struct Gap {
+    /// The bound at which it began.
+    from: Vec<u8>,
+    keys: u64,
+    /// The LSN of its latest deletion.
+    since: Lsn,
+}
+
+impl EncodedRange {
+    fn of(scan: &Scan) -> Self {
+        let end = match (&scan.range.end, scan.space) {
+            (Some(end), space) => Some(key::encode_prefix_in(space, end)),
+            (None, Space::System) => Some(key::encode_prefix(&[])),
+            (None, Space::User) => None,
+        };
+        Self { start: key::encode_prefix_in(scan.space, &scan.range.start), end }
+    }
+
+    fn contains(&self, prefix: &[u8]) -> bool {
+        self.start.as_slice() <= prefix && self.end.as_deref().is_none_or(|end| prefix < end)
+    }
+
+    /// With `skips_max` 0, the iterator steps over any number of tombstones.
+    fn iterator<'a>(&self, store: &'a RocksStore, mode: ReadMode, skips_max: u64) -> RawIterator<'a> {
+        let mut how = options::key_range(self.end.clone());
+        how.set_iterate_lower_bound(self.start.clone());
+        how.set_max_skippable_internal_keys(skips_max);
+        how.set_background_purge_on_iterator_cleanup(true);
+        if mode == ReadMode::CacheOnly {
+            how.set_read_tier(rocksdb::ReadTier::BlockCache);
+        }
+        store.db.raw_iterator_cf_opt(&store.family(options::DATA), how)
+    }
+}
+
+impl<'a> Cursor<'a> {
+    /// The range must not be empty.
+    pub(super) fn new(store: &'a RocksStore, scan: &Scan, at: Lsn, mode: ReadMode) -> Self {
+        let range = EncodedRange::of(scan);
+        let bound = match scan.order {
+            Order::Ascending => range.start.clone(),
+            Order::Descending => range.end.clone().unwrap_or_default(),
+        };
+
+        let spans = store.shared.empty_spans().reader(at);
+        let iterator = range.iterator(store, mode, SKIPPABLE_INTERNAL_KEYS_MAX);
+        Self {
+            store,
+            at,
+            mode,
+            order: scan.order,
+            range,
+            iterator,
+            spans,
+            prefix: Vec::new(),
+            deleted_at: None,
+            gap: Gap { from: bound.clone(), ..Gap::default() },
+            bound,
+            steps_before_seek: SEQUENTIAL_SKIPS_MAX,
+        }
+    }
+
+    /// Moves to the next key that may have a value. Returns false at the end of the range.
+    pub(super) fn advance(&mut self) -> Result<bool, StoreError> {
+        if self.prefix.is_empty() {
+            self.seek_to_bound();
+        } else {
+            self.leave_key();
+        }
+        self.pass_tombstones()?;
+
+        let Some(encoded) = self.iterator.key() else {
+            return self.iterator.status().map(|()| false).map_err(self.store.failed("read"));
+        };
+        let split = key::split_version(encoded).filter(|(prefix, _)| !prefix.is_empty());
+        let (prefix, _) = split.ok_or_else(|| self.store.corrupt("a key"))?;
+        prefix.clone_into(&mut self.prefix);
+        self.enter_key()?;
+        Ok(true)
+    }
+
+    pub(super) fn prefix(&self) -> &[u8] {
+        &self.prefix
+    }
+
+    /// The version of the current key that the reader sees, which may be a deletion.
+    pub(super) fn version(&self) -> Result<Option<Version<'_>>, StoreError> {
+        version_at(self.store, &self.iterator, &self.prefix)
+    }
+
+    /// Leaves what the cursor has learned to later scans.
+    pub(super) fn finish(mut self) {
+        self.close_gap();
+    }
+
+    /// Moves from the first entry of a key to the version that the reader sees.
+    fn enter_key(&mut self) -> Result<(), StoreError> {
+        if self.order == Order::Descending {
+            self.seek_to_version(Lsn::MAX)?;
+            if self.gap.from.is_empty() {
+                self.gap.from = key::after_prefix(&self.prefix);
+            }
+        }
+
+        let describe = |version: Version<'_>| (version.lsn, version.stored.first() == Some(&TAG_DELETION));
+        let newest = self.version()?.map(describe);
+        let mut visible = newest;
+        if newest.is_some_and(|(lsn, _)| lsn > self.at) {
+            self.seek_to_version(self.at)?;
+            visible = self.version()?.map(describe);
+        }
+
+        self.deleted_at = match (newest, visible) {
+            (Some((lsn, true)), None | Some((_, true))) => Some(lsn),
+            _ => None,
+        };
+        Ok(())
+    }
+
+    fn leave_key(&mut self) {
+        if let Some(lsn) = self.deleted_at {
+            self.gap.keys += 1;
+            self.gap.since = self.gap.since.max(lsn);
+        } else {
+            self.close_gap();
+        }
+
+        // A prefix sorts before all versions of its key.
+        self.bound.clone_from(&self.prefix);
+        if self.order == Order::Ascending {
+            key::move_after(&mut self.bound);
+        }
+        if self.deleted_at.is_none() {
+            self.gap.from.clone_from(&self.bound);
+        }
+
+        if self.jump() || self.order == Order::Descending || !self.step_over_versions() {
+            self.seek_to_bound();
+        }
+    }
+
+    /// Returns false if a seek must finish the move.
+    fn step_over_versions(&mut self) -> bool {
+        let mut steps = 0;
+        while self.is_at_current_key() && steps < self.steps_before_seek {
+            self.iterator.next();
+            steps += 1;
+        }
+
+        let has_left = !self.is_at_current_key() && !self.has_given_up();
+        // A deleted key has two versions, which are never worth a seek.
+        let adapted = if has_left { self.steps_before_seek * 2 } else { self.steps_before_seek - 1 };
+        self.steps_before_seek = adapted.clamp(2, SEQUENTIAL_SKIPS_MAX);
+        has_left
+    }
+
+    fn is_at_current_key(&self) -> bool {
+        self.iterator.key().is_some_and(|encoded| encoded.starts_with(&self.prefix))
+    }
+
+    /// Moves the bound across an empty span, if the gap is long enough to look for one.
+    fn jump(&mut self) -> bool {
+        if self.gap.keys < EMPTY_SPAN_KEYS_MIN {
+            return false;
+        }
+
+        let spans = self.store.shared.empty_spans();
+        let jump = spans.jump(&mut self.spans, &self.bound, self.order, |prefix| self.range.contains(prefix));
+        let Some(jump) = jump else { return false };
+        self.bound = jump.to;
+        self.gap.since = self.gap.since.max(jump.since);
+        true
+    }
+
+    fn close_gap(&mut self) {
+        let keys = std::mem::take(&mut self.gap.keys);
+        let since = std::mem::take(&mut self.gap.since);
+        if keys < EMPTY_SPAN_KEYS_MIN || self.bound.is_empty() {
+            return;
+        }
+
+        let (start, end) = match self.order {
+            Order::Ascending => (&self.gap.from, &self.bound),
+            Order::Descending => (&self.bound, &self.gap.from),
+        };
+        self.store.shared.empty_spans().add(&self.spans, start, end, since);
+    }
+
+    /// Completes a seek to the bound that RocksDB has given up.
+    fn pass_tombstones(&mut self) -> Result<(), StoreError> {
+        while self.has_given_up() {
+            self.gap.keys += SKIPPABLE_INTERNAL_KEYS_MAX;
+            if self.jump() {
+                self.seek_to_bound();
+                continue;
+            }
+
+            self.lift_skip_limit()?;
+            self.seek_to_bound();
+            self.iterator.status().map_err(self.store.failed("read"))?;
+
+            // The gap includes the tombstones, so that the next scan jumps over them.
+            let found = self.iterator.key().and_then(key::split_version);
+            let reached = match (found, self.order) {
+                (Some((prefix, _)), Order::Ascending) => Some(prefix.to_vec()),
+                (Some((prefix, _)), Order::Descending) => Some(key::after_prefix(prefix)),
+                (None, Order::Ascending) => self.range.end.clone(),
+                (None, Order::Descending) => Some(self.range.start.clone()),
+            };
+            if let Some(reached) = reached {
+                self.bound = reached;
+            }
+        }
+        Ok(())
+    }
+
+    fn seek_to_bound(&mut self) {
+        match self.order {
+            Order::Ascending => self.iterator.seek(&self.bound),
+            Order::Descending if self.bound.is_empty() => self.iterator.seek_to_last(),
+            Order::Descending => self.iterator.seek_for_prev(&self.bound),
+        }
+    }
+
+    fn seek_to_version(&mut self, at: Lsn) -> Result<(), StoreError> {
+        let encoded = key::with_version(self.prefix.clone(), at);
+        self.iterator.seek(&encoded);
+        if self.has_given_up() {
+            self.lift_skip_limit()?;
+            self.iterator.seek(&encoded);
+        }
+        Ok(())
+    }
+
+    /// Whether the last move has met too many tombstones. Only the message tells that from a cache miss.
+    fn has_given_up(&self) -> bool {
+        let is_skip_limit = |error: rocksdb::Error| {
+            error.kind() == ErrorKind::Incomplete && error.as_ref().contains("Too many internal keys skipped")
+        };
+        !self.iterator.valid() && self.iterator.status().is_err_and(is_skip_limit)
+    }
+
+    /// Replaces an iterator that has given up. A read that must not block fails instead.
+    fn lift_skip_limit(&mut self) -> Result<(), StoreError> {
+        if self.mode == ReadMode::CacheOnly {
+            self.iterator.status().map_err(self.store.failed("read"))?;
+        }
+        self.iterator = self.range.iterator(self.store, self.mode, 0);
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rocksdb::WriteBatch;
+    use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
+    use understudy_types::{SystemId, TimelineId};
+    use understudy_wal::{CommitRecord, DecodedRecord, Op, Record};
+
+    use super::*;
+    use crate::{KeyRange, PageLimit, RocksConfig, Store};
+
+    /// The keys a, m and z, with tombstones between them, as the sweeper leaves them until its compaction ends.
+    fn swept(dir: &tempfile::TempDir) -> RocksStore {
+        let store = RocksStore::open(&RocksConfig::new(dir.path(), SystemId::new(7))).unwrap();
+        let ops = ["a", "m", "z"].map(|key| Op::put(key.into(), "value".into()));
+        let record = Record::Commit(CommitRecord::new(None, ops.into()));
+        let timeline = TimelineId::FIRST;
+        store.apply(&[DecodedRecord { start: Lsn::new(8), end: Lsn::new(9), timeline, time_us: 0, record }]).unwrap();
+
+        let mut batch = WriteBatch::default();
+        for number in 0..5_000 {
+            for key in [format!("b{number}"), format!("n{number}")] {
+                batch.delete_cf(&store.family(options::DATA), key::encode(key.as_bytes(), Lsn::new(1)));
+            }
+        }
+        store.db.write_without_wal(batch).unwrap();
+        store
+    }
+
+    #[test]
+    fn scans_learn_to_jump_over_the_tombstones_of_rocksdb() {
+        for order in [Order::Ascending, Order::Descending] {
+            let dir = tempfile::tempdir().unwrap();
+            let store = swept(&dir);
+            let scan = Scan { order, ..Scan::new(KeyRange::default(), PageLimit { entries_max: 9, bytes_max: 999 }) };
+            let cached = || store.cached_snapshot(Lsn::new(9)).unwrap().scan(&scan);
+            assert!(cached().is_err(), "an async task must not step over them");
+            for (at, entries) in [(8, 0), (9, 3), (9, 3)] {
+                assert_eq!(store.snapshot(Lsn::new(at)).scan(&scan).unwrap().entries.len(), entries);
+            }
+
+            set_perf_stats(PerfStatsLevel::EnableCount);
+            let mut counters = PerfContext::default();
+            counters.reset();
+            assert_eq!(cached().unwrap().entries.len(), 3);
+            let skipped = counters.metric(PerfMetric::InternalDeleteSkippedCount);
+            assert!(skipped < 1_000, "{order:?}: {skipped}");
+        }
+    }
+}
