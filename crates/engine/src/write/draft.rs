@@ -145,6 +145,12 @@ impl<'a> Draft<'a> {
         }
         let own = self.writes[space as usize].range::<[u8], _>(range.bounds());
         let pending = self.pending.keys(space).range::<[u8], _>(range.bounds());
+
+        // Workers of a queue have deleted its first keys in pending commits. The first page reaches beyond those.
+        let ahead = layer(order, pending.clone().map(|(key, pending)| (key, &pending.entry, pending.lsn)));
+        let hidden = ahead.take(PAGE.entries_max).take_while(|(_, entry, _)| entry.is_none()).count();
+        let expected = expected.saturating_add(hidden);
+
         let mut layers = [
             layer(order, own.map(|(key, write)| (key, &write.after, Lsn::INVALID))),
             layer(order, pending.map(|(key, pending)| (key, &pending.entry, pending.lsn))),
