@@ -5,6 +5,8 @@
 //! | older versions of a key | steps over a few, and then seeks |
 //! | deleted keys | steps over a few, and then looks for an [empty span](super::cache::empty_spans); leaves one behind |
 //! | RocksDB's own tombstones, which an iterator hides | makes the iterator give up after a few, and then does the same |
+//!
+//! The cursor reports its steps over garbage below the horizon to the [survey](super::gc::survey), which has it removed.
 
 use rocksdb::ErrorKind;
 use understudy_types::Lsn;
@@ -15,7 +17,9 @@ use crate::rocks::cache::empty_spans::SpanReader;
 use crate::rocks::cache::iterators::{RawIterator, ReadMode};
 use crate::rocks::encoding::Version;
 use crate::rocks::snapshot::version_at;
-use crate::rocks::tuning::{EMPTY_SPAN_KEYS_MIN, SEQUENTIAL_SKIPS_MAX, SKIPPABLE_INTERNAL_KEYS_MAX};
+use crate::rocks::tuning::{
+    EMPTY_SPAN_KEYS_MIN, REPORTED_STEPS_MIN, SEQUENTIAL_SKIPS_MAX, SKIPPABLE_INTERNAL_KEYS_MAX,
+};
 use crate::rocks::{RocksStore, TAG_DELETION, options};
 
 pub(super) struct Cursor<'a> {
@@ -35,6 +39,27 @@ pub(super) struct Cursor<'a> {
     gap: Gap,
     /// The steps to try before a seek. Neighbouring keys tend to have a similar number of versions.
     steps_before_seek: usize,
+    horizon: Lsn,
+    /// Whether the horizon has passed the visible version of the current key, so that older ones are garbage.
+    hides_garbage: bool,
+    garbage: Garbage,
+}
+
+/// What the cursor has spent on entries that a compaction can remove.
+#[derive(Default)]
+struct Garbage {
+    steps: u64,
+    /// Where the steps became worth a report.
+    key: Option<Vec<u8>>,
+}
+
+impl Garbage {
+    fn count(&mut self, steps: u64, key: &[u8]) {
+        self.steps += steps;
+        if self.key.is_none() && self.steps >= REPORTED_STEPS_MIN {
+            self.key = Some(key.to_vec());
+        }
+    }
 }
 
 struct EncodedRange {
@@ -103,6 +128,9 @@ impl<'a> Cursor<'a> {
             gap: Gap { from: bound.clone(), ..Gap::default() },
             bound,
             steps_before_seek: SEQUENTIAL_SKIPS_MAX,
+            horizon: store.shared.applied.get().versions_below,
+            hides_garbage: false,
+            garbage: Garbage::default(),
         }
     }
 
@@ -134,9 +162,12 @@ impl<'a> Cursor<'a> {
         version_at(self.store, &self.iterator, &self.prefix)
     }
 
-    /// Leaves what the cursor has learned to later scans.
+    /// Leaves what the cursor has learned to later scans and to the survey.
     pub(super) fn finish(mut self) {
         self.close_gap();
+        if let Some(key) = self.garbage.key {
+            self.store.shared.scan_steps().add(key, self.garbage.steps);
+        }
     }
 
     /// Moves from the first entry of a key to the version that the reader sees.
@@ -156,6 +187,7 @@ impl<'a> Cursor<'a> {
             visible = self.version()?.map(describe);
         }
 
+        self.hides_garbage = visible.is_some_and(|(lsn, _)| lsn <= self.horizon);
         self.deleted_at = match (newest, visible) {
             (Some((lsn, true)), None | Some((_, true))) => Some(lsn),
             _ => None,
@@ -167,6 +199,7 @@ impl<'a> Cursor<'a> {
         if let Some(lsn) = self.deleted_at {
             self.gap.keys += 1;
             self.gap.since = self.gap.since.max(lsn);
+            self.garbage.count(u64::from(self.hides_garbage), &self.prefix);
         } else {
             self.close_gap();
         }
@@ -187,13 +220,18 @@ impl<'a> Cursor<'a> {
 
     /// Returns false if a seek must finish the move.
     fn step_over_versions(&mut self) -> bool {
-        let mut steps = 0;
+        let mut steps: usize = 0;
         while self.is_at_current_key() && steps < self.steps_before_seek {
             self.iterator.next();
             steps += 1;
         }
 
         let has_left = !self.is_at_current_key() && !self.has_given_up();
+        if self.hides_garbage {
+            let wasted = if has_left { steps.saturating_sub(1) } else { steps + SEQUENTIAL_SKIPS_MAX };
+            self.garbage.count(wasted as u64, &self.prefix);
+        }
+
         // A deleted key has two versions, which are never worth a seek.
         let adapted = if has_left { self.steps_before_seek * 2 } else { self.steps_before_seek - 1 };
         self.steps_before_seek = adapted.clamp(2, SEQUENTIAL_SKIPS_MAX);
@@ -236,6 +274,7 @@ impl<'a> Cursor<'a> {
     fn pass_tombstones(&mut self) -> Result<(), StoreError> {
         while self.has_given_up() {
             self.gap.keys += SKIPPABLE_INTERNAL_KEYS_MAX;
+            self.garbage.count(SKIPPABLE_INTERNAL_KEYS_MAX, &self.bound);
             if self.jump() {
                 self.seek_to_bound();
                 continue;

@@ -1,6 +1,7 @@
 //! Garbage collection. The compaction [`filter`] drops old versions, and the [`sweeper`] compacts where garbage remains.
 
 pub(super) mod filter;
+pub(super) mod findings;
 pub(super) mod parts;
 pub(super) mod reclaim;
 pub(super) mod rounds;

@@ -11,6 +11,7 @@ use understudy_wal::GcHorizon;
 use crate::rocks::cache::empty_spans::EmptySpans;
 use crate::rocks::cache::id_filter::IdFilters;
 use crate::rocks::cache::key_filter::KeyFilters;
+use crate::rocks::gc::findings::Findings;
 use crate::rocks::gc::samples::Samples;
 use crate::rocks::{RocksConfig, options};
 
@@ -22,6 +23,7 @@ pub(crate) struct Shared {
     pub durable: AtomicHorizon,
     pub is_disk_full: AtomicBool,
     samples: Mutex<Samples>,
+    scan_steps: Mutex<Findings>,
     id_filters: Mutex<IdFilters>,
     key_filters: Mutex<KeyFilters>,
     empty_spans: Mutex<EmptySpans>,
@@ -66,6 +68,11 @@ impl Shared {
 
     pub(crate) fn samples(&self) -> MutexGuard<'_, Samples> {
         self.samples.lock()
+    }
+
+    /// The steps of scans over garbage that the survey has not taken yet.
+    pub(crate) fn scan_steps(&self) -> MutexGuard<'_, Findings> {
+        self.scan_steps.lock()
     }
 
     pub(crate) fn id_filters(&self) -> MutexGuard<'_, IdFilters> {

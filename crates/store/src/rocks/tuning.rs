@@ -121,9 +121,15 @@ pub(super) const MANUAL_COMPACTION_BYTES_MAX: u64 = 1 << 30;
 pub(super) const SAMPLE_POOL_BYTES_MAX: usize = 512 << 10;
 /// Less garbage in a column family is left to the rounds.
 pub(super) const GARBAGE_BYTES_MIN: u64 = 1 << 20;
+/// The same for deleted keys in a part, and for the steps of scans over its garbage.
+pub(super) const GARBAGE_ENTRIES_MIN: u64 = 16 << 10;
+/// A compaction rewrites about this much in the time of one step of an iterator.
+pub(super) const COMPACTION_BYTES_PER_STEP: u64 = 64;
+/// A page does not report fewer steps over garbage. The few before each jump over an empty span are no reason to compact.
+pub(super) const REPORTED_STEPS_MIN: u64 = 64;
 /// All request ids are rewritten at once, and under load some are always expiring. So more of them must be garbage.
 pub(super) const REQUESTS_GARBAGE_SHARE: u64 = 3;
-/// The memory for the findings of a column family.
+/// The memory for the findings of one kind.
 pub(super) const FINDINGS_BYTES_MAX: usize = 1 << 20;
 pub(super) const SURVEY_PAUSE_MIN: Duration = Duration::from_secs(10);
 pub(super) const SURVEY_PAUSE_MAX: Duration = Duration::from_secs(300);

@@ -358,3 +358,49 @@ fn a_deletion_hides_versions_in_other_files_until_they_are_removed() {
     assert_eq!(store.get(b"a", Lsn::new(1_999)).unwrap(), None);
     assert_eq!(store.get(b"a", Lsn::new(2_000)).unwrap().unwrap().value, "3");
 }
+
+/// 20 MB of other data, beside which the garbage of small keys is far less than a tenth.
+fn with_documents(dir: &Path) -> RocksStore {
+    let store = open(dir);
+    let document = noise(1, 100_000);
+    store.apply(&[commit(100, (0..200_u8).map(|number| put(&[b'd', number], &document)).collect())]).unwrap();
+    store
+}
+
+#[test]
+fn many_deleted_keys_are_removed_although_they_take_little_space() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = with_documents(dir.path());
+    let jobs = || (0..20_000).map(|number| format!("j{number}").into_bytes());
+    store.apply(&[commit(110, jobs().map(|key| put(&key, b"")).collect())]).unwrap();
+    store.apply(&[commit(120, jobs().map(|key| delete(&key)).collect())]).unwrap();
+    store.flush().unwrap();
+
+    store.apply(&[raise(130, horizon(120, 0))]).unwrap();
+    until_blocking("the jobs to be removed", || store.get(b"j7", Lsn::new(110)).unwrap().is_none());
+}
+
+#[test]
+fn little_garbage_is_removed_if_scans_keep_stepping_over_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = with_documents(dir.path());
+    for lsn in 110..120 {
+        store.apply(&[commit(lsn, (0..250_u8).map(|number| put(&[b'k', number], b"")).collect())]).unwrap();
+    }
+    store.flush().unwrap();
+    store.compact();
+    store.apply(&[raise(130, horizon(120, 0))]).unwrap();
+    store.flush().unwrap();
+
+    // The samples are lost, so only the scans know of the garbage.
+    drop(store);
+    let store = open(dir.path());
+    let has_old_version = || store.get(b"k7", Lsn::new(110)).unwrap().is_some();
+    assert!(has_old_version());
+
+    let limit = PageLimit { entries_max: 1_000, bytes_max: 1 << 20 };
+    for _ in 0..200 {
+        assert_eq!(scan_all(&store, &KeyRange::prefix("k".into()), Lsn::new(130), limit).len(), 250);
+    }
+    until_blocking("the old versions to be removed", || !has_old_version());
+}

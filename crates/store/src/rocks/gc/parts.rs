@@ -25,7 +25,7 @@ use crate::rocks::gc::samples::Kind;
 use crate::rocks::options;
 use crate::rocks::shared::Shared;
 use crate::rocks::tuning::{
-    MANUAL_COMPACTION_BYTES_MAX, OLD_FILE_AGE, SWEEPER_BATCH_BYTES_MAX, SWEEPER_BYTES_PER_CHECK,
+    GARBAGE_ENTRIES_MIN, MANUAL_COMPACTION_BYTES_MAX, OLD_FILE_AGE, SWEEPER_BATCH_BYTES_MAX, SWEEPER_BYTES_PER_CHECK,
 };
 use crate::rocks::writable::{wait_until_writable, write};
 
@@ -40,18 +40,21 @@ pub(crate) struct Part {
     pub file_bytes: u64,
     /// The free space that a rewrite needs; zero until the part is examined.
     rewrite_bytes: u64,
-    entries: u64,
+    pub entries: u64,
     /// RocksDB's own deletions for this part. Whatever they hide is garbage, too, but cannot be read any more.
     deletions: u64,
     /// The age of its oldest file at the deepest level.
     age: Duration,
 }
 
-/// The number of bytes of a part, as a read sees them.
+/// A part as a read sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 struct Content {
     bytes: u64,
     garbage_bytes: u64,
+    entries: u64,
+    /// Those that the horizon has passed.
+    deleted_keys: u64,
 }
 
 /// The parts of the versions and then that of the request ids, the first one last.
@@ -169,6 +172,8 @@ impl Part {
                 (Kind::Request, if is_old { Fate::Dropped } else { Fate::Kept })
             };
             let bytes = (encoded.len() + stored.len()) as u64;
+            content.entries += 1;
+            content.deleted_keys += u64::from(fate == Fate::Deletion);
             content.bytes += bytes;
             content.garbage_bytes += if fate == Fate::Kept { 0 } else { bytes };
             is_deleted = fate == Fate::Deletion || (fate == Fate::Dropped && is_deleted);
@@ -188,7 +193,10 @@ impl Part {
 
     fn is_worth_rewriting(&self, content: Content, share: u64) -> bool {
         let has_garbage = content.garbage_bytes > 0 || self.deletions > 0;
-        let has_much = content.garbage_bytes * share >= content.bytes || self.deletions * share >= self.entries;
+        let reaches_share = |garbage: u64, all: u64| garbage.saturating_mul(share) >= all;
+        let has_much = reaches_share(content.garbage_bytes, content.bytes)
+            || reaches_share(self.deletions, self.entries)
+            || (content.deleted_keys >= GARBAGE_ENTRIES_MIN && reaches_share(content.deleted_keys, content.entries));
         has_garbage && (has_much || self.age >= OLD_FILE_AGE)
     }
 
@@ -269,6 +277,7 @@ mod tests {
     use understudy_wal::GcHorizon;
 
     use super::*;
+    use crate::rocks::tuning::GARBAGE_SHARE;
     use crate::{RocksConfig, RocksStore};
 
     fn file(level: i32, start: &[u8], end: &[u8], num_deletions: u64) -> LiveFile {
@@ -306,7 +315,7 @@ mod tests {
             ..super::parts(Path::new("/"), options::DATA, &[file(6, b"a", b"b", 0)]).remove(0)
         };
         let (new, old) = (Duration::ZERO, OLD_FILE_AGE);
-        let content = |garbage_bytes| Content { bytes: 1_000, garbage_bytes };
+        let content = |garbage_bytes| Content { bytes: 1_000, garbage_bytes, ..Content::default() };
         for (deletions, age, garbage_bytes, expected) in [
             (0, new, 99, false),
             (0, new, 100, true),

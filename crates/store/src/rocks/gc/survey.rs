@@ -2,6 +2,8 @@
 //!
 //! When the horizon passes a sample, one lookup tells how much garbage the entry has left. The results add up until they
 //! reach the share of a part at which it is rewritten. A load that leaves no garbage therefore costs only these lookups.
+//! Scans also report the garbage that they step over.
+//!
 //! The estimate only chooses the parts: [`Part::examine`] decides.
 
 use std::time::Instant;
@@ -9,31 +11,37 @@ use std::time::Instant;
 use rocksdb::{DB, ReadTier};
 
 use crate::key;
+use crate::rocks::gc::findings::Findings;
 use crate::rocks::gc::parts::{Part, has_room, join, parts};
 use crate::rocks::gc::samples::{Kind, Sample};
 use crate::rocks::shared::Shared;
 use crate::rocks::tuning::{
-    FINDINGS_BYTES_MAX, GARBAGE_BYTES_MIN, GARBAGE_SHARE, REQUESTS_GARBAGE_SHARE, SURVEY_PAUSE_MAX, SURVEY_PAUSE_MIN,
-    SWEEPER_PAUSE_FACTOR,
+    COMPACTION_BYTES_PER_STEP, GARBAGE_BYTES_MIN, GARBAGE_ENTRIES_MIN, GARBAGE_SHARE, REQUESTS_GARBAGE_SHARE,
+    SURVEY_PAUSE_MAX, SURVEY_PAUSE_MIN, SWEEPER_PAUSE_FACTOR,
 };
 use crate::rocks::{META_HORIZON, decode_horizon, options, requests, writable};
 
-const FINDING_OVERHEAD_BYTES: usize = 64;
-
 #[derive(Debug)]
 pub(crate) struct Survey {
-    versions: Findings,
-    requests: Findings,
+    /// The index is the number of the [`Trigger`].
+    findings: [Findings; 4],
     resume_at: Instant,
 }
 
-/// Estimated bytes of garbage, by the key at which it was found. Sorted by key.
-#[derive(Debug, Default)]
-struct Findings(Vec<(Vec<u8>, u64)>);
+/// A reason to rewrite a part, and the unit of its findings.
+#[derive(Debug, Clone, Copy)]
+enum Trigger {
+    /// Steps of scans over garbage. The part is rewritten when they have cost as much as the rewrite will.
+    ScanSteps,
+    VersionBytes,
+    /// They slow scans down, however little space they take.
+    DeletedKeys,
+    RequestBytes,
+}
 
 impl Survey {
     pub(crate) fn new(now: Instant) -> Self {
-        Self { versions: Findings::default(), requests: Findings::default(), resume_at: now }
+        Self { findings: Default::default(), resume_at: now }
     }
 
     /// Does nothing during the pause after the last work.
@@ -42,23 +50,118 @@ impl Survey {
         if began < self.resume_at {
             return Ok(());
         }
+
+        let scan_steps = std::mem::take(&mut *shared.scan_steps());
+        self.of(Trigger::ScanSteps).add_all(scan_steps);
         let horizon = shared.applied.get();
-        let [puts, deletions, ids] =
+        let samples =
             [Kind::Put, Kind::Deletion, Kind::Request].map(|kind| shared.samples().take_passed(kind, horizon));
-        let has_samples = !(puts.is_empty() && deletions.is_empty() && ids.is_empty());
-        if !has_samples && self.versions.bytes().max(self.requests.bytes()) < GARBAGE_BYTES_MIN {
+        let has_findings = Trigger::ALL.into_iter().any(|trigger| self.of(trigger).total() >= trigger.amount_min());
+        if !has_findings && samples.iter().all(Vec::is_empty) {
             return Ok(());
         }
-        let id_bytes = ids.iter().map(|id| id.weight() * (id.encoded.len() + requests::STORED_BYTES) as u64).sum();
-        self.requests.add(vec![(Vec::new(), id_bytes)]);
-        let done = look_up(db, shared, puts.into_iter().chain(deletions)).and_then(|found| {
-            self.versions.add(found);
-            self.versions.collect(db, shared, options::DATA, GARBAGE_SHARE)?;
-            self.requests.collect(db, shared, options::REQUESTS, REQUESTS_GARBAGE_SHARE)
-        });
+
+        let done = self
+            .add_samples(db, shared, samples)
+            .and_then(|()| Trigger::ALL.into_iter().try_for_each(|trigger| self.collect(db, shared, trigger)));
         self.resume_at =
             Instant::now() + (began.elapsed() * SWEEPER_PAUSE_FACTOR).clamp(SURVEY_PAUSE_MIN, SURVEY_PAUSE_MAX);
         done
+    }
+
+    fn of(&mut self, trigger: Trigger) -> &mut Findings {
+        &mut self.findings[trigger as usize]
+    }
+
+    fn add_samples(&mut self, db: &DB, shared: &Shared, samples: [Vec<Sample>; 3]) -> Result<(), rocksdb::Error> {
+        let [puts, deletions, ids] = samples;
+        let id_bytes = ids.iter().map(|id| id.weight() * (id.encoded.len() + requests::STORED_BYTES) as u64).sum();
+        self.of(Trigger::RequestBytes).add(Vec::new(), id_bytes);
+
+        for deletion in &deletions {
+            self.of(Trigger::DeletedKeys).add(deletion.encoded.clone(), deletion.weight());
+        }
+        for (key, bytes) in look_up(db, shared, puts.into_iter().chain(deletions))? {
+            self.of(Trigger::VersionBytes).add(key, bytes);
+        }
+        Ok(())
+    }
+
+    /// Rewrites the suspects that do contain garbage. The findings of a part stay if there is an error or no room.
+    fn collect(&mut self, db: &DB, shared: &Shared, trigger: Trigger) -> Result<(), rocksdb::Error> {
+        if self.of(trigger).total() < trigger.amount_min() {
+            return Ok(());
+        }
+        let suspects = trigger.suspects(self.of(trigger), parts(db.path(), trigger.family(), &db.live_files()?));
+        if suspects.is_empty() {
+            return Ok(());
+        }
+        persist_horizon(db, shared)?;
+
+        // Scans have paid for the rewrite already, so any garbage is enough.
+        let share = if matches!(trigger, Trigger::ScanSteps) { u64::MAX } else { GARBAGE_SHARE };
+        let mut worthwhile = Vec::new();
+        for mut part in suspects.into_iter().take_while(|_| !shared.stopping()) {
+            if part.examine(db, shared, share, |_, _| {})? {
+                worthwhile.push(part);
+            } else {
+                self.of(trigger).forget(&part);
+            }
+        }
+
+        for part in join(worthwhile, |bytes| has_room(db, bytes)).iter().take_while(|_| !shared.stopping()) {
+            if part.rewrite(db, shared)? {
+                self.forget(shared, part);
+            }
+        }
+        Ok(())
+    }
+
+    /// Drops all findings in a part that was rewritten, also those that scans have made meanwhile.
+    fn forget(&mut self, shared: &Shared, part: &Part) {
+        let scan_steps = std::mem::take(&mut *shared.scan_steps());
+        self.of(Trigger::ScanSteps).add_all(scan_steps);
+        for trigger in Trigger::ALL.into_iter().filter(|trigger| trigger.family() == part.family) {
+            self.of(trigger).forget(part);
+        }
+    }
+}
+
+impl Trigger {
+    const ALL: [Self; 4] = [Self::ScanSteps, Self::VersionBytes, Self::DeletedKeys, Self::RequestBytes];
+
+    fn family(self) -> &'static str {
+        match self {
+            Self::ScanSteps | Self::VersionBytes | Self::DeletedKeys => options::DATA,
+            Self::RequestBytes => options::REQUESTS,
+        }
+    }
+
+    fn amount_min(self) -> u64 {
+        match self {
+            Self::ScanSteps | Self::DeletedKeys => GARBAGE_ENTRIES_MIN,
+            Self::VersionBytes | Self::RequestBytes => GARBAGE_BYTES_MIN,
+        }
+    }
+
+    /// The amount that makes a part a suspect.
+    fn threshold(self, part: &Part) -> u64 {
+        match self {
+            Self::ScanSteps => (part.file_bytes / COMPACTION_BYTES_PER_STEP).max(GARBAGE_ENTRIES_MIN),
+            Self::DeletedKeys => (part.entries / GARBAGE_SHARE).max(GARBAGE_ENTRIES_MIN),
+            Self::VersionBytes => part.file_bytes / GARBAGE_SHARE,
+            Self::RequestBytes => part.file_bytes / REQUESTS_GARBAGE_SHARE,
+        }
+    }
+
+    /// If samples reach the threshold of the whole column family, all parts are suspects, because a large one has too few
+    /// samples for each part.
+    fn suspects(self, findings: &Findings, mut parts: Vec<Part>) -> Vec<Part> {
+        let family_threshold: u64 = parts.iter().map(|part| self.threshold(part)).sum();
+        if matches!(self, Self::ScanSteps) || findings.total() < family_threshold {
+            parts.retain(|part| findings.total_in(part) >= self.threshold(part));
+        }
+        parts
     }
 }
 
@@ -100,66 +203,6 @@ pub(crate) fn persist_horizon(db: &DB, shared: &Shared) -> Result<(), rocksdb::E
     Ok(())
 }
 
-impl Findings {
-    fn bytes(&self) -> u64 {
-        self.0.iter().map(|(_, bytes)| bytes).sum()
-    }
-
-    fn add(&mut self, found: Vec<(Vec<u8>, u64)>) {
-        self.0.extend(found.into_iter().filter(|(_, bytes)| *bytes > 0));
-        self.0.sort_unstable();
-        while self.0.iter().map(|(key, _)| key.len() + FINDING_OVERHEAD_BYTES).sum::<usize>() > FINDINGS_BYTES_MAX {
-            // Neighbours are usually in the same part.
-            let merged = self.0.chunks(2).map(|pair| (pair[0].0.clone(), pair.iter().map(|(_, bytes)| bytes).sum()));
-            self.0 = merged.collect();
-        }
-    }
-
-    /// The indexes of the findings in `part`.
-    fn within(&self, part: &Part) -> std::ops::Range<usize> {
-        let index = |bound: &Vec<u8>| self.0.partition_point(|(key, _)| key < bound);
-        index(&part.start)..part.end.as_ref().map_or(self.0.len(), index)
-    }
-
-    /// The parts of which at least one in `share` bytes seems to be garbage. If that holds for the whole column family,
-    /// all parts are suspects, because a large one has too few samples for each part.
-    fn suspects(&self, mut parts: Vec<Part>, share: u64) -> Vec<Part> {
-        if self.bytes().saturating_mul(share) < parts.iter().map(|part| part.file_bytes).sum() {
-            parts.retain(|part| {
-                let bytes: u64 = self.0[self.within(part)].iter().map(|(_, bytes)| bytes).sum();
-                bytes.saturating_mul(share) >= part.file_bytes
-            });
-        }
-        parts
-    }
-
-    /// Rewrites the suspects that do contain garbage. The findings of a part stay if there is an error or no room.
-    fn collect(&mut self, db: &DB, shared: &Shared, family: &'static str, share: u64) -> Result<(), rocksdb::Error> {
-        if self.bytes() < GARBAGE_BYTES_MIN {
-            return Ok(());
-        }
-        let suspects = self.suspects(parts(db.path(), family, &db.live_files()?), share);
-        if suspects.is_empty() {
-            return Ok(());
-        }
-        persist_horizon(db, shared)?;
-        let mut worthwhile = Vec::new();
-        for mut part in suspects.into_iter().take_while(|_| !shared.stopping()) {
-            if part.examine(db, shared, GARBAGE_SHARE, |_, _| {})? {
-                worthwhile.push(part);
-            } else {
-                self.0.drain(self.within(&part));
-            }
-        }
-        for part in join(worthwhile, |bytes| has_room(db, bytes)).iter().take_while(|_| !shared.stopping()) {
-            if part.rewrite(db, shared)? {
-                self.0.drain(self.within(part));
-            }
-        }
-        Ok(())
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -178,20 +221,12 @@ mod tests {
     fn findings_add_up_until_a_part_is_a_suspect() {
         let mut findings = Findings::default();
         let mut suspects_after = |key: [u8; 2], bytes| {
-            findings.add(vec![(key.to_vec(), bytes)]);
-            findings.suspects(ten_parts(), 10).iter().map(|part| part.start[0]).collect::<Vec<u8>>()
+            findings.add(key.to_vec(), bytes);
+            Trigger::VersionBytes.suspects(&findings, ten_parts()).iter().map(|part| part.start[0]).collect::<Vec<u8>>()
         };
         assert_eq!(suspects_after([3, 1], 99), []);
         assert_eq!(suspects_after([4, 0], 99), []);
         assert_eq!(suspects_after([3, 0], 1), [3]);
         assert_eq!(suspects_after([7, 0], 801).len(), 10, "a tenth of everything");
-    }
-
-    #[test]
-    fn findings_are_bounded_and_keep_their_sum() {
-        let mut findings = Findings::default();
-        findings.add((0..1_000_u32).map(|number| (number.to_be_bytes().repeat(4_096), 3)).collect());
-        assert!(findings.0.len() * (16 << 10) <= FINDINGS_BYTES_MAX, "{}", findings.0.len());
-        assert_eq!(findings.bytes(), 3_000);
     }
 }
