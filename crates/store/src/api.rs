@@ -12,6 +12,8 @@ use bytes::Bytes;
 use understudy_types::{Lsn, Position, RequestId, SystemId};
 use understudy_wal::{CommitRecord, DecodedRecord, GcHorizon, KeyMeta, Op};
 
+use crate::StoreStats;
+
 /// The use of a request id by a commit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct UsedRequest {
@@ -319,6 +321,11 @@ pub trait Store: Send + Sync + 'static {
     /// The size of the stored data with all its versions, for display. May wait for the disk.
     fn size_bytes(&self) -> Result<u64, StoreError> {
         Ok(0)
+    }
+
+    /// `None` if the store has no statistics, or cannot read them. May wait for a lock of RocksDB.
+    fn stats(&self) -> Option<StoreStats> {
+        None
     }
 
     /// The current horizon. Reads at or above `versions_below` are complete. A read below it may miss versions, so a

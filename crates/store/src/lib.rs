@@ -16,6 +16,7 @@ pub mod key;
 mod key_set;
 pub mod memory;
 pub mod rocks;
+mod stats;
 
 pub use api::{
     CheckpointFile, KeyRange, Order, PageLimit, Scan, ScanEntry, ScanPage, Snapshot, Space, Store, StoreError,
@@ -24,3 +25,4 @@ pub use api::{
 pub use key_set::KeySet;
 pub use memory::MemoryStore;
 pub use rocks::{RocksConfig, RocksStore, checkpoint_files};
+pub use stats::{FamilyStats, LevelStats, StoreStats};

@@ -26,6 +26,7 @@ mod page;
 mod requests;
 mod shared;
 mod snapshot;
+mod statistics;
 mod tuning;
 mod writable;
 
@@ -58,7 +59,7 @@ use self::shared::Shared;
 use self::snapshot::RocksSnapshot;
 use self::writable::write;
 use crate::api::{Snapshot, Store, StoreError, UsedRequest, check_order, raised_horizon};
-use crate::key;
+use crate::{StoreStats, key};
 
 const META_APPLIED: &[u8] = b"applied";
 const META_LAST_TIME: &[u8] = b"last time";
@@ -71,6 +72,8 @@ pub struct RocksStore {
     iterators: Arc<IteratorPool>,
     newest: NewestVersions,
     db: Arc<DB>,
+    /// They own RocksDB's tickers.
+    options: rocksdb::Options,
     dir: PathBuf,
     system_id: SystemId,
     has_metadata: AtomicBool,
@@ -101,28 +104,34 @@ impl RocksStore {
 
     /// Opens the store, or creates it if it does not exist.
     pub fn open(config: &RocksConfig) -> Result<Self, StoreError> {
-        let (dir, blocks, shared) = (config.dir.clone(), BlockCache::new(config), Arc::new(Shared::default()));
+        let blocks = BlockCache::new(config);
+        let shared = Arc::new(Shared::default());
         let sizes = Sizes::new(config);
         let families = options::column_families(config, &sizes, &blocks, &shared);
-        let db = DB::open_cf_descriptors(&options::database(config), &dir, families)
-            .map_err(|source| StoreError::Rocks { path: dir.clone(), action: "open it", source })?;
+        let options = options::database(config);
+        let db = DB::open_cf_descriptors(&options, &config.dir, families).map_err(|source| StoreError::Rocks {
+            path: config.dir.clone(),
+            action: "open it",
+            source,
+        })?;
+
         let db = Arc::new(db);
-        let (iterators, applied) = (Arc::new(IteratorPool::new(&db)), Mutex::new(Position::default()));
-        let (system_id, (has_metadata, pacer, last_time_us, held)) = (config.system_id, Default::default());
         let mut store = Self {
             _sweeper: None,
-            iterators,
+            iterators: Arc::new(IteratorPool::new(&db)),
             newest: NewestVersions::new(0, Lsn::INVALID),
             db,
-            dir,
-            system_id,
-            has_metadata,
+            options,
+            dir: config.dir.clone(),
+            system_id: config.system_id,
+            has_metadata: AtomicBool::default(),
             shared,
-            applied,
-            pacer,
-            last_time_us,
-            held,
+            applied: Mutex::default(),
+            pacer: Mutex::default(),
+            last_time_us: Mutex::default(),
+            held: Arc::default(),
         };
+
         store.check_format(config.system_id)?;
         store.shared.applied.raise(store.read_horizon(ReadTier::All)?);
         store.refresh_durable_horizon()?;
@@ -131,6 +140,7 @@ impl RocksStore {
         store.newest = NewestVersions::new(options::newest_bytes(config), applied.lsn);
         store.last_time_us = Mutex::new(store.read_last_time()?);
         store.shared.start_caches(config, applied.lsn);
+
         let sweeper = Sweeper::start(&store.db, &store.shared, &store.iterators, blocks, sizes, applied.lsn)
             .map_err(|source| StoreError::Thread { path: store.dir.clone(), source })?;
         store._sweeper = Some(sweeper);
@@ -257,6 +267,10 @@ impl Store for RocksStore {
         Ok(bytes)
     }
 
+    fn stats(&self) -> Option<StoreStats> {
+        statistics::read(self)
+    }
+
     fn durable_applied(&self) -> Result<Position, StoreError> {
         self.read_applied(ReadTier::Persisted)
     }
@@ -303,7 +317,8 @@ impl Store for RocksStore {
         self.iterators.release_if_due(now);
         let counted = self.pacer.lock().count_write(&self.db, batch.size_in_bytes(), now);
         counted.map_err(self.failed("count the L0 files"))?;
-        write(&self.db, batch).map_err(self.failed("apply records"))?;
+        let stopped = write(&self.db, batch).map_err(self.failed("apply records"))?;
+        self.shared.write_stop_us.fetch_add(stopped.as_micros() as u64, Ordering::Relaxed);
 
         // After the write, and before the position moves: see `key_filter` and `newest`. Reads also take these locks, so they
         // are not held for the whole batch.

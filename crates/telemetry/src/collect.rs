@@ -102,6 +102,9 @@ impl Collector {
         if let Some(engine) = &view.engine {
             wal(&mut out, engine);
             transactions(&mut out, engine);
+            if let Some(stats) = engine.store().stats() {
+                super::store::collect(&mut out, &stats);
+            }
         }
         if let Some(consumers) = self.instruments().slot_consumers.get() {
             super::slots::collect(&mut out, &slot_reports(&view, consumers));

@@ -25,6 +25,7 @@ pub mod probes;
 mod slots;
 pub mod spans;
 pub mod stages;
+mod store;
 mod subscriptions;
 pub mod table;
 

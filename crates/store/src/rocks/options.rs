@@ -26,6 +26,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use rocksdb::statistics::StatsLevel;
 use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, BlockBasedTablePinningTier, Cache, ColumnFamilyDescriptor,
     DBCompressionType, LogLevel, Options, ReadOptions, ReadTier, SliceTransform,
@@ -87,6 +88,9 @@ pub(super) fn database(config: &RocksConfig) -> Options {
     options.set_keep_log_file_num(LOG_FILES_MAX);
     options.set_max_manifest_file_size(MANIFEST_BYTES_MAX);
     options.set_stats_dump_period_sec(0);
+    options.set_stats_persist_period_sec(0);
+    options.enable_statistics();
+    options.set_statistics_level(StatsLevel::ExceptHistogramOrTimers);
     options
 }
 

@@ -22,6 +22,10 @@ pub(crate) struct Shared {
     /// Determines what may be dropped. Never above `applied`.
     pub durable: AtomicHorizon,
     pub is_disk_full: AtomicBool,
+    /// The survey's latest estimate.
+    pub garbage_bytes: AtomicU64,
+    /// How long the applier has waited outside RocksDB while that had stopped writes.
+    pub write_stop_us: AtomicU64,
     samples: Mutex<Samples>,
     scan_steps: Mutex<Findings>,
     id_filters: Mutex<IdFilters>,

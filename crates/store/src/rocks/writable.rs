@@ -6,6 +6,8 @@
 //! - The recovery waits until the background threads are idle. Each refused flush occupies one for a second.
 //! - The recovery waits for earlier writes. A write that waits inside RocksDB for a free memtable never ends without it.
 
+use std::time::{Duration, Instant};
+
 use rocksdb::properties::IS_WRITE_STOPPED;
 use rocksdb::{DB, ErrorKind, FlushOptions, WriteBatch, WriteOptions};
 
@@ -13,28 +15,36 @@ use crate::rocks::options::{DATA, META, REQUESTS};
 use crate::rocks::tuning::WRITE_STALL_POLL_INTERVAL;
 
 /// Waits while RocksDB would make a write wait, and fails while it refuses writes. Must precede each write and flush.
-pub(super) fn wait_until_writable(db: &DB) -> Result<(), rocksdb::Error> {
+/// Returns how long it has waited.
+pub(super) fn wait_until_writable(db: &DB) -> Result<Duration, rocksdb::Error> {
     let mut options = WriteOptions::default();
     options.disable_wal(true);
     options.set_no_slowdown(true);
+
+    let mut waited = Duration::ZERO;
     loop {
         // Like any write, an empty one replaces a full memtable, which may stop writes.
         #[expect(clippy::disallowed_methods, reason = "the options disable the WAL")]
         match db.write_opt(WriteBatch::default(), &options) {
             Err(error) if error.kind() == ErrorKind::Incomplete && error.as_ref().ends_with("Write stall") => {}
-            outcome => return outcome,
+            outcome => return outcome.map(|()| waited),
         }
         // A write that is only slowed down ends by itself.
         if db.property_int_value(IS_WRITE_STOPPED)? != Some(1) {
-            return Ok(());
+            return Ok(waited);
         }
+
+        let began = Instant::now();
         std::thread::sleep(WRITE_STALL_POLL_INTERVAL);
+        waited += began.elapsed();
     }
 }
 
-pub(super) fn write(db: &DB, batch: WriteBatch) -> Result<(), rocksdb::Error> {
-    wait_until_writable(db)?;
-    db.write_without_wal(batch)
+/// Returns how long RocksDB had stopped writes.
+pub(super) fn write(db: &DB, batch: WriteBatch) -> Result<Duration, rocksdb::Error> {
+    let waited = wait_until_writable(db)?;
+    db.write_without_wal(batch)?;
+    Ok(waited)
 }
 
 /// Flushes all column families atomically, and waits until they are on disk.

@@ -45,7 +45,20 @@ const ALLOWED: [(&str, &[&str]); 27] = [
     ),
     (
         "telemetry",
-        &["types", "rules", "wal", "engine", "api", "net", "replication", "member", "database", "subscriber", "admin"],
+        &[
+            "types",
+            "rules",
+            "wal",
+            "store",
+            "engine",
+            "api",
+            "net",
+            "replication",
+            "member",
+            "database",
+            "subscriber",
+            "admin",
+        ],
     ),
     (
         "front",

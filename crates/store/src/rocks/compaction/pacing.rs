@@ -26,12 +26,17 @@ pub(crate) struct Pacer {
     resumes_at: Option<Instant>,
     /// The pauses since the last warning.
     paused: Duration,
+    paused_in_all: Duration,
 }
 
 impl Pacer {
     /// How long to wait before the next write.
     pub(crate) fn pause(&self, now: Instant) -> Duration {
         self.resumes_at.map_or(Duration::ZERO, |at| at.saturating_duration_since(now))
+    }
+
+    pub(crate) fn paused_in_all(&self) -> Duration {
+        self.paused_in_all
     }
 
     pub(crate) fn count_write(&mut self, db: &DB, bytes: usize, now: Instant) -> Result<(), rocksdb::Error> {
@@ -57,7 +62,10 @@ impl Pacer {
     fn charge(&mut self, time: Duration, now: Instant) {
         let before = self.pause(now);
         self.resumes_at = Some((self.resumes_at.unwrap_or(now) + time).clamp(now, now + PACING_PAUSE_MAX));
-        self.paused += self.pause(now).saturating_sub(before);
+
+        let added = self.pause(now).saturating_sub(before);
+        self.paused += added;
+        self.paused_in_all += added;
     }
 }
 
@@ -135,5 +143,6 @@ mod tests {
         assert_eq!(pause_after(1_023 << 10), Duration::from_millis(250));
         store.compact();
         assert_eq!(pause_after(1 << 20), Duration::ZERO);
+        assert_eq!(pace.paused_in_all(), Duration::from_millis(250));
     }
 }

@@ -234,13 +234,13 @@ impl Part {
             };
             obsolete.into_iter().for_each(|encoded| batch.delete_cf(&family, encoded));
             if batch.size_in_bytes() >= SWEEPER_BATCH_BYTES_MAX {
-                write(db, std::mem::take(&mut batch))
+                write(db, std::mem::take(&mut batch)).map(drop)
             } else {
                 Ok(())
             }
         })?;
         deletion.filter(|_| is_complete).into_iter().for_each(|encoded| batch.delete_cf(&family, encoded));
-        if batch.is_empty() { Ok(()) } else { write(db, batch) }
+        if batch.is_empty() { Ok(()) } else { write(db, batch).map(drop) }
     }
 
     /// Passes each key and stored value to `visit`. Returns false if the thread had to stop before the end.

@@ -6,6 +6,7 @@
 //!
 //! The estimate only chooses the parts: [`Part::examine`] decides.
 
+use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use rocksdb::{DB, ReadTier};
@@ -64,6 +65,9 @@ impl Survey {
         let done = self
             .add_samples(db, shared, samples)
             .and_then(|()| Trigger::ALL.into_iter().try_for_each(|trigger| self.collect(db, shared, trigger)));
+
+        let garbage_bytes = self.of(Trigger::VersionBytes).total() + self.of(Trigger::RequestBytes).total();
+        shared.garbage_bytes.store(garbage_bytes, Ordering::Relaxed);
         self.resume_at =
             Instant::now() + (began.elapsed() * SWEEPER_PAUSE_FACTOR).clamp(SURVEY_PAUSE_MIN, SURVEY_PAUSE_MAX);
         done
