@@ -21,6 +21,8 @@ use crate::scan::conflict;
 
 const OPERATION: &str = "the read";
 const PAGE: PageLimit = PageLimit { entries_max: 4_000, bytes_max: 1 << 20 };
+/// The pages that are tried in the caller's task. A short range needs one for its keys, and one to count the rest.
+const CACHED_PAGES_MAX: u64 = 2;
 const COUNTS_MAX: usize = 64;
 /// Fewer keys are counted again.
 const COUNT_KEPT_MIN: u64 = 256;
@@ -37,6 +39,7 @@ pub struct RangeRead<'a> {
     /// What is not read yet.
     rest: Option<Scan>,
     keys_read: u64,
+    pages_read: u64,
 }
 
 impl Database {
@@ -52,7 +55,7 @@ impl Database {
         let key_use = keys.as_single().map_or_else(|| keys_of(&keys), |key| KeyUse::Read(key));
         let quota = self.guard.admit_read(caller, OPERATION, key_use, For::AnyNode)?;
         let (engine, rest) = (self.reads.engine(OPERATION)?, Some(Scan { order, values, ..Scan::new(keys, PAGE) }));
-        Ok(RangeRead { database: self, engine, position, quota, history: None, rest, keys_read: 0 })
+        Ok(RangeRead { database: self, engine, position, quota, history: None, rest, keys_read: 0, pages_read: 0 })
     }
 
     /// The limit for all ranges of one answer.
@@ -127,12 +130,7 @@ impl RangeRead<'_> {
             };
             ItemPage { entries: Vec::from_iter(found), next: None }
         } else {
-            if self.engine.shutdown_requested().get() {
-                return Err(RpcError::not_ready(OPERATION, "it stops, or replaces the data that is read"));
-            }
-            let (engine, scan) = (self.engine.clone(), scan.clone());
-            let page = reads.run(OPERATION, position, move || engine.scan(&scan, at)).await;
-            page.map_err(|error| conflict::explain(error, OPERATION, self.history.as_ref(), &self.database.view()))?
+            self.read_page(scan).await?
         };
         if page.next.is_some() && self.history.is_none() {
             self.history = self.engine.hold_history(at);
@@ -141,6 +139,25 @@ impl RangeRead<'_> {
             quota.charge(page.entries.iter().map(|entry| entry.key.len() + entry.value.len()).sum());
         }
         Ok(page)
+    }
+
+    async fn read_page(&mut self, scan: &Scan) -> Result<ItemPage, RpcError> {
+        if self.engine.shutdown_requested().get() {
+            return Err(RpcError::not_ready(OPERATION, "it stops, or replaces the data that is read"));
+        }
+
+        let at = self.position.lsn;
+        self.pages_read += 1;
+        if self.pages_read <= CACHED_PAGES_MAX
+            && let Some(page) = self.engine.scan_cached(scan, at)
+        {
+            return Ok(page);
+        }
+
+        let engine = self.engine.clone();
+        let scan = scan.clone();
+        let page = self.database.store_reads.run(OPERATION, self.position, move || engine.scan(&scan, at)).await;
+        page.map_err(|error| conflict::explain(error, OPERATION, self.history.as_ref(), &self.database.view()))
     }
 }
 

@@ -7,6 +7,8 @@
 //! the pages that were queued. It ends in the same way when its caller loses the grant.
 //!
 //! Each page waits for its [memory](crate::memory), so a busy node slows a scan and does not end it.
+//!
+//! A first page that needs no wait is read in the caller's task. Most short scans therefore need no task, channel or thread.
 
 pub(crate) mod conflict;
 
@@ -15,20 +17,20 @@ use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use futures::Stream;
+use futures::{FutureExt, Stream};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::{Instant, timeout_at};
 use understudy_api::error::RpcError;
-use understudy_engine::{Item, ItemPage};
+use understudy_engine::{Hold, Item, ItemPage};
 use understudy_store::{KeyRange, Order, PageLimit, Scan, Space, Values};
 use understudy_types::limits::SCANS_MAX;
-use understudy_types::{Position, SessionToken};
+use understudy_types::{Position, SessionToken, WatchExt};
 
 use crate::StoreReads;
 use crate::access::Reader;
 use crate::memory::{Grant, Room};
-use crate::quotas::paced_bytes;
+use crate::quotas::{Quota, paced_bytes};
 use crate::reads::{ReadPoint, Reads};
 
 /// Pages that wait for a caller that reads slowly.
@@ -36,6 +38,8 @@ const PAGES_QUEUED_MAX: usize = 2;
 const PAGE_ENTRIES_MAX: usize = 1_000;
 /// Keys and values of a page; one entry may go beyond.
 const PAGE_BYTES_MAX: usize = 256 << 10;
+/// A scan with a higher limit gets a full first page from a thread. A node that forwards a scan takes only that page.
+const CACHED_ENTRIES_MAX: u64 = 500;
 /// A caller that takes no page for this long has lost its scan.
 pub const IDLE_MAX: Duration = Duration::from_secs(60);
 
@@ -103,18 +107,88 @@ impl Scans {
         slot: OwnedSemaphorePermit,
         idle_max: Duration,
     ) -> Pages {
+        let room = request.room.clone();
+        let range = request.range.clone();
+        // The caller may have lost the grant while it waited for `point`.
+        if let Some(error) = reader.until_denied(&range).now_or_never() {
+            return Pages { first: Some(Err(error)), queued: None, room };
+        }
+
+        let may_be_short = request.entries_max.is_none_or(|max| max <= CACHED_ENTRIES_MAX);
+        let mut rest = Rest::new(request);
+        let first = if may_be_short { read_cached(&reader, &point, &mut rest).map(Ok) } else { None };
+        if rest.entries_left == 0 {
+            return Pages { first, queued: None, room };
+        }
+
         let (pages, queued) = mpsc::channel(PAGES_QUEUED_MAX);
         let queued = Arc::new(Mutex::new(queued));
         let output = Output { pages, queued: Arc::downgrade(&queued), idle_max };
         let scans = self.clone();
-        let room = request.room.clone();
+        rest.history = point.engine.hold_history(point.position.lsn);
         tokio::spawn(async move {
-            run_until_given_up(&scans, &reader, point, request, &output).await;
+            run_until_given_up(&scans, &reader, &range, point, rest, &output).await;
             drop(slot);
             output.finish().await;
         });
-        Pages { queued, room }
+        Pages { first, queued: Some(queued), room }
     }
+}
+
+/// What a scan has not read yet.
+struct Rest {
+    scan: Scan,
+    /// 0 at the end of the range, too.
+    entries_left: u64,
+    is_first: bool,
+    room: Room,
+    history: Option<Hold>,
+}
+
+impl Rest {
+    fn new(ScanRequest { range, entries_max, order, values, room }: ScanRequest) -> Self {
+        let scan = Scan { space: Space::User, range, order, values, limit: PageLimit { entries_max: 0, bytes_max: 0 } };
+        Self { scan, entries_left: entries_max.unwrap_or(u64::MAX), is_first: true, room, history: None }
+    }
+
+    fn limit_next_page(&mut self, quota: Option<&Quota>) {
+        // Small pages keep the pauses short, which the client would take for a stalled node.
+        self.scan.limit = PageLimit {
+            entries_max: usize::try_from(self.entries_left).unwrap_or(usize::MAX).min(PAGE_ENTRIES_MAX),
+            bytes_max: paced_bytes(quota, PAGE_BYTES_MAX),
+        };
+    }
+
+    /// Moves beyond a page that was read, and charges it. Returns it if the caller is to get it.
+    fn pass(&mut self, page: ItemPage, point: &ReadPoint, quota: Option<&Quota>) -> Option<Page> {
+        if let Some(quota) = quota {
+            quota.charge(page.entries.iter().map(|entry| entry.key.len() + entry.value.len()).sum());
+        }
+
+        self.entries_left -= page.entries.len() as u64;
+        match page.next {
+            Some(key) => self.scan.continue_at(key),
+            None => self.entries_left = 0,
+        }
+
+        let is_sent = std::mem::take(&mut self.is_first) || !page.entries.is_empty();
+        is_sent.then_some(Page { entries: page.entries, position: point.position, token: point.token })
+    }
+}
+
+/// The first page, unless it must wait for the disk, for memory or for the caller's quota, or the node gives its data up.
+fn read_cached(reader: &Reader, point: &ReadPoint, rest: &mut Rest) -> Option<Page> {
+    if rest.entries_left == 0 || point.engine.shutdown_requested().get() {
+        return None;
+    }
+
+    let quota = reader.pace().now_or_never()?;
+    rest.limit_next_page(quota.as_ref());
+    let page = point.engine.scan_cached(&rest.scan, point.position.lsn)?;
+    if !rest.room.try_fit(bytes_of(&page)) {
+        return None;
+    }
+    rest.pass(page, point, quota.as_ref())
 }
 
 fn bytes_of(page: &ItemPage) -> usize {
@@ -123,15 +197,23 @@ fn bytes_of(page: &ItemPage) -> usize {
 
 /// The pages of one scan.
 pub struct Pages {
-    queued: Arc<Mutex<mpsc::Receiver<Queued>>>,
+    /// Its memory is in `room` already.
+    first: Option<Result<Page, RpcError>>,
+    /// `None` if `first` is the whole scan.
+    queued: Option<Arc<Mutex<mpsc::Receiver<Queued>>>>,
     room: Room,
 }
 
 impl Stream for Pages {
     type Item = Result<Page, RpcError>;
 
-    fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        let next = self.queued.lock().poll_recv(context);
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        if let Some(first) = self.first.take() {
+            return Poll::Ready(Some(first));
+        }
+        let Some(queued) = &self.queued else { return Poll::Ready(None) };
+
+        let next = queued.lock().poll_recv(context);
         next.map_ok(|(page, grant)| {
             if let Some(grant) = grant {
                 self.room.add(grant);
@@ -180,70 +262,56 @@ impl Output {
 }
 
 /// Runs the scan until it ends or the engine shuts down, or the caller loses the grant.
-async fn run_until_given_up(scans: &Scans, reader: &Reader, point: ReadPoint, request: ScanRequest, output: &Output) {
+async fn run_until_given_up(
+    scans: &Scans,
+    reader: &Reader,
+    range: &KeyRange,
+    point: ReadPoint,
+    rest: Rest,
+    output: &Output,
+) {
     let mut shutdown_requested = point.engine.shutdown_requested();
     // Dropping the scan releases the engine, before the caller is waited for.
     let error = tokio::select! {
         biased;
-        error = reader.until_denied(&request.range) => error,
+        error = reader.until_denied(range) => error,
         _ = shutdown_requested.wait_for(|shutdown_requested| *shutdown_requested) => {
             let why = "it stops, or replaces the data that is read; go on from the last key that came";
             RpcError::not_ready("the rest of the scan", why)
         }
-        () = run(scans, reader, point, request.clone(), output) => return,
+        () = run(scans, reader, point, rest, output) => return,
     };
     output.send(Err(error)).await;
 }
 
 /// Reads page after page until the range, the limit or the caller ends.
-async fn run(
-    scans: &Scans,
-    reader: &Reader,
-    point: ReadPoint,
-    ScanRequest { range, entries_max, order, values, room }: ScanRequest,
-    output: &Output,
-) {
-    let history = point.engine.hold_history(point.position.lsn);
-    let mut left = entries_max.unwrap_or(u64::MAX);
-    let ahead = room.another();
-    let mut is_first = true;
-    let mut scan = Scan { space: Space::User, range, order, values, limit: PageLimit { entries_max: 0, bytes_max: 0 } };
-    while left > 0 {
+async fn run(scans: &Scans, reader: &Reader, point: ReadPoint, mut rest: Rest, output: &Output) {
+    let ahead = rest.room.another();
+    let at = point.position.lsn;
+    while rest.entries_left > 0 {
         let quota = reader.pace().await;
-        // Small pages keep the pauses short, which the client would take for a stalled node.
-        scan.limit = PageLimit {
-            entries_max: usize::try_from(left).unwrap_or(usize::MAX).min(PAGE_ENTRIES_MAX),
-            bytes_max: paced_bytes(quota.as_ref(), PAGE_BYTES_MAX),
-        };
+        rest.limit_next_page(quota.as_ref());
         let read = || {
-            let (engine, at, part) = (point.engine.clone(), point.position.lsn, scan.clone());
-            scans.store_reads.run("the scan", point.position, move || engine.scan(&part, at))
+            let engine = point.engine.clone();
+            let scan = rest.scan.clone();
+            scans.store_reads.run("the scan", point.position, move || engine.scan(&scan, at))
         };
-        let page = match ahead.read(read, bytes_of).await {
+
+        let outcome = ahead.read(read, bytes_of).await;
+        let page = match outcome {
             Ok(page) => page,
             Err(error) => {
-                let error = conflict::explain(error, "the scan", history.as_ref(), &reader.guard.view());
-                drop(history);
+                let error = conflict::explain(error, "the scan", rest.history.as_ref(), &reader.guard.view());
+                drop(rest);
                 output.send(Err(error)).await;
                 return;
             }
         };
-        if let Some(quota) = quota {
-            quota.charge(page.entries.iter().map(|entry| entry.key.len() + entry.value.len()).sum());
-        }
-        left -= page.entries.len() as u64;
-        let is_sent = is_first || !page.entries.is_empty();
-        is_first = false;
-        let next = page.next;
-        if is_sent {
-            let page = Page { entries: page.entries, position: point.position, token: point.token };
-            if !output.send(Ok((page, ahead.take()))).await {
-                return;
-            }
-        }
-        match next {
-            Some(key) => scan.continue_at(key),
-            None => return,
+
+        if let Some(page) = rest.pass(page, &point, quota.as_ref())
+            && !output.send(Ok((page, ahead.take()))).await
+        {
+            return;
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Reads at a position, which must be visible and not below the horizon. All but [`Engine::get_cached`] block on reads of the store.
+//! Reads at a position, which must be visible and not below the horizon. All but the cached ones block on reads of the store.
 
 pub(crate) mod changes;
 
@@ -73,20 +73,29 @@ impl Engine {
 
     /// The result of [`Engine::get`], if that succeeds without reading the disk. That takes less time than waking a thread.
     pub fn get_cached(&self, key: &[u8], at: Lsn) -> Option<Option<Item>> {
-        let shared = self.shared();
-        let mut snapshot = (at <= shared.visible_now().lsn).then(|| shared.store.cached_snapshot(at))??;
-        let found = get(&mut Draft::new(&mut *snapshot, &Pending::default(), &|| false), key).ok()?;
-        shared.check_horizon(at).ok().map(|()| found)
+        self.read_cached(at, |snapshot| get(&mut Draft::new(snapshot, &Pending::default(), &|| false), key))
     }
 
     /// Reads one page. Each page checks the horizon, so a scan that outlasts the history fails instead of missing keys.
     pub fn scan(&self, scan: &Scan, at: Lsn) -> Result<ItemPage, ReadError> {
-        self.read_snapshot(at, |snapshot| {
-            let (page, none) = (snapshot.scan(scan)?, Pending::default());
-            let mut draft = Draft::new(snapshot, &none, &|| false);
-            let entries = page.entries.into_iter().map(|entry| item(&mut draft, entry)).collect::<Result<_, _>>()?;
-            Ok(ItemPage { entries, next: page.next })
-        })
+        self.read_snapshot(at, |snapshot| page(snapshot, scan))
+    }
+
+    /// Like [`Engine::get_cached`] for [`Engine::scan`]. The page ends after a few hundred keys, whatever its limit is.
+    pub fn scan_cached(&self, scan: &Scan, at: Lsn) -> Option<ItemPage> {
+        self.read_cached(at, |snapshot| page(snapshot, scan))
+    }
+
+    /// `None` after any error, which the blocking read will meet again and report.
+    fn read_cached<T>(&self, at: Lsn, read: impl FnOnce(&mut dyn Snapshot) -> Result<T, Halt>) -> Option<T> {
+        let shared = self.shared();
+        if at > shared.visible_now().lsn {
+            return None;
+        }
+
+        let mut snapshot = shared.store.cached_snapshot(at)?;
+        let found = read(&mut *snapshot).ok()?;
+        shared.check_horizon(at).ok().map(|()| found)
     }
 
     /// Runs a transaction that cannot write.
@@ -223,4 +232,16 @@ impl Engine {
 fn get(draft: &mut Draft<'_>, key: &[u8]) -> Result<Option<Item>, Halt> {
     let found = draft.get(Space::User, key, Values::Read)?;
     found.map(|found| item(draft, ScanEntry::new(Bytes::copy_from_slice(key), found))).transpose()
+}
+
+fn page(snapshot: &mut dyn Snapshot, scan: &Scan) -> Result<ItemPage, Halt> {
+    let page = snapshot.scan(scan)?;
+    let none = Pending::default();
+    let mut draft = Draft::new(snapshot, &none, &|| false);
+
+    let mut entries = Vec::with_capacity(page.entries.len());
+    for entry in page.entries {
+        entries.push(item(&mut draft, entry)?);
+    }
+    Ok(ItemPage { entries, next: page.next })
 }

@@ -55,7 +55,7 @@ impl Node {
         Self::standby_with(Arc::new(MemoryStore::new()))
     }
 
-    pub fn standby_with(store: Arc<MemoryStore>) -> Self {
+    pub fn standby_with(store: Arc<impl understudy_store::Store>) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let config = EngineConfig { segment_size: SIZE, ..EngineConfig::new(dir.path(), SYSTEM) };
         let engine = Engine::open(config, Arc::new(RealFiles), store, Arc::new(SystemClock)).unwrap();
@@ -130,7 +130,7 @@ impl Node {
         Self::primary_with(Arc::new(MemoryStore::new()))
     }
 
-    pub fn primary_with(store: Arc<MemoryStore>) -> Self {
+    pub fn primary_with(store: Arc<impl understudy_store::Store>) -> Self {
         let node = Self::standby_with(store);
         let start = SIZE.log_start();
         node.engine.open_primary(&timelines(&[(1, start)]), start).unwrap();

@@ -1,8 +1,9 @@
 use futures::StreamExt;
 use understudy_api::error::Reason;
 use understudy_rules::access::Caller;
+use understudy_store::{RocksConfig, RocksStore};
 use understudy_testkit::wait::until;
-use understudy_types::WatchExt;
+use understudy_types::SystemId;
 
 use super::*;
 use crate::access::Guard;
@@ -58,12 +59,12 @@ async fn the_scan_of_a_client_that_does_not_read_expires() {
     let mut pages = begin(&node, &scans, idle_max).await;
     let mut most = 0;
     while scans.slots.available_permits() < SCANS_MAX {
-        most = most.max(pages.queued.lock().len());
+        most = most.max(pages.queued.as_ref().unwrap().lock().len());
         tokio::task::yield_now().await;
     }
     assert!(began.elapsed() >= idle_max, "{:?}", began.elapsed());
     assert_eq!(most, PAGES_QUEUED_MAX);
-    assert_eq!(pages.queued.lock().len(), 1, "only the error is left");
+    assert_eq!(pages.queued.as_ref().unwrap().lock().len(), 1, "only the error is left");
     let last = pages.next().await.expect("not a clean end").expect_err("not a page");
     assert_eq!(last.reason, Reason::ScanExpired);
     assert!(last.message.contains("300 ms"), "{}", last.message);
@@ -177,4 +178,25 @@ async fn a_scan_that_replay_has_passed_names_the_conflict_and_the_setting() {
     let (database, deadline) = (standby.database(), Instant::now() + Duration::from_secs(60));
     let error = database.count(&Caller::Server, KeyRange::default(), &Consistency::At(at), deadline).await.unwrap_err();
     assert_eq!((error.reason, error.get("setting")), (Reason::PositionTooOld, None));
+}
+
+#[tokio::test]
+async fn a_cached_first_page_needs_no_thread_and_the_rest_follows_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = RocksStore::open(&RocksConfig::new(dir.path(), SystemId::new(7))).unwrap();
+    let node = with_data(Node::primary_with(Arc::new(store))).await;
+
+    let without_threads = Scans::new(StoreReads::new(0));
+    let pool = AnswerPool::new(1 << 20);
+    let room = Room::new(pool.account(None, None), None);
+    let request = ScanRequest { room: room.clone(), entries_max: Some(2), ..ScanRequest::default() };
+    let pages = begin_with(&node, &without_threads, request, IDLE_MAX).await;
+    assert_eq!(without_threads.slots.available_permits(), SCANS_MAX);
+    let sizes = pages.map(|page| page.unwrap().entries.len()).collect::<Vec<_>>().now_or_never();
+    assert_eq!(sizes, Some(vec![2]));
+    assert!(pool.held_bytes() >= 200 << 10);
+
+    let pages: Vec<Page> = begin(&node, &scans(), IDLE_MAX).await.map(Result::unwrap).collect().await;
+    let keys: Vec<_> = pages.into_iter().flat_map(|page| page.entries).map(|entry| entry.key).collect();
+    assert_eq!(keys, (0..20).map(|index| format!("k{index:02}")).collect::<Vec<_>>());
 }
