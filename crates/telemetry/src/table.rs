@@ -202,6 +202,6 @@ mod tests {
                 format!("| `{name}` | {} | {} | {help} |", kind.as_str(), labels.join(", "))
             })
             .collect();
-        assert_eq!(listed, expected, "\ndocs/monitoring.md should have:\n{}\n", expected.join("\n"));
+        assert_eq!(listed, expected, "\ndocs/operate/monitoring.md should have:\n{}\n", expected.join("\n"));
     }
 }
