@@ -32,8 +32,8 @@ const INTERNAL: [&str; 7] = [
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     // The path is read at run time, because clones of the repository that share a target directory share this program,
-    // too.
-    let root = Path::new(&std::env::var("CARGO_MANIFEST_DIR")?).join("../../proto");
+    // too. The folder has a symbolic link to the files of the workspace, which `cargo package` replaces with copies.
+    let root = Path::new(&std::env::var("CARGO_MANIFEST_DIR")?).join("proto");
     println!("cargo:rerun-if-changed={}", root.join("understudy").display());
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
 

@@ -94,8 +94,10 @@ fn copy_workspace(root: &Path, copy: &Path) -> Result<()> {
     ensure!(listed.status.success(), "git ls-files failed");
     for name in String::from_utf8_lossy(&listed.stdout).split('\0').filter(|name| !name.is_empty()) {
         let (from, to) = (root.join(name), copy.join(name));
-        if from.is_file() {
-            fs::create_dir_all(to.parent().context("a file is in a directory")?)?;
+        fs::create_dir_all(to.parent().context("a file is in a directory")?)?;
+        if let Ok(target) = fs::read_link(&from) {
+            std::os::unix::fs::symlink(target, &to).with_context(|| format!("cannot link {}", to.display()))?;
+        } else if from.is_file() {
             fs::copy(&from, &to).with_context(|| format!("cannot copy {}", from.display()))?;
         }
     }
