@@ -1,17 +1,18 @@
 //! Checks the caller of each request, and applies the caller's limits.
 
+pub(crate) mod writes;
+
 use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::sync::watch;
 use understudy_api::error::{Reason, RpcError};
-use understudy_engine::{Action, Author, Commit, Condition, Step, Txn};
+use understudy_engine::{Author, Step, Txn};
 use understudy_member::audit;
 use understudy_member::view::{NodeView, until_denied};
 use understudy_rules::access::{BuiltIn, Caller, KeyUse, Name, Need, Range, User, check};
 use understudy_store::{KeyRange, KeySet};
 use understudy_types::WatchExt;
-use understudy_wal::Op;
 
 use crate::quotas::{Quota, Quotas};
 
@@ -82,34 +83,11 @@ impl Guard {
         Ok(Admitted { author: author_of(user), is_monitor, quota })
     }
 
-    /// Takes nothing from the caller's limits, which must not end a lease (INV-WAIT).
-    pub fn authorize_keep_alive(&self, caller: &Caller, operation: &str) -> Result<Author, RpcError> {
-        let view = self.view.get();
-        user_in(&view, caller, operation, Need::Writer, For::Primary).map(author_of)
-    }
-
-    /// The author of a request that writes keys without naming them. Takes nothing from the caller's limits.
-    pub fn indirect_writer(&self, caller: &Caller, operation: &str) -> Result<Author, RpcError> {
-        let view = self.view.get();
-        let user = user_in(&view, caller, operation, Need::Writer, For::Primary)?;
-        let unwritable = user.map_or(KeySet::EMPTY, |(_, user)| key_set(view.cluster.access.unwritable(user)));
-        Ok(Author { unwritable, ..author_of(user) })
-    }
-
     /// The keys that the description of a lease must not show to the caller.
     pub fn unreadable(&self, caller: &Caller, operation: &str) -> Result<KeySet, RpcError> {
         let view = self.view.get();
         let user = user_in(&view, caller, operation, Need::User, For::Primary)?;
         Ok(user.map_or(KeySet::EMPTY, |(_, user)| key_set(view.cluster.access.unreadable(user))))
-    }
-
-    /// The author of a transaction that was admitted earlier, if it is still allowed.
-    pub fn txn_writer(&self, caller: &Caller, operation: &str, action: &Action) -> Result<Author, RpcError> {
-        if let Action::Prepare { txn, .. } = action {
-            self.authorize_locks(caller, operation, txn)?;
-        }
-        let keys = action.txn().map(|txn| keys_of_txn(txn)).unwrap_or_default();
-        user_in(&self.view.get(), caller, operation, Need::Keys(&keys), For::Primary).map(author_of)
     }
 
     /// For the calls that the consumer of a slot repeats all the time, which must not flood the audit log.
@@ -138,17 +116,6 @@ impl Guard {
         self.admit(caller, operation, Need::Keys(&keys_of_txn(txn)), node, bytes)
     }
 
-    /// A prepared transaction keeps others from writing what it has read, so it needs the grant to write that, too.
-    pub fn authorize_locks(&self, caller: &Caller, operation: &str, txn: &Txn) -> Result<(), RpcError> {
-        let as_write = |key_use| match key_use {
-            KeyUse::Read(key) | KeyUse::Write(key) => KeyUse::Write(key),
-            KeyUse::Scan { start, end } | KeyUse::Clear { start, end } => KeyUse::Clear { start, end },
-        };
-        let locked: Vec<KeyUse<'_>> = keys_of_txn(txn).into_iter().map(as_write).collect();
-        self.authorize(caller, operation, Need::Writer, For::Primary)?;
-        self.authorize(caller, operation, Need::Keys(&locked), For::Primary).map(drop)
-    }
-
     pub fn admit_read(
         &self,
         caller: &Caller,
@@ -159,42 +126,6 @@ impl Guard {
         let quota = self.authorize(caller, operation, Need::Keys(&[keys]), node)?;
         admit(quota.as_ref(), caller, operation, 1, || 0)?;
         Ok(quota)
-    }
-
-    pub fn admit_commit(&self, caller: &Caller, commit: &Commit) -> Result<(), RpcError> {
-        let quota = self.authorize_commit(&self.view.get(), caller, commit)?;
-        admit(quota.as_ref(), caller, COMMIT, 1, || bytes_of(commit))
-    }
-
-    /// Removes the commits that the caller may not make, and returns the refusal or `None` for each of the given ones. Each commit
-    /// counts as a request.
-    pub fn admit_batch(&self, caller: &Caller, commits: &mut Vec<Commit>) -> Result<Vec<Option<RpcError>>, RpcError> {
-        let view = self.view.get();
-        let quota = self.authorize_in(&view, caller, COMMIT, Need::Keys(&[]), For::Primary)?;
-        admit(quota.as_ref(), caller, COMMIT, commits.len(), || commits.iter().map(bytes_of).sum())?;
-        // Usually all are allowed, and then one walk over the host rules is enough.
-        let keys = keys_of_commits(&view, commits);
-        if check(&view.cluster.access, caller, Need::Keys(&keys)).is_ok() {
-            return Ok(vec![None; commits.len()]);
-        }
-        let mut refusals = Vec::with_capacity(commits.len());
-        commits.retain(|commit| {
-            let refusal = self.authorize_commit(&view, caller, commit).err();
-            let is_allowed = refusal.is_none();
-            refusals.push(refusal);
-            is_allowed
-        });
-        Ok(refusals)
-    }
-
-    pub fn authorize_commit(
-        &self,
-        view: &NodeView,
-        caller: &Caller,
-        commit: &Commit,
-    ) -> Result<Option<Quota>, RpcError> {
-        let keys = keys_of_commits(view, std::slice::from_ref(commit));
-        self.authorize_in(view, caller, COMMIT, Need::Keys(&keys), For::Primary)
     }
 }
 
@@ -248,8 +179,6 @@ fn keys_of_txn(txn: &Txn) -> Vec<KeyUse<'_>> {
     txn.all_compares().map(|compare| read(&compare.keys)).chain(steps.flatten()).collect()
 }
 
-const COMMIT: &str = "a commit";
-
 fn admit(
     quota: Option<&Quota>,
     caller: &Caller,
@@ -259,27 +188,6 @@ fn admit(
 ) -> Result<(), RpcError> {
     let admitted = quota.map_or(Ok(()), |quota| quota.admit(requests, bytes()));
     admitted.inspect_err(|error| audit::refusal(caller, operation, error))
-}
-
-/// Empty while access control is off, so that an open cluster allocates nothing.
-fn keys_of_commits<'a>(view: &NodeView, commits: &'a [Commit]) -> Vec<KeyUse<'a>> {
-    let keys = commits.iter().flat_map(|commit| {
-        let reads = commit.preconditions.iter().map(|precondition| KeyUse::Read(&precondition.key));
-        commit.ops.iter().map(|op| KeyUse::Write(op.key())).chain(reads)
-    });
-    if view.cluster.access.enabled { keys.collect() } else { Vec::new() }
-}
-
-fn bytes_of(commit: &Commit) -> usize {
-    let ops = commit.ops.iter().map(|op| match op {
-        Op::Put { key, value, .. } => key.len() + value.len(),
-        Op::Delete { key } => key.len(),
-    });
-    let preconditions = commit.preconditions.iter().map(|precondition| match &precondition.condition {
-        Condition::ValueEquals(value) => precondition.key.len() + value.len(),
-        Condition::Absent | Condition::Present | Condition::VersionEquals(_) => precondition.key.len(),
-    });
-    ops.chain(preconditions).sum()
 }
 
 pub(crate) fn keys_of(range: &KeyRange) -> KeyUse<'_> {

@@ -1,22 +1,20 @@
-//! Independent requests of one caller that arrive together. They share work, but each has the checks and the result of a
-//! single request. None waits for a slower one, except for a few reads of the disk that share a thread.
+//! Independent reads of one caller that arrive together. They share work, but each has the checks and the result of a
+//! single read. None waits for a slower one, except for a few reads of the disk that share a thread.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::join_all;
 use tokio::time::Instant;
 use understudy_api::error::RpcError;
-use understudy_engine::{Commit, CommitError, Committed, Engine, Item, QueuedCommit, Refusal};
+use understudy_engine::{Engine, Item};
 use understudy_rules::access::{Caller, KeyUse};
-use understudy_types::{Lsn, Position, SessionToken, TimelineId};
+use understudy_types::{Lsn, Position, SessionToken};
 
 use crate::quotas::Quota;
 use crate::reads::{Consistency, ReadPoint};
 use crate::{Database, Found};
 
-const COMMIT: &str = "a commit";
 const READ: &str = "the read";
 /// After values of this size, other tasks get their turn.
 const TURN_BYTES: usize = 256 << 10;
@@ -26,17 +24,6 @@ const KEYS_PER_THREAD: usize = 8;
 /// time would also pass while the thread only waits for a busy processor.
 const SHARED_TIME_MAX: Duration = Duration::from_millis(5);
 
-/// A commit of [`Database::begin_commits`].
-pub struct BegunCommit(Result<Begun, RpcError>);
-
-struct Begun {
-    queued: QueuedCommit,
-    /// For further attempts, if a key is locked or the queue is full.
-    commit: Commit,
-    caller: Arc<Caller>,
-    timeline: TimelineId,
-}
-
 /// A key that the caller may read.
 struct Wanted<T> {
     tag: T,
@@ -45,40 +32,6 @@ struct Wanted<T> {
 }
 
 impl Database {
-    /// Queues the commits together. With [`Self::finish_commit`], this does for each what [`Self::commit`] does.
-    pub fn begin_commits(&self, caller: &Caller, commits: Vec<Commit>) -> Vec<BegunCommit> {
-        let primary = self.reads.primary(COMMIT);
-        let admit = |commit: Commit| self.guard.admit_commit(caller, &commit).map(|()| commit);
-        let admitted = commits.into_iter().map(admit);
-        let (engine, timeline) = match primary {
-            Ok(primary) => primary,
-            Err(refusal) => return admitted.map(|commit| BegunCommit(commit.and(Err(refusal.clone())))).collect(),
-        };
-        let admitted: Vec<_> = admitted.collect();
-        let mut queued = engine.queue_commits(admitted.iter().flatten().cloned().collect()).into_iter();
-        let caller = Arc::new(caller.clone());
-        let mut begin = |commit| Begun {
-            queued: queued.next().expect("one for each commit"),
-            commit,
-            caller: Arc::clone(&caller),
-            timeline,
-        };
-        admitted.into_iter().map(|commit| BegunCommit(commit.map(&mut begin))).collect()
-    }
-
-    pub async fn finish_commit(&self, begun: BegunCommit, deadline: Instant) -> Result<Committed, RpcError> {
-        let Begun { queued, commit, caller, timeline } = begun.0?;
-        // The rare cases are boxed, so that the future stays small.
-        match queued.outcome(deadline).await {
-            Ok(committed) => Ok(committed),
-            Err(CommitError::Refused(Refusal::Locked { .. }) | CommitError::QueueFull { .. }) => {
-                self.guard.authorize_commit(&self.guard.view(), &caller, &commit)?;
-                Box::pin(self.write_commit(&caller, &commit, deadline)).await
-            }
-            Err(error) => Err(Box::pin(self.write_error(COMMIT, timeline, error, deadline)).await),
-        }
-    }
-
     /// Does for each key what [`Self::get`] does, with one confirmation for all. Passes the results to `answer`, the cached
     /// ones first. If the reads wait for a position, they count as one waiting read.
     pub async fn get_each<T>(

@@ -1,26 +1,23 @@
 //! Leases, for clients. The sequencer keeps them: see `understudy_engine`.
 
-use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
-use understudy_api::error::{Reason, RpcError, UnknownWhy};
-use understudy_engine::{Action, Lease, LeaseKeys, Output, Refusal};
+use understudy_api::error::{RpcError, UnknownWhy};
+use understudy_engine::{Action, CommitError, Lease, LeaseKeys, Output, Refusal, Write};
 use understudy_rules::access::{Caller, Need};
-use understudy_types::{DurabilityLevel, LeaseId, Position, RequestId, WatchExt};
+use understudy_types::{LeaseId, Position, RequestId, WatchExt};
 
 use crate::Database;
 use crate::access::For;
-use crate::commit::refusal_error;
+use crate::access::writes::operation_of;
+use crate::forward::{Origin, Target};
 use crate::reads::Consistency;
-use crate::txn::WriteOptions;
+use crate::write::errors::refusal_error;
+use crate::write::{AdmittedWrite, random_request_id};
 
 const LATEST: Consistency = Consistency::Linearizable { token: None };
-
-fn with_id(request_id: Option<RequestId>) -> WriteOptions {
-    WriteOptions { request_id, level: DurabilityLevel::On, trace: None }
-}
 
 /// A retry gets the same lease, because its id follows from the request id.
 fn lease_of(request_id: RequestId) -> LeaseId {
@@ -28,73 +25,89 @@ fn lease_of(request_id: RequestId) -> LeaseId {
     LeaseId::new((u64::from_le_bytes(*hash.as_bytes().first_chunk().expect("32 bytes")) >> 1).max(1))
 }
 
-impl Database {
-    /// The lease gets the id `chosen`, or a new one.
-    pub async fn grant_lease(
-        &self,
-        caller: &Caller,
-        request_id: RequestId,
-        chosen: Option<LeaseId>,
-        ttl: Duration,
-        deadline: Instant,
-    ) -> Result<(LeaseId, Position), RpcError> {
-        const OPERATION: &str = "the grant of a lease";
-        let author = self.guard.admit(caller, OPERATION, Need::Writer, For::Primary, 0)?.author;
-        let lease = chosen.unwrap_or_else(|| lease_of(request_id));
-        let executed = self
-            .execute(OPERATION, &author, &Action::Grant { lease, ttl }, with_id(Some(request_id)), deadline)
-            .await?;
-        Ok((lease, executed.committed.position))
-    }
+/// Gives a grant the request id and the lease id that its client has left open.
+pub(crate) fn complete_grant(write: &mut Write) -> Result<(), RpcError> {
+    let Action::Grant { lease, .. } = &mut write.action else { return Ok(()) };
 
-    /// Returns the TTL of the lease.
-    pub async fn keep_alive(&self, caller: &Caller, lease: LeaseId, deadline: Instant) -> Result<Duration, RpcError> {
-        const OPERATION: &str = "a keep-alive";
-        let author = self.guard.authorize_keep_alive(caller, OPERATION)?;
-        let (_, timeline) = self.reads.primary(OPERATION)?;
-        let executed = self.execute(OPERATION, &author, &Action::KeepAlive(lease), with_id(None), deadline).await?;
-        // Only this primary may know of the keep-alive. A later one begins after the confirmation, and gives the lease
-        // its whole TTL from then on (INV-EXPIRY).
-        self.reads.confirm(OPERATION, timeline, deadline).await?;
-        match executed.output {
+    let request_id = write.request_id.map_or_else(random_request_id, Ok)?;
+    write.request_id = Some(request_id);
+    if lease.get() == 0 {
+        *lease = lease_of(request_id);
+    }
+    Ok(())
+}
+
+/// Some leases, and where the next page begins.
+pub type LeasePage = (Vec<Lease>, Option<LeaseId>);
+
+impl Database {
+    /// Returns the TTL of the lease. Only this primary may know of the keep-alive. A later one begins after the confirmation,
+    /// and gives the lease its whole TTL from then on (INV-EXPIRY).
+    pub(crate) async fn confirm_keep_alive(
+        &self,
+        admitted: &AdmittedWrite,
+        output: Output,
+        deadline: Instant,
+    ) -> Result<Duration, RpcError> {
+        self.reads.confirm(operation_of(&admitted.write.action), admitted.timeline, deadline).await?;
+        match output {
             Output::Ttl(ttl) => Ok(ttl),
             Output::None | Output::Results(_) => Err(RpcError::internal("the keep-alive has no TTL")),
         }
     }
 
-    /// Returns the positions from the first commit to one at which all keys of the lease are deleted.
-    pub async fn revoke_lease(
+    /// Deletes the remaining keys of a lease that has `ended`, and returns a position at which all are gone. No error may say
+    /// that nothing was written.
+    pub(crate) async fn revoke_rest(
         &self,
         caller: &Caller,
-        request_id: Option<RequestId>,
-        lease: LeaseId,
+        admitted: &mut AdmittedWrite,
+        ended: Position,
         deadline: Instant,
-    ) -> Result<RangeInclusive<Position>, RpcError> {
-        const OPERATION: &str = "the revocation of a lease";
-        self.guard.admit(caller, OPERATION, Need::Writer, For::Primary, 0)?;
-        let author = |_| self.guard.indirect_writer(caller, OPERATION);
-        let action = Action::Revoke(lease);
-        let mut executed = self.execute_as(OPERATION, author, &action, with_id(request_id), deadline).await?;
-        let ended = executed.committed.position;
-        // The lease has ended now, so no further error may say that nothing was written.
-        let unfinished = |why| RpcError::commit_outcome_unknown(Some(ended), why);
-        while !executed.succeeded {
-            executed = match self.execute_as(OPERATION, author, &action, with_id(None), deadline).await {
-                Ok(executed) => executed,
-                // Expiry has deleted the rest.
-                Err(error) if error.reason == Reason::UnknownLease => {
-                    let (engine, _) = self.reads.primary(OPERATION).map_err(|_| unfinished(UnknownWhy::StepDown))?;
-                    return Ok(ended..=engine.visible().get());
-                }
-                Err(_) if self.reads.primary(OPERATION).is_err() => return Err(unfinished(UnknownWhy::StepDown)),
-                Err(_) => return Err(unfinished(UnknownWhy::Deadline)),
-            };
+    ) -> Result<Position, RpcError> {
+        let operation = operation_of(&admitted.write.action);
+        let unfinished = || {
+            let why = if self.reads.primary(operation).is_ok() { UnknownWhy::Deadline } else { UnknownWhy::StepDown };
+            RpcError::commit_outcome_unknown(Some(ended), why)
+        };
+
+        admitted.write.request_id = None;
+        loop {
+            self.submit_again(caller, admitted).map_err(|_| unfinished())?;
+            match self.last_attempt(caller, admitted, deadline).await.map_err(|_| unfinished())? {
+                Ok(executed) if executed.succeeded => return Ok(executed.committed.position),
+                Ok(_) => {}
+                Err(CommitError::Refused(Refusal::UnknownLease(_))) => break,
+                Err(_) => return Err(unfinished()),
+            }
         }
-        Ok(ended..=executed.committed.position)
+
+        // Expiry has deleted the rest.
+        self.reads.confirm(operation, admitted.timeline, deadline).await.map_err(|_| unfinished())?;
+        let (engine, _) = self.reads.primary(operation).map_err(|_| unfinished())?;
+        Ok(engine.visible().get())
     }
 
     /// A lease, and its keys from `start` on that the caller may read.
     pub async fn lease(
+        &self,
+        origin: Origin<'_>,
+        id: LeaseId,
+        start: &Bytes,
+        deadline: Instant,
+    ) -> Result<(Lease, LeaseKeys), RpcError> {
+        let attempt = |target| async move {
+            match target {
+                Target::Here => self.lease_here(origin.caller, id, start.clone(), deadline).await,
+                Target::Primary(primary) => {
+                    self.transport().lease(primary.hop(origin.caller, deadline), id, start.clone()).await
+                }
+            }
+        };
+        self.route_read(origin.forwarding, deadline, attempt).await
+    }
+
+    async fn lease_here(
         &self,
         caller: &Caller,
         id: LeaseId,
@@ -123,13 +136,18 @@ impl Database {
         Ok((lease, keys))
     }
 
-    /// The first leases from `start` on that the caller may use, and where the next page begins.
-    pub async fn leases(
-        &self,
-        caller: &Caller,
-        start: LeaseId,
-        deadline: Instant,
-    ) -> Result<(Vec<Lease>, Option<LeaseId>), RpcError> {
+    /// The first leases from `start` on that the caller may use.
+    pub async fn leases(&self, origin: Origin<'_>, start: LeaseId, deadline: Instant) -> Result<LeasePage, RpcError> {
+        let attempt = |target| async move {
+            match target {
+                Target::Here => self.leases_here(origin.caller, start, deadline).await,
+                Target::Primary(primary) => self.transport().leases(primary.hop(origin.caller, deadline), start).await,
+            }
+        };
+        self.route_read(origin.forwarding, deadline, attempt).await
+    }
+
+    async fn leases_here(&self, caller: &Caller, start: LeaseId, deadline: Instant) -> Result<LeasePage, RpcError> {
         const OPERATION: &str = "the list of leases";
         let author = self.guard.admit(caller, OPERATION, Need::Writer, For::Primary, 0)?.author;
         let point = self.reads.point(OPERATION, &LATEST, deadline).await?;

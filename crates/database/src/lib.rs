@@ -11,8 +11,9 @@
 //! | [`slots`] | replication slots and their consumers |
 //! | `subscriptions` | the commits and reads behind subscriptions |
 //! | `condition` | decides when this node must end its streams |
-//! | [`commit`] | hands commits to the engine, and returns their outcome |
-//! | [`group`] | lets commits and reads that arrive together share their work |
+//! | [`write`](mod@write) | the one way of every write to the engine |
+//! | [`forward`] | sends requests to the primary, wherever it is, and repeats them over a failover |
+//! | [`group`] | lets reads that arrive together share their work |
 //! | [`txn`], `leases`, `two_phase` | transactions, leases and two-phase commit |
 //! | [`markers`] | restore points, and the early end of a WAL segment |
 //!
@@ -20,10 +21,10 @@
 //! front translates.
 
 mod access;
-pub mod commit;
 mod condition;
+pub mod forward;
 pub mod group;
-mod leases;
+pub mod leases;
 pub mod markers;
 pub mod memory;
 mod quotas;
@@ -36,8 +37,10 @@ mod subscriptions;
 mod two_phase;
 pub mod txn;
 pub mod watch;
+pub mod write;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use access::{Guard, Reader, keys_of};
 use bytes::Bytes;
@@ -54,9 +57,15 @@ use understudy_store::{KeyRange, PageLimit, Scan, Values};
 use understudy_types::{Lsn, Position, SessionToken, WatchExt};
 use watch::Watches;
 
+/// The longest time that a read waits for a majority, a position or fresher data.
+pub const READ_DEADLINE: Duration = Duration::from_secs(10);
+
 /// The database as this node serves it.
 pub struct Database {
     guard: Guard,
+    forwarder: Arc<forward::Forwarder>,
+    /// `None` while traces are off.
+    tracer: Option<Arc<dyn write::WriteTracer>>,
     reads: Reads,
     scans: Scans,
     watches: Watches,
@@ -86,7 +95,11 @@ impl Found {
 }
 
 impl Database {
-    pub fn new(parts: ReadParts) -> Self {
+    pub fn new(
+        parts: ReadParts,
+        forwarder: Arc<forward::Forwarder>,
+        tracer: Option<Arc<dyn write::WriteTracer>>,
+    ) -> Self {
         let store_reads = StoreReads::new(parts.memory.store_reads);
         let scans = Scans::new(store_reads.clone());
         let range_bytes_max = parts.memory.range_bytes;
@@ -94,6 +107,8 @@ impl Database {
         let (guard, (eras, counts)) = (Guard::new(parts.view.clone()), Default::default());
         Self {
             guard,
+            forwarder,
+            tracer,
             reads: Reads::new(parts),
             scans,
             watches,
@@ -109,6 +124,10 @@ impl Database {
     /// What this node knows of itself and the cluster.
     pub fn view(&self) -> Arc<NodeView> {
         self.reads.view().get()
+    }
+
+    pub fn commit_deadline(&self) -> Duration {
+        self.reads.view().with(|view| view.commit_deadline())
     }
 
     pub async fn get(
@@ -231,7 +250,7 @@ fn read_error(operation: &str, position: Position, error: &ReadError) -> RpcErro
             RpcError::position_not_reached(operation, position, *visible, "its data was replaced meanwhile")
         }
         ReadError::BelowHorizon { horizon, .. } => RpcError::position_too_old(operation, position, *horizon),
-        ReadError::Refused(refusal) => commit::refusal_error(refusal),
+        ReadError::Refused(refusal) => write::errors::refusal_error(refusal),
         ReadError::Store(source) => {
             RpcError::internal(format!("the store of this node cannot be read: {error}: {source}"))
         }
@@ -240,8 +259,6 @@ fn read_error(operation: &str, position: Position, error: &ReadError) -> RpcErro
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use futures::future::join3;
     use understudy_engine::{Step, Txn};
     use understudy_types::TimelineId;

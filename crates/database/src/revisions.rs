@@ -25,8 +25,8 @@ use understudy_types::{Feature, Lsn, Position, SyncMode, SystemId, TimelineId, W
 
 use crate::Database;
 use crate::access::For;
+use crate::forward::{Origin, RequestKind, Target};
 use crate::reads::Consistency;
-use crate::txn::WriteOptions;
 
 /// The beginning of 2025.
 const EPOCH_MS: i64 = 1_735_689_600_000;
@@ -184,6 +184,14 @@ impl Point {
     }
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RevisionChange {
+    /// Makes every revision higher than this one.
+    Raise(i64),
+    /// Makes the revisions below this one count as compacted.
+    Compact(i64),
+}
+
 impl Database {
     /// Fails on a node without data, and in a cluster whose failovers may use revisions again.
     pub fn revisions(&self) -> Result<Revisions, RpcError> {
@@ -267,8 +275,31 @@ impl Database {
         }
     }
 
-    /// Makes every revision higher than `above`, and returns the current one.
-    pub async fn raise_revisions(&self, caller: &Caller, above: i64, deadline: Instant) -> Result<i64, RpcError> {
+    /// Returns the current revision.
+    pub async fn change_revisions(
+        &self,
+        origin: Origin<'_>,
+        change: RevisionChange,
+        deadline: Instant,
+    ) -> Result<i64, RpcError> {
+        let caller = origin.caller;
+        let attempt = |target| async move {
+            match (target, change) {
+                (Target::Here, RevisionChange::Raise(above)) => self.raise_revisions(caller, above, deadline).await,
+                (Target::Here, RevisionChange::Compact(below)) => self.compact_revisions(caller, below, deadline).await,
+                (Target::Primary(primary), _) => {
+                    self.transport().change_revisions(primary.hop(caller, deadline), change).await
+                }
+            }
+        };
+
+        if !self.forwards(origin.forwarding) {
+            return attempt(Target::Here).await;
+        }
+        self.at_primary(origin.forwarding, RequestKind::Write, deadline, attempt).await
+    }
+
+    async fn raise_revisions(&self, caller: &Caller, above: i64, deadline: Instant) -> Result<i64, RpcError> {
         self.store_revisions(caller, "raising the revisions", Need::Admin, deadline, |point| {
             if !(0..=RAISE_MAX).contains(&above) {
                 return Err(RpcError::invalid_argument(format!("the revision is {above}; give one from 0 to 2^52")));
@@ -280,8 +311,7 @@ impl Database {
         .await
     }
 
-    /// Makes the revisions below `revision` count as compacted, and returns the current one.
-    pub async fn compact_revisions(&self, caller: &Caller, revision: i64, deadline: Instant) -> Result<i64, RpcError> {
+    async fn compact_revisions(&self, caller: &Caller, revision: i64, deadline: Instant) -> Result<i64, RpcError> {
         let all_keys = Need::Keys(&[KeyUse::Clear { start: b"", end: None }]);
         self.store_revisions(caller, "a compaction", all_keys, deadline, |point| {
             let current = point.revision();
@@ -302,11 +332,11 @@ impl Database {
         deadline: Instant,
         wanted: impl FnOnce(&Point) -> Result<StoredRevisions, RpcError>,
     ) -> Result<i64, RpcError> {
-        let author = self.guard.admit(caller, operation, need, For::Primary, 0)?.author;
+        self.guard.admit(caller, operation, need, For::Primary, 0)?;
         self.reads.primary(operation)?;
         let action = Action::Revisions(wanted(&self.revision_point(caller, None, deadline).await?)?);
-        let executed = self.execute(operation, &author, &action, WriteOptions::default(), deadline).await?;
-        Ok(self.revisions()?.revision(executed.committed.position.lsn))
+        let written = self.write_own(action, None, deadline).await?;
+        Ok(self.revisions()?.revision(written.committed.position.lsn))
     }
 }
 

@@ -19,21 +19,18 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::time::Instant;
 use understudy_api::error::{Reason, RpcError};
-use understudy_engine::{Action, Author, Engine, KeyChange, Lost, Receipt, Slot, SlotAction};
+use understudy_engine::{Action, Engine, KeyChange, Lost, Receipt, Slot, SlotAction};
 use understudy_member::audit;
 use understudy_rules::access::{Caller, Need};
 use understudy_rules::reads::reading::{Verdict, judge};
 use understudy_store::{KeyRange, KeySet};
 use understudy_types::limits::{self, KEY_BYTES_MAX, REPLICATED_RANGES_BYTES_MAX, REPLICATED_RANGES_MAX};
-use understudy_types::{
-    DurabilityLevel, Feature, Position, ReplicationName, RequestId, SystemId, TimelineId, WatchExt,
-};
+use understudy_types::{Feature, Position, ReplicationName, RequestId, SystemId, TimelineId, WatchExt};
 
 use crate::access::For;
-use crate::commit::slot_lost;
 use crate::condition::Condition;
 use crate::reads::{Consistency, ReadParts};
-use crate::txn::WriteOptions;
+use crate::write::errors::slot_lost;
 use crate::{Database, StoreReads};
 use consumers::Turn;
 pub use consumers::{ConsumerId, Consumers, Usage};
@@ -277,8 +274,7 @@ impl Database {
         self.reads.primary(operation)?;
         self.check_version(operation, Feature::Slots)?;
         let action = Action::Slot(name.clone(), Arc::new(action));
-        let options = WriteOptions { request_id, level: DurabilityLevel::On, trace: None };
-        Ok(self.execute(operation, &Author::ANYONE, &action, options, deadline).await?.committed.position)
+        Ok(self.write_own(action, request_id, deadline).await?.committed.position)
     }
 
     /// Has this node confirmed as the primary, and waits until `required` is visible.

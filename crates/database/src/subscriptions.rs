@@ -1,21 +1,19 @@
 //! The commits and reads behind subscriptions. The workers that talk to a source are in `understudy_admin`.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
 use understudy_api::error::RpcError;
 use understudy_engine::{
-    Action, Author, Committed, Conflict, Engine, KeyChange, Part, Progress, ReadError, SubscriptionAction, Tally,
+    Action, Committed, Conflict, Engine, KeyChange, Part, Progress, ReadError, SubscriptionAction, Tally,
 };
 use understudy_rules::access::{Caller, Need};
 use understudy_store::{KeyRange, KeySet};
-use understudy_types::{DurabilityLevel, Feature, Lsn, ReplicationName, RequestId, SubscriptionId, WatchExt};
+use understudy_types::{Feature, Lsn, ReplicationName, RequestId, SubscriptionId, WatchExt};
 
 use crate::Database;
 use crate::access::For;
-use crate::txn::WriteOptions;
 
 const SWEEP: &str = "a sweep of deletions";
 
@@ -33,8 +31,7 @@ impl Database {
         self.reads.primary(OPERATION)?;
         self.check_version(OPERATION, Feature::Slots)?;
         let action = Action::Subscription(name.clone(), Arc::new(action));
-        let options = WriteOptions { request_id, level: DurabilityLevel::On, trace: None };
-        Ok(self.execute(OPERATION, &Author::ANYONE, &action, options, deadline).await?.committed)
+        Ok(self.write_own(action, request_id, deadline).await?.committed)
     }
 
     /// `None` if there is no such subscription.
@@ -102,8 +99,8 @@ impl Database {
             if !page.items.is_empty() {
                 has_found = true;
                 let action = Action::Sweep { keys: page.items.into(), written };
-                let deadline = Instant::now() + Duration::from_millis(self.view().cluster.settings.commit_deadline_ms);
-                self.execute(SWEEP, &Author::ANYONE, &action, WriteOptions::default(), deadline).await?;
+                let deadline = Instant::now() + self.commit_deadline();
+                self.write_own(action, None, deadline).await?;
             }
         }
         Ok(has_found)

@@ -1,28 +1,19 @@
-//! Transactions: those that can write go to the sequencer, the others are reads.
+//! Transactions that only read, and the results of those that [write](crate::write).
 
 use std::sync::Arc;
 
 use tokio::time::Instant;
 use understudy_api::error::{Reason, RpcError, UnknownWhy};
-use understudy_engine::{
-    Action, Author, Engine, Executed, Item, Output, Request, Step, StepResult, TraceContext, Txn, TxnResult,
-};
+use understudy_engine::{Engine, Item, Output, StepResult, Txn, TxnResult};
 use understudy_rules::access::Caller;
-use understudy_types::{DurabilityLevel, Feature, Position, RequestId, WatchExt};
+use understudy_types::Position;
 
 use crate::Database;
-use crate::access::{Admitted, For};
+use crate::quotas::Quota;
 use crate::reads::Consistency;
+use crate::write::Written;
 
 const OPERATION: &str = "a transaction";
-
-/// How a write is made.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct WriteOptions {
-    pub request_id: Option<RequestId>,
-    pub level: DurabilityLevel,
-    pub trace: Option<TraceContext>,
-}
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TxnAnswer {
@@ -43,19 +34,13 @@ impl TxnAnswer {
     }
 }
 
-impl Database {
-    /// Runs a transaction that can write.
-    pub async fn txn(
-        &self,
-        caller: &Caller,
-        txn: Txn,
-        options: WriteOptions,
-        deadline: Instant,
-    ) -> Result<TxnAnswer, RpcError> {
-        let admitted = self.guard.admit_txn(caller, OPERATION, &txn, For::Primary)?;
-        self.execute_txn(caller, OPERATION, admitted, Action::Txn(Arc::new(txn)), options, deadline).await
+impl From<Written> for TxnAnswer {
+    fn from(Written { committed, succeeded, results, revision, .. }: Written) -> Self {
+        Self { succeeded, results, position: committed.position, revision, already_done: committed.already_done }
     }
+}
 
+impl Database {
     /// Runs a transaction that cannot write.
     pub async fn read_txn(
         &self,
@@ -69,7 +54,7 @@ impl Database {
         let point = self.reads.point(OPERATION, consistency, deadline).await?;
         let evaluate = move |engine: &Engine, at| engine.evaluate(&txn, at);
         let (result, position) = self.read_store(OPERATION, &point, consistency, deadline, evaluate).await?;
-        charge(&admitted, &result.results);
+        charge(admitted.quota.as_ref(), &result.results);
         Ok(TxnAnswer {
             succeeded: result.succeeded,
             results: Some(result.results),
@@ -79,70 +64,22 @@ impl Database {
         })
     }
 
-    pub(crate) async fn execute(
+    /// The results of the transaction that was committed at `position`.
+    pub(crate) async fn results_of(
         &self,
-        operation: &str,
-        author: &Author,
-        action: &Action,
-        options: WriteOptions,
-        deadline: Instant,
-    ) -> Result<Executed, RpcError> {
-        self.execute_as(operation, |_| Ok(author.clone()), action, options, deadline).await
-    }
+        txn: &Arc<Txn>,
+        output: Output,
+        position: Position,
+        quota: Option<&Quota>,
+    ) -> Result<Option<Vec<StepResult>>, RpcError> {
+        let result = match output {
+            Output::Results(result) => Some(result),
+            Output::None | Output::Ttl(_) => Box::pin(self.replay(txn, position)).await?,
+        };
 
-    /// Asks `author` before each attempt, and tells it whether the action has waited for a lock.
-    pub(crate) async fn execute_as(
-        &self,
-        operation: &str,
-        author: impl Fn(bool) -> Result<Author, RpcError>,
-        action: &Action,
-        WriteOptions { request_id, level, trace }: WriteOptions,
-        deadline: Instant,
-    ) -> Result<Executed, RpcError> {
-        self.reads.primary(operation)?;
-        self.check_version(operation, Feature::Transactions)?;
-        let attempt = |engine: Engine, has_waited| {
-            let request = Request { request_id, action: action.clone(), author: author(has_waited)?, level, trace };
-            Ok(async move { engine.execute(request, deadline).await })
-        };
-        self.write(operation, deadline, attempt).await
-    }
-
-    /// Executes an action that has a transaction, and gets its results.
-    pub(crate) async fn execute_txn(
-        &self,
-        caller: &Caller,
-        operation: &str,
-        admitted: Admitted,
-        action: Action,
-        options: WriteOptions,
-        deadline: Instant,
-    ) -> Result<TxnAnswer, RpcError> {
-        // Large results are read after the wait for the standbys, which may outlast `history_retention`.
-        let _history = match action.txn().is_some_and(|txn| txn.all_steps().any(Step::returns_items)) {
-            true => self.reads.primary(operation).map(|(engine, _)| engine.hold_history(engine.visible().get().lsn))?,
-            false => None,
-        };
-        let author = |has_waited| match has_waited {
-            true => self.guard.txn_writer(caller, operation, &action),
-            false => Ok(admitted.author.clone()),
-        };
-        let Executed { committed, succeeded, output } =
-            self.execute_as(operation, author, &action, options, deadline).await?;
-        let results = match (output, action.txn()) {
-            (Output::Results(result), _) => Some(result.results),
-            (Output::None, Some(txn)) => self.replay(txn, committed.position).await?.map(|result| result.results),
-            (Output::None | Output::Ttl(_), _) => Some(Vec::new()),
-        };
-        charge(&admitted, results.as_deref().unwrap_or_default());
-        let revision = self.revision_of_commit(committed.position);
-        Ok(TxnAnswer {
-            succeeded,
-            results,
-            position: committed.position,
-            revision,
-            already_done: committed.already_done,
-        })
+        let results = result.map(|result| result.results);
+        charge(quota, results.as_deref().unwrap_or_default());
+        Ok(results)
     }
 
     /// `None` if the history is gone. The commit was made, so no error may say that nothing was written.
@@ -160,8 +97,8 @@ impl Database {
     }
 }
 
-fn charge(admitted: &Admitted, results: &[StepResult]) {
-    if let Some(quota) = &admitted.quota {
+fn charge(quota: Option<&Quota>, results: &[StepResult]) {
+    if let Some(quota) = quota {
         quota.charge(bytes_of(results));
     }
 }

@@ -1,7 +1,7 @@
 //! The database of one node: commit pipeline, visibility, reads, recovery and role changes.
 //!
 //! ```text
-//! commit() -> queue -> sequencer thread: check, assign the LSN, append to the WAL
+//! submit() -> queue -> sequencer thread: check, assign the LSN, append to the WAL
 //!                          -> WAL writer thread: write, fdatasync  -> flush LSN
 //!                          -> walsenders -> acknowledgements       -> safe LSN   (outside this crate)
 //! applier thread: WAL up to min(safe, flush) -> store -> visible LSN -> waiting commits, in LSN order
@@ -9,27 +9,15 @@
 //!
 //! | module | contents | runs on |
 //! |---|---|---|
-//! | [`Engine`] | the handle: opening, reads, commits | any thread |
-//! | `roles` | role changes (primary, standby, sealed) | the node's agent, one change at a time |
-//! | `queue`, `sequencer`, `pending` | ordering of commits | the sequencer thread of one timeline |
-//! | `decider`, `draft` | what a request writes, given the latest state | the sequencer thread |
-//! | `txn`, `evaluate` | transactions and their meaning | the sequencer thread, and readers |
-//! | `tables`, `leases`, `expiry`, `two_phase`, `locks` | system keys, and the features that they carry | the sequencer thread |
-//! | `catalog`, `slots`, `subscriptions` | what is stored about replication to and from other systems | the sequencer thread, and the applier |
-//! | `revisions` | what is stored about the revisions of etcd's API | the sequencer thread, and the applier |
-//! | `stamps`, `merge`, `resync`, `tally` | which write wins across clusters; applying a source's commits | the sequencer thread |
-//! | `read`, `logical` | reads at a position; reads for slots and subscriptions | a thread that may block |
-//! | `applier`, `delay` | makes safe commits visible, on a delayed standby later | the applier thread |
-//! | `changes` | reads committed changes from the WAL | any thread that may block |
-//! | `checkpointer`, `retention` | flushes the store, removes old WAL | the checkpointer thread |
-//! | `contents` | which WAL is padding or housekeeping | the applier and checkpointer threads |
-//! | `gc` | how much history is kept | the sequencer thread |
-//! | `service` | the time in which a primary has served its clients | the task that gets its confirmations |
-//! | `submit` | a commit from its call to its answer | the caller's task |
-//! | `markers` | restore points, and the early end of a WAL segment | the caller's task |
-//! | `async_lag` | holds back acknowledgements for `max_async_lag` | the caller's task |
-//! | `waiters` | commits that wait for an LSN | the caller's task; released by the thread that moves the LSN |
-//! | `waiting` | lists and cancels waiting commits | the node's services |
+//! | [`Engine`] | the handle: opening, reads, [`Engine::submit`] | any thread |
+//! | `roles`, `session` | role changes (primary, standby, sealed) | the node's agent, one change at a time |
+//! | `write` | a write from its submission through the queue and the sequencer to its acknowledgement | the caller's task, and the sequencer thread of one timeline |
+//! | `txn` | transactions, their digests, two-phase commit and its locks | the sequencer thread, and readers |
+//! | `expiry` | deadlines and leases | the sequencer thread |
+//! | `logical` | slots and subscriptions; which write wins across clusters | the sequencer thread, the applier, and readers |
+//! | `tables`, `revisions` | system keys; what is stored about the revisions of etcd's API | the sequencer thread, and the applier |
+//! | `apply` | makes safe commits visible, flushes the store, removes old WAL and history | the applier and checkpointer threads |
+//! | `read` | reads at a position, and of the committed changes in the WAL | a thread that may block |
 //!
 //! On every node and in every role, only the applier writes to the store, and only up to the lower of the safe LSN and
 //! the node's own flush LSN. WAL that a failover may take back therefore never reaches the store (INV-VISIBLE), and
@@ -84,6 +72,6 @@ pub use txn::{Compare, Deleted, Item, Lifetime, PutMode, Relation, Step, StepRes
 pub use write::async_lag::AsyncLagState;
 pub use write::commit::{Commit, CommitError, Committed, Condition, Precondition, UnknownReason};
 pub use write::markers::RestorePoint;
-pub use write::request::{Action, Author, Executed, Output, Refusal, Request};
-pub use write::submit::QueuedCommit;
+pub use write::request::{Action, Author, Executed, Output, Refusal, Write, at_least_on};
+pub use write::submit::{PerWrite, Ticket};
 pub use write::waiting::{CancelWaiting, WAITING_COMMITS_MAX, WaitStage, Waiting, WaitingCommit};

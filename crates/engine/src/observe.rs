@@ -50,7 +50,7 @@ pub struct Finished<'a> {
 
 /// Receives the stages of commits. See the module documentation for their order.
 pub trait Observer: FlushObserver {
-    /// A client has requested a commit. [`Observer::finished`] follows for each of them.
+    /// A write was submitted. [`Observer::finished`] follows for each of them.
     fn begun(&self);
 
     /// The sequencer has encoded a commit. The commit entered the queue at `queued`, and its batch left the queue at
@@ -88,38 +88,4 @@ pub struct TxnStats {
     pub keep_alives: u64,
     /// Attempts that met a lock of a prepared transaction.
     pub lock_conflicts: u64,
-}
-
-/// Reports the end of a commit to the observer, even if the call is dropped.
-pub(crate) struct ObservedCommit<'a> {
-    observer: &'a dyn Observer,
-    level: DurabilityLevel,
-    trace: Option<TraceContext>,
-    began: Instant,
-    is_reported: bool,
-}
-
-impl<'a> ObservedCommit<'a> {
-    pub(crate) fn begin(observer: &'a dyn Observer, level: DurabilityLevel, trace: Option<TraceContext>) -> Self {
-        observer.begun();
-        Self { observer, level, trace, began: Instant::now(), is_reported: false }
-    }
-
-    pub(crate) fn end(mut self, outcome: &Result<Committed, CommitError>) {
-        self.is_reported = true;
-        self.report(Some(outcome));
-    }
-
-    fn report(&self, outcome: Option<&Result<Committed, CommitError>>) {
-        let &Self { level, trace, began, .. } = self;
-        self.observer.finished(&Finished { level, trace, began, ended: Instant::now(), outcome });
-    }
-}
-
-impl Drop for ObservedCommit<'_> {
-    fn drop(&mut self) {
-        if !self.is_reported {
-            self.report(None);
-        }
-    }
 }

@@ -9,8 +9,10 @@
 //! | [`open_calls`] | separates the calls that need no user |
 //! | [`budget`] | reserves the memory of a request before it is decoded, and that of its answer |
 //! | [`deadline`] | how long the client waits |
+//! | [`call`] | all that a handler needs of a request besides its message |
 
 pub mod budget;
+pub mod call;
 pub mod caller;
 pub mod credentials;
 pub mod deadline;

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::watch;
 use understudy_api::error::{Reason, RpcError};
@@ -232,6 +233,11 @@ impl NodeView {
     /// Whether this node has a cluster to whose primary it could pass requests.
     pub fn can_forward(&self) -> bool {
         self.is_member && self.recovery.is_none()
+    }
+
+    /// The longest time that a write waits, even if its client allows more.
+    pub fn commit_deadline(&self) -> Duration {
+        Duration::from_millis(self.cluster.settings.commit_deadline_ms)
     }
 
     /// The level of the caller's commits that do not specify one.

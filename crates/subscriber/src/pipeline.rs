@@ -10,11 +10,13 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesOrdered;
 use futures::{FutureExt, StreamExt};
 use tokio::time::Instant;
+use understudy_api::error::RpcError;
 use understudy_api::v1;
-use understudy_engine::{
-    Action, Author, Cursor, Engine, FirstCopy, KeyChange, Merge, Part, Receipt, Request, SLOT_STEP_BYTES,
-};
-use understudy_types::{DurabilityLevel, Position};
+use understudy_database::Database;
+use understudy_database::write::{Grouping, WriteRequest};
+use understudy_engine::{Action, Cursor, Engine, FirstCopy, KeyChange, Merge, Part, Receipt, SLOT_STEP_BYTES};
+use understudy_rules::access::Caller;
+use understudy_types::Position;
 
 use crate::live::{Worker, is_copied};
 use crate::trouble::Trouble;
@@ -63,17 +65,18 @@ pub(crate) struct Applied {
 type Step = (Cursor, Vec<KeyChange>);
 
 pub(crate) struct Pipeline<'a> {
+    database: &'a Database,
     engine: &'a Engine,
     worker: &'a Worker,
     /// The cursor after the last queued step.
     cursor: Cursor,
-    pending: FuturesOrdered<BoxFuture<'static, Result<Applied, Trouble>>>,
+    pending: FuturesOrdered<BoxFuture<'a, Result<Applied, Trouble>>>,
     pending_bytes: usize,
 }
 
 impl<'a> Pipeline<'a> {
-    pub fn new(engine: &'a Engine, worker: &'a Worker, cursor: Cursor) -> Self {
-        Self { engine, worker, cursor, pending: FuturesOrdered::new(), pending_bytes: 0 }
+    pub fn new(database: &'a Database, engine: &'a Engine, worker: &'a Worker, cursor: Cursor) -> Self {
+        Self { database, engine, worker, cursor, pending: FuturesOrdered::new(), pending_bytes: 0 }
     }
 
     pub fn has_room(&self) -> bool {
@@ -102,23 +105,27 @@ impl<'a> Pipeline<'a> {
             }
         };
         let bytes = STEP_BYTES + steps.iter().map(|(_, changes)| STEP_BYTES + bytes_of(changes)).sum::<usize>();
-        let requests: Vec<Request> =
+        let requests: Vec<WriteRequest> =
             steps.into_iter().map(|step| self.request(step, receipts.clone(), has_tally)).collect();
-        let outcomes = (!requests.is_empty()).then(|| self.engine.execute_all(requests, deadline));
         let applied = Applied { cursor: self.cursor.clone(), position, is_success, bytes };
+
+        let Self { database, engine, .. } = *self;
+        let trouble = move |error: RpcError| match engine.primary_timeline() {
+            Some(_) => Trouble::of_commit(&error),
+            None => Trouble::Overtaken,
+        };
+        let mut writes = database.begin_writes(&Caller::Server, &requests, Grouping::Batch).map_err(trouble)?;
+        let finished = async move {
+            let results = database.finish_writes(&Caller::Server, &mut writes, deadline).await;
+            results.into_iter().find_map(Result::err).map_or(Ok(applied), |error| Err(trouble(error)))
+        };
+
         self.pending_bytes += bytes;
-        self.pending.push_back(
-            async move {
-                let Some(outcomes) = outcomes else { return Ok(applied) };
-                let refused = outcomes.await.into_iter().find_map(Result::err);
-                refused.map_or(Ok(applied), |error| Err(Trouble::of_commit(&error)))
-            }
-            .boxed(),
-        );
+        self.pending.push_back(finished.boxed());
         Ok(())
     }
 
-    fn request(&mut self, (to, changes): Step, receipts: Vec<Receipt>, has_tally: bool) -> Request {
+    fn request(&mut self, (to, changes): Step, receipts: Vec<Receipt>, has_tally: bool) -> WriteRequest {
         let from = std::mem::replace(&mut self.cursor, to.clone());
         let merge = Merge {
             name: self.worker.name.clone(),
@@ -130,8 +137,7 @@ impl<'a> Pipeline<'a> {
             receipts,
             has_tally,
         };
-        let action = Action::Merge(Arc::new(merge));
-        Request { request_id: None, action, author: Author::ANYONE, level: DurabilityLevel::On, trace: None }
+        WriteRequest::new(Action::Merge(Arc::new(merge)))
     }
 }
 

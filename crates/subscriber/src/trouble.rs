@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use understudy_api::convert::escape;
-use understudy_api::error::Reason;
+use understudy_api::error::{Reason, RpcError};
 use understudy_client::CallError;
-use understudy_engine::{CommitError, Connection, Refusal, UnknownReason};
+use understudy_engine::Connection;
 use understudy_types::text::{bytes_text, cut, one_line};
 
 /// Of the text that a source sends.
@@ -57,39 +57,38 @@ impl Trouble {
         }
     }
 
-    pub fn of_commit(error: &CommitError) -> Self {
-        let too_large = |what: &dyn std::fmt::Display| {
+    /// For an error of a merge on a node that is still the primary.
+    pub fn of_commit(error: &RpcError) -> Self {
+        let reason = error.reason;
+        let fact = |name: &str| error.get(name).unwrap_or_default();
+
+        // A merge is `Refused` only if its cursor has moved.
+        if matches!(reason, Reason::NotPrimary | Reason::NoPrimary | Reason::Refused) {
+            Self::Overtaken
+        } else if matches!(reason, Reason::CommitOutcomeUnknown | Reason::NotConfirmed | Reason::NotReady) {
+            let why = "the commits of this cluster are not acknowledged; check its standbys with `understudy status`";
+            Self::Passing(why.to_owned())
+        } else if matches!(reason, Reason::LimitExceeded | Reason::InvalidArgument) {
+            let what = error.message.split(';').next().unwrap_or_default();
             Self::Lasting(format!(
                 "a commit of the source is too large for this cluster ({what}), whose wal_segment_size should be \
                  at least that of the source"
             ))
-        };
-        match error {
-            CommitError::NotPrimary | CommitError::Refused(Refusal::CursorMoved(_)) => Self::Overtaken,
-            CommitError::Unknown { why, .. } | CommitError::NotDecided { why } => match why {
-                UnknownReason::StepDown | UnknownReason::Stopping | UnknownReason::Failed => Self::Overtaken,
-                UnknownReason::Deadline | UnknownReason::Cancelled => Self::Passing(
-                    "the commits of this cluster are not acknowledged; check its standbys with `understudy status`"
-                        .to_owned(),
-                ),
-            },
-            CommitError::Invalid(limit) | CommitError::Refused(Refusal::TooLarge(limit)) => too_large(limit),
-            CommitError::Refused(refusal @ Refusal::TooMuch { .. }) => too_large(refusal),
-            CommitError::Refused(Refusal::Locked { holder, .. }) => Self::Passing(format!(
+        } else if reason == Reason::KeyLocked {
+            Self::Passing(format!(
                 "the prepared transaction \"{}\" locks a key that the source has changed; commit it, or roll it back",
-                escape(holder.as_str().as_bytes(), CAUSE_CHARS_MAX)
-            )),
-            CommitError::NoSpace { free_bytes, needed_bytes } => Self::Passing(format!(
+                escape(fact("global_id").as_bytes(), CAUSE_CHARS_MAX)
+            ))
+        } else if reason == Reason::NoSpace {
+            Self::Passing(format!(
                 "the disk of this cluster's primary has {} free, writes need {}; free some space",
-                bytes_text(*free_bytes),
-                bytes_text(*needed_bytes)
-            )),
-            CommitError::QueueFull { .. } => {
-                Self::Passing("the commit queue of this cluster is full; check its standbys and its load".to_owned())
-            }
-            CommitError::Refused(_) | CommitError::PreconditionFailed { .. } | CommitError::RequestIdReused { .. } => {
-                Self::Passing(one_line(&cut(&error.to_string(), CAUSE_CHARS_MAX)))
-            }
+                bytes_text(fact("free_bytes").parse().unwrap_or(0)),
+                bytes_text(fact("needed_bytes").parse().unwrap_or(0))
+            ))
+        } else if reason == Reason::QueueFull {
+            Self::Passing("the commit queue of this cluster is full; check its standbys and its load".to_owned())
+        } else {
+            Self::Passing(one_line(&cut(&error.message, CAUSE_CHARS_MAX)))
         }
     }
 
@@ -149,8 +148,6 @@ pub fn cause(error: &CallError, connection: &Connection) -> String {
 
 #[cfg(test)]
 mod tests {
-    use understudy_api::error::RpcError;
-
     use super::*;
 
     fn of(reason: Reason) -> Trouble {

@@ -135,7 +135,7 @@ impl Task {
 
     async fn apply(&self, source: &Client, cursor: Cursor) -> Result<Infallible, Trouble> {
         let mut arrivals = pin!(self.arrivals(source, cursor.clone()));
-        let mut pipeline = Pipeline::new(&self.engine, &self.worker, cursor);
+        let mut pipeline = Pipeline::new(&self.subscriber.database, &self.engine, &self.worker, cursor);
         let trouble = loop {
             let has_room = pipeline.has_room();
             tokio::select! {

@@ -8,8 +8,9 @@ use opentelemetry::trace::{Span, SpanBuilder, SpanKind, Status, Tracer};
 use opentelemetry::{Context, KeyValue};
 use opentelemetry_sdk::propagation::TraceContextPropagator;
 use opentelemetry_sdk::trace::Span as SdkSpan;
-use tonic::metadata::{KeyRef, MetadataMap};
+use understudy_api::error::RpcError;
 use understudy_api::v1;
+use understudy_database::write::{TraceParent, WriteSpan, WriteTracer};
 use understudy_engine::{Engine, TraceContext};
 use understudy_types::NodeId;
 
@@ -72,14 +73,9 @@ impl Telemetry {
         self.started
     }
 
-    /// Starts the span of a commit request with this metadata. The span is a child of the caller's span, if the
-    /// metadata has one. Empty if the trace is not sampled.
-    pub fn commit_span(&self, metadata: &MetadataMap) -> CommitSpan {
-        let Some(spans) = &self.spans else { return CommitSpan(None) };
-        let parent = TraceContextPropagator::new().extract_with_context(&Context::new(), &Metadata(metadata));
-        let builder = SpanBuilder::from_name("commit").with_kind(SpanKind::Server);
-        let span = spans.tracer().build_with_context(builder, &parent);
-        CommitSpan(span.span_context().is_sampled().then_some(Box::new(span)))
+    /// `None` if traces are not enabled.
+    pub fn write_tracer(&self) -> Option<Arc<dyn WriteTracer>> {
+        Some(Arc::new(self.spans.clone()?))
     }
 
     /// Times a read until the returned timer is dropped.
@@ -104,25 +100,29 @@ impl Telemetry {
     }
 }
 
-/// The span of a commit on the primary; `None` if the commit is not traced. Ends when it is dropped.
-#[derive(Debug)]
-pub struct CommitSpan(Option<Box<SdkSpan>>);
+impl WriteTracer for Spans {
+    fn begin(&self, parent: Option<&TraceParent>) -> Option<Box<dyn WriteSpan>> {
+        let parent = TraceContextPropagator::new().extract_with_context(&Context::new(), &Headers(parent));
+        let builder = SpanBuilder::from_name("commit").with_kind(SpanKind::Server);
+        let span = self.tracer().build_with_context(builder, &parent);
+        if span.span_context().is_sampled() { Some(Box::new(CommitSpan(span))) } else { None }
+    }
+}
 
-impl CommitSpan {
-    /// The parent of the spans of the commit's stages.
-    pub fn trace(&self) -> Option<TraceContext> {
-        self.0.as_ref().map(|span| trace_context(span.span_context()))
+struct CommitSpan(SdkSpan);
+
+impl WriteSpan for CommitSpan {
+    fn context(&self) -> TraceContext {
+        trace_context(self.0.span_context())
     }
 
-    /// Ends the span with the outcome of the commit.
-    pub fn end<T>(mut self, outcome: &Result<T, tonic::Status>) {
-        let Some(span) = &mut self.0 else { return };
-        span.set_attribute(KeyValue::new("rpc.system", "grpc"));
-        if let Err(status) = outcome {
-            span.set_attribute(KeyValue::new("rpc.grpc.status_code", i64::from(i32::from(status.code()))));
-            span.set_status(Status::error(status.message().to_owned()));
+    fn end(&mut self, error: Option<&RpcError>) {
+        self.0.set_attribute(KeyValue::new("rpc.system", "grpc"));
+        if let Some(error) = error {
+            self.0.set_attribute(KeyValue::new("rpc.grpc.status_code", i64::from(i32::from(error.code()))));
+            self.0.set_status(Status::error(error.message.clone()));
         }
-        span.end();
+        self.0.end();
     }
 }
 
@@ -138,19 +138,15 @@ impl Drop for ReadTimer {
     }
 }
 
-struct Metadata<'a>(&'a MetadataMap);
+struct Headers<'a>(Option<&'a TraceParent>);
 
-impl Extractor for Metadata<'_> {
+impl Extractor for Headers<'_> {
     fn get(&self, key: &str) -> Option<&str> {
-        self.0.get(key).and_then(|value| value.to_str().ok())
+        self.0?.headers().into_iter().find_map(|(name, value)| (name == key).then_some(value))
     }
 
     fn keys(&self) -> Vec<&str> {
-        let name = |key| match key {
-            KeyRef::Ascii(key) => Some(key.as_str()),
-            KeyRef::Binary(_) => None,
-        };
-        self.0.keys().filter_map(name).collect()
+        self.0.into_iter().flat_map(TraceParent::headers).map(|(name, _)| name).collect()
     }
 }
 

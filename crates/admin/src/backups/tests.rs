@@ -1,7 +1,7 @@
 use bytes::Bytes;
 use understudy_api::convert::timestamp_from_micros;
 use understudy_api::v1;
-use understudy_engine::{Commit, EngineConfig};
+use understudy_engine::{Action, EngineConfig, Write};
 use understudy_rules::access::Caller;
 use understudy_rules::settings::Settings;
 use understudy_rules::state::{ClusterState, HistoryEntry, Tags};
@@ -24,8 +24,8 @@ async fn open_primary(dir: &std::path::Path, history: &[HistoryEntry]) -> Engine
     let never = Duration::from_secs(600);
     engine.set_confirmed_until(Some(SystemClock.boot_time() + never));
     let put = Op::put(Bytes::from_static(b"key"), Bytes::new());
-    let commit = Commit { ops: vec![put], level: DurabilityLevel::Local, ..Commit::default() };
-    engine.commit(commit, tokio::time::Instant::now() + never).await.unwrap();
+    let write = Write::new(Action::commit(vec![put]), DurabilityLevel::Local);
+    engine.submit([write]).remove(0).outcome(tokio::time::Instant::now() + never).await.unwrap();
     let end = engine.wal().flush().unwrap();
     engine.advance_safe(end);
     engine.visible().wait_for(|visible| visible.lsn >= end).await.unwrap();

@@ -14,6 +14,9 @@ use crate::v1;
 pub(super) const MESSAGE_CHARS_MAX: usize = 1_000;
 /// The maximum length of each metadata value, in characters.
 pub(super) const FACT_CHARS_MAX: usize = 512;
+/// The metadata in which [`RpcError::relayed`] keeps an unknown reason and its code. Neither is sent as metadata.
+const RELAYED_REASON: &str = "relayed_reason";
+const RELAYED_CODE: &str = "relayed_code";
 
 impl RpcError {
     pub fn code(&self) -> Code {
@@ -62,29 +65,48 @@ impl RpcError {
         let reason = Reason::from_name(&info.reason).filter(|_| info.domain == DOMAIN)?;
         Some(Self { reason, message: status.message().to_owned(), metadata: info.metadata.into_iter().collect() })
     }
+
+    /// Like [`Self::from_status`], for a server that passes an error on. A reason of a newer version counts as
+    /// [`Reason::Internal`] here, and reaches the client unchanged.
+    #[doc(hidden)]
+    pub fn relayed(status: &Status) -> Option<RpcError> {
+        Self::from_status(status).or_else(|| {
+            let info = status.get_details_error_info()?;
+            let error = Self { metadata: info.metadata.into_iter().collect(), ..Self::internal(status.message()) };
+            Some(error.with(RELAYED_REASON, info.reason).with(RELAYED_CODE, i32::from(status.code())))
+        })
+    }
+
+    #[doc(hidden)]
+    pub fn has_newer_reason(&self) -> bool {
+        self.metadata.contains_key(RELAYED_REASON)
+    }
+
+    /// The code and the reason that the client gets.
+    fn take_code_and_reason(&mut self) -> (Code, String) {
+        let code = self.metadata.remove(RELAYED_CODE).and_then(|code| code.parse().ok()).map(Code::from_i32);
+        let reason = self.metadata.remove(RELAYED_REASON);
+        (code.unwrap_or_else(|| self.code()), reason.unwrap_or_else(|| self.reason.as_str().to_owned()))
+    }
 }
 
 impl From<RpcError> for Status {
-    fn from(error: RpcError) -> Status {
-        let code = error.code();
+    fn from(mut error: RpcError) -> Status {
+        let (code, reason) = error.take_code_and_reason();
         let facts = error.metadata.into_iter().map(|(key, value)| (key, cut(&value, FACT_CHARS_MAX)));
         let metadata: HashMap<String, String> = facts.collect();
         Status::with_error_details(
             code,
             cut(&error.message, MESSAGE_CHARS_MAX),
-            ErrorDetails::with_error_info(error.reason.as_str(), DOMAIN, metadata),
+            ErrorDetails::with_error_info(reason, DOMAIN, metadata),
         )
     }
 }
 
 impl From<RpcError> for v1::CommitFailure {
-    fn from(error: RpcError) -> Self {
-        Self {
-            code: error.code().into(),
-            reason: error.reason.as_str().to_owned(),
-            message: error.message,
-            metadata: error.metadata.into_iter().collect(),
-        }
+    fn from(mut error: RpcError) -> Self {
+        let (code, reason) = error.take_code_and_reason();
+        Self { code: code.into(), reason, message: error.message, metadata: error.metadata.into_iter().collect() }
     }
 }
 

@@ -2,7 +2,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 use tokio::sync::watch::{Receiver, Sender};
-use understudy_engine::{Clock, Commit, EngineConfig, SystemClock};
+use understudy_engine::{Action, Clock, EngineConfig, SystemClock, Write};
 use understudy_rules::settings::Settings;
 use understudy_store::MemoryStore;
 use understudy_types::{DurabilityLevel, Incarnation, NodeId, TimelineSwitch};
@@ -101,8 +101,13 @@ impl Node {
     async fn write_until(&self, segment: u64) {
         while self.engine.wal().end().lsn < start(segment) {
             let put = Op::put(Bytes::from_static(b"key"), vec![7; 60_000].into());
-            let commit = Commit { ops: vec![put], level: DurabilityLevel::Local, ..Commit::default() };
-            self.engine.commit(commit, tokio::time::Instant::now() + PATIENCE).await.expect("committed");
+            let write = Write::new(Action::commit(vec![put]), DurabilityLevel::Local);
+            self.engine
+                .submit([write])
+                .remove(0)
+                .outcome(tokio::time::Instant::now() + PATIENCE)
+                .await
+                .expect("committed");
         }
         self.engine.advance_safe(self.engine.wal().flush().expect("flushed"));
     }

@@ -15,7 +15,7 @@ use understudy_backup::repository::{BackupManifest, Repository};
 use understudy_backup::seed::digest::{Algorithm, hash_file};
 use understudy_backup::seed::manifest::FileEntry;
 use understudy_backup::wal_copy::{WalReceiver, begin, send_wal};
-use understudy_engine::{Clock, Commit, Engine, EngineConfig, Hold, SystemClock};
+use understudy_engine::{Action, Clock, Engine, EngineConfig, Hold, SystemClock, Write};
 use understudy_rules::settings::Settings;
 use understudy_rules::state::{HistoryEntry, timeline_history};
 use understudy_store::{KeyRange, PageLimit, RocksConfig, RocksStore, checkpoint_files};
@@ -157,8 +157,9 @@ impl Cluster {
             Some(value) => Op::put(name, value.clone().into()),
             None => Op::Delete { key: name },
         };
-        let commit = Commit { ops: vec![op], level: DurabilityLevel::Local, request_id, ..Commit::default() };
-        let made = self.engine.commit(commit, tokio::time::Instant::now() + NEVER).await.unwrap();
+        let write = Write { request_id, ..Write::new(Action::commit(vec![op]), DurabilityLevel::Local) };
+        let made =
+            self.engine.submit([write]).remove(0).outcome(tokio::time::Instant::now() + NEVER).await.unwrap().committed;
         self.note_time();
         let (position, time_us) = (made.position, self.last_time_us);
         self.made.push(Made { position, time_us, request_id, change: Some((key.to_owned(), value)), name: None });

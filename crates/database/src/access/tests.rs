@@ -4,15 +4,19 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt};
 use tokio::time::Instant;
-use understudy_engine::Precondition;
+use understudy_engine::{Action, Commit, Condition, Precondition};
 use understudy_rules::access::{Access, Change, Credentials, Grant, Name, Range, RateLimits};
-use understudy_types::{ClusterVersion, DurabilityLevel, RequestId};
+use understudy_types::{ClusterVersion, LeaseId};
+use understudy_wal::Op;
 
 use super::*;
 use crate::Database;
+use crate::forward::{Forwarding, Origin};
 use crate::reads::Consistency;
 use crate::reads::tests::Node;
 use crate::slots::tests::{Rig, follow_flushes};
+use crate::write::tests::{deadline, here, local, put};
+use crate::write::{Grouping, WriteRequest};
 
 const EVENTUAL: Consistency = Consistency::Eventual { max_staleness_ms: None };
 
@@ -31,20 +35,12 @@ fn app() -> Caller {
     })
 }
 
-fn deadline() -> Instant {
-    Instant::now() + Duration::from_secs(60)
-}
-
 /// The user `app` reads and writes the keys that begin with `a`, and only writes those that begin with `b`.
 fn database(node: &Node, limits: RateLimits) -> Database {
     let role = Change::AddRole { name: name("r"), grants: vec![grant("a", "b", true), grant("b", "c", false)] };
     let user = Change::AddUser { name: name("app"), password: None, roles: [name("r")].into(), limits };
     node.set_access(Access { enabled: true, ..Access::default().changed(&role).unwrap().changed(&user).unwrap() });
     node.database()
-}
-
-fn put(key: &'static str) -> Commit {
-    Commit { ops: vec![Op::put(key.into(), "v".into())], level: DurabilityLevel::Local, ..Commit::default() }
 }
 
 fn range(start: &'static str, end: &'static str) -> KeyRange {
@@ -69,8 +65,9 @@ async fn each_commit_of_a_batch_is_refused_alone_and_a_precondition_needs_readin
     let node = Node::primary();
     let database = database(&node, RateLimits::default());
     let absent = Precondition { key: "b".into(), condition: Condition::Absent };
-    let commits = vec![put("c"), put("a"), Commit { preconditions: vec![absent], ..put("b") }, put("b")];
-    let results = database.commit_batch(&app(), commits, deadline()).await.unwrap();
+    let reading = Commit { ops: vec![Op::put("b".into(), "v".into())], preconditions: vec![absent] };
+    let commits = [put("c"), put("a"), local(Action::Commit(reading.into())), put("b")];
+    let results = database.write(here(&app()), &commits, Grouping::Batch, deadline()).await.unwrap();
     let denied = Some(Reason::PermissionDenied);
     assert_eq!(results.into_iter().map(reason).collect::<Vec<_>>(), [denied, None, denied, None]);
     node.make_safe().await;
@@ -86,8 +83,10 @@ async fn a_standby_tells_a_stranger_nothing() {
     let database = database(&node, RateLimits::default());
     let stranger = Caller::Client(Credentials::anonymous(Ipv4Addr::LOCALHOST.into(), true));
     let refused = Some(Reason::Unauthenticated);
-    assert_eq!(reason(database.commit(&stranger, put("a"), deadline()).await), refused);
-    assert_eq!(reason(database.commit_batch(&stranger, vec![put("a")], deadline()).await), refused);
+    assert_eq!(reason(database.write_one(here(&stranger), put("a"), deadline()).await), refused);
+    assert_eq!(reason(database.write(here(&stranger), &[put("a")], Grouping::Batch, deadline()).await), refused);
+    let forwarded = Origin { caller: &stranger, forwarding: Forwarding::Always };
+    assert_eq!(reason(database.write(forwarded, &[], Grouping::Batch, deadline()).await), refused);
     assert_eq!(reason(database.get(&stranger, Bytes::from("a"), &EVENTUAL, deadline()).await), refused);
 }
 
@@ -107,7 +106,7 @@ async fn a_scan_is_paced_and_counts_against_other_requests() {
     let database = database(&node, RateLimits { requests_per_second: 0, bytes_per_second: 100 });
     let mut pages = database.scan(&app(), range("a", "b").into(), &EVENTUAL, deadline()).await.unwrap();
     assert_eq!(pages.next().await.unwrap().unwrap().entries.len(), 1);
-    assert_eq!(reason(database.commit(&app(), put("a"), deadline()).await), Some(Reason::RateLimited));
+    assert_eq!(reason(database.write_one(here(&app()), put("a"), deadline()).await), Some(Reason::RateLimited));
     tokio::time::pause();
     let began = Instant::now();
     assert_eq!(pages.next().await.unwrap().unwrap().entries.len(), 1);
@@ -123,22 +122,22 @@ async fn a_write_that_has_waited_for_a_lock_needs_its_grant_again() {
     let database = database(&node, RateLimits::default());
     let txn = || Txn { then: vec![Step::put("a", "v")], ..Txn::default() };
     let id = || "holder".parse().unwrap();
-    database.prepare(&Caller::Server, id(), txn(), Default::default(), deadline()).await.unwrap();
+    database.write_own(Action::Prepare { id: id(), txn: txn().into() }, None, deadline()).await.unwrap();
 
     let app = app();
-    let begun = database.begin_commits(&app, vec![put("a")]).remove(0);
-    let mut single = Box::pin(database.commit(&app, put("a"), deadline()));
-    let mut in_txn = Box::pin(database.txn(&app, txn(), Default::default(), deadline()));
+    let mut begun = database.begin_writes(&app, &[put("a")], Grouping::Independent).unwrap();
+    let mut single = Box::pin(database.write_one(here(&app), put("a"), deadline()));
+    let mut in_txn = Box::pin(database.write_one(here(&app), WriteRequest::new(Action::Txn(txn().into())), deadline()));
     assert!(single.as_mut().now_or_never().is_none());
     assert!(in_txn.as_mut().now_or_never().is_none());
 
     node.set_access(Access { roles: Default::default(), ..Access::clone(&database.view().cluster.access) });
-    database.finish_prepared(&Caller::Server, id(), false, Default::default(), deadline()).await.unwrap();
+    database.write_own(Action::Finish { id: id(), commit: false }, None, deadline()).await.unwrap();
 
     let denied = Some(Reason::PermissionDenied);
     assert_eq!(reason(single.await), denied);
     assert_eq!(reason(in_txn.await), denied);
-    assert_eq!(reason(database.finish_commit(begun, deadline()).await), denied);
+    assert_eq!(reason(database.finish_write(&app, &mut begun[0], deadline()).await), denied);
     safe.abort();
 }
 
@@ -147,10 +146,12 @@ async fn a_user_at_its_limit_keeps_its_lease_alive() {
     let rig = Rig::new().await;
     let app = rig.only_user("readwrite", RateLimits { requests_per_second: 0, bytes_per_second: 1 });
     let ttl = Duration::from_secs(600);
-    let (lease, _) = rig.database.grant_lease(&app, RequestId::new([1; 16]), None, ttl, deadline()).await.unwrap();
-    let large = Commit { ops: vec![Op::put("a".into(), vec![0; 1_000].into())], ..put("a") };
-    rig.database.commit(&app, large, deadline()).await.unwrap();
+    let lease = LeaseId::new(1);
+    rig.database.write_one(here(&app), WriteRequest::new(Action::Grant { lease, ttl }), deadline()).await.unwrap();
+    let large = local(Action::commit(vec![Op::put("a".into(), vec![0; 1_000].into())]));
+    rig.database.write_one(here(&app), large, deadline()).await.unwrap();
 
-    assert_eq!(reason(rig.database.commit(&app, put("a"), deadline()).await), Some(Reason::RateLimited));
-    assert_eq!(rig.database.keep_alive(&app, lease, deadline()).await.unwrap(), ttl);
+    assert_eq!(reason(rig.database.write_one(here(&app), put("a"), deadline()).await), Some(Reason::RateLimited));
+    let kept = rig.database.write_one(here(&app), WriteRequest::new(Action::KeepAlive(lease)), deadline()).await;
+    assert_eq!(kept.unwrap().ttl, Some(ttl));
 }

@@ -31,7 +31,7 @@ impl Database {
     }
 
     /// Counts a read that waits elsewhere, until the result is dropped.
-    pub fn waiting_read(&self, operation: &str) -> Result<SemaphorePermit<'_>, RpcError> {
+    pub(crate) fn waiting_read(&self, operation: &str) -> Result<SemaphorePermit<'_>, RpcError> {
         self.reads.begin_waiting(operation)
     }
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use understudy_api::error::Reason;
 use understudy_api::internal;
-use understudy_engine::{Clock, Commit, EngineConfig, SystemClock};
+use understudy_engine::{Action, Clock, EngineConfig, SystemClock, Write};
 use understudy_member::mesh::confirmer::Claim;
 use understudy_member::mesh::{Answer, Outgoing};
 use understudy_rules::state::ClusterState;
@@ -104,7 +104,7 @@ impl Node {
     }
 
     pub fn database(&self) -> crate::Database {
-        crate::Database::new(self.parts())
+        crate::forward::tests::lone_database(self.parts())
     }
 
     pub fn parts(&self) -> ReadParts {
@@ -141,8 +141,8 @@ impl Node {
     /// Commits at level `local`, and returns the position.
     pub async fn put(&self, key: &str, value: impl Into<bytes::Bytes>) -> Position {
         let ops = vec![Op::put(bytes::Bytes::from(key.to_owned()), value.into())];
-        let commit = Commit { ops, level: DurabilityLevel::Local, ..Commit::default() };
-        self.engine.commit(commit, Instant::now() + NEVER).await.unwrap().position
+        let write = Write::new(Action::commit(ops), DurabilityLevel::Local);
+        self.engine.submit([write]).remove(0).outcome(Instant::now() + NEVER).await.unwrap().committed.position
     }
 
     /// Closes the engine, as a node does that replaces its data. Only requests in progress still hold it.

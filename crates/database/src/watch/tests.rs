@@ -3,7 +3,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use understudy_api::error::Reason;
-use understudy_engine::{Commit, SystemClock};
+use understudy_engine::{Action, SystemClock, Write};
 use understudy_member::mesh::freshness::boot_ms;
 use understudy_rules::access::{self, Access, Credentials, Grant, Range, RateLimits};
 use understudy_store::MemoryStore;
@@ -26,7 +26,7 @@ fn still_clock() -> Arc<TestClock> {
 }
 
 fn database_at(node: &Node, clock: Arc<TestClock>) -> Database {
-    Database::new(ReadParts { clock, ..node.parts() })
+    crate::forward::tests::lone_database(ReadParts { clock, ..node.parts() })
 }
 
 fn database(node: &Node) -> Database {
@@ -60,8 +60,15 @@ async fn refusal(database: &Database, request: WatchRequest) -> Reason {
 }
 
 async fn write(node: &Node, ops: Vec<Op>) -> Position {
-    let commit = Commit { ops, level: DurabilityLevel::Local, ..Commit::default() };
-    node.engine.commit(commit, Instant::now() + Duration::from_secs(60)).await.unwrap().position
+    let write = Write::new(Action::commit(ops), DurabilityLevel::Local);
+    node.engine
+        .submit([write])
+        .remove(0)
+        .outcome(Instant::now() + Duration::from_secs(60))
+        .await
+        .unwrap()
+        .committed
+        .position
 }
 
 fn put(key: &'static str, value: impl Into<Bytes>) -> Op {

@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use understudy_store::{KeyRange, KeySet, Order, Values};
+use understudy_wal::ops_digest;
 
 use crate::logical::slots::SlotAction;
 use crate::logical::subscriptions::SubscriptionAction;
@@ -15,6 +16,8 @@ use crate::write::request::Action;
 pub(crate) fn digest(action: &Action) -> u64 {
     let mut digest = Digest(blake3::Hasher::new());
     match action {
+        // Standbys compute the same digest from a record that has none.
+        Action::Commit(commit) => return ops_digest(&commit.ops),
         Action::Txn(txn) => digest.add(1, &[], &[]).txn(txn),
         Action::Grant { lease, ttl } => digest.add(2, &[], &[lease.get(), millis_rounded_up(*ttl)]),
         Action::KeepAlive(lease) => digest.add(3, &[], &[lease.get()]),

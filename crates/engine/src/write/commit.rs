@@ -5,23 +5,19 @@
 
 use bytes::Bytes;
 use understudy_types::limits::{self, LimitError};
-use understudy_types::{DurabilityLevel, Position, RequestId, SegmentSize};
+use understudy_types::{Position, RequestId, SegmentSize};
 use understudy_wal::{CommitRecord, Op, max_commit_bytes};
 
-use crate::observe::TraceContext;
+use crate::txn::TxnSize;
 use crate::write::request::Refusal;
 
 /// Operations that take effect together, and only if every precondition holds.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Commit {
-    /// Makes the commit take effect only once, however often it is sent. `None` for a commit that is never retried.
-    pub request_id: Option<RequestId>,
     /// If several operations write the same key, the last one counts. Their metadata must be the default.
     pub ops: Vec<Op>,
     /// Checked against the state just before this commit.
     pub preconditions: Vec<Precondition>,
-    pub level: DurabilityLevel,
-    pub trace: Option<TraceContext>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -120,22 +116,24 @@ impl Commit {
     }
 
     /// Size of all keys and values, including those of the preconditions.
-    pub(crate) fn bytes(&self) -> u64 {
-        self.entries().map(|(key, value)| (key.len() + value.len()) as u64).sum()
+    pub fn bytes(&self) -> usize {
+        self.entries().map(|(key, value)| key.len() + value.len()).sum()
     }
 
-    /// Checks the limits and returns the record to write and the preconditions.
-    pub(crate) fn into_checked(
-        self,
+    pub(crate) fn check(
+        &self,
+        request_id: Option<RequestId>,
         segment_size: SegmentSize,
-    ) -> Result<(CommitRecord, Vec<Precondition>), LimitError> {
+    ) -> Result<TxnSize, LimitError> {
         limits::check_commit(self.entries())?;
-        let record = CommitRecord::new(self.request_id, self.ops);
-        let (found, max) = (record.encoded_bytes(), max_commit_bytes(segment_size));
+
+        let head_bytes = CommitRecord::new(request_id, Vec::new()).encoded_bytes();
+        let found = head_bytes + self.ops.iter().map(Op::encoded_bytes).sum::<u64>();
+        let max = max_commit_bytes(segment_size);
         if found > max {
             return Err(LimitError::Exceeded { what: "the commit", found, max, unit: "bytes of keys and values" });
         }
-        Ok((record, self.preconditions))
+        Ok(TxnSize { bytes: self.bytes(), parts: self.ops.len() + self.preconditions.len() })
     }
 }
 
@@ -148,7 +146,7 @@ mod tests {
         let (size, max) = (SegmentSize::MIN, max_commit_bytes(SegmentSize::MIN));
         let check = |value_bytes: usize| {
             let op = Op::put(Bytes::from_static(b"k"), Bytes::from(vec![b'v'; value_bytes]));
-            Commit { ops: vec![op], ..Commit::default() }.into_checked(size).map(|_| ())
+            Commit { ops: vec![op], ..Commit::default() }.check(None, size).map(|_| ())
         };
         let room = usize::try_from(max).unwrap() - 8 - 9;
         assert_eq!(check(room - 1), Ok(()));
@@ -160,6 +158,6 @@ mod tests {
     fn keys_of_preconditions_are_checked() {
         let on = |key: &'static [u8]| Precondition { key: Bytes::from_static(key), condition: Condition::Absent };
         let commit = Commit { preconditions: vec![on(b"a"), on(b"")], ..Commit::default() };
-        assert_eq!(commit.into_checked(SegmentSize::DEFAULT), Err(LimitError::EmptyKey));
+        assert_eq!(commit.check(None, SegmentSize::DEFAULT), Err(LimitError::EmptyKey));
     }
 }

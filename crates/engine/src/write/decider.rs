@@ -9,7 +9,7 @@ use std::time::Duration;
 use understudy_store::{Snapshot, Space, StoreError, UsedRequest, Values, VersionedValue};
 use understudy_types::limits::{LimitError, TXN_PAGES_MAX};
 use understudy_types::{Lsn, Position, RequestId};
-use understudy_wal::{CommitRecord, Expiry, Op, Outcome, max_commit_bytes, ops_digest};
+use understudy_wal::{CommitRecord, Expiry, Op, Outcome, max_commit_bytes};
 
 use crate::expiry::Expirer;
 use crate::expiry::leases;
@@ -27,7 +27,7 @@ use crate::write::commit::{CommitError, Condition, Precondition};
 use crate::write::draft::{Draft, Halt};
 use crate::write::pending::Pending;
 use crate::write::queue::Decision;
-use crate::write::request::{Action, Output, Refusal, Request};
+use crate::write::request::{Action, Output, Refusal, Write};
 
 /// Larger results are read again by the caller, so that commits that wait for a standby hold little memory.
 const KEPT_RESULT_BYTES_MAX: usize = 16 << 10;
@@ -85,100 +85,89 @@ impl Decider {
 
     /// `snapshot` must be at the visible LSN to which the pending commits were pruned. `time_us` is the time that the
     /// record gets.
-    pub(crate) fn commit(
+    pub(crate) fn decide(
         &mut self,
         snapshot: &mut dyn Snapshot,
-        asked: CommitRecord,
-        preconditions: &[Precondition],
-        time_us: i64,
-    ) -> Result<Verdict, StoreError> {
-        if let Some(decision) = self.repeated(asked.request_id, || ops_digest(&asked.ops))? {
-            return Ok(Verdict::Answer(decision));
-        }
-        self.has_metadata |= self.shared.allows_metadata();
-        self.with_draft(snapshot, |draft| {
-            for precondition in preconditions {
-                let Precondition { key, condition } = precondition;
-                let values = if matches!(condition, Condition::ValueEquals(_)) { Values::Read } else { Values::Omit };
-                let found = draft.get(Space::User, key, values)?;
-                if !holds(condition, found.as_ref()) {
-                    let found = found.map(|found| found.version);
-                    let error = CommitError::PreconditionFailed { precondition: precondition.clone(), found };
-                    return Ok(Verdict::Answer(Decision::Rejected { error, basis: draft.basis }));
-                }
-            }
-            let record = if self.has_metadata { self.with_metadata(draft, &asked, time_us)? } else { asked };
-            Ok(Verdict::Append { record, succeeded: true, output: Output::None })
-        })
-    }
-
-    fn with_metadata(&self, draft: &mut Draft<'_>, asked: &CommitRecord, time_us: i64) -> Result<CommitRecord, Halt> {
-        for op in &asked.ops {
-            let previous = draft.get(Space::User, op.key(), Values::Omit)?;
-            match op {
-                Op::Put { key, value, .. } => draft.put(key, previous.as_ref(), value.clone(), Expiry::Never),
-                Op::Delete { key } => draft.set(key, previous.map(|previous| previous.meta), None),
-            }
-        }
-        let mut record = CommitRecord { request_id: asked.request_id, ..self.finish(draft, Cause::Write, time_us)? };
-        if asked.request_id.is_some() && (record.ops.len() != asked.ops.len() || record.has_metadata()) {
-            record.outcome = Some(asked.request_outcome());
-        }
-        self.locks.check_writes(record.ops.iter().map(Op::key), draft)?;
-        self.check_size(record.encoded_bytes())?;
-        self.check_replicated_size(&record)?;
-        Ok(record)
-    }
-
-    /// For `snapshot` and `time_us`, see [`Decider::commit`].
-    pub(crate) fn request(
-        &mut self,
-        snapshot: &mut dyn Snapshot,
-        request: &Request,
+        write: &Write,
         digest: u64,
         time_us: i64,
     ) -> Result<Verdict, StoreError> {
-        if let Some(decision) = self.repeated(request.request_id, || digest)? {
+        if let Some(decision) = self.repeated(write.request_id, digest)? {
             return Ok(Verdict::Answer(decision));
         }
-        self.has_metadata = true;
+
+        let action = &write.action;
+        self.has_metadata |= !matches!(action, Action::Commit(_)) || self.shared.allows_metadata();
         self.with_draft(snapshot, |draft| {
-            let (succeeded, output) = self.run(draft, request, time_us)?;
-            if let Action::KeepAlive(_) = request.action {
-                self.shared.count(|stats| stats.keep_alives += 1);
+            if let Action::Commit(commit) = action
+                && let Some(error) = failed_precondition(draft, &commit.preconditions)?
+            {
+                return Ok(Verdict::Answer(Decision::Rejected { error, basis: draft.basis }));
             }
-            if request.action.may_be_unwritten() && draft.written().0 == 0 {
+
+            let (succeeded, output) = self.run(draft, write, time_us)?;
+            if action.may_be_unwritten() && draft.written().0 == 0 {
                 return Ok(Verdict::Answer(Decision::Unwritten { output, basis: draft.basis }));
             }
-            let outcome = request.request_id.map(|_| Outcome { digest, succeeded });
-            let cause = if matches!(request.action, Action::Revoke(_)) { Cause::Expiry } else { Cause::Write };
-            // A source's writes keep their stamps.
-            let is_merge = matches!(request.action, Action::Merge(_));
-            let writes = if is_merge { draft.finish() } else { self.finish(draft, cause, time_us)? };
-            let mut record = CommitRecord { request_id: request.request_id, outcome, ..writes };
-            // A source leaves no room for the tally in its largest commits, and a count must not stop a subscription.
-            if let Action::Merge(merge) = &request.action
-                && record.encoded_bytes() > self.record_bytes_max()
-            {
-                let tally = tables::tally_key(merge.id);
-                record.system.retain(|op| *op.key() != tally);
-            }
-            if let Action::Txn(_) | Action::Merge(_) = request.action {
+
+            let record = self.record(draft, write, Outcome { digest, succeeded }, time_us)?;
+            if let Action::Commit(_) | Action::Txn(_) | Action::Merge(_) = action {
                 self.locks.check_writes(record.ops.iter().map(Op::key), draft)?;
             }
             self.check_size(record.encoded_bytes())?;
-            if let Action::Txn(_) = request.action {
+            if let Action::Commit(_) | Action::Txn(_) = action {
                 self.check_replicated_size(&record)?;
             }
             Ok(Verdict::Append { record, succeeded, output })
         })
     }
 
-    /// Leaves the writes of a request in the draft. Returns whether it succeeded, and its output.
-    fn run(&self, draft: &mut Draft<'_>, request: &Request, time_us: i64) -> Result<(bool, Output), Halt> {
-        let (author, now_ms) = (&request.author, self.now_ms());
+    /// Turns the draft of a write into its WAL record.
+    fn record(
+        &self,
+        draft: &mut Draft<'_>,
+        write: &Write,
+        outcome: Outcome,
+        time_us: i64,
+    ) -> Result<CommitRecord, Halt> {
+        let action = &write.action;
+        if let Action::Commit(commit) = action
+            && !self.has_metadata
+        {
+            return Ok(CommitRecord::new(write.request_id, commit.ops.clone()));
+        }
+
+        let cause = if matches!(action, Action::Revoke(_)) { Cause::Expiry } else { Cause::Write };
+        // A source's writes keep their stamps.
+        let mut record =
+            if let Action::Merge(_) = action { draft.finish() } else { self.finish(draft, cause, time_us)? };
+
+        // The outcome of a record that has exactly the requested operations follows from them.
+        let is_verbatim =
+            matches!(action, Action::Commit(commit) if commit.ops.len() == record.ops.len()) && !record.has_metadata();
+        record.request_id = write.request_id;
+        record.outcome = (write.request_id.is_some() && !is_verbatim).then_some(outcome);
+
+        // A source leaves no room for the tally in its largest commits, and a count must not stop a subscription.
+        if let Action::Merge(merge) = action
+            && record.encoded_bytes() > self.record_bytes_max()
+        {
+            let tally = tables::tally_key(merge.id);
+            record.system.retain(|op| *op.key() != tally);
+        }
+        Ok(record)
+    }
+
+    /// Leaves the changes of a write in the draft. Returns whether it succeeded, and its output.
+    fn run(&self, draft: &mut Draft<'_>, write: &Write, time_us: i64) -> Result<(bool, Output), Halt> {
+        let author = &write.author;
+        // Plain commits do not need the clock, which takes a lock.
+        let now_ms = if let Action::Commit(_) = write.action { 0 } else { self.now_ms() };
         let done = |()| (true, Output::None);
-        let (txn, id) = match &request.action {
+        let (txn, id) = match &write.action {
+            Action::Commit(commit) if self.has_metadata => return apply(draft, &commit.ops).map(done),
+            // Without metadata, the record does not depend on the previous versions.
+            Action::Commit(_) => return Ok((true, Output::None)),
             Action::Txn(txn) => (txn, None),
             Action::Prepare { id, txn } => two_phase::check_unused(draft, id).map(|()| (txn, Some(id)))?,
             Action::Grant { lease, ttl } => {
@@ -186,6 +175,7 @@ impl Decider {
             }
             Action::KeepAlive(lease) => {
                 let ttl_ms = leases::keep_alive(draft, &self.session.timers, *lease, author, now_ms)?;
+                self.shared.count(|stats| stats.keep_alives += 1);
                 return Ok((true, Output::Ttl(Duration::from_millis(ttl_ms))));
             }
             Action::Revoke(lease) => {
@@ -233,7 +223,7 @@ impl Decider {
         Ok((succeeded, if is_small { Output::Results(result) } else { Output::None }))
     }
 
-    /// The next commit of expiry, if a step finds anything to write. For `snapshot`, see [`Decider::commit`].
+    /// The next commit of expiry, if a step finds anything to write. For `snapshot`, see [`Decider::decide`].
     pub(crate) fn expire(
         &mut self,
         snapshot: &mut dyn Snapshot,
@@ -304,19 +294,16 @@ impl Decider {
     }
 
     /// Answers a request with a known id: either it is the same request, or the id is misused.
-    fn repeated(&self, id: Option<RequestId>, digest: impl FnOnce() -> u64) -> Result<Option<Decision>, StoreError> {
+    fn repeated(&self, id: Option<RequestId>, digest: u64) -> Result<Option<Decision>, StoreError> {
         let Some(request_id) = id else { return Ok(None) };
         let used = match self.pending.request(&request_id) {
             Some(used) => Some(used),
             None => self.shared.store.request(&request_id)?,
         };
-        Ok(used.map(|UsedRequest { position, digest: used, succeeded }| {
-            match used.is_none_or(|used| used == digest()) {
-                true => Decision::AlreadyDone { position, succeeded },
-                false => Decision::Rejected {
-                    error: CommitError::RequestIdReused { request_id, position },
-                    basis: position.lsn,
-                },
+        Ok(used.map(|UsedRequest { position, digest: used, succeeded }| match used.is_none_or(|used| used == digest) {
+            true => Decision::AlreadyDone { position, succeeded },
+            false => {
+                Decision::Rejected { error: CommitError::RequestIdReused { request_id, position }, basis: position.lsn }
             }
         }))
     }
@@ -337,6 +324,30 @@ impl Decider {
         let exceeded = LimitError::Exceeded { what: "the commit", found, max, unit: "bytes in the WAL" };
         if found > max { Err(exceeded) } else { Ok(()) }
     }
+}
+
+fn apply(draft: &mut Draft<'_>, ops: &[Op]) -> Result<(), Halt> {
+    for op in ops {
+        let previous = draft.get(Space::User, op.key(), Values::Omit)?;
+        match op {
+            Op::Put { key, value, .. } => draft.put(key, previous.as_ref(), value.clone(), Expiry::Never),
+            Op::Delete { key } => draft.set(key, previous.map(|previous| previous.meta), None),
+        }
+    }
+    Ok(())
+}
+
+fn failed_precondition(draft: &mut Draft<'_>, all: &[Precondition]) -> Result<Option<CommitError>, Halt> {
+    for precondition in all {
+        let Precondition { key, condition } = precondition;
+        let values = if matches!(condition, Condition::ValueEquals(_)) { Values::Read } else { Values::Omit };
+        let found = draft.get(Space::User, key, values)?;
+        if !holds(condition, found.as_ref()) {
+            let found = found.map(|found| found.version);
+            return Ok(Some(CommitError::PreconditionFailed { precondition: precondition.clone(), found }));
+        }
+    }
+    Ok(None)
 }
 
 fn holds(condition: &Condition, found: Option<&VersionedValue>) -> bool {

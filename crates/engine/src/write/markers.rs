@@ -102,8 +102,8 @@ impl Engine {
         let session = self.shared().session().ok_or(CommitError::NotPrimary)?;
         let since = Some(self.shared().clock.monotonic());
         let (reply, awaited) = reply::channel(Waiter { since, ..Waiter::placeholder() });
-        let queued = Queued { entry, bytes: 0, reply, queued: None, trace: None };
-        self.enqueue(&session, queued)?;
+        let queued = Queued { entry, bytes: 0, reply, queued: None };
+        session.queue.push([queued], self.shared().unconfirmed_bytes());
         let decision = awaited.decided(&session.visible, deadline).await?;
         if let Decision::Appended { position, .. } | Decision::AlreadyDone { position, .. } = decision {
             let waiter = Waiter { position, since, ..Waiter::placeholder() };

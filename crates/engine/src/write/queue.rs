@@ -6,12 +6,10 @@ use std::time::{Duration, Instant};
 use parking_lot::{Condvar, Mutex};
 use understudy_types::limits::QUEUE_COMMITS_MAX;
 use understudy_types::{Lsn, Position, RestorePointName};
-use understudy_wal::CommitRecord;
 
-use crate::observe::TraceContext;
-use crate::write::commit::{CommitError, Precondition};
+use crate::write::commit::CommitError;
 use crate::write::reply::Reply;
-use crate::write::request::{Output, Request};
+use crate::write::request::{Output, Write};
 
 /// Fixed cost of a commit and of each of its operations and preconditions, in addition to keys and values. It bounds
 /// the memory for queue and index, and the reads of the store for one batch.
@@ -46,14 +44,11 @@ pub(crate) enum Decision {
 /// What the sequencer appends.
 #[derive(Debug)]
 pub(crate) enum Entry {
-    Commit {
-        record: CommitRecord,
-        preconditions: Vec<Precondition>,
-    },
-    Request {
-        request: Request,
+    Write {
+        write: Write,
+        /// Zero without a request id.
         digest: u64,
-        /// The number of compares and steps.
+        /// The number of operations, conditions and steps.
         parts: usize,
     },
     RestorePoint(RestorePointName),
@@ -73,29 +68,16 @@ pub(crate) struct Queued {
     pub reply: Reply,
     /// `None` if there is no observer.
     pub queued: Option<Instant>,
-    pub trace: Option<TraceContext>,
 }
 
 impl Queued {
     fn charge(&self) -> u64 {
         let parts = match &self.entry {
-            Entry::Commit { record, preconditions } => 1 + record.ops.len() + preconditions.len(),
-            Entry::Request { parts, .. } => 1 + parts,
+            Entry::Write { parts, .. } => 1 + parts,
             Entry::RestorePoint(_) | Entry::Noop | Entry::Filler { .. } => 1,
         };
         self.bytes + OVERHEAD_BYTES * parts as u64
     }
-}
-
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Refused {
-    /// The session is closed.
-    Closed,
-    /// The limit for unconfirmed bytes is reached.
-    Full {
-        /// Queued and appended bytes, including this commit.
-        bytes: u64,
-    },
 }
 
 #[derive(Debug, Default)]
@@ -115,19 +97,17 @@ impl State {
             || self.waiting.len() as u64 >= QUEUE_COMMITS_MAX as u64 * factor
     }
 
-    fn push(&mut self, commit: Queued, unconfirmed: u64, bytes_max: u64) -> Result<(), Refused> {
+    fn check_room(&self, commit: &Queued, unconfirmed: u64, bytes_max: u64) -> Result<(), CommitError> {
         if self.closed {
-            return Err(Refused::Closed);
+            return Err(CommitError::NotPrimary);
         }
         // The size of this commit does not matter. Otherwise small commits would take every byte that becomes free, and a
         // large one would never get in.
         let held = self.bytes.saturating_add(unconfirmed);
-        let is_urgent = matches!(&commit.entry, Entry::Request { request, .. } if request.action.is_urgent());
+        let is_urgent = matches!(&commit.entry, Entry::Write { write, .. } if write.action.is_urgent());
         if self.is_full(unconfirmed, bytes_max, if is_urgent { URGENT_FACTOR } else { 1 }) {
-            return Err(Refused::Full { bytes: held.saturating_add(commit.charge()) });
+            return Err(CommitError::QueueFull { bytes: held.saturating_add(commit.charge()), bytes_max });
         }
-        self.bytes += commit.charge();
-        self.waiting.push_back(commit);
         Ok(())
     }
 }
@@ -150,24 +130,26 @@ impl CommitQueue {
         Self { state: Mutex::default(), arrived: Condvar::new(), bytes_max }
     }
 
-    /// Queues a commit, unless the queue and the `unconfirmed` bytes of the WAL have reached the limit.
-    pub(crate) fn push(&self, commit: Queued, unconfirmed: u64) -> Result<(), Refused> {
-        self.state.lock().push(commit, unconfirmed, self.bytes_max)?;
-        self.arrived.notify_one();
-        Ok(())
-    }
-
     pub(crate) fn is_full(&self, unconfirmed: u64) -> bool {
         self.state.lock().is_full(unconfirmed, self.bytes_max, 1)
     }
 
-    /// Queues several commits with no other commit between them. Returns a result for each.
-    pub(crate) fn push_all(&self, commits: Vec<Queued>, unconfirmed: u64) -> Vec<Result<(), Refused>> {
+    /// Queues the commits with no other commit between them, and wakes the sequencer once. A commit is refused through its reply
+    /// if the queue and the `unconfirmed` bytes of the WAL have reached the limit.
+    pub(crate) fn push(&self, commits: impl IntoIterator<Item = Queued>, unconfirmed: u64) {
         let mut state = self.state.lock();
-        let taken = commits.into_iter().map(|commit| state.push(commit, unconfirmed, self.bytes_max)).collect();
+        for commit in commits {
+            match state.check_room(&commit, unconfirmed, self.bytes_max) {
+                Ok(()) => {
+                    state.bytes += commit.charge();
+                    state.waiting.push_back(commit);
+                }
+                Err(error) => commit.reply.refuse(error),
+            }
+        }
         drop(state);
+
         self.arrived.notify_one();
-        taken
     }
 
     /// While it is paused, the queue accepts commits, but none can be taken.
@@ -236,6 +218,8 @@ impl Batch {
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt;
+
     use super::*;
     use crate::write::reply::{self, Awaited};
     use crate::write::waiters::LsnWaiters;
@@ -243,56 +227,63 @@ mod tests {
 
     fn commit(bytes: u64) -> (Queued, Awaited) {
         let (reply, answer) = reply::channel(Waiter::placeholder());
-        (
-            Queued {
-                entry: Entry::Commit { record: CommitRecord::default(), preconditions: Vec::new() },
-                bytes,
-                reply,
-                queued: None,
-                trace: None,
-            },
-            answer,
-        )
+        (Queued { entry: Entry::Noop, bytes, reply, queued: None }, answer)
     }
 
-    #[test]
-    fn queued_bytes_are_limited_until_they_are_released() {
+    fn push_all(queue: &CommitQueue, sizes: &[u64], unconfirmed: u64) -> Vec<Result<(), CommitError>> {
+        let (commits, answers): (Vec<_>, Vec<_>) = sizes.iter().map(|bytes| commit(*bytes)).unzip();
+        queue.push(commits, unconfirmed);
+
+        let never = tokio::time::Instant::now() + Duration::from_secs(3_600);
+        let answer_now = |answer: Awaited| answer.decided(&LsnWaiters::default(), never).now_or_never();
+        answers.into_iter().map(|answer| answer_now(answer).transpose().map(drop)).collect()
+    }
+
+    fn push(queue: &CommitQueue, bytes: u64, unconfirmed: u64) -> Result<(), CommitError> {
+        push_all(queue, &[bytes], unconfirmed).remove(0)
+    }
+
+    fn full(bytes: u64) -> CommitError {
+        CommitError::QueueFull { bytes, bytes_max: 1_000 }
+    }
+
+    #[tokio::test]
+    async fn queued_bytes_are_limited_until_they_are_released() {
         let queue = CommitQueue::new(1_000);
-        assert_eq!(queue.push(commit(400).0, 0), Ok(()));
-        assert_eq!(queue.push(commit(400).0, 536), Err(Refused::Full { bytes: 464 + 464 + 536 }));
-        assert_eq!(queue.push(commit(400).0, 535), Ok(()));
+        assert_eq!(push(&queue, 400, 0), Ok(()));
+        assert_eq!(push(&queue, 400, 536), Err(full(464 + 464 + 536)));
+        assert_eq!(push(&queue, 400, 535), Ok(()));
         let batch = queue.take(500, Duration::ZERO).expect("open");
         assert_eq!((batch.commits.len(), batch.charge()), (1, 464));
-        assert_eq!(queue.push(commit(400).0, 72), Err(Refused::Full { bytes: 3 * 464 + 72 }));
+        assert_eq!(push(&queue, 400, 72), Err(full(3 * 464 + 72)));
         queue.release(batch.charge());
-        assert_eq!(queue.push(commit(400).0, 72), Ok(()));
+        assert_eq!(push(&queue, 400, 72), Ok(()));
         assert_eq!(queue.take(10_000, Duration::ZERO).expect("open").commits.len(), 2);
     }
 
-    #[test]
-    fn a_large_commit_gets_in_whenever_a_small_one_would() {
+    #[tokio::test]
+    async fn a_large_commit_gets_in_whenever_a_small_one_would() {
         let queue = CommitQueue::new(1_000);
-        assert_eq!(queue.push(commit(900).0, 999), Ok(()));
-        assert!(queue.push(commit(1).0, 999).is_err());
+        assert_eq!(push(&queue, 900, 999), Ok(()));
+        assert!(push(&queue, 1, 999).is_err());
     }
 
-    #[test]
-    fn a_batch_is_queued_without_the_commits_that_do_not_fit() {
+    #[tokio::test]
+    async fn a_batch_is_queued_without_the_commits_that_do_not_fit() {
         let queue = CommitQueue::new(1_000);
-        let full = Err(Refused::Full { bytes: 464 * 2 + 164 + 65 });
-        let many = [400, 400, 100, 1].map(|bytes| commit(bytes).0).into();
-        assert_eq!(queue.push_all(many, 0), [Ok(()), Ok(()), Ok(()), full]);
+        let full = Err(full(464 * 2 + 164 + 65));
+        assert_eq!(push_all(&queue, &[400, 400, 100, 1], 0), [Ok(()), Ok(()), Ok(()), full]);
         assert_eq!(queue.take(10_000, Duration::ZERO).expect("open").commits.len(), 3);
         queue.close();
-        assert_eq!(queue.push_all(vec![commit(1).0], 0), [Err(Refused::Closed)]);
+        assert_eq!(push_all(&queue, &[1], 0), [Err(CommitError::NotPrimary)]);
     }
 
-    #[test]
-    fn a_paused_queue_keeps_its_commits() {
+    #[tokio::test]
+    async fn a_paused_queue_keeps_its_commits() {
         let queue = CommitQueue::new(1_000);
-        queue.push(commit(1).0, 0).unwrap();
+        push(&queue, 1, 0).unwrap();
         queue.set_paused(true);
-        queue.push(commit(1).0, 0).unwrap();
+        push(&queue, 1, 0).unwrap();
         assert_eq!(queue.take(1_000, Duration::ZERO).expect("open").commits.len(), 0);
         queue.set_paused(false);
         assert_eq!(queue.take(1_000, Duration::ZERO).expect("open").commits.len(), 2);
@@ -302,11 +293,11 @@ mod tests {
     async fn closing_ends_queued_commits_as_not_written() {
         let queue = CommitQueue::new(1_000);
         let (waiting, answer) = commit(1);
-        queue.push(waiting, 0).unwrap();
+        queue.push([waiting], 0);
         queue.close();
         let answer = answer.decided(&LsnWaiters::default(), tokio::time::Instant::now()).await;
         assert!(matches!(answer, Err(CommitError::NotPrimary)));
-        assert_eq!(queue.push(commit(1).0, 0), Err(Refused::Closed));
+        assert_eq!(push(&queue, 1, 0), Err(CommitError::NotPrimary));
         assert!(queue.take(1, Duration::ZERO).is_none());
     }
 }

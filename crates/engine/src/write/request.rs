@@ -1,5 +1,4 @@
-//! Requests that the sequencer evaluates: transactions, and the steps of leases, two-phase commit, slots and
-//! subscriptions.
+//! The one model of a write: an action, and how and by whom it is made.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,7 +6,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use understudy_store::KeySet;
 use understudy_types::limits::{LimitError, SUBSCRIPTIONS_MAX};
-use understudy_types::{DurabilityLevel, GlobalId, LeaseId, Lsn, ReplicationName, RequestId};
+use understudy_types::{DurabilityLevel, GlobalId, LeaseId, Lsn, ReplicationName, RequestId, SegmentSize};
+use understudy_wal::Op;
 
 use crate::logical::merge::Merge;
 use crate::logical::slots::{Lost, SlotAction};
@@ -15,22 +15,24 @@ use crate::logical::subscriptions::SubscriptionAction;
 use crate::observe::TraceContext;
 use crate::revisions::StoredRevisions;
 use crate::txn::{Txn, TxnResult, TxnSize};
-use crate::write::commit::Committed;
+use crate::write::commit::{Commit, Committed};
 
-/// Only for clusters whose version allows transactions.
+/// What [`crate::Engine::submit`] takes. Clones share the keys and values.
 #[derive(Debug, Clone)]
-pub struct Request {
+pub struct Write {
     /// Makes the request take effect only once, however often it is sent.
     pub request_id: Option<RequestId>,
     pub action: Action,
     pub author: Author,
-    /// Raised to `on` unless the answer tells nothing about the data.
+    /// Raised to `on`, except for a plain commit and for a transaction whose answer tells nothing about the data.
     pub level: DurabilityLevel,
     pub trace: Option<TraceContext>,
 }
 
+/// Every action but `Commit` needs a cluster version that allows transactions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
+    Commit(Arc<Commit>),
     Txn(Arc<Txn>),
     Grant {
         lease: LeaseId,
@@ -64,10 +66,16 @@ pub enum Action {
 }
 
 impl Action {
+    /// A commit without preconditions.
+    pub fn commit(ops: Vec<Op>) -> Self {
+        Self::Commit(Arc::new(Commit { ops, preconditions: Vec::new() }))
+    }
+
     pub fn txn(&self) -> Option<&Arc<Txn>> {
         match self {
             Self::Txn(txn) | Self::Prepare { txn, .. } => Some(txn),
-            Self::Grant { .. }
+            Self::Commit(_)
+            | Self::Grant { .. }
             | Self::KeepAlive(_)
             | Self::Revoke(_)
             | Self::Finish { .. }
@@ -79,17 +87,10 @@ impl Action {
         }
     }
 
-    pub(crate) fn check(&self) -> Result<TxnSize, LimitError> {
-        if let Self::Merge(merge) = self {
-            return Ok(TxnSize { bytes: merge.check()?, parts: merge.changes.len() });
-        }
-        self.txn().map_or(Ok(TxnSize::default()), |txn| txn.check())
-    }
-
     /// Whether it can add data. The others release keys or WAL, or keep a client from losing keys.
     pub(crate) fn needs_space(&self) -> bool {
         match self {
-            Self::Txn(_) | Self::Grant { .. } | Self::Prepare { .. } | Self::Merge(_) => true,
+            Self::Commit(_) | Self::Txn(_) | Self::Grant { .. } | Self::Prepare { .. } | Self::Merge(_) => true,
             Self::Slot(_, action) => matches!(**action, SlotAction::Create { .. }),
             Self::Subscription(_, action) => matches!(**action, SubscriptionAction::Create { .. }),
             Self::KeepAlive(_) | Self::Revoke(_) | Self::Finish { .. } | Self::Sweep { .. } | Self::Revisions(_) => {
@@ -109,14 +110,32 @@ impl Action {
     }
 }
 
-impl Request {
+impl Write {
+    /// An untraced write with all rights and without a request id.
+    pub fn new(action: Action, level: DurabilityLevel) -> Self {
+        Self { request_id: None, action, author: Author::ANYONE, level, trace: None }
+    }
+
+    /// Checks the limits that do not depend on the data, and returns the size.
+    pub(crate) fn check(&self, segment_size: SegmentSize) -> Result<TxnSize, LimitError> {
+        if let Action::Commit(commit) = &self.action {
+            return commit.check(self.request_id, segment_size);
+        }
+        if let Action::Merge(merge) = &self.action {
+            return Ok(TxnSize { bytes: merge.check()?, parts: merge.changes.len() });
+        }
+        self.action.txn().map_or(Ok(TxnSize::default()), |txn| txn.check())
+    }
+
     pub(crate) fn effective_level(&self) -> DurabilityLevel {
+        let is_plain = matches!(self.action, Action::Commit(_));
         let is_blind = matches!(&self.action, Action::Txn(txn) if !txn.tells_of_data());
-        if is_blind { self.level } else { at_least_on(self.level) }
+        if is_plain || is_blind { self.level } else { at_least_on(self.level) }
     }
 }
 
-pub(crate) fn at_least_on(level: DurabilityLevel) -> DurabilityLevel {
+/// The weakest level that includes `level`, and that no failover can undo.
+pub fn at_least_on(level: DurabilityLevel) -> DurabilityLevel {
     match level {
         DurabilityLevel::RemoteApply => DurabilityLevel::RemoteApply,
         DurabilityLevel::Off | DurabilityLevel::Local | DurabilityLevel::RemoteWrite | DurabilityLevel::On => {

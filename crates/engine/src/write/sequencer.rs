@@ -102,7 +102,8 @@ impl Sequencer {
         let mut answers = Vec::with_capacity(commits.len());
         let mut failure = None;
         for commit in commits {
-            let Queued { entry, reply, queued, trace, .. } = commit;
+            let Queued { entry, reply, queued, .. } = commit;
+            let trace = if let Entry::Write { write, .. } = &entry { write.trace } else { None };
             if reply.is_closed() {
                 // The caller has gone away: the commit is dropped, not written.
                 continue;
@@ -191,14 +192,10 @@ impl Sequencer {
     /// Encodes an entry, unless it is refused or unnecessary.
     fn decide(&mut self, entry: Entry, snapshot: &mut dyn Snapshot) -> Result<Answer, EngineFailure> {
         Ok(match entry {
-            Entry::Commit { record, preconditions } => {
-                let verdict = self.decider.commit(snapshot, record, &preconditions, self.time_us)?;
-                self.carry_out(verdict, None)
-            }
-            Entry::Request { request, digest, .. } => {
-                let verdict = self.decider.request(snapshot, &request, digest, self.time_us)?;
-                let answer = self.carry_out(verdict, Some(&request.action));
-                if let (Ok(Decision::Appended { succeeded, .. }), Some(_)) = (&answer, request.action.txn()) {
+            Entry::Write { write, digest, .. } => {
+                let verdict = self.decider.decide(snapshot, &write, digest, self.time_us)?;
+                let answer = self.carry_out(verdict, &write.action);
+                if let (Ok(Decision::Appended { succeeded, .. }), Some(_)) = (&answer, write.action.txn()) {
                     self.shared.count(|stats| {
                         stats.transactions += 1;
                         stats.failed_compares += u64::from(!succeeded);
@@ -224,7 +221,7 @@ impl Sequencer {
     }
 
     /// The limits are checked last, so that repeated requests and failed preconditions always get their usual answers.
-    fn carry_out(&mut self, verdict: Verdict, action: Option<&Action>) -> Answer {
+    fn carry_out(&mut self, verdict: Verdict, action: &Action) -> Answer {
         let (record, succeeded, mut output) = match verdict {
             Verdict::Append { record, succeeded, output } => (record, succeeded, output),
             Verdict::Answer(decision) => return Ok(decision),
@@ -236,7 +233,7 @@ impl Sequencer {
         // commits, however small their operations are in the WAL, and the WAL of range deletions.
         let (bytes, bytes_max) = (self.shared.unconfirmed_bytes(), self.shared.config.queue_bytes_max);
         let is_full = self.decider.pending.operations() as u64 * OVERHEAD_BYTES >= bytes_max || bytes / 2 >= bytes_max;
-        if is_full && !action.is_some_and(Action::is_urgent) {
+        if is_full && !action.is_urgent() {
             return Err(CommitError::QueueFull { bytes, bytes_max });
         }
         let position = self.encode_commit(record);

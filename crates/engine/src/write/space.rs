@@ -7,13 +7,15 @@ use understudy_wal::{CommitRecord, Op};
 use crate::tables::{self, StoredPrepared};
 use crate::write::request::Action;
 
-/// `action` is `None` for a plain commit.
-pub(crate) fn use_of(record: &CommitRecord, action: Option<&Action>) -> SpaceUse {
-    match action {
-        None | Some(Action::Txn(_) | Action::Merge(_)) => use_of_writes(&record.ops),
-        Some(Action::Prepare { .. }) => use_of_writes(&prepared_writes(record)),
-        Some(action) if action.needs_space() => SpaceUse::Adds,
-        Some(_) => SpaceUse::Upkeep,
+pub(crate) fn use_of(record: &CommitRecord, action: &Action) -> SpaceUse {
+    if let Action::Commit(_) | Action::Txn(_) | Action::Merge(_) = action {
+        use_of_writes(&record.ops)
+    } else if let Action::Prepare { .. } = action {
+        use_of_writes(&prepared_writes(record))
+    } else if action.needs_space() {
+        SpaceUse::Adds
+    } else {
+        SpaceUse::Upkeep
     }
 }
 

@@ -1,4 +1,4 @@
-//! A commit from the call to the answer: it is queued, and then the caller waits as the durability level requires.
+//! The one entry for writes: they are queued, and then the caller waits as the durability level requires.
 //!
 //! | level | waits for |
 //! |---|---|
@@ -16,60 +16,109 @@
 //! failover can undo it (INV-VISIBLE). At `remote_apply` it waits for the standbys again, because that level promises
 //! it.
 
-mod group;
+use std::sync::Arc;
 
-use futures::future::join_all;
+use smallvec::SmallVec;
 use tokio::time::Instant;
 use understudy_types::{DurabilityLevel, Lsn, Position, WatchExt};
 use understudy_wal::Wal;
 
 use crate::engine::Engine;
-use crate::observe::{ObservedCommit, TraceContext};
+use crate::observe::{Finished, TraceContext};
 use crate::session::Session;
 use crate::txn::digest::digest;
-use crate::write::commit::{Commit, CommitError, Committed, UnknownReason};
-use crate::write::queue::{Decision, Entry, Queued, Refused};
+use crate::write::commit::{CommitError, Committed, UnknownReason};
+use crate::write::queue::{Decision, Entry, Queued};
 use crate::write::reply::{self, Awaited};
-use crate::write::request::{Action, Executed, Output, Request, at_least_on};
+use crate::write::request::{Action, Executed, Output, Write, at_least_on};
 use crate::write::waiting::Waiter;
-pub use group::QueuedCommit;
+
+/// One item for each write of a list. A single write allocates nothing.
+pub type PerWrite<T> = SmallVec<[T; 1]>;
+
+/// The claim to the outcome of a submitted write. Dropping it ends only the wait: the write may still take effect.
+pub struct Ticket {
+    queued: Result<(Arc<Session>, Awaited), CommitError>,
+    report: Report,
+}
+
+impl Ticket {
+    /// Returns when the write is acknowledged at its level. Needs a Tokio runtime with time enabled.
+    pub async fn outcome(mut self, deadline: Instant) -> Result<Executed, CommitError> {
+        let outcome = match self.queued {
+            Ok((session, awaited)) => self.report.engine.wait_for_outcome(&session, awaited, deadline).await,
+            Err(error) => Err(error),
+        };
+        self.report.finish(Some(&outcome));
+        outcome
+    }
+}
+
+/// Tells the observer of the end of a write, even if its ticket is dropped.
+struct Report {
+    engine: Engine,
+    level: DurabilityLevel,
+    trace: Option<TraceContext>,
+    /// `None` if the write is not observed, or was reported.
+    began: Option<std::time::Instant>,
+}
+
+impl Report {
+    fn begin(engine: &Engine, write: &Write) -> Self {
+        let mut began = None;
+        // Keep-alives would distort the statistics of commits.
+        if let Some(observer) = engine.shared().observer()
+            && !matches!(write.action, Action::KeepAlive(_))
+        {
+            observer.begun();
+            began = Some(std::time::Instant::now());
+        }
+        Self { engine: engine.clone(), level: write.effective_level(), trace: write.trace, began }
+    }
+
+    fn finish(&mut self, outcome: Option<&Result<Executed, CommitError>>) {
+        let Some(began) = self.began.take() else { return };
+        let Some(observer) = self.engine.shared().observer() else { return };
+
+        let outcome = outcome.map(|outcome| outcome.as_ref().map(|done| done.committed).map_err(CommitError::clone));
+        let ended = std::time::Instant::now();
+        observer.finished(&Finished { level: self.level, trace: self.trace, began, ended, outcome: outcome.as_ref() });
+    }
+}
+
+impl Drop for Report {
+    fn drop(&mut self) {
+        self.finish(None);
+    }
+}
 
 impl Engine {
-    /// Makes a commit and returns when it is acknowledged at its level. Needs a Tokio runtime with time enabled.
-    ///
-    /// Dropping the future ends only the wait: the commit may still take effect.
-    pub async fn commit(&self, commit: Commit, deadline: Instant) -> Result<Committed, CommitError> {
-        let Some(observer) = self.shared().observer() else { return self.submit(commit, deadline).await };
-        let observed = ObservedCommit::begin(observer, commit.level, commit.trace);
-        let outcome = self.submit(commit, deadline).await;
-        observed.end(&outcome);
-        outcome
-    }
+    /// Queues the writes together and in order, so that they share appends and flushes. Each succeeds or fails alone. Never
+    /// blocks, so a caller can submit further writes behind these while it waits.
+    #[must_use = "the sequencer skips a write whose ticket is dropped"]
+    pub fn submit(&self, writes: impl IntoIterator<Item = Write>) -> PerWrite<Ticket> {
+        let session = self.shared().session();
+        let writes = writes.into_iter();
+        let mut entries = PerWrite::with_capacity(writes.size_hint().1.unwrap_or(0));
+        let mut tickets = PerWrite::with_capacity(entries.capacity());
 
-    async fn submit(&self, commit: Commit, deadline: Instant) -> Result<Committed, CommitError> {
-        let session = self.shared().session().ok_or(CommitError::NotPrimary)?;
-        let (queued, awaited) = self.prepare(commit)?;
-        self.enqueue(&session, queued)?;
-        Ok(self.wait_for_outcome(&session, awaited, deadline).await?.committed)
-    }
-
-    /// Has the sequencer evaluate a request, and returns when it is acknowledged. See [`Engine::commit`].
-    pub async fn execute(&self, request: Request, deadline: Instant) -> Result<Executed, CommitError> {
-        let level = request.effective_level();
-        // Keep-alives would distort the statistics of commits.
-        let observer = self.shared().observer().filter(|_| !matches!(request.action, Action::KeepAlive(_)));
-        let observed = observer.map(|observer| ObservedCommit::begin(observer, level, request.trace));
-        let outcome = async {
-            let session = self.shared().session().ok_or(CommitError::NotPrimary)?;
-            let (queued, awaited) = self.prepare_request(request)?;
-            self.enqueue(&session, queued)?;
-            self.wait_for_outcome(&session, awaited, deadline).await
-        };
-        let outcome = outcome.await;
-        if let Some(observed) = observed {
-            observed.end(&outcome.as_ref().map(|executed| executed.committed).map_err(CommitError::clone));
+        for write in writes {
+            let report = Report::begin(self, &write);
+            let queued = match (&session, self.entry(write, report.level)) {
+                (Some(session), Ok((entry, awaited))) => {
+                    entries.push(entry);
+                    Ok((Arc::clone(session), awaited))
+                }
+                (Some(_), Err(error)) => Err(error),
+                (None, _) => Err(CommitError::NotPrimary),
+            };
+            tickets.push(Ticket { queued, report });
         }
-        outcome
+
+        if let Some(session) = session {
+            session.queue.push(entries, self.shared().unconfirmed_bytes());
+        }
+        tickets
     }
 
     /// Whether the queue would refuse an ordinary commit now. False on a standby.
@@ -77,94 +126,18 @@ impl Engine {
         self.shared().session().is_some_and(|session| session.queue.is_full(self.shared().unconfirmed_bytes()))
     }
 
-    pub(crate) fn enqueue(&self, session: &Session, queued: Queued) -> Result<(), CommitError> {
-        let unconfirmed = self.shared().unconfirmed_bytes();
-        session.queue.push(queued, unconfirmed).map_err(|refused| self.refusal_error(&refused))
-    }
+    /// Does the work that needs no data, so that the sequencer is spared it.
+    fn entry(&self, write: Write, level: DurabilityLevel) -> Result<(Queued, Awaited), CommitError> {
+        let size = write.check(self.shared().config.segment_size)?;
+        let digest = write.request_id.map_or(0, |_| digest(&write.action));
 
-    /// Makes several independent commits. They are queued together and in order, so that they share appends and
-    /// flushes. Returns one result for each, when all are known.
-    ///
-    /// Dropping the future ends only the waits: the commits may still take effect.
-    pub async fn commit_batch(&self, commits: Vec<Commit>, deadline: Instant) -> Vec<Result<Committed, CommitError>> {
-        let outcomes =
-            self.submit_all(commits.into_iter().map(|commit| self.prepare(commit)).collect(), deadline).await;
-        outcomes.into_iter().map(|outcome| outcome.map(|executed| executed.committed)).collect()
-    }
-
-    /// Like [`Engine::commit_batch`], for requests. They are queued before this function returns, so a caller can queue
-    /// further ones behind them while it waits.
-    pub fn execute_all(
-        &self,
-        requests: Vec<Request>,
-        deadline: Instant,
-    ) -> impl Future<Output = Vec<Result<Executed, CommitError>>> + Send + use<> {
-        self.submit_all(requests.into_iter().map(|request| self.prepare_request(request)).collect(), deadline)
-    }
-
-    fn submit_all(
-        &self,
-        prepared: Vec<Result<(Queued, Awaited), CommitError>>,
-        deadline: Instant,
-    ) -> impl Future<Output = Vec<Result<Executed, CommitError>>> + Send + use<> {
-        let (engine, session) = (self.clone(), self.shared().session());
-        let mut queued = Vec::with_capacity(prepared.len());
-        let mut take = |(entry, awaited)| {
-            queued.push(entry);
-            awaited
-        };
-        let taken: Vec<_> = prepared.into_iter().map(|prepared| prepared.map(&mut take)).collect();
-        let pushed =
-            session.map(|session| (session.queue.push_all(queued, self.shared().unconfirmed_bytes()), session));
-        async move {
-            let Some((refusals, session)) = pushed else {
-                return taken.iter().map(|_| Err(CommitError::NotPrimary)).collect();
-            };
-            let (engine, session, mut refusals) = (&engine, &session, refusals.into_iter());
-            let mut outcomes = Vec::with_capacity(taken.len());
-            for taken in taken {
-                let refused = taken.is_ok().then(|| refusals.next()).flatten().and_then(Result::err);
-                outcomes.push(async move {
-                    match refused {
-                        Some(refused) => Err(engine.refusal_error(&refused)),
-                        None => engine.wait_for_outcome(session, taken?, deadline).await,
-                    }
-                });
-            }
-            join_all(outcomes).await
-        }
-    }
-
-    fn prepare_request(&self, request: Request) -> Result<(Queued, Awaited), CommitError> {
-        let (size, trace) = (request.action.check()?, request.trace);
-        let waiter =
-            Waiter { level: request.effective_level(), request_id: request.request_id, ..Waiter::placeholder() };
-        let digest = request.request_id.map_or(0, |_| digest(&request.action));
-        Ok(self.queued(Entry::Request { request, digest, parts: size.parts }, size.bytes as u64, waiter, trace))
-    }
-
-    /// Checks the limits and builds the entry for the queue.
-    fn prepare(&self, commit: Commit) -> Result<(Queued, Awaited), CommitError> {
-        let (bytes, trace) = (commit.bytes(), commit.trace);
-        let waiter = Waiter { level: commit.level, request_id: commit.request_id, ..Waiter::placeholder() };
-        let (record, preconditions) = commit.into_checked(self.shared().config.segment_size)?;
-        Ok(self.queued(Entry::Commit { record, preconditions }, bytes, waiter, trace))
-    }
-
-    fn queued(&self, entry: Entry, bytes: u64, waiter: Waiter, trace: Option<TraceContext>) -> (Queued, Awaited) {
         let since = self.shared().clock.monotonic();
-        let (reply, awaited) = reply::channel(Waiter { since: Some(since), ..waiter });
-        let queued = self.shared().observer().map(|_| since);
-        (Queued { entry, bytes, reply, queued, trace }, awaited)
-    }
+        let waiter = Waiter { level, request_id: write.request_id, since: Some(since), ..Waiter::placeholder() };
+        let (reply, awaited) = reply::channel(waiter);
 
-    fn refusal_error(&self, refused: &Refused) -> CommitError {
-        match *refused {
-            Refused::Closed => CommitError::NotPrimary,
-            Refused::Full { bytes } => {
-                CommitError::QueueFull { bytes, bytes_max: self.shared().config.queue_bytes_max }
-            }
-        }
+        let entry = Entry::Write { write, digest, parts: size.parts };
+        let queued = self.shared().observer().map(|_| since);
+        Ok((Queued { entry, bytes: size.bytes as u64, reply, queued }, awaited))
     }
 
     async fn wait_for_outcome(

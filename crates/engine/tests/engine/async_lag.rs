@@ -1,10 +1,11 @@
 //! `max_async_lag` holds back acknowledgements at every level.
 
-use understudy_engine::{CancelWaiting, Commit, CommitError, Engine, UnknownReason, WaitStage};
+use understudy_engine::{CancelWaiting, CommitError, Engine, UnknownReason, WaitStage};
 use understudy_rules::sync::async_lag::LagLimit;
 use understudy_types::{DurabilityLevel, Lsn};
 
 use crate::common::*;
+use crate::writes::Commit;
 
 const LIMIT: LagLimit = LagLimit::Bytes(1_000);
 

@@ -7,8 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use understudy_engine::{
-    Clock, Commit, CommitError, Committed, Condition, Engine, EngineConfig, OpenError, Precondition, SystemClock,
-    UnknownReason,
+    Clock, CommitError, Committed, Condition, Engine, EngineConfig, OpenError, Precondition, SystemClock, UnknownReason,
 };
 use understudy_store::{
     MemoryStore, Scan, ScanPage, Snapshot, Space, Store, StoreError, UsedRequest, Values, VersionedValue,
@@ -20,6 +19,8 @@ use understudy_types::{
 };
 use understudy_wal::fakes::SimFiles;
 use understudy_wal::{DecodedRecord, Decoder, GcHorizon, Op, Record};
+
+use crate::writes::{Commit, Submit};
 
 pub const SYSTEM: SystemId = SystemId::new(7);
 pub const SIZE: SegmentSize = SegmentSize::MIN;

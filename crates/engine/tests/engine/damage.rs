@@ -124,7 +124,7 @@ async fn a_precondition_that_finds_damage_ends_the_engine() {
     opened.unwrap().unwrap();
     confirm(&engine);
     let preconditions = requires("a", understudy_engine::Condition::Absent);
-    let asked = understudy_engine::Commit { preconditions, ..local(vec![put("a", "1")]) };
+    let asked = crate::writes::Commit { preconditions, ..local(vec![put("a", "1")]) };
     assert!(commit(&engine, asked).await.is_err());
     let mut failure = engine.failure();
     let failure = failure.wait_for(Option::is_some).await.unwrap().clone().expect("latched");

@@ -5,12 +5,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use understudy_engine::{Commit, CommitError, Condition, Engine, ReadError};
+use understudy_engine::{CommitError, Condition, Engine, ReadError};
 use understudy_store::{KeyRange, PageLimit, Scan, Store};
 use understudy_types::{Lsn, Position, WatchExt};
 use understudy_wal::{Decoder, GcHorizon, Record};
 
 use crate::common::*;
+use crate::writes::Commit;
 
 const LIMIT: PageLimit = PageLimit { entries_max: 10, bytes_max: 1 << 20 };
 

@@ -7,12 +7,13 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
-use understudy_engine::{Commit, Engine, EngineConfig, SystemClock};
+use understudy_engine::{Engine, EngineConfig, SystemClock};
 use understudy_store::{RocksConfig, RocksStore};
 use understudy_types::{Lsn, Position, RequestId, TimelineId};
 use understudy_wal::RealFiles;
 
 use crate::common::*;
+use crate::writes::Commit;
 
 const DIR: &str = "UNDERSTUDY_KILL_TEST_DIR";
 const RUN: &str = "UNDERSTUDY_KILL_TEST_RUN";

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use understudy_engine::{
-    CancelWaiting, Commit, CommitError, Committed, Condition, Engine, UnknownReason, WAITING_COMMITS_MAX, WaitStage,
-    Waiting,
+    CancelWaiting, CommitError, Committed, Condition, Engine, UnknownReason, WAITING_COMMITS_MAX, WaitStage, Waiting,
 };
 use understudy_types::{DurabilityLevel, Lsn, WatchExt};
 
 use crate::common;
 use crate::common::*;
+use crate::writes::{Commit, Submit};
 
 type Started = tokio::task::JoinHandle<Result<Committed, CommitError>>;
 

@@ -19,3 +19,4 @@ mod roles;
 mod space;
 mod times;
 mod transactions;
+mod writes;

@@ -4,11 +4,12 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use parking_lot::Mutex;
-use understudy_engine::{Commit, Finished, Mark, Observer, TraceContext};
+use understudy_engine::{Finished, Mark, Observer, TraceContext};
 use understudy_types::{DurabilityLevel, Lsn};
 use understudy_wal::observe::{Flush, FlushObserver};
 
 use crate::common::*;
+use crate::writes::Commit;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Event {

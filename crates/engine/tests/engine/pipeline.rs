@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use understudy_engine::{
-    Clock, Commit, CommitError, Committed, Condition, EngineConfig, Precondition, ReadError, SystemClock, UnknownReason,
+    Clock, CommitError, Committed, Condition, EngineConfig, Precondition, ReadError, SystemClock, UnknownReason,
 };
 use understudy_store::{KeyRange, PageLimit, Scan};
 use understudy_types::limits::LimitError;
@@ -12,6 +12,7 @@ use understudy_types::{DurabilityLevel, Lsn, Position, TimelineId, WatchExt};
 use understudy_wal::Op;
 
 use crate::common::*;
+use crate::writes::Commit;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_commit_is_read_at_its_position_and_not_before() {

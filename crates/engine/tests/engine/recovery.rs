@@ -3,13 +3,14 @@
 use std::sync::Arc;
 
 use understudy_engine::{
-    Commit, CommitError, Committed, Engine, EngineConfig, EngineFailure, OpenError, SystemClock, UnknownReason,
+    CommitError, Committed, Engine, EngineConfig, EngineFailure, OpenError, SystemClock, UnknownReason,
 };
 use understudy_store::{KeyRange, MemoryStore, PageLimit, RocksConfig, RocksStore, Scan, Store};
 use understudy_types::{DurabilityLevel, Lsn, Position, TimelineHistory, TimelineId, WatchExt};
 use understudy_wal::{DecodedRecord, RealFiles, Record};
 
 use crate::common::*;
+use crate::writes::Commit;
 
 fn once(number: u8) -> Commit {
     let key = format!("key-{number}");

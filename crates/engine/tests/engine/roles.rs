@@ -2,13 +2,14 @@
 
 use bytes::{Bytes, BytesMut};
 use understudy_engine::{
-    BeginTimelineError, Commit, CommitError, Committed, Condition, OpenPrimaryError, ReceiveError, RejoinError, Role,
+    BeginTimelineError, CommitError, Committed, Condition, OpenPrimaryError, ReceiveError, RejoinError, Role,
     UnknownReason,
 };
 use understudy_types::{DurabilityLevel, Lsn, TimelineId, WatchExt};
 use understudy_wal::{Appender, Record};
 
 use crate::common::*;
+use crate::writes::Commit;
 
 /// INV-FENCED: waiting commits end as unknown, commits that were never appended end as not written, and later ones are
 /// refused.

@@ -3,13 +3,14 @@
 use std::time::Duration;
 
 use tokio::sync::watch;
-use understudy_engine::{Commit, CommitError, Condition, RetentionSettings, SystemClock};
+use understudy_engine::{CommitError, Condition, RetentionSettings, SystemClock};
 use understudy_rules::resources::disk::DiskSpace;
 use understudy_store::{RocksConfig, RocksStore, StoreError};
 use understudy_testkit::clock::TestClock;
 use understudy_types::WatchExt;
 
 use crate::common::*;
+use crate::writes::{Commit, Submit};
 
 const MIB: u64 = 1 << 20;
 

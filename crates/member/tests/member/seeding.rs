@@ -12,9 +12,7 @@ use understudy_backup::checkpoint::{Checkpoints, DataSource};
 use understudy_backup::seed::{
     SeedConfig, SeedError, SeedSender, SeedSenderSettings, Seeded, SeedingStatus, receive_seed, swap,
 };
-use understudy_engine::{
-    Action, Author, Clock, Commit, Engine, EngineConfig, Request, RetentionSettings, Slot, SlotAction, SystemClock,
-};
+use understudy_engine::{Action, Clock, Engine, EngineConfig, RetentionSettings, Slot, SlotAction, SystemClock, Write};
 use understudy_replication::{SenderSettings, ServingTimeline, Source};
 use understudy_store::{RocksConfig, RocksStore};
 use understudy_testkit::random::noise;
@@ -74,8 +72,14 @@ impl Primary {
             for _ in 0..64 {
                 self.written += 1;
                 let op = Op::put(format!("key-{:08}", self.written).into(), noise(self.written, VALUE_BYTES).into());
-                let commit = Commit { ops: vec![op], level: DurabilityLevel::Local, ..Commit::default() };
-                let committed = self.engine.commit(commit, tokio::time::Instant::now() + TIMEOUT).await;
+                let write = Write::new(Action::commit(vec![op]), DurabilityLevel::Local);
+                let committed = self
+                    .engine
+                    .submit([write])
+                    .remove(0)
+                    .outcome(tokio::time::Instant::now() + TIMEOUT)
+                    .await
+                    .map(|done| done.committed);
                 end = committed.expect("a commit").position.lsn;
             }
             self.engine.advance_safe(end);
@@ -91,9 +95,8 @@ impl Primary {
     async fn create_slot(&self, name: &str) -> Lsn {
         let create = SlotAction::Create { slot: Slot::default(), slots_max: 2 };
         let action = Action::Slot(name.parse().expect("a name"), Arc::new(create));
-        let request =
-            Request { request_id: None, action, author: Author::ANYONE, level: DurabilityLevel::On, trace: None };
-        let created = self.confirming(self.engine.execute(request, tokio::time::Instant::now() + TIMEOUT)).await;
+        let ticket = self.engine.submit([Write::new(action, DurabilityLevel::On)]).remove(0);
+        let created = self.confirming(ticket.outcome(tokio::time::Instant::now() + TIMEOUT)).await;
         created.expect("a slot").committed.position.lsn
     }
 

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use tempfile::TempDir;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
-use understudy_engine::{Clock, Commit, Committed, Engine, EngineConfig, SystemClock};
+use understudy_engine::{Action, Clock, Committed, Engine, EngineConfig, SystemClock, Write};
 use understudy_replication::{FetchRange, ServingTimeline, Source, fetch};
 use understudy_store::MemoryStore;
 use understudy_types::{
@@ -56,8 +56,14 @@ impl Node {
 
     async fn put(&self, key: String, value: Vec<u8>, level: DurabilityLevel) -> Committed {
         let op = Op::put(key.into(), value.into());
-        let commit = Commit { ops: vec![op], level, ..Commit::default() };
-        self.engine.commit(commit, tokio::time::Instant::now() + TIMEOUT).await.expect("a commit")
+        let write = Write::new(Action::commit(vec![op]), level);
+        self.engine
+            .submit([write])
+            .remove(0)
+            .outcome(tokio::time::Instant::now() + TIMEOUT)
+            .await
+            .expect("a commit")
+            .committed
     }
 
     async fn visible(&self, position: Position) {

@@ -1,6 +1,6 @@
 //! What all services of the etcd port share: the database, revisions, and calls that work on every node.
 //!
-//! A write goes through the forwarder, whatever `forward_to_primary` is. It gets a request id there, and is repeated over a
+//! A write is forwarded, whatever `forward_to_primary` is. It gets a request id on this node, and is repeated over a
 //! failover. A read is answered by this node. [`Backend::range`] and [`Backend::txn`] take and return etcd's messages, and all
 //! errors of this module are etcd's. Both are in [`super::kv`].
 //!
@@ -8,88 +8,46 @@
 //! `understudy.v1.Revisions/Raise` of the client port, by which `understudy import etcd` ends above the revision of its
 //! source. All earlier revisions are compacted then, so a stream must end when [`Revisions::base`] changes.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::time::Instant;
-use tonic::{Request, Status};
+use tonic::Status;
 use understudy_api::error::{RpcError, UnknownWhy};
-use understudy_api::v1::kv_server::Kv;
-use understudy_api::v1::leases_server::Leases;
-use understudy_api::v1::revisions_server::Revisions as _;
-use understudy_api::{convert, v1};
+use understudy_api::v1;
 use understudy_database::Database;
-use understudy_database::memory::Room;
+use understudy_database::leases::LeasePage;
+use understudy_database::reads::Consistency;
+use understudy_database::revisions::RevisionChange;
 pub(super) use understudy_database::revisions::{Point, Revisions};
-use understudy_engine::Item;
+use understudy_database::txn::TxnAnswer;
+use understudy_database::write::{WriteRequest, Written};
+use understudy_engine::{Action, Item, Lease, LeaseKeys, Txn, at_least_on};
 use understudy_etcd_api::etcdserverpb::ResponseHeader;
 use understudy_etcd_api::mvccpb::KeyValue;
-use understudy_front::budget::room;
-use understudy_front::caller::caller;
-use understudy_front::deadline::deadline;
-use understudy_rules::access::Caller;
+pub(super) use understudy_front::call::Call;
 use understudy_store::KeyRange;
-use understudy_types::{DurabilityLevel, LeaseId, Position};
+use understudy_telemetry::Telemetry;
+use understudy_types::{LeaseId, Position};
 
-use super::error::{translate, translate_status};
-use crate::grpc::AnyNode;
-use crate::grpc::kv::READ_DEADLINE;
-
-/// Longer than any limit of the server, which therefore applies to a call without a timeout.
-const CALL_MAX: Duration = Duration::from_secs(24 * 60 * 60);
-
-/// Who makes a call, and how long the caller waits.
-#[derive(Debug, Clone)]
-pub(super) struct Call {
-    pub caller: Caller,
-    /// `None` leaves only the limits of the server, which apply to each step.
-    deadline: Option<Instant>,
-    pub room: Room,
-}
-
-impl Call {
-    pub fn of<T>(request: &Request<T>) -> Result<Self, Status> {
-        let deadline = request.metadata().contains_key("grpc-timeout").then(|| deadline(request, CALL_MAX));
-        Ok(Self { caller: caller(request)?, deadline, room: room(request) })
-    }
-
-    /// For streams, and for cleaning up after a call.
-    pub fn without_deadline(caller: Caller) -> Self {
-        Self { caller, deadline: None, room: Room::default() }
-    }
-
-    /// The deadline of a read that begins now.
-    pub fn read_deadline(&self) -> Instant {
-        let latest = Instant::now() + READ_DEADLINE;
-        self.deadline.map_or(latest, |deadline| deadline.min(latest))
-    }
-
-    fn request<M>(&self, message: M) -> Request<M> {
-        let mut request = Request::new(message);
-        request.extensions_mut().insert(self.caller.clone());
-        if let Some(deadline) = self.deadline {
-            request.set_timeout(deadline.saturating_duration_since(Instant::now()));
-        }
-        request
-    }
-}
+use super::error::translate;
 
 #[derive(Clone)]
 pub(crate) struct Backend(Arc<Shared>);
 
 struct Shared {
     database: Arc<Database>,
-    native: AnyNode,
+    telemetry: Telemetry,
     /// The highest revision that a write through this node has returned. A standby may not have applied it yet.
     written: AtomicI64,
 }
 
 impl Backend {
-    pub(crate) fn new(database: Arc<Database>, native: AnyNode) -> Self {
-        Self(Arc::new(Shared { database, native, written: AtomicI64::new(0) }))
+    pub(crate) fn new(database: Arc<Database>, telemetry: Telemetry) -> Self {
+        Self(Arc::new(Shared { database, telemetry, written: AtomicI64::new(0) }))
     }
 
     pub(super) fn database(&self) -> &Arc<Database> {
@@ -130,12 +88,8 @@ impl Backend {
     }
 
     /// The header of a write that ends at `position`.
-    pub(super) fn header_of_write(&self, position: Option<v1::Position>) -> Result<ResponseHeader, Status> {
-        Ok(self.written(&self.revisions()?, position))
-    }
-
-    pub(super) fn written(&self, revisions: &Revisions, position: Option<v1::Position>) -> ResponseHeader {
-        self.header_of_written(revisions.revision(position.map(Position::from).unwrap_or_default().lsn))
+    pub(super) fn written(&self, revisions: &Revisions, position: Position) -> ResponseHeader {
+        self.header_of_written(revisions.revision(position.lsn))
     }
 
     fn header_of_written(&self, revision: i64) -> ResponseHeader {
@@ -144,103 +98,67 @@ impl Backend {
     }
 
     /// Runs a native transaction that can write, and whose LSNs come from `revisions`.
-    pub(super) async fn write(
-        &self,
-        call: &Call,
-        revisions: &Revisions,
-        txn: v1::Txn,
-    ) -> Result<v1::TxnResponse, Status> {
-        let durability = match self.database().view().default_durability(&call.caller) {
-            DurabilityLevel::RemoteApply => v1::Durability::RemoteApply,
-            DurabilityLevel::Off | DurabilityLevel::Local | DurabilityLevel::RemoteWrite | DurabilityLevel::On => {
-                v1::Durability::On
-            }
-        };
-        let request = v1::TxnRequest { txn: Some(txn), durability: durability.into(), ..v1::TxnRequest::default() };
-        let mut answer = self.0.native.kv.txn(call.request(request));
+    pub(super) async fn write(&self, call: &Call, revisions: &Revisions, txn: Txn) -> Result<Written, Status> {
+        let level = Some(at_least_on(self.database().view().default_durability(&call.caller)));
+        let request = WriteRequest { level, ..WriteRequest::new(Action::Txn(Arc::new(txn))) };
+        let mut answer = pin!(call.write(self.database(), request));
+
         // After an accepted loss, the LSNs mean other commits. The check comes before each step of the forwarder, so no
         // attempt reaches the new primary.
         let checked = std::future::poll_fn(|context| match revisions.is_rewound_in(&self.database().view()) {
-            true => Poll::Ready(Err(RpcError::commit_outcome_unknown(None, UnknownWhy::StepDown).into())),
+            true => Poll::Ready(Err(RpcError::commit_outcome_unknown(None, UnknownWhy::StepDown))),
             false => answer.as_mut().poll(context),
         });
-        checked.await.map(tonic::Response::into_inner).map_err(translate_status)
+        checked.await.map_err(translate)
     }
 
     /// Runs a native transaction that only reads.
-    pub(super) async fn read(&self, call: &Call, point: &Point, txn: v1::Txn) -> Result<v1::TxnResponse, Status> {
-        let (consistency, at) = (v1::Consistency::At.into(), Some(point.position.into()));
-        let options = Some(v1::ReadOptions { consistency, at, ..v1::ReadOptions::default() });
-        let request = call.request(v1::TxnRequest { txn: Some(txn), options, ..v1::TxnRequest::default() });
-        self.0.native.kv.txn(request).await.map(tonic::Response::into_inner).map_err(translate_status)
+    pub(super) async fn read(&self, call: &Call, point: &Point, txn: Txn) -> Result<TxnAnswer, Status> {
+        let _timed = self.0.telemetry.read(v1::Consistency::At);
+        let at = Consistency::At(point.position);
+        self.database().read_txn(&call.caller, txn, &at, call.read_deadline()).await.map_err(translate)
     }
 
     /// Makes the revisions below `revision` count as compacted.
     pub(super) async fn compact(&self, call: &Call, revision: i64) -> Result<ResponseHeader, Status> {
-        let request = call.request(v1::CompactRevisionsRequest { revision });
-        let answer = self.0.native.revisions.compact(request).await.map_err(translate_status)?;
-        Ok(self.header_of_written(answer.get_ref().revision))
+        let deadline = call.within(self.database().commit_deadline());
+        let current =
+            self.database().change_revisions(call.origin(), RevisionChange::Compact(revision), deadline).await;
+        Ok(self.header_of_written(current.map_err(translate)?))
     }
 
-    pub(super) async fn grant(
-        &self,
-        call: &Call,
-        request: v1::GrantLeaseRequest,
-    ) -> Result<v1::GrantLeaseResponse, Status> {
-        self.revisions()?;
-        self.0
-            .native
-            .leases
-            .grant(call.request(request))
-            .await
-            .map(tonic::Response::into_inner)
-            .map_err(translate_status)
+    pub(super) async fn grant(&self, call: &Call, lease: i64, ttl: Duration) -> Result<ResponseHeader, Status> {
+        self.change_lease(call, Action::Grant { lease: lease_id(lease), ttl }).await
     }
 
     /// Returns the TTL. An unknown lease is an error with the code `NotFound`, here and in the following calls.
     pub(super) async fn keep_alive(&self, call: &Call, lease: i64) -> Result<Duration, Status> {
-        let request = call.request(v1::KeepAliveRequest { lease: lease.cast_unsigned() });
-        let answer = self.0.native.leases.keep_alive(request).await.map_err(translate_status)?;
-        Ok(answer.into_inner().ttl.and_then(convert::duration).unwrap_or_default())
+        let request = WriteRequest::new(Action::KeepAlive(lease_id(lease)));
+        Ok(call.write(self.database(), request).await.map_err(translate)?.ttl.unwrap_or_default())
     }
 
     pub(super) async fn revoke(&self, call: &Call, lease: i64) -> Result<ResponseHeader, Status> {
+        self.change_lease(call, Action::Revoke(lease_id(lease))).await
+    }
+
+    async fn change_lease(&self, call: &Call, action: Action) -> Result<ResponseHeader, Status> {
         self.revisions()?;
-        let request = call.request(v1::RevokeLeaseRequest { request_id: Bytes::new(), lease: lease.cast_unsigned() });
-        self.header_of_write(
-            self.0.native.leases.revoke(request).await.map_err(translate_status)?.into_inner().position,
-        )
+        let written = call.write(self.database(), WriteRequest::new(action)).await.map_err(translate)?;
+        Ok(self.written(&self.revisions()?, written.committed.position))
     }
 
     /// A lease, and one page of its keys.
-    pub(super) async fn describe(
-        &self,
-        call: &Call,
-        request: v1::ShowLeaseRequest,
-    ) -> Result<v1::ShowLeaseResponse, Status> {
-        self.0
-            .native
-            .leases
-            .show(call.request(request))
-            .await
-            .map(tonic::Response::into_inner)
-            .map_err(translate_status)
+    pub(super) async fn describe(&self, call: &Call, lease: i64, start: &Bytes) -> Result<(Lease, LeaseKeys), Status> {
+        self.database().lease(call.origin(), lease_id(lease), start, call.read_deadline()).await.map_err(translate)
     }
 
-    /// One page of the leases.
-    pub(super) async fn list(
-        &self,
-        call: &Call,
-        request: v1::ListLeasesRequest,
-    ) -> Result<v1::ListLeasesResponse, Status> {
-        self.0
-            .native
-            .leases
-            .list(call.request(request))
-            .await
-            .map(tonic::Response::into_inner)
-            .map_err(translate_status)
+    pub(super) async fn list(&self, call: &Call, start: LeaseId) -> Result<LeasePage, Status> {
+        self.database().leases(call.origin(), start, call.read_deadline()).await.map_err(translate)
     }
+}
+
+pub(super) fn lease_id(id: i64) -> LeaseId {
+    LeaseId::new(id.cast_unsigned())
 }
 
 /// The keys that etcd's `key` and `range_end` mean. An empty end stands for the key alone, and a zero byte for no end.

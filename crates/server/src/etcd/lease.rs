@@ -6,13 +6,13 @@ use bytes::Bytes;
 use futures::TryStreamExt;
 use tonic::{Code, Request, Response, Status, Streaming};
 use understudy_api::error::{Reason, RpcError};
-use understudy_api::{convert, v1};
 use understudy_etcd_api::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest,
     LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus, LeaseTimeToLiveRequest,
     LeaseTimeToLiveResponse, lease_server,
 };
 use understudy_member::directory::identity::random_u64;
+use understudy_types::LeaseId;
 use understudy_types::limits::{TTL_MAX, TXN_RESULT_BYTES_MAX};
 
 use super::answers::{Answers, on_demand};
@@ -71,8 +71,7 @@ impl lease_server::Lease for LeaseService {
         let (call, LeaseTimeToLiveRequest { id, keys: wants_keys }) = (Call::of(&request)?, request.into_inner());
         let (mut keys, mut bytes, mut start) = (Vec::new(), 0, Bytes::new());
         let (ttl, granted_ttl) = loop {
-            let page = self.backend.describe(&call, v1::ShowLeaseRequest { lease: id.cast_unsigned(), start }).await;
-            let Some(page) = if_known(page)? else {
+            let Some((lease, page)) = if_known(self.backend.describe(&call, id, &start).await)? else {
                 keys.clear();
                 break (-1, 0);
             };
@@ -81,12 +80,10 @@ impl lease_server::Lease for LeaseService {
                 check_size("the list of the lease's keys", bytes)?;
                 keys.extend(page.keys);
             }
-            if !wants_keys || page.next.is_empty() {
-                let lease = page.lease.unwrap_or_default();
-                let [remaining, ttl] = [lease.remaining, lease.ttl].map(|time| time.map_or(0, |time| time.seconds));
-                break (remaining, ttl);
+            match page.next {
+                Some(next) if wants_keys => start = next,
+                Some(_) | None => break (lease.remaining.as_secs().cast_signed(), lease.ttl.as_secs().cast_signed()),
             }
-            start = page.next;
         };
         Ok(Response::new(LeaseTimeToLiveResponse { header: Some(self.backend.header()), id, ttl, granted_ttl, keys }))
     }
@@ -95,16 +92,16 @@ impl lease_server::Lease for LeaseService {
         &self,
         request: Request<LeaseLeasesRequest>,
     ) -> Result<Response<LeaseLeasesResponse>, Status> {
-        let (call, mut leases, mut start) = (Call::of(&request)?, Vec::new(), 0);
-        loop {
-            let page = self.backend.list(&call, v1::ListLeasesRequest { start }).await?;
-            leases.extend(page.leases.iter().map(|lease| LeaseStatus { id: lease.lease.cast_signed() }));
+        let call = Call::of(&request)?;
+        let mut leases = Vec::new();
+        let mut next = Some(LeaseId::new(0));
+        while let Some(start) = next {
+            let (page, rest) = self.backend.list(&call, start).await?;
+            leases.extend(page.iter().map(|lease| LeaseStatus { id: lease.id.get().cast_signed() }));
             check_size("the list of leases", leases.len() * ENTRY_BYTES)?;
-            if page.next == 0 {
-                return Ok(Response::new(LeaseLeasesResponse { header: Some(self.backend.header()), leases }));
-            }
-            start = page.next;
+            next = rest;
         }
+        Ok(Response::new(LeaseLeasesResponse { header: Some(self.backend.header()), leases }))
     }
 }
 
@@ -114,18 +111,9 @@ pub(super) async fn grant(
     request: LeaseGrantRequest,
 ) -> Result<LeaseGrantResponse, Status> {
     let ttl = granted_ttl(request.ttl)?;
-    let request = v1::GrantLeaseRequest {
-        request_id: Bytes::new(),
-        ttl: Some(convert::duration_message(ttl)),
-        lease: if request.id == 0 { new_id()? } else { request.id.cast_unsigned() },
-    };
-    let granted = backend.grant(call, request).await?;
-    Ok(LeaseGrantResponse {
-        header: Some(backend.header_of_write(granted.position)?),
-        id: granted.lease.cast_signed(),
-        ttl: ttl.as_secs().cast_signed(),
-        error: String::new(),
-    })
+    let id = if request.id == 0 { new_id()?.cast_signed() } else { request.id };
+    let header = Some(backend.grant(call, id, ttl).await?);
+    Ok(LeaseGrantResponse { header, id, ttl: ttl.as_secs().cast_signed(), error: String::new() })
 }
 
 /// A positive id of 16 hexadecimal digits. The native clients of cabef20 see only such ids in the queue of a lock.

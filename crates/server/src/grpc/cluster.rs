@@ -12,8 +12,6 @@ use understudy_front::deadline::deadline;
 use understudy_member::view::NodeView;
 use understudy_types::WatchExt;
 
-use super::kv::commit_deadline;
-
 pub struct ClusterService {
     pub admin: Admin,
     pub backups: Backups,
@@ -133,7 +131,7 @@ impl v1::cluster_server::Cluster for ClusterService {
         &self,
         request: Request<v1::CreateRestorePointRequest>,
     ) -> Result<Response<v1::CreateRestorePointResponse>, Status> {
-        let deadline = deadline(&request, commit_deadline(&self.view.get()));
+        let deadline = deadline(&request, self.view.get().commit_deadline());
         Ok(Response::new(
             self.admin.create_restore_point(&caller(&request)?, &request.into_inner().name, deadline).await?,
         ))
@@ -143,7 +141,7 @@ impl v1::cluster_server::Cluster for ClusterService {
         &self,
         request: Request<v1::SwitchSegmentRequest>,
     ) -> Result<Response<v1::SwitchSegmentResponse>, Status> {
-        let deadline = deadline(&request, commit_deadline(&self.view.get()));
+        let deadline = deadline(&request, self.view.get().commit_deadline());
         Ok(Response::new(self.admin.switch_segment(&caller(&request)?, deadline).await?))
     }
 }

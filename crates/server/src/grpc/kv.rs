@@ -6,52 +6,39 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt, TryStreamExt};
+use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 use understudy_api::error::{Reason, RpcError};
 use understudy_api::{convert, v1};
+use understudy_database::Found;
 use understudy_database::reads::Consistency;
 use understudy_database::scan::{Page, ScanRequest};
-use understudy_database::txn::{TxnAnswer, WriteOptions};
-use understudy_database::{Database, Found};
-use understudy_engine::{Commit, Committed, Condition, Precondition};
-use understudy_front::budget::room;
-use understudy_front::caller::caller;
-use understudy_front::deadline::deadline;
+use understudy_database::txn::TxnAnswer;
+use understudy_database::write::{Grouping, WriteRequest, Written};
+use understudy_engine::{Action, Commit, Condition, Precondition, Txn};
+use understudy_front::call::Call;
 use understudy_member::view::NodeView;
 use understudy_store::Order;
-use understudy_telemetry::Telemetry;
 use understudy_telemetry::instruments::Instruments;
-use understudy_types::{DurabilityLevel, Position, SessionToken, TimelineId, limits, millis};
+use understudy_types::{Position, SessionToken, TimelineId, limits, millis};
 use understudy_wal::Op;
 
+use super::data::{DataService, LINEARIZABLE, forwarding_of_read, write_request};
+use super::forward::{kv_client, scan, wire};
 use super::txn::{self, entry_to_wire, info_to_wire, keys_range};
 use super::watch;
-
-/// The longest time that a read waits for a majority, a position or fresher data.
-pub(crate) const READ_DEADLINE: Duration = Duration::from_secs(10);
 
 /// The smallest limit for the age of data.
 const STALENESS_MIN: Duration = Duration::from_millis(1);
 
-pub struct KvService {
-    database: Arc<Database>,
-    telemetry: Telemetry,
-}
-
-impl KvService {
-    pub fn new(database: Arc<Database>, telemetry: Telemetry) -> Self {
-        Self { database, telemetry }
-    }
-}
-
 /// The response to an acknowledged commit.
-pub(super) fn committed_to_wire(view: &NodeView, committed: Committed) -> v1::CommitResponse {
+pub(super) fn committed_to_wire(view: &NodeView, written: &Written) -> v1::CommitResponse {
     v1::CommitResponse {
-        position: Some(committed.position.into()),
-        already_done: committed.already_done,
-        node_id: view.me.to_string(),
-        token: token_at(view, committed.position),
-        node_name: view.cluster.name_of(view.me),
+        position: Some(written.committed.position.into()),
+        already_done: written.committed.already_done,
+        node_id: written.node.to_string(),
+        token: token_at(view, written.committed.position),
+        node_name: view.cluster.name_of(written.node),
     }
 }
 
@@ -86,17 +73,16 @@ fn precondition(precondition: v1::Precondition) -> Result<Precondition, RpcError
 }
 
 /// Converts a commit. The engine checks the sizes.
-pub(super) fn commit(request: v1::CommitRequest, default_level: DurabilityLevel) -> Result<Commit, RpcError> {
+pub(super) fn commit(request: v1::CommitRequest) -> Result<WriteRequest, RpcError> {
     if request.operations.is_empty() {
         return Err(RpcError::invalid_argument("the commit has no operations; to check a key, read it"));
     }
-    Ok(Commit {
-        request_id: convert::request_id(&request.request_id)?,
-        level: convert::durability(request.durability)?.unwrap_or(default_level),
+
+    let commit = Commit {
         ops: request.operations.into_iter().map(operation).collect::<Result<_, _>>()?,
         preconditions: request.preconditions.into_iter().map(precondition).collect::<Result<_, _>>()?,
-        trace: None,
-    })
+    };
+    write_request(Action::Commit(Arc::new(commit)), &request.request_id, request.durability)
 }
 
 /// Combines the options of a read request.
@@ -157,83 +143,143 @@ fn page_to_wire(page: Page, order: Order) -> v1::ScanResponse {
     }
 }
 
-#[understudy_macros::grpc_service]
-impl v1::kv_server::Kv for KvService {
-    type ScanStream = Pin<Box<dyn Stream<Item = Result<v1::ScanResponse, Status>> + Send>>;
-    type WatchStream = watch::WatchStream;
+pub(super) type Pages = Pin<Box<dyn Stream<Item = Result<v1::ScanResponse, Status>> + Send>>;
 
-    async fn get(&self, request: Request<v1::GetRequest>) -> Result<Response<v1::GetResponse>, Status> {
-        let caller = caller(&request)?;
-        let key = &request.get_ref().key;
-        limits::check_key(key).map_err(RpcError::from)?;
-        let options = request.get_ref().options.clone().unwrap_or_default();
-        let consistency = read_consistency(&options)?;
-        let _timed = self.telemetry.read(options.consistency());
-
-        let read = || self.database.get(&caller, key.clone(), &consistency, deadline(&request, READ_DEADLINE));
-        let found = room(&request).read(read, Found::bytes).await?;
-        Ok(Response::new(found_to_wire(found)))
+/// The handlers that unary calls share with pipelines and with forwarded scans.
+impl DataService {
+    pub(super) async fn answer_commit(
+        &self,
+        call: &Call,
+        request: v1::CommitRequest,
+    ) -> Result<v1::CommitResponse, RpcError> {
+        let written = call.write(&self.database, commit(request)?).await?;
+        Ok(committed_to_wire(&self.database.view(), &written))
     }
 
-    async fn scan(&self, request: Request<v1::ScanRequest>) -> Result<Response<Self::ScanStream>, Status> {
-        let room = room(&request);
-        let deadline = deadline(&request, READ_DEADLINE);
-        let (caller, request) = (caller(&request)?, request.into_inner());
+    pub(super) async fn answer_get(&self, call: &Call, request: &v1::GetRequest) -> Result<v1::GetResponse, RpcError> {
+        limits::check_key(&request.key)?;
+        let options = &request.options.clone().unwrap_or_default();
+        let consistency = &read_consistency(options)?;
+
+        let here = |limit| async move {
+            let _timed = self.telemetry.read(options.consistency());
+            let read = || self.database.get(&call.caller, request.key.clone(), consistency, call.within(limit));
+            call.room.read(read, Found::bytes).await.map(found_to_wire)
+        };
+        let there =
+            |channel, head: Request<()>| async move { kv_client(channel).get(head.map(|()| request.clone())).await };
+        self.read(call, consistency, here, there).await
+    }
+
+    pub(super) async fn answer_txn(&self, call: &Call, request: v1::TxnRequest) -> Result<v1::TxnResponse, RpcError> {
+        let txn = Arc::new(txn::from_wire(request.txn)?);
+        let write = write_request(Action::Txn(Arc::clone(&txn)), &request.request_id, request.durability)?;
+        let options = request.options.unwrap_or_default();
+        if !txn.can_write() {
+            return self.read_txn(call, &txn, &options).await;
+        }
+
+        if read_consistency(&options)? != LINEARIZABLE {
+            let why = "a transaction that can write always reads the latest data; omit the read options";
+            return Err(RpcError::invalid_argument(why));
+        }
+        let written = call.write(&self.database, write).await?;
+        Ok(txn::answer_to_wire(&self.database.view(), written.into()))
+    }
+
+    async fn read_txn(&self, call: &Call, txn: &Txn, options: &v1::ReadOptions) -> Result<v1::TxnResponse, RpcError> {
+        let consistency = &read_consistency(options)?;
+
+        let here = |limit| async move {
+            let _timed = self.telemetry.read(options.consistency());
+            let read = || self.database.read_txn(&call.caller, txn.clone(), consistency, call.within(limit));
+            let answer = call.room.read(read, TxnAnswer::bytes).await?;
+            Ok(txn::answer_to_wire(&self.database.view(), answer))
+        };
+        let there = |channel, head: Request<()>| async move {
+            let request =
+                v1::TxnRequest { txn: Some(wire::txn(txn)), options: Some(options.clone()), ..Default::default() };
+            kv_client(channel).txn(head.map(|()| request)).await
+        };
+        self.read(call, consistency, here, there).await
+    }
+
+    pub(super) async fn scan_here(
+        &self,
+        call: &Call,
+        request: v1::ScanRequest,
+        deadline: Instant,
+    ) -> Result<Pages, RpcError> {
         for key in [&request.start, &request.end] {
             if !key.is_empty() {
-                limits::check_key(key).map_err(RpcError::from)?;
+                limits::check_key(key)?;
             }
         }
         let options = request.options.unwrap_or_default();
         let consistency = read_consistency(&options)?;
+
         let _timed = self.telemetry.read(options.consistency());
-        let (order, values) = (txn::order(request.reverse), txn::values(request.keys_only));
-        let (range, entries_max) = (txn::range(request.start, request.end), txn::limit(request.limit));
-        let pages = self
-            .database
-            .scan(&caller, ScanRequest { range, entries_max, order, values, room }, &consistency, deadline)
-            .await?;
+        let order = txn::order(request.reverse);
+        let scan = ScanRequest {
+            range: txn::range(request.start, request.end),
+            entries_max: txn::limit(request.limit),
+            order,
+            values: txn::values(request.keys_only),
+            room: call.room.clone(),
+        };
+        let pages = self.database.scan(&call.caller, scan, &consistency, deadline).await?;
+
         let instruments = Arc::clone(self.telemetry.instruments());
         let pages = pages.inspect_err(move |error| count_conflict(&instruments, error));
-        Ok(Response::new(Box::pin(pages.map(move |page| Ok(page_to_wire(page?, order))))))
+        Ok(Box::pin(pages.map(move |page| Ok(page_to_wire(page?, order)))))
+    }
+}
+
+#[understudy_macros::grpc_service]
+impl v1::kv_server::Kv for DataService {
+    type ScanStream = Pages;
+    type WatchStream = watch::WatchStream;
+
+    async fn get(&self, request: Request<v1::GetRequest>) -> Result<Response<v1::GetResponse>, Status> {
+        let call = self.call_of(&request)?;
+        Ok(Response::new(self.answer_get(&call, request.get_ref()).await?))
+    }
+
+    async fn scan(&self, request: Request<v1::ScanRequest>) -> Result<Response<Self::ScanStream>, Status> {
+        let call = self.call_of(&request)?;
+        let request = request.into_inner();
+        let consistency = read_consistency(&request.options.clone().unwrap_or_default())?;
+
+        let pages = if self.database.forwards_read(forwarding_of_read(&call, &consistency))? {
+            Box::pin(scan::routed(self, call, request)).await?
+        } else {
+            self.scan_here(&call, request, call.read_deadline()).await?
+        };
+        Ok(Response::new(pages))
     }
 
     async fn count(&self, request: Request<v1::CountRequest>) -> Result<Response<v1::CountResponse>, Status> {
-        let deadline = deadline(&request, READ_DEADLINE);
-        let (caller, request) = (caller(&request)?, request.into_inner());
-        let (range, options) = (keys_range(request.keys)?, request.options.unwrap_or_default());
-        let consistency = read_consistency(&options)?;
-        let _timed = self.telemetry.read(options.consistency());
-        let counted = self.database.count(&caller, range, &consistency, deadline).await;
-        let (count, position) = counted.inspect_err(|error| count_conflict(self.telemetry.instruments(), error))?;
-        let token = token_at(&self.database.view(), position);
-        Ok(Response::new(v1::CountResponse { count, read_position: Some(position.into()), token }))
+        let call = &self.call_of(&request)?;
+        let request = request.get_ref();
+        let range = &keys_range(request.keys.clone())?;
+        let options = &request.options.clone().unwrap_or_default();
+        let consistency = &read_consistency(options)?;
+
+        let here = |limit| async move {
+            let _timed = self.telemetry.read(options.consistency());
+            let counted = self.database.count(&call.caller, range.clone(), consistency, call.within(limit)).await;
+            let (count, position) = counted.inspect_err(|error| count_conflict(self.telemetry.instruments(), error))?;
+            let token = token_at(&self.database.view(), position);
+            Ok(v1::CountResponse { count, read_position: Some(position.into()), token })
+        };
+        let there =
+            |channel, head: Request<()>| async move { kv_client(channel).count(head.map(|()| request.clone())).await };
+        Ok(Response::new(self.read(call, consistency, here, there).await?))
     }
 
-    async fn txn(&self, mut request: Request<v1::TxnRequest>) -> Result<Response<v1::TxnResponse>, Status> {
-        let (caller, view) = (caller(&request)?, self.database.view());
-        let txn = txn::from_wire(request.get_mut().txn.take())?;
-        let v1::TxnRequest { request_id, durability, options, .. } = request.get_ref();
-        let write = txn::write_options(&view, &caller, request_id, *durability)?;
-        let options = options.clone().unwrap_or_default();
-        let consistency = read_consistency(&options)?;
-        if !txn.can_write() {
-            let _timed = self.telemetry.read(options.consistency());
-            let read = || self.database.read_txn(&caller, txn.clone(), &consistency, deadline(&request, READ_DEADLINE));
-            let answer = room(&request).read(read, TxnAnswer::bytes).await?;
-            return Ok(Response::new(txn::answer_to_wire(&view, answer)));
-        }
-        if consistency != (Consistency::Linearizable { token: None }) {
-            let why = "a transaction that can write always reads the latest data; omit the read options";
-            return Err(RpcError::invalid_argument(why).into());
-        }
-        let span = self.telemetry.commit_span(request.metadata());
-        let (write, deadline) =
-            (WriteOptions { trace: span.trace(), ..write }, deadline(&request, commit_deadline(&view)));
-        let answer = self.database.txn(&caller, txn, write, deadline).await;
-        let outcome = answer.map(|answer| Response::new(txn::answer_to_wire(&view, answer))).map_err(Status::from);
-        span.end(&outcome);
-        outcome
+    async fn txn(&self, request: Request<v1::TxnRequest>) -> Result<Response<v1::TxnResponse>, Status> {
+        let call = self.call_of(&request)?;
+        Ok(Response::new(self.answer_txn(&call, request.into_inner()).await?))
     }
 
     async fn watch(&self, request: Request<v1::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
@@ -241,55 +287,45 @@ impl v1::kv_server::Kv for KvService {
     }
 
     async fn commit(&self, request: Request<v1::CommitRequest>) -> Result<Response<v1::CommitResponse>, Status> {
-        let caller = caller(&request)?;
-        let span = self.telemetry.commit_span(request.metadata());
-        let view = self.database.view();
-        let deadline = deadline(&request, commit_deadline(&view));
-        let outcome = async {
-            let commit = commit(request.into_inner(), view.default_durability(&caller))?;
-            let committed = self.database.commit(&caller, Commit { trace: span.trace(), ..commit }, deadline).await?;
-            Ok(Response::new(committed_to_wire(&view, committed)))
-        };
-        let outcome = outcome.await;
-        span.end(&outcome);
-        outcome
+        let call = self.call_of(&request)?;
+        Ok(Response::new(self.answer_commit(&call, request.into_inner()).await?))
     }
 
     async fn commit_batch(
         &self,
         request: Request<v1::CommitBatchRequest>,
     ) -> Result<Response<v1::CommitBatchResponse>, Status> {
-        let view = self.database.view();
-        let deadline = deadline(&request, commit_deadline(&view));
-        let (caller, requests) = (caller(&request)?, request.into_inner().commits);
+        let call = self.call_of(&request)?;
+        let requests = request.into_inner().commits;
         let entries = requests.iter().map(|request| convert::entries(&request.operations, &request.preconditions));
         limits::check_batch(entries).map_err(RpcError::from)?;
-        let default_level = view.default_durability(&caller);
+
         // A malformed commit does not affect the others.
-        let parsed = requests.into_iter().map(|request| commit(request, default_level));
-        let (mut commits, mut malformed) = (Vec::new(), Vec::new());
-        for parsed in parsed {
-            malformed.push(parsed.map(|commit| commits.push(commit)).err());
+        let mut writes = Vec::with_capacity(requests.len());
+        let mut malformed = Vec::with_capacity(requests.len());
+        for request in requests {
+            match commit(request) {
+                Ok(write) => {
+                    writes.push(WriteRequest { trace: call.trace.clone(), ..write });
+                    malformed.push(None);
+                }
+                Err(error) => malformed.push(Some(error)),
+            }
         }
-        let mut outcomes = self.database.commit_batch(&caller, commits, deadline).await?.into_iter();
+
+        let deadline = call.within(self.database.commit_deadline());
+        let mut outcomes = self.database.write(call.origin(), &writes, Grouping::Batch, deadline).await?.into_iter();
+
+        let view = self.database.view();
         let results = malformed.into_iter().map(|malformed| {
-            let outcome = match malformed {
-                Some(error) => Err(error),
-                None => outcomes.next().expect("one outcome for each commit that was handed over"),
-            };
-            let result = match outcome {
-                Ok(committed) => v1::commit_result::Result::Committed(committed_to_wire(&view, committed)),
+            let result = match malformed.map_or_else(|| outcomes.next().expect("one outcome for each write"), Err) {
+                Ok(written) => v1::commit_result::Result::Committed(committed_to_wire(&view, &written)),
                 Err(error) => v1::commit_result::Result::Failed(error.into()),
             };
             v1::CommitResult { result: Some(result) }
         });
         Ok(Response::new(v1::CommitBatchResponse { results: results.collect() }))
     }
-}
-
-/// The longest time that a commit waits for the sync standbys, even if its own deadline is later.
-pub(super) fn commit_deadline(view: &NodeView) -> Duration {
-    Duration::from_millis(view.cluster.settings.commit_deadline_ms)
 }
 
 #[cfg(test)]

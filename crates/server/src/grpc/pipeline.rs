@@ -3,7 +3,7 @@
 //! ```text
 //! messages -> session: one task for the stream -> commits: queued together -> outbox -> frames
 //!                                              -> plain reads: one confirmation ->
-//!                                              -> all others: the method of `Kv` ->
+//!                                              -> all others: their own handler  ->
 //! ```
 //!
 //! | module | what it does |
@@ -42,33 +42,28 @@ use tonic::{Status, Streaming};
 use tonic_prost::ProstDecoder;
 use tower::Service;
 use understudy_api::pipeline::PIPELINE_PATH;
-use understudy_api::v1::kv_server::Kv;
 use understudy_api::v1::pipeline_server::SERVICE_NAME;
-use understudy_database::Database;
+use understudy_database::forward::Forwarding;
 use understudy_front::budget::Budget;
+use understudy_front::call::forwarding;
 use understudy_front::caller::{Admission, undetermined};
-use understudy_telemetry::Telemetry;
 use understudy_types::limits::PIPELINE_MESSAGE_BYTES_MAX;
 
-use super::forward::Forwarder;
+use super::data::DataService;
 
 /// What the pipelines of one port share.
-pub struct Port<K> {
-    /// The unary service of the port.
-    pub kv: Arc<K>,
-    /// The forwarder in `kv`; `None` on the peer port, which neither forwards nor counts its requests in the metrics.
-    pub forwarder: Option<Forwarder>,
-    pub database: Arc<Database>,
+pub struct Port {
+    pub service: Arc<DataService>,
     pub budget: Arc<Budget>,
-    pub telemetry: Telemetry,
     /// Of the port, which waits for its calls to end.
     pub stop: CancellationToken,
 }
 
-pub struct PipelineService<K>(Arc<Port<K>>);
+#[derive(Clone)]
+pub struct PipelineService(Arc<Port>);
 
-impl<K: Kv> PipelineService<K> {
-    pub fn new(port: Port<K>) -> Self {
+impl PipelineService {
+    pub fn new(port: Port) -> Self {
         Self(Arc::new(port))
     }
 
@@ -81,30 +76,27 @@ impl<K: Kv> PipelineService<K> {
         admission.caller()?;
         let port = Arc::clone(&self.0);
         let reserved = port.budget.reserve_pipeline()?;
-        let head = tonic::Request::from_parts(metadata, extensions, ());
+        let forwarding = forwarding(&metadata, port.service.forwarding);
         let messages = Streaming::new_request(ProstDecoder::default(), body, None, Some(PIPELINE_MESSAGE_BYTES_MAX));
-        let is_metered = port.forwarder.is_some() && port.telemetry.is_on();
-        let instruments = is_metered.then(|| Arc::clone(port.telemetry.instruments()));
-        let account = port.budget.account(head.extensions());
+
+        // The node of the client has counted the calls that come over the peer port.
+        let is_metered = forwarding != Forwarding::Never && port.service.telemetry.is_on();
+        let instruments = is_metered.then(|| Arc::clone(port.service.telemetry.instruments()));
+        let account = port.budget.account(&extensions);
         let (outbox, frames) = Outbox::new(Arc::clone(&port.budget), account, instruments, reserved);
-        let task = tokio::spawn(session::run(Dispatcher { port, head, outbox }, admission, messages)).abort_handle();
+        let task =
+            tokio::spawn(session::run(Dispatcher { port, forwarding, outbox }, admission, messages)).abort_handle();
         let mut response = Response::new(Body::new(Frames { frames, task }));
         response.headers_mut().insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
         Ok(response)
     }
 }
 
-impl<K> Clone for PipelineService<K> {
-    fn clone(&self) -> Self {
-        Self(Arc::clone(&self.0))
-    }
-}
-
-impl<K> NamedService for PipelineService<K> {
+impl NamedService for PipelineService {
     const NAME: &'static str = SERVICE_NAME;
 }
 
-impl<K: Kv> Service<Request<Body>> for PipelineService<K> {
+impl Service<Request<Body>> for PipelineService {
     type Response = Response<Body>;
     type Error = Infallible;
     type Future = Ready<Result<Response<Body>, Infallible>>;

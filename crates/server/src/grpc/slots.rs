@@ -9,8 +9,9 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 use understudy_api::error::RpcError;
 use understudy_api::{convert, v1};
-use understudy_database::Database;
 use understudy_database::slots::{ConsumerId, NewSlot, SlotAddress, SlotMessage, SlotReport, Usage};
+use understudy_database::write::random_request_id;
+use understudy_database::{Database, READ_DEADLINE};
 use understudy_engine::{Clock, KeyChange, Lost, Receipt, Slot, SlotCommit};
 use understudy_front::caller::caller;
 use understudy_front::deadline::deadline;
@@ -20,8 +21,6 @@ use understudy_types::text::shown;
 use understudy_types::{Position, ReplicationName, SystemId, WatchExt};
 use understudy_wal::Stamp;
 
-use super::kv::{READ_DEADLINE, commit_deadline};
-use super::leases::random_request_id;
 use super::txn::{info_to_wire, keys_range};
 
 pub struct SlotsService {
@@ -164,7 +163,7 @@ impl v1::slots_server::Slots for SlotsService {
         &self,
         request: Request<v1::CreateSlotRequest>,
     ) -> Result<Response<v1::CreateSlotResponse>, Status> {
-        let deadline = deadline(&request, commit_deadline(&self.database.view()));
+        let deadline = deadline(&request, self.database.commit_deadline());
         let (caller, request) = (caller(&request)?, request.into_inner());
         let (name, request_id) = (slot_name(&request.name)?, convert::request_id(&request.request_id)?);
         let slot = NewSlot {
@@ -178,7 +177,7 @@ impl v1::slots_server::Slots for SlotsService {
     }
 
     async fn drop_slot(&self, request: Request<v1::DropSlotRequest>) -> Result<Response<v1::DropSlotResponse>, Status> {
-        let deadline = deadline(&request, commit_deadline(&self.database.view()));
+        let deadline = deadline(&request, self.database.commit_deadline());
         let (caller, request) = (caller(&request)?, request.into_inner());
         let (address, consumer) = (address(&request.name, &request.system_id)?, consumer(&request.consumer)?);
         let request_id = convert::request_id(&request.request_id)?;
@@ -208,7 +207,7 @@ impl v1::slots_server::Slots for SlotsService {
         &self,
         request: Request<v1::AdvanceSlotRequest>,
     ) -> Result<Response<v1::AdvanceSlotResponse>, Status> {
-        let deadline = deadline(&request, commit_deadline(&self.database.view()));
+        let deadline = deadline(&request, self.database.commit_deadline());
         let (caller, request) = (caller(&request)?, request.into_inner());
         let (address, consumer) = (address(&request.name, &request.system_id)?, consumer(&request.consumer)?);
         let position = request.position.map(Position::from);

@@ -6,19 +6,13 @@ use std::time::Duration;
 use tonic::{Request, Response, Status};
 use understudy_api::error::RpcError;
 use understudy_api::{convert, v1};
-use understudy_database::Database;
-use understudy_engine::{Clock, PreparedTxn};
-use understudy_front::caller::caller;
-use understudy_front::deadline::deadline;
+use understudy_engine::{Action, PreparedTxn};
 use understudy_types::{GlobalId, GlobalIdError};
 
-use super::kv::{READ_DEADLINE, commit_deadline, committed_to_wire};
+use super::data::{DataService, LINEARIZABLE, write_request};
+use super::forward::two_phase_client;
+use super::kv::committed_to_wire;
 use super::txn;
-
-pub struct TwoPhaseService {
-    pub database: Arc<Database>,
-    pub clock: Arc<dyn Clock>,
-}
 
 fn global_id(text: &str) -> Result<GlobalId, RpcError> {
     text.parse().map_err(|error: GlobalIdError| RpcError::invalid_argument(error.to_string()))
@@ -37,36 +31,33 @@ pub(crate) fn prepared_to_wire(prepared: PreparedTxn, now_us: i64) -> v1::Prepar
     }
 }
 
-impl TwoPhaseService {
+impl DataService {
     async fn finish(
         &self,
         request: Request<v1::FinishPreparedRequest>,
         commit: bool,
     ) -> Result<Response<v1::CommitResponse>, Status> {
-        let view = self.database.view();
-        let deadline = deadline(&request, commit_deadline(&view));
-        let (caller, request) = (caller(&request)?, request.into_inner());
-        let (id, options) = (
-            global_id(&request.global_id)?,
-            txn::write_options(&view, &caller, &request.request_id, request.durability)?,
-        );
-        let committed = self.database.finish_prepared(&caller, id, commit, options, deadline).await?;
-        Ok(Response::new(committed_to_wire(&view, committed)))
+        let call = self.call_of(&request)?;
+        let request = request.into_inner();
+        let action = Action::Finish { id: global_id(&request.global_id)?, commit };
+
+        let written =
+            call.write(&self.database, write_request(action, &request.request_id, request.durability)?).await?;
+        Ok(Response::new(committed_to_wire(&self.database.view(), &written)))
     }
 }
 
 #[understudy_macros::grpc_service]
-impl v1::two_phase_server::TwoPhase for TwoPhaseService {
+impl v1::two_phase_server::TwoPhase for DataService {
     async fn prepare(&self, request: Request<v1::PrepareRequest>) -> Result<Response<v1::TxnResponse>, Status> {
-        let view = self.database.view();
-        let deadline = deadline(&request, commit_deadline(&view));
-        let (caller, request) = (caller(&request)?, request.into_inner());
-        let (id, options) = (
-            global_id(&request.global_id)?,
-            txn::write_options(&view, &caller, &request.request_id, request.durability)?,
-        );
-        let answer = self.database.prepare(&caller, id, txn::from_wire(request.txn)?, options, deadline).await?;
-        Ok(Response::new(txn::answer_to_wire(&view, answer)))
+        let call = self.call_of(&request)?;
+        let request = request.into_inner();
+        let action =
+            Action::Prepare { id: global_id(&request.global_id)?, txn: Arc::new(txn::from_wire(request.txn)?) };
+
+        let written =
+            call.write(&self.database, write_request(action, &request.request_id, request.durability)?).await?;
+        Ok(Response::new(txn::answer_to_wire(&self.database.view(), written.into())))
     }
 
     async fn commit_prepared(
@@ -87,9 +78,17 @@ impl v1::two_phase_server::TwoPhase for TwoPhaseService {
         &self,
         request: Request<v1::ListPreparedRequest>,
     ) -> Result<Response<v1::ListPreparedResponse>, Status> {
-        let prepared = self.database.prepared(&caller(&request)?, deadline(&request, READ_DEADLINE)).await?;
-        let now_us = self.clock.now_us();
-        let transactions = prepared.into_iter().map(|prepared| prepared_to_wire(prepared, now_us)).collect();
-        Ok(Response::new(v1::ListPreparedResponse { transactions }))
+        let call = &self.call_of(&request)?;
+
+        let here = |limit| async move {
+            let prepared = self.database.prepared(&call.caller, call.within(limit)).await?;
+            let now_us = self.clock.now_us();
+            let transactions = prepared.into_iter().map(|prepared| prepared_to_wire(prepared, now_us)).collect();
+            Ok(v1::ListPreparedResponse { transactions })
+        };
+        let there = |channel, head: Request<()>| async move {
+            two_phase_client(channel).list_prepared(head.map(|()| v1::ListPreparedRequest {})).await
+        };
+        Ok(Response::new(self.read(call, &LINEARIZABLE, here, there).await?))
     }
 }

@@ -5,10 +5,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use understudy_api::error::{RESULTS_EXPIRED, RpcError};
 use understudy_api::{convert, v1};
-use understudy_database::txn::{TxnAnswer, WriteOptions};
+use understudy_database::txn::TxnAnswer;
 use understudy_engine::{Compare, Deleted, Item, Lifetime, PutMode, Relation, Step, StepResult, Target, Txn};
 use understudy_member::view::NodeView;
-use understudy_rules::access::Caller;
 use understudy_store::{KeyRange, Order, Values};
 use understudy_types::limits::{self, KEY_BYTES_MAX, TTL_MAX};
 use understudy_types::{LeaseId, Lsn};
@@ -17,16 +16,6 @@ use understudy_wal::KeyMeta;
 use super::kv::token_at;
 
 const KEY_TTL_MIN: Duration = Duration::from_millis(1);
-
-pub(super) fn write_options(
-    view: &NodeView,
-    caller: &Caller,
-    request_id: &Bytes,
-    durability: i32,
-) -> Result<WriteOptions, RpcError> {
-    let level = convert::durability(durability)?.unwrap_or_else(|| view.default_durability(caller));
-    Ok(WriteOptions { request_id: convert::request_id(request_id)?, level, trace: None })
-}
 
 pub(super) fn order(reverse: bool) -> Order {
     if reverse { Order::Descending } else { Order::Ascending }

@@ -11,8 +11,8 @@ use futures::{Stream, StreamExt};
 use tonic::{Request, Response, Status};
 use understudy_api::error::RpcError;
 use understudy_api::{convert, v1};
-use understudy_database::Database;
 use understudy_database::watch::{Change, Event, Previous, WatchRequest};
+use understudy_database::{Database, READ_DEADLINE};
 use understudy_engine::Item;
 use understudy_front::budget::room;
 use understudy_front::caller::caller;
@@ -20,7 +20,6 @@ use understudy_front::deadline::deadline;
 use understudy_types::Position;
 use understudy_wal::Op;
 
-use super::kv::READ_DEADLINE;
 use super::txn::{entry_to_wire, info_to_wire, keys_range};
 pub(super) use route::WatchRoute;
 

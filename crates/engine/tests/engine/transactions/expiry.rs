@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use understudy_engine::{Action, Author, CommitError, EngineConfig, Lifetime, Refusal, Request, Step};
+use understudy_engine::{Action, Author, CommitError, EngineConfig, Lifetime, Refusal, Step, Write};
 use understudy_rules::resources::disk::DiskSpace;
 use understudy_store::{KeyRange, KeySet, PageLimit, Scan, Space, Store};
 use understudy_types::LeaseId;
@@ -10,6 +10,7 @@ use understudy_wal::Record;
 
 use super::rig::*;
 use crate::common::*;
+use crate::writes::Submit;
 
 const LEASE: LeaseId = LeaseId::new(7);
 
@@ -192,7 +193,7 @@ async fn only_its_user_and_admins_use_a_lease() {
     let rig = Rig::new();
     let by = |user: &str, action| {
         let author = Author { user: user.to_owned(), is_admin: user == "root", ..Author::ANYONE };
-        rig.engine.execute(Request { author, ..asked(None, action) }, deadline())
+        rig.engine.execute(Write { author, ..asked(None, action) }, deadline())
     };
     by("app", Action::Grant { lease: LEASE, ttl: Duration::from_secs(9) }).await.unwrap();
     let attach = Action::Txn(steps(vec![put_for("a", Lifetime::Lease(LEASE))]).into());
@@ -211,7 +212,7 @@ async fn a_lease_is_not_revoked_while_any_of_its_keys_is_unwritable() {
         let last = KeyRange { start: "k999".into(), end: None };
         let unwritable = KeySet::new(&[KeyRange { start: "".into(), end: Some("k0".into()) }, last]);
         let author = Author { unwritable, ..Author::ANYONE };
-        rig.engine.execute(Request { author, ..asked(None, Action::Revoke(LEASE)) }, deadline())
+        rig.engine.execute(Write { author, ..asked(None, Action::Revoke(LEASE)) }, deadline())
     };
     assert!(matches!(refusal(revoke().await), Refusal::NotGranted { .. }));
     assert!(rig.get("k0").is_some());

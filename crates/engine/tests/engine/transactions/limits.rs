@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use understudy_engine::{
-    Action, Commit, CommitError, Compare, Deleted, Output, Refusal, Relation, Request, Step, StepResult, Target, Txn,
+    Action, CommitError, Compare, Deleted, Output, Refusal, Relation, Step, StepResult, Target, Txn, Write,
 };
 use understudy_store::{KeyRange, Order, Store, Values};
 use understudy_types::limits::{TXN_DEPTH_MAX, TXN_PAGES_MAX, TXN_READ_BYTES_MAX, TXN_RESULT_BYTES_MAX, TXN_STEPS_MAX};
@@ -13,6 +13,7 @@ use understudy_wal::Record;
 
 use super::rig::*;
 use crate::common::*;
+use crate::writes::{Commit, Submit};
 
 fn range(order: Order) -> Step {
     Step::Range { keys: KeyRange::default(), limit: None, order, values: Values::Omit, count_only: false }
@@ -110,7 +111,7 @@ async fn a_transaction_beyond_a_limit_writes_nothing() {
 async fn only_blind_puts_are_answered_before_they_are_visible() {
     let mut rig = Rig::new();
     rig.hold().await;
-    let locally = |txn: Txn| Request { level: DurabilityLevel::Local, ..asked(None, Action::Txn(txn.into())) };
+    let locally = |txn: Txn| Write { level: DurabilityLevel::Local, ..asked(None, Action::Txn(txn.into())) };
     let blind = rig.engine.execute(locally(steps(vec![Step::put("a", "text")])), deadline()).await.unwrap();
     assert!(rig.engine.visible().get().lsn < blind.committed.position.lsn);
 

@@ -18,6 +18,7 @@ use understudy_wal::{Expiry, KeyMeta};
 
 use super::rig::{Rig, asked};
 use crate::common::*;
+use crate::writes::Submit;
 
 #[derive(Debug, Clone, Default)]
 struct Model(BTreeMap<Bytes, Item>);

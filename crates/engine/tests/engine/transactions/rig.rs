@@ -5,13 +5,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use understudy_engine::{
-    Action, Author, Clock, CommitError, Engine, Executed, Item, Lifetime, Output, PutMode, Refusal, Request, Step,
-    StepResult, SystemClock, Txn,
+    Action, Author, Clock, CommitError, Engine, Executed, Item, Lifetime, Output, PutMode, Refusal, Step, StepResult,
+    SystemClock, Txn, Write,
 };
 use understudy_testkit::clock::TestClock;
 use understudy_types::{DurabilityLevel, Lsn, RequestId, SystemId, WatchExt};
 
 use crate::common::*;
+use crate::writes::Submit;
 
 pub struct Rig {
     pub engine: Engine,
@@ -116,8 +117,8 @@ impl Rig {
     }
 }
 
-pub fn asked(request_id: Option<RequestId>, action: Action) -> Request {
-    Request { request_id, action, author: Author::ANYONE, level: DurabilityLevel::On, trace: None }
+pub fn asked(request_id: Option<RequestId>, action: Action) -> Write {
+    Write { request_id, action, author: Author::ANYONE, level: DurabilityLevel::On, trace: None }
 }
 
 pub fn steps(then: Vec<Step>) -> Txn {

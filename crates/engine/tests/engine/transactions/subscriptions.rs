@@ -11,6 +11,7 @@ use understudy_types::{LeaseId, SystemId};
 
 use super::link::{Link, cluster_of, settle};
 use super::rig::*;
+use crate::writes::Submit;
 
 pub fn rigs<const N: usize>() -> [Rig; N] {
     std::array::from_fn(|index| Rig::in_cluster(SystemId::new(index as u64 + 1)))

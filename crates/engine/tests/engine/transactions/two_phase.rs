@@ -10,6 +10,7 @@ use understudy_types::{GlobalId, LeaseId};
 
 use super::rig::*;
 use crate::common::*;
+use crate::writes::Submit;
 
 fn id(text: &str) -> GlobalId {
     text.parse().unwrap()

@@ -2,17 +2,14 @@
 
 use bytes::Bytes;
 use understudy_api::error::RpcError;
-use understudy_api::v1;
-use understudy_api::v1::compare::Target;
-use understudy_api::v1::put_step::Expiry;
-use understudy_api::v1::step::Step;
+use understudy_engine::{Lifetime, PutMode, Relation, Step, Target, Txn};
 use understudy_etcd_api::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use understudy_etcd_api::etcdserverpb::request_op::Request as Operation;
 use understudy_etcd_api::etcdserverpb::{Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest};
-use understudy_store::{Order, Values};
+use understudy_store::{KeyRange, Order, Values};
 
 use super::range::Selection;
-use crate::etcd::backend::Revisions;
+use crate::etcd::backend::{Revisions, key_range, lease_id};
 
 /// How a range in a transaction is read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,86 +34,88 @@ impl Reading {
 }
 
 /// `can_write` is about the outermost transaction.
-pub(super) fn txn(txn: &TxnRequest, revisions: &Revisions, can_write: bool) -> Result<v1::Txn, RpcError> {
-    Ok(v1::Txn {
+pub(super) fn txn(txn: &TxnRequest, revisions: &Revisions, can_write: bool) -> Result<Txn, RpcError> {
+    Ok(Txn {
         compares: txn.compare.iter().map(|request| compare(request, revisions)).collect::<Result<_, _>>()?,
         then: branch(&txn.success, revisions, can_write)?,
         otherwise: branch(&txn.failure, revisions, can_write)?,
     })
 }
 
-fn branch(operations: &[RequestOp], revisions: &Revisions, can_write: bool) -> Result<Vec<v1::Step>, RpcError> {
+fn branch(operations: &[RequestOp], revisions: &Revisions, can_write: bool) -> Result<Vec<Step>, RpcError> {
     let mut steps = Vec::with_capacity(operations.len());
-    let mut push = |step| steps.push(v1::Step { step: Some(step) });
     for operation in operations.iter().filter_map(|operation| operation.request.as_ref()) {
         match operation {
             Operation::RequestRange(request) => {
-                let (selection, keys) = (Selection::new(request), keys(&request.key, &request.range_end));
-                let count =
-                    |keys, limit| Step::Range(v1::RangeStep { keys, limit, count_only: true, ..Default::default() });
-                let read = |keys, limit| {
-                    let (reverse, keys_only) =
-                        (selection.order() == Order::Descending, selection.values() == Values::Omit);
-                    Step::Range(v1::RangeStep { keys, limit, reverse, keys_only, count_only: request.count_only })
+                let selection = Selection::new(request);
+                let keys = keys(&request.key, &request.range_end);
+                let count = |keys, limit| Step::Range {
+                    keys,
+                    limit,
+                    order: Order::Ascending,
+                    values: Values::Read,
+                    count_only: true,
                 };
+                let read = |keys, limit| Step::Range {
+                    keys,
+                    limit,
+                    order: selection.order(),
+                    values: selection.values(),
+                    count_only: request.count_only,
+                };
+
                 match Reading::of(request, can_write) {
-                    Reading::Apart => push(count(keys, 1)),
-                    Reading::Whole => push(read(keys, 0)),
+                    Reading::Apart => steps.push(count(keys, Some(1))),
+                    Reading::Whole => steps.push(read(keys, None)),
                     Reading::First(limit) => {
-                        push(read(keys.clone(), limit));
-                        push(count(keys, 0));
+                        steps.push(read(keys.clone(), Some(limit)));
+                        steps.push(count(keys, None));
                     }
                 }
             }
-            Operation::RequestPut(request) => push(put(request)),
-            Operation::RequestDeleteRange(request) => push(delete(request)),
-            Operation::RequestTxn(nested) => push(Step::Txn(txn(nested, revisions, can_write)?)),
+            Operation::RequestPut(request) => steps.push(put(request)),
+            Operation::RequestDeleteRange(request) => steps.push(delete(request)),
+            Operation::RequestTxn(nested) => steps.push(Step::Txn(txn(nested, revisions, can_write)?)),
         }
     }
     Ok(steps)
 }
 
-fn keys(key: &Bytes, range_end: &Bytes) -> Option<v1::Keys> {
-    let range = |end| v1::keys::Keys::Range(v1::keys::Range { start: key.clone(), end });
-    let keys = match &range_end[..] {
-        [] => v1::keys::Keys::Key(key.clone()),
-        [0] => range(Bytes::new()),
-        _ => range(range_end.clone()),
-    };
-    Some(v1::Keys { keys: Some(keys) })
+fn keys(key: &Bytes, range_end: &Bytes) -> KeyRange {
+    key_range(key.clone(), range_end.clone())
 }
 
 fn put(put: &PutRequest) -> Step {
-    let lease = (put.lease != 0).then_some(Expiry::Lease(put.lease.cast_unsigned()));
-    Step::Put(v1::PutStep {
-        key: put.key.clone(),
-        value: put.value.clone(),
-        expiry: if put.ignore_lease { Some(Expiry::KeepExpiry(true)) } else { lease },
-        return_previous: put.prev_kv,
-        must_exist: put.ignore_lease,
-        keep_value: put.ignore_value,
-    })
+    let lifetime = match (put.ignore_lease, put.lease) {
+        (true, _) => Lifetime::Unchanged,
+        (false, 0) => Lifetime::Unlimited,
+        (false, lease) => Lifetime::Lease(lease_id(lease)),
+    };
+    let mode = match (put.ignore_value, put.ignore_lease) {
+        (true, _) => PutMode::KeepValue,
+        (false, true) => PutMode::Existing,
+        (false, false) => PutMode::Any,
+    };
+    Step::Put { key: put.key.clone(), value: put.value.clone(), lifetime, previous: put.prev_kv, mode }
 }
 
 fn delete(DeleteRangeRequest { key, range_end, prev_kv }: &DeleteRangeRequest) -> Step {
     match range_end.is_empty() {
-        true => Step::Delete(v1::DeleteStep { key: key.clone(), return_previous: *prev_kv }),
-        false => {
-            Step::DeleteRange(v1::DeleteRangeStep { keys: keys(key, range_end), limit: 0, return_previous: *prev_kv })
-        }
+        true => Step::Delete { key: key.clone(), previous: *prev_kv },
+        false => Step::DeleteRange { keys: keys(key, range_end), limit: None, previous: *prev_kv },
     }
 }
 
 /// As in etcd, an operand that is missing or of another kind than the target counts as zero or empty.
-fn compare(compare: &Compare, revisions: &Revisions) -> Result<v1::Compare, RpcError> {
+fn compare(compare: &Compare, revisions: &Revisions) -> Result<understudy_engine::Compare, RpcError> {
     let unknown = |_| {
         RpcError::invalid_argument("a compare has an unknown result or target; use results 0 to 3 and targets 0 to 4")
     };
     let relation = match CompareResult::try_from(compare.result).map_err(unknown)? {
-        CompareResult::Equal => v1::Relation::Equal,
-        CompareResult::Greater => v1::Relation::Greater,
-        CompareResult::Less => v1::Relation::Less,
-        CompareResult::NotEqual => v1::Relation::NotEqual,
+        CompareResult::Equal => Relation::Equal,
+        CompareResult::Greater => Relation::Greater,
+        CompareResult::Less => Relation::Less,
+        CompareResult::NotEqual => Relation::NotEqual,
     };
     let kind = CompareTarget::try_from(compare.target).map_err(unknown)?;
     let (number, value) = match (kind, &compare.target_union) {
@@ -129,17 +128,17 @@ fn compare(compare: &Compare, revisions: &Revisions) -> Result<v1::Compare, RpcE
     };
     let (relation, target) = match kind {
         CompareTarget::Value => (relation, Target::Value(value)),
-        CompareTarget::Lease if number >= 0 || matches!(relation, v1::Relation::Equal | v1::Relation::NotEqual) => {
-            (relation, Target::Lease(number.cast_unsigned()))
+        CompareTarget::Lease if number >= 0 || matches!(relation, Relation::Equal | Relation::NotEqual) => {
+            (relation, Target::Lease(lease_id(number)))
         }
-        CompareTarget::Version if number >= 0 => (relation, Target::WriteCount(number.cast_unsigned())),
-        CompareTarget::Create if number >= 0 => (relation, Target::CreatedLsn(revisions.lsn(number).get())),
-        CompareTarget::Mod if number >= 0 => (relation, Target::ModifiedLsn(revisions.lsn(number).get())),
+        CompareTarget::Version if number >= 0 => (relation, Target::Writes(number.cast_unsigned())),
+        CompareTarget::Create if number >= 0 => (relation, Target::Created(revisions.lsn(number))),
+        CompareTarget::Mod if number >= 0 => (relation, Target::Modified(revisions.lsn(number))),
         // Every key is greater than a negative number, so the compare holds always or never.
         CompareTarget::Lease | CompareTarget::Version | CompareTarget::Create | CompareTarget::Mod => {
-            let holds = matches!(relation, v1::Relation::Greater | v1::Relation::NotEqual);
-            (if holds { v1::Relation::GreaterOrEqual } else { v1::Relation::Less }, Target::WriteCount(0))
+            let holds = matches!(relation, Relation::Greater | Relation::NotEqual);
+            (if holds { Relation::GreaterOrEqual } else { Relation::Less }, Target::Writes(0))
         }
     };
-    Ok(v1::Compare { keys: keys(&compare.key, &compare.range_end), relation: relation.into(), target: Some(target) })
+    Ok(understudy_engine::Compare { keys: keys(&compare.key, &compare.range_end), relation, target })
 }

@@ -5,21 +5,18 @@
 //! evaluated on this node, and then the ranges of the chosen branches are read at the same position.
 
 use tonic::Status;
-use understudy_api::v1;
-use understudy_api::v1::step_result::Result as StepResult;
+use understudy_engine::{Item, StepResult};
 use understudy_etcd_api::etcdserverpb::request_op::Request as Operation;
 use understudy_etcd_api::etcdserverpb::response_op::Response as Outcome;
 use understudy_etcd_api::etcdserverpb::{
     DeleteRangeResponse, PutResponse, RangeRequest, RangeResponse, RequestOp, ResponseHeader, ResponseOp, TxnRequest,
     TxnResponse,
 };
-use understudy_etcd_api::mvccpb::KeyValue;
-use understudy_types::Lsn;
 
 use super::range::Selection;
 use super::steps::{self, Reading};
 use super::{check, wrong_result};
-use crate::etcd::backend::{Backend, Call, Revisions};
+use crate::etcd::backend::{Backend, Call, Revisions, key_value};
 use crate::etcd::error::{EtcdError, translate};
 
 impl Backend {
@@ -39,12 +36,10 @@ impl Backend {
         }
         let revisions = self.revisions()?;
         let answer = self.write(call, &revisions, steps::txn(&request, &revisions, true).map_err(translate)?).await?;
-        if !answer.no_results_reason.is_empty() {
-            return Err(EtcdError::Timeout.into());
-        }
-        let header = self.written(&revisions, answer.position);
+        let results = answer.results.ok_or(EtcdError::Timeout)?;
+        let header = self.written(&revisions, answer.committed.position);
         let mut outcomes = Outcomes { revisions: &revisions, header, can_write, has_changed: false, apart };
-        let answer = outcomes.of_txn(&request, answer.succeeded, answer.results)?;
+        let answer = outcomes.of_txn(&request, answer.succeeded, results)?;
         Ok(TxnResponse { header: Some(header), ..answer })
     }
 
@@ -58,14 +53,15 @@ impl Backend {
         let newest = ranges.iter().map(|range| range.revision).max().unwrap_or(0);
         let point = self.point_from(call, is_serializable, newest).await?;
         let answer = self.read(call, &point, steps::txn(request, &point.revisions, false).map_err(translate)?).await?;
+        let results = answer.results.unwrap_or_default();
         let mut chosen = Vec::new();
-        choose(branch(request, answer.succeeded), &answer.results, &mut chosen);
+        choose(branch(request, answer.succeeded), &results, &mut chosen);
         let answers = self.ranges_at(call, &point, &chosen).await?;
         let apart = chosen.into_iter().zip(answers).collect();
         let header = self.header_at(point.revision());
         let mut outcomes =
             Outcomes { revisions: &point.revisions, header, can_write: false, has_changed: false, apart };
-        let answer = outcomes.of_txn(request, answer.succeeded, answer.results)?;
+        let answer = outcomes.of_txn(request, answer.succeeded, results)?;
         Ok(TxnResponse { header: Some(header), ..answer })
     }
 }
@@ -86,11 +82,11 @@ fn survey<'a>(txn: &'a TxnRequest, ranges: &mut Vec<&'a RangeRequest>, can_write
 }
 
 /// Collects the ranges of the branches that ran, in a transaction that only reads and so has one step for each operation.
-fn choose<'a>(operations: &'a [RequestOp], results: &[v1::StepResult], ranges: &mut Vec<&'a RangeRequest>) {
+fn choose<'a>(operations: &'a [RequestOp], results: &[StepResult], ranges: &mut Vec<&'a RangeRequest>) {
     for (operation, result) in operations.iter().zip(results) {
-        match (&operation.request, &result.result) {
+        match (&operation.request, result) {
             (Some(Operation::RequestRange(range)), _) => ranges.push(range),
-            (Some(Operation::RequestTxn(nested)), Some(StepResult::Txn(result))) => {
+            (Some(Operation::RequestTxn(nested)), StepResult::Txn(result)) => {
                 choose(branch(nested, result.succeeded), &result.results, ranges);
             }
             _ => {}
@@ -117,13 +113,8 @@ impl Outcomes<'_> {
         Some(ResponseHeader { revision, ..ResponseHeader::default() })
     }
 
-    fn of_txn(
-        &mut self,
-        txn: &TxnRequest,
-        succeeded: bool,
-        results: Vec<v1::StepResult>,
-    ) -> Result<TxnResponse, Status> {
-        let mut results = results.into_iter().filter_map(|result| result.result);
+    fn of_txn(&mut self, txn: &TxnRequest, succeeded: bool, results: Vec<StepResult>) -> Result<TxnResponse, Status> {
+        let mut results = results.into_iter();
         let operations = branch(txn, succeeded).iter().filter_map(|operation| operation.request.as_ref());
         let responses =
             operations.map(|operation| Ok(ResponseOp { response: Some(self.of(operation, &mut results)?) }));
@@ -135,18 +126,18 @@ impl Outcomes<'_> {
         let revisions = self.revisions;
         let convert = |entry| key_value(revisions, entry);
         Ok(match (operation, results.next()) {
-            (Operation::RequestRange(request), Some(StepResult::Range(range))) => {
-                let answer = self.of_range(request, range, results).ok_or_else(wrong_result)?;
+            (Operation::RequestRange(request), Some(StepResult::Range { items, count, .. })) => {
+                let answer = self.of_range(request, items, count, results).ok_or_else(wrong_result)?;
                 Outcome::ResponseRange(RangeResponse { header: self.header(), ..answer })
             }
-            (Operation::RequestPut(_), Some(StepResult::Put(put))) => {
+            (Operation::RequestPut(_), Some(StepResult::Put { previous })) => {
                 self.has_changed = true;
-                Outcome::ResponsePut(PutResponse { header: self.header(), prev_kv: put.previous.map(convert) })
+                Outcome::ResponsePut(PutResponse { header: self.header(), prev_kv: previous.map(convert) })
             }
             (Operation::RequestDeleteRange(_), Some(StepResult::Delete(result) | StepResult::DeleteRange(result))) => {
-                self.has_changed |= result.deleted > 0;
+                self.has_changed |= result.count > 0;
                 let (deleted, prev_kvs) =
-                    (result.deleted.cast_signed(), result.previous.into_iter().map(convert).collect());
+                    (result.count.cast_signed(), result.previous.into_iter().map(convert).collect());
                 Outcome::ResponseDeleteRange(DeleteRangeResponse { header: self.header(), deleted, prev_kvs })
             }
             (Operation::RequestTxn(nested), Some(StepResult::Txn(result))) => {
@@ -159,7 +150,8 @@ impl Outcomes<'_> {
     fn of_range(
         &mut self,
         request: &RangeRequest,
-        range: v1::RangeResult,
+        items: Vec<Item>,
+        count: u64,
         results: &mut dyn Iterator<Item = StepResult>,
     ) -> Option<RangeResponse> {
         let count = match Reading::of(request, self.can_write) {
@@ -167,26 +159,14 @@ impl Outcomes<'_> {
                 let (_, answer) = self.apart.iter_mut().find(|(read, _)| std::ptr::eq(*read, request))?;
                 return Some(std::mem::take(answer));
             }
-            Reading::Whole => range.count,
+            Reading::Whole => count,
             Reading::First(_) => {
-                let StepResult::Range(all) = results.next()? else { return None };
-                all.count
+                let StepResult::Range { count: all, .. } = results.next()? else { return None };
+                all
             }
         };
         let mut selection = Selection::new(request);
-        selection.extend(range.entries.into_iter().map(|entry| key_value(self.revisions, entry)));
+        selection.extend(items.into_iter().map(|entry| key_value(self.revisions, entry)));
         Some(selection.finish(count))
-    }
-}
-
-fn key_value(revisions: &Revisions, v1::Entry { key, value, version, info }: v1::Entry) -> KeyValue {
-    let info = info.unwrap_or_default();
-    KeyValue {
-        key,
-        create_revision: revisions.revision(Lsn::new(info.created_lsn)),
-        mod_revision: revisions.revision(Lsn::new(version.unwrap_or_default().lsn)),
-        version: info.write_count.cast_signed(),
-        value,
-        lease: info.lease.cast_signed(),
     }
 }

@@ -1,6 +1,6 @@
 //! The primary's side: accepts the requests that members pass on.
 //!
-//! A member has verified the token and the certificate of its client, and reports the result. The plain services then
+//! A member has verified the token and the certificate of its client, and reports the result. The services then
 //! check that caller as if it had connected here (INV-ACCESS). Only the peer port believes such a report, and with TLS
 //! only from a certificate of the member that it names.
 
@@ -17,8 +17,8 @@ use understudy_api::error::RpcError;
 use understudy_api::internal::forwarded::Token;
 use understudy_api::internal::{self, ConfirmPositionRequest, ConfirmPositionResponse, Forwarded};
 use understudy_api::pipeline::PIPELINE_PATH;
-use understudy_database::Database;
 use understudy_database::reads::Includes;
+use understudy_database::{Database, READ_DEADLINE};
 use understudy_front::caller::{Admission, caller};
 use understudy_front::deadline::deadline;
 use understudy_member::view::NodeView;
@@ -26,9 +26,9 @@ use understudy_net::speaker::Speaker;
 use understudy_rules::access::{Caller, Credentials, Login, Name, TokenProblem};
 use understudy_types::{NodeId, TimelineId, WatchExt};
 
-use super::OPERATION;
 use crate::grpc::PEER_WINDOWS;
-use crate::grpc::kv::READ_DEADLINE;
+
+const OPERATION: &str = "the request";
 
 pub(super) fn credentials_to_wire(forwarder: internal::Forwarder, from: &Credentials) -> Forwarded {
     let token = from.login.as_ref().map(|login| match login {

@@ -11,13 +11,13 @@ use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 use understudy_api::pipeline::Pipelined;
 use understudy_api::v1::pipeline_client::PipelineClient;
-use understudy_net::MemberChannel;
+use understudy_database::forward::Hop;
+use understudy_database::write::TraceParent;
 use understudy_net::pipeline::{Pipeline, Requests};
 use understudy_rules::access::{Caller, Credentials};
 
-use super::route::Link;
-use super::services::ANSWER_BYTES_MAX;
-use super::{Origin, Unary, peer};
+use super::link::{Link, trace_metadata};
+use super::{ANSWER_BYTES_MAX, peer};
 
 /// The requests of further clients are unary calls.
 const CLIENTS_MAX: usize = 64;
@@ -40,31 +40,24 @@ impl Pipelines {
     }
 }
 
-/// A method whose requests a pipeline can carry.
-pub(super) struct WithPipeline<U>(pub U);
-
-impl<M: Pipelined, U: Unary<M, M::Response>> Unary<M, M::Response> for WithPipeline<U> {
-    fn here(&self, request: Request<M>) -> impl Future<Output = Result<Response<M::Response>, Status>> + Send {
-        self.0.here(request)
-    }
-
-    fn there(
+impl Link {
+    /// `None` if no pipeline has carried the request out.
+    pub async fn pipelined<M: Pipelined>(
         &self,
-        channel: MemberChannel,
-        request: Request<M>,
-    ) -> impl Future<Output = Result<Response<M::Response>, Status>> + Send {
-        self.0.there(channel, request)
-    }
-
-    async fn pipelined(&self, origin: &Origin, primary: &Link, message: &M) -> Option<Result<M::Response, Status>> {
-        let Some(Caller::Client(credentials)) = origin.extensions.get() else { return None };
+        hop: Hop<'_>,
+        trace: Option<&TraceParent>,
+        message: &M,
+    ) -> Option<Result<Response<M::Response>, Status>> {
+        let Caller::Client(credentials) = hop.caller else { return None };
         let open = |requests: Requests| {
             let mut request = Request::new(requests);
-            peer::credentials_to_wire(primary.forwarder, credentials).insert_into(request.metadata_mut());
-            let client = PipelineClient::new(primary.channel(origin.kind));
+            peer::credentials_to_wire(self.forwarder, credentials).insert_into(request.metadata_mut());
+            let client = PipelineClient::new(self.writes.clone());
             async move { client.max_decoding_message_size(ANSWER_BYTES_MAX).run(request).await }.boxed()
         };
-        let left = origin.deadline.saturating_duration_since(Instant::now());
-        primary.pipelines.of(credentials)?.call(message, left, &origin.metadata, open).await
+
+        let left = hop.deadline.saturating_duration_since(Instant::now());
+        let answer = self.pipelines.of(credentials)?.call(message, left, &trace_metadata(trace), open).await?;
+        Some(answer.map(Response::new))
     }
 }

@@ -4,78 +4,88 @@
 //! stayed open for a slow client would fill the connection that all reads of this node share. In this way a scan also
 //! outlasts a failover.
 
-use std::pin::Pin;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::{Stream, StreamExt, TryStreamExt, stream};
+use futures::{StreamExt, TryStreamExt, stream};
 use tokio::time::Instant;
-use tonic::{Request, Status};
+use tonic::{Request, Response, Status};
 use understudy_api::error::{Reason, RpcError};
-use understudy_api::v1::kv_client::KvClient;
-use understudy_api::v1::kv_server::Kv;
 use understudy_api::v1::{self, ScanRequest, ScanResponse};
+use understudy_database::READ_DEADLINE;
+use understudy_database::forward::{RequestKind, Target};
+use understudy_front::call::Call;
 use understudy_types::limits::KEY_BYTES_MAX;
 
-use super::attempts::Attempts;
-use super::services::ANSWER_BYTES_MAX;
-use super::{Forwarder, Kind, Origin, Target};
-use crate::grpc::kv::READ_DEADLINE;
+use super::kv_client;
+use crate::grpc::data::DataService;
+use crate::grpc::kv::Pages;
 
 /// The entries of a full page. With this limit, the primary usually reads no second page in vain.
 const PAGE_ENTRIES_MAX: u64 = 1_000;
 
-pub(super) type Pages = Pin<Box<dyn Stream<Item = Result<ScanResponse, Status>> + Send>>;
-
 /// Some pages of a scan, and the request for the rest.
 type Part = (Pages, Option<ScanRequest>);
 
-pub(super) async fn scan<S: Kv>(
-    forwarder: &Forwarder,
-    plain: &Arc<S>,
-    request: Request<ScanRequest>,
-) -> Result<Pages, Status> {
-    let (origin, message) = forwarder.split(Kind::Read, request);
-    let (first, rest) = forwarder.run_read(&origin, |target| attempt(&**plain, &origin, target, &message)).await?;
-    let (forwarder, plain) = (forwarder.clone(), Arc::clone(plain));
-    let later = stream::try_unfold(rest, move |rest| {
-        let (forwarder, plain) = (forwarder.clone(), Arc::clone(&plain));
-        let origin = origin.clone();
-        async move {
-            let Some(rest) = rest else { return Ok(None) };
-            loop {
-                let origin = Origin { deadline: Instant::now() + READ_DEADLINE, ..origin.clone() };
-                let attempt = |target| attempt(&*plain, &origin, target, &rest);
-                let part = forwarder.run_one(&origin, Attempts::default(), attempt).await;
-                // A user's limit slows a scan down, and does not end it.
-                let Some(pause) = part.as_ref().err().and_then(rate_pause) else { return part.map(Some) };
-                tokio::time::sleep(pause).await;
-            }
-        }
-    });
+pub async fn routed(service: &DataService, call: Call, scan: ScanRequest) -> Result<Pages, RpcError> {
+    let deadline = call.read_deadline();
+    let attempt = |target| attempt(service, &call, target, &scan, deadline);
+    let (first, rest) = service.database.route_read(call.forwarding, deadline, attempt).await?;
+    if rest.is_none() {
+        return Ok(first);
+    }
+
+    let service = service.clone();
+    let later = stream::try_unfold(rest, move |rest| next_part(service.clone(), call.clone(), rest));
     // Only the first page of a scan may be empty.
     Ok(Box::pin(first.chain(later.try_flatten().try_filter(|page| std::future::ready(!page.entries.is_empty())))))
 }
 
-fn rate_pause(status: &Status) -> Option<Duration> {
-    let error = RpcError::from_status(status).filter(|error| error.reason == Reason::RateLimited)?;
+async fn next_part(service: DataService, call: Call, rest: Option<ScanRequest>) -> Result<Option<Part>, Status> {
+    let Some(rest) = rest else { return Ok(None) };
+    loop {
+        let deadline = Instant::now() + READ_DEADLINE;
+        let attempt = |target| attempt(&service, &call, target, &rest, deadline);
+        let part = service.database.at_primary(call.forwarding, RequestKind::Read, deadline, attempt).await;
+
+        // A user's limit slows a scan down, and does not end it.
+        let Some(pause) = part.as_ref().err().and_then(rate_pause) else { return Ok(Some(part?)) };
+        tokio::time::sleep(pause).await;
+    }
+}
+
+fn rate_pause(error: &RpcError) -> Option<Duration> {
+    if error.reason != Reason::RateLimited {
+        return None;
+    }
     error.get("retry_after_ms")?.parse().ok().map(Duration::from_millis)
 }
 
-async fn attempt<S: Kv>(plain: &S, origin: &Origin, target: Target, scan: &ScanRequest) -> Result<Part, Status> {
-    let Target::Primary(link) = target else {
-        return Ok((Box::pin(plain.scan(origin.request_here(scan.clone())).await?.into_inner()), None));
+async fn attempt(
+    service: &DataService,
+    call: &Call,
+    target: Target,
+    scan: &ScanRequest,
+    deadline: Instant,
+) -> Result<Part, RpcError> {
+    let Target::Primary(primary) = target else {
+        return Ok((service.scan_here(call, scan.clone(), deadline).await?, None));
     };
+
     let limit = if scan.limit == 0 { PAGE_ENTRIES_MAX } else { scan.limit.min(PAGE_ENTRIES_MAX) };
-    let request = origin.request_to(&link, ScanRequest { limit, ..scan.clone() })?;
-    let mut client = KvClient::new(link.channel(Kind::Read)).max_decoding_message_size(ANSWER_BYTES_MAX);
-    let mut pages = client.scan(request).await?.into_inner();
-    let mut page = pages.message().await?.ok_or_else(|| RpcError::not_ready("the scan", "the primary sent no page"))?;
-    // A first page without entries may have ended in a long run of deleted keys.
-    if page.entries.is_empty() {
-        page = pages.message().await?.unwrap_or(page);
-    }
+    let fetch = |channel, head: Request<()>| async move {
+        let mut pages =
+            kv_client(channel).scan(head.map(|()| ScanRequest { limit, ..scan.clone() })).await?.into_inner();
+        let mut page =
+            pages.message().await?.ok_or_else(|| RpcError::not_ready("the scan", "the primary sent no page"))?;
+        // A first page without entries may have ended in a long run of deleted keys.
+        if page.entries.is_empty() {
+            page = pages.message().await?.unwrap_or(page);
+        }
+        Ok(Response::new(page))
+    };
+
+    let page = service.links.read(primary.hop(&call.caller, deadline), fetch).await?;
     let rest = rest_after(scan, &page);
     Ok((Box::pin(stream::iter([Ok(page)])), rest))
 }

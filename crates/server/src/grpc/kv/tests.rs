@@ -1,10 +1,9 @@
 use bytes::Bytes;
 use understudy_api::error::Reason;
-use understudy_types::{NodeId, SystemId};
+use understudy_engine::Committed;
+use understudy_types::{DurabilityLevel, NodeId, SystemId};
 
 use super::*;
-
-const LEVEL: DurabilityLevel = DurabilityLevel::On;
 
 fn delete(key: &'static [u8]) -> v1::Operation {
     let delete = v1::Delete { key: key.into() };
@@ -12,36 +11,35 @@ fn delete(key: &'static [u8]) -> v1::Operation {
 }
 
 #[test]
-fn a_commit_without_a_level_uses_the_default_of_the_cluster() {
+fn a_commit_without_a_level_leaves_it_to_the_primary() {
     let request = v1::CommitRequest { operations: vec![delete(b"k")], ..Default::default() };
-    for default in DurabilityLevel::ALL {
-        assert_eq!(commit(request.clone(), default).expect("valid").level, default);
-        let named = v1::CommitRequest { durability: v1::Durability::RemoteWrite.into(), ..request.clone() };
-        assert_eq!(commit(named, default).expect("valid").level, DurabilityLevel::RemoteWrite);
-    }
+    assert_eq!(commit(request.clone()).expect("valid").level, None);
+
+    let named = v1::CommitRequest { durability: v1::Durability::RemoteWrite.into(), ..request };
+    assert_eq!(commit(named).expect("valid").level, Some(DurabilityLevel::RemoteWrite));
 }
 
 #[test]
 fn malformed_commits_are_refused() {
-    let empty = commit(v1::CommitRequest::default(), LEVEL).expect_err("no operations");
+    let empty = commit(v1::CommitRequest::default()).expect_err("no operations");
     assert!(empty.to_string().contains("no operations"), "{empty}");
     let neither = v1::CommitRequest { operations: vec![v1::Operation::default()], ..Default::default() };
-    assert!(commit(neither, LEVEL).expect_err("neither").to_string().contains("neither put nor delete"));
+    assert!(commit(neither).expect_err("neither").to_string().contains("neither put nor delete"));
     let delete = || v1::Operation { operation: Some(v1::operation::Operation::Delete(v1::Delete { key: "k".into() })) };
     let level = v1::CommitRequest { operations: vec![delete()], durability: 99, ..Default::default() };
-    assert!(commit(level, LEVEL).is_err());
+    assert!(commit(level).is_err());
     let short_id = v1::CommitRequest { operations: vec![delete()], request_id: "abc".into(), ..Default::default() };
-    assert!(commit(short_id, LEVEL).is_err());
+    assert!(commit(short_id).is_err());
     let condition = v1::Precondition { key: "k".into(), condition: None };
     let unset = v1::CommitRequest { operations: vec![delete()], preconditions: vec![condition], ..Default::default() };
-    assert!(commit(unset, LEVEL).expect_err("no condition").to_string().contains("no condition"));
+    assert!(commit(unset).expect_err("no condition").to_string().contains("no condition"));
 }
 
 #[test]
 fn a_commit_response_contains_the_node_and_a_token() {
     let view = NodeView::starting(NodeId::new(1));
     let position = Position::new(TimelineId::new(2), understudy_types::Lsn::new(0x0100_00A0));
-    let answer = committed_to_wire(&view, Committed { position, already_done: true });
+    let answer = committed_to_wire(&view, &Written::new(view.me, Committed { position, already_done: true }));
     assert_eq!((answer.node_id, answer.already_done), (view.me.to_string(), true));
     assert_eq!(answer.node_name, view.cluster.name_of(view.me));
     let token = convert::token(&answer.token).expect("well-formed").expect("a token");

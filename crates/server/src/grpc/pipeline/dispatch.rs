@@ -1,6 +1,6 @@
 //! Begins the work of calls that have arrived together.
 //!
-//! Commits and plain reads that stay on this node share their work. All other calls go to the method of the unary service,
+//! Commits and plain reads that stay on this node share their work. All other calls go to the handler of the unary call,
 //! and so do the calls that have to wait for memory.
 
 use std::collections::BTreeMap;
@@ -13,27 +13,27 @@ use futures::future::{BoxFuture, join_all};
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use tokio::time::Instant;
-use tonic::metadata::{MetadataMap, MetadataValue};
-use tonic::{Extensions, Request, Status};
+use tonic::Status;
 use understudy_api::error::RpcError;
-use understudy_api::forwarding::NO_FORWARD_HEADER;
 use understudy_api::pipeline::PIPELINE_PATH;
-use understudy_api::v1::kv_server::Kv;
 use understudy_api::v1::{self, pipeline_answer::Result as Answer};
-use understudy_database::Found;
+use understudy_database::forward::Forwarding;
 use understudy_database::memory::{COUNTED_BYTES_MIN, Room};
 use understudy_database::reads::Consistency;
-use understudy_engine::Commit;
+use understudy_database::write::{Grouping, TraceParent, WriteRequest};
+use understudy_database::{Found, READ_DEADLINE};
 use understudy_front::budget::{Reserved, wait_deadline};
-use understudy_front::deadline::{Deadline, wait_limit};
+use understudy_front::call::Call;
+use understudy_front::deadline::wait_limit;
 use understudy_member::view::NodeView;
 use understudy_rules::access::Caller;
-use understudy_telemetry::handle::{CommitSpan, ReadTimer};
+use understudy_telemetry::handle::ReadTimer;
 use understudy_types::limits;
 
 use super::outbox::{Outbox, Ticket};
 use super::{Port, wire};
-use crate::grpc::kv::{self, READ_DEADLINE, commit_deadline};
+use crate::grpc::data::LINEARIZABLE;
+use crate::grpc::kv;
 
 /// Longer than any call waits. A deadline cannot hold every number.
 const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 60 * 60);
@@ -41,30 +41,22 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 /// Each future puts its answers into the outbox.
 type Work<'a> = FuturesUnordered<BoxFuture<'a, ()>>;
 
-pub(super) struct Dispatcher<K> {
-    pub port: Arc<Port<K>>,
-    /// The request that has opened the stream.
-    pub head: Request<()>,
+pub(super) struct Dispatcher {
+    pub port: Arc<Port>,
+    pub forwarding: Forwarding,
     pub outbox: Outbox,
 }
 
 /// What a unary call has in its headers.
 struct Headers {
     timeout: Option<Duration>,
-    /// Only the trace context.
-    metadata: MetadataMap,
+    trace: Option<Arc<TraceParent>>,
 }
 
 impl Headers {
     fn of(call: &wire::Call) -> Self {
-        let mut metadata = MetadataMap::new();
-        for (name, text) in [("traceparent", &call.traceparent), ("tracestate", &call.tracestate)] {
-            if let Some(Ok(value)) = (!text.is_empty()).then(|| MetadataValue::try_from(text.as_str())) {
-                metadata.insert(name, value);
-            }
-        }
         let timeout = (call.timeout_ms > 0).then(|| Duration::from_millis(call.timeout_ms).min(TIMEOUT_MAX));
-        Self { timeout, metadata }
+        Self { timeout, trace: TraceParent::new(&call.traceparent, &call.tracestate) }
     }
 }
 
@@ -74,9 +66,9 @@ struct Group {
     view: Arc<NodeView>,
     forwards_commits: bool,
     forwards_reads: bool,
-    commits: Vec<Commit>,
+    commits: Vec<WriteRequest>,
     /// One for each of `commits`, with the longest wait.
-    committing: Vec<(Ticket, CommitSpan, Duration)>,
+    committing: Vec<(Ticket, Duration)>,
     reads: BTreeMap<ReadKind, Vec<(Reading, Bytes)>>,
 }
 
@@ -89,21 +81,20 @@ struct Reading {
     _timer: ReadTimer,
 }
 
-const LINEARIZABLE: Consistency = Consistency::Linearizable { token: None };
 const EVENTUAL: Consistency = Consistency::Eventual { max_staleness_ms: None };
 
-impl<K: Kv> Dispatcher<K> {
+impl Dispatcher {
     pub fn refuse(&self, calls: Vec<wire::Call>, refusal: &RpcError) {
         calls.iter().for_each(|call| self.outbox.answer(ticket(call), Err(refusal.clone().into())));
     }
 
     pub fn begin<'a>(&'a self, calls: Vec<wire::Call>, caller: Caller, work: &Work<'a>) {
-        let (forwarder, now) = (self.port.forwarder.as_ref(), Instant::now());
+        let database = &*self.port.service.database;
         let mut group = Group {
             caller,
-            view: self.port.database.view(),
-            forwards_commits: forwarder.is_some_and(|forwarder| forwarder.takes(&self.head)),
-            forwards_reads: forwarder.is_some_and(|forwarder| forwarder.takes_read(&self.head).unwrap_or(true)),
+            view: database.view(),
+            forwards_commits: database.forwards(self.forwarding),
+            forwards_reads: database.forwards_read(self.forwarding).unwrap_or(true),
             commits: Vec::new(),
             committing: Vec::new(),
             reads: BTreeMap::new(),
@@ -113,20 +104,32 @@ impl<K: Kv> Dispatcher<K> {
                 self.outbox.answer(ticket(&call), Err(error.into()));
             }
         }
-        let (Group { caller, view, commits, committing, reads, .. }, database) = (group, &*self.port.database);
-        let begun = if commits.is_empty() { Vec::new() } else { database.begin_commits(&caller, commits) };
-        for (begun, (ticket, span, limit)) in begun.into_iter().zip(committing) {
-            let view = Arc::clone(&view);
-            let answer = move |outcome: Result<_, RpcError>| {
-                let outcome = outcome.map(|committed| kv::committed_to_wire(&view, committed)).map_err(Status::from);
-                span.end(&outcome);
-                self.outbox.answer(ticket, outcome.map(Answer::Commit));
-            };
-            work.push(database.finish_commit(begun, now + limit).map(answer).boxed());
+
+        if !group.commits.is_empty() {
+            self.commit_together(&mut group, work);
         }
-        for ((is_linearizable, timeout), keys) in reads {
+        for ((is_linearizable, timeout), keys) in group.reads {
             let consistency = if is_linearizable { LINEARIZABLE } else { EVENTUAL };
-            work.push(self.read_together(caller.clone(), keys, consistency, timeout).boxed());
+            work.push(self.read_together(group.caller.clone(), keys, consistency, timeout).boxed());
+        }
+    }
+
+    /// Queues the commits at once. Each has its own deadline, and is answered as soon as it has ended.
+    fn commit_together<'a>(&'a self, group: &mut Group, work: &Work<'a>) {
+        let database = &*self.port.service.database;
+        let begun = database.begin_writes(&group.caller, &group.commits, Grouping::Independent);
+        let begun = begun.expect("only a batch fails as a whole");
+
+        let now = Instant::now();
+        let shared = Arc::new((group.caller.clone(), Arc::clone(&group.view)));
+        for (mut pending, (ticket, limit)) in begun.into_iter().zip(group.committing.drain(..)) {
+            let shared = Arc::clone(&shared);
+            work.push(Box::pin(async move {
+                let (caller, view) = &*shared;
+                let written = database.finish_write(caller, &mut pending, now + limit).await;
+                let answer = written.map(|written| Answer::Commit(kv::committed_to_wire(view, &written)));
+                self.outbox.answer(ticket, answer.map_err(Status::from));
+            }));
         }
     }
 
@@ -138,7 +141,7 @@ impl<K: Kv> Dispatcher<K> {
         consistency: Consistency,
         timeout: Option<Duration>,
     ) {
-        let database = &*self.port.database;
+        let database = &*self.port.service.database;
         let deadline = wait_deadline(timeout);
         let read_deadline = || deadline.min(Instant::now() + READ_DEADLINE);
         let answer = |reading: Reading, found: Result<Found, RpcError>| {
@@ -181,7 +184,7 @@ impl<K: Kv> Dispatcher<K> {
         let reserved = self.port.budget.reserve_call(path, message)?;
         let ticket = |reserved| Ticket { id: call.id, path, _reserved: Some(reserved), room: Room::default() };
         let headers = Headers::of(call);
-        let telemetry = &self.port.telemetry;
+        let telemetry = &self.port.service.telemetry;
 
         match request {
             wire::Request::Get(_) if reserved.is_complete() => {
@@ -198,11 +201,9 @@ impl<K: Kv> Dispatcher<K> {
                 }
             }
             wire::Request::Commit(_) if reserved.is_complete() && !group.forwards_commits => {
-                let commit = kv::commit(decode(message)?, group.view.default_durability(&group.caller))?;
-                let span = telemetry.commit_span(&headers.metadata);
-                group.commits.push(Commit { trace: span.trace(), ..commit });
-                let limit = wait_limit(headers.timeout, commit_deadline(&group.view));
-                group.committing.push((ticket(reserved), span, limit));
+                group.commits.push(WriteRequest { trace: headers.trace, ..kv::commit(decode(message)?)? });
+                let limit = wait_limit(headers.timeout, group.view.commit_deadline());
+                group.committing.push((ticket(reserved), limit));
                 return Ok(());
             }
             wire::Request::Get(_) | wire::Request::Commit(_) | wire::Request::Txn(_) => {}
@@ -212,55 +213,36 @@ impl<K: Kv> Dispatcher<K> {
         Ok(())
     }
 
-    /// Waits for what `reserved` lacks, and calls the unary service.
+    /// Waits for what `reserved` lacks, and runs the handler of the unary call.
     async fn single(&self, id: u64, request: wire::Request, mut reserved: Reserved, headers: Headers, caller: Caller) {
         let (path, message) = request.unary();
         let bytes = message.len();
         let deadline = wait_deadline(headers.timeout);
-        let room = self.outbox.room(deadline);
-        let head = self.head_of(headers, caller, room.clone(), deadline);
+        let call = Call {
+            caller,
+            forwarding: self.forwarding,
+            deadline: headers.timeout.map(|_| deadline),
+            room: self.outbox.room(deadline),
+            trace: headers.trace,
+        };
 
         let result: Result<Answer, Status> = async {
             if !reserved.is_complete() {
                 reserved =
                     self.port.budget.wait_for_call(path, std::mem::take(&mut reserved), bytes, deadline)?.await?;
             }
-            let service = &self.port.kv;
+            let service = &self.port.service;
             Ok(match request {
-                wire::Request::Get(message) => Answer::Get(service.get(unary(head, message)?).await?.into_inner()),
+                wire::Request::Get(message) => Answer::Get(service.answer_get(&call, &decode_owned(message)?).await?),
                 wire::Request::Commit(message) => {
-                    Answer::Commit(service.commit(unary(head, message)?).await?.into_inner())
+                    Answer::Commit(service.answer_commit(&call, decode_owned(message)?).await?)
                 }
-                wire::Request::Txn(message) => Answer::Txn(service.txn(unary(head, message)?).await?.into_inner()),
+                wire::Request::Txn(message) => Answer::Txn(service.answer_txn(&call, decode_owned(message)?).await?),
             })
         }
         .await;
-        self.outbox.answer(Ticket { id, path, _reserved: Some(reserved), room }, result);
+        self.outbox.answer(Ticket { id, path, _reserved: Some(reserved), room: call.room }, result);
     }
-
-    fn head_of(
-        &self,
-        Headers { timeout, mut metadata }: Headers,
-        caller: Caller,
-        room: Room,
-        deadline: Instant,
-    ) -> Request<()> {
-        if let Some(value) = self.head.metadata().get(NO_FORWARD_HEADER) {
-            metadata.insert(NO_FORWARD_HEADER, value.clone());
-        }
-        let mut request = Request::from_parts(metadata, Extensions::new(), ());
-        request.extensions_mut().insert(caller);
-        request.extensions_mut().insert(room);
-        if timeout.is_some() {
-            request.extensions_mut().insert(Deadline(deadline));
-        }
-        request
-    }
-}
-
-fn unary<M: prost::Message + Default>(head: Request<()>, message: Bytes) -> Result<Request<M>, RpcError> {
-    let message = M::decode(message).map_err(malformed)?;
-    Ok(head.map(|()| message))
 }
 
 /// For a call that is refused at once.
@@ -271,9 +253,9 @@ fn ticket(call: &wire::Call) -> Ticket {
 
 /// Decodes a copy, because a slow call must not keep the whole message in memory.
 fn decode<M: prost::Message + Default>(message: &[u8]) -> Result<M, RpcError> {
-    M::decode(Bytes::copy_from_slice(message)).map_err(malformed)
+    decode_owned(Bytes::copy_from_slice(message))
 }
 
-fn malformed(error: prost::DecodeError) -> RpcError {
-    RpcError::invalid_argument(format!("the request is malformed: {error}"))
+fn decode_owned<M: prost::Message + Default>(message: Bytes) -> Result<M, RpcError> {
+    M::decode(message).map_err(|error| RpcError::invalid_argument(format!("the request is malformed: {error}")))
 }

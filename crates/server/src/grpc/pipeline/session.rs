@@ -12,7 +12,6 @@ use futures::{FutureExt, StreamExt};
 use tokio::task::coop::unconstrained;
 use tonic::{Code, Status, Streaming};
 use understudy_api::error::{Reason, RpcError};
-use understudy_api::v1::kv_server::Kv;
 use understudy_front::caller::Admission;
 use understudy_types::limits::{PIPELINE_CALLS_MAX, PIPELINE_MESSAGE_BYTES_MAX, at_most};
 
@@ -23,7 +22,7 @@ use super::wire;
 /// The messages that are read before their calls begin.
 const MESSAGES_AT_ONCE: usize = 16;
 
-pub(super) async fn run<K: Kv>(dispatcher: Dispatcher<K>, admission: Admission, messages: Streaming<wire::Message>) {
+pub(super) async fn run(dispatcher: Dispatcher, admission: Admission, messages: Streaming<wire::Message>) {
     let (stop, outbox) = (dispatcher.port.stop.child_token(), &dispatcher.outbox);
     let mut stopped = pin!(stop.cancelled());
     let mut inbox = Inbox { messages, end: None };

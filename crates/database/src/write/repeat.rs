@@ -1,0 +1,94 @@
+//! Repeats a write while a prepared transaction locks its keys, or while the queue is full (INV-WAIT).
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep, timeout};
+use understudy_api::error::RpcError;
+use understudy_engine::{CommitError, Engine, Refusal};
+use understudy_rules::access::Caller;
+
+use super::{AdmittedWrite, Decided};
+use crate::Database;
+use crate::access::writes::operation_of;
+
+/// The least time between two attempts. It doubles each time.
+const PAUSE_MIN: Duration = Duration::from_millis(1);
+const PAUSE_MAX: Duration = Duration::from_millis(128);
+/// No further attempt begins this close to the deadline, so that the client learns the cause.
+pub(super) const DEADLINE_MARGIN: Duration = Duration::from_millis(250);
+/// How often the first of the waiting writes looks at a full queue.
+const QUEUE_PAUSE: Duration = Duration::from_millis(1);
+
+impl Database {
+    /// Waits for the submitted attempt, and makes further ones while that can help.
+    pub(crate) async fn last_attempt(
+        &self,
+        caller: &Caller,
+        admitted: &mut AdmittedWrite,
+        deadline: Instant,
+    ) -> Decided {
+        let mut pause = PAUSE_MIN;
+        loop {
+            let error = match admitted.ticket.take().expect("an attempt is submitted").outcome(deadline).await {
+                Ok(executed) => return Ok(Ok(executed)),
+                Err(error) => error,
+            };
+            if !Box::pin(self.wait_to_repeat(admitted, &error, pause, deadline)).await {
+                return Ok(Err(error));
+            }
+
+            self.submit_again(caller, admitted)?;
+            pause = PAUSE_MAX.min(2 * pause);
+        }
+    }
+
+    /// Checks the rights again (INV-RIGHTS), and takes nothing from the caller's limits.
+    pub(crate) fn submit_again(&self, caller: &Caller, admitted: &mut AdmittedWrite) -> Result<(), RpcError> {
+        let (engine, timeline) = self.reads.primary(operation_of(&admitted.write.action))?;
+        let (author, _) = self.guard.authorize_write(&self.view(), caller, &admitted.write.action)?;
+
+        admitted.write.author = author;
+        admitted.timeline = timeline;
+        admitted.locks_released = Some(engine.locks_released());
+        admitted.ticket = engine.submit([admitted.write.clone()]).pop();
+        Ok(())
+    }
+
+    /// Returns false if the error is final, or if no time is left for an attempt.
+    async fn wait_to_repeat(
+        &self,
+        admitted: &mut AdmittedWrite,
+        error: &CommitError,
+        pause: Duration,
+        deadline: Instant,
+    ) -> bool {
+        let Some(released) = &mut admitted.locks_released else { return false };
+        if let CommitError::QueueFull { .. } = error {
+            return self.wait_for_queue(pause, deadline).await;
+        }
+
+        let is_locked = matches!(error, CommitError::Refused(Refusal::Locked { .. }));
+        is_locked && ends_in_time(async { tokio::join!(sleep(pause), released.changed()) }, deadline).await
+    }
+
+    /// Waits for at least `pause`, and until the queue has room. Returns false if no time is left for an attempt.
+    pub(super) async fn wait_for_queue(&self, pause: Duration, deadline: Instant) -> bool {
+        let has_room = async {
+            sleep(pause).await;
+            let _turn = self.queue_turn.lock().await;
+            while self.is_queue_full() {
+                sleep(QUEUE_PAUSE).await;
+            }
+        };
+        ends_in_time(has_room, deadline).await
+    }
+
+    pub(super) fn is_queue_full(&self) -> bool {
+        self.view().engine.as_ref().is_some_and(Engine::is_queue_full)
+    }
+}
+
+async fn ends_in_time(wait: impl Future, deadline: Instant) -> bool {
+    let left = deadline.saturating_duration_since(Instant::now()).saturating_sub(DEADLINE_MARGIN);
+    !left.is_zero() && timeout(left, wait).await.is_ok()
+}
