@@ -55,11 +55,9 @@ use understudy_telemetry::Telemetry;
 use understudy_types::WatchExt;
 use understudy_types::limits;
 
+use self::applications::Applications;
 use crate::config::{RunningConfig, ServerConfig};
-use crate::etcd;
 use crate::http::console::Shared;
-
-use applications::Applications;
 pub use health::Health;
 pub(crate) use slots::slot_to_wire;
 pub(crate) use two_phase::prepared_to_wire;
@@ -116,7 +114,7 @@ pub async fn spawn(
     let port = Ending::with(stop);
     let etcd_port = Ending::with(&port.stop);
     let backup = backup::BackupService(Backups::new(handles, slots.clone(), port.stop.clone(), stop.clone()));
-    let Applications { database, for_clients, for_members, etcd: backend, budget: clients_budget } =
+    let Applications { database, for_clients, for_members, budget: clients_budget } =
         Applications::new(handles, hot_standby, telemetry, stop, &port.stop);
     let workers = telemetry.instruments().subscriptions.clone();
     let subscriber = Arc::new(Subscriber::new(Arc::clone(handles), Arc::clone(&database), workers.clone()));
@@ -138,9 +136,9 @@ pub async fn spawn(
     let forwards = handles.control.state().with(|applied| applied.state.settings.forward_to_primary);
     let etcd = ports.etcd.map(|listener| {
         let settings = Arc::new(RunningConfig(config.clone()));
-        let parts = etcd::Parts {
+        let parts = understudy_etcd::Parts {
             node: handles,
-            backend,
+            database: Arc::clone(&database),
             admin: Admin::new(Arc::clone(handles), Arc::clone(&database), workers.clone(), settings),
             operating: &operating,
             budget: clients_budget,
@@ -150,7 +148,7 @@ pub async fn spawn(
             startup: Arc::clone(&startup),
             stop: etcd_port.stop.clone(),
         };
-        etcd::serve(listener, parts)
+        understudy_etcd::serve(listener, parts)
     });
     let clients = client_builder(handles.config.memory.client_window_bytes)
         .layer(metered::MeteredLayer::new(telemetry.clone()))

@@ -6,8 +6,7 @@
 //! | `code_pages` | keeps the program in memory |
 //! | [`server`], `stopping`, `systemd`, [`exit`] | start and stop the process |
 //! | [`config`] | the configuration from file, environment and flags |
-//! | [`grpc`] | the gRPC services, thin translations to [`understudy_database`] and [`understudy_admin`] |
-//! | `etcd` | the port for clients of etcd, which translates in the same way |
+//! | [`grpc`] | the gRPC ports, and the native services over [`understudy_database`] and [`understudy_admin`] |
 //! | `hooks` | runs a command when the role of this node changes |
 //! | [`http`] | the HTTP port: the console, metrics, and probes for load balancers |
 
@@ -15,7 +14,6 @@ mod allocator;
 #[cfg(target_os = "linux")]
 mod code_pages;
 pub mod config;
-mod etcd;
 pub mod exit;
 pub mod grpc;
 mod hooks;
@@ -30,7 +28,3 @@ pub use understudy_member::directory::{regain, survivor};
 pub use understudy_rules::access::Name as UserName;
 /// The cluster settings, for the same crates.
 pub use understudy_rules::settings;
-
-#[cfg(test)]
-#[global_allocator]
-static ALLOCATOR: understudy_testkit::heap::Counting = understudy_testkit::heap::Counting;

@@ -26,14 +26,12 @@ use super::forward::peer::{FromMember, PositionService};
 use super::pipeline::{PipelineService, Port};
 use super::slots::SlotsService;
 use super::watch::WatchRoute;
-use crate::etcd::Backend;
 
 /// The requests of clients share one budget, whether they come directly or through a member.
 pub struct Applications {
     pub database: Arc<Database>,
     pub for_clients: Routes,
     pub for_members: Routes,
-    pub etcd: Backend,
     pub budget: Arc<Budget>,
 }
 
@@ -109,8 +107,7 @@ impl Applications {
             .add_service(from_member(node, budgeted!(RevisionsServer::from_arc(data.clone()), SMALL_BYTES_MAX)))
             .add_service(from_member(node, budgeted!(TwoPhaseServer::from_arc(data), REQUEST_BYTES_MAX)));
 
-        let etcd = Backend::new(Arc::clone(&database), telemetry.clone());
-        Self { database, for_clients, for_members, etcd, budget }
+        Self { database, for_clients, for_members, budget }
     }
 }
 

@@ -9,7 +9,7 @@ use serde::Deserialize;
 use super::{Findings, Source};
 
 /// The crates of the workspace on which each crate may depend, also in tests. All tests may use `testkit`.
-const ALLOWED: [(&str, &[&str]); 27] = [
+const ALLOWED: [(&str, &[&str]); 28] = [
     ("types", &[]),
     ("rules", &["types"]),
     ("wal", &["types"]),
@@ -62,43 +62,48 @@ const ALLOWED: [(&str, &[&str]); 27] = [
     ),
     (
         "front",
+        &["types", "rules", "api", "net", "member", "database", "admin", "telemetry", "engine", "etcd-api", "macros"],
+    ),
+    (
+        "etcd",
         &[
             "types",
             "rules",
+            "wal",
+            "store",
+            "engine",
             "api",
+            "etcd-api",
             "net",
             "member",
             "database",
             "admin",
             "telemetry",
-            "engine",
-            "etcd-api",
+            "front",
             "macros",
-            "testkit",
         ],
     ),
     (
         "server",
         &[
             "types",
+            "rules",
             "wal",
             "store",
-            "rules",
             "engine",
             "api",
-            "net",
             "raft",
+            "net",
             "replication",
             "backup",
             "member",
             "database",
-            "admin",
-            "etcd-api",
-            "macros",
-            "testkit",
             "subscriber",
+            "admin",
             "telemetry",
             "front",
+            "etcd",
+            "macros",
         ],
     ),
     ("client", &["types", "api", "net"]),
@@ -133,8 +138,8 @@ const FENCED: [(&str, &[&str]); 6] = [
     ("openraft", &["raft"]),
     // The store keeps the data in RocksDB, and raft its log.
     ("rocksdb", &["store", "raft"]),
-    // The server encodes the messages of watches itself. The tests compare the descriptors of the API with the released ones.
-    ("prost", &["api", "etcd-api", "server", "cluster-tests", "front", "benches"]),
+    // The fronts encode the messages of watches themselves. The tests compare the descriptors of the API with the released ones.
+    ("prost", &["api", "etcd-api", "server", "cluster-tests", "front", "benches", "etcd"]),
     ("anyhow", &["cli", "sim", "testkit", "xtask", "cluster-tests", "benches"]),
     ("etcd-client", &["cluster-tests"]),
     ("tokio-postgres", &["benches"]),

@@ -1,0 +1,152 @@
+//! etcd's JSON gateway. A POST with JSON becomes a gRPC call, which takes the same way as any other.
+//!
+//! [`requests`] turns the body into gRPC messages when the service asks for them, so a call that is refused takes no memory.
+//! [`answers`] turns the messages back. All other plain HTTP requests are [`probes`](super::probes).
+
+mod answers;
+mod json;
+mod requests;
+
+use std::convert::Infallible;
+use std::future::{poll_fn, ready};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use bytes::Bytes;
+use futures::future::{BoxFuture, Either};
+use futures::{FutureExt, TryFutureExt};
+use http::header::{CONTENT_TYPE, ORIGIN};
+use http::{HeaderValue, Request, Response, StatusCode, Uri, Version};
+use hyper::body::{Body as HttpBody, Frame};
+use tokio::sync::Semaphore;
+use tonic::Status;
+use tonic::body::Body;
+use tower::{Layer, Service};
+use understudy_front::budget::{Budget, FromGateway, SMALL_BYTES_MAX, SharedReserved};
+use understudy_net::listen::PlacedLayer;
+use understudy_types::run_blocking;
+use understudy_types::text::shown;
+
+use crate::admission::{HAS_LEADER, TOKEN};
+use crate::backend::Backend;
+use crate::methods::{Kind, Method};
+use crate::probes;
+
+pub(crate) use answers::json_response;
+
+/// How many large messages are converted at once. Each needs a few times its size meanwhile.
+const CONVERSIONS_MAX: usize = 2;
+/// Precede each gRPC message: a compression flag, and the length in four bytes.
+const HEADER_BYTES: usize = 5;
+
+/// The memory and the threads for JSON.
+pub(crate) struct Resources {
+    budget: Arc<Budget>,
+    conversions: Arc<Semaphore>,
+}
+
+impl Resources {
+    pub fn new(budget: Arc<Budget>) -> Arc<Self> {
+        Arc::new(Self { budget, conversions: Arc::new(Semaphore::new(CONVERSIONS_MAX)) })
+    }
+
+    /// A large message would block the runtime for long enough to delay the beats.
+    async fn convert<T: Send + 'static>(&self, bytes: usize, work: impl FnOnce() -> T + Send + 'static) -> T {
+        if bytes <= SMALL_BYTES_MAX {
+            return work();
+        }
+        let permit = Arc::clone(&self.conversions).acquire_owned().await.expect("the semaphore is never closed");
+        run_blocking(move || (work(), permit)).await.0
+    }
+}
+
+#[derive(Clone)]
+pub(crate) struct Gateway<S> {
+    pub inner: S,
+    pub backend: Backend,
+    pub resources: Arc<Resources>,
+}
+
+type Answer = BoxFuture<'static, Result<Response<Body>, Infallible>>;
+
+impl<S> Service<Request<Body>> for Gateway<S>
+where
+    S: Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future: Send + 'static>,
+{
+    type Response = Response<Body>;
+    type Error = Infallible;
+    type Future = Either<S::Future, Answer>;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        self.inner.poll_ready(context)
+    }
+
+    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
+        let content_type = request.headers().get(CONTENT_TYPE).map_or(&[][..], HeaderValue::as_bytes);
+        if request.version() == Version::HTTP_2 && content_type.starts_with(b"application/grpc") {
+            return Either::Left(self.inner.call(request));
+        }
+        let Some(method) = Method::of_json(request.uri().path()) else { return Either::Right(self.probe(request)) };
+        if let Some(refusal) = refusal(&request) {
+            return Either::Right(ready(Ok(refusal)).boxed());
+        }
+        // Strangers take nothing from the budget of clients. Their calls are small and few.
+        let text = (method.kind != Kind::Open).then(SharedReserved::default);
+        let account = self.resources.budget.account(request.extensions());
+        request.extensions_mut().insert(FromGateway { account: account.clone(), text: text.clone() });
+        let resources = Arc::clone(&self.resources);
+        let answer = self.inner.call(as_grpc(request, method, &resources, text));
+        Either::Right(Box::pin(async move { Ok(answers::to_json(answer.await?, method, resources, account).await) }))
+    }
+}
+
+impl<S> Gateway<S> {
+    fn probe(&self, request: Request<Body>) -> Answer {
+        let probes = tower::service_fn(|request: Request<Body>| {
+            let unknown = || {
+                let path = shown(request.uri().path());
+                answers::error(&Status::not_found(format!(
+                    "{path} does not exist; this port has /v3, /version and /health, and the HTTP port has the metrics"
+                )))
+            };
+            ready(Ok::<_, Infallible>(probes::answer(&self.backend, request.uri()).unwrap_or_else(unknown)))
+        });
+        let as_json = |response: Response<Body>| {
+            Status::from_header_map(response.headers()).map_or(response, |refusal| answers::error(&refusal))
+        };
+        PlacedLayer.layer(probes).call(request).map_ok(as_json).boxed()
+    }
+}
+
+fn refusal(request: &Request<Body>) -> Option<Response<Body>> {
+    if request.method() != http::Method::POST {
+        let mut response = answers::error(&Status::unimplemented("the calls of the gateway need the method POST"));
+        *response.status_mut() = StatusCode::METHOD_NOT_ALLOWED;
+        return Some(response);
+    }
+    // Any web page could otherwise write through the browser of its visitor, with that visitor's address and certificate.
+    let from_page =
+        || Status::permission_denied("the gateway takes no requests of web pages; leave out the header Origin");
+    request.headers().contains_key(ORIGIN).then(|| answers::error(&from_page()))
+}
+
+fn as_grpc(
+    mut request: Request<Body>,
+    method: &'static Method,
+    resources: &Arc<Resources>,
+    text: Option<SharedReserved>,
+) -> Request<Body> {
+    *request.uri_mut() = Uri::from_static(method.path);
+    let headers = request.headers_mut();
+    for name in [TOKEN, HAS_LEADER] {
+        if let Some(value) = headers.remove(format!("grpc-metadata-{name}")) {
+            headers.insert(name, value);
+        }
+    }
+    request.map(|body| requests::from_json(body, method, Arc::clone(resources), text))
+}
+
+async fn next_frame(body: &mut Body) -> Result<Option<Frame<Bytes>>, Status> {
+    poll_fn(|context| Pin::new(&mut *body).poll_frame(context)).await.transpose()
+}

@@ -1,0 +1,92 @@
+//! The service KV. A put or a deletion is a transaction of one operation.
+//!
+//! | module | what it does |
+//! |---|---|
+//! | [`check`] | refuses the requests that etcd refuses without looking at the data |
+//! | [`range`] | reads a range, and filters and sorts its keys |
+//! | [`steps`] | turns compares and operations into those of a native transaction |
+//! | [`txn`] | runs a transaction, and turns its results into etcd's |
+
+mod check;
+mod range;
+mod steps;
+mod txn;
+
+use tonic::{Request, Response, Status};
+use understudy_api::error::RpcError;
+use understudy_etcd_api::etcdserverpb::kv_server::Kv;
+use understudy_etcd_api::etcdserverpb::request_op::Request as Operation;
+use understudy_etcd_api::etcdserverpb::response_op::Response as Outcome;
+use understudy_etcd_api::etcdserverpb::{
+    CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
+    RangeRequest, RangeResponse, RequestOp, ResponseHeader, TxnRequest, TxnResponse,
+};
+
+use crate::backend::{Backend, Call};
+use crate::error::EtcdError;
+
+pub(crate) use range::position_of;
+
+pub(crate) struct KvService {
+    backend: Backend,
+}
+
+impl KvService {
+    pub(crate) fn new(backend: Backend) -> Self {
+        Self { backend }
+    }
+
+    async fn write(
+        &self,
+        call: &Call,
+        operation: Operation,
+    ) -> Result<(Option<ResponseHeader>, Option<Outcome>), Status> {
+        let request = TxnRequest { success: vec![RequestOp { request: Some(operation) }], ..TxnRequest::default() };
+        let mut answer = self.backend.txn(call, request).await?;
+        Ok((answer.header, answer.responses.pop().and_then(|outcome| outcome.response)))
+    }
+}
+
+fn wrong_result() -> Status {
+    RpcError::internal("the results of the transaction do not fit its operations").into()
+}
+
+#[understudy_macros::grpc_service]
+impl Kv for KvService {
+    async fn range(&self, request: Request<RangeRequest>) -> Result<Response<RangeResponse>, Status> {
+        self.backend.range(&Call::of(&request)?, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
+        let (header, outcome) = self.write(&Call::of(&request)?, Operation::RequestPut(request.into_inner())).await?;
+        let Some(Outcome::ResponsePut(put)) = outcome else { return Err(wrong_result()) };
+        Ok(Response::new(PutResponse { header, ..put }))
+    }
+
+    async fn delete_range(
+        &self,
+        request: Request<DeleteRangeRequest>,
+    ) -> Result<Response<DeleteRangeResponse>, Status> {
+        let call = Call::of(&request)?;
+        let (header, outcome) = self.write(&call, Operation::RequestDeleteRange(request.into_inner())).await?;
+        let Some(Outcome::ResponseDeleteRange(deleted)) = outcome else { return Err(wrong_result()) };
+        Ok(Response::new(DeleteRangeResponse { header, ..deleted }))
+    }
+
+    async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
+        self.backend.txn(&Call::of(&request)?, request.into_inner()).await.map(Response::new)
+    }
+
+    /// Succeeds even if `history_retention` has removed the revision already, because Kubernetes compacts that late.
+    async fn compact(&self, request: Request<CompactionRequest>) -> Result<Response<CompactionResponse>, Status> {
+        let (call, revision) = (Call::of(&request)?, request.get_ref().revision);
+        let point = self.backend.point(&call, false).await?;
+        if revision <= point.revisions.floor() {
+            return Err(EtcdError::Compacted.into());
+        }
+        if revision > point.revision() {
+            return Err(EtcdError::FutureRevision.into());
+        }
+        Ok(Response::new(CompactionResponse { header: Some(self.backend.compact(&call, revision).await?) }))
+    }
+}

@@ -1,0 +1,158 @@
+//! The calls with which etcd's tools inspect and repair a cluster. Those that have no counterpart here name the command to use.
+
+use std::sync::Arc;
+
+use futures::stream::Empty;
+use tonic::{Request, Response, Status};
+use understudy_admin::Admin;
+use understudy_api::error::RpcError;
+use understudy_api::v1;
+use understudy_etcd_api::etcdserverpb as pb;
+use understudy_etcd_api::etcdserverpb::alarm_request::AlarmAction;
+use understudy_etcd_api::mvccpb::KeyValue;
+use understudy_member::view::NodeView;
+use understudy_rules::access::Need;
+use understudy_store::{KeyRange, Order, Values};
+use understudy_types::{NodeId, run_blocking};
+
+use crate::backend::{Backend, Call, key_value};
+use crate::error::{EtcdError, refused, translate};
+use crate::kv::position_of;
+use crate::leader::{leader, leader_without_space};
+use crate::probes::VERSION;
+
+pub(crate) struct MaintenanceService {
+    backend: Backend,
+    admin: Admin,
+}
+
+impl MaintenanceService {
+    pub fn new(backend: Backend, admin: Admin) -> Self {
+        Self { backend, admin }
+    }
+
+    fn admit<T>(&self, request: &Request<T>, operation: &str, need: Need<'_>) -> Result<(Call, Arc<NodeView>), Status> {
+        let (call, view) = (Call::of(request)?, self.backend.database().view());
+        view.authorize(&call.caller, operation, need).map_err(translate)?;
+        Ok((call, view))
+    }
+}
+
+/// An alarm of etcd means that the cluster refuses writes, so the trouble of a standby is none.
+fn current_alarm(view: &NodeView) -> Option<pb::AlarmMember> {
+    let member_id = leader_without_space(view)?.get();
+    Some(pb::AlarmMember { member_id, alarm: pb::AlarmType::Nospace.into() })
+}
+
+fn add_to_hash(hash: u32, kv: &KeyValue) -> u32 {
+    let lengths = [kv.key.len(), kv.value.len()].map(|length| length as i64);
+    let numbers = lengths.into_iter().chain([kv.create_revision, kv.mod_revision, kv.version, kv.lease]);
+    let hash = numbers.fold(hash, |hash, number| crc32c::crc32c_append(hash, &number.to_le_bytes()));
+    crc32c::crc32c_append(crc32c::crc32c_append(hash, &kv.key), &kv.value)
+}
+
+#[understudy_macros::grpc_service]
+impl pb::maintenance_server::Maintenance for MaintenanceService {
+    type SnapshotStream = Empty<Result<pb::SnapshotResponse, Status>>;
+
+    async fn status(&self, request: Request<pb::StatusRequest>) -> Result<Response<pb::StatusResponse>, Status> {
+        let (_, view) = self.admit(&request, "the status", Need::User)?;
+        let size = match view.engine.clone() {
+            Some(engine) => run_blocking(move || engine.store().size_bytes()).await,
+            None => Ok(0),
+        };
+        let size = size.map_err(|error| RpcError::internal(error.to_string()))?.cast_signed();
+        let (header, leader) = (self.backend.header(), leader(&view));
+        let no_leader = leader.is_none().then(|| EtcdError::NoLeader.to_string());
+        let no_space = current_alarm(&view).map(|alarm| format!("memberID:{} alarm:NOSPACE ", alarm.member_id));
+        Ok(Response::new(pb::StatusResponse {
+            version: VERSION.to_owned(),
+            db_size: size,
+            db_size_in_use: size,
+            leader: leader.map_or(0, NodeId::get),
+            raft_index: header.revision.cast_unsigned(),
+            raft_applied_index: header.revision.cast_unsigned(),
+            raft_term: header.raft_term,
+            errors: no_leader.into_iter().chain(no_space).collect(),
+            is_learner: view.cluster.members.get(&view.me).is_some_and(|member| !member.voter),
+            header: Some(header),
+        }))
+    }
+
+    async fn alarm(&self, request: Request<pb::AlarmRequest>) -> Result<Response<pb::AlarmResponse>, Status> {
+        let action = request.get_ref().action();
+        let need = if action == AlarmAction::Get { Need::User } else { Need::Admin };
+        let (_, view) = self.admit(&request, "a call about alarms", need)?;
+        let kind = request.get_ref().alarm();
+        let alarm = current_alarm(&view).filter(|alarm| kind == pb::AlarmType::None || kind == alarm.alarm());
+        match action {
+            AlarmAction::Activate => Err(refused("raise alarms", "they follow what `understudy doctor` finds")),
+            AlarmAction::Deactivate if alarm.is_some() => Err(Status::failed_precondition(
+                "the alarm ends automatically; free some space on the disk of the primary, or enlarge it",
+            )),
+            AlarmAction::Get | AlarmAction::Deactivate => Ok(Response::new(pb::AlarmResponse {
+                header: Some(self.backend.header()),
+                alarms: Vec::from_iter(alarm),
+            })),
+        }
+    }
+
+    /// The store frees its space automatically. The call succeeds, so that scheduled jobs for etcd keep working.
+    async fn defragment(
+        &self,
+        request: Request<pb::DefragmentRequest>,
+    ) -> Result<Response<pb::DefragmentResponse>, Status> {
+        self.admit(&request, "a defragmentation", Need::Admin)?;
+        Ok(Response::new(pb::DefragmentResponse { header: Some(self.backend.header()) }))
+    }
+
+    /// Covers the keys as of the revision, and not their history, which each node removes at its own time.
+    async fn hash_kv(&self, request: Request<pb::HashKvRequest>) -> Result<Response<pb::HashKvResponse>, Status> {
+        let (call, _) = self.admit(&request, "the hash of all keys", Need::Admin)?;
+        let revision = request.get_ref().revision;
+        let point = self.backend.point_from(&call, true, revision).await?;
+        let (position, all) = (position_of(&point, revision)?, KeyRange::default());
+        let read = self.backend.database().read_range(&call.caller, position, all, (Order::Ascending, Values::Read));
+        let (mut read, mut hash) = (read.map_err(translate)?, 0);
+        while let Some(page) = read.next_page(usize::MAX).await.map_err(translate)? {
+            hash = page.into_iter().fold(hash, |hash, item| add_to_hash(hash, &key_value(&point.revisions, item)));
+        }
+        let compact_revision = Some(point.revisions.floor()).filter(|floor| *floor > 0).unwrap_or(-1);
+        let header = Some(self.backend.header_at(point.revision()));
+        Ok(Response::new(pb::HashKvResponse { header, hash, compact_revision }))
+    }
+
+    async fn move_leader(
+        &self,
+        request: Request<pb::MoveLeaderRequest>,
+    ) -> Result<Response<pb::MoveLeaderResponse>, Status> {
+        let (call, view) = self.admit(&request, "a switchover", Need::Admin)?;
+        let timeline = view.primary_of.ok_or(EtcdError::NotLeader)?;
+        let id = NodeId::new(request.get_ref().target_id);
+        if id != view.me {
+            let target = view.cluster.members.get(&id).filter(|member| member.voter && member.can_be_promoted());
+            let to = target.ok_or(EtcdError::BadLeaderTransferee)?.name.to_string();
+            let request = v1::SwitchoverRequest { to: to.clone(), from_timeline: timeline.get() };
+            let done = self.admin.switchover(&call.caller, request).await.map_err(translate)?;
+            if done.to != to {
+                return Err(Status::aborted(format!(
+                    "{to} has failed during the switchover; the primary is {}",
+                    done.to
+                )));
+            }
+        }
+        Ok(Response::new(pb::MoveLeaderResponse { header: Some(self.backend.header()) }))
+    }
+
+    async fn hash(&self, _: Request<pb::HashRequest>) -> Result<Response<pb::HashResponse>, Status> {
+        Err(refused("hash its files", "use HashKV to compare nodes, or run `understudy backup verify`"))
+    }
+
+    async fn snapshot(&self, _: Request<pb::SnapshotRequest>) -> Result<Response<Self::SnapshotStream>, Status> {
+        Err(refused("make snapshots", "run `understudy backup create`"))
+    }
+
+    async fn downgrade(&self, _: Request<pb::DowngradeRequest>) -> Result<Response<pb::DowngradeResponse>, Status> {
+        Err(refused("lower its version", "run `understudy restore` with a backup from before the update"))
+    }
+}
