@@ -2,6 +2,8 @@
 //!
 //! Samples can be added in any order. They are printed by metric, in the order of [`TABLE`], each metric with its help
 //! text and type. A metric without samples is not printed.
+//!
+//! The crate `prometheus-client` would rename released series: it prints the bucket `le="0.00005"` as `le="5e-05"`.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -122,6 +124,7 @@ mod tests {
         out.histogram(&table::COMMIT_SECONDS, &["on"], &histogram);
         let text = out.render();
         for line in [
+            "understudy_commit_seconds_bucket{level=\"on\",le=\"0.00005\"} 1",
             "understudy_commit_seconds_bucket{level=\"on\",le=\"0.001\"} 2",
             "understudy_commit_seconds_bucket{level=\"on\",le=\"0.005\"} 3",
             "understudy_commit_seconds_bucket{level=\"on\",le=\"30\"} 3",
