@@ -259,7 +259,7 @@ impl Cluster {
             control.freeze(name);
             return Ok(());
         }
-        self.server(name)?.signal(Signal::STOP)
+        self.server(name)?.freeze()
     }
 
     /// Continues the process with SIGCONT.

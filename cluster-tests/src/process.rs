@@ -6,9 +6,11 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 
 const POLL: Duration = Duration::from_millis(10);
+/// A thread that waits for a hung disk stops only when the disk continues.
+const FREEZE_WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// Tests share an overloaded machine, and many of them assume that there is no failover. Older binaries ignore this environment
 /// variable, and [`crate::cluster::Options::adaptive_timeout`] overrides it.
@@ -86,6 +88,18 @@ impl Server {
 
     pub fn signal(&self, signal: Signal) -> Result<()> {
         kill_process(self.pid, signal).with_context(|| format!("cannot send {signal:?} to process {}", self.id()))
+    }
+
+    /// Sends SIGSTOP and waits until all threads have stopped. They keep running until the one that takes the signal gets a CPU.
+    pub fn freeze(&self) -> Result<()> {
+        self.signal(Signal::STOP)?;
+
+        let options = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT | WaitIdOptions::NOHANG;
+        let deadline = Instant::now() + FREEZE_WAIT_MAX;
+        while waitid(WaitId::Pid(self.pid), options)?.is_none() && Instant::now() < deadline {
+            std::thread::sleep(POLL);
+        }
+        Ok(())
     }
 
     /// Sends SIGKILL and waits until the process has exited.
@@ -184,7 +198,7 @@ mod tests {
     async fn a_process_is_suspended_continued_and_stopped() {
         let dir = tempfile::tempdir().expect("a directory");
         let mut server = Server::start(&launch(dir.path(), "echo here; exec sleep 60")).expect("a process");
-        server.signal(Signal::STOP).expect("frozen");
+        server.freeze().expect("frozen");
         assert!(server.is_running());
         server.signal(Signal::CONT).expect("continued");
         let status = server.stop(Duration::from_secs(10)).await.expect("stopped");
