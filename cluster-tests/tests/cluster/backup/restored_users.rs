@@ -52,7 +52,12 @@ async fn copies_of_a_cluster_have_its_newest_users() -> Result<()> {
     let (a, data_dir) = (cluster.address("a").to_owned(), cluster.data_dir("a").to_owned());
     run(&a, "", &["put", "key", "value"]).await?;
     ensure!(regain(&data_dir, "root").await?.contains("is an admin now"));
-    ensure!(cluster.log("a").contains("access regained") && !data_dir.join("regain").exists());
+    eventually("the request to be logged and removed", async || {
+        ensure!(cluster.log("a").contains("access regained"));
+        ensure!(!data_dir.join("regain").exists());
+        Ok(())
+    })
+    .await?;
     for (user, role) in [("ann", "readonly"), ("bob", "readonly"), ("copier", "replication")] {
         let file = cluster.dir().join(user);
         std::fs::write(&file, format!("{user}-password"))?;
