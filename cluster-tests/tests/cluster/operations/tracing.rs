@@ -1,6 +1,8 @@
 //! Observability: a commit produces one trace across the client, the primary and the standbys, and every node serves
 //! metrics and health endpoints.
 
+mod fronts;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
