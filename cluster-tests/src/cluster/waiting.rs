@@ -1,5 +1,6 @@
 //! Asks the nodes for their status, until it shows what a test waits for.
 
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
@@ -7,7 +8,7 @@ use futures::future::join_all;
 use tokio::time::Instant;
 
 use super::{Cluster, Node, WAIT_MAX};
-use crate::process::Server;
+use crate::process::{Server, tail};
 use crate::view::View;
 
 /// The interval between two status requests.
@@ -52,6 +53,17 @@ impl Cluster {
             }
             tokio::time::sleep(if self.control.is_some() { SIMULATED_POLL } else { POLL }).await;
         }
+    }
+
+    /// Waits until the log of a node contains `text`. Its earlier processes count, too.
+    pub async fn wait_for_log(&self, name: &str, text: &str) -> Result<()> {
+        self.wait_for_log_file(&self.node(name).launch.log, text).await
+    }
+
+    /// The same for a process that is no node of the cluster, such as a clone.
+    pub async fn wait_for_log_file(&self, log: &Path, text: &str) -> Result<()> {
+        let what = format!("\"{text}\" in {}", log.display());
+        self.wait_for(&what, WAIT_MAX, |_| tail(log, usize::MAX).contains(text).then_some(())).await
     }
 
     /// Waits until the cluster is settled ([`View::settled`]) and returns the name of the primary.

@@ -148,7 +148,7 @@ async fn a_forgotten_slot_keeps_wal_up_to_the_limit_and_is_then_lost() -> Result
     ensure!(of_slot("active") == Some(0.0), "{metrics}");
 
     write_mib(5).await?;
-    until("the loss to be stored", async || Ok(cluster.log("n1").contains("a slot is lost").then_some(()))).await?;
+    cluster.wait_for_log("n1", "a slot is lost").await?;
     let (_, metrics) = get(&http, "/metrics").await?;
     ensure!(sample(&metrics, "understudy_slot_wal_status{slot=\"s\",wal_status=\"lost\"}") == Some(1.0), "{metrics}");
     ensure!(list(&slots).await?[0].invalidation_reason() == v1::InvalidationReason::WalRemoved);

@@ -34,10 +34,6 @@ async fn on_data(cluster: &Cluster, command: &[&str]) -> Result<String> {
     understudy(&[command, &["-o", "json", "--data-dir", &cluster.data_dir(NODE).display().to_string()]].concat()).await
 }
 
-async fn wait_for_log(cluster: &Cluster, text: &str) -> Result<()> {
-    until(text, async || Ok(cluster.log(NODE).contains(text).then_some(()))).await
-}
-
 async fn check_flows(source: &Site, subscriber: &Site, value: &'static str) -> Result<()> {
     let written = source.client.put("k/flow", value).await?;
     subscriber.wait(Some(written.position), WAIT_MAX).await?;
@@ -75,7 +71,7 @@ async fn a_new_cluster_has_the_state_of_its_original_and_leaves_that_alone() -> 
     archive.wait_complete(&original.cluster).await?;
 
     recovered.start_node(NODE)?;
-    wait_for_log(&recovered, "recover --no-archive").await?;
+    recovered.wait_for_log(NODE, "recover --no-archive").await?;
     assert!(
         recovered.client(NODE, std::time::Duration::from_secs(1)).get(b"ttl", v1::Consistency::Eventual).await.is_err()
     );
@@ -156,7 +152,7 @@ async fn a_copied_disk_continues_as_its_member_after_a_move() -> Result<()> {
 
     let mut copy = copy_disk(&old.cluster)?;
     copy.start_node(NODE)?;
-    wait_for_log(&copy, "members set-address").await?;
+    copy.wait_for_log(NODE, "members set-address").await?;
     let set_address = ["members", "set-address", NODE, copy.peer_address(NODE), "--timeout", "60s", "-o", "json"];
     state.check_report(&at(&copy, &set_address).await?)?;
     let moved = Site::of(copy).await?;

@@ -1,8 +1,7 @@
 //! Clones of a node's machine, and disks that go back to a snapshot.
 
 use anyhow::{Context, Result, ensure};
-use cluster_tests::cluster::{Cluster, Options, WAIT_MAX};
-use cluster_tests::process::tail;
+use cluster_tests::cluster::{Options, WAIT_MAX};
 use cluster_tests::scenario::{SOME, Scenario};
 use cluster_tests::view::{View, member};
 use understudy_api::v1::MemberStatus;
@@ -25,11 +24,6 @@ async fn take_live_snapshot(scenario: &mut Scenario, name: &str) -> Result<()> {
     scenario.workload.wait_more(SOME, SOME, WAIT_MAX).await.map(drop)
 }
 
-async fn wait_for_log(cluster: &Cluster, log: &std::path::Path, text: &str) -> Result<()> {
-    let what = format!("\"{text}\" in {}", log.display());
-    cluster.wait_for(&what, WAIT_MAX, |_| tail(log, usize::MAX).contains(text).then_some(())).await
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn clones_are_refused_and_a_failover_loses_nothing() -> Result<()> {
     // INV-ONE-PROCESS.
@@ -44,7 +38,7 @@ async fn clones_are_refused_and_a_failover_loses_nothing() -> Result<()> {
         clones.push(scenario.cluster.start_clone(&name)?);
     }
     for clone in &clones {
-        wait_for_log(&scenario.cluster, &clone.log, "another process runs as member").await?;
+        scenario.cluster.wait_for_log_file(&clone.log, "another process runs as member").await?;
     }
     let both_are_named = |view: &View| {
         let named = |member: &&MemberStatus| member.handicaps.iter().any(|handicap| handicap.name == "duplicated");
@@ -80,7 +74,7 @@ async fn a_reverted_standby_is_not_promoted_and_comes_back_with_the_primary() ->
     scenario.cluster.start_node(&standby)?;
     scenario.cluster.exclude(&other);
     let log = scenario.cluster.launch(&standby).log.clone();
-    wait_for_log(&scenario.cluster, &log, &format!("it waits for {other},")).await?;
+    scenario.cluster.wait_for_log_file(&log, &format!("it waits for {other},")).await?;
     ensure!(scenario.cluster.view().await.writable_primary().is_none(), "the reverted node was promoted");
 
     scenario.cluster.start_node(&other)?;

@@ -9,15 +9,10 @@ use cluster_tests::scenario::{SOME, Scenario};
 
 const WATCH: Duration = Duration::from_secs(4);
 
-async fn wait_for_log(cluster: &Cluster, name: &str, text: &str) -> Result<()> {
-    let what = format!("{name} to log \"{text}\"");
-    cluster.wait_for(&what, WAIT_MAX, |_| cluster.log(name).contains(text).then_some(())).await
-}
-
 /// Awaits the end of a primary whose directory has vanished. Its log and the status of its successor must tell why.
 async fn wait_replaced(cluster: &mut Cluster, primary: &str) -> Result<()> {
     ensure!(!cluster.wait_exit(primary).await?.success(), "it ended without an error");
-    wait_for_log(cluster, primary, "the data directory has vanished").await?;
+    cluster.wait_for_log(primary, "the data directory has vanished").await?;
     let is_named = |view: &cluster_tests::view::View| {
         let member = view.primary()?.members.iter().find(|member| member.name == primary)?;
         member.problem.contains("its data directory has vanished").then_some(())
@@ -65,7 +60,7 @@ async fn an_emptied_node_never_votes_bootstraps_or_counts() -> Result<()> {
     std::fs::remove_dir_all(scenario.cluster.data_dir(&emptied)).context("emptying a node")?;
     scenario.cluster.start_node(&emptied)?;
     scenario.cluster.exclude(&emptied);
-    wait_for_log(&scenario.cluster, &emptied, "lost its data directory").await?;
+    scenario.cluster.wait_for_log(&emptied, "lost its data directory").await?;
     scenario.workload.wait_more(SOME, SOME, WAIT_MAX).await?;
     let listed = |view: &cluster_tests::view::View| {
         let sync = view.primary()?.sync.clone()?;
@@ -106,7 +101,7 @@ async fn two_emptied_nodes_of_three_do_not_form_a_new_cluster() -> Result<()> {
     }
     scenario.cluster.start_all()?;
     for name in &emptied {
-        wait_for_log(&scenario.cluster, name, "lost its data directory").await?;
+        scenario.cluster.wait_for_log(name, "lost its data directory").await?;
     }
     let view = scenario.cluster.view().await;
     ensure!(view.writable_primary().is_none(), "a cluster with two emptied nodes accepts writes:\n{view}");

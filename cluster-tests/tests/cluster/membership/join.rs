@@ -110,16 +110,12 @@ async fn wait_working_with(scenario: &Scenario, voters: usize) -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_cannot_join_says_why() -> Result<()> {
     let mut cluster = start_alone(&options()).await?;
-    let wait_for_log = async |cluster: &Cluster, text: &str| {
-        let what = format!("n2 to log \"{text}\"");
-        cluster.wait_for(&what, WAIT_MAX, |_| cluster.log("n2").contains(text).then_some(())).await
-    };
     // Nobody answers there, and n1 is the name of another member.
     let original = cluster.launch("n2").arguments.clone();
     let nobody = cluster.peer_address("n3").to_owned();
     set(&mut cluster.launch_mut("n2").arguments, "--join", &nobody);
     cluster.start_node("n2")?;
-    wait_for_log(&cluster, &format!("{nobody}: ")).await?;
+    cluster.wait_for_log("n2", &format!("{nobody}: ")).await?;
     cluster.stop_node("n2").await?;
     std::fs::remove_dir_all(cluster.data_dir("n2"))?;
     cluster.launch_mut("n2").arguments = original.clone();
@@ -128,7 +124,7 @@ async fn a_node_that_cannot_join_says_why() -> Result<()> {
     let applied = async || anyhow::Ok(n1.status().await?.raft.context("no state of Raft")?.last_applied_index);
     let before = applied().await?;
     cluster.start_node("n2")?;
-    wait_for_log(&cluster, "n1 is already a member").await?;
+    cluster.wait_for_log("n2", "n1 is already a member").await?;
     cluster.stop_node("n2").await?;
     ensure!(applied().await? == before, "its attempts fill the Raft log");
     let members = |view: &View| Some(view.primary()?.members.len());
@@ -152,7 +148,7 @@ async fn a_node_that_cannot_join_says_why() -> Result<()> {
     cluster.stop_node("n2").await?;
     set(&mut cluster.launch_mut("n2").arguments, "--join", other.peer_address("n1"));
     cluster.start_node("n2")?;
-    wait_for_log(&cluster, "did not join cluster").await?;
+    cluster.wait_for_log("n2", "did not join cluster").await?;
     cluster.wait_rejoined("n2", WAIT_MAX).await?;
     other.finish().await?;
     cluster.finish().await

@@ -31,11 +31,6 @@ async fn connect_as(certificates: &Certificates, name: &str, address: &str) -> R
     Ok(certificates.member_dialer(name)?.connect(address, &tuning).await?)
 }
 
-async fn wait_for_log(cluster: &Cluster, name: &str, text: &str) -> Result<()> {
-    let what = format!("{name} to log \"{text}\"");
-    cluster.wait_for(&what, WAIT_MAX, |_| cluster.log(name).contains(text).then_some(())).await
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_moves_to_tls_and_to_new_certificates_under_load() -> Result<()> {
     let mut scenario = Scenario::start().await?;
@@ -63,13 +58,13 @@ async fn a_cluster_moves_to_tls_and_to_new_certificates_under_load() -> Result<(
     for name in &names {
         old.push(std::fs::read_to_string(certificates.node_file(name))?);
         certificates.issue_node(name)?;
-        wait_for_log(&scenario.cluster, name, "read the changed tls files").await?;
+        scenario.cluster.wait_for_log(name, "read the changed tls files").await?;
     }
     certificates.revoke(&old.iter().map(String::as_str).collect::<Vec<_>>())?;
     for name in &names {
         scenario.cluster.reload(name)?;
     }
-    wait_for_log(&scenario.cluster, &names[0], "is revoked").await?;
+    scenario.cluster.wait_for_log(&names[0], "is revoked").await?;
 
     let primary = scenario.cluster.wait_settled().await?;
     let before = scenario.workload.wait_more(SOME, SOME, WAIT_MAX).await?;
@@ -155,7 +150,7 @@ async fn a_certificate_speaks_for_its_member_only_and_not_after_a_removal() -> R
     cluster.kill9("n4")?;
     cluster.empty("n4")?;
     cluster.start_node("n4")?;
-    wait_for_log(&cluster, "n4", "an admin must add it").await?;
+    cluster.wait_for_log("n4", "an admin must add it").await?;
     client.add_member(cluster.peer_address("n4")).await?;
     cluster.wait_for("n4 to be added", WAIT_MAX, has_joined("n4")).await?;
 
@@ -223,7 +218,7 @@ async fn all_ports_have_strong_tls_and_a_restart_needs_usable_files() -> Result<
     }
 
     std::fs::write(certificates.node_file("n1"), "")?;
-    wait_for_log(&cluster, "n1", "the earlier files stay in use").await?;
+    cluster.wait_for_log("n1", "the earlier files stay in use").await?;
     let refusal = cluster.client("n1", WAIT_MAX).restart().await.err().context("the restart is refused")?;
     ensure!(refusal.message().contains("contains no certificate"), "{refusal}");
     let file = cluster.dir().join("check.toml");
