@@ -17,7 +17,7 @@ pub(crate) type RawIterator<'a> = DBRawIteratorWithThreadMode<'a, DB>;
 /// Whether a read may wait for the disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ReadMode {
-    Cache,
+    CacheOnly,
     Disk,
 }
 
@@ -183,10 +183,10 @@ mod tests {
         let (iterators, began) = (IteratorPool::new(&db), Instant::now());
         iterators.release(began);
         drop([ReadMode::Disk, ReadMode::Disk, ReadMode::CacheOnly].map(|mode| iterators.take(mode)));
-        let iterators = || Arc::strong_count(&db) - 2;
+        let count = || Arc::strong_count(&db) - 2;
         iterators.release_if_due(began + ITERATOR_IDLE_MAX / 2);
-        assert_eq!(iterators(), 3);
+        assert_eq!(count(), 3);
         iterators.release_if_due(began + ITERATOR_IDLE_MAX);
-        assert_eq!(iterators(), 0);
+        assert_eq!(count(), 0);
     }
 }
