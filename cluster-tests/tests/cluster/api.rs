@@ -7,6 +7,7 @@ mod client_api;
 pub mod commands;
 mod pipeline;
 mod prepared;
+mod python;
 mod reads;
 pub mod slot_consumer;
 mod slots;

@@ -1,20 +1,24 @@
-//! The tools for the examples in `examples/python`: a virtual environment with gRPC, ruff and mypy.
+//! The tools for `clients/python` and the examples: a virtual environment with the client, pytest, ruff and mypy.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result};
 
-use crate::cargo;
+use crate::{cargo, files};
 
-/// The first file includes the second one.
-const REQUIREMENTS: [&str; 2] = ["requirements-dev.txt", "requirements.txt"];
+const REQUIREMENTS: &str = "requirements-dev.txt";
+const PIP_INSTALL: [&str; 3] = ["install", "--quiet", "--disable-pip-version-check"];
 
-/// Returns the Python of the virtual environment. Creates the environment if it is missing or has other requirements.
+/// Returns the Python of the virtual environment, which has a new wheel of the client. Creates the environment if it is missing
+/// or has other requirements.
 pub fn interpreter() -> Result<PathBuf> {
-    let read = |name| std::fs::read_to_string(examples().join(name)).with_context(|| format!("cannot read {name}"));
-    let wanted = REQUIREMENTS.map(read).into_iter().collect::<Result<String>>()?;
-    install("python3", &environment(), &wanted, &["--requirement", REQUIREMENTS[0]])
+    let wanted = files::read(&client().join(REQUIREMENTS))?;
+    let python = install("python3", &environment(), &wanted, &["--requirement", REQUIREMENTS])?;
+
+    let only_the_client = ["--no-deps", "--no-build-isolation", "--force-reinstall", "."];
+    cargo::checked(module(&python, "pip").args(PIP_INSTALL).args(only_the_client))?;
+    Ok(python)
 }
 
 /// Creates a virtual environment of the Python `base` in `root`, unless the one there was installed for the same text `wanted`.
@@ -26,40 +30,33 @@ pub fn install(base: &str, root: &Path, wanted: &str, pip_arguments: &[&str]) ->
     if !python.is_file() || !std::fs::read_to_string(&installed).is_ok_and(|text| text == wanted) {
         let created = cargo::checked(Command::new(base).args(["-m", "venv", "--clear"]).arg(root));
         created.context("cannot create a virtual environment: install python3-venv")?;
-        let options = ["install", "--quiet", "--disable-pip-version-check"];
-        cargo::checked(module(&python, "pip").args(options).args(pip_arguments))?;
+        cargo::checked(module(&python, "pip").args(PIP_INSTALL).args(pip_arguments))?;
         std::fs::write(&installed, wanted).with_context(|| format!("cannot write {}", installed.display()))?;
     }
     Ok(python)
 }
 
-/// Checks the formatting, the lints and the types of the examples.
+/// Checks the formatting and the lints of all Python code, and the types of all but the tests.
 pub fn check() -> Result<()> {
+    // Building the wheel also generates the types of the messages.
     let python = interpreter()?;
-    cargo::checked(module(&python, "ruff").args(["format", "--check", "--no-cache"]))?;
-    cargo::checked(module(&python, "ruff").args(["check", "--no-cache"]))?;
-    let stubs = environment().join("stubs");
-    std::fs::create_dir_all(&stubs).with_context(|| format!("cannot create {}", stubs.display()))?;
-    let outputs = ["--pyi_out", "--grpc_python_out"].map(|flag| format!("{flag}={}", stubs.display()));
-    let mut protoc = module(&python, "grpc_tools.protoc");
-    cargo::checked(
-        protoc.args(outputs).args(["-I", "../../proto"]).args(["understudy/v1/kv.proto", "understudy/v1/access.proto"]),
-    )?;
-    let mut mypy = module(&python, "mypy");
-    cargo::checked(mypy.arg(".").env("MYPYPATH", stubs).env("MYPY_CACHE_DIR", environment().join("mypy-cache")))
+    let root = cargo::workspace_root();
+    cargo::checked(module(&python, "ruff").args(["format", "--check", "--no-cache"]).arg(&root))?;
+    cargo::checked(module(&python, "ruff").args(["check", "--no-cache"]).arg(&root))?;
+    cargo::checked(module(&python, "mypy").env("MYPY_CACHE_DIR", environment().join("mypy-cache")))
 }
 
-fn examples() -> PathBuf {
-    cargo::workspace_root().join("examples/python")
+fn client() -> PathBuf {
+    cargo::workspace_root().join("clients/python")
 }
 
 fn environment() -> PathBuf {
     cargo::target_dir().join("tools/python")
 }
 
-/// The command that runs a Python module in the directory of the examples.
+/// The command that runs a Python module in the directory of the client.
 fn module(python: &Path, name: &str) -> Command {
     let mut command = Command::new(python);
-    command.args(["-m", name]).current_dir(examples());
+    command.args(["-m", name]).current_dir(client());
     command
 }

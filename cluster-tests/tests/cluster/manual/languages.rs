@@ -28,13 +28,22 @@ mod tour {
 const CALLS: usize = 30;
 
 const LARGEST_VALUE: &str = "
-import sys
-from connection import connect
+from follow import kv
 from understudy.v1.kv_pb2 import CommitRequest, GetRequest, Operation, Put
-kv = connect(sys.argv[1])
 put = Put(key=b'large', value=bytes(4 << 20))
 kv.Commit(CommitRequest(request_id=b'0123456789abcdef', operations=[Operation(put=put)]), timeout=60)
 print(len(kv.Get(GetRequest(key=b'large'), timeout=60).value))
+";
+
+/// Knows one node, has no request ids, and does not retry.
+const PLAIN_COUNTER: &str = "
+import grpc, sys
+from understudy.v1.kv_pb2 import GetRequest, IncrementStep, Step, Txn, TxnRequest
+from understudy.v1.kv_pb2_grpc import KvStub
+kv = KvStub(grpc.insecure_channel(sys.argv[1]))
+for _ in sys.stdin:
+    kv.Txn(TxnRequest(txn=Txn(then=[Step(increment=IncrementStep(key=b'visits', by=1))])), timeout=30)
+    print(kv.Get(GetRequest(key=b'visits'), timeout=30).value.decode(), flush=True)
 ";
 
 pub fn page(name: &str) -> Result<String> {
@@ -106,7 +115,6 @@ fn the_code_on_the_pages_is_that_of_the_examples() -> Result<()> {
         ("guide/rust.md", "rust", "crates/client/examples"),
         ("guide/grpc.md", "python", "examples/python"),
         ("guide/grpc.md", "json", "examples/python"),
-        ("guide/any-node.md", "python", "examples/python"),
     ] {
         let examples = files(folder)?.into_iter().map(std::fs::read_to_string).collect::<Result<Vec<_>, _>>()?;
         let text = page(name)?;
@@ -153,14 +161,14 @@ async fn the_examples_follow_the_primary_and_count_each_call_once() -> Result<()
     let endpoints = cluster.endpoints().join(",");
     let folder = copy_examples(&cluster)?;
     let printed = shell(&blocks(&page("guide/grpc.md")?, None).concat(), &folder, &python, &cluster)?;
-    ensure!(printed.ends_with("\n1\n2\n3\n"), "{printed}");
+    ensure!(printed.lines().count() == 3, "{printed}");
     let length = run(Command::new(&python).args(["-c", LARGEST_VALUE, &endpoints]).current_dir(&folder))?;
     assert_eq!(length.trim(), (4 << 20).to_string());
 
     let start = |name| Script::start(&python, &folder.join(name), &endpoints);
     let (mut follower, mut counters) = (start("follow.py")?, [start("counter.py")?, start("counter.py")?]);
     let client = Client::connect(cluster.endpoints(), understudy_client::Options::default()).await?;
-    let mut values: Vec<u64> = vec![1, 2, 3];
+    let mut values: Vec<u64> = Vec::new();
     for is_frozen in [false, true] {
         let primary = cluster.wait_settled().await?;
         assert_eq!(follower.call().await?, primary);
@@ -196,12 +204,11 @@ async fn the_examples_follow_the_primary_and_count_each_call_once() -> Result<()
 async fn a_plain_python_stub_on_a_node_that_survives_sees_no_error_through_a_failover() -> Result<()> {
     let Some(python) = tool("Python with gRPC", "UNDERSTUDY_PYTHON")? else { return Ok(()) };
     let mut cluster = Cluster::start(&Options::default().forwarding()).await?;
-    let folder = copy_examples(&cluster)?;
-    let generate = "-m grpc_tools.protoc -I ../../proto --python_out=. --grpc_python_out=. understudy/v1/kv.proto";
-    run(Command::new(&python).args(generate.split(' ')).current_dir(&folder))?;
+    let script = cluster.dir().join("plain_counter.py");
+    std::fs::write(&script, PLAIN_COUNTER)?;
     let primary = cluster.wait_settled().await?;
     let standby = cluster.names().into_iter().find(|name| *name != primary).context("a standby")?;
-    let mut counter = Script::start(&python, &folder.join("any_node.py"), cluster.address(&standby))?;
+    let mut counter = Script::start(&python, &script, cluster.address(&standby))?;
     // The primary dies while the script works through the first lines.
     counter.send(CALLS * 3).await?;
     for expected in 1..=CALLS * 3 {

@@ -104,7 +104,6 @@ async fn the_security_page_leads_to_a_cluster_that_applications_follow() -> Resu
     );
     check_refusals(&reader)?;
     check_grpcurl(&reader)?;
-    check_python(&reader)?;
 
     reader.run(&format!("{AS_ADMIN}understudy config set token_lifetime=1s"), None)?;
     let password = reader.password()?;
@@ -162,16 +161,6 @@ fn check_grpcurl(reader: &Reader) -> Result<()> {
     for expected in [r#""method": "password""#, r#""method": "cert""#, r#""name": "reports""#] {
         ensure!(printed.contains(expected), "no {expected} in:\n{printed}");
     }
-    Ok(())
-}
-
-fn check_python(reader: &Reader) -> Result<()> {
-    let Some(python) = tool("Python with gRPC", "UNDERSTUDY_PYTHON")? else { return Ok(()) };
-    std::os::unix::fs::symlink(workspace().join("proto"), reader.dir.path().join("proto"))?;
-    std::fs::copy(workspace().join("examples/python/secure.py"), reader.dir.path().join("secure.py"))?;
-    let text = page("guide/grpc.md")?.replace("```bash\n", "```sh\n").replace("../../proto", "proto");
-    let printed = reader.run(&blocks(&text, Some("TLS and users")).concat(), Some(&python))?;
-    ensure!(printed.trim() == "shop", "{printed}");
     Ok(())
 }
 

@@ -1,0 +1,39 @@
+"""The client for Understudy. `understudy.asyncio` has the same classes for asyncio.
+
+>>> db = understudy.Client("10.0.0.1:7400,10.0.0.2:7400,10.0.0.3:7400")
+>>> db.increment("visits")
+1
+"""
+
+from . import asyncio as asyncio
+from . import compare, errors, step
+from ._blocking import Client, Consumer, Election, Lease, Lock, Scan, Transaction, Watch
+from ._inputs import Range, prefix
+from ._results import Change, Commit, Entry, Outcome, Position
+from ._transport.security import Security
+from .errors import Error, OutcomeUnknown, Unavailable
+
+__all__ = [
+    "Change",
+    "Client",
+    "Commit",
+    "Consumer",
+    "Election",
+    "Entry",
+    "Error",
+    "Lease",
+    "Lock",
+    "Outcome",
+    "OutcomeUnknown",
+    "Position",
+    "Range",
+    "Scan",
+    "Security",
+    "Transaction",
+    "Unavailable",
+    "Watch",
+    "compare",
+    "errors",
+    "prefix",
+    "step",
+]

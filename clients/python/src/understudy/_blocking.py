@@ -1,0 +1,209 @@
+"""The blocking classes. Each one runs the coroutines of its twin for asyncio in the calling thread."""
+
+import functools
+import inspect
+from collections.abc import Callable, Coroutine, Iterable
+from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
+
+from typing_extensions import Self
+
+from . import asyncio as aio
+from ._inputs import Consistency, Durability, Time
+from ._results import Commit, Entry, Position
+from ._streams import Feed
+from ._transport.runtime import Threads, finish
+from ._transport.security import Security
+from .v1 import kv_pb2 as kv
+
+P = ParamSpec("P")
+T = TypeVar("T")
+U = TypeVar("U")
+
+
+def _plain(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], T]:
+    @functools.wraps(method)
+    def call(self: Any, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        return method(self._twin, *args, **kwargs)
+
+    return call
+
+
+def _blocking(method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) -> Callable[Concatenate[Any, P], T]:
+    @functools.wraps(method)
+    def call(self: Any, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        return finish(method(self._twin, *args, **kwargs))
+
+    return call
+
+
+def _returning(wrap: Callable[[T], U], method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], U]:
+    @functools.wraps(method)
+    def call(self: Any, /, *args: P.args, **kwargs: P.kwargs) -> U:
+        return wrap(method(self, *args, **kwargs))
+
+    return call
+
+
+class _Context:
+    _twin: Any
+
+    def __enter__(self) -> Self:
+        finish(self._twin.__aenter__())
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        finish(self._twin.__aexit__(*exception))
+
+
+class _Feed(_Context, Generic[T]):
+    def __init__(self, twin: Feed[T]) -> None:
+        self._twin: Feed[T] = twin
+
+    @property
+    def position(self) -> Position:
+        return self._twin.position
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> T:
+        try:
+            return finish(self._twin.__anext__())
+        except StopAsyncIteration:
+            raise StopIteration from None
+
+    close = _plain(Feed.close)
+
+
+class Scan(_Feed[Entry]):
+    __doc__ = aio.Scan.__doc__
+
+
+class Watch(_Feed[Commit]):
+    __doc__ = aio.Watch.__doc__
+
+
+class Consumer(_Feed[Commit]):
+    __doc__ = aio.Consumer.__doc__
+
+    confirm = _blocking(aio.Consumer.confirm)
+
+
+class Lease(_Context):
+    __doc__ = aio.Lease.__doc__
+
+    def __init__(self, twin: aio.Lease) -> None:
+        self._twin = twin
+        self.id = twin.id
+
+    remaining = _plain(aio.Lease.remaining)
+    revoke = _blocking(aio.Lease.revoke)
+
+
+class Lock(_Context):
+    __doc__ = aio.Lock.__doc__
+
+    def __init__(self, twin: aio.Lock) -> None:
+        self._twin: aio.Lock = twin
+
+    @property
+    def token(self) -> int:
+        return self._twin.token
+
+    @property
+    def guard(self) -> kv.Compare:
+        return self._twin.guard
+
+    @property
+    def lease(self) -> Lease:
+        return Lease(self._twin.lease)
+
+    acquire = _blocking(aio.Lock.acquire)
+    owned = _blocking(aio.Lock.owned)
+    release = _blocking(aio.Lock.release)
+
+
+class Election(Lock):
+    __doc__ = aio.Election.__doc__
+
+    proclaim = _blocking(aio.Election.proclaim)
+
+
+class Transaction:
+    __doc__ = aio.Transaction.__doc__
+
+    def __init__(self, twin: aio.Transaction) -> None:
+        self._twin = twin
+
+    get = _blocking(aio.Transaction.get)
+    scan = _blocking(aio.Transaction.scan)
+    put = _plain(aio.Transaction.put)
+    delete = _plain(aio.Transaction.delete)
+    require = _plain(aio.Transaction.require)
+
+
+class _ThreadedClient(aio.Client):
+    _runtime = Threads
+
+
+class Client(_Context):
+    """A client for one cluster, which all threads can share. It connects with its first call."""
+
+    def __init__(
+        self,
+        endpoints: str | Iterable[str] | None = None,
+        *,
+        security: Security | None = None,
+        timeout: Time = 30,
+        durability: Durability | None = None,
+        consistency: Consistency = "linearizable",
+        discover: bool = True,
+    ) -> None:
+        self._twin: aio.Client = _ThreadedClient(
+            endpoints,
+            security=security,
+            timeout=timeout,
+            durability=durability,
+            consistency=consistency,
+            discover=discover,
+        )
+
+    def transact(
+        self, function: Callable[[Transaction], T], *, durability: Durability | None = None, timeout: Time | None = None
+    ) -> T:
+        async def run(transaction: aio.Transaction) -> T:
+            result = function(Transaction(transaction))
+            if inspect.iscoroutine(result):
+                result.close()
+                raise TypeError("the blocking client cannot run a coroutine; use understudy.asyncio.Client")
+            return result
+
+        return finish(self._twin.transact(run, durability=durability, timeout=timeout))
+
+    __init__.__doc__ = aio.Client.__init__.__doc__
+    transact.__doc__ = aio.Client.transact.__doc__
+
+    close = _blocking(aio.Client.close)
+    status = _blocking(aio.Client.status)
+    get = _blocking(aio.Client.get)
+    get_entry = _blocking(aio.Client.get_entry)
+    scan = _returning(Scan, _blocking(aio.Client.scan))
+    count = _blocking(aio.Client.count)
+    put = _blocking(aio.Client.put)
+    delete = _blocking(aio.Client.delete)
+    increment = _blocking(aio.Client.increment)
+    txn = _blocking(aio.Client.txn)
+    resolve = _blocking(aio.Client.resolve)
+    lease = _returning(Lease, _blocking(aio.Client.lease))
+    lock = _returning(Lock, _plain(aio.Client.lock))
+    election = _returning(Election, _plain(aio.Client.election))
+    leader = _blocking(aio.Client.leader)
+    watch = _returning(Watch, _blocking(aio.Client.watch))
+    create_slot = _blocking(aio.Client.create_slot)
+    drop_slot = _blocking(aio.Client.drop_slot)
+    list_slots = _blocking(aio.Client.list_slots)
+    consume = _returning(Consumer, _blocking(aio.Client.consume))
+    prepare = _blocking(aio.Client.prepare)
+    commit_prepared = _blocking(aio.Client.commit_prepared)
+    rollback_prepared = _blocking(aio.Client.rollback_prepared)
+    list_prepared = _blocking(aio.Client.list_prepared)

@@ -1,0 +1,205 @@
+"""Fair locks and elections, by the protocol that all clients share: see docs/guide/expiry.md."""
+
+import math
+import re
+import threading
+import time
+from contextlib import suppress
+from typing import NamedTuple
+
+from typing_extensions import Self
+
+from . import _inputs, compare, step
+from ._inputs import Data, Time
+from ._lease import Lease
+from ._results import Entry, Position
+from ._session import Session
+from ._streams import Scan, Watch
+from .errors import (
+    LockLost,
+    LockTimeout,
+    OutcomeUnknown,
+    PositionAbandoned,
+    PositionTooOld,
+    Unavailable,
+    UnknownLease,
+    UsageError,
+)
+from .v1 import kv_pb2 as kv
+
+LEASE_DIGITS = 16
+
+
+class _Holding(NamedTuple):
+    lease: Lease
+    key: bytes
+    created_lsn: int
+    token: int
+
+
+class Lock:
+    """One contender for a lock. It is not reentrant, and each thread or task needs its own.
+
+    A process can be paused at any moment, and then loses the lock without knowing it. So make writes to the cluster
+    depend on `guard`, and pass `token` to other systems.
+    """
+
+    def __init__(
+        self, session: Session, name: Data, ttl: Time, blocking_timeout: Time | None, value: Data = b""
+    ) -> None:
+        name = _inputs.data("the name of a lock", _inputs.key(name), _inputs.KEY_BYTES_MAX - 1 - LEASE_DIGITS)
+        self._session = session
+        self._prefix = name + b"/"
+        self._ttl = _inputs.seconds("ttl", ttl, least=1)
+        self._blocking_timeout = blocking_timeout
+        self._value = _inputs.value(value)
+        self._in_use = threading.Lock()
+        self._holding: _Holding | None = None
+
+    @property
+    def token(self) -> int:
+        """The fencing token, which is higher than those of all earlier holders: the revision of the holder's key."""
+        return self._held().token
+
+    @property
+    def guard(self) -> kv.Compare:
+        """A condition that holds exactly as long as this holder has the lock."""
+        held = self._held()
+        return compare.created_lsn(held.key, "==", held.created_lsn)
+
+    @property
+    def lease(self) -> Lease:
+        """Keys with this lease are deleted when the lock is released."""
+        return self._held().lease
+
+    async def acquire(self, blocking: bool = True, blocking_timeout: Time | None = None) -> bool:
+        """Returns False if others are still ahead after `blocking_timeout`, or at once without `blocking`."""
+        limit = self._blocking_timeout if blocking_timeout is None else blocking_timeout
+        wait = math.inf if limit is None else _inputs.seconds("blocking_timeout", limit, least=0)
+        until = time.monotonic() + (wait if blocking else 0)
+        if not self._in_use.acquire(blocking=False):
+            raise UsageError("this lock object is in use; call lock() in each thread or task")
+
+        try:
+            # A contender that loses its lease while it waits joins the queue again.
+            while True:
+                lease = await Lease._grant(self._session, self._ttl)
+                try:
+                    self._holding = await self._contend(lease, until)
+                finally:
+                    if self._holding is None:
+                        await lease._end()
+                if self._holding or time.monotonic() >= until:
+                    return self._holding is not None
+        finally:
+            if self._holding is None:
+                self._in_use.release()
+
+    async def owned(self) -> bool:
+        """Asks the cluster whether this contender still has the lock. Without an answer, its lease decides."""
+        held = self._holding
+        if held is None or not held.lease.remaining():
+            return False
+
+        with suppress(Unavailable):
+            if not await self._has_key(held):
+                held.lease._give_up()
+        return held.lease.remaining() > 0
+
+    async def release(self) -> None:
+        """Raises `LockLost` if somebody else may have had the lock meanwhile."""
+        held = self._held()
+        try:
+            was_lost = not await self.owned()
+        finally:
+            self._holding = None
+            self._in_use.release()
+            await held.lease._end()
+        if was_lost:
+            raise LockLost(
+                f"the lock {self._prefix[:-1]!r} may have been lost while it was held; check the work under it"
+            )
+
+    async def __aenter__(self) -> Self:
+        if not await self.acquire():
+            raise LockTimeout(f"somebody else has the lock {self._prefix[:-1]!r}; try again later")
+        return self
+
+    async def __aexit__(self, kind: object, *_: object) -> None:
+        try:
+            await self.release()
+        except LockLost:
+            if kind is None:
+                raise
+
+    def _held(self) -> _Holding:
+        if self._holding is None:
+            raise UsageError("the lock is not held; acquire it first")
+        return self._holding
+
+    async def _has_key(self, held: _Holding) -> bool:
+        request = kv.GetRequest(key=held.key)
+        timeout = min(held.lease.remaining(), self._session.timeout())
+        response: kv.GetResponse = await self._session.router.call("Kv/Get", request, timeout)
+        return response.info.created_lsn == held.created_lsn
+
+    async def _contend(self, lease: Lease, until: float) -> _Holding | None:
+        """Joins the queue once. None if the place was lost, or if the time is over."""
+        key = self._prefix + b"%016x" % lease.id
+        try:
+            joined = await self._session.txn(kv.Txn(then=[step.put(key, self._value, lease=lease.id)]), durability="on")
+        except (OutcomeUnknown, UnknownLease) as error:
+            # The end of the lease deletes the key, if it was written.
+            if time.monotonic() < until:
+                return None
+            raise Unavailable("could not join the queue of the lock; try again") from error
+
+        while True:
+            contenders, position = await read_queue(self._session, self._prefix, keys_only=True)
+            keys = [contender.key for contender in contenders]
+            if key not in keys or not lease.remaining():
+                return None
+            if keys[0] == key:
+                created_lsn = contenders[0].created_lsn
+                return _Holding(lease, key, created_lsn, joined.revision or created_lsn)
+            if time.monotonic() >= until:
+                return None
+
+            watched = [kv.Keys(key=keys[keys.index(key) - 1]), kv.Keys(key=key)]
+            with suppress(PositionTooOld, PositionAbandoned):
+                async with Watch(self._session, watched, position) as watch:
+                    while lease.remaining() and time.monotonic() < until:
+                        if await watch._has_changed(until):
+                            break
+
+
+class Election(Lock):
+    """A candidate: a lock whose holder publishes a value, which others read with `Client.leader`."""
+
+    async def proclaim(self, value: Data) -> None:
+        """Changes the value that others see."""
+        held = self._held()
+        txn = kv.Txn(compares=[self.guard], then=[step.put(held.key, value, keep_expiry=True)])
+        if not await self._session.txn(txn):
+            held.lease._give_up()
+            raise LockLost("not written: this candidate is no longer the leader; campaign again")
+
+
+async def read_queue(session: Session, prefix: bytes, *, keys_only: bool) -> tuple[list[Entry], Position]:
+    """The contenders in the order of their arrival, and the position at which they were read."""
+    read = session.read_options(consistency="linearizable")
+    scan = await Scan._begin(session, _inputs.prefix(prefix), read, keys_only=keys_only)
+    contenders = [entry async for entry in scan if _is_contender(entry.key[len(prefix) :], entry.lease)]
+    return sorted(contenders, key=lambda entry: entry.created_lsn), scan.position
+
+
+def _is_contender(rest: bytes, lease: int | None) -> bool:
+    """The prefix of a lock also covers the application's own keys, and locks with longer names."""
+    # A key that was overwritten without its lease keeps its place, because its guard still holds.
+    if re.fullmatch(rb"[0-9a-fA-F]{16}", rest):
+        return True
+    if lease is None or not re.fullmatch(rb"[+-]?[0-9a-fA-F]+", rest):
+        return False
+
+    # Clients of etcd write the id without leading zeros, and with a sign.
+    return int(rest, 16) == (lease if lease < 2**63 else lease - 2**64)

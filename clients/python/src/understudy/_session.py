@@ -1,0 +1,145 @@
+"""Applies the options of a call and the defaults of its client, and remembers what the client has seen."""
+
+import os
+import threading
+import time
+from typing import Any, NamedTuple
+
+from typing_extensions import Unpack
+
+from . import _inputs
+from ._inputs import Consistency, Durability, Time, WriteOptions
+from ._results import Outcome, Position, outcome_of, position_of
+from ._transport.locator import Locator
+from ._transport.router import Router
+from ._transport.runtime import Runtime
+from .errors import InvalidArgument, OutcomeUnknown, PositionAbandoned
+from .v1 import kv_pb2 as kv
+
+_DURABILITIES = {
+    "off": kv.DURABILITY_OFF,
+    "local": kv.DURABILITY_LOCAL,
+    "remote_write": kv.DURABILITY_REMOTE_WRITE,
+    "on": kv.DURABILITY_ON,
+    "remote_apply": kv.DURABILITY_REMOTE_APPLY,
+}
+_CONSISTENCIES = {
+    "linearizable": kv.CONSISTENCY_LINEARIZABLE,
+    "session": kv.CONSISTENCY_SESSION,
+    "eventual": kv.CONSISTENCY_EVENTUAL,
+}
+
+
+def new_request_id() -> bytes:
+    """The time and 80 random bits. Servers store ascending ids faster than random ones."""
+    return (time.time_ns() // 1_000_000).to_bytes(6, "big") + os.urandom(10)
+
+
+class Read(NamedTuple):
+    options: kv.ReadOptions | None
+    """None for a plain linearizable read."""
+    timeout: float
+    needs_primary: bool
+
+
+class Session:
+    def __init__(
+        self, runtime: Runtime, locator: Locator, timeout: Time, durability: Durability | None, consistency: Consistency
+    ) -> None:
+        _inputs.choice("durability", durability or "on", _DURABILITIES)
+        _inputs.choice("consistency", consistency, _CONSISTENCIES)
+        self.runtime = runtime
+        self.locator = locator
+        self.router = Router(runtime, locator)
+        self._timeout = _inputs.seconds("timeout", timeout)
+        self._durability = durability
+        self._consistency = consistency
+        self._linearizable = Read(None, self._timeout, True)
+        self._mutex = threading.Lock()
+        self._seen = Position(0, 0)
+        self._token = b""
+
+    def timeout(self, given: Time | None = None) -> float:
+        return self._timeout if given is None else _inputs.seconds("timeout", given)
+
+    def read_options(
+        self,
+        *,
+        consistency: Consistency | None = None,
+        token: bytes | None = None,
+        max_staleness: Time | None = None,
+        at: Position | None = None,
+        timeout: Time | None = None,
+    ) -> Read:
+        if at is not None:
+            if consistency or token or max_staleness:
+                raise InvalidArgument("a read at a position has no consistency, token or max_staleness; omit them")
+            options = kv.ReadOptions(consistency=kv.CONSISTENCY_AT, at=_inputs.position(at))
+            return Read(options, self.timeout(timeout), False)
+
+        consistency = consistency or self._consistency
+        if consistency == "linearizable" and token is None and max_staleness is None:
+            return self._linearizable if timeout is None else Read(None, self.timeout(timeout), True)
+
+        options = kv.ReadOptions(
+            consistency=_inputs.choice("consistency", consistency, _CONSISTENCIES),
+            token=self._token if token is None and consistency == "session" else token,
+            max_staleness=_inputs.duration("max_staleness", max_staleness),
+        )
+        return Read(options, self.timeout(timeout), consistency == "linearizable")
+
+    async def read(self, method: str, request: kv.GetRequest | kv.CountRequest, read: Read) -> Any:
+        try:
+            response = await self.router.call(method, request, read.timeout, read.needs_primary)
+        except PositionAbandoned:
+            self.forget(request.options.token)
+            raise
+        if response.token != self._token:
+            self.note(position_of(response.read_position), response.token)
+        return response
+
+    async def write(
+        self,
+        method: str,
+        request: Any,
+        *,
+        durability: Durability | None = None,
+        request_id: bytes | None = None,
+        timeout: Time | None = None,
+    ) -> Outcome:
+        if request_id is not None and (
+            len(_inputs.typed("request_id", request_id, bytes)) != 16 or not any(request_id)
+        ):
+            raise InvalidArgument("a request id has 16 bytes that are not all zero; give uuid.uuid4().bytes")
+        request.request_id = request_id or new_request_id()
+        if level := durability or self._durability:
+            request.durability = _inputs.choice("durability", level, _DURABILITIES)
+
+        sent_at = time.time() if request_id else None
+        return self.outcome(await self.router.write(method, request, self.timeout(timeout), sent_at))
+
+    async def txn(self, txn: kv.Txn, **options: Unpack[WriteOptions]) -> Outcome:
+        try:
+            return await self.write("Kv/Txn", kv.TxnRequest(txn=txn), **options)
+        except OutcomeUnknown as unknown:
+            if _inputs.can_write(txn):
+                raise
+            raise unknown.__cause__ or unknown from None
+
+    def outcome(self, response: Any) -> Outcome:
+        outcome = outcome_of(response)
+        self.note(outcome.position, outcome.token)
+        return outcome
+
+    def note(self, position: Position, token: bytes) -> None:
+        with self._mutex:
+            if token and position > self._seen:
+                self._seen = position
+                self._token = token
+
+    def forget(self, token: bytes) -> None:
+        """Begins a new session if `token`, whose position a failover has lost, is that of the present one."""
+        with self._mutex:
+            if token == self._token:
+                self._seen = Position(0, 0)
+                self._token = b""

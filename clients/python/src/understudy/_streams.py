@@ -1,0 +1,237 @@
+"""Scans, watches and the consumers of slots: streams that continue at another node where they broke."""
+
+import math
+import time
+from abc import ABC, abstractmethod
+from collections import deque
+from typing import Any, Generic, TypeVar
+
+from typing_extensions import Self
+
+from . import _inputs
+from ._inputs import Range
+from ._results import Commit, Entry, Position, commit_of, entry_of, position_of
+from ._session import Read, Session
+from ._transport.router import Stream
+from ._transport.runtime import is_forked
+from .errors import InvalidArgument, PositionAbandoned, Refused, Unauthenticated, Unavailable
+from .v1 import kv_pb2 as kv
+from .v1 import slot_pb2
+
+T = TypeVar("T")
+
+PAUSE_MIN = 0.01
+PAUSE_MAX = 1.0
+SILENCE_MIN = 4.0
+"""A stream may be silent for this long even if the timeout is shorter, because progress comes only once a second."""
+
+
+class Feed(ABC, Generic[T]):
+    """An iterator for one thread or task. After `Unavailable` or a cancellation, it continues where it was."""
+
+    _method: str
+    _is_endless = True
+
+    def __init__(self, session: Session, request: Any, timeout: float, needs_primary: bool) -> None:
+        self._session = session
+        self._request = request
+        self._timeout = timeout
+        self._needs_primary = needs_primary
+        self._stream: Stream | None = None
+        self._items: deque[T] = deque()
+        self._has_ended = False
+        self.position = Position(0, 0)
+
+    @abstractmethod
+    def _take(self, message: Any) -> None:
+        """Queues the items of a message, and changes the request so that a new stream continues after them."""
+
+    async def _open(self) -> Self:
+        deadline = time.monotonic() + self._timeout
+        self._stream, first = await self._session.router.open(
+            self._method, self._request, deadline, self._needs_primary
+        )
+        self._take(first)
+        if self._has_ended:
+            self._disconnect()
+        return self
+
+    async def _receive(self, until: float = math.inf) -> None:
+        """Waits for one message, but for that of an open stream not beyond `until`."""
+        pause = PAUSE_MIN
+        give_up_at = math.inf
+        while not self._items and not self._has_ended and time.monotonic() < until:
+            stream = self._stream
+            if stream is None:
+                await self._open()
+                continue
+
+            try:
+                return await self._read(stream, until)
+            except (Unavailable, Unauthenticated):
+                # The token may only have expired. Nodes may also accept each new stream, and then fail it again.
+                if time.monotonic() >= give_up_at:
+                    raise
+            give_up_at = min(give_up_at, time.monotonic() + self._timeout)
+            await self._session.runtime.sleep(pause)
+            pause = min(pause * 2, PAUSE_MAX)
+
+    async def _read(self, stream: Stream, until: float) -> None:
+        try:
+            message = await stream.read(min(until, time.monotonic() + max(self._timeout, SILENCE_MIN)))
+            if message is None and self._is_endless:
+                raise Unavailable("the node ended the stream")
+        except BaseException:
+            self._disconnect()
+            raise
+
+        if message is None:
+            self._has_ended = True
+        else:
+            self._take(message)
+
+    def _disconnect(self) -> None:
+        stream = self._stream
+        self._stream = None
+        if stream and not is_forked():
+            stream.cancel()
+
+    def close(self) -> None:
+        """Ends the iteration, also from another thread or task."""
+        self._has_ended = True
+        self._disconnect()
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> T:
+        while not self._items:
+            if self._has_ended:
+                self._disconnect()
+                raise StopAsyncIteration
+            await self._receive()
+        return self._items.popleft()
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self.close()
+
+
+class Scan(Feed[Entry]):
+    """The entries of a range, all read at `position`."""
+
+    _method = "Kv/Scan"
+    _is_endless = False
+
+    @classmethod
+    async def _begin(
+        cls,
+        session: Session,
+        keys: Range,
+        read: Read,
+        *,
+        limit: int = 0,
+        reverse: bool = False,
+        keys_only: bool = False,
+    ) -> Self:
+        request = kv.ScanRequest(
+            start=keys.start, end=keys.end, limit=limit, reverse=reverse, keys_only=keys_only, options=read.options
+        )
+        try:
+            return await cls(session, request, read.timeout, read.needs_primary)._open()
+        except PositionAbandoned:
+            session.forget(request.options.token)
+            raise
+
+    def _take(self, message: kv.ScanResponse) -> None:
+        request = self._request
+        if request.reverse and not message.reverse:
+            raise Refused("the server is too old for a reverse scan; update it")
+        self.position = position_of(message.read_position)
+        self._session.note(self.position, message.token)
+        request.options.CopyFrom(kv.ReadOptions(consistency=kv.CONSISTENCY_AT, at=message.read_position))
+        self._needs_primary = False
+        if not message.entries:
+            return
+
+        self._items.extend(entry_of(entry.key, entry) for entry in message.entries)
+        if request.reverse:
+            request.end = message.entries[-1].key
+        else:
+            request.start = message.entries[-1].key + b"\0"
+        if request.limit:
+            request.limit -= len(message.entries)
+            self._has_ended |= request.limit == 0
+
+
+class Watch(Feed[Commit]):
+    """The commits that change some keys, in order and each once. All up to `position` have been returned."""
+
+    _method = "Kv/Watch"
+
+    def __init__(self, session: Session, keys: list[kv.Keys], after: Position, progress: bool = False) -> None:
+        super().__init__(session, kv.WatchRequest(keys=keys, after=_inputs.position(after)), session.timeout(), False)
+        self._progress = progress
+        self.position = after
+
+    def _take(self, message: kv.WatchResponse) -> None:
+        commit = commit_of(message)
+        if not commit.changes and commit.position < self.position:
+            # The node has not reached the position of the watch yet.
+            return
+
+        self._request.after.CopyFrom(message.position)
+        self.position = commit.position
+        if commit.changes or self._progress:
+            self._items.append(commit)
+
+    async def _has_changed(self, until: float) -> bool:
+        """Waits for one message, which takes about a second at most."""
+        await self._receive(until)
+        return bool(self._items)
+
+
+class Consumer(Feed[Commit]):
+    """The commits of a slot, in order and each once. All up to `position` have been returned.
+
+    About once a second, a commit without changes reports progress. Confirm those too, because the slot keeps the WAL of
+    all keys. A later consumer gets again what this one has not confirmed.
+    """
+
+    _method = "Slots/Consume"
+
+    def _take(self, message: slot_pb2.ConsumeResponse) -> None:
+        if message.kind == slot_pb2.SLOT_KIND_PHYSICAL:
+            self.close()
+            raise InvalidArgument(f"slot {self._request.name} is physical and has no commits; give a logical one")
+
+        position = position_of(message.position)
+        self._request.after.CopyFrom(message.position)
+        # Only the first message of a stream names the cluster.
+        if message.system_id:
+            self._request.system_id = message.system_id
+            self.position = position
+            return
+
+        self._items.extend(commit_of(commit) for commit in message.commits)
+        if not self._items or self._items[-1].position != position:
+            self._items.append(Commit(position, []))
+
+    async def __anext__(self) -> Commit:
+        commit = await super().__anext__()
+        self.position = commit.position
+        return commit
+
+    async def confirm(self, position: Position | None = None) -> None:
+        """Releases the commits up to `position`, by default all that have been returned."""
+        confirmed = _inputs.position(self.position if position is None else position)
+        if confirmed.lsn > self.position.lsn:
+            raise InvalidArgument(f"cannot confirm {position}; the consumer has only returned {self.position}")
+
+        slot = self._request
+        request = slot_pb2.AdvanceSlotRequest(
+            name=slot.name, position=confirmed, consumer=slot.consumer, system_id=slot.system_id
+        )
+        await self._session.router.call("Slots/AdvanceSlot", request, self._timeout)

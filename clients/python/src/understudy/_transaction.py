@@ -1,0 +1,138 @@
+"""Optimistic transactions: a function reads at one position, and its writes commit only if what it read is unchanged.
+
+A key is unchanged if it has the version that was read. A range is unchanged if none of its keys was written after the
+position, and it has as many keys as were read.
+"""
+
+import random
+import time
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
+
+from . import _inputs, compare, step
+from ._inputs import Data, Durability, Range, Time
+from ._results import Position, position_of
+from ._session import Read, Session
+from ._streams import Scan
+from .errors import Conflict, PreconditionFailed, UsageError
+from .v1 import kv_pb2 as kv
+
+T = TypeVar("T")
+
+PAUSE_MIN = 0.002
+PAUSE_MAX = 0.25
+
+
+class Transaction:
+    """One run of the function of `transact`. Its writes stay in the client until the function returns."""
+
+    def __init__(self, session: Session, timeout: float) -> None:
+        self._session = session
+        self._timeout = timeout
+        self._position: Position | None = None
+        self._values: dict[bytes, bytes | None] = {}
+        self._writes: dict[bytes, kv.Step] = {}
+        self._unchanged: list[kv.Compare] = []
+        self._required: list[kv.Compare] = []
+        self._has_ended = False
+
+    async def get(self, key: Data) -> bytes | None:
+        """Sees the earlier writes of this run."""
+        key = _inputs.key(key)
+        while key not in self._values:
+            read = self._read_options()
+            response = await self._session.read("Kv/Get", kv.GetRequest(key=key, options=read.options), read)
+            if self._accepts(read, position_of(response.read_position)):
+                self._unchanged.append(compare.version(key, "==", position_of(response.version)))
+                self._values.setdefault(key, response.value if response.HasField("value") else None)
+        return self._values[key]
+
+    async def scan(self, keys: Range, *, limit: int | None = None, reverse: bool = False) -> list[tuple[bytes, bytes]]:
+        """Returns keys and values. The primary walks the range again for the commit, so keep it short."""
+        _inputs.key_range(keys)
+        written = {key: self._values[key] for key in self._writes if key in keys}
+        # This run may have deleted some of the stored keys.
+        wanted = _inputs.limit(limit) and _inputs.limit(limit) + len(written)
+        while True:
+            read = self._read_options()
+            scan = await Scan._begin(self._session, keys, read, limit=wanted, reverse=reverse)
+            stored = {entry.key: entry.value async for entry in scan}
+            if self._accepts(read, scan.position):
+                break
+
+        merged = [(key, value) for key, value in (stored | written).items() if value is not None]
+        pairs = sorted(merged, reverse=reverse)[:limit]
+        if len(pairs) == limit:
+            # The result does not depend on the rest of the range.
+            last = pairs[-1][0]
+            keys = Range(last, keys.end) if reverse else Range(keys.start, last + b"\0")
+
+        self._unchanged.append(compare.version(keys, "<=", self._position or scan.position))
+        self._unchanged.append(compare.count(keys, "==", sum(key in keys for key in stored)))
+        return pairs
+
+    def put(self, key: Data, value: Data, *, ttl: Time | None = None, lease: int | None = None) -> None:
+        put = step.put(key, value, ttl=ttl, lease=lease)
+        self._write(put.put.key, put.put.value, put)
+
+    def delete(self, key: Data) -> None:
+        self._write(_inputs.key(key), None, step.delete(key))
+
+    def require(self, condition: kv.Compare) -> None:
+        """If the condition does not hold at the commit, `transact` raises `PreconditionFailed` and does not retry."""
+        self._check_open()
+        self._required.append(_inputs.typed("a condition", condition, kv.Compare))
+
+    def _write(self, key: bytes, value: bytes | None, write: kv.Step) -> None:
+        self._check_open()
+        self._values[key] = value
+        self._writes[key] = write
+
+    def _check_open(self) -> None:
+        if self._has_ended:
+            raise UsageError("the transaction has ended; use it only inside the function of transact")
+
+    def _read_options(self) -> Read:
+        self._check_open()
+        if self._position is None:
+            return self._session.read_options(consistency="linearizable", timeout=self._timeout)
+        return self._session.read_options(at=self._position, timeout=self._timeout)
+
+    def _accepts(self, read: Read, position: Position) -> bool:
+        """The first answer fixes the position. A concurrent read that chose another one must be repeated."""
+        self._position = self._position or position
+        return read.options is not None or position == self._position
+
+    async def _commit(self, durability: Durability | None) -> bool:
+        """Returns False after a conflict."""
+        if not self._writes and not self._required:
+            return True
+
+        # The nested transaction tells a failed requirement from a conflict.
+        otherwise = [step.txn(when=self._required)] if self._required else []
+        txn = _inputs.txn(self._required + self._unchanged, self._writes.values(), otherwise)
+        outcome = await self._session.txn(txn, durability=durability, timeout=self._timeout)
+        if not outcome and self._required and not outcome.results[0][0]:
+            raise PreconditionFailed("not written: a required condition does not hold", "PRECONDITION_FAILED")
+        return outcome.succeeded
+
+
+async def transact(
+    session: Session, function: Callable[[Transaction], Awaitable[T]], durability: Durability | None, timeout: float
+) -> T:
+    deadline = time.monotonic() + timeout
+    pause_max = PAUSE_MIN
+    while True:
+        transaction = Transaction(session, timeout)
+        try:
+            result = await function(transaction)
+        finally:
+            transaction._has_ended = True
+        if await transaction._commit(durability):
+            return result
+
+        pause = random.uniform(0, pause_max)
+        if time.monotonic() + pause >= deadline:
+            raise Conflict("not written: others kept changing what the transaction read; read less, or allow more time")
+        await session.runtime.sleep(pause)
+        pause_max = min(pause_max * 2, PAUSE_MAX)

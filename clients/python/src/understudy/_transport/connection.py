@@ -1,0 +1,89 @@
+"""One gRPC channel, whose failures are the exceptions of this package."""
+
+import time
+import weakref
+from typing import Any
+
+import grpc
+
+from ..errors import Error, Unavailable
+from .runtime import Runtime
+from .wire import NoAnswer, error_of, messages_of
+
+Headers = list[tuple[str, str]]
+
+_OPTIONS = [
+    # A message of a watch has up to 24 MiB.
+    ("grpc.max_receive_message_length", 32 << 20),
+    # Otherwise all channels to one address share a connection.
+    ("grpc.use_local_subchannel_pool", 1),
+    ("grpc.enable_retries", 0),
+    ("grpc.enable_http_proxy", 0),
+    # Pings find a dead connection if no other node can tell, as behind a load balancer.
+    ("grpc.keepalive_time_ms", 2000),
+    ("grpc.keepalive_timeout_ms", 5000),
+    ("grpc.http2.ping_timeout_ms", 5000),
+    ("grpc.http2.max_pings_without_data", 0),
+]
+
+
+class Connection:
+    def __init__(self, runtime: Runtime, address: str, tls: grpc.ChannelCredentials | None) -> None:
+        self._runtime = runtime
+        self._address = address
+        if tls:
+            self._channel = runtime.grpc.secure_channel(f"dns:///{address}", tls, _OPTIONS)
+        else:
+            self._channel = runtime.grpc.insecure_channel(f"dns:///{address}", _OPTIONS)
+        self._methods: dict[str, Any] = {}
+        self._calls: set[Any] = set()
+        self.streams: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
+        self.is_closed = False
+
+    async def call(self, method: str, request: bytes, headers: Headers, deadline: float) -> Any:
+        try:
+            call = self._start(self._channel.unary_unary, method, request, headers, deadline - time.monotonic())
+            return await self._runtime.answer(call, self._calls)
+        except grpc.RpcError as failure:
+            raise await self._failed(failure) from None
+
+    def open(self, method: str, request: bytes, headers: Headers) -> Any:
+        call = self._start(self._channel.unary_stream, method, request, headers, None)
+        self.streams[id(call)] = call
+        return call
+
+    async def read(self, call: Any) -> Any:
+        try:
+            return await self._runtime.read(call)
+        except grpc.RpcError as failure:
+            raise await self._failed(failure) from None
+
+    async def close(self) -> None:
+        """Ends the calls in progress with `NoAnswer`."""
+        if self.is_closed:
+            return
+        self.is_closed = True
+        for call in [*self._calls, *(stream() for stream in self.streams.valuerefs())]:
+            if call is not None:
+                call.cancel()
+        await self._runtime.close(self._channel)
+
+    def _start(self, kind: Any, method: str, request: bytes, headers: Headers, timeout: float | None) -> Any:
+        if self.is_closed:
+            raise Unavailable(f"the connection to {self._address} was closed")
+        try:
+            if method not in self._methods:
+                self._methods[method] = kind(f"/understudy.v1.{method}", None, messages_of(method)[1].FromString)
+            return self._methods[method](request, timeout=timeout, metadata=headers)
+        except ValueError:
+            # Another thread can close the channel at any moment.
+            if self.is_closed:
+                raise NoAnswer(f"the connection to {self._address} was closed") from None
+            raise
+
+    async def _failed(self, failure: grpc.RpcError) -> Error:
+        error = error_of(self._address, failure)
+        if failure.code() == grpc.StatusCode.UNAVAILABLE and not error.reason:
+            # A new channel connects at once, while this one would back off.
+            await self.close()
+        return error

@@ -1,0 +1,276 @@
+"""Chooses the node for a call.
+
+A node counts as the primary if it says so itself, and no node knows a later timeline. While there is none, calls go to
+any node that answers, which may forward them. The nodes are asked for their status only while a call needs it, and
+each one separately, so that a dead node delays no other.
+
+A frozen primary fails no call. A watchdog therefore looks for another primary while an answer is overdue, and then
+closes the connections of the waiting calls, which makes them retry.
+"""
+
+import copy
+import math
+import threading
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from ..errors import Error, NotPrimary, Refused, Unavailable, UsageError, WrongCluster
+from ..v1.cluster_pb2 import MEMBER_STATE_DELAYED, StatusResponse
+from .node import Lane, Node
+from .runtime import Runtime
+from .security import Account
+
+PROBE_TIMEOUT = 5.0
+SEARCH_INTERVAL = 0.015
+"""Between two probes of a node while calls have nowhere to go."""
+REFRESH_INTERVAL = 2.0
+"""Between two probes while calls succeed, and between two attempts at a node that does not forward."""
+SILENCE = 0.5
+"""Calls neither wait for a node nor try it if its probe takes longer."""
+ROLE_VALID = 0.25
+"""A slow call causes no probes for this time after the primary has confirmed its role."""
+TICK = 0.05
+IDLE_TICKS_MAX = 20
+
+
+@dataclass(eq=False)
+class _Report:
+    """What is known about one node."""
+
+    node: Node
+    status: StatusResponse | None = None
+    error: Error | None = None
+    asked_at: float = -math.inf
+    answered_at: float = -math.inf
+    is_asked: bool = False
+    refused_forwarding_at: float = -math.inf
+
+    def is_silent(self, now: float) -> bool:
+        return self.is_asked and now > self.asked_at + SILENCE
+
+
+@dataclass(eq=False, slots=True)
+class Wait:
+    """A wait for an answer. The watchdog also enforces the deadline of one message, which gRPC cannot."""
+
+    node: Node
+    overdue_at: float
+    deadline: float = math.inf
+    cancel: Callable[[], object] | None = None
+
+
+class Locator:
+    def __init__(self, runtime: Runtime, account: Account, seeds: list[str], discover: bool) -> None:
+        self._runtime = runtime
+        self._account = account
+        self._seeds = seeds
+        self._discover = discover
+        # Nothing is awaited while this mutex is held.
+        self._mutex = threading.Lock()
+        self._reports = {address: _Report(Node(runtime, account, address)) for address in seeds}
+        self._newest = StatusResponse()
+        self._primary: _Report | None = None
+        self._has_overview = False
+        self._waits: set[Wait] = set()
+        self._is_watching = False
+        self._fatal: Error | None = None
+
+    def check(self) -> None:
+        self._runtime.check()
+        if self._fatal:
+            raise copy.copy(self._fatal)
+
+    def choose(self, needs_primary: bool, began: float) -> Node | None:
+        """The node for a call that began at `began`. None means: ask again soon."""
+        self.check()
+        now = time.monotonic()
+        primary = self._primary
+        if primary and self._has_overview:
+            # A former primary may forward calls, and then no error tells of the new one.
+            if now > primary.asked_at + REFRESH_INTERVAL:
+                self._ask(REFRESH_INTERVAL, only=primary)
+            return primary.node
+
+        with self._mutex:
+            self._raise_denial(began)
+            self._has_overview |= self._has_heard_enough(now)
+            others = (report for report in self._reports.values() if self._can_stand_in(report, needs_primary, now))
+            chosen = (self._primary or next(others, None)) if self._has_overview else None
+        self._ask(REFRESH_INTERVAL if chosen else SEARCH_INTERVAL)
+        return chosen.node if chosen else None
+
+    async def failed(self, node: Node, error: Error) -> None:
+        """Avoids the node until it has answered a probe, and then prefers the others unless it is the primary."""
+        with self._mutex:
+            report = self._reports.pop(node.address, None)
+            if report is None:
+                return
+            self._reports[node.address] = report
+            if self._primary is report:
+                self._primary = None
+
+            is_misdirected = False
+            if isinstance(error, NotPrimary):
+                report.refused_forwarding_at = time.monotonic()
+                is_advertised = any(member.address == node.address for member in self._newest.members)
+                is_misdirected = not is_advertised or error.metadata.get("primary_address") == node.address
+            report.status = None
+            report.error = error
+
+        if is_misdirected:
+            # A load balancer or a host name may lead a new connection to the primary.
+            await node.disconnect()
+        self._ask(SEARCH_INTERVAL)
+
+    def why_none(self) -> Unavailable:
+        causes = []
+        with self._mutex:
+            for address, report in self._reports.items():
+                if status := report.status:
+                    cause = status.not_writable_reason or f"the primary is at {status.primary_address}"
+                else:
+                    cause = str(report.error or "no answer").removeprefix(f"{address}: ")
+                causes.append(f"{address}: {cause}")
+        return Unavailable(f"found no primary in time; check the endpoints and TLS ({'; '.join(causes)})")
+
+    def begin(self, wait: Wait) -> Wait:
+        with self._mutex:
+            self._waits.add(wait)
+            if not self._is_watching:
+                self._runtime.spawn(self._watch())
+                self._is_watching = True
+        return wait
+
+    def end(self, wait: Wait) -> None:
+        with self._mutex:
+            self._waits.discard(wait)
+
+    async def close(self) -> None:
+        with self._mutex:
+            self._fatal = UsageError("the client is closed; create a new one")
+            reports = list(self._reports.values())
+        for report in reports:
+            await report.node.disconnect(permanently=True)
+        await self._runtime.stop()
+
+    def _has_heard_enough(self, now: float) -> bool:
+        """The first call waits for the primary, and for the endpoints that may belong to another cluster."""
+        addresses = set(self._seeds) - {member.address for member in self._newest.members}
+        if self._primary is None:
+            addresses.add(self._newest.primary_address)
+        awaited = [report for address, report in self._reports.items() if address in addresses]
+        return all(report.status or report.error or report.is_silent(now) for report in awaited)
+
+    def _can_stand_in(self, report: _Report, needs_primary: bool, now: float) -> bool:
+        if report.status is None or report.is_silent(now):
+            return False
+        if needs_primary:
+            return now > report.refused_forwarding_at + REFRESH_INTERVAL
+
+        delayed = {member.name for member in report.status.members if member.state == MEMBER_STATE_DELAYED}
+        return not self._discover or report.status.answered_by not in delayed
+
+    def _raise_denial(self, began: float) -> None:
+        """Waiting does not help if, since the call began, some node has refused the client and none has admitted it."""
+        reports = self._reports.values()
+        if all(report.error and report.answered_at >= began for report in reports):
+            for report in reports:
+                if isinstance(report.error, Refused):
+                    raise copy.copy(report.error)
+
+    def _ask(self, interval: float, only: _Report | None = None) -> None:
+        now = time.monotonic()
+        with self._mutex:
+            for report in [only] if only else self._reports.values():
+                if not report.is_asked and now >= report.asked_at + interval and not self._fatal:
+                    self._runtime.spawn(self._probe(report))
+                    report.is_asked = True
+                    report.asked_at = now
+
+    async def _probe(self, report: _Report) -> None:
+        deadline = time.monotonic() + PROBE_TIMEOUT
+        status = error = None
+        try:
+            status = await report.node.attempt(
+                Lane.URGENT, lambda via, headers: via.call("Cluster/Status", b"", headers, deadline), deadline
+            )
+        except Error as failure:
+            error = failure
+
+        with self._mutex:
+            report.is_asked = False
+            report.answered_at = time.monotonic()
+            report.error = error or self._check_cluster(report.node.address, status)
+            report.status = None if report.error else status
+            removed = self._learn(report)
+        for node in removed:
+            await node.disconnect(permanently=True)
+        await self._abandon_overdue()
+
+    def _check_cluster(self, address: str, status: StatusResponse | None) -> Error | None:
+        if not status or not status.system_id:
+            return Unavailable("the node belongs to no cluster yet")
+        if self._newest.system_id in ("", status.system_id):
+            return None
+
+        message = f"{address} belongs to cluster {status.system_id}, not to {self._newest.system_id}"
+        if address in self._seeds:
+            self._fatal = WrongCluster(f"{message}; give endpoints of one cluster")
+        return Unavailable(message)
+
+    def _learn(self, report: _Report) -> list[Node]:
+        """Updates the primary and the members. Returns the nodes that are no longer members."""
+        status = report.status
+        if status is None or self._fatal or self._reports.get(report.node.address) is not report:
+            return []
+        if (status.timeline, status.generation) >= (self._newest.timeline, self._newest.generation):
+            self._newest = status
+
+        # The primary may answer at two addresses, and calls stay with the first.
+        candidates = (self._primary, report)
+        self._primary = next((known for known in candidates if known and self._is_primary(known.status)), None)
+
+        if not self._discover:
+            return []
+        addresses = {*self._seeds, *(member.address for member in self._newest.members if member.address)}
+        if self._primary:
+            addresses.add(self._primary.node.address)
+        for address in addresses - self._reports.keys():
+            self._reports[address] = _Report(Node(self._runtime, self._account, address))
+        return [self._reports.pop(address).node for address in self._reports.keys() - addresses]
+
+    def _is_primary(self, status: StatusResponse | None) -> bool:
+        if status is None or status.timeline < self._newest.timeline or status.HasField("election"):
+            return False
+        return status.primary.lower() == status.answered_by.lower()
+
+    async def _watch(self) -> None:
+        idle_ticks = 0
+        while True:
+            await self._runtime.sleep(TICK)
+            with self._mutex:
+                waits = list(self._waits)
+                idle_ticks = 0 if waits else idle_ticks + 1
+                if idle_ticks > IDLE_TICKS_MAX:
+                    self._is_watching = False
+                    return
+
+            now = time.monotonic()
+            for wait in waits:
+                if wait.cancel and now >= wait.deadline:
+                    wait.cancel()
+
+            primary = self._primary
+            is_confirmed = primary and now < primary.answered_at + ROLE_VALID
+            if not is_confirmed and any(now >= wait.overdue_at for wait in waits):
+                self._ask(SEARCH_INTERVAL)
+
+    async def _abandon_overdue(self) -> None:
+        now = time.monotonic()
+        with self._mutex:
+            if self._primary is None:
+                return
+            nodes = {wait.node for wait in self._waits if now >= wait.overdue_at} - {self._primary.node}
+        for node in nodes:
+            await node.disconnect()

@@ -1,0 +1,9 @@
+"""The client for asyncio. Ranges, compares, steps, results and errors are those of `understudy`."""
+
+from ._client import Client
+from ._lease import Lease
+from ._lock import Election, Lock
+from ._streams import Consumer, Scan, Watch
+from ._transaction import Transaction
+
+__all__ = ["Client", "Consumer", "Election", "Lease", "Lock", "Scan", "Transaction", "Watch"]

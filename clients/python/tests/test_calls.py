@@ -1,0 +1,194 @@
+"""Reads, writes and streams, against one server."""
+
+import asyncio
+import re
+import subprocess
+import sys
+import uuid
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from support import ROOT, until
+
+import understudy
+from understudy import Range, compare, errors, prefix, step
+
+
+@pytest.mark.parametrize("page", ["README.md", "docs/guide/python.md"])
+def test_the_code_of_the_manual_runs(db, page):
+    blocks = re.findall(r"```python\n(.*?)```", (ROOT / page).read_text(), re.DOTALL)
+    assert blocks
+    exec("\n".join(blocks), {})
+
+
+@pytest.mark.parametrize("size", [0, 4 << 20])
+def test_the_smallest_and_the_largest_value(db, size):
+    key = b"k" * (16 << 10)
+    with db.watch(key) as watch:
+        db.put(key, bytes(size))
+        assert db.get(key) == bytes(size)
+        assert next(watch).changes == [(key, bytes(size))]
+    db.transact(lambda tx: tx.delete(tx.scan(Range(), limit=1)[0][0]))
+    assert db.get(key) is None
+
+
+def test_a_scan_of_several_messages(db):
+    keys = [b"%04d" % number for number in range(2500)]
+    db.txn(then=[step.put(key, "v") for key in keys])
+    assert [entry.key for entry in db.scan(Range())] == keys
+    assert [entry.key for entry in db.scan(Range(), reverse=True, limit=1500)] == keys[:999:-1]
+    assert list(db.scan(Range("1", "1"))) == []
+    assert db.count(prefix("1")) == 1000
+    assert db.delete(prefix("2")) == 500
+
+
+def test_each_step_has_its_result(db):
+    steps = [step.put("a", "1"), step.increment("a", 2), step.get("a"), step.scan(Range()), step.get("b")]
+    outcome = db.txn(when=[compare.exists("a")], otherwise=[*steps, step.txn(then=[step.delete("a")])])
+    assert not outcome
+    entry = outcome.results[2]
+    assert entry.value == b"3"
+    assert outcome.results == [None, 3, entry, [entry], None, (True, [1])]
+
+
+def test_a_request_id_counts_once(db):
+    request_id = uuid.uuid4().bytes
+    assert [db.increment("n", request_id=request_id) for _ in range(2)] == [1, 1]
+    with pytest.raises(errors.RequestIdReused):
+        db.increment("m", request_id=request_id)
+
+
+def test_levels_of_reads_and_writes(db):
+    first = db.put("k", "1")
+    db.put("k", "2", durability="off")
+    assert db.get("k", consistency="session") == b"2"
+    assert db.get("k", consistency="eventual", max_staleness=60) == b"2"
+    assert db.get_entry("k", at=first.position).version == first.position
+
+
+def test_a_key_expires(db):
+    db.put("long", "v", ttl=60)
+    db.put("long", "w", keep_expiry=True)
+    db.put("short", "v", ttl=0.05)
+    until(lambda: db.get("short") is None)
+    assert db.get_entry("long").ttl > 20
+
+
+@pytest.mark.parametrize(
+    ("meanwhile", "runs"),
+    [(step.put("missing", ""), 2), (step.put("q/0", ""), 2), (step.delete("q/2"), 2), (step.put("q/3", "x"), 1)],
+)
+def test_a_transaction_runs_again_only_if_what_it_read_has_changed(db, meanwhile, runs):
+    db.txn(then=[step.put(f"q/{number}", "v") for number in (1, 2, 3)])
+    seen = []
+
+    def function(tx):
+        tx.get("missing")
+        if not seen:
+            db.txn(then=[meanwhile])
+        tx.delete("q/1")
+        seen.append(tx.scan(prefix("q/"), limit=1))
+
+    db.transact(function)
+    assert seen[0] == [(b"q/2", b"v")]
+    assert len(seen) == runs
+
+
+def test_a_transaction_that_fails_writes_nothing(db):
+    with pytest.raises(ZeroDivisionError):
+        db.transact(lambda tx: (tx.put("k", "v"), 1 / 0))
+    with pytest.raises(errors.PreconditionFailed):
+        db.transact(lambda tx: (tx.put("k", "v"), tx.require(compare.exists("other"))))
+    with pytest.raises(errors.UsageError):
+        db.transact(lambda tx: tx).put("k", "v")
+    assert db.get("k") is None
+
+
+def test_two_phase_commit(db):
+    assert db.prepare("one", then=[step.put("a", "v")])
+    assert db.prepare("two", then=[step.put("b", "v")])
+    assert [prepared.global_id for prepared in db.list_prepared()] == ["one", "two"]
+    db.commit_prepared("one")
+    db.rollback_prepared("two")
+    assert [entry.key for entry in db.scan(Range())] == [b"a"]
+
+
+def test_the_next_consumer_gets_what_was_not_confirmed(db):
+    db.create_slot("feed")
+    written = [db.put(key, "v").position for key in "ab"]
+    for position in written:
+        with db.consume("feed") as consumer:
+            assert next(commit for commit in consumer if commit.changes).position == position
+            with pytest.raises(ValueError, match="only returned"):
+                consumer.confirm(position._replace(lsn=position.lsn + 1))
+            consumer.confirm()
+        until(lambda: not any(slot.active for slot in db.list_slots() if slot.name == "feed"))
+    db.drop_slot("feed")
+    with pytest.raises(errors.UnknownSlot):
+        db.consume("feed")
+
+
+def test_more_watches_than_one_connection_carries(db):
+    position = db.put("k", "1").position
+    watches = [db.watch("k", after=position) for _ in range(260)]
+    db.delete("k")
+    assert all(next(watch).changes == [(b"k", None)] for watch in watches)
+
+
+def test_another_thread_ends_a_watch(db):
+    watches = [db.watch("k"), db.watch("k")]
+    with ThreadPoolExecutor() as pool:
+        first, second = (pool.submit(list, watch) for watch in watches)
+        watches[0].close()
+        assert first.result(30) == []
+        db.close()
+        assert isinstance(second.exception(30), errors.UsageError)
+
+
+def test_a_cancelled_task_loses_no_change_and_leaves_the_queue_of_a_lock(db):
+    async def main():
+        async with understudy.asyncio.Client() as twin, await twin.watch("k") as watch, twin.lock("door"):
+            for waiting in (anext(watch), twin.lock("door").acquire()):
+                with pytest.raises(asyncio.TimeoutError):
+                    await asyncio.wait_for(waiting, 0.2)
+            await twin.put("k", "v")
+            assert (await anext(watch)).changes == [(b"k", b"v")]
+            assert await twin.count(prefix("door/")) == 1
+
+    asyncio.run(main())
+
+
+def test_a_dropped_iterator_ends_its_stream(db):
+    def wait_for_release():
+        until(lambda: not any(slot.active for slot in db.list_slots()))
+
+    async def main():
+        async with understudy.asyncio.Client() as twin:
+            await twin.consume("dropped")
+            await asyncio.to_thread(wait_for_release)
+
+    db.create_slot("dropped")
+    db.consume("dropped")
+    wait_for_release()
+    asyncio.run(main())
+    assert next(db.consume("dropped")).changes == []
+
+
+FORKS = """
+import os, understudy
+db = understudy.Client()
+for _ in range(2):
+    if os.fork() == 0:
+        try:
+            print(db.increment("n"), flush=True)
+        except understudy.errors.UsageError:
+            print("refused", flush=True)
+        os._exit(0)
+    os.wait()
+    print(db.increment("n"), flush=True)
+"""
+
+
+def test_a_fork_works_before_the_first_call_and_is_refused_after_it(db):
+    printed = subprocess.check_output([sys.executable, "-c", FORKS], text=True, timeout=60)
+    assert printed.split() == ["1", "2", "refused", "3"]

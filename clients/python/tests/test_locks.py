@@ -1,0 +1,73 @@
+"""Leases, locks and elections, against one server."""
+
+import sys
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from support import command, until
+
+from understudy import errors, prefix
+
+
+def test_a_lease_outlasts_its_ttl_until_its_block_ends(db):
+    with db.lease(2) as lease:
+        db.put("kept", "v", lease=lease.id)
+        db.put("timer", "v", ttl=2.3)
+        until(lambda: db.get("timer") is None)
+        assert db.get_entry("kept").lease == lease.id
+    assert lease.remaining() == 0
+    assert db.get("kept") is None
+
+
+def test_locks_exclude_those_of_the_rust_client_and_share_their_tokens(db):
+    with db.lock("door") as lock:
+        token = lock.token
+        assert command("lock", "door", "--try", "--", "true", check=False).returncode == 3
+
+    script = "import os, understudy as u; print(u.Client().lock('door').acquire(False), os.environ[%r])"
+    printed = command("lock", "door", "--", sys.executable, "-c", script % "UNDERSTUDY_FENCING_REVISION").stdout.split()
+    assert printed[0] == "False"
+    with db.lock("door") as lock:
+        assert token < int(printed[1]) < lock.token
+
+
+def test_only_contenders_hold_up_a_lock(db):
+    db.put("door/cafe", "of the application")
+    with db.lock("door/inner"), db.lock("door", blocking_timeout=0):
+        with pytest.raises(errors.LockTimeout), db.lock("door", blocking_timeout=0.2):
+            pass
+        assert db.count(prefix("door/")) == 3
+
+    with db.lease(30) as lease:
+        db.put(f"door/{lease.id:x}", "as a client of etcd writes it", lease=lease.id)
+        assert not db.lock("door").acquire(blocking=False)
+
+
+def test_a_broken_lock_guards_nothing(db):
+    lock = db.lock("door")
+    assert lock.acquire()
+    assert lock.owned()
+    with pytest.raises(errors.UsageError):
+        lock.acquire()
+
+    db.delete(prefix("door/"))
+    assert not db.put("k", "v", when=[lock.guard])
+    with pytest.raises(errors.LockLost):
+        lock.release()
+
+
+def test_candidates_lead_in_the_order_of_their_arrival(db):
+    leaders = []
+
+    def lead(name):
+        with db.election("chief", name):
+            leaders.append(db.leader("chief"))
+
+    with ThreadPoolExecutor() as pool, db.election("chief", "a") as first:
+        for count, name in enumerate("bcd", 2):
+            pool.submit(lead, name)
+            until(lambda count=count: db.count(prefix("chief/")) == count)
+        first.proclaim("A")
+        assert db.leader("chief") == b"A"
+    assert leaders == [b"b", b"c", b"d"]
+    assert db.leader("chief") is None

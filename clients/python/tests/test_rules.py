@@ -1,0 +1,211 @@
+"""Retries and checks of input, against a server that fails as it is told."""
+
+import pickle
+import re
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import grpc
+import pytest
+from google.rpc.error_details_pb2 import ErrorInfo
+from google.rpc.status_pb2 import Status
+from support import ROOT
+
+import understudy
+from understudy import Client, OutcomeUnknown, Range, compare, errors, prefix, step
+from understudy._transport import router
+from understudy.v1 import cluster_pb2
+from understudy.v1 import kv_pb2 as kv
+
+MANUAL = "".join(page.read_text() for page in ROOT.glob("docs/*/*.md"))
+TABLE = MANUAL.split("<!-- begin errors -->")[1].split("<!-- end errors -->")[0]
+ROWS = {row[0]: row[1:] for row in re.findall(r"^\| `(\w+)` \| `(\w+)`.*?\| (.*?) \| (yes|no)", TABLE, re.MULTILINE)}
+
+
+class FakeNode:
+    def __init__(self, system_id="1"):
+        self.requests = []
+        self._failures = []
+        status = cluster_pb2.StatusResponse(system_id=system_id, primary="a", answered_by="a").SerializeToString()
+        services = {
+            "Cluster": {"Status": grpc.unary_unary_rpc_method_handler(lambda *_: status)},
+            "Kv": {
+                "Txn": grpc.unary_unary_rpc_method_handler(self._txn, kv.TxnRequest.FromString),
+                "Scan": grpc.unary_stream_rpc_method_handler(self._scan, kv.ScanRequest.FromString),
+            },
+        }
+        handlers = [
+            grpc.method_handlers_generic_handler(f"understudy.v1.{name}", calls) for name, calls in services.items()
+        ]
+        self.server = grpc.server(ThreadPoolExecutor(2), handlers)
+        self.address = f"127.0.0.1:{self.server.add_insecure_port('127.0.0.1:0')}"
+        self.server.start()
+
+    def fail(self, reason, code=None, times=1, **metadata):
+        status = Status()
+        if reason:
+            status.details.add().Pack(ErrorInfo(domain="understudy", reason=reason, metadata=metadata))
+        self._failures += [(grpc.StatusCode[code or ROWS[reason][0]], status)] * times
+
+    def _txn(self, request, context):
+        self.requests.append(request)
+        if self._failures:
+            code, status = self._failures.pop(0)
+            context.set_trailing_metadata([("grpc-status-details-bin", status.SerializeToString())])
+            context.abort(code, "as told")
+        return kv.TxnResponse(succeeded=True).SerializeToString()
+
+    def _scan(self, request, context):
+        """Breaks after each entry."""
+        self.requests.append(request)
+        keys = [key for key in (b"a", b"b", b"c") if key in Range(request.start, request.end)]
+        entry = kv.Entry(key=keys[-1 if request.reverse else 0])
+        yield kv.ScanResponse(entries=[entry], read_position={"lsn": 7}, reverse=request.reverse).SerializeToString()
+        context.abort(grpc.StatusCode.UNAVAILABLE, "as told")
+
+
+@pytest.fixture
+def node():
+    fake = FakeNode()
+    yield fake
+    fake.server.stop(None)
+
+
+@pytest.fixture
+def db(node):
+    with Client(node.address) as client:
+        yield client
+
+
+def test_every_row_of_the_table_is_read():
+    assert len(ROWS) == TABLE.count("\n| `") > 40
+
+
+@pytest.mark.parametrize("reason", ROWS)
+def test_each_reason_has_its_exception_and_is_retried_as_the_table_says(node, db, reason):
+    exception = getattr(errors, reason.title().replace("_", ""))
+    _, meaning, retry = ROWS[reason]
+    node.fail(reason)
+    node.fail("NOT_A_NUMBER")
+    with pytest.raises(errors.Error) as raised:
+        db.put("k", "v")
+
+    # These two end only when somebody finishes a prepared transaction.
+    if retry == "no" or reason in ("KEY_LOCKED", "TOO_MANY_PREPARED"):
+        assert raised.type is exception
+        assert raised.value.reason == reason
+        assert len(node.requests) == 1
+    else:
+        assert raised.type is (OutcomeUnknown if "may have taken effect" in meaning else errors.NotANumber)
+        first, second = node.requests
+        assert first == second
+        assert len(first.request_id) == 16
+
+
+@pytest.mark.parametrize("reason", ["", "FROM_A_NEWER_SERVER"])
+def test_the_code_decides_without_a_known_reason(node, db, reason):
+    node.fail(reason, "OUT_OF_RANGE")
+    with pytest.raises(errors.Refused):
+        db.put("k", "v")
+
+    node.fail(reason, "UNAVAILABLE")
+    node.fail(reason, "OUT_OF_RANGE")
+    with pytest.raises(OutcomeUnknown):
+        db.put("k", "v")
+
+
+def test_a_cancelled_wait_is_repeated_only_by_resolve(node, db):
+    node.fail("COMMIT_OUTCOME_UNKNOWN", why="cancelled")
+    with pytest.raises(OutcomeUnknown) as raised:
+        db.transact(lambda tx: tx.put("k", "v"))
+    unknown = pickle.loads(pickle.dumps(raised.value))
+    assert [request.request_id for request in node.requests] == [unknown.request_id]
+
+    assert db.resolve(unknown)
+    assert node.requests[0] == node.requests[1]
+
+    unknown.sent_at -= 3600
+    with pytest.raises(errors.UsageError, match="forgotten"):
+        db.resolve(unknown)
+
+
+def test_a_write_is_not_repeated_when_its_id_may_be_forgotten(node, db, monkeypatch):
+    monkeypatch.setattr(router, "RESEND_TIME", 0)
+    node.fail("INTERNAL")
+    with pytest.raises(OutcomeUnknown):
+        db.put("k", "v")
+    assert len(node.requests) == 1
+
+
+def test_the_client_pauses_as_long_as_it_is_asked_to(node, db):
+    node.fail("RATE_LIMITED", retry_after_ms="200")
+    began = time.monotonic()
+    assert db.put("k", "v")
+    assert time.monotonic() - began >= 0.2
+
+    node.fail("RATE_LIMITED", retry_after_ms="60000")
+    with pytest.raises(errors.RateLimited):
+        db.put("k", "v")
+
+
+def test_a_write_that_reached_no_node_is_not_unknown(node, db):
+    node.server.stop(None).wait()
+    with pytest.raises(errors.Unavailable, match=node.address):
+        db.put("k", "v", timeout=0.2)
+
+
+def test_endpoints_of_two_clusters_are_refused(node):
+    other = FakeNode(system_id="2")
+    with Client([node.address, other.address]) as db, pytest.raises(errors.WrongCluster):
+        db.put("k", "v")
+    other.server.stop(None)
+    assert node.requests + other.requests == []
+
+
+@pytest.mark.parametrize(("reverse", "keys"), [(False, [b"a", b"b"]), (True, [b"c", b"b"])])
+def test_a_broken_scan_continues_at_its_position(node, db, reverse, keys):
+    assert [entry.key for entry in db.scan(Range(), limit=2, reverse=reverse)] == keys
+    assert node.requests[1].options == kv.ReadOptions(consistency=kv.CONSISTENCY_AT, at={"lsn": 7})
+
+
+@pytest.mark.parametrize(
+    ("exception", "call"),
+    [
+        (TypeError, lambda db: db.put("k", 5)),
+        (TypeError, lambda db: db.put("k", None)),
+        (TypeError, lambda db: db.put("k", "v", ttl="5s")),
+        (TypeError, lambda db: db.put("k", "v", durabilty="on")),
+        (TypeError, lambda db: db.put("k", "v", when=[True])),
+        (TypeError, lambda db: db.increment("k", 1.0)),
+        (TypeError, lambda db: db.scan("k")),
+        (TypeError, lambda db: db.txn(then=[compare.exists("k")])),
+        (ValueError, lambda db: db.put("", "v")),
+        (ValueError, lambda db: db.put("k", "v", ttl=float("nan"))),
+        (ValueError, lambda db: db.put("k", "v", ttl=1, lease=1)),
+        (ValueError, lambda db: db.put("k", "v", durability="fast")),
+        (ValueError, lambda db: db.put("k", "v", request_id=bytes(16))),
+        (ValueError, lambda db: db.increment("k", 2**63)),
+        (ValueError, lambda db: db.scan(Range(), limit=0)),
+        (ValueError, lambda db: db.lock("k", ttl=0.5)),
+        (ValueError, lambda _: Client("no-port")),
+        (errors.LimitExceeded, lambda db: db.put(bytes(16385), "v")),
+        (errors.LimitExceeded, lambda db: db.put("k", bytes((4 << 20) + 1))),
+        (errors.LimitExceeded, lambda db: db.txn(then=[step.put("k", bytes(4 << 20))] * 3)),
+        (errors.LimitExceeded, lambda db: db.txn(then=[step.txn(then=[step.get("k")] * 5000)] * 2)),
+    ],
+)
+def test_bad_input_raises_before_anything_is_sent(node, db, exception, call):
+    with pytest.raises(exception):
+        call(db)
+    assert node.requests == []
+
+
+def test_a_prefix_may_end_in_the_highest_byte():
+    assert prefix(b"a\xff") == Range(b"a\xff", b"b")
+    assert prefix(b"\xff") == Range(b"\xff")
+
+
+@pytest.mark.parametrize("name", understudy.asyncio.__all__)
+def test_the_blocking_classes_lack_no_method(name):
+    public = {member for member in dir(getattr(understudy.asyncio, name)) if not member.startswith("_")}
+    assert public <= set(dir(getattr(understudy, name)))

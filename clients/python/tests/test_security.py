@@ -1,0 +1,99 @@
+"""TLS, certificates and passwords."""
+
+import asyncio
+import os
+
+import pytest
+from support import command, until
+
+import understudy
+from understudy import Client, Security, errors, prefix
+from understudy._transport.security import Account
+from understudy.testing import Cluster
+
+
+@pytest.fixture(scope="module")
+def certs(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("secure") / "certs"
+    command("cert", "node", "n1", "--dir", folder)
+    command("cert", "user", "admin", "--dir", folder)
+    return folder
+
+
+@pytest.fixture(scope="module", autouse=True)
+def admin(certs):
+    """Starts the server, and returns a function that runs commands as its admin."""
+    security = Security(ca=certs / "ca.crt", cert=certs / "user-admin.crt", key=certs / "user-admin.key")
+    flags = [f"--tls-ca={security.ca}", f"--tls-cert={certs}/node-{{name}}.crt", f"--tls-key={certs}/node-{{name}}.key"]
+
+    def run(line, **options):
+        environment = os.environ | {"UNDERSTUDY_USER": ""}
+        command(*line.split(), "--tls-cert", security.cert, "--tls-key", security.key, env=environment, **options)
+
+    with Cluster(1, flags=flags, security=security) as cluster, pytest.MonkeyPatch.context() as patch:
+        patch.setenv("UNDERSTUDY_ENDPOINTS", cluster.endpoints)
+        patch.setenv("UNDERSTUDY_CLIENT_CA", str(security.ca))
+        run("user add admin --role admin --no-password")
+        run("role add shop --prefix shop/ --read --write")
+        run("user add shop --role shop", input="a long secret\n")
+        run("access enable")
+        yield run
+
+
+@pytest.fixture
+def shop(monkeypatch, tmp_path):
+    (tmp_path / "password").write_text("a long secret\n")
+    monkeypatch.setenv("UNDERSTUDY_USER", "shop")
+    monkeypatch.setenv("UNDERSTUDY_PASSWORD_FILE", str(tmp_path / "password"))
+    with Client() as client:
+        yield client
+
+
+def test_a_certificate_names_the_user(certs, monkeypatch):
+    async def main():
+        async with understudy.asyncio.Client() as db:
+            return await db.put("anywhere", "v")
+
+    monkeypatch.setenv("UNDERSTUDY_CLIENT_CERT", str(certs / "user-admin.crt"))
+    monkeypatch.setenv("UNDERSTUDY_CLIENT_KEY", str(certs / "user-admin.key"))
+    assert asyncio.run(main())
+
+
+def test_a_user_has_only_its_grants(shop):
+    with shop.lock("shop/door"), pytest.raises(errors.PermissionDenied):
+        shop.put("elsewhere", "v")
+
+
+def test_tokens_are_replaced_when_they_are_revoked_or_expire(admin, shop):
+    with shop.watch(prefix("shop/")) as watch:
+        admin("config set token_lifetime=1s")
+        admin("user passwd shop", input="a long secret\n")
+        shop.put("shop/timer", "v", ttl=1.5)
+        until(lambda: shop.get("shop/timer") is None)
+        assert [next(watch).changes[0].value for _ in range(2)] == [b"v", None]
+    admin("config set token_lifetime=1h")
+
+
+@pytest.mark.parametrize("identity", [{}, {"user": "shop", "password": "wrong"}, {"token": "wrong"}])
+def test_wrong_credentials_are_final(certs, identity):
+    security = Security(ca=certs / "ca.crt", **identity)
+    assert "'wrong'" not in repr(security)
+    with Client(security=security) as db, pytest.raises(errors.Unauthenticated):
+        db.put("shop/k", "v")
+
+
+def test_another_ca_is_final(tmp_path):
+    command("cert", "node", "n1", "--dir", tmp_path / "other")
+    with Client(security=Security(ca=tmp_path / "other/ca.crt")) as db, pytest.raises(errors.TlsError):
+        db.put("shop/k", "v")
+
+
+def test_credentials_do_no_harm_without_access_control(understudy_server):
+    assert understudy_server.client(security=Security(user="later", password="a long secret")).put("k", "v")
+
+
+def test_secrets_leave_the_machine_only_with_tls_or_permission():
+    assert Account(Security(), is_https=False).may_send_secrets("[::1]:7400")
+    assert not Account(Security(), is_https=False).may_send_secrets("db.invalid:7400")
+    assert Account(Security(), is_https=True).may_send_secrets("db.invalid:7400")
+    assert Account(Security(allow_cleartext_password=True), is_https=False).may_send_secrets("db.invalid:7400")
