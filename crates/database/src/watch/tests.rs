@@ -3,7 +3,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use understudy_api::error::Reason;
-use understudy_engine::{Action, SystemClock, Write};
+use understudy_engine::{Action, Clock, SystemClock, Write};
 use understudy_member::mesh::freshness::boot_ms;
 use understudy_rules::access::{self, Access, Credentials, Grant, Range, RateLimits};
 use understudy_store::MemoryStore;
