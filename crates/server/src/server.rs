@@ -1,20 +1,18 @@
 //! Starts the parts of the server process in order, and stops them in reverse order.
 
-use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 use understudy_admin::access::Logins;
 use understudy_admin::tasks::{BackupState, make_scheduled_backups, run_scheduled_switchovers};
-use understudy_engine::{Engine, Mark};
 use understudy_member::directory::recovery::StandbyOf;
 use understudy_member::exposure::{Exposure, is_beyond_loopback};
 use understudy_member::machine::Machine;
-use understudy_member::node::{Ended, Node, NodeConfig, NodeDir, NodeError, NodeHandles, NodeObserver};
+use understudy_member::node::{Ended, Node, NodeConfig, NodeDir, NodeError, NodeHandles};
 use understudy_net::listen::{Places, raise_open_files_limit};
 use understudy_net::tls::TlsError;
 use understudy_net::{Dialer, Listener};
@@ -23,7 +21,7 @@ use understudy_rules::settings::for_log;
 use understudy_rules::state::Tags;
 use understudy_telemetry::collect::{Collector, CollectorParts};
 use understudy_telemetry::{FilterError, Telemetry};
-use understudy_types::{Lsn, NodeId, SystemId, WatchExt, run_blocking};
+use understudy_types::{SystemId, WatchExt, run_blocking};
 
 use crate::config::{ListenAddress, ServerConfig, flag, misspelt_variables};
 use crate::exit;
@@ -285,16 +283,6 @@ async fn reload_settings(node: Arc<NodeHandles>, running: watch::Sender<Arc<Serv
             }
             Err(errors) => tracing::error!(%errors, "cannot read the configuration again, so no setting was changed"),
         }
-    }
-}
-
-impl NodeObserver for Telemetry {
-    fn engine_opened(&self, engine: &Engine) {
-        self.observe_engine(engine);
-    }
-
-    fn sending(&self, standby: NodeId, piece: Range<Lsn>, read_began: Instant) -> Vec<Mark> {
-        self.stages().map_or_else(Vec::new, |stages| stages.sending(standby, piece, read_began))
     }
 }
 

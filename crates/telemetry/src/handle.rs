@@ -1,5 +1,6 @@
 //! The telemetry handle of a node. Its methods do nothing while neither metrics nor traces are enabled.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
@@ -11,8 +12,9 @@ use opentelemetry_sdk::trace::Span as SdkSpan;
 use understudy_api::error::RpcError;
 use understudy_api::v1;
 use understudy_database::write::{TraceParent, WriteSpan, WriteTracer};
-use understudy_engine::{Engine, TraceContext};
-use understudy_types::NodeId;
+use understudy_engine::{Engine, Mark, TraceContext};
+use understudy_member::node::NodeObserver;
+use understudy_types::{Lsn, NodeId};
 
 use crate::instruments::{Histogram, Instruments};
 use crate::otlp::{Export, ExportError, ProcessKind};
@@ -45,13 +47,6 @@ impl Telemetry {
         let stages =
             (metrics || spans.is_some()).then(|| Arc::new(Stages::new(Arc::clone(&instruments), spans.clone())));
         Self { instruments, stages, spans, export, started: SystemTime::now() }
-    }
-
-    /// Observes the commits of an engine that has just been opened.
-    pub fn observe_engine(&self, engine: &Engine) {
-        if let Some(stages) = &self.stages {
-            engine.observe(Arc::clone(stages) as Arc<dyn understudy_engine::Observer>);
-        }
     }
 
     pub fn instruments(&self) -> &Arc<Instruments> {
@@ -97,6 +92,18 @@ impl Telemetry {
         if let Some(export) = self.export {
             export.stop().await;
         }
+    }
+}
+
+impl NodeObserver for Telemetry {
+    fn engine_opened(&self, engine: &Engine) {
+        if let Some(stages) = &self.stages {
+            engine.observe(Arc::clone(stages) as Arc<dyn understudy_engine::Observer>);
+        }
+    }
+
+    fn sending(&self, standby: NodeId, piece: Range<Lsn>, read_began: Instant) -> Vec<Mark> {
+        self.stages().map_or_else(Vec::new, |stages| stages.sending(standby, piece, read_began))
     }
 }
 
