@@ -113,7 +113,8 @@ fn run_all(options: &Options) -> Result<bool> {
     let jobs =
         options.jobs.map_or_else(thread::available_parallelism, |jobs| jobs.try_into().map_err(std::io::Error::other));
     let jobs = jobs.context("cannot count the processors")?.get();
-    let logs = std::env::temp_dir().join("understudy-sim-logs");
+    // Another user could not write into the same directory.
+    let logs = std::env::temp_dir().join(format!("understudy-sim-logs-{}", rustix::process::getuid().as_raw()));
     std::fs::create_dir_all(&logs).with_context(|| format!("cannot create {}", logs.display()))?;
     let (next, found, began) = (AtomicU64::new(options.seed), Mutex::new(Found::default()), Instant::now());
     if options.scenes {
