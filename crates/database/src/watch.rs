@@ -18,6 +18,7 @@ mod dispatcher;
 mod group;
 mod index;
 mod page;
+mod quiet;
 
 use std::sync::{Arc, Weak};
 

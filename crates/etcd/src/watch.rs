@@ -77,8 +77,13 @@ pub(crate) async fn open(
     request: watch::WatchRequest,
 ) -> Result<Watch, RpcError> {
     let lsn = point.revisions.lsn(start_revision - 1).max(Lsn::new(1)).min(point.position.lsn);
-    let after = Some(Position { lsn, ..point.position });
-    backend.database().watch(&call.caller, watch::WatchRequest { after, ..request }, call.read_deadline()).await
+    let mut after = Position { lsn, ..point.position };
+    if start_revision >= point.revisions.floor() {
+        after = backend.database().skip_quiet(&call.caller, &request.ranges, after).await?;
+    }
+
+    let request = watch::WatchRequest { after: Some(after), ..request };
+    backend.database().watch(&call.caller, request, call.read_deadline()).await
 }
 
 /// The revisions that hold for the changes up to `position`, or those of a later base.

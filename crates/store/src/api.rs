@@ -332,6 +332,12 @@ pub trait Store: Send + Sync + 'static {
     /// reader must check the horizon after the read.
     fn horizon(&self) -> GcHorizon;
 
+    /// False only if no commit that ends after `after`, and at or before `until`, has deleted a user's key in `keys`. This also
+    /// works below the horizon. `until` must be applied already. Never waits for the disk.
+    fn may_have_deleted(&self, _keys: &KeyRange, _after: Lsn, _until: Lsn) -> bool {
+        true
+    }
+
     /// Whether a commit with metadata was applied, so that binaries before cluster version 8 cannot open the store.
     fn has_metadata(&self) -> bool;
 

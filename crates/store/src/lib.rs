@@ -12,6 +12,7 @@
 //! [`Store::applied`] (INV-REDO).
 
 mod api;
+mod deletions;
 pub mod key;
 mod key_set;
 pub mod memory;

@@ -13,9 +13,10 @@ use understudy_types::{Lsn, Position, RequestId, TimelineId};
 use understudy_wal::{DecodedRecord, GcHorizon, KeyMeta, Op, Record};
 
 use crate::api::{
-    Order, Scan, ScanEntry, ScanPage, Snapshot, Space, Store, StoreError, UsedRequest, Values, VersionedValue,
-    check_order, raised_horizon,
+    KeyRange, Order, Scan, ScanEntry, ScanPage, Snapshot, Space, Store, StoreError, UsedRequest, Values,
+    VersionedValue, check_order, raised_horizon,
 };
+use crate::deletions::DeletionSummary;
 
 /// The value is `None` for a deletion.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -30,6 +31,7 @@ struct Content {
     last_time_us: Option<i64>,
     horizon: GcHorizon,
     has_metadata: bool,
+    deletions: DeletionSummary,
     /// The index is the number of the [`Space`].
     versions: [BTreeMap<Bytes, BTreeMap<Lsn, Version>>; 2],
     requests: BTreeMap<RequestId, BTreeMap<Lsn, UsedRequest>>,
@@ -90,6 +92,7 @@ impl Content {
             }
             Record::EndOfRecovery { .. } | Record::Filler | Record::Noop | Record::RestorePoint(_) => return,
         };
+        self.deletions.note(std::slice::from_ref(record), self.horizon.versions_below);
         self.has_metadata |= commit.has_metadata();
         for (space, op) in Space::ops_of(commit) {
             let time_us = space.stamp_time_us(self.has_metadata, record.time_us);
@@ -147,6 +150,10 @@ impl Store for MemoryStore {
 
     fn horizon(&self) -> GcHorizon {
         self.lock().live.horizon
+    }
+
+    fn may_have_deleted(&self, keys: &KeyRange, after: Lsn, until: Lsn) -> bool {
+        self.lock().live.deletions.may_have_deleted(keys, after, until)
     }
 
     fn has_metadata(&self) -> bool {

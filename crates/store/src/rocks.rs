@@ -12,6 +12,7 @@
 //! meta      "applied"                                 ->  LSN u64 LE | timeline u32 LE
 //!           "horizon"                                 ->  versions below u64 LE | requests below u64 LE
 //!           "format"                                  ->  version u32 LE | system id u64 LE
+//!           "deletions"                               ->  see the module `deletions`
 //! ```
 
 mod batch;
@@ -19,6 +20,7 @@ mod cache;
 mod checkpoint;
 mod compaction;
 mod cursor;
+mod deletions;
 mod encoding;
 mod gc;
 mod options;
@@ -50,6 +52,7 @@ use self::cache::key_filter;
 use self::cache::newest::NewestVersions;
 use self::compaction::pacing::Pacer;
 use self::compaction::sizes::Sizes;
+use self::deletions::StoredDeletions;
 use self::encoding::{
     FORMAT_PLAIN, FORMAT_WITH_METADATA, TAG_DELETION, decode_horizon, decode_position, encode_format, encode_horizon,
     encode_position,
@@ -59,7 +62,7 @@ use self::shared::Shared;
 use self::snapshot::RocksSnapshot;
 use self::writable::write;
 use crate::api::{Snapshot, Store, StoreError, UsedRequest, check_order, raised_horizon};
-use crate::{StoreStats, key};
+use crate::{KeyRange, StoreStats, key};
 
 const META_APPLIED: &[u8] = b"applied";
 const META_LAST_TIME: &[u8] = b"last time";
@@ -81,6 +84,7 @@ pub struct RocksStore {
     /// Locked while a batch is written, so that batches are written one after the other.
     applied: Mutex<Position>,
     pacer: Mutex<Pacer>,
+    deletions: Mutex<StoredDeletions>,
     /// Has a lock of its own, so that async code can read it while a write waits.
     last_time_us: Mutex<Option<i64>>,
     /// The last field, so that it is dropped after the sweeper has ended and the files are closed.
@@ -128,6 +132,7 @@ impl RocksStore {
             shared,
             applied: Mutex::default(),
             pacer: Mutex::default(),
+            deletions: Mutex::default(),
             last_time_us: Mutex::default(),
             held: Arc::default(),
         };
@@ -139,6 +144,7 @@ impl RocksStore {
         *store.applied.lock() = applied;
         store.newest = NewestVersions::new(options::newest_bytes(config), applied.lsn);
         store.last_time_us = Mutex::new(store.read_last_time()?);
+        store.deletions = Mutex::new(StoredDeletions::read(&store, applied.lsn)?);
         store.shared.start_caches(config, applied.lsn);
 
         let sweeper = Sweeper::start(&store.db, &store.shared, &store.iterators, blocks, sizes, applied.lsn)
@@ -309,6 +315,7 @@ impl Store for RocksStore {
         if let Some(horizon) = horizon {
             batch.put_cf(&meta, META_HORIZON, encode_horizon(horizon));
         }
+        self.deletions.lock().stage(records, self.horizon().versions_below, &mut batch, &meta);
         batch.put_cf(&meta, META_APPLIED, encode_position(last.position()));
         batch.put_cf(&meta, META_LAST_TIME, last.time_us.to_le_bytes());
 
@@ -318,6 +325,7 @@ impl Store for RocksStore {
         let counted = self.pacer.lock().count_write(&self.db, batch.size_in_bytes(), now);
         counted.map_err(self.failed("count the L0 files"))?;
         let stopped = write(&self.db, batch).map_err(self.failed("apply records"))?;
+        self.deletions.lock().note_written();
         self.shared.write_stop_us.fetch_add(stopped.as_micros() as u64, Ordering::Relaxed);
 
         // After the write, and before the position moves: see `key_filter` and `newest`. Reads also take these locks, so they
@@ -350,6 +358,10 @@ impl Store for RocksStore {
 
     fn horizon(&self) -> GcHorizon {
         self.shared.applied.get()
+    }
+
+    fn may_have_deleted(&self, keys: &KeyRange, after: Lsn, until: Lsn) -> bool {
+        self.deletions.lock().summary.may_have_deleted(keys, after, until)
     }
 
     fn has_metadata(&self) -> bool {

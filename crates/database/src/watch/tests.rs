@@ -15,6 +15,7 @@ use super::*;
 use crate::reads::tests::Node;
 
 mod group;
+mod quiet;
 
 const START: Lsn = Lsn::new(SegmentSize::MIN.get());
 
