@@ -12,6 +12,7 @@ use understudy_etcd_api::etcdserverpb::alarm_request::AlarmAction;
 use understudy_etcd_api::mvccpb::KeyValue;
 use understudy_member::view::NodeView;
 use understudy_rules::access::Need;
+use understudy_rules::settings::etcd::version;
 use understudy_store::{KeyRange, Order, Values};
 use understudy_types::{NodeId, run_blocking};
 
@@ -19,7 +20,6 @@ use crate::backend::{Backend, Call, key_value};
 use crate::error::{EtcdError, refused, translate};
 use crate::kv::position_of;
 use crate::leader::{leader, leader_without_space};
-use crate::probes::VERSION;
 
 pub(crate) struct MaintenanceService {
     backend: Backend,
@@ -66,7 +66,7 @@ impl pb::maintenance_server::Maintenance for MaintenanceService {
         let no_leader = leader.is_none().then(|| EtcdError::NoLeader.to_string());
         let no_space = current_alarm(&view).map(|alarm| format!("memberID:{} alarm:NOSPACE ", alarm.member_id));
         Ok(Response::new(pb::StatusResponse {
-            version: VERSION.to_owned(),
+            version: version(&view.cluster.settings).to_owned(),
             db_size: size,
             db_size_in_use: size,
             leader: leader.map_or(0, NodeId::get),

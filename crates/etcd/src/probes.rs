@@ -4,20 +4,21 @@ use http::header::CONTENT_TYPE;
 use http::{Response, StatusCode, Uri};
 use serde_json::json;
 use tonic::body::Body;
+use understudy_rules::settings::etcd::{cluster_version, version};
 use understudy_telemetry::collect::resident_bytes;
 
 use crate::backend::Backend;
 use crate::gateway::json_response;
 use crate::leader::{leader, leader_without_space};
 
-/// The release of etcd that the port claims to be. Kubernetes sends progress requests only to 3.5.13 and later.
-pub(crate) const VERSION: &str = "3.5.21";
-const CLUSTER_VERSION: &str = "3.5.0";
-
 /// Returns `None` for any other path.
 pub(crate) fn answer(backend: &Backend, uri: &Uri) -> Option<Response<Body>> {
+    let view = backend.database().view();
+    let settings = &view.cluster.settings;
     let (status, body) = match uri.path() {
-        "/version" => (StatusCode::OK, json!({ "etcdserver": VERSION, "etcdcluster": CLUSTER_VERSION })),
+        "/version" => {
+            (StatusCode::OK, json!({ "etcdserver": version(settings), "etcdcluster": cluster_version(settings) }))
+        }
         "/health" => match trouble(backend, uri.query().unwrap_or_default()) {
             None => (StatusCode::OK, json!({ "health": "true", "reason": "" })),
             Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, json!({ "health": "false", "reason": reason })),

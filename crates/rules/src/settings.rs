@@ -10,6 +10,7 @@
 //! [`crate::sync::unsatisfiable_standby_names`] describes the consequences.
 
 mod error;
+pub mod etcd;
 mod foreign;
 mod nearest;
 mod schedule;
@@ -103,6 +104,8 @@ pub struct Settings {
     pub backup_keep: u64,
     /// How long the token of a login is valid.
     pub token_lifetime_ms: u64,
+    /// See [`etcd::version`].
+    pub etcd_version: String,
 }
 
 impl Default for Settings {
@@ -142,6 +145,7 @@ impl Default for Settings {
             backup_schedule: String::new(),
             backup_keep: 7,
             token_lifetime_ms: 3_600_000,
+            etcd_version: String::new(),
         }
     }
 }

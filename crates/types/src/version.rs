@@ -67,6 +67,8 @@ pub enum Feature {
     AdaptiveTimeout,
     /// Strict rights, and ids that tell users of the same name apart.
     StrictRights,
+    /// The cluster settings of the etcd port, including its alarms.
+    EtcdSettings,
 }
 
 /// Some member may not be able to read a new format yet.
@@ -133,6 +135,7 @@ impl Feature {
             | Self::StandbySettings
             | Self::EtcdUrls
             | Self::AdaptiveTimeout => ClusterVersion(8),
+            Self::EtcdSettings => ClusterVersion(9),
             Self::StrictRights => ClusterVersion(9),
         }
     }
@@ -172,6 +175,7 @@ impl fmt::Display for Feature {
             Self::StandbySettings => "this setting",
             Self::EtcdUrls => "the address of an etcd port",
             Self::AdaptiveTimeout => "adaptive_timeout",
+            Self::EtcdSettings => "a setting or alarm of the etcd port",
             Self::StrictRights => "the strict check of rights",
         })
     }

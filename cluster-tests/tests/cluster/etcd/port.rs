@@ -91,7 +91,7 @@ pub fn alone() -> Result<Options> {
 async fn the_gateway_answers_as_that_of_etcd() -> Result<()> {
     let mut cluster = Cluster::start(&alone()?).await?;
     let http = Curl::new(cluster.etcd_url("n1"));
-    ensure!(http.json("/version", None, 200).await? == json!({ "etcdserver": "3.5.21", "etcdcluster": "3.5.0" }));
+    ensure!(http.json("/version", None, 200).await? == json!({ "etcdserver": "3.5.30", "etcdcluster": "3.5.0" }));
     ensure!(http.json("/health", None, 200).await?["health"] == "true");
 
     let id = http.post("/v3/lease/grant", r#"{"TTL":600}"#).await?["ID"].clone();

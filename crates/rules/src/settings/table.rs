@@ -3,6 +3,7 @@
 use understudy_types::limits::SLOTS_MAX;
 use understudy_types::{Feature, RepositoryUrl};
 
+use super::etcd;
 use super::schedule::parse_schedule;
 use super::{ArchiveMode, Kind, LinearizableReads, Number, Setting, Settings, Takes};
 use crate::sync::async_lag::LagLimit;
@@ -55,12 +56,16 @@ const fn archive_row(name: &'static str, kind: Kind, doc: &'static str) -> Setti
     Setting { feature: Some(Feature::Archive), ..row(name, kind, Takes::AtOnce, doc) }
 }
 
+const fn etcd_row(name: &'static str, kind: Kind, doc: &'static str) -> Setting {
+    Setting { feature: Some(Feature::EtcdSettings), ..row(name, kind, Takes::AtOnce, doc) }
+}
+
 const fn standby_row(name: &'static str, kind: Kind, doc: &'static str) -> Setting {
     Setting { feature: Some(Feature::StandbySettings), ..row(name, kind, Takes::AtOnce, doc) }
 }
 
 /// All settings, in display order.
-pub const SETTINGS: [Setting; 34] = [
+pub const SETTINGS: [Setting; 35] = [
     row(
         "synchronous_standby_names",
         Kind::StandbyNames,
@@ -351,4 +356,15 @@ pub const SETTINGS: [Setting; 34] = [
             "How long the token of a login is valid; tokens that were issued before keep their time",
         )
     },
+    etcd_row(
+        "etcd_version",
+        Kind::Text {
+            get: |settings| &settings.etcd_version,
+            set: |settings, text| {
+                (text.is_empty() || etcd::is_version(text)).then(|| settings.etcd_version = text.to_owned()).is_some()
+            },
+            expected: "a version such as 3.5.30",
+        },
+        "The version that the etcd port reports instead of its own; it changes no behavior",
+    ),
 ];

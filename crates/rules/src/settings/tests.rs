@@ -7,6 +7,7 @@ fn example(setting: &Setting) -> &'static str {
     match setting.name {
         "backup_schedule" => "0 2 * * *",
         "max_async_lag" => "500ms",
+        "etcd_version" => "3.6.1",
         _ => "file:///mnt/backups",
     }
 }
