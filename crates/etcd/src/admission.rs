@@ -56,11 +56,16 @@ pub(crate) struct StreamToken {
 }
 
 impl StreamToken {
+    /// Counts as a use of the token. An expired one stays expired.
+    pub fn extend(&self) {
+        self.logins.use_etcd_token(&self.logins.view(), self.token.expose()).ok();
+    }
+
     /// The caller of the stream, as if it sent the token now.
     pub fn present(&self, caller: &Caller) -> Caller {
         let mut caller = caller.clone();
         if let Caller::Client(credentials) = &mut caller {
-            credentials.login = Some(self.logins.verify_token(&self.logins.view(), self.token.expose()));
+            credentials.login = Some(self.logins.use_etcd_token(&self.logins.view(), self.token.expose()));
         }
         caller
     }
@@ -98,12 +103,13 @@ impl Gate {
             .flatten()
             .filter_map(|&value| value.to_str().ok())
             .find(|text| !text.is_empty() && !text.contains(' '));
-        if let Some(token) = bare {
-            credentials.login = Some(self.logins.verify_token(view, token));
+        let token = bare.or(authorization(request, "Bearer"));
+        if let Some(token) = token {
+            credentials.login = Some(self.logins.use_etcd_token(view, token));
         }
 
         if method.kind == Kind::Stream
-            && let Some(token) = bare.or(authorization(request, "Bearer"))
+            && let Some(token) = token
         {
             let token = StreamToken { logins: Arc::clone(&self.logins), token: Secret::new(token.to_owned()) };
             request.extensions_mut().insert(token);

@@ -15,6 +15,7 @@ use understudy_member::directory::identity::random_u64;
 use understudy_types::LeaseId;
 use understudy_types::limits::{TTL_MAX, TXN_RESULT_BYTES_MAX};
 
+use crate::admission::StreamToken;
 use crate::answers::{Answers, on_demand};
 use crate::backend::{Backend, Call};
 use crate::error::EtcdError;
@@ -59,7 +60,9 @@ impl lease_server::Lease for LeaseService {
         request: Request<Streaming<LeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
         let (backend, call) = (self.backend.clone(), Call::without_deadline(Call::of(&request)?.caller));
-        let renewals = request.into_inner().map_ok(move |request| renew(backend.clone(), call.clone(), request.id));
+        let token = request.extensions().get::<StreamToken>().cloned();
+        let requests = request.into_inner().inspect_ok(move |_| token.iter().for_each(StreamToken::extend));
+        let renewals = requests.map_ok(move |request| renew(backend.clone(), call.clone(), request.id));
         let batches = renewals.try_buffered(KEEP_ALIVES_MAX).map_ok(|answer| vec![answer]);
         Ok(Response::new(on_demand(batches)))
     }

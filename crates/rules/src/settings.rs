@@ -106,6 +106,8 @@ pub struct Settings {
     pub token_lifetime_ms: u64,
     /// See [`etcd::version`].
     pub etcd_version: String,
+    /// Whether each use of a token on an etcd port extends it there.
+    pub etcd_extend_tokens: bool,
 }
 
 impl Default for Settings {
@@ -146,6 +148,7 @@ impl Default for Settings {
             backup_keep: 7,
             token_lifetime_ms: 3_600_000,
             etcd_version: String::new(),
+            etcd_extend_tokens: false,
         }
     }
 }
@@ -195,7 +198,7 @@ const REQUEST_ID_RETENTION_MIN_MS: u64 = 10 * 60 * 1_000;
 impl Settings {
     /// The defaults that operators see. [`Settings::default`] keeps the behavior of a cluster that is older than a setting.
     pub fn of_new_cluster() -> Self {
-        Self { adaptive_timeout: true, ..Self::default() }
+        Self { adaptive_timeout: true, etcd_extend_tokens: true, ..Self::default() }
     }
 
     /// How long nodes keep request ids, in milliseconds. This is longer than `request_id_retention` if clients need it. A

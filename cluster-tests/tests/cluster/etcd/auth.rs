@@ -117,3 +117,26 @@ async fn etcd_clients_manage_users_and_log_in_again_when_a_token_ends() -> Resul
     ensure!(auth.role_list(pb::AuthRoleListRequest {}).await?.get_ref().roles.is_empty());
     cluster.finish().await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_token_in_use_outlives_a_later_one_that_is_idle() -> Result<()> {
+    let cluster = Cluster::start(&super::port::alone()?.node("n1", &["--token-lifetime", "3s"])).await?;
+    let mut auth = AuthClient::new(cluster.etcd_channel("n1"));
+    set_up(&mut auth).await?;
+    let busy = auth.authenticate(login("app")).await?.into_inner().token;
+    let idle = auth.authenticate(login("root")).await?.into_inner().token;
+
+    let issued = std::time::Instant::now();
+    cluster_tests::wait::until("the end of both lifetimes", async || {
+        let is_over = issued.elapsed().as_millis() > 3_100;
+        auth.auth_status(with(&busy, pb::AuthStatusRequest {})?).await?;
+        Ok(is_over.then_some(()))
+    })
+    .await?;
+    refused(
+        auth.auth_status(with(&idle, pb::AuthStatusRequest {})?).await,
+        Code::Unauthenticated,
+        "invalid auth token",
+    )?;
+    cluster.finish().await
+}

@@ -143,7 +143,8 @@ async fn a_standby_serves_watches_leases_locks_and_elections_as_etcd_does() -> R
     locks::abandoned(&node).await?;
     locks::exclude_native_clients(&node, cluster.endpoints()).await?;
     streams::access(&node).await?;
-    cluster.client(&standby, WAIT_MAX).set_settings(&[("token_lifetime", "5s")]).await?;
+    let fixed_lifetime = [("token_lifetime", "5s"), ("etcd_extend_tokens", "off")];
+    cluster.client(&standby, WAIT_MAX).set_settings(&fixed_lifetime).await?;
     streams::expired_token(&node).await?;
     cluster.finish().await
 }

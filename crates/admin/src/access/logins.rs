@@ -52,6 +52,16 @@ impl Logins {
         self.tokens.verify(key, token, self.now_ms())
     }
 
+    /// Verifies a token on the etcd port, where `etcd_extend_tokens` applies.
+    pub fn use_etcd_token(&self, view: &NodeView, token: &str) -> Result<Login, TokenProblem> {
+        let settings = &view.cluster.settings;
+        if !settings.etcd_extend_tokens {
+            return self.verify_token(view, token);
+        }
+        let key = view.cluster.access.token_key.as_ref().ok_or(TokenProblem::Invalid)?;
+        self.tokens.verify_and_extend(key, token, self.now_ms(), settings.token_lifetime_ms)
+    }
+
     /// Whether access control is on. Fails if this node cannot know that it is off.
     pub fn are_needed(&self) -> Result<bool, RpcError> {
         let view = self.view();

@@ -1,13 +1,15 @@
 //! Signs and verifies tokens, with an HMAC-SHA-256 and the cluster's key. Every member can verify a token, and none stores it on disk.
 
 use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use aws_lc_rs::hmac;
 use parking_lot::RwLock;
 use understudy_rules::access::{Login, Secret, TokenProblem, token};
 
-/// The number of tokens that are remembered. When it is reached, all are forgotten.
-const REMEMBERED_MAX: usize = 4_096;
+/// The number of tokens that are remembered. When it is reached, the half that ends first is forgotten.
+const REMEMBERED_MAX: usize = 16_384;
 
 fn signing_key(key: &Secret) -> hmac::Key {
     hmac::Key::new(hmac::HMAC_SHA256, key.expose().as_bytes())
@@ -18,8 +20,13 @@ pub fn sign(key: &Secret, login: &Login, expires_at_ms: u64) -> String {
     token::format(login, expires_at_ms, |signed| hmac::sign(&signing_key(key), signed))
 }
 
-/// A login and its expiry.
-type Claims = (Login, u64);
+/// A token whose signature is right.
+struct Verified {
+    login: Login,
+    expires_at_ms: u64,
+    /// At least `expires_at_ms`.
+    extended_to_ms: AtomicU64,
+}
 
 /// Remembers the tokens whose signature was right, because a client sends the same one with each request. The table hashes with a
 /// random key, so the time of a lookup does not tell how much of a guess is right.
@@ -30,31 +37,57 @@ pub(super) struct Verifier(RwLock<Remembered>);
 struct Remembered {
     /// The key that has signed the tokens.
     key: Option<Secret>,
-    tokens: HashMap<Box<str>, Claims>,
+    tokens: HashMap<Box<str>, Arc<Verified>>,
 }
 
 impl Verifier {
     /// Accepts any text. Whether the user and the password still exist is decided with each call.
     pub fn verify(&self, key: &Secret, token: &str, now_ms: u64) -> Result<Login, TokenProblem> {
-        let claims = self.recall(key, token).or_else(|| self.learn(key, token));
-        let (login, expires_at_ms) = claims.ok_or(TokenProblem::Invalid)?;
-        if now_ms < expires_at_ms { Ok(login) } else { Err(TokenProblem::Expired) }
+        let verified = self.find(key, token)?;
+        if now_ms < verified.expires_at_ms { Ok(verified.login.clone()) } else { Err(TokenProblem::Expired) }
     }
 
-    fn recall(&self, key: &Secret, token: &str) -> Option<Claims> {
+    /// Like [`Self::verify`], but a valid token stays valid for `lifetime_ms` from now, in this method only.
+    pub fn verify_and_extend(
+        &self,
+        key: &Secret,
+        token: &str,
+        now_ms: u64,
+        lifetime_ms: u64,
+    ) -> Result<Login, TokenProblem> {
+        let verified = self.find(key, token)?;
+        if now_ms >= verified.extended_to_ms.load(Ordering::Relaxed) {
+            return Err(TokenProblem::Expired);
+        }
+        verified.extended_to_ms.fetch_max(now_ms.saturating_add(lifetime_ms), Ordering::Relaxed);
+        Ok(verified.login.clone())
+    }
+
+    fn find(&self, key: &Secret, token: &str) -> Result<Arc<Verified>, TokenProblem> {
+        self.recall(key, token).or_else(|| self.learn(key, token)).ok_or(TokenProblem::Invalid)
+    }
+
+    fn recall(&self, key: &Secret, token: &str) -> Option<Arc<Verified>> {
         let remembered = self.0.read();
         remembered.tokens.get(token).filter(|_| remembered.key.as_ref() == Some(key)).cloned()
     }
 
-    fn learn(&self, key: &Secret, token: &str) -> Option<Claims> {
-        let claims =
+    fn learn(&self, key: &Secret, token: &str) -> Option<Arc<Verified>> {
+        let (login, expires_at_ms) =
             token::parse(token, |signed, signature| hmac::verify(&signing_key(key), signed, signature).is_ok())?;
+        let verified = Arc::new(Verified { login, expires_at_ms, extended_to_ms: AtomicU64::new(expires_at_ms) });
+
         let mut remembered = self.0.write();
-        if remembered.key.as_ref() != Some(key) || remembered.tokens.len() >= REMEMBERED_MAX {
+        if remembered.key.as_ref() != Some(key) {
             *remembered = Remembered { key: Some(key.clone()), tokens: HashMap::new() };
         }
-        remembered.tokens.insert(token.into(), claims.clone());
-        Some(claims)
+        if remembered.tokens.len() >= REMEMBERED_MAX {
+            let end = |verified: &Arc<Verified>| verified.extended_to_ms.load(Ordering::Relaxed);
+            let mut ends: Vec<u64> = remembered.tokens.values().map(end).collect();
+            let median = *ends.select_nth_unstable(REMEMBERED_MAX / 2).1;
+            remembered.tokens.retain(|_, verified| end(verified) > median);
+        }
+        Some(Arc::clone(remembered.tokens.entry(token.into()).or_insert(verified)))
     }
 }
 
@@ -84,16 +117,29 @@ mod tests {
         let (verifier, login) = (Verifier::default(), Login { user: "ann".parse().unwrap(), password_epoch: 1 });
         let (token, other_key) = (sign(&key(), &login, 10), Secret::new("another".to_owned()));
         assert_eq!(verifier.verify(&key(), &token, 9), Ok(login.clone()));
-        assert_eq!(verifier.recall(&key(), &token), Some((login.clone(), 10)));
+        assert!(verifier.recall(&key(), &token).is_some());
         assert_eq!(verifier.verify(&key(), &token, 10), Err(TokenProblem::Expired));
         assert_eq!(verifier.verify(&other_key, &token, 9), Err(TokenProblem::Invalid));
         assert_eq!(verifier.verify(&other_key, &sign(&other_key, &login, 10), 9), Ok(login.clone()));
         assert_eq!(verifier.verify(&other_key, &token, 9), Err(TokenProblem::Invalid));
+    }
 
-        for expiry in (1..).take(REMEMBERED_MAX + 1) {
-            verifier.verify(&key(), &sign(&key(), &login, expiry), 0).unwrap();
+    #[test]
+    fn a_token_in_use_outlives_its_expiry_and_many_other_logins() {
+        let verifier = Verifier::default();
+        let login = Login { user: "ann".parse().unwrap(), password_epoch: 1 };
+        let token = sign(&key(), &login, 10);
+        let end_ms = REMEMBERED_MAX as u64 + 100;
+        for now_ms in 1..=end_ms {
+            verifier.verify(&key(), &sign(&key(), &login, now_ms + 10), now_ms).unwrap();
+            verifier.verify_and_extend(&key(), &token, now_ms, 10).unwrap();
         }
-        assert_eq!(verifier.0.read().tokens.len(), 1);
+
+        assert!(verifier.0.read().tokens.len() < REMEMBERED_MAX);
+        assert_eq!(verifier.verify(&key(), &token, end_ms), Err(TokenProblem::Expired));
+        for idle_ms in [10, 11] {
+            assert_eq!(verifier.verify_and_extend(&key(), &token, end_ms + idle_ms, 10), Err(TokenProblem::Expired));
+        }
     }
 
     proptest! {

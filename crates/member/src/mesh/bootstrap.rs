@@ -298,8 +298,9 @@ async fn first_command(
         return None;
     }
     let Founding { system_id, mut settings, origin } = founding.clone();
-    // The default must not prevent a cluster with an older member.
+    // The defaults must not prevent a cluster with an older member.
     settings.adaptive_timeout &= version.check(Feature::AdaptiveTimeout).is_ok();
+    settings.etcd_extend_tokens &= version.check(Feature::EtcdSettings).is_ok();
     Some(Command::Bootstrap { system_id, members, segment_size: segment_size?, settings, origin, version })
 }
 

@@ -65,7 +65,7 @@ const fn standby_row(name: &'static str, kind: Kind, doc: &'static str) -> Setti
 }
 
 /// All settings, in display order.
-pub const SETTINGS: [Setting; 35] = [
+pub const SETTINGS: [Setting; 36] = [
     row(
         "synchronous_standby_names",
         Kind::StandbyNames,
@@ -366,5 +366,10 @@ pub const SETTINGS: [Setting; 35] = [
             expected: "a version such as 3.5.30",
         },
         "The version that the etcd port reports instead of its own; it changes no behavior",
+    ),
+    etcd_row(
+        "etcd_extend_tokens",
+        switch!(etcd_extend_tokens),
+        "Whether a token stays valid on the etcd port of a node for token_lifetime after its last use there",
     ),
 ];

@@ -143,7 +143,7 @@ mod tests {
         assert!(command.check_version(ClusterVersion::new(7)).is_err());
         assert_eq!(command.check_version(ClusterVersion::new(8)), Ok(()));
         assert_eq!(features_of(&Settings::default()), []);
-        assert_eq!(features_of(&Settings::of_new_cluster()), [Feature::AdaptiveTimeout]);
+        assert_eq!(features_of(&Settings::of_new_cluster()), [Feature::AdaptiveTimeout, Feature::EtcdSettings]);
         let mut stored = serde_json::to_value(Settings::default()).expect("json");
         assert!(stored.as_object_mut().expect("an object").remove("max_slot_wal_keep_size_bytes").is_some());
         assert_eq!(serde_json::from_value::<Settings>(stored).expect("settings"), Settings::default());
