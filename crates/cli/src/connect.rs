@@ -57,7 +57,10 @@ impl Connection {
             (cert, key) => cert.map(|cert| (cert.clone(), key.unwrap_or(cert))),
         };
         let user = flags.user.clone().or_else(|| Some(get(variable::USER)?.to_string_lossy().into_owned()));
-        if user.as_ref().is_some_and(|user| user.contains(':')) {
+        // Without another proof, this is probably etcdctl's NAME:PASSWORD, which must not reach a log.
+        let has_proof =
+            flags.password_file.is_some() || get(variable::PASSWORD).or(get(variable::PASSWORD_FILE)).is_some();
+        if !has_proof && user.as_ref().is_some_and(|user| user.contains(':')) {
             return usage("--user takes only a name; give the password with --password-file or UNDERSTUDY_PASSWORD");
         }
         if user.is_none() && flags.password_file.is_some() {

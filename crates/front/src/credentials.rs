@@ -6,7 +6,8 @@ use understudy_admin::access::Logins;
 use understudy_member::view::NodeView;
 use understudy_net::listen::Remote;
 use understudy_net::tls::Subject;
-use understudy_rules::access::Credentials;
+use understudy_rules::access::{Credentials, Name};
+use understudy_types::Feature;
 
 /// Names a user without a proof, for host rules with the method `trust`.
 const USER_HEADER: &str = "understudy-user";
@@ -14,15 +15,24 @@ const USER_HEADER: &str = "understudy-user";
 /// `None` if the connection is unknown.
 pub fn credentials<B>(logins: &Logins, view: &NodeView, request: &Request<B>) -> Option<Credentials> {
     let remote = request.extensions().get::<Remote>()?;
+    // An older primary could not decode a forwarded name with a colon. No cluster with such a member has such a user.
+    let cluster = &view.cluster;
+    let is_decodable = |name: &Name| {
+        !name.has_colon()
+            || cluster.version.check(Feature::ColonsInNames).is_ok()
+            || cluster.access.users.contains_key(name)
+    };
+    let parse = |text: &str| text.parse::<Name>().ok().filter(is_decodable);
+
     let certified = match &remote.subject {
-        Some(Subject::User(name)) => name.parse().ok(),
+        Some(Subject::User(name)) => parse(name),
         // A member is no user.
         Some(Subject::Member(_)) | None => None,
     };
     Some(Credentials {
         login: authorization(request, "Bearer").map(|token| logins.verify_token(view, token)),
         certified,
-        claimed: request.headers().get(USER_HEADER).and_then(|name| name.to_str().ok()?.parse().ok()),
+        claimed: request.headers().get(USER_HEADER).and_then(|name| parse(name.to_str().ok()?)),
         ..Credentials::anonymous(remote.address.ip(), remote.is_tls)
     })
 }

@@ -69,6 +69,8 @@ pub enum Feature {
     StrictRights,
     /// The cluster settings of the etcd port, including its alarms.
     EtcdSettings,
+    /// Users and roles such as `system:apiserver`.
+    ColonsInNames,
 }
 
 /// Some member may not be able to read a new format yet.
@@ -135,7 +137,7 @@ impl Feature {
             | Self::StandbySettings
             | Self::EtcdUrls
             | Self::AdaptiveTimeout => ClusterVersion(8),
-            Self::EtcdSettings => ClusterVersion(9),
+            Self::EtcdSettings | Self::ColonsInNames => ClusterVersion(9),
             Self::StrictRights => ClusterVersion(9),
         }
     }
@@ -175,6 +177,7 @@ impl fmt::Display for Feature {
             Self::StandbySettings => "this setting",
             Self::EtcdUrls => "the address of an etcd port",
             Self::AdaptiveTimeout => "adaptive_timeout",
+            Self::ColonsInNames => "a name with a colon",
             Self::EtcdSettings => "a setting or alarm of the etcd port",
             Self::StrictRights => "the strict check of rights",
         })

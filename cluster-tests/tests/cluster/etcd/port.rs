@@ -217,6 +217,8 @@ async fn the_port_has_the_tls_and_the_users_of_the_client_port() -> Result<()> {
         let (name, roles) = (name.to_owned(), vec![name.to_owned()]);
         admin.add_user(v1::AddUserRequest { name, password: "a secret".to_owned(), roles, limits: None }).await?;
     }
+    let roles = vec!["readwrite".to_owned()];
+    admin.add_user(v1::AddUserRequest { name: "system:apiserver".to_owned(), roles, ..Default::default() }).await?;
     admin.enable_access(true).await?;
 
     let plain = Curl::new(cluster.etcd_url("n1"));
@@ -248,9 +250,12 @@ async fn the_port_has_the_tls_and_the_users_of_the_client_port() -> Result<()> {
     certified.post("/v3/kv/put", KEY).await?;
 
     let put = pb::PutRequest { key: "b".into(), ..Default::default() };
-    for (user, expected) in
-        [(Some("admin"), Code::Ok), (Some("other"), Code::PermissionDenied), (None, Code::InvalidArgument)]
-    {
+    for (user, expected) in [
+        (Some("admin"), Code::Ok),
+        (Some("system:apiserver"), Code::Ok),
+        (Some("other"), Code::PermissionDenied),
+        (None, Code::InvalidArgument),
+    ] {
         let answer =
             KvClient::new(channel(&certificates.dialer(user)?, cluster.etcd_address("n1"))?).put(put.clone()).await;
         ensure!(answer.as_ref().map_or_else(tonic::Status::code, |_| Code::Ok) == expected, "{user:?}: {answer:?}");

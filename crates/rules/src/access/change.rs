@@ -65,6 +65,26 @@ pub enum Change {
     },
 }
 
+impl Change {
+    /// All users and roles that it mentions.
+    pub(crate) fn names(&self) -> Vec<&Name> {
+        match self {
+            Self::Enable(_) | Self::Strict(_) => Vec::new(),
+            Self::AddUser { name, roles, .. } => roles.iter().chain([name]).collect(),
+            Self::ChangeUser { name, add_roles, remove_roles, .. } => {
+                add_roles.iter().chain(remove_roles).chain([name]).collect()
+            }
+            Self::RemoveUser { name }
+            | Self::SetPassword { name, .. }
+            | Self::AddRole { name, .. }
+            | Self::RemoveRole { name }
+            | Self::ChangeRole { name, .. } => vec![name],
+            Self::SetHostRules { rules } => rules.iter().flat_map(HostRule::names).collect(),
+            Self::Regain { name, rule, .. } => rule.names().chain([name]).collect(),
+        }
+    }
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DefaultDurability {
     OfCluster,

@@ -93,6 +93,13 @@ pub fn parse_host_rules(text: &str) -> Result<Vec<HostRule>, HostRuleError> {
 }
 
 impl HostRule {
+    pub(super) fn names(&self) -> impl Iterator<Item = &Name> {
+        self.who.iter().filter_map(|who| match who {
+            Who::All => None,
+            Who::User(name) | Who::Role(name) => Some(name),
+        })
+    }
+
     /// `is_in_all`: the word `all` includes this caller.
     pub(super) fn matches(&self, name: &Name, user: &User, address: IpAddr, is_tls: bool, is_in_all: bool) -> bool {
         let is_meant = |who: &Who| match who {

@@ -14,14 +14,19 @@ pub struct Name(String);
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "\"{0}\" is not a name for a user or role: use 1 to 64 letters, digits, '_', '-', '.' or '@', beginning with a letter or a \
-     digit; \"all\" is reserved"
+    "\"{0}\" is not a name for a user or role: use 1 to 64 letters, digits, '_', '-', '.', ':' or '@', beginning with a letter or \
+     a digit; \"all\" is reserved"
 )]
 pub struct NameError(String);
 
 impl Name {
     /// The limit of a certificate's common name.
     pub const BYTES_MAX: usize = 64;
+
+    /// Older binaries cannot decode such a name; see [`understudy_types::Feature::ColonsInNames`].
+    pub fn has_colon(&self) -> bool {
+        self.0.contains(':')
+    }
 
     pub fn as_str(&self) -> &str {
         &self.0
@@ -33,7 +38,7 @@ impl FromStr for Name {
 
     fn from_str(text: &str) -> Result<Self, NameError> {
         let begins_well = text.bytes().next().is_some_and(|byte| byte.is_ascii_alphanumeric());
-        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-' | b'.' | b'@');
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-' | b'.' | b':' | b'@');
         let fits = text.len() <= Self::BYTES_MAX && begins_well && text.bytes().all(is_allowed);
         match fits && !text.eq_ignore_ascii_case("all") {
             true => Ok(Self(text.to_owned())),

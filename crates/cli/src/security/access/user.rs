@@ -20,9 +20,14 @@ pub async fn run(client: &Client, output: Output, command: UserCommand) -> anyho
             return report(output, &table(&users), &users);
         }
         UserCommand::Add { name, roles, password } => {
+            // In etcdctl, what follows a colon is the password.
             ensure!(
-                !name.contains(':'),
-                UsageError("give only the name; the command asks for the password".to_owned())
+                !name.contains(':') || password.no_password || password.new_password_file.is_some(),
+                UsageError(
+                    "give only the name; the command asks for the password. A name with a colon needs --no-password or \
+                     --new-password-file"
+                        .to_owned()
+                )
             );
             let password = new_password(&name, password)?.as_str().to_owned();
             let what = match roles.is_empty() {

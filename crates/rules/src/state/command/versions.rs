@@ -25,6 +25,9 @@ impl Command {
                 (present, vec![Feature::StandbySettings])
             }
             Self::Retag { tags, .. } if !tags.etcd_url.is_empty() => (present, vec![Feature::EtcdUrls]),
+            Self::ChangeAccess { change, .. } if change.names().iter().any(|name| name.has_colon()) => {
+                (present, vec![Feature::ColonsInNames])
+            }
             Self::ChangeAccess { change: Change::ChangeUser { default_durability: Some(_), .. }, .. } => {
                 (present, vec![Feature::StandbySettings])
             }
@@ -121,6 +124,21 @@ mod tests {
             let again = raise(&state, ClusterVersion::new(version));
             let Outcome::Rejected { reason } = apply(&mut state, &again) else { panic!("applied: {again:?}") };
             assert_eq!(reason.to_string(), "the cluster already has version 2");
+        }
+    }
+
+    #[test]
+    fn older_binaries_get_no_name_with_a_colon() {
+        let rule = |text: &str| Change::SetHostRules { rules: vec![text.parse().unwrap()] };
+        for (change, is_old) in [
+            (Change::RemoveUser { name: "system:apiserver".parse().unwrap() }, false),
+            (rule("hostssl +system:masters all cert"), false),
+            (rule("hostssl ann ::1/128 cert"), true),
+        ] {
+            let token_key = crate::access::Secret::new(String::new());
+            let command = Command::ChangeAccess { revision: 0, change, author: String::new(), token_key };
+            assert_eq!(command.check_version(ClusterVersion::new(8)).is_ok(), is_old, "{command:?}");
+            assert_eq!(command.check_version(ClusterVersion::new(9)), Ok(()));
         }
     }
 
