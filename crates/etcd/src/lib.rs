@@ -56,7 +56,7 @@ use understudy_net::Listener;
 use understudy_net::listen::{self, PlacedLayer, Places};
 use understudy_net::tls::Port;
 use understudy_telemetry::Telemetry;
-use understudy_types::limits::{COMMIT_BYTES_MAX, ETCD_STREAMS_MAX, KEY_BYTES_MAX};
+use understudy_types::limits::{COMMIT_BYTES_MAX, CONNECTION_REQUESTS_MAX, ETCD_STREAMS_MAX, KEY_BYTES_MAX};
 
 use self::admission::{Admission, Gate};
 use self::backend::Backend;
@@ -70,6 +70,9 @@ const LOCK_BYTES_MAX: usize = 2 << 20;
 const STREAM_BYTES_MAX: usize = 2 * KEY_BYTES_MAX + (1 << 10);
 /// For a request that needs no user. A name and the longest password fit.
 const OPEN_BYTES_MAX: usize = 8 << 10;
+/// At HTTP/2's limit a client waits without an error, and etcd's clients use one connection. So this is above the node's limits
+/// for streams and keep-alives together, which refuse a call instead.
+const CONNECTION_STREAMS_MAX: u32 = 2 * ETCD_STREAMS_MAX as u32 + CONNECTION_REQUESTS_MAX;
 
 /// What the port shares with the client port.
 pub struct Parts<'a> {
@@ -134,6 +137,7 @@ pub fn serve(listener: Box<dyn Listener>, parts: Parts<'_>) -> BoxFuture<'static
     let tls = node.machine.dialer.tls().cloned();
     let incoming = listen::accept_as(Port::Etcd, listener, places, tls, listen::PREFACE_TIMEOUT);
     client_builder(node.config.memory.client_window_bytes)
+        .max_concurrent_streams(CONNECTION_STREAMS_MAX)
         .accept_http1(true)
         .layer(layer_fn(move |inner| Gateway { inner, backend: backend.clone(), resources: Arc::clone(&resources) }))
         .layer(MeteredLayer::new(telemetry.clone()))

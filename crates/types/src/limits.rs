@@ -286,7 +286,7 @@ pub const LIMITS: &[Limit] = &[
     Limit {
         what: "requests in progress on a connection",
         most: Bound::Count(CONNECTION_REQUESTS_MAX as u64),
-        doc: "Further requests wait in the client; a pipeline counts as one",
+        doc: "Further requests wait in the client; a pipeline counts as one; not on the etcd port",
     },
     Limit {
         what: "pipelines on a node",

@@ -264,6 +264,25 @@ async fn the_port_has_the_tls_and_the_users_of_the_client_port() -> Result<()> {
     cluster.finish().await
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn one_connection_takes_streams_until_the_node_refuses_them() -> Result<()> {
+    let cluster = Cluster::start(&alone()?.node("n1", &["--memory", "384MiB"])).await?;
+    let connection = cluster.etcd_channel("n1");
+    let mut watches = WatchClient::new(connection.clone());
+    let mut open = Vec::new();
+    let refusal = loop {
+        match timeout(WAIT_MAX, watches.watch(stream::pending::<pb::WatchRequest>())).await? {
+            Ok(stream) => open.push(stream),
+            Err(status) => break status,
+        }
+    };
+    assert_eq!((open.len(), refusal.message()), (2_048, "etcdserver: too many requests"));
+
+    let range = pb::RangeRequest { key: "a".into(), ..Default::default() };
+    timeout(WAIT_MAX, KvClient::new(connection).range(range)).await??;
+    cluster.finish().await
+}
+
 fn needing_leader<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
     request.metadata_mut().insert("hasleader", "true".try_into().expect("a valid value"));
