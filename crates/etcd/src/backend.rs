@@ -97,8 +97,8 @@ impl Backend {
         self.header_at(revision)
     }
 
-    /// Runs a native transaction that can write, and whose LSNs come from `revisions`.
-    pub(crate) async fn write(&self, call: &Call, revisions: &Revisions, txn: Txn) -> Result<Written, Status> {
+    /// Runs a native transaction that can write, and whose LSNs come from `revisions`. The caller translates the error.
+    pub(crate) async fn write(&self, call: &Call, revisions: &Revisions, txn: Txn) -> Result<Written, RpcError> {
         let level = Some(at_least_on(self.database().view().default_durability(&call.caller)));
         let request = WriteRequest { level, ..WriteRequest::new(Action::Txn(Arc::new(txn))) };
         let mut answer = pin!(call.write(self.database(), request));
@@ -109,7 +109,7 @@ impl Backend {
             true => Poll::Ready(Err(RpcError::commit_outcome_unknown(None, UnknownWhy::StepDown))),
             false => answer.as_mut().poll(context),
         });
-        checked.await.map_err(translate)
+        checked.await
     }
 
     /// Runs a native transaction that only reads.

@@ -4,7 +4,7 @@
 
 use tonic::{Code, Status};
 use understudy_api::error::{Reason, RpcError, UnknownWhy};
-use understudy_types::limits::{COMMIT_BYTES_MAX, TXN_DEPTH_MAX, TXN_STEPS_MAX, VALUE_BYTES_MAX};
+use understudy_types::limits::{COMMIT_BYTES_MAX, KEY_BYTES_MAX, TXN_DEPTH_MAX, TXN_STEPS_MAX, VALUE_BYTES_MAX};
 
 macro_rules! errors {
     ($($name:ident: $code:ident, $text:literal;)*) => {
@@ -91,7 +91,26 @@ pub fn refused(what: &str, instead: &str) -> Status {
 
 /// The status that etcd would send in the same situation.
 pub fn translate(error: RpcError) -> Status {
+    if error.reason == Reason::KeyLocked {
+        return with_advice(error, "try again later, or end it with `understudy prepared`");
+    }
     counterpart(&error).map_or_else(|| error.into(), Status::from)
+}
+
+/// [`translate`] for a request that deletes a range. etcd has no limit for that, and its API cannot delete in pages.
+pub fn translate_for_range_deletion(error: RpcError) -> Status {
+    let limit = error.get("limit").and_then(|limit| limit.parse::<usize>().ok());
+    let is_about_request = matches!(limit, Some(KEY_BYTES_MAX | VALUE_BYTES_MAX | TXN_STEPS_MAX | TXN_DEPTH_MAX));
+    if error.reason != Reason::LimitExceeded || is_about_request {
+        return translate(error);
+    }
+    with_advice(error, "delete smaller ranges, or run `understudy delete --prefix`, which uses several commits")
+}
+
+/// Replaces the advice for native clients, with which a message ends.
+fn with_advice(error: RpcError, advice: &str) -> Status {
+    let problem = error.message.rsplit_once("; ").map_or(&error.message[..], |(problem, _)| problem);
+    RpcError { message: format!("{problem}; {advice}"), ..error }.into()
 }
 
 /// [`translate`] for an error that is a status already, such as the answer of the primary. Any other status stays as it is.
@@ -147,5 +166,23 @@ fn exceeded(limit: usize) -> Option<EtcdError> {
         VALUE_BYTES_MAX | COMMIT_BYTES_MAX => Some(EtcdError::RequestTooLarge),
         TXN_STEPS_MAX | TXN_DEPTH_MAX => Some(EtcdError::TooManyOps),
         _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use understudy_types::limits::{COMMIT_OPERATIONS_MAX, TXN_KEYS_MAX, TXN_PAGES_MAX, TXN_RESULT_BYTES_MAX};
+
+    use super::*;
+
+    #[test]
+    fn a_deletion_of_too_much_names_the_command_that_works() {
+        let refusal =
+            |limit: usize| translate_for_range_deletion(RpcError::limit_exceeded("it", limit + 1, limit, "x"));
+        for limit in [TXN_KEYS_MAX, TXN_PAGES_MAX, TXN_RESULT_BYTES_MAX, COMMIT_OPERATIONS_MAX] {
+            let advice = format!("{limit}; delete smaller ranges, or run `understudy delete --prefix`");
+            assert!(refusal(limit).message().contains(&advice), "{limit}");
+        }
+        assert!(EtcdError::RequestTooLarge.is(&refusal(VALUE_BYTES_MAX)));
     }
 }

@@ -17,7 +17,7 @@ use super::range::Selection;
 use super::steps::{self, Reading};
 use super::{check, wrong_result};
 use crate::backend::{Backend, Call, Revisions, key_value};
-use crate::error::{EtcdError, translate};
+use crate::error::{EtcdError, translate, translate_for_range_deletion};
 
 impl Backend {
     pub(crate) async fn txn(&self, call: &Call, request: TxnRequest) -> Result<TxnResponse, Status> {
@@ -35,7 +35,11 @@ impl Backend {
             apart.extend(ranges.into_iter().zip(answers));
         }
         let revisions = self.revisions()?;
-        let answer = self.write(call, &revisions, steps::txn(&request, &revisions, true).map_err(translate)?).await?;
+        let answer = self.write(call, &revisions, steps::txn(&request, &revisions, true).map_err(translate)?).await;
+        let answer = answer.map_err(|error| match has_operation(&request, deletes_range) {
+            true => translate_for_range_deletion(error),
+            false => translate(error),
+        })?;
         let results = answer.results.ok_or(EtcdError::Timeout)?;
         let header = self.written(&revisions, answer.committed.position);
         let mut outcomes = Outcomes { revisions: &revisions, header, can_write, has_changed: false, apart };
@@ -68,6 +72,18 @@ impl Backend {
 
 fn branch(txn: &TxnRequest, succeeded: bool) -> &[RequestOp] {
     if succeeded { &txn.success } else { &txn.failure }
+}
+
+/// Looks into all branches, at any depth.
+fn has_operation(txn: &TxnRequest, is_wanted: fn(&Operation) -> bool) -> bool {
+    let mut operations = txn.success.iter().chain(&txn.failure).filter_map(|operation| operation.request.as_ref());
+    operations.any(|operation| {
+        is_wanted(operation) || matches!(operation, Operation::RequestTxn(nested) if has_operation(nested, is_wanted))
+    })
+}
+
+fn deletes_range(operation: &Operation) -> bool {
+    matches!(operation, Operation::RequestDeleteRange(delete) if !delete.range_end.is_empty())
 }
 
 /// Collects the ranges of all branches, and finds out whether any branch writes.
