@@ -4,18 +4,23 @@ use understudy_api::error::RpcError;
 use understudy_api::{convert, v1};
 use understudy_member::directory::recovery::Promoted;
 use understudy_rules::access::{Caller, Need};
+use understudy_types::RevisionBump;
 use understudy_types::text::without_credentials;
 
 use crate::Admin;
 
 impl Admin {
-    pub async fn promote(&self, caller: &Caller, allow_data_loss: bool) -> Result<v1::PromoteResponse, RpcError> {
+    pub async fn promote(&self, caller: &Caller, request: v1::PromoteRequest) -> Result<v1::PromoteResponse, RpcError> {
+        let v1::PromoteRequest { allow_data_loss, bump_revision } = request;
+        let bump = (bump_revision != 0).then(|| RevisionBump::try_from(bump_revision)).transpose();
+        let bump = bump.map_err(|error| RpcError::invalid_argument(error.to_string()))?;
+
         // A server that still fetches its data does not know yet whether the archive has users.
         let mut views = self.node.view.subscribe();
         let known = async { views.wait_for(|view| view.recovery.is_none() || view.knows_users()).await.is_ok() };
         self.node.stop_serving.run_until_cancelled(known).await;
         let permit = self.door.admit(caller, "a promotion", Need::Admin)?;
-        let outcome = self.node.promoter.promote(allow_data_loss).await;
+        let outcome = self.node.promoter.promote(allow_data_loss, bump).await;
         let Promoted { cluster, problem } = permit.audited(format!("allow_data_loss {allow_data_loss}"), outcome)?;
         Ok(v1::PromoteResponse {
             system_id: cluster.system_id.to_string(),
@@ -24,6 +29,7 @@ impl Admin {
             last_commit_time: Some(convert::timestamp_from_micros(cluster.last_time_us)),
             problem: problem.unwrap_or_default(),
             old_archive_command: without_credentials(&cluster.old_archive_command),
+            bump_revision: RevisionBump::recorded_in(&cluster.reason).map_or(0, RevisionBump::get),
         })
     }
 }

@@ -26,7 +26,7 @@ use understudy_rules::access::Access;
 use understudy_rules::settings::Settings;
 use understudy_rules::state::{HistoryEntry, timeline_history};
 use understudy_store::{RocksConfig, RocksStore, StoreError};
-use understudy_types::{NodeId, NodeName, Position, SegmentSize, SystemId, TimelineHistoryError};
+use understudy_types::{NodeId, NodeName, Position, RevisionBump, SegmentSize, SystemId, TimelineHistoryError};
 use understudy_wal::files::{Files, RealFiles, read_file};
 use understudy_wal::segment::parse_segment_file_name;
 use understudy_wal::{WalConfig, WalError, placement, seeded};
@@ -64,6 +64,16 @@ pub struct NewCluster {
     pub access: Access,
 }
 
+impl NewCluster {
+    /// `None` keeps what was chosen before.
+    pub fn bumped(mut self, bump: Option<RevisionBump>) -> Self {
+        if let Some(bump) = bump {
+            bump.record_in(&mut self.reason);
+        }
+        self
+    }
+}
+
 /// The settings that a new cluster takes from the old one. With `no_archive`, it writes nothing to the repository.
 pub fn settings(old: &Settings, no_archive: bool) -> Settings {
     let mut settings = Settings { archive_command: String::new(), ..old.clone() };
@@ -80,6 +90,13 @@ struct Protected<T> {
     with_users: T,
 }
 
+/// A description with a [`RevisionBump`], which older binaries cannot read either. They would take the revisions from the clock,
+/// and these would fall with the next upgrade.
+#[derive(Serialize, Deserialize)]
+struct Bumped<T> {
+    with_bump: T,
+}
+
 /// Writes the file `restored` or `restoring`.
 pub(crate) fn write_description(path: &Path, description: &impl Serialize, has_users: bool) -> io::Result<()> {
     let text = match has_users {
@@ -91,7 +108,8 @@ pub(crate) fn write_description(path: &Path, description: &impl Serialize, has_u
 
 pub(crate) fn parse_description<T: DeserializeOwned>(text: &[u8]) -> serde_json::Result<T> {
     let Protected::<Option<T>> { with_users } = serde_json::from_slice(text)?;
-    with_users.map_or_else(|| serde_json::from_slice(text), Ok)
+    let Bumped::<Option<T>> { with_bump } = serde_json::from_slice(text)?;
+    with_users.or(with_bump).map_or_else(|| serde_json::from_slice(text), Ok)
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -128,7 +146,11 @@ fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> NewClu
 /// Makes the data in `data_dir` that of `new`. Its store and its WAL must be closed. Blocks on IO.
 pub fn create(data_dir: &Path, new: &NewCluster) -> Result<(), NewClusterError> {
     let path = data_dir.join(BEGUN);
-    write_description(&path, new, !new.access.is_unused()).map_err(failed("write", &path))?;
+    let written = match RevisionBump::recorded_in(&new.reason) {
+        Some(_) => write_description(&path, &Bumped { with_bump: new }, false),
+        None => write_description(&path, new, !new.access.is_unused()),
+    };
+    written.map_err(failed("write", &path))?;
     complete(data_dir)
 }
 

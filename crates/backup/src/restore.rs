@@ -42,7 +42,7 @@ use tokio_util::sync::CancellationToken;
 use understudy_engine::{Engine, EngineConfig, RetentionSettings, SystemClock};
 use understudy_rules::access::Change;
 use understudy_store::{RocksConfig, RocksStore};
-use understudy_types::{Lsn, NodeName, Position, SegmentSize, SystemId, TimelineId, run_blocking};
+use understudy_types::{Lsn, NodeName, Position, RevisionBump, SegmentSize, SystemId, TimelineId, run_blocking};
 use understudy_wal::files::RealFiles;
 
 pub use self::catalog::ArchivedHistory;
@@ -107,6 +107,9 @@ pub struct Request {
     /// The new cluster does not archive and makes no backups.
     #[serde(default)]
     pub no_archive: bool,
+    /// `None` if the revisions of the new cluster come from the clock.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bump_revision: Option<RevisionBump>,
 }
 
 impl Request {
@@ -122,6 +125,7 @@ impl Request {
             restore_command: None,
             absent_codes: Vec::new(),
             no_archive: false,
+            bump_revision: None,
         }
     }
 
@@ -178,7 +182,8 @@ impl Start {
     async fn new(request: &Request, begun: Option<(&Path, Journal)>) -> Result<Self, RestoreError> {
         // Once it was given, a copy does not archive because a later command lacks the option.
         let no_archive = request.no_archive || begun.as_ref().is_some_and(|(_, journal)| journal.request.no_archive);
-        let request = Request { no_archive, ..request.clone() };
+        let bump_revision = request.bump_revision.or_else(|| begun.as_ref()?.1.request.bump_revision);
+        let request = Request { no_archive, bump_revision, ..request.clone() };
         let found = begun.as_ref().map(|(path, journal)| (*path, journal.data.old_system_id));
         let repository = Repository::of_cluster(&request.url, request.system_id.or(found.map(|(_, id)| id))).await?;
         if let Some((path, found)) = found.filter(|(_, id)| *id != repository.system_id()) {

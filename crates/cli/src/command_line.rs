@@ -10,6 +10,7 @@ use clap_complete::Shell;
 use understudy_types::RestorePointName;
 
 use crate::args::{Global, accept_spellings};
+use crate::backup::RevisionArgs;
 use crate::backup::base::args::BackupCommand;
 use crate::backup::recover::RecoverArgs;
 use crate::backup::restore::args::RestoreArgs;
@@ -123,6 +124,8 @@ pub enum Command {
         /// Go on although the archive cannot be replayed to its end; the new cluster lacks the later commits
         #[arg(long)]
         allow_data_loss: bool,
+        #[command(flatten)]
+        revisions: RevisionArgs,
     },
     /// Show, change or check settings
     Config(ConfigArgs),

@@ -102,8 +102,8 @@ async fn run(cli: Cli, timeout: &Timeout) -> anyhow::Result<Exit> {
         Command::Status(args) => status::run(&connect().await?, output, deadline, args).await,
         Command::Backup(command) => backup::base::run(command, output, connect).await,
         Command::Restore(args) => restore::run(output, args).await,
-        Command::Promote { allow_data_loss } => {
-            promote::run(&connect().await?, output, deadline, allow_data_loss).await
+        Command::Promote { allow_data_loss, revisions } => {
+            promote::run(&connect().await?, output, deadline, allow_data_loss, revisions.bump_revision).await
         }
         Command::Config(args) => config::run(args.command, output, connect).await,
         Command::History => history::run(&connect().await?, output).await,

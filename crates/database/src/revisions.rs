@@ -8,6 +8,7 @@
 //! that could be missed. Restored data cannot know how far its cluster went on, or how often it was restored before. The
 //! first revision of an era therefore comes from the time of the promotion, at [`REVISIONS_PER_MS`]. It is above every
 //! revision of another copy, unless that copy has written more WAL than this rate on average since its own rewind.
+//! An operator who needs shorter numbers gives a [`RevisionBump`] instead, and then answers for its size.
 //!
 //! The raise for an import and the compaction are system keys ([`StoredRevisions`]).
 
@@ -21,7 +22,7 @@ use understudy_engine::{Action, Engine, StoredRevisions};
 use understudy_member::view::NodeView;
 use understudy_rules::access::{Caller, KeyUse, Need};
 use understudy_rules::state::HistoryEntry;
-use understudy_types::{Feature, Lsn, Position, SyncMode, SystemId, TimelineId, WatchExt};
+use understudy_types::{Feature, Lsn, Position, RevisionBump, SyncMode, SystemId, TimelineId, WatchExt};
 
 use crate::Database;
 use crate::access::For;
@@ -67,7 +68,11 @@ fn eras_of(history: &[HistoryEntry]) -> Arc<[Era]> {
         let (after, last) = (number(rewind.switch.switch_lsn).max(1), eras[eras.len() - 1]);
         let reached = last.base.saturating_add(after.max(last.after));
         let by_clock = rewind.time_ms.saturating_sub(EPOCH_MS).saturating_mul(REVISIONS_PER_MS);
-        let start = if by_clock > reached { by_clock } else { reached.saturating_add(SKIPPED) };
+        let start = match RevisionBump::recorded_in(&rewind.reason) {
+            Some(bump) => reached.saturating_add_unsigned(bump.get()),
+            None if by_clock > reached => by_clock,
+            None => reached.saturating_add(SKIPPED),
+        };
         eras.retain(|era| era.after < after);
         eras.push(Era { after, base: start - after });
     }

@@ -72,7 +72,8 @@ pub(super) fn find_begun(data_dir: &Path, request: &Request) -> Result<Option<Jo
         let may_continue = match journal.stage {
             // Another command may return the same WAL.
             Stage::Restoring => {
-                journal.request == Request { no_archive: journal.request.no_archive, ..request.stored() }
+                let Request { no_archive, bump_revision, .. } = journal.request;
+                journal.request == Request { no_archive, bump_revision, ..request.stored() }
             }
             Stage::Paused => true,
             Stage::Following => return Err(RestoreError::Standby { path: data_dir.to_owned() }),
@@ -146,7 +147,7 @@ impl Journal {
     pub fn cluster_at(&self, end: Position, last_time_us: i64) -> Result<NewCluster, RestoreError> {
         let Self { request, data, .. } = self;
         let way = if self.stage == Stage::Following { "" } else { BY_RESTORE };
-        Ok(NewCluster {
+        let cluster = NewCluster {
             system_id: random_system_id()?,
             end,
             last_time_us,
@@ -159,7 +160,8 @@ impl Journal {
                 Reachable { lsn: end.lsn, time_us: last_time_us },
             ) + way,
             ..data.clone()
-        })
+        };
+        Ok(cluster.bumped(request.bump_revision))
     }
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use understudy_api::v1;
 use understudy_client::Client;
-use understudy_types::Position;
+use understudy_types::{Position, RevisionBump};
 
 use crate::args::Output;
 use crate::backup::carried::{CarriedOver, Life};
@@ -17,9 +17,19 @@ use crate::output::{print, print_json, print_note, value_or_dash};
 const PAUSE: Duration = Duration::from_millis(200);
 
 /// Waits at most `timeout` until the new cluster accepts writes.
-pub async fn run(client: &Client, output: Output, timeout: Duration, allow_data_loss: bool) -> anyhow::Result<Exit> {
+pub async fn run(
+    client: &Client,
+    output: Output,
+    timeout: Duration,
+    allow_data_loss: bool,
+    bump: Option<RevisionBump>,
+) -> anyhow::Result<Exit> {
     let before = client.status().await.into_iter().find_map(|node| node.answer.ok()).unwrap_or_default();
-    let promoted = client.promote(allow_data_loss).await?;
+    let bump_revision = bump.map_or(0, RevisionBump::get);
+    let promoted = client.promote_with(v1::PromoteRequest { allow_data_loss, bump_revision }).await?;
+    if bump.is_some() && promoted.bump_revision != bump_revision {
+        print_note("warning: --bump-revision had no effect: the server is older, or another promotion came first");
+    }
     for task in before.task_problems.iter().filter(|task| !promoted.problem.contains(&task.problem)) {
         print_note(format!("warning: {}", task.problem));
     }
@@ -53,8 +63,9 @@ fn text(
     status: &v1::StatusResponse,
     carried: &CarriedOver,
 ) -> String {
-    let v1::PromoteResponse { system_id, old_system_id, position, last_commit_time, problem, old_archive_command } =
-        promoted;
+    let v1::PromoteResponse {
+        system_id, old_system_id, position, last_commit_time, problem, old_archive_command, ..
+    } = promoted;
     let position: Position = position.unwrap_or_default().into();
     let time = value_or_dash(*last_commit_time);
     let mut text = format!(

@@ -9,6 +9,7 @@ use understudy_server::survivor::{ArchiveGain, Preview, Recovered, Survivor};
 use understudy_types::SystemId;
 
 use crate::args::Output;
+use crate::backup::RevisionArgs;
 use crate::backup::carried::{CarriedOver, Life};
 use crate::backup::restore::text::{access_note, access_word, archive_command_note, archive_note, shell_word};
 use crate::exit::Exit;
@@ -25,6 +26,8 @@ pub struct RecoverArgs {
     /// The new cluster neither archives nor makes backups; for a copy of a disk whose cluster still runs
     #[arg(long)]
     pub no_archive: bool,
+    #[command(flatten)]
+    pub revisions: RevisionArgs,
 }
 
 /// What the texts say about the survivor and its cluster.
@@ -105,7 +108,7 @@ pub async fn run(output: Output, args: RecoverArgs) -> anyhow::Result<Exit> {
         restore: restore_command(&survivor, system_id),
     };
     if args.yes {
-        recover(output, survivor, &facts, args.no_archive).await?
+        recover(output, survivor, &facts, &args).await?
     } else {
         preview(output, &survivor, &facts, &dir).await?
     }
@@ -150,9 +153,10 @@ async fn preview(output: Output, survivor: &Survivor, facts: &Facts, dir: &str) 
     ))?)
 }
 
-async fn recover(output: Output, survivor: Survivor, facts: &Facts, no_archive: bool) -> anyhow::Result<()> {
+async fn recover(output: Output, survivor: Survivor, facts: &Facts, args: &RecoverArgs) -> anyhow::Result<()> {
     let Facts { name, others, restore, .. } = facts;
-    let recovered = survivor.recover(no_archive).await.map_err(|error| match restore {
+    let recovered = survivor.recover(args.no_archive, args.revisions.bump_revision).await;
+    let recovered = recovered.map_err(|error| match restore {
         Some(restore) => {
             let error = understudy_types::text::with_causes(&error);
             anyhow::anyhow!("{error}; or restore the cluster into a new directory: {restore}")

@@ -101,6 +101,7 @@ impl RestoreArgs {
             restore_command: self.restore_command.clone(),
             absent_codes: self.absent_exit_codes.clone(),
             no_archive: self.no_archive,
+            bump_revision: self.revisions.bump_revision,
         }
     }
 }

@@ -104,6 +104,14 @@ impl Client {
     /// # Errors
     /// [`ClientError::Invalid`] when the server is a member of a cluster, or unless there is exactly one endpoint.
     pub async fn promote(&self, allow_data_loss: bool) -> Result<v1::PromoteResponse, ClientError> {
+        self.promote_with(v1::PromoteRequest { allow_data_loss, bump_revision: 0 }).await
+    }
+
+    /// [`Self::promote`] with all options of the request.
+    ///
+    /// # Errors
+    /// Those of [`Self::promote`].
+    pub async fn promote_with(&self, request: v1::PromoteRequest) -> Result<v1::PromoteResponse, ClientError> {
         let [address] = self.nodes().seeds() else {
             let message = "a promotion concerns one server; give its address, for example --endpoints 127.0.0.1:7400";
             return Err(ClientError::Invalid { message: message.to_owned() });
@@ -116,7 +124,7 @@ impl Client {
         {
             sleep(PAUSE).await;
         }
-        let promoted = self.nodes().cluster(address)?.promote(v1::PromoteRequest { allow_data_loss }).await;
+        let promoted = self.nodes().cluster(address)?.promote(request).await;
         promoted.map(tonic::Response::into_inner).map_err(|status| {
             let failed = classify(&status);
             match failed.next {

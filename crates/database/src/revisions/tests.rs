@@ -63,6 +63,14 @@ fn a_rewind_skips_revisions_although_the_clock_is_behind() {
 }
 
 #[test]
+fn bumps_replace_the_clock_and_add_up() {
+    let reason = "restored from x; revisions bumped by 10000";
+    let revisions = after(&[(reason, 800, NOW_MS), (reason, 1_600, NOW_MS)]);
+    assert_eq!([800, 808, 1_608].map(|lsn| at(&revisions, lsn)), [800, 10_808, 21_608]);
+    assert_eq!(revisions.floor(), 21_601);
+}
+
+#[test]
 fn a_raise_moves_all_revisions() {
     let stored = StoredRevisions { raised: 5_000, compacted: Lsn::new(800) };
     let revisions = Revisions { stored, ..Revisions::default() };

@@ -25,7 +25,7 @@ use understudy_backup::restore::recovery::Recovery;
 use understudy_backup::restore::{CommandArchive, Progress, Replayed, RestoreError};
 use understudy_engine::Engine;
 use understudy_types::text::with_causes;
-use understudy_types::{SystemId, WatchExt, WatchReceiverExt, run_blocking};
+use understudy_types::{RevisionBump, SystemId, WatchExt, WatchReceiverExt, run_blocking};
 
 use self::cleanup::clean_up;
 use crate::agent::close;
@@ -67,6 +67,7 @@ pub struct Promoted {
 #[derive(Debug)]
 pub(crate) struct Request {
     accepts_loss: bool,
+    bump: Option<RevisionBump>,
     answer: oneshot::Sender<Result<Promoted, RpcError>>,
 }
 
@@ -90,9 +91,9 @@ impl Promoter {
 
     /// Returns when the data belongs to the new cluster. The server then starts again, as its first member. A promotion
     /// continues if the caller stops waiting. Without `accepts_loss`, the archive must be replayed to its end.
-    pub async fn promote(&self, accepts_loss: bool) -> Result<Promoted, RpcError> {
+    pub async fn promote(&self, accepts_loss: bool, bump: Option<RevisionBump>) -> Result<Promoted, RpcError> {
         let (answer, promoted) = oneshot::channel();
-        if self.0.send(Request { accepts_loss, answer }).await.is_err() {
+        if self.0.send(Request { accepts_loss, bump, answer }).await.is_err() {
             return Err(RpcError::invalid_argument(
                 "this server is a member of a cluster, which elects its primary by itself; promote is for servers that \
                  follow an archive or show a paused restore",
@@ -138,7 +139,8 @@ impl RecoveryTask {
         let requested = stop.run_until_cancelled(self.replay_until_promoted(&mut recovery, &engine)).await;
         let promotion = match requested {
             Some((request, problem)) => {
-                Some((request, Promoted { cluster: recovery.finish(&engine).await.map_err(failed)?, problem }))
+                let cluster = recovery.finish(&engine).await.map_err(failed)?.bumped(request.bump);
+                Some((request, Promoted { cluster, problem }))
             }
             None => None,
         };

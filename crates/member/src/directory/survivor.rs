@@ -20,7 +20,7 @@ use understudy_raft::read_state;
 use understudy_rules::settings::Settings;
 use understudy_rules::state::{ClusterState, HistoryEntry, timeline_history};
 use understudy_store::{RocksConfig, RocksStore};
-use understudy_types::{Lsn, NodeName, SystemId, TimelineHistory, TimelineId, run_blocking};
+use understudy_types::{Lsn, NodeName, RevisionBump, SystemId, TimelineHistory, TimelineId, run_blocking};
 use understudy_wal::files::RealFiles;
 use understudy_wal::{OfflineLog, ReadOnlyFiles};
 
@@ -122,7 +122,7 @@ impl Survivor {
     }
 
     /// Makes the data that of a new cluster, which the next start creates.
-    pub async fn recover(self, no_archive: bool) -> Result<Recovered, NodeError> {
+    pub async fn recover(self, no_archive: bool, bump: Option<RevisionBump>) -> Result<Recovered, NodeError> {
         let (data_dir, identity) = (self.dir.path().to_owned(), self.identity().clone());
         let me = self.state.members.get(&identity.node_id);
         if me.is_some_and(|member| member.witness) {
@@ -180,6 +180,7 @@ impl Survivor {
             former_members,
             access,
         };
+        let new = new.bumped(bump);
         let (path, described) = (data_dir, new.clone());
         let leftovers = run_blocking(move || {
             engine.stop().map_err(|error| NodeError::Failed(error.to_string()))?;

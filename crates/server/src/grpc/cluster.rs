@@ -78,7 +78,7 @@ impl v1::cluster_server::Cluster for ClusterService {
     }
 
     async fn promote(&self, request: Request<v1::PromoteRequest>) -> Result<Response<v1::PromoteResponse>, Status> {
-        Ok(Response::new(self.admin.promote(&caller(&request)?, request.into_inner().allow_data_loss).await?))
+        Ok(Response::new(self.admin.promote(&caller(&request)?, request.into_inner()).await?))
     }
 
     async fn stop(&self, request: Request<v1::StopRequest>) -> Result<Response<v1::StopResponse>, Status> {

@@ -108,3 +108,36 @@ async fn an_accepted_loss_and_a_recovery_use_no_revision_again() -> Result<()> {
     ensure_out_of_range(kv.range(RangeRequest { revision: latest + 100_000, ..get("a") }).await, COMPACTED)?;
     cluster.finish().await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_bump_keeps_revisions_short_after_each_kind_of_new_cluster() -> Result<()> {
+    const BILLION: i64 = 1_000_000_000;
+    let cluster = Cluster::start(&crate::etcd::port::alone()?).await?;
+    let archive = Archive::begin(&cluster).await?;
+    let kept = write(&mut client(&cluster, "n1"), "a", "kept").await?;
+    at(&cluster, &["backup", "create"]).await?;
+    archive.wait_complete(&cluster).await?;
+
+    // A promotion keeps the bump of a paused restore, unless it has its own.
+    let url = archive.url();
+    for (own, billions) in [(None, 1), (Some("--bump-revision=2000000000"), 2)] {
+        let mut copy = one_node_elsewhere(&[])?;
+        let dir = format!("--data-dir={}", copy.data_dir("s").display());
+        understudy(&["restore", "--from", &url, &dir, "--no-archive", "--then=pause", "--bump-revision=1000000000"])
+            .await?;
+        copy.start_node("s")?;
+        let stale = RangeRequest { serializable: true, ..get("a") };
+        wait::until("the copy", async || Ok(client(&copy, "s").range(stale.clone()).await.ok())).await?;
+        understudy(&[&["--endpoints", copy.address("s"), "--timeout=60s", "promote"][..], own.as_slice()].concat())
+            .await?;
+        assert_eq!(check_rewind(&copy, "s", kept, BILLION / 2).await? / BILLION, billions);
+
+        copy.stop_node("s").await?;
+        understudy(&["recover", &dir, "--yes", "--bump-revision=5000000000"]).await?;
+        copy.start_node("s")?;
+        let found = wait::until("an answer", async || Ok(client(&copy, "s").range(get("a")).await.ok())).await?;
+        assert_eq!(revision(found.into_inner().header) / BILLION, billions + 5);
+        copy.finish().await?;
+    }
+    cluster.finish().await
+}

@@ -8,6 +8,7 @@ use understudy_backup::restore::{EXIT_CODE_MAX, FollowedTimeline, Then};
 use understudy_types::{NodeName, Position, RequestId, RestorePointName, SystemId};
 
 use crate::args::{parse_position, parse_request_id, parse_time_us, repository_url};
+use crate::backup::RevisionArgs;
 use crate::backup::restore::{parse_then, parse_timeline};
 
 #[derive(Debug, Args)]
@@ -60,6 +61,8 @@ pub struct RestoreArgs {
     /// temporary copies
     #[arg(long)]
     pub no_archive: bool,
+    #[command(flatten)]
+    pub revisions: RevisionArgs,
     /// Show which backup would be used and where the restore would end, but write nothing
     #[arg(long, conflicts_with = "restore_command")]
     pub dry_run: bool,
