@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout, timeout_at};
@@ -15,6 +16,7 @@ use understudy_backup::base_backup::schedule::Schedule;
 use understudy_backup::repository::Repository;
 use understudy_raft::ProposeError;
 use understudy_rules::access::{Access, Caller, Need};
+use understudy_rules::settings::etcd::{Alarm, alarms, format_alarms};
 use understudy_rules::settings::{
     SETTINGS, Setting, SettingError, Settings, Takes, apply_changes, canonical_changes, is_shell_command, nearest,
 };
@@ -97,6 +99,21 @@ impl Admin {
         permit.audited(names, self.set(&permit, changes).await)
     }
 
+    /// Raises or clears an alarm of etcd's API. Returns whether it was raised before.
+    pub async fn set_etcd_alarm(&self, caller: &Caller, alarm: Alarm, is_raised: bool) -> Result<bool, RpcError> {
+        const NAME: &str = "etcd_alarms";
+        let permit = self.door.admit_change(caller, CHANGE).await?;
+        let was_raised = AtomicBool::new(false);
+        let changes = |settings: &Settings| {
+            let mut raised = alarms(settings);
+            was_raised.fetch_or(raised.remove(&alarm), Ordering::Relaxed);
+            raised.extend(is_raised.then_some(alarm));
+            BTreeMap::from([(NAME.to_owned(), format_alarms(&raised))])
+        };
+        permit.audited(NAME, self.update(&permit, changes).await)?;
+        Ok(was_raised.into_inner())
+    }
+
     async fn set(
         &self,
         permit: &Permit,
@@ -106,6 +123,15 @@ impl Admin {
             check_no_command(&changes)?;
         }
         check_nothing_hidden(&changes)?;
+        self.update(permit, |_| changes.clone()).await
+    }
+
+    /// The changes are applied only to the settings from which `plan` has made them.
+    async fn update(
+        &self,
+        permit: &Permit,
+        plan: impl Fn(&Settings) -> BTreeMap<String, String>,
+    ) -> Result<v1::SetSettingsResponse, RpcError> {
         let deadline = Instant::now() + SET_TIMEOUT;
         let mut states = self.node.control.state();
         let mut is_first_attempt = true;
@@ -115,6 +141,7 @@ impl Admin {
             if state.system_id == SystemId::default() {
                 return Err(RpcError::not_ready(CHANGE, "the cluster has not been created yet"));
             }
+            let changes = plan(&state.settings);
             let next = apply_changes(&state.settings, &changes).map_err(|errors| refused(&errors))?;
             let canonical = canonical_changes(&next, &changes);
             check_schedule(&canonical)?;

@@ -76,7 +76,7 @@ impl NewCluster {
 
 /// The settings that a new cluster takes from the old one. With `no_archive`, it writes nothing to the repository.
 pub fn settings(old: &Settings, no_archive: bool) -> Settings {
-    let mut settings = Settings { archive_command: String::new(), ..old.clone() };
+    let mut settings = Settings { archive_command: String::new(), etcd_alarms: String::new(), ..old.clone() };
     if no_archive {
         settings.archive_url.clear();
         settings.backup_schedule.clear();

@@ -121,6 +121,7 @@ impl Backend {
 
     /// Makes the revisions below `revision` count as compacted.
     pub(crate) async fn compact(&self, call: &Call, revision: i64) -> Result<ResponseHeader, Status> {
+        self.check_alarms(|| false)?;
         let deadline = call.within(self.database().commit_deadline());
         let current =
             self.database().change_revisions(call.origin(), RevisionChange::Compact(revision), deadline).await;
@@ -143,6 +144,7 @@ impl Backend {
 
     async fn change_lease(&self, call: &Call, action: Action) -> Result<ResponseHeader, Status> {
         self.revisions()?;
+        self.check_alarms(|| matches!(action, Action::Grant { .. }))?;
         let written = call.write(self.database(), WriteRequest::new(action)).await.map_err(translate)?;
         Ok(self.written(&self.revisions()?, written.committed.position))
     }

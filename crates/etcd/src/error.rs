@@ -34,6 +34,7 @@ errors! {
     Compacted: OutOfRange, "etcdserver: mvcc: required revision has been compacted";
     FutureRevision: OutOfRange, "etcdserver: mvcc: required revision is a future revision";
     NoSpace: ResourceExhausted, "etcdserver: mvcc: database space exceeded";
+    Corrupt: DataLoss, "etcdserver: corrupt cluster";
 
     LeaseNotFound: NotFound, "etcdserver: requested lease not found";
     LeaseExists: FailedPrecondition, "etcdserver: lease already exists";

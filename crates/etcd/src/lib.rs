@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! connection   shares the places, the TLS and the orderly stop of the client port
-//! gateway      JSON becomes gRPC; answers /version, /health and /metrics
+//! gateway      JSON becomes gRPC; answers the probes and /metrics
 //! starting     holds calls until a new process has caught up with its cluster
 //! admission    the caller, hasleader, and the limit of streams
 //! budget       shared with the client port
@@ -11,6 +11,7 @@
 //! ```
 
 mod admission;
+mod alarms;
 mod answers;
 mod auth;
 mod backend;

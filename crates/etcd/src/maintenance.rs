@@ -16,10 +16,11 @@ use understudy_rules::settings::etcd::version;
 use understudy_store::{KeyRange, Order, Values};
 use understudy_types::{NodeId, run_blocking};
 
+use crate::alarms;
 use crate::backend::{Backend, Call, key_value};
 use crate::error::{EtcdError, refused, translate};
 use crate::kv::position_of;
-use crate::leader::{leader, leader_without_space};
+use crate::leader::leader;
 
 pub(crate) struct MaintenanceService {
     backend: Backend,
@@ -36,12 +37,6 @@ impl MaintenanceService {
         view.authorize(&call.caller, operation, need).map_err(translate)?;
         Ok((call, view))
     }
-}
-
-/// An alarm of etcd means that the cluster refuses writes, so the trouble of a standby is none.
-fn current_alarm(view: &NodeView) -> Option<pb::AlarmMember> {
-    let member_id = leader_without_space(view)?.get();
-    Some(pb::AlarmMember { member_id, alarm: pb::AlarmType::Nospace.into() })
 }
 
 fn add_to_hash(hash: u32, kv: &KeyValue) -> u32 {
@@ -64,7 +59,8 @@ impl pb::maintenance_server::Maintenance for MaintenanceService {
         let size = size.map_err(|error| RpcError::internal(error.to_string()))?.cast_signed();
         let (header, leader) = (self.backend.header(), leader(&view));
         let no_leader = leader.is_none().then(|| EtcdError::NoLeader.to_string());
-        let no_space = current_alarm(&view).map(|alarm| format!("memberID:{} alarm:NOSPACE ", alarm.member_id));
+        let alarms = alarms::current(&view);
+        let alarms = alarms.iter().map(|alarm| format!("memberID:{} alarm:{} ", alarm.member_id, alarm.kind.as_str()));
         Ok(Response::new(pb::StatusResponse {
             version: version(&view.cluster.settings).to_owned(),
             db_size: size,
@@ -73,7 +69,7 @@ impl pb::maintenance_server::Maintenance for MaintenanceService {
             raft_index: header.revision.cast_unsigned(),
             raft_applied_index: header.revision.cast_unsigned(),
             raft_term: header.raft_term,
-            errors: no_leader.into_iter().chain(no_space).collect(),
+            errors: no_leader.into_iter().chain(alarms).collect(),
             is_learner: view.cluster.members.get(&view.me).is_some_and(|member| !member.voter),
             header: Some(header),
         }))
@@ -82,19 +78,9 @@ impl pb::maintenance_server::Maintenance for MaintenanceService {
     async fn alarm(&self, request: Request<pb::AlarmRequest>) -> Result<Response<pb::AlarmResponse>, Status> {
         let action = request.get_ref().action();
         let need = if action == AlarmAction::Get { Need::User } else { Need::Admin };
-        let (_, view) = self.admit(&request, "a call about alarms", need)?;
-        let kind = request.get_ref().alarm();
-        let alarm = current_alarm(&view).filter(|alarm| kind == pb::AlarmType::None || kind == alarm.alarm());
-        match action {
-            AlarmAction::Activate => Err(refused("raise alarms", "they follow what `understudy doctor` finds")),
-            AlarmAction::Deactivate if alarm.is_some() => Err(Status::failed_precondition(
-                "the alarm ends automatically; free some space on the disk of the primary, or enlarge it",
-            )),
-            AlarmAction::Get | AlarmAction::Deactivate => Ok(Response::new(pb::AlarmResponse {
-                header: Some(self.backend.header()),
-                alarms: Vec::from_iter(alarm),
-            })),
-        }
+        let (call, view) = self.admit(&request, "a call about alarms", need)?;
+        let alarms = alarms::handle(&self.admin, &call.caller, view, request.get_ref()).await?;
+        Ok(Response::new(pb::AlarmResponse { header: Some(self.backend.header()), alarms }))
     }
 
     /// The store frees its space automatically. The call succeeds, so that scheduled jobs for etcd keep working.
@@ -144,8 +130,10 @@ impl pb::maintenance_server::Maintenance for MaintenanceService {
         Ok(Response::new(pb::MoveLeaderResponse { header: Some(self.backend.header()) }))
     }
 
-    async fn hash(&self, _: Request<pb::HashRequest>) -> Result<Response<pb::HashResponse>, Status> {
-        Err(refused("hash its files", "use HashKV to compare nodes, or run `understudy backup verify`"))
+    /// The files of the nodes differ, so this is the hash of the current keys.
+    async fn hash(&self, request: Request<pb::HashRequest>) -> Result<Response<pb::HashResponse>, Status> {
+        let of_keys = self.hash_kv(request.map(|_| pb::HashKvRequest { revision: 0 })).await?;
+        Ok(of_keys.map(|pb::HashKvResponse { header, hash, .. }| pb::HashResponse { header, hash }))
     }
 
     async fn snapshot(&self, _: Request<pb::SnapshotRequest>) -> Result<Response<Self::SnapshotStream>, Status> {

@@ -108,6 +108,8 @@ pub struct Settings {
     pub etcd_version: String,
     /// Whether each use of a token on an etcd port extends it there.
     pub etcd_extend_tokens: bool,
+    /// See [`etcd::alarms`].
+    pub etcd_alarms: String,
 }
 
 impl Default for Settings {
@@ -149,6 +151,7 @@ impl Default for Settings {
             token_lifetime_ms: 3_600_000,
             etcd_version: String::new(),
             etcd_extend_tokens: false,
+            etcd_alarms: String::new(),
         }
     }
 }

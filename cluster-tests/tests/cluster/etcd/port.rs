@@ -132,13 +132,7 @@ async fn the_gateway_answers_as_that_of_etcd() -> Result<()> {
     http.expect_error("/v3/kv/put", &put, 404, Code::NotFound, "etcdserver: requested lease not found").await?;
     http.expect_error("/v3/kv/put", "", 400, Code::InvalidArgument, "etcdserver: key is not provided").await?;
     http.expect_error("/v3/cluster/member/add", "{}", 501, Code::Unimplemented, "understudy members add").await?;
-    for (call, body, instead) in [
-        ("hash", "{}", "understudy backup verify"),
-        ("downgrade", "{}", "understudy restore"),
-        ("alarm", r#"{"action":"ACTIVATE"}"#, "understudy doctor"),
-    ] {
-        http.expect_error(&format!("/v3/maintenance/{call}"), body, 501, Code::Unimplemented, instead).await?;
-    }
+    http.expect_error("/v3/maintenance/downgrade", "{}", 501, Code::Unimplemented, "understudy restore").await?;
     http.expect_error("/v2/keys", "{}", 404, Code::NotFound, "/v3").await?;
     let from_page = http.with(&["--header", "Origin: http://page.test"]);
     from_page.expect_error("/v3/kv/put", KEY, 403, Code::PermissionDenied, "Origin").await?;

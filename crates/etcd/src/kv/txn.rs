@@ -27,6 +27,8 @@ impl Backend {
         if !can_write {
             return self.read_txn(call, &request, &ranges).await;
         }
+        self.check_alarms(|| has_operation(&request, |operation| matches!(operation, Operation::RequestPut(_))))?;
+
         ranges.retain(|range| Reading::of(range, true) == Reading::Apart);
         let mut apart = Vec::new();
         if !ranges.is_empty() {

@@ -65,7 +65,7 @@ const fn standby_row(name: &'static str, kind: Kind, doc: &'static str) -> Setti
 }
 
 /// All settings, in display order.
-pub const SETTINGS: [Setting; 36] = [
+pub const SETTINGS: [Setting; 37] = [
     row(
         "synchronous_standby_names",
         Kind::StandbyNames,
@@ -371,5 +371,16 @@ pub const SETTINGS: [Setting; 36] = [
         "etcd_extend_tokens",
         switch!(etcd_extend_tokens),
         "Whether a token stays valid on the etcd port of a node for token_lifetime after its last use there",
+    ),
+    etcd_row(
+        "etcd_alarms",
+        Kind::Text {
+            get: |settings| &settings.etcd_alarms,
+            set: |settings, text| {
+                etcd::parse_alarms(text).map(|alarms| settings.etcd_alarms = etcd::format_alarms(&alarms)).is_some()
+            },
+            expected: "up to 64 alarms with member ids, such as NOSPACE:0,CORRUPT:1f",
+        },
+        "The alarms that were raised through etcd's API; they make the etcd port refuse writes",
     ),
 ];

@@ -8,6 +8,7 @@ fn example(setting: &Setting) -> &'static str {
         "backup_schedule" => "0 2 * * *",
         "max_async_lag" => "500ms",
         "etcd_version" => "3.6.1",
+        "etcd_alarms" => "NOSPACE:0,CORRUPT:1f",
         _ => "file:///mnt/backups",
     }
 }
