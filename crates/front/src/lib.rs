@@ -6,6 +6,7 @@
 //! | [`metered`] | counts requests by method and status |
 //! | [`starting`] | holds requests until a new process has caught up with its cluster |
 //! | [`caller`], [`credentials`] | find out who sends a request |
+//! | [`monitors`] | lets only monitors read the metrics |
 //! | [`open_calls`] | separates the calls that need no user |
 //! | [`budget`] | reserves the memory of a request before it is decoded, and that of its answer |
 //! | [`deadline`] | how long the client waits |
@@ -19,6 +20,7 @@ pub mod deadline;
 pub mod frames;
 pub mod http2;
 pub mod metered;
+pub mod monitors;
 pub mod open_calls;
 pub mod starting;
 

@@ -12,7 +12,6 @@
 //! [`CONNECTIONS_MAX`] are open, each carries one request with at most [`HEADER_BYTES_MAX`] of headers, and everything
 //! ends within [`CONNECTION_TIMEOUT`]. The connections of the console have limits of their own: see `place`.
 
-mod access;
 pub mod console;
 mod place;
 
@@ -31,6 +30,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use tokio_util::sync::CancellationToken;
 use understudy_admin::access::Logins;
+use understudy_front::monitors::monitors_only;
 use understudy_net::listen::Remote;
 use understudy_net::tls::{Accepted, Port, ServerTls};
 use understudy_net::{ByteStream, Listener};
@@ -71,7 +71,7 @@ impl HttpPort {
     pub fn serve(self, collector: Collector, logins: Arc<Logins>, console: Router, stop: CancellationToken) {
         let router = Router::new()
             .route("/", on(PROBE_METHODS, root))
-            .route("/metrics", get(metrics).route_layer(from_fn_with_state(logins, access::monitors_only)))
+            .route("/metrics", get(metrics).route_layer(from_fn_with_state(logins, monitors_only)))
             .route("/liveness", on(PROBE_METHODS, liveness))
             .route("/health", probe_route(Probe::Health))
             .route("/readiness", probe_route(Probe::Readiness))

@@ -10,11 +10,12 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use understudy_admin::access::Logins;
 use understudy_api::error::{Reason, RpcError};
-use understudy_front::credentials::{authorization, credentials};
 use understudy_rules::access::{Caller, Credentials, Need};
 use zeroize::Zeroizing;
 
-pub(super) async fn monitors_only(State(logins): State<Arc<Logins>>, request: Request, next: Next) -> Response {
+use crate::credentials::{authorization, credentials};
+
+pub async fn monitors_only(State(logins): State<Arc<Logins>>, request: Request, next: Next) -> Response {
     let (from, basic) = (credentials(&logins, &logins.view(), &request), basic(&request));
     match authorize(&logins, from, basic).await {
         Ok(()) => next.run(request).await,
