@@ -93,17 +93,10 @@ impl Gate {
         Ok(Some(end(place, self.stop.child_token(), has_leader).boxed()))
     }
 
-    /// gRPC clients send their token as `token`, and those of the gateway as `authorization` without a scheme.
     fn caller(&self, view: &NodeView, method: &Method, request: &mut Request<Body>) -> Result<Caller, Status> {
         let unknown = || RpcError::internal("the connection of the request is unknown");
         let mut credentials = credentials(&self.logins, view, request).ok_or_else(unknown)?;
-        let given = [request.headers().get(TOKEN), request.headers().get(AUTHORIZATION)];
-        let bare = given
-            .iter()
-            .flatten()
-            .filter_map(|&value| value.to_str().ok())
-            .find(|text| !text.is_empty() && !text.contains(' '));
-        let token = bare.or(authorization(request, "Bearer"));
+        let token = token_of(request);
         if let Some(token) = token {
             credentials.login = Some(self.logins.use_etcd_token(view, token));
         }
@@ -118,6 +111,13 @@ impl Gate {
         request.headers_mut().remove(AUTHORIZATION);
         Ok(Caller::Client(credentials))
     }
+}
+
+/// gRPC clients send their token as `token`, and those of the gateway as `authorization` without a scheme.
+pub(crate) fn token_of<B>(request: &Request<B>) -> Option<&str> {
+    let given = [request.headers().get(TOKEN), request.headers().get(AUTHORIZATION)];
+    let mut texts = given.into_iter().flatten().filter_map(|value| value.to_str().ok());
+    texts.find(|text| !text.is_empty() && !text.contains(' ')).or_else(|| authorization(request, "Bearer"))
 }
 
 /// The called method makes the full check. After the errors for a missing or an invalid token, clients log in again.

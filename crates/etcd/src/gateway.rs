@@ -1,7 +1,7 @@
 //! etcd's JSON gateway. A POST with JSON becomes a gRPC call, which takes the same way as any other.
 //!
 //! [`requests`] turns the body into gRPC messages when the service asks for them, so a call that is refused takes no memory.
-//! [`answers`] turns the messages back. All other plain HTTP requests are [`probes`](super::probes).
+//! [`answers`] turns the messages back. All other plain HTTP requests are [`probes`](super::probes) or scrapes.
 
 mod answers;
 mod json;
@@ -31,6 +31,7 @@ use understudy_types::text::shown;
 use crate::admission::{HAS_LEADER, TOKEN};
 use crate::backend::Backend;
 use crate::methods::{Kind, Method};
+use crate::metrics::Metrics;
 use crate::probes;
 
 pub(crate) use answers::json_response;
@@ -65,6 +66,7 @@ impl Resources {
 pub(crate) struct Gateway<S> {
     pub inner: S,
     pub backend: Backend,
+    pub metrics: Arc<Metrics>,
     pub resources: Arc<Resources>,
 }
 
@@ -104,13 +106,16 @@ where
 impl<S> Gateway<S> {
     fn probe(&self, request: Request<Body>) -> Answer {
         let probes = tower::service_fn(|request: Request<Body>| {
+            if request.uri().path() == "/metrics" {
+                return Arc::clone(&self.metrics).answer(request.map(drop)).map(Ok::<_, Infallible>).boxed();
+            }
             let unknown = || {
                 let path = shown(request.uri().path());
                 answers::error(&Status::not_found(format!(
-                    "{path} does not exist; this port has /v3, /version and /health, and the HTTP port has the metrics"
+                    "{path} does not exist; this port has /v3, /version, /health, /livez, /readyz and /metrics"
                 )))
             };
-            ready(Ok::<_, Infallible>(probes::answer(&self.backend, request.uri()).unwrap_or_else(unknown)))
+            ready(Ok::<_, Infallible>(probes::answer(&self.backend, request.uri()).unwrap_or_else(unknown))).boxed()
         });
         let as_json = |response: Response<Body>| {
             Status::from_header_map(response.headers()).map_or(response, |refusal| answers::error(&refusal))

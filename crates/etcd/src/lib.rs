@@ -3,6 +3,7 @@
 //! ```text
 //! connection   shares the places, the TLS and the orderly stop of the client port
 //! gateway      JSON becomes gRPC; answers the probes and /metrics
+//! metrics      counts calls under etcd's names
 //! starting     holds calls until a new process has caught up with its cluster
 //! admission    the caller, hasleader, and the limit of streams
 //! budget       shared with the client port
@@ -26,6 +27,7 @@ mod lease;
 mod lock;
 mod maintenance;
 mod methods;
+mod metrics;
 mod probes;
 mod watch;
 
@@ -63,6 +65,8 @@ use self::admission::{Admission, Gate};
 use self::backend::Backend;
 use self::error::EtcdError;
 use self::gateway::{Gateway, Resources};
+use self::metrics::Metrics;
+use self::metrics::calls::Counted;
 
 const REQUEST_BYTES_MAX: usize = COMMIT_BYTES_MAX;
 /// For locks and elections. It is more than etcd takes by default.
@@ -135,12 +139,20 @@ pub fn serve(listener: Box<dyn Listener>, parts: Parts<'_>) -> BoxFuture<'static
     let gate =
         Arc::new(Gate { logins: Arc::clone(logins), has_leader, places: streams, keep_alives, stop: stop.clone() });
     let resources = Resources::new(budget);
+    let metrics = Arc::new(Metrics::new(backend.clone(), Arc::clone(logins), telemetry.clone(), node.space.clone()));
+    let scraped = Arc::clone(&metrics);
     let tls = node.machine.dialer.tls().cloned();
     let incoming = listen::accept_as(Port::Etcd, listener, places, tls, listen::PREFACE_TIMEOUT);
     client_builder(node.config.memory.client_window_bytes)
         .max_concurrent_streams(CONNECTION_STREAMS_MAX)
         .accept_http1(true)
-        .layer(layer_fn(move |inner| Gateway { inner, backend: backend.clone(), resources: Arc::clone(&resources) }))
+        .layer(layer_fn(move |inner| Gateway {
+            inner,
+            backend: backend.clone(),
+            metrics: Arc::clone(&scraped),
+            resources: Arc::clone(&resources),
+        }))
+        .layer(layer_fn(move |inner| Counted { inner, metrics: Arc::clone(&metrics) }))
         .layer(MeteredLayer::new(telemetry.clone()))
         .layer(PlacedLayer)
         .layer(StartingLayer { startup, front: Front::Etcd })

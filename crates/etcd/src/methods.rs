@@ -35,7 +35,7 @@ const fn method(path: &'static str, json_path: &'static str, kind: Kind) -> Meth
 }
 
 /// The frequent calls come first. Some calls of leases have two paths.
-const METHODS: &[Method] = &[
+pub(crate) const METHODS: &[Method] = &[
     method("/etcdserverpb.KV/Range", "kv/range", Kind::Plain),
     method("/etcdserverpb.KV/Txn", "kv/txn", Kind::Plain),
     method("/etcdserverpb.KV/Put", "kv/put", Kind::Plain),

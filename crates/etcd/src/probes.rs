@@ -6,7 +6,6 @@ use serde_json::json;
 use tonic::body::Body;
 use understudy_member::view::NodeView;
 use understudy_rules::settings::etcd::{AlarmKind, cluster_version, version};
-use understudy_telemetry::collect::resident_bytes;
 
 use crate::alarms;
 use crate::backend::Backend;
@@ -30,18 +29,9 @@ pub(crate) fn answer(backend: &Backend, uri: &Uri) -> Option<Response<Body>> {
             None => (StatusCode::OK, json!({ "health": "true", "reason": "" })),
             Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, json!({ "health": "false", "reason": reason })),
         },
-        "/metrics" => return metrics(backend),
         _ => return checks(backend, &view, uri),
     };
     Some(json_response(status, &body))
-}
-
-/// The one metric that `etcdctl check datascale` reads. It sends no user, and access control keeps metrics from strangers.
-fn metrics(backend: &Backend) -> Option<Response<Body>> {
-    let view = backend.database().view();
-    let bytes = resident_bytes().filter(|_| view.knows_users() && !view.cluster.access.enabled)?;
-    let text = format!("# The other metrics are on the HTTP port.\nprocess_resident_memory_bytes {bytes}\n");
-    Response::builder().header(CONTENT_TYPE, "text/plain; version=0.0.4").body(Body::new(text)).ok()
 }
 
 fn has_parameter(uri: &Uri, parameter: &str) -> bool {

@@ -23,7 +23,8 @@ pub async fn monitors_only(State(logins): State<Arc<Logins>>, request: Request, 
     }
 }
 
-async fn authorize(
+/// `basic` is the result of [`basic`].
+pub async fn authorize(
     logins: &Logins,
     from: Option<Credentials>,
     basic: Option<(String, Zeroizing<String>)>,
@@ -41,13 +42,13 @@ async fn authorize(
 }
 
 /// The user and password of HTTP's Basic scheme.
-fn basic(request: &Request) -> Option<(String, Zeroizing<String>)> {
+pub fn basic<B>(request: &Request<B>) -> Option<(String, Zeroizing<String>)> {
     let decoded = Zeroizing::new(BASE64.decode(authorization(request, "Basic")?).ok()?);
     let (user, password) = str::from_utf8(&decoded).ok()?.split_once(':')?;
     Some((user.to_owned(), Zeroizing::new(password.to_owned())))
 }
 
-fn refusal(error: &RpcError) -> Response {
+pub fn refusal(error: &RpcError) -> Response {
     let text = format!("{error}\n");
     if error.reason == Reason::Unauthenticated {
         let challenge = [(header::WWW_AUTHENTICATE, r#"Basic realm="understudy", charset="UTF-8""#)];

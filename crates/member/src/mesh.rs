@@ -49,6 +49,7 @@ use crate::machine::Machine;
 use crate::mesh::admission::Gate;
 use crate::mesh::freshness::{Confirmed, Heard, boot_ms};
 use crate::mesh::strangers::Strangers;
+use crate::node::NodeObserver;
 
 pub use dial::spawn_dialer;
 pub use service::{Identify, MeshService};
@@ -167,6 +168,7 @@ pub struct MeshHandles {
     pub heard: Arc<Heard>,
     pub answered: Arc<Answered>,
     pub strangers: Strangers,
+    pub observer: Option<Arc<dyn NodeObserver>>,
 }
 
 impl MeshHandles {

@@ -89,13 +89,18 @@ pub struct NodeConfig {
     pub exposure: Exposure,
 }
 
-/// Sees what the engine does, for metrics and traces.
+/// Sees what the engine and the mesh do, for metrics and traces.
 pub trait NodeObserver: Send + Sync + 'static {
     /// Called before the engine takes its first commit.
     fn engine_opened(&self, engine: &Engine);
 
     /// See [`crate::agent::upstream::SendObserver`].
     fn sending(&self, standby: NodeId, piece: Range<Lsn>, read_began: Instant) -> Vec<Mark>;
+
+    fn beat_answered(&self, peer: NodeId, round_trip_ms: u64);
+
+    /// The stream of beats to `peer` has broken, or could not be opened.
+    fn beat_failed(&self, peer: NodeId);
 }
 
 /// The data directory of this node, locked.
@@ -223,6 +228,7 @@ impl Node {
             heard: Arc::default(),
             answered: Arc::default(),
             strangers: Default::default(),
+            observer: Some(Arc::clone(&observer)),
         };
         let sending = Arc::clone(&observer);
         let on_send = move |standby, piece, read_began| sending.sending(standby, piece, read_began);

@@ -143,7 +143,8 @@ impl Server {
         let node_config = node_config(&config, exposure);
         let for_dir = node_config.clone();
         let dir = run_blocking(move || NodeDir::open(&for_dir, machine)).await?;
-        let telemetry = Telemetry::start(config.name.as_str(), dir.node_id(), http.is_some());
+        let telemetry = Telemetry::start(config.name.as_str(), dir.node_id(), http.is_some())
+            .with_disk_times(config.etcd_listen.is_some());
         let stop_serving = CancellationToken::new();
         let observer = Arc::new(telemetry.clone());
         let stop = CancellationToken::new();

@@ -375,10 +375,14 @@ fn process(out: &mut Exposition, telemetry: &Telemetry) {
     if let Some(bytes) = resident_bytes() {
         out.count(&table::PROCESS_MEMORY, &[], bytes);
     }
-    if let Ok(open) = std::fs::read_dir("/proc/self/fd") {
-        // One of them is the directory that is being read.
-        out.count(&table::PROCESS_FDS, &[], open.count().saturating_sub(1) as u64);
+    if let Some(open) = open_files() {
+        out.count(&table::PROCESS_FDS, &[], open);
     }
+}
+
+pub fn open_files() -> Option<u64> {
+    // One of them is the directory that is being read.
+    Some(std::fs::read_dir("/proc/self/fd").ok()?.count().saturating_sub(1) as u64)
 }
 
 pub fn resident_bytes() -> Option<u64> {

@@ -62,8 +62,12 @@ impl Exposition {
     }
 
     pub fn render(&self) -> String {
+        self.render_table(TABLE)
+    }
+
+    pub fn render_table(&self, table: &[&Metric]) -> String {
         let mut text = String::new();
-        for metric in TABLE {
+        for metric in table {
             if let Some(lines) = self.samples.get(metric.name) {
                 writeln!(text, "# HELP {} {}", metric.name, metric.help).ok();
                 writeln!(text, "# TYPE {} {}", metric.name, metric.kind.as_str()).ok();

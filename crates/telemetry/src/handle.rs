@@ -16,6 +16,7 @@ use understudy_engine::{Engine, Mark, TraceContext};
 use understudy_member::node::NodeObserver;
 use understudy_types::{Lsn, NodeId};
 
+use crate::disk_times::DiskTimes;
 use crate::instruments::{Histogram, Instruments};
 use crate::otlp::{Export, ExportError, ProcessKind};
 use crate::spans::{Spans, trace_context};
@@ -30,12 +31,20 @@ pub struct Telemetry {
     spans: Option<Spans>,
     export: Option<Export>,
     started: SystemTime,
+    has_disk_times: bool,
 }
 
 impl Telemetry {
     /// A handle with metrics and traces disabled.
     pub fn off() -> Self {
-        Self { instruments: Arc::default(), stages: None, spans: None, export: None, started: SystemTime::now() }
+        Self {
+            instruments: Arc::default(),
+            stages: None,
+            spans: None,
+            export: None,
+            started: SystemTime::now(),
+            has_disk_times: false,
+        }
     }
 
     /// Enables metrics if `metrics` is set, and traces if the `OTEL_*` environment variables ask for them.
@@ -46,7 +55,12 @@ impl Telemetry {
         let spans = export.as_ref().map(|export| Spans::start(export.tracer().clone(), Arc::clone(&instruments)));
         let stages =
             (metrics || spans.is_some()).then(|| Arc::new(Stages::new(Arc::clone(&instruments), spans.clone())));
-        Self { instruments, stages, spans, export, started: SystemTime::now() }
+        Self { instruments, stages, spans, export, started: SystemTime::now(), has_disk_times: false }
+    }
+
+    /// Whether the disk is timed even without metrics and traces, as the etcd port needs.
+    pub fn with_disk_times(self, has_disk_times: bool) -> Self {
+        Self { has_disk_times, ..self }
     }
 
     pub fn instruments(&self) -> &Arc<Instruments> {
@@ -96,9 +110,19 @@ impl Telemetry {
 }
 
 impl NodeObserver for Telemetry {
+    fn beat_answered(&self, peer: NodeId, round_trip_ms: u64) {
+        self.instruments().peers.of(peer).round_trip.record(std::time::Duration::from_millis(round_trip_ms));
+    }
+
+    fn beat_failed(&self, peer: NodeId) {
+        self.instruments().peers.of(peer).failures.increment();
+    }
+
     fn engine_opened(&self, engine: &Engine) {
         if let Some(stages) = &self.stages {
             engine.observe(Arc::clone(stages) as Arc<dyn understudy_engine::Observer>);
+        } else if self.has_disk_times {
+            engine.observe(Arc::new(DiskTimes(Arc::clone(&self.instruments))));
         }
     }
 

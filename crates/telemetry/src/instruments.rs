@@ -11,6 +11,7 @@ use std::time::Duration;
 use parking_lot::RwLock;
 use understudy_database::slots::Consumers;
 use understudy_subscriber::Workers;
+use understudy_types::NodeId;
 
 /// The upper bounds of the buckets, in microseconds.
 const BOUNDS_US: [u64; 18] = [
@@ -21,6 +22,7 @@ const BOUNDS_US: [u64; 18] = [
 const SERIES_MAX: usize = 64;
 /// The maximum number of gRPC methods that are counted separately.
 const METHODS_MAX: usize = 256;
+const PEERS_MAX: usize = 256;
 /// The number of gRPC status codes, 0 to 16.
 const CODES: usize = 17;
 
@@ -133,6 +135,30 @@ impl Requests {
     }
 }
 
+/// The beats that this node sends to one other member.
+#[derive(Debug, Default)]
+pub struct PeerBeats {
+    pub round_trip: Histogram,
+    pub failures: Counter,
+}
+
+#[derive(Debug, Default)]
+pub struct Peers(RwLock<BTreeMap<NodeId, Arc<PeerBeats>>>);
+
+impl Peers {
+    /// When former members have filled the table, all counts begin again.
+    pub fn of(&self, peer: NodeId) -> Arc<PeerBeats> {
+        if let Some(beats) = self.0.read().get(&peer) {
+            return Arc::clone(beats);
+        }
+        let mut peers = self.0.write();
+        if peers.len() >= PEERS_MAX {
+            peers.clear();
+        }
+        Arc::clone(peers.entry(peer).or_default())
+    }
+}
+
 /// The durations of the stages of a commit.
 #[derive(Debug, Default)]
 pub struct StageTimes {
@@ -177,6 +203,9 @@ pub struct Instruments {
     pub read: Family<Histogram, 1>,
     /// Of the WAL.
     pub fsync: Histogram,
+    /// Of one batch in the store.
+    pub store_write: Histogram,
+    pub peers: Peers,
     /// Set when the services start.
     pub slot_consumers: OnceLock<Consumers>,
     pub subscriptions: Workers,

@@ -16,6 +16,7 @@
 
 pub mod collect;
 mod collector_tls;
+mod disk_times;
 pub mod exposition;
 pub mod handle;
 pub mod instruments;

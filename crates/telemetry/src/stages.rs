@@ -255,6 +255,7 @@ impl Observer for Stages {
     }
 
     fn applied(&self, from: Lsn, to: Lsn, began: Instant, ended: Instant) {
+        self.instruments.store_write.record(ended.saturating_duration_since(began));
         let (times, marks) = {
             let mut state = self.lock();
             let mut times = Vec::new();

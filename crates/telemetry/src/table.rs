@@ -35,6 +35,8 @@ pub struct Metric {
     pub help: &'static str,
 }
 
+/// Defines a table of metrics. [`Metric`] and [`Kind`] must be in scope.
+#[macro_export]
 macro_rules! metrics {
     ($($id:ident = $kind:ident $name:literal [$($label:literal),*] $help:literal;)*) => {
         $(

@@ -58,7 +58,7 @@ impl Curl {
     }
 
     /// Returns the HTTP status and the text.
-    async fn send(&self, path: &str, body: Option<&[u8]>) -> Result<(u16, String)> {
+    pub async fn send(&self, path: &str, body: Option<&[u8]>) -> Result<(u16, String)> {
         let output = timeout(WAIT_MAX, self.start(path, body).await?.wait_with_output()).await??;
         let output = String::from_utf8_lossy(&output.stdout);
         let (text, status) = output.split_at_checked(output.len().wrapping_sub(3)).context("no status")?;
@@ -222,7 +222,12 @@ async fn the_port_has_the_tls_and_the_users_of_the_client_port() -> Result<()> {
     let url = format!("https://{}", cluster.etcd_address("n1"));
     let stranger = Curl::new(url.clone()).with(&["--http1.1", "--cacert", &certificates.ca_file().to_string_lossy()]);
     stranger.json("/health", None, 200).await?;
-    stranger.json("/metrics", None, 404).await?;
+    let (_, public) = stranger.send("/metrics", None).await?;
+    ensure!(public.contains("\netcd_server_has_leader 1") && !public.contains("etcd_mvcc"), "{public}");
+    for (user, expected) in [("admin:a secret", 200), ("readonly:a secret", 403), ("nobody:wrong", 401)] {
+        let (status, text) = stranger.with(&["--user", user]).send("/metrics", None).await?;
+        ensure!(status == expected && text.contains("etcd_mvcc") == (status == 200), "{user}: {status} {text}");
+    }
     let member = stranger.post("/v3/cluster/member/list", "{}").await?["members"][0].take();
     ensure!(member["clientURLs"] == json!([url]) && member.get("peerURLs").is_none(), "{member}");
     for path in ["/v3/kv/range", "/v3/maintenance/status", "/v3/lease/grant", "/v3/auth/user/list"] {
@@ -242,6 +247,7 @@ async fn the_port_has_the_tls_and_the_users_of_the_client_port() -> Result<()> {
     }
     let certified = stranger.with(&["--cert", &cert.to_string_lossy(), "--key", &key.to_string_lossy()]);
     certified.post("/v3/kv/put", KEY).await?;
+    ensure!(certified.send("/metrics", None).await?.1.contains("etcd_mvcc"));
 
     let put = pb::PutRequest { key: "b".into(), ..Default::default() };
     for (user, expected) in [

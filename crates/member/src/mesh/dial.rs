@@ -58,6 +58,9 @@ impl Dialer {
                 },
                 Err(link) => link,
             };
+            if let Some(observer) = &self.handles.observer {
+                observer.beat_failed(self.peer);
+            }
             if !self.report(link).await {
                 return;
             }

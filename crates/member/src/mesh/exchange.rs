@@ -142,6 +142,9 @@ impl Exchange {
         let Some(at) = self.sent.iter().position(|sent| sent.round == reply.round) else { return };
         let Sent { round, timeline, at_ms } = self.sent[at];
         self.sent.drain(..=at);
+        if let Some(observer) = &self.handles.observer {
+            observer.beat_answered(self.peer, self.handles.boot_ms().saturating_sub(at_ms));
+        }
         if let Some(claim) = &reply.freshness {
             self.handles.heard.hear(claim, at_ms);
         }
