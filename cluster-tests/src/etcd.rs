@@ -91,6 +91,12 @@ impl RealEtcd {
         Self::start(dir, 1, &[]).await.map(Some)
     }
 
+    /// Like [`Self::for_test`], with the version whose behavior the etcd port has.
+    pub async fn reference(dir: &Path) -> Result<Option<RealEtcd>> {
+        let Some(binary) = requires::tool("etcd 3.5", "UNDERSTUDY_ETCD_3_5")? else { return Ok(None) };
+        Self::start_binary(&binary, dir, 1, &["--bcrypt-cost=4"]).await.map(Some)
+    }
+
     /// Starts `count` servers with their data and logs in `dir`, and waits until each answers a linearizable read.
     pub async fn start(dir: &Path, count: usize, more_arguments: &[&str]) -> Result<RealEtcd> {
         Self::start_binary(Path::new("etcd"), dir, count, more_arguments).await

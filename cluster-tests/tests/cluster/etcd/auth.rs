@@ -1,5 +1,7 @@
 //! Users and roles through etcd's API.
 
+mod differential;
+
 use anyhow::{Context, Result, ensure};
 use cluster_tests::cluster::{Cluster, Options};
 use tonic::transport::Channel;

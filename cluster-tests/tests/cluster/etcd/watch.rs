@@ -133,7 +133,7 @@ async fn behaves_as_etcd(node: &Node) -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_standby_serves_watches_leases_locks_and_elections_as_etcd_does() -> Result<()> {
     let cluster = etcd::cluster().await?;
-    if let Some(real) = RealEtcd::for_test(&cluster.dir().join("etcd")).await? {
+    if let Some(real) = RealEtcd::reference(&cluster.dir().join("etcd")).await? {
         behaves_as_etcd(&Node::connect(real.urls().remove(0)).await?).await.context("etcd")?;
     }
     let primary = cluster.wait_settled().await?;

@@ -256,7 +256,7 @@ impl Pair {
 #[tokio::test(flavor = "multi_thread")]
 async fn random_requests_get_the_answers_of_etcd() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let Some(real) = RealEtcd::for_test(dir.path()).await? else { return Ok(()) };
+    let Some(real) = RealEtcd::reference(dir.path()).await? else { return Ok(()) };
     let cluster = etcd::cluster().await?;
     let nodes: Vec<Channel> = cluster.names().iter().map(|name| cluster.etcd_channel(name)).collect();
     let endpoint = Channel::from_shared(real.urls().remove(0))?;
