@@ -2,5 +2,5 @@
 
 mod compose;
 mod haproxy;
-mod observability;
+pub mod observability;
 mod package;

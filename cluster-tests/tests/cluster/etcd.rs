@@ -3,10 +3,12 @@
 mod auth;
 mod etcdctl;
 mod import;
+mod kubeadm;
 mod kubernetes;
 mod kv;
 mod libraries;
 mod members;
+mod monitoring;
 mod patroni;
 mod port;
 mod program;

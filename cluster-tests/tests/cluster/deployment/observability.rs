@@ -1,5 +1,6 @@
 //! Prometheus beside a cluster, with the configuration in `docker/observability`.
 
+use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
@@ -23,7 +24,7 @@ async fn the_alerts_and_the_dashboard_show_the_state_of_a_cluster() -> Result<()
         return Ok(());
     }
     let names = ["a", "b", "c"];
-    let free = ports::free(names.len() + 1)?;
+    let free = ports::free(names.len())?;
     let mut options = Options { names: names.map(str::to_owned).to_vec(), ..Options::default() };
     let from = workspace().join("docker/observability");
     let mut text = std::fs::read_to_string(from.join("prometheus.yml"))?.replace("15s", "500ms");
@@ -36,14 +37,7 @@ async fn the_alerts_and_the_dashboard_show_the_state_of_a_cluster() -> Result<()
     std::fs::create_dir(&dir)?;
     std::fs::write(dir.join("prometheus.yml"), text)?;
     std::fs::copy(from.join("alerts.yml"), dir.join("alerts.yml"))?;
-    let url = format!("http://127.0.0.1:{}", free[names.len()]);
-    let arguments = vec![
-        format!("--config.file={}", dir.join("prometheus.yml").display()),
-        format!("--storage.tsdb.path={}", dir.join("data").display()),
-        format!("--web.listen-address={}", url.trim_start_matches("http://")),
-    ];
-    let log = dir.join("log");
-    let _prometheus = Server::start(&Launch { binary: "prometheus".into(), arguments, log })?;
+    let (_prometheus, url) = start_prometheus(&dir)?;
 
     fill(&cluster, "observed", 3).await?;
     let primary = cluster.wait_settled().await?;
@@ -73,13 +67,26 @@ async fn the_alerts_and_the_dashboard_show_the_state_of_a_cluster() -> Result<()
     cluster.finish().await
 }
 
+/// Uses `prometheus.yml` in `dir`. Returns the server and its URL.
+pub fn start_prometheus(dir: &Path) -> Result<(Server, String)> {
+    let url = format!("http://127.0.0.1:{}", ports::free(1)?[0]);
+    let arguments = vec![
+        format!("--config.file={}", dir.join("prometheus.yml").display()),
+        format!("--storage.tsdb.path={}", dir.join("data").display()),
+        format!("--web.listen-address={}", url.trim_start_matches("http://")),
+    ];
+    let log = dir.join("log");
+    let server = Server::start(&Launch { binary: "prometheus".into(), arguments, log })?;
+    Ok((server, url))
+}
+
 /// Returns a line for each series.
 fn query(url: &str, expression: &str) -> Result<String> {
     run(Command::new("promtool").args(["query", "instant", url, expression]))
 }
 
 /// Waits until the expression has a result.
-async fn wait_for(url: &str, expression: &str) -> Result<()> {
+pub async fn wait_for(url: &str, expression: &str) -> Result<()> {
     let began = Instant::now();
     loop {
         match query(url, expression) {
