@@ -83,7 +83,7 @@ enum Task {
     /// Feed mutated input to parsers; fails if one panics or needs too much memory.
     Fuzz {
         /// Without one, all targets run one after the other.
-        #[arg(value_parser = ["json_gateway", "protobuf_scanner", "load_readers"])]
+        #[arg(value_parser = ["json_gateway", "protobuf_scanner", "load_readers", "etcd_snapshot"])]
         target: Option<String>,
         /// The time for each target.
         #[arg(long, default_value_t = 600)]

@@ -9,7 +9,7 @@ use serde::Deserialize;
 use super::{Findings, Source};
 
 /// The crates of the workspace on which each crate may depend, also in tests. All tests may use `testkit`.
-const ALLOWED: [(&str, &[&str]); 28] = [
+const ALLOWED: [(&str, &[&str]); 29] = [
     ("types", &[]),
     ("rules", &["types"]),
     ("wal", &["types"]),
@@ -17,6 +17,7 @@ const ALLOWED: [(&str, &[&str]); 28] = [
     ("engine", &["types", "wal", "store", "rules"]),
     ("api", &["types"]),
     ("etcd-api", &[]),
+    ("etcd-snapshot", &["etcd-api"]),
     ("net", &["types", "api", "testkit"]),
     ("raft", &["types", "macros", "rules", "api", "net"]),
     ("replication", &["types", "wal", "store", "rules", "engine", "api", "net"]),
@@ -74,6 +75,7 @@ const ALLOWED: [(&str, &[&str]); 28] = [
             "engine",
             "api",
             "etcd-api",
+            "etcd-snapshot",
             "net",
             "member",
             "database",
@@ -107,7 +109,7 @@ const ALLOWED: [(&str, &[&str]); 28] = [
         ],
     ),
     ("client", &["types", "api", "net"]),
-    ("import", &["types", "api", "etcd-api", "net", "client"]),
+    ("import", &["types", "api", "etcd-api", "etcd-snapshot", "net", "client"]),
     (
         "cli",
         &[
@@ -139,7 +141,7 @@ const FENCED: [(&str, &[&str]); 6] = [
     // The store keeps the data in RocksDB, and raft its log.
     ("rocksdb", &["store", "raft"]),
     // The fronts encode the messages of watches themselves. The tests compare the descriptors of the API with the released ones.
-    ("prost", &["api", "etcd-api", "server", "cluster-tests", "front", "benches", "etcd"]),
+    ("prost", &["api", "etcd-api", "etcd-snapshot", "server", "cluster-tests", "front", "benches", "etcd"]),
     ("anyhow", &["cli", "sim", "testkit", "xtask", "cluster-tests", "benches"]),
     ("etcd-client", &["cluster-tests"]),
     ("tokio-postgres", &["benches"]),

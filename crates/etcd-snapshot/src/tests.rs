@@ -1,0 +1,97 @@
+use std::io::{self, Write};
+
+use bytes::Bytes;
+use understudy_etcd_api::mvccpb::KeyValue;
+use understudy_testkit::fuzz;
+
+use crate::{SnapshotReader, SnapshotWriter};
+
+const REVISION: i64 = 1_000;
+const HASH_BYTES: usize = 32;
+
+/// In the order of their names. Several share a revision.
+fn entries(count: i64, value_bytes: usize) -> Vec<KeyValue> {
+    let value = Bytes::from(vec![7; value_bytes]);
+    let entry = |n: i64| KeyValue {
+        key: format!("key/{n:06}").into(),
+        create_revision: 2,
+        mod_revision: 2 + n * 37 % 50,
+        version: n + 1,
+        value: value.clone(),
+        lease: -(n % 2),
+    };
+    (0..count).map(entry).collect()
+}
+
+fn write(entries: &[KeyValue]) -> Vec<u8> {
+    let mut writer = SnapshotWriter::new(REVISION, std::env::temp_dir());
+    for entry in entries {
+        writer.add_key(entry).unwrap();
+    }
+    for (id, ttl_seconds) in [(-1, 1), (5, 60), (-1, 30)] {
+        writer.add_lease(id, ttl_seconds).unwrap();
+    }
+
+    let mut file = Vec::new();
+    writer.finish(|| true, |chunk, _| file.write_all(&chunk)).unwrap();
+    file
+}
+
+fn read(bytes: &[u8]) -> io::Result<(SnapshotReader, Vec<KeyValue>)> {
+    let mut file = tempfile::tempfile()?;
+    file.write_all(bytes)?;
+    let reader = SnapshotReader::open(file, std::env::temp_dir())?;
+    let mut keys = reader.keys(Bytes::new())?;
+    let entries = std::iter::from_fn(|| keys.next_entry().expect("damage is found by the first check")).collect();
+    Ok((reader, entries))
+}
+
+#[test]
+fn trees_of_each_shape_are_read_back() {
+    for (count, value_bytes) in [(0, 0), (1, 0), (5_000, 10), (101, 9_000), (102, 9_000), (202, 9_000), (5, 4 << 20)] {
+        let entries = entries(count, value_bytes);
+        let (reader, found) = read(&write(&entries)).unwrap();
+        assert!(found == entries, "{count} values of {value_bytes} bytes");
+        assert_eq!(reader.revision, REVISION);
+        assert_eq!(Vec::from_iter(reader.leases), [(-1, 30), (5, 60)]);
+    }
+}
+
+#[test]
+fn a_changed_or_truncated_snapshot_is_refused() {
+    let file = write(&entries(20, 2_000));
+    let is_refused = |bytes: &[u8]| read(bytes).is_err_and(|error| error.kind() == io::ErrorKind::InvalidData);
+    for at in (0..file.len() - HASH_BYTES).step_by(1_024).chain([HASH_BYTES, file.len() - 1]) {
+        let mut changed = file.clone();
+        changed[at] ^= 1;
+        assert!(is_refused(&changed), "a bit at {at}");
+        assert!(is_refused(&file[..at]), "the end at {at}");
+    }
+}
+
+/// Three bytes of the input overwrite one byte near the start of a page, in a file without a hash.
+#[test]
+fn fuzz_etcd_snapshot() {
+    let mut file = write(&entries(20, 2_000));
+    file.truncate(file.len() - HASH_BYTES);
+    let pages = file.len() / 4_096;
+    let examples: Vec<Vec<u8>> =
+        (0..pages as u8).flat_map(|page| [8, 10, 12, 24, 40].map(|at| vec![page, at, page])).collect();
+
+    fuzz::run(&examples, &[b"\0", b"\x01", b"\xFF"], |input| {
+        let mut changed = file.clone();
+        for edit in input.chunks_exact(3).take(64) {
+            changed[usize::from(edit[0]) % pages * 4_096 + usize::from(edit[1])] = edit[2];
+        }
+        match read(&changed) {
+            Ok((_, entries)) => {
+                assert!(entries.is_sorted_by(|one, next| one.key < next.key));
+                format!("{} keys", entries.len())
+            }
+            Err(error) => {
+                assert_eq!(error.kind(), io::ErrorKind::InvalidData);
+                error.to_string()
+            }
+        }
+    });
+}
