@@ -7,11 +7,12 @@ use tokio::time::Instant;
 use understudy_api::error::{RpcError, UnknownWhy};
 use understudy_engine::{Action, CommitError, Lease, LeaseKeys, Output, Refusal, Write};
 use understudy_rules::access::{Caller, Need};
+use understudy_store::KeyRange;
 use understudy_types::{LeaseId, Position, RequestId, WatchExt};
 
 use crate::Database;
-use crate::access::For;
 use crate::access::writes::operation_of;
+use crate::access::{For, keys_of};
 use crate::forward::{Origin, Target};
 use crate::reads::Consistency;
 use crate::write::errors::refusal_error;
@@ -145,6 +146,14 @@ impl Database {
             }
         };
         self.route_read(origin.forwarding, deadline, attempt).await
+    }
+
+    /// The first leases of all users from `start` on, for a copy of all keys at `position`, which must be visible on this node.
+    pub async fn leases_at(&self, caller: &Caller, position: Position, start: LeaseId) -> Result<LeasePage, RpcError> {
+        const OPERATION: &str = "a copy of the leases";
+        self.guard.authorize(caller, OPERATION, Need::Keys(&[keys_of(&KeyRange::default())]), For::AnyNode)?;
+        let engine = self.reads.engine(OPERATION)?;
+        self.store_reads.run(OPERATION, position, move || engine.leases(start, position.lsn)).await
     }
 
     async fn leases_here(&self, caller: &Caller, start: LeaseId, deadline: Instant) -> Result<LeasePage, RpcError> {

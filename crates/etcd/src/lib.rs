@@ -29,6 +29,7 @@ mod maintenance;
 mod methods;
 mod metrics;
 mod probes;
+mod snapshot;
 mod watch;
 
 use std::sync::Arc;
@@ -117,7 +118,8 @@ pub fn serve(listener: Box<dyn Listener>, parts: Parts<'_>) -> BoxFuture<'static
     let locks = Budget::new(Limits::for_etcd_locks(&node.config.memory), telemetry.instruments());
     let auth = auth::AuthService::new(backend.clone(), Arc::clone(logins), Arc::clone(users));
     let cluster = cluster::ClusterService::new(backend.clone(), node.config.tags.etcd_url.clone());
-    let maintenance = maintenance::MaintenanceService::new(backend.clone(), admin);
+    let snapshots = snapshot::Snapshots::new(backend.clone(), node);
+    let maintenance = maintenance::MaintenanceService::new(backend.clone(), admin, snapshots);
     let watch = watch::WatchService::new(backend.clone(), Arc::clone(telemetry.instruments()));
     let lease = lease::LeaseService::new(backend.clone());
     let election = election::ElectionService::new(backend.clone());

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use futures::stream::Empty;
 use tonic::{Request, Response, Status};
 use understudy_admin::Admin;
 use understudy_api::error::RpcError;
@@ -17,19 +16,22 @@ use understudy_store::{KeyRange, Order, Values};
 use understudy_types::{NodeId, run_blocking};
 
 use crate::alarms;
+use crate::answers::Answers;
 use crate::backend::{Backend, Call, key_value};
 use crate::error::{EtcdError, refused, translate};
 use crate::kv::position_of;
 use crate::leader::leader;
+use crate::snapshot::Snapshots;
 
 pub(crate) struct MaintenanceService {
     backend: Backend,
     admin: Admin,
+    snapshots: Snapshots,
 }
 
 impl MaintenanceService {
-    pub fn new(backend: Backend, admin: Admin) -> Self {
-        Self { backend, admin }
+    pub fn new(backend: Backend, admin: Admin, snapshots: Snapshots) -> Self {
+        Self { backend, admin, snapshots }
     }
 
     fn admit<T>(&self, request: &Request<T>, operation: &str, need: Need<'_>) -> Result<(Call, Arc<NodeView>), Status> {
@@ -48,7 +50,7 @@ fn add_to_hash(hash: u32, kv: &KeyValue) -> u32 {
 
 #[understudy_macros::grpc_service]
 impl pb::maintenance_server::Maintenance for MaintenanceService {
-    type SnapshotStream = Empty<Result<pb::SnapshotResponse, Status>>;
+    type SnapshotStream = Answers<pb::SnapshotResponse>;
 
     async fn status(&self, request: Request<pb::StatusRequest>) -> Result<Response<pb::StatusResponse>, Status> {
         let (_, view) = self.admit(&request, "the status", Need::User)?;
@@ -136,8 +138,8 @@ impl pb::maintenance_server::Maintenance for MaintenanceService {
         Ok(of_keys.map(|pb::HashKvResponse { header, hash, .. }| pb::HashResponse { header, hash }))
     }
 
-    async fn snapshot(&self, _: Request<pb::SnapshotRequest>) -> Result<Response<Self::SnapshotStream>, Status> {
-        Err(refused("make snapshots", "run `understudy backup create`"))
+    async fn snapshot(&self, request: Request<pb::SnapshotRequest>) -> Result<Response<Self::SnapshotStream>, Status> {
+        self.snapshots.take(Call::of(&request)?).await.map(Response::new)
     }
 
     async fn downgrade(&self, _: Request<pb::DowngradeRequest>) -> Result<Response<pb::DowngradeResponse>, Status> {

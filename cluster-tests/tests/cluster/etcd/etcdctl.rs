@@ -168,7 +168,10 @@ async fn etcdctl_inspects_the_cluster_and_moves_the_primary() -> Result<()> {
     }
     let one = Etcdctl { endpoints: cluster.etcd_url(&standby) };
     let save = format!("snapshot save {}", cluster.dir().join("snapshot").display());
-    ensure_failed(one.run(&save).await, "understudy backup create")?;
+    let revision = one.revision().await?;
+    one.run(&save).await?;
+    let status = one.json(&save.replacen("save", "status", 1)).await?;
+    ensure!(status["revision"].as_u64() >= Some(revision), "{status}");
     cluster.finish().await
 }
 

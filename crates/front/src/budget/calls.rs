@@ -59,7 +59,9 @@ impl Call {
             | "/etcdserverpb.Lease/LeaseTimeToLive"
             | "/etcdserverpb.Lease/LeaseLeases"
             | "/v3electionpb.Election/Leader" => (Kind::Other, None, Answer::Read),
-            "/etcdserverpb.Watch/Watch" | "/v3electionpb.Election/Observe" => (Kind::Other, None, Answer::Stream),
+            "/etcdserverpb.Watch/Watch" | "/v3electionpb.Election/Observe" | "/etcdserverpb.Maintenance/Snapshot" => {
+                (Kind::Other, None, Answer::Stream)
+            }
             "Access/AddUser"
             | "Access/ChangeUser"
             | "Access/AddRole"
