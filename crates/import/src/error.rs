@@ -34,6 +34,8 @@ pub enum ImportError {
     LeaseExpired { id: i64 },
     #[error("cannot import \"{key}\": {limit}")]
     TooLarge { key: String, limit: LimitError },
+    #[error("cannot read the snapshot: {0}")]
+    Snapshot(std::io::Error),
     #[error(transparent)]
     Target(#[from] ClientError),
 }

@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 use understudy_client::{Client, ClientError, LeaseId, Reason};
+use understudy_etcd_snapshot::SnapshotReader;
 use understudy_types::limits::TTL_MAX;
 
 use crate::error::ImportError;
@@ -28,9 +29,15 @@ struct Held {
     renewed: Instant,
 }
 
+/// Where the TTLs of etcd's leases come from.
+pub(crate) enum LeaseSource {
+    Etcd(Source),
+    Snapshot(Arc<SnapshotReader>),
+}
+
 pub(crate) struct Leases {
     copies: Arc<Copies>,
-    source: Source,
+    source: LeaseSource,
     renewing: JoinHandle<()>,
 }
 
@@ -85,7 +92,7 @@ pub(crate) fn lease_id(id: i64) -> LeaseId {
 }
 
 impl Leases {
-    pub(crate) fn new(client: Client, source: Source) -> Self {
+    pub(crate) fn new(client: Client, source: LeaseSource) -> Self {
         let copies = Arc::new(Copies { client, known: Mutex::default() });
         Self { renewing: tokio::spawn(Arc::clone(&copies).keep_alive()), copies, source }
     }
@@ -112,7 +119,11 @@ impl Leases {
     }
 
     async fn source_ttl(&self, id: i64) -> Result<Option<Duration>, ImportError> {
-        Ok(self.source.granted_ttl(id).await?.map(|ttl| ttl.min(TTL_MAX)))
+        let ttl = match &self.source {
+            LeaseSource::Etcd(source) => source.granted_ttl(id).await?,
+            LeaseSource::Snapshot(file) => file.leases.get(&id).map(|ttl| Duration::from_secs(ttl.unsigned_abs())),
+        };
+        Ok(ttl.map(|ttl| ttl.min(TTL_MAX)))
     }
 
     pub(crate) fn forget(&self, ids: &[i64]) {

@@ -14,6 +14,7 @@
 //! |---|---|
 //! | `source` | calls to etcd: TLS, login, and the change to another member |
 //! | `pages`, `feed` | etcd's keys, and their changes |
+//! | `snapshot` | the import from a file instead |
 //! | `target` | writes to Understudy, and the comparison of a page |
 //! | `leases` | grants etcd's leases, and keeps them alive during the import |
 
@@ -21,6 +22,7 @@ mod error;
 mod feed;
 mod leases;
 mod pages;
+mod snapshot;
 mod source;
 mod target;
 
@@ -33,7 +35,9 @@ use understudy_types::SystemId;
 
 pub use self::error::ImportError;
 use self::feed::{Fed, Feed};
+use self::leases::LeaseSource;
 use self::pages::{LaterWrites, Pages};
+pub use self::snapshot::SnapshotImport;
 use self::source::Source;
 pub use self::source::SourceOptions;
 use self::target::Target;
@@ -89,6 +93,16 @@ struct Range {
 }
 
 impl Range {
+    fn prefix(prefix: Bytes) -> Self {
+        Self { end: Scan::prefix(prefix.clone()).end().clone(), start: prefix }
+    }
+
+    /// Ends the range with `key`, and returns the rest.
+    fn split_after(&mut self, key: &[u8]) -> Self {
+        let end = std::mem::replace(&mut self.end, [key, &[0]].concat().into());
+        Self { start: self.end.clone(), end }
+    }
+
     fn is_all(&self) -> bool {
         self.start.is_empty() && self.end.is_empty()
     }
@@ -126,7 +140,7 @@ impl Import {
         replaces: bool,
         report: impl Fn(Progress) + Send + Sync + 'static,
     ) -> Result<Self, ImportError> {
-        let range = Range { end: Scan::prefix(prefix.clone()).end().clone(), start: prefix };
+        let range = Range::prefix(prefix);
         let source = Source::new(source)?;
         let header = source.header(&range).await?;
         let system_id = SystemId::new(header.cluster_id).to_string();
@@ -136,7 +150,7 @@ impl Import {
         }
         // This changes nothing. It fails now if the role, the version or the mode would fail the last step.
         client.raise_revisions(0).await?;
-        let target = Target::new(client, source.clone());
+        let target = Target::new(client, LeaseSource::Etcd(source.clone()));
         if !replaces {
             target.check_empty(&range).await?;
         }

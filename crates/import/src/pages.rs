@@ -8,10 +8,10 @@ use crate::Range;
 use crate::error::ImportError;
 use crate::source::Source;
 
-const PAGE_BYTES: usize = 4 << 20;
+pub(crate) const PAGE_BYTES: usize = 4 << 20;
 const FIRST_PAGE_KEYS: usize = 16;
 /// etcd builds a whole answer in its memory, also where large values follow small ones.
-const PAGE_KEYS_MAX: usize = 2_000;
+pub(crate) const PAGE_KEYS_MAX: usize = 2_000;
 /// The number of keys rises by at most this factor from page to page, and falls by it after an answer that was too large.
 const STEP: usize = 8;
 
@@ -52,8 +52,7 @@ impl Pages {
             }
         };
         if let Some(last) = answer.kvs.last().filter(|_| answer.more) {
-            let end = std::mem::replace(&mut range.end, [&last.key[..], &[0]].concat().into());
-            self.rest = Some(Range { start: range.end.clone(), end });
+            self.rest = Some(range.split_after(&last.key));
         }
         self.limit = next_limit(answer.kvs.len(), answer.kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum());
         let revision = answer.header.unwrap_or_default().revision;

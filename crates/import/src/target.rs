@@ -9,9 +9,8 @@ use understudy_types::limits::check_commit;
 
 use crate::Range;
 use crate::error::{ImportError, shown};
-use crate::leases::{Leases, lease_id};
+use crate::leases::{LeaseSource, Leases, lease_id};
 use crate::pages::Page;
-use crate::source::Source;
 
 /// A commit stays below both, unless it has only one change. It then fits into the smallest WAL segment.
 const COMMIT_CHANGES_MAX: usize = 1_000;
@@ -55,7 +54,7 @@ pub(crate) struct Target {
 }
 
 impl Target {
-    pub(crate) fn new(client: Client, source: Source) -> Self {
+    pub(crate) fn new(client: Client, source: LeaseSource) -> Self {
         Self { leases: Leases::new(client.clone(), source), client, first_commit: OnceLock::new() }
     }
 
@@ -130,7 +129,7 @@ impl Target {
     }
 }
 
-fn check_size(key: &[u8], value: &[u8]) -> Result<(), ImportError> {
+pub(crate) fn check_size(key: &[u8], value: &[u8]) -> Result<(), ImportError> {
     check_commit(std::iter::once((key, value))).map_err(|limit| ImportError::TooLarge { key: shown(key), limit })
 }
 

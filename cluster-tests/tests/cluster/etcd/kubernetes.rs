@@ -4,6 +4,7 @@
 //! and every watch reaches the store.
 
 mod api_server;
+mod round_trip;
 
 use std::collections::BTreeSet;
 

@@ -3,7 +3,7 @@
 use std::io::IsTerminal;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow};
 use clap::builder::NonEmptyStringValueParser;
@@ -11,7 +11,7 @@ use clap::{Args, Subcommand};
 use indicatif::{HumanCount, ProgressBar, ProgressFinish, ProgressStyle};
 use serde_json::json;
 use understudy_client::{ClientError, Position};
-use understudy_import::{Import, ImportError, Imported, Progress, SourceOptions};
+use understudy_import::{Import, ImportError, Imported, Progress, SnapshotImport, SourceOptions};
 use understudy_net::tls::TlsFiles;
 
 use crate::args::{Global, Output};
@@ -36,12 +36,16 @@ was still written at the end.
 
 Examples:
   understudy import etcd 127.0.0.1:2379 --once
+  understudy import etcd --snapshot backup.db
   understudy import etcd https://10.0.0.1:2379,https://10.0.0.2:2379 --prefix /registry/ \\
     --from-tls-ca etcd/ca.crt --from-tls-cert etcd/client.crt --from-tls-key etcd/client.key")]
 pub struct ImportEtcdArgs {
     /// Addresses of etcd's members, host:port, comma separated; https:// before one means TLS
-    #[arg(value_name = "ENDPOINTS", value_delimiter = ',', required = true)]
+    #[arg(value_name = "ENDPOINTS", value_delimiter = ',', required_unless_present = "snapshot")]
     pub members: Vec<String>,
+    /// Read a snapshot of etcd 3.4 or 3.5, or the file member/snap/db of a stopped member, instead of a running etcd
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["members", "from_user", "from_tls_ca", "from_tls_cert"])]
+    pub snapshot: Option<PathBuf>,
     /// Import only the keys that begin with this, and their leases
     #[arg(long)]
     pub prefix: Option<String>,
@@ -72,28 +76,52 @@ pub struct ImportEtcdArgs {
 const INCOMPLETE: &str = "the import is incomplete, and continues when it is run again with --replace";
 
 pub async fn etcd(global: &Global, args: ImportEtcdArgs) -> anyhow::Result<Exit> {
-    let (client, source) = (connect::client(global).await?, source_options(global, &args)?);
+    let client = connect::client(global).await?;
     let style =
         ProgressStyle::with_template("{spinner}  {elapsed_precise}  {msg}").expect("the template is well-formed");
     let bar = ProgressBar::new_spinner().with_style(style).with_finish(ProgressFinish::AndClear);
     let shown = bar.clone();
-    let prefix = args.prefix.unwrap_or_default().into();
-    let mut import = match Import::begin(source, client, prefix, args.replace, move |step| show(&shown, step)).await {
-        Ok(import) => import,
-        Err(ImportError::Options(why)) => return Err(UsageError(why).into()),
-        Err(error @ ImportError::NotEmpty(_)) => {
-            print_note(format!("error: {error}"));
-            return Ok(Exit::Negative);
+    let report = move |step| show(&shown, step);
+    let prefix = args.prefix.clone().unwrap_or_default().into();
+
+    let (imported, first) = if let Some(path) = &args.snapshot {
+        print_note(format!("checking {}", path.display()));
+        bar.enable_steady_tick(Duration::from_millis(200));
+        match SnapshotImport::begin(expanded(path), client, prefix, args.replace, report).await {
+            Ok(import) => (run_snapshot(&import).await, import.first_commit()),
+            Err(error) => return not_begun(error),
         }
-        Err(error) => return Err(error.into()),
+    } else {
+        match Import::begin(source_options(global, &args)?, client, prefix, args.replace, report).await {
+            Ok(mut import) => (run(&mut import, args.once, &bar).await, import.first_commit()),
+            Err(error) => return not_begun(error),
+        }
     };
-    let imported = run(&mut import, args.once, &bar).await;
+
     bar.finish_and_clear();
-    let first = import.first_commit();
     if let Some(first) = first {
         print_note(format!("note: the first commit that has changed keys is at {first}"));
     }
     print_result(global.output, first, imported.map_err(|error| anyhow!("{}; {INCOMPLETE}", why(error)))?)
+}
+
+fn not_begun(error: ImportError) -> anyhow::Result<Exit> {
+    if let ImportError::Options(why) = error {
+        return Err(UsageError(why).into());
+    }
+    if !matches!(error, ImportError::NotEmpty(_)) {
+        return Err(error.into());
+    }
+    print_note(format!("error: {error}"));
+    Ok(Exit::Negative)
+}
+
+async fn run_snapshot(import: &SnapshotImport) -> anyhow::Result<Imported> {
+    let mut signals = signals()?;
+    tokio::select! {
+        imported = import.run() => Ok(imported?),
+        _ = signals.recv() => Err(anyhow!("interrupted")),
+    }
 }
 
 /// A signal ends the following. At any other time it ends the import.
@@ -146,7 +174,9 @@ fn source_options(global: &Global, args: &ImportEtcdArgs) -> anyhow::Result<Sour
 fn password_of(user: &str, args: &ImportEtcdArgs) -> anyhow::Result<Secret> {
     let usage = |text: &str| Err(UsageError(text.to_owned()).into());
     match &args.from_password_file {
-        _ if user.contains(':') => usage("--from-user takes only a name; give the password with --from-password-file"),
+        None if user.contains(':') => {
+            usage("--from-user takes only a name; give the password with --from-password-file")
+        }
         Some(file) => Source::File(file.clone()).read(),
         None if std::io::stderr().is_terminal() => password::prompt(&format!("Password of {user} in etcd: ")),
         None => usage("--from-user needs a password; give --from-password-file"),

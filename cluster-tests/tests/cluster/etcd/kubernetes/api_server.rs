@@ -48,7 +48,10 @@ pub struct ApiServer {
 impl ApiServer {
     /// kubectl must be next to `binary`.
     pub async fn start(binary: &Path, cluster: &Cluster) -> Result<Self> {
-        let dir = cluster.dir().join("kubernetes");
+        Self::start_on(binary, cluster.dir().join("kubernetes"), &cluster.etcd_urls()).await
+    }
+
+    pub async fn start_on(binary: &Path, dir: PathBuf, etcd_urls: &[String]) -> Result<Self> {
         let certificates = Certificates::create(dir.clone())?;
         certificates.issue_node("api")?;
         let (own, ca, (cert, key)) = (certificates.node_file("api"), certificates.ca_file(), certificates.user("ann")?);
@@ -65,7 +68,7 @@ impl ApiServer {
             "--etcd-servers={} --bind-address=127.0.0.1 --advertise-address=127.0.0.1 --secure-port={port}
              --endpoint-reconciler-type=none --service-cluster-ip-range=10.0.0.0/24 --service-account-issuer={url}
              --watch-cache-sizes=secrets#0 --etcd-compaction-interval=15s --event-ttl=2s --lease-reuse-duration-seconds=1",
-            cluster.etcd_urls().join(",")
+            etcd_urls.join(",")
         );
         let mut arguments: Vec<String> = flags.split_whitespace().map(str::to_owned).collect();
         arguments.push(format!("--client-ca-file={}", ca.display()));
