@@ -8,6 +8,7 @@ use understudy_api::error::RpcError;
 use understudy_api::v1;
 use understudy_etcd_api::etcdserverpb as pb;
 use understudy_etcd_api::etcdserverpb::alarm_request::AlarmAction;
+use understudy_etcd_api::etcdserverpb::maintenance_server::Maintenance;
 use understudy_etcd_api::mvccpb::KeyValue;
 use understudy_member::view::NodeView;
 use understudy_rules::access::Need;
@@ -49,7 +50,7 @@ fn add_to_hash(hash: u32, kv: &KeyValue) -> u32 {
 }
 
 #[understudy_macros::grpc_service]
-impl pb::maintenance_server::Maintenance for MaintenanceService {
+impl Maintenance for MaintenanceService {
     type SnapshotStream = Answers<pb::SnapshotResponse>;
 
     async fn status(&self, request: Request<pb::StatusRequest>) -> Result<Response<pb::StatusResponse>, Status> {
