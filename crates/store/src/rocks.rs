@@ -288,7 +288,8 @@ impl Store for RocksStore {
         self.check_sweeper()?;
 
         let [data, request_ids, meta] = [options::DATA, options::REQUESTS, options::META].map(|name| self.family(name));
-        let (mut batch, mut entries) = (WriteBatch::default(), Entries::default());
+        let mut batch = batch::with_room_for(records);
+        let mut entries = Entries::default();
         let (mut horizon, mut has_metadata) = (None, self.has_metadata());
         for decoded in records {
             let commit = match &decoded.record {

@@ -69,6 +69,9 @@ impl Sequencer {
         while let Some(batch) = self.session.queue.take(BATCH_BYTES_MAX as u64, self.expiry_wait().min(IDLE_WAIT)) {
             self.session.timers.service.note_sequencer_step();
             let charge = batch.charge();
+            // The charge is about the size of the records. A buffer that grew with each of them would copy large values again.
+            self.encoded.reserve(usize::try_from(charge).unwrap_or(usize::MAX).min(BATCH_BYTES_MAX));
+
             let (answers, failure) = self.sequence(batch.commits);
             let failure = failure.or_else(|| self.advance_horizon().err().map(EngineFailure::from));
             // This comes before the answers. Otherwise a client's next commit could be refused because this one still

@@ -1,7 +1,7 @@
 //! Encodes the commits of one batch as the entries that RocksDB stores.
 
 use rocksdb::{AsColumnFamilyRef, WriteBatch};
-use understudy_wal::{CommitRecord, DecodedRecord};
+use understudy_wal::{CommitRecord, DecodedRecord, Record};
 
 use crate::api::Space;
 use crate::key;
@@ -9,6 +9,23 @@ use crate::rocks::encoding::{Version, encode_value};
 use crate::rocks::gc::samples::Kind;
 use crate::rocks::requests;
 use crate::rocks::shared::Shared;
+
+/// About what an entry needs in a batch beyond its bytes in the WAL.
+const ENTRY_OVERHEAD_BYTES: u64 = 32;
+/// Enough for the position and the time, which every batch stores.
+const META_BYTES: u64 = 256;
+
+/// An empty batch that rarely has to grow. Growing would copy all of its values again.
+pub(super) fn with_room_for(records: &[DecodedRecord]) -> WriteBatch {
+    let mut bytes = META_BYTES;
+    for decoded in records {
+        if let Record::Commit(commit) = &decoded.record {
+            let entries = commit.ops.len() + commit.system.len() + 1;
+            bytes += commit.encoded_bytes() + ENTRY_OVERHEAD_BYTES * entries as u64;
+        }
+    }
+    WriteBatch::with_capacity_bytes(usize::try_from(bytes).unwrap_or(0))
+}
 
 /// Encoded keys with their stored values.
 #[derive(Default)]
