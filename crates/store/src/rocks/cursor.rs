@@ -18,7 +18,7 @@ use crate::rocks::cache::iterators::{RawIterator, ReadMode};
 use crate::rocks::encoding::Version;
 use crate::rocks::snapshot::version_at;
 use crate::rocks::tuning::{
-    EMPTY_SPAN_KEYS_MIN, REPORTED_STEPS_MIN, SEQUENTIAL_SKIPS_MAX, SKIPPABLE_INTERNAL_KEYS_MAX,
+    CACHED_DELETIONS_MAX, EMPTY_SPAN_KEYS_MIN, REPORTED_STEPS_MIN, SEQUENTIAL_SKIPS_MAX, SKIPPABLE_INTERNAL_KEYS_MAX,
 };
 use crate::rocks::{RocksStore, TAG_DELETION, options};
 
@@ -248,8 +248,11 @@ impl<'a> Cursor<'a> {
             return false;
         }
 
-        let spans = self.store.shared.empty_spans();
-        let jump = spans.jump(&mut self.spans, &self.bound, self.order, |prefix| self.range.contains(prefix));
+        let deletions_max = if self.mode == ReadMode::CacheOnly { CACHED_DELETIONS_MAX } else { usize::MAX };
+        let span = self.store.shared.empty_spans().find(&self.spans, &self.bound, self.order, deletions_max);
+        let Some(span) = span else { return false };
+
+        let jump = self.spans.jump(span, &self.bound, |prefix| self.range.contains(prefix));
         let Some(jump) = jump else { return false };
         self.bound = jump.to;
         self.gap.since = self.gap.since.max(jump.since);

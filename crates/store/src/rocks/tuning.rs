@@ -159,6 +159,8 @@ pub(super) const SEQUENTIAL_SKIPS_MAX: usize = 8;
 pub(super) const PAGE_KEYS_MAX: usize = 4_096;
 /// The same for a page that is read in an async task.
 pub(super) const CACHED_PAGE_KEYS_MAX: usize = 512;
+/// Such a page does not jump over an empty span if it would have to sort more later deletions than these.
+pub(super) const CACHED_DELETIONS_MAX: usize = 2_048;
 /// Entries of a page share buffers, within these limits. One entry keeps its whole buffer alive.
 pub(super) const PAGE_BUFFER_BYTES_MAX: usize = 8 << 10;
 pub(super) const PAGE_BUFFER_ENTRIES_MAX: usize = 64;

@@ -74,6 +74,39 @@ pub(crate) struct Jump {
     pub since: Lsn,
 }
 
+/// A copy of what a jump needs, so that the applier does not wait for the lock while the reader sorts keys.
+pub(crate) struct FoundSpan {
+    /// The bound at which the reader would leave the span.
+    far: Vec<u8>,
+    order: Order,
+    since: Lsn,
+    /// Those that the reader does not know yet, and the LSN up to which they are complete.
+    deletions: Option<(KeyLog, Lsn)>,
+}
+
+impl SpanReader {
+    /// How far the reader can move from the bound `from` without missing a key of its range; `None` if not at all.
+    pub(crate) fn jump(&mut self, span: FoundSpan, from: &[u8], is_in_range: impl Fn(&[u8]) -> bool) -> Option<Jump> {
+        if let Some((log, until)) = &span.deletions {
+            let deleted = log.after(self.deleted_until)?;
+            self.deleted_later.extend(deleted.filter(|key| is_in_range(key)).map(<[u8]>::to_vec));
+            self.deleted_until = *until;
+        }
+
+        let deleted = &self.deleted_later;
+        let far = span.far.as_slice();
+        let stop = match span.order {
+            Order::Ascending => deleted.range::<[u8], _>((Included(from), Excluded(far))).next().cloned(),
+            Order::Descending => {
+                let last = deleted.range::<[u8], _>((Included(far), Excluded(from))).next_back();
+                last.map(|last| key::after_prefix(last))
+            }
+        };
+        let to = stop.unwrap_or(span.far);
+        (to != from).then_some(Jump { to, since: span.since })
+    }
+}
+
 impl EmptySpans {
     /// `applied` is the position of the store, which was just opened.
     pub(crate) fn new(bytes_max: usize, applied: Lsn) -> Self {
@@ -111,14 +144,14 @@ impl EmptySpans {
         SpanReader { written: self.written, deleted_later: BTreeSet::new(), deleted_until: at }
     }
 
-    /// How far the reader can move from the bound `from` without missing a key of its range; `None` if not at all.
-    pub(crate) fn jump(
+    /// The span that lies ahead of the bound `from`; `None` also if the reader is more than `deletions_max` behind it.
+    pub(crate) fn find(
         &self,
-        reader: &mut SpanReader,
+        reader: &SpanReader,
         from: &[u8],
         order: Order,
-        is_in_range: impl Fn(&[u8]) -> bool,
-    ) -> Option<Jump> {
+        deletions_max: usize,
+    ) -> Option<FoundSpan> {
         let (start, span) = match order {
             Order::Ascending => self.containing(from)?,
             Order::Descending => {
@@ -127,24 +160,13 @@ impl EmptySpans {
             }
         };
 
-        if reader.deleted_until < span.since {
-            let deleted = self.deletions.after(reader.deleted_until)?;
-            reader.deleted_later.extend(deleted.filter(|key| is_in_range(key)).map(<[u8]>::to_vec));
-            reader.deleted_until = span.since.max(self.written);
-        }
-
-        let deleted = &reader.deleted_later;
-        let to = match order {
-            Order::Ascending => {
-                let first = deleted.range::<[u8], _>((Included(from), Excluded(span.end.as_slice()))).next();
-                first.unwrap_or(&span.end).clone()
-            }
-            Order::Descending => {
-                let last = deleted.range::<[u8], _>((Included(start.as_slice()), Excluded(from))).next_back();
-                last.map_or_else(|| start.clone(), |last| key::after_prefix(last))
-            }
+        let deletions = if reader.deleted_until < span.since {
+            Some((self.deletions.copy_after(reader.deleted_until, deletions_max)?, span.since.max(self.written)))
+        } else {
+            None
         };
-        (to != from).then_some(Jump { to, since: span.since })
+        let far = if order == Order::Ascending { span.end.clone() } else { start.clone() };
+        Some(FoundSpan { far, order, since: span.since, deletions })
     }
 
     /// Adds that the reader has found all keys from `start` up to `end` deleted, the last of them at `since`.
@@ -249,7 +271,9 @@ mod tests {
     }
 
     fn jump(spans: &EmptySpans, from: &str, order: Order, at: u64) -> Option<Vec<u8>> {
-        spans.jump(&mut spans.reader(Lsn::new(at)), &before(from), order, |_| true).map(|jump| jump.to)
+        let mut reader = spans.reader(Lsn::new(at));
+        let span = spans.find(&reader, &before(from), order, usize::MAX)?;
+        reader.jump(span, &before(from), |_| true).map(|jump| jump.to)
     }
 
     #[test]

@@ -43,6 +43,18 @@ impl KeyLog {
         }))
     }
 
+    /// A copy of the writes above `lsn`; `None` if some are forgotten, or if they are more than `writes_max`.
+    pub(super) fn copy_after(&self, lsn: Lsn, writes_max: usize) -> Option<Self> {
+        let writes = &self.writes[self.writes.partition_point(|(written, _)| *written <= lsn)..];
+        if lsn < self.complete_after || writes.len() > writes_max {
+            return None;
+        }
+
+        let key_bytes: usize = writes.iter().map(|(_, len)| *len).sum();
+        let keys = self.keys[self.keys.len() - key_bytes..].to_vec();
+        Some(Self { keys, writes: writes.to_vec(), complete_after: lsn, bytes_max: self.bytes_max })
+    }
+
     pub(super) fn bytes(&self) -> usize {
         self.keys.capacity() + self.writes.capacity() * size_of::<(Lsn, usize)>()
     }
@@ -72,6 +84,9 @@ mod tests {
         assert!(log.bytes() <= 2_000);
         assert!(log.after(Lsn::new(400)).is_none());
         assert_eq!(log.after(Lsn::new(498)).unwrap().collect::<Vec<_>>(), [b"500", b"499"]);
+
+        assert!(log.copy_after(Lsn::new(498), 1).is_none());
+        assert_eq!(log.copy_after(Lsn::new(498), 2).unwrap().keys, b"499500");
 
         log.push(b"repeated", Lsn::new(490));
         assert!(log.after(Lsn::new(499)).unwrap().any(|key| key == b"500"));
