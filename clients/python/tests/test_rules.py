@@ -12,7 +12,7 @@ from google.rpc.status_pb2 import Status
 from support import ROOT
 
 import understudy
-from understudy import Client, OutcomeUnknown, Range, compare, errors, prefix, step
+from understudy import Client, OutcomeUnknown, Position, Range, compare, errors, prefix, step
 from understudy._transport import router
 from understudy.v1 import cluster_pb2
 from understudy.v1 import kv_pb2 as kv
@@ -26,12 +26,13 @@ class FakeNode:
     def __init__(self, system_id="1"):
         self.requests = []
         self._failures = []
-        status = cluster_pb2.StatusResponse(system_id=system_id, primary="a", answered_by="a").SerializeToString()
+        self.status = cluster_pb2.StatusResponse(system_id=system_id, primary="a", answered_by="a")
         services = {
-            "Cluster": {"Status": grpc.unary_unary_rpc_method_handler(lambda *_: status)},
+            "Cluster": {"Status": grpc.unary_unary_rpc_method_handler(lambda *_: self.status.SerializeToString())},
             "Kv": {
                 "Txn": grpc.unary_unary_rpc_method_handler(self._txn, kv.TxnRequest.FromString),
                 "Scan": grpc.unary_stream_rpc_method_handler(self._scan, kv.ScanRequest.FromString),
+                "Watch": grpc.unary_stream_rpc_method_handler(self._watch, kv.WatchRequest.FromString),
             },
         }
         handlers = [
@@ -47,13 +48,21 @@ class FakeNode:
             status.details.add().Pack(ErrorInfo(domain="understudy", reason=reason, metadata=metadata))
         self._failures += [(grpc.StatusCode[code or ROWS[reason][0]], status)] * times
 
-    def _txn(self, request, context):
+    def _receive(self, request, context):
         self.requests.append(request)
         if self._failures:
             code, status = self._failures.pop(0)
             context.set_trailing_metadata([("grpc-status-details-bin", status.SerializeToString())])
             context.abort(code, "as told")
+
+    def _txn(self, request, context):
+        self._receive(request, context)
         return kv.TxnResponse(succeeded=True).SerializeToString()
+
+    def _watch(self, request, context):
+        self._receive(request, context)
+        yield kv.WatchResponse(position=request.after).SerializeToString()
+        yield kv.WatchResponse(position={"timeline": 1, "lsn": 9}, changes=[{"key": b"k"}]).SerializeToString()
 
     def _scan(self, request, context):
         """Breaks after each entry."""
@@ -67,6 +76,17 @@ class FakeNode:
 @pytest.fixture
 def node():
     fake = FakeNode()
+    yield fake
+    fake.server.stop(None)
+
+
+@pytest.fixture
+def standby(node):
+    fake = FakeNode()
+    node.status.members.add(name="a", address=node.address)
+    node.status.members.add(name="b", address=fake.address)
+    fake.status.CopyFrom(node.status)
+    fake.status.answered_by = "b"
     yield fake
     fake.server.stop(None)
 
@@ -160,6 +180,24 @@ def test_endpoints_of_two_clusters_are_refused(node):
         db.put("k", "v")
     other.server.stop(None)
     assert node.requests + other.requests == []
+
+
+def test_a_watch_avoids_a_witness_during_a_failover(node, standby, db):
+    for status in (node.status, standby.status):
+        status.primary = ""
+    node.fail("REFUSED", times=10_000)
+    assert next(db.watch("k", after=Position(1, 1))).changes == [(b"k", None)]
+
+
+@pytest.mark.parametrize("reason", ["POSITION_TOO_OLD", "WAL_REMOVED"])
+def test_a_watch_fails_only_if_no_node_has_its_history(node, standby, db, reason):
+    node.fail(reason, times=10)
+    assert next(db.watch("k", after=Position(1, 1))).changes == [(b"k", None)]
+
+    standby.fail(reason)
+    with pytest.raises(errors.Refused) as raised:
+        db.watch("k", after=Position(1, 1))
+    assert raised.value.reason == reason
 
 
 @pytest.mark.parametrize(("reverse", "keys"), [(False, [b"a", b"b"]), (True, [b"c", b"b"])])

@@ -100,6 +100,23 @@ class Locator:
         self._ask(REFRESH_INTERVAL if chosen else SEARCH_INTERVAL)
         return chosen.node if chosen else None
 
+    def is_stand_in(self, node: Node) -> bool:
+        """Whether `node` is not the primary, and the client has other nodes to ask."""
+        primary = self._primary
+        return len(self._reports) > 1 and not (primary and primary.node is node)
+
+    async def readers(self) -> list[Node]:
+        """Probes all nodes, and returns those that can answer a read."""
+        self._ask(SEARCH_INTERVAL)
+        give_up_at = time.monotonic() + SILENCE
+        while True:
+            now = time.monotonic()
+            with self._mutex:
+                reports = list(self._reports.values())
+                if now >= give_up_at or not any(report.is_asked for report in reports):
+                    return [report.node for report in reports if self._can_stand_in(report, False, now)]
+            await self._runtime.sleep(SEARCH_INTERVAL)
+
     async def failed(self, node: Node, error: Error) -> None:
         """Avoids the node until it has answered a probe, and then prefers the others unless it is the primary."""
         with self._mutex:

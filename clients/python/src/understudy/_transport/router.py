@@ -4,12 +4,13 @@ import logging
 import random
 import time
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar
 
 from google.protobuf.message import Message
 
-from ..errors import Error, OutcomeUnknown, RequestIdReused
+from ..errors import Error, NotReady, OutcomeUnknown, RequestIdReused
 from . import wire
 from .connection import Connection, Headers
 from .locator import Locator, Wait
@@ -87,7 +88,15 @@ class Router:
                 raise wire.NoAnswer(f"{node.address} ended the stream without a message")
             return stream, first
 
-        return await self._retry(Lane.STREAMS, send, deadline, needs_primary)
+        try:
+            return await self._retry(Lane.STREAMS, send, deadline, needs_primary)
+        except wire.HISTORY_GONE:
+            if needs_primary:
+                raise
+            for node in await self._locator.readers():
+                with suppress(Error):
+                    return await node.attempt(Lane.STREAMS, partial(send, node), deadline)
+            raise
 
     async def write(self, method: str, request: Any, timeout: float, sent_at: float | None = None) -> Any:
         """Sends a request that has a request id. `sent_at` is set if an earlier call may have sent it."""
@@ -141,9 +150,13 @@ class Router:
                 try:
                     return await node.attempt(lane, partial(send, node), deadline)
                 except Error as error:
-                    if not wire.may_retry(error):
+                    if wire.may_retry(error):
+                        last = error
+                    elif error.reason == "REFUSED" and not needs_primary and self._locator.is_stand_in(node):
+                        # A witness refuses every read.
+                        last = NotReady(str(error))
+                    else:
                         raise
-                    last = error
                 finally:
                     self._locator.end(wait)
 

@@ -29,6 +29,9 @@ _FINAL_CODES = {
 # gRPC reports a failed handshake as UNAVAILABLE, and names the cause only in its text.
 _TLS_CAUSES = ("CERTIFICATE_VERIFY_FAILED", "WRONG_VERSION_NUMBER", "Hostname Verification", "not in peer certificate")
 
+HISTORY_GONE = (errors.PositionTooOld, errors.WalRemoved, errors.WalDamaged)
+"""These refusals concern one node. Another one may keep more history, for example if the first was just seeded."""
+
 
 class NoAnswer(errors.Unavailable):
     """The connection or the deadline ended an attempt, or the reason of the node is unknown to this client."""
