@@ -135,6 +135,13 @@ def test_more_watches_than_one_connection_carries(db):
     assert all(next(watch).changes == [(b"k", None)] for watch in watches)
 
 
+def test_a_closed_iterator_returns_nothing_that_it_had_received(db):
+    db.txn(then=[step.put(key, "v") for key in "ab"])
+    with db.scan(Range()) as scan:
+        assert next(scan).key == b"a"
+    assert list(scan) == []
+
+
 def test_another_thread_ends_a_watch(db):
     watches = [db.watch("k"), db.watch("k")]
     with ThreadPoolExecutor() as pool:

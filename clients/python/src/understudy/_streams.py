@@ -40,6 +40,7 @@ class Feed(ABC, Generic[T]):
         self._stream: Stream | None = None
         self._items: deque[T] = deque()
         self._has_ended = False
+        self._is_closed = False
         self.position = Position(0, 0)
 
     @abstractmethod
@@ -98,6 +99,7 @@ class Feed(ABC, Generic[T]):
 
     def close(self) -> None:
         """Ends the iteration, also from another thread or task."""
+        self._is_closed = True
         self._has_ended = True
         self._disconnect()
 
@@ -105,11 +107,12 @@ class Feed(ABC, Generic[T]):
         return self
 
     async def __anext__(self) -> T:
-        while not self._items:
-            if self._has_ended:
-                self._disconnect()
-                raise StopAsyncIteration
+        while not self._items and not self._has_ended:
             await self._receive()
+
+        if self._is_closed or not self._items:
+            self._disconnect()
+            raise StopAsyncIteration
         return self._items.popleft()
 
     async def __aenter__(self) -> Self:
@@ -183,9 +186,15 @@ class Watch(Feed[Commit]):
             return
 
         self._request.after.CopyFrom(message.position)
-        self.position = commit.position
         if commit.changes or self._progress:
             self._items.append(commit)
+        else:
+            self.position = commit.position
+
+    async def __anext__(self) -> Commit:
+        commit = await super().__anext__()
+        self.position = commit.position
+        return commit
 
     async def _has_changed(self, until: float) -> bool:
         """Waits for one message, which takes about a second at most."""
