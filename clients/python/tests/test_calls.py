@@ -135,6 +135,14 @@ def test_more_watches_than_one_connection_carries(db):
     assert all(next(watch).changes == [(b"k", None)] for watch in watches)
 
 
+def test_the_position_of_a_read_in_a_new_cluster_is_usable(understudy_server):
+    db = understudy_server.client()
+    start_of_log = understudy.Position(0, 16 << 20)
+    db.put("k", "v")
+    assert db.get("k", at=start_of_log) is None
+    assert next(db.watch("k", after=start_of_log)).changes == [(b"k", b"v")]
+
+
 def test_a_closed_iterator_returns_nothing_that_it_had_received(db):
     db.txn(then=[step.put(key, "v") for key in "ab"])
     with db.scan(Range()) as scan:

@@ -134,7 +134,9 @@ def duration(what: str, given: Time | None) -> Duration | None:
 
 def position(given: Position) -> kv.Position:
     typed("a position", given, Position)
-    return kv.Position(timeline=given.timeline, lsn=given.lsn)
+    # In its first moments a cluster reads at the start of the log with the timeline 0, which no request may have.
+    timeline = max(given.timeline, 1) if given.lsn else given.timeline
+    return kv.Position(timeline=timeline, lsn=given.lsn)
 
 
 def choice(what: str, given: str, choices: Mapping[str, T]) -> T:
