@@ -101,6 +101,8 @@ def test_a_transaction_that_fails_writes_nothing(db):
         db.transact(lambda tx: (tx.put("k", "v"), tx.require(compare.exists("other"))))
     with pytest.raises(errors.UsageError):
         db.transact(lambda tx: tx).put("k", "v")
+    with pytest.raises(TypeError, match="generator"):
+        db.transact(lambda tx: (tx.put(key, "v") for key in ["k"]))
     assert db.get("k") is None
 
 

@@ -4,6 +4,7 @@ A key is unchanged if it has the version that was read. A range is unchanged if 
 position, and it has as many keys as were read.
 """
 
+import inspect
 import random
 import time
 from collections.abc import Awaitable, Callable
@@ -128,6 +129,8 @@ async def transact(
             result = await function(transaction)
         finally:
             transaction._has_ended = True
+        if inspect.isgenerator(result) or inspect.isasyncgen(result):
+            raise TypeError("a generator would run after its transaction has ended; return a list instead")
         if await transaction._commit(durability):
             return result
 
