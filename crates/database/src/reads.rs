@@ -215,6 +215,19 @@ impl Reads {
         SessionToken::new(self.parts.view.get().cluster.system_id, position)
     }
 
+    /// Refuses a position that no node returns. Timeline 0 has only the start of the WAL, at which a new cluster answers until
+    /// its first record is visible. A node without data does not know that LSN, and refuses the request for its lack of data.
+    pub(crate) fn check_position(&self, position: Position) -> Result<(), RpcError> {
+        let is_start = |engine: &Engine| position.lsn == engine.wal().segment_size().log_start();
+        let may_be_start = || self.parts.view.with(|view| view.engine.as_ref().is_none_or(is_start));
+        if position.lsn.is_valid() && (position.timeline != TimelineId::NONE || may_be_start()) {
+            return Ok(());
+        }
+
+        let why = "a position needs a timeline of at least 1 and an LSN that is not 0; correct it, or omit it";
+        Err(RpcError::invalid_argument(why))
+    }
+
     /// Determines where a read with this consistency is executed. Waits for it until `deadline`.
     pub async fn point(
         &self,
@@ -222,6 +235,10 @@ impl Reads {
         consistency: &Consistency,
         deadline: Instant,
     ) -> Result<ReadPoint, RpcError> {
+        if let Consistency::At(position) = consistency {
+            self.check_position(*position)?;
+        }
+
         let linearizable = matches!(consistency, Consistency::Linearizable { .. });
         let mut asks_primary = false;
         if linearizable {

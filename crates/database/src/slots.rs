@@ -285,9 +285,8 @@ impl Database {
         required: Option<Position>,
         deadline: Instant,
     ) -> Result<Primary, RpcError> {
-        if required.is_some_and(|position| position.timeline == TimelineId::NONE || !position.lsn.is_valid()) {
-            let why = "a position needs a timeline of at least 1 and an LSN that is not 0; correct it, or omit it";
-            return Err(RpcError::invalid_argument(why));
+        if let Some(position) = required {
+            self.reads.check_position(position)?;
         }
         let (engine, timeline) = self.reads.primary(operation)?;
         let found = self.view().cluster.system_id;

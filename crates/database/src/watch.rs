@@ -31,7 +31,7 @@ use understudy_engine::{ChangesError, Engine, Item};
 use understudy_rules::access::{Caller, KeyUse, Need};
 use understudy_store::{KeyRange, KeySet};
 use understudy_types::limits::{self, WATCH_KEY_BYTES_PER_SLOT, WATCH_KEYS_MAX, WATCHES_MAX};
-use understudy_types::{Lsn, Position, TimelineId};
+use understudy_types::{Lsn, Position};
 use understudy_wal::Op;
 
 use crate::access::{For, Reader, keys_of};
@@ -138,7 +138,7 @@ impl Database {
         let WatchRequest { ranges, after, with_previous } = request;
         let access_revision = self.guard.access_revision();
 
-        check_request(&ranges, after)?;
+        check_request(&ranges)?;
         let keys: Vec<KeyUse<'_>> = ranges.iter().map(keys_of).collect();
         self.guard.admit(caller, OPERATION, Need::Keys(&keys), For::AnyNode, 0)?;
         let ranges = Arc::new(KeySet::new(&ranges));
@@ -161,16 +161,11 @@ impl Database {
     }
 }
 
-fn check_request(ranges: &[KeyRange], after: Option<Position>) -> Result<(), RpcError> {
+fn check_request(ranges: &[KeyRange]) -> Result<(), RpcError> {
     if ranges.is_empty() {
         return Err(RpcError::invalid_argument("the watch has no keys; give a key, a prefix or a range"));
     }
     limits::at_most(OPERATION, ranges.len(), WATCH_KEYS_MAX, "keys, prefixes and ranges")?;
-    if after.is_some_and(|after| after.timeline == TimelineId::NONE || !after.lsn.is_valid()) {
-        return Err(RpcError::invalid_argument(
-            "the position of a watch needs a timeline of at least 1 and an LSN that is not 0; omit it to begin now",
-        ));
-    }
     Ok(())
 }
 

@@ -9,7 +9,7 @@ use understudy_rules::access::{self, Access, Credentials, Grant, Range, RateLimi
 use understudy_store::MemoryStore;
 use understudy_testkit::clock::TestClock;
 use understudy_testkit::wait;
-use understudy_types::{DurabilityLevel, Lsn, SegmentSize, WatchExt};
+use understudy_types::{DurabilityLevel, Lsn, SegmentSize, TimelineId, WatchExt};
 
 use super::*;
 use crate::reads::tests::Node;
@@ -386,4 +386,31 @@ async fn a_user_at_the_limit_of_bytes_gets_only_progress() {
     node.make_safe().await;
     assert_eq!(positions_until(&mut watch, first).await, [first]);
     assert!(matches!(watch.next().await.unwrap()[..], [Event::Progress(position)] if position == first));
+}
+
+#[tokio::test]
+async fn a_watch_and_a_read_accept_the_position_of_a_new_cluster_but_no_other_on_timeline_zero() {
+    let node = Node::primary();
+    let database = node.database();
+    let start = node.engine.visible().get();
+    assert_eq!(start.timeline, TimelineId::NONE);
+    let written = node.put("k", "v").await;
+    node.make_safe().await;
+
+    let deadline = Instant::now() + Duration::from_secs(60);
+    let mut watch = database.watch(&Caller::Server, everything(Some(start)), deadline).await.unwrap();
+    assert_eq!(watch.next().await.unwrap()[0].position(), start);
+    let mut events = Vec::new();
+    while events.last().is_none_or(|last: &Event| last.position().lsn < written.lsn) {
+        events.extend(watch.next().await.unwrap());
+    }
+    assert!(events.iter().any(|event| matches!(event, Event::Commit { position, .. } if *position == written)));
+
+    let found = database.get(&Caller::Server, "k".into(), &Consistency::At(start), deadline).await.unwrap();
+    assert_eq!(found.value, None);
+
+    let other = Position::new(TimelineId::NONE, written.lsn);
+    assert_eq!(refusal(&database, everything(Some(other))).await, Reason::InvalidArgument);
+    let read = database.get(&Caller::Server, "k".into(), &Consistency::At(other), deadline).await;
+    assert_eq!(read.unwrap_err().reason, Reason::InvalidArgument);
 }

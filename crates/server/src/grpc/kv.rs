@@ -20,7 +20,7 @@ use understudy_front::call::Call;
 use understudy_member::view::NodeView;
 use understudy_store::Order;
 use understudy_telemetry::instruments::Instruments;
-use understudy_types::{Position, SessionToken, TimelineId, limits, millis};
+use understudy_types::{Position, SessionToken, limits, millis};
 use understudy_wal::Op;
 
 use super::data::{DataService, LINEARIZABLE, forwarding_of_read, write_request};
@@ -115,7 +115,7 @@ pub(super) fn read_consistency(options: &v1::ReadOptions) -> Result<Consistency,
         Eventual => Ok(Consistency::Eventual { max_staleness_ms }),
         Session => Ok(Consistency::Session { token, max_staleness_ms }),
         At => match at.map(Position::from) {
-            Some(at) if at.timeline > TimelineId::NONE && at.lsn.is_valid() => Ok(Consistency::At(at)),
+            Some(at) if at.lsn.is_valid() => Ok(Consistency::At(at)),
             Some(_) | None => refuse("a read at a position needs a timeline of at least 1 and an LSN that is not 0"),
         },
     }

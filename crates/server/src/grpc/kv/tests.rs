@@ -1,7 +1,7 @@
 use bytes::Bytes;
 use understudy_api::error::Reason;
 use understudy_engine::Committed;
-use understudy_types::{DurabilityLevel, NodeId, SystemId};
+use understudy_types::{DurabilityLevel, NodeId, SystemId, TimelineId};
 
 use super::*;
 
@@ -73,7 +73,6 @@ fn contradictory_read_fields_are_refused() {
         (of(Linearizable, b"", None, age(5, 0)), "omit it"),
         (of(At, b"", position(1, 1), age(5, 0)), "omit it"),
         (of(At, b"", None, None), "a timeline of at least 1"),
-        (of(At, b"", position(0, 5), None), "a timeline of at least 1"),
         (of(At, b"", position(1, 0), None), "an LSN that is not 0"),
         (of(Session, b"", position(1, 1), None), "consistency at"),
         (read_consistency(&v1::ReadOptions { consistency: 77, ..v1::ReadOptions::default() }), "77"),
