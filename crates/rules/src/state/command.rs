@@ -60,6 +60,7 @@ use crate::state::{HistoryEntry, Member, ScheduledSwitchover, Settings, SyncList
 
 /// An entry of the Raft log. `generation` is the generation of the cluster state that the command was planned against.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(clippy::large_enum_variant, reason = "commands are rare, and few are in memory")]
 pub enum Command {
     /// The first command of a cluster.
     Bootstrap {
