@@ -51,7 +51,7 @@ use understudy_etcd_api::v3electionpb::election_server::ElectionServer;
 use understudy_etcd_api::v3lockpb::lock_server::LockServer;
 use understudy_front::Operating;
 use understudy_front::budget::{Budget, Budgeted, Limits, SMALL_BYTES_MAX};
-use understudy_front::http2::client_builder;
+use understudy_front::http2::etcd_builder;
 use understudy_front::metered::MeteredLayer;
 use understudy_front::open_calls::OpenCalls;
 use understudy_front::starting::{Front, StartingLayer, Startup};
@@ -60,7 +60,7 @@ use understudy_net::Listener;
 use understudy_net::listen::{self, PlacedLayer, Places};
 use understudy_net::tls::Port;
 use understudy_telemetry::Telemetry;
-use understudy_types::limits::{COMMIT_BYTES_MAX, CONNECTION_REQUESTS_MAX, ETCD_STREAMS_MAX, KEY_BYTES_MAX};
+use understudy_types::limits::{COMMIT_BYTES_MAX, KEY_BYTES_MAX};
 
 use self::admission::{Admission, Gate};
 use self::backend::Backend;
@@ -76,9 +76,6 @@ const LOCK_BYTES_MAX: usize = 2 << 20;
 const STREAM_BYTES_MAX: usize = 2 * KEY_BYTES_MAX + (1 << 10);
 /// For a request that needs no user. A name and the longest password fit.
 const OPEN_BYTES_MAX: usize = 8 << 10;
-/// At HTTP/2's limit a client waits without an error, and etcd's clients use one connection. So this is above the node's limits
-/// for streams and keep-alives together, which refuse a call instead.
-const CONNECTION_STREAMS_MAX: u32 = 2 * ETCD_STREAMS_MAX as u32 + CONNECTION_REQUESTS_MAX;
 
 /// What the port shares with the client port.
 pub struct Parts<'a> {
@@ -137,7 +134,7 @@ pub fn serve(listener: Box<dyn Listener>, parts: Parts<'_>) -> BoxFuture<'static
     let following = leader::follow(Arc::clone(&startup), node.view.subscribe(), leader_changes);
     tokio::spawn(stop.clone().run_until_cancelled_owned(following));
     let streams = Arc::new(Semaphore::new(node.config.memory.etcd_streams));
-    let keep_alives = Arc::new(Semaphore::new(ETCD_STREAMS_MAX));
+    let keep_alives = Arc::new(Semaphore::new(node.config.memory.etcd_streams));
     let gate =
         Arc::new(Gate { logins: Arc::clone(logins), has_leader, places: streams, keep_alives, stop: stop.clone() });
     let resources = Resources::new(budget);
@@ -145,8 +142,7 @@ pub fn serve(listener: Box<dyn Listener>, parts: Parts<'_>) -> BoxFuture<'static
     let scraped = Arc::clone(&metrics);
     let tls = node.machine.dialer.tls().cloned();
     let incoming = listen::accept_as(Port::Etcd, listener, places, tls, listen::PREFACE_TIMEOUT);
-    client_builder(node.config.memory.client_window_bytes)
-        .max_concurrent_streams(CONNECTION_STREAMS_MAX)
+    etcd_builder(&node.config.memory)
         .accept_http1(true)
         .layer(layer_fn(move |inner| Gateway {
             inner,

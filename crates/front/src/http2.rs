@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use tonic::transport::Server;
 use understudy_net::dial::{CONNECTION_WINDOW_BYTES, FRAME_BYTES_MAX, STREAM_WINDOW_BYTES};
+use understudy_rules::resources::memory::MemoryPlan;
 use understudy_types::limits;
 
 use crate::budget::Windows;
@@ -14,7 +15,10 @@ const STREAMS_PER_CONNECTION_MAX: u32 = limits::CONNECTION_REQUESTS_MAX;
 /// stalls, every request that expires counts, and the client sends another one in its place.
 const CANCELLED_STREAMS_MAX: usize = 64 * STREAMS_PER_CONNECTION_MAX as usize;
 /// h2 also closes a connection whose unread small frames, at 256 bytes each, exceed half of its window.
-const CONNECTION_WINDOW_BYTES_MIN: u32 = 2 * 256 * 64 * STREAMS_PER_CONNECTION_MAX;
+const SMALL_FRAME_WINDOW_BYTES: u32 = 2 * 256;
+const CONNECTION_WINDOW_BYTES_MIN: u32 = SMALL_FRAME_WINDOW_BYTES * 64 * STREAMS_PER_CONNECTION_MAX;
+/// For each stream of keep-alives. etcd's clients send three in a TTL, so the connection outlasts a stall of two TTLs.
+const UNREAD_KEEP_ALIVES_MAX: u32 = 8;
 
 pub fn builder() -> Server {
     Server::builder()
@@ -39,6 +43,35 @@ pub fn client_windows(stream_bytes: u32) -> Windows {
     Windows { stream_bytes, connection_bytes: (2 * stream_bytes).max(CONNECTION_WINDOW_BYTES_MIN) }
 }
 
+/// etcd's clients use one connection, which may therefore carry all streams of the node.
+pub fn etcd_builder(plan: &MemoryPlan) -> Server {
+    let connection = EtcdConnectionLimits::new(plan);
+    client_builder(plan.client_window_bytes)
+        .initial_connection_window_size(connection.window_bytes)
+        .max_concurrent_streams(connection.streams)
+        .http2_max_pending_accept_reset_streams(Some(connection.cancelled_streams))
+}
+
+struct EtcdConnectionLimits {
+    /// At this limit a client waits without an error. So it is above the node's limits for streams and keep-alives together,
+    /// which refuse a call instead.
+    streams: u32,
+    cancelled_streams: usize,
+    window_bytes: u32,
+}
+
+impl EtcdConnectionLimits {
+    fn new(plan: &MemoryPlan) -> Self {
+        let places = u32::try_from(plan.etcd_streams).expect("at most ETCD_STREAMS_MAX");
+        let keep_alive_bytes = places * UNREAD_KEEP_ALIVES_MAX * SMALL_FRAME_WINDOW_BYTES;
+        Self {
+            streams: 2 * places + STREAMS_PER_CONNECTION_MAX,
+            cancelled_streams: 2 * plan.etcd_streams + CANCELLED_STREAMS_MAX,
+            window_bytes: client_windows(plan.client_window_bytes).connection_bytes.max(keep_alive_bytes),
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
@@ -46,6 +79,20 @@ mod tests {
     use understudy_net::listen::{self, Places};
 
     use super::*;
+
+    #[test]
+    fn an_etcd_connection_has_room_for_all_its_streams_during_a_stall() {
+        for memory_mib in [384_u64, 512, 1_024, 2_048, 65_536] {
+            let plan = MemoryPlan::new(memory_mib << 20);
+            let connection = EtcdConnectionLimits::new(&plan);
+
+            assert!(connection.streams as usize > 2 * plan.etcd_streams);
+            assert!(connection.cancelled_streams > connection.streams as usize);
+            assert!(connection.window_bytes / SMALL_FRAME_WINDOW_BYTES > 3 * connection.streams);
+            // The budget of waiting requests relies on the window of the client port.
+            assert!(connection.window_bytes >= client_windows(plan.client_window_bytes).connection_bytes);
+        }
+    }
 
     #[tokio::test]
     async fn requests_that_expire_during_a_stall_do_not_close_the_connection() {
@@ -68,7 +115,7 @@ mod tests {
             assert!(futures::future::join_all(expiring).await.iter().all(Result::is_err));
         }
         let incoming = listen::accept(listener, Arc::new(Places::for_peers()), None, listen::PREFACE_TIMEOUT);
-        let mut smallest = client_builder(understudy_rules::resources::memory::MemoryPlan::new(0).client_window_bytes);
+        let mut smallest = client_builder(MemoryPlan::new(0).client_window_bytes);
         tokio::spawn(smallest.add_service(tonic_health::server::health_reporter().1).serve_with_incoming(incoming));
         patient.await.expect("no panic").expect("an answer");
     }
