@@ -57,12 +57,7 @@ impl Connection {
             (cert, key) => cert.map(|cert| (cert.clone(), key.unwrap_or(cert))),
         };
         let user = flags.user.clone().or_else(|| Some(get(variable::USER)?.to_string_lossy().into_owned()));
-        // Without another proof, this is probably etcdctl's NAME:PASSWORD, which must not reach a log.
-        let has_proof =
-            flags.password_file.is_some() || get(variable::PASSWORD).or(get(variable::PASSWORD_FILE)).is_some();
-        if !has_proof && user.as_ref().is_some_and(|user| user.contains(':')) {
-            return usage("--user takes only a name; give the password with --password-file or UNDERSTUDY_PASSWORD");
-        }
+        let user = user.map(|user| user_name(&user, "--user", "--password-file or UNDERSTUDY_PASSWORD")).transpose()?;
         if user.is_none() && flags.password_file.is_some() {
             return usage(
                 "--password-file needs --user; for the password that a command sets, give --new-password-file",
@@ -130,6 +125,16 @@ impl Connection {
     }
 }
 
+/// Refuses etcdctl's `NAME:PASSWORD`, which must reach neither a server nor a log. A colon within a name is written `%3A`.
+pub fn user_name(given: &str, flag: &str, password_source: &str) -> Result<String, UsageError> {
+    if given.contains(':') {
+        return Err(UsageError(format!(
+            "{flag} takes only a name; give the password with {password_source}, and a colon in a name as %3A"
+        )));
+    }
+    Ok(given.replace("%3A", ":"))
+}
+
 pub fn expanded(path: impl AsRef<Path>) -> PathBuf {
     let mut warnings = Vec::new();
     let path = expand_home(path.as_ref(), &mut warnings);
@@ -172,6 +177,25 @@ mod tests {
         assert_eq!(given.certificate, Some(("both".into(), "both".into())));
         let token = [(variable::TOKEN, "t"), (variable::USER, "app")];
         assert!(resolve("", &token).unwrap().has_token && !resolve("--user ann", &token).unwrap().has_token);
+    }
+
+    #[test]
+    fn a_password_is_never_taken_for_a_part_of_the_name() {
+        for (flags, setting) in [
+            ("--user root:hidden", (variable::PASSWORD, "other")),
+            ("--user root:hidden", (variable::PASSWORD_FILE, "file")),
+            ("--user root:hidden", (variable::CLIENT_CERT, "cert")),
+            ("--password-file file", (variable::USER, "root:hidden")),
+        ] {
+            let error = resolve(flags, &[setting]).unwrap_err().to_string();
+            assert!(error.contains("only a name"), "{error}");
+            assert!(!error.contains("hidden"), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_name_with_an_escaped_colon_needs_no_password() {
+        assert_eq!(resolve("--user system%3Anode%3Aa", &[]).unwrap().user.as_deref(), Some("system:node:a"));
     }
 
     #[test]

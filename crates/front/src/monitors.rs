@@ -41,11 +41,11 @@ pub async fn authorize(
     logins.view().authorize(&Caller::Client(from), "reading the metrics", Need::Monitor).map(drop)
 }
 
-/// The user and password of HTTP's Basic scheme.
+/// The user and password of HTTP's Basic scheme. The first colon ends the name, so one within the name is written `%3A`.
 pub fn basic<B>(request: &Request<B>) -> Option<(String, Zeroizing<String>)> {
     let decoded = Zeroizing::new(BASE64.decode(authorization(request, "Basic")?).ok()?);
     let (user, password) = str::from_utf8(&decoded).ok()?.split_once(':')?;
-    Some((user.to_owned(), Zeroizing::new(password.to_owned())))
+    Some((user.replace("%3A", ":"), Zeroizing::new(password.to_owned())))
 }
 
 pub fn refusal(error: &RpcError) -> Response {
@@ -58,4 +58,19 @@ pub fn refusal(error: &RpcError) -> Response {
         [(Reason::PermissionDenied, StatusCode::FORBIDDEN), (Reason::RateLimited, StatusCode::TOO_MANY_REQUESTS)];
     let status = statuses.into_iter().find(|(reason, _)| *reason == error.reason);
     (status.map_or(StatusCode::SERVICE_UNAVAILABLE, |(_, status)| status), text).into_response()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_name_has_escaped_colons() {
+        let value = format!("Basic {}", BASE64.encode("system%3Amonitor:a:b%3A"));
+        let request = http::Request::builder().header(header::AUTHORIZATION, value).body(()).expect("a request");
+
+        let (user, password) = basic(&request).expect("a login");
+        assert_eq!(user, "system:monitor");
+        assert_eq!(password.as_str(), "a:b%3A");
+    }
 }

@@ -16,7 +16,7 @@ use understudy_net::tls::TlsFiles;
 
 use crate::args::{Global, Output};
 use crate::connect::password::{self, Secret, Source};
-use crate::connect::{self, Connection, expanded};
+use crate::connect::{self, Connection, expanded, user_name};
 use crate::data::load::signals;
 use crate::exit::{Exit, UsageError};
 use crate::output::{JsonPosition, counted, duration_text, print_note, report};
@@ -161,7 +161,8 @@ fn why(error: anyhow::Error) -> String {
 fn source_options(global: &Global, args: &ImportEtcdArgs) -> anyhow::Result<SourceOptions> {
     let [ca, cert, key] =
         [&args.from_tls_ca, &args.from_tls_cert, &args.from_tls_key].map(|file| file.as_ref().map(expanded));
-    let login = args.from_user.as_ref().map(|user| anyhow::Ok((user.clone(), password_of(user, args)?)));
+    let user = args.from_user.as_deref().map(|user| user_name(user, "--from-user", "--from-password-file"));
+    let login = user.transpose()?.map(|user| password_of(&user, args).map(|password| (user, password)));
     Ok(SourceOptions {
         endpoints: args.members.clone(),
         tls: TlsFiles { cert, key, ca, crl: None },
@@ -174,9 +175,6 @@ fn source_options(global: &Global, args: &ImportEtcdArgs) -> anyhow::Result<Sour
 fn password_of(user: &str, args: &ImportEtcdArgs) -> anyhow::Result<Secret> {
     let usage = |text: &str| Err(UsageError(text.to_owned()).into());
     match &args.from_password_file {
-        None if user.contains(':') => {
-            usage("--from-user takes only a name; give the password with --from-password-file")
-        }
         Some(file) => Source::File(file.clone()).read(),
         None if std::io::stderr().is_terminal() => password::prompt(&format!("Password of {user} in etcd: ")),
         None => usage("--from-user needs a password; give --from-password-file"),

@@ -15,6 +15,7 @@ use understudy_types::ReplicationName;
 
 use self::args::{SourceArgs, SubscriptionCommand};
 use crate::args::Global;
+use crate::connect::user_name;
 use crate::data::kv::range::{ranges_cell, ranges_json};
 use crate::exit::{Exit, UsageError};
 use crate::output::{Grid, bytes_text, duration_text, one_line, position_text, print_note, report, value_or_dash};
@@ -77,11 +78,15 @@ fn changed(done: &str, answer: v1::SubscriptionChanged) -> (String, Value) {
     (text, subscription_json(&it))
 }
 
-fn source_of(args: SourceArgs) -> Result<v1::SubscriptionSource, UsageError> {
+fn source_of(args: SourceArgs) -> anyhow::Result<v1::SubscriptionSource> {
+    // The exit code is that for any other invalid name, which the server refuses.
+    let user = user_name(&args.from_user.unwrap_or_default(), "--from-user", "--from-password-file")
+        .map_err(|UsageError(text)| anyhow::Error::msg(text))?;
+
     let path = |path: Option<PathBuf>| path.map_or_else(|| Ok(String::new()), |path| path_for_servers(&path));
     Ok(v1::SubscriptionSource {
         endpoints: args.from,
-        user: args.from_user.unwrap_or_default(),
+        user,
         password_file: path(args.from_password_file)?,
         tls: args.from_tls,
         tls_ca_file: path(args.from_tls_ca)?,
