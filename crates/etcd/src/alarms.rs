@@ -58,20 +58,24 @@ pub(crate) async fn handle(
         return Ok(wanted.map(to_wire).collect());
     }
 
-    let Some(kind) = kind else { return Ok(Vec::new()) };
-    let alarm = Alarm { kind, member_id: request.member_id };
     let raises = request.action() == AlarmAction::Activate;
-    let is_automatic = of_full_disk(&view).is_some_and(|automatic| automatic.kind == kind);
+    let is_automatic = of_full_disk(&view).is_some_and(|automatic| kind.is_none_or(|kind| kind == automatic.kind));
     let can_be_stored = view.cluster.version.check(Feature::EtcdSettings).is_ok();
     // A view holds the engine, which a seed may have to replace meanwhile.
     drop(view);
 
     // This node may not know of an alarm yet, so clearing one always goes through Raft.
-    let was_raised =
-        (raises || can_be_stored) && admin.set_etcd_alarm(caller, alarm, raises).await.map_err(translate)?;
-    if raises || was_raised {
-        Ok(vec![to_wire(alarm)])
-    } else if is_automatic {
+    if let Some(kind) = kind
+        && (raises || can_be_stored)
+    {
+        let alarm = Alarm { kind, member_id: request.member_id };
+        let was_raised = admin.set_etcd_alarm(caller, alarm, raises).await.map_err(translate)?;
+        if raises || was_raised {
+            return Ok(vec![to_wire(alarm)]);
+        }
+    }
+
+    if is_automatic && !raises {
         Err(Status::failed_precondition(
             "the alarm ends automatically; free some space on the disk of the primary, or enlarge it",
         ))
