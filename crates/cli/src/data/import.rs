@@ -23,7 +23,7 @@ use crate::output::{JsonPosition, counted, duration_text, print_note, report};
 
 #[derive(Debug, Subcommand)]
 pub enum ImportCommand {
-    /// Copy a running etcd with its leases, follow it until Ctrl-C, compare both, and end above its revision
+    /// Copy the keys and leases of a snapshot, or of a running etcd until Ctrl-C, and end above its revision
     Etcd(Box<ImportEtcdArgs>),
 }
 
