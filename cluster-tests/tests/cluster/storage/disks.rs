@@ -9,6 +9,7 @@ use cluster_tests::disk::SmallDisk;
 use cluster_tests::node_client::{put_request, random_request_id, refusal};
 use cluster_tests::scenario::{SOME, Scenario};
 use cluster_tests::view::{View, member};
+use cluster_tests::wait::until;
 use tempfile::TempDir;
 use understudy_api::error::Reason;
 use understudy_api::v1::Consistency;
@@ -103,10 +104,17 @@ async fn deleting_keys_frees_three_full_disks() -> Result<()> {
     fill(&cluster, "kept", 10).await?;
     fill(&cluster, "junk", 220).await?;
 
-    // The first filling takes all but the reserve file, and the second one a part of that.
-    disks.fill_all(HELD_BYTES / 2)?;
-    let is_released = |_: &View| disks.each.values().all(|disk| !disk.path().join("reserve").exists()).then_some(());
-    cluster.wait_for("the release of the reserve files", WAIT_MAX, is_released).await?;
+    // The first filling takes all but the reserve file, and the second one a part of that. The first is repeated, because
+    // a checkpoint may free WAL before a node has noticed it.
+    until("the release of the reserve files", async || {
+        let mut is_released = true;
+        for disk in disks.each.values().filter(|disk| disk.path().join("reserve").exists()) {
+            disk.fill(HELD_BYTES / 2)?;
+            is_released = false;
+        }
+        Ok(is_released.then_some(()))
+    })
+    .await?;
     disks.fill_all(HELD_BYTES - MIB)?;
     let is_full = |view: &View| view.primary()?.not_writable_reason.contains("writes need").then_some(());
     cluster.wait_for("a full disk", WAIT_MAX, is_full).await?;
