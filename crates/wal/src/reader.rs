@@ -16,7 +16,7 @@ use understudy_types::{Lsn, SegmentSize};
 
 use crate::decoder::record_end;
 use crate::error::WalError;
-use crate::ring::RingChunk;
+use crate::ring::{LARGE_CHUNK_BYTES, RingChunk};
 use crate::scan::Scan;
 use crate::shared::Shared;
 
@@ -143,6 +143,9 @@ fn gather<'a>(
         if chunk.end() <= limit && total + rest.len() <= bytes_max {
             total += rest.len();
             pieces.push(rest);
+            if pieces[0].len() >= LARGE_CHUNK_BYTES {
+                break;
+            }
             continue;
         }
         let count = whole_records(size, start, &rest, limit, bytes_max.saturating_sub(total), pieces.is_empty())?;

@@ -15,6 +15,8 @@ use understudy_types::Lsn;
 const BLOCK_BYTES: usize = 256 << 10;
 /// The memory that a chunk needs in addition to its bytes.
 const CHUNK_OVERHEAD_BYTES: usize = 64;
+/// From this size on, a chunk is written and read by itself. Copying it together with others costs more than the call that it saves.
+pub(crate) const LARGE_CHUNK_BYTES: usize = 64 << 10;
 
 /// Whole records from one append.
 #[derive(Debug, Clone)]

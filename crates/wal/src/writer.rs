@@ -23,7 +23,7 @@ use crate::directory::{COPY_BYTES, SegmentFile};
 use crate::error::WalError;
 use crate::files::File;
 use crate::observe::Flush;
-use crate::ring::RingChunk;
+use crate::ring::{LARGE_CHUNK_BYTES, RingChunk};
 use crate::shared::{Phase, Request, Shared};
 use crate::watermark::Watermark;
 
@@ -175,8 +175,12 @@ impl Writer {
             let room = size.start_of(segment.next()).saturating_since(self.gathered_end);
             let count = rest.len().min(usize::try_from(room).unwrap_or(usize::MAX)).min(COPY_BYTES - self.buffer.len());
             let (now, later) = rest.split_at(count);
-            self.buffer.extend_from_slice(now);
             self.gathered_end = self.gathered_end.advance(count as u64);
+            if self.buffer.is_empty() && count >= LARGE_CHUNK_BYTES {
+                self.write(now)?;
+            } else {
+                self.buffer.extend_from_slice(now);
+            }
             if self.buffer.len() == COPY_BYTES {
                 self.write_gathered()?;
             }
@@ -185,19 +189,26 @@ impl Writer {
         Ok(())
     }
 
-    /// Writes the gathered bytes. From then on, readers find them in the file.
     fn write_gathered(&mut self) -> Result<(), WalError> {
         if self.buffer.is_empty() {
             return Ok(());
         }
+        let mut buffer = std::mem::take(&mut self.buffer);
+        self.write(&buffer)?;
+        buffer.clear();
+        self.buffer = buffer;
+        Ok(())
+    }
+
+    /// Writes the bytes that end at `gathered_end`. From then on, readers find them in the file.
+    fn write(&mut self, bytes: &[u8]) -> Result<(), WalError> {
         let directory = &self.shared.directory;
         let segment = self.segment.as_mut().expect("bytes are gathered for an open segment");
         let start = directory.segment_size.start_of(segment.id.segment);
-        let offset = self.gathered_end.saturating_since(start) - self.buffer.len() as u64;
+        let offset = self.gathered_end.saturating_since(start) - bytes.len() as u64;
         segment.dirty = true;
-        let written = segment.file.write_all_at(offset, &self.buffer);
+        let written = segment.file.write_all_at(offset, bytes);
         written.map_err(|source| WalError::io("write", &directory.segment_path(segment.id))(source))?;
-        self.buffer.clear();
         let mut state = self.shared.lock();
         state.written = self.gathered_end;
         state.ring.evict(self.gathered_end);

@@ -68,6 +68,18 @@ fn returns_no_record_that_ends_after_upto() {
 }
 
 #[test]
+fn readers_share_the_memory_of_large_records() {
+    let mut log = Log::new();
+    let ends = [0, 1].map(|number| log.append(&commit(number, LARGE_CHUNK_BYTES)).expect("open"));
+
+    let mut readers = [log.wal.reader(start()), log.wal.reader(start())];
+    for end in ends {
+        let [one, other] = readers.each_mut().map(|reader| reader.read(Lsn::MAX, 1 << 20).unwrap().unwrap());
+        assert_eq!((one.end, one.bytes.as_ptr()), (end, other.bytes.as_ptr()));
+    }
+}
+
+#[test]
 fn a_slow_reader_does_not_increase_memory() {
     let ring_bytes_max = 300_000;
     let files = crate::fakes::SimFiles::new();
