@@ -6,6 +6,7 @@
 //! | `input`, `lines` | buffer the text, and count its lines | reader thread |
 //! | `parser`, `foreign` | detect the format, or say why there is none | reader thread |
 //! | `json`, `csv`, `deb822` | parse the text into records, and check dumps | reader thread |
+//! | `encoding` | decodes binary keys and values | reader thread |
 //! | `source` | reads the files and groups records into batches | reader thread |
 //! | `pump` | sends the commits, limited in number and bytes | main task |
 //! | `write` | turns a batch into commits or a transaction | a task for each batch |
@@ -20,6 +21,7 @@ mod acks;
 pub mod args;
 mod csv;
 mod deb822;
+mod encoding;
 mod foreign;
 mod input;
 mod json;

@@ -17,6 +17,7 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use serde::{Deserialize, Serialize};
 use understudy_types::limits::TTL_MAX;
+use understudy_types::text::shown;
 
 use crate::output::JsonPosition;
 
@@ -78,8 +79,9 @@ impl<'a> Expiring<'a> {
 }
 
 /// Reads the JSON text of the field `ttl_ms`.
-pub fn parse_ttl(text: &str) -> Option<Duration> {
-    text.parse().ok().map(Duration::from_millis).filter(|ttl| !ttl.is_zero() && *ttl <= TTL_MAX)
+pub fn parse_ttl(text: &str) -> Result<Duration, String> {
+    let ttl = text.parse().ok().map(Duration::from_millis).filter(|ttl| !ttl.is_zero() && *ttl <= TTL_MAX);
+    ttl.ok_or_else(|| format!("ttl_ms is {}; expected whole milliseconds, from 1 to 100 years", shown(text)))
 }
 
 fn encode(bytes: &[u8]) -> (Option<&str>, Option<String>) {
@@ -126,7 +128,7 @@ mod tests {
             let line = serde_json::to_string(&Expiring::new(Record::new(b"k", b"v"), remaining)).expect("JSON");
             let written =
                 line.strip_prefix(r#"{"key":"k","value":"v","ttl_ms":"#).and_then(|rest| rest.strip_suffix('}'));
-            assert_eq!(written.and_then(parse_ttl), Some(ttl), "{line}");
+            assert_eq!(written.map(parse_ttl), Some(Ok(ttl)), "{line}");
         }
     }
 }

@@ -5,6 +5,8 @@ use std::path::PathBuf;
 use clap::{Args, ValueEnum};
 use understudy_types::DurabilityLevel;
 
+use super::encoding::Encodings;
+
 #[derive(Debug, Args)]
 #[command(after_help = LOAD_HELP)]
 pub struct LoadArgs {
@@ -14,6 +16,8 @@ pub struct LoadArgs {
     /// Input format; auto detects it from the content of each file
     #[arg(long, value_enum, ignore_case = true, default_value_t = Format::Auto)]
     pub format: Format,
+    #[command(flatten)]
+    pub encodings: Encodings,
     /// Prefix of every key; {pass} is replaced by the number of the pass, {file} by the name of the file
     #[arg(long, default_value = "")]
     pub prefix: String,
@@ -47,6 +51,9 @@ Formats:
   csv     a table with commas, semicolons or tabs, whose header names the columns key and value
   deb822  Debian control files: the key of a stanza is pkg/<Package>/<Version>/<Architecture>, with - for a missing
           field; the value is the stanza without comments
+  psql, psql-csv
+          what \\copy writes as text or as CSV: a header that names key and value, or just these two columns
+  consul  the output of consul kv export
 
 A JSON record with ttl_ms expires that many milliseconds after it is loaded.
 
@@ -71,4 +78,8 @@ pub enum Format {
     #[value(alias = "tsv")]
     Csv,
     Deb822,
+    #[value(alias = "psql-text")]
+    Psql,
+    PsqlCsv,
+    Consul,
 }

@@ -1,13 +1,16 @@
 //! Parses CSV and TSV. The first row names the columns: `key` or `key_base64`, and `value` or `value_base64`.
 
+mod psql;
 mod rows;
+
+use std::time::Duration;
 
 use csv::StringRecord;
 use understudy_types::text::shown;
 
-use crate::data::dump::format::Record;
+use crate::data::dump::format::{Record, parse_ttl};
 use crate::data::load::LoadError;
-pub use crate::data::load::csv::rows::Dialect;
+pub use crate::data::load::csv::rows::{Dialect, Style};
 use crate::data::load::csv::rows::{Row, Rows};
 use crate::data::load::input::Input;
 use crate::data::load::source::Parsed;
@@ -22,7 +25,8 @@ pub fn dialect_of_header(line: &[u8], separators: &[u8]) -> Option<Dialect> {
         let cells: Vec<&str> = line.split(char::from(separator)).collect();
         let has = |name| cells.iter().any(|cell| is_base64_column(cell.trim().trim_matches('"'), name).is_some());
         let is_padded = cells[1..].iter().all(|cell| cell.is_empty() || cell.starts_with(' '));
-        (has("key") && has("value")).then_some(Dialect { separator, is_padded })
+        let style = if line.contains('"') { Style::Quoted } else { Style::Unknown };
+        (has("key") && has("value")).then_some(Dialect { separator, is_padded, style })
     })
 }
 
@@ -61,14 +65,20 @@ impl Column {
 
     /// The cell as text, or in base64.
     fn cell(self, cells: &StringRecord) -> (Option<String>, Option<String>) {
-        let cell = cells.get(self.index).map(str::to_owned);
-        if self.is_base64 { (None, cell) } else { (cell, None) }
+        let cell = cells.get(self.index);
+        // PostgreSQL breaks the lines of base64.
+        if self.is_base64 {
+            (None, cell.map(|cell| cell.replace(['\r', '\n'], "")))
+        } else {
+            (cell.map(str::to_owned), None)
+        }
     }
 }
 
 pub struct Csv {
     rows: Rows,
     columns: Columns,
+    has_header: bool,
 }
 
 /// What a header says. A file that was appended has its own.
@@ -79,6 +89,8 @@ struct Columns {
     width: usize,
     key: Column,
     value: Column,
+    /// The index of `ttl_ms`, if that is loaded.
+    ttl: Option<usize>,
 }
 
 impl Csv {
@@ -87,15 +99,39 @@ impl Csv {
         let mut rows = Rows::new(dialect);
         let line = input.line();
         let header = rows.next(input)?.map(|row| row.cells).unwrap_or_default();
-        Ok(Self { rows, columns: Columns::new(input, &header, line)? })
+        Ok(Self { rows, columns: Columns::new(input, &header, line, dialect.style)?, has_header: true })
+    }
+
+    /// A table of psql with the key and the value as its only columns.
+    pub fn without_header(input: &mut Input, style: Style) -> Self {
+        input.warn(input.line(), "this row does not name the columns key and value, so it is loaded as a record");
+
+        let separator = if style == Style::PsqlText { b'\t' } else { b',' };
+        let [key, value] = [0, 1].map(|index| Column { index, is_base64: false });
+        let columns = Columns { cells: 2, width: 2, key, value, ttl: None };
+        Self { rows: Rows::new(Dialect { separator, is_padded: false, style }), columns, has_header: false }
     }
 
     /// The next record; `None` at the end.
     pub fn next(&mut self, input: &mut Input) -> Result<Option<Parsed>, LoadError> {
+        let mut record = self.next_record(input);
+        if let Err(LoadError::Malformed { what, .. }) = &mut record
+            && matches!(self.rows.dialect, Dialect { separator: b'\t', style: Style::Unknown, .. })
+        {
+            *what = format!("{what}; {}", psql::ADVICE);
+        }
+        record
+    }
+
+    fn next_record(&mut self, input: &mut Input) -> Result<Option<Parsed>, LoadError> {
         while let Some(Row { line, cells, begins_file }) = self.rows.next(input)? {
+            if !self.has_header && cells.len() != self.columns.cells {
+                let what = "without a header that names key and value, a row needs exactly two cells and the default separator";
+                return Err(input.malformed(line, what));
+            }
             if ["key", "value"].iter().all(|name| Column::find(&cells, name).is_ok()) {
                 if begins_file {
-                    self.columns = Columns::new(input, &cells, line)?;
+                    self.columns = Columns::new(input, &cells, line, self.rows.dialect.style)?;
                     continue;
                 }
                 input.warn(line, "this row looks like a header, and is loaded as a record");
@@ -107,24 +143,36 @@ impl Csv {
             if cells.get(0).is_some_and(|cell| cell.starts_with('#')) {
                 input.warn(line, "rows below the header that begin with # are loaded as records");
             }
-            return Ok(Some(Parsed { key, value: value.into(), ttl: None, line }));
+            let ttl = self.columns.ttl(&cells).map_err(|what| input.malformed(line, what))?;
+            return Ok(Some(Parsed { key, value: value.into(), ttl, line }));
         }
         Ok(None)
     }
 }
 
 impl Columns {
-    fn new(input: &mut Input, header: &StringRecord, line: u64) -> Result<Self, LoadError> {
+    fn new(input: &mut Input, header: &StringRecord, line: u64, style: Style) -> Result<Self, LoadError> {
         let find = |name| Column::find(header, name).map_err(|what| input.malformed(line, what));
         let (key, value) = (find("key")?, find("value")?);
         let width = used_width(header);
-        let ignored =
-            header.iter().take(width).enumerate().filter(|(index, _)| ![key.index, value.index].contains(index));
+
+        let mut ttl = header.iter().position(|title| title.trim().eq_ignore_ascii_case("ttl_ms"));
+        if ttl.take_if(|_| !style.is_psql()).is_some() {
+            input.warn(line, "the keys never expire; --format psql-csv or psql loads the column ttl_ms");
+        }
+
+        let loaded = [Some(key.index), Some(value.index), ttl];
+        let ignored = header.iter().take(width).enumerate().filter(|(index, _)| !loaded.contains(&Some(*index)));
         let ignored: Vec<String> = ignored.map(|(_, title)| format!("\"{}\"", title.trim())).collect();
         if !ignored.is_empty() {
             input.warn(line, &format!("these columns are not loaded: {}", shown(&ignored.join(", "))));
         }
-        Ok(Self { cells: header.len(), width, key, value })
+        Ok(Self { cells: header.len(), width, key, value, ttl })
+    }
+
+    fn ttl(&self, cells: &StringRecord) -> Result<Option<Duration>, String> {
+        let text = self.ttl.and_then(|index| cells.get(index)).filter(|text| !text.is_empty());
+        text.map(parse_ttl).transpose()
     }
 
     fn record(&self, cells: &StringRecord) -> Result<(Vec<u8>, Vec<u8>), String> {

@@ -58,15 +58,22 @@ pub fn cause(head: &[u8], line: u64, format: Format) -> String {
         |text: &str| text.starts_with("{\"") || text.starts_with("[{") || matches!(text.trim_end(), "{" | "[");
     let shown = shown(first);
     match (text.lines().position(is_header), text.lines().position(is_json), format) {
-        (Some(0), _, Format::Jsonl) | (_, Some(0), Format::Csv) => {
+        (Some(0), _, Format::Jsonl | Format::Consul) | (_, Some(0), Format::Csv) => {
             "it has another format; leave out --format".to_owned()
         }
         (Some(0), _, _) => "the header does not have the separator of the line sep=; delete that line".to_owned(),
         (_, Some(above), _) => format!("the JSON begins in line {}; delete the lines above it", line + above as u64),
         (Some(above), _, _) => format!("the header is in line {}; delete the lines above it", line + above as u64),
+        _ if csv::dialect_of_header(first.as_bytes(), b"|").is_some() => {
+            "the separator | needs a first line sep=|, or --format psql or psql-csv if \\copy wrote the file".to_owned()
+        }
         _ if is_yaml(first) => format!("it looks like YAML, or a Debian control file without Package; {CONVERT}"),
         _ if first.bytes().any(|byte| csv::SEPARATORS.contains(&byte)) => {
-            format!("line {line} is \"{shown}\"; a table needs a header that names the columns key and value")
+            let psql = if first.contains('\t') { "psql" } else { "psql-csv" };
+            format!(
+                "line {line} is \"{shown}\"; a table needs a header that names the columns key and value, or \
+                 --format {psql} if psql wrote it without one"
+            )
         }
         _ => format!(
             "line {line} is \"{shown}\"; expected JSON, a Debian control file, or a header such as key,value \

@@ -5,6 +5,7 @@
 //! | `{"key": ..., "value": ...}` | a record, which may also have `ttl_ms` |
 //! | `[..., ...]` | an array of records |
 //! | `{"header": ..., "kvs": [...]}` | the output of `etcdctl get -w json` |
+//! | `{"key": ..., "flags": 0, "value": ...}` | a record of `consul kv export` |
 //! | `{"dump_format": ...}`, `{"records": ...}` | the header and the trailer of a dump, see [`crate::data::dump::format`] |
 
 mod record;
@@ -15,6 +16,7 @@ use understudy_types::text::shown;
 
 use crate::data::dump::format::{FORMAT, Header, Record, Trailer};
 use crate::data::load::LoadError;
+use crate::data::load::args::Format;
 use crate::data::load::input::Input;
 use crate::data::load::json::record::{Fields, Pair, parse};
 use crate::data::load::json::scanner::{Object, Place, Scanner, compact, expected};
@@ -33,6 +35,10 @@ pub struct Json {
     place: Place,
     /// What was read of the current dump; `None` outside of dumps.
     dump: Option<Trailer>,
+    /// `--format consul` was given.
+    expects_consul: bool,
+    /// The last record came from a database whose format says which bytes it has.
+    is_exact: bool,
 }
 
 #[derive(Default)]
@@ -73,6 +79,15 @@ fn skip_space(input: &mut Input) -> Result<Option<u8>, LoadError> {
 }
 
 impl Json {
+    pub fn new(format: Format) -> Self {
+        Self { expects_consul: format == Format::Consul, ..Self::default() }
+    }
+
+    /// Whether the format leaves open how the last record is encoded.
+    pub fn may_be_encoded(&self) -> bool {
+        !self.is_exact && self.dump.is_none() && self.etcd_records.is_none()
+    }
+
     /// Whether the last record, or the last error, was in a dump.
     pub fn is_in_dump(&self) -> bool {
         self.dump.is_some()
@@ -149,7 +164,12 @@ impl Json {
             // etcdctl prints only its header if it has found no keys.
             if object.opens_etcd_records || object.get("header").is_some_and(|header| header.contains("\"revision\"")) {
                 self.etcd_output(&object, input).map(|()| None)
+            } else if self.expects_consul || record::is_of_consul(&object) {
+                self.is_exact = true;
+                self.consul_record(&object, input).map(|pair| Some((pair, None)))
             } else {
+                // `scan -o json` prints the version.
+                self.is_exact = object.get("version").is_some();
                 record::plain(&object).map(Some)
             }
         };
@@ -180,6 +200,25 @@ impl Json {
         }
         if object.get("value").is_none() {
             input.warn(self.place.line, "keys without a value get an empty one; was etcdctl run with --keys-only?");
+        }
+        Ok(pair)
+    }
+
+    fn consul_record(&self, object: &Object, input: &mut Input) -> Result<Pair, String> {
+        let pair = record::consul(object)?;
+
+        let line = self.place.line;
+        if !self.expects_consul {
+            input.warn(
+                line,
+                "this looks like an export of Consul, so values are decoded from base64, as with --format consul",
+            );
+        }
+        for (name, text) in object.fields() {
+            let is_lost = ["flags", "namespace", "partition", "session"].iter().any(|it| it.eq_ignore_ascii_case(name));
+            if is_lost && !matches!(text.trim_matches('"'), "" | "0" | "default") {
+                input.warn(line, &format!("Consul's field {name} is not loaded"));
+            }
         }
         Ok(pair)
     }

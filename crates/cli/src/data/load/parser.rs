@@ -1,7 +1,8 @@
 //! Finds out the format of an input from its first lines, and parses it.
 
 use super::args::Format;
-use crate::data::load::csv::{self, Csv};
+use crate::data::load::csv::{self, Csv, Style};
+use crate::data::load::encoding::Encodings;
 use crate::data::load::input::{Input, RECORD_BYTES_MAX, is_line_end};
 use crate::data::load::json::Json;
 use crate::data::load::lines::Lines;
@@ -14,6 +15,7 @@ const HEAD_BYTES_MAX: usize = 64 << 10;
 pub struct Parser {
     input: Input,
     syntax: Syntax,
+    encodings: Encodings,
 }
 
 enum Syntax {
@@ -25,13 +27,28 @@ enum Syntax {
 }
 
 impl Parser {
-    pub fn new(format: Format, mut input: Input) -> Result<Self, LoadError> {
+    pub fn new(format: Format, encodings: Encodings, mut input: Input) -> Result<Self, LoadError> {
         let syntax = detect(format, &mut input)?;
-        Ok(Self { input, syntax })
+        Ok(Self { input, syntax, encodings })
     }
 
     /// The next record; `None` at the end.
     pub fn next(&mut self) -> Result<Option<Parsed>, LoadError> {
+        let Some(mut record) = self.next_encoded()? else { return Ok(None) };
+
+        let may_be_encoded = match &self.syntax {
+            Syntax::Json(json) => json.may_be_encoded(),
+            Syntax::Csv(_) => true,
+            Syntax::Empty | Syntax::Deb822(_) => false,
+        };
+        if may_be_encoded {
+            self.encodings.warn(&record, &mut self.input);
+        }
+        self.encodings.decode(&mut record).map_err(|what| self.refuse(record.line, &what))?;
+        Ok(Some(record))
+    }
+
+    fn next_encoded(&mut self) -> Result<Option<Parsed>, LoadError> {
         match &mut self.syntax {
             Syntax::Empty => Ok(None),
             Syntax::Json(json) => json.next(&mut self.input),
@@ -78,9 +95,11 @@ fn detect(format: Format, input: &mut Input) -> Result<Syntax, LoadError> {
     skip_blank_lines(input)?;
     let syntax = match format {
         Format::Deb822 => Some(Syntax::Deb822(Lines::of(input)?)),
-        Format::Auto | Format::Jsonl if begins_json(input)? => Some(Syntax::Json(Json::default())),
-        Format::Jsonl => input.peek()?.is_none().then_some(Syntax::Empty),
+        Format::Auto | Format::Jsonl | Format::Consul if begins_json(input)? => Some(Syntax::Json(Json::new(format))),
+        Format::Jsonl | Format::Consul => input.peek()?.is_none().then_some(Syntax::Empty),
         Format::Csv => table(input)?,
+        Format::Psql => psql_table(input, Style::PsqlText)?,
+        Format::PsqlCsv => psql_table(input, Style::PsqlCsv)?,
         Format::Auto => {
             let lines = Lines::of(input)?;
             if deb822::begins(lines, input)? { Some(Syntax::Deb822(lines)) } else { table(input)? }
@@ -118,13 +137,34 @@ fn begins_json(input: &mut Input) -> Result<bool, LoadError> {
     })
 }
 
+/// psql writes nothing above its rows, and a header only if it is asked to. `None` for a binary file or SQL.
+fn psql_table(input: &mut Input, style: Style) -> Result<Option<Syntax>, LoadError> {
+    if input.peek()?.is_none() {
+        return Ok(Some(Syntax::Empty));
+    }
+    let line = first_line(input)?;
+    if line.contains(&0) || line == b"PGCOPY" || line == b"--" {
+        return Ok(None);
+    }
+
+    let table = match csv::dialect_of_header(line, b"\t,;|") {
+        Some(dialect) => Csv::new(input, csv::Dialect { style, ..dialect })?,
+        None => Csv::without_header(input, style),
+    };
+    Ok(Some(Syntax::Csv(Box::new(table))))
+}
+
+fn first_line(input: &mut Input) -> Result<&[u8], LoadError> {
+    let end = input.find(0, HEAD_BYTES_MAX, is_line_end)?;
+    let ahead = input.ahead(0)?;
+    Ok(&ahead[..end.unwrap_or(ahead.len().min(HEAD_BYTES_MAX))])
+}
+
 /// Skips what may stand above a header: comments, empty rows and `sep=`. `None` if no header follows.
 fn table(input: &mut Input) -> Result<Option<Syntax>, LoadError> {
     let mut separators = csv::SEPARATORS.to_vec();
     while input.peek()?.is_some() {
-        let end = input.find(0, HEAD_BYTES_MAX, is_line_end)?;
-        let ahead = input.ahead(0)?;
-        let line = &ahead[..end.unwrap_or(ahead.len().min(HEAD_BYTES_MAX))];
+        let line = first_line(input)?;
         // An archive, or a statement of SQL, may contain what looks like a header.
         if !line.starts_with(b"#") && foreign::is_recognized(line) {
             return Ok(None);
@@ -146,6 +186,8 @@ fn table(input: &mut Input) -> Result<Option<Syntax>, LoadError> {
     Ok(Some(Syntax::Empty))
 }
 
+#[cfg(test)]
+mod export_tests;
 #[cfg(test)]
 mod memory_tests;
 #[cfg(test)]

@@ -14,6 +14,7 @@ use understudy_types::limits::{self, BATCH_COMMITS_MAX, TXN_STEPS_MAX};
 
 use super::args::{Format, LoadArgs};
 use crate::data::load::LoadError;
+use crate::data::load::encoding::Encodings;
 use crate::data::load::input::Input;
 use crate::data::load::parser::Parser;
 
@@ -75,6 +76,7 @@ pub struct Batch {
 pub struct Source {
     files: Vec<PathBuf>,
     format: Format,
+    encodings: Encodings,
     prefix: String,
     passes: u64,
     /// `None` means the default of the format.
@@ -107,6 +109,7 @@ impl Source {
         Ok(Self {
             files: args.files.clone(),
             format: args.format,
+            encodings: args.encodings,
             prefix: args.prefix.clone(),
             passes: if args.passes == 0 { u64::MAX } else { args.passes },
             batch: match args.if_absent {
@@ -146,7 +149,7 @@ impl Source {
             },
         };
         let counted = Counted { inner, bytes_read: Arc::clone(bytes_read), has_ended: false };
-        Parser::new(self.format, Input::open(Box::new(counted), name.into())?)
+        Parser::new(self.format, self.encodings, Input::open(Box::new(counted), name.into())?)
     }
 
     fn read(&self, bytes_read: &Arc<AtomicU64>, out: &mut Batcher, warn: &dyn Fn(String)) -> Result<(), LoadError> {

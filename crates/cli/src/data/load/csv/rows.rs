@@ -7,11 +7,12 @@ use std::collections::VecDeque;
 
 use csv::{ReaderBuilder, StringRecord};
 
+use super::psql;
 use crate::data::load::LoadError;
 use crate::data::load::input::{Input, is_line_end};
 
 /// The maximum number of cells in a row, which is that of Excel.
-const CELLS_MAX: usize = 16_384;
+pub const CELLS_MAX: usize = 16_384;
 
 /// How the cells of a table are separated.
 #[derive(Debug, Clone, Copy)]
@@ -19,6 +20,24 @@ pub struct Dialect {
     pub separator: u8,
     /// A space follows each separator of the header, so spaces at the start of a cell are not part of it.
     pub is_padded: bool,
+    pub style: Style,
+}
+
+/// What has written a table.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Style {
+    /// Read as CSV, with a warning if it looks like [`Self::PsqlText`].
+    Unknown,
+    /// The header has quotes, so it is CSV.
+    Quoted,
+    PsqlText,
+    PsqlCsv,
+}
+
+impl Style {
+    pub fn is_psql(self) -> bool {
+        matches!(self, Self::PsqlText | Self::PsqlCsv)
+    }
 }
 
 pub struct Row {
@@ -30,7 +49,7 @@ pub struct Row {
 }
 
 pub struct Rows {
-    dialect: Dialect,
+    pub dialect: Dialect,
     reader: csv::Reader<VecDeque<u8>>,
 }
 
@@ -47,15 +66,23 @@ impl Rows {
             let begins_file = input.skip_byte_order_mark()?;
             let line = input.line();
             let text = self.row_text(input, line)?;
-            let text = input.utf8(text, line)?;
-            if text.is_empty() {
+            let Dialect { separator, style, .. } = self.dialect;
+            if text.iter().all(|byte| *byte == separator) || (style.is_psql() && text == psql::END) {
                 continue;
             }
+            if style == Style::PsqlText {
+                return Ok(Some(Row { line, cells: psql::cells(&text, separator, input, line)?, begins_file }));
+            }
+            if style == Style::Unknown && psql::is_misread(&text, separator) {
+                input.warn(line, &format!("backslashes are kept and quotes are removed, as in CSV; {}", psql::ADVICE));
+            }
+
+            let text = input.utf8(text, line)?;
             self.reader.get_mut().extend(text.as_bytes());
             self.reader.get_mut().push_back(b'\n');
             let mut cells = StringRecord::new();
             self.reader.read_record(&mut cells).map_err(|error| input.malformed(line, error.to_string()))?;
-            if cells.iter().any(|cell| !cell.trim_ascii().is_empty()) {
+            if style.is_psql() || cells.iter().any(|cell| !cell.trim_ascii().is_empty()) {
                 return Ok(Some(Row { line, cells, begins_file }));
             }
         }
@@ -64,8 +91,13 @@ impl Rows {
 
     /// Reads a row up to its line end, without the spaces that belong to no cell.
     fn row_text(&self, input: &mut Input, line: u64) -> Result<Vec<u8>, LoadError> {
-        let Dialect { separator, is_padded } = self.dialect;
+        let Dialect { separator, is_padded, style } = self.dialect;
         let mut text = Vec::new();
+        if style == Style::PsqlText {
+            input.take_until(is_line_end, &mut text, line)?;
+            return Ok(text);
+        }
+
         for _ in 0..CELLS_MAX {
             let next = match input.skip_while(|byte| is_padded && byte == b' ')? {
                 Some(b'"') => quoted_cell(input, &mut text, line)?,
@@ -80,8 +112,12 @@ impl Rows {
                 }
             }
         }
-        Err(input.malformed(line, format!("the row has more than {CELLS_MAX} cells")))
+        Err(too_many_cells(input, line))
     }
+}
+
+pub fn too_many_cells(input: &Input, line: u64) -> LoadError {
+    input.malformed(line, format!("the row has more than {CELLS_MAX} cells"))
 }
 
 /// Appends a cell that begins with a quote to `text`, and returns the byte after it.

@@ -17,6 +17,10 @@ pub type Fields = (Pair, Option<Duration>);
 /// What `etcdctl get -w json` prints about a key besides its value.
 const ETCD_METADATA: [&str; 4] = ["create_revision", "mod_revision", "version", "lease"];
 
+/// What Consul's export and its HTTP API have besides the key, the value and the flags.
+const CONSUL_METADATA: [&str; 8] =
+    ["namespace", "partition", "Namespace", "Partition", "LockIndex", "Session", "CreateIndex", "ModifyIndex"];
+
 pub fn parse<T: DeserializeOwned>(text: &str) -> Result<T, String> {
     serde_json::from_str(text).map_err(|error| not_json(text, &error))
 }
@@ -43,11 +47,7 @@ pub fn plain(object: &Object) -> Result<Fields, String> {
         value: value.map(stored_text).transpose()?,
         value_base64: value_base64.map(parse).transpose()?,
     };
-    let ttl = ttl_ms.map(|text| {
-        parse_ttl(text)
-            .ok_or_else(|| format!("ttl_ms is {}; expected whole milliseconds, from 1 to 100 years", shown(text)))
-    });
-    Ok((record.decode()?, ttl.transpose()?))
+    Ok((record.decode()?, ttl_ms.map(parse_ttl).transpose()?))
 }
 
 /// Reads an element of etcdctl's `kvs`, which has no field for an empty value.
@@ -59,6 +59,22 @@ pub fn etcd(object: &Object) -> Result<Pair, String> {
     };
     let key = decode("key", key.ok_or("missing field `key`")?)?;
     Ok((key, value.map_or(Ok(Vec::new()), |value| decode("value", value))?))
+}
+
+/// Whether the object has the numeric flags of Consul.
+pub fn is_of_consul(object: &Object) -> bool {
+    object.fields().any(|(name, text)| name.eq_ignore_ascii_case("flags") && text.parse::<u64>().is_ok())
+}
+
+/// Reads an element of `consul kv export`, whose key is text. An empty value may be null.
+pub fn consul(object: &Object) -> Result<Pair, String> {
+    let [key, value, _] = select(object, ["key", "value", "flags"], &CONSUL_METADATA)?;
+    let key: String = parse(key.ok_or("missing field `key`")?)?;
+    let value: Option<String> = parse(value.ok_or("missing field `value`")?)?;
+
+    let value = BASE64_STANDARD.decode(value.unwrap_or_default());
+    let value = value.map_err(|error| format!("the value is not base64, as it is in an export of Consul: {error}"))?;
+    Ok((key.into_bytes(), value))
 }
 
 /// A string is stored without its quotes and escapes, anything else as JSON.

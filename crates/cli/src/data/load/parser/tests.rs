@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use super::*;
 
 pub fn parser(format: Format, raw: impl Read + 'static) -> Result<Parser, LoadError> {
-    Parser::new(format, Input::open(Box::new(raw), "input".into())?)
+    Parser::new(format, Encodings::default(), Input::open(Box::new(raw), "input".into())?)
 }
 
 /// The records or the error, and the warnings.

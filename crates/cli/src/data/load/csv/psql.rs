@@ -1,0 +1,64 @@
+//! The text format of PostgreSQL's `COPY`, which looks like TSV. Quotes are ordinary characters there, and a backslash escapes.
+
+use csv::StringRecord;
+
+use crate::data::load::LoadError;
+use crate::data::load::encoding::byte_of;
+use crate::data::load::input::Input;
+
+const NULL: &[u8] = br"\N";
+/// `pg_dump` ends the rows with this line.
+pub const END: &[u8] = br"\.";
+pub const ADVICE: &str = r"if psql's \copy wrote this file as text, give --format psql";
+
+/// Decodes the cells of one line.
+pub fn cells(mut text: &[u8], separator: u8, input: &mut Input, line: u64) -> Result<StringRecord, LoadError> {
+    let mut cells = StringRecord::new();
+    let mut cell = Vec::new();
+    while cells.len() < super::rows::CELLS_MAX {
+        if cell.is_empty() && text.starts_with(NULL) && text.get(NULL.len()).is_none_or(|next| *next == separator) {
+            input.warn(line, "NULL is loaded as an empty text");
+            text = &text[NULL.len()..];
+        }
+
+        let Some((&byte, rest)) = text.split_first() else {
+            cells.push_field(&input.utf8(cell, line)?);
+            return Ok(cells);
+        };
+        text = rest;
+        if byte == separator {
+            cells.push_field(&input.utf8(std::mem::take(&mut cell), line)?);
+        } else if byte == b'\\' {
+            let stray = || input.malformed(line, "a backslash begins no escape of psql's text format; check --format");
+            let (byte, length) = unescape(text, separator).ok_or_else(stray)?;
+            cell.push(byte);
+            text = &text[length..];
+        } else {
+            cell.push(byte);
+        }
+    }
+    Err(super::rows::too_many_cells(input, line))
+}
+
+/// The byte for the escape after a backslash, and its length. PostgreSQL reads more escapes than it writes, but those are more
+/// likely a sign of the wrong format.
+fn unescape(text: &[u8], separator: u8) -> Option<(u8, usize)> {
+    let byte = match *text.first()? {
+        b'b' => 0x08,
+        b't' => b'\t',
+        b'n' => b'\n',
+        b'v' => 0x0b,
+        b'f' => 0x0c,
+        b'r' => b'\r',
+        byte if byte == b'\\' || byte == separator => byte,
+        _ => return Some((byte_of(text.get(..3)?, 8)?, 3)),
+    };
+    Some((byte, 1))
+}
+
+/// Whether psql may have written this row as text, and meant other values than those of CSV.
+pub fn is_misread(row: &[u8], separator: u8) -> bool {
+    let is_escape = |pair: &[u8]| pair[0] == b'\\' && unescape(&pair[1..], separator).is_some();
+    let differs = |cell: &[u8]| cell.starts_with(b"\"") || cell.windows(2).any(is_escape);
+    row.split(|byte| *byte == separator).any(|cell| cell == NULL || (separator == b'\t' && differs(cell)))
+}

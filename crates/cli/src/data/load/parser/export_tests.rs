@@ -1,0 +1,88 @@
+//! Tests the exports of psql and Consul.
+
+use std::io::Cursor;
+use std::time::Duration;
+
+use super::tests::{pairs, parse, refusal, warnings};
+use super::*;
+use crate::data::load::encoding::Encoding;
+
+/// The value of the first record.
+fn value(format: Format, value_encoding: Option<Encoding>, text: &str) -> Result<Vec<u8>, LoadError> {
+    let input = Input::open(Box::new(Cursor::new(text.to_owned())), "input".into())?;
+    let mut parser = Parser::new(format, Encodings { key_encoding: None, value_encoding }, input)?;
+    Ok(parser.next()?.expect("a record").value.into())
+}
+
+#[test]
+fn the_text_format_of_psql_is_decoded_if_it_is_named_and_else_warned_about() {
+    for (cell, decoded, as_csv) in [
+        (r"a\nb\tc\r\b\f\v", "a\nb\tc\r\x08\x0c\x0b", r"a\nb\tc\r\b\f\v"),
+        (r"D:\\new", r"D:\new", r"D:\\new"),
+        (r"\N", "", r"\N"),
+        (r"\\N", r"\N", r"\\N"),
+        ("\"é\"", "\"é\"", "é"),
+    ] {
+        let table = format!("key\tvalue\nk\t{cell}\n");
+        for text in [&table, &format!("k\t{cell}\r\n"), &format!("value|id|key\n||\n{cell}|1\\|2|k")] {
+            assert_eq!(value(Format::Psql, None, text).unwrap(), decoded.as_bytes(), "{text}");
+        }
+        assert_eq!(pairs(&table), [format!("k={as_csv}")]);
+        assert!(warnings(&table)[0].ends_with("--format psql"), "{cell}");
+    }
+    for text in ["k\tv\n", "key|value\n", "key\tvalue\nk\t\"a\" b\n", "key\tvalue\nk\t\"a\n"] {
+        assert!(refusal(text).contains("--format psql"), "{text}");
+    }
+}
+
+#[test]
+fn what_psql_does_not_write_is_refused() {
+    for text in ["k\tv\\", "k\tC:\\Users", "1\tk\t\n", "k,v\n", "PGCOPY\n\0"] {
+        value(Format::Psql, None, text).expect_err(text);
+    }
+}
+
+#[test]
+fn binary_columns_are_decoded_in_each_encoding() {
+    for (encoding, cell) in [
+        (Encoding::Bytea, r"\x005cff41"),
+        (Encoding::Bytea, r"\000\\\377A"),
+        (Encoding::Hex, "005CFF41"),
+        (Encoding::Base64, "AFz/\nQQ=="),
+    ] {
+        let csv = format!("key,value\nk,\"{cell}\"\n");
+        let text = format!("key\tvalue\nk\t{}\n", cell.replace('\\', r"\\").replace('\n', r"\n"));
+        for (format, table) in [(Format::Auto, &csv), (Format::PsqlCsv, &csv), (Format::Psql, &text)] {
+            assert_eq!(value(format, Some(encoding), table).unwrap(), b"\0\\\xffA", "{table}");
+            assert_eq!(value(format, None, table).unwrap(), cell.as_bytes());
+            assert_eq!(warnings(table).concat().contains("--value-encoding bytea"), encoding == Encoding::Bytea);
+        }
+    }
+    for cell in [r"\x0", r"\x+1", r"\400", r"a\"] {
+        value(Format::PsqlCsv, Some(Encoding::Bytea), &format!("k,{cell}")).expect_err(cell);
+    }
+    assert_eq!(pairs("key,value_base64\nk,\"YWJj\nZA==\"\n"), ["k=abcd"]);
+}
+
+#[test]
+fn only_a_named_format_loads_a_ttl_from_a_table() {
+    let ttls = |format| {
+        let records = parse(format, b"key,value,ttl_ms\na,1,2000\nb,2,\n").0.unwrap();
+        records.iter().map(|record| record.ttl).collect::<Vec<_>>()
+    };
+    assert_eq!(ttls(Format::PsqlCsv), [Some(Duration::from_secs(2)), None]);
+    assert_eq!(ttls(Format::Auto), [None, None]);
+}
+
+#[test]
+fn an_export_of_consul_is_decoded() {
+    let export = r#"[{"key":"a","flags":7,"value":"b24="}, {"Key":"b/","Flags":0,"Value":null,"LockIndex":0}]"#;
+    assert_eq!(pairs(export), ["a=on", "b/="]);
+    assert_eq!(parse(Format::Consul, export.as_bytes()).1, ["input, line 1: Consul's field flags is not loaded"]);
+    assert!(refusal(r#"{"key":"a","flags":0,"value":"o n"}"#).contains("not base64"));
+
+    let without_flags = r#"[{"key":"a","value":"b24="}]"#;
+    assert_eq!(pairs(without_flags), ["a=b24="]);
+    assert!(warnings(without_flags)[0].contains("--value-encoding base64"));
+    assert_eq!(value(Format::Consul, None, without_flags).unwrap(), b"on");
+}
