@@ -51,6 +51,7 @@ pub mod recorder;
 pub mod scenario;
 pub mod soak;
 pub mod transfers;
+pub mod verify;
 pub mod view;
 pub mod wait;
 pub mod workload;

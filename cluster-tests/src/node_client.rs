@@ -15,6 +15,7 @@ use understudy_api::v1::kv_client::KvClient;
 use understudy_api::v1::leases_client::LeasesClient;
 use understudy_api::v1::slots_client::SlotsClient;
 use understudy_api::v1::two_phase_client::TwoPhaseClient;
+use understudy_api::v1::verification_client::VerificationClient;
 use understudy_net::{Dialer, Tuning};
 use understudy_types::Position;
 
@@ -29,6 +30,7 @@ pub struct NodeClient {
     leases: LeasesClient<Channel>,
     two_phase: TwoPhaseClient<Channel>,
     slots: SlotsClient<Channel>,
+    verification: VerificationClient<Channel>,
     cluster: ClusterClient<Channel>,
     timeout: Duration,
 }
@@ -40,12 +42,28 @@ impl NodeClient {
         let kv = KvClient::new(channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
         let (leases, two_phase) = (LeasesClient::new(channel.clone()), TwoPhaseClient::new(channel.clone()));
         let slots = SlotsClient::new(channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
-        Ok(NodeClient { kv, leases, two_phase, slots, cluster: ClusterClient::new(channel), timeout })
+        let verification = VerificationClient::new(channel.clone());
+        Ok(NodeClient { kv, leases, two_phase, slots, verification, cluster: ClusterClient::new(channel), timeout })
     }
 
     pub async fn status(&self) -> Result<v1::StatusResponse, Status> {
         let mut cluster = self.cluster.clone();
         self.bounded(v1::StatusRequest {}, async |request| cluster.status(request).await).await
+    }
+
+    /// The timeout applies to each message.
+    pub async fn verify(&self) -> Result<v1::VerifyReport, Status> {
+        let mut verification = self.verification.clone();
+        let mut messages =
+            self.bounded(v1::VerifyRequest::default(), async |request| verification.verify(request).await).await?;
+        while let Some(message) =
+            tokio::time::timeout(self.timeout, messages.message()).await.map_err(|_| self.late())??
+        {
+            if let Some(report) = message.report {
+                return Ok(report);
+            }
+        }
+        Err(Status::internal("the verification has ended without a report"))
     }
 
     pub async fn history(&self) -> Result<v1::HistoryResponse, Status> {

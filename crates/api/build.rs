@@ -7,26 +7,34 @@ use prost_types::field_descriptor_proto::Type;
 use prost_types::{FieldDescriptorProto, FileDescriptorSet};
 
 /// The API for clients and operators. Only these files are visible in gRPC reflection.
-const PUBLIC: [&str; 10] = [
+const PUBLIC: &[&str] = &[
     "understudy/v1/access.proto",
+    "understudy/v1/diagnostics.proto",
     "understudy/v1/kv.proto",
     "understudy/v1/pipeline.proto",
     "understudy/v1/lease.proto",
     "understudy/v1/two_phase.proto",
     "understudy/v1/revision.proto",
+    "understudy/v1/undo.proto",
+    "understudy/v1/usage.proto",
     "understudy/v1/slot.proto",
+    "understudy/v1/verify.proto",
     "understudy/v1/subscription.proto",
     "understudy/v1/cluster.proto",
+    "understudy/v1/members.proto",
     "understudy/v1/backup.proto",
 ];
 /// The protocols between nodes.
-const INTERNAL: [&str; 7] = [
+const INTERNAL: &[&str] = &[
+    "understudy/internal/v1/diagnostics.proto",
     "understudy/internal/v1/forwarding.proto",
     "understudy/internal/v1/greeting.proto",
+    "understudy/internal/v1/digests.proto",
     "understudy/internal/v1/joining.proto",
     "understudy/internal/v1/mesh.proto",
     "understudy/internal/v1/raft.proto",
     "understudy/internal/v1/replication.proto",
+    "understudy/internal/v1/storage.proto",
     "understudy/internal/v1/seeding.proto",
 ];
 
@@ -43,6 +51,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut builder = tonic_prost_build::configure()
         .bytes(".")
         .type_attribute(".", "#[derive(serde::Serialize)]")
+        .field_attribute(".understudy.v1.ActiveKeys.key", "#[serde(skip)]")
         .enum_attribute(".", "#[serde(rename_all = \"snake_case\")]");
     for (path, attribute) in json_attributes(&public) {
         builder = builder.field_attribute(path, attribute);

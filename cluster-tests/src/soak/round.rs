@@ -19,6 +19,7 @@ use super::{Plan, Report};
 use crate::cluster::WAIT_MAX;
 use crate::history::Nanos;
 use crate::scenario::Scenario;
+use crate::verify;
 
 /// The interval between two checks that clients can write.
 const POLL: Duration = Duration::from_millis(100);
@@ -97,12 +98,17 @@ impl<'a> Round<'a> {
         // With every third seed, no operator acts meanwhile.
         let is_idle = self.plan.seed.is_multiple_of(3);
         let operating = operate(&self.scenario.cluster, self.plan, self.restarts.clone());
+        let mut reports = 0;
+        let verifying = verify::repeatedly(&self.scenario.cluster, &mut reports);
         let outcome = tokio::select! {
             outcome = self.inject_faults(end) => outcome,
+            outcome = verifying => outcome,
             () = operating, if !is_idle => Ok(()),
         };
         self.report.failovers += self.scenario.workload.progress().timeline().get() - first.get();
         outcome?;
+        verify::all_members(&self.scenario.cluster).await?;
+        (0..=reports).for_each(|_| self.report.count("verify"));
         let verdict = self.scenario.check_history().await?;
         for (request, count) in verdict.history.applications.counts() {
             *self.report.requests.entry(request.to_owned()).or_default() += count;

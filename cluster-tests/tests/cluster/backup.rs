@@ -12,4 +12,5 @@ mod restore;
 mod restored_users;
 mod reverted;
 mod undo;
+mod undo_command;
 pub mod wal;

@@ -1,5 +1,6 @@
 //! Nodes that join, leave, lose their data or are mistaken for others.
 
+mod automatic;
 mod copies;
 mod emptied;
 mod identity;

@@ -1,8 +1,10 @@
 //! What operators configure and observe.
 
 mod console;
+mod diagnostics;
 pub mod doctor;
 mod logs;
 mod servers;
 mod settings;
 pub mod tracing;
+mod usage;

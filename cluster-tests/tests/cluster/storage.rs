@@ -4,4 +4,5 @@ mod code_pages;
 mod damage;
 mod disks;
 mod power;
+pub mod verify;
 mod wal_disk;

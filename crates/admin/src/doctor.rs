@@ -59,6 +59,7 @@ pub async fn examine(
         findings.push(failure(problem, advice));
     }
     findings.extend(cluster::of_nodes(status));
+    findings.extend(of_verification(status));
     // The settings of a server without a cluster are those of the cluster whose data it has.
     if status.recovery.is_none() {
         findings.extend(cluster::of_settings(status));
@@ -88,6 +89,11 @@ fn of_disk(status: &v1::StatusResponse) -> Option<Finding> {
             "commits wait for flushes; check the disk, and what else uses it",
         )
     })
+}
+
+fn of_verification(status: &v1::StatusResponse) -> Option<Finding> {
+    let v1::DataDifference { problem, advice, .. } = status.verification.as_ref()?.difference.as_ref()?;
+    Some(failure(problem, format!("understudy verify names the keys; {advice}")))
 }
 
 fn of_prepared(prepared: &v1::PreparedStatus) -> Option<Finding> {

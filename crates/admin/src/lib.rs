@@ -4,12 +4,17 @@
 //! |---|---|
 //! | `permit` | the check of the caller, with which every method begins |
 //! | [`status`], `explain` | the state of the cluster, its history, and what an election would decide |
+//! | `activity` | the clients of all nodes, and the end of a connection |
+//! | [`ask`] | questions to other members, over the peer port |
 //! | [`doctor`] | what is failing or could be safer |
 //! | `members`, `settings` | changes of the members and of the settings |
 //! | `switchover`, `schedule`, `promote` | changes of the primary |
 //! | `markers` | restore points and switches of the WAL segment |
+//! | [`verify`] | compares the data of the members, and seeds one of them again |
 //! | `stop` | the order to stop this server |
+//! | [`usage`] | what takes the space |
 //! | [`access`] | logins, and changes of users, roles and host rules |
+//! | [`undo`] | lists past commits, and takes them back |
 //! | [`backups`] | base backups and copies of the WAL |
 //! | [`subscriptions`] | creates, changes and lists subscriptions |
 //! | [`tasks`] | what the server does without an operator |
@@ -17,6 +22,8 @@
 //! A method checks its caller before it compares an argument with the cluster, so a stranger learns nothing from an error.
 
 pub mod access;
+mod activity;
+pub mod ask;
 pub mod backups;
 pub mod doctor;
 mod explain;
@@ -30,6 +37,9 @@ pub mod status;
 mod stop;
 pub mod subscriptions;
 mod switchover;
+pub mod undo;
+pub mod usage;
+pub mod verify;
 
 use std::sync::Arc;
 
@@ -37,7 +47,7 @@ use tokio::sync::Semaphore;
 use understudy_api::error::RpcError;
 use understudy_database::Database;
 use understudy_member::node::NodeHandles;
-use understudy_rules::access::Caller;
+use understudy_rules::access::{Caller, Need};
 use understudy_subscriber::Workers;
 use understudy_types::{NameError, NodeName};
 
@@ -49,6 +59,7 @@ pub mod tasks {
     pub use crate::backups::scheduler::{BackupState, make_scheduled_backups};
     pub use crate::schedule::run_scheduled_switchovers;
     pub use crate::switchover::hand_over;
+    pub use crate::verify::schedule::run_scheduled_verifications;
 }
 
 /// The operations on one node and its cluster.
@@ -78,6 +89,11 @@ impl Admin {
     #[must_use]
     pub fn hiding_commands_without_users(self) -> Self {
         Self { commands_need_user: true, ..self }
+    }
+
+    /// The server makes the bundle, because the metrics and the log lie above this crate.
+    pub fn authorize_bundle(&self, caller: &Caller) -> Result<(), RpcError> {
+        self.door.admit(caller, "a debug bundle", Need::Admin).map(drop)
     }
 
     fn shows_commands(&self, caller: &Caller) -> bool {

@@ -23,7 +23,7 @@ use understudy_rules::access::Caller;
 use understudy_rules::state::command::{Command, Outcome, Rejection, StillCounted, apply};
 use understudy_rules::state::{ClusterState, majority};
 use understudy_types::text::shown;
-use understudy_types::{Generation, NodeId, WatchExt, WatchReceiverExt, address};
+use understudy_types::{Feature, Generation, NodeId, WatchExt, WatchReceiverExt, address};
 
 use self::replacement::plan_replacement;
 use crate::permit::Permit;
@@ -32,6 +32,7 @@ use crate::{Admin, parse_name};
 
 const REPLACEMENT: &str = "the replacement of a member";
 const REMOVAL: &str = "the removal of a member";
+const ADMISSION: &str = "the admission of a name";
 const MOVE: &str = "the new address of a member";
 /// How long a removal may take. The primary has to take the node off the sync list, and the voters change.
 const REMOVAL_MAX: Duration = Duration::from_secs(30);
@@ -68,6 +69,15 @@ impl Admin {
     ) -> Result<v1::RemoveMemberResponse, RpcError> {
         let permit = self.door.admit_change(caller, REMOVAL).await?;
         permit.audited(shown(&request.name), remove(&self.node, &permit, request).await)
+    }
+
+    pub async fn admit_member(
+        &self,
+        caller: &Caller,
+        request: v1::AdmitMemberRequest,
+    ) -> Result<v1::AdmitMemberResponse, RpcError> {
+        let permit = self.door.admit_change(caller, ADMISSION).await?;
+        permit.audited(shown(&request.name), admit(&self.node, &permit, &request.name).await)
     }
 
     pub async fn set_member_address(
@@ -189,6 +199,25 @@ fn check_majority_without(view: &NodeView, leaves: NodeId) -> Result<(), RpcErro
     Err(RpcError::refused(REMOVAL, &why))
 }
 
+/// Asks Raft even if the name seems to need no admission, because this node may not know of its removal yet.
+async fn admit(node: &NodeHandles, permit: &Permit, name: &str) -> Result<v1::AdmitMemberResponse, RpcError> {
+    let name = parse_name(name)?;
+    let until = Instant::now() + RETRY_TIMEOUT;
+    loop {
+        let cluster = node.view.with(|view| Arc::clone(&view.cluster));
+        permit.check(&cluster)?;
+        if !cluster.is_bootstrapped() {
+            return Err(RpcError::not_ready(ADMISSION, "this node does not know the cluster state yet"));
+        }
+        cluster.version.check(Feature::AdmitName).map_err(|error| RpcError::refused(ADMISSION, &error.to_string()))?;
+
+        let command = Command::AdmitName { generation: cluster.generation, name: name.clone() };
+        if propose(node, ADMISSION, command, until).await?.is_some() {
+            return Ok(v1::AdmitMemberResponse {});
+        }
+    }
+}
+
 /// Records the new address of a member that is not running at the old one.
 async fn set_address(
     node: &NodeHandles,
@@ -246,7 +275,7 @@ async fn set_address(
 }
 
 /// Returns `None` if the caller should plan again, because the command may be accepted a moment later.
-async fn propose(
+pub(crate) async fn propose(
     node: &NodeHandles,
     asked: &str,
     command: Command,

@@ -35,7 +35,7 @@ use self::primary::Primary;
 pub use self::primary::{replication_of, too_few_connected};
 use crate::doctor::security_warnings;
 use crate::switchover::missing_majority;
-use crate::{Admin, schedule};
+use crate::{Admin, schedule, verify};
 
 impl Admin {
     /// Every user may call this, because clients find the primary with it.
@@ -298,6 +298,8 @@ fn status(view: &NodeView, configured_name: &NodeName, confirmed_here: bool) -> 
         }),
         members: member_statuses(view),
         answered_by: own_name(cluster, view.me, configured_name),
+        // A delayed standby would answer the reads for other members with its old data.
+        relays: view.forwards() && !view.is_delayed(),
         // Only the primary knows these.
         waiting_commits: 0,
         oldest_waiting: None,
@@ -320,6 +322,8 @@ fn status(view: &NodeView, configured_name: &NodeName, confirmed_here: bool) -> 
         newest_version: ClusterVersion::NEWEST.get(),
         recovery: recovery_status(view),
         scheduled: scheduled(cluster),
+        verification: verify::status(cluster),
+        reseed: cluster.reseed.as_ref().map_or_else(String::new, |order| order.describe(cluster)),
         failover_off: !cluster.settings.automatic_failover,
         // A failed primary would not be replaced.
         tolerates_for_writes: if cluster.settings.automatic_failover { count(tolerance.for_writes) } else { 0 },

@@ -7,6 +7,10 @@ use crate::internal::Forwarded;
 
 /// A request with this metadata, whatever its value, is not passed on: a standby answers `NOT_PRIMARY`.
 pub const NO_FORWARD_HEADER: &str = "understudy-no-forward";
+/// Names the member for which a call is meant, or is [`THE_PRIMARY`]. With `forward_to_primary`, a node relays the call there.
+pub const MEMBER_HEADER: &str = "understudy-member";
+/// No member can have this name.
+pub const THE_PRIMARY: &str = "@primary";
 /// Has a [`Forwarded`] message. Only the peer port reads it.
 pub const FORWARDED_HEADER: &str = "understudy-forwarded-bin";
 

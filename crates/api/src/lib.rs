@@ -4,6 +4,7 @@
 
 mod backup;
 pub mod convert;
+mod diagnostics;
 pub mod error;
 pub mod forwarding;
 pub mod pipeline;

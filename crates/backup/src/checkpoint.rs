@@ -80,6 +80,23 @@ impl Drop for Checkpoint {
     }
 }
 
+/// A temporary directory beside the checkpoints. Dropping it, which needs a Tokio runtime, removes it in the background.
+#[derive(Debug)]
+pub struct ScratchDir(PathBuf);
+
+impl ScratchDir {
+    pub fn path(&self) -> &Path {
+        &self.0
+    }
+}
+
+impl Drop for ScratchDir {
+    fn drop(&mut self) {
+        let dir = std::mem::take(&mut self.0);
+        tokio::task::spawn_blocking(move || remove(&dir));
+    }
+}
+
 fn remove(dir: &Path) {
     if let Err(error) = std::fs::remove_dir_all(dir)
         && error.kind() != io::ErrorKind::NotFound
@@ -109,6 +126,13 @@ impl Checkpoints {
         let dir = data_dir.join("checkpoints");
         remove(&dir);
         Self { dir, digests: DigestCache::default(), created_count: AtomicU64::new(0) }
+    }
+
+    /// Blocks on IO.
+    pub fn scratch_dir(&self) -> Result<ScratchDir, CheckpointError> {
+        let dir = self.dir.join(self.created_count.fetch_add(1, Ordering::Relaxed).to_string());
+        std::fs::create_dir_all(&dir).map_err(CheckpointError::io("create", &dir))?;
+        Ok(ScratchDir(dir))
     }
 
     /// Creates a checkpoint and computes the digests of its files, most of which are cached. `purpose` is for the log.

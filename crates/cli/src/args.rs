@@ -1,6 +1,7 @@
 //! The arguments and the parsers of values that several commands share. Doc comments here are the help texts.
 
 mod keys;
+mod moment;
 mod read;
 mod security;
 mod time;
@@ -11,6 +12,7 @@ use clap::{Args, ValueEnum};
 use understudy_client::Options;
 
 pub use self::keys::{KEY_FLAGS, KeyArgs, KeySetArgs, RangeArgs};
+pub use self::moment::{Moment, parse_moment};
 pub use self::read::{ReadArgs, ReadFrom};
 pub use self::security::SecurityArgs;
 pub use self::time::{parse_time, parse_time_us};
@@ -23,8 +25,8 @@ pub use self::write::WriteArgs;
 /// Options of every command that connects to a cluster.
 #[derive(Debug, Clone, Args)]
 pub struct Global {
-    /// Addresses of nodes, host:port, comma separated; one is enough, except from outside a container network; https://
-    /// before one means TLS
+    /// Addresses of nodes, host:port, comma separated; one is enough, with forward_to_primary also a forwarded port or a
+    /// load balancer; https:// before one means TLS
     #[arg(
         long,
         global = true,

@@ -1,6 +1,8 @@
 //! The commands that show and change the cluster.
 
+pub mod activity;
 pub mod config;
+pub mod debug;
 pub mod doctor;
 pub mod events;
 pub mod failover;
@@ -9,3 +11,4 @@ pub mod members;
 pub mod restart;
 pub mod status;
 pub mod switchover;
+pub mod verify;

@@ -1,11 +1,12 @@
 //! The list of commands. Doc comments here, and on the arguments beside each command, are the help texts.
 
 mod foreign;
+mod groups;
 
 use std::ffi::OsString;
 use std::path::PathBuf;
 
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::Shell;
 use understudy_types::RestorePointName;
 
@@ -15,12 +16,15 @@ use crate::backup::base::args::BackupCommand;
 use crate::backup::recover::RecoverArgs;
 use crate::backup::restore::args::RestoreArgs;
 use crate::backup::wal::args::WalCommand;
+use crate::cluster::activity::ActivityArgs;
 use crate::cluster::config::ConfigArgs;
+use crate::cluster::debug::DebugCommand;
 use crate::cluster::failover::FailoverArgs;
 use crate::cluster::members::MembersCommand;
 use crate::cluster::restart::{RestartArgs, StopArgs};
 use crate::cluster::status::args::StatusArgs;
 use crate::cluster::switchover::SwitchoverArgs;
+use crate::cluster::verify::VerifyArgs;
 use crate::data::dump::args::DumpArgs;
 use crate::data::import::ImportCommand;
 use crate::data::kv::args::{DeleteArgs, GetArgs, PutArgs, ScanArgs};
@@ -29,6 +33,8 @@ use crate::data::load::args::LoadArgs;
 use crate::data::lock::args::LockArgs;
 use crate::data::prepared::PreparedCommand;
 use crate::data::txn::args::{IncrArgs, PrepareArgs, TxnArgs};
+use crate::data::undo::args::{ChangesArgs, UndoArgs};
+use crate::data::usage::UsageArgs;
 use crate::data::watch::args::WatchArgs;
 use crate::demo::args::DemoArgs;
 use crate::replication::slot::SlotCommand;
@@ -52,7 +58,9 @@ pub struct Cli {
 impl Cli {
     /// Parses a command line. The error for a command or flag of another system points to ours.
     pub fn from_words(words: Vec<OsString>) -> Result<Self, clap::Error> {
-        Self::try_parse_from(&words).map_err(|error| foreign::with_pointer(error, &words))
+        let mut command = groups::with_grouped_help(Self::command());
+        let matches = command.try_get_matches_from_mut(&words).map_err(|error| foreign::with_pointer(error, &words))?;
+        Self::from_arg_matches(&matches).map_err(|error| error.format(&mut command))
     }
 }
 
@@ -85,8 +93,17 @@ pub enum Command {
     },
     /// Explain what keeps an election from ending, or which node would take over now, and why no other
     Why,
+    /// Show who causes the load: the clients of all nodes, the busiest keys and slow calls; or end a connection
+    Activity(ActivityArgs),
+    /// Collect what a bug report needs
+    #[command(subcommand)]
+    Debug(DebugCommand),
+    /// Show what takes the space: keys and bytes by folder, the largest values, and the disk of each node
+    Usage(UsageArgs),
     /// Look for problems: settings, nodes, disks, clocks and backups, each with what to do about it
     Doctor,
+    /// Check that all members have the same data, and name the keys that differ
+    Verify(VerifyArgs),
     /// Make a new cluster of one surviving node, after a majority was lost permanently; its server must be stopped
     Recover(RecoverArgs),
     /// Make another node the primary, without losing commits and nearly without a pause
@@ -104,8 +121,12 @@ pub enum Command {
     /// List or change the members of the cluster
     #[command(subcommand)]
     Members(MembersCommand),
-    /// Show the replication state of every standby: sent, written, flushed and applied positions, and the lag
-    Replication,
+    /// Show the replication state and the lag of every standby
+    Replication {
+        /// Also show addresses, positions and times; -o json always does
+        #[arg(long)]
+        wide: bool,
+    },
     /// Show which standbys acknowledge commits, and list or cancel waiting commits
     Sync(SyncArgs),
     /// Make, list, advance and drop slots, which keep the WAL that a consumer still needs
@@ -161,9 +182,13 @@ pub enum Command {
     /// List, commit and roll back prepared transactions
     #[command(subcommand)]
     Prepared(PreparedCommand),
+    /// List recent commits: when, by whom, and which keys
+    Changes(ChangesArgs),
+    /// Take back commits, and keep all later work
+    Undo(UndoArgs),
     /// Write all keys and values to standard output as JSON lines, as they are at one position
     Dump(DumpArgs),
-    /// Load dumps, JSON lines or Debian control files, with many commits in parallel
+    /// Load dumps, JSON, CSV, exports of psql and Consul, or Debian control files
     Load(LoadArgs),
     /// Move the data of a running etcd into this cluster; for files, see load
     #[command(subcommand)]
@@ -185,7 +210,11 @@ pub enum Command {
     /// Show as which user, and from which address, a node sees this command
     Whoami,
     /// Check that a server answers at each endpoint; this needs no user, and a refusal counts as an answer
-    Ping,
+    Ping {
+        /// Also require that each node has caught up, and that a majority reaches it
+        #[arg(long)]
+        settled: bool,
+    },
     /// Print the version of this binary
     Version,
     /// Print a script that completes the arguments of this command in a shell

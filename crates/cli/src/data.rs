@@ -8,4 +8,6 @@ pub mod load;
 pub mod lock;
 pub mod prepared;
 pub mod txn;
+pub mod undo;
+pub mod usage;
 pub mod watch;

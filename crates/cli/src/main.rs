@@ -29,10 +29,10 @@ use understudy_telemetry::{handle, log};
 use crate::args::ReadArgs;
 use crate::backup::wal::args::WalCommand;
 use crate::backup::{promote, recover, restore, restore_point, wal};
-use crate::cluster::{config, doctor, events, failover, history, members, restart, status, switchover};
+use crate::cluster::{config, doctor, events, failover, history, members, restart, status, switchover, verify};
 use crate::command_line::{Cli, Command};
 use crate::data::import::ImportCommand;
-use crate::data::{dump, import, kv, lease, load, lock, prepared, txn, watch};
+use crate::data::{dump, import, kv, lease, load, lock, prepared, txn, undo, watch};
 use crate::exit::Exit;
 use crate::output::{one_line, print_note};
 use crate::replication::{slot, standbys, subscription, sync};
@@ -94,7 +94,7 @@ async fn run(cli: Cli, timeout: &Timeout) -> anyhow::Result<Exit> {
     let connect = || timeout.connect(&cli.global);
     let connect_to_read = async |read: &mut ReadArgs| {
         let client = connect().await?;
-        history::complete(&client, &mut read.at).await.map(|()| client)
+        history::resolve(&client, read).await.map(|()| client)
     };
     match cli.command {
         Command::Server(args) => server::run(args).await,
@@ -109,8 +109,12 @@ async fn run(cli: Cli, timeout: &Timeout) -> anyhow::Result<Exit> {
         Command::History => history::run(&connect().await?, output).await,
         Command::Members(command) => members::run(&connect().await?, output, command).await,
         Command::Events { limit } => events::events(&connect().await?, output, limit).await,
+        Command::Usage(args) => data::usage::run(&connect().await?, output, args).await,
+        Command::Activity(args) => cluster::activity::run(&connect().await?, output, args).await,
+        Command::Debug(command) => cluster::debug::run(&connect().await?, output, command).await,
         Command::Why => events::why(&connect().await?, output).await,
         Command::Doctor => doctor::run(&connect().await?, output).await,
+        Command::Verify(args) => verify::run(&connect().await?, output, args).await,
         Command::Recover(args) => recover::run(output, args).await,
         Command::Switchover(args) => switchover::run(&connect().await?, output, args).await,
         Command::Failover(args) => failover::run(&connect().await?, output, args).await,
@@ -120,7 +124,7 @@ async fn run(cli: Cli, timeout: &Timeout) -> anyhow::Result<Exit> {
         Command::Restart(args) => {
             restart::restart(&connect().await?, output, cli.global.timeout.map(|timeout| timeout.0), args).await
         }
-        Command::Replication => standbys::run(&connect().await?, output).await,
+        Command::Replication { wide } => standbys::run(&connect().await?, output, wide).await,
         Command::Sync(args) => sync::run(&connect().await?, output, args).await,
         Command::Slot(command) => slot::run(&connect().await?, output, command).await,
         Command::Subscription(command) => subscription::run(&connect().await?, &cli.global, command).await,
@@ -132,6 +136,8 @@ async fn run(cli: Cli, timeout: &Timeout) -> anyhow::Result<Exit> {
         Command::Put(args) => traced("put", async { kv::put(&connect().await?, output, args).await }).await,
         Command::Delete(args) => traced("delete", async { kv::delete(&connect().await?, output, args).await }).await,
         Command::Scan(mut args) => kv::scan(&connect_to_read(&mut args.read).await?, output, args).await,
+        Command::Changes(args) => undo::changes::run(&connect().await?, output, args).await,
+        Command::Undo(args) => undo::run(&connect().await?, output, args).await,
         Command::Incr(args) => traced("incr", async { txn::increment(&connect().await?, output, args).await }).await,
         Command::Txn(args) => traced("txn", txn::run(connect, output, args, None)).await,
         Command::Watch(args) => watch::run(&connect().await?, output, args).await,
@@ -151,7 +157,7 @@ async fn run(cli: Cli, timeout: &Timeout) -> anyhow::Result<Exit> {
         Command::Access(command) => access::run(&cli.global, command).await,
         Command::Login => access::login(&cli.global).await,
         Command::Whoami => access::who_am_i(&connect().await?, output).await,
-        Command::Ping => access::ping(&cli.global).await,
+        Command::Ping { settled } => access::ping(&cli.global, settled).await,
         Command::Version => version::run(output),
         Command::Completion { shell } => {
             let mut script = Vec::new();

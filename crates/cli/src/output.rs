@@ -3,6 +3,8 @@
 //! Labels, sites, settings and errors contain text that users chose. Nothing but [`print_bytes`] passes control characters on,
 //! and a cell, a field or a message stays on its line.
 
+mod value;
+
 use std::fmt::Display;
 use std::io::{self, Write};
 use std::time::{Duration, SystemTime};
@@ -10,7 +12,7 @@ use std::time::{Duration, SystemTime};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
-use comfy_table::{Cell, CellAlignment, Table, presets};
+use comfy_table::{Cell, CellAlignment, ColumnConstraint, Table, presets};
 use serde::{Deserialize, Serialize};
 use understudy_api::convert::timestamp_from_millis;
 use understudy_api::v1;
@@ -18,6 +20,7 @@ use understudy_server::settings::format_ms;
 pub use understudy_types::text::{bytes_text, one_line};
 use understudy_types::{Lsn, Position, millis};
 
+pub use self::value::{quoted_value, value_text};
 use crate::args::Output;
 use crate::exit::Exit;
 
@@ -51,6 +54,17 @@ impl Grid {
             .zip(&self.numeric)
             .map(|(text, numeric)| Cell::new_owned(one_line(&text)).set_alignment(alignment(*numeric)))
             .collect()
+    }
+
+    /// Leaves out the columns with these names.
+    pub fn hide(&mut self, names: &[&str]) {
+        let header = self.table.header().into_iter().flat_map(|row| row.cell_iter());
+        let titles: Vec<String> = header.map(Cell::content).collect();
+        for (column, title) in self.table.column_iter_mut().zip(titles) {
+            if names.contains(&title.as_str()) {
+                column.set_constraint(ColumnConstraint::Hidden);
+            }
+        }
     }
 
     /// The lines of the table, without trailing blanks and common indentation.
@@ -100,6 +114,11 @@ pub fn report(output: Output, text: &str, json: &impl Serialize) -> anyhow::Resu
         Output::Json => print_json(json)?,
     }
     Ok(Exit::Done)
+}
+
+/// The result of a command with a flag such as `--if-exists`, whose work was done before.
+pub fn report_unchanged(output: Output, why: &str) -> anyhow::Result<Exit> {
+    report(output, &format!("{}; nothing was changed\n", one_line(why)), &serde_json::json!({ "unchanged": true }))
 }
 
 pub fn json_line(value: &impl Serialize) -> anyhow::Result<String> {

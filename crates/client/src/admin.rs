@@ -3,7 +3,11 @@
 mod access;
 pub(crate) mod backup;
 pub(crate) mod cluster;
+mod diagnostics;
 pub(crate) mod preferred;
 pub(crate) mod restart;
 mod revisions;
 mod subscriptions;
+pub(crate) mod undo;
+mod usage;
+mod verify;

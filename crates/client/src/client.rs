@@ -260,7 +260,7 @@ impl Client {
         let nodes = &self.inner.locator.nodes;
         let answer = self.ask_once(&address, |mut node| async move { node.status(v1::StatusRequest {}).await }).await;
         if let Ok(status) = &answer {
-            nodes.learn(status.generation, status.members.iter().map(|member| member.address.as_str()));
+            nodes.note_status(&address, status);
         }
         (address, answer)
     }

@@ -50,6 +50,7 @@ mod transport;
 pub use admin::backup::BackupStream;
 pub use admin::preferred::{StatusError, preferred_status};
 pub use admin::restart::{RestartError, Restarted, RollingRestart, Stopped};
+pub use admin::undo::UndoStream;
 pub use call_error::CallError;
 pub use client::{Client, NodeAnswer, Read, Versioned};
 pub use coordination::election::{Election, Leader, LeaderStream, Leadership};

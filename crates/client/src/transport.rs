@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `nodes` | one multiplexed connection per node |
 //! | `link`, `login` | the credentials that a request carries, and the token |
+//! | `detour` | reaches a member through an endpoint if its own address does not work |
 //! | `pipeline` | lets frequent calls share one stream to their node |
 //! | `locate` | the background task that finds the primary |
 //! | `probe` | tells a node that is down from one that works on a long call |
@@ -16,6 +17,7 @@
 
 pub(crate) mod call;
 pub(crate) mod classify;
+mod detour;
 pub(crate) mod link;
 pub(crate) mod locate;
 mod login;

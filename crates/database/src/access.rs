@@ -14,6 +14,7 @@ use understudy_rules::access::{BuiltIn, Caller, KeyUse, Name, Need, Range, User,
 use understudy_store::{KeyRange, KeySet};
 use understudy_types::WatchExt;
 
+use crate::activity::note_read;
 use crate::quotas::{Quota, Quotas};
 
 /// Clones share the limits.
@@ -75,6 +76,10 @@ impl Guard {
         node: For,
         bytes: usize,
     ) -> Result<Admitted, RpcError> {
+        if let Need::Keys(keys) = need {
+            note_read(keys);
+        }
+
         let view = self.view.get();
         let user = user_in(&view, caller, operation, need, node)?;
         let quota = self.quotas.of(user);
@@ -123,6 +128,7 @@ impl Guard {
         keys: KeyUse<'_>,
         node: For,
     ) -> Result<Option<Quota>, RpcError> {
+        note_read(&[keys]);
         let quota = self.authorize(caller, operation, Need::Keys(&[keys]), node)?;
         admit(quota.as_ref(), caller, operation, 1, || 0)?;
         Ok(quota)

@@ -31,6 +31,7 @@ use self::route::Route;
 pub use self::route::{Forwarding, Hop, Primary};
 pub use self::transport::{Answer, Forwarder, Transport, lost};
 use crate::Database;
+use crate::activity::{Stage, stage};
 use crate::write::{Grouping, WriteRequest, WriteResults};
 
 /// The pause after a failed attempt. It doubles each time, and ends early when the route changes.
@@ -204,6 +205,7 @@ impl Database {
         deadline: Instant,
         attempt: impl Fn(Target, PerWrite<usize>) -> F,
     ) {
+        let _stage = stage(Stage::Forward);
         let forwarder = &*self.forwarder;
         let refusal = || self.view().refusal(OPERATION);
         let mut pause = PAUSE_MIN;

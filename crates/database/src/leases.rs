@@ -53,7 +53,9 @@ impl Database {
         self.reads.confirm(operation_of(&admitted.write.action), admitted.timeline, deadline).await?;
         match output {
             Output::Ttl(ttl) => Ok(ttl),
-            Output::None | Output::Results(_) => Err(RpcError::internal("the keep-alive has no TTL")),
+            Output::None | Output::Results(_) | Output::Reverted(_) => {
+                Err(RpcError::internal("the keep-alive has no TTL"))
+            }
         }
     }
 

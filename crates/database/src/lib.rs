@@ -4,8 +4,10 @@
 //! |---|---|
 //! | `access`, `quotas` | check the caller before anything else, and apply the caller's limits |
 //! | [`reads`] | decides whether this node may answer a read, at which position, and how long it waits for that |
+//! | [`activity`] | records what clients do: connections, open and slow calls, a sample of keys |
 //! | [`memory`] | lets calls wait for the memory of their requests and answers |
 //! | [`scan`] | reads a range page by page, as fast as the caller takes the pages |
+//! | [`usage`] | lists keys as folders, and tells how much space these take |
 //! | [`revisions`], [`ranges`] | the revisions of etcd's API, and its ranges with their counts |
 //! | [`watch`] | streams the committed changes of keys |
 //! | [`slots`] | replication slots and their consumers |
@@ -21,6 +23,7 @@
 //! front translates.
 
 mod access;
+pub mod activity;
 mod condition;
 pub mod forward;
 pub mod group;
@@ -36,6 +39,7 @@ pub mod slots;
 mod subscriptions;
 mod two_phase;
 pub mod txn;
+pub mod usage;
 pub mod watch;
 pub mod write;
 
@@ -52,7 +56,7 @@ use tokio::time::{Instant, timeout_at};
 use understudy_api::error::{Reason, RpcError};
 use understudy_engine::{Engine, Item, ReadError};
 use understudy_member::view::NodeView;
-use understudy_rules::access::{Caller, KeyUse};
+use understudy_rules::access::{Caller, KeyUse, Need};
 use understudy_store::{KeyRange, PageLimit, Scan, Values};
 use understudy_types::{Lsn, Position, SessionToken, WatchExt};
 use watch::Watches;
@@ -63,6 +67,7 @@ pub const READ_DEADLINE: Duration = Duration::from_secs(10);
 /// The database as this node serves it.
 pub struct Database {
     guard: Guard,
+    activity: Arc<activity::Activity>,
     forwarder: Arc<forward::Forwarder>,
     /// `None` while traces are off.
     tracer: Option<Arc<dyn write::WriteTracer>>,
@@ -71,6 +76,7 @@ pub struct Database {
     watches: Watches,
     slots: Slots,
     store_reads: StoreReads,
+    estimate_turns: Arc<Semaphore>,
     eras: revisions::KnownEras,
     counts: ranges::Counts,
     range_bytes_max: usize,
@@ -107,6 +113,7 @@ impl Database {
         let (guard, (eras, counts)) = (Guard::new(parts.view.clone()), Default::default());
         Self {
             guard,
+            activity: Arc::default(),
             forwarder,
             tracer,
             reads: Reads::new(parts),
@@ -114,6 +121,7 @@ impl Database {
             watches,
             slots,
             store_reads,
+            estimate_turns: usage::estimate_turns(),
             eras,
             counts,
             range_bytes_max,
@@ -124,6 +132,10 @@ impl Database {
     /// What this node knows of itself and the cluster.
     pub fn view(&self) -> Arc<NodeView> {
         self.reads.view().get()
+    }
+
+    pub fn activity(&self) -> &Arc<activity::Activity> {
+        &self.activity
     }
 
     pub fn commit_deadline(&self) -> Duration {
@@ -148,6 +160,19 @@ impl Database {
             quota.charge(key_bytes + value.as_ref().map_or(0, |found| found.value.len()));
         }
         Ok(Found { value, position, token: SessionToken { position, ..point.token } })
+    }
+
+    /// Admits a request that uses `keys` and reads the engine itself, and waits until this node may answer it.
+    pub async fn read_point(
+        &self,
+        caller: &Caller,
+        operation: &str,
+        keys: &[KeyUse<'_>],
+        consistency: &Consistency,
+        deadline: Instant,
+    ) -> Result<ReadPoint, RpcError> {
+        self.guard.admit(caller, operation, Need::Keys(keys), consistency.answered_by(), 0)?;
+        self.reads.point(operation, consistency, deadline).await
     }
 
     /// Reads at `point`, or later, and returns the position. A standby that catches up may apply more than `history_retention` in
@@ -235,6 +260,7 @@ impl StoreReads {
         position: Position,
         read: impl FnOnce() -> Result<T, ReadError> + Send + 'static,
     ) -> Result<T, RpcError> {
+        let _stage = activity::stage(activity::Stage::Read);
         let permit = Arc::clone(&self.0).acquire_owned().await.expect("the semaphore is never closed");
         // The permit stays with the read and its result, even if the caller goes away.
         match tokio::task::spawn_blocking(move || (read(), permit)).await {

@@ -20,6 +20,8 @@ pub use shares::Reserved;
 use tokio::time::{Instant, timeout_at};
 use understudy_api::error::RpcError;
 
+use crate::activity::{Stage, stage};
+
 /// A smaller answer needs no reservation. Each request needs about as much in any case.
 pub const COUNTED_BYTES_MIN: usize = 8 << 10;
 
@@ -91,6 +93,7 @@ impl Room {
         let Some(room) = &self.0 else { return Ok(()) };
         drop(self.take());
 
+        let _stage = stage(Stage::Admission);
         let granted = room.account.reserve(Tier::Unread, bytes);
         let grant = match room.deadline {
             Some(deadline) => timeout_at(deadline, granted).await.map_err(|_| room.account.refusal())?,

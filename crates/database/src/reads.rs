@@ -38,6 +38,7 @@ use understudy_rules::resources::memory::MemoryPlan;
 use understudy_types::{Position, SessionToken, TimelineHistory, TimelineId, WatchExt, WatchReceiverExt};
 
 use crate::access::For;
+use crate::activity::{Stage, stage};
 use rounds::Rounds;
 pub use rounds::{Includes, PrimaryLink};
 
@@ -239,6 +240,7 @@ impl Reads {
             self.check_position(*position)?;
         }
 
+        let _stage = stage(Stage::Position);
         let linearizable = matches!(consistency, Consistency::Linearizable { .. });
         let mut asks_primary = false;
         if linearizable {

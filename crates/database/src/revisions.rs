@@ -26,6 +26,7 @@ use understudy_types::{Feature, Lsn, Position, RevisionBump, SyncMode, SystemId,
 
 use crate::Database;
 use crate::access::For;
+use crate::activity::{Stage, stage};
 use crate::forward::{Origin, RequestKind, Target};
 use crate::reads::Consistency;
 
@@ -242,6 +243,7 @@ impl Database {
         deadline: Instant,
     ) -> Result<Point, RpcError> {
         self.guard.authorize(caller, OPERATION, Need::User, For::AnyNode)?;
+        let _stage = stage(Stage::Position);
         if let Some(enough) = enough {
             let visible = Consistency::Eventual { max_staleness_ms: None };
             let position = self.reads.point(OPERATION, &visible, deadline).await?.position;

@@ -74,7 +74,7 @@ impl Database {
     ) -> Result<Option<Vec<StepResult>>, RpcError> {
         let result = match output {
             Output::Results(result) => Some(result),
-            Output::None | Output::Ttl(_) => Box::pin(self.replay(txn, position)).await?,
+            Output::None | Output::Ttl(_) | Output::Reverted(_) => Box::pin(self.replay(txn, position)).await?,
         };
 
         let results = result.map(|result| result.results);

@@ -35,6 +35,7 @@ use understudy_types::{Lsn, Position};
 use understudy_wal::Op;
 
 use crate::access::{For, Reader, keys_of};
+use crate::activity::{WatchGuard, note_watch};
 use crate::condition::Condition;
 use crate::memory::Room;
 use crate::quotas::paced_bytes;
@@ -157,6 +158,7 @@ impl Database {
             disk_reads: self.watches.disk_reads.clone(),
             room: Room::default(),
             _slot: slot,
+            _listed: note_watch(),
         })
     }
 }
@@ -182,6 +184,7 @@ pub struct Watch {
     disk_reads: StoreReads,
     room: Room,
     _slot: OwnedSemaphorePermit,
+    _listed: Option<WatchGuard>,
 }
 
 impl Watch {

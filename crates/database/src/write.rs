@@ -20,7 +20,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use understudy_api::error::RpcError;
 use understudy_engine::{
-    Action, Author, CommitError, Engine, Executed, Hold, PerWrite, Step, Ticket, TraceContext, Write,
+    Action, Author, CommitError, Engine, Executed, Hold, Output, PerWrite, Step, Ticket, TraceContext, Write,
 };
 use understudy_member::view::NodeView;
 use understudy_rules::access::Caller;
@@ -29,6 +29,7 @@ use understudy_types::{Feature, NodeId, RequestId, TimelineId, WatchExt};
 use self::errors::RoleCheck;
 pub use self::request::{Grouping, TraceParent, WriteRequest, WriteSpan, WriteTracer, Written, random_request_id};
 use crate::access::writes::{COMMIT, operation_of};
+use crate::activity::{Stage, note_lease, note_write, stage};
 use crate::forward::{Forwarding, Origin};
 use crate::quotas::Quota;
 use crate::{Database, leases, two_phase};
@@ -66,8 +67,8 @@ struct ListAdmission<'a> {
     /// `None` if this node is not the primary.
     primary: Option<(&'a Engine, TimelineId)>,
     grouping: Grouping,
-    /// Whether one check has already allowed all writes.
-    is_granted: bool,
+    /// Set if one check has already allowed all writes.
+    granted: Option<Author>,
 }
 
 impl Database {
@@ -80,6 +81,7 @@ impl Database {
         grouping: Grouping,
         deadline: Instant,
     ) -> WriteResults {
+        requests.iter().for_each(|request| note_write(&request.action));
         if self.forwards(origin.forwarding) {
             return Box::pin(self.forward_writes(origin, requests, grouping, deadline)).await;
         }
@@ -93,7 +95,9 @@ impl Database {
         request: WriteRequest,
         deadline: Instant,
     ) -> Result<Written, RpcError> {
-        self.write(origin, std::slice::from_ref(&request), Grouping::Independent, deadline).await?.remove(0)
+        let result =
+            self.write(origin, std::slice::from_ref(&request), Grouping::Independent, deadline).await?.remove(0);
+        result.inspect(|written| note_lease(&request.action, written))
     }
 
     /// A write of this server, after the operation that needs it has checked its own caller.
@@ -119,6 +123,7 @@ impl Database {
             Box::pin(self.wait_for_queue(Duration::ZERO, deadline)).await;
         }
 
+        let _stage = stage(Stage::Commit);
         let mut pending = self.begin_writes(caller, requests, grouping)?;
         Ok(match &mut pending[..] {
             [single] => PerWrite::from_buf([self.finish_write(caller, single, deadline).await]),
@@ -135,9 +140,9 @@ impl Database {
     ) -> Result<PerWrite<PendingWrite>, RpcError> {
         let view = self.view();
         let primary = view.engine.as_ref().and_then(|engine| Some((engine, engine.primary_timeline()?)));
-        let mut list = ListAdmission { caller, view: &view, primary, grouping, is_granted: false };
+        let mut list = ListAdmission { caller, view: &view, primary, grouping, granted: None };
         if grouping == Grouping::Batch {
-            list.is_granted = self.guard.admit_batch(&view, caller, requests)?;
+            list.granted = self.guard.admit_batch(&view, caller, requests)?;
             primary.ok_or_else(|| view.refusal(COMMIT))?;
         }
 
@@ -165,12 +170,12 @@ impl Database {
         request: &WriteRequest,
         trace: Option<TraceContext>,
     ) -> Result<AdmittedWrite, RpcError> {
-        let &ListAdmission { caller, view, primary, grouping, is_granted } = list;
+        let &ListAdmission { caller, view, primary, grouping, .. } = list;
         let action = &request.action;
-        let (author, quota) = match grouping {
-            Grouping::Independent => self.guard.admit_write(view, caller, action)?,
-            Grouping::Batch if is_granted => (Author::ANYONE, None),
-            Grouping::Batch => self.guard.authorize_write(view, caller, action)?,
+        let (author, quota) = match (grouping, &list.granted) {
+            (Grouping::Independent, _) => self.guard.admit_write(view, caller, action)?,
+            (Grouping::Batch, Some(author)) => (author.clone(), None),
+            (Grouping::Batch, None) => self.guard.authorize_write(view, caller, action)?,
         };
         if let Action::Prepare { txn, .. } = action {
             two_phase::check_preparable(txn)?;
@@ -265,6 +270,11 @@ impl Database {
                 written.succeeded = succeeded;
                 written.results = self.results_of(txn, output, committed.position, admitted.quota.as_ref()).await?;
                 written.revision = self.revision_of_commit(committed.position);
+            }
+            Action::Revert(_) => {
+                if let Output::Reverted(outcomes) = output {
+                    written.reverted = outcomes;
+                }
             }
             Action::Grant { lease, .. } => written.lease = Some(*lease),
             Action::KeepAlive(_) => {

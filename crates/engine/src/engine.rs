@@ -15,7 +15,7 @@ use understudy_wal::{Files, Recovery, Wal, WalConfig};
 use crate::apply::applier::Applier;
 use crate::apply::checkpointer::Checkpointer;
 use crate::apply::gc::ages::Ages;
-use crate::apply::hold::Hold;
+use crate::apply::hold::{self, Hold};
 use crate::clock::Clock;
 use crate::config::EngineConfig;
 use crate::error::{
@@ -165,12 +165,12 @@ impl Engine {
     /// must learn of it: see [`Engine::set_history_needed`]. `None` if some of it may be gone already.
     pub fn hold_history(&self, at: Lsn) -> Option<Hold> {
         let is_there = at >= self.store().horizon().versions_below;
-        is_there.then(|| Hold::new(&self.shared().history_holds, at))
+        is_there.then(|| Hold::new(&self.shared().history_holds, "a scan".into(), at))
     }
 
     /// The lowest position of all holds of history on this node; `None` without holds.
     pub fn held_history(&self) -> Option<Lsn> {
-        self.shared().history_holds.with(|holds| holds.values().min().copied())
+        self.shared().history_holds.with(hold::lowest)
     }
 
     /// Sets the lowest positions at which this node and the standbys are reading; `None` if there is none. The primary
@@ -192,6 +192,11 @@ impl Engine {
     /// Lets commits record the metadata of their keys, once the cluster version allows it.
     pub fn allow_metadata(&self) {
         self.shared().metadata_allowed.store(true, Ordering::Relaxed);
+    }
+
+    /// Lets commits record their user, once the cluster version allows it.
+    pub fn allow_users(&self) {
+        self.shared().users_allowed.store(true, Ordering::Relaxed);
     }
 
     /// Changes when a request that has met a lock may get another answer: a prepared transaction was finished, or the

@@ -1,6 +1,8 @@
 //! Reads at a position, which must be visible and not below the horizon. All but the cached ones block on reads of the store.
 
 pub(crate) mod changes;
+pub(crate) mod digests;
+mod usage;
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -216,16 +218,18 @@ impl Engine {
         let found = read(&mut *shared.store.snapshot(at));
         // A refusal may also come from versions that were dropped meanwhile.
         shared.check_horizon(at)?;
-        found.map_err(|halt| {
-            if let Halt::Refused(refusal) = halt {
-                return ReadError::Refused(refusal);
-            }
-            let source = Arc::new(halt.into_store_error());
-            if source.is_damage() {
-                shared.fail(EngineFailure::Store(Arc::clone(&source)));
-            }
-            ReadError::Store(source)
-        })
+        found.map_err(|halt| self.read_error(halt))
+    }
+
+    fn read_error(&self, halt: Halt) -> ReadError {
+        if let Halt::Refused(refusal) = halt {
+            return ReadError::Refused(refusal);
+        }
+        let source = Arc::new(halt.into_store_error());
+        if source.is_damage() {
+            self.shared().fail(EngineFailure::Store(Arc::clone(&source)));
+        }
+        ReadError::Store(source)
     }
 }
 

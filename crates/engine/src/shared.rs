@@ -83,6 +83,8 @@ pub(crate) struct Shared {
     pub stopping: watch::Sender<bool>,
     /// See [`crate::Engine::allow_metadata`].
     pub metadata_allowed: AtomicBool,
+    /// See [`crate::Engine::allow_users`].
+    pub users_allowed: AtomicBool,
     pub stats: Mutex<TxnStats>,
     /// See [`crate::Engine::locks_released`].
     pub locks_released: watch::Sender<()>,
@@ -135,6 +137,7 @@ impl Shared {
             shutdown_requested: watch::Sender::new(false),
             stopping: watch::Sender::new(false),
             metadata_allowed: AtomicBool::new(false),
+            users_allowed: AtomicBool::new(false),
             stats: Mutex::default(),
             locks_released: watch::Sender::new(()),
             observer: OnceLock::new(),
@@ -151,6 +154,10 @@ impl Shared {
 
     pub(crate) fn observer(&self) -> Option<&dyn Observer> {
         self.observer.get().map(|observer| &**observer)
+    }
+
+    pub(crate) fn allows_users(&self) -> bool {
+        self.users_allowed.load(Ordering::Relaxed)
     }
 
     pub(crate) fn allows_metadata(&self) -> bool {

@@ -9,6 +9,7 @@ pub(crate) mod pending;
 pub(crate) mod queue;
 pub(crate) mod reply;
 pub(crate) mod request;
+pub(crate) mod revert;
 pub(crate) mod sequencer;
 pub(crate) mod space;
 pub(crate) mod submit;

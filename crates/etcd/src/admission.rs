@@ -23,6 +23,7 @@ use tonic::body::Body;
 use tower::Service;
 use understudy_admin::access::Logins;
 use understudy_api::error::RpcError;
+use understudy_database::activity::note_caller;
 use understudy_front::credentials::{authorization, credentials};
 use understudy_member::view::NodeView;
 use understudy_net::listen::keeps_alive;
@@ -109,6 +110,7 @@ impl Gate {
         }
         request.headers_mut().remove(TOKEN);
         request.headers_mut().remove(AUTHORIZATION);
+        note_caller(&view.cluster.access, &credentials);
         Ok(Caller::Client(credentials))
     }
 }

@@ -31,6 +31,7 @@ use understudy_etcd_api::mvccpb::KeyValue;
 pub(crate) use understudy_front::call::Call;
 use understudy_store::KeyRange;
 use understudy_telemetry::Telemetry;
+use understudy_telemetry::handle::ReadTimer;
 use understudy_types::{LeaseId, Position};
 
 use crate::error::translate;
@@ -110,6 +111,10 @@ impl Backend {
             false => answer.as_mut().poll(context),
         });
         checked.await
+    }
+
+    pub(crate) fn time_range(&self, is_serializable: bool) -> ReadTimer {
+        self.0.telemetry.read(if is_serializable { v1::Consistency::Eventual } else { v1::Consistency::Linearizable })
     }
 
     /// Runs a native transaction that only reads.

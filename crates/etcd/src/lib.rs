@@ -32,7 +32,7 @@ mod probes;
 mod snapshot;
 mod watch;
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -55,6 +55,7 @@ use understudy_front::http2::etcd_builder;
 use understudy_front::metered::MeteredLayer;
 use understudy_front::open_calls::OpenCalls;
 use understudy_front::starting::{Front, StartingLayer, Startup};
+use understudy_front::tracked::{Api, TrackedLayer};
 use understudy_member::node::NodeHandles;
 use understudy_net::Listener;
 use understudy_net::listen::{self, PlacedLayer, Places};
@@ -77,6 +78,8 @@ const STREAM_BYTES_MAX: usize = 2 * KEY_BYTES_MAX + (1 << 10);
 /// For a request that needs no user. A name and the longest password fit.
 const OPEN_BYTES_MAX: usize = 8 << 10;
 
+static API: LazyLock<Api> = LazyLock::new(|| Api::new("etcd", understudy_etcd_api::FILE_DESCRIPTOR_SET));
+
 /// What the port shares with the client port.
 pub struct Parts<'a> {
     pub node: &'a NodeHandles,
@@ -97,6 +100,7 @@ pub struct Parts<'a> {
 pub fn serve(listener: Box<dyn Listener>, parts: Parts<'_>) -> BoxFuture<'static, Result<(), tonic::transport::Error>> {
     let Parts { node, database, admin, operating, budget, places, health, telemetry, startup, stop } = parts;
     let Operating { logins, users, operators, strangers } = operating;
+    let tracked = TrackedLayer { activity: Arc::clone(database.activity()), api: &API };
     let backend = Backend::new(database, telemetry.clone());
 
     macro_rules! budgeted {
@@ -152,6 +156,7 @@ pub fn serve(listener: Box<dyn Listener>, parts: Parts<'_>) -> BoxFuture<'static
         }))
         .layer(layer_fn(move |inner| Counted { inner, metrics: Arc::clone(&metrics) }))
         .layer(MeteredLayer::new(telemetry.clone()))
+        .layer(tracked)
         .layer(PlacedLayer)
         .layer(StartingLayer { startup, front: Front::Etcd })
         .layer(layer_fn(move |inner| Admission { inner, gate: Arc::clone(&gate) }))

@@ -12,6 +12,7 @@ use tower::{Layer, Service};
 use understudy_admin::access::Logins;
 use understudy_api::error::RpcError;
 use understudy_api::pipeline::PIPELINE_PATH;
+use understudy_database::activity::{Stage, note_caller, set_stage};
 use understudy_member::view::NodeView;
 use understudy_rules::access::Caller;
 use understudy_types::text::shown;
@@ -28,6 +29,8 @@ pub const OPEN_PATHS: [&str; 4] = [
 
 /// The caller that the layer of the port has found. Without one, the call fails.
 pub fn caller<T>(request: &tonic::Request<T>) -> Result<Caller, Status> {
+    // Every handler begins here.
+    set_stage(Stage::Run);
     let caller = request.extensions().get::<Caller>().cloned();
     Ok(caller.ok_or_else(undetermined)?)
 }
@@ -99,14 +102,19 @@ impl<S: Service<Request<Body>>> Service<Request<Body>> for WithCaller<S> {
 
 fn client(logins: &Logins, request: &mut Request<Body>) -> Option<Caller> {
     let view = logins.view();
-    let caller = Caller::Client(credentials(logins, &view, request)?);
+    let credentials = credentials(logins, &view, request)?;
+    note_caller(&view.cluster.access, &credentials);
+    let caller = Caller::Client(credentials);
     request.headers_mut().remove(http::header::AUTHORIZATION);
     if let Some(refusal) = early_refusal(&view, &caller, request.uri().path()) {
-        // The body is never read. The router still sees the request, so that made-up paths get no series in the metrics.
-        let failing = futures::stream::iter([Err::<Bytes, _>(Status::from(refusal))]);
-        *request.body_mut() = Body::new(AnyBody::from_stream(failing));
+        *request.body_mut() = failing_body(refusal.into());
     }
     Some(caller)
+}
+
+/// Replaces the body of a refused request. The router still sees the request, so that made-up paths get no series in the metrics.
+pub fn failing_body(refusal: Status) -> Body {
+    Body::new(AnyBody::from_stream(futures::stream::iter([Err::<Bytes, _>(refusal)])))
 }
 
 fn admission(logins: Arc<Logins>, request: &mut Request<Body>) -> Admission {
@@ -115,7 +123,9 @@ fn admission(logins: Arc<Logins>, request: &mut Request<Body>) -> Admission {
     request.headers_mut().remove(http::header::AUTHORIZATION);
     Admission::new(move || {
         let view = logins.view();
-        let caller = Caller::Client(credentials(&logins, &view, &head).ok_or_else(undetermined)?);
+        let credentials = credentials(&logins, &view, &head).ok_or_else(undetermined)?;
+        note_caller(&view.cluster.access, &credentials);
+        let caller = Caller::Client(credentials);
         early_refusal(&view, &caller, PIPELINE_PATH).map_or(Ok(caller), Err)
     })
 }
@@ -165,7 +175,7 @@ mod tests {
     async fn the_body_of_a_caller_without_a_user_is_not_read() {
         const COMMIT: &str = "/understudy.v1.Kv/Commit";
         assert_eq!(refusal(true, COMMIT, None).await, Some(Reason::Unauthenticated));
-        let member = Subject::Member("app".parse().unwrap());
+        let member = Subject::Member("app".parse::<understudy_types::NodeName>().unwrap().into());
         assert_eq!(refusal(true, COMMIT, Some(member)).await, Some(Reason::Unauthenticated));
         assert_eq!(refusal(true, COMMIT, Some(Subject::User("app".to_owned()))).await, None);
         assert_eq!(refusal(false, COMMIT, None).await, None);

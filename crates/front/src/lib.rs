@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`http2`], [`frames`] | the settings of connections, and the framing of messages |
 //! | [`metered`] | counts requests by method and status |
+//! | [`tracked`] | records connections and calls for `understudy activity` |
 //! | [`starting`] | holds requests until a new process has caught up with its cluster |
 //! | [`caller`], [`credentials`] | find out who sends a request |
 //! | [`monitors`] | lets only monitors read the metrics |
@@ -23,6 +24,7 @@ pub mod metered;
 pub mod monitors;
 pub mod open_calls;
 pub mod starting;
+pub mod tracked;
 
 use std::sync::Arc;
 

@@ -34,7 +34,7 @@ const TIMEOUT_HEADER: &str = "grpc-timeout";
 /// The header has at most eight digits.
 const TIMEOUT_MS_MAX: u128 = 99_999_999;
 /// The calls of applications. Those of operators never wait, because they tell why a node does not start.
-const APPLICATION_CALLS: [&str; 5] = ["Kv/", "Pipeline/", "Leases/", "TwoPhase/", "Revisions/"];
+pub const APPLICATION_CALLS: [&str; 5] = ["Kv/", "Pipeline/", "Leases/", "TwoPhase/", "Revisions/"];
 const OPERATION: &str = "the request";
 
 /// Whether this process has caught up with its cluster. That happens once.

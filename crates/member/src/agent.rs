@@ -53,6 +53,7 @@ use understudy_types::{WatchExt, WatchReceiverExt, millis};
 
 use crate::directory::identity::DataDirError;
 use crate::directory::promises::PromiseFile;
+use crate::directory::reseed::Order;
 use crate::directory::seed_wait::SeedWait;
 use crate::mesh::MeshEvent;
 use crate::node::{NodeError, NodeHandles};
@@ -137,6 +138,7 @@ impl Agent {
         opener: DataOpener,
         promise_file: PromiseFile,
         seed_wait: SeedWait,
+        reseeded: Option<Order>,
     ) -> Self {
         let leadership = node.control.leadership().get();
         Self {
@@ -153,7 +155,7 @@ impl Agent {
             role: Role::Idle,
             attempts: Attempts::default(),
             relay: RelayChoice::default(),
-            repair: Repair::new(seed_wait),
+            repair: Repair::new(seed_wait, reseeded),
             settings: AppliedSettings::default(),
             archiving: Archiving::start(&node),
             outage: Outage::default(),

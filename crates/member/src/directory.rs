@@ -4,8 +4,10 @@
 //! |---|---|
 //! | [`identity`], [`promises`], [`damage`] | its identity, the node's persistent promises, and damaged data |
 //! | `opening` | joins the cluster and opens the data |
+//! | `former`, `staging` | set aside the data of a removed member, and restore while the server runs |
 //! | [`disk`] | measures the free space and keeps a reserve |
 //! | `seed_wait` | how long a delayed standby has waited for its seed |
+//! | `reseed` | keeps the old data after a seed that an operator has ordered |
 //! | `vanish` | notices a data directory that is no longer at its path |
 //! | [`recovery`] | restored data that belongs to no cluster yet, such as a standby that follows an archive |
 //! | [`users`], [`regain`] | keep the users in the repository, and let the owner of the directory become an admin |
@@ -13,12 +15,15 @@
 
 pub mod damage;
 pub mod disk;
+pub(crate) mod former;
 pub mod identity;
 pub(crate) mod opening;
 pub mod promises;
 pub mod recovery;
 pub mod regain;
+pub(crate) mod reseed;
 pub(crate) mod seed_wait;
+pub(crate) mod staging;
 pub mod survivor;
 pub mod users;
 pub(crate) mod vanish;

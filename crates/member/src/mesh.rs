@@ -63,8 +63,9 @@ pub const EVENTS_MAX: usize = 1024;
 
 #[derive(Debug)]
 pub enum MeshEvent {
-    /// A report has arrived, at the time `at`. `fetch_order` is set only by the Raft leader.
-    Report { from: NodeId, report: Box<NodeReport>, fetch_order: Option<FetchOrder>, at: Instant },
+    /// A report has arrived, at the time `at`. `fetch_order` is set only by the Raft leader. `is_inbound` means that
+    /// the sender has opened the stream.
+    Report { from: NodeId, report: Box<NodeReport>, fetch_order: Option<FetchOrder>, at: Instant, is_inbound: bool },
     /// Another node has opened its beat stream to this node.
     Opened { from: NodeId },
     /// The beat stream of another node has ended.
@@ -168,6 +169,8 @@ pub struct MeshHandles {
     pub heard: Arc<Heard>,
     pub answered: Arc<Answered>,
     pub strangers: Strangers,
+    /// `host:port` at which other nodes reach this one.
+    pub address: Arc<str>,
     pub observer: Option<Arc<dyn NodeObserver>>,
 }
 

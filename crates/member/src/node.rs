@@ -14,7 +14,7 @@
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use futures::future::LocalBoxFuture;
 use tokio::sync::{Mutex, RwLock, mpsc, watch};
@@ -22,6 +22,7 @@ use tokio_util::sync::CancellationToken;
 use understudy_backup::checkpoint::Checkpoints;
 use understudy_backup::seed::{SeedSender, SeedSenderSettings, swap};
 use understudy_engine::{Engine, Mark};
+use understudy_rules::access::InitialAdmin;
 use understudy_rules::reads::read_lease::Grants;
 use understudy_rules::resources::disk::DiskSpace;
 use understudy_rules::resources::memory::MemoryPlan;
@@ -39,7 +40,7 @@ use crate::directory::opening::DataOpener;
 use crate::directory::promises::PromiseFile;
 use crate::directory::recovery::{Promoter, RecoveryTask, StandbyOf};
 use crate::directory::seed_wait::SeedWait;
-use crate::directory::{users, vanish};
+use crate::directory::{reseed, users, vanish};
 pub use crate::error::NodeError;
 use crate::exposure::Exposure;
 use crate::machine::Machine;
@@ -49,6 +50,7 @@ use crate::mesh::confirmer::Confirmer;
 use crate::mesh::distance;
 use crate::mesh::freshness::boot_ms;
 use crate::mesh::join::JoinService;
+use crate::mesh::join::automatic::{self, AutoJoin, InitialRestore};
 use crate::mesh::{EVENTS_MAX, Me, MeshEvent, MeshHandles, MeshService, Outgoing, VoterState};
 use crate::view::NodeView;
 
@@ -72,12 +74,17 @@ pub struct NodeConfig {
     pub initial_cluster: InitialCluster,
     /// Members of an existing cluster that a new node asks to add it, `host:port` for other nodes.
     pub join: Vec<String>,
+    pub auto_join: Option<AutoJoin>,
+    /// How long the node listens for an existing cluster before it creates one; `None` for what suits the network.
+    pub creation_wait: Option<Duration>,
     /// The archive that the node follows, until its data is promoted.
     pub standby_of: Option<StandbyOf>,
     /// Of a new cluster.
     pub segment_size: SegmentSize,
     /// Of a new cluster.
     pub settings: Settings,
+    /// Of a new cluster, and of this node until it has a cluster.
+    pub initial_admin: Option<InitialAdmin>,
     /// The node votes and holds no data.
     pub witness: bool,
     /// Whether this node runs the shell commands that settings give.
@@ -87,6 +94,12 @@ pub struct NodeConfig {
     pub memory: MemoryPlan,
     pub tags: Tags,
     pub exposure: Exposure,
+}
+
+impl NodeConfig {
+    pub(crate) fn restore(&self) -> Option<&InitialRestore> {
+        self.auto_join.as_ref()?.restore.as_ref()
+    }
 }
 
 /// Sees what the engine and the mesh do, for metrics and traces.
@@ -135,6 +148,10 @@ impl NodeDir {
         Ok(Self { machine, data_dir, space, checkpoints })
     }
 
+    pub fn belongs_to_cluster(&self) -> bool {
+        self.data_dir.identity().system_id != SystemId::default()
+    }
+
     pub fn node_id(&self) -> NodeId {
         self.data_dir.identity().node_id
     }
@@ -144,6 +161,7 @@ impl NodeDir {
 /// may be open. Blocks on IO.
 pub(crate) fn complete_replacements(data_dir: &Path) -> Result<(), NodeError> {
     if swap::is_due(data_dir) {
+        reseed::set_old_data_aside(data_dir)?;
         damage::forget(data_dir)?;
     }
     swap::complete(data_dir)?;
@@ -157,7 +175,7 @@ pub enum Ended {
     Stopped,
     /// Its restored data was promoted: the next start creates the cluster.
     Promoted,
-    /// An operator wants it to start again, or its admission needs that.
+    /// An operator wants it to start again, or its admission or `auto_join` needs that.
     Restarting,
 }
 
@@ -166,6 +184,8 @@ pub struct Node {
     handles: Arc<NodeHandles>,
     segment_size: SegmentSize,
     known_system_id: SystemId,
+    /// The node has started with restored data, for which it creates a cluster.
+    is_restored: bool,
     agent: Agent,
     events: mpsc::Receiver<MeshEvent>,
     /// Runs instead of the agent.
@@ -183,7 +203,8 @@ impl Node {
         stop_serving: CancellationToken,
     ) -> Result<Self, NodeError> {
         let NodeDir { machine, data_dir, space, checkpoints } = dir;
-        if data_dir.new_cluster().is_some() {
+        let is_restored = data_dir.new_cluster().is_some();
+        if is_restored {
             config.initial_cluster = InitialCluster::from([(config.name.clone(), config.address.clone())]);
         }
         let identity = data_dir.identity();
@@ -201,6 +222,8 @@ impl Node {
         let (files, path, has_data) = (Arc::clone(&machine.files), data_dir.path().to_owned(), data_dir.has_data());
         let promises = run_blocking(move || PromiseFile::open(files, &path, has_data)).await?;
         let seed_wait = SeedWait::open(Arc::clone(&machine.files), data_dir.path()).await;
+        let path = data_dir.path().to_owned();
+        let reseeded = run_blocking(move || reseed::last_done(&path)).await?;
         let promised = promises.get();
         let voter_state = watch::Sender::new(VoterState {
             system_id: known_system_id,
@@ -228,6 +251,7 @@ impl Node {
             heard: Arc::default(),
             answered: Arc::default(),
             strangers: Default::default(),
+            address: config.address.as_str().into(),
             observer: Some(Arc::clone(&observer)),
         };
         let sending = Arc::clone(&observer);
@@ -281,8 +305,8 @@ impl Node {
         let restored = data_dir.recovery().cloned();
         let recovery = is_recovering.then(|| RecoveryTask::new(Arc::clone(&handles), promotions, restored));
         let opener = DataOpener::new(Arc::clone(&handles), data_dir);
-        let agent = Agent::new(Arc::clone(&handles), opener, promises, seed_wait);
-        Ok(Self { handles, segment_size, known_system_id, agent, events, recovery })
+        let agent = Agent::new(Arc::clone(&handles), opener, promises, seed_wait, reseeded);
+        Ok(Self { handles, segment_size, known_system_id, is_restored, agent, events, recovery })
     }
 
     pub fn handles(&self) -> &Arc<NodeHandles> {
@@ -311,6 +335,7 @@ impl Node {
         let mut raft_failure = self.handles.control.failure();
         let mut data_failure = self.handles.failure.subscribe();
         let recovery = self.recovery.take();
+        let is_restored = self.is_restored;
         let (node, agent, events) = (&self.handles, &mut self.agent, &mut self.events);
         // The parts that a running node never moves.
         let dir = &node.config.data_dir;
@@ -323,14 +348,20 @@ impl Node {
                 Some(Verdict::StartAgain) => return Ok(Ended::Restarting),
                 Some(Verdict::Admitted) => {}
             }
-            match recovery {
-                Some(recovery) => recovery.run().await,
-                None => agent.run(events).await.map(|()| Ended::Stopped).map_err(|error| match error {
+            if let Some(recovery) = recovery {
+                return recovery.run().await;
+            }
+            tokio::select! {
+                biased;
+                ended = agent.run(events) => ended.map(|()| Ended::Stopped).map_err(|error| match error {
                     AgentError::Node(error) => *error,
                     error @ (AgentError::Promise(_) | AgentError::Action { .. } | AgentError::Raft) => {
                         NodeError::Failed(error.to_string())
                     }
                 }),
+                ended = Box::pin(automatic::run(node, is_restored)), if node.config.auto_join.is_some() => {
+                    ended.map(|()| Ended::Restarting)
+                }
             }
         };
         let mut objection = None;

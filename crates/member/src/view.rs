@@ -13,6 +13,7 @@ use understudy_raft::Leadership;
 use understudy_rules::access::{self, Caller, Credentials, Denied, Name, Need, User};
 use understudy_rules::health::assess::Assessment;
 use understudy_rules::health::observation::NodeReport;
+use understudy_rules::health::settled;
 use understudy_rules::state::ClusterState;
 use understudy_types::{DurabilityLevel, NodeId, NodeName, TimelineId, WatchReceiverExt};
 
@@ -204,6 +205,18 @@ impl NodeView {
     /// Whether this node takes part as a witness, which never has data open.
     pub fn is_witness(&self) -> bool {
         self.waiting_for.is_none() && self.cluster.members.get(&self.me).is_some_and(|member| member.witness)
+    }
+
+    /// Why the data is not open; `None` if it is, or if this node is a witness.
+    pub fn not_open(&self) -> Option<String> {
+        let is_open = self.engine.is_some() || self.is_witness();
+        (!is_open).then(|| self.waiting_for.clone().unwrap_or_else(|| "the node is starting".to_owned()))
+    }
+
+    /// Why the others cannot rely on this node; see [`settled`].
+    pub fn not_settled(&self) -> Option<String> {
+        let apart = self.not_open().or_else(|| self.recovery.as_ref().map(ToString::to_string));
+        apart.or_else(|| settled::check(&self.cluster, &self.health).err())
     }
 
     /// Whether this node shows old data on purpose.

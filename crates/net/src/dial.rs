@@ -12,7 +12,7 @@ use tonic::transport::{Channel, Endpoint};
 use understudy_types::text::{causes, with_causes};
 use understudy_types::{NodeId, NodeName};
 
-use crate::tls::{self, ClientTls, Dialing, ServerTls, TlsMode};
+use crate::tls::{self, ClientTls, Dialing, MemberNames, ServerTls, TlsMode};
 use crate::transport::{Listener, SocketOptions, Tcp, Transport};
 
 /// The size of HTTP/2 frames on both ends. With the windows below, bulk transfers are twice as fast as with the
@@ -71,8 +71,9 @@ pub struct Dialer {
     round_trip_ms_max: Arc<AtomicU64>,
     tls: Option<Dialing>,
     /// The name that the certificate of the other end must have. If it is empty, the first connection sets it.
-    member: Option<Arc<OnceLock<NodeName>>>,
+    member: Option<Arc<OnceLock<MemberNames>>>,
     target: Option<NodeId>,
+    stream_window_bytes: u32,
 }
 
 impl Default for Dialer {
@@ -83,7 +84,14 @@ impl Default for Dialer {
 
 impl Dialer {
     pub fn over(transport: Arc<dyn Transport>) -> Self {
-        Self { transport, round_trip_ms_max: Arc::default(), tls: None, member: None, target: None }
+        Self {
+            transport,
+            round_trip_ms_max: Arc::default(),
+            tls: None,
+            member: None,
+            target: None,
+            stream_window_bytes: STREAM_WINDOW_BYTES,
+        }
     }
 
     /// Connects with TLS to client ports, or to other gRPC servers.
@@ -119,7 +127,7 @@ impl Dialer {
     /// Like [`Self::to_node`]. With TLS, the result also accepts only the certificate of this member.
     #[must_use]
     pub fn to_member(&self, node: NodeId, name: &NodeName) -> Self {
-        Self { member: Some(Arc::new(name.clone().into())), ..self.to_node(node) }
+        Self { member: Some(Arc::new(MemberNames::from(name.clone()).into())), ..self.to_node(node) }
     }
 
     /// With TLS, the result stays with the member that it reaches first. [`Self::may_be`] then checks who that is.
@@ -132,6 +140,12 @@ impl Dialer {
     pub fn may_be(&self, name: &str) -> bool {
         let certified = self.dialing().and(self.member.as_deref()).and_then(OnceLock::get);
         certified.is_none_or(|certified| certified.matches(name))
+    }
+
+    /// The channels of the result buffer at most this much of each answer that is not read.
+    #[must_use]
+    pub fn with_stream_window(self, stream_window_bytes: u32) -> Self {
+        Self { stream_window_bytes, ..self }
     }
 
     /// How many round trips TLS adds to a new connection.
@@ -197,7 +211,7 @@ impl Dialer {
     }
 
     fn endpoint(&self, address: &str, tuning: &Tuning) -> Result<Endpoint, DialError> {
-        let endpoint = endpoint(address, tuning)?;
+        let endpoint = endpoint(address, tuning)?.initial_stream_window_size(self.stream_window_bytes);
         if self.dialing().is_none() {
             return Ok(endpoint);
         }
@@ -248,7 +262,6 @@ fn endpoint(address: &str, tuning: &Tuning) -> Result<Endpoint, DialError> {
         .http2_keep_alive_interval(tuning.ping_interval)
         .keep_alive_timeout(tuning.ping_timeout)
         .keep_alive_while_idle(tuning.ping_while_idle)
-        .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_frame_size(FRAME_BYTES_MAX))
 }

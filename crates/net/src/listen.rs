@@ -19,11 +19,12 @@
 mod layer;
 mod places;
 
+use std::any::Any;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -276,6 +277,7 @@ impl AsyncRead for Connection {
         }
         let before = buffer.filled().len();
         let read = Pin::new(&mut this.stream).poll_read(context, buffer);
+        this.place.received_bytes.fetch_add((buffer.filled().len() - before) as u64, Ordering::Relaxed);
         if this.preface_missing > 0 && !this.lacks_tls {
             this.preface_missing = this.preface_missing.saturating_sub(buffer.filled().len() - before);
             if this.preface_missing == 0 {
@@ -323,9 +325,15 @@ pub struct ConnectionInfo {
     shared: Arc<Shared>,
     remote: Remote,
     lacks_tls: bool,
+    attachment: Arc<OnceLock<Box<dyn Any + Send + Sync>>>,
 }
 
 impl ConnectionInfo {
+    /// The one value that a layer keeps for as long as the connection. `None` if that has another type.
+    pub fn attachment<T: Any + Send + Sync>(&self, create: impl FnOnce() -> T) -> Option<&T> {
+        self.attachment.get_or_init(|| Box::new(create())).downcast_ref()
+    }
+
     pub fn remote(&self) -> &Remote {
         &self.remote
     }
@@ -335,7 +343,7 @@ impl ConnectionInfo {
     }
 }
 
-/// Shows whether the client of a connection reads, and ends the connection of one that does not.
+/// Shows the traffic of a connection, and can end it.
 pub struct Outflow {
     place: Arc<Place>,
     address: SocketAddr,
@@ -346,7 +354,17 @@ impl Outflow {
         self.place.sent_bytes.load(Ordering::Relaxed)
     }
 
-    /// Returns false if this was done before.
+    pub fn received_bytes(&self) -> u64 {
+        self.place.received_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Ends the connection without a warning.
+    pub fn abort(&self) {
+        self.place.is_stalled.store(true, Ordering::Release);
+        self.place.displaced().cancel();
+    }
+
+    /// Ends the connection of a client that does not read. Returns false if this was done before.
     pub fn close(&self) -> bool {
         if self.place.is_stalled.swap(true, Ordering::AcqRel) {
             return false;
@@ -362,7 +380,13 @@ impl Connected for Connection {
 
     fn connect_info(&self) -> ConnectionInfo {
         let (place, shared) = (Arc::clone(&self.place), Arc::clone(&self.shared));
-        ConnectionInfo { place, shared, remote: self.remote.clone(), lacks_tls: self.lacks_tls }
+        ConnectionInfo {
+            place,
+            shared,
+            remote: self.remote.clone(),
+            lacks_tls: self.lacks_tls,
+            attachment: Arc::default(),
+        }
     }
 }
 

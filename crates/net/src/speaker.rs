@@ -3,25 +3,26 @@
 use std::sync::Arc;
 
 use tonic::{Request, Status};
-use understudy_types::{NodeId, NodeName};
+use understudy_types::NodeId;
 
 use crate::listen::Remote;
+use crate::tls::MemberNames;
 
 /// Knows the members. It decides whether the holder of a certificate may speak for a node.
 pub trait Claims: Send + Sync + 'static {
-    fn check(&self, certified: &NodeName, node: NodeId) -> Result<(), Status>;
+    fn check(&self, certified: &MemberNames, node: NodeId) -> Result<(), Status>;
 }
 
 /// The other end of a request on the peer port. A layer of that port puts it into the extensions.
 #[derive(Clone)]
 pub struct Speaker {
     /// `None` without TLS, where every claim is believed.
-    certified: Option<(NodeName, Arc<dyn Claims>)>,
+    certified: Option<(MemberNames, Arc<dyn Claims>)>,
 }
 
 impl Speaker {
-    pub fn certified(name: NodeName, claims: Arc<dyn Claims>) -> Self {
-        Self { certified: Some((name, claims)) }
+    pub fn certified(names: MemberNames, claims: Arc<dyn Claims>) -> Self {
+        Self { certified: Some((names, claims)) }
     }
 
     /// Fails if the connection has TLS and the layer has not seen the request.
@@ -34,13 +35,13 @@ impl Speaker {
         }
     }
 
-    /// The name in the certificate; `None` without TLS.
-    pub fn name(&self) -> Option<&NodeName> {
-        self.certified.as_ref().map(|(name, _)| name)
+    /// The members for which the certificate speaks; `None` without TLS.
+    pub fn names(&self) -> Option<&MemberNames> {
+        self.certified.as_ref().map(|(names, _)| names)
     }
 
     /// Checks that the other end may speak for `node`.
     pub fn check(&self, node: NodeId) -> Result<(), Status> {
-        self.certified.as_ref().map_or(Ok(()), |(name, claims)| claims.check(name, node))
+        self.certified.as_ref().map_or(Ok(()), |(names, claims)| claims.check(names, node))
     }
 }

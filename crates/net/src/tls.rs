@@ -5,7 +5,9 @@
 //! | `files` | reads certificates, keys and revocation lists as the usual tools write them |
 //! | `certificate` | whom a certificate names, and until when |
 //! | `revoked` | which certificates the revocation lists name |
-//! | `trust` | which certificates a server accepts |
+//! | `trust` | whether a certificate is from one of some CAs |
+//! | `policy` | which certificates a server accepts, and which of them are those of members |
+//! | `member_names` | for which members a certificate speaks |
 //! | `server` | [`ServerTls`]: the files of a server, which are read again when they change |
 //! | `client` | [`ClientTls`]: the same for clients |
 //! | `handshake` | begins connections on both ends |
@@ -20,6 +22,8 @@ mod client;
 mod error;
 mod files;
 mod handshake;
+mod member_names;
+mod policy;
 mod revoked;
 mod server;
 mod stream;
@@ -30,12 +34,12 @@ use std::path::PathBuf;
 use std::sync::{Arc, LazyLock};
 
 use rustls::crypto::CryptoProvider;
-use understudy_types::NodeName;
 
 pub use client::ClientTls;
 pub use error::{HandshakeError, TlsError};
 pub use handshake::{Accepted, Port};
 pub(crate) use handshake::{Dialing, connect};
+pub use member_names::MemberNames;
 pub use server::ServerTls;
 
 /// A member's certificate has this URI, followed by the name of the member, among its subject alternative names.
@@ -51,6 +55,34 @@ pub struct TlsFiles {
     pub ca: Option<PathBuf>,
     /// Revocation lists.
     pub crl: Option<PathBuf>,
+}
+
+/// The files of a server. With `member_ca` or `member_certs`, the CAs of `base` are only those of users.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ServerFiles {
+    pub base: TlsFiles,
+    /// Whether a certificate from a CA of `base` may name several members.
+    pub shared_cert: bool,
+    /// CAs that sign only for members.
+    pub member_ca: Option<PathBuf>,
+    /// Pinned certificates of members.
+    pub member_certs: Option<PathBuf>,
+    /// Replaces the own certificate on all ports but the peer port.
+    pub public_cert: Option<PathBuf>,
+    pub public_key: Option<PathBuf>,
+}
+
+impl ServerFiles {
+    /// Whether any file says which certificates are those of members.
+    pub fn recognizes_members(&self) -> bool {
+        self.base.ca.is_some() || self.member_ca.is_some() || self.member_certs.is_some()
+    }
+}
+
+impl From<TlsFiles> for ServerFiles {
+    fn from(base: TlsFiles) -> Self {
+        Self { base, ..Self::default() }
+    }
 }
 
 /// A running cluster moves to TLS through these modes, with a rolling restart for each.
@@ -84,9 +116,9 @@ impl fmt::Display for TlsMode {
 /// Whom a certificate names.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Subject {
-    /// By a URI that begins with [`MEMBER_URI_PREFIX`].
-    Member(NodeName),
-    /// By the common name of a certificate without such a URI.
+    /// By a URI that begins with [`MEMBER_URI_PREFIX`], by a CA for members alone, or by a pin.
+    Member(MemberNames),
+    /// By the common name of any other certificate.
     User(String),
 }
 

@@ -31,6 +31,8 @@ pub struct IdentifyAnswer {
     pub initial_cluster: String,
     /// Size of its WAL segments, in bytes.
     pub segment_size: u64,
+    /// It would create the cluster from a repository.
+    pub restores: bool,
 }
 
 /// What a node with a list of initial members does next.
@@ -79,11 +81,19 @@ pub fn decide(
         );
         return Decision::Wait { why };
     }
-    match initial.keys().next() {
+    // A node that cannot restore, such as a witness, must not create an empty cluster instead.
+    let restoring = answers.values().flatten().find(|answer| answer.restores).map(|answer| &answer.name);
+    match restoring.or(initial.keys().next()) {
         Some(first) if first == me => Decision::Initialize { members },
         Some(first) => Decision::Wait { why: format!("{first} creates the new cluster") },
         None => Decision::Refuse { why: "the list of initial members is empty".to_owned() },
     }
+}
+
+/// Whether the answers prove that a cluster exists, which a node with `auto_join` then joins.
+pub fn cluster_exists(answers: &BTreeMap<NodeName, Option<IdentifyAnswer>>) -> bool {
+    let none = SystemId::default();
+    answers.values().flatten().any(|answer| answer.system_id != none || answer.called_by != none)
 }
 
 /// Finds a conflict between the settings of the members that answered.
@@ -97,7 +107,8 @@ fn find_conflict(
     }
     let Some(own) = answers.get(me).and_then(Option::as_ref).filter(|_| initial.contains_key(me)) else {
         return Some(format!(
-            "the list of initial members {} has no {me} with the address of this node; correct the name, the address or the list",
+            "the list of initial members {} has no {me} with the address of this node; correct the name, the address or the list, \
+             unless its host name does not resolve yet",
             format_initial_cluster(initial)
         ));
     };

@@ -195,6 +195,7 @@ impl TestCluster {
             settings: Settings::default(),
             version: ClusterVersion::FIRST,
             origin: None,
+            access: None,
         }
     }
 

@@ -9,12 +9,14 @@
 //! | `check` | whether a caller may do something |
 //! | `change` | how users, roles and rules change, and whether a change would lock somebody out |
 //! | `hosts` | the syntax of host rules, and which rule matches |
+//! | `initial` | the users of a cluster that is created with an admin |
 //! | `ranges` | which keys a role covers |
 //! | [`token`] | the syntax of tokens |
 
 mod change;
 mod check;
 mod hosts;
+mod initial;
 mod name;
 mod ranges;
 pub mod token;
@@ -29,6 +31,7 @@ use understudy_types::DurabilityLevel;
 pub use self::change::{Change, ChangeError, DefaultDurability, Grant};
 pub use self::check::{Caller, Credentials, Denied, KeyUse, Login, Need, TokenProblem, check, check_login};
 pub use self::hosts::{HostRule, HostRuleError, Method, default_host_rules, parse_host_rules};
+pub use self::initial::InitialAdmin;
 pub use self::name::{Name, NameError};
 pub use self::ranges::{Range, Ranges};
 

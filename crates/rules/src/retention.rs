@@ -132,7 +132,17 @@ pub fn members_need<'a>(
         // This node may not have learned the members yet.
         return Some(Lsn::INVALID);
     }
-    let need = |node| {
+    member_needs(state, me, oldest, heard).map(|(_, from)| from).min()
+}
+
+/// The members that [`members_need`] counts, each with its LSN.
+pub fn member_needs<'a>(
+    state: &ClusterState,
+    me: NodeId,
+    oldest: Lsn,
+    heard: impl Fn(NodeId) -> Option<HeardWal<'a>>,
+) -> impl Iterator<Item = (NodeId, Lsn)> {
+    let need = move |node| {
         let Some(HeardWal { wal, is_away }) = heard(node) else { return Some(Lsn::INVALID) };
         // A failover may take back what is not safe, and the member then streams from before its end.
         let from = wal.needed_from.unwrap_or(wal.flush_lsn.min(wal.safe_lsn));
@@ -140,8 +150,8 @@ pub fn members_need<'a>(
         let is_beyond = is_away && from.is_valid() && from < oldest;
         (!is_beyond).then_some(from)
     };
-    let others = state.members.iter().filter(|(node, member)| **node != me && !member.witness);
-    others.filter_map(|(node, _)| need(*node)).min()
+    let others = state.members.iter().filter(move |(node, member)| **node != me && !member.witness);
+    others.filter_map(move |(node, _)| Some((*node, need(*node)?)))
 }
 
 /// Whether a node has the WAL of a slot, like `pg_replication_slots.wal_status`.

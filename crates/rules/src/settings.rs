@@ -102,6 +102,8 @@ pub struct Settings {
     pub backup_schedule: String,
     /// The number of backups that remain after a scheduled one; zero for all.
     pub backup_keep: u64,
+    /// How often the primary compares the data of the members; zero for never.
+    pub verify_interval_ms: u64,
     /// How long the token of a login is valid.
     pub token_lifetime_ms: u64,
     /// See [`etcd::version`].
@@ -148,6 +150,7 @@ impl Default for Settings {
             archive_timeout_ms: 60_000,
             backup_schedule: String::new(),
             backup_keep: 7,
+            verify_interval_ms: 0,
             token_lifetime_ms: 3_600_000,
             etcd_version: String::new(),
             etcd_extend_tokens: false,
@@ -201,7 +204,7 @@ const REQUEST_ID_RETENTION_MIN_MS: u64 = 10 * 60 * 1_000;
 impl Settings {
     /// The defaults that operators see. [`Settings::default`] keeps the behavior of a cluster that is older than a setting.
     pub fn of_new_cluster() -> Self {
-        Self { adaptive_timeout: true, etcd_extend_tokens: true, ..Self::default() }
+        Self { adaptive_timeout: true, verify_interval_ms: 86_400_000, etcd_extend_tokens: true, ..Self::default() }
     }
 
     /// How long nodes keep request ids, in milliseconds. This is longer than `request_id_retention` if clients need it. A

@@ -17,6 +17,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::access::{self, Access};
+use crate::members::reseed::Reseed;
+use crate::members::verification::Verification;
 pub use crate::settings::Settings;
 use crate::state::event::Event;
 use serde::{Deserialize, Serialize};
@@ -63,9 +65,17 @@ pub struct ClusterState {
     /// Replaced and removed nodes with their former names. Their ids cannot join again.
     #[serde(default)]
     pub former_members: BTreeMap<NodeId, NodeName>,
+    /// The names of removed members under which a new node may add itself, once.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub admitted_names: BTreeSet<NodeName>,
     /// The primary carries it out at its time.
     #[serde(default)]
     pub scheduled_switchover: Option<ScheduledSwitchover>,
+    /// `None` before the data of the members was first compared.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub verification: Option<Verification>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reseed: Option<Reseed>,
     /// The last decisions, oldest first. Only displayed.
     #[serde(default)]
     pub events: VecDeque<Event>,
@@ -215,8 +225,22 @@ impl ClusterState {
         name.map_or_else(|| format!("node {node}"), ToString::to_string)
     }
 
+    /// The names of `nodes`, sorted.
+    pub fn names_of(&self, nodes: &BTreeSet<NodeId>) -> Vec<String> {
+        let mut names: Vec<String> = nodes.iter().map(|node| self.name_of(*node)).collect();
+        names.sort_unstable();
+        names
+    }
+
     pub fn member_named(&self, name: &NodeName) -> Option<NodeId> {
         self.members.iter().find(|(_, member)| member.name == *name).map(|(id, _)| *id)
+    }
+
+    /// Whether the member with this name was removed, and the name has not been admitted since.
+    pub fn is_removed_name(&self, name: &NodeName) -> bool {
+        self.member_named(name).is_none()
+            && !self.admitted_names.contains(name)
+            && self.former_members.values().any(|former| former == name)
     }
 
     /// `host:port` at which other nodes reach a member.

@@ -10,7 +10,7 @@ type Time = string | null;
 interface View {
   title: string;
   /** Called every second while the view is shown. */
-  refresh?(): void;
+  refresh?(overview: Overview): void;
   render(overview: Overview): Child;
 }
 
@@ -38,6 +38,11 @@ interface MemberStatus {
   relayed: boolean;
   failover_priority: number;
   http_address: string;
+  address: string;
+  binary_version: string;
+  binary_commit: string;
+  disk_free_bytes: number | null;
+  usage: StorageUsage | null;
   data_age_ms: number | null;
   apply_delay_ms: number | null;
   seed: Progress | null;
@@ -87,7 +92,14 @@ interface WaitingResponse {
   commits: { lsn: number; level: string; waited_ms: number | null; nodes: string[]; why: string }[];
 }
 
-type Sample = [time: number, commits: number | null, meanUs: number | null, p99Us: number | null, lag: number | null];
+type Sample = [
+  time: number,
+  commits: number | null,
+  meanUs: number | null,
+  p99Us: number | null,
+  lag: number | null,
+  reads: number | null,
+];
 
 interface Overview {
   status: StatusResponse;
@@ -173,6 +185,77 @@ interface Value {
   version: string;
 }
 
+interface DataAmount {
+  keys: number;
+  bytes: number;
+  history_bytes: number;
+  estimated: boolean;
+}
+
+interface StorageUsage {
+  data: DataAmount;
+  store_bytes: number;
+  wal_bytes: number;
+}
+
+interface MemberUsage {
+  name: string;
+  usage: StorageUsage | null;
+  wal_holders: { name: string; bytes: number }[];
+  disk_free_bytes: number | null;
+  problem: string;
+}
+
+interface ActiveKeys {
+  key: number[];
+  is_prefix: boolean;
+  hidden: boolean;
+}
+
+interface CallActivity {
+  method: string;
+  duration_ms: number | null;
+  stages: { name: string; duration_ms: number | null }[];
+  keys: ActiveKeys | null;
+}
+
+interface ClientActivity {
+  node: string;
+  api: string;
+  user: string;
+  address: string;
+  agent: string;
+  open_connections: number;
+  calls_per_second: number;
+  reads_per_second: number;
+  writes_per_second: number;
+  received_bytes_per_second: number;
+  sent_bytes_per_second: number;
+  watches: number;
+  leases: number;
+  oldest_call: CallActivity | null;
+  busiest_prefix: ActiveKeys | null;
+}
+
+interface ActivityResponse {
+  clients: ClientActivity[];
+  clients_total: number;
+  prefixes: { keys: ActiveKeys | null; reads_per_second: number; writes_per_second: number }[];
+  slow_calls: { end_time: Time; node: string; api: string; user: string; address: string; call: CallActivity }[];
+  missing: { name: string; problem: string }[];
+}
+
+/** The prefixes are in base64. */
+interface CommitSummary {
+  position: Position | null;
+  time_us: number;
+  user: string;
+  puts: number;
+  put_prefix: string;
+  deletes: number;
+  delete_prefix: string;
+}
+
 /** The answer of each call. */
 interface Calls {
   login: { token: string };
@@ -184,7 +267,17 @@ interface Calls {
   subscriptions: { subscriptions: Subscription[] };
   prepared: { transactions: PreparedTransaction[] };
   settings: { settings: Setting[]; answered_by: string };
-  keys: { keys: Key[]; next: string };
+  usage: {
+    answered_by: string;
+    total: DataAmount;
+    parts: { name: string; amount: DataAmount }[];
+    other: DataAmount;
+    largest_values: { key: string; bytes: number }[];
+  };
+  disks: { nodes: MemberUsage[] };
+  activity: ActivityResponse;
+  changes: { commits: CommitSummary[] };
+  keys: { folders: string[]; keys: Key[]; next: string };
   values: { values: (Value | null)[] };
   switchover: { from: string; to: string; timeline: number; paused_ms: number | null };
   set: { changes: { name: string; before: string; after: string }[]; warning: string };

@@ -6,8 +6,10 @@
 //! half-started node. The cluster settings in this configuration are used only when a new cluster is created; after
 //! that, the cluster state in Raft holds them.
 
+mod auto_join;
 mod encoding;
 mod file;
+mod initial_admin;
 mod listen;
 mod load;
 mod memory;
@@ -95,8 +97,10 @@ pub enum ConfigError {
         /// `join` or `initial_cluster`.
         other: &'static str,
     },
-    #[error("system_id is given without standby_of; it names the cluster that standby_of follows")]
+    #[error("system_id is given without standby_of or restore_from; it names a cluster in their repository")]
     SystemIdAlone,
+    #[error("both restore_to_time and restore_to_name are given; a restore has one target, so remove one of them")]
+    TwoTargets,
     #[error("{name} is given without {needs}, so it would have no effect; add {needs}, or remove {name}")]
     Alone { name: &'static str, needs: &'static str },
     #[error("{name} is a shell command, but allow_shell_commands is false; remove one of the two")]
@@ -143,7 +147,8 @@ pub enum ConfigError {
 }
 
 /// The settings that a running server reads again after SIGHUP.
-pub const RELOADED: [&str; 5] = ["failover_priority", "no_sync", "upstream", "recovery_min_apply_delay", "site"];
+pub const RELOADED: [&str; 6] =
+    ["failover_priority", "no_sync", "upstream", "recovery_min_apply_delay", "site", "slow_call_time"];
 
 impl ServerConfig {
     /// Checks the rules that involve several settings. Returns the first violation.
@@ -170,19 +175,21 @@ impl ServerConfig {
             let other = if self.join.is_empty() { "initial_cluster" } else { "join" };
             return Err(ConfigError::StandbyAndMember { other });
         }
-        if self.system_id.is_some() && self.standby_of.is_none() {
+        if self.system_id.is_some() && self.standby_of.is_none() && self.restore_from.is_none() {
             return Err(ConfigError::SystemIdAlone);
         }
         if self.upstream.as_ref() == Some(&self.name) {
             return Err(ConfigError::OwnUpstream { name: self.name.clone() });
         }
         self.check_archive_commands()?;
+        self.check_auto_join()?;
         if self.recovery_min_apply_delay > 0 && (self.witness || self.standby_of.is_some()) {
             return Err(ConfigError::DelayWithoutStandby {
                 other: if self.witness { "witness" } else { "standby_of" },
             });
         }
         self.check_initial_cluster()?;
+        self.check_initial_admin()?;
         self.check_tls_is_complete()
     }
 
@@ -232,6 +239,7 @@ impl ServerConfig {
             upstream: upstream.clone(),
             recovery_min_apply_delay,
             site: site.clone(),
+            slow_call_time: new.slow_call_time,
             origins,
             ..self.clone()
         }
@@ -263,6 +271,7 @@ impl ServerConfig {
             }
         }
         match members.iter().find(|(name, _)| *name == self.name) {
+            None if self.auto_join => Ok(()),
             None => Err(ConfigError::NotAMember {
                 members: members.iter().map(|(name, _)| name.as_str()).collect::<Vec<_>>().join(", "),
                 name: self.name.clone(),

@@ -5,6 +5,7 @@ mod applications;
 mod backup;
 mod cluster;
 mod data;
+mod diagnostics;
 mod examination;
 mod forward;
 mod health;
@@ -17,6 +18,9 @@ mod slots;
 mod subscriptions;
 mod two_phase;
 mod txn;
+mod undo;
+mod usage;
+mod verify;
 mod watch;
 
 use std::sync::Arc;
@@ -31,12 +35,18 @@ use understudy_admin::Admin;
 use understudy_admin::access::Logins;
 use understudy_admin::backups::Backups;
 use understudy_admin::subscriptions::Subscriptions;
+use understudy_admin::undo::Undos;
+use understudy_admin::usage::Usage;
 use understudy_api::error::DETAILS_DESCRIPTOR_SET;
 use understudy_api::internal::examination_server::ExaminationServer;
 use understudy_api::internal::joining_server::JoiningServer;
 use understudy_api::internal::mesh_server::MeshServer;
+use understudy_api::internal::own_diagnostics_server::OwnDiagnosticsServer;
+use understudy_api::internal::storage_server::StorageServer;
 use understudy_api::v1;
+use understudy_api::v1::diagnostics_server::DiagnosticsServer;
 use understudy_api::v1::subscriptions_server::SubscriptionsServer;
+use understudy_api::v1::usage_server::UsageServer;
 use understudy_backup::seed::SeedingService;
 use understudy_database::Database;
 use understudy_front::budget::{Budget, Budgeted, Limits, SMALL_BYTES_MAX, Windows};
@@ -52,10 +62,12 @@ use understudy_net::slots::SenderSlots;
 use understudy_replication::ReplicationService;
 use understudy_subscriber::{Subscriber, Workers};
 use understudy_telemetry::Telemetry;
+use understudy_telemetry::collect::Collector;
 use understudy_types::WatchExt;
 use understudy_types::limits;
 
 use self::applications::Applications;
+use self::forward::relay::{RelayLayer, Relayed};
 use crate::config::{RunningConfig, ServerConfig};
 use crate::http::console::Shared;
 pub use health::Health;
@@ -102,6 +114,7 @@ pub async fn spawn(
     logins: Arc<Logins>,
     config: Receiver<Arc<ServerConfig>>,
     telemetry: &Telemetry,
+    collector: Collector,
     stop: &CancellationToken,
 ) -> (Health, ClientPorts, Serving, Shared) {
     let (health, health_service) = Health::new().await;
@@ -121,7 +134,12 @@ pub async fn spawn(
     tokio::spawn(understudy_subscriber::run(Arc::clone(&subscriber)));
     let subscriptions = Subscriptions::new(Arc::clone(handles), Arc::clone(&database), subscriber, port.stop.clone());
     let subscriptions = Arc::new(subscriptions);
+    let usage = Arc::new(Usage::new(Arc::clone(handles), Arc::clone(&database)));
+    let service = UsageServer::new(usage::UsageService(Arc::clone(&usage))).max_decoding_message_size(SMALL_BYTES_MAX);
+    let for_clients = for_clients.add_service(Budgeted::new(service, &clients_budget, SMALL_BYTES_MAX));
+    let for_members = for_members.add_service(StorageServer::new(usage::UsageService(Arc::clone(&usage))));
     let shared = Shared {
+        usage,
         database: Arc::clone(&database),
         backups: backup.0.clone(),
         subscriptions: Arc::clone(&subscriptions),
@@ -131,6 +149,14 @@ pub async fn spawn(
     let subscriptions =
         Budgeted::new(subscriptions.max_decoding_message_size(SMALL_BYTES_MAX), &budget, SMALL_BYTES_MAX);
     let operating = Operating::new(handles, logins, telemetry);
+    let tracked = diagnostics::track(handles, &database, config.clone());
+    let diagnostics = diagnostics::DiagnosticsService::new(handles, &shared, config.clone(), collector);
+    let for_members = for_members.add_service(OwnDiagnosticsServer::new(diagnostics.clone()));
+    let diagnostics = DiagnosticsServer::new(diagnostics).max_decoding_message_size(SMALL_BYTES_MAX);
+    let for_clients = for_clients.add_service(Budgeted::new(diagnostics, &operating.operators, SMALL_BYTES_MAX));
+    let undo = undo::UndoService(Undos::new(Arc::clone(handles), Arc::clone(&database), port.stop.clone()));
+    let undo = v1::undo_server::UndoServer::new(undo).max_decoding_message_size(SMALL_BYTES_MAX);
+    let undo = Budgeted::new(undo, &clients_budget, SMALL_BYTES_MAX);
     let health_service = health_service.max_decoding_message_size(PROBE_BYTES_MAX);
     let startup = Startup::begin(handles.view.subscribe(), handles.config.memory.etcd_streams, &etcd_port.stop);
     let forwards = handles.control.state().with(|applied| applied.state.settings.forward_to_primary);
@@ -150,18 +176,24 @@ pub async fn spawn(
         };
         understudy_etcd::serve(listener, parts)
     });
+    let callers = CallerLayer::Clients(Arc::clone(&operating.logins));
+    let starting = StartingLayer { startup, front: Front::Native { forwards } };
+    let for_clients =
+        client_services(handles, operating, backup.clone(), config, telemetry, Arc::clone(&database), for_clients)
+            .add_service(subscriptions)
+            .add_service(undo)
+            .add_service(health_service)
+            .add_service(reflection_v1().max_decoding_message_size(PROBE_BYTES_MAX))
+            .add_service(reflection_v1alpha().max_decoding_message_size(PROBE_BYTES_MAX));
+    let for_members = for_members.add_service(Relayed::new(handles, &starting, &for_clients, &port.stop));
     let clients = client_builder(handles.config.memory.client_window_bytes)
         .layer(metered::MeteredLayer::new(telemetry.clone()))
+        .layer(tracked)
         .layer(PlacedLayer)
-        .layer(StartingLayer { startup, front: Front::Native { forwards } })
-        .layer(CallerLayer::Clients(Arc::clone(&operating.logins)))
-        .add_routes(
-            client_services(handles, operating, backup.clone(), config, telemetry, Arc::clone(&database), for_clients)
-                .add_service(subscriptions)
-                .add_service(health_service)
-                .add_service(reflection_v1().max_decoding_message_size(PROBE_BYTES_MAX))
-                .add_service(reflection_v1alpha().max_decoding_message_size(PROBE_BYTES_MAX)),
-        );
+        .layer(starting)
+        .layer(callers)
+        .layer(RelayLayer::new(handles, port.stop.clone()))
+        .add_routes(for_clients);
     let peers = builder()
         .max_concurrent_streams(PEER_STREAMS_MAX)
         .layer(PlacedLayer)
@@ -196,7 +228,11 @@ fn client_services(
     let workers = telemetry.instruments().subscriptions.clone();
     let admin = Admin::new(Arc::clone(node), database, workers, Arc::new(RunningConfig(config)));
     let cluster = cluster::ClusterService { admin, backups: backup.0.clone(), view: node.view.subscribe() };
-    let cluster = v1::cluster_server::ClusterServer::new(cluster).max_decoding_message_size(OPERATOR_REQUEST_BYTES_MAX);
+    let cluster = Arc::new(cluster);
+    let members = v1::members_server::MembersServer::from_arc(Arc::clone(&cluster))
+        .max_decoding_message_size(OPERATOR_REQUEST_BYTES_MAX);
+    let cluster =
+        v1::cluster_server::ClusterServer::from_arc(cluster).max_decoding_message_size(OPERATOR_REQUEST_BYTES_MAX);
     let backup = v1::backup_server::BackupServer::new(backup).max_decoding_message_size(BACKUP_REQUEST_BYTES_MAX);
     let access = access::AccessService { users, logins };
     let access = |budget: &Arc<Budget>, bytes_max: usize| {
@@ -206,6 +242,8 @@ fn client_services(
     let (open, others) = (access(&strangers, LOGIN_BYTES_MAX), access(&operators, OPERATOR_REQUEST_BYTES_MAX));
     applications
         .add_service(open_calls::OpenCalls::new(open, others))
+        .add_service(Budgeted::new(verify::for_clients(node), &operators, OPERATOR_REQUEST_BYTES_MAX))
+        .add_service(Budgeted::new(members, &operators, OPERATOR_REQUEST_BYTES_MAX))
         .add_service(Budgeted::new(cluster, &operators, OPERATOR_REQUEST_BYTES_MAX))
         .add_service(Budgeted::new(backup, &operators, BACKUP_REQUEST_BYTES_MAX))
 }
@@ -235,6 +273,7 @@ fn peer_services(
         .add_service(JoiningServer::new(node.join_service()))
         .add_service(node.handles().control.service())
         .add_service(replication.into_server())
+        .add_service(verify::for_members(node.handles()))
         .add_service(seeding.into_server())
         .add_service(v1::backup_server::BackupServer::new(backup))
 }

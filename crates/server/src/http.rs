@@ -75,6 +75,7 @@ impl HttpPort {
             .route("/liveness", on(PROBE_METHODS, liveness))
             .route("/health", probe_route(Probe::Health))
             .route("/readiness", probe_route(Probe::Readiness))
+            .route("/settled", probe_route(Probe::Settled))
             .route("/primary", probe_route(Probe::Primary))
             .route("/leader", probe_route(Probe::Primary))
             .route("/read-write", probe_route(Probe::Primary))

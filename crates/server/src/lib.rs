@@ -3,6 +3,7 @@
 //! | module | contents |
 //! |---|---|
 //! | `allocator` | makes the allocator return large buffers |
+//! | `bundle` | the files for a bug report, without secrets, keys or values |
 //! | `code_pages` | keeps the program in memory |
 //! | [`server`], `stopping`, `systemd`, [`exit`] | start and stop the process |
 //! | [`config`] | the configuration from file, environment and flags |
@@ -11,6 +12,7 @@
 //! | [`http`] | the HTTP port: the console, metrics, and probes for load balancers |
 
 mod allocator;
+mod bundle;
 #[cfg(target_os = "linux")]
 mod code_pages;
 pub mod config;

@@ -8,7 +8,10 @@ use futures::future::join_all;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 use understudy_admin::access::Logins;
-use understudy_admin::tasks::{BackupState, make_scheduled_backups, run_scheduled_switchovers};
+use understudy_admin::tasks::{
+    BackupState, make_scheduled_backups, run_scheduled_switchovers, run_scheduled_verifications,
+};
+use understudy_admin::usage::Usage;
 use understudy_member::directory::recovery::StandbyOf;
 use understudy_member::exposure::{Exposure, is_beyond_loopback};
 use understudy_member::machine::Machine;
@@ -23,7 +26,7 @@ use understudy_telemetry::collect::{Collector, CollectorParts};
 use understudy_telemetry::{FilterError, Telemetry};
 use understudy_types::{SystemId, WatchExt, run_blocking};
 
-use crate::config::{ListenAddress, ServerConfig, flag, misspelt_variables};
+use crate::config::{ConfigError, ListenAddress, ServerConfig, flag, misspelt_variables};
 use crate::exit;
 use crate::grpc::{self, Health, Ports, Serving};
 use crate::hooks::Hooks;
@@ -43,6 +46,8 @@ pub enum ServerError {
     Node(#[from] NodeError),
     #[error(transparent)]
     Tls(#[from] TlsError),
+    #[error(transparent)]
+    Config(#[from] ConfigError),
     #[error("the server cannot start again by itself: {0}; start it with the same command")]
     StartAgain(std::io::Error),
 }
@@ -67,6 +72,8 @@ pub async fn run(config: ServerConfig, commit: Option<&'static str>) -> Result<(
         facts.binary_version = env!("CARGO_PKG_VERSION").to_owned();
         facts.binary_commit = commit.unwrap_or_default().to_owned();
     });
+    // Not in a simulation, whose runs must not depend on when RocksDB flushes.
+    tokio::spawn(Arc::clone(&server.usage).report_totals());
     tokio::task::spawn_blocking(crate::systemd::notify_ready);
     match server.run().await? {
         Ended::Promoted | Ended::Restarting if !stop.is_cancelled() => Err(ServerError::StartAgain(start_again())),
@@ -99,6 +106,7 @@ pub struct Server {
     node: Node,
     health: Health,
     serving: Serving,
+    usage: Arc<Usage>,
     telemetry: Telemetry,
     /// Cancelled last, after the node has given up its role.
     stop_serving: CancellationToken,
@@ -143,6 +151,8 @@ impl Server {
         let node_config = node_config(&config, exposure);
         let for_dir = node_config.clone();
         let dir = run_blocking(move || NodeDir::open(&for_dir, machine)).await?;
+        let belongs_to_cluster = dir.belongs_to_cluster();
+        let node_config = NodeConfig { initial_admin: config.load_initial_admin(belongs_to_cluster)?, ..node_config };
         let telemetry = Telemetry::start(config.name.as_str(), dir.node_id(), http.is_some())
             .with_disk_times(config.etcd_listen.is_some());
         let stop_serving = CancellationToken::new();
@@ -157,35 +167,43 @@ impl Server {
         let backup_state = backups.subscribe();
         tokio::spawn(make_scheduled_backups(Arc::clone(node.handles()), backups, stop_serving.clone()));
         tokio::spawn(run_scheduled_switchovers(Arc::clone(node.handles())));
+        tokio::spawn(run_scheduled_verifications(Arc::clone(node.handles())));
 
         let logins = Arc::new(Logins::new(node.handles().view.subscribe(), Arc::clone(&node.handles().machine.clock)));
-        let http = http.map(|port| {
-            let parts = CollectorParts {
-                view: node.handles().view.subscribe(),
-                confirmer: node.handles().confirmer.clone(),
-                telemetry: telemetry.clone(),
-                places: [Arc::clone(&ports.client_places), Arc::clone(&ports.peer_places)],
-                upstream: Arc::clone(&node.handles().upstream),
-                backups: backup_state,
-                problems: node.handles().problems.clone(),
-                hot_standby: config.hot_standby,
-                tls: tls.clone(),
-            };
-            (port, Collector::new(config.name.to_string(), parts), Arc::clone(&logins))
-        });
+        let parts = CollectorParts {
+            view: node.handles().view.subscribe(),
+            confirmer: node.handles().confirmer.clone(),
+            telemetry: telemetry.clone(),
+            places: [Arc::clone(&ports.client_places), Arc::clone(&ports.peer_places)],
+            upstream: Arc::clone(&node.handles().upstream),
+            backups: backup_state,
+            problems: node.handles().problems.clone(),
+            hot_standby: config.hot_standby,
+            tls: tls.clone(),
+        };
+        let collector = Collector::new(config.name.to_string(), parts);
         let command = Some(config.on_role_change.clone()).filter(|command| !command.is_empty());
         let hooks = Hooks::start(node.handles(), command);
         let (running, config) = watch::channel(Arc::new(config));
         tokio::spawn(reload_settings(Arc::clone(node.handles()), running, reload));
-        let (health, clients, serving, shared) =
-            grpc::spawn(&node, ports, logins, config.clone(), &telemetry, &stop_serving).await;
-        if let Some((port, collector, logins)) = http {
+        let (health, clients, serving, shared) = grpc::spawn(
+            &node,
+            ports,
+            Arc::clone(&logins),
+            config.clone(),
+            &telemetry,
+            collector.clone(),
+            &stop_serving,
+        )
+        .await;
+        let usage = Arc::clone(&shared.usage);
+        if let Some(port) = http {
             let (node, instruments) = (node.handles(), telemetry.instruments());
             let console = console::start(node, Arc::clone(&logins), shared, config, instruments);
             port.serve(collector, logins, console, stop_serving.clone());
         }
         tokio::spawn(stop_in_order(Arc::clone(node.handles()), health.clone(), clients, hooks, signal, stop));
-        Ok(Self { node, health, serving, telemetry, stop_serving })
+        Ok(Self { node, health, serving, usage, telemetry, stop_serving })
     }
 
     pub fn node(&self) -> &Arc<NodeHandles> {
@@ -235,6 +253,8 @@ fn node_config(config: &ServerConfig, exposure: Exposure) -> NodeConfig {
         address: config.peer_advertise.clone(),
         initial_cluster: config.initial_cluster.iter().cloned().collect(),
         join: config.join.clone(),
+        auto_join: config.to_auto_join(),
+        creation_wait: config.creation_wait.map(Duration::from_millis),
         standby_of: config.standby_of.as_ref().map(|url| StandbyOf {
             url: url.to_string(),
             system_id: config.system_id,
@@ -244,6 +264,8 @@ fn node_config(config: &ServerConfig, exposure: Exposure) -> NodeConfig {
         }),
         segment_size: config.wal_segment_size,
         settings: config.settings.clone(),
+        // It depends on the data directory.
+        initial_admin: None,
         witness: config.witness,
         allow_shell_commands: config.allow_shell_commands,
         disk_reserve: config.disk_reserve,

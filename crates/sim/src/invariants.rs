@@ -93,10 +93,14 @@ impl Invariants {
             return Ok(());
         }
 
+        let first = self.states.values().next().map_or(cluster.system_id, |state| state.system_id);
+        ensure!(first == cluster.system_id, "INV-IDENTITY: cluster {} was created beside {first}", cluster.system_id);
+
         let known = self.states.entry(cluster.generation).or_insert_with(|| Arc::clone(cluster));
         ensure!(known == cluster, "two cluster states have generation {}:\n{known:?}\n{cluster:?}", cluster.generation);
         if let Some(before) = self.states.get(&Generation::new(cluster.generation.get().saturating_sub(1))) {
             check_delayed(before, cluster)?;
+            check_replacement(before, cluster)?;
         }
         if cluster.timeline() > self.history.latest() {
             self.history = cluster.timeline_history();
@@ -124,6 +128,21 @@ fn check_delayed(before: &ClusterState, after: &ClusterState) -> Result<()> {
     let requested = before.election.as_ref().and_then(|election| election.preferred);
     let unasked = after.primary().filter(|primary| before.is_delayed(primary.node) && requested != Some(primary.node));
     ensure!(unasked.is_none(), "a delayed standby was promoted without a request: {unasked:?}");
+    Ok(())
+}
+
+/// `after` is the state that follows `before`.
+fn check_replacement(before: &ClusterState, after: &ClusterState) -> Result<()> {
+    for (old, member) in &before.members {
+        let name = &member.name;
+        let Some(new) = after.member_named(name).filter(|new| new != old) else { continue };
+
+        let is_counted =
+            before.sync.members.contains(old) || before.primary().is_some_and(|primary| primary.node == *old);
+        ensure!(!is_counted, "INV-SELF-REPLACE: {name} was replaced while commits relied on it");
+        ensure!(before.joining.is_none_or(|node| node == *old), "INV-SELF-REPLACE: {name} was replaced during a join");
+        ensure!(!before.former_members.contains_key(&new), "INV-SELF-REPLACE: {name} has a former id again");
+    }
     Ok(())
 }
 
@@ -174,6 +193,18 @@ mod tests {
         before.election =
             Some(Election { timeline, reason: String::new(), preferred: Some(node), loss_accepted: false });
         assert!(check_delayed(&before, &state(2)).is_ok());
+    }
+
+    #[test]
+    fn a_replaced_primary_is_noticed() {
+        let tags = Tags::default();
+        let member = Member { name: "a".parse().unwrap(), address: String::new(), voter: true, witness: false, tags };
+        let state = |node| ClusterState {
+            members: [(NodeId::new(node), member.clone())].into(),
+            ..ClusterState::clone(&standby(1, 1).cluster)
+        };
+        assert!(check_replacement(&state(1), &state(3)).is_err());
+        assert!(check_replacement(&state(2), &state(3)).is_ok());
     }
 
     #[test]

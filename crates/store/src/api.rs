@@ -13,6 +13,7 @@ use understudy_types::{Lsn, Position, RequestId, SystemId};
 use understudy_wal::{CommitRecord, DecodedRecord, GcHorizon, KeyMeta, Op};
 
 use crate::StoreStats;
+use crate::usage::{Detail, Grouping, KeyUsage, UsageCounter};
 
 /// The use of a request id by a commit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -287,8 +288,17 @@ pub trait Snapshot {
     /// `None` if the key had no value.
     fn get(&mut self, space: Space, key: &[u8], values: Values) -> Result<Option<VersionedValue>, StoreError>;
 
+    /// The end of the last commit that wrote or deleted a user's key; invalid if there is none. A deletion at or below the
+    /// horizon may be forgotten.
+    fn last_write(&mut self, key: &[u8]) -> Result<Lsn, StoreError>;
+
     /// The first keys of the range that had a value. The limit and a fixed number of keys without a value bound the work.
     fn scan(&mut self, scan: &Scan) -> Result<ScanPage, StoreError>;
+
+    /// Like [`Snapshot::scan`], but evicts nothing from the block cache. It is for work that reads all keys once.
+    fn scan_uncached(&mut self, scan: &Scan) -> Result<ScanPage, StoreError> {
+        self.scan(scan)
+    }
 }
 
 /// The data of one node, see the module documentation.
@@ -321,6 +331,16 @@ pub trait Store: Send + Sync + 'static {
     /// The size of the stored data with all its versions, for display. May wait for the disk.
     fn size_bytes(&self) -> Result<u64, StoreError> {
         Ok(0)
+    }
+
+    /// Adds some more keys of users, as of `at`, to the counter. Returns true after the last one.
+    fn count_usage(&self, counter: &mut UsageCounter, at: Lsn) -> Result<bool, StoreError>;
+
+    /// The usage of all that is applied. On disk, the work has a bound that does not depend on the number of keys.
+    fn estimate_usage(&self, grouping: &Grouping, _detail: Detail) -> Result<KeyUsage, StoreError> {
+        let mut counter = UsageCounter::new(grouping.clone());
+        while !self.count_usage(&mut counter, Lsn::MAX)? {}
+        Ok(counter.finish())
     }
 
     /// `None` if the store has no statistics, or cannot read them. May wait for a lock of RocksDB.

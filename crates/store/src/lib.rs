@@ -6,6 +6,7 @@
 //! | [`rocks`] | the store on disk, which uses RocksDB |
 //! | [`memory`] | a simple model with the same behavior on a sorted map, for tests and simulation |
 //! | [`key`] | the encoding of a user key and a version as one sortable key |
+//! | [`usage`] | the keys and bytes for each part of the names |
 //!
 //! The store does not know durability levels or visibility. The engine applies committed records in the order of
 //! their LSNs and never beyond the safe LSN. The content of the store is therefore always the replay of the log up to
@@ -18,6 +19,7 @@ mod key_set;
 pub mod memory;
 pub mod rocks;
 mod stats;
+pub mod usage;
 
 pub use api::{
     CheckpointFile, KeyRange, Order, PageLimit, Scan, ScanEntry, ScanPage, Snapshot, Space, Store, StoreError,

@@ -17,6 +17,7 @@ use crate::api::{
     VersionedValue, check_order, raised_horizon,
 };
 use crate::deletions::DeletionSummary;
+use crate::usage::UsageCounter;
 
 /// The value is `None` for a deletion.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -148,6 +149,17 @@ impl Store for MemoryStore {
         Ok(())
     }
 
+    fn count_usage(&self, counter: &mut UsageCounter, at: Lsn) -> Result<bool, StoreError> {
+        let range = KeyRange::prefix(counter.grouping().prefix.clone());
+        for (key, versions) in self.lock().live.versions[Space::User as usize].range::<[u8], _>(range.bounds()) {
+            for (age, (_, version)) in versions.range(..=at).rev().enumerate() {
+                let value_bytes = version.value.as_ref().map(|(value, _)| value.len());
+                counter.add_version(key, value_bytes.unwrap_or(0), age == 0 && value_bytes.is_some());
+            }
+        }
+        Ok(true)
+    }
+
     fn horizon(&self) -> GcHorizon {
         self.lock().live.horizon
     }
@@ -189,6 +201,12 @@ struct MemorySnapshot<'a> {
 impl Snapshot for MemorySnapshot<'_> {
     fn get(&mut self, space: Space, key: &[u8], values: Values) -> Result<Option<VersionedValue>, StoreError> {
         Ok(self.store.lock().live.get(space, key, self.at, values))
+    }
+
+    fn last_write(&mut self, key: &[u8]) -> Result<Lsn, StoreError> {
+        let state = self.store.lock();
+        let versions = state.live.versions[Space::User as usize].get(key);
+        Ok(versions.and_then(|versions| versions.range(..=self.at).next_back()).map_or(Lsn::INVALID, |(lsn, _)| *lsn))
     }
 
     fn scan(&mut self, scan: &Scan) -> Result<ScanPage, StoreError> {

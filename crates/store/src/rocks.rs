@@ -30,6 +30,7 @@ mod shared;
 mod snapshot;
 mod statistics;
 mod tuning;
+mod usage;
 mod writable;
 
 pub use checkpoint::checkpoint_files;
@@ -60,8 +61,10 @@ use self::encoding::{
 use self::gc::sweeper::{self, Sweeper};
 use self::shared::Shared;
 use self::snapshot::RocksSnapshot;
+use self::usage::recent::RecentWrites;
 use self::writable::write;
 use crate::api::{Snapshot, Store, StoreError, UsedRequest, check_order, raised_horizon};
+use crate::usage::{Detail, Grouping, KeyUsage, UsageCounter};
 use crate::{KeyRange, StoreStats, key};
 
 const META_APPLIED: &[u8] = b"applied";
@@ -85,6 +88,7 @@ pub struct RocksStore {
     applied: Mutex<Position>,
     pacer: Mutex<Pacer>,
     deletions: Mutex<StoredDeletions>,
+    recent_writes: Mutex<RecentWrites>,
     /// Has a lock of its own, so that async code can read it while a write waits.
     last_time_us: Mutex<Option<i64>>,
     /// The last field, so that it is dropped after the sweeper has ended and the files are closed.
@@ -133,6 +137,7 @@ impl RocksStore {
             applied: Mutex::default(),
             pacer: Mutex::default(),
             deletions: Mutex::default(),
+            recent_writes: Mutex::new(RecentWrites::new(config.write_buffer_bytes)),
             last_time_us: Mutex::default(),
             held: Arc::default(),
         };
@@ -273,6 +278,14 @@ impl Store for RocksStore {
         Ok(bytes)
     }
 
+    fn count_usage(&self, counter: &mut UsageCounter, at: Lsn) -> Result<bool, StoreError> {
+        usage::count(self, counter, at)
+    }
+
+    fn estimate_usage(&self, grouping: &Grouping, detail: Detail) -> Result<KeyUsage, StoreError> {
+        usage::estimate(self, grouping, detail)
+    }
+
     fn stats(&self) -> Option<StoreStats> {
         statistics::read(self)
     }
@@ -327,6 +340,7 @@ impl Store for RocksStore {
         counted.map_err(self.failed("count the L0 files"))?;
         let stopped = write(&self.db, batch).map_err(self.failed("apply records"))?;
         self.deletions.lock().note_written();
+        self.recent_writes.lock().offer(entries.versions());
         self.shared.write_stop_us.fetch_add(stopped.as_micros() as u64, Ordering::Relaxed);
 
         // After the write, and before the position moves: see `key_filter` and `newest`. Reads also take these locks, so they

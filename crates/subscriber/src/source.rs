@@ -109,7 +109,7 @@ fn security(connection: &Connection) -> Result<Security, String> {
 }
 
 /// Blanks belong to the password. A byte order mark and line ends do not.
-fn read_password(path: &Path) -> io::Result<Zeroizing<String>> {
+pub fn read_password(path: &Path) -> io::Result<Zeroizing<String>> {
     // Opening a pipe would block.
     if !std::fs::metadata(path)?.is_file() {
         return Err(io::Error::other("it is not a regular file"));

@@ -25,6 +25,7 @@ use understudy_net::listen::Places;
 use understudy_net::tls::ServerTls;
 use understudy_rules::health::assess::Handicap;
 use understudy_rules::health::silence::timeout_in_effect_ms;
+use understudy_rules::members::verification::Verdict;
 use understudy_types::{NodeId, WatchExt};
 
 use crate::Telemetry;
@@ -184,6 +185,13 @@ fn cluster(out: &mut Exposition, view: &NodeView, upstream: &Upstream, confirmed
     out.count(&table::RAFT_APPLIED_INDEX, &[], view.leadership.last_applied);
     out.count(&table::SYNC_STANDBYS, &[], cluster.sync.members.len() as u64);
     out.count(&table::SYNC_ACKS, &[], cluster.sync.acks.into());
+
+    let verified_ms = cluster.verification.as_ref().map_or(0, |last| last.time_ms);
+    out.count(&table::VERIFY_TIME, &[], u64::try_from(verified_ms / 1_000).unwrap_or_default());
+    let suspects = Verdict::of(cluster).map(|verdict| verdict.suspects).unwrap_or_default();
+    for (node, member) in &cluster.members {
+        out.count(&table::VERIFY_DIFFERS, &[member.name.as_str()], suspects.contains(node).into());
+    }
 }
 
 /// All values of a protobuf enum except the unspecified one.
@@ -209,6 +217,9 @@ fn members(out: &mut Exposition, members: &[v1::MemberStatus]) {
         for handicap in Handicap::ALL.map(Handicap::name) {
             let has = member.handicaps.iter().any(|found| found.name == handicap);
             out.count(&table::MEMBER_HANDICAP, &[name, handicap], has.into());
+        }
+        if let Some(usage) = &member.usage {
+            super::store::collect_usage(out, name, usage);
         }
         if let Some(seed) = &member.seed {
             for (part, bytes) in [("total", seed.bytes_total), ("done", seed.bytes_done), ("reused", seed.bytes_reused)]

@@ -9,6 +9,7 @@
 //! | [`collect`], [`exposition`] | produce the response to a Prometheus scrape |
 //! | [`probes`] | decides the answers to load balancers and supervisors |
 //! | [`log`] | writes the log without waiting for its reader |
+//! | [`recent`] | keeps the latest log lines in memory |
 //! | [`handle`] | the handle that the rest of the node uses |
 //!
 //! This module itself sets up the log: `tracing` events on standard error, as text or JSON. Events are not exported as
@@ -23,6 +24,7 @@ pub mod instruments;
 pub mod log;
 pub mod otlp;
 pub mod probes;
+pub mod recent;
 mod slots;
 pub mod spans;
 pub mod stages;
@@ -34,6 +36,8 @@ use std::io::IsTerminal;
 
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::LevelFilter;
+use tracing_subscriber::layer::SubscriberExt;
+use tracing_subscriber::util::SubscriberInitExt;
 
 pub use handle::Telemetry;
 
@@ -107,8 +111,13 @@ pub fn init(format: LogFormat, filter: &str) -> Result<(), FilterError> {
     // The subscriber would write these directly to standard error.
     let builder = builder.log_internal_errors(false);
     let installed = match format {
-        LogFormat::Text => builder.with_ansi(std::io::stderr().is_terminal()).fmt_fields(log::EscapedFields).try_init(),
-        LogFormat::Json => builder.json().try_init(),
+        LogFormat::Text => builder
+            .with_ansi(std::io::stderr().is_terminal())
+            .fmt_fields(log::EscapedFields)
+            .finish()
+            .with(recent::RecentLayer)
+            .try_init(),
+        LogFormat::Json => builder.json().finish().with(recent::RecentLayer).try_init(),
     };
     if installed.is_err() {
         tracing::debug!("a log subscriber is already installed");

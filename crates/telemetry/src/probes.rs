@@ -1,4 +1,4 @@
-//! Decides the answers to the probes of load balancers and supervisors. Paths and parameters are those of Patroni.
+//! Decides the answers to the probes of load balancers and supervisors. Most paths and parameters are those of Patroni.
 //!
 //! A probe uses only what this node knows at that moment. If that is not enough, the answer is negative, for example
 //! when a lag limit is requested but the primary is unreachable.
@@ -16,6 +16,8 @@ pub enum Probe {
     Health,
     /// The node answers some kind of reads.
     Readiness,
+    /// The node has caught up, and a majority reaches it.
+    Settled,
     /// The node is the primary and would accept a write now.
     Primary,
     /// The node is a standby that answers reads and is at most this far behind.
@@ -34,6 +36,8 @@ pub struct Condition {
     pub not_open: Option<String>,
     /// Why the node answers no reads; `None` if it answers some.
     pub not_ready: Option<String>,
+    /// See [`NodeView::not_settled`].
+    pub not_settled: Option<String>,
     /// Why this node would not accept a write now; `None` if it would.
     pub not_writable: Option<String>,
     /// How far the data is behind the end of the primary's WAL; `None` if the primary is unreachable.
@@ -43,9 +47,7 @@ pub struct Condition {
 impl Condition {
     /// `is_confirmed`: whether a majority of voters confirms this node as the primary. `hot_standby` is the setting.
     pub fn of(view: &NodeView, upstream: &Upstream, is_confirmed: bool, hot_standby: bool) -> Self {
-        let is_open = view.engine.is_some() || view.is_witness();
-        let starting = || view.waiting_for.clone().unwrap_or_else(|| "the node is starting".to_owned());
-        let not_open = (!is_open).then(starting);
+        let not_open = view.not_open();
         let no_data = view.is_witness().then(|| "this node is a witness, which holds no data".to_owned());
         let is_primary = view.engine.as_ref().and_then(Engine::primary_timeline).is_some();
         let is_warm = !hot_standby && !is_primary;
@@ -66,6 +68,7 @@ impl Condition {
             is_delayed: view.is_delayed(),
             not_ready: not_open.clone().or(no_data).or_else(|| own_handicap(view)).or(is_warm),
             not_open,
+            not_settled: view.not_settled(),
             not_writable,
             lag_bytes: lag_bytes(view),
         }
@@ -76,6 +79,7 @@ impl Condition {
         match probe {
             Probe::Health => self.not_open.clone(),
             Probe::Readiness => self.not_ready.clone(),
+            Probe::Settled => self.not_settled.clone(),
             Probe::Primary => self.not_writable.clone(),
             Probe::Replica { .. } if self.is_primary => Some("this node is the primary".to_owned()),
             Probe::ReadOnly { .. } if self.is_primary => self.not_ready.clone(),
@@ -162,7 +166,15 @@ mod tests {
 
     fn standby(lag_bytes: Option<u64>) -> Condition {
         let not_writable = Some("this node is not the primary".to_owned());
-        Condition { is_primary: false, is_delayed: false, not_open: None, not_ready: None, not_writable, lag_bytes }
+        Condition {
+            is_primary: false,
+            is_delayed: false,
+            not_open: None,
+            not_ready: None,
+            not_settled: None,
+            not_writable,
+            lag_bytes,
+        }
     }
 
     const REPLICA: Probe = Probe::Replica { lag_bytes_max: None };

@@ -1,5 +1,6 @@
 //! The metrics of the store.
 
+use understudy_api::v1;
 use understudy_store::StoreStats;
 
 use crate::exposition::Exposition;
@@ -29,4 +30,13 @@ pub(crate) fn collect(out: &mut Exposition, stats: &StoreStats) {
     out.count(&table::STORE_CACHE_CAPACITY, &[], stats.block_cache_capacity_bytes);
     out.count(&table::STORE_CACHE_LOOKUPS, &["hit"], stats.block_cache_hits);
     out.count(&table::STORE_CACHE_LOOKUPS, &["miss"], stats.block_cache_misses);
+}
+
+pub(crate) fn collect_usage(out: &mut Exposition, member: &str, usage: &v1::StorageUsage) {
+    let data = usage.data.unwrap_or_default();
+    out.count(&table::MEMBER_KEYS, &[member], data.keys);
+    out.count(&table::MEMBER_DATA, &[member, "live"], data.bytes);
+    out.count(&table::MEMBER_DATA, &[member, "history"], data.history_bytes);
+    out.count(&table::MEMBER_STORAGE, &[member, "store"], usage.store_bytes);
+    out.count(&table::MEMBER_STORAGE, &[member, "wal"], usage.wal_bytes);
 }

@@ -57,6 +57,8 @@ metrics! {
     ELECTION_OPEN = Gauge "understudy_election_open" [] "1 while a primary for the next timeline is being elected.";
     FAILOVER_PAUSED = Gauge "understudy_failover_paused" [] "1 while automatic failover is off, so that a failed primary is not replaced.";
     PRIMARY_TIMEOUT = Gauge "understudy_primary_timeout_seconds" [] "How long the primary may be silent now before an election begins: primary_timeout, or less with adaptive_timeout.";
+    VERIFY_TIME = Gauge "understudy_verify_last_timestamp_seconds" [] "When the data of the members was last compared; 0 if it never was.";
+    VERIFY_DIFFERS = Gauge "understudy_verify_differs" ["member"] "1 if the data of the member differs from that of the majority, or from another member without a majority.";
     WRITABLE = Gauge "understudy_writable" [] "1 if the primary accepts writes now, as far as this node knows.";
     NOT_WRITABLE = Gauge "understudy_not_writable" ["reason"] "1 for the reason why the primary accepts no writes now, 0 for the others.";
     RAFT_LEADER = Gauge "understudy_raft_leader" [] "1 on the Raft leader.";
@@ -113,6 +115,9 @@ metrics! {
     MEMBER_SEED = Gauge "understudy_member_seed_bytes" ["member", "part"] "The progress of a member that is being seeded: total, done, and the reused part of done; total is 0 until it is known.";
     MEMBER_DISK_FREE = Gauge "understudy_member_disk_free_bytes" ["member"] "The free space on the disk of each member's data directory, including its reserve file.";
     MEMBER_DISK_RESERVE = Gauge "understudy_member_disk_reserve_bytes" ["member"] "With less free space than this, a member accepts no writes as the primary.";
+    MEMBER_KEYS = Gauge "understudy_member_keys" ["member"] "The keys that each member has; an estimate beyond a few megabytes.";
+    MEMBER_DATA = Gauge "understudy_member_data_bytes" ["member", "kind"] "The keys and values of each member before compression, live or history; an estimate beyond a few megabytes.";
+    MEMBER_STORAGE = Gauge "understudy_member_storage_bytes" ["member", "kind"] "The space that each member uses: store, with its memtables, and wal, with spare segments.";
     MEMBER_FLUSH_STUCK = Gauge "understudy_member_flush_stuck_seconds" ["member"] "How long a member's WAL has been waiting for a flush without any progress; its disk hangs if this keeps growing.";
     STANDBY_CONNECTED = Gauge "understudy_standby_connected" ["member"] "On the primary: 1 for a standby that streams from it.";
     STANDBY_LAG_BYTES = Gauge "understudy_standby_lag_bytes" ["member", "position"] "On the primary: how much WAL a standby has not yet written, flushed and applied.";

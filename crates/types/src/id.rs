@@ -132,6 +132,14 @@ impl RequestId {
         Self(bytes)
     }
 
+    /// This id with the first 10 bytes of `other`. Commits whose ids share them are a series, which is undone as a whole.
+    #[must_use]
+    pub fn in_series_of(mut self, other: Self) -> Self {
+        const SERIES_BYTES: usize = 10;
+        self.0[..SERIES_BYTES].copy_from_slice(&other.0[..SERIES_BYTES]);
+        self
+    }
+
     pub const fn as_bytes(&self) -> &[u8; 16] {
         &self.0
     }

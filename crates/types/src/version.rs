@@ -59,14 +59,22 @@ pub enum Feature {
     Slots,
     /// Subscriptions that copy their keys again, and count the changes that they drop.
     Resync,
+    /// The Raft command that lets a removed name join again.
+    AdmitName,
     /// Delayed standbys, and the other settings that an older member would ignore.
     StandbySettings,
     /// The tag that says where a member serves etcd's API.
     EtcdUrls,
+    /// Commits that name their user.
+    CommitUsers,
     /// Voters suspect a silent primary before `primary_timeout`.
     AdaptiveTimeout,
     /// Strict rights, and ids that tell users of the same name apart.
     StrictRights,
+    /// Recorded and scheduled comparisons of the members' data, and the order to seed a member again.
+    Verification,
+    /// The first command of a cluster turns access control on.
+    InitialAdmin,
     /// The cluster settings of the etcd port, including its alarms.
     EtcdSettings,
     /// Users and roles such as `system:apiserver`.
@@ -127,7 +135,6 @@ impl Feature {
             Self::AddMember | Self::RestorePoints | Self::Archive => ClusterVersion(2),
             Self::Operation => ClusterVersion(3),
             Self::Sites => ClusterVersion(4),
-            Self::Resync => ClusterVersion(9),
             Self::Repairs => ClusterVersion(5),
             Self::Cascading | Self::MovesInElections => ClusterVersion(6),
             Self::Marks | Self::Access => ClusterVersion(7),
@@ -137,8 +144,14 @@ impl Feature {
             | Self::StandbySettings
             | Self::EtcdUrls
             | Self::AdaptiveTimeout => ClusterVersion(8),
-            Self::EtcdSettings | Self::ColonsInNames => ClusterVersion(9),
-            Self::StrictRights => ClusterVersion(9),
+            Self::Resync
+            | Self::StrictRights
+            | Self::EtcdSettings
+            | Self::ColonsInNames
+            | Self::CommitUsers
+            | Self::Verification
+            | Self::AdmitName
+            | Self::InitialAdmin => ClusterVersion(9),
         }
     }
 }
@@ -169,14 +182,18 @@ impl fmt::Display for Feature {
             Self::Cascading => "a cascading standby",
             Self::MovesInElections => "a new address during an election",
             Self::Marks => "the check for reverted disks",
+            Self::Verification => "a recorded verification or a reseed",
             Self::Access => "access control",
             Self::Transactions => "a transaction or lease",
             Self::Forwarding => "forwarding",
             Self::Slots => "a slot or subscription",
             Self::Resync => "a resync",
+            Self::AdmitName => "admitting a name",
+            Self::CommitUsers => "the user of a commit",
             Self::StandbySettings => "this setting",
             Self::EtcdUrls => "the address of an etcd port",
             Self::AdaptiveTimeout => "adaptive_timeout",
+            Self::InitialAdmin => "initial_admin",
             Self::ColonsInNames => "a name with a colon",
             Self::EtcdSettings => "a setting or alarm of the etcd port",
             Self::StrictRights => "the strict check of rights",

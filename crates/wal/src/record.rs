@@ -5,7 +5,7 @@
 //!      0      4  total length in bytes: this header, the body and the padding; a multiple of 8
 //!      4      4  CRC32C, see below
 //!      8      1  kind: 1 commit, 2 end of recovery, 3 filler, 4 no-op, 5 GC horizon, 6 restore point,
-//!                7 commit with metadata
+//!                7 commit with metadata, 8 commit with its user
 //!      9      1  flags, zero
 //!     10      1  padding: the number of padding bytes at the end, at most 23
 //!     11      5  zeros
@@ -20,7 +20,7 @@
 //! Bodies (all integers little-endian):
 //!
 //! ```text
-//! commit               see [`commit`], for both kinds
+//! commit               see [`commit`], for all its kinds
 //! end of recovery   4  the previous timeline
 //! filler               zeros, to the end of the segment or up to 1 MiB with the header
 //! no-op                nothing
@@ -30,7 +30,7 @@
 //! ```
 //!
 //! Programs of the first cluster version know neither restore points nor fillers that end before their segment. These
-//! and commits with metadata are written only when the cluster version allows it.
+//! and commits with metadata or a user are written only when the cluster version allows it.
 
 pub mod commit;
 mod meta;
@@ -99,10 +99,11 @@ pub(crate) enum Kind {
     GcHorizon = 5,
     RestorePoint = 6,
     CommitWithMetadata = 7,
+    CommitWithUser = 8,
 }
 
 impl Kind {
-    pub(crate) const ALL: [Self; 7] = [
+    pub(crate) const ALL: [Self; 8] = [
         Self::Commit,
         Self::EndOfRecovery,
         Self::Filler,
@@ -110,6 +111,7 @@ impl Kind {
         Self::GcHorizon,
         Self::RestorePoint,
         Self::CommitWithMetadata,
+        Self::CommitWithUser,
     ];
 
     fn parse(kind: u8) -> Option<Self> {
@@ -120,6 +122,7 @@ impl Kind {
 impl Record {
     pub(crate) fn kind(&self) -> Kind {
         match self {
+            Record::Commit(commit) if !commit.user.is_empty() => Kind::CommitWithUser,
             Record::Commit(commit) if commit.has_metadata() => Kind::CommitWithMetadata,
             Record::Commit(_) => Kind::Commit,
             Record::EndOfRecovery { .. } => Kind::EndOfRecovery,
@@ -160,6 +163,7 @@ impl Record {
             Kind::Commit | Kind::CommitWithMetadata => {
                 CommitRecord::decode(body, kind == Kind::CommitWithMetadata).map(Record::Commit)
             }
+            Kind::CommitWithUser => CommitRecord::decode_with_user(body).map(Record::Commit),
             Kind::EndOfRecovery if body.len() == 4 => {
                 Ok(Record::EndOfRecovery { previous: TimelineId::new(u32_at(&body, 0)) })
             }
@@ -221,7 +225,7 @@ impl RecordHeader {
             return Err((expected, total.to_string()));
         }
         let Some(kind) = Kind::parse(bytes[8]) else {
-            return Err(("a record of kind 1 to 7".to_owned(), format!("kind {}", bytes[8])));
+            return Err(("a record of kind 1 to 8".to_owned(), format!("kind {}", bytes[8])));
         };
         if bytes[9] != 0 || bytes[11..16].iter().any(|byte| *byte != 0) {
             return Err(("zeros in the reserved fields".to_owned(), format!("{:02x?}", &bytes[8..16])));
@@ -238,6 +242,7 @@ impl RecordHeader {
             Kind::Filler => &record[8..RECORD_HEADER_BYTES as usize],
             Kind::Commit
             | Kind::CommitWithMetadata
+            | Kind::CommitWithUser
             | Kind::EndOfRecovery
             | Kind::Noop
             | Kind::GcHorizon

@@ -25,11 +25,16 @@ const SEED_WAIT: Duration = Duration::from_secs(5);
 const SEED_POLL: Duration = Duration::from_millis(5);
 /// The possible times from the first request to the fault, so that it meets every step of a change.
 const DELAYS_MS: [u64; 6] = [0, 0, 20, 50, 120, 400];
+/// The same from the start of a node that replaces a member itself, which first has to fall silent.
+const SELF_REPLACE_DELAYS_MS: [u64; 8] = [0, 500, 1_000, 1_100, 1_250, 1_600, 2_200, 3_300];
+const AUTOMATIC: [&str; 2] = ["--auto-join", "--auto-replace"];
 
 /// What the operator asks of the other members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Request {
     Replace,
+    /// Nothing: the empty node asks, and the operator waits until the member does not have this id any more.
+    SelfReplace(u64),
     SetAddress,
     Remove,
     Add,
@@ -72,15 +77,30 @@ impl Round<'_> {
     }
 
     async fn replace_member(&mut self, name: &str, moment: Moment) -> Result<()> {
+        let old = node_id(&self.scenario.cluster.client(name, MEMBERS_TIMEOUT), name).await;
         self.kill(name).await?;
-        if self.random.pick(&[true, false]) {
+        let way = self.random.pick(&[0, 1, 2, 2]);
+        if way == 0 {
             self.change_address(name);
         }
         if !self.scenario.cluster.launch(name).arguments.iter().any(|argument| argument == "--initial-cluster") {
             self.let_join(name);
         }
+        if let (2, Some(old)) = (way, old) {
+            return self.let_replace_itself(name, old, moment).await;
+        }
         self.start_empty(name)?;
         self.ask(Request::Replace, name, moment).await
+    }
+
+    async fn let_replace_itself(&mut self, name: &str, old: u64, moment: Moment) -> Result<()> {
+        self.scenario.cluster.launch_mut(name).arguments.extend(AUTOMATIC.map(str::to_owned));
+        self.start_empty(name)?;
+        self.ask(Request::SelfReplace(old), name, moment).await?;
+
+        // Later changes of this member are those of an operator.
+        self.scenario.cluster.launch_mut(name).arguments.retain(|argument| !AUTOMATIC.contains(&argument.as_str()));
+        Ok(())
     }
 
     async fn remove_and_add_member(&mut self, name: &str, moment: Moment) -> Result<()> {
@@ -113,7 +133,9 @@ impl Round<'_> {
         if self.random.pick(&[true, false]) {
             targets.sort_by_key(|target| target.name != name);
         }
-        let delay = Duration::from_millis(self.random.pick(&DELAYS_MS));
+        let delays_ms: &[u64] =
+            if matches!(request, Request::SelfReplace(_)) { &SELF_REPLACE_DELAYS_MS } else { &DELAYS_MS };
+        let delay = Duration::from_millis(self.random.pick(delays_ms));
         println!("{}  members {}: {name} at {address}", self.time_of_day(), request.name());
         self.report.count(request.name());
         let is_done = AtomicBool::new(false);
@@ -196,6 +218,7 @@ impl Request {
     fn name(self) -> &'static str {
         match self {
             Self::Replace => "replace",
+            Self::SelfReplace(_) => "self-replace",
             Self::SetAddress => "set-address",
             Self::Remove => "remove",
             Self::Add => "add",
@@ -208,6 +231,10 @@ impl Request {
             // With the refusal that means that only the answer to an earlier request was lost.
             let (outcome, done) = match self {
                 Self::Replace => (other.replace_member_at(name, address).await.map(drop), Some("still runs with its")),
+                Self::SelfReplace(old) => match node_id(other, name).await {
+                    Some(id) if id != old => break,
+                    Some(_) | None => (Err(tonic::Status::unavailable("the empty node still waits")), None),
+                },
                 Self::SetAddress => (other.set_member_address(name, address).await.map(drop), None),
                 Self::Remove => (other.remove_member(name).await.map(drop), Some("is not a member")),
                 Self::Add => (other.add_member(address).await.map(drop), Some("member already")),
@@ -221,6 +248,12 @@ impl Request {
         }
         Ok(())
     }
+}
+
+/// The id that the member `name` has as far as `node` knows.
+async fn node_id(node: &NodeClient, name: &str) -> Option<u64> {
+    let status = node.status().await.ok()?;
+    u64::from_str_radix(&member(&status, name)?.node_id, 16).ok()
 }
 
 async fn wait_for_seed(node: &NodeClient, name: &str) {

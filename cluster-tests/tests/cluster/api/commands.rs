@@ -244,3 +244,35 @@ async fn a_command_runs_only_while_its_lock_is_held() -> Result<()> {
     cluster.wait_settled().await?;
     cluster.finish().await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_commands_of_a_job_can_be_repeated() -> Result<()> {
+    let mut cluster = Cluster::start(&Options::default()).await?;
+    let primary = cluster.wait_settled().await?;
+    let standby = cluster.names().into_iter().find(|name| *name != primary).context("a standby")?;
+    let run = |line: &str| understudy(&cluster, &line.split(' ').collect::<Vec<_>>());
+    let unchanged = json!({ "unchanged": true });
+
+    assert_eq!(run(&format!("switchover --to {primary} --if-needed"))?, unchanged);
+    assert_eq!(run(&format!("members add {} --if-not-exists", cluster.peer_address(&standby)))?, unchanged);
+    assert_eq!(run("subscription drop none --if-exists")?, unchanged);
+    ensure!(run("user add ann --no-password --role none --if-not-exists").is_err(), "other errors remain");
+    ensure!(run("role remove admin --if-exists").is_err(), "other errors remain");
+
+    for (line, flag) in [
+        ("role add shop", "--if-not-exists"),
+        ("user add ann --no-password", "--if-not-exists"),
+        ("slot create copy", "--if-not-exists"),
+        (&format!("cert node a b --dir {}/certs", cluster.dir().display()), "--if-not-exists"),
+        ("role remove shop", "--if-exists"),
+        ("user remove ann", "--if-exists"),
+        ("slot drop copy", "--if-exists"),
+        (&format!("members remove {standby}"), "--if-exists"),
+    ] {
+        assert_ne!(run(&format!("{line} {flag}"))?, unchanged, "{line}");
+        assert_eq!(run(&format!("{line} {flag}"))?, unchanged, "{line}");
+        ensure!(run(line).is_err(), "{line}");
+    }
+    cluster.exclude(&standby);
+    cluster.finish().await
+}

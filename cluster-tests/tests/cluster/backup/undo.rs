@@ -1,4 +1,4 @@
-//! The manual's way to undo a mistake, for the commands that make several commits, on a cluster with TLS and users.
+//! A restore to the moment before a mistake, for the commands that make several commits, on a cluster with TLS and users.
 
 use anyhow::{Context, Result, ensure};
 use cluster_tests::cluster::{Cluster, Options};

@@ -50,6 +50,7 @@ async fn update_from(earlier: PathBuf) -> Result<()> {
     scenario.cluster.wait_for("the newest version", WAIT_MAX, is_newest).await?;
     features::use_all(&writer, old).await?;
     features::use_forwarding(&scenario.cluster).await?;
+    crate::storage::verify::check_upgraded(&scenario.cluster).await?;
     scenario.verdict().await?;
     Ok(())
 }
@@ -75,6 +76,9 @@ async fn update_with_failovers(scenario: &mut Scenario) -> Result<()> {
     let primary = Roles::of(&scenario.cluster).await?.follower;
     switch_over(&scenario.cluster, &primary).await?;
     features::check_refused(&scenario.cluster).await.context("with a new primary")?;
+    let report = scenario.cluster.client(&primary, ANSWER_TIMEOUT).verify().await?;
+    ensure!(report.difference.is_none() && report.compared.len() == 2, "{report:?}");
+    ensure!(report.skipped[0].name == old && report.not_recorded.contains("cluster version"), "{report:?}");
     crash(scenario, &primary).await?;
     crate::operations::doctor::gives_findings(&scenario.cluster).await?;
     // A Raft election between the versions.

@@ -118,6 +118,32 @@ async fn the_examples_for_daily_tasks_work() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_examples_for_usage_work() -> Result<()> {
+    let output = run_on_cluster(&blocks(&page("operate/usage")?, None).concat()).await?;
+    ensure!(output.contains("shop/users/ "), "{output}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_examples_for_activity_and_bundles_work() -> Result<()> {
+    let pages = page("operate/activity")? + &page("operate/bundle")?;
+    let output = run_on_cluster(&blocks(&pages, None).concat()).await?;
+    for expected in ["clients of a, b, c", "nodes/c/log.txt"] {
+        ensure!(output.contains(expected), "no {expected:?} in:\n{output}");
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_examples_for_undo_work() -> Result<()> {
+    let output = run_on_cluster(&blocks(&page("operate/undo")?, None).concat()).await?;
+    check_printed(
+        &output,
+        &["would delete 2 keys", "2 deletes", "would restore 1 key", "left 1 alone", "paid", "shipped"],
+    )
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_examples_for_members_work() -> Result<()> {
     const LOSE_ALL: &str = "until understudy status | grep -q '^w '; do sleep 0.1; done\n\
         for node in a c w b; do understudy stop $node --force \
@@ -232,7 +258,7 @@ async fn the_examples_for_backups_work() -> Result<()> {
     let mut last_good_time = String::new();
     understudy(&cluster, &["put", "user/ada", "lovelace"])?;
     for block in blocks(&text, None) {
-        if block.contains("wal dump") {
+        if block.contains("understudy changes") {
             let point = understudy(&cluster, &["restore-point", "the last good moment"])?;
             point["time"].as_str().context("no time")?.clone_into(&mut last_good_time);
             understudy(&cluster, &["delete", "user/ada"])?;

@@ -39,7 +39,7 @@ const CATALOG: &str = "xx---?x";
 const REPLICATION: &str = "-x---?x";
 const ADMIN: &str = "-----?x";
 
-const PATHS: [(&str, &str); 13] = [
+const PATHS: [(&str, &str); 14] = [
     ("/", ANYBODY),
     ("/console", ANYBODY),
     ("/console/", ANYBODY),
@@ -48,6 +48,7 @@ const PATHS: [(&str, &str); 13] = [
     ("/liveness", ANYBODY),
     ("/health", ANYBODY),
     ("/readiness", ANYBODY),
+    ("/settled", ANYBODY),
     ("/primary", ANYBODY),
     ("/leader", ANYBODY),
     ("/read-write", ANYBODY),
@@ -56,7 +57,7 @@ const PATHS: [(&str, &str); 13] = [
 ];
 
 /// The calls of the console, with their bodies. In base64, `YQ==` is `a`, `YTE=` is `a1` and `eg==` is `z`.
-const CONSOLE_CALLS: [(&str, &str, &str); 16] = [
+const CONSOLE_CALLS: [(&str, &str, &str); 21] = [
     ("/console/api/login", ANYBODY, r#"{"user": "app", "password": "password of app"}"#),
     ("/console/api/overview", USER, "{}"),
     ("/console/api/history", USER, "{}"),
@@ -66,6 +67,11 @@ const CONSOLE_CALLS: [(&str, &str, &str); 16] = [
     ("/console/api/subscriptions", MONITOR, "{}"),
     ("/console/api/prepared", USER, "{}"),
     ("/console/api/settings", MONITOR, "{}"),
+    ("/console/api/usage", READER, "{}"),
+    ("/console/api/usage", APP_READER, r#"{"prefix": "YQ=="}"#),
+    ("/console/api/disks", MONITOR, "{}"),
+    ("/console/api/activity", MONITOR, "{}"),
+    ("/console/api/changes", USER, "{}"),
     ("/console/api/keys", READER, "{}"),
     ("/console/api/keys", APP_READER, r#"{"prefix": "YQ=="}"#),
     ("/console/api/values", READER, r#"{"keys": ["YTE=", "eg=="], "bytes_max": 1}"#),
@@ -112,6 +118,11 @@ fn count(keys: v1::Keys) -> v1::CountRequest {
     v1::CountRequest { keys: Some(keys), options: None }
 }
 
+fn commits_in(prefix: &'static str) -> Option<v1::CommitSelection> {
+    let since = v1::Moment { at: Some(v1::moment::At::TimeUs(0)) };
+    Some(v1::CommitSelection { since: Some(since), prefix: prefix.into(), ..Default::default() })
+}
+
 fn watch(keys: &[v1::Keys]) -> v1::WatchRequest {
     v1::WatchRequest { keys: keys.to_vec(), ..v1::WatchRequest::default() }
 }
@@ -153,6 +164,10 @@ fn application_calls() -> Vec<Row> {
         row("Kv/Count", APP_READER, count(prefix("a"))),
         row("Kv/Count", READER, count(prefix(""))),
         row("Kv/Count", READER, count(range("a", "b1"))),
+        row("Usage/KeyUsage", READER, ()),
+        row("Usage/KeyUsage", READER, v1::KeyUsageRequest { exact: true, ..Default::default() }),
+        row("Usage/KeyUsage", APP_READER, v1::KeyUsageRequest { prefix: "a".into(), ..Default::default() }),
+        row("Usage/NodeUsage", MONITOR, ()),
         row("Kv/Watch", APP_READER, watch(&[key("a1"), prefix("a")])),
         row("Kv/Watch", READER, watch(&[key("a1"), key("z")])),
         row("Kv/Watch", READER, watch(&[range("a", "")])),
@@ -170,6 +185,11 @@ fn application_calls() -> Vec<Row> {
         row("TwoPhase/CommitPrepared", APP_WRITER, steps::finish("absent")),
         row("TwoPhase/RollbackPrepared", APP_WRITER, steps::finish("absent")),
         row("TwoPhase/ListPrepared", USER, ()),
+        row("Undo/ListChanges", APP_READER, v1::ListChangesRequest { selection: commits_in("a") }),
+        row("Undo/ListChanges", READER, v1::ListChangesRequest { selection: commits_in("") }),
+        row("Undo/UndoChanges", APP_WRITER, v1::UndoChangesRequest { selection: commits_in("a"), apply: false }),
+        row("Undo/UndoChanges", WRITER, v1::UndoChangesRequest { selection: commits_in(""), apply: false }),
+        row("Undo/FindPosition", USER, ()),
         row("Revisions/Raise", ADMIN, v1::RaiseRevisionsRequest { above: 0 }),
         row("Revisions/Compact", WRITER, v1::CompactRevisionsRequest { revision: 0 }),
         row("Slots/CreateSlot", REPLICATION, v1::CreateSlotRequest { name: named("slot"), ..Default::default() }),
@@ -202,6 +222,9 @@ fn other_calls() -> Vec<Row> {
         row("Pipeline/Run", WRITER, pipelined(Call::Commit(put_if_absent("a1", "z")))),
         row("Pipeline/Run", APP_WRITER, pipelined(Call::Commit(put("a1")))),
         row("Pipeline/Run", WRITER, pipelined(Call::Txn(request(then([increment("z1", 1)]))))),
+        row("Diagnostics/Activity", MONITOR, ()),
+        row("Diagnostics/EndConnection", ADMIN, ()),
+        row("Diagnostics/Bundle", ADMIN, ()),
         row("Cluster/Status", USER, ()),
         row("Cluster/History", USER, ()),
         row("Cluster/Events", MONITOR, ()),
@@ -217,6 +240,7 @@ fn other_calls() -> Vec<Row> {
         row("Cluster/Failover", ADMIN, named("absent")),
         row("Cluster/AddMember", ADMIN, named("no address")),
         row("Cluster/RemoveMember", ADMIN, named("absent")),
+        row("Members/Admit", ADMIN, named("no name")),
         row("Cluster/ReplaceMember", ADMIN, named("absent")),
         row(
             "Cluster/SetMemberAddress",
@@ -225,6 +249,8 @@ fn other_calls() -> Vec<Row> {
         ),
         row("Cluster/CreateRestorePoint", ADMIN, named("point")),
         row("Cluster/SwitchSegment", ADMIN, ()),
+        row("Verification/Verify", ADMIN, ()),
+        row("Verification/Reseed", ADMIN, named("absent")),
         row("Cluster/Promote", ADMIN, ()),
         row("Subscriptions/CreateSubscription", ADMIN, ()),
         row("Subscriptions/PauseSubscription", ADMIN, named("absent")),

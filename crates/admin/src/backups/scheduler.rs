@@ -243,7 +243,7 @@ fn begun_archive(view: &NodeView) -> Result<Option<Repository>, RepositoryError>
     own_archive(view).filter(|place| place.id() == progress.archive).and_then(|place| place.repository()).transpose()
 }
 
-fn own_archive(view: &NodeView) -> Option<ArchivePlace> {
+pub fn own_archive(view: &NodeView) -> Option<ArchivePlace> {
     let cluster = &view.cluster;
     ArchivePlace::of(&cluster.settings, cluster.system_id, &cluster.members.get(&view.me)?.name)
 }

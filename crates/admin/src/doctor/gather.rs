@@ -3,7 +3,6 @@
 use std::future::ready;
 use std::time::Duration;
 
-use futures::future::join_all;
 use tokio::time::{Instant, timeout};
 use understudy_api::error::RpcError;
 use understudy_api::internal::examination_client::ExaminationClient;
@@ -13,20 +12,18 @@ use understudy_api::{convert, v1};
 use understudy_database::Database;
 use understudy_database::slots::slot_reports;
 use understudy_member::node::NodeHandles;
-use understudy_net::{Dialer, Tuning};
 use understudy_rules::access::{Caller, Need};
 use understudy_subscriber::Workers;
 use understudy_types::{NodeId, WatchExt, unix_ms};
 
 use super::{examine, slots, subscriptions};
 use crate::Admin;
+use crate::ask::{QUICK, ask_others};
 use crate::backups::Backups;
 use crate::explain::explain;
 use crate::permit::Door;
 use crate::status::{hide_commands, whole_status};
 
-/// How long a member may take to answer, including the connection.
-const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
 const BACKUPS_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// What one node says.
@@ -53,12 +50,13 @@ impl Admin {
         let permit = self.door.admit(caller, "an examination of the cluster", Need::Monitor)?;
         let turn = self.examinations.acquire().await;
         let (node, began) = (self.node(), Instant::now());
-        let (mut answers, cluster) =
-            (vec![Answer::of(node, &self.database, &self.workers)], node.view.get().cluster.clone());
-        let others = cluster.members.iter().filter(|(id, _)| **id != node.me.node_id);
-        let asked = others
-            .map(|(id, member)| ask(node.machine.dialer.to_member(*id, &member.name), *id, &member.address, began));
-        answers.extend(join_all(asked).await.into_iter().flatten());
+        let mut answers = vec![Answer::of(node, &self.database, &self.workers)];
+        let others = ask_others(node, QUICK, |id, channel| async move {
+            let request = OwnStatusRequest { target_node_id: id.get() };
+            let response = ExaminationClient::new(channel).own_status(request).await?;
+            Ok(response.map(|response| decode_answer(response, began)))
+        });
+        answers.extend(others.await.into_iter().filter_map(|asked| asked.answer.ok().flatten()));
         drop(turn);
         if !self.shows_commands(caller) {
             answers.iter_mut().for_each(|answer| hide_commands(&mut answer.status));
@@ -99,12 +97,8 @@ pub fn own_status(
 }
 
 /// The time in the status is what the member's clock showed at `began`, so that a late answer does not look like a wrong clock.
-async fn ask(dialer: Dialer, member: NodeId, address: &str, began: Instant) -> Option<Answer> {
-    let asking = async {
-        let mut client = ExaminationClient::new(dialer.connect(address, &Tuning::PEER).await.ok()?);
-        client.own_status(OwnStatusRequest { target_node_id: member.get() }).await.ok()
-    };
-    let OwnStatusResponse { status, explanation, findings } = timeout(MEMBER_TIMEOUT, asking).await.ok()??.into_inner();
+fn decode_answer(response: OwnStatusResponse, began: Instant) -> Option<Answer> {
+    let OwnStatusResponse { status, explanation, findings } = response;
     let mut status: v1::StatusResponse = decode(&status)?;
     let waited_ms = i64::try_from(began.elapsed().as_millis()).unwrap_or(i64::MAX);
     status.time =

@@ -42,7 +42,7 @@ pub(super) struct Archive {
 pub(super) struct Segment {
     pub name: String,
     number: SegmentNo,
-    timeline: TimelineId,
+    pub timeline: TimelineId,
     /// The end of the part that lies on the followed timelines.
     end: Lsn,
     /// It is in the newest part of a copy.
@@ -155,7 +155,7 @@ impl Archive {
     }
 
     /// The file that has the whole segment on the followed timelines.
-    fn whole(&self, number: SegmentNo) -> Segment {
+    pub fn whole(&self, number: SegmentNo) -> Segment {
         let (name, size) = (self.name_of(number), self.segment_size);
         let timeline = parse_segment_file_name(&name, size).map_or(TimelineId::NONE, |(timeline, _)| timeline);
         Segment { name, number, timeline, end: size.start_of(number.next()), is_received: false }

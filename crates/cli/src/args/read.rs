@@ -2,9 +2,10 @@
 
 use clap::{Args, ValueEnum};
 use understudy_client::{ReadOptions, ReadPreference};
-use understudy_types::{Position, SessionToken};
+use understudy_types::SessionToken;
 
-use super::values::{Span, parse_position, parse_token};
+use super::moment::{Moment, parse_moment};
+use super::values::{Span, parse_token};
 
 /// Options of reads.
 #[derive(Debug, Clone, Args)]
@@ -16,9 +17,10 @@ pub struct ReadArgs {
     /// See at least everything up to this token, which put and get print with -o json
     #[arg(long, value_name = "HEX", value_parser = parse_token)]
     pub token: Option<SessionToken>,
-    /// Read exactly at this position, as other commands print it: LSN@TIMELINE, or an LSN of the present history
-    #[arg(long, value_name = "POSITION", value_parser = parse_position, conflicts_with_all = ["consistency", "token", "max_staleness"])]
-    pub at: Option<Position>,
+    /// Read exactly at this position, as other commands print it: LSN@TIMELINE, or an LSN of the present history; or at
+    /// a time, such as "2 minutes ago"
+    #[arg(long, value_name = "POSITION", value_parser = parse_moment, conflicts_with_all = ["consistency", "token", "max_staleness"])]
+    pub at: Option<Moment>,
     /// Maximum age of the data
     #[arg(long, value_name = "DURATION")]
     pub max_staleness: Option<Span>,
@@ -69,7 +71,8 @@ impl ReadArgs {
 
     pub fn options(&self) -> ReadOptions {
         let mut options = match (self.at, self.level()) {
-            (Some(position), _) => ReadOptions::at(position),
+            (Some(Moment::Position(position)), _) => ReadOptions::at(position),
+            (Some(Moment::Time(_)), _) => unreachable!("a command resolves the time when it connects"),
             (None, ReadLevel::Linearizable) => ReadOptions::linearizable(),
             (None, ReadLevel::Session) => ReadOptions::session(None),
             (None, ReadLevel::Eventual) => ReadOptions::eventual(),

@@ -1,10 +1,10 @@
 //! `understudy history`: lists the timelines of the cluster.
 
 use understudy_api::{convert, v1};
-use understudy_client::{Client, StatusError};
+use understudy_client::{Client, ReadOptions, ReadPreference, StatusError};
 use understudy_types::{Lsn, Position, TimelineId};
 
-use crate::args::Output;
+use crate::args::{Moment, Output, ReadArgs, ReadFrom};
 use crate::exit::Exit;
 use crate::output::{Grid, lsn_text, millis_text, print, print_json, value_or_dash};
 
@@ -29,7 +29,27 @@ async fn longest(client: &Client) -> anyhow::Result<v1::HistoryResponse> {
     longest.cloned().ok_or_else(|| StatusError::no_answer(&answers).into())
 }
 
-/// Adds the timeline to a position of `--at` that was given as an LSN alone.
+/// Replaces `--at` by the whole position that it means.
+pub async fn resolve(client: &Client, read: &mut ReadArgs) -> anyhow::Result<()> {
+    let mut at = match read.at {
+        Some(Moment::Position(position)) => Some(position),
+        Some(Moment::Time(time_us)) => {
+            // A standby cannot tell whether it has everything up to a time after its last record.
+            let options = if read.read_from == Some(ReadFrom::Endpoints) {
+                ReadOptions::eventual().preference(ReadPreference::Endpoints)
+            } else {
+                ReadOptions::linearizable()
+            };
+            Some(client.find_position(Some(time_us), options).await?)
+        }
+        None => None,
+    };
+    complete(client, &mut at).await?;
+    read.at = at.map(Moment::Position);
+    Ok(())
+}
+
+/// Adds the timeline to a position that was given as an LSN alone.
 pub async fn complete(client: &Client, at: &mut Option<Position>) -> anyhow::Result<()> {
     if let Some(position) = at.as_mut().filter(|position| position.timeline == TimelineId::NONE) {
         position.timeline = timeline_of(&longest(client).await?, position.lsn);

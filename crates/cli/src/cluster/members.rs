@@ -3,13 +3,15 @@
 use clap::{Args, Subcommand};
 use serde_json::json;
 use understudy_api::v1;
-use understudy_client::Client;
+use understudy_client::{Client, ClientError};
+use understudy_types::address;
 use understudy_types::text::KEEP_OLD_DIRECTORY;
 
 use crate::args::Output;
 use crate::backup::carried::{CarriedOver, Life};
+use crate::cluster::verify::{ReseedArgs, reseed};
 use crate::exit::Exit;
-use crate::output::{Grid, or_dash, print, print_json, report};
+use crate::output::{Grid, or_dash, print, print_json, report, report_unchanged};
 
 #[derive(Debug, Subcommand)]
 pub enum MembersCommand {
@@ -20,14 +22,28 @@ pub enum MembersCommand {
         /// Address of the new node for the other nodes
         #[arg(value_name = "HOST:PORT")]
         peer_address: String,
+        /// Succeed without a change if a member has this address
+        #[arg(long)]
+        if_not_exists: bool,
     },
     /// Remove a member permanently; the primary first hands its role over
     Remove {
         /// Name of the member
         name: String,
+        /// Succeed if there is no such member
+        #[arg(long)]
+        if_exists: bool,
     },
     /// Replace a member that lost its data directory; first start its server with an empty directory
     Replace(ReplaceArgs),
+    /// Replace the data of a member by a copy from another one, and keep its old data in damaged/
+    Reseed(ReseedArgs),
+    /// Let servers with --auto-join use the names of removed members again; succeeds for other names, too
+    Admit {
+        /// Names of the members; their servers need not run yet
+        #[arg(value_name = "NAME", required = true)]
+        names: Vec<String>,
+    },
     /// Tell the cluster the new address of a member; first start its server there
     SetAddress {
         /// Name of the member
@@ -50,15 +66,38 @@ pub struct ReplaceArgs {
 pub async fn run(client: &Client, output: Output, command: MembersCommand) -> anyhow::Result<Exit> {
     let (text, json) = match command {
         MembersCommand::List => return list(client, output).await,
+        MembersCommand::Reseed(args) => return reseed(client, output, args).await,
         MembersCommand::Replace(args) => return replace(client, output, args).await,
-        MembersCommand::Add { peer_address } => {
-            let name = client.add_member(&peer_address).await?;
+        MembersCommand::Add { peer_address, if_not_exists } => {
+            let is_there = |member: &v1::MemberStatus| member.peer_address == address::bare(&peer_address);
+            let unchanged = || report_unchanged(output, &format!("the server at {peer_address} is a member already"));
+            // The client does not take the refusal as final, and would repeat the call until --timeout.
+            if if_not_exists && has_member(client, is_there).await.unwrap_or(false) {
+                return unchanged();
+            }
+
+            let name = match client.add_member(&peer_address).await {
+                Err(_) if if_not_exists && has_member(client, is_there).await? => return unchanged(),
+                added => added?,
+            };
             (format!("{name} is a member now and copies the data; see understudy status\n"), json!({ "added": name }))
         }
-        MembersCommand::Remove { name } => {
-            let node_id = client.remove_member(&name).await?;
+        MembersCommand::Remove { name, if_exists } => {
+            let is_named = |member: &v1::MemberStatus| member.name.eq_ignore_ascii_case(&name);
+            let node_id = match client.remove_member(&name).await {
+                Err(ClientError::Invalid { .. }) if if_exists && !has_member(client, is_named).await? => {
+                    return report_unchanged(output, &format!("{name} is not a member"));
+                }
+                removed => removed?,
+            };
             let text = format!("{name} is not a member any more; stop its server, and {KEEP_OLD_DIRECTORY}\n");
             (text, json!({ "removed": name, "node_id": node_id }))
+        }
+        MembersCommand::Admit { names } => {
+            for name in &names {
+                client.admit_member(name).await?;
+            }
+            (format!("admitted {}\n", names.join(", ")), json!({ "admitted": names }))
         }
         MembersCommand::SetAddress { name, peer_address } => {
             return set_address(client, output, &name, &peer_address).await;
@@ -69,6 +108,10 @@ pub async fn run(client: &Client, output: Output, command: MembersCommand) -> an
         Output::Json => print_json(&json)?,
     }
     Ok(Exit::Done)
+}
+
+async fn has_member(client: &Client, is_wanted: impl Fn(&v1::MemberStatus) -> bool) -> anyhow::Result<bool> {
+    Ok(client.preferred_status().await?.members.iter().any(is_wanted))
 }
 
 async fn set_address(client: &Client, output: Output, name: &str, peer_address: &str) -> anyhow::Result<Exit> {

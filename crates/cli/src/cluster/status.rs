@@ -22,6 +22,7 @@ use self::archive::{archive_line, archiver_line, backup_lines};
 use self::args::StatusArgs;
 use self::members::{binaries, members};
 use crate::args::Output;
+use crate::data::usage::totals_line;
 use crate::exit::Exit;
 use crate::output::{
     bytes_text, fields, json_line, millis_text, one_line, or_dash, print, print_bytes, print_note, value_or_dash,
@@ -250,6 +251,7 @@ fn header(status: &v1::StatusResponse) -> String {
     let mut lines = vec![("cluster", cluster), ("primary", primary), ("writable", writable)];
     lines.extend(binaries(&status.members).map(|line| ("binary", line)));
     lines.extend(version_line(status).map(|line| ("version", line)));
+    lines.extend(totals_line(status).map(|line| ("size", line)));
     if status.failover_off {
         lines.push(("failover", "off: a failed primary is not replaced until: understudy resume".to_owned()));
     }
@@ -280,6 +282,7 @@ fn header(status: &v1::StatusResponse) -> String {
     lines.extend(status.archive.as_ref().map(|archive| ("archive", archive_line(archive, !status.primary.is_empty()))));
     lines.extend(status.archive.as_ref().and_then(archiver_line).map(|line| ("archiver", line)));
     lines.extend(backup_lines(status).map(|line| ("backup", line)));
+    lines.extend(super::verify::status_lines(status));
     // The archive line may already show the problem of the repository.
     let is_new = |task: &&v1::TaskProblem| status.archive.as_ref().is_none_or(|archive| archive.error != task.problem);
     lines.extend(status.task_problems.iter().filter(is_new).map(|task| ("failing", task.problem.clone())));

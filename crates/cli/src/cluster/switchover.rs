@@ -8,7 +8,7 @@ use understudy_client::Client;
 
 use crate::args::{Output, parse_time};
 use crate::exit::Exit;
-use crate::output::{millis_text, print, print_json};
+use crate::output::{millis_text, print, print_json, report_unchanged};
 
 #[derive(Debug, Args)]
 pub struct SwitchoverArgs {
@@ -21,14 +21,23 @@ pub struct SwitchoverArgs {
     /// Cancel the scheduled switchover
     #[arg(long, conflicts_with_all = ["to", "at"])]
     pub cancel: bool,
+    /// Succeed without a change if the node of --to is the primary already
+    #[arg(long, requires = "to", conflicts_with_all = ["at", "cancel"])]
+    pub if_needed: bool,
 }
 
 pub async fn run(client: &Client, output: Output, args: SwitchoverArgs) -> anyhow::Result<Exit> {
-    let SwitchoverArgs { to, at, cancel } = args;
+    let SwitchoverArgs { to, at, cancel, if_needed } = args;
     if at.is_some() || cancel {
         return schedule(client, output, to, at).await;
     }
-    check_primary(&client.preferred_status().await?)?;
+
+    let status = client.preferred_status().await?;
+    check_primary(&status)?;
+    if if_needed && to.as_ref().is_some_and(|to| to.eq_ignore_ascii_case(&status.primary)) {
+        return report_unchanged(output, &format!("{} is the primary already", status.primary));
+    }
+
     let done = client.switchover(to).await?;
     anyhow::ensure!(
         done.to != done.from,

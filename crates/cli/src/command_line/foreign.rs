@@ -75,7 +75,7 @@ pub(super) const OTHERS: [(&[&str], &str); 11] = [
     (&["--interactive", "-i"], "txn takes its compares and steps as arguments, or with --file"),
     (
         &["--prefix", "--from-key", "--keys-only"],
-        "scan reads a range of keys, and get only one; delete takes --prefix, and watch always a prefix",
+        "scan reads a range of keys, and get only one; scan, watch and delete take --prefix",
     ),
     (&["--print-value-only"], "get always prints only the value"),
     (&["compact", "compaction", "defrag", "vacuum"], "old versions are removed automatically after history_retention"),

@@ -1,6 +1,5 @@
 use std::time::Duration;
 
-use clap::CommandFactory;
 use understudy_client::{ReadOptions, ReadPreference};
 use understudy_types::{Lsn, Position, SessionToken, TimelineId};
 
@@ -99,6 +98,25 @@ fn invalid_arguments_are_refused_with_a_hint() {
         assert_eq!(error.exit_code(), 2, "{line}");
         assert!(error.to_string().contains(hint), "{line}: {error}");
     }
+}
+
+#[test]
+fn scan_and_watch_take_a_prefix_with_and_without_the_flag() {
+    let watched = |words: &str| {
+        let Command::Watch(args) = parse(&format!("understudy watch {words}")).expect(words).command else {
+            panic!("{words}")
+        };
+        args.one_prefix().ok()
+    };
+    for words in ["a/", "--prefix a/", "--prefix=a/", "a/ --prefix"] {
+        assert_eq!(watched(words).as_deref(), Some("a/"), "{words}");
+    }
+    assert_eq!(watched("--prefix"), None);
+    assert_eq!(watched("a/ --prefix b/"), None);
+
+    assert!(parse("understudy scan a/ --count").is_ok());
+    assert!(parse("understudy scan a/ --prefix b/").is_err());
+    assert!(parse("understudy scan a/ --start b").is_err());
 }
 
 #[test]

@@ -19,7 +19,7 @@ use understudy_client::{Client, ScanStream};
 use understudy_types::{Position, SystemId};
 
 use self::args::DumpArgs;
-use crate::args::{RangeArgs, ReadArgs, ReadFrom};
+use crate::args::{Moment, RangeArgs, ReadArgs, ReadFrom};
 use crate::data::dump::format::{Expiring, FORMAT, Header, Record, Trailer};
 use crate::data::kv::range_of;
 use crate::exit::Exit;
@@ -34,7 +34,7 @@ pub async fn run(client: Client, args: DumpArgs) -> anyhow::Result<Exit> {
     if read.is_linearizable() {
         // Only the primary knows the latest position. Other nodes can read there, too.
         let first = client.scan(range.clone().limit(1).read(read.options())).await?;
-        read = ReadArgs { at: Some(first.position()), token: None, ..read };
+        read = ReadArgs { at: Some(Moment::Position(first.position())), token: None, ..read };
     }
     let scan = client.scan(range.read(read.options())).await?;
     write(scan).await.context("the dump is incomplete")?;

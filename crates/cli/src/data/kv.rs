@@ -14,7 +14,7 @@ use serde_json::{Map, Value, json};
 use understudy_api::convert::escape;
 use understudy_api::error::RpcError;
 use understudy_client::{
-    Client, ClientError, Commit, Compare, Entry, Keys, PutStep, Reason, Relation, Scan, Step, Txn,
+    Client, ClientError, Commit, Compare, Entry, Keys, PutStep, ReadOptions, Reason, Relation, Scan, Step, Txn,
 };
 use understudy_types::limits::VALUE_BYTES_MAX;
 
@@ -23,8 +23,12 @@ use self::item::{info_json, info_text};
 use self::outcome::{already_text, print_commit, reported, span_text};
 use crate::args::{KeyArgs, Output, RangeArgs};
 use crate::data::txn;
+use crate::data::undo::args::series_command;
 use crate::exit::{Exit, UsageError, repeatable};
-use crate::output::{Grid, JsonPosition, counted, insert_bytes, json_line, print, print_bytes, print_json, print_note};
+use crate::output::{
+    Grid, JsonPosition, counted, insert_bytes, json_line, print, print_bytes, print_json, print_note, report,
+    value_text,
+};
 
 /// The maximum length of a key in a message or in a table on a terminal, and of a value in any table, in characters.
 pub const KEY_CHARS_MAX: usize = 60;
@@ -148,6 +152,9 @@ async fn put_with_expiry(
 /// even with concurrent writes. Deleting a key that does not exist counts as success.
 pub async fn delete(client: &Client, output: Output, args: DeleteArgs) -> anyhow::Result<Exit> {
     let key = key_of(args.key, args.keys)?;
+    if args.dry_run {
+        return count_deletion(client, output, key).await;
+    }
     if args.prefix {
         return delete_prefix(client, output, key, args.yes).await;
     }
@@ -169,6 +176,12 @@ pub async fn delete(client: &Client, output: Output, args: DeleteArgs) -> anyhow
     Ok(Exit::Done)
 }
 
+async fn count_deletion(client: &Client, output: Output, prefix: Bytes) -> anyhow::Result<Exit> {
+    let count = client.count(Keys::prefix(prefix), ReadOptions::linearizable()).await?.count;
+    let text = format!("would delete {}; nothing was changed\n", counted(count, "key"));
+    report(output, &text, &json!({ "dry_run": true, "would_delete": count }))
+}
+
 async fn delete_prefix(client: &Client, output: Output, prefix: Bytes, may_delete_all: bool) -> anyhow::Result<Exit> {
     if prefix.is_empty() && !may_delete_all {
         return Err(UsageError("an empty prefix deletes all keys; if you mean that, add --yes".to_owned()).into());
@@ -180,12 +193,17 @@ async fn delete_prefix(client: &Client, output: Output, prefix: Bytes, may_delet
         if first.is_none() {
             first = Some(position);
             print_note(format!("note: this takes several commits; the first one is at {position}"));
+            print_note(format!(
+                "note: to undo them, also after an interruption: {}",
+                series_command(position, &prefix)
+            ));
         }
     };
-    let deleted = client.delete_range_with_progress(Keys::prefix(prefix), note_first).await.map_err(repeatable);
+    let deleted = client.delete_range_with_progress(Keys::prefix(prefix.clone()), note_first).await.map_err(repeatable);
     let deleted = deleted.context("the deletion has not finished, and may have deleted some keys")?;
 
     let first = first.unwrap_or(deleted.position);
+    let undo_command = (deleted.count > 0).then(|| series_command(first, &prefix));
     match output {
         Output::Table => {
             print(&format!(
@@ -193,9 +211,13 @@ async fn delete_prefix(client: &Client, output: Output, prefix: Bytes, may_delet
                 counted(deleted.count, "key"),
                 span_text(first, deleted.position)
             ))?;
+            if let Some(command) = undo_command {
+                print(&format!("to undo this: {command}\n"))?;
+            }
         }
         Output::Json => print_json(&json!({
             "deleted": deleted.count,
+            "undo_command": undo_command,
             "first_position": JsonPosition::from(first),
             "position": JsonPosition::from(deleted.position),
             "token": deleted.token.map(|token| token.to_string()),
@@ -241,7 +263,8 @@ pub fn range_of(args: RangeArgs) -> Result<Scan, UsageError> {
 }
 
 /// Lists keys as a table, or as one JSON object per line.
-pub async fn scan(client: &Client, output: Output, args: ScanArgs) -> anyhow::Result<Exit> {
+pub async fn scan(client: &Client, output: Output, mut args: ScanArgs) -> anyhow::Result<Exit> {
+    args.range.prefix = args.range.prefix.or(args.bare_prefix.take());
     if args.count {
         return count(client, output, args).await;
     }
@@ -310,7 +333,7 @@ fn rows_text(output: Output, rows: &[Entry], first: bool, key_chars_max: usize) 
                     escape(&entry.key, key_chars_max),
                     entry.version.to_string(),
                     entry.value.len().to_string(),
-                    escape(&entry.value, VALUE_CHARS_MAX),
+                    value_text(&entry.value, VALUE_CHARS_MAX),
                 ]);
             }
             let text = grid.render();

@@ -15,14 +15,14 @@ use crate::cluster::history;
 use crate::data::kv::item::{info_json, item_json};
 use crate::data::kv::key_of;
 use crate::exit::Exit;
-use crate::output::{JsonPosition, insert_bytes, print, print_json, print_note, time_text};
+use crate::output::{JsonPosition, insert_bytes, print, print_json, print_note, quoted_value, time_text};
 
 pub async fn run(client: &Client, output: Output, mut args: WatchArgs) -> anyhow::Result<Exit> {
     if let Some(name) = &args.slot {
         return slot::run(client, output, name, args.limit).await;
     }
     history::complete(client, &mut args.from).await?;
-    let watch = Watch::new(Keys::prefix(key_of(args.prefix.unwrap_or_default(), args.keys)?)).progress();
+    let watch = Watch::new(Keys::prefix(key_of(args.one_prefix()?, args.keys)?)).progress();
     let watch = args.from.into_iter().fold(watch, Watch::after);
     let mut events = client.watch(if args.previous { watch.previous() } else { watch }).await?;
     let mut printed = events.position();
@@ -79,11 +79,11 @@ fn lines(event: &WatchEvent) -> String {
     let quoted = |bytes: &[u8]| format!("\"{}\"", escape(bytes, usize::MAX));
     let line = |change: &Change| {
         let what = match &change.value {
-            Some(value) => format!("put {} {}", quoted(&change.key), quoted(value)),
+            Some(value) => format!("put {} {}", quoted(&change.key), quoted_value(value, usize::MAX)),
             None => format!("delete {}", quoted(&change.key)),
         };
         let previous = match &change.previous {
-            Some(item) => format!(" was {}", quoted(&item.value)),
+            Some(item) => format!(" was {}", quoted_value(&item.value, usize::MAX)),
             None if change.previous_omitted => " (previous value omitted)".to_owned(),
             None => String::new(),
         };

@@ -3,14 +3,14 @@
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use understudy_api::{convert, v1};
-use understudy_client::{Client, Position};
+use understudy_client::{Client, Position, Reason};
 use understudy_types::ReplicationName;
 
 use crate::args::{KEY_FLAGS, KeySetArgs, Output, parse_position};
 use crate::cluster::history;
 use crate::data::kv::range::{ranges_cell, ranges_json, ranges_of, to_wire};
 use crate::exit::Exit;
-use crate::output::{Grid, bytes_text, duration_text, one_line, position_text, report};
+use crate::output::{Grid, bytes_text, duration_text, one_line, position_text, report, report_unchanged};
 
 #[derive(Debug, Subcommand)]
 pub enum SlotCommand {
@@ -30,6 +30,9 @@ pub enum SlotCommand {
     Drop {
         /// Name of the slot
         name: ReplicationName,
+        /// Succeed if there is no such slot
+        #[arg(long)]
+        if_exists: bool,
     },
 }
 
@@ -52,32 +55,46 @@ pub struct CreateSlotArgs {
     /// Drop the slot when it has had no consumer for a minute
     #[arg(long)]
     pub temporary: bool,
+    /// Succeed without a change if the slot exists, whatever its kind and keys
+    #[arg(long)]
+    pub if_not_exists: bool,
 }
 
 pub async fn run(client: &Client, output: Output, command: SlotCommand) -> anyhow::Result<Exit> {
     let (text, json) = match command {
-        SlotCommand::Create(args) => create(client, args).await?,
+        SlotCommand::Create(args) => return create(client, output, args).await,
         SlotCommand::List => {
             let slots = client.list_slots().await?.slots;
             (table(&slots), slots.iter().map(slot_json).collect())
         }
         SlotCommand::Advance { name, position } => advance(client, &name, position).await?,
-        SlotCommand::Drop { name } => {
-            client.drop_slot(v1::DropSlotRequest { name: name.to_string(), ..Default::default() }).await?;
+        SlotCommand::Drop { name, if_exists } => {
+            match client.drop_slot(v1::DropSlotRequest { name: name.to_string(), ..Default::default() }).await {
+                Err(error) if if_exists && error.reason() == Some(Reason::UnknownSlot) => {
+                    return report_unchanged(output, &format!("there is no slot {name}"));
+                }
+                dropped => dropped?,
+            };
             (format!("dropped slot {name}\n"), json!({ "name": name.as_str() }))
         }
     };
     report(output, &text, &json)
 }
 
-async fn create(client: &Client, args: CreateSlotArgs) -> anyhow::Result<(String, Value)> {
+async fn create(client: &Client, output: Output, args: CreateSlotArgs) -> anyhow::Result<Exit> {
     let CreateSlotArgs { name, logical, temporary, .. } = args;
     let ranges = ranges_of(args.keys)?;
     let kind = if logical || !ranges.is_empty() { v1::SlotKind::Logical } else { v1::SlotKind::Physical };
     let (keys, mut request) = (to_wire(&ranges), v1::CreateSlotRequest::default());
     request.set_kind(kind);
-    let created =
-        client.create_slot(v1::CreateSlotRequest { name: name.to_string(), keys, temporary, ..request }).await?;
+    let request = v1::CreateSlotRequest { name: name.to_string(), keys, temporary, ..request };
+    let created = match client.create_slot(request).await {
+        Err(error) if args.if_not_exists && error.reason() == Some(Reason::NameInUse) => {
+            return report_unchanged(output, &format!("slot {name} exists already"));
+        }
+        created => created?,
+    };
+
     let text = format!("created {} slot {name} at {}\n", kind_text(kind, temporary), position_text(created.position));
     let json = json!({
         "name": name.as_str(),
@@ -86,7 +103,7 @@ async fn create(client: &Client, args: CreateSlotArgs) -> anyhow::Result<(String
         "position": created.position,
         "system_id": created.system_id,
     });
-    Ok((text, json))
+    report(output, &text, &json)
 }
 
 async fn advance(client: &Client, name: &ReplicationName, mut to: Option<Position>) -> anyhow::Result<(String, Value)> {

@@ -11,16 +11,31 @@ use crate::output::{
     Grid, bytes_text, lsn_text, millis_text, one_line, or_dash, position_text, print, print_json, value_or_dash,
 };
 
-pub async fn run(client: &Client, output: Output) -> anyhow::Result<Exit> {
+/// Without these columns, both tables fit into a terminal.
+const WIDE_COLUMNS: [&str; 11] = [
+    "ADDRESS",
+    "SENT",
+    "WRITE",
+    "FLUSH",
+    "APPLY",
+    "PRIORITY",
+    "SINCE",
+    "REPLY",
+    "CONNECTED FROM",
+    "SCANS FROM",
+    "START",
+];
+
+pub async fn run(client: &Client, output: Output, is_wide: bool) -> anyhow::Result<Exit> {
     let replication = client.replication().await?;
     match output {
-        Output::Table => print(&text(&replication))?,
+        Output::Table => print(&text(&replication, if is_wide { &[] } else { &WIDE_COLUMNS }))?,
         Output::Json => print_json(&replication)?,
     }
     Ok(Exit::Done)
 }
 
-fn text(replication: &v1::ReplicationResponse) -> String {
+fn text(replication: &v1::ReplicationResponse, hidden: &[&str]) -> String {
     let mut out = format!(
         "primary {}, timeline {}: end {}, flushed {}, safe {}\n",
         replication.primary,
@@ -76,6 +91,7 @@ fn text(replication: &v1::ReplicationResponse) -> String {
             lsn_text(standby.scans_from_lsn),
         ]);
     }
+    grid.hide(hidden);
     out.push_str(&grid.render());
     for standby in replication.standbys.iter().filter(|standby| standby.damaged) {
         out.push_str(&format!(
@@ -85,12 +101,12 @@ fn text(replication: &v1::ReplicationResponse) -> String {
     }
     if !replication.receivers.is_empty() {
         out.push('\n');
-        out.push_str(&receivers_text(&replication.receivers));
+        out.push_str(&receivers_text(&replication.receivers, hidden));
     }
     out
 }
 
-fn receivers_text(receivers: &[v1::ReceiverStatus]) -> String {
+fn receivers_text(receivers: &[v1::ReceiverStatus], hidden: &[&str]) -> String {
     let header = ["RECEIVER", "STATE", "SENDER", "ADDRESS", "START", "SENDER'S END", ">LAST MESSAGE", ">LAST REPLY"];
     let mut grid = Grid::new(&header);
     for receiver in receivers {
@@ -107,6 +123,7 @@ fn receivers_text(receivers: &[v1::ReceiverStatus]) -> String {
             reply,
         ]);
     }
+    grid.hide(hidden);
     let failing = receivers.iter().filter(|receiver| !receiver.problem.is_empty());
     failing.fold(grid.render(), |out, receiver| format!("{out}{}: {}\n", receiver.name, one_line(&receiver.problem)))
 }
@@ -183,7 +200,7 @@ mod tests {
 
     #[test]
     fn each_standby_has_a_row() {
-        let text = text(&replication());
+        let text = text(&replication(), &[]);
         let rows: Vec<Vec<&str>> = text.lines().map(|line| line.split_whitespace().collect()).collect();
         assert_eq!(rows[0].join(" "), "primary a, timeline 3: end 0/020000A0, flushed 0/020000A0, safe 0/020000A0");
         let expected = "b 127.0.0.1:7401 streaming 0/020000A0 0/020000A0 0/020000A0 0/02000000 0 B, 0.3 ms 0 B, 1.2 ms \
@@ -193,6 +210,13 @@ mod tests {
         assert!(rows[4].join(" ").starts_with("c: its WAL may lack acknowledged commits"));
         assert_eq!(rows[7].join(" "), "d startup b 127.0.0.1:7501 0/01000040@3 0/02000000 40 ms -");
         assert_eq!(rows[8].join(" "), "d: the stream has ended");
+    }
+
+    #[test]
+    fn the_default_tables_fit_into_80_columns() {
+        let text = text(&replication(), &WIDE_COLUMNS);
+        assert!(text.lines().all(|line| line.len() <= 80), "{text}");
+        assert!(text.contains("160 B, 12 ms  quorum\n"), "{text}");
     }
 
     #[test]

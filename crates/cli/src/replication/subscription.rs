@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use understudy_api::{convert, v1};
-use understudy_client::Client;
+use understudy_client::{Client, Reason};
 use understudy_types::ReplicationName;
 
 use self::args::{SourceArgs, SubscriptionCommand};
@@ -18,7 +18,9 @@ use crate::args::Global;
 use crate::connect::user_name;
 use crate::data::kv::range::{ranges_cell, ranges_json};
 use crate::exit::{Exit, UsageError};
-use crate::output::{Grid, bytes_text, duration_text, one_line, position_text, print_note, report, value_or_dash};
+use crate::output::{
+    Grid, bytes_text, duration_text, one_line, position_text, print_note, report, report_unchanged, value_or_dash,
+};
 
 pub async fn run(client: &Client, global: &Global, command: SubscriptionCommand) -> anyhow::Result<Exit> {
     let (text, json) = match command {
@@ -41,9 +43,15 @@ pub async fn run(client: &Client, global: &Global, command: SubscriptionCommand)
             let request = v1::ResumeSubscriptionRequest { name: name.to_string(), source };
             changed("resumed", client.resume_subscription(request).await?)
         }
-        SubscriptionCommand::Drop { name, keep_slot } => {
+        SubscriptionCommand::Drop { name, keep_slot, if_exists } => {
             let request = v1::DropSubscriptionRequest { name: name.to_string(), keep_slot, ..Default::default() };
-            let slot = Some(client.drop_subscription(request).await?.kept_slot).filter(|slot| !slot.is_empty());
+            let dropped = match client.drop_subscription(request).await {
+                Err(error) if if_exists && error.reason() == Some(Reason::UnknownSubscription) => {
+                    return report_unchanged(global.output, &format!("there is no subscription {name}"));
+                }
+                dropped => dropped?,
+            };
+            let slot = Some(dropped.kept_slot).filter(|slot| !slot.is_empty());
             if let Some(slot) = &slot {
                 print_note(format!("note: the source may still keep WAL; there, run `understudy slot drop {slot}`"));
             }

@@ -85,18 +85,22 @@ pub async fn who_am_i(client: &Client, output: Output) -> anyhow::Result<Exit> {
     report(output, &text, &me)
 }
 
-pub async fn ping(global: &Global) -> anyhow::Result<Exit> {
+pub async fn ping(global: &Global, settled: bool) -> anyhow::Result<Exit> {
     let security = Connection::of(global)?.transport();
-    let answers = Client::connect_with(global.endpoints.clone(), global.options(), security).await?.ping().await;
-    if answers.iter().all(|node| node.answer.is_err()) {
+    let client = Client::connect_with(global.endpoints.clone(), global.options(), security).await?;
+    let answers = if settled { client.ping_settled().await } else { client.ping().await };
+    if !settled && answers.iter().all(|node| node.answer.is_err()) {
         return Err(StatusError::no_answer(&answers).into());
     }
+
+    let [field, yes, no] =
+        if settled { ["settled", "is settled", "is not settled"] } else { ["answers", "answers", "does not answer"] };
     let (mut text, mut json) = (String::new(), Vec::new());
     for node in &answers {
         let why = node.answer.as_ref().err();
-        let said = why.map_or_else(|| "answers".to_owned(), |why| format!("does not answer: {why}"));
+        let said = why.map_or_else(|| yes.to_owned(), |why| format!("{no}: {why}"));
         text += &format!("{} {said}\n", node.address);
-        json.push(json!({ "address": node.address, "answers": why.is_none(), "why": why }));
+        json.push(json!({ "address": node.address, field: why.is_none(), "why": why }));
     }
     report(global.output, &text, &json)?;
     Ok(if answers.iter().all(|node| node.answer.is_ok()) { Exit::Done } else { Exit::Failed })

@@ -13,12 +13,12 @@ use understudy_net::cert::{Ca, CertError, Issued, Validity};
 use understudy_server::UserName;
 use zeroize::Zeroizing;
 
-use self::args::{CertCommand, IssueArgs, NodeHosts};
+use self::args::{CertCommand, IssueArgs, NodeHosts, PlaceArgs};
 use self::files::{Existing, Files};
 use crate::args::Output;
 use crate::exit::{Exit, UsageError};
 use crate::input::read_text;
-use crate::output::{print, print_json};
+use crate::output::{print, print_json, report_unchanged};
 
 const CA_CERT: &str = "ca.crt";
 const CA_KEY: &str = "ca.key";
@@ -34,7 +34,11 @@ struct Made {
     advice: String,
 }
 
-pub fn run(output: Output, command: CertCommand) -> anyhow::Result<Exit> {
+pub fn run(output: Output, mut command: CertCommand) -> anyhow::Result<Exit> {
+    if !retain_missing(&mut command) {
+        return report_unchanged(output, "the certificates exist already");
+    }
+
     let Made { written, valid_until, advice } = match command {
         CertCommand::Ca { days, place } => {
             let mut files = Files::new(&place.dir)?;
@@ -56,6 +60,25 @@ pub fn run(output: Output, command: CertCommand) -> anyhow::Result<Exit> {
         Output::Json => print_json(&json!({ "written": written, "valid_until": until }))?,
     }
     Ok(Exit::Done)
+}
+
+/// Applies `--if-not-exists`. Returns whether anything is left to do.
+fn retain_missing(command: &mut CertCommand) -> bool {
+    let is_kept = |place: &PlaceArgs, stem: &str| {
+        place.if_not_exists && ["crt", "key"].iter().all(|ending| place.dir.join(format!("{stem}.{ending}")).exists())
+    };
+    match command {
+        CertCommand::Ca { place, .. } => !is_kept(place, "ca"),
+        CertCommand::Node { nodes, issue } => {
+            nodes.retain(|node| !is_kept(&issue.place, &format!("node-{}", node.name)));
+            !nodes.is_empty()
+        }
+        CertCommand::User { names, issue } => {
+            names.retain(|name| !is_kept(&issue.place, &format!("user-{name}")));
+            !names.is_empty()
+        }
+        CertCommand::Revoke { .. } => true,
+    }
 }
 
 /// The empty revocation list lets servers start with `--tls-crl`, so that a revocation needs no restart.

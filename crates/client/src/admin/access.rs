@@ -3,10 +3,15 @@
 //! Each fails with [`ClientError::Invalid`] when the cluster refuses it. After [`ClientError::Unavailable`], a change may have
 //! been made.
 
+use std::time::Duration;
+
 use futures::FutureExt;
 use futures::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Response, Status};
+use tonic_health::pb::HealthCheckRequest;
+use tonic_health::pb::health_check_response::ServingStatus;
+use tonic_health::pb::health_client::HealthClient;
 use understudy_api::error::RpcError;
 use understudy_api::v1::access_client::AccessClient;
 use understudy_api::v1::{self, AccessChanged};
@@ -34,10 +39,55 @@ impl Client {
     /// Whether a server answers at each of the given endpoints. One that refuses this client has answered, too. With
     /// [`crate::Options::wait_for_nodes`], an endpoint is asked until the deadline.
     pub async fn ping(&self) -> Vec<NodeAnswer<()>> {
+        self.ping_with(|address, link| async move {
+            match AccessClient::new(link).who_am_i(v1::WhoAmIRequest {}).await {
+                Err(status) if !is_answer(&status) && denial(&address, &status).is_none() => Err(describe(&status)),
+                Ok(_) | Err(_) => Ok(()),
+            }
+        })
+        .await
+    }
+
+    /// Like [`Self::ping`], but each node must also have caught up, and be reached by a majority. This needs no user.
+    pub async fn ping_settled(&self) -> Vec<NodeAnswer<()>> {
+        self.ping_with(|_, link| async move {
+            match HealthClient::new(link).check(HealthCheckRequest { service: "settled".to_owned() }).await {
+                Ok(answer) if answer.get_ref().status() == ServingStatus::Serving => Ok(()),
+                Ok(_) => {
+                    Err("it runs, but the others cannot rely on it; /settled on its HTTP port says why".to_owned())
+                }
+                Err(status) if status.code() == Code::NotFound => {
+                    Err("it stops, or its release is too old to tell".to_owned())
+                }
+                Err(status) => Err(describe(&status)),
+            }
+        })
+        .await
+    }
+
+    async fn ping_with<F: Future<Output = Result<(), String>>>(
+        &self,
+        ask: impl Fn(String, Link) -> F,
+    ) -> Vec<NodeAnswer<()>> {
         let deadline = Instant::now() + self.options().deadline;
         loop {
             let began = Instant::now();
-            let answers = self.ping_once().await;
+            // A caller that waits gives a slow server all of its time.
+            let left = if self.options().wait_for_nodes { deadline - began } else { Duration::ZERO };
+            let limit = left.max(self.options().attempt_timeout);
+            let mut asked = Vec::new();
+            for address in self.nodes().seeds() {
+                let asking = self.nodes().link(address).map(|link| timeout(limit, ask(address.clone(), link)));
+                asked.push(async move {
+                    let answer = match asking {
+                        Ok(asking) => asking.await.unwrap_or_else(|_| Err(format!("no answer within {limit:.0?}"))),
+                        Err(error) => Err(error.to_string()),
+                    };
+                    NodeAnswer { address: address.clone(), answer }
+                });
+            }
+            let answers = join_all(asked).await;
+
             // The next round probably takes as long as this one.
             let is_last = !self.options().wait_for_nodes || Instant::now() + PAUSE + began.elapsed() >= deadline;
             if is_last || answers.iter().all(|node| node.answer.is_ok()) {
@@ -45,24 +95,6 @@ impl Client {
             }
             sleep(PAUSE).await;
         }
-    }
-
-    async fn ping_once(&self) -> Vec<NodeAnswer<()>> {
-        let limit = self.options().attempt_timeout;
-        let ping = |address: String| async move {
-            let answer = match self.nodes().access(&address) {
-                Ok(mut node) => match timeout(limit, node.who_am_i(v1::WhoAmIRequest {})).await {
-                    Ok(Err(status)) if !is_answer(&status) && denial(&address, &status).is_none() => {
-                        Err(describe(&status))
-                    }
-                    Ok(_) => Ok(()),
-                    Err(_) => Err(format!("no answer within {limit:?}")),
-                },
-                Err(error) => Err(error.to_string()),
-            };
-            NodeAnswer { address, answer }
-        };
-        join_all(self.nodes().seeds().iter().cloned().map(ping)).await
     }
 
     /// All users, roles and host rules.

@@ -154,6 +154,10 @@ impl Client {
             let (mut answers, mut silent) = (Vec::new(), Vec::new());
             for NodeAnswer { address, answer } in self.try_status().await? {
                 match answer {
+                    // The advertised address may not be reachable from here.
+                    Ok(status) if status.primary == status.answered_by => {
+                        answers.push(v1::StatusResponse { primary_address: address, ..status });
+                    }
                     Ok(status) => answers.push(status),
                     Err(why) => silent.push(format!("{address}: {why}")),
                 }

@@ -110,8 +110,8 @@ impl Client {
         let (began, is_smart) = (Instant::now(), mode == v1::StopMode::Smart);
         let address = self.stop(name, v1::StopRequest { mode: mode.into(), restart: false, force }).await?;
         // A node that was busy for a moment answers the second time. In mode smart, its port is closed first.
-        while self.answers_at(&address).await
-            || self.answers_at(&address).await
+        while self.answers_at(name, &address).await
+            || self.answers_at(name, &address).await
             || (is_smart && self.is_heard(name).await)
         {
             if began.elapsed() >= timeout {
@@ -177,8 +177,14 @@ impl Client {
         }
     }
 
-    async fn answers_at(&self, address: &str) -> bool {
-        self.status().await.iter().any(|node| node.address == address && node.answer.is_ok())
+    /// Behind a load balancer, another server takes over the address. `name` may be the id of a replaced server.
+    async fn answers_at(&self, name: &str, address: &str) -> bool {
+        let is_named = |status: &v1::StatusResponse| {
+            let own = &status.answered_by;
+            own.eq_ignore_ascii_case(name)
+                || member(status, own).is_some_and(|it| it.node_id.eq_ignore_ascii_case(name))
+        };
+        self.status().await.iter().any(|node| node.address == address && node.answer.as_ref().is_ok_and(is_named))
     }
 
     /// Whether another node still hears from the server.

@@ -110,9 +110,25 @@ impl Client {
     /// # Errors
     /// [`ClientError::Invalid`] when the cluster needs the member.
     pub async fn remove_member(&self, name: &str) -> Result<String, ClientError> {
+        // This finds the other members. The only endpoint may lead to the one that leaves, which cannot remove itself.
+        self.status().await;
+
         let request = v1::RemoveMemberRequest { name: name.to_owned() };
         let ask = async |mut node: ClusterClient| Ok(node.remove_member(request.clone()).await?.into_inner().node_id);
         self.first_answer(self.nodes().addresses(), ask).await
+    }
+
+    /// Lets a new node add itself under the name of a removed member. Succeeds without effect for any other name.
+    ///
+    /// # Errors
+    /// [`ClientError::Invalid`] when the name is malformed, or its removal has not ended.
+    pub async fn admit_member(&self, name: &str) -> Result<(), ClientError> {
+        self.first_answer_of(
+            Vec::from_iter(self.nodes().addresses()),
+            |nodes, address| Ok(v1::members_client::MembersClient::new(nodes.link(address)?)),
+            |mut node| async move { node.admit(v1::AdmitMemberRequest { name: name.to_owned() }).await.map(drop) },
+        )
+        .await
     }
 
     /// Tells the cluster that a stopped member will start again at another peer address, `host:port`.

@@ -17,7 +17,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 use tower::{BoxError, Service, ServiceExt};
 use understudy_api::error::{Reason, RpcError};
-use understudy_api::forwarding::NO_FORWARD_HEADER;
+use understudy_api::forwarding::{MEMBER_HEADER, NO_FORWARD_HEADER};
 use understudy_api::pipeline::PIPELINE_PATH;
 use understudy_net::pipeline::Pipeline;
 use understudy_types::text::{one_line, shown};
@@ -25,6 +25,7 @@ use understudy_types::text::{one_line, shown};
 use crate::error::ClientError;
 use crate::options::Options;
 use crate::security::{Identity, Security};
+use crate::transport::detour::Detour;
 use crate::transport::login::{Account, Login, bearer};
 use crate::transport::pipeline::NodePipeline;
 
@@ -102,6 +103,8 @@ struct Inner {
     name: Option<HeaderValue>,
     proof: Proof,
     pipeline: NodePipeline,
+    /// `None` for a given endpoint.
+    detour: Option<Detour>,
 }
 
 /// The secret that proves the user to one node.
@@ -114,7 +117,13 @@ enum Proof {
 }
 
 impl Link {
-    pub(crate) fn new(channel: Channel, urgent: Option<Channel>, address: &str, credentials: &Credentials) -> Self {
+    pub(crate) fn new(
+        channel: Channel,
+        urgent: Option<Channel>,
+        address: &str,
+        credentials: &Credentials,
+        detour: Option<Detour>,
+    ) -> Self {
         let login = |account: &Arc<Account>| Proof::Login(Login::new(Arc::clone(account), channel.clone()));
         let proof = credentials.account.as_ref().map(login).or(credentials.given_token.clone().map(Proof::Token));
         let proof = proof.map_or(Proof::None, |proof| match credentials.check_private(address) {
@@ -122,7 +131,7 @@ impl Link {
             Err(status) => Proof::Withheld(status),
         });
         let (name, pipeline) = (credentials.name.clone(), NodePipeline::new());
-        Self(Arc::new(Inner { address: address.to_owned(), channel, urgent, name, proof, pipeline }))
+        Self(Arc::new(Inner { address: address.to_owned(), channel, urgent, name, proof, pipeline, detour }))
     }
 
     pub(crate) fn address(&self) -> &str {
@@ -139,7 +148,9 @@ impl Link {
 
     /// Logs in if that is due. A password takes long to check, which a short time limit of a request must not include.
     pub(crate) async fn prepare(&self) -> Result<(), Status> {
-        match &self.0.proof {
+        let detour = self.detour().await;
+        let link = detour.as_ref().map_or(self, |(gateway, _)| gateway);
+        match &link.0.proof {
             Proof::Login(login) => login.token().await.map(drop),
             Proof::None | Proof::Token(_) | Proof::Withheld(_) => Ok(()),
         }
@@ -147,14 +158,34 @@ impl Link {
 
     /// Succeeds if the process answers anything. The request needs no login, and waits behind no large message.
     pub(crate) async fn probe(&self) -> Result<(), Status> {
+        Self::check_health(self.0.urgent.as_ref().unwrap_or(&self.0.channel).clone()).await
+    }
+
+    /// Like [`Self::probe`], over the connection for ordinary requests.
+    pub(crate) async fn connect(&self) -> Result<(), Status> {
+        Self::check_health(self.0.channel.clone()).await
+    }
+
+    async fn check_health(channel: Channel) -> Result<(), Status> {
         let request = Request::post(HEALTH_PATH).header(CONTENT_TYPE, "application/grpc");
         let request = request.body(Body::new(Full::new(EMPTY_MESSAGE))).expect("the request is well-formed");
-        let channel = self.0.urgent.as_ref().unwrap_or(&self.0.channel).clone();
         let response = channel.oneshot(request).await.map_err(|error| Status::from_error(error.into()))?;
         response.into_body().collect().await.map(drop)
     }
 
-    async fn send(self, request: Request<Body>) -> Result<Response<Body>, BoxError> {
+    async fn detour(&self) -> Option<(Self, HeaderValue)> {
+        self.0.detour.as_ref()?.instead_of(self).await
+    }
+
+    async fn send(mut self, mut request: Request<Body>) -> Result<Response<Body>, BoxError> {
+        if let Some((gateway, member)) = self.detour().await {
+            request.headers_mut().insert(MEMBER_HEADER, member);
+            self = gateway;
+        }
+        self.send_with_proof(request).await
+    }
+
+    async fn send_with_proof(self, request: Request<Body>) -> Result<Response<Body>, BoxError> {
         match &self.0.proof {
             Proof::None => self.send_with(None, request).await,
             Proof::Token(token) => self.send_with(Some(token.clone()), request).await,

@@ -215,7 +215,7 @@ impl Locator {
         if cluster.conflict.is_some() {
             return false;
         }
-        self.nodes.learn(status.generation, status.members.iter().map(|member| member.address.as_str()));
+        self.nodes.note_status(address, status);
         self.note_reached(address, status);
         self.lock_patience().learn(status);
         true

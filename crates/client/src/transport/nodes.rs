@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
+use understudy_api::v1::StatusResponse;
 use understudy_api::v1::access_client::AccessClient;
 use understudy_api::v1::backup_client::BackupClient;
 use understudy_api::v1::cluster_client::ClusterClient;
@@ -26,6 +27,7 @@ use crate::error::ClientError;
 use crate::options::{EndpointError, Options, parse_endpoint};
 use crate::security::Security;
 use crate::streams::watch::links::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES, WatchLinks};
+use crate::transport::detour::{Detour, Gateways};
 use crate::transport::link::{Credentials, Link};
 
 /// The largest message either way, in bytes: a commit of 12 MiB with its framing.
@@ -48,9 +50,8 @@ const LEARNT_MAX: usize = understudy_types::limits::MEMBERS_MAX;
 
 pub(crate) struct Nodes {
     seeds: Vec<String>,
-    dialer: Dialer,
-    tuning: Tuning,
-    credentials: Credentials,
+    connector: Arc<Connector>,
+    gateways: Arc<Mutex<Gateways>>,
     inner: Mutex<Inner>,
 }
 
@@ -85,11 +86,12 @@ impl Nodes {
             unacknowledged_max: Some(UNACKNOWLEDGED_MAX),
         };
         let (dialer, credentials) = (security.dialer()?, Credentials::new(security, options)?);
-        Ok(Self { seeds, dialer, tuning, credentials, inner: Mutex::default() })
+        let connector = Arc::new(Connector { dialer, tuning, credentials });
+        Ok(Self { seeds, connector, gateways: Arc::default(), inner: Mutex::default() })
     }
 
     pub(crate) fn credentials(&self) -> &Credentials {
-        &self.credentials
+        &self.connector.credentials
     }
 
     /// The addresses that the caller gave, in their order.
@@ -102,6 +104,14 @@ impl Nodes {
         let mut all: BTreeSet<String> = self.seeds.iter().cloned().collect();
         all.extend(self.inner.lock().learnt.iter().cloned());
         all
+    }
+
+    /// Learns the members from the status that came from `address`, and whether they can be reached through it.
+    pub(crate) fn note_status(&self, address: &str, status: &StatusResponse) {
+        if self.is_seed(address) {
+            self.gateways.lock().note(address, status);
+        }
+        self.learn(status.generation, status.members.iter().map(|member| member.address.as_str()));
     }
 
     /// Takes over the members' addresses of a cluster state, unless a later one was seen before. Connections to
@@ -161,9 +171,7 @@ impl Nodes {
         if let Some(link) = inner.links.get(address) {
             return Ok(link.clone());
         }
-        let channel =
-            || self.dialer.channel(address, &self.tuning).map_err(|_| EndpointError { text: address.to_owned() });
-        let link = Link::new(channel()?, Some(channel()?), address, &self.credentials);
+        let link = self.open(address, Purpose::Calls)?;
         inner.links.insert(address.to_owned(), link.clone());
         Ok(link)
     }
@@ -181,10 +189,50 @@ impl Nodes {
         stream_window_bytes: u32,
         connection_window_bytes: u32,
     ) -> Result<Link, EndpointError> {
-        let channel =
-            self.dialer.channel_with_windows(address, &self.tuning, stream_window_bytes, connection_window_bytes);
-        let channel = channel.map_err(|_| EndpointError { text: address.to_owned() })?;
-        Ok(Link::new(channel, None, address, &self.credentials))
+        self.open(address, Purpose::Streams { stream_window_bytes, connection_window_bytes })
+    }
+
+    fn open(&self, address: &str, purpose: Purpose) -> Result<Link, EndpointError> {
+        let detour = (!self.is_seed(address)).then(|| {
+            let connector = Arc::clone(&self.connector);
+            let open = move |endpoint: &str| connector.open(endpoint, purpose, None).ok();
+            Detour::new(Arc::clone(&self.gateways), Box::new(open))
+        });
+        self.connector.open(address, purpose, detour)
+    }
+
+    fn is_seed(&self, address: &str) -> bool {
+        self.seeds.iter().any(|seed| seed == address)
+    }
+}
+
+#[derive(Clone, Copy)]
+enum Purpose {
+    Calls,
+    Streams { stream_window_bytes: u32, connection_window_bytes: u32 },
+}
+
+struct Connector {
+    dialer: Dialer,
+    tuning: Tuning,
+    credentials: Credentials,
+}
+
+impl Connector {
+    fn open(&self, address: &str, purpose: Purpose, detour: Option<Detour>) -> Result<Link, EndpointError> {
+        let Self { dialer, tuning, credentials } = self;
+        let channel = || {
+            let channel = match purpose {
+                Purpose::Calls => dialer.channel(address, tuning),
+                Purpose::Streams { stream_window_bytes, connection_window_bytes } => {
+                    dialer.channel_with_windows(address, tuning, stream_window_bytes, connection_window_bytes)
+                }
+            };
+            channel.map_err(|_| EndpointError { text: address.to_owned() })
+        };
+
+        let urgent = matches!(purpose, Purpose::Calls).then(channel).transpose()?;
+        Ok(Link::new(channel()?, urgent, address, credentials, detour))
     }
 }
 

@@ -15,6 +15,7 @@ pub(crate) const COMMIT: &str = "a commit";
 pub(crate) fn operation_of(action: &Action) -> &'static str {
     match action {
         Action::Commit(_) | Action::Merge(_) => COMMIT,
+        Action::Revert(_) => "an undo",
         Action::Txn(_) => "a transaction",
         Action::Grant { .. } => "the grant of a lease",
         Action::KeepAlive(_) => "a keep-alive",
@@ -50,6 +51,10 @@ impl Guard {
 
         let user = match action {
             Action::Commit(commit) => require(Need::Keys(&Vec::from_iter(keys_of_commit(commit))))?,
+            Action::Revert(revert) => {
+                let keys = revert.keys.iter().flat_map(|old| [KeyUse::Read(&old.key), KeyUse::Write(&old.key)]);
+                require(Need::Keys(&Vec::from_iter(keys)))?
+            }
             // Every branch must be allowed, so that a refusal tells nothing about the data.
             Action::Txn(txn) => require(Need::Keys(&keys_of_txn(txn)))?,
             // A prepared transaction keeps others from writing what it has read, so it needs the grant to write that, too.
@@ -69,8 +74,7 @@ impl Guard {
             | Action::Revisions(_) => require(Need::Admin)?,
         };
 
-        // A plain commit uses nothing that has an owner, so it needs no copy of the user's name.
-        let mut author = if let Action::Commit(_) = action { Author::ANYONE } else { author_of(user) };
+        let mut author = author_of(user);
         // These write keys without naming them.
         if let (Action::Revoke(_) | Action::Finish { .. }, Some((_, user))) = (action, user) {
             author.unwritable = key_set(view.cluster.access.unwritable(user));
@@ -92,21 +96,26 @@ impl Guard {
         Ok((author, quota))
     }
 
-    /// Counts each write as a request. Returns whether all are plain commits that the caller may make. That is usual, and needs
+    /// Counts each write as a request. Returns the author if all are plain commits that the caller may make. That is usual, and needs
     /// only one walk over the host rules.
-    pub fn admit_batch(&self, view: &NodeView, caller: &Caller, batch: &[WriteRequest]) -> Result<bool, RpcError> {
+    pub fn admit_batch(
+        &self,
+        view: &NodeView,
+        caller: &Caller,
+        batch: &[WriteRequest],
+    ) -> Result<Option<Author>, RpcError> {
         let quota = self.authorize_in(view, caller, COMMIT, Need::Keys(&[]), For::Primary)?;
         let bytes = || batch.iter().map(|request| bytes_of(&request.action)).sum();
         admit(quota.as_ref(), caller, COMMIT, batch.len(), bytes)?;
 
         let mut keys = Vec::new();
         for request in batch {
-            let Action::Commit(commit) = &request.action else { return Ok(false) };
+            let Action::Commit(commit) = &request.action else { return Ok(None) };
             if view.cluster.access.enabled {
                 keys.extend(keys_of_commit(commit));
             }
         }
-        Ok(check(&view.cluster.access, caller, Need::Keys(&keys)).is_ok())
+        Ok(check(&view.cluster.access, caller, Need::Keys(&keys)).ok().map(author_of))
     }
 }
 
@@ -125,6 +134,9 @@ fn as_write(key_use: KeyUse<'_>) -> KeyUse<'_> {
 fn bytes_of(action: &Action) -> usize {
     if let Action::Commit(commit) = action {
         return commit.bytes();
+    }
+    if let Action::Revert(revert) = action {
+        return revert.size().bytes;
     }
     action.txn().and_then(|txn| txn.check().ok()).map_or(0, |size| size.bytes)
 }

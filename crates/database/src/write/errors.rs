@@ -123,6 +123,7 @@ pub(crate) fn refusal_error(refusal: &Refusal) -> RpcError {
             Reason::Refused,
             format!("{refusal}; to follow its source, run `understudy subscription resync {name}`"),
         ),
+        Refusal::HistoryGone(_) => RpcError::not_ready("an undo", &refusal.to_string()),
         Refusal::CursorMoved(_) => RpcError::new(Reason::Refused, refusal.to_string()),
     }
 }

@@ -10,6 +10,7 @@ use understudy_rules::access::Caller;
 use super::{AdmittedWrite, Decided};
 use crate::Database;
 use crate::access::writes::operation_of;
+use crate::activity::{Stage, stage};
 
 /// The least time between two attempts. It doubles each time.
 const PAUSE_MIN: Duration = Duration::from_millis(1);
@@ -67,12 +68,14 @@ impl Database {
             return self.wait_for_queue(pause, deadline).await;
         }
 
+        let _stage = stage(Stage::Lock);
         let is_locked = matches!(error, CommitError::Refused(Refusal::Locked { .. }));
         is_locked && ends_in_time(async { tokio::join!(sleep(pause), released.changed()) }, deadline).await
     }
 
     /// Waits for at least `pause`, and until the queue has room. Returns false if no time is left for an attempt.
     pub(super) async fn wait_for_queue(&self, pause: Duration, deadline: Instant) -> bool {
+        let _stage = stage(Stage::Queue);
         let has_room = async {
             sleep(pause).await;
             let _turn = self.queue_turn.lock().await;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use understudy_api::error::RpcError;
-use understudy_engine::{Action, Committed, StepResult, TraceContext};
+use understudy_engine::{Action, Committed, Reverted, StepResult, TraceContext};
 use understudy_types::{DurabilityLevel, LeaseId, NodeId, Position, RequestId};
 
 /// A write as a client asks for it. The primary adds the author and the defaults. Clones share the keys and values.
@@ -54,6 +54,8 @@ pub struct Written {
     pub ttl: Option<Duration>,
     /// The first commit of a revocation, which needs several for a large lease.
     pub first_position: Option<Position>,
+    /// What a revert has done to each of its keys.
+    pub reverted: Vec<Reverted>,
 }
 
 impl Written {
@@ -67,6 +69,7 @@ impl Written {
             lease: None,
             ttl: None,
             first_position: None,
+            reverted: Vec::new(),
         }
     }
 }

@@ -32,7 +32,6 @@
 //! The checkpointer holds no lock that a commit needs: flushes and removals run while commits go on. An error is
 //! recorded as a failure of the engine.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -43,6 +42,7 @@ use understudy_rules::settings::Settings;
 use understudy_types::{Lsn, SegmentNo, SegmentSize, WatchExt, WatchReceiverExt, millis};
 
 use crate::apply::contents::read_earlier;
+use crate::apply::hold::{self, Holds};
 use crate::error::EngineFailure;
 use crate::logical::catalog::Catalog;
 use crate::shared::Shared;
@@ -109,7 +109,7 @@ pub struct Retention {
 pub(crate) struct Checkpointer {
     shared: Arc<Shared>,
     settings: watch::Receiver<Option<RetentionSettings>>,
-    holds: watch::Receiver<BTreeMap<u64, Lsn>>,
+    holds: watch::Receiver<Holds>,
     horizon: watch::Receiver<Lsn>,
     catalog: watch::Receiver<Arc<Catalog>>,
     members: watch::Receiver<Option<Lsn>>,
@@ -168,7 +168,7 @@ impl Checkpointer {
         // moment, and only the slots up to that position are certain to be in the catalog that is read afterwards.
         let redo = self.shared.retention.get().checkpoint_lsn.min(self.shared.visible_now().lsn);
         let (slots, seen) = (self.catalog.with(|catalog| catalog.slots_need()), self.space.get());
-        let held_from = self.holds.get_and_update().values().min().copied();
+        let held_from = hold::lowest(&self.holds.get_and_update());
         let needed = slots.into_iter().chain(self.members.get_and_update());
         let needed = needed.fold(self.horizon.get_and_update(), Lsn::min);
         if given.is_some() {

@@ -6,7 +6,7 @@ use understudy_rules::retention::{Bound, KeptWal, SlotStatus, slot_status};
 use understudy_types::{Lsn, WatchExt};
 
 use crate::apply::checkpointer::{Retention, RetentionSettings};
-use crate::apply::hold::Hold;
+use crate::apply::hold::{self, Hold};
 use crate::engine::Engine;
 
 impl Engine {
@@ -26,7 +26,7 @@ impl Engine {
     /// back: see [`Retention::oldest`].
     pub fn hold_wal(&self, owner: &str, from: Lsn) -> Hold {
         tracing::debug!(owner, %from, "holding wal");
-        Hold::new(&self.shared().wal_holds, from)
+        Hold::new(&self.shared().wal_holds, owner.to_owned().into(), from)
     }
 
     /// Keeps the WAL from `from` on for the other members, within `max_slot_wal_keep_size` and the free space.
@@ -54,7 +54,32 @@ impl Engine {
 
     /// The first LSN that a hold keeps; `None` without holds.
     pub fn held_wal(&self) -> Option<Lsn> {
-        self.shared().wal_holds.with(|holds| holds.values().min().copied())
+        self.shared().wal_holds.with(hold::lowest)
+    }
+
+    /// For whom this node keeps how many bytes of the end of its WAL. The engine knows only the lowest need of the other members, so
+    /// the caller names them. The holders that an operator can release come first.
+    pub fn wal_holders(&self, members: impl Iterator<Item = (String, Lsn)>) -> Vec<(String, u64)> {
+        let retention = self.retention();
+        let end = self.wal().flushed().get();
+        let kept = |from: Lsn| end.saturating_since(from.max(retention.oldest));
+
+        let holds = self.shared().wal_holds.get();
+        let mut holders: Vec<_> = holds.into_values().map(|(from, owner)| (owner.into_owned(), kept(from))).collect();
+
+        if let Some(floor) = retention.consumer_floor {
+            let catalog = self.catalog().get();
+            let slots = catalog.slots.iter().filter(|(_, slot)| slot.lost.is_none());
+            let slots = slots.map(|(name, slot)| (format!("slot {name}"), slot.confirmed.lsn));
+            let consumers = slots.chain(members).chain([("history_retention".to_owned(), self.horizon().get())]);
+            holders.extend(consumers.map(|(name, from)| (name, kept(from.max(floor)))));
+        }
+
+        let keep_bytes = self.shared().retention_settings.get().unwrap_or_default().wal_keep_size_bytes;
+        holders.push(("wal_keep_size".to_owned(), keep_bytes.min(retention.wal_bytes)));
+        holders.push(("crash recovery".to_owned(), kept(retention.checkpoint_lsn)));
+        holders.retain(|(_, bytes)| *bytes > 0);
+        holders
     }
 
     /// The last checkpoint and the kept WAL, for status and metrics.

@@ -67,7 +67,7 @@ impl Engine {
     }
 
     /// The records that [`Engine::changes`] reads.
-    pub(crate) fn records_after(&self, after: Lsn, bytes_max: usize) -> Result<Vec<DecodedRecord>, ChangesError> {
+    pub fn records_after(&self, after: Lsn, bytes_max: usize) -> Result<Vec<DecodedRecord>, ChangesError> {
         let size = self.wal().segment_size();
         let (after, visible) = (after.max(size.log_start()), self.shared().visible_now().lsn);
         if after >= visible {

@@ -26,6 +26,10 @@ pub(crate) fn digest(action: &Action) -> u64 {
         Action::Finish { id, commit } => digest.add(6, &[id.as_str().as_bytes()], &[u64::from(*commit)]),
         Action::Slot(name, action) => digest.add(7, &[name.as_str().as_bytes()], &[]).slot(action),
         Action::Subscription(name, action) => digest.add(8, &[name.as_str().as_bytes()], &[]).subscription(action),
+        Action::Revert(revert) => {
+            let head = digest.add(70, &[], &[revert.checked.get()]);
+            revert.keys.iter().fold(head, |digest, old| digest.add(71, &[&old.key], &[]))
+        }
         // These can be repeated without a request id.
         Action::Merge(_) | Action::Sweep { .. } | Action::Revisions(_) => digest.add(9, &[], &[]),
     };

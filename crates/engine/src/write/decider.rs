@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use understudy_store::{Snapshot, Space, StoreError, UsedRequest, Values, VersionedValue};
 use understudy_types::limits::{LimitError, TXN_PAGES_MAX};
 use understudy_types::{Lsn, Position, RequestId};
@@ -115,7 +116,7 @@ impl Decider {
                 self.locks.check_writes(record.ops.iter().map(Op::key), draft)?;
             }
             self.check_size(record.encoded_bytes())?;
-            if let Action::Commit(_) | Action::Txn(_) = action {
+            if let Action::Commit(_) | Action::Txn(_) | Action::Revert(_) = action {
                 self.check_replicated_size(&record)?;
             }
             Ok(Verdict::Append { record, succeeded, output })
@@ -147,6 +148,14 @@ impl Decider {
             matches!(action, Action::Commit(commit) if commit.ops.len() == record.ops.len()) && !record.has_metadata();
         record.request_id = write.request_id;
         record.outcome = (write.request_id.is_some() && !is_verbatim).then_some(outcome);
+
+        // The limit of a commit's size is the same for all users, so the largest commits go without the name.
+        if !write.author.user.is_empty() && !record.ops.is_empty() && self.shared.allows_users() {
+            record.user = Bytes::copy_from_slice(write.author.user.as_bytes());
+            if record.encoded_bytes() > self.record_bytes_max() {
+                record.user.clear();
+            }
+        }
 
         // A source leaves no room for the tally in its largest commits, and a count must not stop a subscription.
         if let Action::Merge(merge) = action
@@ -189,6 +198,10 @@ impl Decider {
                 return subscriptions::run(draft, &self.catalog, name, action, self.keys_changed).map(done);
             }
             Action::Merge(merge) => return merge.run(draft, &self.catalog, time_us, self.record_bytes_max()).map(done),
+            Action::Revert(revert) => {
+                let outcomes = revert.run(draft, &*self.shared.store, &self.locks, author, now_ms)?;
+                return Ok((true, Output::Reverted(outcomes)));
+            }
             Action::Revisions(revisions) => return revisions.store(draft).map(done),
             Action::Sweep { keys, written } => {
                 return stamps::sweep(draft, &self.catalog, keys, *written, time_us).map(done);

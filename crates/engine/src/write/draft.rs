@@ -124,6 +124,13 @@ impl<'a> Draft<'a> {
         Ok(self.snapshot.get(space, key, values)?)
     }
 
+    /// See [`Snapshot::last_write`]. The draft's own writes do not count.
+    pub(crate) fn last_write(&mut self, key: &[u8]) -> Result<Lsn, Halt> {
+        let Some(pending) = self.pending.keys(Space::User).get(key) else { return Ok(self.snapshot.last_write(key)?) };
+        self.basis = self.basis.max(pending.lsn);
+        Ok(pending.lsn)
+    }
+
     /// Passes the existing keys to `visitor` until it breaks. Returns the key at which to continue if the
     /// [pages](Self::pages_left) ran out before that.
     pub(crate) fn visit(

@@ -16,6 +16,7 @@ use crate::observe::TraceContext;
 use crate::revisions::StoredRevisions;
 use crate::txn::{Txn, TxnResult, TxnSize};
 use crate::write::commit::{Commit, Committed};
+use crate::write::revert::{Revert, Reverted};
 
 /// What [`crate::Engine::submit`] takes. Clones share the keys and values.
 #[derive(Debug, Clone)]
@@ -55,6 +56,8 @@ pub enum Action {
     Slot(ReplicationName, Arc<SlotAction>),
     Subscription(ReplicationName, Arc<SubscriptionAction>),
     Merge(Arc<Merge>),
+    /// May write nothing.
+    Revert(Arc<Revert>),
     /// Forgets the deletions of these keys that were written up to `written`. The caller must know that no older write to
     /// them can still arrive, and that every subscriber has them. May write nothing.
     Sweep {
@@ -82,6 +85,7 @@ impl Action {
             | Self::Slot(..)
             | Self::Subscription(..)
             | Self::Merge(_)
+            | Self::Revert(_)
             | Self::Sweep { .. }
             | Self::Revisions(_) => None,
         }
@@ -91,6 +95,7 @@ impl Action {
     pub(crate) fn needs_space(&self) -> bool {
         match self {
             Self::Commit(_) | Self::Txn(_) | Self::Grant { .. } | Self::Prepare { .. } | Self::Merge(_) => true,
+            Self::Revert(revert) => !revert.is_dry_run,
             Self::Slot(_, action) => matches!(**action, SlotAction::Create { .. }),
             Self::Subscription(_, action) => matches!(**action, SubscriptionAction::Create { .. }),
             Self::KeepAlive(_) | Self::Revoke(_) | Self::Finish { .. } | Self::Sweep { .. } | Self::Revisions(_) => {
@@ -101,7 +106,7 @@ impl Action {
 
     /// Whether it leaves no record if it has nothing to write.
     pub(crate) fn may_be_unwritten(&self) -> bool {
-        matches!(self, Self::KeepAlive(_) | Self::Slot(..) | Self::Sweep { .. } | Self::Revisions(_))
+        matches!(self, Self::KeepAlive(_) | Self::Slot(..) | Self::Sweep { .. } | Self::Revisions(_) | Self::Revert(_))
     }
 
     /// Whether it gets in while the queue is full. A flood of commits must neither end a lease or a slot, nor keep locks held.
@@ -123,6 +128,9 @@ impl Write {
         }
         if let Action::Merge(merge) = &self.action {
             return Ok(TxnSize { bytes: merge.check()?, parts: merge.changes.len() });
+        }
+        if let Action::Revert(revert) = &self.action {
+            return Ok(revert.size());
         }
         self.action.txn().map_or(Ok(TxnSize::default()), |txn| txn.check())
     }
@@ -183,6 +191,8 @@ pub enum Output {
     Results(TxnResult),
     /// Of the lease that was kept alive.
     Ttl(Duration),
+    /// In the order of the keys.
+    Reverted(Vec<Reverted>),
 }
 
 /// Why the present data does not allow a request. Nothing was written.
@@ -233,4 +243,6 @@ pub enum Refusal {
     /// Also for every step that was queued behind a refused one.
     #[error("subscription {0} is not enabled, or is at another position")]
     CursorMoved(ReplicationName),
+    #[error("the history after {0} is not complete any more")]
+    HistoryGone(Lsn),
 }

@@ -8,7 +8,7 @@ use crate::tables::{self, StoredPrepared};
 use crate::write::request::Action;
 
 pub(crate) fn use_of(record: &CommitRecord, action: &Action) -> SpaceUse {
-    if let Action::Commit(_) | Action::Txn(_) | Action::Merge(_) = action {
+    if let Action::Commit(_) | Action::Txn(_) | Action::Merge(_) | Action::Revert(_) = action {
         use_of_writes(&record.ops)
     } else if let Action::Prepare { .. } = action {
         use_of_writes(&prepared_writes(record))

@@ -66,9 +66,10 @@ struct Report {
 impl Report {
     fn begin(engine: &Engine, write: &Write) -> Self {
         let mut began = None;
-        // Keep-alives would distort the statistics of commits.
+        // Keep-alives and dry runs would distort the statistics of commits.
         if let Some(observer) = engine.shared().observer()
             && !matches!(write.action, Action::KeepAlive(_))
+            && !matches!(&write.action, Action::Revert(revert) if revert.is_dry_run)
         {
             observer.begun();
             began = Some(std::time::Instant::now());

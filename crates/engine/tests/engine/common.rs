@@ -9,6 +9,7 @@ use bytes::Bytes;
 use understudy_engine::{
     Clock, CommitError, Committed, Condition, Engine, EngineConfig, OpenError, Precondition, SystemClock, UnknownReason,
 };
+use understudy_store::usage::UsageCounter;
 use understudy_store::{
     MemoryStore, Scan, ScanPage, Snapshot, Space, Store, StoreError, UsedRequest, Values, VersionedValue,
 };
@@ -144,6 +145,10 @@ impl Snapshot for WatchedSnapshot<'_> {
         self.inner.get(space, key, values)
     }
 
+    fn last_write(&mut self, key: &[u8]) -> Result<Lsn, StoreError> {
+        self.inner.last_write(key)
+    }
+
     fn scan(&mut self, scan: &Scan) -> Result<ScanPage, StoreError> {
         if scan.space == Space::User {
             (self.store.before_read)();
@@ -172,6 +177,10 @@ impl Store for WatchedStore {
 
     fn pause(&self) -> Duration {
         self.pause
+    }
+
+    fn count_usage(&self, counter: &mut UsageCounter, at: Lsn) -> Result<bool, StoreError> {
+        self.inner.count_usage(counter, at)
     }
 
     fn horizon(&self) -> GcHorizon {

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use understudy_engine::{Engine, ReadError, SystemClock};
+use understudy_store::usage::UsageCounter;
 use understudy_store::{
     KeyRange, MemoryStore, PageLimit, Scan, ScanPage, Snapshot, Space, Store, StoreError, UsedRequest, Values,
     VersionedValue,
@@ -36,6 +37,10 @@ impl Snapshot for FailingSnapshot {
         if space == Space::User { Err((self.0)()) } else { Ok(None) }
     }
 
+    fn last_write(&mut self, _key: &[u8]) -> Result<Lsn, StoreError> {
+        Err((self.0)())
+    }
+
     fn scan(&mut self, scan: &Scan) -> Result<ScanPage, StoreError> {
         if scan.space == Space::User { Err((self.0)()) } else { Ok(ScanPage::default()) }
     }
@@ -56,6 +61,10 @@ impl Store for FailingStore {
 
     fn apply(&self, records: &[DecodedRecord]) -> Result<(), StoreError> {
         self.inner.apply(records)
+    }
+
+    fn count_usage(&self, counter: &mut UsageCounter, at: Lsn) -> Result<bool, StoreError> {
+        self.inner.count_usage(counter, at)
     }
 
     fn horizon(&self) -> GcHorizon {

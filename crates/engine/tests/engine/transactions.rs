@@ -8,6 +8,7 @@ mod limits;
 mod link;
 mod model;
 mod resync;
+mod revert;
 mod rig;
 mod slots;
 mod subscriptions;

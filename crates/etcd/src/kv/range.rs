@@ -22,6 +22,7 @@ enum Attempt {
 impl Backend {
     pub(crate) async fn range(&self, call: &Call, request: RangeRequest) -> Result<RangeResponse, Status> {
         check::range(&request)?;
+        let _timed = self.time_range(request.serializable);
         let point = self.point_from(call, request.serializable, request.revision).await?;
         let mut answers = self.ranges_at(call, &point, &[&request]).await?;
         answers.pop().ok_or_else(super::wrong_result)

@@ -42,7 +42,7 @@ impl Call {
             "Kv/Get" | "Leases/Show" | "Leases/List" | "TwoPhase/ListPrepared" => (Kind::Other, None, Answer::Read),
             "Slots/CreateSlot" => (Kind::Commit, Some(Shape::Flat), Answer::Small),
             "Slots/ListSlots" | "Slots/CopySlot" => (Kind::Other, None, Answer::Read),
-            "Kv/Scan" | "Slots/Consume" => (Kind::Other, None, Answer::Stream),
+            "Kv/Scan" | "Usage/KeyUsage" | "Slots/Consume" => (Kind::Other, None, Answer::Stream),
             "Subscriptions/CreateSubscription"
             | "Subscriptions/ResumeSubscription"
             | "Subscriptions/ResyncSubscription" => (Kind::Other, Some(Shape::Batch), Answer::Small),

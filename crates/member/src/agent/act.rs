@@ -65,8 +65,9 @@ impl Agent {
             NodeAction::Follow { following } => self.follow(engine, following),
             NodeAction::StopFollowing => self.stop_following_and_wait(),
             NodeAction::Seed { why } => {
-                if !self.repair.postpone_seed(&why, &self.node, engine, self.table.now_ms()) {
-                    self.prepare_seeding(why);
+                let ordered_at = self.repair.owed_order(&self.cluster, self.node.me.node_id);
+                if ordered_at.is_some() || !self.repair.postpone_seed(&why, &self.node, engine, self.table.now_ms()) {
+                    self.prepare_seeding(why, ordered_at);
                 }
             }
             NodeAction::ProposeClearDamage { generation, damage_epoch } => {
@@ -105,10 +106,10 @@ impl Agent {
     }
 
     /// Persists that this node is damaged. Seeding starts only after that.
-    fn prepare_seeding(&mut self, why: String) {
+    fn prepare_seeding(&mut self, why: String, ordered_at: Option<Generation>) {
         tracing::warn!(%why, "this node needs a copy of the data of another node");
         let data_dir = self.node.config.data_dir.clone();
-        self.promise(Promised::Damage { why }, move |file| {
+        self.promise(Promised::Damage { why, ordered_at }, move |file| {
             let before = file.get();
             file.mark_damaged()?;
             Ok(damage::keep(&data_dir, before, file.get())?)

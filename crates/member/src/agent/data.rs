@@ -7,7 +7,6 @@ use std::time::Duration;
 use tokio_util::sync::DropGuard;
 use understudy_backup::archive::WalSource;
 use understudy_backup::checkpoint::DataSource;
-use understudy_backup::seed::swap;
 use understudy_engine::Engine;
 use understudy_replication::Source;
 use understudy_types::{NodeId, run_blocking};
@@ -20,6 +19,7 @@ use super::{Agent, AgentError};
 pub(crate) use crate::directory::opening::{Data, DataOpener};
 use crate::directory::promises::PromiseFile;
 use crate::error::NodeError;
+use crate::node::complete_replacements;
 
 /// How long requests may hold a store that is to be replaced: longer than a request may take.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -155,7 +155,7 @@ impl Agent {
 
 async fn close_and_swap(engine: Engine, store_in_use: Weak<()>, data_dir: PathBuf) -> Result<(), NodeError> {
     close(engine, store_in_use).await?;
-    Ok(run_blocking(move || swap::complete(&data_dir)).await?)
+    run_blocking(move || complete_replacements(&data_dir)).await
 }
 
 /// Closes data that is to be replaced or changed. Waits until no request holds the store any more.

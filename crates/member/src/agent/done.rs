@@ -5,7 +5,7 @@ use understudy_engine::RejoinError;
 use understudy_replication::FetchError;
 use understudy_rules::health::assess::Health;
 use understudy_rules::health::tenure::Tenure;
-use understudy_types::{Lsn, TimelineId};
+use understudy_types::{Generation, Lsn, TimelineId};
 
 use super::data::DataOpened;
 use super::lead::LeaderStep;
@@ -14,13 +14,14 @@ use super::seeding::SeedAttempt;
 use super::{Agent, AgentError};
 use crate::agent::sync_list::SyncListHandle;
 use crate::directory::promises::PromiseFile;
+use crate::directory::reseed::Order;
 use crate::error::NodeError;
 use crate::mesh::confirmer::Claim;
 
 /// What an action has written to the promise file.
 pub enum Promised {
     Seal,
-    Damage { why: String },
+    Damage { why: String, ordered_at: Option<Generation> },
     DamageCleared,
     Lease { lease_ms: u64 },
 }
@@ -85,9 +86,12 @@ impl Agent {
                 let wal_end = self.storage.engine().map(|engine| engine.wal().end()).unwrap_or_default();
                 tracing::info!(timeline = %promises.sealed, %wal_end, "sealed");
             }
-            Promised::Damage { why } => {
+            Promised::Damage { why, ordered_at } => {
+                let system_id = self.cluster.system_id;
+                let order =
+                    ordered_at.map(|ordered_at| Order { system_id, ordered_at, damage_epoch: promises.damage_epoch });
                 let Some(engine) = self.storage.engine() else { return };
-                self.repair.start_seeding(why, &self.node, engine, &self.cluster, self.table.now_ms());
+                self.repair.start_seeding(why, order, &self.node, engine, &self.cluster, self.table.now_ms());
             }
             Promised::DamageCleared => {
                 tracing::info!(damage_epoch = promises.damage_epoch, "this node is no longer damaged");

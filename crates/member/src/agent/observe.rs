@@ -96,6 +96,7 @@ impl Agent {
             fetch_order: self.orders.fetch,
             failed_to_open: self.attempts.failed_to_open,
             wal_gone: self.repair.is_wal_gone,
+            owes_reseed: self.repair.owed_order(&self.cluster, self.node.me.node_id).is_some(),
             stays_out: self.repair.out_of_service(),
             disk_refuses_wal: self.disk_refuses_wal(),
         }

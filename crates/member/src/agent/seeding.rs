@@ -12,6 +12,7 @@
 //! until the election ends.
 //!
 //! A delayed standby first waits for its delay ([`SeedWait`]). It is out of service during that time, but not damaged.
+//! A seed that an operator has ordered does not wait, and sets the old data aside ([`reseed`]).
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -29,7 +30,7 @@ use understudy_rules::members::seeding::{SeedAttempts, SeedStep};
 use understudy_rules::settings::format_ms;
 use understudy_rules::state::ClusterState;
 use understudy_store::{RocksConfig, RocksStore, Store};
-use understudy_types::{Lsn, NodeId, SystemId, WatchExt, run_blocking};
+use understudy_types::{Generation, Lsn, NodeId, SystemId, WatchExt, run_blocking};
 use understudy_wal::{DIVERGED_BYTES_MAX, Wal};
 
 use super::done::Done;
@@ -37,6 +38,7 @@ use super::standby::Standby;
 use super::table::Table;
 use super::tasks::Tasks;
 use crate::directory::damage::damaged_dir;
+use crate::directory::reseed::{self, Order};
 use crate::directory::seed_wait::SeedWait;
 use crate::node::NodeHandles;
 
@@ -57,6 +59,8 @@ pub(super) struct Repair {
     /// What `status` says while a seed waits for the delay.
     pub postponed: Option<String>,
     seeding: Option<Seeding>,
+    /// The last order that this node has carried out.
+    reseeded: Option<Order>,
     /// The node was seeded and does not stream yet: the other nodes keep WAL from here on.
     seeded_from: Option<Lsn>,
     /// WAL that is kept here for nodes that are being seeded.
@@ -66,6 +70,7 @@ pub(super) struct Repair {
 /// The state from the decision to seed this node until its data is swapped.
 struct Seeding {
     why: String,
+    order: Option<Order>,
     /// The source of the running attempt.
     source: Option<NodeId>,
     status: Option<watch::Receiver<SeedingStatus>>,
@@ -115,7 +120,7 @@ pub struct SeedAttempt {
 }
 
 /// Opens the new store as a check, and marks the new data as complete. Blocks on IO.
-fn accept(data_dir: &Path, system_id: SystemId, seeded: &Seeded) -> Result<(), String> {
+fn accept(data_dir: &Path, system_id: SystemId, seeded: &Seeded, order: Option<Order>) -> Result<(), String> {
     let path = swap::new_store(data_dir);
     let store = RocksStore::open(&RocksConfig::new(&path, system_id)).map_err(|error| error.to_string())?;
     let applied = store.durable_applied().map_err(|error| error.to_string())?;
@@ -123,6 +128,7 @@ fn accept(data_dir: &Path, system_id: SystemId, seeded: &Seeded) -> Result<(), S
     if applied != seeded.at {
         return Err(format!("the new store ends at {applied}, but the source announced {}", seeded.at));
     }
+    reseed::prepare(data_dir, order).map_err(|error| error.to_string())?;
     swap::mark_complete(data_dir, seeded.at).map_err(|error| error.to_string())
 }
 
@@ -139,8 +145,24 @@ fn diverged(node: &NodeHandles, wal: &Wal, cluster: &ClusterState) -> Option<(Wa
 }
 
 impl Repair {
-    pub fn new(wait: SeedWait) -> Self {
-        Self { is_wal_gone: false, wait, postponed: None, seeding: None, seeded_from: None, wal_holds: BTreeMap::new() }
+    pub fn new(wait: SeedWait, reseeded: Option<Order>) -> Self {
+        Self {
+            is_wal_gone: false,
+            wait,
+            postponed: None,
+            seeding: None,
+            reseeded,
+            seeded_from: None,
+            wal_holds: BTreeMap::new(),
+        }
+    }
+
+    /// The order in `cluster`, unless this node has carried it out. After a restart, `cluster` may show an earlier order again.
+    pub fn owed_order(&self, cluster: &ClusterState, me: NodeId) -> Option<Generation> {
+        let ordered_at = cluster.reseed_of(me)?.ordered_at;
+        let is_done =
+            self.reseeded.is_some_and(|done| done.system_id == cluster.system_id && done.ordered_at >= ordered_at);
+        (!is_done).then_some(ordered_at)
     }
 
     /// Called at each step while a seed is needed because of `why`. Returns whether it has to wait for the delay.
@@ -172,9 +194,12 @@ impl Repair {
         self.wait.left_ms(wal.end(), delay_ms, now_ms)
     }
 
-    /// Gives up an incomplete seed if the delay was raised after its beginning.
-    fn cancel_early_seed(&mut self, node: &NodeHandles, engine: &Engine, now_ms: u64) {
-        if self.seeding.is_some() && self.delay_left_ms(node, engine, now_ms) > 0 {
+    /// Gives up an incomplete seed if the delay was raised after its beginning, or if an order was given or has ended since.
+    fn cancel_outdated_seed(&mut self, node: &NodeHandles, engine: &Engine, cluster: &ClusterState, now_ms: u64) {
+        let Some(seeding) = &self.seeding else { return };
+        let ordered_at = seeding.order.map(|order| order.ordered_at);
+        let is_early = ordered_at.is_none() && self.delay_left_ms(node, engine, now_ms) > 0;
+        if is_early || ordered_at != self.owed_order(cluster, node.me.node_id) {
             self.seeding.iter().for_each(|seeding| seeding.cancel.cancel());
         }
         // The running attempt has to end first. A complete seed keeps its source.
@@ -187,6 +212,7 @@ impl Repair {
     pub fn start_seeding(
         &mut self,
         why: String,
+        order: Option<Order>,
         node: &NodeHandles,
         engine: &Engine,
         cluster: &ClusterState,
@@ -197,6 +223,7 @@ impl Repair {
         node.upstream.set_data_source(None);
         self.seeding = Some(Seeding {
             why,
+            order,
             source: None,
             status: None,
             attempts: SeedAttempts::begin(now_ms),
@@ -220,7 +247,7 @@ impl Repair {
         tasks: &Tasks,
         now_ms: u64,
     ) {
-        self.cancel_early_seed(node, engine, now_ms);
+        self.cancel_outdated_seed(node, engine, cluster, now_ms);
         let Some(seeding) = &mut self.seeding else { return };
         if node.space.get().refuses_wal || seeding.source.is_some() || seeding.complete.is_some() {
             return;
@@ -256,6 +283,7 @@ impl Repair {
         let (data_dir, system_id) = (node.config.data_dir.clone(), cluster.system_id);
         let cancel = seeding.cancel.child_token();
         let diverged = seeding.diverged.take();
+        let order = seeding.order;
         tasks.spawn(async move {
             if let Some((wal, from)) = diverged
                 && let Err(error) = run_blocking(move || wal.save_diverged(from)).await
@@ -264,7 +292,8 @@ impl Repair {
             }
             let outcome = match receive_seed(config, status_tx, cancel).await {
                 Ok(seeded) => {
-                    let accepted = tokio::task::spawn_blocking(move || accept(&data_dir, system_id, &seeded)).await;
+                    let accepted =
+                        tokio::task::spawn_blocking(move || accept(&data_dir, system_id, &seeded, order)).await;
                     accepted.unwrap_or_else(|error| Err(error.to_string())).map(|()| seeded)
                 }
                 Err(error) => Err(error.to_string()),
@@ -316,7 +345,7 @@ impl Repair {
     pub fn on_swap(&mut self, seeded: &Seeded) {
         self.is_wal_gone = false;
         self.postponed = None;
-        self.seeding = None;
+        self.reseeded = self.seeding.take().and_then(|seeding| seeding.order).or(self.reseeded);
         self.seeded_from = Some(seeded.at.lsn);
         self.wal_holds.clear();
     }

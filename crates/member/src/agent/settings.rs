@@ -73,6 +73,9 @@ pub(super) fn apply_version(cluster: &ClusterState, engine: &Engine) {
     if cluster.version.check(Feature::Transactions).is_ok() {
         engine.allow_metadata();
     }
+    if cluster.version.check(Feature::CommitUsers).is_ok() {
+        engine.allow_users();
+    }
 }
 
 /// Also called after the data was opened.

@@ -168,6 +168,11 @@ impl SyncListHandle {
         self.handle(|manager| manager.handle_disconnected(id));
     }
 
+    /// See [`SyncManager::handle_emptied`].
+    pub fn emptied(&self, node: NodeId) {
+        self.handle(|manager| manager.handle_emptied(node));
+    }
+
     pub fn status(&self) -> SyncStatus {
         self.lock().status()
     }

@@ -68,7 +68,10 @@ impl Table {
         let now_ms = if let MeshEvent::Report { at, .. } = event { self.ms_of(*at) } else { self.now_ms() };
         let peer = self.peers.entry(event.node()).or_default();
         match event {
-            MeshEvent::Report { report, .. } => {
+            MeshEvent::Report { report, is_inbound, .. } => {
+                if *is_inbound {
+                    peer.contact.on_inbound_beat();
+                }
                 let is_urgent = peer.contact.report().is_none_or(|old| report.differs_urgently_from(old));
                 peer.contact.on_beat(Arc::new((**report).clone()), now_ms);
                 is_urgent

@@ -151,11 +151,11 @@ pub fn finish(data_dir: &Path) -> Result<(), DataDirError> {
     sync(data_dir)
 }
 
-fn sync(dir: &Path) -> Result<(), DataDirError> {
+pub(super) fn sync(dir: &Path) -> Result<(), DataDirError> {
     File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed("sync", dir))
 }
 
-fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> DataDirError {
+pub(super) fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> DataDirError {
     let path = path.to_owned();
     move |source| DataDirError::Io { action, path, source }
 }

@@ -21,6 +21,8 @@ use understudy_types::{NodeId, NodeName, SegmentSize, SystemId, run_blocking};
 use understudy_wal::files::{Files, RealFiles, read_file, replace_file};
 use understudy_wal::placement;
 
+use super::{former, staging};
+
 /// The version of the data directory's layout. Directories with another version are refused.
 pub const FORMAT_VERSION: u32 = 1;
 const LOCK_MAX: Duration = Duration::from_secs(1);
@@ -144,7 +146,11 @@ impl DataDir {
         let lock_path = path.join("lock");
         let identity_path = path.join("identity");
         // Checked before the lock file is created, so that a foreign directory is not changed.
-        if !identity_path.exists() && !new_cluster::is_begun(path) && !restore::is_begun(path) {
+        if !identity_path.exists()
+            && !new_cluster::is_begun(path)
+            && !restore::is_begun(path)
+            && !former::has_vacated(path)?
+        {
             Self::refuse_foreign(path)?;
             private::restrict(path).map_err(io("protect", path))?;
         }
@@ -160,6 +166,8 @@ impl DataDir {
                 other => DataDirError::Io { action: "lock", path: lock_path, source: other.into() },
             });
         }
+        former::complete(path)?;
+        staging::complete(path)?;
         // Read under the lock, because the previous owner of the lock may have written it.
         new_cluster::complete(path)?;
         let mut new_cluster = new_cluster::find(path)?;

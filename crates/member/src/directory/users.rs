@@ -48,6 +48,7 @@ pub(crate) async fn at_start(
     if applied.state.is_bootstrapped() {
         return Ok(Arc::clone(&applied.state.access));
     }
+    let admin = config.initial_admin.as_ref();
     let restored = match (dir.new_cluster(), dir.recovery(), &config.standby_of) {
         (Some(new), ..) => new.access.clone(),
         (None, Some(recovery), _) => recovery.access(),
@@ -56,9 +57,26 @@ pub(crate) async fn at_start(
             // Without the archive the server gets no data either, and its task reports the error.
             tokio::time::timeout(FIRST_READ_MAX, reading).await.ok().and_then(Result::ok).unwrap_or_default()
         }
-        (None, None, None) => Access::default(),
+        // There is no key, because the cluster would refuse the tokens. A login waits for the cluster.
+        (None, None, None) => return Ok(Arc::new(Access::default().with_admin(admin))),
     };
-    with_new_key(restored).map(Arc::new)
+    with_new_key(restored.with_admin(admin)).map(Arc::new)
+}
+
+/// The users for the first command of a cluster; `None` without an initial admin.
+pub(crate) fn initial(config: &NodeConfig, dir: &DataDir) -> Result<Option<Box<Access>>, DataDirError> {
+    let Some(admin) = &config.initial_admin else { return Ok(None) };
+    let restored = dir.new_cluster().map(|new| new.access.clone()).unwrap_or_default();
+    Ok(Some(Box::new(with_new_key(restored.with_admin(Some(admin)))?)))
+}
+
+/// An operator who gives an initial admin to a member of an open cluster may believe that this protects it.
+pub(crate) fn warn_if_still_open(node: &NodeHandles) {
+    if node.config.initial_admin.is_some() && !node.control.state().get().state.access.enabled {
+        tracing::warn!(
+            "ignored initial_admin, because the cluster already exists; access control is off until \"understudy access enable\""
+        );
+    }
 }
 
 impl NodeHandles {

@@ -15,11 +15,14 @@ use understudy_api::internal::mesh_client::MeshClient;
 use understudy_api::internal::{Greeting, IdentifyRequest, IdentifyResponse};
 use understudy_net::{Dialer, Tuning};
 use understudy_raft::Control;
-use understudy_raft::bootstrap::{Decision, IdentifyAnswer, decide};
+use understudy_raft::bootstrap::{Decision, IdentifyAnswer, cluster_exists, decide};
+use understudy_rules::access::Access;
 use understudy_rules::state::command::{Command, Origin, Outcome};
 use understudy_rules::state::{Member, Settings, Tags};
 use understudy_types::address::is_loopback;
 use understudy_types::{ClusterVersion, Feature, NodeId, NodeName, SegmentSize, SystemId, WatchExt, WatchReceiverExt};
+
+use crate::node::NodeHandles;
 
 /// One round trip for the connection, and one for the call.
 const ATTEMPT_ROUND_TRIPS: u32 = 2;
@@ -76,6 +79,7 @@ struct Answer {
     newest_version: ClusterVersion,
     witness: bool,
     tags: Tags,
+    initial_admin: String,
 }
 
 /// Site, upstream and the etcd URL are missing, because older members could not read them; [`crate::agent::tags`] adds them.
@@ -99,6 +103,7 @@ fn parse_answer(answer: IdentifyResponse) -> Option<Answer> {
         called_by: SystemId::new(answer.called_by),
         initial_cluster: answer.initial_cluster.clone(),
         segment_size: answer.segment_size,
+        restores: answer.restores,
     };
     Some(Answer {
         identity,
@@ -106,6 +111,7 @@ fn parse_answer(answer: IdentifyResponse) -> Option<Answer> {
         newest_version: ClusterVersion::new(answer.newest_version),
         witness: answer.witness,
         tags: tags_of(&answer),
+        initial_admin: answer.initial_admin,
     })
 }
 
@@ -129,9 +135,11 @@ struct Listening {
 }
 
 impl Listening {
-    fn new(initial_cluster: &InitialCluster, is_restored: bool) -> Self {
+    fn new(initial_cluster: &InitialCluster, creation_wait: Option<Duration>, is_restored: bool) -> Self {
         let time = if is_restored {
             Duration::ZERO
+        } else if let Some(time) = creation_wait {
+            time
         } else if initial_cluster.values().all(|address| is_loopback(address)) {
             LOOPBACK_LISTEN_TIME
         } else {
@@ -143,6 +151,8 @@ impl Listening {
     /// `decision` follows from the answers to questions that were sent at `asked_at`.
     fn hold_back(&mut self, decision: Decision, asked_at: Instant) -> Decision {
         if !matches!(decision, Decision::Initialize { .. }) {
+            // A member that is away hears no calls.
+            self.since = None;
             return decision;
         }
 
@@ -156,64 +166,68 @@ impl Listening {
     }
 }
 
-/// Waits until this node belongs to a Raft group, and creates the group if this is the task of this node. Calls
-/// `on_waiting` with the reason whenever the reason for waiting changes.
-pub async fn initialize_raft(
-    control: &Control,
-    dialer: &Dialer,
-    me: &NodeName,
-    initial_cluster: &InitialCluster,
-    founding: &Founding,
-    on_waiting: impl Fn(&str),
-) {
-    let is_restored = founding.origin.is_some();
-    let mut listening = Listening::new(initial_cluster, is_restored);
+/// An empty node that may have to create the cluster.
+pub(crate) struct Founder<'a> {
+    node: &'a NodeHandles,
+    is_restored: bool,
+    listening: Listening,
+}
 
-    let mut reported = String::new();
-    let mut states = control.state();
-    loop {
-        if states.get_and_update().state.system_id != SystemId::default() || !control.is_pristine() {
-            return;
-        }
-        if initial_cluster.is_empty() {
-            let why = "this node is empty and was started without --initial-cluster and --join; it waits until it replaces a \
-                       lost member";
-            if reported.is_empty() {
-                tracing::warn!(reason = why, "waiting to join a cluster");
-                on_waiting(why);
-                why.clone_into(&mut reported);
-            }
-            if states.changed().await.is_err() {
-                return;
-            }
-            continue;
-        }
-        let asked_at = Instant::now();
-        let answers = ask_all(dialer, initial_cluster).await.into_iter();
-        let identity = |answer: Answer| match is_restored {
-            true => IdentifyAnswer { called_by: SystemId::default(), ..answer.identity },
-            false => answer.identity,
-        };
-        let identities = answers.map(|(name, answer)| (name, answer.map(identity))).collect();
-        let why = match listening.hold_back(decide(me, initial_cluster, &identities), asked_at) {
-            Decision::Initialize { members } => match control.initialize(members).await {
+impl<'a> Founder<'a> {
+    pub fn new(node: &'a NodeHandles, is_restored: bool) -> Self {
+        let listening = Listening::new(&node.config.initial_cluster, node.config.creation_wait, is_restored);
+        Self { node, is_restored, listening }
+    }
+
+    /// Waits until this node belongs to a Raft group, and creates the group if this is the task of this node. With `auto_join`,
+    /// also returns if there is a cluster to join.
+    pub async fn initialize_raft(&mut self) {
+        while let Some(members) = self.wait_for_turn().await {
+            match self.node.control.initialize(members).await {
                 Ok(()) => {
                     tracing::info!("initialized raft for a new cluster");
                     return;
                 }
-                Err(error) => error.to_string(),
-            },
-            Decision::Wait { why } | Decision::Refuse { why } => why,
-        };
-        if why != reported {
-            tracing::info!(reason = %why, "waiting to join a cluster");
-            on_waiting(&why);
-            reported = why;
+                Err(error) => self.node.report_waiting_to_join(error.to_string()),
+            }
+            tokio::time::sleep(ATTEMPT_INTERVAL).await;
         }
-        tokio::select! {
-            () = tokio::time::sleep(ATTEMPT_INTERVAL) => {}
-            changed = states.changed() => if changed.is_err() { return },
+    }
+
+    /// Returns the initial members when this node must create the cluster, or `None` when it never will.
+    pub async fn wait_for_turn(&mut self) -> Option<BTreeMap<NodeId, String>> {
+        let NodeHandles { control, config, machine, .. } = self.node;
+        let mut states = control.state();
+        while !states.get_and_update().state.is_bootstrapped() && control.is_pristine() {
+            if config.initial_cluster.is_empty() {
+                let why = "this node is empty and was started without --initial-cluster and --join; it waits until it replaces a \
+                           lost member";
+                tracing::warn!(reason = why, "waiting to join a cluster");
+                self.node.set_waiting_for(Some(why.to_owned()));
+                return None;
+            }
+
+            let asked_at = Instant::now();
+            let answers = ask_all(&machine.dialer, &config.initial_cluster).await.into_iter();
+            let identity = |answer: Answer| match self.is_restored {
+                true => IdentifyAnswer { called_by: SystemId::default(), ..answer.identity },
+                false => answer.identity,
+            };
+            let identities = answers.map(|(name, answer)| (name, answer.map(identity))).collect();
+            if config.auto_join.is_some() && cluster_exists(&identities) {
+                return None;
+            }
+
+            match self.listening.hold_back(decide(&config.name, &config.initial_cluster, &identities), asked_at) {
+                Decision::Initialize { members } => return Some(members),
+                Decision::Wait { why } | Decision::Refuse { why } => self.node.report_waiting_to_join(why),
+            }
+            tokio::select! {
+                () = tokio::time::sleep(ATTEMPT_INTERVAL) => {}
+                changed = states.changed() => changed.ok()?,
+            }
         }
+        None
     }
 }
 
@@ -224,6 +238,8 @@ pub struct Founding {
     pub settings: Settings,
     /// Set if this node starts with data.
     pub origin: Option<Box<Origin>>,
+    /// Set if this node has an initial admin.
+    pub initial_users: Option<Box<Access>>,
 }
 
 /// Waits until the cluster has its system id. On the Raft leader, writes the first command, which sets it, after all
@@ -297,11 +313,24 @@ async fn first_command(
         );
         return None;
     }
-    let Founding { system_id, mut settings, origin } = founding.clone();
+
+    // Otherwise the choice of the Raft leader would decide whether the cluster is open.
+    let admins: BTreeMap<_, _> =
+        answers.values().flatten().map(|it| (&it.initial_admin, it.identity.name.as_str())).collect();
+    if admins.len() > 1 {
+        tracing::error!(?admins, "cannot create the cluster: start all initial members with the same --initial-admin");
+        tokio::time::sleep(REJECTED_PAUSE).await;
+        return None;
+    }
+
+    let Founding { system_id, mut settings, origin, initial_users: access } = founding.clone();
     // The defaults must not prevent a cluster with an older member.
     settings.adaptive_timeout &= version.check(Feature::AdaptiveTimeout).is_ok();
     settings.etcd_extend_tokens &= version.check(Feature::EtcdSettings).is_ok();
-    Some(Command::Bootstrap { system_id, members, segment_size: segment_size?, settings, origin, version })
+    if version.check(Feature::Verification).is_err() {
+        settings.verify_interval_ms = 0;
+    }
+    Some(Command::Bootstrap { system_id, members, segment_size: segment_size?, settings, origin, version, access })
 }
 
 /// Explains why the cluster does not know this node, and which command adds it.
@@ -324,13 +353,15 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn the_time_in_which_a_founder_cannot_be_reached_is_no_listening() {
         let members = InitialCluster::from([("a".parse().expect("a name"), "a.example:7500".to_owned())]);
-        let mut listening = Listening::new(&members, false);
+        let mut listening = Listening::new(&members, None, false);
         listening.hold_back(Decision::Wait { why: "a does not answer".to_owned() }, Instant::now());
 
         for (passed, expected) in [(10 * LISTEN_TIME, false), (LISTEN_TIME / 2, false), (LISTEN_TIME / 2, true)] {
             tokio::time::advance(passed).await;
             assert_eq!(creates(&mut listening), expected);
         }
-        assert!(creates(&mut Listening::new(&members, true)), "restored data is meant to replace its cluster");
+        listening.hold_back(Decision::Wait { why: "a does not answer".to_owned() }, Instant::now());
+        assert!(!creates(&mut listening), "the time begins again");
+        assert!(creates(&mut Listening::new(&members, None, true)), "restored data is meant to replace its cluster");
     }
 }

@@ -16,7 +16,7 @@ use understudy_net::{DialError, Tuning};
 use understudy_types::{NodeId, WatchReceiverExt};
 
 use super::exchange::{Exchange, MESSAGES_QUEUED_MAX};
-use super::strangers::ADDRESS_HEADER;
+use super::strangers::{ADDRESS_HEADER, SENDER_HEADER};
 use super::{Link, MeshEvent, MeshHandles};
 
 /// The pause after the first failed attempt. It is short because a process that ends still accepts connections for a
@@ -101,6 +101,9 @@ impl Dialer {
         let mut request = tonic::Request::new(ReceiverStream::new(queued).map_while(Result::ok));
         if let Ok(address) = self.address.parse() {
             request.metadata_mut().insert(ADDRESS_HEADER, address);
+        }
+        if let Ok(address) = self.handles.address.parse() {
+            request.metadata_mut().insert(SENDER_HEADER, address);
         }
         let mut client = MeshClient::new(channel);
         let mut inbound = client.beats(request).await?.into_inner();

@@ -133,7 +133,13 @@ impl Exchange {
         let Some(report) = beat.report.take() else { return Ok(()) };
         let report = convert::report_from_wire(&beat, report)?;
         let fetch_order = beat.fetch_order.as_ref().map(convert::fetch_order_from_wire);
-        let event = MeshEvent::Report { from: self.peer, report: Box::new(report), fetch_order, at: Instant::now() };
+        let event = MeshEvent::Report {
+            from: self.peer,
+            report: Box::new(report),
+            fetch_order,
+            at: Instant::now(),
+            is_inbound: !self.route.is_at_address,
+        };
         self.handles.events.send(event).await.map_err(|_| Status::unavailable("this node is stopping"))
     }
 

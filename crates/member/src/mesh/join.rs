@@ -13,15 +13,16 @@
 //! itself, and the Raft leader makes it a voter ([`understudy_rules::members::membership`]).
 //!
 //! The change is one command in Raft, so a crash leaves nothing half done. A node that is restarted before it knows its
-//! cluster asks again.
+//! cluster asks again. With [`automatic`], the same request also replaces a lost member.
 
+pub mod automatic;
 mod service;
 
 use std::time::Duration;
 
 use tonic::Code;
-use understudy_api::internal::JoinRequest;
 use understudy_api::internal::joining_client::JoiningClient;
+use understudy_api::internal::{JoinRequest, JoinResponse};
 use understudy_net::Tuning;
 use understudy_net::dial::describe;
 use understudy_types::SystemId;
@@ -47,27 +48,26 @@ enum Refusal {
 /// Asks the members at the addresses in the configuration to add this node, until the caller stops this because the
 /// cluster state has arrived. Returns only if the node can never join.
 pub(crate) async fn ask_to_join(node: &NodeHandles) -> NodeError {
-    let mut reported = String::new();
     loop {
-        let why = match ask_all(node).await {
-            Ok(system_id) => format!("cluster {system_id} has added this node, which waits for the Raft log"),
+        node.report_waiting_to_join(match ask_all(node, &node.config.join).await {
+            Ok(answer) => describe_added(&answer),
             Err(Refusal::ForNow(why)) => why,
             Err(Refusal::Forever(why)) => return NodeError::CannotJoin { why },
-        };
-        if why != reported {
-            tracing::info!(reason = %why, "waiting to join a cluster");
-            node.set_waiting_for(Some(why.clone()));
-            reported = why;
-        }
+        });
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 
+fn describe_added(answer: &JoinResponse) -> String {
+    format!("cluster {} has added this node, which waits for the Raft log", SystemId::new(answer.system_id))
+}
+
 /// Asks one address after the other until a member has added this node.
-async fn ask_all(node: &NodeHandles) -> Result<SystemId, Refusal> {
-    let mut reasons = Vec::new();
-    for address in &node.config.join {
+async fn ask_all(node: &NodeHandles, addresses: &[String]) -> Result<JoinResponse, Refusal> {
+    let mut reasons: Vec<String> = Vec::new();
+    for address in addresses {
         match ask(node, address).await {
+            Err(Refusal::ForNow(why)) if reasons.iter().any(|known| known.ends_with(&why)) => {}
             Err(Refusal::ForNow(why)) => reasons.push(format!("{address}: {why}")),
             decided => return decided,
         }
@@ -75,11 +75,16 @@ async fn ask_all(node: &NodeHandles) -> Result<SystemId, Refusal> {
     Err(Refusal::ForNow(reasons.join("; ")))
 }
 
-async fn ask(node: &NodeHandles, address: &str) -> Result<SystemId, Refusal> {
+async fn ask(node: &NodeHandles, address: &str) -> Result<JoinResponse, Refusal> {
     let asking = async {
         let channel = node.machine.dialer.connect(address, &Tuning::PEER).await;
         let channel = channel.map_err(|error| Refusal::ForNow(error.to_string()))?;
-        let request = JoinRequest { node_id: node.me.node_id.get(), address: node.config.address.clone() };
+        let request = JoinRequest {
+            node_id: node.me.node_id.get(),
+            address: node.config.address.clone(),
+            auto_join: node.config.auto_join.is_some(),
+            auto_replace: node.config.auto_join.as_ref().is_some_and(|auto| auto.replaces),
+        };
         let answer = JoiningClient::new(channel).join(request).await.map_err(|status| {
             if status.code() == Code::InvalidArgument {
                 Refusal::Forever(format!("{address}: {}", status.message()))
@@ -92,7 +97,7 @@ async fn ask(node: &NodeHandles, address: &str) -> Result<SystemId, Refusal> {
                 Refusal::ForNow(describe(&status))
             }
         })?;
-        Ok(SystemId::new(answer.into_inner().system_id))
+        Ok(answer.into_inner())
     };
     let late = |_| Refusal::ForNow(format!("no answer within {} s", REQUEST_TIMEOUT.as_secs()));
     tokio::time::timeout(REQUEST_TIMEOUT, asking).await.map_err(late)?

@@ -17,7 +17,7 @@ use understudy_types::text::KEEP_OLD_DIRECTORY;
 use understudy_types::{NodeId, SystemId, WatchExt, WatchReceiverExt};
 
 use super::exchange::{Exchange, MESSAGES_QUEUED_MAX};
-use super::strangers::ADDRESS_HEADER;
+use super::strangers::{ADDRESS_HEADER, SENDER_HEADER};
 use super::{MeshEvent, MeshHandles, REMOVED};
 
 /// A stream is closed if its first beat, which identifies the peer, does not arrive within this time.
@@ -84,6 +84,7 @@ async fn serve(
     handles: MeshHandles,
     name: String,
     is_stray: bool,
+    sender_address: String,
     speaker: Speaker,
     mut inbound: Streaming<MeshMessage>,
     outbound: Outbound,
@@ -91,8 +92,10 @@ async fn serve(
     let served = async {
         let beat = receive_first_beat(&mut inbound).await?;
         let from = NodeId::new(beat.node_id);
-        if !is_stray && beat.target_node_id != handles.me.node_id.get() {
-            handles.strangers.record(SystemId::new(beat.system_id));
+        // A cluster may have added this node, which does not know that until the Raft log arrives.
+        let is_unbound = handles.voter_state.with(|voter| voter.system_id == SystemId::default());
+        if !is_stray && (is_unbound || beat.target_node_id != handles.me.node_id.get()) {
+            handles.strangers.record(SystemId::new(beat.system_id), &sender_address);
         }
         speaker.check(from)?;
         check(&handles, &name, &beat)?;
@@ -154,12 +157,14 @@ impl Mesh for MeshService {
         let IdentifyResponse { name, address, .. } = (self.identify)();
         let is_stray =
             request.metadata().get(ADDRESS_HEADER).is_some_and(|dialed| dialed.as_bytes() != address.as_bytes());
+        let sender_address = request.metadata().get(SENDER_HEADER).and_then(|address| address.to_str().ok());
+        let sender_address = sender_address.unwrap_or_default().to_owned();
         let (outbound, queued) = mpsc::channel(MESSAGES_QUEUED_MAX);
         let (handles, stop, inbound) = (self.handles.clone(), self.stop.clone(), request.into_inner());
         tokio::spawn(async move {
             tokio::select! {
                 () = stop.cancelled() => {}
-                () = serve(handles, name, is_stray, speaker, inbound, outbound) => {}
+                () = serve(handles, name, is_stray, sender_address, speaker, inbound, outbound) => {}
             }
         });
         Ok(Response::new(Box::pin(ReceiverStream::new(queued))))

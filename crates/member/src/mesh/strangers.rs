@@ -3,44 +3,65 @@
 //! A cluster may have grown beyond its initial members. If those lose their data directories, these beats are the only sign
 //! that the cluster exists (INV-IDENTITY).
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::timeout;
 use understudy_backup::repository::lineage::parent_in;
 use understudy_rules::state::ClusterState;
-use understudy_types::{SystemId, WatchExt, WatchReceiverExt};
+use understudy_types::limits::MEMBERS_MAX;
+use understudy_types::{SystemId, WatchExt, WatchReceiverExt, address};
 
 use crate::node::NodeHandles;
 use crate::tasks::Task;
 
 /// The header of a beat stream with the address that the sender has for the member. Older servers do not send it.
 pub(super) const ADDRESS_HEADER: &str = "understudy-target-address";
+/// The header with the address of the sender itself. Older servers do not send it.
+pub(super) const SENDER_HEADER: &str = "understudy-sender-address";
 /// A cluster that has not called for this time is not reported any more.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 
-/// The cluster that has called last. The process never forgets it, because silence may be a partition.
+/// Who has called. The process never forgets a call, because silence may be a partition.
 #[derive(Debug, Clone, Default)]
-pub struct Strangers(watch::Sender<SystemId>);
+pub struct Strangers {
+    /// The cluster that has called last.
+    cluster: watch::Sender<SystemId>,
+    /// At most [`MEMBERS_MAX`].
+    addresses: Arc<Mutex<BTreeSet<String>>>,
+}
 
 impl Strangers {
-    pub(super) fn record(&self, cluster: SystemId) {
-        if cluster != SystemId::default() {
-            self.0.send_replace(cluster);
+    pub(super) fn record(&self, cluster: SystemId, sender: &str) {
+        if cluster == SystemId::default() {
+            return;
+        }
+        self.cluster.send_replace(cluster);
+
+        let mut addresses = self.addresses.lock();
+        if addresses.len() < MEMBERS_MAX {
+            addresses.extend(address::parse(sender).map(str::to_owned));
         }
     }
 
     /// Zero if no cluster has called.
     pub(crate) fn cluster(&self) -> SystemId {
-        self.0.get()
+        self.cluster.get()
+    }
+
+    /// The peer addresses of the members that have called.
+    pub(crate) fn addresses(&self) -> BTreeSet<String> {
+        self.addresses.lock().clone()
     }
 }
 
 /// Reports a cluster that calls although this node belongs to another one. The node keeps running, because it cannot tell
 /// which of the two the operator wants.
 pub(crate) async fn report(node: Arc<NodeHandles>) {
-    let mut calls = node.mesh.strangers.0.subscribe();
+    let mut calls = node.mesh.strangers.cluster.subscribe();
     loop {
         let has_called = timeout(SILENCE_MAX, calls.changed()).await.is_ok();
         let caller = calls.get_and_update();

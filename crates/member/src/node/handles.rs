@@ -75,6 +75,14 @@ impl NodeHandles {
         self.view.send_modify(|view| Arc::make_mut(view).waiting_for = why);
     }
 
+    /// Sets why the node belongs to no cluster yet, and logs a reason that is new.
+    pub(crate) fn report_waiting_to_join(&self, why: String) {
+        if self.view.with(|view| view.waiting_for.as_ref() != Some(&why)) {
+            tracing::info!(reason = %why, "waiting to join a cluster");
+            self.set_waiting_for(Some(why));
+        }
+    }
+
     /// Ends the node when the WAL or the store of `engine` fails.
     pub(crate) fn watch_for_failure(&self, engine: &Engine) {
         let (mut wal, mut engine, failed) = (engine.wal().failure(), engine.failure(), self.failure.clone());
@@ -105,6 +113,8 @@ impl NodeHandles {
                 && self.view.with(|view| view.recovery.is_none()),
             initial_cluster: format_initial_cluster(&self.config.initial_cluster),
             witness: self.config.witness,
+            restores: self.config.restore().is_some(),
+            initial_admin: self.config.initial_admin.as_ref().map(|admin| admin.name.to_string()).unwrap_or_default(),
             failover_priority: tags.failover_priority,
             no_sync: tags.no_sync,
             apply_delay_ms: tags.apply_delay_ms,

@@ -19,12 +19,13 @@ use crate::view::RecoveryState;
 
 const REPOSITORY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Restored data becomes a new cluster with one member, so the node cannot start as a member of another one.
+/// Restored data becomes a new cluster with one member, so the node cannot start as a member of another one. With
+/// `restore_from`, the other initial members expect this, and join.
 pub(super) fn check_starts_alone(config: &NodeConfig) -> Result<(), NodeError> {
     let has_others = config.initial_cluster.keys().any(|name| *name != config.name);
     let flag = match () {
         () if !config.join.is_empty() => "--join",
-        () if has_others => "--initial-cluster",
+        () if has_others && config.restore().is_none() => "--initial-cluster",
         () => return Ok(()),
     };
     if !new_cluster::is_begun(&config.data_dir) && !restore::is_begun(&config.data_dir) {
@@ -111,7 +112,8 @@ pub(super) async fn start_raft(
         return Err(NodeError::RaftLogLost { path: config.data_dir.clone() });
     }
     let access = control.state().with(|applied| Arc::clone(&applied.state.access));
-    config.exposure.check(tls_mode(dialer), &access)?;
+    let admin = config.initial_admin.as_ref().filter(|_| is_new);
+    config.exposure.check(tls_mode(dialer), &Arc::unwrap_or_clone(access).with_admin(admin))?;
     // Without its data a node plans no elections. A new cluster has nothing to plan yet.
     control.set_fit_to_lead(is_new);
     Ok(control)

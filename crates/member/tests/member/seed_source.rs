@@ -14,6 +14,7 @@ use understudy_backup::seed::{
 };
 use understudy_engine::{Engine, EngineConfig, SystemClock};
 use understudy_replication::{SenderSettings, ServingTimeline, Source};
+use understudy_store::usage::UsageCounter;
 use understudy_store::{MemoryStore, Snapshot, Store, StoreError, UsedRequest};
 use understudy_testkit::wait::until;
 use understudy_types::{Lsn, NodeId, Position, RequestId, TimelineHistory, TimelineId, TimelineSwitch};
@@ -43,6 +44,10 @@ impl Store for GiantStore {
 
     fn apply(&self, records: &[DecodedRecord]) -> Result<(), StoreError> {
         self.0.apply(records)
+    }
+
+    fn count_usage(&self, counter: &mut UsageCounter, at: Lsn) -> Result<bool, StoreError> {
+        self.0.count_usage(counter, at)
     }
 
     fn horizon(&self) -> GcHorizon {

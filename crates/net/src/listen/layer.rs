@@ -12,10 +12,13 @@ use understudy_api::error::{Reason, RpcError};
 use super::ConnectionInfo;
 
 /// Services for operators and their tools, and for the health probes of orchestrators and load balancers.
-const OPERATORS_SERVICES: [&str; 5] = [
+const OPERATORS_SERVICES: &[&str] = &[
     "/understudy.v1.Access/",
     "/understudy.v1.Cluster/",
+    "/understudy.v1.Diagnostics/",
+    "/understudy.v1.Members/",
     "/understudy.v1.Backup/",
+    "/understudy.v1.Verification/",
     "/grpc.health.v1.Health/",
     "/health",
 ];

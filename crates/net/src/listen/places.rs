@@ -30,7 +30,8 @@ pub(super) struct Place {
     /// Cancelled when another connection takes the place.
     displaced: CancellationToken,
     pub sent_bytes: AtomicU64,
-    /// Set before `displaced` is cancelled, if the connection is closed because its client does not read.
+    pub received_bytes: AtomicU64,
+    /// Set before `displaced` is cancelled, if the connection is closed by an operator, or because its client does not read.
     pub is_stalled: AtomicBool,
 }
 
@@ -40,6 +41,7 @@ impl Place {
             is_ordinary: AtomicBool::new(is_ordinary),
             displaced: CancellationToken::new(),
             sent_bytes: AtomicU64::new(0),
+            received_bytes: AtomicU64::new(0),
             is_stalled: AtomicBool::new(false),
         })
     }

@@ -127,7 +127,7 @@ pub(super) fn defect(error: &rustls::Error) -> String {
     } else if matches!(defect, Defect::InvalidPurpose | Defect::InvalidPurposeContext { .. }) {
         "is not for this purpose; a user's needs the extended key usage clientAuth, a member's also serverAuth"
     } else if matches!(defect, Defect::ApplicationVerificationFailure) {
-        "is not a member's; only members connect to a peer port, with certificates from `understudy cert node`"
+        "is not a member's; only members connect to a peer port, so check the port, and the TLS settings of both ends"
     } else if let Defect::NotValidForNameContext { expected, .. } = defect {
         let host = expected.to_str();
         return format!("is not for the host {host}; use a host that it names, or add this one to the certificate");

@@ -14,7 +14,7 @@ use zeroize::Zeroizing;
 
 use super::certificate::parse;
 use super::error::{defect, list_defect};
-use super::{TlsError, TlsFiles, provider};
+use super::{ServerFiles, TlsError, TlsFiles, provider};
 
 /// The first byte of every certificate and revocation list in DER.
 const DER_SEQUENCE: u8 = 0x30;
@@ -32,6 +32,29 @@ pub(super) struct Contents {
 pub(super) struct Content {
     path: PathBuf,
     bytes: Zeroizing<Vec<u8>>,
+}
+
+/// The bytes of [`ServerFiles`].
+#[derive(PartialEq, Eq)]
+pub(super) struct ServerContents {
+    pub base: Contents,
+    pub shared_cert: bool,
+    pub member_ca: Option<Content>,
+    pub member_certs: Option<Content>,
+    pub public: Contents,
+}
+
+impl ServerContents {
+    pub fn read(files: &ServerFiles) -> Result<Self, TlsError> {
+        let public = TlsFiles { cert: files.public_cert.clone(), key: files.public_key.clone(), ..TlsFiles::default() };
+        Ok(Self {
+            base: Contents::read(&files.base)?,
+            shared_cert: files.shared_cert,
+            member_ca: files.member_ca.as_deref().map(Content::read).transpose()?,
+            member_certs: files.member_certs.as_deref().map(Content::read).transpose()?,
+            public: Contents::read(&public)?,
+        })
+    }
 }
 
 impl Contents {
@@ -157,7 +180,9 @@ impl Content {
         self.check_not_encrypted()?;
         match PrivateKeyDer::pem_slice_iter(self.text()).next() {
             Some(key) => key.map_err(|_| self.damaged()),
-            None => Err(self.error("it contains no private key in PEM; give the file of the key with --tls-key")),
+            None => Err(self.error(
+                "it contains no private key in PEM; give the file of the key with --tls-key, or --tls-public-key",
+            )),
         }
     }
 

@@ -4,15 +4,15 @@ use std::net::SocketAddr;
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use rustls::pki_types::ServerName;
+use rustls::pki_types::{CertificateDer, ServerName};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::time::{Instant, timeout};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
-use understudy_types::{NodeName, run_blocking};
+use understudy_types::run_blocking;
 
-use super::certificate::subject;
+use super::error::defect;
 use super::stream::Secured;
-use super::{ClientTls, HandshakeError, ServerTls, Subject, TlsMode};
+use super::{ClientTls, HandshakeError, MemberNames, ServerTls, Subject, TlsMode};
 use crate::ByteStream;
 use crate::listen::Remote;
 
@@ -44,6 +44,12 @@ pub struct Accepted {
 }
 
 impl ServerTls {
+    /// The library passes on no result of its verifier, so the chain is checked again after the handshake.
+    fn subject_of(&self, chain: &[CertificateDer<'_>]) -> Result<Option<Subject>, HandshakeError> {
+        let subject = self.loaded().policy.subject_of(chain);
+        subject.map_err(|error| HandshakeError::refused(format!("the certificate of the other end {}", defect(&error))))
+    }
+
     /// Waits for the first byte, and completes the handshake if it begins one. The caller limits the time.
     pub async fn accept(
         &self,
@@ -67,8 +73,8 @@ impl ServerTls {
         match acceptor.accept(stream).into_fallible().await {
             Ok(stream) => {
                 let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
-                let remote = Remote { address, is_tls: true, subject: chain.first().and_then(subject) };
-                let stream = Secured::while_valid(stream, chain, changes, address.to_string());
+                let remote = Remote { address, is_tls: true, subject: self.subject_of(&chain)? };
+                let stream = Secured::while_valid(stream, chain, remote.subject.clone(), changes, address.to_string());
                 Ok(Accepted { stream: Box::new(stream), remote, lacks_tls: false })
             }
             Err((error, mut stream)) => {
@@ -105,7 +111,7 @@ pub(crate) async fn connect(
     dialing: &Dialing,
     stream: Box<dyn ByteStream>,
     address: &str,
-    member: Option<&OnceLock<NodeName>>,
+    member: Option<&OnceLock<MemberNames>>,
     limit: Duration,
 ) -> Result<Box<dyn ByteStream>, HandshakeError> {
     let invalid = || HandshakeError::refused(format!("no certificate can name the host of {address}"));
@@ -146,22 +152,22 @@ async fn connect_member(
     stream: Box<dyn ByteStream>,
     host: ServerName<'static>,
     address: &str,
-    member: Option<&OnceLock<NodeName>>,
+    member: Option<&OnceLock<MemberNames>>,
 ) -> Result<Box<dyn ByteStream>, HandshakeError> {
     let changes = tls.changes();
     let connector = TlsConnector::from(tls.loaded().dialing.clone());
     let connecting = connector.connect(host, BufReader::with_capacity(MEMBER_BUFFER_BYTES, stream));
     let stream = connecting.await.map_err(|error| HandshakeError::of(&error))?;
     let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
-    let Some(Subject::Member(found)) = chain.first().and_then(subject) else {
+    let Some(Subject::Member(found)) = tls.subject_of(&chain)? else {
         return Err(HandshakeError::refused("the certificate of the other end is not a member's".to_owned()));
     };
     if let Some(wanted) = member.map(|member| member.get_or_init(|| found.clone()))
-        && *wanted != found
+        && !found.includes(wanted)
     {
         return Err(HandshakeError::refused(format!(
             "expected {wanted} at this address, but the certificate is that of {found}; correct the addresses"
         )));
     }
-    Ok(Box::new(Secured::while_valid(stream, chain, changes, address.to_owned())))
+    Ok(Box::new(Secured::while_valid(stream, chain, Some(Subject::Member(found)), changes, address.to_owned())))
 }

@@ -15,16 +15,17 @@ use tokio::sync::watch;
 use understudy_types::text::one_line;
 use understudy_types::{NodeName, WatchExt, run_blocking};
 
-use super::certificate::{parse, subject};
+use super::certificate::{MemberUris, check_validity, member_uris};
 use super::error::defect;
-use super::files::Contents;
+use super::files::{Contents, ServerContents};
 use super::handshake::host_of;
-use super::trust::{Trust, Verifier};
-use super::{MEMBER_URI_PREFIX, Port, Subject, TlsError, TlsFiles, TlsMode, client, provider};
+use super::policy::{Policy, Verifier};
+use super::{MemberNames, Port, ServerFiles, TlsError, TlsFiles, TlsMode, client, provider};
 use crate::log_limit::LogLimit;
 
 /// How often the files are read. A change applies when two reads agree, because a writer may not have finished.
 const READ_INTERVAL: Duration = Duration::from_millis(500);
+const INCOMPLETE: TlsError = TlsError::Incomplete("a server needs both --tls-cert and --tls-ca");
 
 /// The certificate of a member, and what it trusts. Clones share the files.
 #[derive(Clone)]
@@ -33,23 +34,25 @@ pub struct ServerTls {
 }
 
 struct Shared {
-    files: TlsFiles,
+    files: ServerFiles,
     mode: TlsMode,
     name: NodeName,
     loaded: watch::Sender<Arc<Loaded>>,
     /// Also locked during a reload, so that an older read never replaces a newer one.
-    previous_read: Mutex<Option<Result<Contents, TlsError>>>,
+    previous_read: Mutex<Option<Result<ServerContents, TlsError>>>,
     problem: Mutex<Option<String>>,
     failures: LogLimit,
 }
 
 /// One set of files.
 pub(super) struct Loaded {
-    contents: Contents,
+    contents: ServerContents,
     chain: Vec<CertificateDer<'static>>,
-    /// See [`Trust::validities`].
+    /// What clients see; the same as `chain` without a certificate for them.
+    public_chain: Vec<CertificateDer<'static>>,
+    /// See [`ServerTls::validities_ms`].
     validities: Vec<RangeInclusive<u64>>,
-    pub trust: Arc<Trust>,
+    pub policy: Arc<Policy>,
     /// One configuration for each [`Port`].
     pub accepting: [Arc<ServerConfig>; 4],
     pub dialing: Arc<ClientConfig>,
@@ -57,19 +60,25 @@ pub(super) struct Loaded {
 
 impl ServerTls {
     /// Blocks while it reads the files. Fails unless the other members would accept the certificate as that of `name`.
-    pub fn load(files: TlsFiles, mode: TlsMode, name: &NodeName) -> Result<Self, TlsError> {
-        let loaded = Loaded::new(Contents::read(&files)?, name)?;
+    pub fn load(files: impl Into<ServerFiles>, mode: TlsMode, name: &NodeName) -> Result<Self, TlsError> {
+        let files: ServerFiles = files.into();
+        if !files.recognizes_members() {
+            return Err(INCOMPLETE);
+        }
+
+        let loaded = Loaded::new(ServerContents::read(&files)?, name)?;
         loaded.verify_own().map_err(|error| loaded.invalid(&error))?;
+        loaded.check_public()?;
         let (name, loaded) = (name.clone(), watch::Sender::new(Arc::new(loaded)));
         let (previous_read, problem, failures) = Default::default();
         Ok(Self { shared: Arc::new(Shared { files, mode, name, loaded, previous_read, problem, failures }) })
     }
 
-    /// The member that the certificate in `files` names, if it can be read.
+    /// A member that the certificate in `files` names, if it can be read.
     pub fn member_in(files: &TlsFiles) -> Option<NodeName> {
-        match subject(&Contents::read(files).ok()?.cert?.certificates().ok()?[0])? {
-            Subject::Member(name) => Some(name),
-            Subject::User(_) => None,
+        match member_uris(&Contents::read(files).ok()?.cert?.certificates().ok()?[0]) {
+            MemberUris::Naming(MemberNames::Listed(names)) => names.first().cloned(),
+            MemberUris::Naming(MemberNames::All) | MemberUris::Absent | MemberUris::Malformed => None,
         }
     }
 
@@ -82,7 +91,8 @@ impl ServerTls {
         self.validities_ms().iter().map(|validity| *validity.end()).min().unwrap_or_default()
     }
 
-    /// When the certificate, its intermediate CAs and its CA are valid, in this order, in Unix time.
+    /// When the certificate, its intermediate CAs and its CA are valid, in this order, in Unix time. With a separate certificate
+    /// for clients, the first entry is that of the certificate that expires sooner.
     pub fn validities_ms(&self) -> Vec<RangeInclusive<i64>> {
         let ms = |seconds: &u64| i64::try_from(seconds.saturating_mul(1000)).unwrap_or(i64::MAX);
         self.loaded().validities.iter().map(|validity| ms(validity.start())..=ms(validity.end())).collect()
@@ -96,7 +106,7 @@ impl ServerTls {
     /// Whether clients that connect to `address`, which is `host:port`, accept the certificate.
     pub fn is_for(&self, address: &str) -> bool {
         let loaded = self.loaded();
-        let own = ParsedCertificate::try_from(&loaded.chain[0]).ok();
+        let own = ParsedCertificate::try_from(&loaded.public_chain[0]).ok();
         own.zip(host_of(address)).is_some_and(|(own, host)| verify_server_name(&own, &host).is_ok())
     }
 
@@ -112,16 +122,16 @@ impl ServerTls {
     /// Reads the files now, and blocks meanwhile. [`Self::problem`] has the outcome.
     pub fn reload(&self) {
         let _reloading = self.shared.previous_read.lock();
-        self.apply(Contents::read(&self.shared.files));
+        self.apply(ServerContents::read(&self.shared.files));
     }
 
     pub(super) fn reload_if_stable(&self) {
         let mut previous = self.shared.previous_read.lock();
-        let read = Contents::read(&self.shared.files);
+        let read = ServerContents::read(&self.shared.files);
         if previous.as_ref() == Some(&read) { self.apply(read) } else { *previous = Some(read) }
     }
 
-    fn apply(&self, read: Result<Contents, TlsError>) {
+    fn apply(&self, read: Result<ServerContents, TlsError>) {
         let problem = match read.and_then(|contents| self.replace(contents)) {
             Ok(loaded) => loaded.problem(),
             Err(error) => Some(format!("{error} (the earlier files stay in use)")),
@@ -134,7 +144,7 @@ impl ServerTls {
     }
 
     /// Returns the set that is in use afterwards.
-    fn replace(&self, contents: Contents) -> Result<Arc<Loaded>, TlsError> {
+    fn replace(&self, contents: ServerContents) -> Result<Arc<Loaded>, TlsError> {
         use CertificateError::{Expired, ExpiredContext, Revoked};
         let current = self.loaded();
         if contents == current.contents {
@@ -147,6 +157,9 @@ impl ServerTls {
             Err(rustls::Error::InvalidCertificate(Revoked | Expired | ExpiredContext { .. }))
                 if new.chain == current.chain => {}
             Err(error) => return Err(new.invalid(&error)),
+        }
+        if new.public_chain != current.public_chain {
+            new.check_public()?;
         }
         self.shared.loaded.send_replace(Arc::clone(&new));
         tracing::info!("read the changed tls files");
@@ -176,71 +189,69 @@ impl fmt::Debug for ServerTls {
 }
 
 impl Loaded {
-    fn new(contents: Contents, name: &NodeName) -> Result<Self, TlsError> {
-        let (Some(identity), Some(cert), Some(ca)) = (contents.identity()?, &contents.cert, &contents.ca) else {
-            return Err(TlsError::Incomplete("a server needs both --tls-cert and --tls-ca"));
+    fn new(contents: ServerContents, name: &NodeName) -> Result<Self, TlsError> {
+        let (Some(identity), Some(cert)) = (contents.base.identity()?, &contents.base.cert) else {
+            return Err(INCOMPLETE);
         };
-        let (chain, authorities) = (identity.cert.clone(), ca.certificates()?);
-        check_is_for_member(&chain[0], name).map_err(|why| cert.error(why))?;
-        let revocations = contents.revocations(&[authorities.as_slice(), &chain[1..]].concat())?;
-        let trust = Arc::new(Trust::new(authorities, revocations).map_err(|error| contents.unusable(&error))?);
+        let chain = identity.cert.clone();
+        let policy = Arc::new(Policy::new(&contents, &chain[1..])?);
+        policy.check_is_for(&chain[0], name).map_err(|why| cert.error(why))?;
+
+        let public = contents.public.identity()?.unwrap_or_else(|| identity.clone());
+        let mut validities = policy.validities(&chain);
+        if public.cert != chain {
+            let mut others = policy.validities(&public.cert);
+            if others[0].end() < validities[0].end() {
+                std::mem::swap(&mut validities, &mut others);
+            }
+            validities.extend(others.into_iter().skip(1));
+        }
+
+        let ports = [(Port::Client, &public), (Port::Peer, &identity), (Port::Http, &public), (Port::Etcd, &public)];
         Ok(Self {
-            accepting: [Port::Client, Port::Peer, Port::Http, Port::Etcd]
-                .map(|port| accepting(port, &trust, identity.clone())),
-            dialing: client::dialing(Verifier::new(&trust, true), Some(identity)),
-            validities: trust.validities(&chain),
+            accepting: ports.map(|(port, shown)| accepting(port, &policy, shown.clone())),
+            dialing: client::dialing(Verifier::new(&policy, true), Some(identity)),
+            public_chain: public.cert,
+            validities,
             contents,
             chain,
-            trust,
+            policy,
         })
     }
 
     fn verify_own(&self) -> Result<(), rustls::Error> {
-        self.trust.verify(&self.chain[0], &self.chain[1..], UnixTime::now())
+        self.policy.subject_of(&self.chain).map(drop)
+    }
+
+    /// Only clients know the CA of their certificate, so this checks the time alone.
+    fn check_public(&self) -> Result<(), TlsError> {
+        let Some(cert) = &self.contents.public.cert else { return Ok(()) };
+        let checked = check_validity(&self.public_chain[0], UnixTime::now());
+        checked.map_err(|error| cert.error(format!("the certificate {}", defect(&error))))
     }
 
     fn problem(&self) -> Option<String> {
         if let Err(error) = self.verify_own() {
             return Some(self.invalid(&error).to_string());
         }
-        let authority = one_line(&self.trust.revoked_authority()?);
+        if let Err(error) = self.check_public() {
+            return Some(error.to_string());
+        }
+        let authority = one_line(&self.policy.revoked_authority()?);
         Some(format!("a revocation list names the CA {authority}, which stays trusted; remove it from --tls-ca"))
     }
 
     fn invalid(&self, error: &rustls::Error) -> TlsError {
-        let cert = self.contents.cert.as_ref().expect("a server has a certificate");
+        let cert = self.contents.base.cert.as_ref().expect("a server has a certificate");
         cert.error(format!("the certificate {}", defect(error)))
     }
 }
 
-fn check_is_for_member(own: &CertificateDer<'_>, name: &NodeName) -> Result<(), String> {
-    match subject(own) {
-        Some(Subject::Member(named)) if named == *name => {}
-        Some(Subject::Member(other)) => {
-            return Err(format!("the certificate is that of member {other}, but this is {name}; give each its own"));
-        }
-        Some(Subject::User(_)) | None => {
-            return Err(format!(
-                "the certificate names no member; it needs the subject alternative name URI:{MEMBER_URI_PREFIX}{name} \
-                 and no other member's, as from `understudy cert node`"
-            ));
-        }
-    }
-    let has_both_usages = parse(own).and_then(|own| {
-        let usages = own.extended_key_usage().ok()??.value;
-        Some(usages.server_auth && usages.client_auth)
-    });
-    match has_both_usages {
-        Some(false) => Err("the certificate needs both extended key usages, serverAuth and clientAuth".to_owned()),
-        Some(true) | None => Ok(()),
-    }
-}
-
-fn accepting(port: Port, trust: &Arc<Trust>, identity: CertifiedKey) -> Arc<ServerConfig> {
+fn accepting(port: Port, policy: &Arc<Policy>, identity: CertifiedKey) -> Arc<ServerConfig> {
     let builder = ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
     let mut config = builder
         .expect("the provider has TLS 1.2 and 1.3")
-        .with_client_cert_verifier(Verifier::new(trust, port == Port::Peer))
+        .with_client_cert_verifier(Verifier::new(policy, port == Port::Peer))
         .with_cert_resolver(Arc::new(SingleCertAndKey::from(identity)));
     config.alpn_protocols = match port {
         Port::Client | Port::Peer => vec![b"h2".to_vec()],

@@ -1,4 +1,4 @@
-//! A connection after its handshake. It ends when the certificate of the other end expires, is revoked, or loses its CA.
+//! A connection after its handshake. It ends when the certificate of the other end expires, is revoked, or loses its CA or pin.
 
 use std::io;
 use std::pin::Pin;
@@ -7,11 +7,13 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::FutureExt;
+use rustls::CertificateError;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::{oneshot, watch};
 use understudy_types::WatchExt;
 
+use super::Subject;
 use super::error::{defect, explain};
 use super::server::Loaded;
 
@@ -35,10 +37,11 @@ impl<S> Secured<S> {
         Self { stream, validity: Validity::Unwatched }
     }
 
-    /// `chain` is empty if the other end has no certificate.
+    /// `chain` is empty if the other end has no certificate. It must go on proving `subject`.
     pub fn while_valid(
         stream: S,
         chain: Vec<CertificateDer<'static>>,
+        subject: Option<Subject>,
         changes: watch::Receiver<Arc<Loaded>>,
         address: String,
     ) -> Self {
@@ -49,7 +52,7 @@ impl<S> Secured<S> {
         tokio::spawn(async move {
             tokio::select! {
                 () = end.closed() => {}
-                Some(error) = until_invalid(&chain, changes) => {
+                error = until_invalid(&chain, subject, changes) => {
                     let why = format!("the certificate of the other end {}", defect(&error));
                     tracing::info!(address, why, "closed a connection");
                     drop(end.send(why));
@@ -62,18 +65,20 @@ impl<S> Secured<S> {
 
 async fn until_invalid(
     chain: &[CertificateDer<'static>],
+    subject: Option<Subject>,
     mut changes: watch::Receiver<Arc<Loaded>>,
-) -> Option<rustls::Error> {
-    let (own, others) = chain.split_first()?;
+) -> rustls::Error {
     loop {
-        let left = (changes.get().trust.valid_until(chain) + 1).checked_sub(UnixTime::now().as_secs());
+        let left = (changes.get().policy.valid_until(chain) + 1).checked_sub(UnixTime::now().as_secs());
         let pause = left.map_or(CHECK_INTERVAL_MAX, |left| Duration::from_secs(left.max(1)).min(CHECK_INTERVAL_MAX));
         tokio::select! {
             Ok(()) = changes.changed() => {}
             () = tokio::time::sleep(pause) => {}
         }
-        if let Err(error) = changes.get().trust.verify(own, others, UnixTime::now()) {
-            return Some(error);
+        match changes.get().policy.subject_of(chain) {
+            Ok(present) if present == subject => {}
+            Ok(_) => return CertificateError::ApplicationVerificationFailure.into(),
+            Err(error) => return error,
         }
     }
 }

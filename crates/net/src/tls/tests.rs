@@ -1,6 +1,7 @@
 //! Real connections over loopback.
 
 mod formats;
+mod members;
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -12,6 +13,7 @@ use tonic::transport::{Channel, Server};
 use tonic::{Code, Status};
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
+use understudy_types::NodeName;
 use understudy_types::text::with_causes;
 
 use super::*;
@@ -155,7 +157,7 @@ async fn the_mode_decides_what_is_accepted_and_what_is_dialed() {
                     assert!(status.code() == Code::Unauthenticated && status.message().contains("requires TLS"));
                 }
                 (_, TlsMode::Allow) => assert_eq!(outcome.unwrap(), (false, None)),
-                _ => assert_eq!(outcome.unwrap(), (true, Some(Subject::Member(name("b"))))),
+                _ => assert_eq!(outcome.unwrap(), (true, Some(Subject::Member(name("b").into())))),
             }
         }
     }
@@ -297,11 +299,16 @@ fn a_ca_that_expires_is_no_longer_trusted() {
     use rustls::pki_types::{CertificateDer, UnixTime};
     let der = |pem: &str| CertificateDer::from_pem_slice(pem.as_bytes()).unwrap();
     let (old, new) = (Ca::new(day()).unwrap(), Ca::new(Validity::days(9)).unwrap());
-    let trust = trust::Trust::new(vec![der(old.cert_pem()), der(new.cert_pem())], Vec::new()).unwrap();
+    let pki = Pki::new();
+    let trusted = pki.files(None);
+    write(&trusted.ca, [old.cert_pem(), new.cert_pem()].concat());
+    let contents = files::ServerContents::read(&TlsFiles { crl: None, ..trusted }.into()).unwrap();
+    let trust = policy::Policy::new(&contents, &[]).unwrap();
+
     let [of_old, of_new] = [&old, &new].map(|ca| der(&ca.user("app", Validity::days(5)).unwrap().cert));
     let later = UnixTime::since_unix_epoch(Duration::from_secs(UnixTime::now().as_secs() + 2 * 86_400));
-    assert!(trust.verify(&of_old, &[], UnixTime::now()).is_ok());
-    assert!(trust.verify(&of_old, &[], later).is_err() && trust.verify(&of_new, &[], later).is_ok());
+    assert!(trust.identify(&of_old, &[], UnixTime::now()).is_ok());
+    assert!(trust.identify(&of_old, &[], later).is_err() && trust.identify(&of_new, &[], later).is_ok());
     assert!(trust.valid_until(&[of_old]) < later.as_secs() && trust.valid_until(&[of_new]) > later.as_secs());
 }
 

@@ -19,6 +19,7 @@ fn answer(text: &str, id: u64) -> IdentifyAnswer {
         called_by: SystemId::default(),
         initial_cluster: format_initial_cluster(&initial()),
         segment_size: SEGMENT,
+        restores: false,
     }
 }
 
@@ -127,4 +128,18 @@ fn no_cluster_is_created_if_another_one_has_called_any_initial_member() {
         assert!(why.contains("cluster 0000000000000abc"), "{why}");
         assert!(why.contains(&format!("members replace {called}")), "{why}");
     }
+}
+
+#[test]
+fn a_node_that_restores_creates_the_cluster_instead_of_the_smallest_name() {
+    let answers = changed("b", |answer| answer.restores = true);
+    assert_eq!(decision("a", &answers), Decision::Wait { why: "b creates the new cluster".to_owned() });
+    assert!(matches!(decision("b", &answers), Decision::Initialize { .. }));
+}
+
+#[test]
+fn a_member_or_its_call_proves_a_cluster() {
+    assert!(!cluster_exists(&all()));
+    assert!(cluster_exists(&changed("b", |answer| answer.system_id = SystemId::new(7))));
+    assert!(cluster_exists(&changed("b", |answer| answer.called_by = SystemId::new(7))));
 }

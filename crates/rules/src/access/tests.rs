@@ -312,7 +312,10 @@ fn only_a_cluster_that_is_created_with_version_9_begins_with_strict_rights() {
         let version = ClusterVersion::new(version);
         let segment_size = segment_size.unwrap();
         let mut state = ClusterState::default();
-        apply(&mut state, &Command::Bootstrap { system_id, members, segment_size, settings, version, origin: None });
+        apply(
+            &mut state,
+            &Command::Bootstrap { system_id, members, segment_size, settings, version, origin: None, access: None },
+        );
 
         let raise = Command::RaiseVersion { generation: state.generation, version: ClusterVersion::new(10) };
         assert!(matches!(apply(&mut state, &raise), Outcome::Applied { .. }));
@@ -337,4 +340,35 @@ fn a_user_who_is_added_again_gets_another_id_once_all_members_know_ids() {
 
     let change = Change::SetPassword { name: name("app"), password: None };
     assert_eq!(access.changed_in(ClusterVersion::NEWEST, &change).unwrap().users["app"].id, access.revision);
+}
+
+#[test]
+fn the_first_command_closes_a_cluster_with_an_initial_admin() {
+    let admin = InitialAdmin { name: name("root"), password: None };
+    let command = |version| {
+        let ClusterState { system_id, members, segment_size, settings, .. } = new_cluster(3);
+        let access = Some(Box::new(Access::default().with_admin(Some(&admin))));
+        let segment_size = segment_size.unwrap();
+        Command::Bootstrap { system_id, members, segment_size, settings, version, origin: None, access }
+    };
+    assert!(command(ClusterVersion::new(8)).check_version(ClusterVersion::FIRST).is_err());
+
+    let mut state = ClusterState::default();
+    apply(&mut state, &command(ClusterVersion::NEWEST));
+    assert!(state.access.strict);
+    assert!(check(&state.access, &certified("root"), Need::Admin).is_ok());
+    assert!(check(&state.access, &certified("ann"), Need::User).is_err());
+}
+
+#[test]
+fn an_initial_admin_is_added_to_restored_users() {
+    let restored = after(cluster(), [Change::Enable(false)]);
+    let access = restored.clone().with_admin(Some(&InitialAdmin { name: name("app"), password: Some(hash()) }));
+
+    assert!(access.enabled);
+    assert_eq!(access.strict, restored.strict);
+    assert_eq!(access.users["admin"], restored.users["admin"]);
+    assert!(access.users["app"].has(BuiltIn::Admin));
+    assert_eq!(access.users["app"].id, restored.users["app"].id, "the user keeps its leases");
+    assert_eq!(access.users["app"].password.as_ref().unwrap().epoch, access.revision);
 }

@@ -19,6 +19,7 @@
 //! | another node was promoted | its WAL leaves the history | Rejoin |
 //! | another node was promoted | | Follow |
 //! | no election | has applied WAL that is not on the history | Seed |
+//! | orders a seed of the node, which is off the sync list | has not had that seed | Seed |
 //! | any | is being seeded or out of service | Seal, but nothing else |
 //!
 //! The seal always comes first. A node that follows timeline T has promised on disk never to acknowledge anything below
@@ -74,6 +75,8 @@ pub struct NodeState {
     /// The last upstream on the current timeline has removed the WAL after the end of this node's WAL, or found it
     /// damaged.
     pub wal_gone: bool,
+    /// The cluster state orders a seed that this node has not had yet ([`crate::members::reseed`]).
+    pub owes_reseed: bool,
     /// Why the node is out of service: it is being seeded or needs repair. `None` if it is in service.
     pub stays_out: Option<String>,
     /// The disk is nearly full or hangs, so a primary should not wait for this node ([`crate::resources::disk`]).
@@ -249,6 +252,10 @@ fn follow(node: &NodeState, state: &ClusterState, promoted: &HistoryEntry) -> Op
     if node.disk_refuses_wal {
         return stop_following(node);
     }
+    if node.owes_reseed && still_counted(state, node.me).is_none() {
+        return stop_following(node)
+            .or_else(|| Some(NodeAction::Seed { why: "an operator has ordered it".to_owned() }));
+    }
     let following = Following { primary: promoted.node, timeline: promoted.switch.timeline };
     if node.following == Some(following) && !node.wal_gone {
         return None;
@@ -269,7 +276,8 @@ fn follow(node: &NodeState, state: &ClusterState, promoted: &HistoryEntry) -> Op
 /// A damaged node asks to count again when its WAL is not relied on any more. It does not ask while its data is being
 /// replaced, or while it is the last promoted primary, because its seal alone would allow the next promotion.
 fn clear_damage(node: &NodeState, state: &ClusterState) -> Option<NodeAction> {
-    let to_be_replaced = node.stays_out.is_some() || node.wal_gone || node.applied > position(node, state);
+    let to_be_replaced =
+        node.stays_out.is_some() || node.wal_gone || node.owes_reseed || node.applied > position(node, state);
     if !node.damaged || to_be_replaced {
         return None;
     }

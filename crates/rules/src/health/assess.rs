@@ -16,7 +16,7 @@ use understudy_types::NodeId;
 
 pub use self::handicap::{Effects, Handicap};
 use crate::failover::election::Reports;
-use crate::health::observation::{NodeReport, Observations, Observed};
+use crate::health::observation::{Inbound, NodeReport, Observations, Observed};
 use crate::health::silence::timeout_ms_min;
 use crate::state::{ClusterState, majority};
 
@@ -46,6 +46,7 @@ pub struct Health {
     /// The node is connected and has missed few beats, so it is worth waiting for and can take over a task. This is stricter
     /// than [`Health::runs`], so that a node that is about to fall silent is not chosen.
     pub is_responsive: bool,
+    pub inbound: Inbound,
     pub report: Arc<NodeReport>,
 }
 
@@ -132,6 +133,7 @@ fn own_health(state: &ClusterState, node: NodeId, seen: &Observed, is_me: bool, 
         handicaps: Handicap::ALL.into_iter().filter(|handicap| handicap.is_in(&seen.report, state)).collect(),
         age_ms,
         is_responsive: is_me || (seen.connected && !seen.refused && age_ms <= timeout_ms / 2 && !may_be_overdue),
+        inbound: seen.inbound,
         report: Arc::clone(&seen.report),
     }
 }

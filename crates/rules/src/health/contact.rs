@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::health::observation::{NodeReport, Observed};
+use crate::health::observation::{Inbound, NodeReport, Observed};
 
 /// Without beats for this long, a node was cut off or frozen. Ten beats fit into it.
 const PAUSE_MS_MIN: u64 = 1_000;
@@ -30,6 +30,7 @@ pub struct Contact {
     last: Option<Beat>,
     /// The open beat streams from the node. There can be several until a broken one is detected.
     streams_in: u32,
+    inbound: Inbound,
     dial: Option<Dial>,
     /// The beat stream to the node has been open at least once.
     was_open: bool,
@@ -52,7 +53,13 @@ impl Contact {
         self.update_lost(now_ms);
     }
 
+    /// A beat has arrived on such a stream. The opening itself is missed if it precedes the admission of this process.
+    pub fn on_inbound_beat(&mut self) {
+        self.inbound = Inbound::Open;
+    }
+
     pub fn on_closed(&mut self) {
+        self.inbound = Inbound::Closed;
         self.streams_in = self.streams_in.saturating_sub(1);
         self.forget_ended_scans();
     }
@@ -107,6 +114,7 @@ impl Contact {
             heard_since_ms: last.since_ms,
             connected: self.dial == Some(Dial::Open),
             refused: self.is_refused(),
+            inbound: self.inbound,
             report: Arc::clone(&last.report),
         })
     }

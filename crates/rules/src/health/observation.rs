@@ -33,13 +33,23 @@ pub struct Observed {
     pub connected: bool,
     /// Whether the last connection attempt was refused because no process listens there.
     pub refused: bool,
+    pub inbound: Inbound,
     pub report: Arc<NodeReport>,
+}
+
+/// The beat stream that a node opens to the advertised address of the observing process.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Inbound {
+    #[default]
+    NotYet,
+    Open,
+    Closed,
 }
 
 impl Observed {
     /// What a node observes of itself.
     pub fn own(report: Arc<NodeReport>, now_ms: u64) -> Self {
-        Self { heard_at_ms: now_ms, heard_since_ms: 0, connected: true, refused: false, report }
+        Self { heard_at_ms: now_ms, heard_since_ms: 0, connected: true, refused: false, inbound: Inbound::Open, report }
     }
 }
 

@@ -75,6 +75,7 @@ impl SeedAttempts {
     }
 
     /// Prefers the sources that failed least, and among these the streaming standbys, to spare the primary the load.
+    /// A node with doubtful data is the last resort.
     pub fn next(&self, state: &ClusterState, nodes: &Assessment, now_ms: u64) -> SeedStep {
         if now_ms < self.retry_at_ms {
             return SeedStep::Wait;
@@ -84,11 +85,14 @@ impl SeedAttempts {
             let is_current = report.role == NodeRole::Primary || report.stream_state == StreamState::Streaming;
             is_current && report.timeline == state.timeline() && health.gravest(|effects| effects.no_wal).is_none()
         };
+        let is_allowed = |node| state.reseed_of(nodes.me).is_none_or(|order| order.sources.contains(&node));
         // The other nodes may not have the WAL that follows the data of a delayed standby.
-        let is_source = |node: NodeId| node != nodes.me && !state.is_delayed(node);
+        let is_source = |node: NodeId| node != nodes.me && !state.is_delayed(node) && is_allowed(node);
         let sources = nodes.all_running().filter(|(node, health)| is_source(*node) && has_data(health));
-        let ranked = sources.map(|(node, health)| (self.rounds(node), health.report.role == NodeRole::Primary, node));
-        let Some((_, is_primary, source)) = ranked.min() else { return SeedStep::NoSource };
+        let ranked = sources.map(|(node, health)| {
+            (state.doubts_data_of(node), self.rounds(node), health.report.role == NodeRole::Primary, node)
+        });
+        let Some((_, _, is_primary, source)) = ranked.min() else { return SeedStep::NoSource };
         let may_appear = |(node, member): (&NodeId, &Member)| {
             is_source(*node) && *node != source && !member.witness && self.rounds(*node) == 0
         };
@@ -123,6 +127,8 @@ mod tests {
     use super::*;
     use crate::failover::election::fixture::{Scenario, id};
     use crate::health::observation::NodeReport;
+    use crate::members::reseed::Reseed;
+    use crate::members::verification::Verification;
 
     /// n1 is the primary, and the last node asks for a seed.
     fn cluster(nodes: u64) -> Scenario {
@@ -162,6 +168,22 @@ mod tests {
         assert_eq!(next(&cluster(2), 0), SeedStep::Ask(id(1)));
         starting.reports.remove(&id(1));
         assert_eq!(next(&starting, 0), SeedStep::NoSource);
+    }
+
+    #[test]
+    fn differing_data_is_copied_only_by_order() {
+        let next = |cluster: &Scenario| SeedAttempts::begin(0).next(&cluster.state, &cluster.assessment(), 5_000);
+        let mut cluster = cluster(3);
+        let differing = [(id(1), id(2)), (id(2), id(3))].into();
+        cluster.state.verification = Some(Verification { differing, ..Verification::default() });
+        assert_eq!(next(&cluster), SeedStep::Ask(id(1)));
+
+        cluster.state.reseed =
+            Some(Reseed { ordered_at: cluster.state.generation, node: id(3), sources: [id(2)].into() });
+        assert_eq!(next(&cluster), SeedStep::Ask(id(2)));
+
+        cluster.reports.remove(&id(2));
+        assert_eq!(next(&cluster), SeedStep::NoSource);
     }
 
     #[test]

@@ -65,7 +65,7 @@ const fn standby_row(name: &'static str, kind: Kind, doc: &'static str) -> Setti
 }
 
 /// All settings, in display order.
-pub const SETTINGS: [Setting; 37] = [
+pub const SETTINGS: [Setting; 38] = [
     row(
         "synchronous_standby_names",
         Kind::StandbyNames,
@@ -347,6 +347,15 @@ pub const SETTINGS: [Setting; 37] = [
         Kind::Count(number!(backup_keep, 1, 10_000, Some("all"))),
         "After a scheduled backup, all but this many of the newest backups are removed",
     ),
+    Setting {
+        feature: Some(Feature::Verification),
+        ..row(
+            "verify_interval",
+            Kind::Time(number!(verify_interval_ms, SECOND_MS, 365 * DAY_MS, Some("never"))),
+            Takes::AtOnce,
+            "How often the primary checks, at a gentle pace, that all members have the same data",
+        )
+    },
     Setting {
         feature: Some(Feature::Access),
         ..row(

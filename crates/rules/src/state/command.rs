@@ -24,12 +24,16 @@
 //! | RemoveMember | while no other node is joining and no election is in progress, if the others can go on without the node |
 //! | DropMember | for the leaving node, as ClearDamage |
 //! | FinishRemoval | after DropMember |
+//! | AdmitName | unless the member with this name is being removed |
 //! | SetAddress | if no other member has the address |
 //! | Retag | if a member stays eligible; `no_sync` only off the sync list |
 //! | AddVoter | for the joining node, before it is a voter, while no election is in progress |
 //! | FinishJoin | for the joining node, once it is a voter, while no election is in progress |
 //! | Schedule | for an eligible member, or to schedule nothing |
 //! | RecordOutage | once for each timeline |
+//! | RecordVerification | to the generation that it was planned against |
+//! | Reseed | for a member, while no election is in progress |
+//! | CancelReseed | to the generation that it was planned against |
 //! | ChangeAccess | to the revision of the users that it was planned against, if an admin remains |
 //! | At | like the command in it |
 //! | RaiseVersion | to a higher version |
@@ -43,7 +47,7 @@ mod members;
 mod rejection;
 mod versions;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
@@ -55,6 +59,7 @@ pub use self::apply::apply;
 pub(crate) use self::apply::still_counted;
 pub use self::rejection::{Rejection, StillCounted};
 use crate::access::{Access, Change, Secret};
+use crate::members::verification::Verification;
 use crate::settings::for_log;
 use crate::state::{HistoryEntry, Member, ScheduledSwitchover, Settings, SyncList, Tags};
 
@@ -76,6 +81,9 @@ pub enum Command {
         /// Set if the members start with data of an earlier cluster.
         #[serde(default)]
         origin: Option<Box<Origin>>,
+        /// Set if the cluster is created with an admin. It replaces the users of `origin`.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        access: Option<Box<Access>>,
     },
     /// Starts the election for the next timeline. An election is never aborted: it ends with a Promote.
     BeginElection {
@@ -164,6 +172,8 @@ pub enum Command {
     /// The primary uses the voters without the node, so the next membership change may begin. Proposed by the Raft leader
     /// only: see [`crate::members::membership`].
     FinishRemoval { generation: Generation, node: NodeId },
+    /// An operator lets a new node join under the name of a removed member. Any other name is left as it is.
+    AdmitName { generation: Generation, name: NodeName },
     /// A member has moved: other nodes reach it at this address, `host:port`.
     SetAddress { generation: Generation, node: NodeId, address: String },
     /// Changes the tags of a member that was restarted with other tags. Proposed by that member only.
@@ -192,6 +202,12 @@ pub enum Command {
         /// From the last time the old primary was known to be healthy to the first acknowledgement of the new one.
         outage_ms: u64,
     },
+    /// The primary has compared the data of the members.
+    RecordVerification { generation: Generation, result: Verification },
+    /// An operator orders a member to copy the data of one of `sources`; see [`crate::members::reseed`].
+    Reseed { generation: Generation, node: NodeId, sources: BTreeSet<NodeId> },
+    /// An operator ends that order.
+    CancelReseed { generation: Generation },
     /// An operator changes settings. The primary then adapts the sync list through SetSync.
     Configure {
         generation: Generation,

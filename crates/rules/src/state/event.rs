@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 use understudy_types::{Generation, NodeId};
 
 use crate::access::Change;
+use crate::members::verification::Verdict;
 use crate::settings::{Kind, Setting};
 use crate::state::command::Command;
 use crate::state::{ClusterState, SyncList, Tags};
@@ -41,6 +42,9 @@ pub fn describe(before: &ClusterState, after: &ClusterState, command: &Command) 
         Command::AddVoter { node, .. } => format!("{} votes now", name(node)),
         Command::RemoveMember { node, .. } => format!("an operator removes {}", name(node)),
         Command::DropMember { node, .. } => format!("{} is not a member any more", name(node)),
+        Command::AdmitName { name, .. } => {
+            return before.is_removed_name(name).then(|| format!("an operator lets {name} join again"));
+        }
         Command::SetAddress { node, address, .. } => format!("{} has moved to {address}", name(node)),
         Command::Retag { node, tags, .. } => {
             let Tags { failover_priority, no_sync, site, upstream, apply_delay_ms, etcd_url, .. } = tags;
@@ -75,6 +79,15 @@ pub fn describe(before: &ClusterState, after: &ClusterState, command: &Command) 
         Command::ChangeAccess { change: Change::SetPassword { .. }, .. } => return None,
         Command::ChangeAccess { change, author, .. } => format!("{author} {change}"),
         Command::Schedule { event, .. } => event.clone(),
+        Command::RecordVerification { .. } => match Verdict::of(after) {
+            verdict if verdict == Verdict::of(before) => return None,
+            Some(verdict) => verdict.problem(after),
+            None => "the data of the members no longer differs".to_owned(),
+        },
+        Command::Reseed { .. } => format!("by order of an operator, {}", after.reseed.as_ref()?.describe(after)),
+        Command::CancelReseed { .. } => {
+            format!("an operator has cancelled the seed of {}", name(&before.reseed.as_ref()?.node))
+        }
         Command::ClearDamage { node, .. } => format!("the data of {} is whole again", name(node)),
         Command::RaiseVersion { version, .. } => format!("the cluster version is {version}"),
         Command::Bootstrap { .. }
@@ -109,7 +122,8 @@ mod tests {
         assert!(matches!(apply(&mut state, &configure), Outcome::Applied { .. }));
         let ClusterState { system_id, members, settings, version, segment_size, events, .. } = state;
         let segment_size = segment_size.expect("set");
-        let bootstrap = Command::Bootstrap { system_id, members, segment_size, settings, version, origin: None };
+        let bootstrap =
+            Command::Bootstrap { system_id, members, segment_size, settings, version, origin: None, access: None };
         for text in [configure.to_string(), bootstrap.to_string(), events[0].text.clone()] {
             assert!(text.contains("archive_command") && !text.contains("hunter2"), "{text}");
         }

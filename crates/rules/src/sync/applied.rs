@@ -58,7 +58,8 @@ impl Applied {
             mode: state.settings.sync_mode,
             candidates: data_members
                 .map(|(node, member)| {
-                    (*node, if state.leaving == Some(*node) { 0 } else { priority(member).unwrap_or(0) })
+                    let is_excluded = state.leaving == Some(*node) || state.reseed_of(*node).is_some();
+                    (*node, if is_excluded { 0 } else { priority(member).unwrap_or(0) })
                 })
                 .collect(),
             names,

@@ -63,7 +63,7 @@
 mod async_lag;
 mod describe;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use understudy_types::{DurabilityLevel, Generation, Incarnation, Lsn, NodeId, TimelineId};
 
@@ -92,6 +92,8 @@ pub struct SyncManager {
     standbys: Standbys,
     /// If set, a standby that the promotion listed and that has never connected counts as disconnected.
     is_grace_over: bool,
+    /// See [`SyncManager::handle_emptied`].
+    emptied: BTreeSet<NodeId>,
     /// The wanted list, if it differs from the applied one and no proposal is outstanding.
     prepared: Option<SyncList>,
     outstanding: Option<Proposal>,
@@ -120,6 +122,7 @@ impl SyncManager {
             applied: Applied::read(me, timeline, state),
             standbys: Standbys::default(),
             is_grace_over: false,
+            emptied: BTreeSet::new(),
             prepared: None,
             outstanding: None,
             rules: Vec::new(),
@@ -137,6 +140,7 @@ impl SyncManager {
     /// A standby has connected on this timeline. The new connection replaces an older one of the same node, whose
     /// events are ignored from now on.
     pub fn handle_connected(&mut self, id: ConnectionId, node: NodeId, incarnation: Incarnation, damage_epoch: u64) {
+        self.emptied.remove(&node);
         self.standbys.connected(id, node, incarnation, damage_epoch);
         self.replan();
     }
@@ -167,6 +171,14 @@ impl SyncManager {
     /// A node's beat has arrived.
     pub fn handle_report(&mut self, node: NodeId, report: Report) {
         if self.standbys.reported(node, report) {
+            self.replan();
+        }
+    }
+
+    /// An empty node has taken the address of a standby. Until the standby connects again, it is not wanted on the list, even in
+    /// mode `required`, where it would otherwise stay and prevent its own replacement.
+    pub fn handle_emptied(&mut self, node: NodeId) {
+        if self.emptied.insert(node) {
             self.replan();
         }
     }
@@ -253,6 +265,7 @@ impl SyncManager {
             self.standbys.learn_damage_epoch(*node, *damage_epoch);
         }
         self.standbys.retain(|node| self.applied.candidates.contains_key(&node));
+        self.emptied.retain(|node| self.applied.list.members.contains(node));
         let generation = self.applied.generation;
         self.outstanding.take_if(|proposal| proposal.generation < generation);
         self.replan();
@@ -310,7 +323,8 @@ impl SyncManager {
         let is_streaming = standby.is_some_and(Standby::is_streaming);
         let is_connected = standby.is_some_and(|standby| standby.connection.is_some());
         let present = is_streaming || (listed && (is_connected || self.is_awaited(node)));
-        (present || listed).then_some(Nominee { node, priority, listed, present })
+        let may_return = listed && !self.emptied.contains(&node);
+        (present || may_return).then_some(Nominee { node, priority, listed, present })
     }
 
     /// Whether a standby that the promotion listed may still connect for the first time.

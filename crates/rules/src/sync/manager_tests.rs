@@ -16,6 +16,7 @@
 //! | `old b acks N`, `old b leaves` | events of the previous connection of b |
 //! | `b beats` | a report of b with its process and its damage |
 //! | `b restarts`, `b loses its WAL` | not reported yet; lost WAL starts a new damage epoch |
+//! | `b is emptied` | an empty node asks to replace b |
 //! | `b is cleared` | ClearDamage is proposed, and applied unless it is rejected |
 //! | `b wants no_sync` | b was started with `no_sync`, which its next beats report |
 //! | `b no_sync` | Retag is proposed, and applied unless it is rejected |
@@ -228,6 +229,7 @@ impl Scene {
                 manager.handle_ack(connection(), standby.acked);
             }
             ["leaves"] => manager.handle_disconnected(connection()),
+            ["is", "emptied"] => manager.handle_emptied(node),
             ["beats"] => manager.handle_report(node, Report { incarnation, damaged, damage_epoch, no_sync }),
             ["wants", "no_sync"] => standby.no_sync = true,
             ["restarts"] => standby.incarnation += 1,

@@ -177,6 +177,7 @@ impl Node {
     /// The input of `reconcile`.
     pub fn node_state(&self) -> NodeState {
         NodeState {
+            owes_reseed: false,
             me: self.id,
             incarnation: self.incarnation,
             role: self.role(),

@@ -136,7 +136,8 @@ impl World {
         };
         let mut state = ClusterState::default();
         let (system_id, segment_size, version) = (SystemId::new(7), SegmentSize::MIN, ClusterVersion::NEWEST);
-        let bootstrap = Command::Bootstrap { system_id, members, segment_size, settings, version, origin: None };
+        let bootstrap =
+            Command::Bootstrap { system_id, members, segment_size, settings, version, origin: None, access: None };
         let outcome = apply(&mut state, &bootstrap);
         assert!(matches!(outcome, Outcome::Applied { .. }), "{outcome:?}");
         let mut world = Self {

@@ -7,9 +7,9 @@ import { cluster, goTo, inBrowser, sees, server } from "../tests/harness.js";
 const SECONDS = 30;
 const VIEWS = [
   "Overview",
-  "Overview",
-  "Overview",
-  "Overview",
+  "Usage",
+  "Activity",
+  "Changes",
   "History",
   "Backups",
   "Consumers",

@@ -4,6 +4,7 @@
 const HIDDEN = /[\p{Cc}\p{Cf}\p{Zl}\p{Zp}]/gu;
 /** @type {Record<string, string>} */
 const ESCAPES = { "\n": "\\n", "\r": "\\r", "\t": "\\t" };
+const INDENTS_MAX = 12;
 const [encoder, decoder] = [new TextEncoder(), new TextDecoder("utf-8", { fatal: true, ignoreBOM: true })];
 
 /** @param {number} byte */
@@ -52,6 +53,28 @@ export function toBase64(text) {
   return btoa(raw.replace(/\\(x[0-9a-fA-F]{2}|[nrt\\])/g, meant));
 }
 
+/**
+ * Indents a JSON object or array; `undefined` for other text. Only white space changes, so long numbers keep their digits.
+ * @param {string} text
+ */
+export function indentedJson(text) {
+  try {
+    if (!(JSON.parse(text) instanceof Object)) return undefined;
+  } catch {
+    return undefined;
+  }
+
+  let depth = 0;
+  /** @param {number} step */
+  const lineBreak = (step) => `\n${"  ".repeat(Math.min((depth += step), INDENTS_MAX))}`;
+  return text.replace(/"(?:[^"\\]|\\.)*"|[[{]\s*[\]}]|[[\]{},:]|\s+/g, (token) => {
+    if (token === "{" || token === "[") return token + lineBreak(1);
+    if (token === "}" || token === "]") return lineBreak(-1) + token;
+    if (token === ",") return token + lineBreak(0);
+    return token === ":" ? ": " : token.trim();
+  });
+}
+
 /** @type {(text: string, length: number) => string} */
 export const cut = (text, length) => (text.length > length ? `${text.slice(0, length)}…` : text);
 
@@ -59,7 +82,7 @@ export const cut = (text, length) => (text.length > length ? `${text.slice(0, le
 export const number = (value) => value.toLocaleString("en-US");
 
 /** @param {number} value */
-const rounded = (value) => number(Number(value.toPrecision(value < 1000 ? 3 : 4)));
+export const rounded = (value) => number(Number(value.toPrecision(value < 1000 ? 3 : 4)));
 
 /** @type {(value: number, noun: string) => string} */
 export const count = (value, noun) => `${number(value)} ${noun}${value === 1 ? "" : "s"}`;
@@ -68,6 +91,13 @@ export const count = (value, noun) => `${number(value)} ${noun}${value === 1 ? "
 export function bytes(value) {
   const power = Math.min(4, Math.max(0, Math.floor(Math.log2(value) / 10)));
   return `${rounded(value / 1024 ** power)} ${["B", "KiB", "MiB", "GiB", "TiB"][power]}`;
+}
+
+/** @type {(amount: DataAmount | undefined, field: "keys" | "bytes" | "history_bytes") => string} */
+export function amountText(amount, field) {
+  if (!amount) return "–";
+  const value = amount.estimated ? Number(amount[field].toPrecision(3)) : amount[field];
+  return (amount.estimated ? "~" : "") + (field === "keys" ? number(value) : bytes(value));
 }
 
 /** @param {number | null} ms */

@@ -6,23 +6,26 @@ import { changes, h, update } from "./dom.js";
 import { headline } from "./headline.js";
 import { login, logOut } from "./login.js";
 import { button, dim, empty, note, state } from "./parts.js";
+import { activity } from "./views/activity.js";
 import { backups } from "./views/backups.js";
 import { drawCharts } from "./views/charts.js";
+import { commits } from "./views/commits.js";
 import { consumers } from "./views/consumers.js";
 import { doctor } from "./views/doctor.js";
 import { history } from "./views/history.js";
 import { keys } from "./views/keys.js";
 import { overview } from "./views/overview.js";
 import { settings } from "./views/settings.js";
+import { usage } from "./views/usage.js";
 
-const VIEWS = [overview, history, backups, consumers, doctor, keys, settings];
+const VIEWS = [overview, keys, usage, activity, commits, history, backups, consumers, doctor, settings];
 const page = /** @type {HTMLElement} */ (document.getElementById("page"));
 /** Set when the policy of this page does not know a member yet. */
 let needsReload = false;
 
 /** @param {View} view */
 const anchor = (view) => `#${view.title.toLowerCase()}`;
-const current = () => VIEWS.find((view) => anchor(view) === location.hash) ?? overview;
+const current = () => VIEWS.find((view) => anchor(view) === location.hash.split("?")[0]) ?? overview;
 
 /** @param {Overview | undefined} shown */
 function header(shown) {
@@ -60,7 +63,7 @@ function content(shown) {
 function draw() {
   const shown = session.isAccepted ? cluster.shown?.overview : undefined;
   if (session.isLoginNeeded) document.querySelector("dialog")?.close();
-  if (shown && !document.hidden) current().refresh?.();
+  if (shown && !document.hidden) current().refresh?.(shown);
   update(page, [header(shown), h("main", {}, content(shown))]);
   drawCharts(shown);
   const alarm = shown && (isOld() ? "Not connected · " : !shown.status.writable && "No writes · ");

@@ -1,7 +1,7 @@
 // The pieces of which the views are made.
 
 import { h } from "./dom.js";
-import { number } from "./format.js";
+import { bytes, number } from "./format.js";
 
 /** A longer table is cut, so that the page stays quick. */
 const ROWS_MAX = 500;
@@ -33,6 +33,9 @@ export const code = (text) => h("code", {}, text);
 
 /** @param {Child} text */
 export const dim = (text) => h("span.dim", {}, text);
+
+/** @param {number | null | undefined} value In bytes, if it is known. */
+export const size = (value) => (typeof value === "number" ? bytes(value) : "–");
 
 /** @type {(text: string, onclick: () => void, disabled?: boolean) => HTMLElement} */
 export const button = (text, onclick, disabled = false) => h("button", { type: "button", onclick, disabled }, text);

@@ -34,7 +34,14 @@ const timelines = Array.from({ length: 9 }, (_, index) => ({
 /** @type {Sample[]} */
 const samples = Array.from({ length: 3600 }, (_, index) => {
   const load = 1 + 0.3 * Math.sin(index / 300) + 0.05 * Math.sin(index * index);
-  return [now - 3599 + index, Math.round(4000 * load), 1500 * load, 4200 * load, 40_000 * load];
+  return [
+    now - 3599 + index,
+    Math.round(4000 * load),
+    1500 * load,
+    4200 * load,
+    40_000 * load,
+    Math.round(25_000 / load),
+  ];
 });
 
 let [size, isElecting] = [50, false];

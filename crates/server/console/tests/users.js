@@ -45,6 +45,8 @@ await inBrowser(async (open) => {
   assert.equal(await page.locator(".headline button").count(), 0);
   await goTo(page, "Keys");
   await sees(page, "tbody tr", "greeting", "hello");
+  await goTo(page, "Usage");
+  await sees(page, "main", "Total", "greeting", "The disks need the role monitor");
   await goTo(page, "Settings");
   await sees(page, ".note", "monitor");
   await press(page, "Log out");

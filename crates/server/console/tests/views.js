@@ -20,9 +20,24 @@ import {
 
 /** @typedef {import("./harness.js").Page} Page */
 
+/** A slash would make a folder of it. */
+const HOSTILE_NAME = HOSTILE.replaceAll("/", "");
+
 const primary = server("n1");
 if (cluster.primary !== primary.name) await understudy("switchover", "--to", primary.name);
 const standbys = cluster.servers.filter((other) => other !== primary);
+
+/**
+ * Runs a command again and again until the page has shown its effect.
+ * @type {(words: string[], shown: Promise<void>) => Promise<void>}
+ */
+async function whileRepeating(words, shown) {
+  let isOver = false;
+  const repeat = async () => {
+    while (!isOver) await understudy(...words);
+  };
+  await Promise.all([repeat(), shown.finally(() => (isOver = true))]);
+}
 
 /** @param {Page} page */
 async function overview(page) {
@@ -38,7 +53,9 @@ async function overview(page) {
     sees(page, "figure", /Commits a second[1-9]/),
     sees(page, "figure", /mean[\d.]+ m?s/),
   ]);
-  assert.equal(await page.locator(".plot canvas").count(), 3);
+  assert.equal(await page.locator(".plot canvas").count(), 4);
+  await whileRepeating(["get", "shop/1000"], sees(page, "figure", /Reads a second[1-9]/));
+  await sees(page, `${panel("Nodes")} tr`, primary.address, /\d\.\d+\.\d+/, /MiB.*iB/);
   assert.equal(await page.locator(".headline button").count(), 0);
   await inspect(page, "overview");
 }
@@ -47,21 +64,22 @@ async function overview(page) {
 async function keys(page) {
   await writeFile(`${cluster.dir}/large`, "x".repeat(4 << 20));
   await understudy("put", "odd/large", "--file", "large");
-  await understudy("put", `odd/${HOSTILE}`, `${HOSTILE}\u001b[31m\u202e\nsecond line`);
+  await understudy("put", `odd/${HOSTILE_NAME}`, `${HOSTILE}\u001b[31m\u202e\nsecond line`);
   await understudy("put", "--hex-key", "6f64642fff00", "no text", "--ttl", "1h");
   await understudy("put", "--hex-key", "6f64642f5c6e", "no line break");
   // The keyboard is enough.
   await page.getByRole("link", { name: "Keys" }).press("Enter");
+  await sees(page, ".folders", "odd/", "shop/");
+  await page.getByRole("link", { name: "odd/" }).press("Enter");
   await sees(page, "tbody tr", "odd/\\xff\\x00", "no text", "60 min");
   await sees(page, "tbody tr", "odd/\\\\n", "no line break");
   await sees(page, "tbody tr", "odd/large", "4 MiB");
-  await page.getByRole("button", { name: HOSTILE }).press("Enter");
+  await page.getByRole("button", { name: HOSTILE_NAME }).press("Enter");
   await sees(page, "pre", `${HOSTILE}\\x1b[31m\\xe2\\x80\\xae second line`);
   await page.getByRole("button", { name: "odd/large" }).press("Enter");
   await sees(page, ".value", "The first 64 KiB of 4 MiB");
-  await page.getByLabel("Prefix").fill("odd/");
-  await page.getByText("shop/1000").waitFor({ state: "detached" });
-  await page.getByRole("button", { name: HOSTILE }).click();
+  assert.equal(await page.getByLabel("Prefix").inputValue(), "odd/");
+  await page.getByRole("button", { name: HOSTILE_NAME }).click();
   await sees(page, "pre", "second line");
   await inspect(page, "keys");
 
@@ -76,6 +94,44 @@ async function keys(page) {
   await page.getByText("shop/1051").waitFor({ state: "detached" });
   await page.getByLabel("Prefix").fill("odd/\\xff");
   await sees(page, "tbody tr:only-child", "no text");
+}
+
+/** @param {Page} page */
+async function incident(page) {
+  const key = "shop/users/a&b=#%+?";
+  const json = '{"id":12345678901234567890,"tags":[],"note":"<img src=x>, {\\"a\\": 1}"}';
+  await understudy("put", key, json);
+  await understudy("put", "shop/users/old/1", "x");
+  await goTo(page, "Usage");
+  await sees(page, `${panel("Folders")} tr`, "odd/", "4 MiB");
+  await sees(page, panel("Largest values"), "odd/large", HOSTILE_NAME);
+  await sees(page, `${panel("Disks")} tr`, "n3", "history_retention");
+  await inspect(page, "usage");
+
+  for (const name of ["shop/", "shop/users/"])
+    await page.locator("td").getByRole("link", { name, exact: true }).click();
+  await page.locator(panel("Folders")).getByRole("link", { name: key }).click();
+  await page.reload();
+  const indented = '{\n  "id": 12345678901234567890,\n  "tags": [],\n  "note": "<img src=x>, {\\"a\\": 1}"\n}';
+  assert.equal(await page.textContent("pre"), indented);
+  await page.getByLabel("Path").getByRole("link", { name: "users/" }).click();
+  await sees(page, ".folders", "shop/users/old/");
+  await press(page, key);
+  await sees(page, "pre", "tags");
+  await inspect(page, "folders");
+  await press(page, "Show as stored");
+  await sees(page, "pre", json);
+
+  await understudy("delete", "--prefix", "shop/11");
+  await goTo(page, "Changes");
+  await sees(page, 'td[data-label="Deleted"]', "20 keys shop/");
+  await sees(page, 'td[data-label="Written"]', HOSTILE_NAME);
+  await inspect(page, "changes");
+
+  await goTo(page, "Activity");
+  await whileRepeating(["get", `odd/${HOSTILE_NAME}`], sees(page, panel("Busiest prefixes"), "odd/"));
+  await sees(page, panel("Clients"), "127.0.0.1", "native API");
+  await inspect(page, "activity");
 }
 
 /** @param {Page} page */
@@ -147,7 +203,7 @@ async function withoutUsers() {
   assert.equal(await statusOf(primary, "set", { settings: { automatic_failover: "off" } }), 403);
   assert.equal(await statusOf(primary, "backup"), 403);
   for (const standby of standbys) {
-    assert.equal(await statusOf(standby, "keys"), 403);
+    for (const name of ["keys", "usage", "activity", "changes"]) assert.equal(await statusOf(standby, name), 403);
     assert.equal(await statusOf(standby, "values", { keys: [btoa("shop/1000")], bytes_max: 9 }), 403);
     assert.equal(await statusOf(standby, "settings"), 403);
   }
@@ -187,6 +243,7 @@ await inBrowser(async (open) => {
   const page = await open(primary);
   await overview(page);
   await keys(page);
+  await incident(page);
   await reports(page);
   await otherSites(await open(primary));
   await withoutUsers();

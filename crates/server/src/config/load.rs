@@ -23,7 +23,21 @@ const PREFIX: &str = "UNDERSTUDY_";
 /// Variables that are not settings.
 const OTHER_VARIABLES: [&str; 2] = [FILE_VARIABLE, "UNDERSTUDY_ENDPOINTS"];
 /// The settings whose value may begin with `~`.
-const PATHS: [&str; 7] = ["data_dir", "standby_of", "archive_url", "tls_cert", "tls_key", "tls_ca", "tls_crl"];
+const PATHS: &[&str] = &[
+    "data_dir",
+    "standby_of",
+    "restore_from",
+    "archive_url",
+    "tls_cert",
+    "tls_key",
+    "tls_ca",
+    "tls_crl",
+    "tls_member_ca",
+    "tls_member_certs",
+    "tls_public_cert",
+    "tls_public_key",
+    "initial_admin_password_file",
+];
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Sources {
@@ -96,6 +110,7 @@ pub fn misspelt_variables(environment: &BTreeMap<String, String>) -> Vec<(String
     let known: Vec<String> = setting_names().map(variable).chain(OTHER_VARIABLES.map(str::to_owned)).collect();
     let ours = environment.keys().filter(|name| name.starts_with(PREFIX) && !known.contains(*name));
     let ours = ours.filter(|name| !understudy_types::variable::OF_CLIENTS.contains(&name.as_str()));
+    let ours = ours.filter(|name| !is_service_link(name, &environment[*name]));
     let meant = |name: &String| {
         let bare = name.strip_prefix(PREFIX)?;
         if let Some(ours) = counterpart(bare) {
@@ -105,6 +120,16 @@ pub fn misspelt_variables(environment: &BTreeMap<String, String>) -> Vec<(String
         Some((name.clone(), format!("{PREFIX}{near}")))
     };
     ours.filter_map(meant).collect()
+}
+
+/// Kubernetes and Docker describe each service in variables that begin with its name, which may be `understudy`.
+fn is_service_link(name: &str, value: &str) -> bool {
+    let is_url = ["tcp://", "udp://", "sctp://"].iter().any(|scheme| value.starts_with(scheme));
+    let has_port_number = name.split("_PORT_").skip(1).any(|rest| rest.starts_with(|it: char| it.is_ascii_digit()));
+    (name.ends_with("_PORT") && is_url)
+        || has_port_number
+        || name.ends_with("_SERVICE_HOST")
+        || name.contains("_SERVICE_PORT")
 }
 
 /// The names of all settings: those of the server, then those of the cluster.

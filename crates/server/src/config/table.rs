@@ -8,14 +8,17 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use chrono::DateTime;
 use understudy_backup::base_backup::schedule::Schedule;
+use understudy_backup::restore::time_text;
 use understudy_net::tls::TlsMode;
+use understudy_rules::access::Name;
 use understudy_rules::resources::memory::MEMORY_BYTES_MIN;
 use understudy_rules::settings::{self, SETTINGS, SettingError, Settings, format_bytes, parse_bytes};
 use understudy_telemetry::parse_filter;
 use understudy_types::keyword::choose;
 use understudy_types::text::cut;
-use understudy_types::{NodeName, RepositoryUrl, SegmentSize, SystemId};
+use understudy_types::{NodeName, RepositoryUrl, RestorePointName, SegmentSize, SystemId};
 
 use super::file::Given;
 use super::values::{
@@ -24,6 +27,7 @@ use super::values::{
 };
 use super::{ConfigError, ListenAddress, LogFormat, Origin, Sources, repository};
 
+const CREATION_WAIT_MS: std::ops::RangeInclusive<u64> = 200..=3_600_000;
 const APPLY_DELAY_MS_MAX: u64 = 30 * 24 * 3_600_000;
 
 /// The type of a setting's value.
@@ -189,12 +193,33 @@ server_settings! {
     tls_key: Option<PathBuf> = "", Text, "a PEM file that is not encrypted",
         file, print_file;
 
-    /// The CAs whose certificates of members and users are trusted; required with tls_cert
+    /// The CAs whose certificates of members and users are trusted; with tls_member_ca or tls_member_certs it is optional, and only
+    /// for users
     tls_ca: Option<PathBuf> = "", Text, "a PEM file",
         file, print_file;
 
     /// The revocation lists of these CAs
     tls_crl: Option<PathBuf> = "", Text, "a PEM or DER file",
+        file, print_file;
+
+    /// Whether a certificate from tls_ca may name several members, or all with the URI understudy://member/*
+    tls_shared_cert: bool = "false", Switch, "true or false",
+        switch, ToString::to_string;
+
+    /// CAs that sign for nobody but the members of this cluster; their certificates need no URI, and may be shared
+    tls_member_ca: Option<PathBuf> = "", Text, "a PEM file",
+        file, print_file;
+
+    /// The pinned certificates of the members; they need neither a CA nor a URI, and may be shared
+    tls_member_certs: Option<PathBuf> = "", Text, "a PEM file",
+        file, print_file;
+
+    /// The certificate for the client, HTTP and etcd ports instead of tls_cert; its issuer is not thereby trusted
+    tls_public_cert: Option<PathBuf> = "", Text, "a PEM file",
+        file, print_file;
+
+    /// The private key of tls_public_cert; by default it is in the same file
+    tls_public_key: Option<PathBuf> = "", Text, "a PEM file that is not encrypted",
         file, print_file;
 
     /// With require, the default with tls_cert, every connection needs TLS; allow and prefer also accept connections without
@@ -220,13 +245,45 @@ server_settings! {
         addresses,
         |addresses| addresses.join(",");
 
+    /// With initial_cluster, which then need not include this node: the node joins the cluster if one exists, and returns after a
+    /// removal once its name is admitted again
+    auto_join: bool = "false", Switch, "true or false",
+        switch, ToString::to_string;
+
+    /// With auto_join: if this node is empty and has the name and peer address of a member, it replaces that member as soon as the
+    /// cluster does not need the lost data
+    auto_replace: bool = "false", Switch, "true or false",
+        switch, ToString::to_string;
+
+    /// How long all initial members must be empty and get no call from an existing cluster before they create one; by default 2s,
+    /// or 200ms on loopback
+    creation_wait: Option<u64> = "", Text, "a duration from 200ms to 1h, such as 35s",
+        |text| optional(text, |text| settings::parse_ms(text).filter(|ms| CREATION_WAIT_MS.contains(ms)).ok_or(None)),
+        |ms| ms.map_or_else(String::new, settings::format_ms);
+
+    /// With auto_join: the repository from which a new cluster gets its data; one node restores, and the others join; ignored once
+    /// the cluster exists
+    restore_from: Option<RepositoryUrl> = "", Text, "a directory, file:///DIRECTORY or s3://BUCKET/PREFIX",
+        |text| optional(text, |text| repository(text, &mut Vec::new()).map_err(Some)),
+        |url| url.as_ref().map_or_else(String::new, ToString::to_string);
+
+    /// With restore_from: the time up to which commits are restored; by default all are
+    restore_to_time: Option<i64> = "", Text, "a time with its zone, such as \"2026-12-17T07:15:00Z\"",
+        |text| optional(text, |text| DateTime::parse_from_rfc3339(text).map(|time| time.timestamp_micros()).map_err(|_| None)),
+        |time_us| time_us.map_or_else(String::new, time_text);
+
+    /// With restore_from: the restore point up to which commits are restored
+    restore_to_name: Option<RestorePointName> = "", Text, "the name of a restore point",
+        |text| optional(text, plain),
+        |name| name.as_ref().map_or_else(String::new, ToString::to_string);
+
     /// The repository of another cluster: this node follows its archive and answers reads, until it is promoted; ignored
     /// after that
     standby_of: Option<RepositoryUrl> = "", Text, "a directory, file:///DIRECTORY or s3://BUCKET/PREFIX",
         |text| optional(text, |text| repository(text, &mut Vec::new()).map_err(Some)),
         |url| url.as_ref().map_or_else(String::new, ToString::to_string);
 
-    /// The cluster that standby_of follows, if the repository has several
+    /// The cluster that standby_of follows or restore_from restores, if the repository has several
     system_id: Option<SystemId> = "", Text, "16 hexadecimal digits, for example 0123456789abcdef",
         |text| optional(text, plain),
         |id| id.map_or_else(String::new, |id| id.to_string());
@@ -245,6 +302,16 @@ server_settings! {
     /// it is ended after 30 s
     archive_cleanup_command: Option<String> = "", Text, "a shell command, such as remove-wal-before %r",
         command, |command| command.clone().unwrap_or_default();
+
+    /// The first admin of a new cluster, which then has access control from its first moment; the same on every node; ignored once
+    /// the cluster exists
+    initial_admin: Option<Name> = "", Text, "the name of a user",
+        |text| optional(text, plain),
+        |name| name.as_ref().map_or_else(String::new, ToString::to_string);
+
+    /// The password of initial_admin; without it, that user needs a client certificate
+    initial_admin_password_file: Option<PathBuf> = "", Text, "a file with one line",
+        file, print_file;
 
     /// The size of a WAL segment of a new cluster; ignored once the cluster exists
     wal_segment_size: SegmentSize = "16MiB", Size, "a power of two from 1MiB to 1GiB",
@@ -309,6 +376,11 @@ server_settings! {
         |text| if text.chars().count() <= 63 { Ok(text.to_owned()) } else { Err(None) },
         String::clone;
 
+    /// A read or write that takes this long is logged with its stages, and listed by understudy activity; 0 turns this off
+    slow_call_time: u64 = "500ms", Text, "a duration, such as 100ms",
+        |text| settings::parse_ms(text).ok_or(None),
+        |ms| settings::format_ms(*ms);
+
     /// The format of the log on standard error
     log_format: LogFormat = "text", Text, "text or json",
         |text| choose(text, &[LogFormat::Text, LogFormat::Json], LogFormat::as_str).ok_or(None),
@@ -363,7 +435,7 @@ fn parse_cluster_settings(given: &BTreeMap<String, Given>, errors: &mut Vec<Conf
 
 fn value_error(name: &str, given: &Given, why: String) -> ConfigError {
     // A URL may contain a password.
-    let is_url = matches!(name, "archive_url" | "standby_of");
+    let is_url = matches!(name, "archive_url" | "standby_of" | "restore_from");
     let text = if is_url { RepositoryUrl::shown(&given.text) } else { given.text.clone() };
     let text = if text.contains("PRIVATE KEY") { "...".to_owned() } else { text };
     ConfigError::Value { name: name.to_owned(), origin: given.origin.clone(), text: cut(&text, 200), why }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use understudy_net::tls::{ServerTls, TlsError, TlsFiles, TlsMode};
+use understudy_net::tls::{ServerFiles, ServerTls, TlsError, TlsFiles, TlsMode};
 
 use super::file::Given;
 use super::{ConfigError, ServerConfig};
@@ -10,23 +10,41 @@ use super::{ConfigError, ServerConfig};
 impl ServerConfig {
     /// Reads the files, and blocks meanwhile. Returns `None` if the server has no certificate.
     pub fn load_tls(&self) -> Result<Option<ServerTls>, TlsError> {
-        let files = TlsFiles {
-            cert: self.tls_cert.clone(),
-            key: self.tls_key.clone(),
-            ca: self.tls_ca.clone(),
-            crl: self.tls_crl.clone(),
-        };
-        self.tls_mode.map(|mode| ServerTls::load(files, mode, &self.name)).transpose()
+        self.tls_mode.map(|mode| ServerTls::load(self.tls_files(), mode, &self.name)).transpose()
+    }
+
+    fn tls_files(&self) -> ServerFiles {
+        ServerFiles {
+            base: TlsFiles {
+                cert: self.tls_cert.clone(),
+                key: self.tls_key.clone(),
+                ca: self.tls_ca.clone(),
+                crl: self.tls_crl.clone(),
+            },
+            shared_cert: self.tls_shared_cert,
+            member_ca: self.tls_member_ca.clone(),
+            member_certs: self.tls_member_certs.clone(),
+            public_cert: self.tls_public_cert.clone(),
+            public_key: self.tls_public_key.clone(),
+        }
     }
 
     /// One TLS setting without the others must not lead to a server without TLS.
     pub(super) fn check_tls_is_complete(&self) -> Result<(), ConfigError> {
-        let is_wanted = self.tls_mode.is_some() || self.tls_key.is_some() || self.tls_ca.is_some();
-        match (&self.tls_cert, &self.tls_ca) {
-            (None, _) if is_wanted || self.tls_crl.is_some() => Err(ConfigError::Missing { name: "tls_cert" }),
-            (Some(_), None) => Err(ConfigError::Missing { name: "tls_ca" }),
-            (None, _) | (Some(_), Some(_)) => Ok(()),
+        let files = self.tls_files();
+        if self.tls_mode.is_none() && files == ServerFiles::default() {
+            return Ok(());
         }
+
+        let needed = [
+            ("tls_cert", files.base.cert.is_some()),
+            ("tls_ca", files.recognizes_members()),
+            ("tls_public_cert", files.public_cert.is_some() || files.public_key.is_none()),
+        ];
+        needed
+            .into_iter()
+            .find(|(_, is_given)| !is_given)
+            .map_or(Ok(()), |(name, _)| Err(ConfigError::Missing { name }))
     }
 
     /// Reads the files. Returns a warning if clients would refuse the certificate.
@@ -45,11 +63,19 @@ impl ServerConfig {
 /// Checks the files that a configuration file names. The name of the member may come from another source.
 pub(super) fn check_given(given: &BTreeMap<String, Given>) -> Result<(), ConfigError> {
     let path = |name: &str| super::values::file(&given.get(name)?.text).ok()?;
-    let files = TlsFiles { cert: path("tls_cert"), key: path("tls_key"), ca: path("tls_ca"), crl: path("tls_crl") };
-    if files.cert.is_none() || files.ca.is_none() {
+    let base = TlsFiles { cert: path("tls_cert"), key: path("tls_key"), ca: path("tls_ca"), crl: path("tls_crl") };
+    let files = ServerFiles {
+        base,
+        shared_cert: given.get("tls_shared_cert").is_some_and(|given| super::values::switch(&given.text) == Ok(true)),
+        member_ca: path("tls_member_ca"),
+        member_certs: path("tls_member_certs"),
+        public_cert: path("tls_public_cert"),
+        public_key: path("tls_public_cert").and(path("tls_public_key")),
+    };
+    if files.base.cert.is_none() || !files.recognizes_members() {
         return Ok(());
     }
     let name = given.get("name").and_then(|name| name.text.trim().parse().ok());
-    let name = name.or_else(|| ServerTls::member_in(&files)).unwrap_or_else(|| "NAME".parse().expect("a name"));
+    let name = name.or_else(|| ServerTls::member_in(&files.base)).unwrap_or_else(|| "NAME".parse().expect("a name"));
     Ok(ServerTls::load(files, TlsMode::Require, &name).map(drop)?)
 }

@@ -1,4 +1,4 @@
-//! The `Cluster` service, which translates to [`Admin`].
+//! The services `Cluster` and `Members`, which translate to [`Admin`].
 
 use std::sync::Arc;
 
@@ -143,5 +143,15 @@ impl v1::cluster_server::Cluster for ClusterService {
     ) -> Result<Response<v1::SwitchSegmentResponse>, Status> {
         let deadline = deadline(&request, self.view.get().commit_deadline());
         Ok(Response::new(self.admin.switch_segment(&caller(&request)?, deadline).await?))
+    }
+}
+
+#[understudy_macros::grpc_service]
+impl v1::members_server::Members for ClusterService {
+    async fn admit(
+        &self,
+        request: Request<v1::AdmitMemberRequest>,
+    ) -> Result<Response<v1::AdmitMemberResponse>, Status> {
+        Ok(Response::new(self.admin.admit_member(&caller(&request)?, request.into_inner()).await?))
     }
 }

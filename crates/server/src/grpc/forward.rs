@@ -9,10 +9,12 @@
 //! | [`pipelines`] | lets frequent writes share a stream |
 //! | [`scan`] | fetches a scan page by page |
 //! | [`peer`] | on the primary: accepts requests from members, in the name of their clients |
+//! | [`relay`] | passes any other call to the member that its client names |
 
 mod link;
 pub mod peer;
 mod pipelines;
+pub mod relay;
 pub mod scan;
 pub mod wire;
 mod writes;

@@ -1,5 +1,5 @@
 //! The gRPC health service (`grpc.health.v1`), for load balancers and orchestrators. It reports the services `""`,
-//! `kv.read`, `kv.write` and `replication`.
+//! `kv.read`, `kv.write`, `replication` and `settled`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,6 +24,8 @@ const KV_READ: &str = "kv.read";
 const KV_WRITE: &str = "kv.write";
 /// Serving while standbys can stream from this node.
 const REPLICATION: &str = "replication";
+/// Serving while this node has caught up, and a majority reaches it.
+const SETTLED: &str = "settled";
 
 /// Sets the reported states. Clones share them.
 #[derive(Clone)]
@@ -38,6 +40,7 @@ impl Health {
         let health = Self { reporter };
         health.set(PROCESS, true).await;
         health.set_roles(false, false).await;
+        health.set(SETTLED, false).await;
         (health, service)
     }
 
@@ -55,6 +58,7 @@ impl Health {
         stop: CancellationToken,
     ) {
         let mut reported = (false, false);
+        let mut was_settled = false;
         loop {
             let now = view.get_and_update();
             let reads = now.engine.is_some() && (hot_standby || now.primary_of.is_some()) && !now.is_delayed();
@@ -62,6 +66,11 @@ impl Health {
             if role != reported {
                 self.set_roles(role.0, role.1).await;
                 reported = role;
+            }
+            let is_settled = now.not_settled().is_none();
+            if is_settled != was_settled {
+                self.set(SETTLED, is_settled).await;
+                was_settled = is_settled;
             }
             tokio::select! {
                 () = stop.cancelled() => return,
@@ -81,9 +90,10 @@ impl Health {
     /// Reports that the process is stopping, and ends the calls that watch it.
     pub async fn stopping(&self) {
         self.set_roles(false, false).await;
+        self.set(SETTLED, false).await;
         self.set(PROCESS, false).await;
         let mut reporter = self.reporter.clone();
-        for service in [PROCESS, KV_READ, KV_WRITE, REPLICATION] {
+        for service in [PROCESS, KV_READ, KV_WRITE, REPLICATION, SETTLED] {
             reporter.clear_service_status(service).await;
         }
     }

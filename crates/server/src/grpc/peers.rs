@@ -19,7 +19,7 @@ use understudy_member::node::NodeHandles;
 use understudy_net::listen::Remote;
 use understudy_net::member_channel::check_target;
 use understudy_net::speaker::{Claims, Speaker};
-use understudy_net::tls::Subject;
+use understudy_net::tls::{MemberNames, Subject};
 use understudy_raft::Control;
 use understudy_rules::state::ClusterState;
 use understudy_types::{NodeId, NodeName, WatchExt};
@@ -49,13 +49,13 @@ const OPEN_TO_STRANGERS: [&str; 10] = [
     "Seeding/Seed",
 ];
 
-fn check_call(state: &ClusterState, certified: &NodeName, path: &str) -> Result<(), Status> {
+fn check_call(state: &ClusterState, certified: &MemberNames, path: &str) -> Result<(), Status> {
     match path.strip_prefix(INTERNAL) {
         Some(call) if OPEN_TO_STRANGERS.contains(&call) => Ok(()),
         None if path != CREATE_BACKUP && !FORWARDED.iter().any(|service| path.starts_with(service)) => {
             Err(Status::permission_denied("this is the peer port; send this call to the port for clients"))
         }
-        Some(_) | None if state.member_named(certified).is_some() => Ok(()),
+        Some(_) | None if state.members.values().any(|member| certified.contains(&member.name)) => Ok(()),
         Some(_) | None => Err(not_a_member(certified)),
     }
 }
@@ -63,12 +63,12 @@ fn check_call(state: &ClusterState, certified: &NodeName, path: &str) -> Result<
 /// The id of a removed member passes with its own name, so that the service can tell that member of its removal.
 fn check_claim(
     state: &ClusterState,
-    certified: &NodeName,
+    certified: &MemberNames,
     node: NodeId,
     has_other_leader: impl FnOnce() -> bool,
 ) -> Result<(), Status> {
     match state.members.get(&node).map(|member| &member.name).or_else(|| state.former_members.get(&node)) {
-        Some(name) if name == certified => Ok(()),
+        Some(name) if certified.contains(name) => Ok(()),
         Some(name) => Err(Status::permission_denied(format!(
             "the request speaks for {name}, but the certificate is that of {certified}; give each member its own"
         ))),
@@ -77,7 +77,7 @@ fn check_claim(
     }
 }
 
-fn not_a_member(certified: &NodeName) -> Status {
+fn not_a_member(certified: &MemberNames) -> Status {
     Status::permission_denied(format!("the sender, {certified}, is not a member as far as the receiver knows"))
 }
 
@@ -88,7 +88,7 @@ struct Members {
 }
 
 impl Claims for Members {
-    fn check(&self, certified: &NodeName, node: NodeId) -> Result<(), Status> {
+    fn check(&self, certified: &MemberNames, node: NodeId) -> Result<(), Status> {
         check_claim(&self.control.state().get().state, certified, node, || self.control.has_leader_other_than(node))
     }
 }
@@ -178,7 +178,7 @@ mod tests {
     #[test]
     fn a_certificate_speaks_for_its_member_only() {
         let passes = |certified, node, has_other_leader: bool| {
-            check_claim(&state(), &name(certified), NodeId::new(node), || has_other_leader).is_ok()
+            check_claim(&state(), &name(certified).into(), NodeId::new(node), || has_other_leader).is_ok()
         };
         for has_other_leader in [false, true] {
             assert!(passes("A", 1, has_other_leader) && passes("b", 2, has_other_leader));
@@ -189,12 +189,13 @@ mod tests {
             assert!(!passes(stranger, 3, true));
             assert!(passes(stranger, 3, false), "it may be a new leader");
         }
-        assert!(check_claim(&ClusterState::default(), &name("x"), NodeId::new(3), || true).is_ok());
+        assert!(check_claim(&ClusterState::default(), &name("x").into(), NodeId::new(3), || true).is_ok());
     }
 
     #[test]
     fn a_call_needs_a_member_unless_it_is_listed() {
-        let passes = |state: &ClusterState, certified, path: &str| check_call(state, &name(certified), path).is_ok();
+        let passes =
+            |state: &ClusterState, certified, path: &str| check_call(state, &name(certified).into(), path).is_ok();
         let internal = ["Raft/Propose", "Raft/Recall", "Examination/OwnStatus", "Future/Call"];
         let public = [CREATE_BACKUP, "/understudy.v1.Kv/Commit"].map(str::to_owned);
         for path in internal.map(|call| format!("{INTERNAL}{call}")).into_iter().chain(public) {

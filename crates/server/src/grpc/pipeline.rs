@@ -43,6 +43,7 @@ use tonic_prost::ProstDecoder;
 use tower::Service;
 use understudy_api::pipeline::PIPELINE_PATH;
 use understudy_api::v1::pipeline_server::SERVICE_NAME;
+use understudy_database::activity::current_session;
 use understudy_database::forward::Forwarding;
 use understudy_front::budget::Budget;
 use understudy_front::call::forwarding;
@@ -84,8 +85,8 @@ impl PipelineService {
         let instruments = is_metered.then(|| Arc::clone(port.service.telemetry.instruments()));
         let account = port.budget.account(&extensions);
         let (outbox, frames) = Outbox::new(Arc::clone(&port.budget), account, instruments, reserved);
-        let task =
-            tokio::spawn(session::run(Dispatcher { port, forwarding, outbox }, admission, messages)).abort_handle();
+        let dispatcher = Dispatcher { port, forwarding, outbox, session: current_session() };
+        let task = tokio::spawn(session::run(dispatcher, admission, messages)).abort_handle();
         let mut response = Response::new(Body::new(Frames { frames, task }));
         response.headers_mut().insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
         Ok(response)

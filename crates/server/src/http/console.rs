@@ -5,8 +5,8 @@
 //! | `files` | serves the page, whose source is in `crates/server/console` |
 //! | `site` | keeps other sites out, and lets the pages of the other members in |
 //! | `call` | finds the caller, and translates requests, answers and errors |
-//! | `reports`, `keys`, `actions` | the calls, which translate to [`Admin`] and [`Database`] |
-//! | `samples` | remembers the commit rate, the latency and the lag of the last hour |
+//! | `reports`, `keys`, `incidents`, `actions` | the calls, which translate to [`Admin`] and [`Database`] |
+//! | `samples` | remembers the rates of commits and reads, the latency and the lag of the last hour |
 //!
 //! `admin` and `database` check the caller, as for every front. Without users they admit everybody, but this port may be open to a
 //! whole monitoring network. So the console then changes nothing, and shows data only with `console_shows_data`.
@@ -14,6 +14,7 @@
 mod actions;
 mod call;
 mod files;
+mod incidents;
 mod keys;
 mod reports;
 mod samples;
@@ -31,6 +32,7 @@ use understudy_admin::Admin;
 use understudy_admin::access::Logins;
 use understudy_admin::backups::Backups;
 use understudy_admin::subscriptions::Subscriptions;
+use understudy_admin::usage::Usage;
 use understudy_api::error::{Reason, RpcError};
 use understudy_database::Database;
 use understudy_member::node::NodeHandles;
@@ -46,6 +48,7 @@ pub(super) const PATH: &str = "/console/";
 
 /// What the console shares with the gRPC services.
 pub struct Shared {
+    pub usage: Arc<Usage>,
     pub database: Arc<Database>,
     pub backups: Backups,
     pub subscriptions: Arc<Subscriptions>,
@@ -108,6 +111,10 @@ pub fn start(
         .route("/console/api/settings", post(reports::settings))
         .route("/console/api/keys", post(keys::list))
         .route("/console/api/values", post(keys::values))
+        .route("/console/api/usage", post(incidents::usage))
+        .route("/console/api/disks", post(incidents::disks))
+        .route("/console/api/activity", post(incidents::activity))
+        .route("/console/api/changes", post(incidents::changes))
         .route("/console/api/switchover", post(actions::switchover))
         .route("/console/api/set", post(actions::set))
         .route("/console/api/backup", post(actions::backup))

@@ -97,6 +97,7 @@ impl EncodedRange {
         how.set_iterate_lower_bound(self.start.clone());
         how.set_max_skippable_internal_keys(skips_max);
         how.set_background_purge_on_iterator_cleanup(true);
+        how.fill_cache(mode != ReadMode::NoFillCache);
         if mode == ReadMode::CacheOnly {
             how.set_read_tier(rocksdb::ReadTier::BlockCache);
         }

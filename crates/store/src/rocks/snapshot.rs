@@ -51,8 +51,21 @@ impl Snapshot for RocksSnapshot<'_> {
         self.look_up(&key::with_version(key::encode_prefix_in(space, key), self.at), values)
     }
 
+    fn last_write(&mut self, key: &[u8]) -> Result<Lsn, StoreError> {
+        let Self { store, mode, at, .. } = *self;
+        let encoded = key::encode(key, at);
+        let prefix = &encoded[..encoded.len() - key::VERSION_BYTES];
+        self.lookup.get_or_insert_with(|| store.iterators.take(mode)).seek(&encoded, |iterator| {
+            Ok(version_at(store, iterator, prefix)?.map_or(Lsn::INVALID, |version| version.lsn))
+        })
+    }
+
     fn scan(&mut self, scan: &Scan) -> Result<ScanPage, StoreError> {
         page::read(self.store, scan, self.at, self.mode)
+    }
+
+    fn scan_uncached(&mut self, scan: &Scan) -> Result<ScanPage, StoreError> {
+        page::read(self.store, scan, self.at, ReadMode::NoFillCache)
     }
 }
 

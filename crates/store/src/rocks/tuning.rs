@@ -151,6 +151,30 @@ pub(super) const RECLAIM_STEP_TIME: Duration = Duration::from_secs(2);
 pub(super) const RECLAIM_PAUSE_MIN: Duration = Duration::from_secs(2);
 pub(super) const RECLAIM_PAUSE_MAX: Duration = Duration::from_secs(300);
 
+// Usage
+
+/// A part needs a stratum of its own to be named in an estimate.
+pub(super) const USAGE_STRATA_FOR_PARTS: usize = 256;
+pub(super) const USAGE_STRATA_FOR_TOTAL: usize = 64;
+/// This share of the splits takes the largest stratum, even if others still have several parts.
+pub(super) const USAGE_SPLITS_BY_SIZE_SHARE: usize = 4;
+/// What is read of a stratum. RocksDB measures ranges in whole blocks, so this must be many of them.
+pub(super) const USAGE_WINDOW_BYTES: u64 = 12 * BLOCK_BYTES as u64;
+/// The keys that are read of a stratum even if they have many versions. Each may cost a seek.
+pub(super) const USAGE_KEYS_MIN: usize = 16;
+/// A seek reads the value on which it lands. If these are larger than this for each stratum, there are fewer strata.
+pub(super) const USAGE_EDGE_BYTES: u64 = 256 << 10;
+/// An estimate gives up a stratum after this many of RocksDB's own tombstones in a row.
+pub(super) const USAGE_SKIPS_MAX: u64 = 512;
+/// What one step of an exact count reads.
+pub(super) const USAGE_STEP_BYTES: u64 = 1 << 20;
+/// A version counts against these budgets with its value, this overhead, and a share of its key, whose prefix a block does not repeat.
+pub(super) const USAGE_ENTRY_BYTES: u64 = 32;
+pub(super) const USAGE_KEY_SHARE: usize = 8;
+/// The samples that stand for full memtables. A key counts once more for each [`WRITE_SAMPLE_KEY_BYTES`].
+pub(super) const WRITE_SAMPLES_MAX: usize = 16 << 10;
+pub(super) const WRITE_SAMPLE_KEY_BYTES: usize = 64;
+
 // Scans
 
 /// A scan steps over at most this many versions of a key before it seeks. RocksDB takes a seek for as many steps.

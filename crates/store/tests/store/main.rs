@@ -10,3 +10,4 @@ mod full_disk;
 mod model;
 mod queues;
 mod stats;
+mod usage;

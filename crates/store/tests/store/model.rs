@@ -53,7 +53,7 @@ fn commits_of(batch: Vec<(Vec<Op>, Option<u8>)>, lsn: &mut u64) -> Vec<DecodedRe
         let request_id = request.map(|byte| RequestId::new([byte; 16]));
         let timeline = TimelineId::new(1 + u32::try_from(*lsn / 70).unwrap());
         let (system, ops) = ops.into_iter().partition(|op| op.value().len() % 4 == 3);
-        let commit = Record::Commit(CommitRecord { request_id, ops, system, outcome: None });
+        let commit = Record::Commit(CommitRecord { request_id, ops, system, ..CommitRecord::default() });
         DecodedRecord { timeline, time_us: lsn.cast_signed(), ..record(*lsn, commit) }
     };
     batch.into_iter().map(next).collect()
@@ -107,6 +107,7 @@ proptest! {
             prop_assert_eq!(scan_all(rocks, &range, at, limit), scan_all(&model, &range, at, limit));
             let mut snapshot = rocks.snapshot(at);
             prop_assert_eq!(snapshot.get(Space::User, &range.start, Values::Read).unwrap(), model.get(&range.start, at).unwrap());
+            prop_assert_eq!(snapshot.last_write(&range.start).unwrap(), model.snapshot(at).last_write(&range.start).unwrap());
             for (space, values) in [(Space::System, Values::Read), (Space::User, Values::Omit)] {
                 prop_assert_eq!(snapshot.get(space, &range.start, values).unwrap(), model.snapshot(at).get(space, &range.start, values).unwrap());
                 let scan = Scan { space, values, ..Scan::new(range.clone(), limit) };

@@ -15,11 +15,19 @@
 //! *      metadata, see `KeyMeta`
 //!        key, value
 //! ```
+//!
+//! A commit that names its user has kind 8, and this before the body of one of the other two kinds:
+//!
+//! ```text
+//!     1  that kind: 1 or 7
+//!     1  length of the name, at least 1
+//!        name
+//! ```
 
 use bytes::{Buf, BufMut, Bytes};
 use understudy_types::RequestId;
 
-use super::KeyMeta;
+use super::{KeyMeta, Kind};
 
 const OP_PUT: u8 = 1;
 const OP_DELETE: u8 = 2;
@@ -170,6 +178,8 @@ pub struct CommitRecord {
     pub system: Vec<Op>,
     /// `None` if there is no request id, or if the request consisted of exactly `ops`.
     pub outcome: Option<Outcome>,
+    /// The name of who made the commit, of at most 255 bytes; empty if it was not recorded. Needs cluster version 9.
+    pub user: Bytes,
 }
 
 impl CommitRecord {
@@ -191,10 +201,18 @@ impl CommitRecord {
     pub fn encoded_bytes(&self) -> u64 {
         let optional = [(self.has_metadata(), 4), (self.request_id.is_some(), 16), (self.outcome.is_some(), 8)];
         let head = HEAD_BYTES + optional.iter().map(|(is_there, bytes)| u64::from(*is_there) * bytes).sum::<u64>();
-        head + self.ops.iter().chain(&self.system).map(Op::encoded_bytes).sum::<u64>()
+        let user = if self.user.is_empty() { 0 } else { 2 + self.user.len() as u64 };
+        user + head + self.ops.iter().chain(&self.system).map(Op::encoded_bytes).sum::<u64>()
     }
 
     pub(super) fn encode(&self, out: &mut impl BufMut) {
+        if !self.user.is_empty() {
+            let kind = if self.has_metadata() { Kind::CommitWithMetadata } else { Kind::Commit };
+            out.put_u8(kind as u8);
+            out.put_u8(u8::try_from(self.user.len()).expect("the name of a user has at most 64 bytes"));
+            out.put_slice(&self.user);
+        }
+
         out.put_u32_le(length(self.ops.len()));
         let outcome =
             self.outcome.map_or(0, |outcome| HAS_OUTCOME | if outcome.succeeded { 0 } else { COMPARES_FAILED });
@@ -210,6 +228,19 @@ impl CommitRecord {
             out.put_u64_le(outcome.digest);
         }
         self.ops.iter().chain(&self.system).for_each(|op| op.encode(out));
+    }
+
+    pub(super) fn decode_with_user(mut body: Bytes) -> Result<Self, &'static str> {
+        const MALFORMED: &str = "a commit record with a malformed user";
+        let [kind, user_bytes] = body.try_get_u16_le().map_err(|_| MALFORMED)?.to_le_bytes();
+        let has_metadata = kind == Kind::CommitWithMetadata as u8;
+        let is_commit = has_metadata || kind == Kind::Commit as u8;
+        if !is_commit || !(1..=body.len()).contains(&usize::from(user_bytes)) {
+            return Err(MALFORMED);
+        }
+
+        let user = body.split_to(user_bytes.into());
+        Ok(Self { user, ..Self::decode(body, has_metadata)? })
     }
 
     /// Compares every length with the available bytes before it allocates anything.

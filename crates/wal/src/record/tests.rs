@@ -123,9 +123,15 @@ fn commit() -> impl Strategy<Value = CommitRecord> {
     let outcome =
         proptest::option::of(any::<(u64, bool)>().prop_map(|(digest, succeeded)| Outcome { digest, succeeded }));
     let ops = |max| proptest::collection::vec(op(), 0..max);
-    (proptest::option::of(any::<[u8; 16]>()), ops(8), ops(2), outcome).prop_map(|(id, ops, system, outcome)| {
-        CommitRecord { request_id: id.map(RequestId::new), ops, system, outcome }
-    })
+    (proptest::option::of(any::<[u8; 16]>()), ops(8), ops(2), outcome, "[a-z]{0,2}").prop_map(
+        |(id, ops, system, outcome, user)| CommitRecord {
+            request_id: id.map(RequestId::new),
+            ops,
+            system,
+            outcome,
+            user: user.into(),
+        },
+    )
 }
 
 #[test]
@@ -136,6 +142,7 @@ fn the_format_of_a_commit_with_metadata_is_fixed() {
         ops: vec![Op::Put { key: "k".into(), value: "v".into(), meta }],
         system: vec![Op::Delete { key: "s".into() }],
         outcome: Some(Outcome { digest: 0xD1, succeeded: false }),
+        user: Bytes::new(),
     });
     let mut body = BytesMut::new();
     record.encode_body(&mut body);
@@ -143,6 +150,19 @@ fn the_format_of_a_commit_with_metadata_is_fixed() {
                     03 01000000 01000000 03 2000000000000000 0300000000000000 0900000000000000 6b 76
                     02 01000000 73";
     assert_eq!((record.kind() as u8, body.to_vec()), (7, fixture(expected)));
+}
+
+#[test]
+fn the_format_of_a_commit_with_a_user_is_fixed_and_keeps_the_digest() {
+    let plain = CommitRecord::new(None, vec![Op::Delete { key: "k".into() }]);
+    let named = CommitRecord { user: "ada".into(), ..plain.clone() };
+    assert_eq!(named.request_outcome(), plain.request_outcome());
+
+    let record = Record::Commit(named);
+    let mut body = BytesMut::new();
+    record.encode_body(&mut body);
+    assert_eq!(record.kind() as u8, 8);
+    assert_eq!(body.to_vec(), fixture("01 03 616461 01000000 00000000 02 01000000 6b"));
 }
 
 proptest! {

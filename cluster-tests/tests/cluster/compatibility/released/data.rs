@@ -61,7 +61,7 @@ async fn check_cluster(fixture: &Fixture, cluster: &Cluster) -> Result<()> {
     cluster.wait_for("the newest cluster version", WAIT_MAX, is_newest).await?;
     at(cluster, &["switchover"]).await?;
     at(cluster, &["put", "updated", "1"]).await?;
-    Ok(())
+    crate::storage::verify::check_upgraded(cluster).await
 }
 
 async fn check_backups(flags: &[&str], labels: &[&str]) -> Result<()> {

@@ -55,6 +55,9 @@ pub struct DeleteArgs {
     /// Allow an empty prefix, which deletes all keys
     #[arg(long, requires = "prefix")]
     pub yes: bool,
+    /// Only count the keys that --prefix would delete
+    #[arg(long, requires = "prefix", conflicts_with_all = ["if_version", "durability", "request_id"])]
+    pub dry_run: bool,
     #[command(flatten)]
     pub keys: KeyArgs,
     #[command(flatten)]
@@ -72,6 +75,9 @@ pub struct CommitArgs {
 
 #[derive(Debug, Args)]
 pub struct ScanArgs {
+    /// Only keys that begin with this, like --prefix [default: all keys]
+    #[arg(value_name = "PREFIX", conflicts_with_all = ["prefix", "start", "end"])]
+    pub bare_prefix: Option<String>,
     #[command(flatten)]
     pub range: RangeArgs,
     /// Maximum number of keys; 0 means no limit

@@ -5,7 +5,7 @@ use understudy_api::convert::escape;
 use understudy_client::{Item, KeyInfo, Versioned};
 use understudy_types::millis;
 
-use crate::output::{JsonPosition, duration_text, fields, insert_bytes, value_or_dash};
+use crate::output::{JsonPosition, duration_text, fields, insert_bytes, value_or_dash, value_text};
 
 pub fn item_json(item: &Item, has_value: bool) -> Map<String, Value> {
     let mut object = Map::new();
@@ -31,7 +31,7 @@ pub fn info_json(info: KeyInfo) -> Value {
 pub(super) fn info_text(key: &[u8], found: &Versioned, info: Option<KeyInfo>) -> String {
     let mut lines = vec![
         ("key", escape(key, usize::MAX)),
-        ("value", escape(&found.value, super::VALUE_CHARS_MAX)),
+        ("value", value_text(&found.value, super::VALUE_CHARS_MAX)),
         ("bytes", found.value.len().to_string()),
         ("version", found.version.to_string()),
     ];

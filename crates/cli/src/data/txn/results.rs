@@ -9,7 +9,7 @@ use understudy_client::{Item, StepResult};
 use super::parse::Label;
 use crate::data::kv::KEY_CHARS_MAX;
 use crate::data::kv::item::item_json;
-use crate::output::{Grid, counted, insert_bytes};
+use crate::output::{Grid, counted, insert_bytes, quoted_value};
 
 /// Longer values are complete only in JSON.
 const VALUE_CHARS_MAX: usize = 200;
@@ -31,7 +31,7 @@ pub fn table(txn: &Label, succeeded: bool, results: &[StepResult]) -> String {
 }
 
 fn add_rows(grid: &mut Grid, indent: &str, labels: &[Label], results: &[StepResult]) {
-    let value = |item: &Item| format!("\"{}\"", escape(&item.value, VALUE_CHARS_MAX));
+    let value = |item: &Item| quoted_value(&item.value, VALUE_CHARS_MAX);
     let and_more = |has_more: bool| if has_more { ", and there are more" } else { "" };
     for (label, result) in zip(labels, results) {
         let (text, listed) = match result {

@@ -4,6 +4,7 @@ use clap::Args;
 use understudy_types::{Position, ReplicationName};
 
 use crate::args::{KeyArgs, parse_position};
+use crate::exit::UsageError;
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -19,8 +20,11 @@ Examples:
   understudy slot create search --prefix shop/ && understudy watch --slot search -o json")]
 pub struct WatchArgs {
     /// Watch the keys that begin with this; '' for all keys
-    #[arg(required_unless_present = "slot")]
+    #[arg(required_unless_present_any = ["slot", "prefix_flag"])]
     pub prefix: Option<String>,
+    /// Accepted before or after PREFIX, as for scan and delete
+    #[arg(long = "prefix", value_name = "PREFIX", num_args = 0..=1, conflicts_with = "slot")]
+    pub prefix_flag: Option<Option<String>>,
     /// Watch the keys of this logical slot, and continue where its last watch has ended
     #[arg(long, value_name = "NAME", conflicts_with_all = ["prefix", "from", "previous", "hex_key"])]
     pub slot: Option<ReplicationName>,
@@ -35,4 +39,11 @@ pub struct WatchArgs {
     pub limit: Option<u64>,
     #[command(flatten)]
     pub keys: KeyArgs,
+}
+
+impl WatchArgs {
+    pub fn one_prefix(&self) -> Result<String, UsageError> {
+        let prefix = self.prefix.clone().xor(self.prefix_flag.clone().flatten());
+        prefix.ok_or_else(|| UsageError("give one prefix; '' means all keys".to_owned()))
+    }
 }

@@ -54,6 +54,9 @@ pub enum SubscriptionCommand {
         /// Do not contact the source, for example because it is gone
         #[arg(long)]
         keep_slot: bool,
+        /// Succeed if there is no such subscription
+        #[arg(long)]
+        if_exists: bool,
     },
 }
 
@@ -92,6 +95,9 @@ pub struct CreateSubscriptionArgs {
     /// Show the progress of the first copy, and return when it is complete, or after --timeout if that is given
     #[arg(long)]
     pub wait: bool,
+    /// Succeed without a change if the subscription exists, whatever its source and keys; --wait still waits
+    #[arg(long)]
+    pub if_not_exists: bool,
 }
 
 #[derive(Debug, Args)]

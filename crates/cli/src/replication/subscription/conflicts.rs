@@ -6,7 +6,7 @@ use understudy_api::v1;
 use understudy_client::Client;
 
 use crate::data::kv::{KEY_CHARS_MAX, VALUE_CHARS_MAX};
-use crate::output::{Grid, insert_bytes, value_or_dash};
+use crate::output::{Grid, insert_bytes, quoted_value, value_or_dash};
 
 /// The newest conflicts, as text and as JSON.
 pub(super) async fn list(client: &Client, name: String, limit: usize) -> anyhow::Result<(String, Value)> {
@@ -33,7 +33,7 @@ fn table(conflicts: &[v1::Conflict], total: u64, here: &str) -> String {
             let Some(write) = write else { continue };
             let [number, key] = std::mem::take(&mut head);
             let origin = if write.origin == here { "this one" } else { &write.origin };
-            let value = write.value.as_ref().map(|value| format!("\"{}\"", escape(value, VALUE_CHARS_MAX)));
+            let value = write.value.as_ref().map(|value| quoted_value(value, VALUE_CHARS_MAX));
             let value = value.unwrap_or_else(|| "deleted".to_owned());
             grid.row(vec![number, key, outcome.to_owned(), origin.to_owned(), value_or_dash(write.time), value]);
         }

@@ -14,7 +14,7 @@ use super::{copied_text, source_of, subscription_json};
 use crate::args::{Global, Output};
 use crate::data::kv::range::{ranges_cell, ranges_of, to_wire};
 use crate::exit::Exit;
-use crate::output::{counted, duration_text, one_line, print, print_json, print_note};
+use crate::output::{counted, duration_text, one_line, print, print_json, print_note, report_unchanged};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -23,7 +23,17 @@ pub(super) async fn run(client: &Client, global: &Global, args: CreateSubscripti
     let occupied = first_with_keys(client, &ranges).await?;
     let request =
         v1::CreateSubscriptionRequest { name: name.to_string(), source, keys: to_wire(&ranges), ..Default::default() };
-    let mut subscription = client.create_subscription(request).await?.subscription.unwrap_or_default();
+    let mut subscription = match client.create_subscription(request).await {
+        // The reason does not tell: a name may also be in use at the source.
+        Err(CallError::Refused(_)) if args.if_not_exists && exists(client, &name).await? => {
+            if args.wait {
+                follow_copy(client, &name, global.timeout.map(|timeout| timeout.0)).await?;
+            }
+            return report_unchanged(global.output, &format!("subscription {name} exists already"));
+        }
+        created => created?.subscription.unwrap_or_default(),
+    };
+
     let say = |line: String| match global.output {
         Output::Table => print(&format!("{}\n", one_line(&line))),
         Output::Json => Ok(()),
@@ -45,6 +55,10 @@ pub(super) async fn run(client: &Client, global: &Global, args: CreateSubscripti
         print_json(&subscription_json(&subscription))?;
     }
     Ok(Exit::Done)
+}
+
+async fn exists(client: &Client, name: &ReplicationName) -> Result<bool, CallError> {
+    Ok(client.list_subscriptions().await?.subscriptions.iter().any(|it| it.name == name.as_str()))
 }
 
 async fn first_with_keys<'a>(client: &Client, ranges: &'a [Range]) -> Result<Option<&'a Range>, ClientError> {

@@ -23,11 +23,17 @@ pub enum UserCommand {
         roles: Vec<String>,
         #[command(flatten)]
         password: NewPasswordArgs,
+        /// Succeed without a change if the user exists, whatever its roles and password
+        #[arg(long)]
+        if_not_exists: bool,
     },
     /// Remove a user, whose tokens and certificates then admit nobody
     Remove {
         /// Name of the user
         name: String,
+        /// Succeed if there is no such user
+        #[arg(long)]
+        if_exists: bool,
     },
     /// Change a password, which ends the user's tokens; users may change their own
     Passwd {
@@ -94,11 +100,20 @@ pub enum RoleCommand {
     /// List the roles with the keys that they may read and write
     List,
     /// Add a role, with or without a first range of keys
-    Add(GrantArgs),
+    Add {
+        #[command(flatten)]
+        args: GrantArgs,
+        /// Succeed without a change if the role exists, whatever its keys
+        #[arg(long)]
+        if_not_exists: bool,
+    },
     /// Remove a role, and take it from its users
     Remove {
         /// Name of the role
         name: String,
+        /// Succeed if there is no such role
+        #[arg(long)]
+        if_exists: bool,
     },
     /// Let a role read or write keys
     Grant(GrantArgs),

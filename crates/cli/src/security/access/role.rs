@@ -2,7 +2,7 @@
 
 use serde_json::{Map, Value, json};
 use understudy_api::v1;
-use understudy_client::Client;
+use understudy_client::{Client, ClientError};
 
 use super::args::{GrantArgs, RoleCommand};
 use super::{changed, report};
@@ -10,7 +10,7 @@ use crate::args::Output;
 use crate::data::kv::key_of;
 use crate::data::kv::range::{key_end, prefix_end};
 use crate::exit::{Exit, UsageError};
-use crate::output::{Grid, insert_bytes};
+use crate::output::{Grid, insert_bytes, report_unchanged};
 
 pub async fn run(client: &Client, output: Output, command: RoleCommand) -> anyhow::Result<Exit> {
     let change = v1::ChangeRoleRequest::default();
@@ -19,15 +19,26 @@ pub async fn run(client: &Client, output: Output, command: RoleCommand) -> anyho
             let roles = client.show_access().await?.roles;
             return report(output, &table(&roles), &roles.iter().map(json).collect::<Vec<_>>());
         }
-        RoleCommand::Add(args) => {
+        RoleCommand::Add { args, if_not_exists } => {
             let is_bare = !has_keys(&args) && !args.read && !args.write;
             let grant = if is_bare { None } else { Some(grant_of(&args)?) };
             let may =
                 grant.as_ref().map_or_else(|| "has no keys yet".to_owned(), |grant| format!("may {}", text(grant)));
-            let what = format!("added role {}, which {may}", args.name);
-            (what, client.add_role(v1::AddRoleRequest { name: args.name, grants: Vec::from_iter(grant) }).await?)
+            let name = args.name;
+            let what = format!("added role {name}, which {may}");
+            match client.add_role(v1::AddRoleRequest { name: name.clone(), grants: Vec::from_iter(grant) }).await {
+                Err(ClientError::Invalid { .. }) if if_not_exists && exists(client, &name).await? => {
+                    return report_unchanged(output, &format!("role {name} exists already"));
+                }
+                done => (what, done?),
+            }
         }
-        RoleCommand::Remove { name } => (format!("removed role {name}"), client.remove_role(&name).await?),
+        RoleCommand::Remove { name, if_exists } => match client.remove_role(&name).await {
+            Err(ClientError::Invalid { .. }) if if_exists && !exists(client, &name).await? => {
+                return report_unchanged(output, &format!("there is no role {name}"));
+            }
+            done => (format!("removed role {name}"), done?),
+        },
         RoleCommand::Grant(args) => {
             let grant = grant_of(&args)?;
             let what = format!("role {} may {}", args.name, text(&grant));
@@ -41,6 +52,10 @@ pub async fn run(client: &Client, output: Output, command: RoleCommand) -> anyho
         }
     };
     changed(output, &what, &done)
+}
+
+async fn exists(client: &Client, name: &str) -> Result<bool, ClientError> {
+    Ok(client.show_access().await?.roles.iter().any(|role| role.name == name))
 }
 
 fn has_keys(args: &GrantArgs) -> bool {

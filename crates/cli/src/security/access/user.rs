@@ -2,7 +2,7 @@
 
 use anyhow::ensure;
 use understudy_api::v1;
-use understudy_client::Client;
+use understudy_client::{Client, ClientError};
 use understudy_types::DurabilityLevel;
 
 use super::args::{UserCommand, UserRolesArgs};
@@ -10,7 +10,7 @@ use super::{changed, report};
 use crate::args::Output;
 use crate::connect::password::new_password;
 use crate::exit::{Exit, UsageError};
-use crate::output::{Grid, bytes_text, or_dash, value_or_dash};
+use crate::output::{Grid, bytes_text, or_dash, report_unchanged, value_or_dash};
 
 pub async fn run(client: &Client, output: Output, command: UserCommand) -> anyhow::Result<Exit> {
     let change = v1::ChangeUserRequest::default();
@@ -19,7 +19,7 @@ pub async fn run(client: &Client, output: Output, command: UserCommand) -> anyho
             let users = client.show_access().await?.users;
             return report(output, &table(&users), &users);
         }
-        UserCommand::Add { name, roles, password } => {
+        UserCommand::Add { name, roles, password, if_not_exists } => {
             // In etcdctl, what follows a colon is the password.
             ensure!(
                 !name.contains(':') || password.no_password || password.new_password_file.is_some(),
@@ -34,9 +34,19 @@ pub async fn run(client: &Client, output: Output, command: UserCommand) -> anyho
                 true => format!("added user {name}, who has no role yet; see understudy user grant"),
                 false => format!("added user {name} with {}", listed(&roles)),
             };
-            (what, client.add_user(v1::AddUserRequest { name, password, roles, limits: None }).await?)
+            match client.add_user(v1::AddUserRequest { name: name.clone(), password, roles, limits: None }).await {
+                Err(ClientError::Invalid { .. }) if if_not_exists && exists(client, &name).await? => {
+                    return report_unchanged(output, &format!("user {name} exists already"));
+                }
+                done => (what, done?),
+            }
         }
-        UserCommand::Remove { name } => (format!("removed user {name}"), client.remove_user(&name).await?),
+        UserCommand::Remove { name, if_exists } => match client.remove_user(&name).await {
+            Err(ClientError::Invalid { .. }) if if_exists && !exists(client, &name).await? => {
+                return report_unchanged(output, &format!("there is no user {name}"));
+            }
+            done => (format!("removed user {name}"), done?),
+        },
         UserCommand::Passwd { name, password } => {
             let name = match name {
                 Some(name) => name,
@@ -68,6 +78,10 @@ pub async fn run(client: &Client, output: Output, command: UserCommand) -> anyho
         }
     };
     changed(output, &what, &done)
+}
+
+async fn exists(client: &Client, name: &str) -> Result<bool, ClientError> {
+    Ok(client.show_access().await?.users.iter().any(|user| user.name == name))
 }
 
 async fn set_durability(

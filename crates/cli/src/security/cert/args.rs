@@ -52,6 +52,9 @@ pub struct PlaceArgs {
     /// Replace files that exist; the earlier ones are kept with .old-N after their names
     #[arg(long)]
     pub force: bool,
+    /// Make only the certificates that the directory lacks, and succeed if it has all
+    #[arg(long, conflicts_with = "force")]
+    pub if_not_exists: bool,
 }
 
 #[derive(Debug, Args)]

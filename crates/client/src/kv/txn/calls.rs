@@ -12,7 +12,7 @@ use crate::client::Client;
 use crate::error::ClientError;
 use crate::kv::keys::{Keys, check_keys};
 use crate::kv::read::{ReadOptions, parse_token};
-use crate::transport::call::{attempts, position};
+use crate::transport::call::{Delivery, attempts, position};
 use crate::transport::nodes::kv;
 use crate::transport::pipeline::txn_at;
 
@@ -109,15 +109,18 @@ impl Client {
     }
 
     /// Like [`Client::delete_range`], and calls `progress` with the position of each commit that is not the last one.
-    /// A restore undoes the deletion only if it ends before the first commit.
+    /// The commits are a series, which [`Client::undo_changes`] finds from the first one.
     pub async fn delete_range_with_progress(
         &self,
         mut keys: Keys,
         mut progress: impl FnMut(Position),
     ) -> Result<Deleted, ClientError> {
         let mut count = 0;
+        let series = Delivery::new().request_id;
         loop {
-            let outcome = self.txn(Txn::new().then(Step::delete_range(keys.clone()).limit(DELETE_KEYS_MAX))).await?;
+            let mut txn = Txn::new().then(Step::delete_range(keys.clone()).limit(DELETE_KEYS_MAX));
+            txn.delivery.request_id = txn.delivery.request_id.in_series_of(series);
+            let outcome = self.txn(txn).await?;
             let [StepResult::Delete { deleted, next, .. }] = &outcome.results[..] else {
                 return Err(without_results(&outcome));
             };

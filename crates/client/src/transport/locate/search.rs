@@ -221,7 +221,8 @@ pub(super) fn no_primary_reason(status: &v1::StatusResponse) -> String {
             format!("{by} was the primary of timeline {}, but there is a newer timeline", status.timeline)
         }
         None => format!(
-            "no answer from primary {} at {}; if it is running, list all nodes in the endpoints",
+            "no answer from primary {} at {}; if it is running, list all nodes in the endpoints, or set \
+             forward_to_primary=on",
             status.primary, status.primary_address
         ),
     }

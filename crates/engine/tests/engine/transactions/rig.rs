@@ -96,7 +96,9 @@ impl Rig {
         let executed = self.execute(None, Action::Txn(Arc::clone(&txn))).await?;
         Ok(match executed.output {
             Output::Results(result) => result.results,
-            Output::None | Output::Ttl(_) => self.engine.replay(&txn, executed.committed.position).unwrap().results,
+            Output::None | Output::Ttl(_) | Output::Reverted(_) => {
+                self.engine.replay(&txn, executed.committed.position).unwrap().results
+            }
         })
     }
 

@@ -13,7 +13,7 @@ use crate::agent::tags;
 use crate::directory::identity::random_u64;
 use crate::directory::{regain, users};
 use crate::error::NodeError;
-use crate::mesh::bootstrap::{Founding, runs_at};
+use crate::mesh::bootstrap::{Founder, Founding, runs_at};
 use crate::mesh::{bootstrap, join, strangers};
 
 /// How often a node that has moved looks for other members that have.
@@ -47,6 +47,7 @@ impl DataOpener {
             tags::keep(node.control.clone(), node.me.node_id, node.tags.subscribe(), node.stop_serving.clone());
         tokio::spawn(keeping);
         tokio::spawn(node.stop.clone().run_until_cancelled_owned(strangers::report(Arc::clone(node))));
+        users::warn_if_still_open(node);
         tokio::spawn(regain::serve(Arc::clone(node)));
         if !config.witness {
             tokio::spawn(users::keep_stored(Arc::clone(node)));
@@ -60,7 +61,10 @@ impl DataOpener {
     /// the id of the cluster and the size of its WAL segments.
     async fn wait_for_cluster(&self) -> Result<(SystemId, SegmentSize), NodeError> {
         let (control, dialer, config) = (&self.node.control, &self.node.machine.dialer, &self.node.config);
-        let (me, joins) = (self.node.me.node_id, self.node.is_new && !config.join.is_empty());
+        let me = self.node.me.node_id;
+        // In that case `join::automatic` asks to join, or initializes Raft.
+        let is_automatic = config.auto_join.is_some();
+        let joins = self.node.is_new && (is_automatic || !config.join.is_empty());
         let mut states = control.state();
         let made = async {
             // A new node receives the Raft log from its beginning, when it was not a member yet.
@@ -72,17 +76,21 @@ impl DataOpener {
             Ok((applied.state.system_id, segment_size))
         };
         tokio::pin!(made);
-        if joins {
+        if joins && !is_automatic {
             return tokio::select! {
                 made = made => made,
                 refused = join::ask_to_join(&self.node) => Err(refused),
             };
         }
-        let founding = self.founding()?;
+        let mut founding = self.founding()?;
+        let is_restored = founding.origin.is_some();
+        if is_restored && let Some(restore) = config.restore() {
+            founding.settings = restore.settings(&founding.settings)?;
+        }
         let making = async {
-            let on_waiting = |why: &str| self.node.set_waiting_for(Some(why.to_owned()));
-            bootstrap::initialize_raft(control, dialer, &config.name, &config.initial_cluster, &founding, on_waiting)
-                .await;
+            if !is_automatic {
+                Founder::new(&self.node, is_restored).initialize_raft().await;
+            }
             bootstrap::write_first_command(control, dialer, &config.initial_cluster, &founding).await;
         };
         tokio::select! {
@@ -93,14 +101,15 @@ impl DataOpener {
 
     /// What the first command says if this node makes a new cluster.
     fn founding(&self) -> Result<Founding, NodeError> {
+        let initial_users = users::initial(&self.node.config, &self.data_dir)?;
         Ok(match self.data_dir.new_cluster().cloned() {
             Some(NewCluster { system_id, settings, history, reason, former_members, access, .. }) => {
                 let origin = Origin { history, reason, former_members, access: users::with_new_key(access)? };
-                Founding { system_id, settings, origin: Some(Box::new(origin)) }
+                Founding { system_id, settings, origin: Some(Box::new(origin)), initial_users }
             }
             None => {
                 let system_id = SystemId::new(random_u64()?);
-                Founding { system_id, settings: self.node.config.settings.clone(), origin: None }
+                Founding { system_id, settings: self.node.config.settings.clone(), origin: None, initial_users }
             }
         })
     }

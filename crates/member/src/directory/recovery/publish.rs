@@ -22,7 +22,7 @@ impl NodeHandles {
     pub(super) fn publish_users(&self, recovery: &Recovery, ends_tokens: bool) {
         let present = self.view.with(|view| Arc::clone(&view.cluster.access));
         let kept = present.token_key.clone().filter(|_| !ends_tokens);
-        let mut access = recovery.access();
+        let mut access = recovery.access().with_admin(self.config.initial_admin.as_ref());
         // Without a key, nobody can log in.
         access.token_key = if access.is_unused() { None } else { kept.or_else(|| new_token_key().ok()) };
         if access != *present {

@@ -8,8 +8,10 @@ use understudy_api::error::RpcError;
 use understudy_api::internal::joining_server::Joining;
 use understudy_api::internal::{IdentifyResponse, JoinRequest, JoinResponse};
 use understudy_net::speaker::Speaker;
+use understudy_net::tls::MemberNames;
+use understudy_rules::members::joining::{self, Applicant, JoinMode, Obstacle};
 use understudy_rules::state::ClusterState;
-use understudy_rules::state::command::{Command, Outcome, Rejection, apply};
+use understudy_rules::state::command::{Command, Outcome, Rejection};
 use understudy_types::text::{KEEP_OLD_DIRECTORY, shown};
 use understudy_types::{ClusterVersion, Feature, NodeId, NodeName, WatchExt, WatchReceiverExt};
 
@@ -51,7 +53,7 @@ impl JoinService {
         if is_member(&state, NodeId::new(identity.node_id))? {
             return Err(Status::invalid_argument(format!("{} is a member already", identity.name)));
         }
-        self.add(&identity, address, |state| Ok(is_allowed(state)?)).await?;
+        self.add(&identity, address, JoinMode::Manual, |state| Ok(is_allowed(state)?)).await?;
         Ok(identity.name)
     }
 
@@ -72,6 +74,7 @@ impl JoinService {
         &self,
         identity: &IdentifyResponse,
         address: &str,
+        mode: JoinMode,
         is_allowed: impl Fn(&ClusterState) -> Result<(), Status>,
     ) -> Result<(), Status> {
         let (control, node) = (&self.node.control, NodeId::new(identity.node_id));
@@ -82,21 +85,20 @@ impl JoinService {
             if is_member(&state, node)? {
                 return Ok(());
             }
-            let command = Command::AddMember {
-                generation: state.generation,
+            let applicant = Applicant {
                 node,
                 name: check_identity(&state, identity)?,
                 address: address.to_owned(),
                 witness: identity.witness,
                 tags: tags_of(identity),
+                mode,
             };
-            // A new node asks again and again, and every proposal stays in the Raft log.
-            if let Outcome::Rejected { reason } = apply(&mut ClusterState::clone(&state), &command) {
-                return Err(Status::failed_precondition(reason.to_string()));
-            }
+            let command = self.plan(&state, &applicant)?;
+            let done =
+                if matches!(command, Command::AddMember { .. }) { "added a member" } else { "replaced a member" };
             match control.propose(command).await {
                 Ok(Outcome::Applied { .. }) => {
-                    tracing::info!(name = identity.name, %node, address, "added a member");
+                    tracing::info!(name = identity.name, %node, address, "{done}");
                     return Ok(());
                 }
                 Ok(Outcome::Rejected { reason: Rejection::Stale { .. } }) => {
@@ -109,6 +111,19 @@ impl JoinService {
             }
         }
         Err(Status::unavailable("the cluster state changes too often; try again"))
+    }
+
+    fn plan(&self, state: &ClusterState, applicant: &Applicant) -> Result<Command, Status> {
+        let health = self.node.view.with(|view| Arc::clone(&view.health));
+        let planned = joining::plan(state, &health, applicant);
+
+        // The new node asks all members in turn, and so also the primary.
+        if let Err(Obstacle::Listed { node, .. }) = &planned
+            && let Some(sync) = self.node.upstream.sync()
+        {
+            sync.emptied(*node);
+        }
+        planned.map_err(|obstacle| Status::failed_precondition(obstacle.to_string()))
     }
 }
 
@@ -127,14 +142,15 @@ fn is_member(state: &ClusterState, node: NodeId) -> Result<bool, Status> {
 }
 
 /// A certificate lets the node that it names join once. It is still valid after a removal, which it must not undo.
-fn check_certified(state: &ClusterState, certified: &NodeName, name: &str, address: &str) -> Result<(), Status> {
+fn check_certified(state: &ClusterState, certified: &MemberNames, name: &str, address: &str) -> Result<(), Status> {
     if !certified.matches(name) {
         let name = shown(name);
         return Err(Status::permission_denied(format!("{certified} cannot ask for {name}; a node joins by itself")));
     }
-    if state.member_named(certified).is_none() && state.former_members.values().any(|former| former == certified) {
+    if state.former_members.values().any(|former| former.matches(name) && state.is_removed_name(former)) {
         return Err(Status::failed_precondition(format!(
-            "{certified} was a member before, so an admin must add it: understudy members add {}",
+            "{name} was a member before, so an admin must add it: understudy members add {}, or: understudy members \
+             admit {name}",
             shown(address)
         )));
     }
@@ -167,9 +183,26 @@ fn check_identity(state: &ClusterState, identity: &IdentifyResponse) -> Result<N
 impl Joining for JoinService {
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinResponse>, Status> {
         let speaker = Speaker::of(&request)?;
-        let JoinRequest { node_id, address } = request.into_inner();
+        let JoinRequest { node_id, address, auto_join, auto_replace } = request.into_inner();
+        let mode = match (auto_join, auto_replace) {
+            (false, _) => JoinMode::Manual,
+            (true, false) => JoinMode::AutoJoin,
+            (true, true) => JoinMode::AutoReplace,
+        };
         let node = NodeId::new(node_id);
         let state = self.node.control.state().with(|applied| applied.state.clone());
+
+        // A removed node keeps running, with an outdated cluster state.
+        if auto_join && !self.node.view.with(|view| view.is_member) {
+            return Err(Status::failed_precondition("it is not a member of a cluster"));
+        }
+        if auto_join && let Some(name) = state.former_members.get(&node) {
+            speaker.check(node)?;
+            joining::check_return(&state, name)
+                .map_err(|obstacle| Status::failed_precondition(obstacle.to_string()))?;
+            return Ok(Response::new(JoinResponse { system_id: state.system_id.get(), set_data_aside: true }));
+        }
+
         if is_member(&state, node)? {
             speaker.check(node)?;
         } else {
@@ -184,10 +217,10 @@ impl Joining for JoinService {
             }
             // The node may have been removed while it took its time to answer.
             let is_allowed = |state: &ClusterState| {
-                speaker.name().map_or(Ok(()), |certified| check_certified(state, certified, &identity.name, &address))
+                speaker.names().map_or(Ok(()), |certified| check_certified(state, certified, &identity.name, &address))
             };
-            self.add(&identity, &address, is_allowed).await?;
+            self.add(&identity, &address, mode, is_allowed).await?;
         }
-        Ok(Response::new(JoinResponse { system_id: state.system_id.get() }))
+        Ok(Response::new(JoinResponse { system_id: state.system_id.get(), set_data_aside: false }))
     }
 }

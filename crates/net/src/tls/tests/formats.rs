@@ -9,11 +9,11 @@ use super::*;
 const MEMBER: &str = "subjectAltName=URI:understudy://member/a,IP:127.0.0.1\nextendedKeyUsage=serverAuth,clientAuth\n";
 
 /// A root CA and an intermediate CA.
-struct Openssl(tempfile::TempDir);
+pub(super) struct Openssl(tempfile::TempDir);
 
 impl Openssl {
     /// `None` if the test is skipped.
-    fn new() -> Option<Self> {
+    pub fn new() -> Option<Self> {
         if !requires::program("openssl", "version").unwrap() {
             return None;
         }
@@ -26,23 +26,23 @@ impl Openssl {
         Some(this)
     }
 
-    fn path(&self, file: &str) -> Option<PathBuf> {
+    pub fn path(&self, file: &str) -> Option<PathBuf> {
         Some(self.0.path().join(file))
     }
 
-    fn run(&self, arguments: &str) -> String {
+    pub fn run(&self, arguments: &str) -> String {
         let output = Command::new("openssl").args(arguments.split(' ')).current_dir(self.0.path()).output();
         let output = output.expect("openssl is installed");
         assert!(output.status.success(), "{arguments}: {}", String::from_utf8_lossy(&output.stderr));
         String::from_utf8(output.stdout).unwrap()
     }
 
-    fn read(&self, file: &str) -> String {
+    pub fn read(&self, file: &str) -> String {
         std::fs::read_to_string(self.path(file).unwrap()).unwrap()
     }
 
     /// Writes the certificate for `NAME.key` to `NAME.crt`: its text form, itself, and the certificate of its CA.
-    fn issue(&self, name: &str, ca: &str, extensions: &str) {
+    pub fn issue(&self, name: &str, ca: &str, extensions: &str) {
         write(&self.path("extensions"), extensions);
         self.run(&format!("req -new -key {name}.key -subj /CN={name} -out request"));
         let own =
@@ -51,7 +51,7 @@ impl Openssl {
     }
 
     /// A list of `ca` for the distribution point `scope`, with only the given certificates.
-    fn scoped_list(&self, ca: &str, scope: &str, revoked: &[&str]) -> String {
+    pub fn scoped_list(&self, ca: &str, scope: &str, revoked: &[&str]) -> String {
         let config = format!(
             "[ca]\ndefault_ca=c\n[c]\ndatabase=index\ncrlnumber=number\ndefault_md=sha256\ncrl_extensions=e\n\
              [e]\nissuingDistributionPoint=critical,@p\n[p]\nfullname=URI:urn:{scope}\n"
@@ -107,7 +107,7 @@ async fn every_usual_key_works_with_a_chain_and_a_bundle() {
         assert!(tls.expires_at_ms() > understudy_types::unix_ms(), "the expired CA has not issued it");
         let mut port = Served::start(Places::for_peers(), Some(tls), PREFACE_TIMEOUT).await;
         let client = Dialer::default().with_client_tls(ClientTls::load(openssl.files()).unwrap());
-        assert_eq!(port.call(&client).await.expect(command), (true, Some(Subject::Member(name("a")))));
+        assert_eq!(port.call(&client).await.expect(command), (true, Some(Subject::Member(name("a").into()))));
     }
 }
 

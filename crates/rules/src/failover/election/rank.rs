@@ -132,8 +132,9 @@ pub fn rank(
         match candidate(state, reports, qualified, nodes, *node, member) {
             Ok((position, report, source)) => {
                 let handicaps = || nodes.of(*node).into_iter().flat_map(|health| health.handicaps.iter().copied());
-                // A node that is being removed, or a last primary with a delay, wins only if there is no other.
-                let is_last_resort = state.leaving == Some(*node) || !member.is_eligible();
+                // A node that is being removed or has doubtful data, or a last primary with a delay, wins only if there is no other.
+                let is_last_resort =
+                    state.leaving == Some(*node) || state.doubts_data_of(*node) || !member.is_eligible();
                 // Whoever asks for a delayed standby expects that it has much to apply.
                 let behind = qualified.safe_lsn.saturating_since(report.wal.apply_lsn);
                 let to_apply = if state.is_delayed(*node) { 0 } else { behind };

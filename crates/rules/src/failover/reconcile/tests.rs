@@ -34,6 +34,7 @@ fn node(number: u64, lsn: u64) -> NodeState {
         fetch_order: None,
         failed_to_open: None,
         wal_gone: false,
+        owes_reseed: false,
         stays_out: None,
         disk_refuses_wal: false,
     }
@@ -287,4 +288,18 @@ fn a_standby_without_a_working_disk_stops_following_until_the_disk_works() {
         reconcile(&NodeState { sealed: TimelineId::FIRST, ..stopped }, &election),
         [NodeAction::Seal { timeline: TWO }]
     );
+}
+
+#[test]
+fn an_ordered_seed_waits_until_no_commit_relies_on_the_node() {
+    // INV-DURABLE
+    let mut state = promoted();
+    let streaming = NodeState { owes_reseed: true, following: following(2, 2), ..node(3, 450) };
+    assert_eq!(reconcile(&streaming, &state), []);
+
+    state.sync.members.clear();
+    assert_eq!(reconcile(&streaming, &state), [NodeAction::StopFollowing]);
+
+    let restarted = NodeState { following: None, damaged: true, damage_epoch: 1, ..streaming };
+    assert!(matches!(reconcile(&restarted, &state)[..], [NodeAction::Seed { .. }]), "the damage is not cleared");
 }

@@ -6,12 +6,14 @@ use std::sync::Arc;
 use understudy_types::{Feature, Generation, NodeId, SyncMode, SystemId, TimelineId, TimelineSwitch, limits};
 
 use super::members::{
-    add_member, add_voter, drop_member, finish_join, finish_removal, record_outage, remove_member, replace_member,
-    retag, set_address,
+    add_member, add_voter, admit_name, drop_member, finish_join, finish_removal, record_outage, remove_member,
+    replace_member, retag, set_address,
 };
 use super::rejection::{StillCounted, SyncListExclusion};
 use super::{Command, Origin, Outcome, Rejection};
 use crate::access::ChangeError;
+use crate::members::reseed::{self, Reseed};
+use crate::members::verification;
 use crate::settings;
 use crate::state::event::{self, EVENTS_MAX, Event};
 use crate::state::{ClusterState, Election, HistoryEntry, Member, Settings, SyncList, timeline_history};
@@ -22,6 +24,7 @@ pub fn apply(state: &mut ClusterState, command: &Command) -> Outcome {
     match next_state(state, command) {
         Ok(mut next) => {
             next.generation = state.generation.next();
+            reseed::end_if_impossible(&mut next);
             *state = next;
             Outcome::Applied { generation: state.generation }
         }
@@ -33,9 +36,10 @@ pub fn apply(state: &mut ClusterState, command: &Command) -> Outcome {
 /// leaves no partial change.
 fn next_state(state: &ClusterState, command: &Command) -> Result<ClusterState, Rejection> {
     match command {
-        Command::Bootstrap { system_id, members, segment_size, settings, version, origin } => {
+        Command::Bootstrap { system_id, members, segment_size, settings, version, origin, access } => {
             check_bootstrap(state, *system_id, members, settings)?;
-            let mut access = origin.as_ref().map(|origin| origin.access.clone()).unwrap_or_default();
+            let restored = origin.as_ref().map(|origin| &origin.access);
+            let mut access = access.as_deref().or(restored).cloned().unwrap_or_default();
             // Restored users keep the rights that their programs know.
             if access.is_unused() {
                 access.strict = version.check(Feature::StrictRights).is_ok();
@@ -120,6 +124,10 @@ fn next_state(state: &ClusterState, command: &Command) -> Result<ClusterState, R
             check_generation(state, *generation)?;
             finish_removal(state, *node)
         }
+        Command::AdmitName { generation, name } => {
+            check_generation(state, *generation)?;
+            admit_name(state, name)
+        }
         Command::SetAddress { generation, node, address } => {
             check_generation(state, *generation)?;
             set_address(state, *node, address)
@@ -165,6 +173,21 @@ fn next_state(state: &ClusterState, command: &Command) -> Result<ClusterState, R
             Ok(next)
         }
         Command::RecordOutage { timeline, outage_ms } => record_outage(state, *timeline, *outage_ms),
+        Command::RecordVerification { generation, result } => {
+            check_generation(state, *generation)?;
+            Ok(verification::record(state, result))
+        }
+        Command::Reseed { generation, node, sources } => {
+            check_generation(state, *generation)?;
+            check_no_election(state)?;
+            member(state, *node)?;
+            let order = Reseed { ordered_at: *generation, node: *node, sources: sources.clone() };
+            Ok(ClusterState { reseed: Some(order), ..state.clone() })
+        }
+        Command::CancelReseed { generation } => {
+            check_generation(state, *generation)?;
+            Ok(ClusterState { reseed: None, ..state.clone() })
+        }
         Command::Configure { generation, changes } => {
             check_generation(state, *generation)?;
             configure(state, changes)
@@ -329,6 +352,7 @@ fn clear_damage(state: &ClusterState, node: NodeId, damage_epoch: u64) -> Result
     let mut next = state.clone();
     let recorded = next.damage_epochs.entry(node).or_insert(0);
     *recorded = damage_epoch.max(*recorded);
+    reseed::finish(&mut next, node);
     Ok(next)
 }
 

@@ -1,6 +1,6 @@
 //! Commands that change the members of the cluster, and the command that records an outage.
 
-use understudy_types::{Feature, NodeId, SyncMode, TimelineId, limits};
+use understudy_types::{Feature, NodeId, NodeName, SyncMode, TimelineId, limits};
 
 use super::Rejection;
 use super::apply::{check_no_election, member, still_counted};
@@ -70,6 +70,7 @@ pub(super) fn add_member(state: &ClusterState, node: NodeId, new: Member) -> Res
         return Err(Rejection::Joining { name: member(state, joining)?.name.clone() });
     }
     let mut next = state.clone();
+    next.admitted_names.remove(&new.name);
     next.members.insert(node, new);
     next.joining = Some(node);
     Ok(next)
@@ -138,6 +139,19 @@ pub(super) fn finish_removal(state: &ClusterState, node: NodeId) -> Result<Clust
         return Err(Rejection::NotLeaving { node });
     }
     Ok(ClusterState { leaving: None, ..state.clone() })
+}
+
+/// See [`super::Command::AdmitName`].
+pub(super) fn admit_name(state: &ClusterState, name: &NodeName) -> Result<ClusterState, Rejection> {
+    if state.member_named(name).is_some_and(|node| state.leaving == Some(node)) {
+        return Err(Rejection::Leaving { name: name.to_string() });
+    }
+
+    let mut next = state.clone();
+    if state.is_removed_name(name) {
+        next.admitted_names.insert(name.clone());
+    }
+    Ok(next)
 }
 
 /// See [`super::Command::SetAddress`]. An election may need the member to end.

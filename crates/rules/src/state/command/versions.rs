@@ -12,6 +12,9 @@ impl Command {
     /// succeed before the command is proposed.
     pub fn check_version(&self, present: ClusterVersion) -> Result<(), NotAllowedYet> {
         let (present, features): (ClusterVersion, Vec<Feature>) = match self {
+            Self::Bootstrap { access: Some(_), version, .. } if version.check(Feature::InitialAdmin).is_err() => {
+                (*version, vec![Feature::InitialAdmin])
+            }
             Self::Bootstrap { settings, version, origin, members, .. } => {
                 let access = origin.as_ref().and_then(|origin| feature_of_access(&origin.access));
                 let delay = members.values().find(|it| it.tags.apply_delay_ms > 0).map(|_| Feature::StandbySettings);
@@ -42,7 +45,11 @@ impl Command {
                 command.check_version(present)?;
                 (present, vec![Feature::Operation])
             }
+            Self::AdmitName { .. } => (present, vec![Feature::AdmitName]),
             Self::AddMember { witness: false, .. } => (present, vec![Feature::AddMember]),
+            Self::RecordVerification { .. } | Self::Reseed { .. } | Self::CancelReseed { .. } => {
+                (present, vec![Feature::Verification])
+            }
             Self::BeginElection { preferred: Some(_), .. }
             | Self::SteerElection { .. }
             | Self::Schedule { .. }
@@ -161,7 +168,10 @@ mod tests {
         assert!(command.check_version(ClusterVersion::new(7)).is_err());
         assert_eq!(command.check_version(ClusterVersion::new(8)), Ok(()));
         assert_eq!(features_of(&Settings::default()), []);
-        assert_eq!(features_of(&Settings::of_new_cluster()), [Feature::AdaptiveTimeout, Feature::EtcdSettings]);
+        assert_eq!(
+            features_of(&Settings::of_new_cluster()),
+            [Feature::AdaptiveTimeout, Feature::Verification, Feature::EtcdSettings]
+        );
         let mut stored = serde_json::to_value(Settings::default()).expect("json");
         assert!(stored.as_object_mut().expect("an object").remove("max_slot_wal_keep_size_bytes").is_some());
         assert_eq!(serde_json::from_value::<Settings>(stored).expect("settings"), Settings::default());
@@ -187,6 +197,7 @@ mod tests {
             settings: state.settings,
             version: ClusterVersion::new(2),
             origin: None,
+            access: None,
         };
         let mut old = serde_json::to_value(&command).expect("json");
         old["Bootstrap"] = without(old["Bootstrap"].take());

@@ -1,4 +1,4 @@
-// Commits, latency and lag over the last hour. A vertical line marks each new timeline.
+// Commits, reads, latency and lag over the last hour. A vertical line marks each new timeline.
 
 import { cluster, HISTORY_SECONDS } from "../cluster.js";
 import { h, redraw } from "../dom.js";
@@ -12,7 +12,7 @@ const FONT = "11px Inter, system-ui, sans-serif";
 /**
  * @typedef {object} Chart
  * @property {string} title
- * @property {[label: string, column: 1 | 2 | 3 | 4][]} series
+ * @property {[label: string, column: 1 | 2 | 3 | 4 | 5][]} series
  * @property {(value: number) => string} format
  * @property {number} topMin The least height of the scale.
  * @property {number[]} [steps] The distances between ticks that look round.
@@ -22,6 +22,7 @@ const FONT = "11px Inter, system-ui, sans-serif";
 /** @type {Chart[]} */
 const CHARTS = [
   { title: "Commits a second", series: [["", 1]], format: number, topMin: 10 },
+  { title: "Reads a second", series: [["", 5]], format: number, topMin: 10 },
   {
     title: "Commit latency",
     series: [
@@ -74,7 +75,7 @@ export function charts() {
     h("span", {}, pointedAt !== undefined && `at ${clock(new Date(pointedAt * 1000))}`),
     h("div.choices", {}, choice("5 min", 300), choice("1 hour", HISTORY_SECONDS)),
   ];
-  return panel("Activity", aside, h("div.charts", {}, CHARTS.map(figure)));
+  return panel("Load", aside, h("div.charts", {}, CHARTS.map(figure)));
 }
 
 /** @param {import("uplot")} plot */

@@ -1,18 +1,32 @@
-// Browses the keys with a prefix, a page at a time, and follows their changes.
+// Browses the keys as folders, a page at a time, and follows their changes.
 
 import { call } from "../calls.js";
 import { nameOf, withData } from "../cluster.js";
-import { h } from "../dom.js";
-import { bytes, cut, duration, fromBase64, keyText, number, since, toBase64, visible } from "../format.js";
-import { button, caveat, code, dim, empty, field, panel, table, typed } from "../parts.js";
+import { h, redraw } from "../dom.js";
+import { crumbs, folderLink, KEY_CHARS_MAX, keyLink, parameter, prefixField } from "../folders.js";
+import {
+  bytes,
+  cut,
+  duration,
+  fromBase64,
+  indentedJson,
+  keyText,
+  number,
+  since,
+  toBase64,
+  visible,
+} from "../format.js";
+import { button, caveat, code, dim, empty, panel, table } from "../parts.js";
 import { Report } from "../report.js";
 
 const PREVIEW_BYTES = 120;
 const VALUE_BYTES = 64 * 1024;
-const KEY_CHARS_MAX = 160;
 /** How long a changed key stays marked. */
 const MARK_MS = 3000;
 
+/** The address from which the prefix was taken. */
+let followed = "";
+addEventListener("hashchange", () => (followed = ""));
 let prefix = "";
 /**
  * The first key of each page after the first, up to the one that is shown.
@@ -21,13 +35,14 @@ let prefix = "";
 let starts = [];
 /** The key whose value is open; empty if none is. */
 let opened = "";
+let isRaw = false;
 
 /** @typedef {Key & { value?: Value, changedAt: number }} Row */
 
-/** @type {Report<{ node: string, rows: Row[], next: string }>} */
+/** @type {Report<{ node: string, folders: string[], rows: Row[], next: string }>} */
 const page = new Report(1000, async () => {
   const [node, before] = [withData(), page.data?.rows];
-  const { keys, next } = await call(node, "keys", { prefix: toBase64(prefix), start: starts.at(-1) ?? "" }, 6000);
+  const { folders, keys, next } = await call(node, "keys", { prefix, start: starts.at(-1) ?? "" }, 6000);
   /** @type {Row[]} */
   const rows = keys.map((key) => {
     const old = before?.find((row) => row.key === key.key);
@@ -45,22 +60,34 @@ const page = new Report(1000, async () => {
     );
     lacking.forEach((row, index) => (row.value = values[index] ?? undefined));
   }
-  return { node, rows, next };
+  return { node, folders, rows, next };
 });
 
-/** @type {Report<{ value: Value | null, text: string }>} */
+/** @type {Report<{ value: Value | null, text: string, json?: string }>} */
 const detail = new Report(1000, async () => {
   const listed = page.data?.rows.find((row) => row.key === opened);
   if (detail.data && listed && detail.data.value?.version === listed.version) return detail.data;
   const [value = null] = (await call(withData(), "values", { keys: [opened], bytes_max: VALUE_BYTES }, 6000)).values;
-  return {
-    value,
-    text: fromBase64(value?.beginning ?? "")
-      .split("\n")
-      .map(visible)
-      .join("\n"),
-  };
+  const text = fromBase64(value?.beginning ?? "");
+  const json = indentedJson(text);
+  return { value, text: visibleLines(text), json: json && visibleLines(json) };
 });
+
+/** @param {string} text */
+const visibleLines = (text) => text.split("\n").map(visible).join("\n");
+
+function followAddress() {
+  if (location.hash === followed) return;
+  followed = location.hash;
+  prefix = toBase64(parameter("prefix"));
+  turnTo([]);
+  if (parameter("key")) toggle(toBase64(parameter("key")));
+}
+
+function toggleRaw() {
+  isRaw = !isRaw;
+  redraw();
+}
 
 /** @param {string[]} next */
 function turnTo(next) {
@@ -75,10 +102,19 @@ function toggle(key) {
 }
 
 function openValue() {
-  const content = detail.render(({ value, text }) => {
+  const content = detail.render(({ value, text, json }) => {
     if (!value) return empty("The key does not exist any more.");
     const part = value.size > VALUE_BYTES ? `The first ${bytes(VALUE_BYTES)} of ` : "";
-    return [h("pre", { tabindex: 0 }, new Text(text)), dim(`${part}${bytes(value.size)} · version ${value.version}`)];
+    return [
+      h("pre", { tabindex: 0 }, new Text(isRaw ? text : (json ?? text))),
+      h(
+        "div.line",
+        {},
+        dim(`${part}${bytes(value.size)} · version ${value.version}`),
+        keyLink(opened, "Link"),
+        json && h("button.link", { onclick: toggleRaw }, isRaw ? "Format JSON" : "Show as stored"),
+      ),
+    ];
   });
   return h("div.value.stack", { role: "region", "aria-label": "Value" }, content);
 }
@@ -97,6 +133,25 @@ function valueCell({ key, value }) {
   return h("code.preview", {}, fromBase64(value.beginning), value.size > PREVIEW_BYTES && "…");
 }
 
+/** @param {{ folders: string[], rows: Row[], next: string }} listed */
+function listing({ folders, rows, next }) {
+  const links = folders.map((folder) => h("li", {}, folderLink("keys", folder)));
+  const list = h("ul.folders", { "aria-label": "Folders", hidden: links.length === 0 }, links);
+  if (rows.length === 0 && links.length > 0) return list;
+
+  const nothing = prefix ? "No key has this prefix." : "There are no keys.";
+  return [
+    list,
+    table(rows, next ? "This page has only deleted keys." : nothing, [
+      ["Key", keyCell],
+      ["Value", valueCell],
+      ["Size", (row) => (row.value ? bytes(row.value.size) : dim("…")), "number"],
+      ["Writes", (row) => number(row.writes), "number"],
+      ["Expires in", (row) => (row.ttl_ms === null ? dim("–") : duration(row.ttl_ms)), "number"],
+    ]),
+  ];
+}
+
 /** @param {StatusResponse} status */
 function behind({ members }) {
   const name = page.data && nameOf(page.data.node);
@@ -108,36 +163,24 @@ function behind({ members }) {
 export const keys = {
   title: "Keys",
   refresh() {
+    followAddress();
     void page.refresh();
     if (opened) void detail.refresh();
   },
   render({ status }) {
     const next = page.data?.next;
-    const oninput = (/** @type {Event} */ event) => ((prefix = typed(event)), turnTo([]));
     return panel(
       "Keys",
-      page.data && `Follows changes on ${nameOf(page.data.node)}`,
+      [page.data && `Follows changes on ${nameOf(page.data.node)}`, folderLink("usage", prefix, "Sizes")],
       h(
         "div.toolbar",
         {},
-        field("Prefix", { type: "search", value: prefix, placeholder: "All keys; \\xNN stands for a byte", oninput }),
+        prefixField("keys"),
         button("Previous", () => turnTo(starts.slice(0, -1)), starts.length === 0),
         h("button", { "aria-disabled": String(!next), onclick: () => next && turnTo([...starts, next]) }, "Next"),
       ),
-      h(
-        "div.keys.stack",
-        {},
-        page.render(({ rows }) =>
-          table(rows, prefix ? "No key has this prefix." : "There are no keys.", [
-            ["Key", keyCell],
-            ["Value", valueCell],
-            ["Size", (row) => (row.value ? bytes(row.value.size) : dim("…")), "number"],
-            ["Writes", (row) => number(row.writes), "number"],
-            ["Expires in", (row) => (row.ttl_ms === null ? dim("–") : duration(row.ttl_ms)), "number"],
-          ]),
-        ),
-        behind(status),
-      ),
+      crumbs("keys"),
+      h("div.keys.stack", {}, page.render(listing), behind(status)),
     );
   },
 };

@@ -1,13 +1,14 @@
-// The first view: what may fail, the topology, the charts, and what has happened last.
+// The first view: what may fail, the topology, the charts, the nodes, and what has happened last.
 
 import { h } from "../dom.js";
-import { count, duration, list, lsn, number, time } from "../format.js";
-import { code, dim, empty, fact, panel, state } from "../parts.js";
+import { amountText, byName, count, duration, list, lsn, number, time } from "../format.js";
+import { code, dim, empty, fact, panel, size, state, table } from "../parts.js";
 import { charts } from "./charts.js";
 import { eventTable } from "./history.js";
 import { isLarge, topology } from "./topology.js";
 
 const CANDIDATES_MAX = 4;
+const NODES_MAX = 8;
 
 /** @param {Overview} overview */
 function facts({ status, timelines }) {
@@ -65,17 +66,42 @@ function waits(waiting) {
   );
 }
 
+/** @param {MemberStatus[]} members */
+const nodeTable = (members) =>
+  table(members, "This node knows no members yet.", [
+    ["Node", (node) => [h("b", {}, node.name), node.state === "unreachable" && dim(" last report")]],
+    ["Address", (node) => code(node.address)],
+    ["Version", (node) => [node.binary_version || "–", " ", dim(node.binary_commit)]],
+    ["Keys", (node) => amountText(node.usage?.data, "keys"), "number"],
+    ["Disk used", ({ usage }) => size(usage && usage.store_bytes + usage.wal_bytes), "number"],
+    ["Disk free", (node) => size(node.disk_free_bytes), "number"],
+  ]);
+
+/** @param {StatusResponse} status */
+function nodes({ members }) {
+  const sorted = members.toSorted(byName);
+  const others = sorted.slice(NODES_MAX);
+  return panel(
+    "Nodes",
+    h("a", { href: "#usage" }, "What takes the space"),
+    nodeTable(sorted.slice(0, NODES_MAX)),
+    others.length > 0 && h("details", {}, h("summary", {}, `${others.length} more`), nodeTable(others)),
+  );
+}
+
 /** @type {View} */
 export const overview = {
   title: "Overview",
   render(shown) {
     const { status, monitor } = shown;
-    if (!monitor) return [facts(shown), topology(status), empty("The charts and the events need the role monitor.")];
+    if (!monitor)
+      return [facts(shown), topology(status), nodes(status), empty("The charts and the events need the role monitor.")];
     const events = panel("Latest events", h("a", { href: "#history" }, "All events"), eventTable(monitor.events));
     return [
       facts(shown),
       h(isLarge(status) ? "div.view" : "div.split", {}, topology(status), successors(monitor.explain)),
       charts(),
+      nodes(status),
       h("div.split", {}, events, waits(monitor.waiting)),
     ];
   },

@@ -280,6 +280,19 @@ fn only_misspelt_variables_are_reported() {
 }
 
 #[test]
+fn the_variables_of_a_kubernetes_service_are_not_reported() {
+    let links = map(&[
+        ("UNDERSTUDY_PORT", "tcp://10.96.0.7:7400"),
+        ("UNDERSTUDY_PORT_7400_TCP_PORT", "7400"),
+        ("UNDERSTUDY_SERVICE_HOST", "10.96.0.7"),
+        ("UNDERSTUDY_SERVICE_PORT_GRPC", "7400"),
+        ("UNDERSTUDY_ETCD_PORT", "tcp://10.96.0.8:2379"),
+    ]);
+    assert_eq!(misspelt_variables(&links), []);
+    assert_eq!(misspelt_variables(&map(&[("UNDERSTUDY_PORT", "7400")])).len(), 1, "a person has set this");
+}
+
+#[test]
 fn reload_reads_the_changed_file() {
     let mut file = file(FULL);
     let config = load(sources(&file, &[], &[])).expect("a configuration");

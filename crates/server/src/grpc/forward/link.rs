@@ -21,7 +21,7 @@ use super::peer;
 use super::pipelines::Pipelines;
 
 /// The cluster state tells of a failover, so pings need only find dead connections. They may wait behind large commits.
-const TUNING: Tuning = Tuning { ping_timeout: Duration::from_secs(5), ..Tuning::PEER };
+pub(super) const TUNING: Tuning = Tuning { ping_timeout: Duration::from_secs(5), ..Tuning::PEER };
 
 /// Beats and WAL have other connections, so they never wait behind a commit.
 pub(super) struct Link {

@@ -51,7 +51,7 @@ pub(super) fn credentials_to_wire(forwarder: internal::Forwarder, from: &Credent
 }
 
 /// `None` if the address is malformed. Anything else that is malformed proves nothing.
-fn credentials_from_wire(wire: Forwarded) -> Option<Credentials> {
+pub(super) fn credentials_from_wire(wire: Forwarded) -> Option<Credentials> {
     let login = wire.token.map(|token| match token {
         Token::Verified(internal::VerifiedToken { user, password_epoch }) => {
             user.parse().map(|user| Login { user, password_epoch }).map_err(|_| TokenProblem::Invalid)
@@ -70,15 +70,24 @@ fn credentials_from_wire(wire: Forwarded) -> Option<Credentials> {
     })
 }
 
-/// Checks that the sender is a member of this cluster, and that this node is the primary which it means.
-fn check_forwarder<T>(view: &NodeView, request: &Request<T>, from: Option<internal::Forwarder>) -> Result<(), Status> {
-    let internal::Forwarder { system_id, node_id, timeline } = from.unwrap_or_default();
+/// Checks that the sender is a member of this cluster.
+pub(super) fn check_member<T>(
+    view: &NodeView,
+    request: &Request<T>,
+    from: Option<internal::Forwarder>,
+) -> Result<(), Status> {
+    let internal::Forwarder { system_id, node_id, .. } = from.unwrap_or_default();
     let node = NodeId::new(node_id);
     if system_id != view.cluster.system_id.get() || !view.cluster.members.contains_key(&node) {
         return Err(Status::permission_denied("the sender is not a member as far as the receiver knows"));
     }
-    Speaker::of(request)?.check(node)?;
-    if view.primary_of != Some(TimelineId::new(timeline)) {
+    Speaker::of(request)?.check(node)
+}
+
+/// Also checks that this node is the primary which the sender means.
+fn check_forwarder<T>(view: &NodeView, request: &Request<T>, from: Option<internal::Forwarder>) -> Result<(), Status> {
+    check_member(view, request, from)?;
+    if view.primary_of != Some(TimelineId::new(from.unwrap_or_default().timeline)) {
         return Err(view.refusal(OPERATION).into());
     }
     Ok(())
@@ -168,6 +177,7 @@ mod tests {
     use tonic::Code;
     use tonic::metadata::MetadataMap;
     use understudy_net::speaker::Claims;
+    use understudy_net::tls::MemberNames;
     use understudy_rules::state::{ClusterState, Member, Tags};
     use understudy_types::{NodeName, SystemId};
 
@@ -188,7 +198,7 @@ mod tests {
     struct OnlyB;
 
     impl Claims for OnlyB {
-        fn check(&self, certified: &NodeName, _: NodeId) -> Result<(), Status> {
+        fn check(&self, certified: &MemberNames, _: NodeId) -> Result<(), Status> {
             certified.matches("b").then_some(()).ok_or_else(|| Status::permission_denied("another member"))
         }
     }
@@ -207,7 +217,9 @@ mod tests {
         let mut request = http::Request::new(Body::empty());
         *request.headers_mut() = metadata.into_headers();
         request.extensions_mut().insert(Caller::Server);
-        request.extensions_mut().insert(Speaker::certified(certified.parse().unwrap(), Arc::new(OnlyB)));
+        request
+            .extensions_mut()
+            .insert(Speaker::certified(certified.parse::<NodeName>().unwrap().into(), Arc::new(OnlyB)));
         let admitted = FromMember { inner: (), view: watch::channel(Arc::new(view)).1 }.admit(request);
         admitted.map(|request| request.extensions().get::<Caller>().unwrap().clone()).map_err(|status| status.code())
     }

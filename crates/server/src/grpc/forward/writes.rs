@@ -80,6 +80,7 @@ impl Link {
             Action::Slot(..)
             | Action::Subscription(..)
             | Action::Merge(_)
+            | Action::Revert(_)
             | Action::Sweep { .. }
             | Action::Revisions(_) => Err(no_call()),
         }

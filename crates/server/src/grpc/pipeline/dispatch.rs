@@ -4,6 +4,7 @@
 //! and so do the calls that have to wait for memory.
 
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,6 +18,7 @@ use tonic::Status;
 use understudy_api::error::RpcError;
 use understudy_api::pipeline::PIPELINE_PATH;
 use understudy_api::v1::{self, pipeline_answer::Result as Answer};
+use understudy_database::activity::{CallKind, OpenCall, Session, Stage, note_read, note_write, set_stage};
 use understudy_database::forward::Forwarding;
 use understudy_database::memory::{COUNTED_BYTES_MIN, Room};
 use understudy_database::reads::Consistency;
@@ -26,7 +28,7 @@ use understudy_front::budget::{Reserved, wait_deadline};
 use understudy_front::call::Call;
 use understudy_front::deadline::wait_limit;
 use understudy_member::view::NodeView;
-use understudy_rules::access::Caller;
+use understudy_rules::access::{Caller, KeyUse};
 use understudy_telemetry::handle::ReadTimer;
 use understudy_types::limits;
 
@@ -45,6 +47,8 @@ pub(super) struct Dispatcher {
     pub port: Arc<Port>,
     pub forwarding: Forwarding,
     pub outbox: Outbox,
+    /// `None` on the peer port.
+    pub session: Option<Arc<Session>>,
 }
 
 /// What a unary call has in its headers.
@@ -62,13 +66,14 @@ impl Headers {
 
 /// The calls that have arrived together.
 struct Group {
+    arrived: Instant,
     caller: Caller,
     view: Arc<NodeView>,
     forwards_commits: bool,
     forwards_reads: bool,
     commits: Vec<WriteRequest>,
     /// One for each of `commits`, with the longest wait.
-    committing: Vec<(Ticket, Duration)>,
+    committing: Vec<(Ticket, Duration, OpenCall)>,
     reads: BTreeMap<ReadKind, Vec<(Reading, Bytes)>>,
 }
 
@@ -79,6 +84,7 @@ struct Reading {
     ticket: Ticket,
     key: Bytes,
     _timer: ReadTimer,
+    _open: OpenCall,
 }
 
 const EVENTUAL: Consistency = Consistency::Eventual { max_staleness_ms: None };
@@ -91,6 +97,7 @@ impl Dispatcher {
     pub fn begin<'a>(&'a self, calls: Vec<wire::Call>, caller: Caller, work: &Work<'a>) {
         let database = &*self.port.service.database;
         let mut group = Group {
+            arrived: Instant::now(),
             caller,
             view: database.view(),
             forwards_commits: database.forwards(self.forwarding),
@@ -120,13 +127,13 @@ impl Dispatcher {
         let begun = database.begin_writes(&group.caller, &group.commits, Grouping::Independent);
         let begun = begun.expect("only a batch fails as a whole");
 
-        let now = Instant::now();
+        let now = group.arrived;
         let shared = Arc::new((group.caller.clone(), Arc::clone(&group.view)));
-        for (mut pending, (ticket, limit)) in begun.into_iter().zip(group.committing.drain(..)) {
+        for (mut pending, (ticket, limit, mut open)) in begun.into_iter().zip(group.committing.drain(..)) {
             let shared = Arc::clone(&shared);
             work.push(Box::pin(async move {
                 let (caller, view) = &*shared;
-                let written = database.finish_write(caller, &mut pending, now + limit).await;
+                let written = open.drive(pin!(database.finish_write(caller, &mut pending, now + limit))).await;
                 let answer = written.map(|written| Answer::Commit(kv::committed_to_wire(view, &written)));
                 self.outbox.answer(ticket, answer.map_err(Status::from));
             }));
@@ -185,6 +192,7 @@ impl Dispatcher {
         let ticket = |reserved| Ticket { id: call.id, path, _reserved: Some(reserved), room: Room::default() };
         let headers = Headers::of(call);
         let telemetry = &self.port.service.telemetry;
+        let arrived = group.arrived;
 
         match request {
             wire::Request::Get(_) if reserved.is_complete() => {
@@ -195,22 +203,42 @@ impl Dispatcher {
                 if consistency == EVENTUAL || (consistency == LINEARIZABLE && !group.forwards_reads) {
                     let kind = (consistency == LINEARIZABLE, headers.timeout);
                     let timer = telemetry.read(options.consistency());
-                    let reading = Reading { ticket: ticket(reserved), key: request.key.clone(), _timer: timer };
+                    let mut open = self.open_call("Kv/Get", Stage::Read, arrived);
+                    open.enter(|| note_read(&[KeyUse::Read(&request.key)]));
+                    let reading =
+                        Reading { ticket: ticket(reserved), key: request.key.clone(), _timer: timer, _open: open };
                     group.reads.entry(kind).or_default().push((reading, request.key));
                     return Ok(());
                 }
             }
             wire::Request::Commit(_) if reserved.is_complete() && !group.forwards_commits => {
-                group.commits.push(WriteRequest { trace: headers.trace, ..kv::commit(decode(message)?)? });
+                let write = WriteRequest { trace: headers.trace, ..kv::commit(decode(message)?)? };
+                let mut open = self.open_call("Kv/Commit", Stage::Commit, arrived);
+                open.enter(|| note_write(&write.action));
+                group.commits.push(write);
                 let limit = wait_limit(headers.timeout, group.view.commit_deadline());
-                group.committing.push((ticket(reserved), limit));
+                group.committing.push((ticket(reserved), limit, open));
                 return Ok(());
             }
             wire::Request::Get(_) | wire::Request::Commit(_) | wire::Request::Txn(_) => {}
         }
 
-        work.push(self.single(call.id, request.detached(), reserved, headers, group.caller.clone()).boxed());
+        let mut open = self.open_call(path.strip_prefix("/understudy.v1.").unwrap_or(path), Stage::Admission, arrived);
+        let id = call.id;
+        let request = request.detached();
+        let caller = group.caller.clone();
+        work.push(
+            async move {
+                open.drive(pin!(self.single(id, request, reserved, headers, caller))).await;
+            }
+            .boxed(),
+        );
         Ok(())
+    }
+
+    fn open_call(&self, method: &'static str, stage: Stage, arrived: Instant) -> OpenCall {
+        let begin = |session| OpenCall::begin(session, method, CallKind::Short, stage, arrived);
+        self.session.clone().map(begin).unwrap_or_default()
     }
 
     /// Waits for what `reserved` lacks, and runs the handler of the unary call.
@@ -231,6 +259,7 @@ impl Dispatcher {
                 reserved =
                     self.port.budget.wait_for_call(path, std::mem::take(&mut reserved), bytes, deadline)?.await?;
             }
+            set_stage(Stage::Run);
             let service = &self.port.service;
             Ok(match request {
                 wire::Request::Get(message) => Answer::Get(service.answer_get(&call, &decode_owned(message)?).await?),

@@ -13,6 +13,7 @@ const FILES: &[(&str, &str)] = files![
     "cluster.js",
     "controls.css",
     "dom.js",
+    "folders.js",
     "format.js",
     "headline.js",
     "icon.svg",
@@ -26,8 +27,10 @@ const FILES: &[(&str, &str)] = files![
     "vendor/uPlot.LICENSE",
     "vendor/uPlot.iife.min.js",
     "vendor/uPlot.min.css",
+    "views/activity.js",
     "views/backups.js",
     "views/charts.js",
+    "views/commits.js",
     "views/consumers.js",
     "views/doctor.js",
     "views/history.js",
@@ -35,6 +38,7 @@ const FILES: &[(&str, &str)] = files![
     "views/overview.js",
     "views/settings.js",
     "views/topology.js",
+    "views/usage.js",
 ];
 
 pub async fn serve(uri: Uri) -> Response {

@@ -6,20 +6,15 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
-use futures::TryStreamExt;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use understudy_api::error::RpcError;
 use understudy_database::reads::Consistency;
-use understudy_database::scan::ScanRequest;
-use understudy_store::{KeyRange, Values};
 use understudy_types::limits;
 
 use super::call::{Answer, Call, answer, read_deadline};
 
 const PAGE_KEYS_MAX: usize = 50;
-/// One key may go beyond.
-const PAGE_KEY_BYTES_MAX: usize = 64 << 10;
 /// The beginnings of the values in one answer.
 const SENT_BYTES_MAX: usize = 64 << 10;
 /// The whole values that one call reads. One value may go beyond.
@@ -27,7 +22,7 @@ const READ_BYTES_MAX: usize = 4 << 20;
 /// Any node with data can answer, also during a failover.
 const CONSISTENCY: Consistency = Consistency::Eventual { max_staleness_ms: None };
 
-fn decode(text: &str) -> Result<Bytes, RpcError> {
+pub(super) fn decode(text: &str) -> Result<Bytes, RpcError> {
     let key = BASE64.decode(text).map_err(|_| RpcError::invalid_argument("a key is malformed; send it in base64"))?;
     if !key.is_empty() {
         limits::check_key(&key)?;
@@ -53,24 +48,19 @@ struct Key {
 
 pub async fn list(Call { console, caller, arguments, .. }: Call<List>) -> Answer {
     console.check_shows_data()?;
-    let mut range = KeyRange::prefix(decode(&arguments.prefix)?);
-    range.start = range.start.max(decode(&arguments.start)?);
-    let entries_max = Some(PAGE_KEYS_MAX as u64 + 1);
-    let request = ScanRequest { range, entries_max, values: Values::Omit, ..ScanRequest::default() };
-    let mut pages = console.shared.database.scan(&caller, request, &CONSISTENCY, read_deadline()).await?;
-    let (mut keys, mut bytes) = (Vec::new(), 0);
-    while let Some(page) = pages.try_next().await? {
-        for item in page.entries {
-            let key = BASE64.encode(&item.key);
-            if keys.len() == PAGE_KEYS_MAX || bytes >= PAGE_KEY_BYTES_MAX {
-                return answer(&json!({ "keys": keys, "next": key }));
-            }
-            bytes += item.key.len();
-            let ttl_ms = item.ttl.map(|ttl| ttl.as_millis());
-            keys.push(Key { key, version: item.version.to_string(), writes: item.meta.writes, ttl_ms });
-        }
-    }
-    answer(&json!({ "keys": keys, "next": "" }))
+    let prefix = decode(&arguments.prefix)?;
+    let start = decode(&arguments.start)?;
+    let listing = console.shared.database.list_folder(&caller, prefix, start, read_deadline()).await?;
+
+    let keys = listing.keys.iter().map(|item| Key {
+        key: BASE64.encode(&item.key),
+        version: item.version.to_string(),
+        writes: item.meta.writes,
+        ttl_ms: item.ttl.map(|ttl| ttl.as_millis()),
+    });
+    let folders: Vec<String> = listing.folders.iter().map(|folder| BASE64.encode(folder)).collect();
+    let next = BASE64.encode(listing.next.unwrap_or_default());
+    answer(&json!({ "folders": folders, "keys": keys.collect::<Vec<_>>(), "next": next }))
 }
 
 #[derive(Deserialize)]

@@ -1,7 +1,7 @@
 //! The last hour of the cluster, one sample a second, in memory.
 //!
 //! Only the primary can measure commits. It reports its rate in its beats, so that every node has the same history, and a failover
-//! does not take it away.
+//! does not take it away. Each node reports its reads in the same way.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -18,10 +18,10 @@ use understudy_types::{WatchExt, unix_ms};
 
 const SAMPLES_MAX: usize = 3_600;
 
-/// The Unix time in seconds, commits a second, their mean latency and its 99th percentile in microseconds, and the largest lag in
-/// bytes. `None` is unknown. In JSON it is an array, because an hour of them is sent at once.
+/// The Unix time in seconds, commits a second, their mean latency and its 99th percentile in microseconds, the largest lag in bytes,
+/// and the reads a second of all nodes. `None` is unknown. In JSON it is an array, because an hour of them is sent at once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-pub struct Sample(i64, Option<u64>, Option<u64>, Option<u64>, Option<u64>);
+pub struct Sample(i64, Option<u64>, Option<u64>, Option<u64>, Option<u64>, Option<u64>);
 
 impl Sample {
     fn of(time: i64, members: &[v1::MemberStatus]) -> Self {
@@ -35,7 +35,10 @@ impl Sample {
         };
         let lag = primary.and_then(|_| members.iter().filter(follows).map(|member| member.lag_bytes).max());
         let (mean, p99) = timed.map(|rate| (rate.mean_latency_us, rate.p99_latency_us)).unzip();
-        Self(time, rate.map(|rate| rate.per_second), mean, p99, lag)
+
+        let heard = members.iter().filter(|member| member.state() != MemberState::Unreachable);
+        let reads = heard.filter_map(|member| member.reads_per_second).reduce(u64::saturating_add);
+        Self(time, rate.map(|rate| rate.per_second), mean, p99, lag, reads)
     }
 }
 
@@ -60,20 +63,38 @@ impl Samples {
         samples.push_back(sample);
     }
 
-    /// Measures the commits of this node at each full second. The sample is taken half a second later, when a beat has brought the
-    /// result to every node.
+    /// Measures the commits and reads of this node at each full second. The sample is taken half a second later, when a beat has
+    /// brought the result to every node.
     pub async fn take(self: Arc<Self>, node: Arc<NodeHandles>, instruments: Arc<Instruments>) {
         let mut before = Commits::now(&instruments);
+        let mut reads_before = count_reads(&instruments);
         loop {
             sleep(Duration::from_millis(1_000 - unix_ms().rem_euclid(1_000).unsigned_abs())).await;
             let now = Commits::now(&instruments);
             let rate = node.view.with(|view| view.primary_of).map(|_| now.since(&before));
-            node.server_facts.send_modify(|facts| facts.commit_rate = rate);
+            let reads = count_reads(&instruments);
+            let read_rate = per_second(reads.saturating_sub(reads_before) as f64, now.at - before.at);
+            node.server_facts.send_modify(|facts| {
+                facts.commit_rate = rate;
+                facts.reads_per_second = Some(read_rate);
+            });
             before = now;
+            reads_before = reads;
+
             sleep(Duration::from_millis(500)).await;
             self.push(Sample::of(unix_ms() / 1_000, &member_statuses(&node.view.get())));
         }
     }
+}
+
+fn count_reads(instruments: &Instruments) -> u64 {
+    let mut reads = 0;
+    instruments.read.each(|_, histogram| reads += histogram.buckets().map(|(_, count)| count).sum::<u64>());
+    reads
+}
+
+fn per_second(count: f64, time: Duration) -> u64 {
+    (count / time.as_secs_f64().max(0.5)).round() as u64
 }
 
 /// The latencies of all commits since the start, at all durability levels.
@@ -119,7 +140,7 @@ impl Commits {
         }
         let micros = |seconds: f64| (seconds * 1e6).round() as u64;
         v1::CommitRate {
-            per_second: (total / (self.at - before.at).as_secs_f64().max(0.5)).round() as u64,
+            per_second: per_second(total, self.at - before.at),
             mean_latency_us: micros(mean),
             p99_latency_us: micros(p99.max(mean)),
         }
@@ -153,6 +174,7 @@ mod tests {
             role: role.into(),
             state: state.into(),
             lag_bytes,
+            reads_per_second: Some(10),
             commit_rate: Some(v1::CommitRate { per_second: 5, mean_latency_us: 6, p99_latency_us: 7 }),
             ..Default::default()
         };
@@ -162,9 +184,9 @@ mod tests {
             member(MemberRole::Standby, MemberState::Delayed, 900),
             member(MemberRole::Standby, MemberState::Unreachable, 900),
         ];
-        assert_eq!(Sample::of(1, &members), Sample(1, Some(5), Some(6), Some(7), Some(8)));
+        assert_eq!(Sample::of(1, &members), Sample(1, Some(5), Some(6), Some(7), Some(8), Some(30)));
         members[0].set_state(MemberState::Unreachable);
-        assert_eq!(Sample::of(2, &members), Sample(2, None, None, None, None));
+        assert_eq!(Sample::of(2, &members), Sample(2, None, None, None, None, Some(20)));
     }
 
     #[test]

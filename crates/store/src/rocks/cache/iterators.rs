@@ -19,6 +19,7 @@ pub(crate) type RawIterator<'a> = DBRawIteratorWithThreadMode<'a, DB>;
 pub(crate) enum ReadMode {
     CacheOnly,
     Disk,
+    NoFillCache,
 }
 
 self_cell::self_cell!(
@@ -37,7 +38,7 @@ pub(crate) struct IteratorPool {
 /// There are never more than were in use at once.
 struct Unused {
     since: Instant,
-    by_mode: [Vec<OwnedIterator>; 2],
+    by_mode: [Vec<OwnedIterator>; 3],
 }
 
 impl Unused {
@@ -67,6 +68,7 @@ impl IteratorPool {
                 let options = match mode {
                     ReadMode::CacheOnly => options::cached_key(),
                     ReadMode::Disk => options::single_key(),
+                    ReadMode::NoFillCache => options::no_fill_cache(),
                 };
                 db.raw_iterator_cf_opt(&family, options)
             })

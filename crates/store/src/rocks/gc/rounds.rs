@@ -189,7 +189,7 @@ mod tests {
         }
         store.compact();
         let (ops, system) = (vec![Op::Delete { key: "m0".into() }], vec![Op::put("hidden".into(), Bytes::new())]);
-        apply(&store, 10, Record::Commit(CommitRecord { request_id: None, ops, system, outcome: None }));
+        apply(&store, 10, Record::Commit(CommitRecord { ops, system, ..CommitRecord::default() }));
         assert!(!asks_rocksdb(&store, "new"), "a new store needs no round");
         drop(store);
 

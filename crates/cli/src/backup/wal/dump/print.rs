@@ -11,7 +11,7 @@ use super::kind_of;
 use crate::args::Output;
 use crate::backup::wal::args::RecordKind;
 use crate::backup::wal::time_text;
-use crate::output::{Grid, JsonPosition, bytes_text, insert_bytes, json_line, print};
+use crate::output::{Grid, JsonPosition, bytes_text, insert_bytes, json_line, print, quoted_value};
 
 /// The text that is collected for one write to standard output, in bytes.
 const BUFFER_BYTES: usize = 64 << 10;
@@ -75,10 +75,12 @@ fn text(record: &DecodedRecord, values: bool) -> String {
     let bytes = bytes_text(record.end.saturating_since(record.start));
     let (position, time) = (record.position().to_string(), time_text(record.time_us));
     let details = match &record.record {
-        Record::Commit(CommitRecord { request_id, outcome, .. }) => {
+        Record::Commit(CommitRecord { request_id, outcome, user, .. }) => {
             let outcome =
                 outcome.map_or("", |outcome| if outcome.succeeded { ", succeeded" } else { ", compares failed" });
-            request_id.map_or_else(String::new, |id| format!("request {id}{outcome}"))
+            let request = request_id.map(|id| format!("request {id}{outcome}"));
+            let user = (!user.is_empty()).then(|| format!("user {}", escape(user, usize::MAX)));
+            Vec::from_iter(request.into_iter().chain(user)).join(", ")
         }
         Record::RestorePoint(name) => format!("\"{name}\""),
         Record::EndOfRecovery { previous } => format!("after timeline {previous}"),
@@ -102,7 +104,7 @@ fn operation_text(op: &Op, values: bool) -> String {
     let Op::Put { value, meta: KeyMeta { created, writes, expiry, stamp }, .. } = op else {
         return format!("delete \"{key}\"");
     };
-    let value = if values { format!("\"{}\"", escape(value, usize::MAX)) } else { bytes_text(value.len() as u64) };
+    let value = if values { quoted_value(value, usize::MAX) } else { bytes_text(value.len() as u64) };
     let history = if created.is_valid() { format!(", write {writes} since {created}") } else { String::new() };
     let expiry = match expiry {
         Expiry::Never => String::new(),
@@ -129,7 +131,10 @@ fn object(record: &DecodedRecord, values: bool) -> Value {
     set("kind", name_of(kind_of(&record.record)).into());
     set("bytes", record.end.saturating_since(record.start).into());
     match &record.record {
-        Record::Commit(CommitRecord { request_id, ops, system, outcome }) => {
+        Record::Commit(CommitRecord { request_id, ops, system, outcome, user }) => {
+            if !user.is_empty() {
+                set("user", escape(user, usize::MAX).into());
+            }
             set("request_id", json!(request_id.map(|id| id.to_string())));
             set("operations", ops.iter().map(|op| operation(op, values)).collect());
             if !system.is_empty() {
@@ -264,6 +269,7 @@ mod tests {
     fn metadata_the_outcome_and_system_operations_are_shown() {
         let put = |meta| Op::Put { key: "k".into(), value: "v".into(), meta };
         let record = record(Record::Commit(CommitRecord {
+            user: bytes::Bytes::new(),
             request_id: Some(RequestId::new([0x11; 16])),
             ops: vec![
                 put(KeyMeta {

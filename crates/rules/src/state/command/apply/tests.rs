@@ -16,6 +16,7 @@ fn bootstrap_command(members: &[u64]) -> Command {
         settings: Settings::default(),
         version: ClusterVersion::NEWEST,
         origin: None,
+        access: None,
     }
 }
 
@@ -112,13 +113,13 @@ fn bootstrap_rejects_an_unusable_cluster() {
         (|_, _, settings| settings.synchronous_standby_names = "ANY 0 (*)".into(), "cannot bootstrap: "),
     ];
     for (change, expected) in cases {
-        let Command::Bootstrap { mut system_id, mut members, segment_size, mut settings, version, origin } =
+        let Command::Bootstrap { mut system_id, mut members, segment_size, mut settings, version, origin, access } =
             bootstrap_command(&[1, 2])
         else {
             unreachable!()
         };
         change(&mut members, &mut system_id, &mut settings);
-        let command = Command::Bootstrap { system_id, members, segment_size, settings, version, origin };
+        let command = Command::Bootstrap { system_id, members, segment_size, settings, version, origin, access };
         let text = rejected(&ClusterState::default(), &command);
         assert!(text.contains(expected), "{text}");
     }
@@ -565,12 +566,13 @@ fn a_mode_change_during_an_election_leaves_the_sync_list_unchanged() {
 
 #[test]
 fn bootstrap_rejects_invalid_settings() {
-    let Command::Bootstrap { system_id, members, segment_size, settings, version, origin } = bootstrap_command(&[1])
+    let Command::Bootstrap { system_id, members, segment_size, settings, version, origin, access } =
+        bootstrap_command(&[1])
     else {
         panic!("not a bootstrap")
     };
     let settings = Settings { primary_timeout_ms: 100, ..settings };
-    let command = Command::Bootstrap { system_id, members, segment_size, settings, version, origin };
+    let command = Command::Bootstrap { system_id, members, segment_size, settings, version, origin, access };
     let Outcome::Rejected { reason } = apply(&mut ClusterState::default(), &command) else { panic!("applied") };
     assert!(reason.to_string().contains("500ms to 1h"), "{reason}");
 }

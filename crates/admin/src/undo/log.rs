@@ -1,0 +1,218 @@
+//! The visible WAL up to a fixed end: from this node as far as it reaches back, and before that from the archive.
+
+use std::sync::Arc;
+
+use tokio::sync::watch;
+use understudy_api::error::{Reason, RpcError};
+use understudy_api::v1;
+use understudy_backup::repository::Repository;
+use understudy_backup::restore::{ArchivedSegment, time_text};
+use understudy_database::reads::ReadPoint;
+use understudy_engine::{ChangesError, Clock, Engine, SystemClock};
+use understudy_member::node::NodeHandles;
+use understudy_types::{Lsn, Position, SegmentNo, TimelineId, WatchExt, run_blocking};
+use understudy_wal::DecodedRecord;
+
+use super::failed;
+use crate::backups::scheduler::{check_repository, own_archive};
+
+const READ_BYTES: usize = 1 << 20;
+/// A time that is at most this far in the future means now, because the clock of a client may be ahead.
+const CLOCK_ERROR_US_MAX: i64 = 60_000_000;
+
+pub(super) struct Log {
+    pub node: Arc<NodeHandles>,
+    pub engine: Engine,
+    pub end: Position,
+    /// Only an admin may make the node read the repository, or build a temporary store.
+    pub is_admin: bool,
+    pub progress: watch::Sender<v1::UndoProgress>,
+    /// Set once it is known to hold the history of this cluster.
+    repository: Option<Repository>,
+    segment: Option<ArchivedSegment>,
+}
+
+/// Where a time lies in the WAL.
+pub(super) enum Located {
+    /// The last record up to that time.
+    At(Position),
+    /// Before the available WAL, which begins here.
+    Before(Lsn),
+}
+
+impl Log {
+    pub fn new(node: &Arc<NodeHandles>, point: ReadPoint, is_admin: bool) -> Self {
+        Self {
+            node: Arc::clone(node),
+            engine: point.engine,
+            end: point.position,
+            is_admin,
+            progress: watch::Sender::default(),
+            repository: None,
+            segment: None,
+        }
+    }
+
+    /// Where the first cluster with this data began.
+    pub fn origin(&self) -> Lsn {
+        self.engine.wal().segment_size().log_start()
+    }
+
+    pub fn report(&self, phase: &str, done: u64, total: u64) {
+        self.progress.send_replace(v1::UndoProgress { phase: phase.to_owned(), done, total });
+    }
+
+    /// `None` if there is none, or if the caller may not use it.
+    pub async fn repository(&mut self) -> Result<Option<Repository>, RpcError> {
+        let view = self.node.view.get();
+        let url = &view.cluster.settings.archive_url;
+        if self.repository.is_none() && self.is_admin && !url.is_empty() {
+            let repository = Repository::open(url, view.cluster.system_id).map_err(failed)?;
+            check_repository(&view, &self.node.upstream, &repository).await.map_err(failed)?;
+            self.repository = Some(repository);
+        }
+        Ok(self.repository.clone())
+    }
+
+    /// The next records of `cursor`; `None` at its end. A gap in the WAL is an error.
+    pub async fn next(&mut self, cursor: &mut Cursor) -> Result<Option<Vec<DecodedRecord>>, RpcError> {
+        let Cursor { from, at, until } = *cursor;
+        let until = until.min(self.end.lsn);
+        if at >= until {
+            return Ok(None);
+        }
+        self.report("reading the WAL", at.saturating_since(from), until.saturating_since(from));
+
+        let records = self.read(at, READ_BYTES).await?;
+        let mut records = records.ok_or_else(|| self.gone(&format!("at {at}")))?;
+        cursor.at = records.last().map_or(until, |last| last.end);
+        records.retain(|record| record.end <= until);
+        Ok(Some(records))
+    }
+
+    /// The records that end after `after`; `None` if that WAL is not available.
+    async fn read(&mut self, after: Lsn, bytes: usize) -> Result<Option<Vec<DecodedRecord>>, RpcError> {
+        let after = after.max(self.origin());
+        let engine = self.engine.clone();
+        match run_blocking(move || engine.records_after(after, bytes)).await {
+            Err(ChangesError::Removed { .. }) => {}
+            local => return local.map(Some).map_err(failed),
+        }
+
+        let segment = match self.segment.take().filter(|segment| segment.continues(after)) {
+            Some(segment) => Some(segment),
+            None => self.fetch(after).await?,
+        };
+        let Some(mut segment) = segment else { return Ok(None) };
+        let (records, segment) = run_blocking(move || (segment.take(after, bytes as u64), segment)).await;
+        self.segment = Some(segment);
+        records.map(Some).map_err(failed)
+    }
+
+    async fn fetch(&mut self, lsn: Lsn) -> Result<Option<ArchivedSegment>, RpcError> {
+        let Some(backups) = self.repository().await? else { return Ok(None) };
+        let own = own_archive(&self.node.view.get()).and_then(|place| place.repository());
+        let archive = own.transpose().map_err(failed)?.unwrap_or(backups);
+
+        let size = self.engine.wal().segment_size();
+        ArchivedSegment::fetch(archive, self.engine.wal().history(), size, size.segment_of(lsn)).await.map_err(failed)
+    }
+
+    /// `which` is for example `at 0/01000000`.
+    pub fn gone(&self, which: &str) -> RpcError {
+        let elsewhere = if self.node.view.with(|view| view.cluster.settings.archive_url.is_empty()) {
+            "there is no repository (archive_url)"
+        } else if self.is_admin {
+            "not in the repository"
+        } else {
+            "only an admin can read the repository"
+        };
+        let message = format!("the WAL {which} is not on this node, and {elsewhere}; give a later moment");
+        RpcError::new(Reason::PositionTooOld, message)
+    }
+
+    /// The LSN of a position that a client has given.
+    pub fn check(&self, position: Position) -> Result<Lsn, RpcError> {
+        let history = self.engine.wal().history();
+        if position.timeline != TimelineId::NONE && history.position(position) < position.lsn {
+            let end = history.end_of(position.timeline);
+            return Err(RpcError::position_abandoned("the request", position, end, history.latest()));
+        }
+        if position.lsn > self.end.lsn || position.timeline > history.latest() {
+            let message =
+                format!("the WAL ends at {}, before {position}; check the position and the cluster", self.end);
+            return Err(RpcError::invalid_argument(message));
+        }
+        Ok(position.lsn)
+    }
+
+    pub async fn position_at(&mut self, time_us: i64) -> Result<Position, RpcError> {
+        match self.locate(time_us).await? {
+            Located::At(position) => Ok(position),
+            Located::Before(first) if first == self.origin() => {
+                let message = format!("the cluster did not exist at {}; give a later time", time_text(time_us));
+                Err(RpcError::new(Reason::PositionTooOld, message))
+            }
+            Located::Before(_) => Err(self.gone(&format!("of {}", time_text(time_us)))),
+        }
+    }
+
+    /// A binary search over the first records of the segments, and then a scan of one segment.
+    pub async fn locate(&mut self, time_us: i64) -> Result<Located, RpcError> {
+        if time_us > SystemClock.now_us().saturating_add(CLOCK_ERROR_US_MAX) {
+            let message = format!("{} lies in the future; check its time zone, and the clocks", time_text(time_us));
+            return Err(RpcError::invalid_argument(message));
+        }
+
+        let size = self.engine.wal().segment_size();
+        let start_of = |number| size.start_of(SegmentNo::new(number));
+        // The segments up to `early` are missing or begin in time. Those from `late` on begin after the time.
+        let mut early = 0;
+        let mut late = size.segment_of(before(self.end.lsn)).get() + 1;
+        let mut found = None;
+        // The archive is not asked if the WAL of this node reaches back far enough.
+        let mut probe = size.segment_of(self.engine.wal().first()).get();
+        while early + 1 < late {
+            probe = probe.clamp(early + 1, late - 1);
+            match self.read(start_of(probe), 1).await?.unwrap_or_default().first() {
+                Some(first) if first.time_us > time_us => late = probe,
+                first => {
+                    early = probe;
+                    found = first.map(DecodedRecord::position);
+                }
+            }
+            probe = u64::midpoint(early, late);
+        }
+        let Some(mut found) = found else { return Ok(Located::Before(start_of(late))) };
+
+        let mut cursor = Cursor::new(found.lsn, start_of(late));
+        while let Some(records) = self.next(&mut cursor).await? {
+            for record in records {
+                if record.time_us > time_us {
+                    return Ok(Located::At(found));
+                }
+                found = record.position();
+            }
+        }
+        Ok(Located::At(found))
+    }
+}
+
+/// Moves through the records that end after `from`, and at or before `until`.
+#[derive(Clone, Copy)]
+pub(super) struct Cursor {
+    from: Lsn,
+    at: Lsn,
+    until: Lsn,
+}
+
+impl Cursor {
+    pub fn new(from: Lsn, until: Lsn) -> Self {
+        Self { from, at: from, until }
+    }
+}
+
+/// A read here sees everything before the commit at `lsn`.
+pub(super) fn before(lsn: Lsn) -> Lsn {
+    Lsn::new(lsn.get().saturating_sub(1))
+}

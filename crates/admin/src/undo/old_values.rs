@@ -1,0 +1,230 @@
+//! The state of keys before a commit.
+//!
+//! Within `history_retention`, the store of the node has it. Beyond, a temporary store gets the newest backup before the
+//! selection, and then the writes of the WAL without its GC horizons. Without a backup, that store begins empty, and knows only
+//! the keys that the remaining WAL writes.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use understudy_api::convert::escape;
+use understudy_api::error::{Reason, RpcError};
+use understudy_backup::checkpoint::ScratchDir;
+use understudy_backup::repository::{BackupManifest, Repository};
+use understudy_backup::seed::manifest::is_plain;
+use understudy_engine::{Engine, ReadError};
+use understudy_store::{RocksConfig, RocksStore, Store};
+use understudy_types::text::bytes_text;
+use understudy_types::{Lsn, WatchExt, run_blocking};
+use understudy_wal::{CommitRecord, DecodedRecord, Expiry, Record};
+
+use super::log::{Cursor, Located, Log, before};
+use super::{UNDO, failed, refused};
+
+/// For the cache of a temporary store, and again for its memtables.
+const STORE_MEMORY_BYTES: usize = 16 << 20;
+/// An earlier backup replaces one that is damaged.
+const BACKUPS_TRIED_MAX: usize = 2;
+const KEY_CHARS_MAX: usize = 60;
+
+pub(super) enum OldValues {
+    History(Engine),
+    Rebuilt(Rebuilt),
+}
+
+pub(super) struct Rebuilt {
+    /// `None` only while it is dropped. The store closes before its directory goes.
+    files: Option<(Box<RocksStore>, ScratchDir)>,
+    source: String,
+    /// Why the store lacks the keys from before its WAL; `None` if it has all.
+    incomplete: Option<String>,
+}
+
+/// The selected commits lie from `first` to `last`, and their keys begin with `prefix`.
+pub(super) struct Wanted {
+    pub first: Lsn,
+    pub last: Lsn,
+    pub prefix: Bytes,
+}
+
+impl OldValues {
+    pub async fn open(log: &mut Log, wanted: &Wanted) -> Result<Arc<Self>, RpcError> {
+        if log.engine.store().horizon().versions_below < wanted.first {
+            return Ok(Arc::new(Self::History(log.engine.clone())));
+        }
+        if !log.is_admin {
+            let message = "the old values are older than history_retention; an admin can get them from the repository";
+            return Err(RpcError::new(Reason::PositionTooOld, message));
+        }
+
+        let rebuilt = match Rebuilt::from_repository(log, wanted).await {
+            Ok(rebuilt) => rebuilt,
+            Err(why) => Rebuilt::from_wal(log, wanted, why.message).await?,
+        };
+        Ok(Arc::new(Self::Rebuilt(rebuilt)))
+    }
+
+    pub fn source(&self) -> &str {
+        match self {
+            Self::History(_) => "history",
+            Self::Rebuilt(rebuilt) => &rebuilt.source,
+        }
+    }
+
+    pub fn may_lack_keys(&self) -> bool {
+        matches!(self, Self::Rebuilt(rebuilt) if rebuilt.incomplete.is_some())
+    }
+
+    /// `None` if the key did not exist before the commit at `lsn`, which has written it. Blocks on IO.
+    pub fn before(&self, key: &[u8], lsn: Lsn) -> Result<Option<(Bytes, Expiry)>, RpcError> {
+        match self {
+            Self::History(engine) => {
+                Ok(engine.get(key, before(lsn)).map_err(read_error)?.map(|old| (old.value, old.meta.expiry)))
+            }
+            Self::Rebuilt(rebuilt) => rebuilt.before(key, lsn),
+        }
+    }
+}
+
+/// A horizon that was already on its way when the history was held makes the client call again.
+pub(super) fn read_error(error: ReadError) -> RpcError {
+    if let ReadError::BelowHorizon { .. } = error {
+        RpcError::not_ready(UNDO, "its history has just ended")
+    } else {
+        failed(error)
+    }
+}
+
+impl Rebuilt {
+    async fn from_repository(log: &mut Log, wanted: &Wanted) -> Result<Self, RpcError> {
+        let repository = log.repository().await?.ok_or_else(|| refused("there is no repository (archive_url)"))?;
+        let history = log.engine.wal().history();
+        let mut backups = repository.backups().await.map_err(failed)?.readable;
+        backups.retain(|backup| backup.at.lsn < wanted.first && history.position(backup.at) == backup.at.lsn);
+        backups.sort_by_key(|backup| backup.at.lsn);
+
+        let mut why = None;
+        for backup in backups.iter().rev().take(BACKUPS_TRIED_MAX) {
+            match Self::from_backup(log, wanted, &repository, backup).await {
+                Ok(rebuilt) => return Ok(rebuilt),
+                Err(error) => why = why.or(Some(format!("backup {} cannot be used: {}", backup.id, error.message))),
+            }
+        }
+        Err(refused(why.as_deref().unwrap_or("the repository has no earlier backup")))
+    }
+
+    async fn from_backup(
+        log: &mut Log,
+        wanted: &Wanted,
+        repository: &Repository,
+        backup: &BackupManifest,
+    ) -> Result<Self, RpcError> {
+        let total = backup.files.iter().map(|file| file.size).sum();
+        let dir = scratch_dir(log).await?;
+        let mut done = 0;
+        for file in &backup.files {
+            if !is_plain(&file.name) {
+                return Err(refused(format!("{:?} is no file name", file.name)));
+            }
+            check_space(log, total - done)?;
+            log.report("fetching a backup", done, total);
+            repository.get_object(file.digest, &dir.path().join(&file.name)).await.map_err(failed)?;
+            done += file.size;
+        }
+        Self::replay(log, wanted, dir, backup.at.lsn, format!("backup {}", backup.id)).await
+    }
+
+    async fn from_wal(log: &mut Log, wanted: &Wanted, why: String) -> Result<Self, RpcError> {
+        // The WAL of the node may be enough while the repository is away.
+        let from = match log.locate(i64::MIN).await {
+            Ok(Located::Before(first)) => first,
+            Ok(Located::At(_)) | Err(_) => log.engine.wal().first(),
+        };
+        let dir = scratch_dir(log).await?;
+        let mut rebuilt = Self::replay(log, wanted, dir, from, "WAL".to_owned()).await?;
+        rebuilt.incomplete = (from > log.origin()).then_some(why);
+        Ok(rebuilt)
+    }
+
+    async fn replay(
+        log: &mut Log,
+        wanted: &Wanted,
+        dir: ScratchDir,
+        from: Lsn,
+        source: String,
+    ) -> Result<Self, RpcError> {
+        let config = RocksConfig {
+            block_cache_bytes: STORE_MEMORY_BYTES,
+            write_buffer_bytes: STORE_MEMORY_BYTES,
+            ..RocksConfig::new(dir.path(), log.engine.wal().system_id())
+        };
+        let files = run_blocking(move || RocksStore::open(&config).map(|store| (Box::new(store), dir)))
+            .await
+            .map_err(failed)?;
+        let mut rebuilt = Self { files: Some(files), source, incomplete: None };
+
+        let mut cursor = Cursor::new(from, wanted.last);
+        while let Some(records) = log.next(&mut cursor).await? {
+            check_space(log, 0)?;
+            let prefix = wanted.prefix.clone();
+            rebuilt = run_blocking(move || rebuilt.apply(records, &prefix).map(|()| rebuilt)).await?;
+        }
+        Ok(rebuilt)
+    }
+
+    fn apply(&self, mut records: Vec<DecodedRecord>, prefix: &[u8]) -> Result<(), RpcError> {
+        records.retain_mut(|record| {
+            let Record::Commit(commit) = &mut record.record else { return false };
+            commit.ops.retain(|op| op.key().starts_with(prefix));
+            *commit = CommitRecord::new(None, std::mem::take(&mut commit.ops));
+            !commit.ops.is_empty()
+        });
+        self.store().apply(&records).map_err(failed)
+    }
+
+    fn store(&self) -> &RocksStore {
+        &self.files.as_ref().expect("it is not dropped").0
+    }
+
+    fn before(&self, key: &[u8], lsn: Lsn) -> Result<Option<(Bytes, Expiry)>, RpcError> {
+        let store = self.store();
+        if let Some(old) = store.get(key, before(lsn)).map_err(failed)? {
+            return Ok(Some((old.value, old.meta.expiry)));
+        }
+        let Some(why) = &self.incomplete else { return Ok(None) };
+
+        // Only a deletion proves that the key was absent. A commit that deletes and puts a key looks like its creation.
+        if store.snapshot(before(lsn)).last_write(key).map_err(failed)?.is_valid() {
+            return Ok(None);
+        }
+        let key = escape(key, KEY_CHARS_MAX);
+        let message = format!(
+            "nothing was changed: the old state of \"{key}\" is older than history_retention and the WAL, and {why}"
+        );
+        Err(RpcError::new(Reason::PositionTooOld, message))
+    }
+}
+
+impl Drop for Rebuilt {
+    fn drop(&mut self) {
+        // Closing a store waits for its threads and the disk.
+        let files = self.files.take();
+        tokio::task::spawn_blocking(move || drop(files));
+    }
+}
+
+async fn scratch_dir(log: &Log) -> Result<ScratchDir, RpcError> {
+    let checkpoints = Arc::clone(&log.node.checkpoints);
+    run_blocking(move || checkpoints.scratch_dir()).await.map_err(failed)
+}
+
+/// Like a backup, a temporary store ends before the disk is too full for writes.
+fn check_space(log: &Log, more_bytes: u64) -> Result<(), RpcError> {
+    let space = log.node.space.get();
+    let needed_bytes = space.needed_for_backups().saturating_add(more_bytes);
+    if space.free_bytes >= needed_bytes {
+        return Ok(());
+    }
+    let [needed, free] = [needed_bytes, space.free_bytes].map(bytes_text);
+    Err(refused(format!("the old values need {needed} on the disk of the primary, which has {free}; free some space")))
+}

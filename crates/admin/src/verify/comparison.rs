@@ -1,0 +1,199 @@
+//! Finds the keys in which replicas differ, with the memory of one page for each replica.
+//!
+//! The primary reads a page, and the others send one sum for the same range. Only if a sum differs, all replicas list the digest of
+//! each key in that range. The primary thus chooses the ranges, but its data counts no more than that of another replica.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use futures::future::join_all;
+use understudy_api::internal::{DigestRequest, DigestResponse};
+use understudy_rules::members::verification::pair;
+use understudy_types::{NodeId, Position};
+
+/// Further differences are only counted.
+const RANGES_MAX: usize = 100;
+
+pub(super) trait Replica: Send {
+    /// After an error, the replica is not asked again.
+    fn page(&mut self, request: DigestRequest) -> impl Future<Output = Result<DigestResponse, String>> + Send;
+}
+
+/// Replicas that agree about a key.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Group {
+    pub nodes: BTreeSet<NodeId>,
+    pub is_absent: bool,
+}
+
+/// Consecutive keys with the same groups.
+#[derive(Debug)]
+pub(super) struct DifferingRange {
+    pub is_system: bool,
+    pub first: Bytes,
+    pub last: Bytes,
+    pub keys: u64,
+    pub groups: Vec<Group>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Differences {
+    pub keys: u64,
+    pub ranges: Vec<DifferingRange>,
+    pub pairs: BTreeSet<(NodeId, NodeId)>,
+    /// Whether the last range ends with the previous key.
+    is_adjacent: bool,
+}
+
+impl Differences {
+    /// `digests` has the replicas that have the key.
+    fn check(&mut self, is_system: bool, key: Bytes, nodes: &[NodeId], digests: &BTreeMap<NodeId, Bytes>) {
+        let mut by_digest: BTreeMap<Option<&Bytes>, BTreeSet<NodeId>> = BTreeMap::new();
+        for node in nodes {
+            by_digest.entry(digests.get(node)).or_default().insert(*node);
+        }
+        if by_digest.len() == 1 {
+            self.is_adjacent = false;
+            return;
+        }
+
+        self.keys += 1;
+        for one in nodes {
+            let others = nodes.iter().filter(|other| digests.get(*other) != digests.get(one));
+            self.pairs.extend(others.map(|other| pair(*one, *other)));
+        }
+
+        let mut groups: Vec<Group> =
+            by_digest.into_iter().map(|(digest, nodes)| Group { nodes, is_absent: digest.is_none() }).collect();
+        groups.sort_by_key(|group| (Reverse(group.nodes.len()), group.nodes.first().copied()));
+        if let Some(range) = self.ranges.last_mut()
+            && self.is_adjacent
+            && range.is_system == is_system
+            && range.groups == groups
+        {
+            range.last = key;
+            range.keys += 1;
+            return;
+        }
+
+        self.is_adjacent = self.ranges.len() < RANGES_MAX;
+        if self.is_adjacent {
+            self.ranges.push(DifferingRange { is_system, first: key.clone(), last: key, keys: 1, groups });
+        }
+    }
+}
+
+pub(super) struct Comparison<R> {
+    primary: (NodeId, R),
+    others: BTreeMap<NodeId, R>,
+    /// Whether the next key is a system key, and that key. `None` at the end.
+    next: Option<(bool, Bytes)>,
+    /// The number and the size of the primary's keys so far.
+    pub keys: u64,
+    pub bytes: u64,
+    pub skipped: BTreeMap<NodeId, String>,
+    pub differences: Differences,
+}
+
+impl<R: Replica> Comparison<R> {
+    pub fn new(primary: (NodeId, R), others: BTreeMap<NodeId, R>) -> Self {
+        let next = Some((true, Bytes::new()));
+        Self { primary, others, next, keys: 0, bytes: 0, skipped: BTreeMap::new(), differences: Differences::default() }
+    }
+
+    pub fn is_done(&self) -> bool {
+        self.next.is_none()
+    }
+
+    /// The replicas that have answered every request.
+    pub fn compared(&self) -> BTreeSet<NodeId> {
+        self.others.keys().copied().chain([self.primary.0]).collect()
+    }
+
+    /// Compares the range of the primary's next page. Fails if the primary cannot read it.
+    pub async fn step(&mut self, at: Position) -> Result<(), String> {
+        let Some((system, start)) = self.next.clone() else { return Ok(()) };
+        let mut request =
+            DigestRequest { timeline: at.timeline.get(), lsn: at.lsn.get(), system, start, end: None, list: false };
+        let own = self.primary.1.page(request.clone()).await?;
+        let own_sum = sum_in(&own)?;
+        request.end = own.next.clone();
+
+        let asked: Vec<_> = self.others.values_mut().map(|replica| sum_of(replica, request.clone())).collect();
+        let sums = join_all(asked).await;
+        if self.keep_answering(sums).values().any(|sum| *sum != own_sum) {
+            self.compare_keys(DigestRequest { list: true, ..request }).await?;
+        } else if own.keys > 0 {
+            self.differences.is_adjacent = false;
+        }
+
+        self.keys += own.keys;
+        self.bytes += own.bytes;
+        self.next = match own.next {
+            Some(next) => Some((system, next)),
+            None => system.then(|| (false, Bytes::new())),
+        };
+        Ok(())
+    }
+
+    async fn compare_keys(&mut self, mut request: DigestRequest) -> Result<(), String> {
+        loop {
+            let asked: Vec<_> = self.others.values_mut().map(|replica| replica.page(request.clone())).collect();
+            let answers = join_all(asked).await;
+            let mut pages = self.keep_answering(answers);
+            pages.insert(self.primary.0, self.primary.1.page(request.clone()).await?);
+
+            // Beyond the shortest page, a key that is not listed may still exist.
+            let end = pages.values().filter_map(|page| page.next.clone()).min();
+            let nodes: Vec<NodeId> = pages.keys().copied().collect();
+            let mut keys: BTreeMap<Bytes, BTreeMap<NodeId, Bytes>> = BTreeMap::new();
+            for (node, page) in pages {
+                for entry in page.listed.into_iter().filter(|entry| end.as_ref().is_none_or(|end| entry.key < *end)) {
+                    keys.entry(entry.key).or_default().insert(node, entry.digest);
+                }
+            }
+            for (key, digests) in keys {
+                // A key shares the buffer of its page, which a range must not keep alive.
+                self.differences.check(request.system, Bytes::copy_from_slice(&key), &nodes, &digests);
+            }
+
+            let Some(end) = end else { return Ok(()) };
+            request.start = end;
+        }
+    }
+
+    /// Skips the replicas that have failed. `answers` are in the order of `others`.
+    fn keep_answering<T>(&mut self, answers: Vec<Result<T, String>>) -> BTreeMap<NodeId, T> {
+        let mut kept = BTreeMap::new();
+        for (node, answer) in self.others.keys().zip(answers) {
+            match answer {
+                Ok(answer) => {
+                    kept.insert(*node, answer);
+                }
+                Err(why) => {
+                    self.skipped.insert(*node, why);
+                }
+            }
+        }
+        self.others.retain(|node, _| kept.contains_key(node));
+        kept
+    }
+}
+
+async fn sum_of(replica: &mut impl Replica, mut request: DigestRequest) -> Result<u128, String> {
+    let mut sum = 0;
+    loop {
+        let page = replica.page(request.clone()).await?;
+        sum ^= sum_in(&page)?;
+        let Some(next) = page.next else { return Ok(sum) };
+        request.start = next;
+    }
+}
+
+fn sum_in(page: &DigestResponse) -> Result<u128, String> {
+    page.sum[..].try_into().map(u128::from_le_bytes).map_err(|_| "sends a malformed digest".to_owned())
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,113 @@
+use std::hash::{DefaultHasher, Hash, Hasher};
+
+use futures::FutureExt;
+use proptest::collection::{btree_map, vec};
+use proptest::prelude::*;
+use understudy_engine::DigestPage;
+use understudy_store::KeyRange;
+
+use super::*;
+use crate::verify::replica::response;
+
+/// Values by whether the key is a system key, and the key. `None` is a tombstone, which counts for the size of a page.
+type Data = BTreeMap<(bool, u8), Option<u8>>;
+
+#[derive(Clone)]
+struct Fake {
+    data: Data,
+    page_keys: usize,
+    answers_left: usize,
+}
+
+impl Replica for Fake {
+    async fn page(&mut self, request: DigestRequest) -> Result<DigestResponse, String> {
+        self.answers_left = self.answers_left.checked_sub(1).ok_or("is gone")?;
+        let range = KeyRange { start: request.start, end: request.end };
+        let entries =
+            self.data.iter().filter(|((system, key), _)| *system == request.system && range.contains(&[*key]));
+        let mut entries = entries.map(|((_, key), value)| (Bytes::from(vec![*key]), *value));
+
+        let digest = |(key, value): (Bytes, Option<u8>)| {
+            let mut hasher = DefaultHasher::new();
+            (&key, value?).hash(&mut hasher);
+            Some((key, u128::from(hasher.finish())))
+        };
+        let digests = entries.by_ref().take(self.page_keys).filter_map(digest).collect();
+        Ok(response(DigestPage { digests, bytes: 0, next: entries.next().map(|(key, _)| key) }, request.list))
+    }
+}
+
+fn fake(value: impl Fn(u8) -> Option<u8>) -> Fake {
+    Fake { data: (0..=u8::MAX).map(|key| ((false, key), value(key))).collect(), page_keys: 7, answers_left: usize::MAX }
+}
+
+fn compare(replicas: Vec<Fake>) -> Comparison<Fake> {
+    let mut replicas = (0..).map(NodeId::new).zip(replicas);
+    let mut comparison = Comparison::new(replicas.next().unwrap(), replicas.collect());
+    while !comparison.is_done() {
+        comparison.step(Position::default()).now_or_never().unwrap().unwrap();
+    }
+    comparison
+}
+
+#[test]
+fn consecutive_keys_are_one_range_across_pages() {
+    let damaged = fake(|key| (!(10..40).contains(&key)).then_some(u8::from(key == 40 || key == 42)));
+    let found = compare(vec![damaged, fake(|_| Some(0)), fake(|_| Some(0))]).differences;
+
+    let ranges: Vec<_> =
+        found.ranges.iter().map(|it| (it.first[0], it.last[0], it.keys, it.groups[1].is_absent)).collect();
+    assert_eq!(ranges, [(10, 39, 30, true), (40, 40, 1, false), (42, 42, 1, false)]);
+}
+
+#[test]
+fn differences_beyond_the_last_range_are_counted() {
+    let found = compare(vec![fake(|_| Some(0)), fake(|key| Some(key % 2))]).differences;
+    assert_eq!(found.keys, 128);
+    assert_eq!(found.ranges.iter().map(|range| range.keys).collect::<Vec<_>>(), [1; RANGES_MAX]);
+}
+
+#[test]
+fn a_replica_that_fails_is_skipped_and_not_blamed() {
+    for answers_left in 0..6 {
+        let comparison = compare(vec![fake(Some), Fake { answers_left, ..fake(Some) }, fake(|_| None)]);
+        assert_eq!(comparison.compared(), BTreeSet::from([0, 2].map(NodeId::new)));
+        assert_eq!(comparison.skipped[&NodeId::new(1)], "is gone");
+        assert!(!comparison.differences.pairs.contains(&(NodeId::new(0), NodeId::new(1))));
+    }
+}
+
+fn data(keys_max: usize) -> impl Strategy<Value = Data> {
+    btree_map((any::<bool>(), 0..30_u8), proptest::option::of(0..2_u8), 0..keys_max)
+}
+
+proptest! {
+    #[test]
+    fn exactly_the_differing_keys_are_found(common in data(40), changes in vec((data(4), 1..9_usize), 1..5)) {
+        let changed = |(changes, page_keys): (Data, usize)| {
+            Fake { data: common.clone().into_iter().chain(changes).collect(), page_keys, answers_left: usize::MAX }
+        };
+        let replicas: Vec<Fake> = changes.into_iter().map(changed).collect();
+
+        let mut keys = BTreeSet::new();
+        let mut pairs = BTreeSet::new();
+        for (one, first) in (0..).map(NodeId::new).zip(&replicas) {
+            for (other, second) in (0..).map(NodeId::new).zip(&replicas) {
+                for (key, value) in &first.data {
+                    if second.data.get(key).copied().flatten() != *value {
+                        keys.insert(*key);
+                        pairs.insert(pair(one, other));
+                    }
+                }
+            }
+        }
+
+        let found = compare(replicas).differences;
+        prop_assert_eq!(found.pairs, pairs);
+        prop_assert_eq!(found.keys, keys.len() as u64);
+        for range in found.ranges {
+            let within = keys.range((range.is_system, range.first[0])..=(range.is_system, range.last[0]));
+            prop_assert_eq!(within.count() as u64, range.keys);
+        }
+    }
+}

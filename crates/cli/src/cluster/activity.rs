@@ -1,0 +1,183 @@
+//! `understudy activity`: who causes the load, on which keys, and which calls are slow.
+
+use std::net::{IpAddr, SocketAddr};
+
+use clap::{Args, Subcommand};
+use understudy_api::{convert, v1};
+use understudy_client::Client;
+use understudy_types::text::cut;
+
+use crate::args::Output;
+use crate::exit::Exit;
+use crate::output::{Grid, bytes_text, duration_text, or_dash, print_note, report};
+
+/// For the keys in a table with many columns.
+const KEY_CHARS_MAX: usize = 40;
+const STAGES_MAX: usize = 3;
+
+#[derive(Debug, Args)]
+pub struct ActivityArgs {
+    #[command(subcommand)]
+    command: Option<ActivityCommand>,
+    /// List each open connection, instead of the sum for each client
+    #[arg(long)]
+    connections: bool,
+    /// Show only the clients of this user
+    #[arg(long, value_name = "USER")]
+    by: Option<String>,
+    /// Show only the clients at this IP address
+    #[arg(long, value_name = "IP")]
+    from: Option<IpAddr>,
+    /// Maximum number of rows in each table
+    #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=1000))]
+    limit: u32,
+}
+
+#[derive(Debug, Subcommand)]
+enum ActivityCommand {
+    /// Close the connection of a client; its open commits may still take effect
+    End {
+        /// The node to which the client is connected
+        node: String,
+        /// The IP address and port of the client, as `activity --connections` shows them
+        address: SocketAddr,
+    },
+}
+
+pub async fn run(client: &Client, output: Output, args: ActivityArgs) -> anyhow::Result<Exit> {
+    if let Some(ActivityCommand::End { node, address }) = args.command {
+        return end(client, output, &node, address).await;
+    }
+
+    let host = args.from.map_or_else(String::new, |host| host.to_string());
+    let answer =
+        client.activity(v1::ActivityRequest { limit: args.limit, user: args.by.unwrap_or_default(), host }).await?;
+    for v1::MissingNode { name, problem } in &answer.missing {
+        print_note(format!("warning: the clients of {name} are missing, because it {problem}"));
+    }
+    report(output, &text(&answer, args.connections), &answer)
+}
+
+async fn end(client: &Client, output: Output, node: &str, address: SocketAddr) -> anyhow::Result<Exit> {
+    let ended = client.end_connection(node, &address.to_string()).await?;
+    let text = match ended {
+        true => format!("ended the connection from {address} to {node}; the client may connect again\n"),
+        false => format!("{node} has no connection from {address}; see `understudy activity --connections`\n"),
+    };
+    report(output, &text, &v1::EndConnectionResponse { ended })?;
+    Ok(if ended { Exit::Done } else { Exit::Negative })
+}
+
+fn text(answer: &v1::ActivityResponse, lists_connections: bool) -> String {
+    let (what, rows, total) = match lists_connections {
+        true => ("connections", &answer.connections, answer.connections_total),
+        false => ("clients", &answer.clients, answer.clients_total),
+    };
+    let mut text =
+        format!("{what} of {}, per second in the last 10 s\n{}", answer.nodes.join(", "), rates(rows).render());
+    if total > rows.len() as u64 {
+        text += &format!("and {} more; see --limit\n", total - rows.len() as u64);
+    }
+
+    let is_holding = |row: &&v1::ClientActivity| row.watches + row.leases + row.open_calls > 0;
+    let holding: Vec<_> = rows.iter().filter(is_holding).collect();
+    if !holding.is_empty() {
+        text += &format!("\nopen now\n{}", open(&holding).render());
+    }
+    if !answer.prefixes.is_empty() {
+        text +=
+            &format!("\nbusiest keys, per second, estimated from a sample\n{}", prefixes(&answer.prefixes).render());
+    }
+    if !answer.slow_calls.is_empty() {
+        text += &format!("\nlatest slow calls\n{}", slow_calls(&answer.slow_calls).render());
+    }
+    text
+}
+
+fn rates(rows: &[v1::ClientActivity]) -> Grid {
+    let mut grid = Grid::new(&[
+        "NODE",
+        "USER",
+        "ADDRESS",
+        "API",
+        "AGENT",
+        ">CONNECTS",
+        ">CALLS",
+        ">READS",
+        ">WRITES",
+        ">IN",
+        ">OUT",
+        "MOSTLY",
+    ]);
+    for row in rows {
+        let mut cells = Vec::from([&row.node, &row.user, &row.address, &row.api, &row.agent].map(|text| or_dash(text)));
+        let counts =
+            [row.new_connections_per_second, row.calls_per_second, row.reads_per_second, row.writes_per_second];
+        cells.extend(counts.map(rate_text));
+        cells.extend([row.received_bytes_per_second, row.sent_bytes_per_second].map(|rate| bytes_text(rate as u64)));
+        cells.push(keys_text(row.busiest_prefix.as_ref(), KEY_CHARS_MAX));
+        grid.row(cells);
+    }
+    grid
+}
+
+fn open(rows: &[&v1::ClientActivity]) -> Grid {
+    let mut grid =
+        Grid::new(&["NODE", "USER", "ADDRESS", "API", ">CONNS", ">WATCHES", ">LEASES", ">CALLS", "OLDEST CALL"]);
+    for row in rows {
+        let mut cells = Vec::from([&row.node, &row.user, &row.address, &row.api].map(|text| or_dash(text)));
+        cells.extend([row.open_connections, row.watches, row.leases, row.open_calls].map(|count| count.to_string()));
+        cells.push(call_text(row.oldest_call.as_ref()));
+        grid.row(cells);
+    }
+    grid
+}
+
+fn prefixes(rows: &[v1::PrefixActivity]) -> Grid {
+    let mut grid = Grid::new(&["KEYS", ">READS", ">WRITES"]);
+    for row in rows {
+        let keys = keys_text(row.keys.as_ref(), usize::MAX);
+        grid.row(vec![keys, rate_text(row.reads_per_second), rate_text(row.writes_per_second)]);
+    }
+    grid
+}
+
+fn slow_calls(rows: &[v1::SlowCall]) -> Grid {
+    let mut grid = Grid::new(&["ENDED", "NODE", "USER", "ADDRESS", "CALL"]);
+    for row in rows {
+        let mut ended = row.end_time.unwrap_or_default();
+        ended.nanos = 0;
+        let call = call_text(row.call.as_ref());
+        grid.row(vec![ended.to_string(), row.node.clone(), or_dash(&row.user), row.address.clone(), call]);
+    }
+    grid
+}
+
+/// For example `Kv/Commit greeting 2s (standbys 1.9s, commit 50ms)`.
+fn call_text(call: Option<&v1::CallActivity>) -> String {
+    let Some(call) = call else { return or_dash("") };
+    let time = |duration: Option<_>| duration_text(duration.and_then(convert::duration).unwrap_or_default());
+
+    let mut words = vec![call.method.clone()];
+    words.extend(call.keys.as_ref().map(|keys| keys_text(Some(keys), KEY_CHARS_MAX)));
+    words.push(time(call.duration));
+    if !call.stages.is_empty() {
+        let stages =
+            call.stages.iter().take(STAGES_MAX).map(|stage| format!("{} {}", stage.name, time(stage.duration)));
+        words.push(format!("({})", stages.collect::<Vec<_>>().join(", ")));
+    }
+    words.join(" ")
+}
+
+fn keys_text(keys: Option<&v1::ActiveKeys>, chars_max: usize) -> String {
+    match keys {
+        None => or_dash(""),
+        Some(keys) if keys.hidden => "(hidden)".to_owned(),
+        Some(keys) if keys.is_prefix => format!("{}*", cut(&keys.text, chars_max)),
+        Some(keys) => cut(&keys.text, chars_max),
+    }
+}
+
+fn rate_text(rate: f64) -> String {
+    if rate > 0.0 && rate < 10.0 { format!("{rate:.1}") } else { format!("{rate:.0}") }
+}

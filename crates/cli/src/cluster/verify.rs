@@ -1,0 +1,165 @@
+//! `understudy verify` and `understudy members reseed`.
+
+use std::time::Duration;
+
+use clap::Args;
+use indicatif::{BinaryBytes, ProgressBar};
+use serde_json::{Map, Value, json};
+use understudy_api::{convert, v1};
+use understudy_client::Client;
+
+use crate::args::{Output, Span};
+use crate::exit::Exit;
+use crate::output::{Grid, counted, duration_text, insert_bytes, one_line, position_text, report};
+
+/// JSON has the whole keys.
+const KEY_CHARS_MAX: usize = 80;
+
+#[derive(Debug, Args)]
+pub struct VerifyArgs {
+    /// How long to wait for a member that is behind; more than its delay includes a delayed standby [default: 10s]
+    #[arg(long, value_name = "DURATION")]
+    wait: Option<Span>,
+    /// Work only a twentieth of the time, as the scheduled verification does
+    #[arg(long)]
+    gentle: bool,
+}
+
+#[derive(Debug, Args)]
+pub struct ReseedArgs {
+    /// Name of the member; the primary first hands its role over
+    name: String,
+    /// Copy the data of this member [default: a member of the majority]
+    #[arg(long, value_name = "NAME")]
+    from: Option<String>,
+    /// End the seed; the member continues with its old data, unless the copy is complete
+    #[arg(long, conflicts_with = "from")]
+    cancel: bool,
+}
+
+pub async fn run(client: &Client, output: Output, args: VerifyArgs) -> anyhow::Result<Exit> {
+    let request =
+        v1::VerifyRequest { wait: args.wait.map(|wait| convert::duration_message(wait.0)), gentle: args.gentle };
+    let spinner = ProgressBar::new_spinner();
+    let mut keys = 0;
+    let mut bytes = 0;
+    let show = |progress: &v1::VerifyResponse| {
+        keys = progress.keys;
+        bytes = progress.bytes;
+        spinner.set_message(amount_text(keys, bytes));
+        spinner.tick();
+    };
+    let found = client.verify(request, show).await;
+    spinner.finish_and_clear();
+    let found = found?;
+
+    let mut json = serde_json::to_value(&found)?;
+    json["keys"] = keys.into();
+    json["bytes"] = bytes.into();
+    json["ranges"] = found.ranges.iter().map(range_json).collect();
+    report(output, &text(&found, &amount_text(keys, bytes)), &json)?;
+
+    Ok(match () {
+        () if found.difference.is_some() => Exit::Negative,
+        () if found.skipped.iter().any(|member| !member.expected) => Exit::Failed,
+        () => Exit::Done,
+    })
+}
+
+fn amount_text(keys: u64, bytes: u64) -> String {
+    format!("read {} ({})", counted(keys, "key"), BinaryBytes(bytes))
+}
+
+fn range_json(range: &v1::DifferingRange) -> Value {
+    let mut object = Map::new();
+    object.insert("system".to_owned(), range.system.into());
+    insert_bytes(&mut object, "first_key", &range.first_key);
+    insert_bytes(&mut object, "last_key", &range.last_key);
+    object.insert("keys".to_owned(), range.keys.into());
+    object.insert("groups".to_owned(), json!(range.groups));
+    object.into()
+}
+
+fn agreement_text(compared: &[String]) -> String {
+    match compared {
+        [only] => format!("no member to compare {only} with"),
+        _ => format!("the same data on {}", compared.join(", ")),
+    }
+}
+
+fn text(found: &v1::VerifyReport, amount: &str) -> String {
+    let mut text = format!("{amount} at {}: ", position_text(found.position));
+    if found.differing_keys == 0 {
+        text += &format!("{}\n", agreement_text(&found.compared));
+    } else {
+        text += &format!("the members differ in {}\n\n{}\n", counted(found.differing_keys, "key"), ranges_text(found));
+    }
+
+    for member in &found.skipped {
+        text += &format!("not compared: {} {}\n", member.name, one_line(&member.why));
+    }
+    if !found.not_recorded.is_empty() {
+        text += &format!("status does not show this result: {}\n", one_line(&found.not_recorded));
+    }
+    if let Some(difference) = &found.difference {
+        text += &format!("{}\n  -> {}\n", one_line(&difference.problem), one_line(&difference.advice));
+    }
+    text
+}
+
+fn ranges_text(found: &v1::VerifyReport) -> String {
+    let group = |group: &v1::AgreeingMembers| group.members.join(", ") + if group.absent { " (absent)" } else { "" };
+    let mut grid = Grid::new(&["FIRST KEY", "LAST KEY", ">KEYS", "MEMBERS THAT AGREE"]);
+    for range in &found.ranges {
+        let space = if range.system { "(system) " } else { "" };
+        let key = |key: &[u8]| format!("{space}{}", convert::escape(key, KEY_CHARS_MAX));
+        let groups: Vec<String> = range.groups.iter().map(group).collect();
+        grid.row(vec![key(&range.first_key), key(&range.last_key), range.keys.to_string(), groups.join(" | ")]);
+    }
+
+    match found.differing_keys.saturating_sub(found.ranges.iter().map(|range| range.keys).sum()) {
+        0 => grid.render(),
+        more => format!("{}and {}\n", grid.render(), counted(more, "later key")),
+    }
+}
+
+pub async fn reseed(client: &Client, output: Output, args: ReseedArgs) -> anyhow::Result<Exit> {
+    let ReseedArgs { name, from, cancel } = args;
+    let request = v1::ReseedRequest { name: name.clone(), from: from.unwrap_or_default(), cancel };
+    let sources = client.reseed_member(request).await?.sources;
+
+    let text = if cancel {
+        format!("{name} has no order to be seeded now\n")
+    } else {
+        format!(
+            "{name} copies the data of {}, and keeps its old data in damaged/; see understudy status\n",
+            sources.join(" or ")
+        )
+    };
+    report(output, &text, &json!({ "name": name, "sources": sources }))
+}
+
+/// The lines of `status`, with their names.
+pub fn status_lines(status: &v1::StatusResponse) -> Vec<(&'static str, String)> {
+    let mut lines = Vec::new();
+    if let Some(last) = &status.verification {
+        lines.push(match &last.difference {
+            Some(difference) => ("failing", format!("{}; see understudy verify", difference.problem)),
+            None => ("verified", verified_line(last, status)),
+        });
+    }
+    if !status.reseed.is_empty() {
+        lines.push(("reseed", status.reseed.clone()));
+    }
+    lines
+}
+
+fn verified_line(last: &v1::VerificationStatus, status: &v1::StatusResponse) -> String {
+    let seconds = status.time.zip(last.time).map_or(0, |(now, then)| now.seconds.saturating_sub(then.seconds));
+    let age = duration_text(Duration::from_secs(seconds.max(1).unsigned_abs()));
+    let mut line = format!("{age} ago: {}", agreement_text(&last.compared));
+    if !last.missed.is_empty() {
+        line += &format!("; not compared: {}", last.missed.join(", "));
+    }
+    line
+}

@@ -1,0 +1,87 @@
+//! `understudy undo` and `understudy changes`.
+
+pub mod args;
+pub mod changes;
+mod report;
+
+use std::time::Duration;
+
+use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
+use understudy_api::v1;
+use understudy_client::{Client, ClientError, ReadOptions};
+
+use self::args::UndoArgs;
+use self::report::Report;
+use crate::args::{Moment, Output};
+use crate::exit::Exit;
+use crate::output::{one_line, print_note};
+
+/// Calls in a row that may break off without reaching a further key.
+const FRUITLESS_CALLS_MAX: u32 = 5;
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
+
+pub async fn run(client: &Client, output: Output, args: UndoArgs) -> anyhow::Result<Exit> {
+    let mut selection = args.filter.selection(args.commit.map(Moment::Position).or(args.since))?;
+    selection.series = args.series;
+    if args.commit.is_some() && !args.series {
+        selection.until = selection.since;
+    } else if selection.until.is_none() {
+        // A call after a failover must not select what was written meanwhile.
+        let now = client.find_position(None, ReadOptions::linearizable()).await?;
+        selection.until = Some(Moment::Position(now).into());
+    }
+
+    let mut report = Report::new(output, selection, args.apply, args.all_keys);
+    if let Err(error) = complete(client, &mut report).await {
+        return Err(match report.command().filter(|_| args.apply) {
+            Some(command) => error.context(format!("the undo has not finished; `{command}` continues it")),
+            None => error,
+        });
+    }
+    if let (Some(commit), None) = (args.commit, report.command()) {
+        anyhow::bail!("no commit at {} has written a selected key; `understudy changes` lists the commits", commit.lsn);
+    }
+    report.finish()
+}
+
+/// Repeats the call until one reaches the end.
+async fn complete(client: &Client, report: &mut Report) -> anyhow::Result<()> {
+    let mut fruitless = 0;
+    loop {
+        let keys_before = report.keys();
+        let mut messages = client.undo_changes(report.request()).await?;
+        let bar = progress_bar();
+        let error = loop {
+            match messages.next().await {
+                Ok(Some(message)) => {
+                    show_progress(&bar, message.progress.as_ref());
+                    bar.suspend(|| report.note(message))?;
+                }
+                Ok(None) => return Ok(()),
+                Err(error) => break error,
+            }
+        };
+        drop((bar, messages));
+
+        fruitless = if report.keys() > keys_before { 0 } else { fruitless + 1 };
+        if !matches!(error, ClientError::Unavailable { .. }) || fruitless == FRUITLESS_CALLS_MAX {
+            return Err(error.into());
+        }
+        print_note(format!("note: continuing after an interruption: {error}"));
+        tokio::time::sleep(RETRY_PAUSE).await;
+    }
+}
+
+/// It is shown on standard error, if that is a terminal, until it is dropped.
+fn progress_bar() -> ProgressBar {
+    let style = ProgressStyle::with_template("{bar:30} {percent:>3}%  {msg}").expect("the template is well-formed");
+    ProgressBar::new(1).with_style(style).with_finish(ProgressFinish::AndClear)
+}
+
+fn show_progress(bar: &ProgressBar, progress: Option<&v1::UndoProgress>) {
+    if let Some(progress) = progress {
+        bar.set_message(one_line(&progress.phase));
+        bar.set_length(progress.total.max(1));
+        bar.set_position(progress.done);
+    }
+}

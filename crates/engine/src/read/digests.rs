@@ -1,0 +1,68 @@
+//! Digests of keys, by which members compare their data.
+//!
+//! A digest covers what a read returns, which depends only on the WAL (INV-ORDER). Old versions, tombstones and request ids are left
+//! out, because each node removes them at its own time.
+
+use bytes::Bytes;
+use understudy_store::{KeyRange, PageLimit, Scan, ScanEntry, Space};
+use understudy_types::Lsn;
+
+use crate::engine::Engine;
+use crate::error::ReadError;
+
+const PAGE: PageLimit = PageLimit { entries_max: 4_096, bytes_max: 1 << 20 };
+
+#[derive(Debug)]
+pub struct DigestPage {
+    /// Each key with its digest, in ascending order.
+    pub digests: Vec<(Bytes, u128)>,
+    /// The size of the keys and their values.
+    pub bytes: u64,
+    /// Where the next page begins. Nodes with the same data may end their pages at different keys.
+    pub next: Option<Bytes>,
+}
+
+impl Engine {
+    /// Reads the first page of `range`. Blocks on IO.
+    pub fn digests(&self, space: Space, range: KeyRange, at: Lsn) -> Result<DigestPage, ReadError> {
+        let scan = Scan { space, ..Scan::new(range, PAGE) };
+        let page = self.read_snapshot(at, |snapshot| Ok(snapshot.scan_uncached(&scan)?))?;
+
+        let bytes = page.entries.iter().map(|entry| (entry.key.len() + entry.value.len()) as u64).sum();
+        let mut buffer = Vec::new();
+        let digests = page.entries.iter().map(|entry| (entry.key.clone(), digest(entry, &mut buffer))).collect();
+        Ok(DigestPage { digests, bytes, next: page.next })
+    }
+}
+
+/// Members with different binaries compare these digests, so the hashed bytes must never change.
+fn digest(entry: &ScanEntry, buffer: &mut Vec<u8>) -> u128 {
+    let ScanEntry { key, value, version, meta } = entry;
+    buffer.clear();
+    buffer.extend_from_slice(&(key.len() as u64).to_le_bytes());
+    buffer.extend_from_slice(key);
+    buffer.extend_from_slice(&version.timeline.get().to_le_bytes());
+    buffer.extend_from_slice(&version.lsn.get().to_le_bytes());
+    meta.encode(buffer);
+    buffer.extend_from_slice(value);
+
+    u128::from_le_bytes(*blake3::hash(buffer).as_bytes().first_chunk().expect("a hash has 32 bytes"))
+}
+
+#[cfg(test)]
+mod tests {
+    use understudy_types::{Position, TimelineId};
+    use understudy_wal::{Expiry, KeyMeta};
+
+    use super::*;
+
+    #[test]
+    fn the_hashed_bytes_are_fixed_and_include_the_version_and_the_metadata() {
+        let version = Position::new(TimelineId::new(2), Lsn::new(3));
+        let meta = KeyMeta { expiry: Expiry::At(4), ..KeyMeta::default() };
+        let entry = ScanEntry { key: "k".into(), value: "v".into(), version, meta };
+
+        let expected = blake3::hash(b"\x01\0\0\0\0\0\0\0k\x02\0\0\0\x03\0\0\0\0\0\0\0\x02\x04\0\0\0\0\0\0\0v");
+        assert_eq!(digest(&entry, &mut vec![9]).to_le_bytes(), expected.as_bytes()[..16]);
+    }
+}

@@ -1,0 +1,145 @@
+//! The setting `auto_join`: one command creates a cluster, joins it, and returns to it.
+//!
+//! ```text
+//! empty and listed -> all listed nodes are empty, and no member calls -> create the cluster,
+//!        |                                                               or restore and start again
+//!        v a cluster exists
+//! ask the members whenever this node is not one -> added, or in place of a lost member
+//!                                               -> removed and admitted again: set the data aside, start again
+//! ```
+//!
+//! A process that has seen a cluster never creates one (INV-IDENTITY). The asked member decides with
+//! [`understudy_rules::members::joining`].
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use tokio::time::sleep;
+use understudy_backup::restore::Request;
+use understudy_rules::settings::{Settings, apply_changes};
+use understudy_types::{WatchExt, run_blocking};
+
+use super::{RETRY_INTERVAL, Refusal, ask_all, describe_added};
+use crate::directory::{former, staging};
+use crate::error::NodeError;
+use crate::mesh::bootstrap::Founder;
+use crate::node::NodeHandles;
+
+const RESTORE_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+
+#[derive(Debug, Clone)]
+pub struct AutoJoin {
+    /// The setting `auto_replace`.
+    pub replaces: bool,
+    /// `None` on a node that could not be the first primary.
+    pub restore: Option<InitialRestore>,
+}
+
+/// Where the data of a new cluster comes from.
+#[derive(Debug, Clone)]
+pub struct InitialRestore {
+    pub request: Request,
+    /// The cluster settings that were given to the server, by name.
+    pub given_settings: BTreeMap<String, String>,
+}
+
+impl InitialRestore {
+    /// The settings of the new cluster: the given ones override the `restored` ones.
+    pub(crate) fn settings(&self, restored: &Settings) -> Result<Settings, NodeError> {
+        apply_changes(restored, &self.given_settings).map_err(|errors| {
+            let errors: Vec<String> = errors.iter().map(ToString::to_string).collect();
+            NodeError::Failed(format!("the given cluster settings do not fit the restored ones: {}", errors.join("; ")))
+        })
+    }
+}
+
+/// Runs beside the agent. Returns when the server must start again, because its data directory changes. `is_restored` means that
+/// the directory has restored data, for which no cluster has been created yet.
+pub(crate) async fn run(node: &NodeHandles, is_restored: bool) -> Result<(), NodeError> {
+    let data_dir = node.config.data_dir.clone();
+    let dir = data_dir.clone();
+    let former_peers = run_blocking(move || former::peers(&dir)).await?;
+
+    // No member calls a removed node, so only its directory tells it that the cluster exists.
+    if is_restored || (former_peers.is_empty() && node.config.initial_cluster.contains_key(&node.config.name)) {
+        let mut founder = Founder::new(node, is_restored);
+        match node.config.restore() {
+            Some(restore) if !is_restored => {
+                if restore_in_turn(node, &mut founder, &restore.request).await {
+                    tracing::info!("restored the data, so this server starts again to create the cluster");
+                    return Ok(run_blocking(move || staging::commit(&data_dir)).await?);
+                }
+            }
+            Some(_) | None => founder.initialize_raft().await,
+        }
+    }
+    if let Err(error) = staging::discard(&data_dir).await {
+        tracing::warn!(%error, "cannot remove a restore that is not needed any more");
+    }
+
+    ask_until_readmitted(node, &former_peers).await?;
+    tracing::info!("the name of this removed node is admitted again, so this server starts again as a new node");
+    let me = node.me.node_id;
+    let peers = known_addresses(node, &former_peers);
+    Ok(run_blocking(move || former::begin(&data_dir, me, &peers)).await?)
+}
+
+/// Returns whether the data is restored, and this node must create the cluster with it.
+async fn restore_in_turn(node: &NodeHandles, founder: &mut Founder<'_>, request: &Request) -> bool {
+    while founder.wait_for_turn().await.is_some() {
+        node.report_waiting_to_join(format!("this node restores the data of the new cluster from {}", request.url));
+        match staging::restore(&node.config.data_dir, request).await {
+            // A member of an existing cluster may have called meanwhile.
+            Ok(()) => return founder.wait_for_turn().await.is_some(),
+            Err(error) => {
+                let why = format!("cannot restore from {}: {error}", request.url);
+                tracing::error!(%why, "no cluster was created; trying again");
+                node.set_waiting_for(Some(why));
+            }
+        }
+        sleep(RESTORE_RETRY_INTERVAL).await;
+    }
+    false
+}
+
+/// Asks to join whenever this node is not a member. Returns when it is a former member whose name is admitted again.
+async fn ask_until_readmitted(node: &NodeHandles, former_peers: &[String]) -> Result<(), NodeError> {
+    let mut logged = String::new();
+    loop {
+        sleep(RETRY_INTERVAL).await;
+        if node.view.with(|view| view.is_member) {
+            continue;
+        }
+
+        let answer = ask_all(node, &known_addresses(node, former_peers)).await;
+        let is_empty = node.control.is_pristine();
+        let why = match answer {
+            Ok(answer) if answer.set_data_aside => return Ok(()),
+            Ok(answer) => describe_added(&answer),
+            Err(Refusal::Forever(why)) if is_empty => return Err(NodeError::CannotJoin { why }),
+            Err(Refusal::ForNow(why)) if why.is_empty() => "no other member is known yet".to_owned(),
+            Err(Refusal::ForNow(why) | Refusal::Forever(why)) => why,
+        };
+
+        // Once the node has a Raft log, the agent describes it in `status`.
+        if is_empty {
+            node.report_waiting_to_join(why);
+        } else if why != logged {
+            tracing::info!(reason = %why, "waiting to become a member");
+            logged = why;
+        }
+    }
+}
+
+/// The cluster may have outgrown the configured addresses. Members that have called come first, because they are known to run.
+fn known_addresses(node: &NodeHandles, former_peers: &[String]) -> Vec<String> {
+    let config = &node.config;
+    let mut addresses = Vec::from_iter(node.mesh.strangers.addresses());
+    addresses.extend(config.initial_cluster.values().chain(&config.join).cloned());
+    addresses.extend(node.control.state().get().state.members.values().map(|member| member.address.clone()));
+    addresses.extend_from_slice(former_peers);
+
+    let mut seen = BTreeSet::from([config.address.clone()]);
+    addresses.retain(|address| seen.insert(address.clone()));
+    addresses
+}

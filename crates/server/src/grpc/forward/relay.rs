@@ -1,0 +1,225 @@
+//! Lets a client that reaches only this node call every member. The client names the member in [`MEMBER_HEADER`].
+//!
+//! | call | what this node does |
+//! |---|---|
+//! | of applications | serves it; if the named member is the primary, it forwards as for any other client |
+//! | `Access`, health and reflection | serves it, so no password is passed on |
+//! | any other | streams it to the peer port of the member, without decoding or repeating it |
+//!
+//! The member checks the caller and counts the request against its budget, as if the client had connected there (INV-ACCESS).
+
+mod answer;
+mod receiver;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use futures::FutureExt;
+use futures::future::{BoxFuture, Either};
+use http::request::Parts;
+use http::{Request, Response};
+use parking_lot::Mutex;
+use tokio::sync::{Semaphore, watch};
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+use tonic::body::Body;
+use tonic::metadata::MetadataMap;
+use tower::{Layer, Service};
+use understudy_api::error::RpcError;
+use understudy_api::forwarding::{MEMBER_HEADER, NO_FORWARD_HEADER, THE_PRIMARY};
+use understudy_api::internal::Forwarder;
+use understudy_front::caller::{failing_body, undetermined};
+use understudy_front::starting::APPLICATION_CALLS;
+use understudy_member::node::NodeHandles;
+use understudy_member::view::NodeView;
+use understudy_net::dial::{CONNECTION_WINDOW_BYTES, describe};
+use understudy_net::member_channel::is_turned_away;
+use understudy_net::{DialError, Dialer, MemberChannel};
+use understudy_rules::access::{Caller, Need};
+use understudy_rules::state::Member;
+use understudy_types::text::causes;
+use understudy_types::{NodeId, WatchExt};
+
+use self::answer::Answer;
+pub use self::receiver::Relayed;
+use super::link::TUNING;
+use super::peer::credentials_to_wire;
+
+const OPERATION: &str = "a call for another member";
+/// Precedes the path on the peer port. An older server must not take the call for one that a member makes in its own name.
+const SERVICE_NAME: &str = "understudy.internal.v1.Relay";
+/// The number of calls that a node relays at the same time.
+const CALLS_MAX: usize = 128;
+/// Clients that do not read can never fill the window of a connection, so they delay no other call.
+const WINDOW_BYTES: u32 = CONNECTION_WINDOW_BYTES / CALLS_MAX as u32;
+
+fn is_relayable(path: &str) -> bool {
+    let Some(call) = path.strip_prefix("/understudy.v1.") else { return false };
+    !call.starts_with("Access/") && !APPLICATION_CALLS.iter().any(|service| call.starts_with(service))
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum Route {
+    Serve,
+    /// Serve it, with forwarding to the primary.
+    Forward,
+    Relay(NodeId),
+    Refuse(&'static str),
+}
+
+/// A call that can be relayed is never served by another node than the named one: it may be the order to stop.
+fn route(view: &NodeView, wanted: &str, path: &str) -> Route {
+    let primary = view.primary().map(|(id, ..)| id);
+    let target = match wanted {
+        THE_PRIMARY => primary.filter(|_| view.forwards()).or(Some(view.me)),
+        name => name.parse().ok().and_then(|name| view.cluster.member_named(&name)),
+    };
+
+    match (target, is_relayable(path)) {
+        (Some(id), _) if id == view.me => Route::Serve,
+        (Some(_), false) if target == primary => Route::Forward,
+        (_, false) => Route::Serve,
+        (_, true) if !view.forwards() => Route::Refuse("only a member with forward_to_primary=on relays calls"),
+        (Some(id), true) => Route::Relay(id),
+        (None, true) => Route::Refuse("it knows no member of that name"),
+    }
+}
+
+struct Relay {
+    view: watch::Receiver<Arc<NodeView>>,
+    dialer: Dialer,
+    /// By member and peer address.
+    channels: Mutex<BTreeMap<(NodeId, String), MemberChannel>>,
+    calls: Arc<Semaphore>,
+    stop: CancellationToken,
+}
+
+impl Relay {
+    async fn send(&self, view: &NodeView, to: NodeId, head: &Parts, body: Body) -> Result<Response<Body>, Status> {
+        let request = peer_request(view, head, body)?;
+        let busy = |_| RpcError::node_busy(OPERATION, CALLS_MAX, "such calls are open");
+        let permit = Arc::clone(&self.calls).try_acquire_owned().map_err(busy)?;
+
+        let member = &view.cluster.members[&to];
+        let name = &member.name;
+        let not_sent = |why: String| RpcError::not_ready(OPERATION, &format!("it does not reach {name}: {why}"));
+        let mut channel = self.channel(view, to, member).map_err(|error| not_sent(error.to_string()))?;
+
+        let response = channel.call(request).await.map_err(|error| {
+            let status = Status::from_error(error.into());
+            if causes(&status).any(|cause| cause.is::<tonic::ConnectError>()) {
+                not_sent(describe(&status)).into()
+            } else {
+                Status::unavailable(format!("{name} did not answer the relayed call: {}", describe(&status)))
+            }
+        })?;
+        match Status::from_header_map(response.headers()) {
+            Some(status) if is_turned_away(&status) && status.code() != tonic::Code::Unimplemented => {
+                Err(not_sent(describe(&status)).into())
+            }
+            Some(_) | None => Ok(response.map(|body| Body::new(Answer::new(body, permit, self.stop.clone())))),
+        }
+    }
+
+    fn channel(&self, view: &NodeView, id: NodeId, member: &Member) -> Result<MemberChannel, DialError> {
+        let mut channels = self.channels.lock();
+        channels.retain(|(id, address), _| view.cluster.members.get(id).is_some_and(|it| it.address == *address));
+
+        let key = (id, member.address.clone());
+        if let Some(channel) = channels.get(&key) {
+            return Ok(channel.clone());
+        }
+        let channel = MemberChannel::new(&self.dialer.to_member(id, &member.name), &member.address, &TUNING)?;
+        channels.insert(key, channel.clone());
+        Ok(channel)
+    }
+}
+
+/// Adds what this node has verified about the client. A caller without a user gets no further.
+fn peer_request(view: &NodeView, head: &Parts, body: Body) -> Result<Request<Body>, RpcError> {
+    let Some(caller @ Caller::Client(credentials)) = head.extensions.get::<Caller>() else {
+        return Err(undetermined());
+    };
+    view.authorize(caller, OPERATION, Need::Discovery)?;
+
+    let cluster = &view.cluster;
+    let me =
+        Forwarder { system_id: cluster.system_id.get(), node_id: view.me.get(), timeline: cluster.timeline().get() };
+    let mut metadata = MetadataMap::from_headers(head.headers.clone());
+    credentials_to_wire(me, credentials).insert_into(&mut metadata);
+
+    let request = Request::post(format!("/{SERVICE_NAME}{}", head.uri.path())).version(head.version).body(body);
+    let mut request = request.map_err(|error| RpcError::invalid_argument(error.to_string()))?;
+    *request.headers_mut() = metadata.into_headers();
+    Ok(request)
+}
+
+/// Belongs inside the layer that finds the caller.
+#[derive(Clone)]
+pub struct RelayLayer(Arc<Relay>);
+
+impl RelayLayer {
+    /// `stop` is that of the client port.
+    pub fn new(node: &NodeHandles, stop: CancellationToken) -> Self {
+        Self(Arc::new(Relay {
+            view: node.view.subscribe(),
+            dialer: node.machine.dialer.clone().with_stream_window(WINDOW_BYTES),
+            channels: Mutex::default(),
+            calls: Arc::new(Semaphore::new(CALLS_MAX)),
+            stop,
+        }))
+    }
+}
+
+impl<S> Layer<S> for RelayLayer {
+    type Service = Relaying<S>;
+
+    fn layer(&self, inner: S) -> Relaying<S> {
+        Relaying { inner, relay: Arc::clone(&self.0) }
+    }
+}
+
+#[derive(Clone)]
+pub struct Relaying<S> {
+    inner: S,
+    relay: Arc<Relay>,
+}
+
+impl<S> Service<Request<Body>> for Relaying<S>
+where
+    S: Service<Request<Body>, Response = Response<Body>, Future: Send> + Clone + Send + 'static,
+{
+    type Response = Response<Body>;
+    type Error = S::Error;
+    type Future = Either<S::Future, BoxFuture<'static, Result<Response<Body>, S::Error>>>;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
+        self.inner.poll_ready(context)
+    }
+
+    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
+        let Some(wanted) = request.headers().get(MEMBER_HEADER) else { return Either::Left(self.inner.call(request)) };
+
+        let view = self.relay.view.get();
+        match route(&view, wanted.to_str().unwrap_or_default(), request.uri().path()) {
+            Route::Serve => {}
+            Route::Forward => drop(request.headers_mut().remove(NO_FORWARD_HEADER)),
+            Route::Refuse(why) => *request.body_mut() = failing_body(RpcError::not_ready(OPERATION, why).into()),
+            Route::Relay(to) => {
+                let relay = Arc::clone(&self.relay);
+                let unpolled = self.inner.clone();
+                let mut inner = std::mem::replace(&mut self.inner, unpolled);
+                let (head, body) = request.into_parts();
+                let answer = async move {
+                    match relay.send(&view, to, &head, body).await {
+                        Ok(response) => Ok(response),
+                        Err(status) => inner.call(Request::from_parts(head, failing_body(status))).await,
+                    }
+                };
+                return Either::Right(answer.boxed());
+            }
+        }
+        Either::Left(self.inner.call(request))
+    }
+}
