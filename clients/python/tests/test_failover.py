@@ -141,6 +141,10 @@ def test_one_address_is_enough(understudy_cluster):
 
         command("config", "set", "forward_to_primary=on")
         assert staying.increment("n") == 2
+        staying.create_slot("copy")
+        staying.put("k", "relayed")
+        with staying.consume("copy") as consumer:
+            assert next(consumer).changes[0].value == b"relayed"
         cluster.kill_primary()
         assert staying.increment("n") == 3
         assert finding.increment("n") == 4

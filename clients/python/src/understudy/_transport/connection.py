@@ -71,6 +71,9 @@ class Connection:
     def _start(self, kind: Any, method: str, request: bytes, headers: Headers, timeout: float | None) -> Any:
         if self.is_closed:
             raise Unavailable(f"the connection to {self._address} was closed")
+        if method.startswith("Slots/"):
+            # A node that forwards passes these calls on only if it is asked to.
+            headers = [*headers, ("understudy-member", "@primary")]
         try:
             if method not in self._methods:
                 self._methods[method] = kind(f"/understudy.v1.{method}", None, messages_of(method)[1].FromString)
