@@ -10,17 +10,19 @@ ARG RUNTIME_BASE=debian:bookworm-slim
 # The image without the binary. `cargo xtask image` builds only this stage, and adds the binary of its own machine. It comes
 # first, because the classic builder runs all stages before its target.
 FROM ${RUNTIME_BASE} AS runtime
+# Group 0 may write to the volume, because OpenShift and others run an image as any user of that group.
 RUN packages="ca-certificates libstdc++6 tini" \
     && { dpkg --status $packages > /dev/null 2>&1 \
         || { apt-get update && apt-get install --yes --no-install-recommends $packages && rm -rf /var/lib/apt/lists/*; }; } \
-    && install --directory --owner 10001 --group 10001 /var/lib/understudy
+    && install --directory --owner 10001 --group 0 --mode 770 /var/lib/understudy
 USER 10001:10001
 VOLUME /var/lib/understudy
 WORKDIR /var/lib/understudy
 EXPOSE 2379 7400 7480 7500
 ENV UNDERSTUDY_ENDPOINTS=127.0.0.1:7400
-# `ping` asks only this node, and succeeds if the node answers: with or without a primary, TLS or users.
-HEALTHCHECK --interval=5s --timeout=4s --start-period=30s --retries=3 CMD ["understudy", "ping"]
+# `ping` asks only this node, and succeeds if the node answers: with or without a primary, TLS or users. It is not
+# stricter, because Swarm resolves only the names of healthy containers, and nodes need these names to form a cluster.
+HEALTHCHECK --interval=5s --timeout=8s --start-period=30s --retries=3 CMD ["understudy", "ping", "--timeout", "4s"]
 STOPSIGNAL SIGTERM
 # tini passes signals on, and reaps the processes that archive_command and on_role_change leave behind. With -s, it also works
 # below `docker run --init`.

@@ -14,6 +14,8 @@ x-node: &node
   restart: unless-stopped
   # The primary finishes what it has; a standby needs less.
   stop_grace_period: 90s
+  # Unlike the check of the image, this one fails on a node that has lost its volume.
+  healthcheck: {test: [CMD, understudy, ping, --settled, --timeout, 4s]}
   networks: [cluster]
   environment:
     # Every node takes every request. This is the first value of a cluster setting: see docs/guide/any-node.md.
@@ -57,9 +59,9 @@ services:
     volumes: [{type: volume, source: c, target: /var/lib/understudy}]
 
 volumes:
-  a:
-  b:
-  c:
+  a: {name: "${COMPOSE_VOLUME_PREFIX:-docker}_a"}
+  b: {name: "${COMPOSE_VOLUME_PREFIX:-docker}_b"}
+  c: {name: "${COMPOSE_VOLUME_PREFIX:-docker}_c"}
 
 networks:
   cluster:

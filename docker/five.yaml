@@ -9,6 +9,7 @@ x-node: &node
   image: ${UNDERSTUDY_IMAGE:-understudy:dev}
   restart: unless-stopped
   stop_grace_period: 90s
+  healthcheck: {test: [CMD, understudy, ping, --settled, --timeout, 4s]}
   networks: [cluster]
   environment:
     UNDERSTUDY_CONSOLE_SHOWS_DATA: ${UNDERSTUDY_CONSOLE_SHOWS_DATA:-false}
@@ -32,5 +33,5 @@ services:
     volumes: [{type: volume, source: e, target: /var/lib/understudy}]
 
 volumes:
-  d:
-  e:
+  d: {name: "${COMPOSE_VOLUME_PREFIX:-docker}_d"}
+  e: {name: "${COMPOSE_VOLUME_PREFIX:-docker}_e"}

@@ -40,4 +40,4 @@ services:
     ports: ["127.0.0.1:16686:16686"]
 
 volumes:
-  prometheus:
+  prometheus: {name: "${COMPOSE_VOLUME_PREFIX:-docker}_prometheus"}

@@ -13,6 +13,7 @@ x-node: &node
     UNDERSTUDY_TLS_CRL: /etc/understudy/tls/ca.crl
     UNDERSTUDY_TLS_CERT: /etc/understudy/tls/node.crt
     UNDERSTUDY_TLS_KEY: /etc/understudy/tls/node.key
+    UNDERSTUDY_INITIAL_ADMIN: admin
 
 x-tool: &tool
   image: ${UNDERSTUDY_IMAGE:-understudy:dev}
@@ -56,25 +57,22 @@ services:
   c:
     <<: *node
     volumes: [{type: volume, source: tls-c, target: /etc/understudy/tls, read_only: true}]
-  # Adds the admin and turns access control on. Until it has succeeded, everybody who can connect may do everything.
+  # Ends when all nodes are settled, and fails if the volumes have an open cluster.
   setup:
     <<: *tool
     depends_on: [a, b, c]
-    restart: on-failure
     entrypoint: [sh, -ec]
     command:
       - |
-        if understudy whoami --timeout 60s | grep '^access control  *on'; then exit; fi
-        for node in a b c; do understudy status --wait-for $$node --timeout 60s > /dev/null; done
-        understudy user list | grep '^admin ' || understudy user add admin --role admin --no-password
-        understudy access enable
+        understudy ping --settled --timeout 120s
+        understudy whoami | grep '^access control  *on'
   # Runs one command as the admin.
   admin:
     <<: *tool
     profiles: [tools]
 
 volumes:
-  ca:
-  tls-a:
-  tls-b:
-  tls-c:
+  ca: {name: "${COMPOSE_VOLUME_PREFIX:-docker}_ca"}
+  tls-a: {name: "${COMPOSE_VOLUME_PREFIX:-docker}_tls-a"}
+  tls-b: {name: "${COMPOSE_VOLUME_PREFIX:-docker}_tls-b"}
+  tls-c: {name: "${COMPOSE_VOLUME_PREFIX:-docker}_tls-c"}

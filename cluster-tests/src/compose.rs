@@ -66,7 +66,8 @@ impl Compose {
 
     /// The environment variables that make `docker-compose` use this project and its ports.
     pub fn environment(&self) -> Vec<(String, String)> {
-        let mut environment = vec![("COMPOSE_PROJECT_NAME".to_owned(), self.project.clone())];
+        let names = ["COMPOSE_PROJECT_NAME", "COMPOSE_VOLUME_PREFIX"];
+        let mut environment = names.map(|name| (name.to_owned(), self.project.clone())).to_vec();
         let (grpc, http) = self.ports.split_at(self.nodes.len());
         for (name, (grpc, http)) in self.nodes.iter().zip(grpc.iter().zip(http)) {
             let name = name.to_uppercase();

@@ -132,9 +132,26 @@ fn the_image_has_certificates_and_runs_the_demo() -> Result<()> {
     };
     in_image(&["--entrypoint", "test"], &["-s", "/etc/ssl/certs/ca-certificates.crt"])?;
     in_image(&["--entrypoint", "grep"], &["rocksdb/LICENSE", "/usr/share/doc/understudy/THIRD-PARTY-LICENSES"])?;
+    in_image(&["--user", "12345:0", "--entrypoint", "touch"], &["/var/lib/understudy/file"])?;
     // Like a machine that is not Debian, the container has no list of packages.
     let shown = in_image(&["--tmpfs", "/var/lib/dpkg"], &["demo"])?;
     ensure!(shown.contains("orders.jsonl") && shown.contains("byte-identical on all nodes"), "{shown}");
+    Ok(())
+}
+
+#[test]
+fn the_volumes_keep_the_names_under_which_clusters_have_their_data() -> Result<()> {
+    if Compose::prepared("names")?.is_none() {
+        return Ok(());
+    }
+
+    for (project, volume) in [(None, "name: docker_a"), (Some("shop"), "name: shop_a")] {
+        let mut command = Command::new("docker-compose");
+        command.args(["--file", "docker/compose.yaml", "config"]).current_dir(workspace());
+        command.env_remove("COMPOSE_PROJECT_NAME").envs(project.map(|name| ("COMPOSE_PROJECT_NAME", name)));
+        let shown = run(&mut command)?;
+        ensure!(shown.contains(volume), "{shown}");
+    }
     Ok(())
 }
 
@@ -195,6 +212,8 @@ async fn a_standbys_volume_is_removed() -> Result<()> {
     case.compose.compose(&["up", "-d", "--no-recreate", lost])?;
     // Both the node itself and `status` name the command that the operator must run.
     wait_for_replace_command(&case.compose, &case.scenario.cluster.client(lost, CLIENT_TIMEOUT), lost).await?;
+    let check = case.compose.compose(&["exec", "-T", lost, "understudy", "ping", "--settled"]);
+    ensure!(check.is_err(), "the health check succeeds without the volume");
     let all = NODES.map(|name| case.compose.address(name)).join(",");
     let shown = understudy(&all, &["status"])?;
     ensure!(shown.contains(&format!("run: understudy members replace {lost}")), "{shown}");
