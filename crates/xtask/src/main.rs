@@ -12,6 +12,7 @@ mod dist;
 mod docker;
 mod files;
 mod image;
+mod kubernetes;
 mod licenses;
 mod metadata;
 mod mutants;
@@ -78,6 +79,15 @@ enum Task {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         options: Vec<OsString>,
     },
+    /// Install the chart on a real Kubernetes, and kill, upgrade, scale and restore it under a writer; needs root.
+    ///
+    /// All options are passed to the test; `cargo xtask kubernetes --help` lists them.
+    #[command(disable_help_flag = true)]
+    Kubernetes {
+        /// Options of the test.
+        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+        options: Vec<OsString>,
+    },
     /// Check that the simulation notices a missing safety rule: removes one after the other in a copy of the workspace.
     Mutants,
     /// Feed mutated input to parsers; fails if one panics or needs too much memory.
@@ -139,6 +149,7 @@ fn main() -> Result<ExitCode> {
             prerequisites::for_building()?;
             simulate(&options)
         }
+        Task::Kubernetes { options } => kubernetes::run(&options),
         Task::Mutants => {
             prerequisites::for_building()?;
             mutants::run()

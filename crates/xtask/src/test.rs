@@ -12,7 +12,7 @@ use self::report::Steps;
 use self::selection::Selection;
 use crate::docker::Docker;
 use crate::prerequisites::{self, answers, etcd, from_conda_forge, tools_dir};
-use crate::{cargo, console, files, image, package, python, releases, tidy};
+use crate::{cargo, console, files, image, kubernetes, package, python, releases, tidy};
 
 /// Allows the tests that need root or other programs; see `understudy_testkit::requires`.
 const ALL_TESTS: &str = "UNDERSTUDY_ALL_TESTS";
@@ -150,6 +150,8 @@ fn provide_programs(tests: &mut Command) -> Result<()> {
         ("UNDERSTUDY_MINIO", prerequisites::minio()?),
         ("UNDERSTUDY_ETCD_3_5", etcd::version_3_5()),
         ("UNDERSTUDY_KUBE_APISERVER", etcd::kube_apiserver()?),
+        ("UNDERSTUDY_HELM", kubernetes::helm()?),
+        ("UNDERSTUDY_KUBERNETES", optional("the test on a kubelet", kubernetes::install())?.map(Into::into)),
         ("UNDERSTUDY_PATRONI", etcd::patroni()?),
         ("UNDERSTUDY_POSTGRES", prerequisites::postgres()?),
         ("UNDERSTUDY_CHROMIUM", optional("the tests of the console", console::install())?),

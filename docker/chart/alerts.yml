@@ -1,0 +1,108 @@
+# Alerts for Prometheus. `page` needs somebody now, `ticket` this week.
+groups:
+  - name: understudy
+    rules:
+      - alert: UnderstudyNoWrites
+        expr: max(understudy_writable) == 0 or absent(understudy_writable)
+        for: 30s
+        labels: {severity: page}
+        annotations: {summary: "The cluster accepts no writes", what_to_do: "understudy why"}
+      - alert: UnderstudyNodeDown
+        expr: up{job="understudy"} == 0
+        for: 2m
+        labels: {severity: page}
+        annotations: {summary: "{{ $labels.instance }} does not answer", what_to_do: "Start it, or replace it: docs/operate/members.md"}
+      - alert: UnderstudyMemberOut
+        expr: avg by (member) (sum by (instance, member) (understudy_member_state{state=~"unreachable|stays_out"})) >= 0.5
+        for: 2m
+        labels: {severity: page}
+        annotations: {summary: "{{ $labels.member }} does not take part", what_to_do: "understudy doctor"}
+      - alert: UnderstudyMemberHandicapped
+        expr: max by (member, handicap) (understudy_member_handicap{handicap=~"applier_stalled|behind_in_raft|unreachable"}) == 1
+        for: 2m
+        labels: {severity: page}
+        annotations: {summary: "{{ $labels.member }} runs, but is not healthy: {{ $labels.handicap }}", what_to_do: "understudy doctor"}
+      - alert: UnderstudyDataDiffers
+        expr: max by (member) (understudy_verify_differs) == 1
+        labels: {severity: page}
+        annotations: {summary: "The data of {{ $labels.member }} differs from that of other members", what_to_do: "understudy verify"}
+      - alert: UnderstudyNoSyncStandby
+        expr: max(understudy_sync_standbys and on (instance) understudy_role{role="primary"} == 1) == 0
+        for: 5m
+        labels: {severity: page}
+        annotations: {summary: "Only the primary has the last commits", what_to_do: "understudy sync"}
+      - alert: UnderstudyFailoverPaused
+        expr: max(understudy_failover_paused) == 1
+        for: 1h
+        labels: {severity: ticket}
+        annotations: {summary: "A failed primary would not be replaced", what_to_do: "After the maintenance: understudy resume"}
+      - alert: UnderstudyCommitsWait
+        expr: max(understudy_commits_waiting_oldest_seconds) > 5
+        for: 30s
+        labels: {severity: page}
+        annotations: {summary: "Commits wait for standbys", what_to_do: "understudy sync waiting"}
+      - alert: UnderstudyPreparedTransactionOld
+        expr: max(understudy_prepared_oldest_seconds) > 600
+        labels: {severity: page}
+        annotations: {summary: "A prepared transaction is not finished, so its keys cannot be written", what_to_do: "understudy prepared list"}
+      - alert: UnderstudyDiskNearlyFull
+        expr: min by (member) (understudy_member_disk_free_bytes / understudy_member_disk_reserve_bytes) < 2
+        for: 5m
+        labels: {severity: page}
+        annotations: {summary: "The disk of {{ $labels.member }} is nearly full", what_to_do: "Free some space: below 1, writes are refused"}
+      - alert: UnderstudyDiskHangs
+        expr: max by (member) (understudy_member_flush_stuck_seconds) > 1
+        for: 30s
+        labels: {severity: page}
+        annotations: {summary: "The disk of {{ $labels.member }} does not finish its writes", what_to_do: "Check the disk"}
+      - alert: UnderstudyStandbyBehind
+        expr: max by (member) (understudy_member_lag_bytes) > 64 * 1024 * 1024 unless on (member) understudy_member_data_age_seconds
+        for: 5m
+        labels: {severity: ticket}
+        annotations: {summary: "{{ $labels.member }} is {{ $value | humanize1024 }}B behind", what_to_do: "understudy replication"}
+      - alert: UnderstudySlotNearlyLost
+        expr: max by (slot) (understudy_slot_at_risk) == 1
+        for: 1m
+        labels: {severity: page}
+        annotations: {summary: "Slot {{ $labels.slot }} needs most of the WAL that can be kept for it", what_to_do: "Let its consumer catch up, or raise max_slot_wal_keep_size"}
+      - alert: UnderstudySlotLost
+        expr: max by (slot) (understudy_slot_wal_status{wal_status="lost"}) == 1
+        labels: {severity: ticket}
+        annotations: {summary: "Slot {{ $labels.slot }} is lost", what_to_do: "understudy doctor"}
+      - alert: UnderstudySubscriptionStuck
+        expr: max by (subscription) (understudy_subscription_state{state=~"waiting|stopped"}) == 1
+        for: 5m
+        labels: {severity: ticket}
+        annotations: {summary: "Subscription {{ $labels.subscription }} waits or has stopped", what_to_do: "understudy subscription list"}
+      - alert: UnderstudyNotArchived
+        expr: max(understudy_archive_failing) == 1
+        for: 10m
+        labels: {severity: page}
+        annotations: {summary: "WAL cannot be archived, so the disks fill up", what_to_do: "understudy status"}
+      - alert: UnderstudyNoRecentBackup
+        # The last line: WAL is archived into a repository, but there is no backup yet, so nothing can be restored.
+        expr: >
+          time() - max(understudy_backup_time_seconds) > 7 * 86400
+          or max(understudy_backup_failures) > 0
+          or (max(understudy_archive_failing) unless max(understudy_backup_time_seconds) unless max(understudy_archive_by_command) == 1)
+        for: 1h
+        labels: {severity: ticket}
+        annotations: {summary: "There is no recent base backup", what_to_do: "understudy backup create"}
+      - alert: UnderstudyCertificateExpires
+        expr: understudy_tls_expiry_time_seconds - time() < 14 * 86400
+        labels: {severity: ticket}
+        annotations: {summary: "The certificate of {{ $labels.instance }}, or its CA, expires within 14 days", what_to_do: "Replace the files; no restart is needed"}
+      - alert: UnderstudyTlsFilesUnusable
+        expr: understudy_tls_failing == 1
+        for: 5m
+        labels: {severity: ticket}
+        annotations: {summary: "{{ $labels.instance }} cannot use its TLS files, and would not start again", what_to_do: "understudy doctor"}
+      - alert: UnderstudyLogDropped
+        expr: rate(understudy_log_dropped_lines_total[5m]) > 0
+        labels: {severity: ticket}
+        annotations: {summary: "{{ $labels.instance }} drops log lines", what_to_do: "Check the program or the disk that takes its log"}
+      - alert: UnderstudyClientsRefused
+        expr: sum by (instance) (rate(understudy_grpc_connections_refused_total{why="full"}[5m])) > 0
+        for: 5m
+        labels: {severity: ticket}
+        annotations: {summary: "{{ $labels.instance }} has too many clients", what_to_do: "Raise max_connections, or share connections"}

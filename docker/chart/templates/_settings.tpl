@@ -1,0 +1,64 @@
+{{/* The server settings that all pods share, and whose change restarts them. */}}
+{{- define "understudy.serverSettings" -}}
+{{- $defaults := dict "auto_replace" true "allow_shell_commands" false "creation_wait" "5s" }}
+{{- mergeOverwrite $defaults (.Values.serverSettings | default dict) (include "understudy.fixedSettings" . | fromYaml) | toYaml }}
+{{- end }}
+
+{{- define "understudy.fixedSettings" -}}
+# The root of a volume belongs to root, and may have lost+found.
+data_dir: /var/lib/understudy/data
+listen: 0.0.0.0:7400
+peer_listen: 0.0.0.0:7500
+http_listen: 0.0.0.0:7480
+auto_join: true
+{{- if .Values.tls.enabled }}
+tls_cert: /etc/understudy/member/tls.crt
+tls_key: /etc/understudy/member/tls.key
+tls_member_ca: /etc/understudy/member/ca.crt
+{{- if include "understudy.publicSecret" . }}
+tls_public_cert: /etc/understudy/public/tls.crt
+tls_public_key: /etc/understudy/public/tls.key
+{{- end }}
+{{- if .Values.tls.userCaSecret }}
+tls_ca: /etc/understudy/users/ca.crt
+{{- end }}
+{{- end }}
+{{- if .Values.auth.enabled }}
+initial_admin: admin
+initial_admin_password_file: /etc/understudy/passwords/admin
+{{- end }}
+{{- end }}
+
+{{- define "understudy.clusterSettings" -}}
+{{- $settings := dict }}
+{{- range $name, $value := .Values.clusterSettings }}
+{{- /* Helm reads a number as a float, and would print a large one with an exponent. */}}
+{{- $_ := set $settings $name (kindIs "string" $value | ternary $value (toJson $value)) }}
+{{- end }}
+{{- with .Values.backup }}
+{{- if .url }}
+{{- $settings = merge $settings (dict "archive_url" .url "backup_schedule" .schedule "backup_keep" (toJson .keep)) }}
+{{- end }}
+{{- end }}
+{{- toYaml $settings }}
+{{- end }}
+
+{{- define "understudy.clusterSettingNames" -}}
+{{ include "understudy.clusterSettings" . | fromYaml | keys | sortAlpha | join " " }}
+{{- end }}
+
+{{/* The values that a rolling update cannot change, because old and new pods would refuse each other. */}}
+{{- define "understudy.permanentValues" -}}
+tls.enabled={{ .Values.tls.enabled }} tls.source={{ .Values.tls.source }} auth.enabled={{ .Values.auth.enabled }} clusterDomain={{ .Values.clusterDomain }}
+{{- end }}
+
+{{/* Takes `resources`. A quarter of the limit is left for the page cache, and for what exceeds the server's plan. */}}
+{{- define "understudy.memory" -}}
+{{- $units := dict "M" 1e6 "G" 1e9 "T" 1e12 "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776 }}
+{{- $unit := regexFind "[A-Za-z]+" .limits.memory }}
+{{- $mebibytes := div (mulf (trimSuffix $unit .limits.memory) (get $units $unit) | int64) 1048576 }}
+{{- if lt $mebibytes 512 }}
+{{- fail (printf "resources.limits.memory is %s, but a server needs at least 512Mi" .limits.memory) }}
+{{- end }}
+{{- div (mul $mebibytes 3) 4 }}MiB
+{{- end }}

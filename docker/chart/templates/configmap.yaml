@@ -1,0 +1,36 @@
+{{- $peers := list }}
+{{- range include "understudy.members" . | splitList " " }}
+{{- $peers = append $peers (printf "%s=%s.%s:7500" . . (include "understudy.nodesHost" $)) }}
+{{- end -}}
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  {{- include "understudy.metadata" (list . "") | nindent 2 }}
+data:
+  # Only an empty node needs this list. It is not in the template of the pods, so scaling restarts nobody.
+  peers: {{ join "," $peers | quote }}
+  understudy.toml: |
+    {{- range $name, $value := include "understudy.serverSettings" . | fromYaml }}
+    {{ $name }} = {{ toJson $value }}
+    {{- end }}
+    {{- with .Values.restore }}
+    {{- range $name, $value := dict "restore_from" .url "system_id" .systemId "restore_to_time" .toTime "restore_to_name" .toName }}
+    {{- if $value }}
+    {{ $name }} = {{ toJson $value }}
+    {{- end }}
+    {{- end }}
+    {{- end }}
+
+    [cluster]
+    {{- range $name, $value := include "understudy.clusterSettings" . | fromYaml }}
+    {{ $name }} = {{ toJson $value }}
+    {{- end }}
+    {{- if and .Values.restore.url (not .Values.backup.url) }}
+    # The copy must not archive into the repository of the original.
+    archive_url = ""
+    {{- end }}
+  # The next upgrade compares its values with these.
+  members: {{ include "understudy.members" . | quote }}
+  cluster-settings: {{ include "understudy.clusterSettingNames" . | quote }}
+  permanent-values: {{ include "understudy.permanentValues" . | quote }}
+  storage: {{ toJson .Values.storage | quote }}

@@ -1,0 +1,9 @@
+# It has no permissions in Kubernetes. Its annotations can give the servers an identity for S3.
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  {{- include "understudy.metadata" (list . "") | nindent 2 }}
+  {{- with .Values.serviceAccountAnnotations }}
+  annotations: {{ toJson . }}
+  {{- end }}
+automountServiceAccountToken: false

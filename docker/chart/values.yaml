@@ -1,0 +1,140 @@
+# docs/operate/kubernetes.md explains how to use these values.
+
+# No image is published: build docker/Dockerfile, and push the result to your registry.
+image:
+  repository: understudy
+  tag: dev
+  pullPolicy: IfNotPresent
+  # Names of Secrets.
+  pullSecrets: []
+
+# The number of nodes with data. Change it with `helm upgrade`, which also changes the members; `kubectl scale` does not.
+replicas: 3
+
+# The setting `memory` is three quarters of the limit. A CPU limit would delay beats, and so cause failovers.
+resources:
+  requests:
+    cpu: 100m
+  limits:
+    memory: 2Gi
+
+# Kubernetes does not allow an upgrade to change these.
+storage:
+  size: 10Gi
+  # Empty: the default StorageClass.
+  className: ""
+
+# One more member, which votes and has no data. It is for an even number of replicas.
+witness:
+  enabled: false
+  storageSize: 1Gi
+  resources:
+    requests:
+      cpu: 50m
+    limits:
+      memory: 512Mi
+
+# Server settings, such as `log_format: json`. A change restarts the pods, one at a time.
+serverSettings: {}
+
+# Cluster settings, such as `sync_mode: required`. A change restarts nothing. A setting that you remove returns to its default.
+clusterSettings:
+  # Services and forwarded ports lead to any node.
+  forward_to_primary: "on"
+
+tls:
+  # This and the source cannot be changed after the installation.
+  enabled: true
+  # Who makes the certificate that the members share: helm, cert-manager, or secret (you do).
+  source: helm
+  # With the source `secret`: a Secret with tls.crt, tls.key and ca.crt. Every certificate of that CA counts as a member's.
+  memberSecret: ""
+  # More DNS names and IP addresses for the certificates, such as those of a load balancer.
+  extraHosts: []
+  extraIPs: []
+  # Another certificate for the ports of clients: a Secret with tls.crt, tls.key and ca.crt, or an issuer of cert-manager.
+  publicSecret: ""
+  publicIssuerRef: {}
+  # A Secret whose ca.crt signs the client certificates of users. Without it, users have only passwords.
+  userCaSecret: ""
+
+auth:
+  # Access control, with the user `admin`. It needs TLS, and cannot be changed after the installation.
+  enabled: true
+  # A Secret with the admin's `password`. Empty: the chart makes the Secret RELEASE-user-admin.
+  adminSecret: ""
+  # More users, such as `shop: {roles: [readwrite]}`. The password is in the Secret that `secret` names, or else in RELEASE-user-NAME.
+  # The chart never removes a user or revokes a role.
+  users: {}
+
+backup:
+  # s3://BUCKET/PREFIX. Empty: no archive and no backups.
+  url: ""
+  # A cron expression, in UTC.
+  schedule: "0 2 * * *"
+  keep: 7
+
+# Creates the cluster from a repository. These values have no effect on a cluster that exists.
+restore:
+  url: ""
+  # The cluster to restore, if the repository has several.
+  systemId: ""
+  # A time in RFC 3339, or the name of a restore point. Without either, everything is restored.
+  toTime: ""
+  toName: ""
+
+# For backups and a restore.
+s3:
+  # A Secret with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. Empty: the credentials of the service account or the machine.
+  secret: ""
+  region: ""
+  # Another service than Amazon's.
+  endpoint: ""
+
+services:
+  client:
+    type: ClusterIP
+    annotations: {}
+  etcd:
+    type: ClusterIP
+    annotations: {}
+  console:
+    type: ClusterIP
+    annotations: {}
+
+# Objects for the Prometheus Operator.
+monitoring:
+  serviceMonitor: false
+  alerts: false
+  # The labels by which your Prometheus selects them.
+  labels: {}
+
+# Admits only members to the peer port.
+networkPolicy:
+  enabled: false
+  # Who else may reach the other ports, as in `from` of a NetworkPolicy. The default is every pod of the namespace.
+  clients:
+    - podSelector: {}
+
+# `required` leaves a pod pending rather than put two members on one host, or spread them unevenly over zones.
+spread:
+  hosts: preferred
+  zones: preferred
+
+# A rolling update waits this long after each pod, so that more DNS caches have its new address.
+minReadySeconds: 5
+
+clusterDomain: cluster.local
+serviceAccountAnnotations: {}
+podAnnotations: {}
+podLabels: {}
+nodeSelector: {}
+tolerations: []
+priorityClassName: ""
+extraEnv: []
+
+# Where the platform assigns the ids, set these three to null.
+podSecurityContext:
+  runAsUser: 10001
+  runAsGroup: 10001
+  fsGroup: 10001
