@@ -111,6 +111,18 @@ impl<R: Replica> Comparison<R> {
         self.others.keys().copied().chain([self.primary.0]).collect()
     }
 
+    /// Skips a replica whose data was replaced, if it has differed from another one. The report still lists those keys.
+    pub fn forget_replaced(&mut self, node: NodeId) {
+        let involves_node = |(one, other): &(NodeId, NodeId)| *one == node || *other == node;
+        if !self.differences.pairs.iter().any(involves_node) {
+            return;
+        }
+
+        self.differences.pairs.retain(|differing| !involves_node(differing));
+        self.others.remove(&node);
+        self.skipped.insert(node, "was seeded or replaced meanwhile; verify again".to_owned());
+    }
+
     /// Compares the range of the primary's next page. Fails if the primary cannot read it.
     pub async fn step(&mut self, at: Position) -> Result<(), String> {
         let Some((system, start)) = self.next.clone() else { return Ok(()) };

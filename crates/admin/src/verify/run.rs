@@ -65,6 +65,8 @@ pub(super) struct Run {
     comparison: Comparison<MemberReplica>,
     /// The members whose delay is too long for the wait, with that delay. They are compared only if they have the position already.
     delays_ms: BTreeMap<NodeId, u64>,
+    /// The cluster state at the start.
+    first_state: Arc<ClusterState>,
 }
 
 impl Run {
@@ -84,7 +86,9 @@ impl Run {
         }
 
         let own = replicas.remove_entry(&view.me).ok_or_else(|| view.refusal(OPERATION))?;
-        Ok(Self { node: Arc::clone(node), options, held, comparison: Comparison::new(own, replicas), delays_ms })
+        let comparison = Comparison::new(own, replicas);
+        let first_state = Arc::clone(&view.cluster);
+        Ok(Self { node: Arc::clone(node), options, held, comparison, delays_ms, first_state })
     }
 
     /// Fails when this node stops, or is no longer the primary.
@@ -101,15 +105,8 @@ impl Run {
             compared = self.compare(progress) => compared?,
         }
 
-        let result = Verification {
-            time_ms: unix_ms(),
-            position: self.held.at,
-            compared: self.comparison.compared(),
-            missed: self.comparison.skipped.keys().copied().filter(|node| !self.delays_ms.contains_key(node)).collect(),
-            differing: self.comparison.differences.pairs.clone(),
-        };
-        let not_recorded = record(&self.node, &result).await.err().unwrap_or_default();
-
+        let not_recorded = self.record().await.err().unwrap_or_default();
+        let result = self.result();
         let report = self.report(&result, not_recorded);
         match &report.difference {
             Some(found) => {
@@ -141,6 +138,42 @@ impl Run {
             // INV-WAY-OUT: a full disk gets its space back only if the horizon moves.
             if self.held.since.elapsed() >= self.options.hold_max || self.node.space.get().refuses_writes {
                 self.held = HeldPosition::newest(&self.node)?;
+            }
+        }
+    }
+
+    fn result(&self) -> Verification {
+        Verification {
+            time_ms: unix_ms(),
+            position: self.held.at,
+            compared: self.comparison.compared(),
+            missed: self.comparison.skipped.keys().copied().filter(|node| !self.delays_ms.contains_key(node)).collect(),
+            differing: self.comparison.differences.pairs.clone(),
+        }
+    }
+
+    /// Returns when the status of this node shows the result.
+    async fn record(&mut self) -> Result<(), String> {
+        let until = Instant::now() + RECORD_TIMEOUT;
+        loop {
+            let state = self.node.view.with(|view| Arc::clone(&view.cluster));
+            // Every seed ends with a new damage epoch.
+            for node in self.first_state.members.keys() {
+                if state.damage_epochs.get(node) != self.first_state.damage_epochs.get(node) {
+                    self.comparison.forget_replaced(*node);
+                }
+            }
+
+            state.version.check(Feature::Verification).map_err(|error| error.to_string())?;
+            if state.verification.as_ref().is_some_and(|last| last.position > self.held.at) {
+                return Err("a verification at a later position has ended first".to_owned());
+            }
+
+            let command = Command::RecordVerification { generation: state.generation, result: self.result() };
+            let proposed = propose(&self.node, OPERATION, command, until).await;
+            if let Some(generation) = proposed.map_err(|error| error.message)? {
+                wait_until_shown(&self.node, generation, until).await;
+                return Ok(());
             }
         }
     }
@@ -180,24 +213,6 @@ fn range_message(state: &ClusterState, range: &DifferingRange) -> v1::DifferingR
         last_key: range.last.clone(),
         keys: range.keys,
         groups: range.groups.iter().map(group).collect(),
-    }
-}
-
-/// Returns when the status of this node shows the result.
-async fn record(node: &NodeHandles, result: &Verification) -> Result<(), String> {
-    let until = Instant::now() + RECORD_TIMEOUT;
-    loop {
-        let state = node.view.with(|view| Arc::clone(&view.cluster));
-        state.version.check(Feature::Verification).map_err(|error| error.to_string())?;
-        if state.verification.as_ref().is_some_and(|last| last.position > result.position) {
-            return Err("a verification at a later position has ended first".to_owned());
-        }
-
-        let command = Command::RecordVerification { generation: state.generation, result: result.clone() };
-        if let Some(generation) = propose(node, OPERATION, command, until).await.map_err(|error| error.message)? {
-            wait_until_shown(node, generation, until).await;
-            return Ok(());
-        }
     }
 }
 

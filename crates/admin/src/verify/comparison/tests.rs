@@ -77,6 +77,20 @@ fn a_replica_that_fails_is_skipped_and_not_blamed() {
     }
 }
 
+#[test]
+fn a_replica_is_not_blamed_for_data_that_was_replaced() {
+    let [first, second, third] = [0, 1, 2].map(NodeId::new);
+    let mut comparison = compare(vec![fake(Some), fake(|_| None), fake(|_| Some(0))]);
+    comparison.forget_replaced(second);
+    assert_eq!(comparison.differences.pairs, BTreeSet::from([(first, third)]));
+    assert_eq!(comparison.compared(), BTreeSet::from([first, third]));
+    assert!(comparison.skipped.contains_key(&second));
+
+    let mut equal = compare(vec![fake(Some), fake(Some)]);
+    equal.forget_replaced(second);
+    assert_eq!(equal.compared(), BTreeSet::from([first, second]));
+}
+
 fn data(keys_max: usize) -> impl Strategy<Value = Data> {
     btree_map((any::<bool>(), 0..30_u8), proptest::option::of(0..2_u8), 0..keys_max)
 }
