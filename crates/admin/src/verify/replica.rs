@@ -17,8 +17,8 @@ use understudy_store::{KeyRange, Space};
 use understudy_types::text::with_causes;
 use understudy_types::{Lsn, NodeId, Position, TimelineId, WatchExt, run_blocking};
 
-use super::OPERATION;
 use super::comparison::Replica;
+use super::{OPERATION, WAIT_DEFAULT};
 use crate::ask::{NoAnswer, QUICK, ask_member};
 
 /// How long one request waits for its position.
@@ -104,7 +104,7 @@ impl Replica for MemberReplica {
             return read_own(&self.node, request).await.map_err(|error| error.message);
         }
 
-        let until = Instant::now() + self.wait;
+        let began = Instant::now();
         loop {
             let error = match self.ask(request.clone()).await {
                 Ok(page) => return Ok(page),
@@ -113,8 +113,12 @@ impl Replica for MemberReplica {
             if let Some(why) = self.absence() {
                 return Err(why);
             }
-            if matches!(error, NoAnswer::TooOld) || Instant::now() >= until {
+            if matches!(error, NoAnswer::TooOld) || began.elapsed() >= self.wait {
                 return Err(error.to_string());
+            }
+            // INV-WAY-OUT: the history is held during this wait, which may last a day.
+            if began.elapsed() >= WAIT_DEFAULT && self.node.space.get().refuses_writes {
+                return Err("is behind, and the disk of the primary is too full to wait for it".to_owned());
             }
             sleep(RETRY_INTERVAL).await;
         }
