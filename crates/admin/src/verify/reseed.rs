@@ -60,7 +60,7 @@ impl Verifier {
         from: Option<NodeId>,
         store_bytes: u64,
     ) -> Result<BTreeSet<NodeId>, RpcError> {
-        let until = Instant::now() + RETRY_TIMEOUT;
+        let mut until = Instant::now() + RETRY_TIMEOUT;
         loop {
             let (state, health) = self.node.view.with(|view| (Arc::clone(&view.cluster), Arc::clone(&view.health)));
             permit.check(&state)?;
@@ -76,6 +76,8 @@ impl Verifier {
                 let to = state.members[&successor].name.clone();
                 let why = format!("switchover before the reseed of {}", state.name_of(member));
                 switch_over(Arc::clone(&self.node), permit.clone(), Some(state.timeline()), Some(to), why).await?;
+                // The new primary changes the sync list, so the first proposals may be stale.
+                until = Instant::now() + RETRY_TIMEOUT;
                 continue;
             }
 
