@@ -11,11 +11,15 @@ use cluster_tests::verify;
 use cluster_tests::view::View;
 use serde_json::{Value, json};
 use tokio::process::Command;
+use understudy_api::v1;
+use understudy_api::v1::verification_client::VerificationClient;
+use understudy_net::Dialer;
 use understudy_store::{KeyRange, PageLimit, RocksConfig, RocksStore, Scan, ScanEntry, Space, Store};
 use understudy_types::{Position, SystemId};
 use understudy_wal::{CommitRecord, DecodedRecord, Op, Record};
 
 use crate::membership::members::{at, refused_at};
+use crate::steps;
 
 /// An upgraded cluster has the same data on all members, and no schedule.
 pub async fn check_upgraded(cluster: &Cluster) -> Result<()> {
@@ -147,6 +151,28 @@ async fn a_delayed_standby_and_a_witness_raise_no_alarm() -> Result<()> {
     // An ordered seed does not wait for the delay.
     at(&cluster, &["members", "reseed", &delayed]).await?;
     wait_for_reseed(&cluster, &delayed).await?;
+    verify::all_members(&cluster).await?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_order_can_be_cancelled_when_its_only_source_has_failed() -> Result<()> {
+    let options = Options::default();
+    let witness = options.names[2].clone();
+    let mut cluster = Cluster::start(&options.node(&witness, &["--witness"])).await?;
+    let primary = cluster.wait_settled().await?;
+    let standby = cluster.with_data().into_iter().find(|name| *name != primary).context("a standby")?;
+    at(&cluster, &["put", "key", "value"]).await?;
+
+    at(&cluster, &["members", "reseed", &standby]).await?;
+    cluster.kill9(&primary)?;
+    let mut at_witness = VerificationClient::new(steps::channel(&Dialer::default(), cluster.address(&witness))?);
+    at_witness.reseed(v1::ReseedRequest { name: standby, cancel: true, ..Default::default() }).await?;
+    let order = cluster.client(&witness, WAIT_MAX).status().await?.reseed;
+    ensure!(order.is_empty(), "{order}");
+
+    cluster.start_node(&primary)?;
+    cluster.wait_settled().await?;
     verify::all_members(&cluster).await?;
     cluster.finish().await
 }

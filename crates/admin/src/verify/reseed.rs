@@ -9,6 +9,7 @@ use understudy_api::error::RpcError;
 use understudy_api::v1;
 use understudy_rules::access::Caller;
 use understudy_rules::members::reseed::{Plan, plan};
+use understudy_rules::state::ClusterState;
 use understudy_rules::state::command::Command;
 use understudy_types::text::shown;
 use understudy_types::{Feature, NodeId, WatchExt, run_blocking};
@@ -32,14 +33,15 @@ impl Verifier {
     }
 
     async fn change_order(&self, permit: &Permit, request: v1::ReseedRequest) -> Result<BTreeSet<NodeId>, RpcError> {
+        if request.cancel {
+            return self.cancel(permit, &request.name).await.map(|()| BTreeSet::new());
+        }
+
         let view = self.node.view.get();
         let Some(engine) = view.engine.clone().filter(|_| view.primary_of.is_some()) else {
             return Err(view.refusal(OPERATION));
         };
-        view.cluster
-            .version
-            .check(Feature::Verification)
-            .map_err(|error| RpcError::refused(OPERATION, &error.to_string()))?;
+        check_version(&view.cluster)?;
         let member = view.member_named(&parse_name(&request.name)?)?;
         let from = optional_name(&request.from)?.map(|name| view.member_named(&name)).transpose()?;
         // A view keeps the store open, and the seed may replace that of this node.
@@ -47,9 +49,6 @@ impl Verifier {
 
         let size = run_blocking(move || engine.store().size_bytes()).await;
         let store_bytes = size.map_err(|error| RpcError::internal(error.to_string()))?;
-        if request.cancel {
-            return self.cancel(permit, member).await.map(|()| BTreeSet::new());
-        }
         self.order(permit, member, from, store_bytes).await
     }
 
@@ -89,12 +88,16 @@ impl Verifier {
         }
     }
 
-    async fn cancel(&self, permit: &Permit, member: NodeId) -> Result<(), RpcError> {
+    /// Any member can cancel, because the order may be the reason why there is no primary.
+    async fn cancel(&self, permit: &Permit, name: &str) -> Result<(), RpcError> {
+        let member = self.node.view.get().member_named(&parse_name(name)?)?;
         let until = Instant::now() + RETRY_TIMEOUT;
         loop {
             let state = self.node.view.with(|view| Arc::clone(&view.cluster));
             permit.check(&state)?;
-            if state.reseed_of(member).is_none() {
+            check_version(&state)?;
+            // Raft is asked even if there seems to be no order, because this node may not know of it yet.
+            if state.reseed.as_ref().is_some_and(|order| order.node != member) {
                 return Ok(());
             }
 
@@ -105,4 +108,8 @@ impl Verifier {
             }
         }
     }
+}
+
+fn check_version(state: &ClusterState) -> Result<(), RpcError> {
+    state.version.check(Feature::Verification).map_err(|error| RpcError::refused(OPERATION, &error.to_string()))
 }

@@ -48,6 +48,18 @@ impl Client {
     /// # Errors
     /// After [`ClientError::Unavailable`], the order may have been given. Calling again is safe.
     pub async fn reseed_member(&self, request: v1::ReseedRequest) -> Result<v1::ReseedResponse, ClientError> {
+        // The order may be the reason why there is no primary.
+        if request.cancel {
+            let addresses = Vec::from_iter(self.nodes().addresses());
+            let request = &request;
+            let answer = self.first_answer_of(
+                addresses,
+                |nodes, address| Ok(VerificationClient::new(nodes.link(address)?)),
+                |mut node| async move { node.reseed(request.clone()).await.map(tonic::Response::into_inner) },
+            );
+            return answer.await;
+        }
+
         let send =
             attempts(request, |link, request| async move { VerificationClient::new(link).reseed(request).await });
         self.read_at_primary(send).await
