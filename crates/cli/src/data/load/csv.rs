@@ -12,6 +12,7 @@ use crate::data::dump::format::{Record, parse_ttl};
 use crate::data::load::LoadError;
 pub use crate::data::load::csv::rows::{Dialect, Style};
 use crate::data::load::csv::rows::{Row, Rows};
+use crate::data::load::encoding::Base64Parts;
 use crate::data::load::input::Input;
 use crate::data::load::source::Parsed;
 
@@ -110,6 +111,11 @@ impl Csv {
         let [key, value] = [0, 1].map(|index| Column { index, is_base64: false });
         let columns = Columns { cells: 2, width: 2, key, value, ttl: None };
         Self { rows: Rows::new(Dialect { separator, is_padded: false, style }), columns, has_header: false }
+    }
+
+    /// Of the last record.
+    pub fn base64_parts(&self) -> Base64Parts {
+        Base64Parts { key: self.columns.key.is_base64, value: self.columns.value.is_base64 }
     }
 
     /// The next record; `None` at the end.

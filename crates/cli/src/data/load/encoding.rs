@@ -27,12 +27,23 @@ pub enum Encoding {
     Base64,
 }
 
+/// The parts of a record that its format has in base64, and that its parser has therefore decoded.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Base64Parts {
+    pub key: bool,
+    pub value: bool,
+}
+
 impl Encodings {
-    pub fn decode(self, record: &mut Parsed) -> Result<(), String> {
-        if let Some(encoding) = self.key_encoding {
+    /// The flags describe the file, so base64 is decoded only once. Many texts, such as `5432`, are valid base64 again.
+    pub fn decode(self, record: &mut Parsed, decoded: Base64Parts) -> Result<(), String> {
+        let remaining = |given: Option<Encoding>, is_decoded: bool| {
+            if is_decoded && given == Some(Encoding::Base64) { None } else { given }
+        };
+        if let Some(encoding) = remaining(self.key_encoding, decoded.key) {
             record.key = encoding.decode("key", &record.key)?;
         }
-        if let Some(encoding) = self.value_encoding {
+        if let Some(encoding) = remaining(self.value_encoding, decoded.value) {
             record.value = encoding.decode("value", &record.value)?.into();
         }
         Ok(())

@@ -17,6 +17,7 @@ use understudy_types::text::shown;
 use crate::data::dump::format::{FORMAT, Header, Record, Trailer};
 use crate::data::load::LoadError;
 use crate::data::load::args::Format;
+use crate::data::load::encoding::Base64Parts;
 use crate::data::load::input::Input;
 use crate::data::load::json::record::{Fields, Pair, parse};
 use crate::data::load::json::scanner::{Object, Place, Scanner, compact, expected};
@@ -39,6 +40,8 @@ pub struct Json {
     expects_consul: bool,
     /// The last record came from a database whose format says which bytes it has.
     is_exact: bool,
+    /// The last object was a record of Consul.
+    is_of_consul: bool,
 }
 
 #[derive(Default)]
@@ -86,6 +89,12 @@ impl Json {
     /// Whether the format leaves open how the last record is encoded.
     pub fn may_be_encoded(&self) -> bool {
         !self.is_exact && self.dump.is_none() && self.etcd_records.is_none()
+    }
+
+    /// Of the last record.
+    pub fn base64_parts(&self) -> Base64Parts {
+        let is_of_etcd = self.etcd_records.is_some();
+        Base64Parts { key: is_of_etcd, value: is_of_etcd || self.is_of_consul }
     }
 
     /// Whether the last record, or the last error, was in a dump.
@@ -161,10 +170,11 @@ impl Json {
             self.end_dump(&object).map(|()| None)
         } else {
             add_to_dump(&mut self.dump, 1, &object.text);
+            self.is_of_consul = self.expects_consul || record::is_of_consul(&object);
             // etcdctl prints only its header if it has found no keys.
             if object.opens_etcd_records || object.get("header").is_some_and(|header| header.contains("\"revision\"")) {
                 self.etcd_output(&object, input).map(|()| None)
-            } else if self.expects_consul || record::is_of_consul(&object) {
+            } else if self.is_of_consul {
                 self.is_exact = true;
                 self.consul_record(&object, input).map(|pair| Some((pair, None)))
             } else {

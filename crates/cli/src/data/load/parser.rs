@@ -2,7 +2,7 @@
 
 use super::args::Format;
 use crate::data::load::csv::{self, Csv, Style};
-use crate::data::load::encoding::Encodings;
+use crate::data::load::encoding::{Base64Parts, Encodings};
 use crate::data::load::input::{Input, RECORD_BYTES_MAX, is_line_end};
 use crate::data::load::json::Json;
 use crate::data::load::lines::Lines;
@@ -36,15 +36,15 @@ impl Parser {
     pub fn next(&mut self) -> Result<Option<Parsed>, LoadError> {
         let Some(mut record) = self.next_encoded()? else { return Ok(None) };
 
-        let may_be_encoded = match &self.syntax {
-            Syntax::Json(json) => json.may_be_encoded(),
-            Syntax::Csv(_) => true,
-            Syntax::Empty | Syntax::Deb822(_) => false,
+        let (may_be_encoded, decoded) = match &self.syntax {
+            Syntax::Json(json) => (json.may_be_encoded(), json.base64_parts()),
+            Syntax::Csv(csv) => (true, csv.base64_parts()),
+            Syntax::Empty | Syntax::Deb822(_) => (false, Base64Parts::default()),
         };
         if may_be_encoded {
             self.encodings.warn(&record, &mut self.input);
         }
-        self.encodings.decode(&mut record).map_err(|what| self.refuse(record.line, &what))?;
+        self.encodings.decode(&mut record, decoded).map_err(|what| self.refuse(record.line, &what))?;
         Ok(Some(record))
     }
 

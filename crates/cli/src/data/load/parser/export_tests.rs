@@ -65,6 +65,18 @@ fn binary_columns_are_decoded_in_each_encoding() {
 }
 
 #[test]
+fn base64_is_decoded_once_if_both_the_format_and_the_flag_name_it() {
+    for text in [
+        r#"[{"key":"a","flags":0,"value":"NTQzMg=="}]"#,
+        r#"[{"key":"a","value":"NTQzMg=="}]"#,
+        r#"{"header":{"revision":1},"kvs":[{"key":"YQ==","value":"NTQzMg=="}]}"#,
+        "key,value_base64\na,NTQzMg==\n",
+    ] {
+        assert_eq!(value(Format::Auto, Some(Encoding::Base64), text).unwrap(), b"5432", "{text}");
+    }
+}
+
+#[test]
 fn only_a_named_format_loads_a_ttl_from_a_table() {
     let ttls = |format| {
         let records = parse(format, b"key,value,ttl_ms\na,1,2000\nb,2,\n").0.unwrap();
