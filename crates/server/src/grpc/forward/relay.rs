@@ -18,13 +18,13 @@ use std::task::{Context, Poll};
 use futures::FutureExt;
 use futures::future::{BoxFuture, Either};
 use http::request::Parts;
-use http::{Request, Response};
+use http::{HeaderMap, Request, Response};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
-use tonic::Status;
 use tonic::body::Body;
 use tonic::metadata::MetadataMap;
+use tonic::{Code, Status};
 use tower::{Layer, Service};
 use understudy_api::error::RpcError;
 use understudy_api::forwarding::{MEMBER_HEADER, NO_FORWARD_HEADER, THE_PRIMARY};
@@ -114,12 +114,10 @@ impl Relay {
                 Status::unavailable(format!("{name} did not answer the relayed call: {}", describe(&status)))
             }
         })?;
-        match Status::from_header_map(response.headers()) {
-            Some(status) if is_turned_away(&status) && status.code() != tonic::Code::Unimplemented => {
-                Err(not_sent(describe(&status)).into())
-            }
-            Some(_) | None => Ok(response.map(|body| Body::new(Answer::new(body, permit, self.stop.clone())))),
+        if let Some(why) = why_turned_away(response.headers()) {
+            return Err(not_sent(why).into());
         }
+        Ok(response.map(|body| Body::new(Answer::new(body, permit, self.stop.clone()))))
     }
 
     fn channel(&self, view: &NodeView, id: NodeId, member: &Member) -> Result<MemberChannel, DialError> {
@@ -134,6 +132,16 @@ impl Relay {
         channels.insert(key, channel.clone());
         Ok(channel)
     }
+}
+
+/// Why the peer port has refused a relayed call. Its code must not reach the client, which would give up although the
+/// member may accept the same call on its own port.
+fn why_turned_away(headers: &HeaderMap) -> Option<String> {
+    let status = Status::from_header_map(headers).filter(is_turned_away)?;
+    if status.code() == Code::Unimplemented {
+        return Some("its binary is too old for a relayed call".to_owned());
+    }
+    Some(describe(&status))
 }
 
 /// Adds what this node has verified about the client. A caller without a user gets no further.
@@ -221,5 +229,74 @@ where
             }
         }
         Either::Left(self.inner.call(request))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use understudy_rules::state::{ClusterState, HistoryEntry, Settings, Tags};
+    use understudy_types::{Incarnation, Lsn, TimelineId, TimelineSwitch};
+
+    use super::*;
+
+    const STOP: &str = "/understudy.v1.Cluster/Stop";
+    const COMMIT: &str = "/understudy.v1.Kv/Commit";
+
+    /// The view of n2 in a cluster of three nodes, whose primary is n1.
+    fn view(forward_to_primary: bool) -> NodeView {
+        let member = |number: u64| {
+            let name = format!("n{number}").parse().unwrap();
+            let member = Member { name, address: String::new(), voter: true, witness: false, tags: Tags::default() };
+            (NodeId::new(number), member)
+        };
+        let promotion = HistoryEntry {
+            switch: TimelineSwitch {
+                timeline: TimelineId::FIRST,
+                parent: TimelineId::new(0),
+                switch_lsn: Lsn::INVALID,
+            },
+            safe_lsn: Lsn::INVALID,
+            node: NodeId::new(1),
+            incarnation: Incarnation::default(),
+            reason: String::new(),
+            time_ms: 0,
+        };
+        let cluster = ClusterState {
+            members: [1, 2, 3].map(member).into(),
+            history: vec![promotion],
+            settings: Settings { forward_to_primary, ..Settings::default() },
+            ..ClusterState::default()
+        };
+        NodeView { cluster: Arc::new(cluster), is_member: true, ..NodeView::starting(NodeId::new(2)) }
+    }
+
+    #[test]
+    fn an_order_for_another_member_is_never_served_here() {
+        assert_eq!(route(&view(true), "n2", STOP), Route::Serve);
+        assert_eq!(route(&view(true), "n3", STOP), Route::Relay(NodeId::new(3)));
+        assert_eq!(route(&view(true), THE_PRIMARY, STOP), Route::Relay(NodeId::new(1)));
+        assert!(matches!(route(&view(true), "n4", STOP), Route::Refuse(_)));
+        assert!(matches!(route(&view(false), "n3", STOP), Route::Refuse(_)));
+    }
+
+    #[test]
+    fn passwords_and_the_calls_of_applications_are_not_relayed() {
+        assert_eq!(route(&view(true), "n1", COMMIT), Route::Forward);
+        assert_eq!(route(&view(true), "n3", COMMIT), Route::Serve);
+        assert!(!is_relayable("/understudy.v1.Access/Login"));
+        assert!(!is_relayable("/understudy.internal.v1.Raft/Propose"));
+    }
+
+    #[test]
+    fn only_the_refusals_of_the_database_reach_the_client() {
+        let why = |status: Status| {
+            let mut headers = HeaderMap::new();
+            status.add_header(&mut headers).unwrap();
+            why_turned_away(&headers)
+        };
+        assert!(why(Status::unimplemented("")).unwrap().contains("too old"));
+        assert_eq!(why(Status::permission_denied("not a member")).unwrap(), "not a member");
+        assert_eq!(why(RpcError::refused("a stop", "the cluster needs this node").into()), None);
+        assert_eq!(why_turned_away(&HeaderMap::new()), None);
     }
 }
