@@ -37,7 +37,7 @@ def run_in_box(options: argparse.Namespace) -> int:
     shutil.copy(options.server, state / "bin/understudy")
     shutil.copy(options.writer, state / "bin/understudy-writer")
 
-    box = ["setpriv", "--pdeathsig", "TERM", SCRIPT.with_name("box.sh"), state]
+    box = ["setpriv", "--pdeathsig", "TERM", str(SCRIPT.with_name("box.sh")), str(state)]
     env = {"PATH": f"{state}/bin:{options.tools}:{os.environ['PATH']}"}
     try:
         code = subprocess.run([*box, sys.executable, "-Bu", SCRIPT, *sys.argv[1:]], env=env).returncode

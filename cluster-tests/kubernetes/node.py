@@ -4,6 +4,7 @@ import json
 import resource
 import secrets
 from pathlib import Path
+from subprocess import Popen
 
 import images
 from commands import kubectl, run, start, until
@@ -23,7 +24,7 @@ class Store:
     ETCD_URLS = ",".join(f"http://127.0.0.{number}:2379" for number in NUMBERS)
 
     def __init__(self) -> None:
-        self.servers = {}
+        self.servers: dict[str, Popen[bytes]] = {}
         for number in self.NUMBERS:
             self.start(f"store-{number}")
         self.wait_healthy()
@@ -50,7 +51,7 @@ class Store:
             run("understudy", "status", self.ENDPOINTS, f"--wait-for={name}", "--timeout=2min")
 
     def primary(self) -> str:
-        return json.loads(run("understudy", "status", self.ENDPOINTS, "--output=json"))["primary"]
+        return str(json.loads(run("understudy", "status", self.ENDPOINTS, "--output=json"))["primary"])
 
     def kill_primary(self) -> None:
         """Starts the server again when another one has taken over."""

@@ -83,7 +83,7 @@ class Scenario:
         return errors
 
     def primary(self) -> str:
-        return self.release.status()["primary"]
+        return str(self.release.status()["primary"])
 
     def kill_primary(self) -> None:
         container = self.release.pods()[self.primary()]["status"]["containerStatuses"][0]["containerID"]
