@@ -1,5 +1,6 @@
 """The steps of the test. Each one begins and ends with a healthy release."""
 
+import json
 import os
 import secrets
 import ssl
@@ -23,7 +24,7 @@ class Scenario:
         began = time.monotonic()
         self.store = store
         self.common_values = {
-            "auth": {"users": {USER: {"roles": ["readwrite"]}}},
+            "auth": {"users": {USER: {"roles": ["readwrite"]}, "reports": {"roles": ["readonly"]}}},
             "resources": {"limits": {"memory": "1Gi"}},
             "s3": start_minio(),
         }
@@ -114,7 +115,10 @@ class Scenario:
         assert self.release.secret("tls", "ca.crt") == self.release.ca.read_text()
         assert self.release.ask("config", "get", "sync_mode").strip() == "required"
 
+        password = secrets.token_hex(16)
+        kubectl("patch", "secret/db-user-reports", "--patch", json.dumps({"stringData": {"password": password}}))
         self.release.rollback()
+        assert self.release.secret("user-reports", "password") == password
         assert self.release.ask("config", "get", "sync_mode").strip() == "preferred"
         assert self.release.containers() == before, "a cluster setting has restarted a pod"
 

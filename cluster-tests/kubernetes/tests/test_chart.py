@@ -150,6 +150,12 @@ def test_only_servers_get_a_key_and_every_mounted_secret_has_a_source():
         assert has_key == name.startswith("StatefulSet")
 
 
+def test_no_rollback_writes_a_password():
+    objects = render(OWN_SECRET, "auth.users.shop.roles={readwrite}")
+    for user in ("admin", "shop"):
+        assert objects[f"Secret/db-user-{user}"]["metadata"]["annotations"]["helm.sh/hook"] == "pre-install,pre-upgrade"
+
+
 def test_with_given_secrets_two_renderings_are_equal():
     given = "tls.source=cert-manager,auth.adminSecret=admin"
     assert render(given) == render(given)
