@@ -118,6 +118,23 @@ def test_the_server_accepts_the_settings_and_the_certificates(tmp_path):
     run(os.environ["UNDERSTUDY_BIN"], "config", "check", tmp_path / "understudy.toml")
 
 
+def prepare(values):
+    """Runs the hook as before an installation, when it needs no cluster."""
+    [container] = pods(render(OWN_SECRET, values=values))["Job/db-prepare"]["spec"]["containers"]
+    env = {it["name"]: it["value"].replace("$$", "$") for it in container["env"] if "value" in it}
+    env["PATH"] = f"{os.path.dirname(os.environ['UNDERSTUDY_BIN'])}:{os.environ['PATH']}"
+    return run("sh", "-euc", *container["args"], env=env)
+
+
+def test_an_upgrade_checks_the_settings_first():
+    valid = {"serverSettings": {"log_format": "json"}, "clusterSettings": {"sync_mode": "required"}}
+    assert "no errors" in prepare(valid | {"backup": {"url": "s3://bucket/db"}})
+
+    for wrong in [{"serverSettings": {"log_fromat": "json"}}, {"clusterSettings": {"sync_mode": "always"}}]:
+        with pytest.raises(CommandError, match=r"log_fromat|sync_mode"):
+            prepare(wrong)
+
+
 def test_a_witness_counts_as_a_member_but_gets_no_clients():
     objects = render(EVERYTHING)
     members = {"StatefulSet/db", "StatefulSet/db-witness"}

@@ -5,6 +5,9 @@ contains() {
   case " $1 " in *" $2 "*) return 0 ;; *) return 1 ;; esac
 }
 
+# All pods read one file. With an invalid setting in it, none of them could start again.
+printf '%s\n' "$SETTINGS_TOML" | understudy config check /dev/stdin
+
 # Some tools also run this hook before the installation.
 [ -n "${OLD_MEMBERS:-}" ] || exit 0
 

@@ -43,6 +43,27 @@ initial_admin_password_file: /etc/understudy/passwords/admin
 {{- toYaml $settings }}
 {{- end }}
 
+{{/* Takes a map of settings as YAML. */}}
+{{- define "understudy.toml" -}}
+{{- range $name, $value := fromYaml . }}
+{{ $name }} = {{ toJson $value }}
+{{- end }}
+{{- end }}
+
+{{/* The settings for `config check` in a hook, which has no certificates. Four lines stand for the arguments of a pod. */}}
+{{- define "understudy.settingsToCheck" -}}
+{{- $settings := include "understudy.serverSettings" . | fromYaml }}
+{{- $settings = omit $settings "tls_cert" "tls_key" "tls_member_ca" "tls_public_cert" "tls_public_key" "tls_ca" }}
+{{- include "understudy.toml" (toYaml $settings) | trim }}
+initial_cluster = "pod=localhost:7500"
+advertise = "localhost:7400"
+etcd_listen = "0.0.0.0:2379"
+memory = {{ include "understudy.memory" .Values.resources | quote }}
+
+[cluster]
+{{- include "understudy.toml" (include "understudy.clusterSettings" .) }}
+{{- end }}
+
 {{- define "understudy.clusterSettingNames" -}}
 {{ include "understudy.clusterSettings" . | fromYaml | keys | sortAlpha | join " " }}
 {{- end }}

@@ -10,9 +10,7 @@ data:
   # Only an empty node needs this list. It is not in the template of the pods, so scaling restarts nobody.
   peers: {{ join "," $peers | quote }}
   understudy.toml: |
-    {{- range $name, $value := include "understudy.serverSettings" . | fromYaml }}
-    {{ $name }} = {{ toJson $value }}
-    {{- end }}
+    {{- include "understudy.toml" (include "understudy.serverSettings" .) | trim | nindent 4 }}
     {{- with .Values.restore }}
     {{- range $name, $value := dict "restore_from" .url "system_id" .systemId "restore_to_time" .toTime "restore_to_name" .toName }}
     {{- if $value }}
@@ -22,9 +20,7 @@ data:
     {{- end }}
 
     [cluster]
-    {{- range $name, $value := include "understudy.clusterSettings" . | fromYaml }}
-    {{ $name }} = {{ toJson $value }}
-    {{- end }}
+    {{- include "understudy.toml" (include "understudy.clusterSettings" .) | trim | nindent 4 }}
     {{- if and .Values.restore.url (not .Values.backup.url) }}
     # The copy must not archive into the repository of the original.
     archive_url = ""

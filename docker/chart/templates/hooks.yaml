@@ -23,6 +23,7 @@ spec:
 {{- define "understudy.prepareEnv" -}}
 - {name: RELEASE, value: {{ quote .Release.Name }}}
 - {name: SETTINGS, value: {{ include "understudy.clusterSettingNames" . | quote }}}
+- {name: SETTINGS_TOML, value: {{ include "understudy.settingsToCheck" . | replace "$" "$$" | toJson }}}
 - name: OLD_MEMBERS
   valueFrom: {configMapKeyRef: {name: {{ quote .Release.Name }}, key: members, optional: true}}
 - name: OLD_SETTINGS
