@@ -207,7 +207,8 @@ interface MemberUsage {
 }
 
 interface ActiveKeys {
-  key: number[];
+  /** The key, with escapes. */
+  text: string;
   is_prefix: boolean;
   hidden: boolean;
 }

@@ -4,7 +4,7 @@ import { call } from "../calls.js";
 import { nearest } from "../cluster.js";
 import { h } from "../dom.js";
 import { folderLink, keyLink } from "../folders.js";
-import { bytes, count, duration, number, rounded, time } from "../format.js";
+import { bytes, count, duration, number, rounded, time, toBase64 } from "../format.js";
 import { code, dim, empty, note, panel, table } from "../parts.js";
 import { Report } from "../report.js";
 
@@ -14,8 +14,9 @@ const report = new Report(3000, () => call(nearest(), "activity"));
 function keysCell(keys) {
   if (!keys) return dim("–");
   if (keys.hidden) return dim("Keys that you may not read");
-  if (keys.key.length === 0) return dim("Other keys");
-  const base64 = btoa(String.fromCharCode(...keys.key));
+  if (!keys.text) return dim("Other keys");
+  // Unlike the page, the server also escapes quotes.
+  const base64 = toBase64(keys.text.replaceAll('\\"', '"'));
   return keys.is_prefix ? folderLink("keys", base64) : keyLink(base64);
 }
 
