@@ -16,7 +16,7 @@ MONITORING = "monitoring.serviceMonitor=true,monitoring.alerts=true"
 EVERYTHING = (
     f"{MONITORING},replicas=2,witness.enabled=true,networkPolicy.enabled=true,auth.users.shop.roles={{readwrite}},"
     "tls.source=cert-manager,tls.publicIssuerRef.name=company,tls.userCaSecret=users,tls.extraHosts={db.example},"
-    "backup.url=s3://b/new,restore.url=s3://b/old,s3.secret=s3,spread.hosts=required,spread.zones=required,"
+    "backup.url=s3://bucket/new,restore.url=s3://bucket/old,s3.secret=s3,spread.hosts=required,spread.zones=required,"
     "podLabels.a=b,podAnnotations.a=b,nodeSelector.a=b,image.pullSecrets={pull},extraEnv[0].name=A,monitoring.labels.a=b"
 )
 
@@ -98,7 +98,7 @@ def test_the_server_accepts_the_settings_and_the_certificates(tmp_path):
     values = {
         "serverSettings": {"disk_reserve": 2_000_000_000, "auto_replace": False},
         "clusterSettings": {"max_wal_size": 2_000_000_000, "synchronous_standby_names": 'ANY 1 ("db-1", *)'},
-        "restore": {"url": "s3://b/old", "toTime": "2026-12-17T07:15:00Z", "systemId": "0123456789abcdef"},
+        "restore": {"url": "s3://bucket/old", "toTime": "2026-12-17T07:15:00Z", "systemId": "0123456789abcdef"},
     }
     objects = render(values=values)
     volume = pods(objects)["StatefulSet/db"]["spec"]["volumes"][-1]
