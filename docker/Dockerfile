@@ -9,8 +9,8 @@ ARG RUNTIME_BASE=debian:bookworm-slim
 
 # The image without the binary. `cargo xtask image` builds only this stage, and adds the binary of its own machine. It comes
 # first, because the classic builder runs all stages before its target.
-FROM ${RUNTIME_BASE} AS runtime
 # Group 0 may write to the volume, because OpenShift and others run an image as any user of that group.
+FROM ${RUNTIME_BASE} AS runtime
 RUN packages="ca-certificates libstdc++6 tini" \
     && { dpkg --status $packages > /dev/null 2>&1 \
         || { apt-get update && apt-get install --yes --no-install-recommends $packages && rm -rf /var/lib/apt/lists/*; }; } \
