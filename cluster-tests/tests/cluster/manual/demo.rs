@@ -51,7 +51,10 @@ async fn the_demo_fails_over_and_keeps_its_servers() -> Result<()> {
     };
     tokio::time::timeout(WAIT_MAX, stopped).await.context("the servers do not stop")?;
     ensure!(kept == 3 && status?.contains("writable  yes"), "{kept} processes were kept\n{text}");
-    ensure!(text.contains(console) && keys?.contains("\"version\""), "the console shows no keys\n{text}");
+    ensure!(text.contains(console), "the demo does not name its console\n{text}");
+    let listing: Value = serde_json::from_str(&keys?)?;
+    // This is "pass/" in base64.
+    ensure!(listing["folders"][0] == "cGFzcy8=", "the console does not show the keys of the demo: {listing}");
     let (acknowledged, last) = (report["acknowledged"].as_u64(), &report["kills"][1]);
     ensure!(acknowledged >= Some(3_000) && report["lost"] == 0 && last["timeline"].as_u64() >= Some(3), "{report}");
     Ok(())
