@@ -51,7 +51,8 @@ class Store:
             run("understudy", "status", self.ENDPOINTS, f"--wait-for={name}", "--timeout=2min")
 
     def primary(self) -> str:
-        return str(json.loads(run("understudy", "status", self.ENDPOINTS, "--output=json"))["primary"])
+        status = run("understudy", "status", self.ENDPOINTS, "--output=json", "--timeout=30s")
+        return str(json.loads(status)["primary"])
 
     def kill_primary(self) -> None:
         """Starts the server again when another one has taken over."""

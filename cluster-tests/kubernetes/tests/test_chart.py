@@ -135,6 +135,15 @@ def test_an_upgrade_checks_the_settings_first():
             prepare(wrong)
 
 
+@pytest.mark.parametrize("script", ["prepare", "configure", "test"])
+def test_the_jobs_wait_for_slow_nodes(script):
+    """Without --timeout, a command gives up after a second, which a Job with its small share of the CPU may need."""
+    lines = (CHART / f"scripts/{script}.sh").read_text().splitlines()
+    calls = [line for line in lines if "understudy " in line and "config check" not in line]
+    assert calls
+    assert [call for call in calls if "--timeout" not in call] == []
+
+
 def test_a_witness_counts_as_a_member_but_gets_no_clients():
     objects = render(EVERYTHING)
     members = {"StatefulSet/db", "StatefulSet/db-witness"}

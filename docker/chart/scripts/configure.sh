@@ -4,16 +4,16 @@
 # A restore may take hours. Helm's --timeout decides how long Helm waits.
 until understudy status --timeout 10s; do sleep 2; done
 
-[ $# = 0 ] || understudy config set "$@"
+[ $# = 0 ] || understudy config set "$@" --timeout 30s
 
 for name in $USERS; do
   password=/etc/understudy/passwords/$name
-  understudy user add "$name" --if-not-exists --new-password-file "$password"
+  understudy user add "$name" --if-not-exists --new-password-file "$password" --timeout 30s
   # Setting a password ends the user's tokens, so one that works is left alone.
-  understudy login --user "$name" --password-file "$password" >/dev/null ||
-    understudy user passwd "$name" --new-password-file "$password"
+  understudy login --user "$name" --password-file "$password" --timeout 30s >/dev/null ||
+    understudy user passwd "$name" --new-password-file "$password" --timeout 30s
 done
 
 for grant in $GRANTS; do
-  understudy user grant "${grant%:*}" "${grant#*:}"
+  understudy user grant "${grant%:*}" "${grant#*:}" --timeout 30s
 done

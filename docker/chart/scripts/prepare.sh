@@ -18,13 +18,13 @@ if ! understudy status --timeout 15s; then
   exit 1
 fi
 
-present=$(understudy members list --output json)
+present=$(understudy members list --output json --timeout 30s)
 for name in $(echo "$present" | grep -oE "\"$RELEASE-(witness-)?[0-9]+\"" | grep -oE '[^"]+'); do
   contains "$MEMBERS" "$name" || understudy members remove "$name" --if-exists --timeout 2min
 done
-understudy members admit $MEMBERS
+understudy members admit $MEMBERS --timeout 30s
 
 for name in $OLD_SETTINGS; do
   contains "$SETTINGS" "$name" || dropped="${dropped:-} $name"
 done
-[ -z "${dropped:-}" ] || understudy config reset $dropped
+[ -z "${dropped:-}" ] || understudy config reset $dropped --timeout 30s
