@@ -250,7 +250,9 @@ mod tests {
         let logins = join_all((0..2_000).map(|instance| attempt(&passwords, instance % 500, &hash, "right"))).await;
         assert!(logins.iter().all(|login| *login == Ok(true)));
         let turn = passwords.hashing_turn().await;
-        assert_eq!(attempt(&passwords, 600, &hash, "right").now_or_never(), Some(Ok(true)));
+        // The logins above may have used up the task's budget, and then even a free lock makes it yield.
+        let later = tokio::task::unconstrained(attempt(&passwords, 600, &hash, "right"));
+        assert_eq!(later.now_or_never(), Some(Ok(true)));
         drop(turn);
         assert_eq!(attempt(&passwords, 600, &cheap_hash("changed"), "right").await, Ok(false));
     }
