@@ -29,8 +29,8 @@ pub fn build() -> Result<()> {
 }
 
 /// Builds the base and the image.
-pub fn build_from_binary(_: &Docker, binary: &Path) -> Result<()> {
-    let base = base()?;
+pub fn build_from_binary(docker: &Docker, binary: &Path) -> Result<()> {
+    let base = base(docker)?;
     let context = cargo::target_dir().join("image");
     files::fresh_dir(&context)?;
     let mut runtime = docker_build(RUNTIME, &context);
@@ -64,7 +64,7 @@ pub fn build_machine(_: &Docker) -> Result<()> {
 }
 
 /// Pulls or builds the base image if necessary. Returns its name.
-fn base() -> Result<String> {
+pub fn base(_: &Docker) -> Result<String> {
     let codename = debian_codename();
     let (pulled, made) = (format!("debian:{codename}-slim"), format!("understudy-debian:{codename}"));
     if has_image(&pulled) || (!has_image(&made) && pull(&pulled)?) {

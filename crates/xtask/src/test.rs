@@ -16,6 +16,7 @@ use crate::{cargo, console, files, image, kubernetes, package, python, releases,
 
 /// Allows the tests that need root or other programs; see `understudy_testkit::requires`.
 const ALL_TESTS: &str = "UNDERSTUDY_ALL_TESTS";
+const CONTAINER_TESTS: &str = "the tests with containers";
 
 /// `options` are those of nextest. The tests get the variables in `environment`.
 pub fn run(all: bool, options: &[String], environment: &[(&str, &str)]) -> Result<ExitCode> {
@@ -28,13 +29,26 @@ pub fn run(all: bool, options: &[String], environment: &[(&str, &str)]) -> Resul
     if !selection.is_partial {
         check(&mut steps, all)?;
     }
-    steps.run("build", || build(&selection, features))?;
+    let docker = if all {
+        // Downloads and installations mostly wait. They stay on this thread, whose end would stop the container engine.
+        let (building, providing) = (|| build(&selection, features), || provide_others(&selection, &mut nextest));
+        steps.run("build, beside other programs", || side_by_side(building, providing))?
+    } else {
+        steps.run("build", || build(&selection, features))?;
+        None
+    };
     if !selection.is_partial {
         steps.run("doctests", || cargo::checked(cargo::command(["test", "--workspace", "--doc"]).args(features)))?;
     }
 
     let server = cargo::binary("understudy");
-    let _docker = if all { prepare_all(&mut steps, &selection, &mut nextest, &server)? } else { None };
+    if all && selection.needs_releases {
+        steps.run("earlier releases", || optional("the tests of upgrades", releases::provide_to(&mut nextest)))?;
+    }
+    if all && selection.needs_containers {
+        steps.run("package and image", || provide_builds(docker.as_ref(), &server, &mut nextest))?;
+    }
+
     let skipped = cargo::target_dir().join(format!("skipped-tests-{}", std::process::id()));
     files::write(&skipped, "", 0o644)?;
     nextest.arg("run").args(&selection.arguments).args(features).args(options).envs(environment.iter().copied());
@@ -119,27 +133,30 @@ fn other_linters() -> Result<()> {
 }
 
 fn build(selection: &Selection, features: &[&str]) -> Result<()> {
-    cargo::checked(cargo::command(["test", "--no-run"]).args(&selection.arguments).args(features))?;
+    let mut tests = cargo::command(["test", "--no-run"]);
+    if std::env::var_os("RUSTC_WRAPPER").is_none() {
+        tests.env("RUSTC_WRAPPER", cargo::workspace_root().join("crates/xtask/rustc-tests"));
+    }
+    cargo::checked(tests.args(&selection.arguments).args(features))?;
     if selection.needs_server || selection.needs_containers {
         cargo::build_only(&["understudy"])?;
     }
     Ok(())
 }
 
-/// Provides what only `--all` needs. The container engine runs until the result is dropped.
-fn prepare_all(steps: &mut Steps, selection: &Selection, tests: &mut Command, server: &Path) -> Result<Option<Docker>> {
-    steps.run("other programs", || provide_programs(tests))?;
-    if selection.needs_releases {
-        steps.run("earlier releases", || optional("the tests of upgrades", releases::provide_to(tests)))?;
-    }
-    if !selection.needs_containers {
-        return Ok(None);
-    }
-
-    steps.run("package and images", || {
-        tests.env("UNDERSTUDY_PACKAGE", package::build_from_binary(server)?);
-        optional("the tests with containers", provide_images(server))
+/// Waits for both, also if one fails.
+fn side_by_side<T>(elsewhere: impl FnOnce() -> Result<()> + Send, here: impl FnOnce() -> Result<T>) -> Result<T> {
+    std::thread::scope(|scope| {
+        let other = scope.spawn(elsewhere);
+        let result = here();
+        other.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)).and(result)
     })
+}
+
+/// Provides what only `--all` needs, apart from our own binaries. The container engine runs until the result is dropped.
+fn provide_others(selection: &Selection, tests: &mut Command) -> Result<Option<Docker>> {
+    provide_programs(tests)?;
+    if selection.needs_containers { optional(CONTAINER_TESTS, provide_containers()) } else { Ok(None) }
 }
 
 fn provide_programs(tests: &mut Command) -> Result<()> {
@@ -164,13 +181,21 @@ fn provide_programs(tests: &mut Command) -> Result<()> {
     etcd::provide_to(tests)
 }
 
-fn provide_images(server: &Path) -> Result<Docker> {
+fn provide_containers() -> Result<Docker> {
     let docker = Docker::provide()?;
     if !answers("docker-compose", &["version"]) {
         prerequisites::install_packages(&["docker-compose"])?;
     }
 
-    image::build_from_binary(&docker, server)?;
+    image::base(&docker)?;
     image::build_machine(&docker)?;
     Ok(docker)
+}
+
+fn provide_builds(docker: Option<&Docker>, server: &Path, tests: &mut Command) -> Result<()> {
+    tests.env("UNDERSTUDY_PACKAGE", package::build_from_binary(server)?);
+    if let Some(docker) = docker {
+        optional(CONTAINER_TESTS, image::build_from_binary(docker, server))?;
+    }
+    Ok(())
 }
