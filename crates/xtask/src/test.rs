@@ -16,7 +16,6 @@ use crate::{cargo, console, files, image, kubernetes, package, python, releases,
 
 /// Allows the tests that need root or other programs; see `understudy_testkit::requires`.
 const ALL_TESTS: &str = "UNDERSTUDY_ALL_TESTS";
-const CONTAINER_TESTS: &str = "the tests with containers";
 
 /// `options` are those of nextest. The tests get the variables in `environment`.
 pub fn run(all: bool, options: &[String], environment: &[(&str, &str)]) -> Result<ExitCode> {
@@ -156,7 +155,7 @@ fn side_by_side<T>(elsewhere: impl FnOnce() -> Result<()> + Send, here: impl FnO
 /// Provides what only `--all` needs, apart from our own binaries. The container engine runs until the result is dropped.
 fn provide_others(selection: &Selection, tests: &mut Command) -> Result<Option<Docker>> {
     provide_programs(tests)?;
-    if selection.needs_containers { optional(CONTAINER_TESTS, provide_containers()) } else { Ok(None) }
+    if selection.needs_containers { optional("the tests with containers", provide_containers()) } else { Ok(None) }
 }
 
 fn provide_programs(tests: &mut Command) -> Result<()> {
@@ -188,14 +187,12 @@ fn provide_containers() -> Result<Docker> {
     }
 
     image::base(&docker)?;
-    image::build_machine(&docker)?;
+    optional("the test of the package under systemd", image::build_machine(&docker))?;
     Ok(docker)
 }
 
 fn provide_builds(docker: Option<&Docker>, server: &Path, tests: &mut Command) -> Result<()> {
     tests.env("UNDERSTUDY_PACKAGE", package::build_from_binary(server)?);
-    if let Some(docker) = docker {
-        optional(CONTAINER_TESTS, image::build_from_binary(docker, server))?;
-    }
-    Ok(())
+    // A failure is no reason to skip: the tests would find the image of an earlier run.
+    docker.map_or(Ok(()), |docker| image::build_from_binary(docker, server))
 }
