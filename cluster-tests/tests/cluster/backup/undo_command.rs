@@ -121,6 +121,8 @@ async fn write_randomly(client: &Client, writer: u64, keys: u64, stops: &AtomicB
             match client.commit(Commit::new().delete(key.clone()).if_present(key.clone())).await {
                 Ok(_) => drop(model.insert(key, None)),
                 Err(ClientError::Aborted { .. }) => {}
+                // The first attempt went to the killed primary, so it cannot take effect after the refusal.
+                Err(ClientError::Unknown { why, .. }) if why.ends_with("does not exist") => {}
                 Err(error) => return Err(error.into()),
             }
         }
