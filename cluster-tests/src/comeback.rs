@@ -345,7 +345,7 @@ impl Case {
         let standbys = others(&names, &self.primary);
         let [listed, second, rest @ ..] = &standbys[..] else { bail!("too few nodes") };
         let no_stream = |from: &[&str]| Fault::unanswered(&self.primary, from, Some(Traffic::Replication));
-        let (of_second, of_rest) = (no_stream(&[second]), no_stream(rest));
+        let (of_listed, of_second, of_rest) = (no_stream(&[listed]), no_stream(&[second]), no_stream(rest));
         self.apply(&of_second)?;
         self.apply(&of_rest)?;
         let only_one = |view: &View| (view.primary()?.sync.as_ref()?.members == [*listed]).then_some(());
@@ -358,6 +358,8 @@ impl Case {
         self.apply(&no_raft)?;
         tokio::time::sleep(PAUSE_AFTER_HEAL).await;
         let (listed, second) = ((*listed).to_owned(), (*second).to_owned());
+        // Otherwise the frozen node would later find the commits in its socket.
+        self.apply(&of_listed)?;
         self.scenario.cluster.freeze(&listed)?;
         self.heal(&of_second)?;
         // Commits must wait now: if the others elect a primary, they ask only the frozen node for the last commits.
@@ -367,6 +369,7 @@ impl Case {
         self.scenario.cluster.thaw(&listed)?;
         let old = self.timeline();
         self.fails_over(old, "a dead primary was not replaced").await?;
+        self.heal(&of_listed)?;
         self.heal(&of_rest)?;
         self.heal(&no_raft)?;
         self.scenario.cluster.start_node(&self.primary)?;
