@@ -29,7 +29,8 @@ pub fn run(all: bool, options: &[String], environment: &[(&str, &str)]) -> Resul
         check(&mut steps, all)?;
     }
     let docker = if all {
-        // Downloads and installations mostly wait. They stay on this thread, whose end would stop the container engine.
+        // Installations mostly wait, so the build runs beside them. They stay on this thread, because dockerd ends with the thread
+        // that has started it.
         let (building, providing) = (|| build(&selection, features), || provide_others(&selection, &mut nextest));
         steps.run("build, beside other programs", || side_by_side(building, providing))?
     } else {
