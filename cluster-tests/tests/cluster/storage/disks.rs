@@ -7,6 +7,7 @@ use anyhow::{Context, Result, ensure};
 use cluster_tests::cluster::{Cluster, Options, WAIT_MAX};
 use cluster_tests::disk::SmallDisk;
 use cluster_tests::node_client::{put_request, random_request_id, refusal};
+use cluster_tests::ports;
 use cluster_tests::scenario::{SOME, Scenario};
 use cluster_tests::view::{View, member};
 use cluster_tests::wait::until;
@@ -16,6 +17,7 @@ use understudy_api::v1::Consistency;
 
 use crate::backup::archive::Archive;
 use crate::membership::members::at;
+use crate::operations::tracing::{get, sample};
 use crate::replication::seeding::fill;
 
 const MIB: u64 = 1 << 20;
@@ -98,21 +100,30 @@ async fn writes_resume_when_equally_full_disks_have_space_again() -> Result<()> 
 #[tokio::test(flavor = "multi_thread")]
 async fn deleting_keys_frees_three_full_disks() -> Result<()> {
     // INV-WAY-OUT. The deletion needs both standbys.
-    let options = Options { segment_size: Some(MIB), ..Options::default() }.sync("ANY 2 (*)", "required");
+    let mut options = Options { segment_size: Some(MIB), ..Options::default() }.sync("ANY 2 (*)", "required");
+    let http_addresses: Vec<_> = ports::free(3)?.iter().map(|port| format!("127.0.0.1:{port}")).collect();
+    for (name, address) in options.names.clone().iter().zip(&http_addresses) {
+        options = options.node(name, &["--http-listen", address]);
+    }
     let Some((disks, options)) = Disks::mount(options)? else { return Ok(()) };
     let cluster = Cluster::start(&options).await?;
     fill(&cluster, "kept", 10).await?;
     fill(&cluster, "junk", 220).await?;
 
-    // The first filling takes all but the reserve file, and the second one a part of that. The first is repeated, because
-    // a checkpoint may free WAL before a node has noticed it.
-    until("the release of the reserve files", async || {
-        let mut is_released = true;
+    // The first filling takes all but the reserve file, and the second one a part of that. A running compaction frees space
+    // when it ends, which would leave the disks unequal.
+    until("the release of the reserve files, and the end of compactions", async || {
+        let mut is_ready = true;
+        for address in &http_addresses {
+            let (_, metrics) = get(address, "/metrics").await?;
+            let running = sample(&metrics, "understudy_store_running_compactions").context("a metric is missing")?;
+            is_ready &= running == 0.0;
+        }
         for disk in disks.each.values().filter(|disk| disk.path().join("reserve").exists()) {
             disk.fill(HELD_BYTES / 2)?;
-            is_released = false;
+            is_ready = false;
         }
-        Ok(is_released.then_some(()))
+        Ok(is_ready.then_some(()))
     })
     .await?;
     disks.fill_all(HELD_BYTES - MIB)?;
