@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs clusters with BINARY, which is cabef20 or later, and packs what they have stored into ARCHIVE. See docs/contributing.md.
+# Runs clusters with BINARY, which is cabef20 or later, and packs what they have stored into ARCHIVE. See docs/internals/contributing.md.
 #
 #   a, b, c      the data directories of a restored cluster with access control, after a crash
 #   source       the data directory of the cluster to which they subscribe
@@ -11,7 +11,7 @@ set -euo pipefail
 binary=$(realpath "$1")
 archive=$(realpath "$2")
 
-# The cluster state contains these, so cluster-tests/tests/cluster/released/fixture.rs uses the same.
+# The cluster state contains these, so cluster-tests/tests/cluster/compatibility/released/fixture.rs uses the same.
 shared=/tmp/understudy-released
 host=127.0.74.1
 declare -A number=([a]=1 [b]=2 [c]=3 [source]=4)

@@ -13,6 +13,7 @@ use cluster_tests::cluster::{Cluster, Options};
 use cluster_tests::ports;
 use cluster_tests::process::server_binary;
 use cluster_tests::wait::eventually;
+use serde_json::Value;
 use tokio::process::Command;
 
 use self::facts::{add_fields, add_metrics};
@@ -125,6 +126,11 @@ impl Session {
             add_fields(&mut facts, &format!("{command} | "), &json);
         }
         Ok(facts)
+    }
+
+    async fn json(&self, command: &str) -> Result<Value> {
+        let (_, output) = self.output(command).await?;
+        serde_json::from_str(&output).with_context(|| format!("{command} printed {output}"))
     }
 
     /// Returns the exit code and the standard output.

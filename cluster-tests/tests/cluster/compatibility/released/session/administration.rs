@@ -101,6 +101,7 @@ async fn control_access(session: &mut Session) -> Result<()> {
     session
         .run(&[
             "access regain --data-dir PRIMARY --user rescue --new-password-file password",
+            "access strict --user admin --password-file password",
             "access disable --user admin --password-file password",
             "user remove shop",
             "role remove shop",
@@ -125,7 +126,7 @@ async fn operate(session: &mut Session) -> Result<()> {
         .await
 }
 
-/// Adds the node n4, replaces its data directory, and moves the node to another address.
+/// Adds the node n4, replaces its data directory, moves the node to another address, and seeds it again.
 async fn change_members(session: &mut Session) -> Result<()> {
     session.cluster.wait_settled().await?;
     session.cluster.launch_mut("n4").remove_flag("--join");
@@ -143,6 +144,9 @@ async fn change_members(session: &mut Session) -> Result<()> {
     session.cluster.set_peer_address("n4", format!("127.0.0.1:{}", ports::free(1)?[0]));
     start_n4(session).await?;
     session.run(&["members set-address n4 PEER"]).await?;
+    session.cluster.wait_settled().await?;
+
+    session.run(&["members reseed n4 --timeout 60s", "members admit n4"]).await?;
     session.cluster.wait_settled().await?;
     Ok(())
 }

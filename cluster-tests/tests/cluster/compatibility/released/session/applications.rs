@@ -6,7 +6,6 @@ use cluster_tests::ports;
 use cluster_tests::process::server_binary;
 use cluster_tests::wait::until;
 use rustix::process::{Pid, Signal, kill_process};
-use serde_json::Value;
 
 use super::Session;
 
@@ -67,7 +66,7 @@ async fn transact(session: &mut Session) -> Result<()> {
 }
 
 async fn use_leases(session: &mut Session) -> Result<()> {
-    let granted = json(session, "lease grant 1h").await?;
+    let granted = session.json("lease grant 1h").await?;
     session.words.insert("LEASE", granted["lease"].as_str().context("a lease id")?.to_owned());
 
     session
@@ -107,7 +106,7 @@ async fn lock(session: &mut Session) -> Result<()> {
 }
 
 async fn watch(session: &mut Session) -> Result<()> {
-    let put = json(session, "put watched/a 1").await?;
+    let put = session.json("put watched/a 1").await?;
     session.words.insert("POSITION", put["position"].to_string());
 
     session
@@ -141,6 +140,7 @@ async fn copy_from_the_source(session: &mut Session) -> Result<()> {
             "subscription resume shop",
             "subscription wait",
             "subscription conflicts",
+            "subscription resync shop --wait",
         ])
         .await
 }
@@ -169,7 +169,7 @@ async fn receive_wal(session: &mut Session) -> Result<()> {
     let command = "wal receive --to received --slot vault";
     let mut receiver = session.process(command)?.spawn()?;
     until("a consumer of the slot", async || {
-        let slots = json(session, "slot list").await?;
+        let slots = session.json("slot list").await?;
         let mut slots = slots.as_array().context("a list of slots")?.iter();
         Ok(slots.any(|slot| slot["name"] == "vault" && slot["active"] == true).then_some(()))
     })
@@ -203,9 +203,4 @@ async fn restore(session: &mut Session) -> Result<()> {
     session.run(&["promote --endpoints RESTORED", "slot list --endpoints RESTORED --timeout 60s"]).await?;
     session.cluster.stop_node("restored").await?;
     Ok(())
-}
-
-async fn json(session: &Session, command: &str) -> Result<Value> {
-    let (_, output) = session.output(command).await?;
-    serde_json::from_str(&output).with_context(|| format!("{command} printed {output}"))
 }

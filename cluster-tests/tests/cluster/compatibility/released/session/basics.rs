@@ -1,4 +1,4 @@
-//! A session with keys, backups, probes, settings and failovers.
+//! A session with keys, backups, probes, an incident, settings and failovers.
 
 use anyhow::{Result, ensure};
 use cluster_tests::cluster::{Options, WAIT_MAX};
@@ -33,6 +33,7 @@ async fn exit_codes_json_fields_and_probes_stay_the_same() -> Result<()> {
     use_keys(&mut session).await?;
     back_up(&mut session, &archive).await?;
     monitor(&mut session).await?;
+    investigate(&mut session).await?;
     operate(&mut session).await?;
     lose_the_majority(&mut session).await?;
     session.finish().await
@@ -85,6 +86,24 @@ async fn monitor(session: &mut Session) -> Result<()> {
     probe(session, "primary", &primary).await?;
     probe(session, "standby", &standby).await?;
     session.scrape("/metrics", &primary).await
+}
+
+async fn investigate(session: &mut Session) -> Result<()> {
+    let put = session.json("put mistake/a 1").await?;
+    session.words.insert("COMMIT", put["position"].to_string());
+
+    session
+        .run(&[
+            "usage --exact",
+            "changes --prefix mistake/",
+            "undo COMMIT",
+            "undo COMMIT --apply",
+            "activity end PRIMARY 127.0.0.1:1",
+            "verify",
+            "debug bundle bundle.tar.gz",
+        ])
+        .await?;
+    session.observe(&["activity"]).await
 }
 
 async fn operate(session: &mut Session) -> Result<()> {
