@@ -167,6 +167,8 @@ async fn monitor_optional_features(session: &mut Session) -> Result<()> {
     session.run(&["config set sync_mode=async max_async_lag=1MB", "put delayed 1"]).await?;
     let has_limit = |view: &View| view.primary()?.async_lag.as_ref().map(drop);
     session.cluster.wait_for("the limit of the lag", WAIT_MAX, has_limit).await?;
+    let lists_nobody = |view: &View| view.primary()?.sync.as_ref()?.members.is_empty().then_some(());
+    session.cluster.wait_for("an empty sync list", WAIT_MAX, lists_nobody).await?;
 
     session.observe(&["status"]).await?;
     session.scrape("/metrics", &primary).await?;

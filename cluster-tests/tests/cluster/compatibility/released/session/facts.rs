@@ -41,6 +41,7 @@ const EXACT: &[&str] = &[
 /// The ends of paths at which timing decides whether there is a value, or which one.
 const VARYING: &[&str] = &[
     "--dir demo | .acknowledged",
+    ".busiest_prefix",
     ".flush_stuck_ms",
     ".flush_time_ms",
     ".handicaps",
@@ -50,10 +51,15 @@ const VARYING: &[&str] = &[
     ".last_message_received",
     ".last_message_sent",
     ".members[].backups",
+    ".oldest_call",
     ".oldest_waiting_ms",
     ".reply_time",
     ".staleness_ms",
+    ".wal_holders",
+    "[].reads_per_second",
+    "[].usage",
     "_lag_us",
+    "activity | .prefixes",
     "members list | [].backups",
     "put unconfirmed 1 --timeout 5s | .position",
 ];
