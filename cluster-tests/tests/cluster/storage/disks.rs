@@ -111,7 +111,7 @@ async fn deleting_keys_frees_three_full_disks() -> Result<()> {
     fill(&cluster, "junk", 220).await?;
 
     // The first filling takes all but the reserve file, and the second one a part of that. A running compaction frees space
-    // when it ends, which would leave the disks unequal.
+    // when it ends, so the first is repeated, and the second waits. Otherwise the disks would be unequal.
     until("the release of the reserve files, and the end of compactions", async || {
         let mut is_ready = true;
         for address in &http_addresses {

@@ -75,7 +75,7 @@ async fn exits_with(code: i32, cluster: &Cluster, arguments: &[&str]) -> Result<
     Ok(text)
 }
 
-async fn wait_for_reseed(cluster: &Cluster, name: &str) -> Result<()> {
+pub async fn wait_for_reseed(cluster: &Cluster, name: &str) -> Result<()> {
     let is_kept = || cluster.data_dir(name).join("damaged/store").exists();
     let has_ended =
         |view: &View| (is_kept() && view.answers().all(|(_, status)| status.reseed.is_empty())).then_some(());

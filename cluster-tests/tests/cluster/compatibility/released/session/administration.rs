@@ -6,6 +6,7 @@ use cluster_tests::ports;
 use cluster_tests::view::View;
 
 use super::Session;
+use crate::storage::verify::wait_for_reseed;
 
 pub const LIST: &str = "session-administration.txt";
 
@@ -147,6 +148,7 @@ async fn change_members(session: &mut Session) -> Result<()> {
     session.cluster.wait_settled().await?;
 
     session.run(&["members reseed n4 --timeout 60s", "members admit n4"]).await?;
+    wait_for_reseed(&session.cluster, "n4").await?;
     session.cluster.wait_settled().await?;
     Ok(())
 }

@@ -60,6 +60,7 @@ const VARYING: &[&str] = &[
     "[].usage",
     "_lag_us",
     "activity | .prefixes",
+    "activity | .slow_calls",
     "members list | [].backups",
     "put unconfirmed 1 --timeout 5s | .position",
 ];
