@@ -5,6 +5,8 @@ on:
     branches: [main]
     tags: ["v*"]
   pull_request:
+  schedule:
+    - cron: "17 2 * * *"
 
 permissions:
   contents: read
@@ -27,9 +29,29 @@ jobs:
             --volume "$(command -v micromamba):/usr/local/bin/micromamba:ro" --volume "$PWD:/src" --workdir /src \
             rust:1.95-bookworm sh -c 'git config --global safe.directory /src && .ci/run'
 
+  long:
+    if: github.event_name == 'schedule' || github.ref_type == 'tag'
+    strategy:
+      fail-fast: false
+      matrix:
+        part: [seeds, releases, kubernetes, compose]
+    runs-on: ubuntu-22.04
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - uses: mamba-org/setup-micromamba@v2
+      - name: Run one part of the long tests
+        run: |
+          docker run --rm --init --privileged --cgroupns host --volume /var/lib/docker --volume /dev:/dev \
+            --volume "$(command -v micromamba):/usr/local/bin/micromamba:ro" --volume "$PWD:/src" --workdir /src \
+            rust:1.95-bookworm sh -c 'git config --global safe.directory /src && .ci/run --long ${{ matrix.part }}'
+
   release:
     if: github.ref_type == 'tag'
-    needs: test
+    needs: [test, long]
     # The C library of this system is older than that of Debian 12, so the binary also runs in the image.
     runs-on: ubuntu-22.04
     timeout-minutes: 90

@@ -24,6 +24,7 @@ pub const IMAGE: &str = "understudy:dev";
 #[derive(Debug)]
 pub struct Compose {
     project: String,
+    image: &'static str,
     /// Every file is applied to the ones before it.
     files: Vec<PathBuf>,
     nodes: Vec<&'static str>,
@@ -32,42 +33,54 @@ pub struct Compose {
 }
 
 impl Compose {
-    /// Starts the nodes. Returns `None` if the machine has no container engine and the test may be skipped.
-    pub fn for_test(name: &str) -> Result<Option<Compose>> {
-        Self::started(Self::prepared(name)?)
+    /// Starts the nodes.
+    pub fn for_test(name: &str) -> Result<Compose> {
+        Self::prepared(name)?.up()
     }
 
     /// Also applies `docker/FILE`, which adds the nodes `added`.
-    pub fn with_file(name: &str, file: &str, added: &[&'static str]) -> Result<Option<Compose>> {
-        let Some(mut compose) = Self::prepared(name)? else { return Ok(None) };
+    pub fn with_file(name: &str, file: &str, added: &[&'static str]) -> Result<Compose> {
+        let mut compose = Self::prepared(name)?;
         compose.files.push(workspace().join("docker").join(file));
         compose.nodes.extend(added);
         compose.ports = ports::free(2 * compose.nodes.len())?;
-        Self::started(Some(compose))
+        compose.up()
     }
 
-    fn started(prepared: Option<Compose>) -> Result<Option<Compose>> {
-        let Some(compose) = prepared else { return Ok(None) };
-        compose.compose(&["up", "-d"])?;
-        Ok(Some(compose))
+    fn up(self) -> Result<Compose> {
+        self.compose(&["up", "-d"])?;
+        Ok(self)
     }
 
     /// Like [`Compose::for_test`], but does not start the nodes.
-    pub fn prepared(name: &str) -> Result<Option<Compose>> {
-        if !requires::require("containers", probe)? {
-            return Ok(None);
-        }
+    pub fn prepared(name: &str) -> Result<Compose> {
+        // The variable says that the image was built for this run, and is not left from an earlier one.
+        requires::tool("the image", "UNDERSTUDY_IMAGE")?;
+        Self::with_image(name, IMAGE)
+    }
+
+    /// Builds the image through all stages of the Dockerfile, and starts the nodes.
+    pub fn from_source(name: &str) -> Result<Compose> {
+        requires::tool("base images", "UNDERSTUDY_BUILDER_BASE")?;
+        let compose = Self::with_image(name, "understudy:from-source")?;
+        println!("{}", compose.compose(&["up", "--build", "-d"])?);
+        Ok(compose)
+    }
+
+    fn with_image(name: &str, image: &'static str) -> Result<Compose> {
+        requires::require("containers", probe)?;
         remove_stale()?;
         let files = vec![workspace().join("docker/compose.yaml")];
         let ports = ports::free(2 * NODES.len())?;
         let project = format!("{PROJECT}{}-{name}", std::process::id());
-        Ok(Some(Compose { project, files, nodes: NODES.to_vec(), ports }))
+        Ok(Compose { project, image, files, nodes: NODES.to_vec(), ports })
     }
 
     /// The environment variables that make `docker-compose` use this project and its ports.
     pub fn environment(&self) -> Vec<(String, String)> {
         let names = ["COMPOSE_PROJECT_NAME", "COMPOSE_VOLUME_PREFIX"];
         let mut environment = names.map(|name| (name.to_owned(), self.project.clone())).to_vec();
+        environment.push(("UNDERSTUDY_IMAGE".to_owned(), self.image.to_owned()));
         let (grpc, http) = self.ports.split_at(self.nodes.len());
         for (name, (grpc, http)) in self.nodes.iter().zip(grpc.iter().zip(http)) {
             let name = name.to_uppercase();
@@ -160,7 +173,6 @@ impl Drop for Compose {
 /// Checks that this machine can run the containers.
 fn probe() -> Result<()> {
     docker(["info"]).context("the container engine does not answer")?;
-    docker(["image", "inspect", IMAGE]).context("the image is missing: run cargo xtask image")?;
     run(Command::new("docker-compose").arg("version"))?;
     let uid = rustix::process::getuid();
     ensure!(uid.is_root(), "only root can read the volumes");

@@ -42,13 +42,10 @@ pub struct SmallDisk {
 }
 
 impl SmallDisk {
-    /// Creates a file system of `bytes` and mounts it at `mount_point`, which is created if necessary. Returns `None`
-    /// if the machine does not support this and the test may be skipped.
-    pub fn for_test(mount_point: &Path, bytes: u64) -> Result<Option<SmallDisk>> {
-        if !require("loop devices", probe)? {
-            return Ok(None);
-        }
-        Self::mount(mount_point, bytes).map(Some)
+    /// Creates a file system of `bytes` and mounts it at `mount_point`, which is created if necessary.
+    pub fn for_test(mount_point: &Path, bytes: u64) -> Result<SmallDisk> {
+        require("loop devices", probe)?;
+        Self::mount(mount_point, bytes)
     }
 
     fn mount(mount_point: &Path, bytes: u64) -> Result<SmallDisk> {
@@ -240,9 +237,10 @@ mod tests {
     const SIZE: u64 = 16 << 20;
 
     #[test]
+    #[ignore = "needs root"]
     fn a_disk_is_filled_up_and_freed_again() {
         let dir = tempfile::tempdir().expect("a directory");
-        let Some(disk) = SmallDisk::for_test(&dir.path().join("data"), SIZE).expect("a disk") else { return };
+        let disk = SmallDisk::for_test(&dir.path().join("data"), SIZE).expect("a disk");
         let before = disk.free().unwrap();
         disk.fill(1 << 20).unwrap();
         assert!(disk.free().unwrap() <= 1 << 20);
@@ -255,9 +253,10 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn a_write_to_a_frozen_disk_blocks_until_it_is_thawed() {
         let dir = tempfile::tempdir().expect("a directory");
-        let Some(disk) = SmallDisk::for_test(dir.path(), SIZE).expect("a disk") else { return };
+        let disk = SmallDisk::for_test(dir.path(), SIZE).expect("a disk");
         let mut file = File::create(disk.path().join("file")).unwrap();
         let frozen = disk.freeze().unwrap();
         let (done, written) = mpsc::channel();
@@ -272,9 +271,10 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn dropping_a_disk_removes_everything() {
         let dir = tempfile::tempdir().expect("a directory");
-        let Some(disk) = SmallDisk::for_test(dir.path(), SIZE).expect("a disk") else { return };
+        let disk = SmallDisk::for_test(dir.path(), SIZE).expect("a disk");
         let image = disk.image.clone();
         assert!(is_mounted(dir.path()) && image.exists());
         drop(disk);

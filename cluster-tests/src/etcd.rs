@@ -83,18 +83,16 @@ impl RealEtcd {
         run(Command::new("etcd").arg("--version")).map(drop)
     }
 
-    /// Starts one server for a test. Returns `None` if the test is skipped, because etcd is not installed.
-    pub async fn for_test(dir: &Path) -> Result<Option<RealEtcd>> {
-        if !requires::require("etcd", Self::probe)? {
-            return Ok(None);
-        }
-        Self::start(dir, 1, &[]).await.map(Some)
+    /// Starts one server for a test.
+    pub async fn for_test(dir: &Path) -> Result<RealEtcd> {
+        requires::require("etcd", Self::probe)?;
+        Self::start(dir, 1, &[]).await
     }
 
     /// Like [`Self::for_test`], with the version whose behavior the etcd port has.
-    pub async fn reference(dir: &Path) -> Result<Option<RealEtcd>> {
-        let Some(binary) = requires::tool("etcd 3.5", "UNDERSTUDY_ETCD_3_5")? else { return Ok(None) };
-        Self::start_binary(&binary, dir, 1, &["--bcrypt-cost=4"]).await.map(Some)
+    pub async fn reference(dir: &Path) -> Result<RealEtcd> {
+        let binary = requires::tool("etcd 3.5", "UNDERSTUDY_ETCD_3_5")?;
+        Self::start_binary(&binary, dir, 1, &["--bcrypt-cost=4"]).await
     }
 
     /// Starts `count` servers with their data and logs in `dir`, and waits until each answers a linearizable read.

@@ -74,13 +74,10 @@ pub struct Network {
 }
 
 impl Network {
-    /// Creates a network for these nodes. Returns `None` if the machine does not support this and the test may be
-    /// skipped.
-    pub fn for_test(names: &[&str]) -> Result<Option<Arc<Network>>> {
-        if !require("network namespaces", tools::probe)? {
-            return Ok(None);
-        }
-        Ok(Some(Arc::new(Self::create(names)?)))
+    /// Creates a network for these nodes.
+    pub fn for_test(names: &[&str]) -> Result<Arc<Network>> {
+        require("network namespaces", tools::probe)?;
+        Ok(Arc::new(Self::create(names)?))
     }
 
     fn create(names: &[&str]) -> Result<Network> {
@@ -334,8 +331,9 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn faults_are_applied_and_healed_without_affecting_clients() {
-        let Some(network) = Network::for_test(&["a", "b", "c"]).expect("a network") else { return };
+        let network = Network::for_test(&["a", "b", "c"]).expect("a network");
         ["a", "b", "c"].iter().for_each(|name| echo(&network, name));
         let all = |network: &Network| becomes_reachable(network, "a", "b") && becomes_reachable(network, "b", "a");
         assert!(all(&network));
@@ -371,8 +369,9 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn a_relay_delays_both_directions() {
-        let Some(network) = Network::for_test(&["a", "b"]).expect("a network") else { return };
+        let network = Network::for_test(&["a", "b"]).expect("a network");
         echo(&network, "b");
         network.start_relays().unwrap();
         let delay = Duration::from_millis(100);
@@ -390,8 +389,9 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn dropping_a_network_removes_everything() {
-        let Some(network) = Network::for_test(&["a"]).expect("a network") else { return };
+        let network = Network::for_test(&["a"]).expect("a network");
         let (prefix, link) = (network.prefix.clone(), network.client_link.clone());
         assert!(namespaces().unwrap().iter().any(|name| name.starts_with(&prefix)));
         drop(network);

@@ -215,9 +215,8 @@ impl Plan {
     }
 }
 
-/// Runs rounds until the time is over. Returns `None` if the machine does not support network namespaces and tests may
-/// be skipped.
-pub async fn run(options: &Options) -> Result<Option<Report>> {
+/// Runs rounds until the time is over.
+pub async fn run(options: &Options) -> Result<Report> {
     tokio::select! {
         result = rounds(options) => result,
         signal = tokio::signal::ctrl_c() => {
@@ -227,7 +226,7 @@ pub async fn run(options: &Options) -> Result<Option<Report>> {
     }
 }
 
-async fn rounds(options: &Options) -> Result<Option<Report>> {
+async fn rounds(options: &Options) -> Result<Report> {
     let first = match options.seed {
         Some(seed) => seed,
         None => u64::from(u16::from_le_bytes(random_request_id()[..2].try_into().context("two bytes")?)),
@@ -241,7 +240,7 @@ async fn rounds(options: &Options) -> Result<Option<Report>> {
         let plan = Plan::new(options, seed);
         println!("--- seed {seed}: {}; writes must resume within {} s", plan.text, plan.bound.as_secs());
         let names: Vec<&str> = plan.options.names.iter().map(String::as_str).collect();
-        let Some(network) = Network::for_test(&names)? else { return Ok(None) };
+        let network = Network::for_test(&names)?;
         network.mark_traffic()?;
         let load = plan.load(Load { pause: Duration::from_millis(options.pause_ms), ..Load::default() });
         if let Err(violation) = round(plan, load, &network, end, &mut report).await {
@@ -256,7 +255,7 @@ async fn rounds(options: &Options) -> Result<Option<Report>> {
         }
     }
     println!("---\n{report}");
-    Ok(Some(report))
+    Ok(report)
 }
 
 /// Runs one round until `end`. Keeps the data and logs if the round fails.
@@ -265,7 +264,6 @@ async fn round(mut plan: Plan, load: Load, network: &Arc<Network>, end: Instant,
     let mut disks = Disks::new();
     if plan.kinds.iter().any(|kind| kind.needs_disk()) {
         disks = disks::make(dir.path(), &plan.options.names)?;
-        plan.kinds.retain(|kind| !kind.needs_disk() || !disks.is_empty());
     }
     plan.options = cluster::Options { dir: Some(dir.path().to_owned()), ..plan.options }.network(network);
     let played = async {

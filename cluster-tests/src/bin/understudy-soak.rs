@@ -7,9 +7,8 @@ use cluster_tests::soak::{self, Options};
 
 #[tokio::main]
 async fn main() -> ExitCode {
-    cluster_tests::requires::allow_all();
     match soak::run(&Options::parse()).await {
-        Ok(Some(report)) if report.violations.is_empty() => ExitCode::SUCCESS,
+        Ok(report) if report.violations.is_empty() => ExitCode::SUCCESS,
         Ok(_) => ExitCode::FAILURE,
         Err(error) => {
             eprintln!("soak: {error:#}");

@@ -14,12 +14,9 @@ const BYTES: u64 = 4 << 30;
 /// The disks by node name. They are unmounted when they are dropped; the servers must have stopped by then.
 pub type Disks = BTreeMap<String, SmallDisk>;
 
-/// Creates a disk for each node and mounts it at the node's data directory. Returns no disks if the machine does not
-/// support them and tests may be skipped.
+/// Creates a disk for each node and mounts it at the node's data directory.
 pub fn make(dir: &Path, names: &[String]) -> Result<Disks> {
-    let disk = |name: &String| Ok(SmallDisk::for_test(&dir.join(name), BYTES)?.map(|disk| (name.clone(), disk)));
-    let disks: Option<Disks> = names.iter().map(disk).collect::<Result<_>>()?;
-    Ok(disks.unwrap_or_default())
+    names.iter().map(|name| Ok((name.clone(), SmallDisk::for_test(&dir.join(name), BYTES)?))).collect()
 }
 
 /// Unmounts the disks and leaves a copy of their files in their place.

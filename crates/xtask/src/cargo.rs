@@ -36,19 +36,92 @@ fn target_dir_from(set: Option<&OsStr>, home: Option<&OsStr>, root: &Path) -> Pa
     }
 }
 
-/// The path of a binary of the workspace that was built with the profile of the tests.
-pub fn binary(name: &str) -> PathBuf {
-    target_dir().join("debug").join(name)
+/// The crate `etcd-client` is optional, because its build needs protoc.
+pub const ETCD_CLIENT: &str = "--features=cluster-tests/etcd-client";
+
+/// The profiles of `Cargo.toml` in which tests run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Profile {
+    Dev,
+    Heavy,
+}
+
+impl Profile {
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Dev => "dev",
+            Self::Heavy => "heavy",
+        }
+    }
+
+    /// The name of its directory within a target directory.
+    pub fn directory(self) -> &'static str {
+        if self == Self::Dev { "debug" } else { self.name() }
+    }
+
+    pub fn binary(self, name: &str) -> PathBuf {
+        target_dir().join(self.directory()).join(name)
+    }
+
+    /// Installs what a build needs. Commands for the dev profile must be made after this, because it chooses their RocksDB.
+    pub fn prepare(self) -> Result<()> {
+        prerequisites::compilers()?;
+        match self {
+            Self::Dev => rocksdb::download_or_compile(),
+            Self::Heavy => prerequisites::etcd::protoc().and_then(|()| rocksdb::compile()),
+        }
+    }
+
+    /// Gives a command of cargo or nextest the environment of this profile.
+    pub fn set_environment(self, command: &mut Command) {
+        set_environment(command);
+        if self == Self::Dev {
+            rocksdb::prefer_download(command);
+        }
+    }
+
+    /// All builds of a profile have the same features, so that they share their dependencies.
+    pub fn features(self) -> Option<&'static str> {
+        (self == Self::Heavy).then_some(ETCD_CLIENT)
+    }
+
+    pub fn cargo(self, action: &str) -> Command {
+        let mut cargo = command([action, "--profile", self.name()]);
+        self.set_environment(cargo.args(self.features()));
+        cargo
+    }
+
+    /// The command that builds only these binaries.
+    ///
+    /// Tests enable more features of some dependencies. So does an example, and naming a small one lets the binaries and the
+    /// tests share one build of the dependencies.
+    pub fn build_command(self, binaries: &[&str]) -> Command {
+        let mut build = self.cargo("build");
+        build.args(["--workspace", "--example", "counter"]).args(binaries.iter().flat_map(|name| ["--bin", name]));
+        build
+    }
+
+    pub fn build(self, binaries: &[&str]) -> Result<()> {
+        self.prepare()?;
+        checked(&mut self.build_command(binaries))
+    }
+}
+
+/// The cargo that runs this task, so that one toolchain builds everything.
+pub fn path() -> PathBuf {
+    std::env::var_os("CARGO").map_or_else(|| "cargo".into(), PathBuf::from)
 }
 
 /// Creates a cargo command that runs in the workspace.
 pub fn command<S: AsRef<OsStr>>(arguments: impl IntoIterator<Item = S>) -> Command {
-    // Uses the cargo that runs this task, so that one toolchain builds everything.
-    let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
-    let mut command = Command::new(cargo);
-    command.args(arguments).current_dir(workspace_root()).env("CARGO_TARGET_DIR", target_dir());
-    rocksdb::link(&mut command);
+    let mut command = Command::new(path());
+    set_environment(command.args(arguments));
     command
+}
+
+fn set_environment(command: &mut Command) {
+    command.current_dir(workspace_root()).env("CARGO_TARGET_DIR", target_dir());
+    rocksdb::link(command);
 }
 
 /// Runs cargo in the workspace.
@@ -68,15 +141,6 @@ pub fn build_benchmark() -> Result<PathBuf> {
     prerequisites::for_shipping()?;
     run(["build", "--release", "--locked", "--package", "understudy", "--package", "benches"])?;
     Ok(target_dir().join("release/understudy-bench"))
-}
-
-/// Builds only these binaries.
-///
-/// Tests enable more features of some dependencies. So does an example, and naming a small one lets the binaries and the
-/// tests share one build of the dependencies.
-pub fn build_only(binaries: &[&str]) -> Result<()> {
-    let mut build = command(["build", "--workspace", "--example", "counter"]);
-    checked(build.args(binaries.iter().flat_map(|name| ["--bin", name])))
 }
 
 /// The command that builds `understudy-sim` for long runs, in a profile of `Cargo.toml`, and the path of that binary.

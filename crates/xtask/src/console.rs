@@ -3,13 +3,13 @@
 use std::path::PathBuf;
 use std::process::Command;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 
 use crate::{cargo, files, prerequisites};
 
 /// Returns the path of Chromium.
 pub fn install() -> Result<PathBuf> {
-    let chromium = prerequisites::chromium_and_npm()?.context("install chromium, nodejs and npm")?;
+    let chromium = prerequisites::chromium_and_npm()?;
 
     let wanted = files::read(&dir().join("package-lock.json"))?;
     // This file is written last, so an interrupted installation is repeated.

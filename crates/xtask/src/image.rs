@@ -16,6 +16,7 @@ use crate::{cargo, dist, files, prerequisites};
 
 pub const IMAGE: &str = "understudy:dev";
 const RUNTIME: &str = "understudy-runtime:dev";
+const BUILDER: &str = "understudy-builder:dev";
 const MACHINE: &str = "understudy-machine:dev";
 /// What the stage `runtime` installs. On a base that has these packages, the build needs no network.
 const RUNTIME_PACKAGES: [&str; 3] = ["ca-certificates", "libstdc++6", "tini"];
@@ -61,6 +62,34 @@ pub fn build_machine(_: &Docker) -> Result<()> {
         return Ok(());
     }
     make_base(&debian_codename(), MACHINE, "adduser,ca-certificates,libstdc++6,systemd,systemd-sysv")
+}
+
+/// Builds a base for the Dockerfile's stages that compile, which then need no network: Debian, the toolchain of this machine, and
+/// the vendored crates. Returns its name.
+pub fn builder_base(_: &Docker) -> Result<&'static str> {
+    let codename = debian_codename();
+    let debian = format!("understudy-compilers:{codename}");
+    if !has_image(&debian) {
+        make_base(&codename, &debian, "g++,libclang-dev")?;
+    }
+
+    let context = cargo::target_dir().join("builder-base");
+    files::fresh_dir(&context)?;
+    let sysroot = cargo::line(Command::new("rustc").args(["--print", "sysroot"]))?;
+    cargo::checked(Command::new("cp").args(["-a", "bin", "lib"]).arg(&context).current_dir(sysroot))?;
+    cargo::checked(
+        cargo::command(["vendor", "--quiet", "--locked", "--respect-source-config"]).arg(context.join("vendor")),
+    )?;
+
+    let config = "source.crates-io.replace-with = 'vendor'\nsource.vendor.directory = '/opt/rust/vendor'\n";
+    files::write(&context.join("config.toml"), config, 0o644)?;
+    let dockerfile =
+        format!("FROM {debian}\nCOPY . /opt/rust\nENV CARGO_HOME=/opt/rust PATH=/opt/rust/bin:/usr/bin:/bin\n");
+    files::write(&context.join("Dockerfile"), &dockerfile, 0o644)?;
+    cargo::checked(&mut docker_build(BUILDER, &context))?;
+
+    files::remove_dir(&context)?;
+    Ok(BUILDER)
 }
 
 /// Pulls or builds the base image if necessary. Returns its name.

@@ -6,19 +6,18 @@ use std::process::{Command, ExitCode};
 
 use anyhow::{Context, Result, ensure};
 
-use crate::cargo;
+use crate::cargo::{self, Profile};
 use crate::prerequisites::{self, answers, etcd, from_conda_forge, tools_dir};
 
 pub fn run(options: &[OsString]) -> Result<ExitCode> {
     let tools = install()?;
-    prerequisites::for_shipping()?;
-    cargo::build_only(&["understudy", "understudy-writer"])?;
+    Profile::Heavy.build(&["understudy", "understudy-writer"])?;
 
     let mut test = Command::new("python3");
     test.arg("-B").arg(cargo::workspace_root().join("cluster-tests/kubernetes/main.py"));
     test.arg("--tools").arg(tools);
-    test.arg("--server").arg(cargo::binary("understudy"));
-    test.arg("--writer").arg(cargo::binary("understudy-writer"));
+    test.arg("--server").arg(Profile::Heavy.binary("understudy"));
+    test.arg("--writer").arg(Profile::Heavy.binary("understudy-writer"));
     // The user's options come last, and override these.
     cargo::exit_code_of(test.args(options))
 }

@@ -32,6 +32,8 @@ use std::process::{Command, ExitCode};
 use anyhow::Result;
 use clap::{Parser, Subcommand};
 
+use self::cargo::Profile;
+
 #[derive(Parser)]
 #[command(name = "cargo xtask", about = "Builds, checks, tests and demonstrates Understudy", version)]
 struct Arguments {
@@ -93,7 +95,7 @@ enum Task {
     /// Feed mutated input to parsers; fails if one panics or needs too much memory.
     Fuzz {
         /// Without one, all targets run one after the other.
-        #[arg(value_parser = ["json_gateway", "protobuf_scanner", "load_readers", "etcd_snapshot"])]
+        #[arg(value_parser = ["json_gateway", "protobuf_scanner", "load_readers", "etcd_snapshot", "host_rules", "token", "wal"])]
         target: Option<String>,
         /// The time for each target.
         #[arg(long, default_value_t = 600)]
@@ -102,15 +104,8 @@ enum Task {
         #[arg(long)]
         seed: Option<u64>,
     },
-    /// Check formatting, lints and tidy, and run the tests that need nothing but the build.
-    Test {
-        /// Add the checks and tests that need root, other programs or earlier releases. CI=true implies it.
-        #[arg(long)]
-        all: bool,
-        /// Build and run only the tests with one of these words in their name. Options of `cargo nextest run` may follow.
-        #[arg(value_name = "FILTER", trailing_var_arg = true, allow_hyphen_values = true)]
-        options: Vec<String>,
-    },
+    /// Run the quick tests, which need nothing but the build; --all and --long add the others.
+    Test(test::Options),
     /// Build the container image understudy:dev, which docker/compose.yaml uses.
     Image,
     /// Build a Debian package with the server, a systemd unit, man pages and shell completion.
@@ -123,8 +118,12 @@ enum Task {
     },
     /// Print the licenses of everything that is linked into the binary.
     Licenses,
-    /// Record the present commit as a release, whose interfaces and stored data all later commits must support.
-    Record,
+    /// Record a commit as a release, whose interfaces and stored data all later commits must support.
+    Record {
+        /// Only tests, tasks and the manual may differ between this commit and the checkout.
+        #[arg(default_value = "HEAD")]
+        commit: String,
+    },
     /// Check dependencies between crates, file sizes, links in the documentation, and invariants in code and tests.
     Tidy,
 }
@@ -132,41 +131,34 @@ enum Task {
 fn main() -> Result<ExitCode> {
     match Arguments::parse().command {
         Task::Demo { options } => {
-            prerequisites::for_building()?;
-            cargo::build_only(&["understudy"])?;
-            cargo::exit_code_of(Command::new(cargo::binary("understudy")).arg("demo").args(options))
+            Profile::Dev.build(&["understudy"])?;
+            cargo::exit_code_of(Command::new(Profile::Dev.binary("understudy")).arg("demo").args(options))
         }
         Task::BenchConsole => bench_console(),
         Task::Compare { options } => compare(&options),
         Task::Soak { options } => {
             prerequisites::for_networks()?;
-            prerequisites::for_building()?;
-            cargo::build_only(&["understudy", "understudy-soak"])?;
-            let mut soak = with_server(&cargo::binary("understudy-soak"), &[]);
+            Profile::Heavy.build(&["understudy", "understudy-soak"])?;
+            let mut soak = with_server(&Profile::Heavy.binary("understudy-soak"), &[]);
             cargo::exit_code_of(soak.args(options))
         }
         Task::Sim { options } => {
-            prerequisites::for_building()?;
+            prerequisites::for_shipping()?;
             simulate(&options)
         }
         Task::Kubernetes { options } => kubernetes::run(&options),
         Task::Mutants => {
-            prerequisites::for_building()?;
+            prerequisites::for_shipping()?;
             mutants::run()
         }
         Task::Fuzz { target, seconds, seed } => fuzz(&target.unwrap_or_default(), seconds, seed),
-        Task::Test { all, mut options } => {
-            // After a filter, clap leaves the flag among the options.
-            let all = all || options.iter().any(|option| option == "--all");
-            options.retain(|option| option != "--all");
-            test::run(all, &options, &[])
-        }
+        Task::Test(options) => test::run(&options, &[]),
         Task::Dist { tag } => dist::build(tag.as_deref()).map(|()| ExitCode::SUCCESS),
         Task::Licenses => {
             std::io::stdout().write_all(licenses::third_party()?.as_bytes())?;
             Ok(ExitCode::SUCCESS)
         }
-        Task::Record => releases::record().map(|()| ExitCode::SUCCESS),
+        Task::Record { commit } => releases::record(&commit).map(|()| ExitCode::SUCCESS),
         Task::Image => image::build().map(|()| ExitCode::SUCCESS),
         Task::Package => package::build().map(|()| ExitCode::SUCCESS),
         Task::Tidy => tidy::run(&cargo::workspace_root()),
@@ -185,8 +177,11 @@ fn compare(options: &[OsString]) -> Result<ExitCode> {
     if let Some(postgres) = prerequisites::postgres()? {
         command.arg("--postgres").arg(postgres);
     }
-    if let Some(etcd) = prerequisites::etcd::version_3_5() {
-        command.arg("--etcd").arg(etcd);
+    match prerequisites::etcd::version_3_5() {
+        Ok(etcd) => {
+            command.arg("--etcd").arg(etcd);
+        }
+        Err(error) => eprintln!("xtask: cannot fetch etcd 3.5: {error:#}"),
     }
     // The user's options come last, and override these.
     cargo::exit_code_of(command.args(options))
@@ -198,7 +193,7 @@ fn bench_console() -> Result<ExitCode> {
     cargo::exit_code_of(with_server(&bench, &["console"]).arg("--chromium").arg(chromium))
 }
 
-/// The targets are tests, so they share the build of `cargo xtask test`.
+/// The targets are tests, so they share the build of `cargo xtask test --all`.
 fn fuzz(target: &str, seconds: u64, seed: Option<u64>) -> Result<ExitCode> {
     let seed = seed.unwrap_or(std::time::UNIX_EPOCH.elapsed()?.as_secs()).to_string();
     let seconds = seconds.to_string();
@@ -207,7 +202,13 @@ fn fuzz(target: &str, seconds: u64, seed: Option<u64>) -> Result<ExitCode> {
         ("UNDERSTUDY_FUZZ_SECONDS", seconds.as_str()),
         ("UNDERSTUDY_FUZZ_SEED", seed.as_str()),
     ];
-    test::run(false, &[format!("::fuzz_{target}"), "--no-capture".to_owned()], &environment)
+    let options = test::Options {
+        all: true,
+        filterset: Some(format!("test(/::fuzz_{target}[a-z_]*$/)")),
+        nextest: vec!["--no-capture".to_owned()],
+        ..test::Options::default()
+    };
+    test::run(&options, &environment)
 }
 
 fn simulate(options: &[OsString]) -> Result<ExitCode> {

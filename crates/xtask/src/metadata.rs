@@ -23,7 +23,6 @@ pub struct Package {
 pub struct Target {
     pub name: String,
     pub kind: Vec<String>,
-    pub src_path: PathBuf,
     /// Whether `cargo test` builds a test binary from it.
     pub test: bool,
 }

@@ -1,6 +1,6 @@
 //! Installs missing tools on a Debian machine that has a Rust toolchain.
 //!
-//! The demo and the basic tests install only `g++` and `libclang-dev` system-wide: RocksDB is written in C++, and libclang
+//! The demo and the quick tests install only curl, `g++` and `libclang-dev` system-wide: RocksDB is written in C++, and libclang
 //! generates its bindings. Tools that exist are not changed. Packages are installed by `apt-get`, as root or through
 //! `sudo`; on other systems the error lists what to install.
 
@@ -17,11 +17,7 @@ use crate::{cargo, rocksdb};
 const SERVICES: [(&str, &[&str]); 3] =
     [("haproxy", &["haproxy"]), ("prometheus", &["prometheus"]), ("docker.io", &["docker.socket", "docker"])];
 
-/// Installs what a build for this machine needs.
-pub fn for_building() -> Result<()> {
-    compilers()?;
-    rocksdb::download_or_compile()
-}
+pub const NO_MICROMAMBA: &str = "it comes from conda-forge: install micromamba";
 
 /// Installs what a build needs whose binary is measured, or runs elsewhere.
 pub fn for_shipping() -> Result<()> {
@@ -29,7 +25,7 @@ pub fn for_shipping() -> Result<()> {
     rocksdb::compile()
 }
 
-fn compilers() -> Result<()> {
+pub fn compilers() -> Result<()> {
     let mut packages = Vec::new();
     if !answers("c++", &["--version"]) {
         packages.push("g++");
@@ -53,18 +49,16 @@ pub fn for_linting() -> Result<()> {
     Ok(())
 }
 
-/// Returns the command `cargo nextest`. A missing one is installed into the target directory.
-pub fn nextest() -> Result<Command> {
-    let mut command = cargo::command(["nextest"]);
-    if !answers_cargo("nextest") {
-        let binary = match from_conda_forge(&tools_dir(), "cargo-nextest", &["cargo-nextest"]) {
-            Ok(Some(binary)) => binary,
-            // Later versions may need a newer Rust than this workspace does.
-            Ok(None) | Err(_) => from_crates_io("cargo-nextest", &["cargo-nextest@0.9.114"])?,
-        };
-        add_to_path(&mut command, binary.parent().context("a binary is in a directory")?)?;
+/// Returns a binary that has the subcommand `nextest`. A missing one is installed into the target directory.
+pub fn nextest() -> Result<PathBuf> {
+    if answers_cargo("nextest") {
+        return Ok(cargo::path());
     }
-    Ok(command)
+    match from_conda_forge(&tools_dir(), "cargo-nextest", &["cargo-nextest"]) {
+        Ok(Some(binary)) => Ok(binary),
+        // Later versions may need a newer Rust than this workspace does.
+        Ok(None) | Err(_) => from_crates_io("cargo-nextest", &["cargo-nextest@0.9.114"]),
+    }
 }
 
 /// Appends `dir` to the `PATH` that the command has so far.
@@ -77,27 +71,9 @@ pub fn add_to_path(command: &mut Command, dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Installs the Debian packages that `cargo xtask test --all` needs.
-pub fn for_all_tests() -> Result<()> {
-    etcd::protoc()?;
-    if !answers("python3", &["-c", "import ensurepip"]) {
-        install_packages(&["python3-venv"])?;
-    }
-    let programs = [
-        ("haproxy", "-v"),
-        ("prometheus", "--version"),
-        ("lintian", "--version"),
-        ("openssl", "version"),
-        ("sslscan", "--version"),
-        ("curl", "--version"),
-        ("faketime", "--version"),
-    ];
-    let missing: Vec<&str> =
-        programs.iter().filter(|(name, flag)| !answers(name, &[flag])).map(|(name, _)| *name).collect();
-    if !missing.is_empty() && user_id()? == 0 {
-        install_packages(&missing)?;
-    }
-    for_networks()
+/// Installs the Debian package with the name of a program, unless the program prints its version when given `flag`.
+pub fn program(name: &str, flag: &str) -> Result<()> {
+    if answers(name, &[flag]) { Ok(()) } else { install_packages(&[name]) }
 }
 
 /// Installs the tools for network namespaces. Does nothing for other users than root, who cannot create namespaces.
@@ -119,21 +95,17 @@ pub fn for_networks() -> Result<()> {
 /// Installs debootstrap, which builds a base image from Debian packages.
 pub fn for_debootstrap() -> Result<()> {
     ensure!(user_id()? == 0, "cannot pull a base image, and only root can build one from Debian packages");
-    if answers("debootstrap", &["--version"]) { Ok(()) } else { install_packages(&["debootstrap"]) }
+    program("debootstrap", "--version")
 }
 
-/// Installs Chromium, Node.js and npm, for the console. Returns the path of Chromium, or `None` if one of them is missing and this
-/// does not run as root.
-pub fn chromium_and_npm() -> Result<Option<PathBuf>> {
-    let missing: Vec<&str> = ["chromium", "npm"].into_iter().filter(|name| !answers(name, &["--version"])).collect();
-    if !missing.is_empty() {
-        if user_id()? != 0 {
-            return Ok(None);
-        }
-        install_packages(&missing)?;
-    }
+/// Installs Chromium, Node.js and npm, for the console. Returns the path of Chromium.
+pub fn chromium_and_npm() -> Result<PathBuf> {
+    program("chromium", "--version")?;
+    program("npm", "--version")?;
+
     let path = std::env::var_os("PATH").unwrap_or_default();
-    Ok(std::env::split_paths(&path).map(|dir| dir.join("chromium")).find(|file| file.is_file()))
+    let found = std::env::split_paths(&path).map(|dir| dir.join("chromium")).find(|file| file.is_file());
+    found.context("chromium is not in PATH")
 }
 
 /// Installs grpcurl, for the tests of the documented commands. Returns its path, or `None` without micromamba.

@@ -5,6 +5,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result};
 
+use crate::prerequisites::{answers, install_packages};
 use crate::{cargo, files};
 
 const REQUIREMENTS: &str = "requirements-dev.txt";
@@ -28,8 +29,10 @@ pub fn install(base: &str, root: &Path, wanted: &str, pip_arguments: &[&str]) ->
     // This file is written last, so an interrupted installation is repeated.
     let installed = root.join("installed.txt");
     if !python.is_file() || !std::fs::read_to_string(&installed).is_ok_and(|text| text == wanted) {
-        let created = cargo::checked(Command::new(base).args(["-m", "venv", "--clear"]).arg(root));
-        created.context("cannot create a virtual environment: install python3-venv")?;
+        if !answers(base, &["-c", "import ensurepip"]) {
+            install_packages(&["python3-venv"])?;
+        }
+        cargo::checked(Command::new(base).args(["-m", "venv", "--clear"]).arg(root))?;
         cargo::checked(module(&python, "pip").args(PIP_INSTALL).args(pip_arguments))?;
         std::fs::write(&installed, wanted).with_context(|| format!("cannot write {}", installed.display()))?;
     }

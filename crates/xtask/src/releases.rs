@@ -1,34 +1,55 @@
 //! Records a release, and builds the servers of earlier ones for the tests of an upgrade.
 
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
 use anyhow::{Context, Result, ensure};
 
-use crate::{cargo, files, prerequisites, test};
+use crate::cargo::{self, Profile};
+use crate::{files, prerequisites, test};
 
 /// The released commits, one on each line, oldest first.
 const COMMITS: &str = "released/commits.txt";
 const DEV_PROFILE: &str = "\n[profile.dev]\n";
+/// Pathspecs of git for the files whose behaviour is recorded.
+const PRODUCT: [&str; 10] = [
+    "crates",
+    "proto",
+    "clients/python/src",
+    "docker/chart",
+    ":!crates/sim",
+    ":!crates/testkit",
+    ":!crates/xtask",
+    ":!*/tests/*",
+    ":!*tests.rs",
+    ":!*.md",
+];
 
-/// `cargo xtask record`: adds the interfaces and the stored data of the present commit to `released/`.
-pub fn record() -> Result<()> {
+/// `cargo xtask record`: adds the interfaces and the stored data of a commit to `released/`. The tests of the checkout do that, so
+/// they can record more than the commit's own tests knew.
+pub fn record(name: &str) -> Result<()> {
     let root = cargo::workspace_root();
-    let commit = unmodified_commit()?;
-    let recorded = files::read(&root.join(COMMITS))?;
-    prerequisites::for_shipping()?;
-    if !prerequisites::answers("zstd", &["--version"]) {
-        prerequisites::install_packages(&["zstd"])?;
-    }
+    let commit = cargo::line(&mut git(&["rev-parse", "--verify", "--end-of-options", &format!("{name}^{{commit}}")]))?;
+    let changed = cargo::output(git(&["diff", "--name-only", &commit, "--"]).args(PRODUCT))?;
+    let added = cargo::output(git(&["ls-files", "--others", "--exclude-standard", "--"]).args(PRODUCT))?;
+    ensure!(
+        changed.is_empty() && added.is_empty(),
+        "the product differs from {name}; record the release in a checkout without these changes:\n{changed}{added}"
+    );
+    prerequisites::program("zstd", "--version")?;
 
-    let code = test::run(false, &["released".to_owned()], &[("UNDERSTUDY_RELEASE", "1")])?;
+    let options = test::Options { filters: vec!["released".to_owned()], ..test::Options::default() };
+    let code = test::run(&options, &[("UNDERSTUDY_RELEASE", "1")])?;
     ensure!(code == ExitCode::SUCCESS, "this commit breaks an earlier release; mend that first");
 
-    cargo::build_only(&["understudy"])?;
     let data = format!("released/data/{commit:.7}.tar.zst");
     let mut script = Command::new(root.join("released/write-data.sh"));
-    cargo::checked(script.arg(cargo::binary("understudy")).arg(root.join(&data)))?;
-    files::write(&root.join(COMMITS), &format!("{recorded}{commit}\n"), 0o644)?;
+    cargo::checked(script.arg(options.profile().binary("understudy")).arg(root.join(&data)))?;
+    let recorded = commits()?;
+    if !recorded.contains(&commit) {
+        files::write(&root.join(COMMITS), &format!("{recorded}{commit}\n"), 0o644)?;
+    }
 
     eprintln!("xtask: recorded {commit:.7}; add a test for {data}, as docs/internals/contributing.md says, and commit");
     Ok(())
@@ -47,23 +68,31 @@ fn git(arguments: &[&str]) -> Command {
     git
 }
 
-/// Passes the servers of the first and the last release to the tests.
-pub fn provide_to(tests: &mut Command) -> Result<()> {
-    let commits = files::read(&cargo::workspace_root().join(COMMITS))?;
-    let wanted =
-        [("UNDERSTUDY_FIRST_RELEASE", commits.lines().next()), ("UNDERSTUDY_LAST_RELEASE", commits.lines().last())];
-
-    for (variable, commit) in wanted {
-        if std::env::var_os(variable).is_none() {
-            tests.env(variable, server(commit.with_context(|| format!("{COMMITS} is empty"))?)?);
-        }
-    }
-    Ok(())
+fn commits() -> Result<String> {
+    files::read(&cargo::workspace_root().join(COMMITS))
 }
 
-/// Each server is built once for a target directory.
-fn server(commit: &str) -> Result<PathBuf> {
-    let dir = cargo::target_dir().join("earlier");
+pub fn last_server(profile: Profile) -> Result<PathBuf> {
+    let commits = commits()?;
+    let last = commits.lines().last().with_context(|| format!("{COMMITS} is empty"))?;
+    server(last, profile, profile.build_command(&["understudy"]))
+}
+
+/// The servers of all other releases, oldest first, in the format of `PATH`.
+pub fn older_servers(profile: Profile) -> Result<OsString> {
+    let mut servers = Vec::new();
+    for commit in commits()?.lines().rev().skip(1) {
+        // These workspaces lack the features that the present one is built with.
+        let mut build = cargo::command(["build", "--workspace", "--bin", "understudy", "--profile", profile.name()]);
+        profile.set_environment(&mut build);
+        servers.insert(0, server(commit, profile, build)?);
+    }
+    Ok(std::env::join_paths(servers)?)
+}
+
+/// Each server is built once for a target directory and a profile.
+fn server(commit: &str, profile: Profile, mut build: Command) -> Result<PathBuf> {
+    let dir = cargo::target_dir().join("earlier").join(profile.name());
     let server = dir.join(commit);
     if server.exists() {
         return Ok(server);
@@ -76,11 +105,10 @@ fn server(commit: &str) -> Result<PathBuf> {
     files::write(&manifest, &adapt_manifest(&files::read(&manifest)?, &present, commit)?, 0o644)?;
 
     // The shared build directory has most dependencies already. The binary goes elsewhere, so the present one stays.
-    let mut build = cargo::command(["build", "--workspace", "--bin", "understudy"]);
     build.env("CARGO_BUILD_BUILD_DIR", cargo::target_dir()).env("CARGO_TARGET_DIR", source.join("target"));
     cargo::checked(build.env("CARGO_INCREMENTAL", "0").current_dir(&source))?;
 
-    files::copy(&source.join("target/debug/understudy"), &server)?;
+    files::copy(&source.join("target").join(profile.directory()).join("understudy"), &server)?;
     files::remove_dir(&source)?;
     Ok(server)
 }

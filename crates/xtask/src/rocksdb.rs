@@ -1,4 +1,4 @@
-//! Provides RocksDB once for a target directory. Every build of xtask then links that library, whatever its profile.
+//! Provides RocksDB once for a target directory. Cargo would compile it again for each profile.
 //!
 //! The reasons are in `docs/internals/decisions/0001-the-build.md`.
 
@@ -17,13 +17,20 @@ const STATIC: &str = "librocksdb.a";
 const SHARED: &str = "librocksdb.so";
 const COMPILER: &str = "crates/xtask/rocksdb-cxx";
 
-/// Makes a cargo command link the compiled library if it exists, and otherwise the downloaded one.
+/// Makes a cargo command link the compiled library.
 pub fn link(command: &mut Command) {
-    command.env("ROCKSDB_LIB_DIR", if is_compiled() { dir() } else { download_dir() });
+    command.env("ROCKSDB_LIB_DIR", dir());
     // The linker takes whichever kind of library the directory has.
     command.env_remove("ROCKSDB_STATIC");
     // The path of COMPILER differs between clones, and another CXX makes cargo rebuild the TLS library and all its users.
     command.env("CXX", real_compiler());
+}
+
+/// Replaces the library of [`link`] by the downloaded one, if that exists. A change of the library would rebuild most crates.
+pub fn prefer_download(command: &mut Command) {
+    if download_dir().join(SHARED).is_file() {
+        command.env("ROCKSDB_LIB_DIR", download_dir());
+    }
 }
 
 fn real_compiler() -> OsString {

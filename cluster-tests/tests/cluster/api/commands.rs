@@ -61,6 +61,7 @@ impl Running {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs grpcurl"]
 async fn the_examples_for_transactions_expiry_and_two_phase_commit_work() -> Result<()> {
     let cluster = Cluster::start(&Options::default()).await?;
     let primary = cluster.address(&cluster.wait_settled().await?);
@@ -100,14 +101,14 @@ async fn the_examples_for_transactions_expiry_and_two_phase_commit_work() -> Res
     assert_eq!(understudy(&cluster, &["prepared", "list"])?, json!([]));
     assert_eq!(understudy(&cluster, &["lease", "list"])?, json!([]));
 
-    if let Some(grpcurl) = tool("grpcurl", "UNDERSTUDY_GRPCURL")? {
-        let text = page("guide/grpcurl.md")?.replace("127.0.0.1:7402", "$PRIMARY");
-        let sections = ["Transactions", "Watches", "Leases", "Two-phase commit", "Slots"];
-        let lines = sections.map(|heading| blocks(&text, Some(heading)).concat()).concat();
-        let printed = shell(&format!("PRIMARY={primary}\n{lines}"), cluster.dir(), &grpcurl, &cluster)?;
-        check_printed(&printed, &["\"value\": \"8\"", "\"changes\"", "\"d2ViLTE=\"", "\"t1\"", "\"t2\"", "bG9nLzE="])?;
-        ensure!(understudy(&cluster, &["get", "ada"])?["value"] == "30");
-    }
+    let grpcurl = tool("grpcurl", "UNDERSTUDY_GRPCURL")?;
+    let text = page("guide/grpcurl.md")?.replace("127.0.0.1:7402", "$PRIMARY");
+    let sections = ["Transactions", "Watches", "Leases", "Two-phase commit", "Slots"];
+    let lines = sections.map(|heading| blocks(&text, Some(heading)).concat()).concat();
+    let printed = shell(&format!("PRIMARY={primary}\n{lines}"), cluster.dir(), &grpcurl, &cluster)?;
+    check_printed(&printed, &["\"value\": \"8\"", "\"changes\"", "\"d2ViLTE=\"", "\"t1\"", "\"t2\"", "bG9nLzE="])?;
+    ensure!(understudy(&cluster, &["get", "ada"])?["value"] == "30");
+
     cluster.finish().await
 }
 

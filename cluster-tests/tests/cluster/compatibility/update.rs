@@ -1,4 +1,4 @@
-//! A cluster whose servers are updated one after the other. `cargo xtask test --all` builds the servers of the earlier releases.
+//! A cluster whose servers are updated one after the other. `cargo xtask test` builds the servers of the earlier releases.
 
 mod features;
 
@@ -14,27 +14,47 @@ use cluster_tests::requires::tool;
 use cluster_tests::scenario::{SOME, Scenario};
 use cluster_tests::view::View;
 use understudy_client::{Client, Options as ClientOptions};
+use understudy_types::{ClusterVersion, Feature};
 
 use crate::membership::members::at;
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(40);
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs last release"]
 async fn a_running_cluster_is_updated_and_fails_over_while_both_versions_run() -> Result<()> {
-    let Some(earlier) = tool("earlier releases", "UNDERSTUDY_LAST_RELEASE")? else { return Ok(()) };
+    let earlier = tool("the last release", "UNDERSTUDY_LAST_RELEASE")?;
     update_from(earlier).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_of_the_first_release_refuses_new_features_until_it_is_updated() -> Result<()> {
-    let Some(earlier) = tool("earlier releases", "UNDERSTUDY_FIRST_RELEASE")? else { return Ok(()) };
-    update_from(earlier).await
+mod long {
+    use super::*;
+
+    /// Oldest first, and without the last release.
+    fn older_servers() -> Result<Vec<PathBuf>> {
+        Ok(std::env::split_paths(&tool("older releases", "UNDERSTUDY_OLDER_RELEASES")?).collect())
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "needs older releases"]
+    async fn a_cluster_of_the_first_release_refuses_new_features_until_it_is_updated() -> Result<()> {
+        update_from(older_servers()?.remove(0)).await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "needs older releases"]
+    async fn a_cluster_of_each_later_release_is_updated() -> Result<()> {
+        for server in older_servers()?.into_iter().skip(1) {
+            update_from(server).await?;
+        }
+        Ok(())
+    }
 }
 
-/// Every update ends with a rise of the cluster version.
 async fn update_from(earlier: PathBuf) -> Result<()> {
     let mut scenario = Scenario::start_with(&Options { binary: Some(earlier), ..Options::default() }).await?;
     let writer = Client::connect(scenario.cluster.endpoints(), ClientOptions::default()).await?;
+    let released = cluster_version(&scenario.cluster).await?;
     let old = features::write_old_keys(&writer).await?;
     let writing = async {
         for number in 0_u64.. {
@@ -44,21 +64,28 @@ async fn update_from(earlier: PathBuf) -> Result<()> {
     };
     tokio::select! {
         outcome = writing => outcome.context("a request failed")?,
-        outcome = update_with_failovers(&mut scenario) => outcome?,
+        outcome = update_with_failovers(&mut scenario, released) => outcome?,
     }
     let is_newest = |view: &View| view.latest().filter(|it| it.cluster_version == it.newest_version).map(drop);
     scenario.cluster.wait_for("the newest version", WAIT_MAX, is_newest).await?;
     features::use_all(&writer, old).await?;
     features::use_forwarding(&scenario.cluster).await?;
-    crate::storage::verify::check_upgraded(&scenario.cluster).await?;
+    let verify_interval = if verifies(released) { "1d" } else { "0" };
+    crate::storage::verify::check_upgraded(&scenario.cluster, verify_interval).await?;
     scenario.verdict().await?;
     Ok(())
 }
 
+async fn cluster_version(cluster: &Cluster) -> Result<ClusterVersion> {
+    cluster.wait_for("a version", WAIT_MAX, |view| Some(ClusterVersion::new(view.latest()?.cluster_version))).await
+}
+
+fn verifies(version: ClusterVersion) -> bool {
+    version.check(Feature::Verification).is_ok()
+}
+
 /// The Raft leader decides a failover, so there is one under an old leader and one under a new leader.
-async fn update_with_failovers(scenario: &mut Scenario) -> Result<()> {
-    let version = |view: &View| view.latest().map(|status| status.cluster_version);
-    let released = scenario.cluster.wait_for("a version", WAIT_MAX, version).await?;
+async fn update_with_failovers(scenario: &mut Scenario, released: ClusterVersion) -> Result<()> {
     let first = Roles::of(&scenario.cluster).await?.follower;
     crate::operations::doctor::gives_findings(&scenario.cluster).await?;
     features::check_refused(&scenario.cluster).await.context("with an old primary")?;
@@ -77,8 +104,14 @@ async fn update_with_failovers(scenario: &mut Scenario) -> Result<()> {
     switch_over(&scenario.cluster, &primary).await?;
     features::check_refused(&scenario.cluster).await.context("with a new primary")?;
     let report = scenario.cluster.client(&primary, ANSWER_TIMEOUT).verify().await?;
-    ensure!(report.difference.is_none() && report.compared.len() == 2, "{report:?}");
-    ensure!(report.skipped[0].name == old && report.not_recorded.contains("cluster version"), "{report:?}");
+    ensure!(report.difference.is_none(), "{report:?}");
+    if verifies(released) {
+        ensure!(report.compared.len() == 3, "{report:?}");
+        ensure!(report.not_recorded.is_empty(), "{report:?}");
+    } else {
+        ensure!(report.compared.len() == 2, "{report:?}");
+        ensure!(report.skipped[0].name == old && report.not_recorded.contains("cluster version"), "{report:?}");
+    }
     crash(scenario, &primary).await?;
     crate::operations::doctor::gives_findings(&scenario.cluster).await?;
     // A Raft election between the versions.
@@ -96,7 +129,7 @@ async fn update_with_failovers(scenario: &mut Scenario) -> Result<()> {
     let retention = settings.iter().find(|setting| setting.name == "history_retention").context("no such setting")?;
     ensure!(retention.value == "90min", "{retention:?}");
 
-    let present = scenario.cluster.wait_for("a version", WAIT_MAX, version).await?;
+    let present = cluster_version(&scenario.cluster).await?;
     ensure!(present == released, "the version rose from {released} to {present} while {old} ran the old binary");
     update(scenario, &old).await
 }

@@ -1,6 +1,5 @@
 //! The Helm chart. The tests themselves are in `cluster-tests/kubernetes`.
 
-use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Result, ensure};
@@ -9,12 +8,11 @@ use cluster_tests::process::server_binary;
 use cluster_tests::requires::{program, tool};
 
 #[test]
+#[ignore = "needs Helm, Prometheus, Python"]
 fn the_chart_renders_valid_values_and_refuses_others() -> Result<()> {
-    let Some(python) = tool("Python", "UNDERSTUDY_PYTHON")? else { return Ok(()) };
-    let Some(helm) = tool("Helm", "UNDERSTUDY_HELM")? else { return Ok(()) };
-    if !program("promtool", "--version")? {
-        return Ok(());
-    }
+    let python = tool("Python", "UNDERSTUDY_PYTHON")?;
+    let helm = tool("Helm", "UNDERSTUDY_HELM")?;
+    program("promtool", "--version")?;
 
     let mut pytest = Command::new(python);
     pytest.args(["-B", "-m", "pytest", "--quiet", "-p", "no:cacheprovider", "tests"]);
@@ -22,16 +20,24 @@ fn the_chart_renders_valid_values_and_refuses_others() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs kubelet, portable server"]
 fn a_release_on_a_kubelet_survives_a_kill_and_an_upgrade() -> Result<()> {
-    let Some(tools) = tool("a kubelet", "UNDERSTUDY_KUBERNETES")? else { return Ok(()) };
-    // Nothing can be installed to change this, so CI may skip the test, too.
-    if Path::new("/sys/fs/cgroup/cgroup.controllers").exists() {
-        eprintln!("SKIPPED: this test needs cgroup v1 or the hybrid hierarchy");
-        return Ok(());
+    on_a_kubelet(&["--short"])
+}
+
+mod long {
+    #[test]
+    #[ignore = "needs kubelet, portable server"]
+    fn a_release_on_a_kubelet_survives_all_steps() -> anyhow::Result<()> {
+        super::on_a_kubelet(&[])
     }
+}
+
+fn on_a_kubelet(options: &[&str]) -> Result<()> {
+    let tools = tool("a kubelet", "UNDERSTUDY_KUBERNETES")?;
 
     let mut test = Command::new("python3");
-    test.args(["-B", "main.py", "--short", "--writer", env!("CARGO_BIN_EXE_understudy-writer")]);
+    test.args(["-B", "main.py", "--writer", env!("CARGO_BIN_EXE_understudy-writer")]).args(options);
     succeeds(test.arg("--tools").arg(tools).arg("--server").arg(server_binary()?))
 }
 

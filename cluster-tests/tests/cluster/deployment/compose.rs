@@ -30,15 +30,18 @@ struct Case {
 }
 
 impl Case {
-    async fn begin(name: &'static str) -> Result<Option<Case>> {
-        let Some(compose) = Compose::for_test(name)? else { return Ok(None) };
+    async fn begin(name: &'static str) -> Result<Case> {
+        Self::on(name, Compose::for_test(name)?).await
+    }
+
+    async fn on(name: &'static str, compose: Compose) -> Result<Case> {
         let scenario = match Scenario::with_cluster(compose.cluster()?).await {
             Ok(scenario) => scenario,
             Err(error) => return Err(error.context(compose.logs())),
         };
         let primary = scenario.cluster.wait_settled().await?;
         let from = scenario.workload.recorder.now();
-        Ok(Some(Case { name, compose, scenario, primary, from }))
+        Ok(Case { name, compose, scenario, primary, from })
     }
 
     /// Waits until another node acknowledges commits.
@@ -89,8 +92,9 @@ impl Case {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs containers"]
 async fn the_primarys_container_is_killed() -> Result<()> {
-    let Some(case) = Case::begin("kill").await? else { return Ok(()) };
+    let case = Case::begin("kill").await?;
     let first_process = case.compose.compose(&["exec", "-T", "a", "cat", "/proc/1/comm"])?;
     ensure!(first_process.trim() == "tini", "the init process is {first_process}");
     case.kill_and_restart().await?;
@@ -98,23 +102,26 @@ async fn the_primarys_container_is_killed() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs containers"]
 async fn the_primarys_container_is_paused() -> Result<()> {
-    let Some(case) = Case::begin("pause").await? else { return Ok(()) };
+    let case = Case::begin("pause").await?;
     let pause = |compose: &Compose, name: &str| compose.on("pause", name);
     case.fault(pause, LASTS, |compose, name| compose.on("unpause", name)).await?;
     case.end().await
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs containers"]
 async fn the_primarys_container_is_disconnected() -> Result<()> {
-    let Some(case) = Case::begin("disconnect").await? else { return Ok(()) };
+    let case = Case::begin("disconnect").await?;
     case.fault(Compose::disconnect, LASTS, Compose::connect).await?;
     case.end().await
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs containers"]
 async fn all_containers_are_restarted() -> Result<()> {
-    let Some(case) = Case::begin("restart").await? else { return Ok(()) };
+    let case = Case::begin("restart").await?;
     let timeline = case.scenario.workload.progress().timeline();
     case.compose.compose(&["restart", "--timeout", "10"])?;
     case.fails_over(timeline).await?;
@@ -123,10 +130,9 @@ async fn all_containers_are_restarted() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs containers"]
 fn the_image_has_certificates_and_runs_the_demo() -> Result<()> {
-    if Compose::prepared("image")?.is_none() {
-        return Ok(());
-    }
+    Compose::prepared("image")?;
     let in_image = |flags: &[&str], arguments: &[&str]| {
         run(Command::new("docker").args(["run", "--rm", "--network", "none"]).args(flags).arg(IMAGE).args(arguments))
     };
@@ -140,10 +146,9 @@ fn the_image_has_certificates_and_runs_the_demo() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs containers"]
 fn the_volumes_keep_the_names_under_which_clusters_have_their_data() -> Result<()> {
-    if Compose::prepared("names")?.is_none() {
-        return Ok(());
-    }
+    Compose::prepared("names")?;
 
     for (project, volume) in [(None, "name: docker_a"), (Some("shop"), "name: shop_a")] {
         let mut command = Command::new("docker-compose");
@@ -188,20 +193,23 @@ async fn loses_some(compose: &Compose, members: usize, others: usize) -> Result<
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs containers"]
 async fn two_containers_and_a_witness_lose_one() -> Result<()> {
-    let Some(compose) = Compose::with_file("witness", "witness.yaml", &[])? else { return Ok(()) };
+    let compose = Compose::with_file("witness", "witness.yaml", &[])?;
     loses_some(&compose, 3, 0).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs containers"]
 async fn five_containers_lose_two() -> Result<()> {
-    let Some(compose) = Compose::with_file("five", "five.yaml", &["d", "e"])? else { return Ok(()) };
+    let compose = Compose::with_file("five", "five.yaml", &["d", "e"])?;
     loses_some(&compose, 5, 1).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs containers"]
 async fn a_standbys_volume_is_removed() -> Result<()> {
-    let Some(mut case) = Case::begin("volume").await? else { return Ok(()) };
+    let mut case = Case::begin("volume").await?;
     let lost = NODES.iter().copied().find(|name| *name != case.primary).context("a standby")?;
     let endpoints = case.compose.address(&case.primary);
     // The WAL is removed early, so that the new node must be seeded.
@@ -246,9 +254,10 @@ async fn wait_for_replace_command(compose: &Compose, client: &NodeClient, lost: 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs containers, grpcurl"]
 async fn the_examples_in_the_grpcurl_document_work() -> Result<()> {
-    let Some(grpcurl) = requires::tool("grpcurl", "UNDERSTUDY_GRPCURL")? else { return Ok(()) };
-    let Some(compose) = Compose::for_test("grpcurl")? else { return Ok(()) };
+    let grpcurl = requires::tool("grpcurl", "UNDERSTUDY_GRPCURL")?;
+    let compose = Compose::for_test("grpcurl")?;
     let cluster = compose.cluster()?;
     cluster.wait_settled().await.with_context(|| compose.logs())?;
     let folder = grpcurl.parent().context("the folder of grpcurl")?;
@@ -285,4 +294,26 @@ async fn the_examples_in_the_grpcurl_document_work() -> Result<()> {
     ensure!(block.contains("\"c\"") && block.contains("127.0.0.1:7401"), "{block}");
     copied(&block.replace("\"c\"", &format!("\"{lost}\"")).replace("127.0.0.1:7401", "$PRIMARY"), &primary)?;
     cluster.wait_rejoined(lost, WAIT_MAX).await.with_context(|| compose.logs())
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "needs base images, grpcurl"]
+    async fn an_image_from_source_answers_grpcurl_and_survives_a_kill() -> Result<()> {
+        let grpcurl = requires::tool("grpcurl", "UNDERSTUDY_GRPCURL")?;
+        let case = Case::on("source", Compose::from_source("source")?).await?;
+        let in_a = |command: &[&str]| case.compose.compose(&[&["exec", "-T", "a"], command].concat());
+        in_a(&["grep", "rocksdb/LICENSE", "/usr/share/doc/understudy/THIRD-PARTY-LICENSES"])?;
+
+        in_a(&["understudy", "put", "greeting", "hello"])?;
+        case.kill_and_restart().await?;
+
+        let mut get = Command::new(grpcurl);
+        get.args(["-plaintext", "-d", r#"{"key": "Z3JlZXRpbmc="}"#]);
+        let answer = run(get.args([&case.compose.address("b"), "understudy.v1.Kv/Get"]))?;
+        ensure!(answer.contains("aGVsbG8="), "{answer}");
+        case.end().await
+    }
 }

@@ -21,10 +21,9 @@ const NAMES: [&str; 3] = ["a", "b", "c"];
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs HAProxy"]
 async fn haproxy_leads_to_the_next_primary_after_a_failover() -> Result<()> {
-    if !requires::program("haproxy", "-v")? {
-        return Ok(());
-    }
+    requires::program("haproxy", "-v")?;
     let mut options = Options { names: NAMES.map(str::to_owned).to_vec(), ..Options::default() };
     let free = ports::free(NAMES.len() + 2)?;
     let ([writes, reads], probes) = ([free[0], free[1]].map(|port| format!("127.0.0.1:{port}")), &free[2..]);

@@ -19,10 +19,9 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL: Duration = Duration::from_millis(200);
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Prometheus"]
 async fn the_alerts_and_the_dashboard_show_the_state_of_a_cluster() -> Result<()> {
-    if !requires::program("prometheus", "--version")? {
-        return Ok(());
-    }
+    requires::program("prometheus", "--version")?;
     let names = ["a", "b", "c"];
     let free = ports::free(names.len())?;
     let mut options = Options { names: names.map(str::to_owned).to_vec(), ..Options::default() };

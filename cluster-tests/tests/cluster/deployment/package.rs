@@ -16,11 +16,9 @@ struct Machine {
 }
 
 impl Machine {
-    fn start() -> Result<Option<Machine>> {
+    fn start() -> Result<Machine> {
         let probe = || run(Command::new("docker").args(["image", "inspect", IMAGE])).map(drop);
-        if !requires::require("containers", probe)? {
-            return Ok(None);
-        }
+        requires::require("containers", probe)?;
         let name = format!("understudy-package-{}", std::process::id());
         let mut start = Command::new("docker");
         start.args(["run", "--detach", "--rm", "--name", &name, "--hostname", "machine", "--cap-add", "SYS_ADMIN"]);
@@ -30,7 +28,7 @@ impl Machine {
         run(start.args([IMAGE, "/sbin/init"]))?;
         let machine = Machine { name };
         machine.wait("systemctl list-units --no-pager > /dev/null")?;
-        Ok(Some(machine))
+        Ok(machine)
     }
 
     /// Runs shell lines, and returns what they print.
@@ -78,18 +76,19 @@ fn package() -> Result<std::path::PathBuf> {
 }
 
 #[test]
+#[ignore = "needs lintian, package"]
 fn lintian_finds_no_error_in_the_package() -> Result<()> {
-    if requires::program("lintian", "--version")? {
-        // The spelling check of the binary's strings is slow, and its findings are never errors.
-        let options = ["--no-cfg", "--fail-on", "error", "--dont-check-part", "binaries/spelling"];
-        run(Command::new("lintian").args(options).arg(package()?))?;
-    }
+    requires::program("lintian", "--version")?;
+    // The spelling check of the binary's strings is slow, and its findings are never errors.
+    let options = ["--no-cfg", "--fail-on", "error", "--dont-check-part", "binaries/spelling"];
+    run(Command::new("lintian").args(options).arg(package()?))?;
     Ok(())
 }
 
 #[test]
+#[ignore = "needs package, systemd"]
 fn the_package_is_installed_started_updated_and_removed() -> Result<()> {
-    let Some(machine) = Machine::start()? else { return Ok(()) };
+    let machine = Machine::start()?;
     let package = package()?;
     machine.copy(&package, "/understudy.deb")?;
     machine.run("dpkg --install /understudy.deb")?;

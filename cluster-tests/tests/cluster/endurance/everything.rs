@@ -20,6 +20,7 @@ use self::model::Model;
 use self::site::Site;
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn two_clusters_with_all_features_survive_their_operator() -> Result<()> {
     let seed = number_in("UNDERSTUDY_SEED")?.unwrap_or(1);
     let minutes = number_in("UNDERSTUDY_MINUTES")?.unwrap_or(0);
@@ -27,9 +28,8 @@ async fn two_clusters_with_all_features_survive_their_operator() -> Result<()> {
     let certificates = Certificates::create(dir.path().join("certificates"))?;
 
     let sites = [Site::prepare("east", dir.path(), &certificates)?, Site::prepare("west", dir.path(), &certificates)?];
-    let [Some(east), Some(west)] = sites else { return Ok(()) };
 
-    let outcome = Box::pin(run([east, west], Random::new(seed), Duration::from_secs(60 * minutes))).await;
+    let outcome = Box::pin(run(sites, Random::new(seed), Duration::from_secs(60 * minutes))).await;
     outcome.with_context(|| format!("seed {seed}; the logs are in {}", dir.keep().display()))
 }
 

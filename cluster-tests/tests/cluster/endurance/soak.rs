@@ -8,10 +8,11 @@ use cluster_tests::soak::{self, Options};
 const SEED: u64 = 4;
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn the_cluster_recovers_from_random_faults() -> Result<()> {
     let seed = std::env::var("UNDERSTUDY_SOAK_SEED").unwrap_or_else(|_| SEED.to_string());
     let options = Options::try_parse_from(["soak", "--minutes", "2", "--seed", &seed])?;
-    let Some(report) = soak::run(&options).await? else { return Ok(()) };
+    let report = soak::run(&options).await?;
     ensure!(report.violations.is_empty(), "{} violations", report.violations.len());
     Ok(())
 }

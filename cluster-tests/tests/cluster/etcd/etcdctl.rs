@@ -14,11 +14,8 @@ struct Etcdctl {
 }
 
 impl Etcdctl {
-    /// Returns `None` if the test is skipped.
-    async fn with_cluster(names: &[&str]) -> Result<Option<(Self, Cluster)>> {
-        if !requires::program("etcdctl", "version")? {
-            return Ok(None);
-        }
+    async fn with_cluster(names: &[&str]) -> Result<(Self, Cluster)> {
+        requires::program("etcdctl", "version")?;
         let names = names.iter().map(|name| (*name).to_owned()).collect();
         // `check datascale` deletes its keys in one commit of 5 MB, which must fit into a segment.
         let options = Options { names, segment_size: Some(16 << 20), ..Options::default() };
@@ -26,7 +23,7 @@ impl Etcdctl {
         cluster.wait_for_etcd_urls().await?;
         // Without a scheme: for calls to a single node, etcdctl 3.4 sends the whole endpoint as HTTP/2's authority.
         let endpoints = cluster.etcd_urls().join(",").replace("http://", "");
-        Ok(Some((Self { endpoints }, cluster)))
+        Ok((Self { endpoints }, cluster))
     }
 
     fn command(&self, line: &str) -> Command {
@@ -59,8 +56,9 @@ impl Etcdctl {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs etcd"]
 async fn etcdctl_works_with_keys_leases_and_locks() -> Result<()> {
-    let Some((etcdctl, cluster)) = Etcdctl::with_cluster(&["n1", "n2", "n3"]).await? else { return Ok(()) };
+    let (etcdctl, cluster) = Etcdctl::with_cluster(&["n1", "n2", "n3"]).await?;
     keys(&etcdctl).await?;
     leases(&etcdctl).await?;
     locks(&etcdctl).await?;
@@ -136,8 +134,9 @@ async fn mirror(etcdctl: &Etcdctl) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs etcd"]
 async fn etcdctl_inspects_the_cluster_and_moves_the_primary() -> Result<()> {
-    let Some((etcdctl, cluster)) = Etcdctl::with_cluster(&["n1", "n2", "n3"]).await? else { return Ok(()) };
+    let (etcdctl, cluster) = Etcdctl::with_cluster(&["n1", "n2", "n3"]).await?;
     etcdctl.expect(&[("put a 1", "OK"), ("alarm list", ""), ("alarm disarm", "")]).await?;
     ensure!(etcdctl.run("defrag").await?.matches("Finished defragmenting").count() == 3);
     etcdctl.run("endpoint health --cluster").await?;
@@ -176,8 +175,9 @@ async fn etcdctl_inspects_the_cluster_and_moves_the_primary() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs etcd"]
 async fn etcdctl_measures_the_memory_of_its_keys() -> Result<()> {
-    let Some((etcdctl, cluster)) = Etcdctl::with_cluster(&["n1"]).await? else { return Ok(()) };
+    let (etcdctl, cluster) = Etcdctl::with_cluster(&["n1"]).await?;
     let printed = etcdctl.run("check datascale --load s").await?;
     ensure!(printed.contains("PASS: Approximate system memory used"), "{printed}");
     etcdctl.expect(&[("get / --prefix --keys-only", "")]).await?;
@@ -185,8 +185,9 @@ async fn etcdctl_measures_the_memory_of_its_keys() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs etcd"]
 async fn etcdctl_manages_users_and_roles() -> Result<()> {
-    let Some((etcdctl, cluster)) = Etcdctl::with_cluster(&["n1"]).await? else { return Ok(()) };
+    let (etcdctl, cluster) = Etcdctl::with_cluster(&["n1"]).await?;
     let script = [
         ("user add root:root-password", "User root created"),
         ("user add ann:first-password", "User ann created"),

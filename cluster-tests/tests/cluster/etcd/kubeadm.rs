@@ -10,8 +10,9 @@ use tokio::time::timeout;
 use super::port::alone;
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs kube-apiserver"]
 async fn kubeadm_accepts_the_reported_version() -> Result<()> {
-    let Some(api_server) = requires::tool("kubeadm", "UNDERSTUDY_KUBE_APISERVER")? else { return Ok(()) };
+    let api_server = requires::tool("kubeadm", "UNDERSTUDY_KUBE_APISERVER")?;
     let cluster = Cluster::start(&alone()?).await?;
     let api = "kubeadm.k8s.io/v1beta4";
     // The address is only validated. With a fixed version, kubeadm does not ask the internet for the latest one.

@@ -27,8 +27,9 @@ const KINDS: [Kind; 2] = [Kind::ConfigMap, Kind::Secret];
 const RESTORE_POINT: &str = "before the mistake";
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs kube-apiserver"]
 async fn kube_apiserver_works_through_failovers_and_a_restore() -> Result<()> {
-    let Some(binary) = tool("kube-apiserver", "UNDERSTUDY_KUBE_APISERVER")? else { return Ok(()) };
+    let binary = tool("kube-apiserver", "UNDERSTUDY_KUBE_APISERVER")?;
     let mut cluster = etcd::cluster().await?;
     let api = ApiServer::start(&binary, &cluster).await?;
     let first = resource_version(&api.get(Kind::Secret, "").await?)?;

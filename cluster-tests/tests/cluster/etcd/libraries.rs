@@ -17,8 +17,9 @@ async fn standby(cluster: &Cluster) -> Result<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Python"]
 async fn the_python_example_works_with_aetcd() -> Result<()> {
-    let Some(python) = tool("Python with aetcd", "UNDERSTUDY_PYTHON")? else { return Ok(()) };
+    let python = tool("Python with aetcd", "UNDERSTUDY_PYTHON")?;
     let cluster = etcd::cluster().await?;
     let mut command = Command::new(python);
     command.arg(workspace().join("examples/python/etcd_api.py")).arg(cluster.etcd_address(&standby(&cluster).await?));
@@ -35,4 +36,10 @@ async fn the_python_example_works_with_aetcd() -> Result<()> {
     ];
     ensure!(printed.lines().map(str::trim_end).eq(expected), "{printed}");
     cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs etcd-client"]
+async fn the_crate_etcd_client_keeps_its_lock_lease_and_watch_through_a_failover() -> Result<()> {
+    with_etcd_client!(rust::fail_over().await)
 }

@@ -31,9 +31,10 @@ async fn clients_get_the_advertised_urls_of_the_members_with_current_data() -> R
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn a_full_disk_raises_the_alarm_of_etcd_until_there_is_space() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let Some(disk) = SmallDisk::for_test(&dir.path().join("n1"), 512 << 20)? else { return Ok(()) };
+    let disk = SmallDisk::for_test(&dir.path().join("n1"), 512 << 20)?;
     let options = Options { dir: Some(dir.path().to_owned()), disk_reserve: Some(64 << 20), ..alone()? };
     let cluster = Cluster::start(&options).await?;
     let http = Curl::new(cluster.etcd_url("n1"));

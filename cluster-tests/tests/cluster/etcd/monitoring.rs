@@ -17,10 +17,9 @@ const OPEN_WATCHES: &str =
     r#"sum(grpc_server_started_total{grpc_type="bidi_stream"}) - sum(grpc_server_handled_total{grpc_method="Watch"})"#;
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Prometheus"]
 async fn prometheus_sees_the_calls_and_the_loss_of_the_majority() -> Result<()> {
-    if !requires::program("prometheus", "--version")? {
-        return Ok(());
-    }
+    requires::program("prometheus", "--version")?;
     let mut cluster = etcd::cluster().await?;
     let primary = cluster.wait_settled().await?;
     let dir = tempfile::tempdir()?;
@@ -91,11 +90,12 @@ async fn alarms_and_probes(address: &str) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs etcd 3.5"]
 async fn alarms_and_probes_work_as_in_etcd() -> Result<()> {
     let cluster = Cluster::start(&alone()?).await?;
-    if let Some(real) = RealEtcd::reference(&cluster.dir().join("etcd")).await? {
-        alarms_and_probes(&real.addresses[0]).await.context("etcd")?;
-    }
+    let real = RealEtcd::reference(&cluster.dir().join("etcd")).await?;
+    alarms_and_probes(&real.addresses[0]).await.context("etcd")?;
+
     alarms_and_probes(cluster.etcd_address("n1")).await?;
     cluster.finish().await
 }

@@ -20,9 +20,10 @@ const NOBODY: u32 = 65_534;
 const LEADER_KEY: &str = "/service/test/leader";
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Patroni, PostgreSQL"]
 async fn patroni_keeps_its_primary_through_our_failovers_and_replaces_a_dead_one() -> Result<()> {
-    let Some(patroni) = tool("Patroni", "UNDERSTUDY_PATRONI")? else { return Ok(()) };
-    let Some(postgres) = tool("PostgreSQL", "UNDERSTUDY_POSTGRES")? else { return Ok(()) };
+    let patroni = tool("Patroni", "UNDERSTUDY_PATRONI")?;
+    let postgres = tool("PostgreSQL", "UNDERSTUDY_POSTGRES")?;
     let mut cluster = etcd::cluster().await?;
     let mut first = Member::start("first", &patroni, &postgres, &cluster)?;
     first.wait_for("CREATE TABLE fruit AS SELECT 'apple' AS name", "SELECT 1").await?;

@@ -131,11 +131,12 @@ async fn behaves_as_etcd(node: &Node) -> Result<()> {
 
 /// The same script runs on etcd, which shows that it expects the right answers.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs etcd 3.5"]
 async fn a_standby_serves_watches_leases_locks_and_elections_as_etcd_does() -> Result<()> {
     let cluster = etcd::cluster().await?;
-    if let Some(real) = RealEtcd::reference(&cluster.dir().join("etcd")).await? {
-        behaves_as_etcd(&Node::connect(real.urls().remove(0)).await?).await.context("etcd")?;
-    }
+    let real = RealEtcd::reference(&cluster.dir().join("etcd")).await?;
+    behaves_as_etcd(&Node::connect(real.urls().remove(0)).await?).await.context("etcd")?;
+
     let primary = cluster.wait_settled().await?;
     let standby = cluster.names().into_iter().find(|name| *name != primary).context("a standby")?;
     let node = Node::connect(cluster.etcd_url(&standby)).await?;

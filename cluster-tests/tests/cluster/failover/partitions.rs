@@ -57,11 +57,11 @@ struct Case {
 }
 
 impl Case {
-    async fn begin(name: &'static str) -> Result<Option<Case>> {
+    async fn begin(name: &'static str) -> Result<Case> {
         Self::begin_with(name, Options::default()).await
     }
 
-    async fn begin_with(name: &'static str, options: Options) -> Result<Option<Case>> {
+    async fn begin_with(name: &'static str, options: Options) -> Result<Case> {
         Self::begin_on(name, options, |_| Ok(())).await
     }
 
@@ -69,8 +69,8 @@ impl Case {
         name: &'static str,
         options: Options,
         prepare: impl FnOnce(&Network) -> Result<()>,
-    ) -> Result<Option<Case>> {
-        let Some(network) = Network::for_test(&NODES)? else { return Ok(None) };
+    ) -> Result<Case> {
+        let network = Network::for_test(&NODES)?;
         prepare(&network)?;
         let mut scenario = Scenario::start_with(&options.network(&network)).await?;
         let names = scenario.cluster.names();
@@ -82,7 +82,7 @@ impl Case {
         let follower = NODES.iter().find(|name| **name != primary && **name != leader).context("one of three")?;
         let roles = Roles { follower: (*follower).to_owned(), primary, leader };
         scenario.workload.pin_clients_to(&scenario.cluster, &roles.primary);
-        Ok(Some(Case { name, network, scenario, roles, timeline, from: None, to: 0 }))
+        Ok(Case { name, network, scenario, roles, timeline, from: None, to: 0 })
     }
 
     fn apply(&mut self, fault: &Fault) -> Result<()> {
@@ -141,10 +141,11 @@ impl Case {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn the_primary_is_cut_off_from_both_others() -> Result<()> {
     // INV-FENCED, INV-LINEAR: clients still reach the old primary, which must not acknowledge commits or answer
     // linearizable reads.
-    let Some(mut case) = Case::begin("primary-cut-off").await? else { return Ok(()) };
+    let mut case = Case::begin("primary-cut-off").await?;
     case.fails_over(&Fault::isolated(&case.roles.primary, &case.roles.standbys())).await?;
     let elections = case.end().await?;
     ensure!(elections == 1, "one cut made {elections} elections");
@@ -152,10 +153,11 @@ async fn the_primary_is_cut_off_from_both_others() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn a_primary_that_reads_by_lease_is_cut_off_from_both_others() -> Result<()> {
     // INV-LINEAR: the old primary may answer reads until its lease expires. No other node is promoted before that.
     let options = Options::default().lease("1s");
-    let Some(mut case) = Case::begin_with("primary-cut-off-lease", options).await? else { return Ok(()) };
+    let mut case = Case::begin_with("primary-cut-off-lease", options).await?;
     case.fails_over(&Fault::isolated(&case.roles.primary, &case.roles.standbys())).await?;
     let elections = case.end().await?;
     ensure!(elections == 1, "one cut made {elections} elections");
@@ -163,8 +165,9 @@ async fn a_primary_that_reads_by_lease_is_cut_off_from_both_others() -> Result<(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn the_primary_can_send_but_not_receive() -> Result<()> {
-    let Some(mut case) = Case::begin("primary-deaf").await? else { return Ok(()) };
+    let mut case = Case::begin("primary-deaf").await?;
     case.fails_over(&Fault::no_inbound(&case.roles.primary, &case.roles.standbys())).await?;
     let elections = case.end().await?;
     ensure!(elections == 1, "one cut made {elections} elections");
@@ -172,8 +175,9 @@ async fn the_primary_can_send_but_not_receive() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn the_primary_can_receive_but_not_send() -> Result<()> {
-    let Some(mut case) = Case::begin("primary-mute").await? else { return Ok(()) };
+    let mut case = Case::begin("primary-mute").await?;
     case.fails_over(&Fault::no_outbound(&case.roles.primary, &case.roles.standbys())).await?;
     let elections = case.end().await?;
     ensure!(elections == 1, "one cut made {elections} elections");
@@ -181,9 +185,10 @@ async fn the_primary_can_receive_but_not_send() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn one_way_cuts_between_two_nodes_do_not_stop_writes() -> Result<()> {
     // The third node can communicate with both, so commits continue whichever direction is cut.
-    let Some(mut case) = Case::begin("one-way").await? else { return Ok(()) };
+    let mut case = Case::begin("one-way").await?;
     let (primary, leader, follower) =
         (case.roles.primary.clone(), case.roles.leader.clone(), case.roles.follower.clone());
     for (from, to) in [(&primary, &follower), (&follower, &primary), (&leader, &follower), (&follower, &leader)] {
@@ -195,9 +200,10 @@ async fn one_way_cuts_between_two_nodes_do_not_stop_writes() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn a_one_way_cut_between_the_primary_and_the_raft_leader() -> Result<()> {
     // Either the Raft leader transfers its leadership to the third node, or another primary is promoted.
-    let Some(mut case) = Case::begin("one-way-leader").await? else { return Ok(()) };
+    let mut case = Case::begin("one-way-leader").await?;
     let (primary, leader) = (case.roles.primary.clone(), case.roles.leader.clone());
     for (from, to) in [(&primary, &leader), (&leader, &primary)] {
         case.goes_on(&Fault::one_way(from, to), SOME, SHORT).await.with_context(|| format!("{from} to {to}"))?;
@@ -208,9 +214,10 @@ async fn a_one_way_cut_between_the_primary_and_the_raft_leader() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn a_bridge_between_the_primary_and_the_raft_leader() -> Result<()> {
     // The third node reaches both and takes over the Raft leadership. There must not be one election after another.
-    let Some(mut case) = Case::begin("bridge-follower").await? else { return Ok(()) };
+    let mut case = Case::begin("bridge-follower").await?;
     let cut = Fault::both_ways(&case.roles.primary, &case.roles.leader);
     case.goes_on(&cut, SOME, LASTS).await?;
     let elections = case.end().await?;
@@ -219,8 +226,9 @@ async fn a_bridge_between_the_primary_and_the_raft_leader() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn the_raft_leader_or_the_primary_is_the_bridge() -> Result<()> {
-    let Some(mut case) = Case::begin("bridge-other").await? else { return Ok(()) };
+    let mut case = Case::begin("bridge-other").await?;
     let (primary, leader, follower) =
         (case.roles.primary.clone(), case.roles.leader.clone(), case.roles.follower.clone());
     case.goes_on(&Fault::both_ways(&primary, &follower), SOME, SHORT)
@@ -235,9 +243,10 @@ async fn the_raft_leader_or_the_primary_is_the_bridge() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn the_raft_leader_is_cut_off() -> Result<()> {
     // The primary and the other standby are a majority, so writes continue and no failover is needed.
-    let Some(mut case) = Case::begin("leader-cut-off").await? else { return Ok(()) };
+    let mut case = Case::begin("leader-cut-off").await?;
     let cut = Fault::isolated(&case.roles.leader, &[&case.roles.primary, &case.roles.follower]);
     case.goes_on(&cut, SOME, LASTS).await?;
     let elections = case.end().await?;
@@ -246,16 +255,18 @@ async fn the_raft_leader_is_cut_off() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn one_packet_in_ten_is_lost() -> Result<()> {
-    let Some(mut case) = Case::begin("loss-10-percent").await? else { return Ok(()) };
+    let mut case = Case::begin("loss-10-percent").await?;
     case.goes_on(&Fault::loss(&NODES, 10), FEW, LASTS).await?;
     case.end().await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn three_packets_in_ten_are_lost() -> Result<()> {
     // Heartbeats may be missing for longer than `primary_timeout`, so failovers are allowed. No data may be lost.
-    let Some(mut case) = Case::begin("loss-30-percent").await? else { return Ok(()) };
+    let mut case = Case::begin("loss-30-percent").await?;
     let loss = Fault::loss(&NODES, 30);
     case.apply(&loss)?;
     tokio::time::sleep(LASTS).await;
@@ -264,9 +275,10 @@ async fn three_packets_in_ten_are_lost() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn a_firewall_resets_connections_to_the_primary() -> Result<()> {
     // Existing connections to the primary break and new ones are refused. An unnecessary failover is allowed.
-    let Some(mut case) = Case::begin("tcp-reset").await? else { return Ok(()) };
+    let mut case = Case::begin("tcp-reset").await?;
     let reset = Fault::firewall_resets(&case.roles.primary);
     case.goes_on(&reset, SOME, LASTS).await?;
     let elections = case.end().await?;
@@ -275,9 +287,10 @@ async fn a_firewall_resets_connections_to_the_primary() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn a_firewall_drops_packets_to_the_primary() -> Result<()> {
     // The others receive the primary's heartbeats, but it receives no acknowledgements and no client requests.
-    let Some(mut case) = Case::begin("silent-firewall").await? else { return Ok(()) };
+    let mut case = Case::begin("silent-firewall").await?;
     case.fails_over(&Fault::firewall_drops(&case.roles.primary)).await?;
     let elections = case.end().await?;
     ensure!(elections == 1, "one firewall made {elections} elections");
@@ -285,10 +298,9 @@ async fn a_firewall_drops_packets_to_the_primary() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn every_link_has_delay_and_jitter() -> Result<()> {
-    let Some(mut case) = Case::begin_on("delay", Options::default(), Network::start_relays).await? else {
-        return Ok(());
-    };
+    let mut case = Case::begin_on("delay", Options::default(), Network::start_relays).await?;
     let each_way = Duration::from_millis(50);
     for jitter in [Duration::ZERO, Duration::from_millis(50)] {
         case.network.set_delay(Delay { each_way, jitter });
@@ -299,9 +311,10 @@ async fn every_link_has_delay_and_jitter() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn a_failover_works_at_a_round_trip_of_one_second() -> Result<()> {
     let options = Options { arguments: vec!["--primary-timeout".to_owned(), "5s".to_owned()], ..Options::default() };
-    let Some(mut case) = Case::begin_on("distant", options, Network::start_relays).await? else { return Ok(()) };
+    let mut case = Case::begin_on("distant", options, Network::start_relays).await?;
     case.network.set_delay(Delay { each_way: Duration::from_millis(500), jitter: Duration::ZERO });
     case.scenario.cluster.kill9(&case.roles.primary)?;
     case.scenario.workload.wait_timeline_after(case.timeline, WAIT_MAX).await?;
@@ -311,8 +324,9 @@ async fn a_failover_works_at_a_round_trip_of_one_second() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn every_node_sends_one_megabit_a_second() -> Result<()> {
-    let Some(mut case) = Case::begin("narrow-1-mbit").await? else { return Ok(()) };
+    let mut case = Case::begin("narrow-1-mbit").await?;
     case.goes_on(&Fault::narrow(&NODES, 1_000), FEW, LASTS).await?;
     case.end().await.map(drop)
 }

@@ -96,8 +96,9 @@ async fn a_frozen_primary_with_regular_beats_is_replaced_before_primary_timeout(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn clients_follow_when_the_primary_is_disconnected() -> Result<()> {
-    let Some(network) = Network::for_test(&NODES)? else { return Ok(()) };
+    let network = Network::for_test(&NODES)?;
     let mut cluster = Cluster::start(&Options::default().network(&network)).await?;
     let mut fault = Fault::none();
     clients_follow(&mut cluster, |_, primary| {
@@ -113,8 +114,9 @@ async fn clients_follow_when_the_primary_is_disconnected() -> Result<()> {
 
 /// The name of a disconnected container no longer resolves, and the name server may take a long time to report that.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn a_command_does_not_wait_for_an_unresolvable_name() -> Result<()> {
-    let Some(network) = Network::for_test(&NODES)? else { return Ok(()) };
+    let network = Network::for_test(&NODES)?;
     let cluster = Cluster::start(&Options::default().network(&network)).await?;
     let name_server = network.silent_name_server("n1")?;
     let endpoints = format!("{},gone.example:7400", cluster.address("n1"));

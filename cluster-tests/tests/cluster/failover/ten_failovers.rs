@@ -82,8 +82,9 @@ pub async fn connect(endpoints: &[String]) -> Result<Client> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn applications_keep_their_promises() -> Result<()> {
-    let Some(network) = Network::for_test(&NODES)? else { return Ok(()) };
+    let network = Network::for_test(&NODES)?;
     let options = [Options::default().network(&network), Options::default()];
     let (mut cluster, mut second) = tokio::try_join!(Cluster::start(&options[0]), Cluster::start(&options[1]))?;
     let (endpoints, rounds) = (cluster.endpoints(), Rounds::default());

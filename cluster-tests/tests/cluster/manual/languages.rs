@@ -141,8 +141,9 @@ async fn the_tour_and_the_commands_for_writing_and_reading_work() -> Result<()> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs grpcurl"]
 async fn grpcurl_shows_the_reason_and_the_metadata_of_an_error() -> Result<()> {
-    let Some(grpcurl) = tool("grpcurl", "UNDERSTUDY_GRPCURL")? else { return Ok(()) };
+    let grpcurl = tool("grpcurl", "UNDERSTUDY_GRPCURL")?;
     let cluster = Cluster::start(&Options::default()).await?;
     let text = page("guide/grpcurl.md")?;
     let example = fenced(&text, "console").first().and_then(|block| block.strip_prefix("$ ")?.split_once('\n'));
@@ -154,8 +155,9 @@ async fn grpcurl_shows_the_reason_and_the_metadata_of_an_error() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Python"]
 async fn the_examples_follow_the_primary_and_count_each_call_once() -> Result<()> {
-    let Some(python) = tool("Python with gRPC", "UNDERSTUDY_PYTHON")? else { return Ok(()) };
+    let python = tool("Python with gRPC", "UNDERSTUDY_PYTHON")?;
     // The largest value must fit into a segment.
     let mut cluster = Cluster::start(&Options { segment_size: Some(8 << 20), ..Options::default() }).await?;
     let endpoints = cluster.endpoints().join(",");
@@ -201,8 +203,9 @@ async fn the_examples_follow_the_primary_and_count_each_call_once() -> Result<()
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Python"]
 async fn a_plain_python_stub_on_a_node_that_survives_sees_no_error_through_a_failover() -> Result<()> {
-    let Some(python) = tool("Python with gRPC", "UNDERSTUDY_PYTHON")? else { return Ok(()) };
+    let python = tool("Python with gRPC", "UNDERSTUDY_PYTHON")?;
     let mut cluster = Cluster::start(&Options::default().forwarding()).await?;
     let script = cluster.dir().join("plain_counter.py");
     std::fs::write(&script, PLAIN_COUNTER)?;

@@ -156,13 +156,14 @@ async fn the_examples_for_members_work() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs grpcurl"]
 async fn the_examples_for_subscriptions_work() -> Result<()> {
     let text = page("guide/subscriptions")?;
     let mut examples: Vec<String> = blocks(&text, None).into_iter().map(str::to_owned).collect();
-    if let Some(grpcurl) = tool("grpcurl", "UNDERSTUDY_GRPCURL")? {
-        let calls = blocks(&page("guide/grpcurl")?.replace("```bash\n", "```sh\n"), Some("Subscriptions")).concat();
-        examples.insert(1, calls.replace("grpcurl ", &format!("{} ", grpcurl.display())));
-    }
+    let grpcurl = tool("grpcurl", "UNDERSTUDY_GRPCURL")?;
+    let calls = blocks(&page("guide/grpcurl")?.replace("```bash\n", "```sh\n"), Some("Subscriptions")).concat();
+    examples.insert(1, calls.replace("grpcurl ", &format!("{} ", grpcurl.display())));
+
     let folder = tempfile::tempdir()?;
     let output = run_lines(&with_free_ports(&examples.concat())?, folder.path(), Vec::new()).await?;
     let one_way = ["copied 1 key ", "shop/apple", "shop/plum", "shop streaming", "paused", "resumed", "paid"];
@@ -218,8 +219,9 @@ async fn the_example_archive_command_accepts_a_repetition_and_replaces_nothing()
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs containers"]
 async fn the_examples_for_a_cluster_in_containers_work() -> Result<()> {
-    let Some(compose) = Compose::prepared("readme")? else { return Ok(()) };
+    let compose = Compose::prepared("readme")?;
     let file = workspace().join("docker/compose.yaml");
     let lines = lines_under(CONTAINERS)?;
     ensure!(lines.contains("docker/compose.yaml"), "{lines}");

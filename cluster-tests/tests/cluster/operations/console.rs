@@ -7,8 +7,7 @@ use cluster_tests::cluster::{Cluster, Options};
 use cluster_tests::console::{prepare, run, show_data};
 use cluster_tests::requires::tool;
 
-/// `None` if the test is skipped.
-fn chromium() -> Result<Option<PathBuf>> {
+fn chromium() -> Result<PathBuf> {
     tool("Chromium and Node.js", "UNDERSTUDY_CHROMIUM")
 }
 
@@ -17,8 +16,9 @@ fn one_node() -> Options {
 }
 
 #[tokio::test]
+#[ignore = "needs Chromium"]
 async fn every_view_is_live_and_the_page_outlives_its_node() -> Result<()> {
-    let Some(chromium) = chromium()? else { return Ok(()) };
+    let chromium = chromium()?;
     let source = Cluster::start(&one_node()).await?;
     // A value of 4 MiB must fit into a segment.
     let mut cluster = prepare(Options { segment_size: Some(8 << 20), ..Options::default() })?;
@@ -29,13 +29,15 @@ async fn every_view_is_live_and_the_page_outlives_its_node() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "needs Chromium"]
 async fn an_admin_logs_in_and_changes_the_cluster() -> Result<()> {
-    let Some(chromium) = chromium()? else { return Ok(()) };
+    let chromium = chromium()?;
     run("tests/users.js", &chromium, prepare(Options::default())?, "").await
 }
 
 #[tokio::test]
+#[ignore = "needs Chromium"]
 async fn fifty_members_and_an_election_are_shown() -> Result<()> {
-    let Some(chromium) = chromium()? else { return Ok(()) };
+    let chromium = chromium()?;
     run("tests/large.js", &chromium, prepare(one_node())?, "").await
 }

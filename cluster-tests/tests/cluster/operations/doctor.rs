@@ -56,9 +56,10 @@ async fn succeeds(cluster: &Cluster, line: &str) -> Result<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn an_open_peer_port_is_reported_and_with_users_needs_the_operator_to_insist() -> Result<()> {
     const REFUSAL: &str = "--allow-open-peer-port";
-    let Some(network) = Network::for_test(&["n1", "n2"])? else { return Ok(()) };
+    let network = Network::for_test(&["n1", "n2"])?;
     let dir = tempfile::tempdir()?;
     let [config, hosts] = ["n1.toml", "hosts"].map(|name| dir.path().join(name).display().to_string());
     std::fs::write(&config, "")?;

@@ -81,9 +81,10 @@ async fn commits_do_not_count_a_cascading_standby() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn a_standby_that_is_cut_off_follows_the_archive_and_relays_its_wal() -> Result<()> {
     let nodes = ["n1", "n2", "w", "relay", "leaf"];
-    let Some(network) = Network::for_test(&nodes)? else { return Ok(()) };
+    let network = Network::for_test(&nodes)?;
     let never = &["--failover-priority", "0"];
     let options = Options { names: nodes.map(str::to_owned).to_vec(), ..Options::default() }.network(&network);
     let options = options.node("w", &["--witness"]).node("relay", never).node("leaf", never);

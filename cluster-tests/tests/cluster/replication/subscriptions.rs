@@ -195,11 +195,10 @@ async fn remembered(site: &Site) -> Result<Vec<Bytes>> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs faketime"]
 async fn a_write_replaces_what_it_has_seen_although_its_clock_is_minutes_behind() -> Result<()> {
     let library = PathBuf::from(format!("/usr/lib/{}-linux-gnu/faketime/libfaketimeMT.so.1", std::env::consts::ARCH));
-    if !require("libfaketime", || library.metadata().map(drop).context("it is not installed"))? {
-        return Ok(());
-    }
+    require("libfaketime", || library.metadata().map(drop).context("it is not installed"))?;
     let mut ahead = Cluster::prepare(&options(&[]))?;
     let launch = ahead.launch_mut(NODE);
     let server = std::mem::replace(&mut launch.binary, "env".into()).display().to_string();

@@ -35,8 +35,9 @@ struct Side {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn clusters_that_subscribe_to_each_other_converge_and_fall_quiet() -> Result<()> {
-    let Some(network) = Network::for_test(NODES.as_flattened())? else { return Ok(()) };
+    let network = Network::for_test(NODES.as_flattened())?;
     let options = NODES.map(|names| {
         let (names, arguments) = (names.map(str::to_owned).to_vec(), vec!["--history-retention=1s".to_owned()]);
         Options { names, arguments, ..Options::default().network(&network) }

@@ -95,6 +95,7 @@ impl Drop for Reader {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs grpcurl"]
 async fn the_security_page_leads_to_a_cluster_that_applications_follow() -> Result<()> {
     let reader = Reader::start_cluster()?;
     let printed = reader.run(&blocks(&page("operate/security.md")?, Some("Connect")).concat(), None)?;
@@ -155,7 +156,7 @@ fn check_refusals(reader: &Reader) -> Result<()> {
 }
 
 fn check_grpcurl(reader: &Reader) -> Result<()> {
-    let Some(grpcurl) = tool("grpcurl", "UNDERSTUDY_GRPCURL")? else { return Ok(()) };
+    let grpcurl = tool("grpcurl", "UNDERSTUDY_GRPCURL")?;
     let text = page("guide/grpcurl.md")?.replace("```bash\n", "```sh\n");
     let printed = reader.run(&blocks(&text, Some("TLS and users")).concat(), Some(&grpcurl))?;
     for expected in [r#""method": "password""#, r#""method": "cert""#, r#""name": "reports""#] {
@@ -165,8 +166,9 @@ fn check_grpcurl(reader: &Reader) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs containers"]
 async fn the_secure_compose_file_makes_a_cluster_with_an_admin() -> Result<()> {
-    let Some(compose) = Compose::with_file("secure", "secure.yaml", &[])? else { return Ok(()) };
+    let compose = Compose::with_file("secure", "secure.yaml", &[])?;
     let inspect = |service: &str, format: &str| {
         run(Command::new("docker").args(["inspect", "--format", format, &compose.container(service)]))
     };

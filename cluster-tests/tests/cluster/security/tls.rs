@@ -188,6 +188,7 @@ async fn a_node_that_was_down_follows_members_that_it_has_never_heard_of() -> Re
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs sslscan"]
 async fn all_ports_have_strong_tls_and_a_restart_needs_usable_files() -> Result<()> {
     let http = format!("127.0.0.1:{}", ports::free(1)?[0]);
     let options = Options { names: vec!["n1".to_owned()], ..Options::default() }.node("n1", &["--http-listen", &http]);
@@ -201,20 +202,19 @@ async fn all_ports_have_strong_tls_and_a_restart_needs_usable_files() -> Result<
     plain.read_to_string(&mut answer).await?;
     ensure!(answer.starts_with("HTTP/1.1 400") && answer.contains("use https://"), "{answer}");
 
-    if requires::program("sslscan", "--version")? {
-        let scans = [cluster.address("n1"), cluster.peer_address("n1"), &http].map(|address| {
-            let mut sslscan = Command::new("sslscan");
-            sslscan.args(["--xml=-", "--no-heartbleed", address]);
-            tokio::task::spawn_blocking(move || process::run(&mut sslscan))
-        });
-        for scan in scans {
-            let report = scan.await??;
-            let lines = |tag: &'static str| report.lines().filter(move |line| line.trim_start().starts_with(tag));
-            let is_modern = |line: &str| ["version=\"1.2\"", "version=\"1.3\""].iter().any(|tls| line.contains(tls));
-            let is_strong = |line: &str| ["GCM", "CHACHA20"].iter().any(|aead| line.contains(aead));
-            ensure!(lines("<protocol ").filter(|line| line.contains("enabled=\"1\"")).all(is_modern), "{report}");
-            ensure!(lines("<cipher ").count() > 0 && lines("<cipher ").all(is_strong), "{report}");
-        }
+    requires::program("sslscan", "--version")?;
+    let scans = [cluster.address("n1"), cluster.peer_address("n1"), &http].map(|address| {
+        let mut sslscan = Command::new("sslscan");
+        sslscan.args(["--xml=-", "--no-heartbleed", address]);
+        tokio::task::spawn_blocking(move || process::run(&mut sslscan))
+    });
+    for scan in scans {
+        let report = scan.await??;
+        let lines = |tag: &'static str| report.lines().filter(move |line| line.trim_start().starts_with(tag));
+        let is_modern = |line: &str| ["version=\"1.2\"", "version=\"1.3\""].iter().any(|tls| line.contains(tls));
+        let is_strong = |line: &str| ["GCM", "CHACHA20"].iter().any(|aead| line.contains(aead));
+        ensure!(lines("<protocol ").filter(|line| line.contains("enabled=\"1\"")).all(is_modern), "{report}");
+        ensure!(lines("<cipher ").count() > 0 && lines("<cipher ").all(is_strong), "{report}");
     }
 
     std::fs::write(certificates.node_file("n1"), "")?;

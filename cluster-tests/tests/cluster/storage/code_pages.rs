@@ -19,11 +19,10 @@ fn has_all_code(process: u32) -> Result<bool> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn a_server_locks_all_its_code_or_with_little_memory_what_has_run() -> Result<()> {
     let may_lock = capabilities(None)?.effective.contains(CapabilitySet::IPC_LOCK);
-    if !require("the right to lock memory", || may_lock.then_some(()).context("CAP_IPC_LOCK is missing"))? {
-        return Ok(());
-    }
+    require("the right to lock memory", || may_lock.then_some(()).context("CAP_IPC_LOCK is missing"))?;
     let options = Options::default().node("n1", &["--memory", "1GiB"]).node("n2", &["--memory", "384MiB"]);
     let cluster = Cluster::start(&options).await?;
     for (name, is_whole) in [("n1", true), ("n2", false)] {

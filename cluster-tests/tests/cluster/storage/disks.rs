@@ -36,16 +36,15 @@ struct Disks {
 }
 
 impl Disks {
-    /// Returns `None` if the machine does not support this and the test may be skipped.
-    fn mount(options: Options) -> Result<Option<(Disks, Options)>> {
+    fn mount(options: Options) -> Result<(Disks, Options)> {
         let dir = tempfile::tempdir().context("cannot make a directory")?;
         let mut each = BTreeMap::new();
         for name in &options.names {
-            let Some(disk) = SmallDisk::for_test(&dir.path().join(name), DISK_BYTES)? else { return Ok(None) };
+            let disk = SmallDisk::for_test(&dir.path().join(name), DISK_BYTES)?;
             each.insert(name.clone(), disk);
         }
         let options = Options { dir: Some(dir.path().to_owned()), disk_reserve: Some(RESERVE_BYTES), ..options };
-        Ok(Some((Disks { each, _dir: dir }, options)))
+        Ok((Disks { each, _dir: dir }, options))
     }
 
     fn fill_all(&self, left: u64) -> Result<()> {
@@ -79,8 +78,9 @@ async fn check_reads_only(scenario: &Scenario, primary: &str) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn writes_resume_when_equally_full_disks_have_space_again() -> Result<()> {
-    let Some((disks, options)) = Disks::mount(Options::default())? else { return Ok(()) };
+    let (disks, options) = Disks::mount(Options::default())?;
     let mut scenario = Scenario::start_with(&options).await?;
     scenario.wal_may_be_removed = true;
     // The clients fill the rest.
@@ -98,6 +98,7 @@ async fn writes_resume_when_equally_full_disks_have_space_again() -> Result<()> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn deleting_keys_frees_three_full_disks() -> Result<()> {
     // INV-WAY-OUT. The deletion needs both standbys.
     let mut options = Options { segment_size: Some(MIB), ..Options::default() }.sync("ANY 2 (*)", "required");
@@ -105,7 +106,7 @@ async fn deleting_keys_frees_three_full_disks() -> Result<()> {
     for (name, address) in options.names.clone().iter().zip(&http_addresses) {
         options = options.node(name, &["--http-listen", address]);
     }
-    let Some((disks, options)) = Disks::mount(options)? else { return Ok(()) };
+    let (disks, options) = Disks::mount(options)?;
     let cluster = Cluster::start(&options).await?;
     fill(&cluster, "kept", 10).await?;
     fill(&cluster, "junk", 220).await?;
@@ -141,12 +142,13 @@ async fn deleting_keys_frees_three_full_disks() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn wal_that_waits_for_the_archive_is_kept_until_the_disks_are_full() -> Result<()> {
     // INV-RETAIN.
     let mut options = Options::default();
     let little_wal = ["--wal-keep-size", "0", "--max-slot-wal-keep-size", "0", "--max-wal-size", "8MiB"];
     options.arguments.extend(little_wal.map(str::to_owned));
-    let Some((disks, options)) = Disks::mount(options)? else { return Ok(()) };
+    let (disks, options) = Disks::mount(options)?;
     let mut scenario = Scenario::start_with(&options).await?;
     scenario.wal_may_be_removed = true;
     let archive = Archive::begin(&scenario.cluster).await?;
@@ -178,9 +180,10 @@ async fn wal_that_waits_for_the_archive_is_kept_until_the_disks_are_full() -> Re
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn servers_start_on_completely_full_disks() -> Result<()> {
     // The servers free the reserve file.
-    let Some((disks, options)) = Disks::mount(Options::default())? else { return Ok(()) };
+    let (disks, options) = Disks::mount(Options::default())?;
     let mut scenario = Scenario::start_with(&options).await?;
     scenario.wal_may_be_removed = true;
     scenario.cluster.wait_settled().await?;
@@ -195,8 +198,9 @@ async fn servers_start_on_completely_full_disks() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn a_primary_with_a_full_disk_is_replaced_by_a_node_with_space() -> Result<()> {
-    let Some((disks, options)) = Disks::mount(Options::default())? else { return Ok(()) };
+    let (disks, options) = Disks::mount(Options::default())?;
     let mut scenario = Scenario::start_with(&options).await?;
     scenario.wal_may_be_removed = true;
     let primary = scenario.cluster.wait_settled().await?;
@@ -216,8 +220,9 @@ async fn a_primary_with_a_full_disk_is_replaced_by_a_node_with_space() -> Result
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn a_standby_with_a_full_disk_stops_receiving_and_rejoins() -> Result<()> {
-    let Some((disks, options)) = Disks::mount(Options::default())? else { return Ok(()) };
+    let (disks, options) = Disks::mount(Options::default())?;
     let mut scenario = Scenario::start_with(&options).await?;
     scenario.wal_may_be_removed = true;
     let primary = scenario.cluster.wait_settled().await?;
@@ -236,8 +241,9 @@ async fn a_standby_with_a_full_disk_stops_receiving_and_rejoins() -> Result<()> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn a_primary_whose_disk_hangs_is_replaced() -> Result<()> {
-    let Some((disks, options)) = Disks::mount(Options::default())? else { return Ok(()) };
+    let (disks, options) = Disks::mount(Options::default())?;
     let mut scenario = Scenario::start_with(&options).await?;
     scenario.wal_may_be_removed = true;
     let primary = scenario.cluster.wait_settled().await?;
@@ -256,10 +262,11 @@ async fn a_primary_whose_disk_hangs_is_replaced() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn a_standby_whose_disk_hangs_delays_commits_only_briefly() -> Result<()> {
     // It is the only sync standby.
     let options = Options { listed: Some(1), ..Options::default() }.sync("FIRST 1 (*)", "required");
-    let Some((disks, options)) = Disks::mount(options)? else { return Ok(()) };
+    let (disks, options) = Disks::mount(options)?;
     let mut scenario = Scenario::start_with(&options).await?;
     scenario.wal_may_be_removed = true;
     let listed = |view: &View| view.primary()?.sync.as_ref()?.members.first().cloned();

@@ -9,10 +9,11 @@ use understudy_api::v1::Consistency;
 const NODE: &str = "n1";
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn acknowledged_commits_and_settings_survive_power_failures() -> Result<()> {
     // INV-DURABLE, INV-REDO: unlike a kill, a power failure also loses what the store and Raft have not synced.
     let mut cluster = Cluster::prepare(&Options { names: vec![NODE.to_owned()], ..Options::default() })?;
-    let Some(disk) = SmallDisk::for_test(cluster.data_dir(NODE), 256 << 20)? else { return cluster.finish().await };
+    let disk = SmallDisk::for_test(cluster.data_dir(NODE), 256 << 20)?;
     let outcome = run(&mut cluster, &disk).await;
     cluster.kill9_all()?;
     drop(disk);

@@ -21,11 +21,11 @@ use understudy_wal::{CommitRecord, DecodedRecord, Op, Record};
 use crate::membership::members::{at, refused_at};
 use crate::steps;
 
-/// An upgraded cluster has the same data on all members, and no schedule.
-pub async fn check_upgraded(cluster: &Cluster) -> Result<()> {
+/// An upgraded cluster has the same data on all members, and the schedule with which it was created.
+pub async fn check_upgraded(cluster: &Cluster, verify_interval: &str) -> Result<()> {
     let setting: Value =
         serde_json::from_str(&at(cluster, &["config", "show", "verify_interval", "-o", "json"]).await?)?;
-    ensure!(setting[0]["value"] == "0", "{setting}");
+    ensure!(setting[0]["value"] == verify_interval, "{setting}");
     verify::all_members(cluster).await
 }
 

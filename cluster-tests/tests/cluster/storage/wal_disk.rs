@@ -10,10 +10,11 @@ use crate::replication::seeding::{
 };
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn the_wal_stays_on_its_disk_through_damage_and_a_seed_and_that_disk_is_watched() -> Result<()> {
     let mut cluster = Cluster::prepare(&options_with_little_wal())?;
     let data_dir = cluster.data_dir(SEEDED).to_owned();
-    let Some(disk) = SmallDisk::for_test(&data_dir.join("wal"), 128 << 20)? else { return cluster.finish().await };
+    let disk = SmallDisk::for_test(&data_dir.join("wal"), 128 << 20)?;
     let outcome = run(&mut cluster, &disk).await;
     cluster.kill9_all()?;
     drop(disk);

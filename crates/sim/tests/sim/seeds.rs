@@ -1,7 +1,6 @@
 //! Some seeds that are always the same, and some that nobody has seen yet.
 
 use std::process::Command;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 fn run(first: u64, seeds: u64) {
     let mut simulation = Command::new(env!("CARGO_BIN_EXE_understudy-sim"));
@@ -13,23 +12,33 @@ fn run(first: u64, seeds: u64) {
 }
 
 #[test]
-fn known_seeds_1_to_10() {
-    run(1, 10);
+fn known_seeds_1_and_2() {
+    run(1, 2);
 }
 
 #[test]
-fn known_seeds_11_to_20() {
-    run(11, 10);
+fn known_seeds_3_to_10() {
+    run(3, 8);
 }
 
-#[test]
-fn known_seeds_21_to_30() {
-    run(21, 10);
-}
+mod long {
+    use std::time::UNIX_EPOCH;
 
-#[test]
-fn new_seeds() {
-    // A failure prints the seed.
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970");
-    run(since.as_secs(), 20);
+    use super::run;
+
+    #[test]
+    fn known_seeds_11_to_20() {
+        run(11, 10);
+    }
+
+    #[test]
+    fn known_seeds_21_to_30() {
+        run(21, 10);
+    }
+
+    #[test]
+    fn new_seeds() {
+        // A failure prints the seed.
+        run(UNIX_EPOCH.elapsed().expect("after 1970").as_secs(), 20);
+    }
 }

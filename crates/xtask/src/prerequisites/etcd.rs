@@ -25,32 +25,28 @@ pub fn protoc() -> Result<()> {
     install_packages(&["protobuf-compiler", "libprotobuf-dev"])
 }
 
-/// Puts etcd and etcdctl into the `PATH` of a command, if apt-get can fetch them. Debian's packages are only unpacked, because their
+/// Puts etcd and etcdctl into the `PATH` of a command. Debian's packages are only unpacked, because their
 /// installation would start etcd as a service.
 pub fn provide_to(command: &mut Command) -> Result<()> {
     let root = tools_dir().join("etcd");
     let binaries = root.join("usr/bin");
     for (binary, flag, package) in [("etcd", "--version", "etcd-server"), ("etcdctl", "version", "etcd-client")] {
-        if !answers(binary, &[flag])
-            && !binaries.join(binary).is_file()
-            && let Err(error) = unpack(&[package], None, &root)
-        {
-            eprintln!("xtask: cannot fetch {binary}, so what needs it is skipped: {error:#}");
+        if !answers(binary, &[flag]) && !binaries.join(binary).is_file() {
+            unpack(&[package], None, &root)?;
         }
     }
     add_to_path(command, &binaries)
 }
 
-/// Unpacks etcd 3.5, with etcdctl and etcdutl next to it. Returns its path, or `None` if apt-get cannot fetch it.
-pub fn version_3_5() -> Option<PathBuf> {
+/// Unpacks etcd 3.5, with etcdctl and etcdutl next to it. Returns its path.
+pub fn version_3_5() -> Result<PathBuf> {
     let root = tools_dir().join("etcd-3.5");
     let binaries = root.join("usr/bin");
     let is_unpacked = ["etcd", "etcdctl", "etcdutl"].iter().all(|binary| binaries.join(binary).is_file());
-    if !is_unpacked && let Err(error) = unpack(&["etcd-server", "etcd-client"], Some(SUITE_WITH_3_5), &root) {
-        eprintln!("xtask: cannot fetch etcd 3.5: {error:#}");
-        return None;
+    if !is_unpacked {
+        unpack(&["etcd-server", "etcd-client"], Some(SUITE_WITH_3_5), &root)?;
     }
-    Some(binaries.join("etcd"))
+    Ok(binaries.join("etcd"))
 }
 
 /// `suite` is a release of Debian; `None` for the one of this machine.
@@ -106,16 +102,9 @@ pub fn kube_apiserver() -> Result<Option<PathBuf>> {
     from_conda_forge(&tools_dir(), "kube-apiserver", &["kubernetes-server=1.34", "kubernetes-client=1.34"])
 }
 
-/// Installs Patroni. Returns its path, or `None` if the system's Python cannot create virtual environments.
-pub fn patroni() -> Result<Option<PathBuf>> {
-    let has_venv = || answers(SYSTEM_PYTHON, &["-c", "import ensurepip"]);
-    if !has_venv() && user_id()? == 0 {
-        install_packages(&["python3-venv"])?;
-    }
-    if !has_venv() {
-        return Ok(None);
-    }
+/// Installs Patroni, and returns its path.
+pub fn patroni() -> Result<PathBuf> {
     let root = public_tools_dir()?.join("patroni");
     python::install(SYSTEM_PYTHON, &root, PATRONI, &PATRONI.lines().collect::<Vec<_>>())?;
-    Ok(Some(root.join("bin/patroni")))
+    Ok(root.join("bin/patroni"))
 }

@@ -22,7 +22,7 @@ async fn what_b976c22_has_stored_opens_whole() -> Result<()> {
     check_restore(&fixture, "middle", &[], &entries(&fixture, "at-restore-point.jsonl")?).await?;
 
     let cluster = fixture.start(&MEMBERS)?;
-    check_cluster(&fixture, &cluster).await?;
+    check_cluster(&fixture, &cluster, "0").await?;
     let updated = continue_archive(&cluster).await?;
     check_dump(&fixture, &cluster).await?;
     cluster.finish().await?;
@@ -35,12 +35,12 @@ async fn what_b976c22_has_stored_opens_whole() -> Result<()> {
 async fn the_data_directories_of_2710920_open_whole() -> Result<()> {
     let fixture = Fixture::unpack("2710920")?;
     let cluster = fixture.start(&MEMBERS)?;
-    check_cluster(&fixture, &cluster).await?;
+    check_cluster(&fixture, &cluster, "0").await?;
     cluster.finish().await
 }
 
 /// Checks what the three servers have, and that they work as a cluster.
-async fn check_cluster(fixture: &Fixture, cluster: &Cluster) -> Result<()> {
+async fn check_cluster(fixture: &Fixture, cluster: &Cluster, verify_interval: &str) -> Result<()> {
     cluster.wait_settled().await?;
     let expected = entries(fixture, "at-end.jsonl")?;
     for name in MEMBERS {
@@ -61,7 +61,7 @@ async fn check_cluster(fixture: &Fixture, cluster: &Cluster) -> Result<()> {
     cluster.wait_for("the newest cluster version", WAIT_MAX, is_newest).await?;
     at(cluster, &["switchover"]).await?;
     at(cluster, &["put", "updated", "1"]).await?;
-    crate::storage::verify::check_upgraded(cluster).await
+    crate::storage::verify::check_upgraded(cluster, verify_interval).await
 }
 
 async fn check_backups(flags: &[&str], labels: &[&str]) -> Result<()> {

@@ -38,8 +38,8 @@ pub struct Site<'a> {
 }
 
 impl<'a> Site<'a> {
-    /// Starts nothing. Returns `None` if the machine cannot make small disks.
-    pub fn prepare(name: &'static str, root: &'a Path, certificates: &'a Certificates) -> Result<Option<Self>> {
+    /// Starts nothing.
+    pub fn prepare(name: &'static str, root: &'a Path, certificates: &'a Certificates) -> Result<Self> {
         let options = Options {
             dir: Some(tempfile::Builder::new().prefix(&format!("{name}-")).tempdir_in(root)?.keep()),
             joining: vec![CANDIDATES[1].to_owned(), DELAYED.to_owned()],
@@ -52,7 +52,7 @@ impl<'a> Site<'a> {
 
         let mut disks = Vec::new();
         for node in cluster.names() {
-            let Some(disk) = SmallDisk::for_test(cluster.data_dir(&node), DISK_BYTES)? else { return Ok(None) };
+            let disk = SmallDisk::for_test(cluster.data_dir(&node), DISK_BYTES)?;
             disks.push(disk);
 
             if !certificates.node_file(&node).exists() {
@@ -64,12 +64,12 @@ impl<'a> Site<'a> {
         }
 
         let admin_flags = tls_flags(certificates, "--tls", "admin")?;
-        Ok(Some(Self { name, cluster, disks, root, certificates, admin_flags }))
+        Ok(Self { name, cluster, disks, root, certificates, admin_flags })
     }
 
     /// New machines for this site, at other addresses, whose first node awaits data.
     pub fn successor(&self) -> Result<Self> {
-        let mut next = Self::prepare(self.name, self.root, self.certificates)?.context("no more disks")?;
+        let mut next = Self::prepare(self.name, self.root, self.certificates)?;
         next.cluster.launch_mut(FIRST).remove_flag("--initial-cluster");
         Ok(next)
     }

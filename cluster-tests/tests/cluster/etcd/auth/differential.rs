@@ -149,9 +149,10 @@ impl Server {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs etcd 3.5"]
 async fn random_changes_of_users_have_the_effects_that_they_have_in_etcd() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let Some(real) = RealEtcd::reference(dir.path()).await? else { return Ok(()) };
+    let real = RealEtcd::reference(dir.path()).await?;
     let cluster = Cluster::start(&alone()?).await?;
     let etcd = Server::new(real.urls().remove(0)).await.context("etcd")?;
     let ours = Server::new(cluster.etcd_url("n1")).await?;

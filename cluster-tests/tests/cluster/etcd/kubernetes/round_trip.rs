@@ -68,11 +68,12 @@ async fn add_leases(address: &str, id: i64, key: &str) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs etcd 3.5, kube-apiserver"]
 async fn objects_move_from_etcd_and_back_by_snapshots() -> Result<()> {
-    let Some(api_server) = tool("kube-apiserver", "UNDERSTUDY_KUBE_APISERVER")? else { return Ok(()) };
+    let api_server = tool("kube-apiserver", "UNDERSTUDY_KUBE_APISERVER")?;
     let cluster = Cluster::start(&alone()?).await?;
     let dir = cluster.dir().to_owned();
-    let Some(first) = RealEtcd::reference(&dir.join("first")).await? else { return cluster.finish().await };
+    let first = RealEtcd::reference(&dir.join("first")).await?;
     let [etcdctl, etcdutl] = ["etcdctl", "etcdutl"].map(|name| first.launches[0].binary.with_file_name(name));
     let [there, back, member_file, restored] = ["there.db", "back.db", "first/e0/member/snap/db", "second/e0"]
         .map(|name| dir.join(name).display().to_string());
@@ -109,7 +110,7 @@ async fn objects_move_from_etcd_and_back_by_snapshots() -> Result<()> {
     snapshot(&etcdutl, &["status", &back]).await?;
     snapshot(&etcdutl, &["restore", &back, "--data-dir", &restored]).await?;
 
-    let second = RealEtcd::reference(&dir.join("second")).await?.context("etcd")?;
+    let second = RealEtcd::reference(&dir.join("second")).await?;
     let returned = Content::of(&second.addresses[0]).await?;
     ensure!(returned.keys == changed.keys, "the keys differ after the way back");
     assert_eq!(returned.ttls, changed.ttls);

@@ -254,9 +254,10 @@ impl Pair {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs etcd 3.5"]
 async fn random_requests_get_the_answers_of_etcd() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let Some(real) = RealEtcd::reference(dir.path()).await? else { return Ok(()) };
+    let real = RealEtcd::reference(dir.path()).await?;
     let cluster = etcd::cluster().await?;
     let nodes: Vec<Channel> = cluster.names().iter().map(|name| cluster.etcd_channel(name)).collect();
     let endpoint = Channel::from_shared(real.urls().remove(0))?;

@@ -10,8 +10,7 @@ use tokio::time::timeout;
 
 use super::standby;
 
-#[tokio::test(flavor = "multi_thread")]
-async fn the_crate_etcd_client_keeps_its_lock_lease_and_watch_through_a_failover() -> Result<()> {
+pub async fn fail_over() -> Result<()> {
     let mut cluster = etcd::cluster().await?;
     let mut client = Client::connect([cluster.etcd_url(&standby(&cluster).await?)], None).await?;
     let lease = client.lease_grant(60, None).await?.id();

@@ -215,10 +215,12 @@ async fn a_source_that_has_lost_applied_commits_stops_a_subscription() -> Result
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn a_full_disk_on_either_side_loses_nothing() -> Result<()> {
     let dirs = [tempfile::tempdir()?, tempfile::tempdir()?];
     let mount = |side: usize| SmallDisk::for_test(&dirs[side].path().join(NODE), 512 << 20);
-    let Some((disk_of_a, disk_of_b)) = mount(0)?.zip(mount(1)?) else { return Ok(()) };
+    let disk_of_a = mount(0)?;
+    let disk_of_b = mount(1)?;
     let start = async |side: usize| {
         let dir = Some(dirs[side].path().to_owned());
         Site::of(Cluster::start(&Options { dir, disk_reserve: Some(64 << 20), ..options(&[]) }).await?).await

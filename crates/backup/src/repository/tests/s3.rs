@@ -28,9 +28,9 @@ fn free_port() -> u16 {
 }
 
 impl Server {
-    /// Starts MinIO with one bucket, `backups`. `None` if the test is skipped.
-    fn start_minio() -> Option<Self> {
-        let binary = tool("MinIO", "UNDERSTUDY_MINIO").expect("MinIO")?;
+    /// Starts MinIO with one bucket, `backups`.
+    fn start_minio() -> Self {
+        let binary = tool("MinIO", "UNDERSTUDY_MINIO").unwrap();
         let (dir, port) = (tempfile::tempdir().expect("a directory"), free_port());
         std::fs::create_dir_all(dir.path().join("data/backups")).expect("a bucket");
         let mut command = Command::new(binary);
@@ -38,12 +38,12 @@ impl Server {
         command.env_clear().env("HOME", dir.path()).envs([("MINIO_UPDATE", "off"), ("MINIO_BROWSER", "off")]);
         command.envs([("MINIO_ROOT_USER", CREDENTIALS[0].1), ("MINIO_ROOT_PASSWORD", CREDENTIALS[1].1)]);
         let process = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("started");
-        Some(Self { process, port, dir })
+        Self { process, port, dir }
     }
 
-    /// Starts a server with one bucket, `backups`. `None` if the test is skipped.
-    fn start() -> Option<Self> {
-        let binary = tool("s3s-fs", "UNDERSTUDY_S3_SERVER").expect("s3s-fs")?;
+    /// Starts a server with one bucket, `backups`.
+    fn start() -> Self {
+        let binary = tool("s3s-fs", "UNDERSTUDY_S3_SERVER").unwrap();
         let dir = tempfile::tempdir().expect("a directory");
         std::fs::create_dir(dir.path().join("backups")).expect("a bucket");
         let port = free_port();
@@ -51,7 +51,7 @@ impl Server {
         command.args(["--host", "127.0.0.1", "--port", &port.to_string()]);
         command.args(["--access-key", CREDENTIALS[0].1, "--secret-key", CREDENTIALS[1].1]);
         let process = command.arg(dir.path()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("started");
-        Some(Self { process, port, dir })
+        Self { process, port, dir }
     }
 
     fn repository(&self, url: &str, credentials: [(&str, &str); 2]) -> Repository {
@@ -63,8 +63,9 @@ impl Server {
 }
 
 #[tokio::test]
+#[ignore = "needs s3s-fs"]
 async fn an_s3_bucket_is_a_repository() {
-    let Some(server) = Server::start() else { return };
+    let server = Server::start();
     let repository = server.repository("s3://backups/a/prefix/", CREDENTIALS);
     until("the server", async || repository.segments(T1, None).await.is_ok()).await;
     let files = tempfile::tempdir().expect("a directory");
@@ -90,8 +91,9 @@ async fn an_s3_bucket_is_a_repository() {
 }
 
 #[tokio::test]
+#[ignore = "needs MinIO"]
 async fn minio_is_a_repository_and_keeps_no_parts_of_unfinished_uploads() {
-    let Some(server) = Server::start_minio() else { return };
+    let server = Server::start_minio();
     let repository = server.repository("s3://backups/prefix", CREDENTIALS);
     until("the server", async || repository.segments(T1, None).await.is_ok()).await;
     let files = tempfile::tempdir().expect("a directory");

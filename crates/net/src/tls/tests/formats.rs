@@ -12,18 +12,15 @@ const MEMBER: &str = "subjectAltName=URI:understudy://member/a,IP:127.0.0.1\next
 pub(super) struct Openssl(tempfile::TempDir);
 
 impl Openssl {
-    /// `None` if the test is skipped.
-    pub fn new() -> Option<Self> {
-        if !requires::program("openssl", "version").unwrap() {
-            return None;
-        }
+    pub fn new() -> Self {
+        requires::program("openssl", "version").unwrap();
 
         let this = Self(tempfile::tempdir().unwrap());
         this.run("req -x509 -newkey rsa:2048 -nodes -keyout root.key -out root.crt -subj /CN=root -days 2");
         this.run("ecparam -genkey -name secp384r1 -out middle.key");
         this.issue("middle", "root", "basicConstraints=critical,CA:TRUE\nkeyUsage=keyCertSign,cRLSign\n");
         write(&this.path("number"), "01\n");
-        Some(this)
+        this
     }
 
     pub fn path(&self, file: &str) -> Option<PathBuf> {
@@ -81,8 +78,9 @@ fn assert_unusable(files: TlsFiles, expected: &str) {
 }
 
 #[tokio::test]
+#[ignore = "needs openssl"]
 async fn every_usual_key_works_with_a_chain_and_a_bundle() {
-    let Some(openssl) = Openssl::new() else { return };
+    let openssl = Openssl::new();
     let bundle = format!(
         "\u{feff}{}# a comment\n{}",
         openssl.read("root.crt"),
@@ -112,8 +110,9 @@ async fn every_usual_key_works_with_a_chain_and_a_bundle() {
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn a_revocation_list_counts_in_every_form() {
-    let Some(openssl) = Openssl::new() else { return };
+    let openssl = Openssl::new();
     openssl.run("genpkey -algorithm ed25519 -out a.key");
     openssl.issue("a", "middle", MEMBER);
     write(&openssl.path("ca.cnf"), "[ca]\ndefault_ca=c\n[c]\ndatabase=index\ncrlnumber=number\ndefault_md=sha256\n");
@@ -141,8 +140,9 @@ fn a_revocation_list_counts_in_every_form() {
 
 /// INV-RIGHTS: the TLS library alone skips a list whose distribution point the certificate does not name.
 #[test]
+#[ignore = "needs openssl"]
 fn a_revocation_counts_whatever_the_scope_of_its_list_is() {
-    let Some(openssl) = Openssl::new() else { return };
+    let openssl = Openssl::new();
     openssl.run("genpkey -algorithm ed25519 -out a.key");
     let files = TlsFiles { crl: openssl.path("list"), ..openssl.files() };
 
@@ -160,8 +160,9 @@ fn a_revocation_counts_whatever_the_scope_of_its_list_is() {
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn a_trusted_ca_that_is_revoked_is_reported() {
-    let Some(openssl) = Openssl::new() else { return };
+    let openssl = Openssl::new();
     openssl.run("genpkey -algorithm ed25519 -out a.key");
     openssl.issue("a", "middle", MEMBER);
     let files = TlsFiles { ca: openssl.path("middle.crt"), crl: openssl.path("list"), ..openssl.files() };
@@ -173,8 +174,9 @@ fn a_trusted_ca_that_is_revoked_is_reported() {
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn an_unusable_file_is_explained() {
-    let Some(openssl) = Openssl::new() else { return };
+    let openssl = Openssl::new();
     openssl.run("ecparam -genkey -name prime256v1 -out a.key");
     for (extensions, expected) in [
         ("extendedKeyUsage=serverAuth,clientAuth\n", "needs the subject alternative name"),

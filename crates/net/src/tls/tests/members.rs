@@ -32,8 +32,9 @@ fn client(files: TlsFiles) -> Dialer {
 }
 
 #[tokio::test]
+#[ignore = "needs openssl"]
 async fn a_certificate_with_several_uris_needs_the_setting_and_speaks_for_no_others() {
-    let Some(openssl) = Openssl::new() else { return };
+    let openssl = Openssl::new();
     let uris = |uris: &str| format!("subjectAltName=IP:127.0.0.1,{}\n", uris.replace('@', "URI:understudy://member/"));
     let files = ServerFiles { shared_cert: true, ..issue(&openssl, "both", "root", &uris("@a,@b")).into() };
     let all = ServerFiles { shared_cert: true, ..issue(&openssl, "all", "root", &uris("@*")).into() };
@@ -51,8 +52,9 @@ async fn a_certificate_with_several_uris_needs_the_setting_and_speaks_for_no_oth
 }
 
 #[tokio::test]
+#[ignore = "needs openssl"]
 async fn only_what_the_ca_for_members_signs_directly_is_a_member() {
-    let Some(openssl) = Openssl::new() else { return };
+    let openssl = Openssl::new();
     for (of_members, of_users) in [("root", "middle"), ("middle", "root")] {
         write(&openssl.path("members"), openssl.run(&format!("x509 -in {of_members}.crt")));
         write(&openssl.path("users"), openssl.run(&format!("x509 -in {of_users}.crt")));
@@ -81,8 +83,9 @@ async fn only_what_the_ca_for_members_signs_directly_is_a_member() {
 }
 
 #[tokio::test]
+#[ignore = "needs openssl"]
 async fn a_pin_admits_one_certificate_until_it_is_removed_or_revoked() {
-    let Some(openssl) = Openssl::new() else { return };
+    let openssl = Openssl::new();
     let pinned = |base: TlsFiles| ServerFiles { member_certs: openssl.path("pins"), ..base.into() };
     let mut a = pinned(issue(&openssl, "a", "middle", ONLY_SERVER));
     let b = pinned(TlsFiles { ca: None, ..issue(&openssl, "b", "middle", HOST) });
@@ -108,8 +111,9 @@ async fn a_pin_admits_one_certificate_until_it_is_removed_or_revoked() {
 }
 
 #[tokio::test]
+#[ignore = "needs openssl"]
 async fn clients_see_their_own_certificate_whose_issuer_proves_no_user() {
-    let Some(openssl) = Openssl::new() else { return };
+    let openssl = Openssl::new();
     let pki = Pki::new();
     let public = issue(&openssl, "public", "middle", ONLY_SERVER);
     let files =

@@ -20,7 +20,7 @@ const HOUR_MS: u64 = 60 * 60 * 1000;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_data_directories_and_the_dump_of_cabef20_open_whole() -> Result<()> {
-    check_data_directories(&Fixture::unpack("cabef20")?).await
+    check_data_directories(&Fixture::unpack("cabef20")?, "0").await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -28,7 +28,55 @@ async fn the_repository_of_cabef20_opens_whole() -> Result<()> {
     check_repository(&Fixture::unpack("cabef20")?).await
 }
 
-async fn check_data_directories(fixture: &Fixture) -> Result<()> {
+#[tokio::test(flavor = "multi_thread")]
+async fn the_data_directories_and_the_dump_of_1eb85df_open_whole() -> Result<()> {
+    check_data_directories(&Fixture::unpack("1eb85df")?, "1d").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_repository_of_1eb85df_opens_whole() -> Result<()> {
+    check_repository(&Fixture::unpack("1eb85df")?).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_cluster_version_9_adds_opens_whole() -> Result<()> {
+    let fixture = Fixture::unpack("1eb85df")?;
+    let password = fixture.path("password");
+    let get_as = |user| ["get", "greeting", "--user", user, "--password-file", password.as_str(), "--timeout", "60s"];
+
+    let secure = fixture.start(&["secure"])?;
+    ensure!(at(&secure, &get_as("admin")).await? == "hello");
+    refused_at(&secure, &["get", "greeting"], "needs a user").await?;
+    secure.finish().await?;
+
+    let cluster = fixture.start(&MEMBERS)?;
+    ensure!(at(&cluster, &get_as("system:apiserver")).await? == "hello");
+    check_users_and_disable_access(&fixture, &cluster, &[]).await?;
+    ensure!(json_at(&cluster, &["config", "show", "etcd_version"])?[0]["value"] == "3.5.16");
+    listed(&cluster, "subscription", "name", "resynced")?;
+
+    let status = json_at(&cluster, &["status"])?;
+    ensure!(status["lenient_rights"] == false, "{status}");
+    ensure!(status["reseed"] == "", "{status}");
+    ensure!(status["verification"].is_object(), "{status}");
+
+    check_changes(&fixture, &cluster).await?;
+    cluster.finish().await
+}
+
+/// The commits still name their user.
+async fn check_changes(fixture: &Fixture, cluster: &Cluster) -> Result<()> {
+    let parse = |lines: String| lines.lines().map(serde_json::from_str::<Value>).collect::<Result<Value, _>>();
+    let released = parse(fixture.read("changes.jsonl")?)?;
+    ensure!(released[0]["user"] == "admin", "{released}");
+
+    let since = released[0]["position"].to_string();
+    let present = parse(at(cluster, &["changes", "--prefix", "order/", "--since", &since, "-o", "json"]).await?)?;
+    ensure!(includes(&present, &released), "{present}");
+    Ok(())
+}
+
+async fn check_data_directories(fixture: &Fixture, verify_interval: &str) -> Result<()> {
     let source = fixture.start(&["source"])?;
     let cluster = fixture.start(&MEMBERS)?;
     check_users_and_disable_access(fixture, &cluster, &STAGES).await?;
@@ -37,7 +85,7 @@ async fn check_data_directories(fixture: &Fixture) -> Result<()> {
 
     check_access_rules(fixture, &cluster)?;
     check_expiry(&cluster).await?;
-    check_cluster(fixture, &cluster).await?;
+    check_cluster(fixture, &cluster, verify_interval).await?;
 
     check_keys(&cluster, &STAGES).await?;
     check_inert(&cluster, "restored").await?;

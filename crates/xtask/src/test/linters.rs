@@ -1,0 +1,33 @@
+//! The formatters, linters and type checkers of all languages.
+
+use std::process::{Command, ExitCode};
+
+use anyhow::{Context, Result, ensure};
+
+use crate::cargo::{self, Profile};
+use crate::prerequisites::{self, NO_MICROMAMBA, from_conda_forge, tools_dir};
+use crate::{console, python, tidy};
+
+pub fn run() -> Result<()> {
+    prerequisites::for_linting()?;
+    cargo::run(["fmt", "--all", "--check"])?;
+    ensure!(tidy::run(&cargo::workspace_root())? == ExitCode::SUCCESS, "tidy has found errors");
+
+    python::check()?;
+    console::install()?;
+    console::check()?;
+
+    // Advisories are not checked, because they need the internet and would change the result for an unchanged commit.
+    let linters: [(&str, &str, &[&str]); 2] = [
+        ("cargo-deny", "cargo-deny=0.19", &["--locked", "--workspace", "check", "licenses", "sources", "bans"]),
+        ("actionlint", "actionlint=1.7", &[".github/workflows/ci.yml"]),
+    ];
+    for (name, package, arguments) in linters {
+        let binary = from_conda_forge(&tools_dir(), name, &[package])?.context(NO_MICROMAMBA)?;
+        cargo::checked(Command::new(binary).args(arguments).current_dir(cargo::workspace_root()))?;
+    }
+
+    // In the profile of the tests, clippy shares their build scripts and macros.
+    let mut clippy = Profile::Heavy.cargo("clippy");
+    cargo::checked(clippy.args(["--workspace", "--all-targets", "--all-features", "--", "-D", "warnings"]))
+}

@@ -1,0 +1,155 @@
+//! Provides what tests name in `#[ignore = "needs ..."]`.
+
+use std::collections::BTreeSet;
+use std::ffi::OsStr;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context, Result, bail};
+
+use super::is_ci;
+use super::listing::Needs;
+use crate::cargo::{ETCD_CLIENT, Profile};
+use crate::docker::Docker;
+use crate::prerequisites::{self, NO_MICROMAMBA, etcd, program, user_id};
+use crate::{console, image, kubernetes, package, python, releases};
+
+/// The needs that take long to install, and do not depend on the build.
+const SLOW_PROGRAMS: [&str; 11] = [
+    "Docker",
+    "systemd",
+    "kubelet",
+    "s3s-fs",
+    "Patroni",
+    "PostgreSQL",
+    "Prometheus",
+    "Python",
+    "etcd",
+    "etcd 3.5",
+    "lintian",
+];
+const ONLY_FOR_ROOT: [&str; 6] = ["root", "Docker", "containers", "systemd", "base images", "kubelet"];
+
+pub struct Provider {
+    profile: Profile,
+    /// The command that runs the tests. It gets the paths of what is provided.
+    pub tests: Command,
+    provided: BTreeSet<String>,
+    docker: Option<Docker>,
+}
+
+impl Provider {
+    pub fn new(profile: Profile, mut tests: Command) -> Self {
+        tests.env("UNDERSTUDY_BIN", profile.binary("understudy"));
+        Self { profile, tests, provided: BTreeSet::new(), docker: None }
+    }
+
+    /// Does a part of [`Self::provide_for`] for the whole suite, before its tests can be listed.
+    pub fn install_programs(&mut self) -> Result<()> {
+        for need in SLOW_PROGRAMS {
+            if obstacle(need)?.is_none() {
+                self.provide(need)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the tests that this machine cannot run.
+    pub fn provide_for(&mut self, tests: &Needs) -> Result<Vec<String>> {
+        let mut left_out = Vec::new();
+        for (test, needs) in tests {
+            if let Some(obstacle) = needs.iter().find_map(|need| obstacle(need).transpose()) {
+                eprintln!("xtask: leaving out {test}: it needs {}", obstacle?);
+                left_out.push(test.clone());
+                continue;
+            }
+
+            for need in needs {
+                self.provide(need).with_context(|| format!("cannot run {test}"))?;
+            }
+        }
+        Ok(left_out)
+    }
+
+    fn provide(&mut self, need: &str) -> Result<()> {
+        if self.provided.insert(need.to_owned()) {
+            self.install(need).with_context(|| format!("cannot provide {need}"))?;
+        }
+        Ok(())
+    }
+
+    fn install(&mut self, need: &str) -> Result<()> {
+        let conda = |path: Option<PathBuf>| path.context(NO_MICROMAMBA);
+        match need {
+            "root" => prerequisites::for_networks()?,
+            "HAProxy" => program("haproxy", "-v")?,
+            "Prometheus" => program("prometheus", "--version")?,
+            "openssl" => program("openssl", "version")?,
+            "faketime" | "lintian" | "sslscan" => program(need, "--version")?,
+
+            "Chromium" => self.pass("UNDERSTUDY_CHROMIUM", console::install()?),
+            "Helm" => self.pass("UNDERSTUDY_HELM", conda(kubernetes::helm()?)?),
+            "MinIO" => self.pass("UNDERSTUDY_MINIO", conda(prerequisites::minio()?)?),
+            "Patroni" => self.pass("UNDERSTUDY_PATRONI", etcd::patroni()?),
+            "PostgreSQL" => self.pass("UNDERSTUDY_POSTGRES", conda(prerequisites::postgres()?)?),
+            "Python" => self.pass("UNDERSTUDY_PYTHON", python::interpreter()?),
+            "grpcurl" => self.pass("UNDERSTUDY_GRPCURL", conda(prerequisites::grpcurl()?)?),
+            "kube-apiserver" => self.pass("UNDERSTUDY_KUBE_APISERVER", conda(etcd::kube_apiserver()?)?),
+            "kubelet" => self.pass("UNDERSTUDY_KUBERNETES", kubernetes::install()?),
+            "s3s-fs" => self.pass("UNDERSTUDY_S3_SERVER", prerequisites::s3_server()?),
+
+            "etcd" => etcd::provide_to(&mut self.tests)?,
+            "etcd 3.5" => self.pass("UNDERSTUDY_ETCD_3_5", etcd::version_3_5()?),
+            "etcd-client" => {
+                etcd::protoc()?;
+                self.tests.arg(ETCD_CLIENT);
+            }
+
+            "last release" => self.pass("UNDERSTUDY_LAST_RELEASE", releases::last_server(self.profile)?),
+            "older releases" => self.pass("UNDERSTUDY_OLDER_RELEASES", releases::older_servers(self.profile)?),
+
+            "Docker" => {
+                program("docker-compose", "version")?;
+                image::base(self.docker.insert(Docker::provide()?))?;
+            }
+            "systemd" => image::build_machine(self.docker()?)?,
+            "portable server" => self.pass("UNDERSTUDY_BIN", portable_server()?),
+            "package" => self.pass("UNDERSTUDY_PACKAGE", package::build_from_binary(&portable_server()?)?),
+            "containers" => {
+                image::build_from_binary(self.docker()?, &portable_server()?)?;
+                self.pass("UNDERSTUDY_IMAGE", image::IMAGE);
+            }
+            "base images" => {
+                let runtime = image::base(self.docker()?)?;
+                let builder = image::builder_base(self.docker()?)?;
+                self.pass("UNDERSTUDY_RUNTIME_BASE", runtime);
+                self.pass("UNDERSTUDY_BUILDER_BASE", builder);
+            }
+            _ => bail!("this need is unknown; add it to {}", file!()),
+        }
+        Ok(())
+    }
+
+    fn pass(&mut self, variable: &str, value: impl AsRef<OsStr>) {
+        self.tests.env(variable, value);
+    }
+
+    fn docker(&mut self) -> Result<&Docker> {
+        self.provide("Docker")?;
+        self.docker.as_ref().context("Docker does not run")
+    }
+}
+
+/// What this machine lacks for a need, if no installation can change that. CI must have root.
+fn obstacle(need: &str) -> Result<Option<&'static str>> {
+    if need == "kubelet" && Path::new("/sys/fs/cgroup/cgroup.controllers").exists() {
+        return Ok(Some("cgroup v1 or the hybrid hierarchy"));
+    }
+    Ok((ONLY_FOR_ROOT.contains(&need) && !is_ci() && user_id()? != 0).then_some("root"))
+}
+
+/// A server that runs in a container. That of the dev profile may link a shared RocksDB.
+fn portable_server() -> Result<PathBuf> {
+    Profile::Heavy.build(&["understudy"])?;
+    Ok(Profile::Heavy.binary("understudy"))
+}
