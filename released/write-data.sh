@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
-# Runs clusters with BINARY, which is cabef20 or later, and packs what they have stored into ARCHIVE. See docs/internals/contributing.md.
+# Runs clusters with BINARY, which is 0.2.0 or later, and packs what they have stored into ARCHIVE. See docs/internals/contributing.md.
 #
 #   a, b, c      the data directories of a restored cluster with access control, after a crash
+#   secure       the data directory of a cluster that was created with its admin
 #   source       the data directory of the cluster to which they subscribe
 #   repository   the backups, the WAL and the users of the restored cluster and of its ancestor
 #   dump.jsonl   a dump of the restored cluster
@@ -14,7 +15,7 @@ archive=$(realpath "$2")
 # The cluster state contains these, so cluster-tests/tests/cluster/compatibility/released/fixture.rs uses the same.
 shared=/tmp/understudy-released
 host=127.0.74.1
-declare -A number=([a]=1 [b]=2 [c]=3 [source]=4)
+declare -A number=([a]=1 [b]=2 [c]=3 [source]=4 [gone]=5 [secure]=6)
 declare -A pid=()
 
 unset "${!UNDERSTUDY_@}"
@@ -22,6 +23,7 @@ export UNDERSTUDY_ENDPOINTS=$host:9401,$host:9402,$host:9403
 
 u() { "$binary" "$@" --timeout 60s --user admin --password-file password; }
 at_source() { "$binary" "$@" --timeout 60s --endpoints "$host:9404"; }
+is_reseeded() { [ -d "$1/damaged/store" ] && [ -z "$(status_field reseed)" ]; }
 status_field() { u status -o json | grep -o "\"$1\":\"[^\"]*\"" | sed -n 1p | cut -d'"' -f4; }
 fill() { seq "$2" | sed "s|.*|{\"key\": \"$1/&\", \"value\": \"$3 &\"}|" | u load --format jsonl -; }
 all_have() { for n in 1 2 3; do u get "$1" --eventual --endpoints "$host:940$n" || return; done; }
@@ -78,6 +80,10 @@ mkdir repository
 ln -sfT "$dir/repository" "$shared/repository"
 (umask 077 && echo only-for-this-test >password)
 
+start secure --initial-cluster "secure=$host:9506" --initial-admin admin --initial-admin-password-file password
+u put greeting hello --endpoints "$host:9406"
+crash secure
+
 # The ancestor has one node.
 start source --initial-cluster "source=$host:9504"
 start a --initial-cluster "a=$host:9501"
@@ -98,13 +104,32 @@ crash a
 
 # The restored cluster grows to three nodes.
 rm -r a
-restore ancestor restored --data-dir a
+restore ancestor restored --data-dir a --bump-revision 1000000000000
 start a
 for name in b c; do
   start $name --join "$host:9501"
   u status --wait-for $name
 done
 status_field system_id >cluster.id
+
+# A removed name is admitted again, and a member is seeded again.
+start gone --join "$host:9501"
+u status --wait-for gone
+u members remove gone
+crash gone
+rm -r gone
+await u members admit gone
+await u members reseed c
+await is_reseeded c
+u status --wait-for c
+rm -r c/damaged
+
+u config set etcd_version=3.5.16
+u role add system:reader --prefix greeting --read
+u user add system:apiserver --role system:reader --new-password-file password
+at_source put copied/resynced/key 1
+u subscription create resynced --from "$host:9404" --prefix copied/resynced/ --wait
+u subscription resync resynced --wait
 
 use_features stored
 u slot create physical
@@ -131,6 +156,9 @@ u config set checkpoint_timeout=1h
 use_features logged
 fill order 20 third
 u delete large/2
+u undo --apply "$(u put order/1 mistake | grep -o '[0-9A-F]*/[0-9A-F]*@[0-9]*')"
+u verify
+u changes --prefix order/ -o json >changes.jsonl
 u put once 1 --if-absent --request-id 0123456789abcdef0123456789abcdef
 await all_have once
 u scan -o json >at-end.jsonl

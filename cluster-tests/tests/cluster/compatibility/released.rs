@@ -2,6 +2,7 @@
 
 mod data;
 mod fixture;
+mod packages;
 mod protocol;
 mod session;
 

@@ -16,6 +16,7 @@ mod errors;
 mod is;
 mod leases;
 mod operations;
+mod repairs;
 mod transactions;
 
 use std::error::Error;

@@ -14,8 +14,13 @@ use cluster_tests::cluster::{Cluster, Options};
 use tempfile::TempDir;
 
 const SHARED_DIR: &str = "/tmp/understudy-released";
-const PEERS: [(&str, &str); 4] =
-    [("a", "127.0.74.1:9501"), ("b", "127.0.74.1:9502"), ("c", "127.0.74.1:9503"), ("source", "127.0.74.1:9504")];
+const PEERS: [(&str, &str); 5] = [
+    ("a", "127.0.74.1:9501"),
+    ("b", "127.0.74.1:9502"),
+    ("c", "127.0.74.1:9503"),
+    ("source", "127.0.74.1:9504"),
+    ("secure", "127.0.74.1:9506"),
+];
 
 pub const REPOSITORY: &str = "file:///tmp/understudy-released/repository";
 /// The address at which the stored subscriptions expect their source.
