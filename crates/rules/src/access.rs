@@ -210,4 +210,6 @@ pub(crate) mod shared {
 }
 
 #[cfg(test)]
+mod fuzz_tests;
+#[cfg(test)]
 mod tests;

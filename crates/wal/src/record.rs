@@ -256,4 +256,6 @@ impl RecordHeader {
 }
 
 #[cfg(test)]
+mod fuzz_tests;
+#[cfg(test)]
 mod tests;
