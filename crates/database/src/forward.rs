@@ -222,6 +222,7 @@ impl Database {
             }
 
             let open: PerWrite<usize> = (0..parts.len()).filter(|index| parts[*index].result.is_none()).collect();
+            let began = Instant::now();
             match &route {
                 Route::Off => break Some(refusal()),
                 Route::None => {}
@@ -238,7 +239,7 @@ impl Database {
             let mut until = deadline;
             if route != Route::None {
                 forwarder.transport.note_retry();
-                until = deadline.min(Instant::now() + pause);
+                until = next_attempt(Instant::now() + pause, began.elapsed(), deadline);
                 pause = PAUSE_MAX.min(2 * pause);
             }
             tokio::select! {
@@ -256,6 +257,13 @@ impl Database {
             part.result = Some(Err(part.attempts.give_up(is_late, no_route.clone())));
         }
     }
+}
+
+/// Returns `planned`, or the deadline if an attempt would hardly end before it. An attempt that is cut short has an unknown outcome,
+/// which would replace the reason of the earlier ones.
+fn next_attempt(planned: Instant, last_took: Duration, deadline: Instant) -> Instant {
+    let needed = (2 * last_took).clamp(PAUSE_MIN, PAUSE_MAX);
+    if planned + needed < deadline { planned } else { deadline }
 }
 
 /// Gives the open parts the answers of the primary of `timeline`. A part stays open if another attempt can help.

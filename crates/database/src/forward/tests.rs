@@ -88,3 +88,16 @@ fn only_the_parts_without_a_result_stay_open() {
     record(Ok(vec![Ok(2)].into()), TimelineId::new(2), &mut parts);
     assert_eq!(parts.map(Part::into_result), [Ok(1), Ok(2), Err(invalid)]);
 }
+
+#[test]
+fn no_attempt_begins_that_the_deadline_would_cut_short() {
+    let planned = Instant::now();
+    let is_made = |took_ms, left_ms| {
+        next_attempt(planned, Duration::from_millis(took_ms), planned + Duration::from_millis(left_ms)) == planned
+    };
+
+    assert!(is_made(1, 50));
+    assert!(!is_made(1, 5));
+    assert!(!is_made(40, 50));
+    assert!(is_made(20_000, 1_000), "a connection that broke late does not end the attempts");
+}
