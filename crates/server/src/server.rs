@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::future::{LocalBoxFuture, join_all};
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 use understudy_admin::access::Logins;
@@ -53,7 +53,12 @@ pub enum ServerError {
 }
 
 /// Runs a server until SIGTERM or SIGINT. `commit` is the git commit of the binary, if it is known.
-pub async fn run(config: ServerConfig, commit: Option<&'static str>) -> Result<(), ServerError> {
+pub fn run(config: ServerConfig, commit: Option<&'static str>) -> LocalBoxFuture<'static, Result<(), ServerError>> {
+    // The box makes rustc compile the gRPC services here, and not in the binary's crate, which is optimized for size.
+    Box::pin(run_process(config, commit))
+}
+
+async fn run_process(config: ServerConfig, commit: Option<&'static str>) -> Result<(), ServerError> {
     understudy_telemetry::init(config.log_format, &config.log_level)?;
     tracing::info!(version = env!("CARGO_PKG_VERSION"), commit, "starting understudy");
     exit::abort_on_panic();
