@@ -1,5 +1,6 @@
 //! The examples of the manual, and the demo.
 
 mod demo;
+mod front_page;
 pub mod languages;
 mod readme;

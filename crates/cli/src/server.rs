@@ -4,6 +4,8 @@
 //! variable and default. Values are passed on as text; [`understudy_server::config::load`] parses them and decides
 //! which source takes precedence.
 
+mod dev;
+
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
@@ -14,15 +16,20 @@ use understudy_server::settings::{SETTINGS, Setting};
 use crate::exit::Exit;
 
 const CONFIG: &str = "config";
+const DEV: &str = "dev";
 
 /// The given flags, by the name of the setting.
 #[derive(Debug, Default)]
 pub struct ServerArgs {
+    is_dev: bool,
     file: Option<PathBuf>,
     flags: BTreeMap<String, String>,
 }
 
 const SERVER_HELP: &str = r"Flags override environment variables, which override the configuration file.
+
+One node to try things out:
+  understudy server --dev
 
 Three nodes on one machine:
   understudy server --name a --data-dir ./a --listen 127.0.0.1:7401 --peer-listen 127.0.0.1:7501 \
@@ -63,7 +70,12 @@ impl Args for ServerArgs {
             .value_name("FILE")
             .value_parser(clap::value_parser!(PathBuf))
             .help("The configuration file, TOML; see docs/reference/configuration.md [env: UNDERSTUDY_CONFIG]");
-        let command = command.arg(file).after_help(SERVER_HELP);
+        let dev = Arg::new(DEV).long(DEV).action(ArgAction::SetTrue).conflicts_with(CONFIG).help(
+            "Run one open node on loopback, with the console, the etcd port and its data in ./understudy-dev; \
+             it needs no other flag, and ignores settings in the environment",
+        );
+
+        let command = command.arg(dev).arg(file).after_help(SERVER_HELP);
         let command = SERVER_SETTINGS.iter().fold(command, |command, setting| command.arg(server_flag(setting)));
         SETTINGS.iter().fold(command, |command, setting| command.arg(cluster_flag(setting)))
     }
@@ -81,6 +93,7 @@ impl FromArgMatches for ServerArgs {
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        self.is_dev = matches.get_flag(DEV);
         self.file = matches.get_one::<PathBuf>(CONFIG).cloned();
         for name in setting_names() {
             if let Some(given) = matches.get_many::<String>(name) {
@@ -110,7 +123,8 @@ fn environment() -> BTreeMap<String, String> {
 
 /// Runs a node until it receives a signal to stop.
 pub async fn run(args: Box<ServerArgs>) -> anyhow::Result<Exit> {
-    understudy_server::server::run(load(args.sources(environment()))?, crate::version::commit()).await?;
+    let config = if args.is_dev { dev::prepare(args.flags)? } else { load(args.sources(environment()))? };
+    understudy_server::server::run(config, crate::version::commit()).await?;
     Ok(Exit::Done)
 }
 
@@ -197,7 +211,7 @@ mod tests {
         let flags =
             [("name", "a"), ("data_dir", dir.path().to_str().expect("text")), ("backup_schedule", "0 2 30 2 *")];
         let flags: BTreeMap<_, _> = flags.map(|(name, text)| (name.to_owned(), text.to_owned())).into();
-        let start = || load(ServerArgs { file: None, flags: flags.clone() }.sources(BTreeMap::new()));
+        let start = || load(ServerArgs { flags: flags.clone(), ..ServerArgs::default() }.sources(BTreeMap::new()));
         assert!(start().is_err_and(|errors| errors.to_string().contains("never matches")));
         std::fs::write(dir.path().join("identity"), "").expect("written");
         assert!(start().is_ok());

@@ -42,8 +42,8 @@ fn lines_under(heading: &str) -> Result<String> {
     Ok(lines)
 }
 
-fn with_free_ports(lines: &str) -> Result<String> {
-    let ports = [7401, 7402, 7403, 7404, 7405, 7406, 7501, 7502, 7503, 7504, 7505, 7506];
+pub fn with_free_ports(lines: &str) -> Result<String> {
+    let ports = [7400, 7401, 7402, 7403, 7404, 7405, 7406, 7501, 7502, 7503, 7504, 7505, 7506];
     let replace = |lines: String, (port, free): (u16, u16)| {
         lines.replace(&format!("127.0.0.1:{port}"), &format!("127.0.0.1:{free}"))
     };
@@ -52,7 +52,7 @@ fn with_free_ports(lines: &str) -> Result<String> {
 
 /// Runs the lines in a new shell in `folder` and returns its standard output. Kills the processes that the lines left
 /// running.
-async fn run_lines(lines: &str, folder: &Path, environment: Vec<(String, String)>) -> Result<String> {
+pub async fn run_lines(lines: &str, folder: &Path, environment: Vec<(String, String)>) -> Result<String> {
     let binary = server_binary()?;
     let binary_dir = binary.parent().context("the folder of the binary")?;
     let path = format!("{}:{}", binary_dir.display(), std::env::var("PATH").unwrap_or_default());

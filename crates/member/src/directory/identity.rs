@@ -23,6 +23,8 @@ use understudy_wal::placement;
 
 use super::{former, staging};
 
+/// An empty file in the directories that `understudy server --dev` has created.
+pub const DEV_MARKER: &str = "created-by-dev";
 /// The version of the data directory's layout. Directories with another version are refused.
 pub const FORMAT_VERSION: u32 = 1;
 const LOCK_MAX: Duration = Duration::from_secs(1);
@@ -230,7 +232,8 @@ impl DataDir {
             let entry = entry.map_err(|source| DataDirError::Io { action: "list", path: path.to_owned(), source })?;
             let name = entry.file_name();
             // These files come from mkfs, or from a start that was killed before it wrote the identity.
-            let harmless = name == "lost+found" || name == "lock" || name.to_string_lossy().ends_with(".tmp");
+            let harmless = ["lost+found", "lock", DEV_MARKER].iter().any(|known| name == *known)
+                || name.to_string_lossy().ends_with(".tmp");
             if !harmless && !placement::is_prepared(&entry.path()) {
                 return Err(DataDirError::Foreign { path: path.to_owned() });
             }

@@ -201,7 +201,7 @@ impl<'a> Founder<'a> {
         while !states.get_and_update().state.is_bootstrapped() && control.is_pristine() {
             if config.initial_cluster.is_empty() {
                 let why = "this node is empty and was started without --initial-cluster and --join; it waits until it replaces a \
-                           lost member";
+                           lost member (for a node on its own, run `understudy server --dev`)";
                 tracing::warn!(reason = why, "waiting to join a cluster");
                 self.node.set_waiting_for(Some(why.to_owned()));
                 return None;

@@ -16,7 +16,7 @@ pub enum ListenAddress {
 
 impl ListenAddress {
     /// `:port` and `*:port` stand for every IPv4 interface.
-    pub(super) fn parse(text: &str) -> Option<Self> {
+    pub fn parse(text: &str) -> Option<Self> {
         let bare = address::bare(text);
         if let Ok(numeric) = bare.parse() {
             return Some(Self::Numeric(numeric));
@@ -53,7 +53,7 @@ impl ListenAddress {
     }
 
     /// Blocks while it resolves the host. A host without an address counts as beyond loopback.
-    pub(super) fn is_beyond_loopback(&self) -> bool {
+    pub fn is_beyond_loopback(&self) -> bool {
         let address = match self {
             Self::Numeric(numeric) => Some(*numeric),
             Self::Named(named) => named.to_socket_addrs().into_iter().flatten().min_by_key(SocketAddr::is_ipv6),

@@ -213,6 +213,9 @@ pub(super) fn no_primary_reason(status: &v1::StatusResponse) -> String {
                 election.timeline, election.blocked
             )
         }
+        None if status.primary.is_empty() && !status.not_writable_reason.is_empty() => {
+            format!("{by} knows no primary yet: {}", status.not_writable_reason)
+        }
         None if status.primary.is_empty() => format!("{by} reports that the cluster has no primary yet"),
         None if !status.not_writable_reason.is_empty() => {
             format!("{by} reports that primary {} accepts no writes: {}", status.primary, status.not_writable_reason)
