@@ -4,6 +4,7 @@ import pickle
 import re
 import time
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 
 import grpc
 import pytest
@@ -120,6 +121,18 @@ def test_each_reason_has_its_exception_and_is_retried_as_the_table_says(node, db
         first, second = node.requests
         assert first == second
         assert len(first.request_id) == 16
+
+
+def test_a_refusal_just_before_the_deadline_is_not_retried(node, db, monkeypatch):
+    # The clock stands still, except that the node takes all the time that it may.
+    began = time.monotonic()
+    clock = SimpleNamespace(time=time.time, monotonic=lambda: began + (29.75 if node.requests else 0))
+    monkeypatch.setattr(router, "time", clock)
+    node.fail("NO_PRIMARY")
+
+    with pytest.raises(errors.NoPrimary):
+        db.put("k", "v", timeout=30)
+    assert len(node.requests) == 1
 
 
 @pytest.mark.parametrize("reason", ["", "FROM_A_NEWER_SERVER"])

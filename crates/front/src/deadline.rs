@@ -7,7 +7,8 @@ use tonic::Request;
 
 /// The last tenth of a timeout, up to this time, is left for the error to reach the client with its reason. The client's clock
 /// started earlier than ours, so the margin must cover a round trip, also between regions, or the handshake of a new connection.
-const ANSWER_MARGIN: Duration = Duration::from_millis(500);
+/// Both of our clients know this margin, and do not retry within it.
+const ANSWER_MARGIN: Duration = Duration::from_millis(250);
 
 /// Among the extensions of a request that has a timeout. It includes the time that the request has waited.
 #[derive(Clone, Copy)]
@@ -50,7 +51,7 @@ mod tests {
     fn a_wait_leaves_time_for_a_slow_answer() {
         let limit_ms =
             |given_ms| wait_limit(Some(Duration::from_millis(given_ms)), Duration::from_secs(30)).as_millis();
-        assert_eq!([0, 100, 2_000, 20_000, 60_000].map(limit_ms), [0, 90, 1_800, 19_500, 30_000]);
+        assert_eq!([0, 100, 2_000, 20_000, 60_000].map(limit_ms), [0, 90, 1_800, 19_750, 30_000]);
     }
 
     #[test]

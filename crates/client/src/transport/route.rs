@@ -17,7 +17,7 @@ use understudy_api::error::RpcError;
 use understudy_types::{Position, WatchReceiverExt};
 
 use crate::transport::call::Attempt;
-use crate::transport::classify::{Failed, Next, classify};
+use crate::transport::classify::{Failed, Next, classify, timed_out};
 use crate::transport::link::Link;
 use crate::transport::locate::{Locator, Primary, View};
 
@@ -29,6 +29,8 @@ const PAUSE_MAX: Duration = Duration::from_millis(40);
 const QUEUE_PAUSE_MAX: Duration = Duration::from_millis(500);
 /// How often the client checks for another primary while an attempt has no answer.
 const DOUBT_INTERVAL: Duration = Duration::from_millis(50);
+/// A server stops waiting before the deadline, by a tenth of the timeout and at most this, so that its reason arrives in time.
+const ANSWER_MARGIN: Duration = Duration::from_millis(250);
 /// Much less than the default of `request_id_retention`, because a request may be delayed on its way.
 pub(crate) const RESEND_TIME: Duration = Duration::from_secs(5 * 60);
 
@@ -49,6 +51,7 @@ struct Target {
     epoch: u64,
     name: String,
     address: String,
+    sent_at: Instant,
 }
 
 /// The results of the attempts so far.
@@ -140,7 +143,8 @@ where
                         doubt_at = locator.doubt_at(Instant::now(), attempt_timeout);
                         progress.send_until = progress.send_until.min(Instant::now() + resend_time);
                         let answer = send(link, deadline.saturating_duration_since(Instant::now()));
-                        attempts.push(async move { (Target { epoch, name, address }, answer.await) });
+                        let target = Target { epoch, name, address, sent_at: Instant::now() };
+                        attempts.push(async move { (target, answer.await) });
                     }
                     Err(_) => locator.lost(epoch),
                 }
@@ -152,13 +156,22 @@ where
             biased;
             Some((target, answer)) = attempts.next(), if !attempts.is_empty() => {
                 targets.retain(|name| *name != target.name);
-                let failed = match answer {
+                let status = match answer {
                     Ok(value) => return Ok(value),
-                    Err(status) => classify(&status),
+                    Err(status) => status,
                 };
+                let is_last = is_answer_to_deadline(target.sent_at, Instant::now(), deadline);
+                let mut failed = classify(&status);
+                if is_last && timed_out(&status) && let Some(last) = &progress.last {
+                    failed.why = format!("{}; last error: {last}", failed.why);
+                }
+
                 if let Some(rejected) = settle(locator, &mut progress, target, failed) {
                     let outstanding = targets.first().map(String::as_str);
                     return Err(progress.failure(Some(rejected), outstanding, || locator.no_primary_reason()));
+                }
+                if is_last {
+                    progress.not_before = deadline;
                 }
                 if targets.is_empty() && !progress.maybe_applied {
                     progress.send_until = deadline;
@@ -183,6 +196,12 @@ where
     }
 }
 
+/// Whether the node has waited for as long as it may. A retry would be cut short, and turn a refusal into an unknown outcome.
+fn is_answer_to_deadline(sent_at: Instant, now: Instant, deadline: Instant) -> bool {
+    let margin = ANSWER_MARGIN.min(deadline.saturating_duration_since(sent_at) / 10);
+    now + margin >= deadline
+}
+
 /// Acts on a failed attempt. Returns the refusal if the call must give up.
 fn settle(locator: &Locator, progress: &mut Progress, target: Target, failed: Failed) -> Option<RpcError> {
     let Target { epoch, address, .. } = target;
@@ -204,4 +223,20 @@ fn settle(locator: &Locator, progress: &mut Progress, target: Target, failed: Fa
         Next::Pause => {}
     }
     None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_answer_within_the_margin_of_the_server_ends_the_attempts() {
+        let sent_at = Instant::now();
+        let at = |ms| sent_at + Duration::from_millis(ms);
+
+        assert!(is_answer_to_deadline(sent_at, at(900), at(1_000)));
+        assert!(!is_answer_to_deadline(sent_at, at(850), at(1_000)));
+        assert!(is_answer_to_deadline(sent_at, at(29_750), at(30_000)));
+        assert!(!is_answer_to_deadline(sent_at, at(29_000), at(30_000)));
+    }
 }

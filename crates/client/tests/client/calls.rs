@@ -380,6 +380,17 @@ async fn without_a_primary_a_call_is_unavailable_at_the_deadline_and_gives_the_r
 }
 
 #[tokio::test]
+async fn a_retry_that_the_deadline_cuts_short_keeps_the_earlier_reason() {
+    let cluster = Cluster::start(1, Some(0));
+    let client = client(cluster.addresses()).await;
+    client.put("k", "1").await.expect("a commit");
+
+    cluster.script(0, [Step::Refuse(RpcError::not_confirmed("a commit", "no majority answers")), Step::Hang]);
+    let error = client.commit(Commit::new().put("k", "2").deadline(Duration::from_secs(2))).await.expect_err("late");
+    assert!(error.to_string().contains("no majority answers"), "{error}");
+}
+
+#[tokio::test]
 async fn the_client_switches_from_a_stale_primary_to_the_one_of_the_later_timeline() {
     let cluster = Cluster::start(2, Some(0));
     let client = client(cluster.addresses()).await;
@@ -478,9 +489,9 @@ async fn a_broken_scan_continues_at_the_same_position_on_other_nodes() {
 #[tokio::test]
 async fn a_scan_ends_with_an_error_if_no_node_can_continue_it() {
     let cluster = Cluster::start(2, Some(1));
-    let options = Options { deadline: Duration::from_millis(300), ..Options::default() };
+    let options = Options { deadline: Duration::from_secs(2), ..Options::default() };
     let client = Client::connect(cluster.addresses(), options).await.expect("endpoints");
-    client.commit(Commit::new().put("a", "v").put("b", "v")).await.expect("a commit");
+    client.commit(Commit::new().put("a", "v").put("b", "v").deadline(Duration::from_secs(60))).await.expect("a commit");
 
     // No node gets beyond the first entry.
     (0..2).for_each(|node| cluster.break_scans_after(node, 1));

@@ -253,7 +253,9 @@ async fn a_read_is_unavailable_if_no_node_is_fresh_enough_before_the_deadline() 
     for node in 0..2 {
         cluster.refuse_reads(node, (0..1000).map(|_| too_stale()));
     }
-    let client = Client::connect(cluster.addresses(), options(400)).await.expect("endpoints");
+    let client = Client::connect(cluster.addresses(), options(1_000)).await.expect("endpoints");
+    // The client is connected, so the deadline covers only the reads.
+    client.status().await;
     let bounded = ReadOptions::eventual().max_staleness(Duration::from_millis(100));
     match client.read("k", bounded).await {
         Err(ClientError::Unavailable { why }) => assert!(why.contains("900 ms old"), "{why}"),

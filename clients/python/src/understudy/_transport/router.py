@@ -30,6 +30,8 @@ SEARCH_PAUSE_MAX = 0.05
 BUSY_PAUSE_MAX = 0.5
 RETRY_TIME_MIN = 0.05
 """A retry with less time would turn a certain refusal into an unknown outcome."""
+ANSWER_MARGIN = 0.25
+"""A server stops waiting before the deadline, by a tenth of the timeout and at most this."""
 
 _URGENT = {"Leases/KeepAlive", "Slots/AdvanceSlot"}
 _log = logging.getLogger("understudy")
@@ -168,6 +170,7 @@ class Router:
                     pause = max(min(now - began, BUSY_PAUSE_MAX) * random.uniform(0.5, 1), asked_for)
 
             pause = max(pause, PAUSE_MIN, min((now - began) / 10, SEARCH_PAUSE_MAX))
-            if time.monotonic() + pause + (RETRY_TIME_MIN if last else 0) >= deadline:
+            retry_time = max(RETRY_TIME_MIN, min((deadline - now) / 10, ANSWER_MARGIN))
+            if time.monotonic() + pause + (retry_time if last else 0) >= deadline:
                 raise last or self._locator.why_none()
             await self._runtime.sleep(pause)
