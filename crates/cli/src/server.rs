@@ -123,8 +123,12 @@ fn environment() -> BTreeMap<String, String> {
 
 /// Runs a node until it receives a signal to stop.
 pub async fn run(args: Box<ServerArgs>) -> anyhow::Result<Exit> {
-    let config = if args.is_dev { dev::prepare(args.flags)? } else { load(args.sources(environment()))? };
-    understudy_server::server::run(config, crate::version::commit()).await?;
+    let is_dev = args.is_dev;
+    let config = if is_dev { dev::prepare(args.flags)? } else { load(args.sources(environment()))? };
+
+    let started = config.clone();
+    let on_start = move || if is_dev { dev::announce(&started) } else { dev::release(&started.data_dir) };
+    understudy_server::server::run(config, crate::version::commit(), Box::new(on_start)).await?;
     Ok(Exit::Done)
 }
 

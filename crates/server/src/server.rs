@@ -52,13 +52,22 @@ pub enum ServerError {
     StartAgain(std::io::Error),
 }
 
-/// Runs a server until SIGTERM or SIGINT. `commit` is the git commit of the binary, if it is known.
-pub fn run(config: ServerConfig, commit: Option<&'static str>) -> LocalBoxFuture<'static, Result<(), ServerError>> {
+/// Runs a server until SIGTERM or SIGINT. `commit` is the git commit of the binary, if it is known. `on_start` runs
+/// when the ports listen and the data directory is open.
+pub fn run(
+    config: ServerConfig,
+    commit: Option<&'static str>,
+    on_start: Box<dyn FnOnce()>,
+) -> LocalBoxFuture<'static, Result<(), ServerError>> {
     // The box makes rustc compile the gRPC services here, and not in the binary's crate, which is optimized for size.
-    Box::pin(run_process(config, commit))
+    Box::pin(run_process(config, commit, on_start))
 }
 
-async fn run_process(config: ServerConfig, commit: Option<&'static str>) -> Result<(), ServerError> {
+async fn run_process(
+    config: ServerConfig,
+    commit: Option<&'static str>,
+    on_start: Box<dyn FnOnce()>,
+) -> Result<(), ServerError> {
     understudy_telemetry::init(config.log_format, &config.log_level)?;
     tracing::info!(version = env!("CARGO_PKG_VERSION"), commit, "starting understudy");
     exit::abort_on_panic();
@@ -80,6 +89,7 @@ async fn run_process(config: ServerConfig, commit: Option<&'static str>) -> Resu
     // Not in a simulation, whose runs must not depend on when RocksDB flushes.
     tokio::spawn(Arc::clone(&server.usage).report_totals());
     tokio::task::spawn_blocking(crate::systemd::notify_ready);
+    on_start();
     match server.run().await? {
         Ended::Promoted | Ended::Restarting if !stop.is_cancelled() => Err(ServerError::StartAgain(start_again())),
         Ended::Promoted | Ended::Restarting | Ended::Stopped => Ok(()),

@@ -8,7 +8,7 @@ use super::readme::{run_lines, with_free_ports};
 
 const START: &str = "understudy server --dev --listen 127.0.0.1:7400 --peer-listen 127.0.0.1:7501 \
     --http-listen 127.0.0.1:7402 --etcd-listen 127.0.0.1:7403 >banner 2>>a.log &\n\
-    understudy scan --timeout 60s >&2\n";
+    until test -s banner; do kill -0 $!; sleep 0.1; done\n";
 
 async fn run(lines: &str) -> Result<String> {
     let folder = tempfile::tempdir()?;
@@ -51,8 +51,8 @@ async fn the_call_with_grpcurl_gives_its_answer() -> Result<()> {
 async fn a_dev_node_keeps_its_data_serves_its_ports_and_ignores_the_environment() -> Result<()> {
     let printed = run(&format!(
         r#"export UNDERSTUDY_DATA_DIR=real UNDERSTUDY_CONFIG=real.toml
-        {START} understudy put greeting hello; kill $!; wait $!
-        {START} cat banner; test ! -e real
+        {START} understudy put greeting hello; kill $!; wait $!; rm banner
+        {START} understudy get greeting; cat banner; test ! -e real
         curl -fsS http://127.0.0.1:7402/console/
         curl -fsS http://127.0.0.1:7403/v3/kv/range -d '{{"key": "Z3JlZXRpbmc="}}'"#
     ))

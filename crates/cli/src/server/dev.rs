@@ -4,14 +4,16 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::io::Write;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
 use understudy_server::DEV_MARKER;
 use understudy_server::config::{ListenAddress, ServerConfig, Sources, flag, load};
+use understudy_types::text::one_line;
 
-use crate::output::print;
+use crate::exit::UsageError;
 
 const NAME: &str = "dev";
 const DEFAULTS: [(&str, &str); 8] = [
@@ -40,28 +42,39 @@ const REFUSED: [&str; 11] = [
     "initial_admin",
 ];
 
-/// Also creates the data directory, and tells the user about the node.
+/// Also creates the data directory.
 pub fn prepare(flags: BTreeMap<String, String>) -> Result<ServerConfig> {
     let config = configure(flags)?;
-    let dir = std::path::absolute(&config.data_dir)?;
-    claim(&dir)?;
-
-    print(&format!("starting one node for development; Ctrl-C stops it\n  clients   {}\n", config.listen))?;
-    if let Some(address) = &config.http_listen {
-        print(&format!("  console   http://{address}/console/\n"))?;
-    }
-    if let Some(address) = &config.etcd_listen {
-        print(&format!("  etcd API  {address}\n"))?;
-    }
-    print(&format!("  data      {}\n", dir.display()))?;
-    print("It is open: without access control, every user of this machine can read and change all data.\n")?;
+    claim(&config.data_dir)?;
     Ok(config)
+}
+
+pub fn announce(config: &ServerConfig) {
+    let dir = std::path::absolute(&config.data_dir).unwrap_or_else(|_| config.data_dir.clone());
+    let mut text = "one node runs for development; Ctrl-C stops it\n".to_owned();
+    text += &format!("  clients   export UNDERSTUDY_ENDPOINTS={}\n", config.listen);
+    text.extend(config.http_listen.iter().map(|address| format!("  console   http://{address}/console/\n")));
+    text.extend(config.etcd_listen.iter().map(|address| format!("  etcd API  {address}\n")));
+    text += &format!("  data      {}\n", one_line(&dir.to_string_lossy()));
+    text += "It is open: without access control, every user of this machine can read and change all data.\n";
+
+    // The server goes on without its standard output.
+    std::io::stdout().write_all(text.as_bytes()).ok();
+}
+
+/// Takes a directory away from `--dev`, because an ordinary server uses it, and may make it part of a real cluster.
+pub fn release(dir: &Path) {
+    // Most directories never had the mark.
+    fs::remove_file(dir.join(DEV_MARKER)).ok();
 }
 
 fn configure(mut flags: BTreeMap<String, String>) -> Result<ServerConfig> {
     let is_refused = |name: &str| REFUSED.contains(&name) || name.starts_with("tls_") || name.ends_with("advertise");
     if let Some(name) = flags.keys().find(|name| is_refused(name)) {
-        bail!("--dev runs one open node on loopback, and cannot be combined with {}; remove one of them", flag(name));
+        bail!(UsageError(format!(
+            "--dev runs one open node on loopback, and cannot be combined with {}; remove one of them",
+            flag(name)
+        )));
     }
     for (name, value) in DEFAULTS {
         flags.entry(name.to_owned()).or_insert_with(|| value.to_owned());
@@ -71,8 +84,10 @@ fn configure(mut flags: BTreeMap<String, String>) -> Result<ServerConfig> {
     for (name, text) in flags.iter().filter(|(name, _)| name.ends_with("listen")) {
         ensure!(
             !ListenAddress::parse(text).is_some_and(|address| address.is_beyond_loopback()),
-            "--dev listens only on loopback, but {} is {text}; give an address such as 127.0.0.1:PORT, or remove --dev",
-            flag(name)
+            UsageError(format!(
+                "--dev listens only on loopback, but {} is {text}; give an address such as 127.0.0.1:PORT, or remove --dev",
+                flag(name)
+            ))
         );
     }
 
@@ -92,8 +107,8 @@ fn claim(dir: &Path) -> Result<()> {
     let unusable = || format!("cannot use {} for the data; choose another directory with --data-dir", dir.display());
     fs::DirBuilder::new().recursive(true).mode(0o700).create(dir).with_context(unusable)?;
     ensure!(
-        fs::read_dir(dir).with_context(unusable)?.next().is_none(),
-        "{} has files that --dev has not created; choose an empty directory with --data-dir, or remove --dev",
+        fs::read_dir(dir).with_context(unusable)?.all(|entry| entry.is_ok_and(|it| it.file_name() == "lost+found")),
+        "{} has files that --dev has not created, or that a server has used without it; choose another --data-dir",
         dir.display()
     );
     fs::write(marker, "").with_context(unusable)
@@ -140,5 +155,8 @@ mod tests {
 
         assert!(claim(dir.path()).unwrap_err().to_string().contains("has not created"));
         assert!(!dir.path().join(DEV_MARKER).exists());
+
+        release(&own);
+        assert!(claim(&own).is_err());
     }
 }
