@@ -35,7 +35,8 @@ jobs:
       fail-fast: false
       matrix:
         part: [seeds, releases, kubernetes, compose]
-    runs-on: ubuntu-22.04
+    # GitHub's runners lack cgroup v1, so the kubelet's test is left out unless this variable names another runner.
+    runs-on: ${{ matrix.part == 'kubernetes' && vars.KUBELET_RUNNER || 'ubuntu-22.04' }}
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v4

@@ -13,7 +13,8 @@ use crate::{files, prerequisites, test};
 const COMMITS: &str = "released/commits.txt";
 const DEV_PROFILE: &str = "\n[profile.dev]\n";
 /// Pathspecs of git for the files whose behaviour is recorded.
-const PRODUCT: [&str; 10] = [
+const PRODUCT: [&str; 11] = [
+    "Cargo.lock",
     "crates",
     "proto",
     "clients/python/src",
@@ -31,6 +32,9 @@ const PRODUCT: [&str; 10] = [
 pub fn record(name: &str) -> Result<()> {
     let root = cargo::workspace_root();
     let commit = cargo::line(&mut git(&["rev-parse", "--verify", "--end-of-options", &format!("{name}^{{commit}}")]))?;
+    let recorded = commits()?;
+    ensure!(!recorded.contains(&commit), "{name} is recorded already; its data must stay as it was stored");
+
     let changed = cargo::output(git(&["diff", "--name-only", &commit, "--"]).args(PRODUCT))?;
     let added = cargo::output(git(&["ls-files", "--others", "--exclude-standard", "--"]).args(PRODUCT))?;
     ensure!(
@@ -46,10 +50,7 @@ pub fn record(name: &str) -> Result<()> {
     let data = format!("released/data/{commit:.7}.tar.zst");
     let mut script = Command::new(root.join("released/write-data.sh"));
     cargo::checked(script.arg(options.profile().binary("understudy")).arg(root.join(&data)))?;
-    let recorded = commits()?;
-    if !recorded.contains(&commit) {
-        files::write(&root.join(COMMITS), &format!("{recorded}{commit}\n"), 0o644)?;
-    }
+    files::write(&root.join(COMMITS), &format!("{recorded}{commit}\n"), 0o644)?;
 
     eprintln!("xtask: recorded {commit:.7}; add a test for {data}, as docs/internals/contributing.md says, and commit");
     Ok(())

@@ -17,6 +17,9 @@ use crate::cargo::{self, Profile};
 use crate::prerequisites::{self, etcd};
 use crate::rocksdb;
 
+/// The first tier is repeatable. With `--all`, property tests try new inputs in each run.
+const PROPTEST_SEED: &str = "PROPTEST_RNG_SEED";
+
 /// The tests get the variables in `environment`.
 pub fn run(options: &Options, environment: &[(&str, &str)]) -> Result<ExitCode> {
     let profile = options.profile();
@@ -47,7 +50,13 @@ pub fn run(options: &Options, environment: &[(&str, &str)]) -> Result<ExitCode> 
     let left_out = steps.run("what the tests need", || provider.provide_for(&needs))?;
 
     let tests = &mut provider.tests;
+    if profile == Profile::Dev && std::env::var_os(PROPTEST_SEED).is_none() {
+        tests.env(PROPTEST_SEED, "1");
+    }
     tests.envs(environment.iter().copied()).args(&options.nextest);
+    if !left_out.is_empty() {
+        tests.env("NEXTEST_NO_TESTS", "warn");
+    }
     tests.arg("--").args(left_out.iter().flat_map(|name| ["--skip", name]));
 
     // The tests run last, so that their summary, which has their time, is at the end of the output.

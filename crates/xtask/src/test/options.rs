@@ -23,7 +23,7 @@ pub struct Options {
     /// Like --all, with the long tests. With a part, run only that part.
     #[arg(long, value_name = "PART")]
     pub long: Option<Option<Part>>,
-    /// Build and run only the tests of this package.
+    /// Build and run only this package's tests of the tier.
     #[arg(short, long = "package", value_name = "NAME")]
     pub packages: Vec<String>,
     /// Run the tests of any tier that match this filterset of nextest.
@@ -34,7 +34,7 @@ pub struct Options {
     pub nextest: Vec<String>,
 }
 
-#[derive(Debug, Clone, Copy, ValueEnum)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Part {
     /// Further seeds of the simulation, also new ones.
     Seeds,
@@ -47,6 +47,10 @@ pub enum Part {
 }
 
 impl Part {
+    fn package(self) -> &'static str {
+        if self == Self::Seeds { "understudy-sim" } else { "cluster-tests" }
+    }
+
     fn filterset(self) -> &'static str {
         match self {
             Self::Seeds => "test(seeds::long::)",
@@ -59,7 +63,16 @@ impl Part {
 
 impl Options {
     pub fn profile(&self) -> Profile {
+        // This part builds its own server.
+        if self.long == Some(Some(Part::Compose)) {
+            return Profile::Dev;
+        }
         if self.all || self.long.is_some() || is_ci() { Profile::Heavy } else { Profile::Dev }
+    }
+
+    /// Empty for the whole workspace.
+    fn packages(&self) -> Vec<&str> {
+        self.packages.iter().map(String::as_str).chain(self.long.flatten().map(Part::package)).collect()
     }
 
     fn is_filtered(&self) -> bool {
@@ -72,7 +85,7 @@ impl Options {
 
     /// Without `--package`, the build of the tests includes the server.
     pub fn may_start_servers(&self) -> bool {
-        self.packages.iter().any(|name| STARTING_SERVERS.contains(&name.as_str()))
+        self.packages().iter().any(|name| STARTING_SERVERS.contains(name))
     }
 
     /// The arguments for nextest. Its default filter, in `.config/nextest.toml`, is the first tier.
@@ -104,14 +117,14 @@ impl Options {
 
     /// The packages and targets to build.
     pub fn targets(&self) -> Result<Vec<String>> {
-        if self.packages.is_empty() {
+        if self.packages().is_empty() {
             return Ok(vec!["--workspace".to_owned()]);
         }
 
         let known = metadata::packages(&["--no-deps"])?;
         let mut arguments = ALWAYS_SELECTED.map(|name| format!("--package={name}")).to_vec();
-        for name in &self.packages {
-            let package = known.iter().find(|package| package.name == *name);
+        for name in self.packages() {
+            let package = known.iter().find(|package| package.name == name);
             let package =
                 package.with_context(|| format!("there is no package {name}; give one like understudy-wal"))?;
             arguments.push(format!("--package={name}"));

@@ -50,7 +50,7 @@ async fn what_cluster_version_9_adds_opens_whole() -> Result<()> {
     secure.finish().await?;
 
     let cluster = fixture.start(&MEMBERS)?;
-    ensure!(at(&cluster, &get_as("system:apiserver")).await? == "hello");
+    ensure!(at(&cluster, &get_as("system%3Aapiserver")).await? == "hello");
     check_users_and_disable_access(&fixture, &cluster, &[]).await?;
     ensure!(json_at(&cluster, &["config", "show", "etcd_version"])?[0]["value"] == "3.5.16");
     listed(&cluster, "subscription", "name", "resynced")?;
