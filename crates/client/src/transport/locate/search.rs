@@ -71,14 +71,14 @@ struct NoStatus {
     denied: Option<RpcError>,
 }
 
-/// The last answer at each address, which shows whether a search is futile because the cluster does not admit this client.
+/// The last answer at each address, which also shows whether a search is futile because the cluster does not admit this client.
 #[derive(Default)]
-struct Denials {
+struct LastAnswers {
     denied: BTreeMap<String, RpcError>,
     admitted: BTreeMap<String, v1::StatusResponse>,
 }
 
-impl Denials {
+impl LastAnswers {
     fn note(&mut self, Answer { address, status }: &Answer) {
         self.denied.remove(address);
         self.admitted.remove(address);
@@ -88,6 +88,12 @@ impl Denials {
             Ok(status) => drop(self.admitted.insert(address.clone(), status.clone())),
             Err(failed) => self.denied.extend(failed.denied.clone().map(|denied| (address.clone(), denied))),
         }
+    }
+
+    /// Only the primary knows why it accepts no writes, so its status replaces that of a node which follows it.
+    fn best_informed<'a>(&'a self, status: &'a v1::StatusResponse) -> &'a v1::StatusResponse {
+        let primary = self.admitted.values().find(|other| other.answered_by.eq_ignore_ascii_case(&status.primary));
+        primary.filter(|primary| !primary.writable && primary.generation >= status.generation).unwrap_or(status)
     }
 
     /// The denial of the primary, or of any node if none tells who the primary is.
@@ -109,7 +115,7 @@ async fn search(locator: &Arc<Locator>, reported: &mut Reported, pause_min: Dura
     let mut probed = BTreeSet::new();
     let mut answered = BTreeSet::new();
     let mut absent = BTreeMap::new();
-    let mut denials = Denials::default();
+    let mut latest = LastAnswers::default();
     let began = Instant::now();
     loop {
         for address in locator.nodes.addresses() {
@@ -126,11 +132,11 @@ async fn search(locator: &Arc<Locator>, reported: &mut Reported, pause_min: Dura
             }
         }
         let Some(answer) = inbox.recv().await else { return };
-        denials.note(&answer);
+        latest.note(&answer);
         let Answer { address, status } = answer;
         absent.remove(&address);
         match status {
-            Ok(status) => on_status(locator, reported, &address, &status, began.elapsed() >= WRITABLE_WAIT),
+            Ok(status) => on_status(locator, reported, &latest, &address, &status, began.elapsed() >= WRITABLE_WAIT),
             Err(NoStatus { asked_at, why, unreachable, denied }) => {
                 reported.seeds.insert(address.clone());
                 if reported.timeline == 0 {
@@ -149,8 +155,7 @@ async fn search(locator: &Arc<Locator>, reported: &mut Reported, pause_min: Dura
         if (found && answered.is_superset(&probed)) || locator.conflict().is_some() {
             return;
         }
-        if let Some(denied) = denials.decisive().filter(|_| !found && answered.is_superset(&locator.nodes.addresses()))
-        {
+        if let Some(denied) = latest.decisive().filter(|_| !found && answered.is_superset(&locator.nodes.addresses())) {
             return locator.note_denied(denied.clone());
         }
     }
@@ -160,6 +165,7 @@ async fn search(locator: &Arc<Locator>, reported: &mut Reported, pause_min: Dura
 fn on_status(
     locator: &Locator,
     reported: &mut Reported,
+    latest: &LastAnswers,
     address: &str,
     status: &v1::StatusResponse,
     accepts_unwritable: bool,
@@ -178,7 +184,7 @@ fn on_status(
         locator.nodes.reconnect(address);
     }
     if !is_itself || status.timeline < reported.timeline || status.election.is_some() {
-        locator.set_no_primary_reason(no_primary_reason(status));
+        locator.set_no_primary_reason(no_primary_reason(latest.best_informed(status)));
         return;
     }
     let all_seeds = locator.nodes.seeds().iter().all(|seed| reported.seeds.contains(seed));
@@ -298,9 +304,9 @@ mod tests {
     }
 
     fn decisive<const N: usize>(answers: [Answer; N]) -> Option<String> {
-        let mut denials = Denials::default();
-        answers.iter().for_each(|answer| denials.note(answer));
-        denials.decisive().map(|denied| denied.message.clone())
+        let mut latest = LastAnswers::default();
+        answers.iter().for_each(|answer| latest.note(answer));
+        latest.decisive().map(|denied| denied.message.clone())
     }
 
     #[test]
@@ -315,5 +321,25 @@ mod tests {
         assert_eq!(decisive([denied("a"), admitted("c", "a")]).as_deref(), Some("a"));
         assert_eq!(decisive([admitted("b", "a"), denied("b")]).as_deref(), Some("b"));
         assert_eq!(decisive([denied("a"), admitted("a", "a")]), None);
+    }
+
+    #[test]
+    fn a_standby_does_not_hide_why_the_primary_accepts_no_writes() {
+        let status = |by: &str, why: &str| v1::StatusResponse {
+            system_id: "1".to_owned(),
+            primary: "a".to_owned(),
+            answered_by: by.to_owned(),
+            not_writable_reason: why.to_owned(),
+            ..Default::default()
+        };
+        let standby = status("b", "");
+        let mut latest = LastAnswers::default();
+        assert!(no_primary_reason(latest.best_informed(&standby)).contains("no answer from primary a"));
+
+        latest.note(&Answer { address: "a:1".to_owned(), status: Ok(status("a", "too few standbys")) });
+        assert!(no_primary_reason(latest.best_informed(&standby)).contains("too few standbys"));
+
+        let newer = v1::StatusResponse { generation: 1, ..standby };
+        assert_eq!(latest.best_informed(&newer), &newer);
     }
 }
