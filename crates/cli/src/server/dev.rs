@@ -25,7 +25,7 @@ const DEFAULTS: [(&str, &str); 8] = [
     // Other users of the machine can change the settings.
     ("allow_shell_commands", "false"),
     ("disk_reserve", "64MiB"),
-    ("log_level", "warn"),
+    ("log_level", "warn,audit=warn"),
 ];
 /// Settings that make no sense for one open node, besides those for TLS and advertised addresses.
 const REFUSED: [&str; 11] = [
@@ -56,7 +56,7 @@ pub fn announce(config: &ServerConfig) {
     text.extend(config.http_listen.iter().map(|address| format!("  console   http://{address}/console/\n")));
     text.extend(config.etcd_listen.iter().map(|address| format!("  etcd API  {address}\n")));
     text += &format!("  data      {}\n", one_line(&dir.to_string_lossy()));
-    text += "It is open: without access control, every user of this machine can read and change all data.\n";
+    text += "It is open to every user of this machine, unless you turn on access control.\n";
 
     // The server goes on without its standard output.
     std::io::stdout().write_all(text.as_bytes()).ok();
@@ -108,7 +108,8 @@ fn claim(dir: &Path) -> Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(dir).with_context(unusable)?;
     ensure!(
         fs::read_dir(dir).with_context(unusable)?.all(|entry| entry.is_ok_and(|it| it.file_name() == "lost+found")),
-        "{} has files that --dev has not created, or that a server has used without it; choose another --data-dir",
+        "{} has files that --dev has not created, or that a server has used without it; \
+         choose another --data-dir, or start it with its --name instead of --dev",
         dir.display()
     );
     fs::write(marker, "").with_context(unusable)
