@@ -2,6 +2,8 @@
 //!
 //! All scenarios run in the simulation (`crates/sim`), and some of them also with real servers (`tests/cluster/failover/comeback.rs`).
 
+mod damage;
+
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
@@ -54,6 +56,8 @@ pub enum Scene {
     NoStreamsAndNoRaft,
     /// The disk of the only sync standby hangs, and a change of `linearizable_reads` then makes its agent write a promise.
     ActionOnHungDisk,
+    /// The Raft log of a witness loses the entry that took a standby off the sync list, and both start before the primary.
+    ForgetfulWitness,
 }
 
 /// A cluster under load, and the initial roles.
@@ -126,7 +130,7 @@ fn choose_node_ids(cluster: &Cluster, ids: [u64; 3]) -> Result<()> {
 }
 
 impl Scene {
-    pub const ALL: [Self; 12] = [
+    pub const ALL: [Self; 13] = [
         Self::PrimaryCutOff,
         Self::UnreachableLeader { nodes: 3 },
         Self::UnreachableLeader { nodes: 5 },
@@ -139,6 +143,7 @@ impl Scene {
         Self::RestartBehindFirewall,
         Self::NoStreamsAndNoRaft,
         Self::ActionOnHungDisk,
+        Self::ForgetfulWitness,
     ];
 
     /// The cluster in which it plays.
@@ -153,6 +158,7 @@ impl Scene {
                 let options = Options { listed: Some(1), ..Options::default() };
                 options.node("n1", &["--failover-priority", "2"]).node("n3", &["--no-sync"])
             }
+            Self::ForgetfulWitness => Options::default().node("n3", &["--witness"]),
             Self::UnrecordedSyncList => of_size(5),
             Self::OnlyCompleteCopy => {
                 let mut options = Options { listed: Some(0), ..Options::default() };
@@ -183,6 +189,7 @@ impl Scene {
             Self::NoStreamsAnywhere => case.no_streams_anywhere().await,
             Self::UnrecordedSyncList => case.unrecorded_sync_list().await,
             Self::ActionOnHungDisk => case.action_on_hung_disk().await,
+            Self::ForgetfulWitness => case.forgetful_witness().await,
             Self::NoRaftMessages => case.no_raft_messages().await,
             Self::NoStreamsFromNewPrimary => case.no_streams_from_new_primary().await,
         }

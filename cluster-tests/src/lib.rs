@@ -37,6 +37,7 @@ pub mod cluster;
 pub mod comeback;
 pub mod compose;
 pub mod console;
+pub mod damage;
 pub mod disk;
 pub mod etcd;
 pub mod history;

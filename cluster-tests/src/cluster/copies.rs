@@ -31,10 +31,15 @@ impl Cluster {
 
     /// Puts the snapshot in the place of the data of a stopped node.
     pub fn revert(&self, name: &str) -> Result<()> {
+        self.excuse_lost_seals();
+        replace_content(&self.snapshot_dir(name), self.data_dir(name))
+    }
+
+    /// Tells a simulation that a stopped node may have lost its promises.
+    pub fn excuse_lost_seals(&self) {
         if let Some(control) = &self.control {
             control.note_revert();
         }
-        replace_content(&self.snapshot_dir(name), self.data_dir(name))
     }
 
     /// Removes the data of a stopped node.

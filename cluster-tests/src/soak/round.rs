@@ -134,6 +134,10 @@ impl<'a> Round<'a> {
                     self.use_a_snapshot().await?;
                     continue;
                 }
+                5 | 6 if is_settled && self.scenario.cluster.with_data().len() > 1 => {
+                    self.damage_a_file().await?;
+                    continue;
+                }
                 _ => {}
             }
             if self.random.pick(&[true, false])

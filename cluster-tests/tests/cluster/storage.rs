@@ -3,6 +3,7 @@
 mod code_pages;
 mod damage;
 mod disks;
+mod each_file;
 mod power;
 pub mod verify;
 mod wal_disk;

@@ -21,6 +21,7 @@ use understudy_rules::failover::tolerance::tolerance;
 use understudy_rules::health::assess::{Handicap, Health, Liveness};
 use understudy_rules::health::observation::{NodeRole, StreamState};
 use understudy_rules::health::silence::{timeout_in_effect_ms, timeout_ms_min};
+use understudy_rules::members::seeding::has_healthy_source;
 use understudy_rules::retention::feedback::hold_of;
 use understudy_rules::state::{ClusterState, Member};
 use understudy_rules::sync::{StandbyNames, SyncMethod, unsatisfiable_standby_names};
@@ -188,7 +189,8 @@ fn member_status(view: &NodeView, id: NodeId, member: &Member, primary_end: Lsn)
         status.incarnation = report.incarnation.to_string();
         status.newest_version = report.newest_version.get();
         let found = view.health.of(id).into_iter().flat_map(|health| health.handicaps.iter().copied());
-        status.handicaps = found.clone().map(|handicap| handicaps::to_wire(handicap, report)).collect();
+        let has_source = has_healthy_source(&view.cluster, &view.health, id);
+        status.handicaps = found.clone().map(|handicap| handicaps::to_wire(handicap, report, has_source)).collect();
         let too_old = (report.newest_version < view.cluster.version).then(|| {
             let (newest, cluster) = (report.newest_version, view.cluster.version);
             format!("its program supports only cluster versions up to {newest}, not {cluster}: start a newer program")

@@ -7,7 +7,7 @@
 //!
 //! [`understudy_rules::retention::archive`] decides which node archives which segment. A segment is archived when it lies below the
 //! safe LSN and is flushed here, so that no failover changes it (INV-BYTES). It is decoded first: a damaged file does not
-//! get into the archive.
+//! get into the archive, and a standby stores its own copy instead.
 //!
 //! Nothing is stored in a repository that holds another history of the cluster ([`crate::own_history`]).
 //!
@@ -32,7 +32,8 @@ use understudy_types::{
     Lsn, Position, SegmentSize, SystemId, TimelineHistory, TimelineId, WatchExt, WatchReceiverExt, run_blocking,
     unix_ms,
 };
-use understudy_wal::{RealFiles, read_file, replace_file};
+use understudy_wal::RealFiles;
+use understudy_wal::small_file::{self, Found};
 
 use self::place::Archive;
 pub use self::place::{ArchivePlace, COMMAND_PLACE};
@@ -295,7 +296,9 @@ impl Archiver {
                     self.status.send_if_modified(clear_error);
                     return Ok(false);
                 }
-                archive.put_segment(&segment, source, &history).await?;
+                let content = segment.read(source, &history).await;
+                self.status.send_modify(|status| status.unreadable_until = content.is_err().then_some(end));
+                archive.put_segment(&segment, content?).await?;
                 self.record_success(&segment.name);
                 self.checked.segment = Some(segment.name);
                 let reached = Position::new(segment.timeline, end);
@@ -356,8 +359,7 @@ impl Archiver {
             return;
         }
         let path = self.data_dir.join(PROGRESS_FILE);
-        let text = serde_json::to_vec(&progress).expect("progress can be written as JSON");
-        let written = run_blocking(move || replace_file(&RealFiles, &path, &text)).await;
+        let written = run_blocking(move || small_file::write(&RealFiles, &path, &progress)).await;
         if let Err(error) = written {
             // On a full disk, archived WAL must still be removed.
             tracing::warn!(%error, "cannot save how far the archive reaches");
@@ -367,12 +369,11 @@ impl Archiver {
 
     async fn load_progress(&self) -> Option<ArchiveProgress> {
         let path = self.data_dir.join(PROGRESS_FILE);
-        let read = run_blocking(move || read_file(&RealFiles, &path)).await;
-        let text = read.unwrap_or_else(|error| {
+        let read = run_blocking(move || small_file::read(&RealFiles, &path)).await;
+        read.map(Found::intact).unwrap_or_else(|error| {
             tracing::warn!(%error, "cannot read how far the archive reaches: it is found out again");
             None
-        })?;
-        serde_json::from_slice(&text).ok()
+        })
     }
 }
 

@@ -152,7 +152,8 @@ impl Checkpoints {
         let visible = source.engine.visible().get().lsn;
         let before = Lsn::new(visible.get().saturating_sub(1));
         let wal = source.engine.hold_wal("a checkpoint of the store", segment_start_of(source, before));
-        let at = source.engine.store().checkpoint(&dir)?;
+        let note = |error: &StoreError| source.engine.note_read_error(error);
+        let at = source.engine.store().checkpoint(&dir).inspect_err(note)?;
         // From here on, dropping this value removes the directory.
         let history = source.engine.wal().history().up_to(at.timeline);
         let mut checkpoint =
@@ -161,6 +162,11 @@ impl Checkpoints {
             return Err(CheckpointError::Empty);
         }
         let listed = self.list_files(&checkpoint.dir, algorithm, cancel);
+        // The digests also vouch for bytes that had rotted before.
+        if !cancel.is_cancelled() {
+            understudy_store::check_files(&checkpoint.dir, || cancel.is_cancelled()).inspect_err(note)?;
+        }
+        let listed = if cancel.is_cancelled() { Err(io::ErrorKind::Interrupted.into()) } else { listed };
         checkpoint.manifest.files = listed.map_err(CheckpointError::io("read", &checkpoint.dir))?;
         tracing::info!(%at, purpose, files = checkpoint.manifest.files.len(), bytes = checkpoint.manifest.bytes(),
             elapsed_ms = began.elapsed().as_millis(), "created a checkpoint of the store");

@@ -29,7 +29,7 @@ use understudy_store::{RocksConfig, RocksStore, StoreError};
 use understudy_types::{NodeId, NodeName, Position, RevisionBump, SegmentSize, SystemId, TimelineHistoryError};
 use understudy_wal::files::{Files, RealFiles, read_file};
 use understudy_wal::segment::parse_segment_file_name;
-use understudy_wal::{WalConfig, WalError, placement, seeded};
+use understudy_wal::{WalConfig, WalError, placement, seeded, small_file};
 
 use crate::private;
 
@@ -100,16 +100,16 @@ struct Bumped<T> {
 /// Writes the file `restored` or `restoring`.
 pub(crate) fn write_description(path: &Path, description: &impl Serialize, has_users: bool) -> io::Result<()> {
     let text = match has_users {
-        true => serde_json::to_vec_pretty(&Protected { with_users: description }),
-        false => serde_json::to_vec_pretty(description),
+        true => small_file::encode(&Protected { with_users: description }),
+        false => small_file::encode(description),
     };
-    private::replace(path, &text.expect("plain data"), None)
+    private::replace(path, &text, None)
 }
 
-pub(crate) fn parse_description<T: DeserializeOwned>(text: &[u8]) -> serde_json::Result<T> {
-    let Protected::<Option<T>> { with_users } = serde_json::from_slice(text)?;
-    let Bumped::<Option<T>> { with_bump } = serde_json::from_slice(text)?;
-    with_users.or(with_bump).map_or_else(|| serde_json::from_slice(text), Ok)
+pub(crate) fn parse_description<T: DeserializeOwned>(text: &[u8]) -> io::Result<T> {
+    let Protected::<Option<T>> { with_users } = small_file::decode(text)?;
+    let Bumped::<Option<T>> { with_bump } = small_file::decode(text)?;
+    with_users.or(with_bump).map_or_else(|| small_file::decode(text), Ok)
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -126,7 +126,7 @@ pub enum NewClusterError {
     Malformed {
         path: PathBuf,
         #[source]
-        source: serde_json::Error,
+        source: io::Error,
     },
     #[error("cannot give the store its new system id")]
     Store(#[from] StoreError),
@@ -172,7 +172,7 @@ pub fn complete(data_dir: &Path) -> Result<(), NewClusterError> {
 
 /// Removes what a node was and has promised as a member of the old cluster.
 fn forget_member(data_dir: &Path) -> Result<(), NewClusterError> {
-    for name in ["identity", "promises", "raft", "damage-found"] {
+    for name in ["identity", "promises", "raft", "damage-found", "peers"] {
         let path = data_dir.join(name);
         let removed = if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };
         match removed {

@@ -209,6 +209,9 @@ impl Database {
     ) -> Result<Pages, RpcError> {
         self.guard.admit_read(caller, "the scan", keys_of(&request.range), consistency.answered_by())?;
         let slot = self.scans.slot(&self.reads, deadline).await?;
+        if request.entries_max.is_none() && *consistency == (Consistency::Eventual { max_staleness_ms: None }) {
+            self.view().check_export("a scan without a limit")?;
+        }
         let point = self.reads.point("the scan", consistency, deadline).await?;
         let reader = Reader { guard: self.guard.clone(), caller: caller.clone() };
         Ok(self.scans.start(reader, point, request, slot, IDLE_MAX))
@@ -270,6 +273,8 @@ impl StoreReads {
     }
 }
 
+const UNREADABLE: &str = "its store cannot read this data; see understudy doctor";
+
 fn read_error(operation: &str, position: Position, error: &ReadError) -> RpcError {
     match error {
         ReadError::NotVisible { visible, .. } => {
@@ -277,6 +282,8 @@ fn read_error(operation: &str, position: Position, error: &ReadError) -> RpcErro
         }
         ReadError::BelowHorizon { horizon, .. } => RpcError::position_too_old(operation, position, *horizon),
         ReadError::Refused(refusal) => write::errors::refusal_error(refusal),
+        // Clients then ask another node.
+        ReadError::Store(source) if source.fault().is_some() => RpcError::not_ready(operation, UNREADABLE),
         ReadError::Store(source) => {
             RpcError::internal(format!("the store of this node cannot be read: {error}: {source}"))
         }

@@ -32,7 +32,7 @@ use understudy_engine::{Clock, Engine};
 use understudy_member::mesh::confirmer::{Confirmer, Unconfirmed};
 use understudy_member::mesh::freshness::{Confirmed, Heard, boot_ms};
 use understudy_member::view::NodeView;
-use understudy_rules::reads::reading::{Verdict, Waiting, is_consistent, judge};
+use understudy_rules::reads::reading::{Verdict, Waiting, judge, refusal};
 use understudy_rules::reads::staleness::Freshness;
 use understudy_rules::resources::memory::MemoryPlan;
 use understudy_types::{Position, SessionToken, TimelineHistory, TimelineId, WatchExt, WatchReceiverExt};
@@ -250,11 +250,8 @@ impl Reads {
                     return Err(refusal);
                 }
             }
-        } else if self.engine(operation)?.visible().get().timeline == TimelineId::NONE
-            && consistency.position().is_none()
-        {
-            // A new node would answer that existing keys do not exist.
-            return Err(RpcError::not_ready(operation, "it has not received any data yet"));
+        } else {
+            self.engine(operation)?;
         }
         if let Some(token) = consistency.token() {
             let found = self.parts.view.get().cluster.system_id;
@@ -360,8 +357,8 @@ impl Reads {
                 }
                 Verdict::NotConsistent { .. } => return Err(self.not_consistent(operation, position)),
             }
-        } else if !is_consistent(&history, position) {
-            return Err(self.not_consistent(operation, position));
+        } else if let Some(why) = refusal(&history, position) {
+            return Err(RpcError::not_ready(operation, &why));
         }
         let Some(max_ms) = consistency.max_staleness_ms() else { return Ok(NextStep::Answer(engine, position)) };
         let now_ms = boot_ms(&*self.parts.clock);

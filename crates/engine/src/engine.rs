@@ -247,6 +247,13 @@ impl Engine {
         self.shared().advance_safe(lsn);
     }
 
+    /// Applies the whole WAL of data that leaves its cluster, and returns its end. Blocks.
+    pub fn apply_all(&self) -> Result<Position, EngineFailure> {
+        let end = self.wal().end();
+        self.advance_safe(end.lsn);
+        self.shared().wait_visible(end.lsn).map(|()| end)
+    }
+
     /// Sets until when a majority of voters confirms this primary, in [`Clock::boot_time`]; `None`, the initial value,
     /// means unconfirmed. Without a valid confirmation, no commit is acknowledged at any level.
     pub fn set_confirmed_until(&self, until: Option<Duration>) {

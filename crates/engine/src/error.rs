@@ -89,7 +89,7 @@ impl OpenError {
     pub fn is_damage(&self) -> bool {
         match self {
             Self::Wal(source) => source.is_damage(),
-            Self::Store(source) => source.is_damage(),
+            Self::Store(source) => source.fault().is_some(),
             Self::StoreAhead { .. } | Self::StoreDiverged { .. } => true,
             Self::Failed(source) => source.is_damage(),
         }
@@ -106,7 +106,7 @@ pub enum ReadError {
     /// A transaction exceeds a limit.
     #[error(transparent)]
     Refused(Refusal),
-    /// If the store is damaged, the engine has failed, too: see [`EngineFailure::is_damage`].
+    /// If the store is damaged, [`crate::Engine::unreadable`] says so from now on.
     #[error("cannot read the store")]
     Store(#[source] Arc<StoreError>),
 }

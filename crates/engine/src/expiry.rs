@@ -81,6 +81,11 @@ impl Expirer {
         }
     }
 
+    /// After a failed step, whose deadlines are still due.
+    pub(crate) fn rewind(&mut self) {
+        self.next = Some(tables::first_deadline_key());
+    }
+
     pub(crate) fn appended(&mut self, end: Lsn) {
         self.last_commit = end;
     }

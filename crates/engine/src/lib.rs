@@ -42,6 +42,7 @@ mod shared;
 mod tables;
 mod threads;
 mod txn;
+mod unreadable;
 mod write;
 
 pub use apply::checkpointer::{Retention, RetentionSettings};

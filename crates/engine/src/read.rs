@@ -14,7 +14,7 @@ use understudy_types::limits::TXN_PAGES_MAX;
 use understudy_types::{GlobalId, LeaseId, Lsn, Position};
 
 use crate::engine::Engine;
-use crate::error::{EngineFailure, ReadError};
+use crate::error::ReadError;
 use crate::expiry::leases;
 use crate::tables::{self, StoredLease};
 use crate::txn::evaluate::{Evaluation, item};
@@ -79,8 +79,19 @@ impl Engine {
     }
 
     /// Reads one page. Each page checks the horizon, so a scan that outlasts the history fails instead of missing keys.
+    ///
+    /// A page ends before a bad block, so that the client needs another node only for that block.
     pub fn scan(&self, scan: &Scan, at: Lsn) -> Result<ItemPage, ReadError> {
-        self.read_snapshot(at, |snapshot| page(snapshot, scan))
+        let entries_max = scan.limit.entries_max / 2;
+        match self.read_snapshot(at, |snapshot| page(snapshot, scan)) {
+            // A client that continues a scan gets its last key again, so a page of one key would be no progress.
+            Err(ReadError::Store(error)) if error.is_damage() && entries_max > 1 => {
+                let mut shorter = scan.clone();
+                shorter.limit.entries_max = entries_max;
+                self.scan(&shorter, at)
+            }
+            read => read,
+        }
     }
 
     /// Like [`Engine::get_cached`] for [`Engine::scan`]. The page ends after a few hundred keys, whatever its limit is.
@@ -202,8 +213,6 @@ impl Engine {
         self.read_snapshot(at, |snapshot| read(&mut Draft::new(snapshot, &Pending::default(), &|| false)))
     }
 
-    /// Ends the engine if the read finds damage, because another node can still read the data. An IO error is not damage:
-    /// the next read may succeed.
     pub(crate) fn read_snapshot<T>(
         &self,
         at: Lsn,
@@ -226,9 +235,7 @@ impl Engine {
             return ReadError::Refused(refusal);
         }
         let source = Arc::new(halt.into_store_error());
-        if source.is_damage() {
-            self.shared().fail(EngineFailure::Store(Arc::clone(&source)));
-        }
+        self.shared().note_read_error(&source);
         ReadError::Store(source)
     }
 }

@@ -28,6 +28,7 @@ use crate::logical::catalog::Catalog;
 use crate::observe::{Observer, TxnStats};
 use crate::roles::{Role, RoleState};
 use crate::session::Session;
+use crate::unreadable::Unreadable;
 use crate::write::commit::UnknownReason;
 
 pub(crate) struct Shared {
@@ -66,6 +67,7 @@ pub(crate) struct Shared {
     /// Until when a majority confirms this primary, in boot time; `None` if it is unconfirmed.
     pub confirmed_until: watch::Sender<Option<Duration>>,
     pub failure: watch::Sender<Option<Arc<EngineFailure>>>,
+    pub unreadable: Unreadable,
     pub retention_settings: watch::Sender<Option<RetentionSettings>>,
     /// Space on the disk of the data directory.
     pub space: watch::Sender<DiskSpace>,
@@ -109,6 +111,7 @@ impl Shared {
         Self {
             config,
             wal,
+            unreadable: Unreadable::of(&*store),
             store,
             clock,
             role: Mutex::new(RoleState { role: Role::Standby, sequencer: None }),

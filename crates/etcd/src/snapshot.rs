@@ -55,6 +55,7 @@ impl Snapshots {
         // As in etcd, a member without a majority still gives what it has.
         let is_local = {
             let view = self.backend.database().view();
+            view.check_export(OPERATION)?;
             leader(&view).is_none() || view.is_delayed() || view.recovery.is_some()
         };
         let point = self.backend.point(&call, is_local).await?;

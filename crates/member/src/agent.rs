@@ -47,6 +47,7 @@ use understudy_rules::failover::reconcile::reconcile;
 use understudy_rules::health::assess::Assessment;
 use understudy_rules::health::observation::FetchOrder;
 use understudy_rules::health::silence::{CHECK_MS, SilenceWatch, is_idle};
+use understudy_rules::health::slow_disk::faster_standbys;
 use understudy_rules::members::cascade::RelayChoice;
 use understudy_rules::state::ClusterState;
 use understudy_types::{WatchExt, WatchReceiverExt, millis};
@@ -248,7 +249,10 @@ impl Agent {
             engine.set_space(self.node.space.get());
             // Before this step lets the engine receive WAL.
             engine.set_apply_delay(self.apply_delay());
-            self.update_primary();
+            if let Some(shown) = self.storage.shown() {
+                shown.update(&self.node, engine, &self.cluster);
+            }
+            self.update_primary(engine);
             self.update_standby(engine);
             // A fetch ends with its election, or when its order is replaced.
             self.tasks.cancel_fetch_unless(self.orders.fetch);
@@ -297,12 +301,20 @@ impl Agent {
         self.node.tags.with(|own| member.map_or(own, |member| &member.tags).apply_delay_with(own))
     }
 
-    fn update_primary(&mut self) {
+    fn update_primary(&mut self, engine: &Engine) {
         let (timeout_ms, now_ms) = (self.cluster.settings.primary_timeout_ms, self.table.now_ms());
         let Role::Primary(primary) = &mut self.role else { return };
         let running = self.health.all_running().count();
         primary.tenure.update(self.node.confirmer.is_confirmed(), primary.sync.lacks_standbys(), running, now_ms);
         self.attempts.without_standbys = primary.tenure.lacks_standbys(timeout_ms, now_ms).then_some(primary.timeline);
+
+        let wal = engine.wal();
+        let has_faster = faster_standbys(&self.health, millis(wal.sync_time())).next().is_some();
+        let is_slow = primary.disk.check(has_faster, wal.oldest_sync_age().is_some(), now_ms);
+        // The standbys stop streaming for the election, in which the finding must still count.
+        if self.cluster.election.is_none() && self.table.highest_seal(&self.cluster) <= primary.timeline {
+            self.attempts.slow_disk = is_slow.then_some(primary.timeline);
+        }
     }
 
     /// Stops a walreceiver that has failed, cannot write, or should stream from another node. A later step starts the next one.

@@ -3,6 +3,8 @@
 //! | module | what it does |
 //! |---|---|
 //! | [`identity`], [`promises`], [`damage`] | its identity, the node's persistent promises, and damaged data |
+//! | `amnesia` | notices that the Raft log or the promises are lost |
+//! | `shown` | how far the data was visible before a crash |
 //! | `opening` | joins the cluster and opens the data |
 //! | `former`, `staging` | set aside the data of a removed member, and restore while the server runs |
 //! | [`disk`] | measures the free space and keeps a reserve |
@@ -13,6 +15,7 @@
 //! | [`users`], [`regain`] | keep the users in the repository, and let the owner of the directory become an admin |
 //! | [`survivor`] | makes a new cluster of one node after a majority was lost |
 
+pub(crate) mod amnesia;
 pub mod damage;
 pub mod disk;
 pub(crate) mod former;
@@ -23,6 +26,7 @@ pub mod recovery;
 pub mod regain;
 pub(crate) mod reseed;
 pub(crate) mod seed_wait;
+pub(crate) mod shown;
 pub(crate) mod staging;
 pub mod survivor;
 pub mod users;

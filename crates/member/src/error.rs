@@ -8,7 +8,7 @@ use understudy_raft::ControlError;
 use understudy_store::StoreError;
 use understudy_types::text::{KEEP_OLD_DIRECTORY, with_causes};
 
-use crate::directory::identity::DataDirError;
+use crate::directory::identity::{DataDirError, SALVAGE};
 use crate::exposure::OpenPeerPort;
 
 /// Why a node did not start, or ended by itself.
@@ -19,11 +19,10 @@ pub enum NodeError {
     #[error(transparent)]
     Raft(#[from] ControlError),
     #[error(
-        "data directory {path} belongs to a cluster, but its raft log is gone: this node may have voted and must not vote again \
-         under the same identity; restore the directory raft, or start with a new, empty data directory and replace the \
-         member; {KEEP_OLD_DIRECTORY}"
+        "the raft log in {path} is damaged: {what}; this node knows no other voter that could repair it, so nothing was \
+         changed; if there is one, name it in --join; otherwise {SALVAGE}; {KEEP_OLD_DIRECTORY}"
     )]
-    RaftLogLost { path: PathBuf },
+    RaftLogLost { path: PathBuf, what: String },
     #[error(
         "the restored data in {path} becomes a new cluster with this node as its first member: start it without {flag}, then start \
          other nodes with an empty directory and --join {address}"

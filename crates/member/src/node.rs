@@ -12,19 +12,17 @@
 //! over from the disk.
 
 use std::ops::Range;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::LocalBoxFuture;
 use tokio::sync::{Mutex, RwLock, mpsc, watch};
 use tokio_util::sync::CancellationToken;
-use understudy_backup::checkpoint::Checkpoints;
-use understudy_backup::seed::{SeedSender, SeedSenderSettings, swap};
+use understudy_backup::seed::{SeedSender, SeedSenderSettings};
 use understudy_engine::{Engine, Mark};
 use understudy_rules::access::InitialAdmin;
 use understudy_rules::reads::read_lease::Grants;
-use understudy_rules::resources::disk::DiskSpace;
 use understudy_rules::resources::memory::MemoryPlan;
 use understudy_rules::settings::Settings;
 use understudy_rules::state::{ClusterState, Tags};
@@ -34,8 +32,7 @@ use understudy_types::{Incarnation, Lsn, NodeId, NodeName, SegmentSize, SystemId
 use crate::agent::upstream::Upstream;
 use crate::agent::{Agent, AgentError};
 use crate::directory::damage;
-use crate::directory::disk::watch_space;
-use crate::directory::identity::{DataDir, DataDirError, random_u64};
+use crate::directory::identity::random_u64;
 use crate::directory::opening::DataOpener;
 use crate::directory::promises::PromiseFile;
 use crate::directory::recovery::{Promoter, RecoveryTask, StandbyOf};
@@ -43,7 +40,6 @@ use crate::directory::seed_wait::SeedWait;
 use crate::directory::{reseed, users, vanish};
 pub use crate::error::NodeError;
 use crate::exposure::Exposure;
-use crate::machine::Machine;
 use crate::mesh::admission::{self, Gate, Sources, Verdict};
 use crate::mesh::bootstrap::InitialCluster;
 use crate::mesh::confirmer::Confirmer;
@@ -54,10 +50,13 @@ use crate::mesh::join::automatic::{self, AutoJoin, InitialRestore};
 use crate::mesh::{EVENTS_MAX, Me, MeshEvent, MeshHandles, MeshService, Outgoing, VoterState};
 use crate::view::NodeView;
 
+pub use self::dir::NodeDir;
+pub(crate) use self::dir::complete_replacements;
 use self::handles::first_failure;
 pub use self::handles::{Ending, NodeHandles, StopMode, StopOrder};
-use self::start::{check_starts_alone, recovery_state, settle_standby_of, start_raft};
+use self::start::{recovery_state, settle_standby_of, start_raft};
 
+mod dir;
 mod handles;
 mod start;
 
@@ -116,66 +115,13 @@ pub trait NodeObserver: Send + Sync + 'static {
     fn beat_failed(&self, peer: NodeId);
 }
 
-/// The data directory of this node, locked.
-pub struct NodeDir {
-    machine: Machine,
-    data_dir: DataDir,
-    space: watch::Receiver<DiskSpace>,
-    checkpoints: Arc<Checkpoints>,
-}
-
-impl NodeDir {
-    /// Blocks on IO.
-    pub fn open(config: &NodeConfig, machine: Machine) -> Result<Self, NodeError> {
-        check_starts_alone(config)?;
-        let data_dir = DataDir::open(&*machine.files, &config.data_dir, &config.name, config.segment_size)?;
-        // Before anything else is written or opened: on a full disk the reserve makes room for it.
-        let space = watch_space(
-            Arc::clone(&machine.files),
-            data_dir.path(),
-            config.disk_reserve,
-            data_dir.identity().segment_size,
-        );
-        let failed = |source| DataDirError::Io { action: "measure", path: config.data_dir.clone(), source };
-        let space = space.map_err(failed)?;
-        if config.data_dir.join("store").is_symlink() {
-            tracing::warn!(
-                "store/ is a link, which a seed replaces by a directory; only wal/ can have a disk of its own"
-            );
-        }
-        complete_replacements(&config.data_dir)?;
-        let checkpoints = Arc::new(Checkpoints::new(&config.data_dir));
-        Ok(Self { machine, data_dir, space, checkpoints })
-    }
-
-    pub fn belongs_to_cluster(&self) -> bool {
-        self.data_dir.identity().system_id != SystemId::default()
-    }
-
-    pub fn node_id(&self) -> NodeId {
-        self.data_dir.identity().node_id
-    }
-}
-
-/// Completes what was interrupted: a complete seed takes the place of the old data, and damaged data is set aside. Nothing
-/// may be open. Blocks on IO.
-pub(crate) fn complete_replacements(data_dir: &Path) -> Result<(), NodeError> {
-    if swap::is_due(data_dir) {
-        reseed::set_old_data_aside(data_dir)?;
-        damage::forget(data_dir)?;
-    }
-    swap::complete(data_dir)?;
-    damage::finish(data_dir)?;
-    Ok(())
-}
-
 /// Why a node ended without an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ended {
     Stopped,
     /// Its restored data was promoted: the next start creates the cluster.
     Promoted,
-    /// An operator wants it to start again, or its admission or `auto_join` needs that.
+    /// An operator wants it to start again, or its admission, `auto_join` or damaged data needs that.
     Restarting,
 }
 
@@ -202,7 +148,7 @@ impl Node {
         stop: CancellationToken,
         stop_serving: CancellationToken,
     ) -> Result<Self, NodeError> {
-        let NodeDir { machine, data_dir, space, checkpoints } = dir;
+        let NodeDir { machine, data_dir, space, checkpoints, has_lost_raft } = dir;
         let is_restored = data_dir.new_cluster().is_some();
         if is_restored {
             config.initial_cluster = InitialCluster::from([(config.name.clone(), config.address.clone())]);
@@ -216,6 +162,8 @@ impl Node {
         let gate = Arc::new(Gate::new(me, run_blocking(move || admission::read_marks(&path)).await));
         let control = start_raft(&config, &data_dir, &machine.dialer, Arc::clone(&gate)).await?;
         distance::follow(machine.dialer.clone(), control.state());
+        // The next start checks it, when the node knows its history again.
+        config.standby_of.take_if(|_| has_lost_raft);
         settle_standby_of(&mut config, &data_dir, &control).await?;
         let recovery_state = recovery_state(&config, &data_dir);
         // Before the port is served: what this node has promised binds its first answer to a beat.
@@ -262,6 +210,7 @@ impl Node {
             cluster: Arc::new(ClusterState { access, ..ClusterState::default() }),
             leadership: control.leadership().get(),
             recovery: recovery_state,
+            has_lost_users: has_lost_raft,
             ..NodeView::starting(me.node_id)
         };
         let (promoter, promotions) = Promoter::new();
@@ -389,7 +338,6 @@ impl Node {
                     tracing::warn!(?stopped, "the engine did not stop cleanly: the next start recovers");
                 }
             }
-            Self::record_damage(&self.handles, &engine).await;
         }
         if let Some(objection) = objection {
             admission::record(&self.handles, objection).await?;
@@ -398,24 +346,26 @@ impl Node {
         let cause = node.paths.cause_of(error).await;
         if matches!(cause, NodeError::Vanished { .. }) {
             vanish::tell_others(node).await;
+        } else if let Some(engine) = self.agent.engine() {
+            let node = Arc::clone(node);
+            if run_blocking(move || Self::record_damage(&node, &engine)).await {
+                tracing::error!(error = %cause, "the data of this node is damaged, so this server starts again");
+                return Ok(Ended::Restarting);
+            }
         }
         Err(cause)
     }
 
-    /// Records damage that was found while the node ran, so that the next start does not open the data (INV-DURABLE).
-    async fn record_damage(node: &NodeHandles, engine: &Engine) {
-        let failure = engine.failure().get();
-        let wal_failure = engine.wal().failure().get();
-        let found = match (failure, wal_failure) {
+    /// If the engine has failed on damage, records that for the next start, and returns true (INV-DURABLE). Blocks on IO.
+    fn record_damage(node: &NodeHandles, engine: &Engine) -> bool {
+        let found = match (engine.failure().get(), engine.wal().failure().get()) {
+            (Some(failure), _) if engine.mark_failed_store(&failure) => return true,
             (Some(failure), _) if failure.is_damage() => with_causes(&*failure),
             (_, Some(failure)) if failure.is_damage() => with_causes(&*failure),
-            (Some(_) | None, Some(_) | None) => return,
+            (Some(_) | None, Some(_) | None) => return false,
         };
-        tracing::error!(%found, "the data of this node is damaged: the next start fetches it again from another node");
-        let (files, data_dir) = (Arc::clone(&node.machine.files), node.config.data_dir.clone());
-        if let Err(error) = run_blocking(move || damage::record(&*files, &data_dir, &found)).await {
-            tracing::error!(%error, "cannot record that the data is damaged: the next start may go on with it");
-        }
+        let recorded = damage::record(&*node.machine.files, &node.config.data_dir, &found);
+        recorded.inspect_err(|error| tracing::error!(%error, "cannot record that the data is damaged")).is_ok()
     }
 
     pub async fn stop(self) {

@@ -15,7 +15,7 @@ use understudy_rules::health::assess::Assessment;
 use understudy_rules::health::observation::NodeReport;
 use understudy_rules::health::settled;
 use understudy_rules::state::ClusterState;
-use understudy_types::{DurabilityLevel, NodeId, NodeName, TimelineId, WatchReceiverExt};
+use understudy_types::{DurabilityLevel, NodeId, NodeName, Position, TimelineId, WatchReceiverExt};
 
 use crate::audit;
 
@@ -44,6 +44,10 @@ pub struct NodeView {
     pub waiting_for: Option<String>,
     /// Set if the node belongs to no cluster, but has the data of one.
     pub recovery: Option<RecoveryState>,
+    /// The Raft log was lost, so access control only seems to be off.
+    pub has_lost_users: bool,
+    /// What this node showed before its restart, as long as it shows less.
+    pub shown_before: Option<Position>,
 }
 
 /// A node that shows restored data; see [`crate::directory::recovery`].
@@ -123,6 +127,8 @@ impl NodeView {
             archive: None,
             waiting_for: Some("the node is starting".to_owned()),
             recovery: None,
+            has_lost_users: false,
+            shown_before: None,
         }
     }
 
@@ -150,6 +156,9 @@ impl NodeView {
         operation: &str,
         need: Need<'_>,
     ) -> Result<Option<(&Name, &User)>, RpcError> {
+        if self.has_lost_users && matches!(caller, Caller::Client(_)) {
+            return Err(RpcError::not_ready(operation, "it has lost its Raft log, and waits for the other members"));
+        }
         let user = access::check(&self.cluster.access, caller, need)
             .map_err(|denied| self.refuse(caller, operation, &denied))?;
         if user.is_some() && matches!(need, Need::Admin | Need::Replication) {
@@ -179,6 +188,17 @@ impl NodeView {
 
     pub fn check_knows_users(&self, operation: &str) -> Result<(), RpcError> {
         if self.knows_users() { Ok(()) } else { Err(RpcError::not_ready(operation, &self.no_primary_reason())) }
+    }
+
+    /// Without a primary, an export of this node may be taken for all that is left. So it must not lack what the node has shown.
+    pub fn check_export(&self, operation: &str) -> Result<(), RpcError> {
+        let has_primary = self.open_primary().is_some_and(|primary| self.health.runs(primary));
+        let Some(shown) = self.shown_before.filter(|_| !has_primary) else { return Ok(()) };
+        let why = format!(
+            "it lacks commits up to {shown}, which it may have shown before its restart; start the other members, or if they \
+             are lost permanently, run: understudy recover"
+        );
+        Err(RpcError::not_ready(operation, &why))
     }
 
     /// The id, name and address of the promoted primary; `None` during an election.

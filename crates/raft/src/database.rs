@@ -10,6 +10,7 @@
 //! key                          value
 //! m/format                     the highest cluster version of the log
 //! m/node                       the node id, 16 hexadecimal digits
+//! m/batches                    JSON: the number of synced batches; see `batches`
 //! m/vote                       JSON
 //! m/committed                  JSON: a log id; may lag
 //! m/purged                     JSON: the last log id that was removed
@@ -25,15 +26,18 @@ use std::path::Path;
 use std::sync::Arc;
 use std::thread;
 
-use rocksdb::{DB, DBRecoveryMode, ErrorKind, IteratorMode, LogLevel, Options, WriteBatch, WriteOptions};
+use rocksdb::{DB, DBRecoveryMode, IteratorMode, LogLevel, Options, WriteBatch, WriteOptions};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::{mpsc, oneshot, watch};
+use understudy_types::file_fault::FileFault;
 use understudy_types::{ClusterVersion, NodeId, run_blocking};
 
+use crate::batches::{self, BatchCount};
 use crate::error::ControlError;
 
 const FORMAT_KEY: &[u8] = b"m/format";
+const BATCHES_KEY: &[u8] = b"m/batches";
 const NODE_KEY: &[u8] = b"m/node";
 pub(crate) const VOTE_KEY: &[u8] = b"m/vote";
 pub(crate) const COMMITTED_KEY: &[u8] = b"m/committed";
@@ -112,22 +116,18 @@ impl Database {
     pub(crate) fn open(path: &Path, node: NodeId) -> Result<(Self, watch::Receiver<()>), ControlError> {
         let refuse = |why: String| ControlError::Open { path: path.to_owned(), why };
         std::fs::create_dir_all(path).map_err(|error| refuse(error.to_string()))?;
-        let files = DB::open(&options(), path).map_err(|error| {
-            if error.kind() == ErrorKind::Corruption {
-                ControlError::Damaged { path: path.to_owned(), what: error.into_string() }
-            } else {
-                refuse(error.into_string())
-            }
-        })?;
+        let files = DB::open(&options(), path).map_err(failed(path))?;
         let (open, closed) = watch::channel(());
         let inner = Arc::new(Inner { files, _open: open });
         check_owner(&inner, path, node)?;
+        let batches = BatchCount::create(path, batches_in(&inner.files).map_err(failed(path))?);
+        let batches = batches.map_err(|error| refuse(error.to_string()))?;
 
         let (writes, queue) = mpsc::channel(QUEUED_MAX);
         let for_writer = Arc::clone(&inner);
         thread::Builder::new()
             .name("raft-log".to_owned())
-            .spawn(move || run_writer(&for_writer, queue))
+            .spawn(move || run_writer(&for_writer, batches, queue))
             .map_err(|error| ControlError::Thread { why: error.to_string() })?;
         Ok((Self { inner, writes }, closed))
     }
@@ -185,6 +185,40 @@ impl Database {
     }
 }
 
+/// Reads the whole database of a member, and changes nothing: opening it for writes would drop what is damaged.
+pub(crate) fn check(path: &Path) -> Result<(), ControlError> {
+    let damaged = |what: String| Err(ControlError::Damaged { path: path.to_owned(), what });
+    if path.is_symlink() && !path.exists() {
+        return Err(ControlError::Open { path: path.to_owned(), why: "the target of the link is missing".to_owned() });
+    }
+
+    let mut options = options();
+    options.create_if_missing(false);
+    let files = DB::open_for_read_only(&options, path, false).map_err(failed(path))?;
+    files.iterator(IteratorMode::Start).try_for_each(|entry| entry.map(drop)).map_err(failed(path))?;
+    if files.get(VOTE_KEY).map_err(failed(path))?.is_none() {
+        return damaged("it is empty".to_owned());
+    }
+
+    let found = batches_in(&files).map_err(failed(path))?;
+    match batches::read(path) {
+        Some(synced) if found < synced => damaged(format!("it has only {found} of {synced} synced writes")),
+        Some(_) | None => Ok(()),
+    }
+}
+
+/// Zero if only earlier releases have written to the database.
+fn batches_in(files: &DB) -> Result<u64, rocksdb::Error> {
+    Ok(files.get(BATCHES_KEY)?.and_then(|text| crate::wire::decode(&text).ok()).unwrap_or(0))
+}
+
+fn failed(path: &Path) -> impl Fn(rocksdb::Error) -> ControlError {
+    move |error| match FileFault::in_rocksdb(error.as_ref()) {
+        Some(_) => ControlError::Damaged { path: path.to_owned(), what: error.into_string() },
+        None => ControlError::Open { path: path.to_owned(), why: error.into_string() },
+    }
+}
+
 fn decode<T: DeserializeOwned>(key: &[u8], bytes: &[u8]) -> Result<T, DatabaseError> {
     let name = || key.escape_ascii().to_string();
     crate::wire::decode(bytes).map_err(|error| DatabaseError(format!("cannot parse the value of {}: {error}", name())))
@@ -223,7 +257,7 @@ fn check_owner(inner: &Inner, path: &Path, node: NodeId) -> Result<(), ControlEr
             let mut batch = WriteBatch::default();
             batch.put(FORMAT_KEY, ClusterVersion::FIRST.to_string());
             batch.put(NODE_KEY, node.to_string());
-            inner.files.write_opt(batch, &write_options(true)).map_err(|error| damaged(error.into_string()))
+            inner.files.write_opt(batch, &write_options(true)).map_err(failed(path))
         }
         (Some(format), Some(owner)) => {
             let version = parse_version(format.as_bytes());
@@ -246,7 +280,7 @@ fn write_options(sync: bool) -> WriteOptions {
 }
 
 /// The writer thread. It ends when every [`Database`] handle is dropped.
-fn run_writer(inner: &Inner, mut queue: mpsc::Receiver<Write>) {
+fn run_writer(inner: &Inner, mut batches: BatchCount, mut queue: mpsc::Receiver<Write>) {
     let mut failed: Option<DatabaseError> = None;
     while let Some(first) = queue.blocking_recv() {
         let mut group = vec![first];
@@ -257,7 +291,7 @@ fn run_writer(inner: &Inner, mut queue: mpsc::Receiver<Write>) {
         }
         let result = match &failed {
             Some(error) => Err(error.clone()),
-            None => write_group(inner, &group),
+            None => write_group(inner, &mut batches, &group),
         };
         if let Err(error) = &result
             && failed.is_none()
@@ -272,7 +306,7 @@ fn run_writer(inner: &Inner, mut queue: mpsc::Receiver<Write>) {
     }
 }
 
-fn write_group(inner: &Inner, group: &[Write]) -> Result<(), DatabaseError> {
+fn write_group(inner: &Inner, batches: &mut BatchCount, group: &[Write]) -> Result<(), DatabaseError> {
     let mut batch = WriteBatch::default();
     for change in group.iter().flat_map(|write| &write.changes) {
         match change {
@@ -280,8 +314,17 @@ fn write_group(inner: &Inner, group: &[Write]) -> Result<(), DatabaseError> {
             Change::DeleteRange(start, end) => batch.delete_range(start, end),
         }
     }
+
     let sync = group.iter().any(|write| write.sync);
-    inner.files.write_opt(batch, &write_options(sync)).map_err(|error| DatabaseError(error.into_string()))
+    let number = batches.count + 1;
+    if sync {
+        batch.put(BATCHES_KEY, number.to_string());
+    }
+    inner.files.write_opt(batch, &write_options(sync)).map_err(|error| DatabaseError(error.into_string()))?;
+    if sync {
+        batches.store(number).map_err(|error| DatabaseError(format!("cannot store the count of batches: {error}")))?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -319,6 +362,29 @@ mod tests {
         closed.changed().await.expect_err("closed");
         let error = Database::open(dir.path(), NodeId::new(1)).err().expect("a newer version");
         assert!(matches!(error, ControlError::ProgramTooOld(ref old) if old.cluster == newer), "{error}");
+    }
+
+    #[tokio::test]
+    async fn a_lost_synced_write_is_noticed_and_a_truncation_by_raft_is_none() {
+        // INV-ONE-FAULT
+        let dir = tempfile::tempdir().expect("a directory");
+        assert!(matches!(check(&dir.path().join("missing")), Err(ControlError::Damaged { .. })));
+        let (database, mut closed) = Database::open(dir.path(), NodeId::new(1)).expect("opens");
+        let mut paths = std::fs::read_dir(dir.path()).expect("a directory").map(|entry| entry.expect("listed").path());
+        let log = paths.find(|path| path.extension().is_some_and(|it| it == "log")).expect("a log file");
+
+        database.write(vec![Change::put(VOTE_KEY, &1), Change::put(entry_key(1), &1)], true).await.expect("written");
+        database.write(vec![Change::DeleteRange(entry_key(0), entries_end())], true).await.expect("written");
+        let synced = std::fs::read(&log).expect("read").len();
+        database.write(vec![Change::put(COMMITTED_KEY, &1)], false).await.expect("written");
+        drop(database);
+        closed.changed().await.expect_err("closed");
+
+        let whole = std::fs::read(&log).expect("read");
+        for length in 0..=whole.len() {
+            std::fs::write(&log, &whole[..length]).expect("written");
+            assert_eq!(check(dir.path()).is_ok(), length >= synced, "{length} of {synced} bytes");
+        }
     }
 
     #[tokio::test]

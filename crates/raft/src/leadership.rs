@@ -120,7 +120,9 @@ pub(crate) async fn keep_leader_fit(core: Arc<Core>, mut leaderships: watch::Rec
         let leadership = leaderships.get_and_update();
         let is_alone = leadership.voters.len() == 1;
         let has_no_leader = core.last_leader_contact.get().elapsed() > timing::UNFIT_CANDIDATE_DELAY;
-        core.raft.runtime_config().elect(may_lead || is_alone || has_no_leader);
+        // A node that receives a lost log again may pass a time when it was the only voter, and would need no other vote.
+        let has_log = core.stored.get().last >= core.network.required_log();
+        core.raft.runtime_config().elect(has_log && (may_lead || is_alone || has_no_leader));
         if leadership.is_leader && !may_lead && !is_alone && Instant::now() >= next_attempt {
             core.give_up_leadership().await;
             next_attempt = Instant::now() + timing::HANDOVER_RETRY_INTERVAL;

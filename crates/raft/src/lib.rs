@@ -21,6 +21,7 @@
 //!
 //! This crate decides nothing about timelines, primaries or sync lists.
 
+mod batches;
 pub mod bootstrap;
 mod control;
 mod database;
@@ -45,7 +46,7 @@ pub use error::{ControlError, HandoverError, ProposeError};
 pub use gate::Gate;
 pub use leadership::Leadership;
 pub use log_store::Stored;
-pub use offline::read_state;
+pub use offline::{check_log, read_state};
 pub use service::RaftService;
 pub use state_machine::Applied;
 

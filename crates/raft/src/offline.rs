@@ -16,6 +16,11 @@ use crate::wire::{Entry, LogId};
 
 const CLOSE_POLL: Duration = Duration::from_millis(1);
 
+/// Fails with [`ControlError::Damaged`] unless the log of a member has all that was synced. Changes nothing. Blocks on IO.
+pub fn check_log(data_dir: &Path) -> Result<(), ControlError> {
+    crate::database::check(&data_dir.join(DIRECTORY))
+}
+
 /// The cluster state with all entries that the node knew to be committed. Blocks on IO.
 pub fn read_state(data_dir: &Path, node: NodeId) -> Result<ClusterState, ControlError> {
     let path = data_dir.join(DIRECTORY);

@@ -20,6 +20,7 @@ use understudy_engine::Mark;
 use understudy_rules::health::observation::StreamState;
 use understudy_rules::sync::{AckPosition, ConnectionId};
 use understudy_types::{Lsn, NodeId, WatchReceiverExt};
+use understudy_wal::segment::segment_file_name_at;
 use understudy_wal::{Chunk, Decoder, Wal, WalError, WalReader};
 
 use crate::hooks::{StandbyInfo, UpstreamHooks};
@@ -282,10 +283,11 @@ impl<H: UpstreamHooks> Session<H> {
 
     /// Logs damaged WAL, and returns the status for the standby that needs it.
     async fn report_damage(&self, from: Lsn, found: WalError) -> Status {
-        let WalError::Corrupt { segment, lsn: at, expected, found: actual } = &found else {
-            return Status::internal(found.to_string());
+        let (segment, at, why) = if let WalError::Corrupt { segment, lsn, expected, found } = found {
+            (segment, lsn, format!("expected {expected}, found {found}"))
+        } else {
+            (segment_file_name_at(&self.wal.history(), from, self.wal.segment_size()), from, found.to_string())
         };
-        let why = format!("expected {expected}, found {actual}");
         // The standby retries at once, and every attempt reads the damaged WAL again.
         tokio::select! {
             () = tokio::time::sleep(DAMAGE_PAUSE) => {}
@@ -302,17 +304,17 @@ impl<H: UpstreamHooks> Session<H> {
                 Err(error) => return Status::internal(error.to_string()),
             }
         }
-        let (standby, seeds) = (self.hooks.name_of(self.standby), self.hooks.on_damaged_wal(self.standby, *at));
+        let (standby, seeds) = (self.hooks.name_of(self.standby), self.hooks.on_damaged_wal(self.standby, at));
         tracing::error!(standby, %segment, %at, why, seeds, "a standby needs wal that is damaged on this node");
         if seeds {
             let message = format!(
                 "requested WAL segment {segment} is damaged on this node at {at}: {why}; the standby must be seeded"
             );
-            return RpcError::wal_damaged(message, segment, from).into();
+            return RpcError::wal_damaged(message, &segment, from).into();
         }
         Status::internal(format!(
-            "WAL segment {segment} is damaged on this node at {at}: {why}; stop this node so that another one takes \
-             over, or remove the standby from the sync list so that it is seeded"
+            "WAL segment {segment} is damaged on this node at {at}: {why}; if no other node takes over, \
+             remove the standby from the sync list so that it is seeded"
         ))
     }
 
@@ -345,7 +347,7 @@ impl<H: UpstreamHooks> Session<H> {
 }
 
 fn is_corrupt(error: &WalError) -> bool {
-    matches!(error, WalError::Corrupt { .. })
+    matches!(error, WalError::Corrupt { .. } | WalError::Io { .. }) && error.is_damage()
 }
 
 fn not_a_prefix(end: Lsn, why: &dyn std::fmt::Display) -> Status {

@@ -2,7 +2,7 @@
 //!
 //! | module | decides | runs on |
 //! |---|---|---|
-//! | [`observation`], [`contact`], [`progress`], [`tenure`] | what a node observes of other nodes, of its own work, and as the primary | every node |
+//! | [`observation`], [`contact`], [`progress`], [`slow_disk`], [`tenure`] | what a node observes of other nodes, of its own work, and as the primary | every node |
 //! | [`assess`] | which nodes run, and what is wrong with them | every node |
 //! | [`settled`] | whether the others can rely on this node, so that the next one may stop | every node |
 //! | [`silence`] | how long the primary may be silent before it is suspected | every voter |
@@ -13,4 +13,5 @@ pub mod observation;
 pub mod progress;
 pub mod settled;
 pub mod silence;
+pub mod slow_disk;
 pub mod tenure;

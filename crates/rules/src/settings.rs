@@ -54,6 +54,8 @@ pub struct Settings {
     pub adaptive_timeout: bool,
     /// Whether a failed primary is replaced without an operator.
     pub automatic_failover: bool,
+    /// See [`crate::health::slow_disk`].
+    pub slow_disk_failover: bool,
     /// How the primary ensures that no other node has been promoted before it answers a linearizable read.
     pub linearizable_reads: LinearizableReads,
     /// The length of a lease with [`LinearizableReads::Lease`].
@@ -124,6 +126,7 @@ impl Default for Settings {
             forward_to_primary: false,
             primary_timeout_ms: 1_000,
             adaptive_timeout: false,
+            slow_disk_failover: true,
             automatic_failover: true,
             linearizable_reads: LinearizableReads::Quorum,
             primary_lease_ms: 1_000,
@@ -205,6 +208,12 @@ impl Settings {
     /// The defaults that operators see. [`Settings::default`] keeps the behavior of a cluster that is older than a setting.
     pub fn of_new_cluster() -> Self {
         Self { adaptive_timeout: true, verify_interval_ms: 86_400_000, etcd_extend_tokens: true, ..Self::default() }
+    }
+
+    /// Whether a failover may lose commits that are acknowledged at the default level.
+    pub fn may_lose_commits(&self) -> bool {
+        self.sync_mode == SyncMode::Async
+            || matches!(self.default_durability, DurabilityLevel::Off | DurabilityLevel::Local)
     }
 
     /// How long nodes keep request ids, in milliseconds. This is longer than `request_id_retention` if clients need it. A

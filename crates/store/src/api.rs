@@ -4,14 +4,18 @@
 //! versions whose commit ends at or below it. As long as that LSN is not above the applied position, the answer never
 //! changes, so reads need neither snapshots nor locks.
 
+mod error;
+
 use std::ops::Bound;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
-use understudy_types::{Lsn, Position, RequestId, SystemId};
+use understudy_types::{Lsn, Position, RequestId};
 use understudy_wal::{CommitRecord, DecodedRecord, GcHorizon, KeyMeta, Op};
 
+pub use self::error::StoreError;
+pub(crate) use self::error::is_no_space;
 use crate::StoreStats;
 use crate::usage::{Detail, Grouping, KeyUsage, UsageCounter};
 
@@ -191,77 +195,6 @@ pub struct CheckpointFile {
     pub immutable: bool,
 }
 
-/// [`StoreError::Rocks`] and [`StoreError::Corrupt`] must stop the node, which then recovers from the disk. The other
-/// errors prevent the start or indicate invalid arguments.
-#[derive(Debug, thiserror::Error)]
-pub enum StoreError {
-    /// RocksDB reported an error.
-    #[error("store {path}: cannot {action}")]
-    Rocks {
-        path: PathBuf,
-        action: &'static str,
-        #[source]
-        source: rocksdb::Error,
-    },
-    #[error("store {path} is damaged, {what} is malformed; this node must be seeded again")]
-    Corrupt { path: PathBuf, what: &'static str },
-    /// The engine cannot decode one of its system keys.
-    #[error("the store is damaged, {what} is malformed; this node must be seeded again")]
-    Malformed { what: &'static str },
-    /// A different version of this program created the store.
-    #[error("store {path} has format version {found}, this program supports versions up to {expected}")]
-    Format { path: PathBuf, found: u32, expected: u32 },
-    #[error("store {path} belongs to cluster {found}, not to {expected}: start the node with its own data directory")]
-    Foreign { path: PathBuf, found: SystemId, expected: SystemId },
-    #[error("cannot create a checkpoint in {path}: it already exists")]
-    CheckpointExists { path: PathBuf },
-    #[error("cannot create a checkpoint: this store has no files")]
-    NoFiles,
-    #[error("cannot list the files of checkpoint {path}")]
-    List {
-        path: PathBuf,
-        #[source]
-        source: std::io::Error,
-    },
-    #[error("store {path}: cannot start the sweeper thread")]
-    Thread {
-        path: PathBuf,
-        #[source]
-        source: std::io::Error,
-    },
-    /// The records do not continue the applied position in the order of their LSNs.
-    #[error("cannot apply the record that ends at {lsn}: the store is at {applied}, and LSNs must ascend")]
-    OutOfOrder { lsn: Lsn, applied: Position },
-}
-
-/// RocksDB's own code for a full disk is not available in its C interface, so this checks the message.
-pub(crate) fn is_no_space(error: &rocksdb::Error) -> bool {
-    error.kind() == rocksdb::ErrorKind::IOError && error.to_string().contains("No space left on device")
-}
-
-impl StoreError {
-    /// Whether the disk is full. Nothing was written then. The store accepts writes again some seconds after there is
-    /// space, because unflushed data is still in memory.
-    pub fn is_no_space(&self) -> bool {
-        matches!(self, Self::Rocks { source, .. } if is_no_space(source))
-    }
-
-    /// Whether the data on disk is damaged, so that opening the store again does not help.
-    pub fn is_damage(&self) -> bool {
-        match self {
-            Self::Rocks { source, .. } => source.kind() == rocksdb::ErrorKind::Corruption,
-            Self::Corrupt { .. } | Self::Malformed { .. } => true,
-            Self::NoFiles
-            | Self::Thread { .. }
-            | Self::Format { .. }
-            | Self::Foreign { .. }
-            | Self::CheckpointExists { .. }
-            | Self::List { .. }
-            | Self::OutOfOrder { .. } => false,
-        }
-    }
-}
-
 /// Checks that `records` continue `applied` in LSN order.
 pub(crate) fn check_order(applied: Position, records: &[DecodedRecord]) -> Result<(), StoreError> {
     let mut last = applied.lsn;
@@ -319,6 +252,14 @@ pub trait Store: Send + Sync + 'static {
     ///
     /// After any error but [`StoreError::OutOfOrder`] and a full disk, the store must not be used any more.
     fn apply(&self, records: &[DecodedRecord]) -> Result<(), StoreError>;
+
+    /// What [`Store::mark_damaged`] has recorded, also in an earlier process.
+    fn damage(&self) -> Option<String> {
+        None
+    }
+
+    /// From its next opening on, the store avoids background work that would fail on the damage.
+    fn mark_damaged(&self, _what: &str) {}
 
     /// How long the next [`Store::apply`] should wait, so that background work keeps up. Ignoring it does no harm to the data.
     fn pause(&self) -> Duration {

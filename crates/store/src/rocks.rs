@@ -20,6 +20,7 @@ mod cache;
 mod checkpoint;
 mod compaction;
 mod cursor;
+mod damage;
 mod deletions;
 mod encoding;
 mod gc;
@@ -34,6 +35,7 @@ mod usage;
 mod writable;
 
 pub use checkpoint::checkpoint_files;
+pub use damage::{check_files, marked_damage};
 pub use options::RocksConfig;
 
 use std::path::{Path, PathBuf};
@@ -73,8 +75,8 @@ const META_HORIZON: &[u8] = b"horizon";
 const META_FORMAT: &[u8] = b"format";
 
 pub struct RocksStore {
-    /// Always set after [`Self::open`].
-    _sweeper: Option<Sweeper>,
+    /// `None` if the store was marked as damaged when it was opened.
+    sweeper: Option<Sweeper>,
     iterators: Arc<IteratorPool>,
     newest: NewestVersions,
     db: Arc<DB>,
@@ -125,7 +127,7 @@ impl RocksStore {
 
         let db = Arc::new(db);
         let mut store = Self {
-            _sweeper: None,
+            sweeper: None,
             iterators: Arc::new(IteratorPool::new(&db)),
             newest: NewestVersions::new(0, Lsn::INVALID),
             db,
@@ -152,9 +154,12 @@ impl RocksStore {
         store.deletions = Mutex::new(StoredDeletions::read(&store, applied.lsn)?);
         store.shared.start_caches(config, applied.lsn);
 
+        if store.damage().is_some() {
+            return Ok(store);
+        }
         let sweeper = Sweeper::start(&store.db, &store.shared, &store.iterators, blocks, sizes, applied.lsn)
             .map_err(|source| StoreError::Thread { path: store.dir.clone(), source })?;
-        store._sweeper = Some(sweeper);
+        store.sweeper = Some(sweeper);
         Ok(store)
     }
 
@@ -336,8 +341,11 @@ impl Store for RocksStore {
         let now = Instant::now();
         // The sweeper does this too, but may be busy while the writes replace memtables and files.
         self.iterators.release_if_due(now);
-        let counted = self.pacer.lock().count_write(&self.db, batch.size_in_bytes(), now);
-        counted.map_err(self.failed("count the L0 files"))?;
+        // A damaged store has no compactions to wait for.
+        if self.sweeper.is_some() {
+            let counted = self.pacer.lock().count_write(&self.db, batch.size_in_bytes(), now);
+            counted.map_err(self.failed("count the L0 files"))?;
+        }
         let stopped = write(&self.db, batch).map_err(self.failed("apply records"))?;
         self.deletions.lock().note_written();
         self.recent_writes.lock().offer(entries.versions());
@@ -361,6 +369,14 @@ impl Store for RocksStore {
         self.shared.id_filters().expire(horizon.requests_below);
         drop(present);
         self.refresh_durable_horizon()
+    }
+
+    fn damage(&self) -> Option<String> {
+        marked_damage(&self.dir)
+    }
+
+    fn mark_damaged(&self, what: &str) {
+        damage::mark(&self.dir, what);
     }
 
     fn pause(&self) -> Duration {

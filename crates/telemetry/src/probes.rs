@@ -7,6 +7,7 @@ use understudy_admin::status::{not_writable, too_few_connected};
 use understudy_engine::Engine;
 use understudy_member::agent::upstream::Upstream;
 use understudy_member::view::NodeView;
+use understudy_rules::reads::reading;
 use understudy_rules::settings::parse_bytes;
 use understudy_types::{Lsn, WatchExt};
 
@@ -54,6 +55,8 @@ impl Condition {
         let is_warm = is_warm.then(|| {
             "this node is a warm standby (hot_standby = false), which answers once it is the primary".to_owned()
         });
+        let visible = view.engine.as_ref().map(|engine| engine.visible().get());
+        let refuses_reads = visible.and_then(|visible| reading::refusal(&upstream.history_watch().get(), visible));
         let not_writable = match view.primary() {
             Some((id, name, address)) if id != view.me => {
                 Some(format!("this node is not the primary, which is {name} at {address}"))
@@ -66,7 +69,7 @@ impl Condition {
         Self {
             is_primary,
             is_delayed: view.is_delayed(),
-            not_ready: not_open.clone().or(no_data).or_else(|| own_handicap(view)).or(is_warm),
+            not_ready: not_open.clone().or(no_data).or_else(|| own_handicap(view)).or(is_warm).or(refuses_reads),
             not_open,
             not_settled: view.not_settled(),
             not_writable,

@@ -312,6 +312,7 @@ fn result(outcome: Option<&Result<understudy_engine::Committed, CommitError>>) -
         Some(Ok(committed)) if committed.already_done => "already_done",
         Some(Ok(_)) => "committed",
         Some(Err(CommitError::NotPrimary)) => "not_primary",
+        Some(Err(CommitError::Unreadable)) => "unreadable",
         Some(Err(CommitError::Invalid(_))) => "invalid",
         Some(Err(CommitError::PreconditionFailed { .. })) => "precondition_failed",
         Some(Err(CommitError::Refused(_))) => "refused",

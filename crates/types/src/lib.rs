@@ -7,6 +7,7 @@
 pub mod address;
 mod blocking;
 mod clock;
+pub mod file_fault;
 mod global_id;
 mod id;
 pub mod keyword;

@@ -14,7 +14,7 @@
 //! | 6 | [`Feature::Cascading`], [`Feature::MovesInElections`] |
 //! | 7 | [`Feature::Marks`], [`Feature::Access`] |
 //! | 8 | [`Feature::Transactions`], [`Feature::Forwarding`], [`Feature::Slots`], [`Feature::StandbySettings`], [`Feature::EtcdUrls`], [`Feature::AdaptiveTimeout`] |
-//! | 9 | the rest: see [`Feature::since`] |
+//! | 9, 10 | the rest: see [`Feature::since`] |
 //!
 //! To add something that older programs cannot read: add a [`Feature`] (with a new version, if a program with the newest
 //! version was released), and write the new kind only after [`ClusterVersion::check`] on the version in the cluster
@@ -79,6 +79,10 @@ pub enum Feature {
     EtcdSettings,
     /// Users and roles such as `system:apiserver`.
     ColonsInNames,
+    /// An election begins above a seal that Raft has never recorded.
+    SkippedTimelines,
+    /// A primary with a slow disk is replaced.
+    SlowDiskFailover,
 }
 
 /// Some member may not be able to read a new format yet.
@@ -106,7 +110,7 @@ pub struct ProgramTooOld {
 impl ClusterVersion {
     pub const FIRST: Self = Self(1);
     /// The newest version that this program supports. It supports all older ones, too.
-    pub const NEWEST: Self = Self(9);
+    pub const NEWEST: Self = Self(10);
 
     /// Zero stands for a node or a message from before there were cluster versions.
     pub const fn new(number: u32) -> Self {
@@ -152,6 +156,7 @@ impl Feature {
             | Self::Verification
             | Self::AdmitName
             | Self::InitialAdmin => ClusterVersion(9),
+            Self::SkippedTimelines | Self::SlowDiskFailover => ClusterVersion(10),
         }
     }
 }
@@ -193,6 +198,8 @@ impl fmt::Display for Feature {
             Self::StandbySettings => "this setting",
             Self::EtcdUrls => "the address of an etcd port",
             Self::AdaptiveTimeout => "adaptive_timeout",
+            Self::SkippedTimelines => "skipping a timeline",
+            Self::SlowDiskFailover => "slow_disk_failover",
             Self::InitialAdmin => "initial_admin",
             Self::ColonsInNames => "a name with a colon",
             Self::EtcdSettings => "a setting or alarm of the etcd port",
@@ -224,6 +231,6 @@ mod tests {
         assert_eq!(ClusterVersion::NEWEST.check_supported(), Ok(()));
         let next = ClusterVersion::new(ClusterVersion::NEWEST.get() + 1);
         let refused = next.check_supported().expect_err("too new").to_string();
-        assert!(refused.contains("version 10") && refused.contains("up to 9"), "{refused}");
+        assert!(refused.contains("version 11") && refused.contains("up to 10"), "{refused}");
     }
 }

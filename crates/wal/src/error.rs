@@ -4,6 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use understudy_types::file_fault::is_eio;
 use understudy_types::{Lsn, TimelineHistory, TimelineId};
 
 /// The right reaction depends on the variant:
@@ -95,12 +96,13 @@ impl WalError {
         WalError::BadHistory { timeline: history.latest(), reason: reason.into(), end, own }
     }
 
-    /// Whether the data on disk is damaged, so that opening the log again does not help. IO errors are no
-    /// damage.
+    /// Whether the data on disk is damaged, so that opening the log again does not help. Of the IO errors, only
+    /// a lasting EIO of a read is damage.
     pub fn is_damage(&self) -> bool {
         match self {
             WalError::Corrupt { .. } | WalError::CorruptFile { .. } => true,
             WalError::Failed { source } => source.is_damage(),
+            WalError::Io { operation: "read", source, .. } => is_eio(source),
             WalError::Io { .. }
             | WalError::WriterGone
             | WalError::Mismatch { .. }

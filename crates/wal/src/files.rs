@@ -9,8 +9,14 @@
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
+
+use understudy_types::file_fault::is_eio;
 
 pub use crate::real::{ReadOnlyFiles, RealFiles};
+
+/// A read that fails with EIO again after this pause has found damage.
+pub const EIO_PAUSE: Duration = Duration::from_secs(1);
 
 /// The size of a file system, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -67,11 +73,16 @@ pub trait File: Send + Sync {
 /// Reads until `buffer` is full or the file ends. Returns the number of bytes.
 pub fn read_full_at(file: &dyn File, offset: u64, buffer: &mut [u8]) -> io::Result<usize> {
     let mut done = 0;
+    let mut has_failed = false;
     while done < buffer.len() {
         match file.read_at(offset + done as u64, &mut buffer[done..]) {
             Ok(0) => break,
             Ok(count) => done += count,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) if is_eio(&error) && !has_failed => {
+                has_failed = true;
+                std::thread::sleep(EIO_PAUSE);
+            }
             Err(error) => return Err(error),
         }
     }

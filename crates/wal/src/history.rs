@@ -10,7 +10,7 @@
 //! ```
 //!
 //! The timeline that a switch opens is the parent on the next line. Empty lines and lines that begin with `#` are
-//! ignored. The log is on the highest timeline that has a file. The file is created atomically and durably, after the
+//! ignored, but a last such line may have the CRC32C of all before it. The log is on the highest timeline that has a file. The file is created atomically and durably, after the
 //! segment file of the new timeline: without it, the timeline has not started on this node.
 
 use std::fmt::Write as _;
@@ -23,6 +23,7 @@ use crate::directory::Directory;
 use crate::error::WalError;
 use crate::files::{read_file, replace_file};
 
+const CHECKSUM: &str = "# crc32c ";
 const PRESENT: &str = "-\tpresent";
 
 fn path_of(directory: &Directory, timeline: TimelineId) -> PathBuf {
@@ -89,6 +90,9 @@ fn read(directory: &Directory, timeline: TimelineId) -> Result<Chain, WalError> 
         found,
     };
     let text = String::from_utf8(bytes).map_err(|error| corrupt("text", error.to_string()))?;
+    if text.rsplit_once(CHECKSUM).is_some_and(|(lines, _)| with_checksum(lines) != text) {
+        return Err(corrupt("a matching checksum", "another one".to_owned()));
+    }
     let history =
         parse(&text).map_err(|(line, reason)| corrupt("a timeline history", format!("line {line}: {reason}")))?;
     if history.latest() != timeline {
@@ -107,7 +111,12 @@ fn read(directory: &Directory, timeline: TimelineId) -> Result<Chain, WalError> 
 /// Makes `chain` the chain of the log, durably. Its latest timeline must be higher than all that have a file.
 pub(crate) fn store(directory: &Directory, chain: &Chain) -> Result<(), WalError> {
     let path = path_of(directory, chain.latest());
-    replace_file(&*directory.files, &path, print(chain.history()).as_bytes()).map_err(WalError::io("write", &path))
+    let text = with_checksum(&print(chain.history()));
+    replace_file(&*directory.files, &path, text.as_bytes()).map_err(WalError::io("write", &path))
+}
+
+fn with_checksum(lines: &str) -> String {
+    format!("{lines}{CHECKSUM}{:08X}\n", crc32c::crc32c(lines.as_bytes()))
 }
 
 /// Removes all files, the highest timeline first, so that the remaining ones are always a valid chain.

@@ -43,6 +43,7 @@ mod scan;
 pub mod seeded;
 pub mod segment;
 mod shared;
+pub mod small_file;
 mod spares;
 pub mod wal;
 mod watermark;

@@ -1,15 +1,34 @@
-//! Accidents with snapshots of a node's disk, each with another fault meanwhile (INV-ONE-PROCESS, INV-NO-REVERT).
+//! Accidents with a node's disk, each with another fault meanwhile (INV-ONE-PROCESS, INV-NO-REVERT, INV-ONE-FAULT).
 
 use std::time::Duration;
 
 use anyhow::Result;
 
 use super::Round;
+use crate::damage::{Harm, files_by_kind};
 
 /// After this time, every other member has on its disk how far the node has come since the snapshot.
 const SNAPSHOT_AGE_MIN: Duration = Duration::from_millis(1_500);
 /// The possible times from the start of the reverted node or the clone to the fault.
 const DELAYS_MS: [u64; 5] = [0, 0, 100, 400, 2_500];
+/// The files that a start relies on. Segments and tables are left to the tests with real servers, because their damage may
+/// stay hidden until the next one, and the final audit reads them.
+const DAMAGED_KINDS: [&str; 14] = [
+    "promises",
+    "promises",
+    "raft/N.log",
+    "raft/N.log",
+    "raft/N.log",
+    "raft/MANIFEST-N",
+    "raft/CURRENT",
+    "raft/batches",
+    "marks",
+    "shown",
+    "store/CURRENT",
+    "store/MANIFEST-N",
+    "wal/watermark",
+    "wal/N.history",
+];
 
 impl Round<'_> {
     /// Reverts a node to a snapshot, or runs a clone of it. The cluster must be settled, so that another node has every
@@ -50,6 +69,30 @@ impl Round<'_> {
         self.scenario.cluster.kill_clone(clone)?;
         println!("{}  the clone of {name} is stopped", self.time_of_day());
         Ok(())
+    }
+
+    /// The cluster must be settled, so that another node has every acknowledged commit.
+    pub(super) async fn damage_a_file(&mut self) -> Result<()> {
+        let name = self.random.pick(&self.scenario.cluster.expected());
+        let kind = self.random.pick(&DAMAGED_KINDS);
+        let harm = self.random.pick(&Harm::ALL);
+        let percent = self.random.below(100);
+        let delay = Duration::from_millis(self.random.pick(&DELAYS_MS));
+
+        self.newcomer = Some(name.clone());
+        self.kill(&name).await?;
+        if let Some(path) = files_by_kind(self.scenario.cluster.data_dir(&name))?.get(kind)
+            && harm.inflict(path, percent)?
+        {
+            println!("{}  {kind} of {name}: {harm:?} at {percent}%", self.time_of_day());
+            self.report.count("damage");
+            self.scenario.cluster.excuse_lost_seals();
+        }
+
+        self.scenario.cluster.start_node(&name)?;
+        self.keep_checking(delay).await?;
+        self.one_fault().await?;
+        self.settle().await
     }
 
     async fn one_fault(&mut self) -> Result<()> {

@@ -111,7 +111,8 @@ async fn a_data_directory_belongs_to_one_node_one_process_and_one_format() -> Re
         1,
     );
     ensure!(known != later, "the identity file has an unexpected format: {known}");
-    std::fs::write(&identity, later)?;
+    // Without the old checksum.
+    std::fs::write(&identity, later.trim_end())?;
     assert_contains(&refused(&cluster, "n1", |_| {}).await?, &["format version 99"]);
     std::fs::write(&identity, known)?;
 

@@ -1,5 +1,4 @@
-//! Damage in the store or the WAL that is not found at startup. The node that reads the damaged data exits and gets a
-//! new copy from another node at its next start. A node without other nodes refuses to start.
+//! Damage that is not found at startup, and damage that no other node can repair (INV-ONE-FAULT).
 
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -7,9 +6,14 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use cluster_tests::cluster::{Cluster, Options, WAIT_MAX};
+use cluster_tests::damage::{Harm, files_by_kind};
 use cluster_tests::view::View;
-use understudy_api::v1::{Consistency, Durability};
+use cluster_tests::wait::until;
+use understudy_api::v1::{Consistency, Durability, MemberStatus};
+use understudy_types::{Position, SystemId};
 
+use crate::backup::recovery::understudy;
+use crate::membership::members::at;
 use crate::replication::seeding::{fill, fill_at, segments};
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -17,20 +21,13 @@ const VALUES: usize = 20;
 /// More values than a primary keeps in memory as WAL.
 const MANY: usize = 100;
 const SEGMENT_BYTES: u64 = 1 << 20;
-const FOUND: &str = "damage-found";
 
-/// Flips a bit in the middle of the largest table file, which is in a block of values.
-fn damage(data_dir: &Path) -> Result<()> {
-    let mut tables = Vec::new();
-    for entry in std::fs::read_dir(data_dir.join("store"))? {
-        let path = entry?.path();
-        if path.extension().is_some_and(|extension| extension == "sst") {
-            tables.push((path.metadata()?.len(), path));
-        }
-    }
-    let (size, path) = tables.into_iter().max().context("a table file")?;
+/// Flips a bit in the largest table file, in a block of values.
+fn damage(data_dir: &Path, percent: u64) -> Result<()> {
+    let path = files_by_kind(data_dir)?.remove("store/N.sst").context("a table file")?;
+    let size = path.metadata()?.len();
     ensure!(size > 1 << 20, "{} has only {size} bytes", path.display());
-    flip_a_byte(&path, size / 2)
+    flip_a_byte(&path, size * percent / 100)
 }
 
 fn flip_a_byte(path: &Path, at: u64) -> Result<()> {
@@ -38,21 +35,6 @@ fn flip_a_byte(path: &Path, at: u64) -> Result<()> {
     let mut byte = [0];
     file.read_exact_at(&mut byte, at)?;
     file.write_all_at(&[byte[0] ^ 1], at)?;
-    Ok(())
-}
-
-/// Stops a node, damages its store, restarts it and reads all values. The node must exit.
-async fn exits_on_damage(cluster: &mut Cluster, name: &str, is_back: fn(&View) -> bool) -> Result<()> {
-    // The server flushes the store when it stops, so the values are in a table file.
-    cluster.stop_node(name).await?;
-    damage(cluster.data_dir(name))?;
-    cluster.start_node(name)?;
-    cluster.wait_for("the damaged node to be back", WAIT_MAX, |view| is_back(view).then_some(())).await?;
-    let read = count_values(cluster, name).await;
-    ensure!(read.is_err(), "the read did not find the damage: {read:?} values");
-    let status = cluster.wait_exit(name).await?;
-    ensure!(!status.success(), "{name} exited without an error: {status}");
-    ensure!(cluster.data_dir(name).join(FOUND).exists(), "the damage was not recorded\n{}", cluster.log_ends());
     Ok(())
 }
 
@@ -68,14 +50,15 @@ async fn a_standby_that_reads_a_bad_block_is_seeded_again() -> Result<()> {
     let mut cluster = Cluster::start(&Options::default().node("n1", &["--failover-priority", "1000"])).await?;
     fill(&cluster, "damage", VALUES).await?;
     cluster.wait_settled().await?;
-    exits_on_damage(&mut cluster, "n3", |view| view.has_rejoined("n3")).await?;
+    // The server flushes the store when it stops, so the values are in a table file.
+    cluster.stop_node("n3").await?;
+    damage(cluster.data_dir("n3"), 50)?;
     cluster.start_node("n3")?;
-    cluster.wait_rejoined("n3", WAIT_MAX).await?;
-    let log = cluster.log("n3");
-    ensure!(log.contains("it is set aside, and fetched again from another node"), "the data was not set aside");
+
+    until("n3 to serve all values", async || Ok(count_values(&cluster, "n3").await.ok())).await?;
     let data_dir = cluster.data_dir("n3");
-    ensure!(!data_dir.join(FOUND).exists(), "the new data is still marked as damaged");
-    for kept in ["store", "wal", FOUND] {
+    ensure!(!data_dir.join("store/DAMAGED").exists(), "the new data is still marked as damaged");
+    for kept in ["store/DAMAGED", "wal"] {
         ensure!(data_dir.join("damaged").join(kept).exists(), "{kept} was not kept for inspection");
     }
     cluster.wait_settled().await?;
@@ -143,38 +126,143 @@ async fn a_standby_on_the_sync_list_keeps_what_it_has_when_the_primarys_wal_is_d
     let kept = |_: &View| cluster.log("n3").contains(&message).then_some(());
     cluster.wait_for("n3 to log the damaged segment", WAIT_MAX, kept).await?;
     ensure!(!cluster.log("n3").contains("asking for a seed"), "n3 replaced its data\n{}", cluster.log_ends());
-    // The commits in the damaged segment are not safe yet. When n2 has received them in place of n3, n1 applies them
-    // and finds the damage itself.
-    cluster.client("n2", ANSWER_TIMEOUT).set_settings(&[("synchronous_standby_names", "FIRST 1 (n2, n3, n1)")]).await?;
-    let status = cluster.wait_exit("n1").await?;
-    ensure!(!status.success(), "n1 exited without an error: {status}");
-    let found = std::fs::read_to_string(cluster.data_dir("n1").join(FOUND))?;
-    ensure!(found.contains(&needed), "{found}");
     let took_over = |view: &View| view.writable_primary().filter(|primary| primary != "n1");
     cluster.wait_for("another node to take over", WAIT_MAX, took_over).await?;
-    cluster.start_node("n1")?;
     cluster.wait_settled().await?;
     ensure!(!cluster.log("n3").contains("asking for a seed"), "n3 was seeded although n2 has the complete WAL");
     for name in cluster.names() {
-        ensure!(count_values(&cluster, &name).await? == MANY, "{name} lacks some of the values");
+        let has_all = async || Ok(count_values(&cluster, &name).await.ok().filter(|count| *count == MANY));
+        until(&format!("{name} to have all values"), has_all).await?;
     }
     cluster.finish().await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_single_node_keeps_its_damaged_data_and_refuses_to_start() -> Result<()> {
-    let options = Options { names: vec!["n1".to_owned()], ..Options::default() };
-    let mut cluster = Cluster::prepare(&options)?;
-    cluster.start_all()?;
+async fn with_a_bad_block_on_each_node_the_cluster_works_and_a_dump_is_complete() -> Result<()> {
+    let mut cluster = Cluster::start(&Options::default()).await?;
     fill(&cluster, "damage", VALUES).await?;
-    exits_on_damage(&mut cluster, "n1", |view| view.writable_primary().is_some()).await?;
+    for name in cluster.names() {
+        until("all values", async || Ok((count_values(&cluster, &name).await? == VALUES).then_some(()))).await?;
+    }
+    for (name, percent) in cluster.names().iter().zip([25, 50, 75]) {
+        cluster.stop_node(name).await?;
+        damage(cluster.data_dir(name), percent)?;
+    }
+    cluster.start_all()?;
+    cluster.wait_for("a primary", WAIT_MAX, View::writable_primary).await?;
+
+    // Only n1 reads its bad block. The others find theirs when it asks them for a copy.
+    let names_dump = |view: &View| {
+        let advised = |member: &MemberStatus| matches!(&member.handicaps[..], [only] if only.advice.contains("dump"));
+        view.primary()?.members.iter().all(advised).then_some(())
+    };
+    until("all nodes to know of their damage", async || {
+        ensure!(count_values(&cluster, "n1").await.is_err(), "the read did not find the damage");
+        Ok(names_dump(&cluster.view().await))
+    })
+    .await?;
+
+    for is_restarted in [false, true] {
+        if is_restarted {
+            cluster.kill9_all()?;
+            cluster.start_all()?;
+            cluster.wait_for("the damage to be remembered", WAIT_MAX, names_dump).await?;
+        }
+        at(&cluster, &["put", "later", "1", "--timeout", "60s"]).await?;
+        assert_eq!(at(&cluster, &["dump"]).await?.matches("\"fill-").count(), VALUES);
+    }
+    ensure!(cluster.names().iter().all(|name| !cluster.data_dir(name).join("damaged").exists()), "data was set aside");
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_single_node_moves_nothing_and_names_a_way_out_that_works() -> Result<()> {
+    let mut cluster = Cluster::start(&Options { names: vec!["n1".to_owned()], ..Options::default() }).await?;
+    at(&cluster, &["put", "precious", "1"]).await?;
+    cluster.kill9("n1")?;
+    cluster.take_snapshot("n1")?;
+    let dir = cluster.data_dir("n1").to_owned();
+
+    let cases = [("raft/N.log", "--salvage"), ("identity", "--salvage"), ("promises", "understudy recover")];
+    for (kind, advice) in cases {
+        cluster.revert("n1")?;
+        let path = files_by_kind(&dir)?.remove(kind).context("a file")?;
+        Harm::CutShort.inflict(&path, 50)?;
+        let damaged = std::fs::read(&path)?;
+
+        cluster.start_node("n1")?;
+        ensure!(!cluster.wait_exit("n1").await?.success(), "n1 ran without {kind}");
+        ensure!(cluster.log("n1").lines().last().is_some_and(|line| line.contains(advice)), "no advice for {kind}");
+        ensure!(std::fs::read(&path)? == damaged, "{kind} was changed");
+        let dump = understudy(&["dump", "--salvage", "--data-dir", &dir.display().to_string()]).await?;
+        ensure!(dump.contains("precious"), "{dump}");
+    }
+
+    understudy(&["recover", "--yes", "--data-dir", &dir.display().to_string()]).await?;
     cluster.start_node("n1")?;
-    let status = cluster.wait_exit("n1").await?;
-    ensure!(!status.success(), "n1 exited without an error: {status}");
-    let log = cluster.log("n1");
-    ensure!(log.contains("was found damaged"), "the log does not mention the damage\n{}", cluster.log_ends());
-    let data_dir = cluster.data_dir("n1").to_owned();
-    ensure!(data_dir.join("store").exists() && !data_dir.join("damaged").exists(), "the only copy was changed");
-    cluster.exclude("n1");
+    assert_eq!(at(&cluster, &["get", "precious", "--timeout", "60s"]).await?.trim(), "1");
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_starts_alone_exports_what_it_showed_or_nothing() -> Result<()> {
+    let mut cluster = Cluster::start(&Options::default()).await?;
+    fill(&cluster, "shown", 1).await?;
+    let primary = cluster.wait_settled().await?;
+    let applied = cluster.view().await.applied()[&primary];
+    let shown = cluster.data_dir(&primary).join("shown");
+    let stored = || serde_json::from_slice::<(SystemId, Position)>(&std::fs::read(&shown).ok()?).ok();
+    until("the position to be stored", async || Ok(stored().filter(|(_, at)| at.lsn >= applied))).await?;
+
+    cluster.kill9_all()?;
+    cluster.start_node(&primary)?;
+    assert_eq!(until("an export", async || Ok(count_values(&cluster, &primary).await.ok())).await?, 1);
+
+    for (lost, refusal) in [("shown", "understudy recover"), ("raft/CURRENT", "lost its Raft log")] {
+        cluster.kill9(&primary)?;
+        std::fs::remove_file(cluster.data_dir(&primary).join(lost))?;
+        cluster.start_node(&primary)?;
+        until("a refusal", async || {
+            let export = count_values(&cluster, &primary).await.err().context("an export of old data")?;
+            let status = cluster.client(&primary, ANSWER_TIMEOUT).status().await.err();
+            Ok(status.into_iter().chain([export]).find(|error| error.message().contains(refusal)))
+        })
+        .await?;
+    }
+    cluster.start_all()?;
+    cluster.wait_settled().await?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_archive_gets_a_damaged_segment_from_a_standby_and_survives_a_stray_seal() -> Result<()> {
+    let mut cluster = Cluster::start(&Options::default()).await?;
+    let repository = tempfile::tempdir()?;
+    let url = format!("file://{}", repository.path().display());
+    at(&cluster, &["config", "set", &format!("archive_url={url}"), "archive_timeout=1h"]).await?;
+    at(&cluster, &["backup", "create"]).await?;
+
+    // As an earlier release has written it, without a checksum.
+    cluster.stop_node("n3").await?;
+    let stray = r#"{"sealed": 9, "damaged": false, "damage_epoch": 0, "has_log": true}"#;
+    std::fs::write(cluster.data_dir("n3").join("promises"), stray)?;
+    cluster.start_node("n3")?;
+    cluster.wait_for("a timeline above the seal", WAIT_MAX, |view| (view.timeline().get() > 9).then_some(())).await?;
+    let primary = cluster.wait_settled().await?;
+
+    fill(&cluster, "archive", 1).await?;
+    let segment = files_by_kind(cluster.data_dir(&primary))?.remove("wal/N").context("a segment")?;
+    flip_a_byte(&segment, 50_000)?;
+    at(&cluster, &["wal", "switch"]).await?;
+    let has_caught_up = |view: &View| {
+        let archive = view.primary()?.archive.as_ref()?;
+        (archive.waiting_bytes < SEGMENT_BYTES && archive.error.is_empty()).then_some(())
+    };
+    cluster.wait_for_log(&primary, "cannot archive wal").await?;
+    cluster.wait_for("the archive to catch up", WAIT_MAX, has_caught_up).await?;
+
+    let restored = cluster.dir().join("restored").display().to_string();
+    understudy(&["restore", "--from", &url, "--data-dir", &restored, "--no-archive"]).await?;
+    ensure!(understudy(&["dump", "--data-dir", &restored]).await?.contains("fill-"), "the archive lacks a commit");
     cluster.finish().await
 }

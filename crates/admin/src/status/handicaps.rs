@@ -6,11 +6,11 @@ use understudy_rules::health::assess::{Handicap, Health};
 use understudy_rules::health::observation::NodeReport;
 use understudy_rules::resources::disk::DiskSpace;
 
-pub(super) fn to_wire(handicap: Handicap, report: &NodeReport) -> v1::Handicap {
+pub(super) fn to_wire(handicap: Handicap, report: &NodeReport, has_source: bool) -> v1::Handicap {
     v1::Handicap {
         name: handicap.name().to_owned(),
         problem: handicap.describe(report),
-        advice: handicap.advice().to_owned(),
+        advice: handicap.advice(has_source).to_owned(),
         disabling: handicap.effects().disables(),
     }
 }
@@ -59,7 +59,7 @@ mod tests {
 
     fn problem(role: NodeRole, health: &HealthReport) -> Option<String> {
         let health = assessed(role, health);
-        health.handicaps.first().map(|handicap| to_wire(*handicap, &health.report).problem)
+        health.handicaps.first().map(|handicap| to_wire(*handicap, &health.report, true).problem)
     }
 
     #[test]

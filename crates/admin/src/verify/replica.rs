@@ -94,7 +94,9 @@ impl MemberReplica {
     fn absence(&self) -> Option<String> {
         let view = self.node.view.get();
         let Some(health) = view.health.running(self.id) else { return Some("is unreachable".to_owned()) };
-        health.report.health.stays_out.as_ref().map(|why| format!("is out of service: {why}"))
+        let own = &health.report.health;
+        let unreadable = own.unreadable.as_ref().map(|found| format!("cannot read some of its data: {found}"));
+        own.stays_out.as_ref().map(|why| format!("is out of service: {why}")).or(unreadable)
     }
 }
 

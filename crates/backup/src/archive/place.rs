@@ -9,7 +9,6 @@ use understudy_types::{NodeName, Position, SegmentSize, SystemId, TimelineHistor
 use understudy_wal::segment::{parse_segment_file_name, segment_file_name, segment_file_name_at};
 use understudy_wal::{RealFiles, replace_file};
 
-use super::WalSource;
 use super::segment::Segment;
 use crate::own_history::{Checked, OwnHistory};
 use crate::repository::{Put, Repository, RepositoryError, history_file_name, history_text, latest_of};
@@ -118,13 +117,7 @@ pub(super) enum Archive {
 }
 
 impl Archive {
-    pub async fn put_segment(
-        &self,
-        segment: &Segment,
-        source: &WalSource,
-        history: &TimelineHistory,
-    ) -> Result<(), String> {
-        let content = segment.read(source, history).await?;
+    pub async fn put_segment(&self, segment: &Segment, content: bytes::Bytes) -> Result<(), String> {
         match self {
             Self::Repository(repository) => {
                 stored(repository.put_segment(segment.timeline, &segment.name, content).await)?;

@@ -6,6 +6,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use understudy_rules::retention::archive::ArchiveProgress;
+use understudy_types::Lsn;
 
 use super::RETRY_MAX;
 
@@ -27,6 +28,8 @@ pub struct ArchiveStatus {
     pub last_failed_ms: i64,
     /// The name of the file that was due at the last failure; empty if none was.
     pub last_failed: String,
+    /// The end of the last segment that this node could not read.
+    pub unreadable_until: Option<Lsn>,
     /// When the counts began, Unix time in milliseconds.
     pub since_ms: i64,
 }

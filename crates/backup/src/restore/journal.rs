@@ -180,7 +180,7 @@ pub(super) fn begin(
 pub(super) fn read_journal(data_dir: &Path) -> Result<Journal, RestoreError> {
     let path = data_dir.join(JOURNAL);
     let text = fs::read(&path).map_err(RestoreError::io("read", &path))?;
-    parse_description(&text).map_err(|error| RestoreError::io("read", &path)(io::Error::other(error)))
+    parse_description(&text).map_err(RestoreError::io("read", &path))
 }
 
 pub(super) fn write_journal(data_dir: &Path, journal: &Journal) -> Result<(), RestoreError> {

@@ -49,10 +49,11 @@ async fn write(mut scan: ScanStream) -> anyhow::Result<()> {
     output.finish()
 }
 
-/// Dumps the directory that a restore has written. Blocks on IO.
-pub fn restored(dir: &Path, range: RangeArgs) -> anyhow::Result<Exit> {
+/// Dumps the directory that a restore has written, or with `salvage` that of a member. Blocks on IO.
+pub fn restored(dir: &Path, range: RangeArgs, salvage: bool) -> anyhow::Result<Exit> {
     let range = range_of(range)?;
-    let mut keys = RestoredKeys::open(dir, range.start().clone(), range.end().clone())?;
+    let open = if salvage { RestoredKeys::salvage } else { RestoredKeys::open };
+    let mut keys = open(dir, range.start().clone(), range.end().clone())?;
 
     let mut output = Output::begin(Some(keys.system_id), keys.position)?;
     while let Some(items) = keys.next_page().context("the dump is incomplete")? {

@@ -65,6 +65,8 @@ pub enum UnknownReason {
 pub enum CommitError {
     #[error("not written: this node is not the primary; send the commit to the primary")]
     NotPrimary,
+    #[error("not written: the store of this node cannot read what the commit depends on")]
+    Unreadable,
     #[error("invalid commit: {0}")]
     Invalid(#[from] LimitError),
     #[error("not written: a precondition does not hold")]

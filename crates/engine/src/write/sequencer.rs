@@ -16,6 +16,7 @@ use bytes::BytesMut;
 use understudy_rules::resources::disk::SpaceUse;
 use understudy_store::Snapshot;
 use understudy_types::{DurabilityLevel, Lsn, Position, WatchExt};
+use understudy_wal::files::EIO_PAUSE;
 use understudy_wal::{Appender, CommitRecord, Record, WalError};
 
 use crate::apply::gc::Horizons;
@@ -47,6 +48,8 @@ pub(crate) struct Sequencer {
     time_us: i64,
     /// Records that are encoded, but not appended yet.
     encoded: BytesMut,
+    /// When expiry last met data that cannot be read.
+    expiry_failed_at: Option<Instant>,
 }
 
 impl Sequencer {
@@ -61,7 +64,7 @@ impl Sequencer {
         // Assume that no horizon covers the commits of earlier primaries yet.
         let mut horizons = Horizons::new(shared.store.horizon(), appender.next());
         shared.ages.pass_on(&mut horizons, session.timers.service.now());
-        Self { shared, session, appender, decider, horizons, time_us, encoded: BytesMut::new() }
+        Self { expiry_failed_at: None, shared, session, appender, decider, horizons, time_us, encoded: BytesMut::new() }
     }
 
     /// Runs until the session is closed.
@@ -157,6 +160,9 @@ impl Sequencer {
     /// The time until expiry has work. It pauses with the commits, because a switchover waits for the end of the WAL.
     fn expiry_wait(&self) -> Duration {
         match self.decider.expiry_wait() {
+            Some(_) if self.expiry_failed_at.is_some_and(|at| self.shared.clock.monotonic() < at + EIO_PAUSE) => {
+                EIO_PAUSE
+            }
             Some(wait) if wait < PAUSED_WAIT && self.session.queue.is_paused() => PAUSED_WAIT,
             wait => wait.unwrap_or(Duration::MAX),
         }
@@ -169,7 +175,11 @@ impl Sequencer {
         }
         let (visible, store) = (self.begin(), Arc::clone(&self.shared.store));
         let has_space = self.check_space().is_ok();
-        if let Some(record) = self.decider.expire(&mut *store.snapshot(visible), has_space, self.time_us)? {
+        let expired = self.decider.expire(&mut *store.snapshot(visible), has_space, self.time_us);
+        if expired.as_ref().is_err_and(|error| self.shared.note_read_error(error)) {
+            self.decider.expirer.rewind();
+            self.expiry_failed_at = Some(self.shared.clock.monotonic());
+        } else if let Some(record) = expired? {
             let end = self.encode_commit(record).lsn;
             self.decider.expirer.appended(end);
             self.append(None)?;
@@ -196,7 +206,10 @@ impl Sequencer {
     fn decide(&mut self, entry: Entry, snapshot: &mut dyn Snapshot) -> Result<Answer, EngineFailure> {
         Ok(match entry {
             Entry::Write { write, digest, .. } => {
-                let verdict = self.decider.decide(snapshot, &write, digest, self.time_us)?;
+                let verdict = match self.decider.decide(snapshot, &write, digest, self.time_us) {
+                    Err(error) if self.shared.note_read_error(&error) => return Ok(Err(CommitError::Unreadable)),
+                    verdict => verdict?,
+                };
                 let answer = self.carry_out(verdict, &write.action);
                 if let (Ok(Decision::Appended { succeeded, .. }), Some(_)) = (&answer, write.action.txn()) {
                     self.shared.count(|stats| {

@@ -1,4 +1,4 @@
-//! Damage that a read finds while the engine runs ends the engine. An IO error does not.
+//! A read that finds damage, or meets an IO error, does not end the engine.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -106,12 +106,12 @@ fn read(engine: &Engine, kind: usize) -> ReadError {
 }
 
 #[test]
-fn a_read_that_finds_damage_ends_the_engine() {
+fn a_read_that_finds_damage_fails_alone() {
     for kind in 0..2 {
         let engine = open(&Disk::new(), damaged);
         assert!(matches!(read(&engine, kind), ReadError::Store(_)));
-        let failure = engine.failure().get().expect("latched");
-        assert!(failure.is_damage(), "{failure}");
+        assert!(engine.unreadable().is_some());
+        assert!(engine.failure().get().is_none());
     }
 }
 
@@ -125,7 +125,7 @@ fn an_io_error_of_a_read_does_not_end_the_engine() {
 }
 
 #[tokio::test]
-async fn a_precondition_that_finds_damage_ends_the_engine() {
+async fn a_precondition_that_finds_damage_fails_alone() {
     let engine = open(&Disk::new(), damaged);
     let start = SIZE.log_start();
     let opening = engine.clone();
@@ -134,8 +134,7 @@ async fn a_precondition_that_finds_damage_ends_the_engine() {
     confirm(&engine);
     let preconditions = requires("a", understudy_engine::Condition::Absent);
     let asked = crate::writes::Commit { preconditions, ..local(vec![put("a", "1")]) };
-    assert!(commit(&engine, asked).await.is_err());
-    let mut failure = engine.failure();
-    let failure = failure.wait_for(Option::is_some).await.unwrap().clone().expect("latched");
-    assert!(failure.is_damage(), "{failure}");
+    assert_eq!(commit(&engine, asked).await.unwrap_err(), understudy_engine::CommitError::Unreadable);
+    assert!(engine.unreadable().is_some());
+    assert!(engine.primary_timeline().is_some());
 }

@@ -201,6 +201,7 @@ impl Agent {
         let (node, engine, timing) =
             (Arc::clone(&self.node), engine.clone(), self.settings.receiver_timing.subscribe());
         let sources = WalSources { node, engine, stream: config, timing };
+        self.repair.postponed = None;
         self.relay.on_started(now_ms);
         self.role = Role::Standby(Standby::start(following, relay, sources));
     }

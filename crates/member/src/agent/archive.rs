@@ -188,7 +188,9 @@ impl Agent {
         let Some(engine) = engine else { return ArchiveReport::default() };
         let is_shared = self.cluster.settings.archive_mode == ArchiveMode::On;
         let progress = self.archiving.progress().filter(|_| is_shared);
-        ArchiveReport { oldest: Some(engine.wal().first()), progress }
+        // A standby archives what the primary lacks, and so also a segment that the primary cannot read.
+        let unreadable = self.role.primary().and_then(|_| self.archiving.status.with(|status| status.unreadable_until));
+        ArchiveReport { oldest: unreadable.max(Some(engine.wal().first())), progress }
     }
 
     /// What was written is archived at the latest after `archive_timeout`.

@@ -18,6 +18,7 @@ use super::settings::{apply_to_engine, apply_version};
 use super::{Agent, AgentError};
 pub(crate) use crate::directory::opening::{Data, DataOpener};
 use crate::directory::promises::PromiseFile;
+use crate::directory::shown::Shown;
 use crate::error::NodeError;
 use crate::node::complete_replacements;
 
@@ -32,6 +33,7 @@ enum DataState {
     Witness,
     Open {
         data: Data,
+        shown: Shown,
         _watching: DropGuard,
     },
 }
@@ -49,6 +51,10 @@ impl Storage {
 
     pub fn engine(&self) -> Option<&Engine> {
         if let DataState::Open { data, .. } = &self.state { Some(&data.engine) } else { None }
+    }
+
+    pub fn shown(&mut self) -> Option<&mut Shown> {
+        if let DataState::Open { shown, .. } = &mut self.state { Some(shown) } else { None }
     }
 
     pub fn is_witness(&self) -> bool {
@@ -74,7 +80,7 @@ pub struct DataOpened {
     pub opener: Box<DataOpener>,
     pub promise_file: Box<PromiseFile>,
     /// The data, whose directories are watched until the guard is dropped. `None` on a witness.
-    pub outcome: Result<Option<(Data, DropGuard)>, NodeError>,
+    pub outcome: Result<Option<(Data, Shown, DropGuard)>, NodeError>,
 }
 
 impl Agent {
@@ -96,7 +102,7 @@ impl Agent {
     pub(super) fn on_data_opened(&mut self, opened: DataOpened) -> Result<(), AgentError> {
         self.storage.opener = Some(*opened.opener);
         self.pledges.put_back(*opened.promise_file);
-        let Some((data, _watching)) = opened.outcome.map_err(|error| AgentError::Node(Box::new(error)))? else {
+        let Some((data, shown, _watching)) = opened.outcome.map_err(|error| AgentError::Node(Box::new(error)))? else {
             self.storage.state = DataState::Witness;
             self.publish_voter_state();
             self.table.dial(&self.node, &self.cluster);
@@ -115,7 +121,7 @@ impl Agent {
         self.node.upstream.set_source(Source::of(&engine, node));
         self.node.upstream.set_data_source(Some(DataSource { engine, node, wal_dir }));
         self.progress = Progress::default();
-        self.storage.state = DataState::Open { data, _watching };
+        self.storage.state = DataState::Open { data, shown, _watching };
         self.publish_voter_state();
         self.table.dial(&self.node, &self.cluster);
         Ok(())

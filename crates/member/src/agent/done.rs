@@ -145,7 +145,8 @@ impl Agent {
         self.node.upstream.serve(self.cluster.timeline_history(), Some(sync.clone()));
         let running = self.health.all_running().count();
         let tenure = Tenure::begin(self.predecessor_lacked_standbys(), running, self.table.now_ms());
-        self.role = Role::Primary(Primary { timeline, sync, opened_at: Instant::now(), tenure });
+        self.role =
+            Role::Primary(Primary { timeline, sync, opened_at: Instant::now(), tenure, disk: Default::default() });
         tracing::info!(%timeline, wal_end = %engine.wal().end(), "this node is now the primary");
     }
 }

@@ -15,6 +15,9 @@ use understudy_types::{NodeId, millis, unix_ms};
 use super::done::Done;
 use super::tasks::{RETRY_INTERVAL, Tasks};
 
+const WITHOUT_DAMAGED_NODE: &str = "; if no other member can return, stop all nodes and run understudy recover on the damaged one \
+    to keep what it has, or give up its last commits with understudy failover --allow-data-loss";
+
 /// The pause after a failed transfer of leadership. During a transfer Raft accepts no commands, so some time must
 /// remain for them.
 const TRANSFER_RETRY_INTERVAL: Duration = Duration::from_secs(3);
@@ -52,7 +55,12 @@ impl Leader {
         }
         let planned = plan(cluster, nodes, millis(self.since.elapsed()), unix_ms());
         self.order = planned.fetch_order;
-        let blocked = planned.blocked.as_ref().map(ToString::to_string).or_else(|| {
+        // A damaged node runs already, so "bring it back" is no way out.
+        let way_out = match nodes.all_running().any(|(_, health)| health.report.health.damaged) {
+            true => WITHOUT_DAMAGED_NODE,
+            false => "",
+        };
+        let blocked = planned.blocked.as_ref().map(|it| format!("{it}{}", if it.safe_override { way_out } else { "" })).or_else(|| {
             let why = planned.suspended.as_ref()?;
             Some(format!(
                 "{why}, but automatic failover is off: run understudy failover to promote another node, or understudy resume"

@@ -12,6 +12,7 @@ use understudy_rules::health::observation::{
     HealthReport, NodeReport, NodeRole, Observations, Observed, PeerReport, Seal, WalReport,
 };
 use understudy_rules::health::progress::ProgressWatch;
+use understudy_rules::members::seeding::has_healthy_source;
 use understudy_rules::resources::disk::hangs;
 use understudy_rules::retention::feedback::lowest_hold;
 use understudy_rules::retention::{HeardWal, members_need};
@@ -97,9 +98,15 @@ impl Agent {
             failed_to_open: self.attempts.failed_to_open,
             wal_gone: self.repair.is_wal_gone,
             owes_reseed: self.repair.owed_order(&self.cluster, self.node.me.node_id).is_some(),
+            can_replace_unreadable: self.can_replace_unreadable(),
             stays_out: self.repair.out_of_service(),
             disk_refuses_wal: self.disk_refuses_wal(),
         }
+    }
+
+    fn can_replace_unreadable(&self) -> bool {
+        self.storage.engine().and_then(Engine::unreadable).is_some()
+            && has_healthy_source(&self.cluster, &self.health, self.node.me.node_id)
     }
 
     fn node_role(&self) -> NodeRole {
@@ -171,7 +178,7 @@ impl Agent {
             generation: self.cluster.generation,
             raft_applied: self.orders.leadership.last_applied,
             confirmed: self.role.primary().is_none_or(|primary| primary.tenure.is_confirmed(timeout_ms, now_ms)),
-            no_sync: self.node.tags.with(|tags| tags.no_sync),
+            no_sync: self.node.tags.with(|tags| tags.no_sync) || self.can_replace_unreadable(),
             seal: (sealed > TimelineId::NONE)
                 .then_some(Seal { timeline: sealed, complete: self.pledges.is_seal_complete }),
             lease_left_ms: self.node.voter_state.get().grants.left_ms(boot_ms(&*self.node.machine.clock)),
@@ -199,6 +206,9 @@ impl Agent {
                 directory_gone: false,
                 has_copy: self.node.gate.has_copy(self.node.me.node_id),
                 without_standbys: self.attempts.without_standbys,
+                unreadable: engine.and_then(Engine::unreadable),
+                flush_ms: engine.map(|engine| engine.wal().sync_time()).filter(|time| !time.is_zero()).map(millis),
+                slow_disk: self.attempts.slow_disk,
             },
             archive: self.archive_report(engine),
             stream_state: self.role.standby().map(Standby::stream_state).unwrap_or_default(),
@@ -233,7 +243,7 @@ impl Agent {
         }
     }
 
-    pub(super) fn publish_view(&self, engine: Option<&Engine>, report: Arc<NodeReport>, now: Instant) {
+    pub(super) fn publish_view(&mut self, engine: Option<&Engine>, report: Arc<NodeReport>, now: Instant) {
         let mut nodes = self.table.seen(now);
         nodes.insert(self.node.me.node_id, NodeSeen { heard_ms_ago: 0, report, problem: None });
         self.node.view.send_replace(Arc::new(NodeView {
@@ -250,6 +260,8 @@ impl Agent {
             archive: self.archiving.status(),
             waiting_for: self.orders.removed.clone(),
             recovery: None,
+            has_lost_users: false,
+            shown_before: self.storage.shown().and_then(|shown| shown.lacking()),
         }));
     }
 }

@@ -1,6 +1,7 @@
 //! The roles that a node with data can have, each with the state that exists only in it.
 
 use tokio::time::Instant;
+use understudy_rules::health::slow_disk::SlowDiskWatch;
 use understudy_rules::health::tenure::Tenure;
 use understudy_types::TimelineId;
 
@@ -22,6 +23,7 @@ pub(super) struct Primary {
     pub sync: SyncListHandle,
     pub opened_at: Instant,
     pub tenure: Tenure,
+    pub disk: SlowDiskWatch,
 }
 
 impl Role {
@@ -64,4 +66,5 @@ pub(super) struct Attempts {
     pub failed_to_open: Option<TimelineId>,
     pub could_not_fetch: Option<TimelineId>,
     pub without_standbys: Option<TimelineId>,
+    pub slow_disk: Option<TimelineId>,
 }

@@ -26,7 +26,8 @@ use understudy_backup::seed::{SeedConfig, SeedHooks, Seeded, SeedingStatus, rece
 use understudy_engine::{Engine, Hold};
 use understudy_rules::health::assess::Assessment;
 use understudy_rules::health::observation::{SeedProgress, StreamState};
-use understudy_rules::members::seeding::{SeedAttempts, SeedStep};
+use understudy_rules::members::seeding::{SeedAttempts, SeedStep, has_healthy_source};
+use understudy_rules::reads::reading::is_consistent;
 use understudy_rules::settings::format_ms;
 use understudy_rules::state::ClusterState;
 use understudy_store::{RocksConfig, RocksStore, Store};
@@ -71,6 +72,8 @@ pub(super) struct Repair {
 struct Seeding {
     why: String,
     order: Option<Order>,
+    /// The seed only replaces unreadable data.
+    is_optional: bool,
     /// The source of the running attempt.
     source: Option<NodeId>,
     status: Option<watch::Receiver<SeedingStatus>>,
@@ -218,12 +221,14 @@ impl Repair {
         cluster: &ClusterState,
         now_ms: u64,
     ) {
+        let is_on_history = is_consistent(&cluster.timeline_history(), engine.visible().get());
         let data_source = node.upstream.data_source();
         // No other node must be seeded with data that is about to be replaced.
         node.upstream.set_data_source(None);
         self.seeding = Some(Seeding {
             why,
             order,
+            is_optional: engine.unreadable().is_some() && order.is_none() && !self.is_wal_gone && is_on_history,
             source: None,
             status: None,
             attempts: SeedAttempts::begin(now_ms),
@@ -247,6 +252,12 @@ impl Repair {
         tasks: &Tasks,
         now_ms: u64,
     ) {
+        // The source may turn out to be damaged, too. The node then works with its own data again.
+        if let Some(seeding) = self.seeding.as_ref().filter(|seeding| seeding.is_optional && seeding.source.is_none())
+            && !has_healthy_source(cluster, nodes, node.me.node_id)
+        {
+            seeding.cancel.cancel();
+        }
         self.cancel_outdated_seed(node, engine, cluster, now_ms);
         let Some(seeding) = &mut self.seeding else { return };
         if node.space.get().refuses_wal || seeding.source.is_some() || seeding.complete.is_some() {

@@ -48,6 +48,9 @@ struct State {
 /// commits in it.
 pub type SendObserver = Box<dyn Fn(NodeId, Range<Lsn>, Instant) -> Vec<Mark> + Send + Sync>;
 
+/// After this time, the next attempt of the standby ends a damaged segment.
+const SWITCH_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
+
 pub struct Upstream {
     state: Mutex<State>,
     serving_begins: watch::Sender<()>,
@@ -193,13 +196,18 @@ impl UpstreamHooks for Upstream {
             let state = self.state.lock();
             (state.data_source.clone(), state.served.as_ref().and_then(|served| served.sync.clone()))
         };
-        let (Some(DataSource { engine, .. }), Some(sync)) = (source, sync) else { return false };
-        if sync.status().counts_on(standby) {
+        let Some(DataSource { engine, .. }) = source else { return false };
+        if sync.is_none_or(|sync| sync.status().counts_on(standby)) {
+            engine.note_unreadable_wal(&format!("a standby needs WAL that is damaged at {at}"));
             return false;
         }
-        // A seed contains WAL only from the segment of its own position on.
+        // A seed contains WAL only from the segment of its own position on, so the damaged segment must end first.
         let (size, visible) = (engine.wal().segment_size(), engine.visible().get().lsn);
         if size.segment_of(at) >= size.segment_of(visible) {
+            if size.segment_of(at) == size.segment_of(engine.wal().end().lsn) {
+                let deadline = tokio::time::Instant::now() + SWITCH_TIMEOUT;
+                tokio::spawn(async move { engine.switch_segment(deadline).await });
+            }
             return false;
         }
         // After a flush of the store, the next recovery does not need the damaged WAL either.

@@ -7,9 +7,9 @@
 //! wal/damaged/            the damaged WAL, if wal/ is a link or a mount point; damaged/wal is then a link to it
 //! ```
 //!
-//! Damage that is found during a start is handled immediately. Damage that is found later (a read, a flush or a
-//! compaction finds a bad block) ends the process. The next start learns of it from `damage-found`, without reading the
-//! bad block again. This is a separate file, because the `promises` file may be written at the same moment.
+//! This is for data that cannot be used at all; a store with bad blocks stays open until a seed replaces it. Damage that
+//! is found during a start is handled immediately. If the engine fails on damage later, the process starts again, and
+//! learns of it from `damage-found`. This is a separate file, because `promises` may be written at the same moment.
 //!
 //! The node is persistently marked as damaged before its data is moved (INV-DURABLE). The only copy of the data is
 //! never moved: a node without other members refuses to start, and a node that alone has all acknowledged commits waits
@@ -23,7 +23,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use understudy_wal::files::{Files, RealFiles, read_file, replace_file};
-use understudy_wal::placement;
+use understudy_wal::{placement, small_file};
 
 use crate::directory::identity::DataDirError;
 use crate::directory::promises::Promises;
@@ -97,16 +97,12 @@ pub fn keep(data_dir: &Path, before: Promises, now: Promises) -> Result<(), Data
 /// The damage epoch of the data in `damaged/`; `None` if there is no data or an older version moved it there.
 fn set_aside_epoch(data_dir: &Path) -> Result<Option<u64>, DataDirError> {
     let path = damaged_dir(data_dir).join(EPOCH);
-    match fs::read_to_string(&path) {
-        Ok(text) => Ok(text.trim().parse().ok()),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(source) => Err(failed("read", &path)(source)),
-    }
+    Ok(small_file::read(&RealFiles, &path).map_err(failed("read", &path))?.intact())
 }
 
 fn write_epoch(dir: &Path, epoch: u64) -> Result<(), DataDirError> {
     let path = dir.join(EPOCH);
-    replace_file(&RealFiles, &path, format!("{epoch}\n").as_bytes()).map_err(failed("write", &path))
+    small_file::write(&RealFiles, &path, &epoch).map_err(failed("write", &path))
 }
 
 /// Deletes the store and the WAL, and keeps `damaged/`, which from now on belongs to `epoch`.
@@ -155,7 +151,7 @@ pub(super) fn sync(dir: &Path) -> Result<(), DataDirError> {
     File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed("sync", dir))
 }
 
-pub(super) fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> DataDirError {
+pub(crate) fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> DataDirError {
     let path = path.to_owned();
     move |source| DataDirError::Io { action, path, source }
 }

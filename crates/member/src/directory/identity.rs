@@ -18,15 +18,20 @@ use understudy_backup::restore::recovery::Recovery;
 use understudy_backup::restore::{self, RestoreError};
 use understudy_types::text::{KEEP_OLD_DIRECTORY, with_causes};
 use understudy_types::{NodeId, NodeName, SegmentSize, SystemId, run_blocking};
-use understudy_wal::files::{Files, RealFiles, read_file, replace_file};
+use understudy_wal::files::{Files, RealFiles};
 use understudy_wal::placement;
+use understudy_wal::small_file::{self, Found};
 
+use super::damage::failed;
 use super::{former, staging};
 
 /// An empty file in the directories that `understudy server --dev` has created.
 pub const DEV_MARKER: &str = "created-by-dev";
 /// The version of the data directory's layout. Directories with another version are refused.
 pub const FORMAT_VERSION: u32 = 1;
+/// The way out for a node that has the only copy of the data, and cannot start.
+pub(crate) const SALVAGE: &str =
+    "restore a backup, or load a new cluster from: understudy dump --salvage --data-dir DIR";
 const LOCK_MAX: Duration = Duration::from_secs(1);
 const LOCK_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -54,9 +59,10 @@ pub enum DataDirError {
     #[error("data directory {path} is in use by another server; stop that server, or choose another --data-dir")]
     Locked { path: PathBuf },
     #[error(
-        "cannot read the identity file {path}: {source}; if this is not a data directory of understudy, choose an empty one"
+        "cannot read the identity file {path}: {why}; put back a copy of it, or start with a new, empty data directory and \
+         run understudy members replace; {KEEP_OLD_DIRECTORY}; if no other member has the data, {SALVAGE}"
     )]
-    Malformed { path: PathBuf, source: serde_json::Error },
+    IdentityLost { path: PathBuf, why: String },
     #[error("data directory {path} is not empty and has no identity file; choose an empty directory")]
     Foreign { path: PathBuf },
     #[error(
@@ -80,15 +86,10 @@ pub enum DataDirError {
     )]
     OtherCluster { path: PathBuf, found: SystemId, expected: SystemId },
     #[error(
-        "cannot read {path}: {source}; this node must not run without knowing its promises: restore the file, or start \
-         with a new, empty data directory; {KEEP_OLD_DIRECTORY}"
+        "cannot read {path}: {why}; no other voter can tell this node its promises, so nothing was changed; to continue with \
+         its data as a new cluster, run: understudy recover"
     )]
-    MalformedPromises { path: PathBuf, source: serde_json::Error },
-    #[error(
-        "the file promises is missing in data directory {path}; this node must not run without knowing its promises: \
-         restore the file, or start with a new, empty data directory; {KEEP_OLD_DIRECTORY}"
-    )]
-    PromisesLost { path: PathBuf },
+    PromisesLost { path: PathBuf, why: String },
     #[error("data directory {path} contains an unfinished restore; run the same \"understudy restore\" command again")]
     UnfinishedRestore { path: PathBuf },
     #[error(transparent)]
@@ -122,6 +123,10 @@ pub fn random_u64() -> Result<u64, DataDirError> {
             return Ok(number);
         }
     }
+}
+
+fn identity_missing(dir: &Path) -> DataDirError {
+    DataDirError::IdentityLost { path: dir.join("identity"), why: "it is missing".to_owned() }
 }
 
 fn architecture() -> String {
@@ -182,8 +187,8 @@ impl DataDir {
         }
         let restored = new_cluster.as_ref().or(recovery.as_ref().map(Recovery::data));
         let restored_size = restored.map(|data| data.segment_size);
-        let mut identity = match read_file(files, &identity_path).map_err(io("read", &identity_path))? {
-            Some(bytes) => Self::check(path, &identity_path, &bytes, name)?,
+        let mut identity = match Self::read(files, path)? {
+            Some(identity) => Self::check(path, identity, name)?,
             None => Self::create(files, &identity_path, name, restored_size.unwrap_or(segment_size))?,
         };
         if identity.system_id == SystemId::default() {
@@ -197,11 +202,7 @@ impl DataDir {
 
     /// Locks the directory of a node that does not run. Fails if it has no identity.
     pub fn open_existing(path: &Path) -> Result<Self, DataDirError> {
-        let at = path.join("identity");
-        let io = |source| DataDirError::Io { action: "read", path: at.clone(), source };
-        let bytes = fs::read(&at).map_err(io)?;
-        let identity: Identity =
-            serde_json::from_slice(&bytes).map_err(|source| DataDirError::Malformed { path: at.clone(), source })?;
+        let identity = Self::read(&RealFiles, path)?.ok_or_else(|| identity_missing(path))?;
         Self::open(&RealFiles, path, &identity.name, identity.segment_size)
     }
 
@@ -226,6 +227,9 @@ impl DataDir {
     }
 
     fn refuse_foreign(path: &Path) -> Result<(), DataDirError> {
+        if path.join("promises").exists() {
+            return Err(identity_missing(path));
+        }
         let entries =
             fs::read_dir(path).map_err(|source| DataDirError::Io { action: "list", path: path.to_owned(), source })?;
         for entry in entries {
@@ -260,27 +264,28 @@ impl DataDir {
     }
 
     fn write(files: &dyn Files, at: &Path, identity: &Identity) -> Result<(), DataDirError> {
-        let text = serde_json::to_vec_pretty(identity).expect("an identity is plain data");
-        replace_file(files, at, &text).map_err(|source| DataDirError::Io {
-            action: "write",
-            path: at.to_owned(),
-            source,
-        })
+        small_file::write(files, at, identity).map_err(failed("write", at))
     }
 
-    fn check(path: &Path, at: &Path, bytes: &[u8], name: &NodeName) -> Result<Identity, DataDirError> {
-        let path = path.to_owned();
+    fn read(files: &dyn Files, dir: &Path) -> Result<Option<Identity>, DataDirError> {
+        let path = dir.join("identity");
+        let fields: serde_json::Value = match small_file::read(files, &path).map_err(failed("read", &path))? {
+            Found::Intact(fields) => fields,
+            Found::Missing => return Ok(None),
+            Found::Damaged(why) => return Err(DataDirError::IdentityLost { path, why }),
+        };
+
         // The version is parsed first, because the rest may differ in a later format.
-        #[derive(Deserialize)]
-        struct Version {
-            format_version: u32,
+        let lost = |error: serde_json::Error| DataDirError::IdentityLost { path: path.clone(), why: error.to_string() };
+        let found = u32::deserialize(&fields["format_version"]).map_err(lost)?;
+        if found != FORMAT_VERSION {
+            return Err(DataDirError::FormatVersion { path: dir.to_owned(), found, expected: FORMAT_VERSION });
         }
-        let malformed = |source| DataDirError::Malformed { path: at.to_owned(), source };
-        let version: Version = serde_json::from_slice(bytes).map_err(malformed)?;
-        if version.format_version != FORMAT_VERSION {
-            return Err(DataDirError::FormatVersion { path, found: version.format_version, expected: FORMAT_VERSION });
-        }
-        let identity: Identity = serde_json::from_slice(bytes).map_err(malformed)?;
+        Identity::deserialize(fields).map(Some).map_err(lost)
+    }
+
+    fn check(path: &Path, identity: Identity, name: &NodeName) -> Result<Identity, DataDirError> {
+        let path = path.to_owned();
         if identity.name != *name {
             return Err(DataDirError::OtherNode { path, found: identity.name, asked: name.clone() });
         }

@@ -4,7 +4,7 @@
 //! join the cluster (once) -> is the WAL still there, was damage found? -> open store and WAL, recover
 //!                                 | damaged
 //!                                 v
-//!      persist that the node does not count -> wait until another node has the data -> set it aside, open empty
+//!      wait until another node has the data -> persist that this one does not count -> set it aside, open empty
 //! ```
 
 mod joining;
@@ -20,10 +20,12 @@ use understudy_rules::state::ClusterState;
 use understudy_store::{RocksConfig, RocksStore};
 use understudy_types::text::with_causes;
 use understudy_types::{SegmentSize, SystemId, WatchExt, WatchReceiverExt, run_blocking};
+use understudy_wal::files::EIO_PAUSE;
 
 use crate::directory::damage;
 use crate::directory::identity::{DataDir, DataDirError};
 use crate::directory::promises::PromiseFile;
+use crate::directory::shown::Shown;
 use crate::error::NodeError;
 use crate::machine::Machine;
 use crate::node::NodeHandles;
@@ -48,7 +50,7 @@ impl DataOpener {
     }
 
     /// The directories of the data are watched until the guard is dropped. Returns `None` on a witness, once it is a member.
-    pub async fn open(&mut self, promises: &mut PromiseFile) -> Result<Option<(Data, DropGuard)>, NodeError> {
+    pub async fn open(&mut self, promises: &mut PromiseFile) -> Result<Option<(Data, Shown, DropGuard)>, NodeError> {
         if !self.has_joined {
             self.join_cluster().await?;
             self.has_joined = true;
@@ -62,24 +64,34 @@ impl DataOpener {
         let (files, dir) = (Arc::clone(&self.node.machine.files), path.to_owned());
         let mut opened = match run_blocking(move || damage::found(&*files, &dir)).await? {
             Some(found) => Err(NodeError::Damaged { path: path.to_owned(), found }),
-            None => self.try_open(&cluster).await,
+            None => match self.try_open(&cluster).await {
+                Err(error) if is_damage(&error) => {
+                    tokio::time::sleep(EIO_PAUSE).await;
+                    self.try_open(&cluster).await
+                }
+                opened => opened,
+            },
         };
+
+        let me = self.node.me.node_id;
         if let Err(error) = &opened
             && is_damage(error)
         {
+            if !cluster.members.iter().any(|(id, member)| *id != me && !member.witness) {
+                return Err(NodeError::Damaged { path: path.to_owned(), found: finding(error) });
+            }
+            self.wait_while_needed(&finding(error)).await?;
+
             // Persisted before any repair: earlier acknowledgements of this node no longer count.
             let before = promises.get();
             self.mark_damaged(promises).await?;
-            let me = self.node.me.node_id;
-            if cluster.members.iter().any(|(id, member)| *id != me && !member.witness) {
-                self.wait_while_needed(&with_causes(error)).await?;
-                tracing::error!(%error, kept_in = %damage::damaged_dir(path).display(),
-                    "the data of this node is damaged: it is set aside, and fetched again from another node");
-                let epoch = promises.get().damage_epoch;
-                set_aside(path, before.damaged.then_some(epoch), epoch).await?;
-                opened = self.try_open(&cluster).await;
-            }
+            tracing::error!(%error, kept_in = %damage::damaged_dir(path).display(),
+                "the data of this node is damaged: it is set aside, and fetched again from another node");
+            let epoch = promises.get().damage_epoch;
+            set_aside(path, before.damaged.then_some(epoch), epoch).await?;
+            opened = self.try_open(&cluster).await;
         }
+
         let opened = opened?;
         if !self.node.gate.check_wal(promises.get().damage_epoch, opened.engine.wal().end().lsn) {
             // Closing waits for the disk.
@@ -89,13 +101,16 @@ impl DataOpener {
         promise(promises, PromiseFile::record_wal_created).await?;
         let (node, parts) = (Arc::clone(&self.node), ["wal", "store"].map(|part| path.join(part)));
         let watching = run_blocking(move || node.paths.add(parts)).await;
-        Ok(Some((opened, watching)))
+        let shown = Shown::read(&self.node, &opened.engine).await;
+        Ok(Some((opened, shown, watching)))
     }
 
     /// Marks the node as damaged if its WAL existed and is missing now.
     async fn detect_lost_wal(&self, promises: &mut PromiseFile) -> Result<(), NodeError> {
         let watermark = self.data_dir.path().join("wal").join("watermark");
-        if promises.get().has_log && !tokio::fs::try_exists(&watermark).await.unwrap_or(false) {
+        if promises.get().has_log
+            && !tokio::fs::try_exists(&watermark).await.map_err(damage::failed("read", &watermark))?
+        {
             tracing::error!(path = %watermark.display(), "the wal of this node is gone: it counts as damaged until the cluster knows");
             self.mark_damaged(promises).await?;
         }
@@ -124,7 +139,8 @@ impl DataOpener {
             }
             if is_alone && !is_reported {
                 let path = self.data_dir.path().to_owned();
-                let why = NodeError::Damaged { path, found: found.to_owned() }.to_string();
+                let why = NodeError::Damaged { path, found: found.to_owned() };
+                let why = format!("{why}, or give up its last commits with: understudy failover --allow-data-loss");
                 tracing::error!(%why, "this node alone has everything that was acknowledged, and its data is damaged");
                 self.node.set_waiting_for(Some(why));
                 is_reported = true;
@@ -175,10 +191,14 @@ async fn promise(
     Ok(())
 }
 
+fn finding(error: &NodeError) -> String {
+    if let NodeError::Damaged { found, .. } = error { found.clone() } else { with_causes(error) }
+}
+
 fn is_damage(error: &NodeError) -> bool {
     match error {
         NodeError::Engine(error) => error.is_damage(),
-        NodeError::Store { source, .. } => source.is_damage(),
+        NodeError::Store { source, .. } => source.fault().is_some(),
         NodeError::Damaged { .. } => true,
         NodeError::DataDir(_)
         | NodeError::Raft(_)

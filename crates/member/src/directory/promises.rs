@@ -4,14 +4,17 @@
 //! binds the node after any crash. A node remains marked as damaged until Raft has recorded that it is not on the sync
 //! list. A restarted process assumes that the previous one granted a lease of the maximum length.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use understudy_rules::members::roster::Marks;
+use understudy_rules::state::ClusterState;
 use understudy_types::TimelineId;
-use understudy_wal::files::{Files, read_file, replace_file};
+use understudy_wal::files::Files;
+use understudy_wal::small_file::{self, Found};
 
+use crate::directory::damage::failed;
 use crate::directory::identity::DataDirError;
 
 /// The content of the `promises` file.
@@ -42,22 +45,22 @@ pub struct PromiseFile {
 }
 
 impl PromiseFile {
-    /// Reads the promises from the data directory `dir`. Creates the file if the directory has no data yet, because a
-    /// node without data has promised nothing. If there is data, a missing file was lost, and the node must not run.
-    pub fn open(files: Arc<dyn Files>, dir: &std::path::Path, has_data: bool) -> Result<Self, DataDirError> {
+    /// Reads the promises from the data directory `dir`. A missing file is created, unless the node `may_have_promised`
+    /// something.
+    pub fn open(files: Arc<dyn Files>, dir: &Path, may_have_promised: bool) -> Result<Self, DataDirError> {
         let path = dir.join("promises");
-        let io = |source| DataDirError::Io { action: "read", path: path.clone(), source };
-        let promises = match read_file(&*files, &path).map_err(io)? {
-            Some(bytes) => serde_json::from_slice(&bytes)
-                .map_err(|source| DataDirError::MalformedPromises { path: path.clone(), source })?,
-            None if has_data => return Err(DataDirError::PromisesLost { path: dir.to_owned() }),
-            None => {
+        match small_file::read(&*files, &path).map_err(failed("read", &path))? {
+            Found::Intact(promises) => Ok(Self { files, path, promises }),
+            Found::Damaged(why) if may_have_promised => Err(DataDirError::PromisesLost { path, why }),
+            Found::Missing if may_have_promised => {
+                Err(DataDirError::PromisesLost { path, why: "it is missing".to_owned() })
+            }
+            Found::Damaged(_) | Found::Missing => {
                 let file = Self { files, path, promises: Promises::default() };
                 file.write(Promises::default())?;
-                return Ok(file);
+                Ok(file)
             }
-        };
-        Ok(Self { files, path, promises })
+        }
     }
 
     /// The promises that are on disk.
@@ -74,9 +77,7 @@ impl PromiseFile {
     }
 
     fn write(&self, promises: Promises) -> Result<(), DataDirError> {
-        let text = serde_json::to_vec_pretty(&promises).expect("promises are plain data");
-        let failed = |source| DataDirError::Io { action: "write", path: self.path.clone(), source };
-        replace_file(&*self.files, &self.path, &text).map_err(failed)
+        small_file::write(&*self.files, &self.path, &promises).map_err(failed("write", &self.path))
     }
 
     /// Seals for `timeline`. A seal for a higher timeline remains.
@@ -90,13 +91,21 @@ impl PromiseFile {
         self.replace(Promises { damaged: true, damage_epoch, ..self.promises })
     }
 
-    /// After the disk has gone back: restores the seal for `fence`, and counts on from the revert and the damage epoch
-    /// that others have `known`. A node without data has none that could be damaged.
-    pub fn mark_reverted(&mut self, known: Marks, fence: TimelineId, has_data: bool) -> Result<(), DataDirError> {
-        let (damage_epoch, sealed) =
-            (self.promises.damage_epoch.max(known.damage_epoch) + 1, self.promises.sealed.max(fence));
-        let reverts = self.promises.reverts.max(known.reverts) + 1;
-        self.replace(Promises { damaged: has_data, reverts, damage_epoch, sealed, ..self.promises })
+    /// After the promises have gone back or were lost: assumes the highest seal and the longest lease that `cluster` allows,
+    /// and counts on from the damage epoch that others have `known`. A node without data has none that could be damaged.
+    pub fn assume_all(&mut self, known: Marks, cluster: &ClusterState, has_data: bool) -> Result<(), DataDirError> {
+        self.replace(Promises {
+            sealed: self.promises.sealed.max(cluster.fence()),
+            damaged: has_data,
+            damage_epoch: self.promises.damage_epoch.max(known.damage_epoch) + 1,
+            lease_ms: self.promises.lease_ms.max(cluster.settings.primary_timeout_ms),
+            ..self.promises
+        })
+    }
+
+    /// Declares that the marks of Raft and of the seal begin anew.
+    pub fn count_revert(&mut self, known: Marks) -> Result<(), DataDirError> {
+        self.replace(Promises { reverts: self.promises.reverts.max(known.reverts) + 1, ..self.promises })
     }
 
     /// Sets the maximum length of leases.
@@ -155,7 +164,7 @@ mod tests {
     fn an_unreadable_file_is_an_error() {
         let dir = tempfile::tempdir().expect("a directory");
         std::fs::write(dir.path().join("promises"), "{").expect("written");
-        assert!(PromiseFile::open(Arc::new(RealFiles), dir.path(), false).is_err());
+        assert!(PromiseFile::open(Arc::new(RealFiles), dir.path(), true).is_err());
     }
 
     #[test]
@@ -164,7 +173,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let open = |has_data| PromiseFile::open(Arc::new(RealFiles), dir.path(), has_data).map(|file| file.get());
         let Err(error) = open(true) else { panic!("the promises are unknown") };
-        assert!(error.to_string().contains("a new, empty data directory; keep the old directory"), "{error}");
+        assert!(error.to_string().contains("understudy recover"), "{error}");
         assert_eq!(open(false).expect("a new directory"), Promises::default());
         assert_eq!(open(true).expect("the file exists now"), Promises::default());
     }

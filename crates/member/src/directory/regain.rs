@@ -23,6 +23,7 @@ use understudy_raft::ProposeError;
 use understudy_rules::access::{Change, ChangeError, HostRule, Name, Secret};
 use understudy_rules::state::command::{Command, Outcome, Rejection};
 use understudy_types::{WatchExt, run_blocking};
+use understudy_wal::small_file;
 
 use super::identity::random_u64;
 use super::users::new_token_key;
@@ -83,8 +84,7 @@ fn read<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         file => file?.take(FILE_BYTES_MAX).read_to_end(&mut text)?,
     };
-    // The error of the parser may quote the hash.
-    serde_json::from_slice(&text).map(Some).map_err(|_| io::Error::other("the file is malformed"))
+    small_file::decode(&text).map(Some)
 }
 
 /// The side of the command. All methods block on IO.
@@ -136,7 +136,7 @@ impl Regain {
     /// Leaves the request for the server, in the place of an earlier one. `password` is a hash.
     pub fn submit(&self, password: Secret) -> Result<(), RegainError> {
         let request = Request { id: self.id, name: self.name.clone(), password, rule: self.rule.clone() };
-        let text = serde_json::to_vec(&request).expect("plain data");
+        let text = small_file::encode(&request);
         private::replace(&self.path(), &text, Some(self.owner)).map_err(failed(&self.path()))
     }
 
@@ -160,7 +160,7 @@ fn stage_of(dir: &Path, id: u64) -> Option<Stage> {
 }
 
 fn record(dir: &Path, id: u64, stage: Stage) -> io::Result<()> {
-    private::replace(&dir.join(RECORD), &serde_json::to_vec(&Record { id, stage }).expect("plain data"), None)
+    private::replace(&dir.join(RECORD), &small_file::encode(&Record { id, stage }), None)
 }
 
 /// The side of the server.

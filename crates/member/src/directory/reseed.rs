@@ -1,4 +1,5 @@
-//! Sets the old data aside after a seed that an operator has ordered (INV-REPAIR). All functions block on IO.
+//! Sets the old data aside after a seed that an operator has ordered, or that replaces a damaged store (INV-REPAIR).
+//! All functions block on IO.
 //!
 //! ```text
 //! seed/order    the seed carries out this order, and the old data is not set aside yet
@@ -11,8 +12,10 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 use understudy_backup::seed::swap::SEED_DIR;
+use understudy_store::marked_damage;
 use understudy_types::{Generation, SystemId};
-use understudy_wal::files::{RealFiles, read_file, replace_file};
+use understudy_wal::files::RealFiles;
+use understudy_wal::small_file;
 
 use crate::directory::damage::{self, failed, sync};
 use crate::directory::identity::DataDirError;
@@ -32,9 +35,9 @@ fn pending_file(data_dir: &Path) -> PathBuf {
     data_dir.join(SEED_DIR).join("order")
 }
 
+/// Without the file, an order is at worst carried out again.
 fn read(path: &Path) -> Result<Option<Order>, DataDirError> {
-    let Some(bytes) = read_file(&RealFiles, path).map_err(failed("read", path))? else { return Ok(None) };
-    serde_json::from_slice(&bytes).map_err(|error| failed("parse", path)(error.into()))
+    Ok(small_file::read(&RealFiles, path).map_err(failed("read", path))?.intact())
 }
 
 /// The last order that this node has carried out.
@@ -51,19 +54,22 @@ pub(crate) fn prepare(data_dir: &Path, order: Option<Order>) -> Result<(), DataD
             removed => removed.map_err(failed("remove", &path)),
         };
     };
-    let text = serde_json::to_vec(&order).expect("an order is plain data");
-    replace_file(&RealFiles, &path, &text).map_err(failed("write", &path))
+    small_file::write(&RealFiles, &path, &order).map_err(failed("write", &path))
 }
 
 /// Must be called when the seed is complete, before the swap. May be repeated after a crash at any point.
 pub(crate) fn set_old_data_aside(data_dir: &Path) -> Result<(), DataDirError> {
     let pending = pending_file(data_dir);
-    let Some(order) = read(&pending)? else { return Ok(()) };
-
+    let store = data_dir.join("store");
     damage::finish(data_dir)?;
-    if data_dir.join("store").exists() {
-        keep_earlier_copy(data_dir, order)?;
-        damage::set_aside(data_dir, None, order.damage_epoch)?;
+    if !pending.exists() {
+        return if marked_damage(&store).is_some() { damage::set_aside(data_dir, None, 0) } else { Ok(()) };
+    }
+
+    if store.exists() {
+        let damage_epoch = read(&pending)?.map_or(0, |order| order.damage_epoch);
+        keep_earlier_copy(data_dir, damage_epoch)?;
+        damage::set_aside(data_dir, None, damage_epoch)?;
     }
 
     fs::rename(&pending, data_dir.join(DONE)).map_err(failed("move", &pending))?;
@@ -72,7 +78,7 @@ pub(crate) fn set_old_data_aside(data_dir: &Path) -> Result<(), DataDirError> {
 }
 
 /// Renames `damaged/`, so that repeating the command does not destroy what the first one has kept.
-fn keep_earlier_copy(data_dir: &Path, order: Order) -> Result<(), DataDirError> {
+fn keep_earlier_copy(data_dir: &Path, mut number: u64) -> Result<(), DataDirError> {
     let earlier = damage::damaged_dir(data_dir);
     if !earlier.exists() {
         return Ok(());
@@ -84,7 +90,6 @@ fn keep_earlier_copy(data_dir: &Path, order: Order) -> Result<(), DataDirError> 
         fs::remove_file(&wal).map_err(failed("remove", &wal))?;
     }
 
-    let mut number = order.damage_epoch;
     while earlier.with_extension(number.to_string()).exists() {
         number += 1;
     }

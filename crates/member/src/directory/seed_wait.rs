@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 use tokio::task::JoinHandle;
 use understudy_rules::members::seeding::SeedDelay;
 use understudy_types::{Lsn, Position, TimelineId, run_blocking};
-use understudy_wal::files::{Files, read_file, replace_file};
+use understudy_wal::files::Files;
+use understudy_wal::small_file::{self, Found};
 
 const FILE_NAME: &str = "seed-wait";
 /// A restart repeats about this much of the wait at most.
@@ -36,15 +37,14 @@ impl SeedWait {
         let read = {
             let files = Arc::clone(&files);
             let path = path.clone();
-            move || read_file(&*files, &path)
+            move || small_file::read(&*files, &path)
         };
 
-        let text = run_blocking(read).await.ok().flatten().unwrap_or_default();
-        let delay = match serde_json::from_slice(&text) {
-            Ok(Stored { timeline, wal_end, waited_ms }) => {
+        let delay = match run_blocking(read).await.ok().and_then(Found::intact) {
+            Some(Stored { timeline, wal_end, waited_ms }) => {
                 SeedDelay::resume(Position::new(timeline, wal_end), waited_ms)
             }
-            Err(_) => SeedDelay::default(),
+            None => SeedDelay::default(),
         };
         Self { delay, files, path, save_at_ms: 0, saving: None }
     }
@@ -55,18 +55,17 @@ impl SeedWait {
 
         if left_ms > 0 && now_ms >= self.save_at_ms && self.saving.as_ref().is_none_or(JoinHandle::is_finished) {
             self.save_at_ms = now_ms + SAVE_INTERVAL_MS;
-            self.save(&Stored { timeline: wal_end.timeline, wal_end: wal_end.lsn, waited_ms: self.delay.waited_ms() });
+            self.save(Stored { timeline: wal_end.timeline, wal_end: wal_end.lsn, waited_ms: self.delay.waited_ms() });
         }
         left_ms
     }
 
-    fn save(&mut self, stored: &Stored) {
-        let text = serde_json::to_vec_pretty(stored).expect("the wait is plain data");
+    fn save(&mut self, stored: Stored) {
         let files = Arc::clone(&self.files);
         let path = self.path.clone();
 
         self.saving = Some(tokio::spawn(async move {
-            if let Err(error) = run_blocking(move || replace_file(&*files, &path, &text)).await {
+            if let Err(error) = run_blocking(move || small_file::write(&*files, &path, &stored)).await {
                 tracing::info!(%error, "cannot store the wait for a seed, so a restart prolongs it");
             }
         }));

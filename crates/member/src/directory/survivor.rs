@@ -16,10 +16,10 @@ use understudy_backup::repository::without_key;
 use understudy_backup::restore::{Leftovers, Reachable};
 use understudy_backup::seed::swap;
 use understudy_engine::{Engine, EngineConfig, RejoinError, SystemClock};
-use understudy_raft::read_state;
+use understudy_raft::{check_log, read_state};
 use understudy_rules::settings::Settings;
 use understudy_rules::state::{ClusterState, HistoryEntry, timeline_history};
-use understudy_store::{RocksConfig, RocksStore};
+use understudy_store::{RocksConfig, RocksStore, marked_damage};
 use understudy_types::{Lsn, NodeName, RevisionBump, SystemId, TimelineHistory, TimelineId, run_blocking};
 use understudy_wal::files::RealFiles;
 use understudy_wal::{OfflineLog, ReadOnlyFiles};
@@ -27,7 +27,7 @@ use understudy_wal::{OfflineLog, ReadOnlyFiles};
 pub use self::archive::ArchiveGain;
 use self::archive::OldArchive;
 use crate::directory::damage;
-use crate::directory::identity::{DataDir, DataDirError, Identity, random_u64};
+use crate::directory::identity::{DataDir, DataDirError, Identity, SALVAGE, random_u64};
 use crate::directory::promises::PromiseFile;
 use crate::error::NodeError;
 use crate::mesh::admission::Revert;
@@ -63,6 +63,14 @@ impl Survivor {
     /// Changes nothing. Blocks on IO.
     pub fn open(data_dir: &Path) -> Result<Self, NodeError> {
         let dir = DataDir::open_existing(data_dir)?;
+        let revert = Revert::read(data_dir, dir.identity().node_id)?;
+        if revert.as_ref().is_some_and(|revert| revert.has_lost_raft) {
+            let why = format!("it has lost its Raft log, and the users with it; recover another member, {SALVAGE}");
+            return Err(NodeError::Failed(why));
+        }
+        if dir.identity().system_id != SystemId::default() {
+            check_log(data_dir)?;
+        }
         let state = read_state(data_dir, dir.identity().node_id)?;
         if !state.members.contains_key(&dir.identity().node_id) {
             let why = format!("{} was not a member of a cluster", data_dir.display());
@@ -73,8 +81,8 @@ impl Survivor {
             Err(DataDirError::PromisesLost { .. }) => true,
             Err(error) => return Err(error.into()),
         };
-        let is_damaged = is_damaged || Revert::read(data_dir, dir.identity().node_id)?.is_some();
-        let damage = damage::found(&RealFiles, data_dir)?;
+        let is_damaged = is_damaged || revert.is_some();
+        let damage = damage::found(&RealFiles, data_dir)?.or_else(|| marked_damage(&data_dir.join("store")));
         Ok(Self { dir, state, is_damaged, damage })
     }
 
@@ -153,16 +161,9 @@ impl Survivor {
         let gain = archive.replay(&engine, &history).await;
         let end = engine.wal().end();
         history.retain(|entry| entry.switch.timeline <= end.timeline.max(self.state.timeline_history().latest()));
-        engine.advance_safe(end.lsn);
-        let (mut visible, mut failure) = (engine.visible(), engine.failure());
-        let why = tokio::select! {
-            _ = visible.wait_for(|visible| visible.lsn >= end.lsn) => None,
-            Ok(failed) = failure.wait_for(Option::is_some) => failed.as_ref().map(ToString::to_string),
-        };
-        if let Some(why) = why {
-            return Err(NodeError::Failed(why));
-        }
         let failed = |error: &dyn std::fmt::Display| NodeError::Failed(error.to_string());
+        let applying = engine.clone();
+        run_blocking(move || applying.apply_all()).await.map_err(|error| failed(&error))?;
         let last_time_us = engine.store().last_time_us().map_err(|error| failed(&error))?.unwrap_or_default();
         let (name, old) = (&identity.name, identity.system_id);
         let members = self.state.members.iter().map(|(id, member)| (*id, member.name.clone()));
@@ -184,7 +185,6 @@ impl Survivor {
         let (path, described) = (data_dir, new.clone());
         let leftovers = run_blocking(move || {
             engine.stop().map_err(|error| NodeError::Failed(error.to_string()))?;
-            // A read that finds damage fails the engine, so it comes after the last write.
             let leftovers = Leftovers::read(&engine).map_err(|error| error.to_string());
             drop(engine);
             swap::forget(&path)?;

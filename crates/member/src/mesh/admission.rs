@@ -30,8 +30,8 @@ use understudy_types::{NodeId, WatchExt, run_blocking};
 pub(crate) use self::files::{Revert, keep_marks, read_marks};
 pub use self::gate::Gate;
 pub(crate) use self::gate::{Objection, Sources, Standing};
-use crate::directory::damage;
 use crate::directory::promises::PromiseFile;
+use crate::directory::{amnesia, damage};
 use crate::error::NodeError;
 use crate::mesh::MeshEvent;
 use crate::mesh::bootstrap::identify_with;
@@ -141,7 +141,7 @@ async fn come_back(node: &NodeHandles, revert: Revert) -> Result<(), NodeError> 
     node.gate.set_standing(Standing::Reverted);
     save(node, revert.clone()).await?;
     tracing::error!(found = %revert.found,
-        "the data directory has gone back, probably to a snapshot; this node counts for nothing until it has caught up");
+        "the data directory has gone back, to a snapshot or by damage; this node counts for nothing until it has caught up");
     let report = |next: &str| {
         let why = format!("its data directory has gone back to an earlier state ({}); {next}", revert.found);
         if node.view.with(|view| view.waiting_for.as_ref() != Some(&why)) {
@@ -149,27 +149,35 @@ async fn come_back(node: &NodeHandles, revert: Revert) -> Result<(), NodeError> 
             node.set_waiting_for(Some(why));
         }
     };
+    let place = if revert.has_lost_raft { " on another member" } else { "" };
     let on_waiting = |missing: &BTreeSet<NodeId>| {
         let names: Vec<String> = missing.iter().map(|member| name_of(node, *member)).collect();
         let names = if names.is_empty() { "its members".to_owned() } else { names.join(", ") };
         report(&format!(
-            "it waits for {names}, to learn what it has forgotten; if a majority is lost permanently, run: understudy recover"
+            "it waits for {names}, to learn what it has forgotten; if a majority is lost permanently, run{place}: understudy recover"
         ));
     };
-    let addresses = node.config.initial_cluster.values().chain(&node.config.join).cloned().collect();
+    let config = node.config.clone();
+    let mut addresses = run_blocking(move || amnesia::other_voters(&config)).await;
+    addresses.extend(node.config.initial_cluster.values().chain(&node.config.join).cloned());
     node.control.recall(addresses, on_waiting).await?;
     report("it waits for the log of the Raft leader");
     node.gate.set_standing(Standing::CatchingUp);
     node.control.catch_up().await?;
 
+    ask_all(node).await;
+    let known = revert.known.max(node.gate.remembered());
     let applied = node.control.state().get();
     let recorded = applied.state.damage_epochs.get(&node.me.node_id).copied().unwrap_or_default();
     let (files, config) = (Arc::clone(&node.machine.files), node.config.clone());
     run_blocking(move || {
         let mut promises = PromiseFile::open(files, &config.data_dir, true)?;
         let before = promises.get();
-        let known = Marks { damage_epoch: revert.known.damage_epoch.max(recorded), ..revert.known };
-        promises.mark_reverted(known, applied.state.fence(), !config.witness)?;
+        let known = Marks { damage_epoch: known.damage_epoch.max(recorded), ..known };
+        if !revert.has_promises || (before.reverts, before.sealed) < (known.reverts, known.sealed) {
+            promises.assume_all(known, &applied.state, !config.witness)?;
+        }
+        promises.count_revert(known)?;
         damage::keep(&config.data_dir, before, promises.get())?;
         Revert::forget(&config.data_dir)
     })

@@ -176,6 +176,9 @@ fn health_to_wire(health: &HealthReport) -> internal::HealthReport {
         directory_gone: health.directory_gone,
         has_copy: health.has_copy,
         without_standbys: health.without_standbys.map(TimelineId::get),
+        unreadable: health.unreadable.clone(),
+        flush_ms: health.flush_ms,
+        slow_disk: health.slow_disk.map(TimelineId::get),
     }
 }
 
@@ -197,6 +200,9 @@ fn health_from_wire(health: internal::HealthReport) -> HealthReport {
         directory_gone: health.directory_gone,
         has_copy: health.has_copy,
         without_standbys: health.without_standbys.map(TimelineId::new),
+        unreadable: health.unreadable,
+        flush_ms: health.flush_ms,
+        slow_disk: health.slow_disk.map(TimelineId::new),
     }
 }
 

@@ -107,10 +107,6 @@ pub(super) async fn start_raft(
     let path = config.data_dir.join("raft");
     private::restrict(&path).map_err(|source| DataDirError::Io { action: "protect", path, source })?;
     let is_new = data_dir.identity().system_id == SystemId::default();
-    if control.is_pristine() && !is_new {
-        // Its votes are gone: under this id it could vote twice.
-        return Err(NodeError::RaftLogLost { path: config.data_dir.clone() });
-    }
     let access = control.state().with(|applied| Arc::clone(&applied.state.access));
     let admin = config.initial_admin.as_ref().filter(|_| is_new);
     config.exposure.check(tls_mode(dialer), &Arc::unwrap_or_clone(access).with_admin(admin))?;

@@ -8,6 +8,7 @@
 //! | state | plan |
 //! |---|---|
 //! | the leader's own disk hangs | transfer Raft leadership, and nothing else |
+//! | a member has sealed a timeline that Raft has not recorded | BeginElection above that seal |
 //! | no timeline yet | BeginElection 1, when reports of a majority of voters arrive |
 //! | no election, the primary has failed ([`Suspicion`]) | BeginElection |
 //! | the same, but automatic failover is off | nothing; a restarted primary is promoted again |
@@ -24,7 +25,7 @@ mod replace;
 mod suspect;
 mod version;
 
-use understudy_types::NodeId;
+use understudy_types::{Feature, NodeId, TimelineId};
 
 pub use self::leadership::is_fit_to_lead;
 pub use self::suspect::{OPEN_MS_MAX, Suspicion, suspect};
@@ -66,6 +67,9 @@ pub fn plan(state: &ClusterState, nodes: &Assessment, leading_ms: u64, unix_time
     if let Some(to) = leadership::leader_with_working_disk(state, nodes) {
         return Plan { transfer_leadership_to: Some(to), ..Plan::default() };
     }
+    if let Some(command) = overtake_stray_seal(state, nodes) {
+        return Plan { command: Some(command), ..Plan::default() };
+    }
     if state.election.is_some() {
         return election(state, nodes, unix_time_ms);
     }
@@ -77,11 +81,16 @@ pub fn plan(state: &ClusterState, nodes: &Assessment, leading_ms: u64, unix_time
         if is_paused && !goes_on {
             return Plan { suspended: Some(suspicion), ..Plan::default() };
         }
+        let preferred = if let Suspicion::Handicapped { handicap, .. } = suspicion {
+            replace::relief(state, nodes, handicap)
+        } else {
+            last.filter(|_| is_paused)
+        };
         let command = Command::BeginElection {
             generation: state.generation,
             timeline: state.timeline().next(),
             reason: suspicion.to_string(),
-            preferred: last.filter(|_| is_paused),
+            preferred,
         };
         return Plan { command: Some(command), ..Plan::default() };
     }
@@ -90,6 +99,29 @@ pub fn plan(state: &ClusterState, nodes: &Assessment, leading_ms: u64, unix_time
         transfer_leadership_to: leadership::better_leader(state, nodes, leading_ms),
         ..Plan::default()
     }
+}
+
+/// All nodes adopt a seal that they hear of, also one from a damaged file of an earlier release, and then act for no lower
+/// timeline. If the leader merely has not applied the election yet, Raft rejects the command as stale.
+fn overtake_stray_seal(state: &ClusterState, nodes: &Assessment) -> Option<Command> {
+    let reports = || state.members.keys().filter_map(|node| Some(&nodes.running(*node)?.report));
+    let sealed = reports().filter_map(|report| Some(report.seal?.timeline)).max()?;
+    // Then Raft has forgotten a real timeline, and its sync list is out of date.
+    let is_state_old = reports().any(|it| it.wal.end.timeline > state.timeline() || it.generation > state.generation);
+    if sealed <= state.fence() || is_state_old {
+        return None;
+    }
+    if state.version.check(Feature::SkippedTimelines).is_err() {
+        return version::raise_version(state, nodes);
+    }
+
+    let last = state.primary().map(|primary| primary.node);
+    Some(Command::BeginElection {
+        generation: state.generation,
+        timeline: TimelineId::new(sealed.get().checked_add(1)?),
+        reason: format!("a member has sealed timeline {sealed}, for which there was no election"),
+        preferred: last.filter(|last| state.members.get(last).is_some_and(Member::is_eligible)),
+    })
 }
 
 /// Whether the election still waits for a seal that it could do without.

@@ -20,6 +20,7 @@
 //! | another node was promoted | | Follow |
 //! | no election | has applied WAL that is not on the history | Seed |
 //! | orders a seed of the node, which is off the sync list | has not had that seed | Seed |
+//! | the node is off the sync list | has unreadable data, and another node is healthy | Seed |
 //! | any | is being seeded or out of service | Seal, but nothing else |
 //!
 //! The seal always comes first. A node that follows timeline T has promised on disk never to acknowledge anything below
@@ -39,6 +40,7 @@
 
 use understudy_types::{Generation, Incarnation, Lsn, NodeId, Position, TimelineHistory, TimelineId};
 
+use crate::health::assess::Handicap;
 use crate::health::observation::{FetchOrder, NodeRole};
 use crate::state::command::still_counted;
 use crate::state::{ClusterState, HistoryEntry};
@@ -77,6 +79,8 @@ pub struct NodeState {
     pub wal_gone: bool,
     /// The cluster state orders a seed that this node has not had yet ([`crate::members::reseed`]).
     pub owes_reseed: bool,
+    /// Some of its data is unreadable, and a healthy member can give it a copy.
+    pub can_replace_unreadable: bool,
     /// Why the node is out of service: it is being seeded or needs repair. `None` if it is in service.
     pub stays_out: Option<String>,
     /// The disk is nearly full or hangs, so a primary should not wait for this node ([`crate::resources::disk`]).
@@ -252,9 +256,9 @@ fn follow(node: &NodeState, state: &ClusterState, promoted: &HistoryEntry) -> Op
     if node.disk_refuses_wal {
         return stop_following(node);
     }
-    if node.owes_reseed && still_counted(state, node.me).is_none() {
-        return stop_following(node)
-            .or_else(|| Some(NodeAction::Seed { why: "an operator has ordered it".to_owned() }));
+    if (node.owes_reseed || node.can_replace_unreadable) && still_counted(state, node.me).is_none() {
+        let why = if node.owes_reseed { "an operator has ordered it" } else { Handicap::Unreadable.summary() };
+        return stop_following(node).or_else(|| Some(NodeAction::Seed { why: why.to_owned() }));
     }
     let following = Following { primary: promoted.node, timeline: promoted.switch.timeline };
     if node.following == Some(following) && !node.wal_gone {

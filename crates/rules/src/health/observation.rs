@@ -70,7 +70,7 @@ pub struct NodeReport {
     /// than that ago ([`crate::reads::confirm::Confirmation::is_confirmed`]). Always true for other nodes.
     pub confirmed: bool,
     /// The node was started with `no_sync`, so the primary keeps it off the sync list. Its tag in the cluster state
-    /// changes afterwards ([`crate::state::command::Command::Retag`]).
+    /// changes afterwards ([`crate::state::command::Command::Retag`]). Also set while the node waits to replace unreadable data.
     pub no_sync: bool,
     /// Set after the node sealed for an election: it acknowledges nothing below this timeline (INV-FENCED).
     pub seal: Option<Seal>,
@@ -111,6 +111,7 @@ impl NodeReport {
             || old.health.without_standbys != self.health.without_standbys
             || old.health.could_not_fetch != self.health.could_not_fetch
             || old.health.stays_out != self.health.stays_out
+            || old.health.unreadable != self.health.unreadable
             || old.health.directory_gone != self.health.directory_gone
             || old.wal.needed_from != self.wal.needed_from
             || old.peers.raft_leader != self.peers.raft_leader
@@ -192,6 +193,12 @@ pub struct HealthReport {
     pub has_copy: bool,
     /// The last timeline on which commits waited for long, because too few standbys had a stream from this primary.
     pub without_standbys: Option<TimelineId>,
+    /// What the node cannot read. It works with the rest, and its WAL still counts.
+    pub unreadable: Option<String>,
+    /// The median duration of the last flushes of the WAL; `None` until there were several.
+    pub flush_ms: Option<u64>,
+    /// The last timeline of this primary, if its disk was [too slow](crate::health::slow_disk) at the end.
+    pub slow_disk: Option<TimelineId>,
 }
 
 /// The state of a replication stream, like `pg_stat_replication.state`.

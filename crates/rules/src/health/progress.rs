@@ -1,7 +1,7 @@
 //! Health is progress: a part of a node is healthy when it has recently done its work, not when it has returned no error.
 
 /// The longest time between two checks that counts, in milliseconds, so that a paused process does not report a stall.
-const CHECK_INTERVAL_MS_MAX: u64 = 100;
+pub(super) const CHECK_INTERVAL_MS_MAX: u64 = 100;
 
 /// Measures how long work has been waiting without any progress, such as WAL that is not flushed. A thread that hangs cannot
 /// report this, so another one has to check regularly.

@@ -15,7 +15,7 @@
 //! No invariant depends on this module. It only lets an election begin sooner, and an election is safe at any time.
 //! Confirmations, read leases, seals and the sync list use the fixed settings.
 
-use understudy_types::{DurabilityLevel, SyncMode};
+use understudy_types::SyncMode;
 
 use crate::failover::election::after_failure;
 use crate::health::assess::{Assessment, Health, Liveness};
@@ -39,9 +39,8 @@ const MISTAKE_FADES_MS: u64 = 30 * 60_000;
 ///
 /// Where a failover loses acknowledged commits, a wrong suspicion costs more than a pause, so the timeout is not shortened.
 pub fn timeout_ms_min(settings: &Settings) -> Option<u64> {
-    let may_lose_commits = settings.sync_mode == SyncMode::Async
-        || matches!(settings.default_durability, DurabilityLevel::Off | DurabilityLevel::Local);
-    (settings.adaptive_timeout && !may_lose_commits).then(|| TIMEOUT_MS_MIN.max(settings.primary_timeout_ms / 4))
+    (settings.adaptive_timeout && !settings.may_lose_commits())
+        .then(|| TIMEOUT_MS_MIN.max(settings.primary_timeout_ms / 4))
 }
 
 /// Whether an election before `primary_timeout` could end without the primary. Otherwise it would only prolong the pause.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use understudy_types::{NodeId, Position};
 
-use crate::health::assess::{Assessment, Health};
+use crate::health::assess::{Assessment, Handicap, Health};
 use crate::health::observation::{NodeRole, StreamState};
 use crate::state::{ClusterState, Member};
 
@@ -50,6 +50,30 @@ impl SeedDelay {
     }
 }
 
+/// Whether a member whose data is in no doubt could seed `node` now.
+pub fn has_healthy_source(state: &ClusterState, nodes: &Assessment, node: NodeId) -> bool {
+    sources(state, nodes, node).any(|(id, health)| !health.has(Handicap::Unreadable) && !state.doubts_data_of(id))
+}
+
+fn sources<'a>(
+    state: &ClusterState,
+    nodes: &'a Assessment,
+    node: NodeId,
+) -> impl Iterator<Item = (NodeId, &'a Health)> {
+    nodes.all_running().filter(move |(source, health)| {
+        let report = &health.report;
+        let is_current = report.role == NodeRole::Primary || report.stream_state == StreamState::Streaming;
+        let has_wal = report.timeline == state.timeline() && health.gravest(|effects| effects.no_wal).is_none();
+        is_current && has_wal && may_seed(state, *source, node)
+    })
+}
+
+fn may_seed(state: &ClusterState, source: NodeId, node: NodeId) -> bool {
+    let is_allowed = state.reseed_of(node).is_none_or(|order| order.sources.contains(&source));
+    // The other nodes may not have the WAL that follows the data of a delayed standby.
+    source != node && !state.is_delayed(source) && is_allowed
+}
+
 /// What a node that needs a seed does next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SeedStep {
@@ -80,21 +104,14 @@ impl SeedAttempts {
         if now_ms < self.retry_at_ms {
             return SeedStep::Wait;
         }
-        let has_data = |health: &Health| {
-            let report = &health.report;
-            let is_current = report.role == NodeRole::Primary || report.stream_state == StreamState::Streaming;
-            is_current && report.timeline == state.timeline() && health.gravest(|effects| effects.no_wal).is_none()
-        };
-        let is_allowed = |node| state.reseed_of(nodes.me).is_none_or(|order| order.sources.contains(&node));
-        // The other nodes may not have the WAL that follows the data of a delayed standby.
-        let is_source = |node: NodeId| node != nodes.me && !state.is_delayed(node) && is_allowed(node);
-        let sources = nodes.all_running().filter(|(node, health)| is_source(*node) && has_data(health));
-        let ranked = sources.map(|(node, health)| {
-            (state.doubts_data_of(node), self.rounds(node), health.report.role == NodeRole::Primary, node)
+        let is_unreadable = |node| nodes.of(node).is_some_and(|health| health.has(Handicap::Unreadable));
+        let ranked = sources(state, nodes, nodes.me).map(|(node, health)| {
+            let doubts = (state.doubts_data_of(node), is_unreadable(node));
+            (doubts, self.rounds(node), health.report.role == NodeRole::Primary, node)
         });
         let Some((_, _, is_primary, source)) = ranked.min() else { return SeedStep::NoSource };
         let may_appear = |(node, member): (&NodeId, &Member)| {
-            is_source(*node) && *node != source && !member.witness && self.rounds(*node) == 0
+            may_seed(state, *node, nodes.me) && *node != source && !member.witness && self.rounds(*node) == 0
         };
         let is_early = now_ms.saturating_sub(self.began_ms) < STANDBY_GRACE_MS;
         if is_primary && is_early && state.members.iter().any(may_appear) {

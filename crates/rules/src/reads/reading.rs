@@ -56,6 +56,16 @@ pub fn is_consistent(history: &TimelineHistory, visible: Position) -> bool {
     history.position(visible) == visible.lsn
 }
 
+/// Why a node that shows everything up to `visible` answers no read without a position. Probes ask this, too.
+pub fn refusal(history: &TimelineHistory, visible: Position) -> Option<String> {
+    if visible.timeline == TimelineId::NONE {
+        // It would answer that existing keys do not exist.
+        return Some("it has not received any data yet".to_owned());
+    }
+    (!is_consistent(history, visible))
+        .then(|| format!("its data, up to {visible}, is not on the history of the cluster"))
+}
+
 /// Judges a read that requires the position `required`, on a node that knows `history` and shows everything up to
 /// `visible`. Timeline zero requires nothing: it is the position of a cluster without any commit.
 pub fn judge(history: &TimelineHistory, visible: Position, required: Position) -> Verdict {

@@ -65,7 +65,7 @@ const fn standby_row(name: &'static str, kind: Kind, doc: &'static str) -> Setti
 }
 
 /// All settings, in display order.
-pub const SETTINGS: [Setting; 38] = [
+pub const SETTINGS: [Setting; 39] = [
     row(
         "synchronous_standby_names",
         Kind::StandbyNames,
@@ -135,6 +135,16 @@ pub const SETTINGS: [Setting; 38] = [
             Takes::AtOnce,
             "Whether the cluster replaces a failed primary automatically; while it is off, a primary that has crashed \
              continues after its restart, and only an operator can promote another node",
+        )
+    },
+    Setting {
+        feature: Some(Feature::SlowDiskFailover),
+        ..row(
+            "slow_disk_failover",
+            switch!(slow_disk_failover),
+            Takes::AtOnce,
+            "Whether a standby takes over when the primary's flushes have taken at least 200ms, and ten times as long as \
+             its own, for 20s; never if a failover may lose commits, or while automatic_failover is off",
         )
     },
     row(

@@ -178,6 +178,7 @@ impl Node {
     pub fn node_state(&self) -> NodeState {
         NodeState {
             owes_reseed: false,
+            can_replace_unreadable: false,
             me: self.id,
             incarnation: self.incarnation,
             role: self.role(),

@@ -72,3 +72,8 @@ fn a_primary_without_streams_that_cannot_change_the_sync_list_is_replaced() {
 fn a_standby_disconnects_although_an_action_hangs_on_its_disk() {
     play(Scene::ActionOnHungDisk);
 }
+
+#[test]
+fn a_witness_that_has_lost_raft_entries_elects_no_standby_that_lags() {
+    play(Scene::ForgetfulWitness);
+}

@@ -74,8 +74,9 @@ impl RocksConfig {
 
 pub(super) fn database(config: &RocksConfig) -> Options {
     let mut options = Options::default();
-    options.create_if_missing(true);
-    options.create_missing_column_families(true);
+    let is_new = !super::damage::has_tables(&config.dir);
+    options.create_if_missing(is_new);
+    options.create_missing_column_families(is_new);
     options.set_atomic_flush(true);
     options.set_db_write_buffer_size(config.write_buffer_bytes);
     options.set_max_open_files(OPEN_FILES_MAX);
@@ -100,7 +101,9 @@ pub(super) fn column_families(
     blocks: &BlockCache,
     shared: &Arc<Shared>,
 ) -> Vec<ColumnFamilyDescriptor> {
+    let is_damaged = super::marked_damage(&config.dir).is_some();
     let with_memtable = |mut options: Options| {
+        options.set_disable_auto_compactions(is_damaged);
         options.set_write_buffer_size(usize::try_from(sizes.memtable_bytes).expect("at most the configured size"));
         options
     };

@@ -5,7 +5,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use understudy_store::{RocksStore, Store, StoreError};
+use understudy_store::{RocksConfig, RocksStore, Store, StoreError};
 use understudy_types::Lsn;
 
 use crate::common::*;
@@ -87,4 +87,23 @@ fn an_io_error_is_not_damage() {
     let nowhere = dir.path().join("no/such/directory/checkpoint");
     let error = store.checkpoint(&nowhere).unwrap_err();
     assert!(!error.is_damage(), "{error:?}");
+}
+
+#[test]
+fn a_missing_file_is_damage_and_costs_no_other_file() {
+    for lost in ["CURRENT", "MANIFEST", ".sst"] {
+        let dir = tempfile::tempdir().unwrap();
+        drop(filled(dir.path()));
+        let named = |part: &str| -> Vec<_> {
+            let paths = std::fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().path());
+            paths.filter(|path| path.to_string_lossy().contains(part)).collect()
+        };
+        understudy_store::check_files(dir.path(), || false).unwrap();
+        std::fs::remove_file(&named(lost)[0]).unwrap();
+        let tables = named(".sst").len();
+
+        let error = RocksStore::open(&RocksConfig::new(dir.path(), SYSTEM)).unwrap_err();
+        assert!(error.is_damage(), "{error:?}");
+        assert_eq!(named(".sst").len(), tables, "{lost}");
+    }
 }

@@ -40,6 +40,8 @@ pub enum Part {
     Seeds,
     /// Upgrades from the releases before the last one.
     Releases,
+    /// Each fault in each kind of file.
+    Damage,
     /// All steps of the chart on a kubelet.
     Kubernetes,
     /// Compose on an image that is built from source.
@@ -55,6 +57,7 @@ impl Part {
         match self {
             Self::Seeds => "test(seeds::long::)",
             Self::Releases => "test(update::long::)",
+            Self::Damage => "test(each_file::long::)",
             Self::Kubernetes => "test(chart::long::)",
             Self::Compose => "test(compose::long::)",
         }

@@ -59,11 +59,13 @@ async fn refuses_the_directory_of_another_node_cluster_or_version() {
 
     let path = dir.path().join("identity");
     let text = fs::read_to_string(&path).expect("text").replace("\"format_version\": 1", "\"format_version\": 99");
-    fs::write(&path, text).expect("written");
+    fs::write(&path, &text).expect("written");
+    assert!(matches!(open(dir.path(), "n1"), Err(DataDirError::IdentityLost { .. })), "the checksum is wrong");
+    fs::write(&path, text.trim_end()).expect("written");
     let error = open(dir.path(), "n1").expect_err("another version");
     assert!(matches!(error, DataDirError::FormatVersion { found: 99, expected: FORMAT_VERSION, .. }), "{error}");
     fs::write(&path, "nonsense").expect("written");
-    assert!(matches!(open(dir.path(), "n1"), Err(DataDirError::Malformed { .. })));
+    assert!(matches!(open(dir.path(), "n1"), Err(DataDirError::IdentityLost { .. })));
 }
 
 #[test]

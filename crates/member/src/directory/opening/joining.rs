@@ -11,7 +11,7 @@ use understudy_types::{SegmentSize, SystemId, WatchExt};
 use super::DataOpener;
 use crate::agent::tags;
 use crate::directory::identity::random_u64;
-use crate::directory::{regain, users};
+use crate::directory::{amnesia, regain, users};
 use crate::error::NodeError;
 use crate::mesh::bootstrap::{Founder, Founding, runs_at};
 use crate::mesh::{bootstrap, join, strangers};
@@ -47,6 +47,7 @@ impl DataOpener {
             tags::keep(node.control.clone(), node.me.node_id, node.tags.subscribe(), node.stop_serving.clone());
         tokio::spawn(keeping);
         tokio::spawn(node.stop.clone().run_until_cancelled_owned(strangers::report(Arc::clone(node))));
+        tokio::spawn(node.stop_serving.clone().run_until_cancelled_owned(amnesia::keep_peers(Arc::clone(node))));
         users::warn_if_still_open(node);
         tokio::spawn(regain::serve(Arc::clone(node)));
         if !config.witness {

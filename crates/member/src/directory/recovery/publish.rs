@@ -91,7 +91,7 @@ impl NodeHandles {
                 safe_lsn: engine.safe().get(),
                 ..WalReport::default()
             },
-            health: HealthReport { space, apply_stuck_ms, ..HealthReport::default() },
+            health: HealthReport { space, apply_stuck_ms, unreadable: engine.unreadable(), ..HealthReport::default() },
             facts: crate::facts::own(self, &self.view.get().cluster, None, None),
             ..NodeReport::default()
         };

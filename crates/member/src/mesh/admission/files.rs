@@ -1,18 +1,20 @@
 //! The files `reverted` and `marks` in the data directory.
 
 use std::collections::BTreeMap;
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
-use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 use understudy_rules::members::roster::Marks;
 use understudy_types::{NodeId, run_blocking};
-use understudy_wal::files::{Files, RealFiles, read_file, replace_file};
+use understudy_wal::files::{Files, RealFiles};
+use understudy_wal::small_file::{self, Found};
 
 use super::Gate;
+use crate::directory::damage::failed;
 use crate::directory::identity::DataDirError;
 
 const REVERTED: &str = "reverted";
@@ -21,7 +23,7 @@ const MARKS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The finding that a data directory has gone back. It stays on disk until the node has caught up with Raft, because the
 /// member that noticed it may be gone after a restart.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub(crate) struct Revert {
     /// `understudy recover` gives the directory a new id, to which the finding does not apply.
     pub node: NodeId,
@@ -29,22 +31,30 @@ pub(crate) struct Revert {
     pub known: Marks,
     /// What is missing. Only displayed.
     pub found: String,
+    /// The Raft log was set aside, and the users with it.
+    #[serde(default)]
+    pub has_lost_raft: bool,
+    /// Nothing but the Raft log was lost, so the promises hold and the WAL counts.
+    #[serde(default)]
+    pub has_promises: bool,
 }
 
 impl Revert {
     /// Blocks on IO.
     pub(crate) fn read(data_dir: &Path, node: NodeId) -> Result<Option<Self>, DataDirError> {
         let path = data_dir.join(REVERTED);
-        let Some(bytes) = read_file(&RealFiles, &path).map_err(failed("read", &path))? else { return Ok(None) };
-        // A damaged file still says that there was a finding.
-        let unreadable = |_| Self { node, known: Marks::default(), found: "the details are unreadable".to_owned() };
-        Ok(Some(serde_json::from_slice(&bytes).unwrap_or_else(unreadable)).filter(|revert| revert.node == node))
+        Ok(match small_file::read::<Self>(&RealFiles, &path).map_err(failed("read", &path))? {
+            Found::Intact(revert) => Some(revert).filter(|revert| revert.node == node),
+            Found::Missing => None,
+            // It still says that there was a finding.
+            Found::Damaged(_) => Some(Self { node, found: "the details are unreadable".to_owned(), ..Self::default() }),
+        })
     }
 
     /// Blocks on IO.
-    pub(super) fn write(&self, files: &dyn Files, data_dir: &Path) -> Result<(), DataDirError> {
-        let (path, text) = (data_dir.join(REVERTED), serde_json::to_vec_pretty(self).expect("plain data"));
-        replace_file(files, &path, &text).map_err(failed("write", &path))
+    pub(crate) fn write(&self, files: &dyn Files, data_dir: &Path) -> Result<(), DataDirError> {
+        let path = data_dir.join(REVERTED);
+        small_file::write(files, &path, self).map_err(failed("write", &path))
     }
 
     /// Blocks on IO.
@@ -54,15 +64,9 @@ impl Revert {
     }
 }
 
-fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> DataDirError {
-    let path = path.to_owned();
-    move |source| DataDirError::Io { action, path, source }
-}
-
 /// The marks of the other members, as an earlier process knew them. Without a readable file, none are known. Blocks on IO.
 pub(crate) fn read_marks(data_dir: &Path) -> BTreeMap<NodeId, Marks> {
-    let bytes = fs::read(data_dir.join(MARKS)).unwrap_or_default();
-    serde_json::from_slice(&bytes).unwrap_or_default()
+    small_file::read(&RealFiles, &data_dir.join(MARKS)).ok().and_then(Found::intact).unwrap_or_default()
 }
 
 /// Writes the marks of the other members whenever they have changed, so that a revert is also noticed after all nodes have
@@ -74,7 +78,7 @@ pub(crate) async fn keep_marks(gate: Arc<Gate>, data_dir: PathBuf, stop: Cancell
         if marks == written {
             continue;
         }
-        let (path, text) = (data_dir.join(MARKS), serde_json::to_vec(&marks).expect("plain data"));
+        let (path, text) = (data_dir.join(MARKS), small_file::encode(&marks));
         let new = path.with_extension("tmp");
         match run_blocking(move || fs::write(&new, text).and_then(|()| fs::rename(&new, &path))).await {
             Ok(()) => written = marks,
@@ -95,6 +99,7 @@ mod tests {
             node: NodeId::new(1),
             known: Marks { reverts: 4, ..Marks::default() },
             found: "something".to_owned(),
+            ..Revert::default()
         };
         revert.write(&RealFiles, dir.path()).expect("written");
         assert_eq!((read(1), read(2)), (Some(revert), None));

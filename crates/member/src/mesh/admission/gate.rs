@@ -131,6 +131,11 @@ impl Gate {
         state.standing == Standing::Admitted
     }
 
+    /// The most that other members remember of this one.
+    pub(crate) fn remembered(&self) -> Marks {
+        self.state.lock().remembered
+    }
+
     pub(crate) fn forget_rival(&self) {
         self.state.lock().rival_heard_by.clear();
     }
@@ -161,8 +166,10 @@ impl Gate {
     pub(crate) fn marks_of_members(&self) -> BTreeMap<NodeId, Marks> {
         let Some(applied) = self.sources.get().map(|sources| sources.applied.get()) else { return BTreeMap::new() };
         let mut state = self.state.lock();
-        state.roster.retain(|node| applied.state.members.contains_key(&node));
-        state.met.retain(|node| applied.state.members.contains_key(node));
+        // A node that has lost its Raft log does not know the members yet.
+        let may_be_member = |node| !applied.state.is_bootstrapped() || applied.state.members.contains_key(&node);
+        state.roster.retain(may_be_member);
+        state.met.retain(|node| may_be_member(*node));
         state.roster.marks().filter(|(_, marks)| *marks != Marks::default()).collect()
     }
 
@@ -295,7 +302,7 @@ impl Gate {
         let patience_ms = if state.standing == Standing::Admitted { PREDECESSOR_MS_MAX } else { 0 };
         let lasting = state.rival_heard_by.iter().find(|(_, (first_ms, last_ms))| last_ms - first_ms >= patience_ms);
         let rival = lasting.map(|(by, _)| Objection::Rival { by: *by });
-        let revert = |found| Revert { node: self.me.node_id, known: state.remembered, found };
+        let revert = |found| Revert { node: self.me.node_id, known: state.remembered, found, ..Revert::default() };
         rival.or_else(|| had.lost_since(state.remembered).map(revert).map(Objection::WentBack))
     }
 

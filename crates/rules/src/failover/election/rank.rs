@@ -106,7 +106,8 @@ const APPLY_BYTES_NEGLIGIBLE: u64 = 1 << 20;
 struct Candidate {
     handicap: Option<Reverse<Handicap>>,
     could_not_fetch: bool,
-    disk_full: bool,
+    /// A full disk, or a lighter handicap.
+    light_handicap: Option<Reverse<Handicap>>,
     much_to_apply: bool,
     requested: u8,
     priority: Reverse<u32>,
@@ -139,11 +140,11 @@ pub fn rank(
                 let behind = qualified.safe_lsn.saturating_since(report.wal.apply_lsn);
                 let to_apply = if state.is_delayed(*node) { 0 } else { behind };
                 let candidate = Candidate {
-                    handicap: handicaps()
-                        .find(|handicap| handicap.hinders() && *handicap != Handicap::DiskFull)
-                        .map(Reverse),
+                    handicap: handicaps().find(|handicap| *handicap < Handicap::DiskFull).map(Reverse),
                     could_not_fetch: source.is_some() && report.health.could_not_fetch == Some(state.fence()),
-                    disk_full: handicaps().any(|handicap| handicap == Handicap::DiskFull),
+                    light_handicap: handicaps()
+                        .find(|handicap| handicap.hinders() && *handicap >= Handicap::DiskFull)
+                        .map(Reverse),
                     much_to_apply: to_apply > APPLY_BYTES_MAX,
                     requested: place_by_request(state, *node),
                     priority: Reverse(if is_last_resort { 0 } else { member.tags.failover_priority }),
@@ -234,7 +235,10 @@ fn criterion(best: &Candidate, other: &Candidate) -> Criterion {
     }
     match () {
         () if best.could_not_fetch != other.could_not_fetch => Criterion::CouldNotFetch,
-        () if best.disk_full != other.disk_full => Criterion::DiskFull,
+        () if best.light_handicap != other.light_handicap => match other.light_handicap {
+            Some(Reverse(Handicap::DiskFull)) | None => Criterion::DiskFull,
+            Some(Reverse(lighter)) => Criterion::Handicap(lighter),
+        },
         () if best.much_to_apply != other.much_to_apply => Criterion::MuchToApply,
         () if best.requested != other.requested => Criterion::Requested,
         () if best.priority != other.priority => Criterion::Priority,

@@ -4,13 +4,14 @@
 //! next primary would have the same problem and would be replaced again, while the present one may still answer reads, or be the
 //! only node with all acknowledged commits.
 
-use understudy_types::{NodeId, SyncMode};
+use understudy_types::{Feature, NodeId, SyncMode};
 
 use super::suspect::Suspicion;
 use crate::failover::election::{primary_end, rehearse, successor};
 use crate::failover::tolerance::standbys_for_lag;
 use crate::health::assess::{Assessment, Handicap, Health};
 use crate::health::observation::StreamState;
+use crate::health::slow_disk::faster_standbys;
 use crate::state::ClusterState;
 use crate::sync::StandbyNames;
 use crate::sync::async_lag::{LagLimit, surviving_rule};
@@ -27,6 +28,32 @@ pub(super) fn replacement(state: &ClusterState, nodes: &Assessment, primary: Nod
     faults.find(|fault| case.would_end(*fault)).map(|fault| case.suspicion(fault))
 }
 
+/// The standby to prefer if `fault` is one that not every winner would mend.
+pub(super) fn relief(state: &ClusterState, nodes: &Assessment, fault: Handicap) -> Option<NodeId> {
+    let able: Vec<NodeId> = if fault == Handicap::Unreadable {
+        // A node that is behind may need the WAL that is unreadable.
+        let is_able = |health: &Health| health.is_sound() && health.report.stream_state == StreamState::Streaming;
+        nodes.all_running().filter(|(_, health)| is_able(health)).map(|(node, _)| node).collect()
+    } else if fault == Handicap::SlowDisk && may_leave_slow_disk(state) {
+        faster_standbys(nodes, nodes.running(state.primary()?.node)?.report.health.flush_ms?).collect()
+    } else {
+        return None;
+    };
+
+    able.into_iter()
+        .filter(|node| state.members.get(node).is_some_and(|member| member.is_eligible()))
+        .filter(|node| !state.doubts_data_of(*node) && state.leaving != Some(*node))
+        .filter(|node| successor(state, &nodes.reports(), Some(*node), false, nodes).is_ok())
+        .max_by_key(|node| (state.members[node].tags.failover_priority, nodes.raft_leader != Some(*node)))
+}
+
+/// The election does not wait for a slow seal, so it must not be one that can lose acknowledged commits.
+fn may_leave_slow_disk(state: &ClusterState) -> bool {
+    let is_wanted = state.settings.slow_disk_failover && state.settings.automatic_failover;
+    let may_lose_commits = state.sync.mode == SyncMode::Async || state.settings.may_lose_commits();
+    is_wanted && !may_lose_commits && state.version.check(Feature::SlowDiskFailover).is_ok()
+}
+
 struct Case<'a> {
     state: &'a ClusterState,
     nodes: &'a Assessment,
@@ -37,6 +64,10 @@ struct Case<'a> {
 impl Case<'_> {
     /// Whether an election would put an end to `fault`.
     fn would_end(&self, fault: Handicap) -> bool {
+        if matches!(fault, Handicap::Unreadable | Handicap::SlowDisk) {
+            return relief(self.state, self.nodes, fault).is_some();
+        }
+
         let Some((next, health)) = self.next().and_then(|next| Some((next, self.nodes.running(next)?))) else {
             return false;
         };

@@ -78,6 +78,8 @@ impl World {
     }
 }
 
+mod disks;
+
 #[test]
 fn nothing_is_planned_while_the_cluster_is_healthy() {
     assert_eq!(world().plan(), Plan::default());

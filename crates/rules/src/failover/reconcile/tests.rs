@@ -35,6 +35,7 @@ fn node(number: u64, lsn: u64) -> NodeState {
         failed_to_open: None,
         wal_gone: false,
         owes_reseed: false,
+        can_replace_unreadable: false,
         stays_out: None,
         disk_refuses_wal: false,
     }

@@ -34,6 +34,10 @@ pub enum Handicap {
     WithoutStandbys,
     /// Its disk has too little space for writes.
     DiskFull,
+    /// Some of its data cannot be read. It serves the rest until another node can give it a copy.
+    Unreadable,
+    /// It opened the current timeline, and has long flushed far more slowly than a standby.
+    SlowDisk,
     /// A clone of its machine runs. The clone is refused, so the node itself works as before.
     Duplicated,
 }
@@ -67,7 +71,7 @@ impl Effects {
 }
 
 impl Handicap {
-    pub const ALL: [Self; 11] = [
+    pub const ALL: [Self; 13] = [
         Self::DirectoryGone,
         Self::OutOfService,
         Self::Damaged,
@@ -78,6 +82,8 @@ impl Handicap {
         Self::BehindInRaft,
         Self::WithoutStandbys,
         Self::DiskFull,
+        Self::Unreadable,
+        Self::SlowDisk,
         Self::Duplicated,
     ];
 
@@ -104,6 +110,8 @@ impl Handicap {
             Self::BehindInRaft => hangs(health.raft_stuck_ms, timeout_ms),
             Self::WithoutStandbys => current.is_some() && health.without_standbys == current,
             Self::DiskFull => health.space.refuses_writes,
+            Self::Unreadable => health.unreadable.is_some(),
+            Self::SlowDisk => current.is_some() && health.slow_disk == current,
             Self::Duplicated => health.has_copy,
         }
     }
@@ -119,7 +127,9 @@ impl Handicap {
             Self::ApplierStalled => Effects { no_clients: true, deposes: true, ..none },
             Self::Unreachable => Effects { no_raft: true, deposes: true, ..none },
             Self::BehindInRaft => Effects { no_raft: true, ..none },
-            Self::WithoutStandbys | Self::DiskFull => Effects { deposes: true, ..none },
+            Self::WithoutStandbys | Self::DiskFull | Self::Unreadable | Self::SlowDisk => {
+                Effects { deposes: true, ..none }
+            }
         }
     }
 
@@ -136,6 +146,8 @@ impl Handicap {
             Self::BehindInRaft => "behind_in_raft",
             Self::WithoutStandbys => "without_standbys",
             Self::DiskFull => "disk_full",
+            Self::Unreadable => "unreadable",
+            Self::SlowDisk => "slow_disk",
             Self::Duplicated => "duplicated",
         }
     }
@@ -153,6 +165,8 @@ impl Handicap {
             Self::BehindInRaft => "it does not follow the Raft leader",
             Self::WithoutStandbys => "too few standbys stream from it",
             Self::DiskFull => "its disk is nearly full",
+            Self::Unreadable => "it cannot read some of its data",
+            Self::SlowDisk => "its disk is far slower than that of a standby",
             Self::Duplicated => "a second process runs with a copy of its data directory, and is refused",
         }
     }
@@ -180,6 +194,8 @@ impl Handicap {
                     needed >> 20
                 )
             }
+            Self::Unreadable => format!("{summary}: {}", health.unreadable.as_deref().unwrap_or_default()),
+            Self::SlowDisk => format!("{summary}: a flush takes {} ms", health.flush_ms.unwrap_or_default()),
             Self::DirectoryGone
             | Self::Damaged
             | Self::FailedToOpen
@@ -190,13 +206,24 @@ impl Handicap {
         }
     }
 
-    /// What an operator can do about it.
-    pub const fn advice(self) -> &'static str {
+    /// What an operator can do about it. `has_source`: a healthy member could give the node a copy of its data now.
+    pub const fn advice(self, has_source: bool) -> &'static str {
         match self {
             Self::DirectoryGone => {
                 "put the directory back and start the server; if its data is lost, replace the member: see docs/operate/members.md"
             }
-            Self::OutOfService | Self::Damaged => "it repairs itself from another node; if this lasts, see its log",
+            Self::OutOfService | Self::Damaged | Self::Unreadable if has_source => {
+                "it repairs itself from another node; if this lasts, see its log"
+            }
+            Self::OutOfService | Self::Damaged => {
+                "no healthy member can repair it now: start the missing ones, and see understudy why; if none has the data, \
+                 restore a backup with understudy restore"
+            }
+            Self::Unreadable => {
+                "no healthy member can repair it now: start the missing ones; if all are damaged, load a new cluster from \
+                 understudy dump, which takes each key from a member that can read it, or use understudy restore"
+            }
+            Self::SlowDisk => "check the disk; if the node stays the primary, run: understudy switchover",
             Self::FailedToOpen => "see its log",
             Self::DiskHangs => "check the disk",
             Self::ApplierStalled => "check its disk and its log; if this lasts, restart the server",

@@ -280,6 +280,6 @@ fn a_cluster_is_idle_only_without_faults_and_work() {
 #[test]
 fn all_handicaps_are_listed_in_their_order() {
     assert!(Handicap::ALL.iter().enumerate().all(|(index, handicap)| *handicap as usize == index));
-    let lightest = Handicap::ALL.into_iter().rfind(|handicap| handicap.hinders());
-    assert_eq!(lightest, Some(Handicap::DiskFull), "the ranking treats it separately");
+    let light: Vec<_> = Handicap::ALL.into_iter().filter(|it| it.hinders() && *it >= Handicap::DiskFull).collect();
+    assert_eq!(light, [Handicap::DiskFull, Handicap::Unreadable, Handicap::SlowDisk], "they rank after the fetch");
 }

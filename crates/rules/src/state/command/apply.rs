@@ -61,10 +61,14 @@ fn next_state(state: &ClusterState, command: &Command) -> Result<ClusterState, R
         }
         Command::BeginElection { generation, timeline, reason, preferred } => {
             check_generation(state, *generation)?;
-            check_no_election(state)?;
+            // Such an election overtakes a stray seal, and replaces one that this seal blocks.
+            let skips = *timeline > state.fence().next() && state.version.check(Feature::SkippedTimelines).is_ok();
+            if !skips {
+                check_no_election(state)?;
+            }
             preferred.map_or(Ok(()), |node| check_eligible(member(state, node)?))?;
             let present = state.timeline();
-            if *timeline != present.next() {
+            if *timeline != present.next() && !skips {
                 return Err(Rejection::NotTheNextTimeline { asked: *timeline, present, next: present.next() });
             }
             let election = Some(Election {

@@ -228,8 +228,8 @@ mod tests {
             findings.add(key.to_vec(), bytes);
             Trigger::VersionBytes.suspects(&findings, ten_parts()).iter().map(|part| part.start[0]).collect::<Vec<u8>>()
         };
-        assert_eq!(suspects_after([3, 1], 99), []);
-        assert_eq!(suspects_after([4, 0], 99), []);
+        assert_eq!(suspects_after([3, 1], 99), [0_u8; 0]);
+        assert_eq!(suspects_after([4, 0], 99), [0_u8; 0]);
         assert_eq!(suspects_after([3, 0], 1), [3]);
         assert_eq!(suspects_after([7, 0], 801).len(), 10, "a tenth of everything");
     }

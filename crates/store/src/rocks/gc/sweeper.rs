@@ -17,7 +17,8 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Instant;
 
-use rocksdb::{DB, ErrorKind};
+use rocksdb::DB;
+use understudy_types::file_fault::FileFault;
 use understudy_types::{Lsn, RequestId};
 
 use crate::api::is_no_space;
@@ -104,7 +105,7 @@ fn read_request_ids(db: &DB, shared: &Shared) -> Result<(), rocksdb::Error> {
 
 fn report(shared: &Shared, outcome: Result<(), rocksdb::Error>) {
     let Err(error) = outcome else { return };
-    if error.kind() == ErrorKind::Corruption {
+    if FileFault::in_rocksdb(error.as_ref()) == Some(FileFault::Damaged) {
         shared.fail(error);
     } else if !is_no_space(&error) && !shared.stopping() {
         tracing::warn!(
@@ -191,7 +192,7 @@ mod tests {
         damage(&dir);
         let read = Part::whole(options::DATA).read(&store.db, &store.shared, |_, _| Ok(()));
         assert_eq!(read, Ok(true), "all blocks are cached");
-        assert_eq!(round(), Err(ErrorKind::Corruption));
+        assert_eq!(round(), Err(rocksdb::ErrorKind::Corruption));
         let deletes = store.db.property_int_value(rocksdb::properties::IS_FILE_DELETIONS_ENABLED);
         assert_eq!(deletes, Ok(Some(1)));
     }
