@@ -4,6 +4,9 @@
 //! its number, and this file gets that number before the write is answered. A database with a lower number has lost
 //! something. The length of the Raft log could not show this, because Raft also shortens it.
 //!
+//! A shortened manifest loses a table file, and keeps the log after it. So the number is a key, which the next batch
+//! deletes: a database with two such keys has a gap.
+//!
 //! The file has the number and its CRC32C, little-endian. If it is damaged or missing, the database is believed.
 
 use std::fs::{self, File};

@@ -10,7 +10,7 @@
 //! key                          value
 //! m/format                     the highest cluster version of the log
 //! m/node                       the node id, 16 hexadecimal digits
-//! m/batches                    JSON: the number of synced batches; see `batches`
+//! m/batch/<number>             empty: the last synced batch; see `batches`
 //! m/vote                       JSON
 //! m/committed                  JSON: a log id; may lag
 //! m/purged                     JSON: the last log id that was removed
@@ -37,7 +37,7 @@ use crate::batches::{self, BatchCount};
 use crate::error::ControlError;
 
 const FORMAT_KEY: &[u8] = b"m/format";
-const BATCHES_KEY: &[u8] = b"m/batches";
+const BATCH_PREFIX: &str = "m/batch/";
 const NODE_KEY: &[u8] = b"m/node";
 pub(crate) const VOTE_KEY: &[u8] = b"m/vote";
 pub(crate) const COMMITTED_KEY: &[u8] = b"m/committed";
@@ -120,7 +120,7 @@ impl Database {
         let (open, closed) = watch::channel(());
         let inner = Arc::new(Inner { files, _open: open });
         check_owner(&inner, path, node)?;
-        let batches = BatchCount::create(path, batches_in(&inner.files).map_err(failed(path))?);
+        let batches = BatchCount::create(path, batches_in(&inner.files).map_err(failed(path))?.pop().unwrap_or(0));
         let batches = batches.map_err(|error| refuse(error.to_string()))?;
 
         let (writes, queue) = mpsc::channel(QUEUED_MAX);
@@ -196,20 +196,32 @@ pub(crate) fn check(path: &Path) -> Result<(), ControlError> {
     options.create_if_missing(false);
     let files = DB::open_for_read_only(&options, path, false).map_err(failed(path))?;
     files.iterator(IteratorMode::Start).try_for_each(|entry| entry.map(drop)).map_err(failed(path))?;
-    if files.get(VOTE_KEY).map_err(failed(path))?.is_none() {
-        return damaged("it is empty".to_owned());
+    for key in [NODE_KEY, VOTE_KEY] {
+        if files.get(key).map_err(failed(path))?.is_none() {
+            return damaged("its first writes are missing".to_owned());
+        }
     }
 
-    let found = batches_in(&files).map_err(failed(path))?;
+    let found = match batches_in(&files).map_err(failed(path))?[..] {
+        [] => 0,
+        [last] => last,
+        _ => return damaged("writes in its middle are missing".to_owned()),
+    };
     match batches::read(path) {
         Some(synced) if found < synced => damaged(format!("it has only {found} of {synced} synced writes")),
         Some(_) | None => Ok(()),
     }
 }
 
-/// Zero if only earlier releases have written to the database.
-fn batches_in(files: &DB) -> Result<u64, rocksdb::Error> {
-    Ok(files.get(BATCHES_KEY)?.and_then(|text| crate::wire::decode(&text).ok()).unwrap_or(0))
+/// The synced batches whose successor is not in the database; none if only earlier releases have written to it.
+fn batches_in(files: &DB) -> Result<Vec<u64>, rocksdb::Error> {
+    let mut numbers = Vec::new();
+    for entry in files.iterator(IteratorMode::From(BATCH_PREFIX.as_bytes(), rocksdb::Direction::Forward)) {
+        let (key, _) = entry?;
+        let Some(number) = key.strip_prefix(BATCH_PREFIX.as_bytes()) else { break };
+        numbers.extend(crate::wire::decode::<u64>(number).ok());
+    }
+    Ok(numbers)
 }
 
 fn failed(path: &Path) -> impl Fn(rocksdb::Error) -> ControlError {
@@ -318,7 +330,8 @@ fn write_group(inner: &Inner, batches: &mut BatchCount, group: &[Write]) -> Resu
     let sync = group.iter().any(|write| write.sync);
     let number = batches.count + 1;
     if sync {
-        batch.put(BATCHES_KEY, number.to_string());
+        batch.delete(format!("{BATCH_PREFIX}{}", batches.count));
+        batch.put(format!("{BATCH_PREFIX}{number}"), []);
     }
     inner.files.write_opt(batch, &write_options(sync)).map_err(|error| DatabaseError(error.into_string()))?;
     if sync {
@@ -384,6 +397,29 @@ mod tests {
         for length in 0..=whole.len() {
             std::fs::write(&log, &whole[..length]).expect("written");
             assert_eq!(check(dir.path()).is_ok(), length >= synced, "{length} of {synced} bytes");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_vote_in_a_table_that_the_manifest_has_lost_is_missed() {
+        let dir = tempfile::tempdir().expect("a directory");
+        // Each opening moves the previous write to a table file.
+        for change in [Change::put(VOTE_KEY, &1), Change::put(VOTE_KEY, &2), Change::put(entry_key(1), &1)] {
+            let (database, mut closed) = Database::open(dir.path(), NodeId::new(1)).expect("opens");
+            database.write(vec![change], true).await.expect("written");
+            drop(database);
+            closed.changed().await.expect_err("closed");
+        }
+
+        let manifest = dir.path().join(std::fs::read_to_string(dir.path().join("CURRENT")).expect("read").trim());
+        let whole = std::fs::read(&manifest).expect("read");
+        check(dir.path()).expect("whole");
+        for length in (0..whole.len()).step_by(7) {
+            std::fs::write(&manifest, &whole[..length]).expect("written");
+            if !matches!(check(dir.path()), Err(ControlError::Damaged { .. })) {
+                let files = DB::open_for_read_only(&options(), dir.path(), false).expect("opens");
+                assert_eq!(files.get(VOTE_KEY).expect("read"), Some(b"2".to_vec()), "{length} bytes");
+            }
         }
     }
 
