@@ -310,7 +310,7 @@ impl Agent {
 
         let wal = engine.wal();
         let has_faster = faster_standbys(&self.health, millis(wal.sync_time())).next().is_some();
-        let is_slow = primary.disk.check(has_faster, wal.oldest_sync_age().is_some(), now_ms);
+        let is_slow = primary.disk.check(has_faster, wal.end().lsn > wal.flushed().get(), now_ms);
         // The standbys stop streaming for the election, in which the finding must still count.
         if self.cluster.election.is_none() && self.table.highest_seal(&self.cluster) <= primary.timeline {
             self.attempts.slow_disk = is_slow.then_some(primary.timeline);

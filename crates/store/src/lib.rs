@@ -27,5 +27,5 @@ pub use api::{
 };
 pub use key_set::KeySet;
 pub use memory::MemoryStore;
-pub use rocks::{RocksConfig, RocksStore, check_files, checkpoint_files, marked_damage};
+pub use rocks::{RocksConfig, RocksStore, check_files, check_replayable, checkpoint_files, marked_damage};
 pub use stats::{FamilyStats, LevelStats, StoreStats};

@@ -35,7 +35,7 @@ mod usage;
 mod writable;
 
 pub use checkpoint::checkpoint_files;
-pub use damage::{check_files, marked_damage};
+pub use damage::{check_files, check_replayable, marked_damage};
 pub use options::RocksConfig;
 
 use std::path::{Path, PathBuf};

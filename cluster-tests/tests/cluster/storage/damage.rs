@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use cluster_tests::cluster::{Cluster, Options, WAIT_MAX};
 use cluster_tests::damage::{Harm, files_by_kind};
 use cluster_tests::view::View;
-use cluster_tests::wait::until;
+use cluster_tests::wait::{eventually, until};
 use understudy_api::v1::{Consistency, Durability, MemberStatus};
 use understudy_types::{Position, SystemId};
 
@@ -265,4 +265,49 @@ async fn the_archive_gets_a_damaged_segment_from_a_standby_and_survives_a_stray_
     understudy(&["restore", "--from", &url, "--data-dir", &restored, "--no-archive"]).await?;
     ensure!(understudy(&["dump", "--data-dir", &restored]).await?.contains("fill-"), "the archive lacks a commit");
     cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_shortened_manifest_costs_the_only_copy_no_table_file() -> Result<()> {
+    let mut cluster = Cluster::start(&Options { names: vec!["n1".to_owned()], ..Options::default() }).await?;
+    let dir = cluster.data_dir("n1").to_owned();
+    let manifest = files_by_kind(&dir)?.remove("store/MANIFEST-N").context("a manifest")?;
+    let earlier = std::fs::read(&manifest)?;
+    fill(&cluster, "manifest", VALUES).await?;
+    cluster.stop_node("n1").await?;
+    // The store has its commits, so the server may remove it, too.
+    std::fs::remove_file(&segments(&dir.join("wal"))?[0])?;
+
+    let whole = std::fs::read(&manifest)?;
+    std::fs::write(&manifest, earlier)?;
+    cluster.start_node("n1")?;
+    ensure!(!cluster.wait_exit("n1").await?.success(), "n1 ran without its last commits");
+
+    std::fs::write(&manifest, whole)?;
+    cluster.start_node("n1")?;
+    cluster.wait_settled().await?;
+    assert_eq!(count_values(&cluster, "n1").await?, VALUES);
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_cluster_waits_for_the_only_copy_and_names_a_command_that_works() -> Result<()> {
+    for lost in ["promises", "store/CURRENT"] {
+        let options = Options::default().node("n1", &["--failover-priority", "1000"]).node("n3", &["--witness"]);
+        let mut cluster = Cluster::start(&options).await?;
+        cluster.wait_for("n1 to be the primary", WAIT_MAX, n1_is_primary).await?;
+        cluster.kill9("n2")?;
+        at(&cluster, &["put", "only", "1", "--timeout", "60s"]).await?;
+        cluster.kill9("n1")?;
+        std::fs::remove_file(cluster.data_dir("n1").join(lost))?;
+        cluster.start_all()?;
+
+        let command = "understudy failover --allow-data-loss";
+        let is_named = |view: &View| (view.blocked()? + &cluster.log("n1")).contains(command).then_some(());
+        cluster.wait_for("the command", WAIT_MAX, is_named).await?;
+        eventually("the failover", async || at(&cluster, &["failover", "--allow-data-loss"]).await.map(drop)).await?;
+        cluster.wait_settled().await?;
+        cluster.finish().await?;
+    }
+    Ok(())
 }

@@ -55,6 +55,10 @@ pub async fn fail_over(
 ) -> Result<FailedOver, RpcError> {
     let view = node.view.get();
     check_timeline(&view, FAILOVER, from)?;
+    if let Some(why) = view.not_open().filter(|_| view.is_member) {
+        // Another member may be able to do it.
+        return Err(RpcError::not_ready(FAILOVER, &why));
+    }
     if view.cluster.primary().is_none() {
         return Err(RpcError::refused(FAILOVER, &view.no_primary_reason()));
     }
@@ -115,7 +119,8 @@ pub async fn fail_over(
 /// What is known of the commits that a failover without the missing nodes loses. The CLI recognizes it by the flag in the advice.
 fn possible_loss(view: &NodeView) -> String {
     let advice = "to go on without them and lose their commits for good, add --allow-data-loss";
-    let reached = view.health.reports().values().map(|report| report.wal.end.lsn).max().unwrap_or_default();
+    let counted = view.health.reports().into_values().filter(|report| !report.health.damaged);
+    let reached = counted.map(|report| report.wal.end.lsn).max().unwrap_or_default();
     let Some((primary, seen)) = view.cluster.primary().and_then(|last| Some((last.node, view.nodes.get(&last.node)?)))
     else {
         return format!(

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use understudy_engine::{Engine, EngineConfig, Item, OpenError, SystemClock};
-use understudy_store::{KeyRange, PageLimit, RocksConfig, RocksStore, Scan, Store};
+use understudy_store::{KeyRange, PageLimit, RocksConfig, RocksStore, Scan, Store, check_replayable};
 use understudy_types::{Position, SystemId, WatchExt};
 use understudy_wal::files::RealFiles;
 use understudy_wal::{OfflineLog, ReadOnlyFiles};
@@ -54,6 +54,11 @@ impl RestoredKeys {
             log.ok_or_else(|| RestoreError::io("find a WAL in", data_dir)(std::io::ErrorKind::NotFound.into()))?;
         let system_id = log.system_id();
         let held = lock(data_dir)?;
+
+        // Without it, damage would pass for the end of the WAL.
+        let watermark = data_dir.join("wal/watermark");
+        watermark.metadata().map_err(RestoreError::io("read", &watermark))?;
+        check_replayable(&data_dir.join("store"), &data_dir.join("wal"))?;
 
         let copy = Checkpoints::new(data_dir).scratch_dir().map_err(std::io::Error::other);
         let copy = copy.map_err(RestoreError::io("write to", data_dir))?;

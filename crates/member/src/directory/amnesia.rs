@@ -33,22 +33,24 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 pub(crate) fn check(config: &NodeConfig, files: &Arc<dyn Files>, me: NodeId) -> Result<bool, NodeError> {
     let dir = &config.data_dir;
     let raft = dir.join("raft");
+    let kept = raft.with_extension("damaged");
     let has_peers = !other_voters(config).is_empty();
     let mut revert = Revert::read(dir, me)?;
 
     if revert.as_ref().is_some_and(|revert| revert.has_lost_raft) {
         // A part of the log may name this node as the only voter, so an interrupted return begins anew.
-        unless_missing(fs::remove_dir_all(&raft)).map_err(failed("remove", &raft))?;
+        // Without `kept`, this may be the old log, which was not moved yet or was put back.
+        let cleared = if kept.exists() { fs::remove_dir_all(&raft) } else { fs::rename(&raft, &kept) };
+        unless_missing(cleared).map_err(failed("move", &raft))?;
     } else if let Some(what) = find_raft_damage(dir)? {
         if !has_peers {
             return Err(NodeError::RaftLogLost { path: raft, what });
         }
+        unless_missing(fs::remove_dir_all(&kept)).map_err(failed("remove", &kept))?;
         let found = format!("its Raft log is damaged: {what}");
         let earlier = revert.take().unwrap_or(Revert { node: me, has_promises: true, ..Revert::default() });
         revert.insert(Revert { found, has_lost_raft: true, ..earlier }).write(&**files, dir)?;
 
-        let kept = raft.with_extension("damaged");
-        unless_missing(fs::remove_dir_all(&kept)).map_err(failed("remove", &kept))?;
         unless_missing(fs::rename(&raft, &kept)).map_err(failed("move", &raft))?;
         sync(dir)?;
     }

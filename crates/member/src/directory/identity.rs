@@ -86,8 +86,8 @@ pub enum DataDirError {
     )]
     OtherCluster { path: PathBuf, found: SystemId, expected: SystemId },
     #[error(
-        "cannot read {path}: {why}; no other voter can tell this node its promises, so nothing was changed; to continue with \
-         its data as a new cluster, run: understudy recover"
+        "cannot read {path}: {why}; check the disk; if this node is the only voter, continue with its data as a new cluster \
+         by running: understudy recover"
     )]
     PromisesLost { path: PathBuf, why: String },
     #[error("data directory {path} contains an unfinished restore; run the same \"understudy restore\" command again")]

@@ -17,7 +17,7 @@ use tokio_util::sync::DropGuard;
 use understudy_engine::{Engine, EngineConfig};
 use understudy_rules::resources::memory::MemoryPlan;
 use understudy_rules::state::ClusterState;
-use understudy_store::{RocksConfig, RocksStore};
+use understudy_store::{RocksConfig, RocksStore, check_replayable};
 use understudy_types::text::with_causes;
 use understudy_types::{SegmentSize, SystemId, WatchExt, WatchReceiverExt, run_blocking};
 use understudy_wal::files::EIO_PAUSE;
@@ -85,7 +85,7 @@ impl DataOpener {
             // Persisted before any repair: earlier acknowledgements of this node no longer count.
             let before = promises.get();
             self.mark_damaged(promises).await?;
-            tracing::error!(%error, kept_in = %damage::damaged_dir(path).display(),
+            tracing::error!(error = finding(error), kept_in = %damage::damaged_dir(path).display(),
                 "the data of this node is damaged: it is set aside, and fetched again from another node");
             let epoch = promises.get().damage_epoch;
             set_aside(path, before.damaged.then_some(epoch), epoch).await?;
@@ -167,6 +167,8 @@ impl Data {
         let MemoryPlan { block_cache_bytes, write_buffer_bytes, .. } = node.config.memory;
         let Machine { files, clock, .. } = node.machine.clone();
         let opened = run_blocking(move || {
+            check_replayable(&path, &path.with_file_name("wal"))
+                .map_err(|source| NodeError::Store { path: path.clone(), source })?;
             let store =
                 RocksStore::open(&RocksConfig { dir: path.clone(), system_id, block_cache_bytes, write_buffer_bytes })
                     .map_err(|source| NodeError::Store { path, source })?;

@@ -19,7 +19,7 @@ use understudy_engine::{Engine, EngineConfig, RejoinError, SystemClock};
 use understudy_raft::{check_log, read_state};
 use understudy_rules::settings::Settings;
 use understudy_rules::state::{ClusterState, HistoryEntry, timeline_history};
-use understudy_store::{RocksConfig, RocksStore, marked_damage};
+use understudy_store::{RocksConfig, RocksStore, check_replayable, marked_damage};
 use understudy_types::{Lsn, NodeName, RevisionBump, SystemId, TimelineHistory, TimelineId, run_blocking};
 use understudy_wal::files::RealFiles;
 use understudy_wal::{OfflineLog, ReadOnlyFiles};
@@ -146,7 +146,8 @@ impl Survivor {
             if !has_wal(&path) {
                 return Err(NodeError::Failed(no_data(&path, &name)));
             }
-            let store = RocksStore::open(&RocksConfig::new(path.join("store"), identity.system_id))
+            let store = check_replayable(&path.join("store"), &path.join("wal"))
+                .and_then(|()| RocksStore::open(&RocksConfig::new(path.join("store"), identity.system_id)))
                 .map_err(|source| NodeError::Store { path: path.join("store"), source })?;
             let config =
                 EngineConfig { segment_size: identity.segment_size, ..EngineConfig::new(&path, identity.system_id) };

@@ -19,6 +19,8 @@ pub enum StoreError {
     },
     #[error("store {path} is damaged, {what} is malformed; this node must be seeded again")]
     Corrupt { path: PathBuf, what: &'static str },
+    #[error("store {path} ends at {applied}, but the WAL begins at {first}, so one of them has lost a part")]
+    BeforeWal { path: PathBuf, applied: Position, first: Lsn },
     /// The engine cannot decode one of its system keys.
     #[error("the store is damaged, {what} is malformed; this node must be seeded again")]
     Malformed { what: &'static str },
@@ -68,7 +70,7 @@ impl StoreError {
     pub fn fault(&self) -> Option<FileFault> {
         match self {
             Self::Rocks { source, .. } => FileFault::in_rocksdb(source.as_ref()),
-            Self::Corrupt { .. } | Self::Malformed { .. } => Some(FileFault::Damaged),
+            Self::Corrupt { .. } | Self::BeforeWal { .. } | Self::Malformed { .. } => Some(FileFault::Damaged),
             Self::NoFiles
             | Self::Thread { .. }
             | Self::Format { .. }

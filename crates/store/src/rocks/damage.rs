@@ -6,12 +6,17 @@
 
 use std::fs;
 use std::path::Path;
+use std::sync::Arc;
 
 use rocksdb::{ColumnFamilyDescriptor, DB};
+use understudy_wal::{OfflineLog, ReadOnlyFiles};
 
+use super::META_APPLIED;
+use super::encoding::decode_position;
 use super::options::{self, DATA, META, REQUESTS};
 use crate::api::StoreError;
 
+const FAMILIES: [&str; 3] = [DATA, REQUESTS, META];
 const MARK: &str = "DAMAGED";
 
 /// What was found damaged in the store in `dir`.
@@ -37,11 +42,9 @@ pub(super) fn has_tables(dir: &Path) -> bool {
 /// early, without an error, when `is_cancelled`.
 pub fn check_files(dir: &Path, is_cancelled: impl Fn() -> bool) -> Result<(), StoreError> {
     let failed = |source| StoreError::Rocks { path: dir.to_owned(), action: "read all its files", source };
-    let names = [DATA, REQUESTS, META];
-    let families = names.map(|name| ColumnFamilyDescriptor::new(name, options::second_reader()));
-    let db = DB::open_cf_descriptors_read_only(&options::second_reader(), dir, families, false).map_err(failed)?;
+    let db = open_read_only(dir).map_err(failed)?;
 
-    for name in names {
+    for name in FAMILIES {
         let mut uncached = rocksdb::ReadOptions::default();
         uncached.fill_cache(false);
         let mut entries = db.raw_iterator_cf_opt(&db.cf_handle(name).expect("opened above"), uncached);
@@ -52,4 +55,28 @@ pub fn check_files(dir: &Path, is_cancelled: impl Fn() -> bool) -> Result<(), St
         entries.status().map_err(failed)?;
     }
     Ok(())
+}
+
+/// With a shortened manifest, RocksDB opens an earlier state and deletes the later table files. So this must succeed first: it
+/// fails if the WAL in `wal_dir` could not bring them back. Changes nothing.
+pub fn check_replayable(dir: &Path, wal_dir: &Path) -> Result<(), StoreError> {
+    // Opening the WAL reports what is wrong with it.
+    let Ok(Some(log)) = OfflineLog::find(Arc::new(ReadOnlyFiles), wal_dir.to_owned()) else { return Ok(()) };
+    if !has_tables(dir) || log.first() == log.segment_size().log_start() {
+        return Ok(());
+    }
+
+    let failed = |source| StoreError::Rocks { path: dir.to_owned(), action: "open it", source };
+    let db = open_read_only(dir).map_err(failed)?;
+    let stored = db.get_cf(&db.cf_handle(META).expect("opened above"), META_APPLIED).map_err(failed)?;
+    let applied = stored.and_then(|stored| decode_position(&stored)).unwrap_or_default();
+    if applied.lsn < log.first() {
+        return Err(StoreError::BeforeWal { path: dir.to_owned(), applied, first: log.first() });
+    }
+    Ok(())
+}
+
+fn open_read_only(dir: &Path) -> Result<DB, rocksdb::Error> {
+    let families = FAMILIES.map(|name| ColumnFamilyDescriptor::new(name, options::second_reader()));
+    DB::open_cf_descriptors_read_only(&options::second_reader(), dir, families, false)
 }
