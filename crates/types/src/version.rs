@@ -83,6 +83,12 @@ pub enum Feature {
     SkippedTimelines,
     /// A primary with a slow disk is replaced.
     SlowDiskFailover,
+    /// Repositories in Azure Blob Storage and Google Cloud Storage.
+    OtherClouds,
+    /// An encrypted repository.
+    Encryption,
+    /// The setting for the checks of the repository, and the record of the backups that a verification has put in doubt.
+    BackupChecks,
 }
 
 /// Some member may not be able to read a new format yet.
@@ -156,7 +162,11 @@ impl Feature {
             | Self::Verification
             | Self::AdmitName
             | Self::InitialAdmin => ClusterVersion(9),
-            Self::SkippedTimelines | Self::SlowDiskFailover => ClusterVersion(10),
+            Self::SkippedTimelines
+            | Self::SlowDiskFailover
+            | Self::OtherClouds
+            | Self::Encryption
+            | Self::BackupChecks => ClusterVersion(10),
         }
     }
 }
@@ -200,6 +210,9 @@ impl fmt::Display for Feature {
             Self::AdaptiveTimeout => "adaptive_timeout",
             Self::SkippedTimelines => "skipping a timeline",
             Self::SlowDiskFailover => "slow_disk_failover",
+            Self::OtherClouds => "a repository in Azure or Google Cloud Storage",
+            Self::Encryption => "archive_encryption",
+            Self::BackupChecks => "backup_check_size",
             Self::InitialAdmin => "initial_admin",
             Self::ColonsInNames => "a name with a colon",
             Self::EtcdSettings => "a setting or alarm of the etcd port",
