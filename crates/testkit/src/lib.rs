@@ -1,5 +1,6 @@
 //! What the tests of several crates share.
 
+pub mod azurite;
 pub mod clock;
 pub mod fuzz;
 pub mod heap;

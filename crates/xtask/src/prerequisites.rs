@@ -11,7 +11,7 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, bail, ensure};
 
-use crate::{cargo, rocksdb};
+use crate::{cargo, files, rocksdb};
 
 /// Packages whose installation starts services, which the tests do not use.
 const SERVICES: [(&str, &[&str]); 3] =
@@ -116,6 +116,24 @@ pub fn grpcurl() -> Result<Option<PathBuf>> {
 /// Installs MinIO, for the tests of repositories. Returns its path, or `None` without micromamba.
 pub fn minio() -> Result<Option<PathBuf>> {
     from_conda_forge(&tools_dir(), "minio", &["minio-server"])
+}
+
+/// Installs Azurite, for the tests of repositories. Returns the path of the script of its blob service.
+pub fn azurite() -> Result<PathBuf> {
+    const PACKAGE: &str = "azurite@3.37.0";
+    program("npm", "--version")?;
+
+    let root = tools_dir().join(PACKAGE);
+    // This file is written last, so an interrupted installation is repeated.
+    let installed = root.join(".installed");
+    if !installed.is_file() {
+        files::fresh_dir(&root)?;
+        let mut install = Command::new("npm");
+        install.args(["install", "--ignore-scripts", "--no-audit", "--no-fund", "--omit=optional", "--loglevel=error"]);
+        cargo::checked(install.arg("--prefix").arg(&root).arg(PACKAGE).stdout(stderr()))?;
+        files::write(&installed, "", 0o644)?;
+    }
+    Ok(root.join("node_modules/azurite/dist/src/blob/main.js"))
 }
 
 /// Installs PostgreSQL, for the benchmarks and for Patroni. Returns its path, or `None` without micromamba.

@@ -15,11 +15,12 @@ use crate::prerequisites::{self, NO_MICROMAMBA, etcd, program, user_id};
 use crate::{console, image, kubernetes, package, python, releases};
 
 /// The needs that take long to install, and do not depend on the build.
-const SLOW_PROGRAMS: [&str; 11] = [
+const SLOW_PROGRAMS: [&str; 12] = [
     "Docker",
     "systemd",
     "kubelet",
     "s3s-fs",
+    "Azurite",
     "Patroni",
     "PostgreSQL",
     "Prometheus",
@@ -87,6 +88,7 @@ impl Provider {
             "openssl" => program("openssl", "version")?,
             "faketime" | "lintian" | "sslscan" => program(need, "--version")?,
 
+            "Azurite" => self.pass("UNDERSTUDY_AZURITE", prerequisites::azurite()?),
             "Chromium" => self.pass("UNDERSTUDY_CHROMIUM", console::install()?),
             "Helm" => self.pass("UNDERSTUDY_HELM", conda(kubernetes::helm()?)?),
             "MinIO" => self.pass("UNDERSTUDY_MINIO", conda(prerequisites::minio()?)?),
