@@ -41,7 +41,7 @@ pub use revision_bump::{RevisionBump, RevisionBumpError};
 pub use segment::{SegmentNo, SegmentSize, SegmentSizeError};
 pub use timeline::{ParseTimelineError, Span, TimelineHistory, TimelineHistoryError, TimelineId, TimelineSwitch};
 pub use token::{SessionToken, TokenError};
-pub use url::{ParseRepositoryUrlError, RepositoryUrl};
+pub use url::{Cloud, ParseRepositoryUrlError, RepositoryUrl};
 pub use version::{ClusterVersion, Feature, NotAllowedYet, ProgramTooOld};
 pub use watch::{WatchExt, WatchReceiverExt};
 

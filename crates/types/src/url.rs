@@ -14,7 +14,39 @@ pub enum RepositoryUrl {
     /// `file:///mnt/backups`: an absolute path without a slash at its end. Nothing in it is percent-encoded.
     Directory(String),
     /// `s3://bucket/prefix`: the prefix may be empty, and neither begins nor ends with a slash.
-    S3 { bucket: String, prefix: String },
+    Bucket { cloud: Cloud, bucket: String, prefix: String },
+}
+
+/// The protocol of an object storage service.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum Cloud {
+    S3,
+    Azure,
+    Google,
+}
+
+impl Cloud {
+    /// The cloud whose scheme begins `url`.
+    pub fn of_url(url: &str) -> Option<Self> {
+        [Self::S3, Self::Azure, Self::Google].into_iter().find(|cloud| strip_prefix(url, cloud.scheme()).is_some())
+    }
+
+    /// Includes the `://`.
+    pub const fn scheme(self) -> &'static str {
+        match self {
+            Self::S3 => "s3://",
+            Self::Azure => "az://",
+            Self::Google => "gs://",
+        }
+    }
+
+    /// The cloud's word for a bucket.
+    pub const fn bucket_noun(self) -> &'static str {
+        match self {
+            Self::S3 | Self::Google => "bucket",
+            Self::Azure => "container",
+        }
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -27,7 +59,8 @@ pub struct ParseRepositoryUrlError {
 
 impl RepositoryUrl {
     /// The accepted forms, for error messages.
-    pub const EXPECTED: &'static str = "/DIRECTORY, file:///DIRECTORY or s3://BUCKET/PREFIX";
+    pub const EXPECTED: &'static str =
+        "/DIRECTORY, file:///DIRECTORY, s3://BUCKET/PREFIX, az://CONTAINER/PREFIX or gs://BUCKET/PREFIX";
 
     /// Parses what a user has given: a URL, or the absolute path of a directory.
     pub fn from_url_or_path(text: &str) -> Result<Self, ParseRepositoryUrlError> {
@@ -37,8 +70,14 @@ impl RepositoryUrl {
             .map_err(|reason| ParseRepositoryUrlError { text: shown(text), reason })
     }
 
-    /// The text of a URL for a message: shortened, and without a user name and password.
+    /// The text of a URL for a message: shortened, and without a user name, a password and a signed query.
     pub fn shown(text: &str) -> String {
+        if let Some((place, query)) = text.split_once('?')
+            && query.contains("sig=")
+        {
+            return format!("{}?***", Self::shown(place));
+        }
+
         let (scheme, rest) = text.split_once("://").unwrap_or(("", text));
         match rest.rsplit_once('@') {
             Some((_, place)) if !scheme.is_empty() => shown(&format!("{scheme}://***@{place}")),
@@ -54,9 +93,10 @@ fn is_plain_path(path: &str) -> bool {
     path.len() <= PATH_BYTES_MAX && path.split('/').all(is_plain)
 }
 
-fn is_bucket(name: &str) -> bool {
+fn is_bucket(cloud: Cloud, name: &str) -> bool {
+    let bytes_max = if cloud == Cloud::Google { 222 } else { 63 };
     let allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_');
-    (3..=63).contains(&name.len()) && name.bytes().all(allowed)
+    (3..=bytes_max).contains(&name.len()) && name.bytes().all(allowed)
 }
 
 fn parse(text: &str) -> Result<RepositoryUrl, &'static str> {
@@ -66,19 +106,30 @@ fn parse(text: &str) -> Result<RepositoryUrl, &'static str> {
         let parsed = is_plain_path(path).then(|| RepositoryUrl::Directory(format!("/{path}")));
         return parsed.ok_or("it does not name a directory");
     }
-    let rest = strip_prefix(text, "s3://").ok_or("it begins with neither file:// nor s3://")?;
+
+    let cloud = Cloud::of_url(text).ok_or("it does not begin with a known scheme")?;
+    let rest = &text[cloud.scheme().len()..];
     let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
     let prefix = prefix.strip_suffix('/').unwrap_or(prefix);
-    if bucket.contains('@') {
-        return Err("credentials come from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY");
+
+    match cloud {
+        Cloud::S3 if bucket.contains('@') => {
+            return Err("credentials come from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY");
+        }
+        // Azure's tools append a SAS token to a URL.
+        Cloud::Azure if bucket.contains('@') || rest.contains('?') => {
+            return Err("the account and its credentials come from the AZURE_STORAGE_* variables");
+        }
+        Cloud::Google if bucket.contains('@') => return Err("credentials come from GOOGLE_APPLICATION_CREDENTIALS"),
+        Cloud::S3 | Cloud::Azure | Cloud::Google => {}
     }
-    if !is_bucket(bucket) {
-        return Err("it does not name a bucket");
+    if !is_bucket(cloud, bucket) {
+        return Err(if cloud == Cloud::Azure { "it does not name a container" } else { "it does not name a bucket" });
     }
     if !prefix.is_empty() && !is_plain_path(prefix) {
         return Err("the prefix has an invalid part");
     }
-    Ok(RepositoryUrl::S3 { bucket: bucket.to_owned(), prefix: prefix.to_owned() })
+    Ok(RepositoryUrl::Bucket { cloud, bucket: bucket.to_owned(), prefix: prefix.to_owned() })
 }
 
 impl FromStr for RepositoryUrl {
@@ -93,8 +144,8 @@ impl fmt::Display for RepositoryUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Directory(path) => write!(f, "file://{path}"),
-            Self::S3 { bucket, prefix } if prefix.is_empty() => write!(f, "s3://{bucket}"),
-            Self::S3 { bucket, prefix } => write!(f, "s3://{bucket}/{prefix}"),
+            Self::Bucket { cloud, bucket, prefix } if prefix.is_empty() => write!(f, "{}{bucket}", cloud.scheme()),
+            Self::Bucket { cloud, bucket, prefix } => write!(f, "{}{bucket}/{prefix}", cloud.scheme()),
         }
     }
 }
@@ -111,6 +162,8 @@ mod tests {
             ("s3://bucket", "s3://bucket"),
             ("s3://bucket/", "s3://bucket"),
             ("s3://my-bucket.eu/a/b/", "s3://my-bucket.eu/a/b"),
+            ("AZ://container/a/", "az://container/a"),
+            ("gs://my_bucket", "gs://my_bucket"),
         ] {
             let parsed: RepositoryUrl = text.parse().expect(text);
             assert_eq!(parsed.to_string(), printed);
@@ -130,9 +183,9 @@ mod tests {
     #[test]
     fn invalid_urls_are_refused_with_a_reason() {
         for (text, reason) in [
-            ("", "begins with neither"),
-            ("/mnt/backups", "begins with neither"),
-            ("ftp://host/dir", "begins with neither"),
+            ("", "known scheme"),
+            ("/mnt/backups", "known scheme"),
+            ("ftp://host/dir", "known scheme"),
             ("file://mnt/backups", "must be absolute"),
             ("file:///", "does not name a directory"),
             ("file:///a/../b", "does not name a directory"),
@@ -141,6 +194,9 @@ mod tests {
             ("s3://", "does not name a bucket"),
             ("s3:///prefix", "does not name a bucket"),
             ("s3://bucket/a//b", "invalid part"),
+            ("az:///prefix", "does not name a container"),
+            ("az://container@account/prefix", "AZURE_STORAGE_"),
+            ("gs://key@bucket", "GOOGLE_APPLICATION_CREDENTIALS"),
         ] {
             let refused = text.parse::<RepositoryUrl>().expect_err(text).to_string();
             assert!(refused.contains(reason) && refused.contains("file:///DIRECTORY"), "{text}: {refused}");
@@ -155,6 +211,14 @@ mod tests {
                 !refused.contains("AKIA") && !refused.contains("ret@") && refused.contains("***@bucket"),
                 "{refused}"
             );
+        }
+    }
+
+    #[test]
+    fn a_sas_token_is_refused_and_not_repeated() {
+        for place in ["az://container", "az://container/prefix", "https://account.example/container"] {
+            let refused = format!("{place}?sp=r&sig=secret").parse::<RepositoryUrl>().expect_err(place);
+            assert_eq!(refused.text, format!("{place}?***"));
         }
     }
 }

@@ -4,14 +4,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use understudy_types::ParseRepositoryUrlError;
-use understudy_types::text::{causes, cut, with_causes};
 
 use super::lineage::ClusterSummary;
 
 use super::Conflict;
-
-/// The maximum length of a reason that comes from the object store.
-const REASON_CHARS_MAX: usize = 300;
 
 #[derive(Debug, thiserror::Error)]
 pub enum RepositoryError {
@@ -85,38 +81,4 @@ impl RepositoryError {
         let path = path.to_owned();
         move |source| Self::Io { action, path, source }
     }
-}
-
-/// Explains an error of the object store in one line, with the advice for what operators usually get wrong.
-pub(super) fn explain(error: &object_store::Error, is_directory: bool) -> String {
-    let text = with_causes(error);
-    if text.contains("169.254.169.254") {
-        return "there are no credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY for the server".to_owned();
-    }
-    if let Some(cause) = causes(error).find_map(|cause| cause.downcast_ref::<io::Error>()) {
-        // The URL of the request follows in the text: its first part is the server.
-        let server = text.split_once("http").filter(|_| !is_directory).map(|(_, rest)| {
-            let end = rest.match_indices('/').nth(2).map_or(rest.len(), |(end, _)| end);
-            format!("cannot reach http{}: ", &rest[..end])
-        });
-        return cut(&format!("{}{cause}", server.unwrap_or_default()), REASON_CHARS_MAX);
-    }
-    // Only these two parts of a response are repeated: others may contain the signature of the request.
-    let part = |name: &str| {
-        let (_, rest) = text.split_once(&format!("<{name}>"))?;
-        rest.split_once(&format!("</{name}>")).map(|(part, _)| part)
-    };
-    let answer = part("Code").map(|code| match part("Message") {
-        Some(message) => format!("the server answers {code}: {message}"),
-        None => format!("the server answers {code}"),
-    });
-    let advice = match (error, part("Code")) {
-        (_, Some("NoSuchBucket")) => "; create the bucket, or correct the URL",
-        (object_store::Error::PermissionDenied { .. } | object_store::Error::Unauthenticated { .. }, _) => {
-            "; check AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and the permissions of this user on the bucket"
-        }
-        _ => "",
-    };
-    let reason = answer.unwrap_or_else(|| text.split_whitespace().collect::<Vec<_>>().join(" "));
-    format!("{}{advice}", cut(&reason, REASON_CHARS_MAX))
 }

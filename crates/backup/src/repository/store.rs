@@ -20,16 +20,21 @@ use object_store::path::Path;
 use object_store::{GetResult, ObjectStore, ObjectStoreExt, PutMode, PutOptions};
 use tokio::sync::{OnceCell, Semaphore};
 use tokio_stream::StreamExt;
-use understudy_types::RepositoryUrl;
+use understudy_types::{Cloud, RepositoryUrl};
 
+use self::explain::{explain, is_missing_object};
 use self::pace::{Window, slowest_transfer};
 pub use self::upload::wait_for_uploads;
-use super::error::{RepositoryError, explain};
+use super::error::RepositoryError;
 
+mod azure;
 mod directory;
+mod explain;
+mod google;
 mod pace;
 mod s3;
 mod upload;
+mod variables;
 
 /// How long a request without data may take.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -102,16 +107,12 @@ pub(super) struct Store {
 }
 
 impl Store {
-    /// `environment` contains the AWS_* variables.
+    /// `environment` contains the variables that configure the client of a cloud.
     pub fn open(url: &str, environment: impl Iterator<Item = (String, String)>) -> Result<Self, RepositoryError> {
         let parsed: RepositoryUrl = url.parse()?;
         let url = parsed.to_string();
-        let unusable = |error: &object_store::Error| RepositoryError::Store {
-            action: "use",
-            object: url.clone(),
-            reason: explain(error, matches!(parsed, RepositoryUrl::Directory(_))),
-        };
-        let path = |path: &str| Path::parse(path).map_err(|error| unusable(&error.into()));
+        let unusable = |reason| RepositoryError::Store { action: "use", object: url.clone(), reason };
+        let path = |path: &str| Path::parse(path).map_err(|error| unusable(explain(&error.into(), None)));
         match &parsed {
             RepositoryUrl::Directory(dir) => {
                 let permits = Arc::new(Semaphore::new(DIRECTORY_REQUESTS_MAX));
@@ -119,10 +120,14 @@ impl Store {
                 let inner = Arc::new(LocalFileSystem::new().with_fsync(true));
                 Ok(Self { directory: Some(directory), ..Self::new(&url, path(dir)?, inner) })
             }
-            RepositoryUrl::S3 { bucket, prefix } => {
-                let invalid = |reason| RepositoryError::Store { action: "use", object: url.clone(), reason };
-                let builder = s3::configure(bucket, environment).map_err(invalid)?;
-                let inner = Arc::new(builder.build().map_err(|error| unusable(&error))?);
+            RepositoryUrl::Bucket { cloud, bucket, prefix } => {
+                let environment: Vec<_> = environment.collect();
+                let client = match cloud {
+                    Cloud::S3 => s3::client(bucket, &environment),
+                    Cloud::Azure => azure::client(bucket, &environment),
+                    Cloud::Google => google::client(bucket, &environment),
+                };
+                let inner = client.map_err(unusable)?;
                 Ok(Self { probed: Some(Arc::default()), ..Self::new(&url, path(prefix)?, inner) })
             }
         }
@@ -228,10 +233,8 @@ impl Store {
                 self.answers.fetch_add(1, Ordering::Relaxed);
                 Ok(done)
             }
-            Ok(Err(object_store::Error::NotFound { source, .. })) if !source.to_string().contains("NoSuchBucket") => {
-                Err(RepositoryError::Missing { object: self.url_of(path) })
-            }
-            Ok(Err(error)) => Err(failed(explain(&error, self.directory.is_some()))),
+            Ok(Err(error)) if is_missing_object(&error) => Err(RepositoryError::Missing { object: self.url_of(path) }),
+            Ok(Err(error)) => Err(failed(explain(&error, Cloud::of_url(&self.url)))),
             Err(limit) => Err(failed(format!("no answer within {limit:?}"))),
         }
     }
@@ -249,9 +252,13 @@ impl Store {
         let content =
             Bytes::from_static(b"Understudy tests with this object that the bucket supports If-None-Match.\n");
         if self.create_unprobed(PROBE, content.clone()).await? && self.create_unprobed(PROBE, content).await? {
-            let reason = "the server ignores If-None-Match, so archived WAL could be overwritten; update the server, or \
-                          choose a repository that supports conditional writes";
-            return Err(RepositoryError::Store { action: "use", object: self.url.to_string(), reason: reason.into() });
+            let is_google = Cloud::of_url(&self.url) == Some(Cloud::Google);
+            let header = if is_google { "x-goog-if-generation-match" } else { "If-None-Match" };
+            let reason = format!(
+                "the server ignores {header}, so archived WAL could be overwritten; update the server, or choose a \
+                 repository that supports conditional writes"
+            );
+            return Err(RepositoryError::Store { action: "use", object: self.url.to_string(), reason });
         }
         Ok(())
     }

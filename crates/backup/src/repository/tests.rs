@@ -10,6 +10,9 @@ use super::*;
 use crate::seed::digest::{Algorithm, hash_file};
 use crate::seed::manifest::{Digest, FileEntry};
 
+mod azure;
+mod cloud_variables;
+mod google;
 mod s3;
 mod s3_faults;
 mod s3_variables;

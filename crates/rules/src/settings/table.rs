@@ -303,8 +303,8 @@ pub const SETTINGS: [Setting; 39] = [
             },
             expected: RepositoryUrl::EXPECTED,
         },
-        "The directory or S3 bucket in which WAL is archived; credentials for S3 come from the environment of the \
-         servers, such as AWS_ACCESS_KEY_ID",
+        "The directory or bucket in which WAL is archived; credentials come from the environment of the servers, \
+         such as AWS_ACCESS_KEY_ID",
     ),
     archive_row(
         "archive_command",

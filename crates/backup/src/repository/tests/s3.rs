@@ -11,6 +11,27 @@ use super::*;
 pub const CREDENTIALS: [(&str, &str); 2] =
     [("AWS_ACCESS_KEY_ID", "understudy"), ("AWS_SECRET_ACCESS_KEY", "a-secret-key")];
 
+/// Opens a repository with these variables instead of those of the process.
+pub fn open(
+    url: &str,
+    variables: impl IntoIterator<Item = (impl ToString, impl ToString)>,
+) -> Result<Repository, RepositoryError> {
+    let environment = variables.into_iter().map(|(name, value)| (name.to_string(), value.to_string()));
+    Ok(Repository { store: Store::open(url, environment)?, system_id: SYSTEM })
+}
+
+/// The errors of a write, a read, a list and a removal, each of which must fail.
+pub async fn failures(repository: &Repository) -> [String; 4] {
+    let store = &repository.store;
+    let errors = [
+        store.create("object", Bytes::from_static(b"x")).await.expect_err("not written"),
+        store.read("object").await.expect_err("not read"),
+        store.list("dir", None).await.expect_err("not listed"),
+        store.remove("object").await.expect_err("not removed"),
+    ];
+    errors.map(|error| error.to_string())
+}
+
 struct Server {
     process: Child,
     port: u16,
@@ -56,9 +77,7 @@ impl Server {
 
     fn repository(&self, url: &str, credentials: [(&str, &str); 2]) -> Repository {
         let endpoint = format!("http://127.0.0.1:{}", self.port);
-        let environment = credentials.into_iter().chain([("AWS_ENDPOINT_URL", endpoint.as_str())]);
-        let environment = environment.map(|(name, value)| (name.to_owned(), value.to_owned()));
-        Repository { store: Store::open(url, environment).expect("a valid URL"), system_id: SYSTEM }
+        open(url, credentials.into_iter().chain([("AWS_ENDPOINT_URL", endpoint.as_str())])).expect("a valid URL")
     }
 }
 
@@ -113,4 +132,9 @@ async fn minio_is_a_repository_and_keeps_no_parts_of_unfinished_uploads() {
 
     let wrong_bucket = server.repository("s3://no-such-bucket", CREDENTIALS).put_history(&[promotion(1)]).await;
     assert!(wrong_bucket.expect_err("refused").to_string().contains("create the bucket"));
+
+    let wrong_secret = [CREDENTIALS[0], ("AWS_SECRET_ACCESS_KEY", "a-wrong-secret")];
+    for refused in failures(&server.repository("s3://backups", wrong_secret)).await {
+        assert!(refused.contains("check AWS_ACCESS_KEY_ID"), "{refused}");
+    }
 }

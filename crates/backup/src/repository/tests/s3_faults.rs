@@ -12,6 +12,11 @@ use super::*;
 
 /// Serves HTTP on loopback, and returns the URL. `status` gets the first line of each request.
 pub async fn serve(status: impl Fn(&str) -> u16 + Send + 'static) -> String {
+    serve_bodies(move |head, _| (status(head.lines().next().unwrap_or_default()), Vec::new())).await
+}
+
+/// Like [`serve`]. `answer` gets the head and the body of each request, and returns a status and a body.
+pub async fn serve_bodies(mut answer: impl FnMut(&str, Vec<u8>) -> (u16, Vec<u8>) + Send + 'static) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let url = format!("http://{}", listener.local_addr().expect("an address"));
     tokio::spawn(async move {
@@ -19,11 +24,16 @@ pub async fn serve(status: impl Fn(&str) -> u16 + Send + 'static) -> String {
             let (mut connection, mut head) = (BufReader::new(connection), String::new());
             while connection.read_line(&mut head).await.is_ok_and(|count| count > 2) {}
             let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
-            drop(connection.read_exact(&mut vec![0; length.unwrap_or(0)]).await);
-            let status = status(head.lines().next().unwrap_or_default());
-            let headers = "etag: \"1\"\r\nlast-modified: Thu, 17 Dec 2026 07:15:00 GMT\r\ncontent-length: 0";
-            let answer = format!("HTTP/1.1 {status} Status\r\n{headers}\r\nconnection: close\r\n\r\n");
-            drop(connection.write_all(answer.as_bytes()).await);
+            let mut body = vec![0; length.unwrap_or(0)];
+            if head.is_empty() || connection.read_exact(&mut body).await.is_err() {
+                continue;
+            }
+
+            let (status, body) = answer(&head, body);
+            let headers = "etag: \"1\"\r\nlast-modified: Thu, 17 Dec 2026 07:15:00 GMT\r\nconnection: close";
+            let start = format!("HTTP/1.1 {status} Status\r\n{headers}\r\ncontent-length: {}\r\n\r\n", body.len());
+            let body = if head.starts_with("HEAD") { &[] } else { &body[..] };
+            drop(connection.write_all(&[start.as_bytes(), body].concat()).await);
         }
     });
     url

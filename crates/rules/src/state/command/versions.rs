@@ -1,6 +1,6 @@
 //! Which cluster version a command needs, so that every member can decode and apply it.
 
-use understudy_types::{ClusterVersion, Feature, NotAllowedYet};
+use understudy_types::{Cloud, ClusterVersion, Feature, NotAllowedYet};
 
 use super::Command;
 use crate::access::{Access, Change};
@@ -38,8 +38,9 @@ impl Command {
             Self::ChangeAccess { .. } => (present, vec![Feature::Access]),
             Self::Configure { changes, .. } => {
                 let names = changes.get("synchronous_standby_names").and_then(|names| feature_of(names));
+                let cloud = changes.get("archive_url").and_then(|url| feature_of_url(url));
                 let settings = changes.keys().filter_map(|name| Setting::find(name).ok()?.feature);
-                (present, settings.chain(names).collect())
+                (present, settings.chain(names).chain(cloud).collect())
             }
             Self::At { command, .. } => {
                 command.check_version(present)?;
@@ -101,11 +102,19 @@ fn feature_of(standby_names: &str) -> Option<Feature> {
     StandbyNames::parse(standby_names).ok()?.feature()
 }
 
+fn feature_of_url(url: &str) -> Option<Feature> {
+    match Cloud::of_url(url)? {
+        Cloud::S3 => None,
+        Cloud::Azure | Cloud::Google => Some(Feature::OtherClouds),
+    }
+}
+
 /// The features of the settings that differ from what an older program assumes.
 fn features_of(settings: &Settings) -> Vec<Feature> {
     let assumed = Settings::default();
     let changed = SETTINGS.iter().filter(|setting| setting.get(settings) != setting.get(&assumed));
-    changed.filter_map(|setting| setting.feature).chain(feature_of(&settings.synchronous_standby_names)).collect()
+    let of_values = [feature_of(&settings.synchronous_standby_names), feature_of_url(&settings.archive_url)];
+    changed.filter_map(|setting| setting.feature).chain(of_values.into_iter().flatten()).collect()
 }
 
 #[cfg(test)]
@@ -158,6 +167,29 @@ mod tests {
         for command in [Command::Retag { generation, node, tags }, Command::Configure { generation, changes }] {
             assert!(command.check_version(ClusterVersion::new(3)).is_err(), "{command:?}");
             assert_eq!(command.check_version(ClusterVersion::new(4)), Ok(()));
+        }
+    }
+
+    #[test]
+    fn older_binaries_get_no_url_of_azure_or_google() {
+        let state = new_cluster(3);
+        for (url, is_old) in [("az://backups", false), ("gs://backups/a", false), ("s3://backups", true), ("", true)] {
+            for (version, is_allowed) in [(ClusterVersion::new(9), is_old), (ClusterVersion::new(10), true)] {
+                let changes = [("archive_url".to_owned(), url.to_owned())].into();
+                let configure = Command::Configure { generation: state.generation, changes };
+                let bootstrap = Command::Bootstrap {
+                    system_id: state.system_id,
+                    members: state.members.clone(),
+                    segment_size: state.segment_size.expect("set"),
+                    settings: Settings { archive_url: url.to_owned(), ..Settings::default() },
+                    version,
+                    origin: None,
+                    access: None,
+                };
+
+                assert_eq!(configure.check_version(version).is_ok(), is_allowed, "{url} in {version:?}");
+                assert_eq!(bootstrap.check_version(version).is_ok(), is_allowed, "{url} in {version:?}");
+            }
         }
     }
 
