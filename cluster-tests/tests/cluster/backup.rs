@@ -1,6 +1,7 @@
 //! Backups, the WAL archive, dumps, and the ways to make a cluster of them.
 
 pub mod archive;
+mod azure;
 mod backups;
 mod carried;
 mod command_standby;
