@@ -77,6 +77,6 @@ pub fn check_replayable(dir: &Path, wal_dir: &Path) -> Result<(), StoreError> {
 }
 
 fn open_read_only(dir: &Path) -> Result<DB, rocksdb::Error> {
-    let families = FAMILIES.map(|name| ColumnFamilyDescriptor::new(name, options::second_reader()));
+    let families = FAMILIES.map(|name| ColumnFamilyDescriptor::new(name, options::checking_reader()));
     DB::open_cf_descriptors_read_only(&options::second_reader(), dir, families, false)
 }

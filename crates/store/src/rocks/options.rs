@@ -131,6 +131,15 @@ pub(super) fn second_reader() -> Options {
     options
 }
 
+/// Like [`second_reader`], but opening a table file also reads the partitions of its filter, which no iterator does.
+pub(super) fn checking_reader() -> Options {
+    let mut table = BlockBasedOptions::default();
+    table.set_bloom_filter(1.0, false);
+    let mut options = second_reader();
+    options.set_block_based_table_factory(&table);
+    options
+}
+
 /// The flushed files that one compaction merges.
 pub(super) fn level_base_bytes(config: &RocksConfig) -> usize {
     config.write_buffer_bytes / WRITE_BUFFERS_MAX * L0_COMPACTION_TRIGGER

@@ -107,3 +107,32 @@ fn a_missing_file_is_damage_and_costs_no_other_file() {
         assert_eq!(named(".sst").len(), tables, "{lost}");
     }
 }
+
+#[test]
+fn the_check_of_the_files_finds_every_flipped_bit_that_a_read_can_meet() {
+    let dir = tempfile::tempdir().unwrap();
+    drop(filled(dir.path()));
+    let paths = std::fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().path());
+    let tables = paths.filter(|path| path.extension().is_some_and(|extension| extension == "sst"));
+    let table = tables.max_by_key(|path| path.metadata().unwrap().len()).unwrap();
+    let whole = std::fs::read(&table).unwrap();
+
+    // The filter and the index follow the data.
+    let mut found = 0;
+    for at in (whole.len() - 8_000..whole.len()).step_by(250) {
+        let mut flipped = whole.clone();
+        flipped[at] ^= 1;
+        std::fs::write(&table, flipped).unwrap();
+        if understudy_store::check_files(dir.path(), || false).is_err() {
+            found += 1;
+            continue;
+        }
+
+        let store = open(dir.path());
+        for number in 1..=KEYS {
+            let read = store.get(&key(number), Lsn::new(KEYS * 10));
+            assert!(matches!(read, Ok(Some(_))), "{} bytes before the end: {read:?}", whole.len() - at);
+        }
+    }
+    assert!(found > 20, "{found}");
+}
