@@ -14,8 +14,10 @@ use tokio::time::{MissedTickBehavior, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use understudy_api::error::{Reason, RpcError};
+use understudy_api::v1;
 use understudy_backup::archive::ArchivePlace;
 use understudy_backup::base_backup::BackupError;
+use understudy_backup::base_backup::inventory::Archive;
 use understudy_backup::base_backup::prepare::{BackupDetails, Prepared};
 use understudy_backup::checkpoint::{Checkpoints, DataSource};
 use understudy_backup::repository::{BackupManifest, Repository};
@@ -27,8 +29,8 @@ use understudy_member::node::NodeHandles;
 use understudy_member::tasks::TaskProblems;
 use understudy_member::view::NodeView;
 use understudy_net::slots::{SenderSlot, SenderSlots};
+use understudy_rules::members::sources::doubts_new_backup;
 use understudy_rules::resources::disk::DiskSpace;
-use understudy_rules::state::Member;
 use understudy_types::text::cut;
 use understudy_types::{Lsn, WatchExt};
 
@@ -40,6 +42,7 @@ pub use self::wire::{backup_info, backup_progress, expired_backups, expiry_rule}
 use crate::permit::Door;
 
 mod calls;
+mod keeper;
 mod list;
 pub(crate) mod scheduler;
 mod stall;
@@ -61,6 +64,7 @@ pub struct Backups {
     space: watch::Receiver<DiskSpace>,
     slots: SenderSlots,
     problems: TaskProblems,
+    facts: watch::Sender<v1::MemberStatus>,
     upload_bytes: usize,
     /// The Unix time in seconds at which the last backup started.
     last_start: Arc<AtomicI64>,
@@ -80,6 +84,7 @@ impl Backups {
             space: node.space.clone(),
             slots,
             problems: node.problems.clone(),
+            facts: node.server_facts.clone(),
             upload_bytes: node.config.memory.upload_bytes,
             last_start: Arc::default(),
             drain,
@@ -100,7 +105,7 @@ impl Backups {
     }
 
     /// The repository for backups. Waits a moment for it, because the setting may just have been changed on another node.
-    async fn repository(&self) -> Result<Repository, RpcError> {
+    async fn open_repository(&self) -> Result<Repository, RpcError> {
         let mut views = self.door.view.clone();
         let is_set = views.wait_for(|view| !view.cluster.settings.archive_url.is_empty());
         if timeout(SETTING_DELAY_MAX, is_set).await.is_err() {
@@ -109,26 +114,27 @@ impl Backups {
                  or archive_url=file:///DIRECTORY, or store the backup at the client with --to",
             ));
         }
-        let view = self.door.view.get();
-        let repository = Repository::open(&view.cluster.settings.archive_url, view.cluster.system_id)
-            .map_err(|error| RpcError::invalid_argument(error.to_string()))?;
-        check_archive(&view).await.map_err(|error| refusal(&error.into()))?;
+        let repository =
+            self.door.view.get().repository().map_err(|error| RpcError::invalid_argument(error.to_string()))?;
         Ok(repository.with_upload_bytes(self.upload_bytes))
+    }
+
+    /// Like [`Self::open_repository`], but refuses one that has lost the archive.
+    async fn repository(&self) -> Result<Repository, RpcError> {
+        let repository = self.open_repository().await?;
+        check_archive(&self.door.view.get()).await.map(|()| repository).map_err(|error| refusal(&error.into()))
     }
 
     /// Like [`Self::repository`], but refuses one that holds another history.
     async fn own_repository(&self) -> Result<Repository, RpcError> {
-        let repository = self.repository().await?;
+        let repository = self.open_repository().await?;
         let checked = check_repository(&self.door.view.get(), &self.upstream, &repository).await;
         checked.map(|()| repository).map_err(|error| refusal(&error.into()))
     }
 
-    /// The end of the WAL that the cluster has archived in `repository`; invalid if this node does not know it.
-    fn archived(&self, repository: &Repository) -> Lsn {
-        let view = self.door.view.get();
-        let Some((url, status)) = &view.archive else { return Lsn::INVALID };
-        let progress = status.progress.as_ref().filter(|_| url == repository.url());
-        progress.map_or(Lsn::INVALID, |progress| view.cluster.timeline_history().position(progress.reached))
+    /// Makes the primary look at the repository.
+    fn note_use(&self) {
+        self.facts.send_modify(|facts| facts.repository_uses += 1);
     }
 
     /// Creates the checkpoint for a backup.
@@ -139,6 +145,8 @@ impl Backups {
             node: view.cluster.members.get(&view.me).map(|member| member.name.clone()).ok_or(BackupError::NotMember)?,
             history: view.cluster.history.clone(),
             version: view.cluster.version,
+            generation: view.cluster.generation,
+            doubted: doubts_new_backup(&view.cluster, view.me),
             access: Arc::clone(&view.cluster.access),
             settings: view.cluster.settings.clone(),
         };
@@ -231,11 +239,20 @@ impl Backups {
 
 /// The repositories with the archived WAL of all nodes. In mode `always`, each node has one.
 fn archives(view: &NodeView) -> Vec<Repository> {
-    let cluster = &view.cluster;
-    let place = |member: &Member| ArchivePlace::of(&cluster.settings, cluster.system_id, &member.name);
-    let mut places: Vec<ArchivePlace> = cluster.members.values().filter_map(place).collect();
+    let members = view.cluster.members.values();
+    let mut places: Vec<ArchivePlace> = members.filter_map(|member| view.archive_place(&member.name)).collect();
     places.dedup();
     places.iter().filter_map(|place| place.repository()?.ok()).collect()
+}
+
+/// Like [`archives`], each with the end of the WAL that this node knows to be archived there.
+fn archives_with_ends(view: &NodeView) -> Vec<Archive> {
+    let with_end = |archive: Repository| {
+        let own = view.archive.as_ref().filter(|(url, _)| url == archive.url());
+        let progress = own.and_then(|(_, status)| status.progress);
+        (archive, progress.map_or(Lsn::INVALID, |progress| view.cluster.timeline_history().position(progress.reached)))
+    };
+    archives(view).into_iter().map(with_end).collect()
 }
 
 #[cfg(test)]

@@ -14,6 +14,7 @@ mod tasks;
 use understudy_api::convert;
 use understudy_api::status::not_working;
 use understudy_api::v1::{self, Finding};
+use understudy_member::tasks::Task;
 
 pub use self::gather::own_status;
 pub(crate) use self::security::warnings as security_warnings;
@@ -73,8 +74,17 @@ pub async fn examine(
     if status.archive.as_ref().is_some_and(tasks::has_backups) {
         let backups = backups.await;
         findings.extend(of_backups(backups.as_ref().map(|list| list.backups.as_slice()), now_ms));
-        let unreadable = backups.into_iter().flat_map(|list| list.unreadable);
-        findings.extend(unreadable.map(|why| failure(why, UNREADABLE_ADVICE)));
+        let unreadable = backups.map(|list| list.unreadable).unwrap_or_default();
+        // The primary reports a repository that it cannot examine as a task, too.
+        let has_task =
+            nodes.iter().flat_map(|node| &node.task_problems).any(|task| task.task == Task::Repository.as_str());
+        let is_reported = |health: &v1::RepositoryHealth| {
+            unreadable.contains(&health.problem)
+                || (has_task && health.problems == 0 && health.restorable_from.is_none())
+        };
+        let health = status.repository_health().filter(|health| !is_reported(health));
+        findings.extend(health.and_then(of_repository));
+        findings.extend(unreadable.into_iter().map(|why| failure(why, UNREADABLE_ADVICE)));
     }
     findings.sort_by_key(|finding| !finding.failing);
     v1::DoctorResponse { findings, examined: nodes.iter().map(|node| node.answered_by.clone()).collect() }
@@ -120,6 +130,18 @@ fn of_clocks(nodes: &[&v1::StatusResponse]) -> Option<Finding> {
             "synchronize the clocks, for example with chrony: times in logs and restores depend on them",
         )
     })
+}
+
+fn of_repository(health: &v1::RepositoryHealth) -> Option<Finding> {
+    let problem = &health.problem;
+    if health.failing {
+        let advice = "the primary stores it again or makes a new backup; if this stays, check the storage of the repository, and run: \
+                      understudy backup verify";
+        return Some(failure(format!("the newest backup may not restore the latest commits: {problem}"), advice));
+    }
+
+    let advice = "\"understudy backup list\" shows what can be restored; this ends when the older backups expire";
+    (health.problems > 0).then(|| risk(format!("some earlier moments cannot be restored safely: {problem}"), advice))
 }
 
 fn of_backups(backups: Result<&[v1::BackupInfo], &String>, now_ms: i64) -> Option<Finding> {

@@ -5,6 +5,7 @@
 //! simply proposed again if its outcome is unknown, or if the cluster state has changed in the meantime.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -152,7 +153,8 @@ impl Admin {
             let why = match self.node.control.propose(command).await {
                 Ok(Outcome::Applied { generation }) => {
                     self.wait_until_used(generation, deadline).await;
-                    return Ok(set_response(generation, &state, next, &changes).await);
+                    let key_file = self.node.config.archive_key_file.as_deref();
+                    return Ok(set_response(generation, &state, next, &changes, key_file).await);
                 }
                 Ok(Outcome::Rejected { reason: Rejection::BadSettings { errors } }) => return Err(refused(&errors)),
                 Ok(Outcome::Rejected { reason }) => reason.to_string(),
@@ -281,6 +283,7 @@ async fn set_response(
     before: &ClusterState,
     settings: Settings,
     given: &BTreeMap<String, String>,
+    key_file: Option<&Path>,
 ) -> v1::SetSettingsResponse {
     let changes = SETTINGS.iter().map(|setting| v1::SettingChange {
         name: setting.name.to_owned(),
@@ -298,8 +301,23 @@ async fn set_response(
     if is_changed("backup_schedule") && !settings.backup_schedule.is_empty() && settings.archive_url.is_empty() {
         warnings.push("no backup is made before archive_url is set".to_owned());
     }
-    if is_changed("archive_url") && !settings.archive_url.is_empty() {
-        warnings.extend(archive_problem(&settings.archive_url).await);
+    if (is_changed("archive_url") || is_changed("archive_encryption")) && !settings.archive_url.is_empty() {
+        warnings.extend(archive_problem(&settings, before.system_id, key_file).await);
+    }
+    if is_changed("archive_url")
+        && !settings.archive_url.is_empty()
+        && !settings.archive_encryption
+        && key_file.is_some()
+    {
+        warnings.push(
+            "this server has an archive_key_file, but archive_encryption is off, so the repository is plain".to_owned(),
+        );
+    }
+    if (is_changed("archive_command") || is_changed("archive_encryption"))
+        && settings.archive_encryption
+        && !settings.archive_command.is_empty()
+    {
+        warnings.push("archive_command gets the WAL without encryption".to_owned());
     }
     let after = ClusterState { settings, ..before.clone() };
     warnings.extend(unsatisfiable_standby_names(&after).map(|unsatisfied| unsatisfied.to_string()));
@@ -307,8 +325,9 @@ async fn set_response(
 }
 
 /// Why this node cannot read the repository.
-async fn archive_problem(url: &str) -> Option<String> {
-    let why = match timeout(ARCHIVE_TIMEOUT, Repository::clusters(url)).await {
+async fn archive_problem(settings: &Settings, system_id: SystemId, key_file: Option<&Path>) -> Option<String> {
+    let check = async { Repository::of_settings(settings, system_id, key_file)?.check_key().await };
+    let why = match timeout(ARCHIVE_TIMEOUT, Box::pin(check)).await {
         Ok(listed) => with_causes(&listed.err()?),
         Err(_) => format!("no answer within {} s", ARCHIVE_TIMEOUT.as_secs()),
     };

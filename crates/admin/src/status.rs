@@ -22,6 +22,7 @@ use understudy_rules::health::assess::{Handicap, Health, Liveness};
 use understudy_rules::health::observation::{NodeRole, StreamState};
 use understudy_rules::health::silence::{timeout_in_effect_ms, timeout_ms_min};
 use understudy_rules::members::seeding::has_healthy_source;
+use understudy_rules::members::sources::{Trust, trust};
 use understudy_rules::retention::feedback::hold_of;
 use understudy_rules::state::{ClusterState, Member};
 use understudy_rules::sync::{StandbyNames, SyncMethod, unsatisfiable_standby_names};
@@ -166,6 +167,12 @@ fn member_status(view: &NodeView, id: NodeId, member: &Member, primary_end: Lsn)
         upstream: member.tags.upstream.as_ref().map_or_else(String::new, ToString::to_string),
         relayed: view.relayed_report(id).is_some(),
         apply_delay: view.cluster.is_delayed(id).then(|| convert::duration_from_millis(member.tags.apply_delay_ms)),
+        trust: match trust(&view.cluster, &view.health, id) {
+            Trust::Sound => v1::DataTrust::Unspecified,
+            Trust::Unreadable => v1::DataTrust::Unreadable,
+            Trust::Doubted => v1::DataTrust::Doubted,
+        }
+        .into(),
         joining: view.cluster.joining == Some(id),
         problem: seen
             .map_or_else(|| "has not responded yet".to_owned(), |seen| seen.problem.clone().unwrap_or_default()),

@@ -4,7 +4,8 @@ use crate::v1;
 
 impl v1::StatusResponse {
     /// The node that made the `previous` backup if it is streaming, because the repository has most of its files; else another
-    /// streaming standby; else the primary. `None` if none of them runs.
+    /// streaming standby; else the primary. A member of less [trust](v1::DataTrust) comes after all others. `None` if none of
+    /// them runs.
     pub fn backup_source(&self, previous: Option<&str>) -> Option<&v1::MemberStatus> {
         self.backup_sources(previous).into_iter().next()
     }
@@ -19,8 +20,13 @@ impl v1::StatusResponse {
             is_primary.then_some(2)
         };
         let mut sources: Vec<_> = self.members.iter().filter(|member| rank(member).is_some()).collect();
-        sources.sort_by_key(rank);
+        sources.sort_by_key(|member| (member.trust(), rank(member)));
         sources
+    }
+
+    /// What the primary has last reported about the repository.
+    pub fn repository_health(&self) -> Option<&v1::RepositoryHealth> {
+        self.members.iter().find(|member| member.role() == v1::MemberRole::Primary)?.repository.as_ref()
     }
 }
 
@@ -28,6 +34,23 @@ impl v1::StatusResponse {
 mod tests {
     use super::*;
     use crate::v1::{MemberRole, MemberState};
+
+    #[test]
+    fn a_member_in_doubt_comes_after_the_primary() {
+        let standby = v1::MemberStatus {
+            name: "standby".to_owned(),
+            state: MemberState::Streaming.into(),
+            trust: v1::DataTrust::Doubted.into(),
+            ..v1::MemberStatus::default()
+        };
+        let primary = v1::MemberStatus {
+            role: MemberRole::Primary.into(),
+            state: MemberState::Running.into(),
+            ..Default::default()
+        };
+        let status = v1::StatusResponse { members: vec![standby.clone(), primary.clone()], ..Default::default() };
+        assert_eq!(status.backup_sources(Some("standby")), [&primary, &standby]);
+    }
 
     #[test]
     fn a_backup_prefers_the_node_of_the_previous_one_then_standbys() {

@@ -37,7 +37,7 @@ use understudy_wal::small_file::{self, Found};
 
 use self::place::Archive;
 pub use self::place::{ArchivePlace, COMMAND_PLACE};
-pub(crate) use self::segment::Segment;
+pub(crate) use self::segment::{BadSegment, Segment, check_records};
 pub use self::status::ArchiveStatus;
 use self::status::{clear_error, report_hang};
 use crate::own_history::{Checked, OwnHistory};
@@ -206,7 +206,7 @@ impl Archiver {
     async fn archive_to(&mut self, place: &ArchivePlace, open: impl Fn() -> Result<Archive, String>) {
         let progress = self.load_progress().await.filter(|progress| progress.archive == place.id());
         (self.history_of, self.checked) = (TimelineId::NONE, Checked::default());
-        self.status.send_modify(|status| (status.progress, status.error) = (progress, None));
+        self.status.send_modify(|status| (status.progress, status.error, status.last_record_us) = (progress, None, 0));
         tracing::info!(place = %place.for_log(), reached = progress.map(|progress| progress.reached.to_string()), "archiving wal");
         let mut archive = open();
         let mut pause = RETRY_MIN;
@@ -298,8 +298,9 @@ impl Archiver {
                 }
                 let content = segment.read(source, &history).await;
                 self.status.send_modify(|status| status.unreadable_until = content.is_err().then_some(end));
-                archive.put_segment(&segment, content?).await?;
-                self.record_success(&segment.name);
+                let (content, last_record_us) = content?;
+                archive.put_segment(&segment, content).await?;
+                self.record_success(&segment.name, last_record_us);
                 self.checked.segment = Some(segment.name);
                 let reached = Position::new(segment.timeline, end);
                 self.set_progress(ArchiveProgress { reached, ..progress }).await;
@@ -331,9 +332,10 @@ impl Archiver {
         }
     }
 
-    fn record_success(&self, name: &str) {
+    fn record_success(&self, name: &str, last_record_us: i64) {
         self.status.send_modify(|status| {
             status.archived += 1;
+            status.last_record_us = last_record_us;
             status.last_archived = name.to_owned();
             status.last_archived_ms = unix_ms();
             clear_error(status);

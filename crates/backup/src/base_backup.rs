@@ -21,7 +21,8 @@
 //! | [`prepare`] | the checkpoint and the manifest |
 //! | [`create`] | stores a backup in a repository |
 //! | [`transfer`] | sends a backup to a client instead, which stores it in a directory or writes a tar archive |
-//! | [`verify`] | finds damaged and missing files and WAL segments |
+//! | [`inventory`] | what the backups need, and what of that is damaged or missing; reads a share of it, and mends WAL |
+//! | [`verify`] | reads all of it |
 //! | [`expire`] | removes old backups and what only they need |
 //! | [`schedule`] | when a backup is due |
 //!
@@ -30,6 +31,8 @@
 pub mod create;
 mod error;
 pub mod expire;
+pub mod inventory;
+mod part;
 pub mod prepare;
 pub mod schedule;
 mod segments;

@@ -8,7 +8,7 @@
 //! | [`own_history`] | keeps two histories of a cluster out of one repository |
 //! | [`new_cluster`] | turns restored data into that of a new cluster |
 //! | [`private`] | files that only their owner may read |
-//! | [`repository`] | stores archived WAL and base backups in a directory or an S3 bucket |
+//! | [`repository`] | stores archived WAL and base backups in a directory or a bucket, if wanted encrypted |
 //! | [`restore`] | restores a backup and the archived WAL after it, up to any moment |
 //! | [`wal_copy`] | copies the WAL into a directory while it is written |
 //! | [`shell`] | runs the commands of operators |

@@ -106,7 +106,7 @@ impl Check<'_> {
             return Ok(true);
         }
         // A file that is removed or damaged, here or there, proves nothing.
-        let Ok(own) = segment.read(wal, &self.timelines).await else { return Ok(true) };
+        let Ok((own, _)) = segment.read(wal, &self.timelines).await else { return Ok(true) };
         match self.repository.get_segment(timeline, name).await {
             Ok(Some(stored)) if stored != own => Err(conflict()),
             Ok(_) | Err(RepositoryError::Damaged { .. }) => Ok(true),

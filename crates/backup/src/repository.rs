@@ -1,6 +1,7 @@
-//! The repository: one directory or S3 bucket with everything that is needed to rebuild a cluster.
+//! The repository: one directory or bucket with everything that is needed to rebuild a cluster.
 //!
 //! ```text
+//! URL/repository-key.1.age                      only if the repository is encrypted, see [`Encryption`]
 //! URL/<system id>/
 //!   wal/00000002/000000020000000000000003.zst   a segment file, as on disk
 //!   wal/00000002.history                        every promotion up to the one that opened this timeline, as JSON
@@ -9,16 +10,18 @@
 //!   access/00000000000000000042.json            the newest users, roles and host rules
 //!   received/                                   the newest part of a copy of the WAL, see [`crate::wal_copy`]
 //!   conflict.json                               a server with another history was here, see [`crate::own_history`]
+//!   checks/                                     what is known to be damaged or in doubt, see [`checks`]
 //!   holds/, expiring/                           coordinate backups and expiries, see [`holds`]
 //! ```
 //!
-//! Nothing is ever replaced. If an object exists already, its content is compared with the new one: the same content is
+//! Only a damaged object is ever replaced. If an object exists already, its content is compared with the new one: the same content is
 //! success, so that servers may write at the same time and a request may be repeated. Different content is an error.
 //! The compressed bytes are not compared, because they depend on the version of zstd.
 //!
 //! What is stored is durable when a call returns.
 
 mod access;
+pub mod checks;
 mod compression;
 mod error;
 #[cfg(test)]
@@ -31,11 +34,12 @@ mod objects;
 mod store;
 pub mod successor;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 #[cfg(test)]
 use std::sync::Arc;
 
 use bytes::Bytes;
+use understudy_rules::settings::Settings;
 use understudy_types::{SegmentSize, SystemId, TimelineId, run_blocking};
 
 pub use self::access::without_key;
@@ -45,14 +49,27 @@ pub(crate) use self::history::{history_file_name, latest_of};
 pub use self::manifest::{BackupManifest, Listing};
 pub(crate) use self::manifest::{seal, unseal};
 pub use self::objects::StoredObject;
-use self::store::Store;
-pub use self::store::wait_for_uploads;
+pub use self::store::{Encryption, KeyError, PublicKey, decrypt_file, wait_for_uploads};
+use self::store::{Listed, Store};
 
 /// The part of a repository that belongs to one cluster. Clones share its connections.
 #[derive(Debug, Clone)]
 pub struct Repository {
     store: Store,
     system_id: SystemId,
+    /// See [`Repository::with_unfinished_dir`].
+    unfinished_dir: Option<PathBuf>,
+}
+
+/// A WAL segment in the repository.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StoredSegment {
+    /// Of the segment file.
+    pub name: String,
+    /// As stored, in bytes.
+    pub size: u64,
+    /// Unix time in microseconds.
+    pub modified_us: i64,
 }
 
 /// The outcome of storing an object.
@@ -64,10 +81,29 @@ pub enum Put {
 }
 
 impl Repository {
-    /// Checks the URL. The repository does not have to be reachable. Credentials for S3 come from the usual variables in
+    /// Checks the URL. The repository does not have to be reachable. Credentials for a bucket come from the usual variables in
     /// the environment, such as `AWS_ACCESS_KEY_ID`.
-    pub fn open(url: &str, system_id: SystemId) -> Result<Self, RepositoryError> {
-        Ok(Self { store: open_store(url)?, system_id })
+    pub fn open(url: &str, system_id: SystemId, encryption: Encryption) -> Result<Self, RepositoryError> {
+        Ok(Self { store: open_store(url)?.with_encryption(encryption), system_id, unfinished_dir: None })
+    }
+
+    /// The repository of `archive_url`.
+    pub fn of_settings(
+        settings: &Settings,
+        system_id: SystemId,
+        key_file: Option<&Path>,
+    ) -> Result<Self, RepositoryError> {
+        Self::open(&settings.archive_url, system_id, Encryption::of_cluster(settings, key_file))
+    }
+
+    /// Keeps the newest part of a copy of the WAL in `dir` instead. It cannot be encrypted, because age cannot append.
+    pub fn with_unfinished_dir(self, dir: Option<&Path>) -> Self {
+        Self { unfinished_dir: dir.map(Path::to_owned), ..self }
+    }
+
+    /// The part of the same repository that belongs to another cluster.
+    pub fn of_other(&self, system_id: SystemId) -> Self {
+        Self { system_id, ..self.clone() }
     }
 
     /// The repository at the URL of this one with `/dir` appended, which does not have to exist yet.
@@ -76,15 +112,20 @@ impl Repository {
     }
 
     /// Like [`Repository::open`]. Without `system_id`, the repository must contain only one cluster.
-    pub async fn of_cluster(url: &str, system_id: Option<SystemId>) -> Result<Self, RepositoryError> {
-        if let Some(system_id) = system_id {
-            return Self::open(url, system_id);
+    pub async fn of_cluster(
+        url: &str,
+        system_id: Option<SystemId>,
+        encryption: Encryption,
+    ) -> Result<Self, RepositoryError> {
+        let repository = Self::open(url, system_id.unwrap_or_default(), encryption)?;
+        if system_id.is_some() {
+            return Ok(repository);
         }
         let clusters = Self::clusters(url).await?;
         match clusters[..] {
             [] => Err(RepositoryError::NoCluster { url: url.to_owned() }),
-            [only] => Self::open(url, only),
-            _ => Err(RepositoryError::SeveralClusters { url: url.to_owned(), found: Self::summaries(url).await? }),
+            [only] => Ok(repository.of_other(only)),
+            _ => Err(RepositoryError::SeveralClusters { url: url.to_owned(), found: repository.summaries().await? }),
         }
     }
 
@@ -96,7 +137,7 @@ impl Repository {
 
     #[cfg(test)]
     pub(crate) fn in_store(store: Arc<dyn object_store::ObjectStore>, system_id: SystemId) -> Self {
-        Self { store: Store::with(store), system_id }
+        Self { store: Store::with(store), system_id, unfinished_dir: None }
     }
 
     /// Without a slash at its end.
@@ -113,9 +154,49 @@ impl Repository {
         self.system_id
     }
 
-    /// Where the newest part of a copy of the WAL is; see [`crate::wal_copy`]. `None` for a bucket.
+    /// Where the newest part of a copy of the WAL is; see [`crate::wal_copy`]. `None` if the repository cannot hold it, and no
+    /// other directory was given.
     pub fn received_dir(&self) -> Option<PathBuf> {
-        Some(self.store.directory()?.join(self.path("received")))
+        let own = || self.store.directory().filter(|_| !self.is_encrypted());
+        Some(self.unfinished_dir.clone().or_else(own)?.join(self.path("received")))
+    }
+
+    /// A mistyped directory must not look like a copy without further commits.
+    pub(crate) fn check_unfinished_dir(&self) -> Result<(), RepositoryError> {
+        let Some(dir) = self.unfinished_dir.as_ref().map(|dir| dir.join(self.system_id.to_string())) else {
+            return Ok(());
+        };
+        dir.read_dir().map(drop).map_err(RepositoryError::io("find the unfinished WAL in", &dir))
+    }
+
+    /// As configured.
+    pub fn is_encrypted(&self) -> bool {
+        self.store.is_encrypted()
+    }
+
+    /// Returns an error if the repository is not encrypted as configured, or if the key file does not open it. Writes nothing.
+    pub async fn check_key(&self) -> Result<(), RepositoryError> {
+        self.store.check_key().await
+    }
+
+    /// Returns an error that names a damaged or missing copy of the repository's key.
+    pub async fn check_key_copies(&self) -> Result<(), RepositoryError> {
+        if self.is_encrypted() { self.store.check_key_copies().await } else { Ok(()) }
+    }
+
+    /// Stores a damaged or missing copy of the repository's key again.
+    pub async fn mend_key(&self) -> Result<(), RepositoryError> {
+        if self.is_encrypted() { self.store.mend_key().await } else { Ok(()) }
+    }
+
+    /// For a new repository that becomes a tar archive.
+    pub async fn create_portable_key(&self) -> Result<(), RepositoryError> {
+        if self.is_encrypted() { self.store.create_portable_key().await } else { Ok(()) }
+    }
+
+    /// From now on, exactly the keys in the key file and `others` open the repository. No backup is rewritten.
+    pub async fn rewrap_key(&self, others: &[PublicKey]) -> Result<(), RepositoryError> {
+        self.store.rewrap_key(others).await
     }
 
     fn path(&self, path: &str) -> String {
@@ -158,6 +239,13 @@ impl Repository {
         self.put(&self.segment_path(timeline, name), compressed, content, decode).await
     }
 
+    /// Stores a segment again that is missing or known to be damaged.
+    pub async fn mend_segment(&self, timeline: TimelineId, name: &str, content: Bytes) -> Result<(), RepositoryError> {
+        let compressed = run_blocking(move || compression::compress(&content)).await;
+        self.store.replace(&self.segment_path(timeline, name), compressed).await?;
+        self.forget_damage(name).await
+    }
+
     /// Returns `None` if the repository does not have the segment.
     pub async fn get_segment(&self, timeline: TimelineId, name: &str) -> Result<Option<Bytes>, RepositoryError> {
         let path = self.segment_path(timeline, name);
@@ -174,9 +262,20 @@ impl Repository {
 
     /// The file names of the stored segments of a timeline in ascending order, from the name `from` on.
     pub async fn segments(&self, timeline: TimelineId, from: Option<&str>) -> Result<Vec<String>, RepositoryError> {
+        Ok(self.stored_segments(timeline, from).await?.into_iter().map(|segment| segment.name).collect())
+    }
+
+    pub async fn stored_segments(
+        &self,
+        timeline: TimelineId,
+        from: Option<&str>,
+    ) -> Result<Vec<StoredSegment>, RepositoryError> {
         // A stored name is `from` with an extension, so it comes after `from` itself.
         let listed = self.store.list(&self.path(&format!("wal/{:08X}", timeline.get())), from).await?;
-        Ok(listed.iter().filter_map(|object| object.name.strip_suffix(".zst")).map(str::to_owned).collect())
+        let stored = |Listed { name, size, modified_us }: Listed| {
+            Some(StoredSegment { name: name.strip_suffix(".zst")?.to_owned(), size, modified_us })
+        };
+        Ok(listed.into_iter().filter_map(stored).collect())
     }
 
     /// Has no effect if the repository does not have the segment.

@@ -33,7 +33,7 @@ pub mod survey;
 mod target;
 pub mod users;
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -63,7 +63,7 @@ pub use self::scan::archived_after;
 pub use self::segment::ArchivedSegment;
 pub use self::target::{Target, time_text};
 use crate::new_cluster::{self, NewCluster};
-use crate::repository::Repository;
+use crate::repository::{Encryption, Repository, RepositoryError};
 
 /// A new cluster needs only the end of the replayed WAL.
 pub const REPLAY_RETENTION: RetentionSettings = RetentionSettings {
@@ -106,6 +106,12 @@ pub struct Request {
     /// The exit codes, besides 1, with which the restore command says that the archive lacks a file.
     #[serde(skip)]
     pub absent_codes: Vec<u8>,
+    /// `None` if the repository is plain.
+    #[serde(skip)]
+    pub key_file: Option<PathBuf>,
+    /// See [`Repository::with_unfinished_dir`].
+    #[serde(skip)]
+    pub unfinished_dir: Option<PathBuf>,
     /// The new cluster does not archive and makes no backups.
     #[serde(default)]
     pub no_archive: bool,
@@ -126,6 +132,8 @@ impl Request {
             archive_of: None,
             restore_command: None,
             absent_codes: Vec::new(),
+            key_file: None,
+            unfinished_dir: None,
             no_archive: false,
             bump_revision: None,
         }
@@ -133,7 +141,14 @@ impl Request {
 
     /// What the journal keeps.
     fn stored(&self) -> Self {
-        Self { restore_command: None, absent_codes: Vec::new(), ..self.clone() }
+        Self { restore_command: None, absent_codes: Vec::new(), key_file: None, unfinished_dir: None, ..self.clone() }
+    }
+
+    /// Without `system_id`, the repository must contain only one cluster.
+    async fn repository(&self, system_id: Option<SystemId>) -> Result<Repository, RepositoryError> {
+        let repository =
+            Repository::of_cluster(&self.url, system_id, Encryption::with_key_file(self.key_file.as_deref())).await?;
+        Ok(repository.with_unfinished_dir(self.unfinished_dir.as_deref()))
     }
 }
 
@@ -187,7 +202,7 @@ impl Start {
         let bump_revision = request.bump_revision.or_else(|| begun.as_ref()?.1.request.bump_revision);
         let request = Request { no_archive, bump_revision, ..request.clone() };
         let found = begun.as_ref().map(|(path, journal)| (*path, journal.data.old_system_id));
-        let repository = Repository::of_cluster(&request.url, request.system_id.or(found.map(|(_, id)| id))).await?;
+        let repository = request.repository(request.system_id.or(found.map(|(_, id)| id))).await?;
         if let Some((path, found)) = found.filter(|(_, id)| *id != repository.system_id()) {
             let wanted = vec![repository.system_id()];
             return Err(RestoreError::OtherCluster { path: path.to_owned(), found, wanted });

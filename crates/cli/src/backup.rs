@@ -8,7 +8,23 @@ pub mod restore;
 pub mod restore_point;
 pub mod wal;
 
+use std::path::PathBuf;
+
+use understudy_backup::repository::Encryption;
 use understudy_types::RevisionBump;
+
+#[derive(Debug, Clone, clap::Args)]
+pub struct KeyFileArgs {
+    /// The repository is encrypted, and this file from age-keygen has its key
+    #[arg(long, value_name = "FILE")]
+    pub archive_key_file: Option<PathBuf>,
+}
+
+impl KeyFileArgs {
+    pub fn encryption(&self) -> Encryption {
+        Encryption::with_key_file(self.archive_key_file.as_deref())
+    }
+}
 
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub struct RevisionArgs {

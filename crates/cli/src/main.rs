@@ -130,7 +130,7 @@ async fn run(cli: Cli, timeout: &Timeout) -> anyhow::Result<Exit> {
         Command::Subscription(command) => subscription::run(&connect().await?, &cli.global, command).await,
         Command::Wal(WalCommand::Dump(args)) => wal::dump(output, *args),
         Command::Wal(WalCommand::Switch) => wal::switch(&connect().await?, output).await,
-        Command::Wal(WalCommand::Receive { to, slot }) => wal::receive(&connect().await?, &to, slot.as_ref()).await,
+        Command::Wal(WalCommand::Receive(args)) => wal::receive(&connect().await?, args).await,
         Command::RestorePoint { name } => restore_point::run(&connect().await?, output, name).await,
         Command::Get(mut args) => kv::get(&connect_to_read(&mut args.read).await?, output, args).await,
         Command::Put(args) => traced("put", async { kv::put(&connect().await?, output, args).await }).await,

@@ -13,9 +13,11 @@
 //! | `vanish` | notices a data directory that is no longer at its path |
 //! | [`recovery`] | restored data that belongs to no cluster yet, such as a standby that follows an archive |
 //! | [`users`], [`regain`] | keep the users in the repository, and let the owner of the directory become an admin |
+//! | `archive_key` | checks that the key file opens the encrypted repository |
 //! | [`survivor`] | makes a new cluster of one node after a majority was lost |
 
 pub(crate) mod amnesia;
+pub(crate) mod archive_key;
 pub mod damage;
 pub mod disk;
 pub(crate) mod former;

@@ -12,13 +12,14 @@
 //! over from the disk.
 
 use std::ops::Range;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::LocalBoxFuture;
 use tokio::sync::{Mutex, RwLock, mpsc, watch};
 use tokio_util::sync::CancellationToken;
+use understudy_backup::archive::ArchivePlace;
 use understudy_backup::seed::{SeedSender, SeedSenderSettings};
 use understudy_engine::{Engine, Mark};
 use understudy_rules::access::InitialAdmin;
@@ -78,6 +79,8 @@ pub struct NodeConfig {
     pub creation_wait: Option<Duration>,
     /// The archive that the node follows, until its data is promoted.
     pub standby_of: Option<StandbyOf>,
+    /// Opens an encrypted repository.
+    pub archive_key_file: Option<Arc<Path>>,
     /// Of a new cluster.
     pub segment_size: SegmentSize,
     /// Of a new cluster.
@@ -96,6 +99,11 @@ pub struct NodeConfig {
 }
 
 impl NodeConfig {
+    /// Where this node archives in the cluster `state`; `None` if WAL is not archived.
+    pub(crate) fn archive_place(&self, state: &ClusterState) -> Option<ArchivePlace> {
+        ArchivePlace::of(&state.settings, state.system_id, &self.name, self.archive_key_file.as_deref())
+    }
+
     pub(crate) fn restore(&self) -> Option<&InitialRestore> {
         self.auto_join.as_ref()?.restore.as_ref()
     }
@@ -211,6 +219,7 @@ impl Node {
             leadership: control.leadership().get(),
             recovery: recovery_state,
             has_lost_users: has_lost_raft,
+            archive_key_file: config.archive_key_file.clone(),
             ..NodeView::starting(me.node_id)
         };
         let (promoter, promotions) = Promoter::new();

@@ -21,10 +21,12 @@ pub enum Task {
     ArchiveCleanup,
     /// Looks for another cluster that may be mistaken for this one.
     Identity,
+    /// Checks that the key file opens the encrypted repository.
+    ArchiveKey,
 }
 
 impl Task {
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 8] = [
         Self::Backup,
         Self::Repository,
         Self::Hook,
@@ -32,6 +34,7 @@ impl Task {
         Self::Users,
         Self::ArchiveCleanup,
         Self::Identity,
+        Self::ArchiveKey,
     ];
 
     pub const fn as_str(self) -> &'static str {
@@ -43,6 +46,7 @@ impl Task {
             Self::Users => "users",
             Self::ArchiveCleanup => "archive_cleanup",
             Self::Identity => "identity",
+            Self::ArchiveKey => "archive_key",
         }
     }
 }

@@ -2,12 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
 use understudy_api::error::{Reason, RpcError};
-use understudy_backup::archive::ArchiveStatus;
+use understudy_backup::archive::{ArchivePlace, ArchiveStatus};
+use understudy_backup::repository::{Repository, RepositoryError};
 use understudy_engine::Engine;
 use understudy_raft::Leadership;
 use understudy_rules::access::{self, Caller, Credentials, Denied, Name, Need, User};
@@ -40,6 +42,8 @@ pub struct NodeView {
     pub blocked: Option<String>,
     /// Where WAL is archived, and what the archiver of this node did; `None` if WAL is not archived.
     pub archive: Option<(String, ArchiveStatus)>,
+    /// The server setting.
+    pub archive_key_file: Option<Arc<Path>>,
     /// Why the node does not take part in the cluster now.
     pub waiting_for: Option<String>,
     /// Set if the node belongs to no cluster, but has the data of one.
@@ -112,6 +116,16 @@ pub struct NodeSeen {
 }
 
 impl NodeView {
+    /// The repository of `archive_url`, which must be set.
+    pub fn repository(&self) -> Result<Repository, RepositoryError> {
+        Repository::of_settings(&self.cluster.settings, self.cluster.system_id, self.archive_key_file.as_deref())
+    }
+
+    /// Where `member` archives; `None` if WAL is not archived.
+    pub fn archive_place(&self, member: &NodeName) -> Option<ArchivePlace> {
+        ArchivePlace::of(&self.cluster.settings, self.cluster.system_id, member, self.archive_key_file.as_deref())
+    }
+
     /// The view of a node that has just started.
     pub fn starting(me: NodeId) -> Self {
         Self {
@@ -125,6 +139,7 @@ impl NodeView {
             health: Arc::default(),
             blocked: None,
             archive: None,
+            archive_key_file: None,
             waiting_for: Some("the node is starting".to_owned()),
             recovery: None,
             has_lost_users: false,

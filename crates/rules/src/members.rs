@@ -16,4 +16,5 @@ pub mod membership;
 pub mod reseed;
 pub mod roster;
 pub mod seeding;
+pub mod sources;
 pub mod verification;

@@ -98,12 +98,16 @@ pub struct Settings {
     /// A shell command; empty if WAL is not archived by a command.
     pub archive_command: String,
     pub archive_mode: ArchiveMode,
+    /// Whether the repository of `archive_url` is encrypted. The key is a setting of each server.
+    pub archive_encryption: bool,
     /// The primary completes a segment in which something was written after this time.
     pub archive_timeout_ms: u64,
     /// A cron expression in UTC; empty if the cluster makes no base backups by itself.
     pub backup_schedule: String,
     /// The number of backups that remain after a scheduled one; zero for all.
     pub backup_keep: u64,
+    /// How much each check of the repository reads.
+    pub backup_check_size_bytes: u64,
     /// How often the primary compares the data of the members; zero for never.
     pub verify_interval_ms: u64,
     /// How long the token of a login is valid.
@@ -150,9 +154,11 @@ impl Default for Settings {
             archive_url: String::new(),
             archive_command: String::new(),
             archive_mode: ArchiveMode::On,
+            archive_encryption: false,
             archive_timeout_ms: 60_000,
             backup_schedule: String::new(),
             backup_keep: 7,
+            backup_check_size_bytes: 1 << 30,
             verify_interval_ms: 0,
             token_lifetime_ms: 3_600_000,
             etcd_version: String::new(),

@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use crate::access::{self, Access};
 use crate::members::reseed::Reseed;
+use crate::members::sources::BackupDoubts;
 use crate::members::verification::Verification;
 pub use crate::settings::Settings;
 use crate::state::event::Event;
@@ -76,6 +77,8 @@ pub struct ClusterState {
     pub verification: Option<Verification>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reseed: Option<Reseed>,
+    #[serde(default, skip_serializing_if = "BackupDoubts::is_empty")]
+    pub backup_doubts: BackupDoubts,
     /// The last decisions, oldest first. Only displayed.
     #[serde(default)]
     pub events: VecDeque<Event>,

@@ -277,6 +277,7 @@ fn node_config(config: &ServerConfig, exposure: Exposure) -> NodeConfig {
             absent_codes: config.absent_exit_codes.clone(),
             cleanup_command: config.archive_cleanup_command.clone(),
         }),
+        archive_key_file: config.archive_key_file.as_deref().map(Arc::from),
         segment_size: config.wal_segment_size,
         settings: config.settings.clone(),
         // It depends on the data directory.

@@ -3,6 +3,8 @@
 //! Nothing is kept between scrapes, so a removed member does not appear in the next one. To add a gauge, add a line to
 //! [`super::table`] and a call to the function here that has the value.
 
+mod archive;
+
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, UNIX_EPOCH};
@@ -116,7 +118,8 @@ impl Collector {
             out.count(&table::ASYNC_LAG_HELD, &[], lag.held_commits);
         }
         if let Some(status) = archive_status(&view) {
-            archive(&mut out, &status);
+            archive::archive(&mut out, &status);
+            archive::repository(&mut out, &view);
         }
         if let Some(status) = recovery_status(&view).filter(|status| !status.paused) {
             if let Some(time) = status.last_commit_time {
@@ -316,17 +319,6 @@ fn transactions(out: &mut Exposition, engine: &Engine) {
         out.count(&table::PREPARED, &[], prepared.count);
         out.set(&table::PREPARED_OLDEST, &[], age.as_secs_f64());
     }
-}
-
-fn archive(out: &mut Exposition, archive: &v1::ArchiveStatus) {
-    if archive.reached_lsn > 0 {
-        out.count(&table::ARCHIVE_POSITION, &[], archive.reached_lsn);
-    }
-    out.count(&table::ARCHIVE_WAITING, &[], archive.waiting_bytes);
-    out.count(&table::ARCHIVE_GAP, &[], archive.gap_until_lsn - archive.gap_from_lsn);
-    out.count(&table::ARCHIVE_FAILING, &[], (!archive.error.is_empty()).into());
-    out.count(&table::ARCHIVED, &[], archive.archived_segments);
-    out.count(&table::ARCHIVE_FAILURES, &[], archive.failures);
 }
 
 fn counters_and_histograms(out: &mut Exposition, instruments: &Instruments) {

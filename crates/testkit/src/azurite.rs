@@ -1,7 +1,6 @@
 //! Azurite, the emulator of Azure Blob Storage, for tests with `#[ignore = "needs Azurite"]`.
 
-use std::io::{BufRead, BufReader, Write};
-use std::net::TcpStream;
+use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
@@ -40,13 +39,12 @@ impl Azurite {
     }
 
     fn create_container(&self) -> Result<()> {
-        let mut connection = TcpStream::connect(&self.address)?;
-        let request = format!("PUT /{ACCOUNT}/backups?restype=container&{ACCOUNT_SAS} HTTP/1.1");
-        write!(connection, "{request}\r\nhost: {}\r\ncontent-length: 0\r\n\r\n", self.address)?;
+        let url = format!("http://{}/{ACCOUNT}/backups?restype=container&{ACCOUNT_SAS}", self.address);
+        let mut curl = Command::new("curl");
+        curl.args(["--fail", "--silent", "--show-error", "--noproxy", "*", "--request", "PUT", "--data", "", &url]);
 
-        let mut status = String::new();
-        BufReader::new(connection).read_line(&mut status)?;
-        ensure!(status.starts_with("HTTP/1.1 201"), "cannot create the container: {status}");
+        let output = curl.output().context("cannot run curl")?;
+        ensure!(output.status.success(), "cannot create the container: {}", String::from_utf8_lossy(&output.stderr));
         Ok(())
     }
 

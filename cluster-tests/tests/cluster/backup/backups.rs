@@ -32,7 +32,7 @@ async fn json(cluster: &Cluster, arguments: &[&str]) -> Result<Value> {
 }
 
 /// All files below `dir`, with their sizes.
-fn files(dir: &Path) -> Result<Vec<(PathBuf, u64)>> {
+pub fn files(dir: &Path) -> Result<Vec<(PathBuf, u64)>> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(dir)? {
         let entry = entry?;
@@ -86,17 +86,6 @@ async fn backups_are_made_verified_and_removed() -> Result<()> {
     ensure!(list["backups"] == Value::Array(vec![first.clone(), second.clone()]), "{list}");
     let summary = json(&cluster, &["verify"]).await?;
     ensure!(summary["backups"] == 2 && summary["problems"] == 0, "{summary}");
-
-    // A flipped byte, in a file that both backups need.
-    let (largest, size) = files(&objects)?.into_iter().max_by_key(|(_, size)| *size).context("a file")?;
-    let original = std::fs::read(&largest)?;
-    let mut damaged = original.clone();
-    damaged[usize::try_from(size)? / 2] ^= 1;
-    std::fs::write(&largest, &damaged)?;
-    let (code, _, error) = backup(&cluster, &["verify"]).await?;
-    let name = largest.file_name().context("a name")?.to_string_lossy().into_owned();
-    ensure!(code == 1 && error.contains(&name) && error.contains("is damaged"), "{code}: {error}");
-    std::fs::write(&largest, &original)?;
 
     let id = first["id"].as_str().context("an id")?;
     let expired = json(&cluster, &["expire", "--keep", "1"]).await?;

@@ -9,12 +9,12 @@ use understudy_api::convert::{duration, millis};
 use understudy_api::error::RpcError;
 use understudy_api::v1;
 use understudy_backup::base_backup::Throttle;
-use understudy_backup::base_backup::create::{Progress, store_backup};
+use understudy_backup::base_backup::create::{Phase, Progress, store_backup};
 use understudy_backup::base_backup::expire::expire_along;
+use understudy_backup::base_backup::inventory::{check_before_backup, check_before_expiry};
 use understudy_backup::base_backup::transfer::send_backup;
 use understudy_backup::base_backup::verify::{Verified, verify};
 use understudy_backup::checkpoint::DataSource;
-use understudy_backup::repository::Repository;
 use understudy_backup::seed::manifest::Digest;
 use understudy_backup::wal_copy::{begin, send_wal};
 use understudy_rules::access::{Caller, Need};
@@ -23,7 +23,10 @@ use understudy_types::{Lsn, Position, WatchExt};
 
 use super::stall::report_stall;
 use super::wire::{beginning_to_wire, copy_refusal, piece_to_wire, records_to_wire, refusal};
-use super::{Backups, Messages, archives, backup_info, backup_list, backup_progress, expired_backups, expiry_rule};
+use super::{
+    Backups, Messages, archives, archives_with_ends, backup_info, backup_list, backup_progress, expired_backups,
+    expiry_rule,
+};
 use crate::permit::Permit;
 
 /// The maximum number of messages that wait for the client.
@@ -76,12 +79,22 @@ impl Backups {
                     Some(time) => millis(time).saturating_mul(1_000),
                     None => service.next_start().await,
                 };
+
+                progress.send_modify(|progress| progress.phase = Phase::CheckingRepository);
+                let (archives, bytes) = service
+                    .door
+                    .view
+                    .with(|view| (archives_with_ends(view), view.cluster.settings.backup_check_size_bytes));
+                check_before_backup(&repository, &archives, bytes).await?;
+
+                progress.send_modify(|progress| progress.phase = Phase::Checkpoint);
                 let prepared = service.prepare(source, &label, started_us).await?;
                 store_backup(&repository, prepared, &throttle, &progress).await
             };
             let work = report_stall(work, &service.problems, &progress, &throttle, || repository.answers());
             let report = || message(Event::Progress(backup_progress(&progress.get())));
             let manifest = service.run_backup(engine, work, &messages, report).await?;
+            service.note_use();
             Ok(Some(message(Event::Finished(backup_info(&manifest)))))
         }))
     }
@@ -178,13 +191,20 @@ impl Backups {
             let progress = watch::Sender::new(Progress::default());
             let report = || message(Event::Progress(backup_progress(&progress.get())));
             let problem = |problem| v1::VerifyBackupsResponse { event: Some(Event::Problem(problem)) };
-            let with_end = |archive: Repository| {
-                let end = service.archived(&archive);
-                (archive, end)
+            let archives = archives_with_ends(&service.door.view.get());
+            let work = async {
+                let (verified, mut inventory) =
+                    verify(&repository, &archives, id.as_deref(), &progress, &messages, problem).await?;
+                if id.is_none()
+                    && let Err(error) = inventory.record_verification().await
+                {
+                    tracing::warn!(%error, "cannot record the verification in the repository");
+                }
+                Ok(verified)
             };
-            let archives: Vec<_> = archives(&service.door.view.get()).into_iter().map(with_end).collect();
-            let work = verify(&repository, &archives, id.as_deref(), &progress, &messages, problem);
-            let Verified { backups, files, segments, problems } = service.run(work, &messages, report).await?;
+            let verified = service.run(work, &messages, report).await;
+            service.note_use();
+            let Verified { backups, files, segments, problems } = verified?;
             Ok(Some(message(Event::Finished(v1::VerifySummary { backups, files, segments, problems }))))
         }))
     }
@@ -197,10 +217,17 @@ impl Backups {
         let permit = self.door.admit(caller, "the removal of backups", Need::Admin)?;
         let (repository, view) = (permit.while_valid(self.own_repository()).await??, self.door.view.get());
         let (archives, history) = (archives(&view), view.cluster.history.clone());
+        let doubts = view.cluster.backup_doubts.clone();
+        let check_bytes = view.cluster.settings.backup_check_size_bytes;
         // The view would keep the store open.
         drop(view);
-        let expiring = Box::pin(expire_along(&repository, &archives, &history, expiry_rule(request)));
+        let expiring = Box::pin(async {
+            repository.note_doubts(&doubts).await?;
+            check_before_expiry(&repository, check_bytes).await?;
+            expire_along(&repository, &archives, &history, expiry_rule(request)).await
+        });
         let expired = permit.while_valid(expiring).await?.map(expired_backups).map_err(|error| refusal(&error));
+        self.note_use();
         let details = expired.as_ref().map(|expired| format!("removed {}", expired.removed.len())).unwrap_or_default();
         permit.audited(details, expired)
     }

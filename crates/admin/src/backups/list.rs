@@ -5,6 +5,7 @@ use std::time::Duration;
 use understudy_api::convert::timestamp_from_micros;
 use understudy_api::v1;
 use understudy_backup::base_backup::BackupError;
+use understudy_backup::base_backup::inventory::Inventory;
 use understudy_backup::repository::lineage::ClusterSummary;
 use understudy_backup::repository::{BackupManifest, Listing, Repository};
 use understudy_backup::restore::survey::{RestorePoint, Span, Survey, survey};
@@ -25,7 +26,11 @@ pub async fn backup_list(
         restorable: None,
     };
     if let Some(search_time) = search_time {
-        list.restorable = Some(restorable(repository, readable, search_time).await);
+        let inventory = Inventory::take(repository, &[], None).await?;
+        for (backup, info) in readable.iter().zip(&mut list.backups) {
+            info.problem = inventory.flaw_of(backup).unwrap_or_default();
+        }
+        list.restorable = Some(restorable(repository, inventory.whole_backups(), search_time).await);
     }
     Ok(list)
 }
@@ -37,7 +42,7 @@ async fn restorable(repository: &Repository, backups: Vec<BackupManifest>, searc
         Err(error) => (Survey::default(), with_causes(&error)),
     };
     // The credentials may allow only the directory of this cluster.
-    let clusters = Repository::summaries(repository.url()).await.unwrap_or_default();
+    let clusters = repository.summaries().await.unwrap_or_default();
     v1::Restorable {
         system_id: repository.system_id().to_string(),
         spans: found.spans.into_iter().map(span).collect(),
@@ -49,7 +54,7 @@ async fn restorable(repository: &Repository, backups: Vec<BackupManifest>, searc
     }
 }
 
-fn span(Span { from, until, problem }: Span) -> v1::RestorableSpan {
+pub(super) fn span(Span { from, until, problem }: Span) -> v1::RestorableSpan {
     // More commits with the time of the last record may follow it.
     let until_us = until.time_us.saturating_sub(i64::from(until.time_us != from.time_us));
     v1::RestorableSpan {

@@ -1,4 +1,4 @@
-//! The base backups that the primary makes by itself, as `backup_schedule` and `backup_keep` say.
+//! The base backups that the primary makes by itself, as `backup_schedule` and `backup_keep` say, and when the [`Keeper`] needs one.
 //!
 //! The state is in the repository alone (see [`Schedule`]), so a new primary simply goes on. The backup itself is made by the
 //! node that the command line would choose, too.
@@ -26,10 +26,12 @@ use understudy_member::tasks::{Task, TaskProblems};
 use understudy_member::view::NodeView;
 use understudy_net::dial::describe;
 use understudy_net::{Dialer, MemberChannel, Tuning};
+use understudy_rules::members::sources::doubts_new_backup;
 use understudy_rules::settings::Settings;
-use understudy_types::{TimelineId, WatchExt};
+use understudy_types::{ClusterVersion, Feature, NodeName, TimelineId, WatchExt};
 
 use super::archives;
+use super::keeper::{Keeper, News};
 use crate::status::member_statuses;
 
 /// How often the primary reads the list of backups.
@@ -61,6 +63,8 @@ pub async fn make_scheduled_backups(
         dialer: node.machine.dialer.clone(),
         upstream: Arc::clone(&node.upstream),
         problems: node.problems.clone(),
+        keeper: Keeper::new(node.server_facts.clone()),
+        repair: (Instant::now(), RETRY_PAUSES[0]),
         checked_on: None,
         state,
         next_at: Instant::now(),
@@ -78,6 +82,9 @@ struct Scheduler {
     dialer: Dialer,
     upstream: Arc<Upstream>,
     problems: TaskProblems,
+    keeper: Keeper,
+    /// The earliest time of the next backup that replaces a bad one, and the pause after it. A repository may spoil each one.
+    repair: (Instant, Duration),
     /// The timeline on which the repository was compared with the history. From then on, the archiver does that.
     checked_on: Option<TimelineId>,
     state: watch::Sender<BackupState>,
@@ -96,8 +103,13 @@ impl Scheduler {
             if !views.with(is_primary) {
                 self.state.send_replace(BackupState::default());
                 self.problems.clear(Task::Repository);
+                self.keeper.forget();
             }
             let Ok(view) = views.wait_for(is_primary).await.map(|view| Arc::clone(&view)) else { return };
+            if view.cluster.settings.archive_url != settings.archive_url {
+                self.keeper.forget();
+            }
+            let news = News::of(&view);
             if let Err(why) = self.check(&view).await {
                 self.problems.set(Task::Repository, why);
                 self.state.send_modify(|state| state.failures += 1);
@@ -108,10 +120,11 @@ impl Scheduler {
             let was_failing = is_failing(&view);
             settings.clone_from(&view.cluster.settings);
             let now = Instant::now();
-            let next_check = now + CHECK_INTERVAL;
-            let wakes_at = if self.next_at > now { self.next_at.min(next_check) } else { next_check };
+            let verify_interval = Duration::from_millis(settings.verify_interval_ms);
+            let sooner = [self.next_at, self.repair.0, now + verify_interval].into_iter().filter(|at| *at > now);
             tokio::select! {
-                () = sleep_until(wakes_at) => {}
+                () = sleep_until(sooner.fold(now + CHECK_INTERVAL, Instant::min)) => {}
+                () = self.keeper.wait(self.views.clone(), news) => {}
                 changed = views.wait_for(|view| view.cluster.settings != settings || view.primary_of.is_none() || is_failing(view) != was_failing) => {
                     if changed.is_err() {
                         return;
@@ -131,27 +144,64 @@ impl Scheduler {
 
     /// Makes a backup if one is due, and then removes old ones.
     async fn check(&mut self, view: &NodeView) -> Result<(), String> {
-        let settings = &view.cluster.settings;
-        let repository = Repository::open(&settings.archive_url, view.cluster.system_id).map_err(text)?;
-        self.check_repository(view, &repository).await.map_err(text)?;
-        let newest = repository.newest_backup(Utc::now()).await.map_err(text)?;
+        let open = async {
+            let repository = view.repository()?;
+            self.check_repository(view, &repository).await?;
+            repository.newest_backup(Utc::now()).await.map(|newest| (repository, newest))
+        };
+        let (repository, newest) = open.await.inspect_err(|error| self.keeper.fail(error)).map_err(text)?;
         self.state.send_modify(|state| state.newest = newest);
+
+        let looked = self.look_after(view, &repository).await.inspect_err(|error| self.keeper.fail(error));
         if Instant::now() < self.next_at {
             return Ok(());
         }
         self.back_up_if_needed(view, &repository, newest).await?;
         (self.next_at, self.pause) = (Instant::now(), RETRY_PAUSES[0]);
-        match repository.check_undisputed().await {
+        match looked {
             Ok(()) => self.problems.clear(Task::Repository),
             Err(error) => self.problems.set(Task::Repository, text(error)),
         }
         Ok(())
     }
 
+    async fn look_after(&mut self, view: &NodeView, repository: &Repository) -> Result<(), RepositoryError> {
+        repository.check_undisputed().await?;
+        if self.view_of_primary().await.is_none_or(|now| now.primary_of != view.primary_of) {
+            return Ok(());
+        }
+        Box::pin(self.keeper.look(view, repository, wal_source(&self.upstream))).await
+    }
+
+    /// Makes a backup that replaces a bad one, if one is needed. It lets no other backup expire, because it may be bad, too.
+    async fn repair(&mut self, repository: &Repository) -> Result<(), String> {
+        let (at, pause) = self.repair;
+        let Some(why) = self.keeper.need_of_backup().map(str::to_owned) else {
+            self.repair.1 = RETRY_PAUSES[0];
+            return Ok(());
+        };
+        if Instant::now() < at {
+            return Ok(());
+        }
+
+        let previous = repository.backups().await.map_err(text)?.readable.pop().map(|backup| backup.node);
+        let Some(view) = self.view_of_primary().await else { return Ok(()) };
+        // An earlier release would reuse a damaged file.
+        let can_repair = |source: &v1::MemberStatus| {
+            ClusterVersion::new(source.newest_version).check(Feature::BackupChecks).is_ok()
+                && source.node_id.parse().is_ok_and(|node| !doubts_new_backup(&view.cluster, node))
+        };
+        let Some(source) = backup_sources(&view, previous.as_ref()).into_iter().find(can_repair) else { return Ok(()) };
+
+        tracing::warn!(why, "the repository needs a new backup");
+        self.repair = (Instant::now() + pause, (pause * 2).min(RETRY_PAUSES[1]));
+        self.create(&source).await.map_err(|failed| format!("the backup that replaces a bad one has failed: {failed}"))
+    }
+
     /// Leaves a note in a repository that holds another history.
     async fn check_repository(&self, view: &NodeView, repository: &Repository) -> Result<(), RepositoryError> {
-        if self.checked_on == view.primary_of && !is_failing(view) {
-            return check_archive(view).await;
+        if self.checked_on == view.primary_of && !is_failing(view) && check_archive(view).await.is_ok() {
+            return Ok(());
         }
         let checked = check_repository(view, &self.upstream, repository).await;
         // A primary that was replaced finds a later timeline, too, but no majority confirms it.
@@ -174,23 +224,23 @@ impl Scheduler {
         let schedule: Option<Schedule> = settings.backup_schedule.parse().ok();
         let is_due = schedule.is_some_and(|schedule| schedule.is_due(newest, Utc::now()));
         let gap = view.archive.as_ref().and_then(|(_, archive)| archive.progress?.gap);
-        if !is_due && gap.is_none() && self.checked_on == view.primary_of {
-            return Schedule::check_matches(&settings.backup_schedule).map_err(|why| format!("backup_schedule: {why}"));
-        }
         // A damaged backup does not prevent a new one.
-        let backups = repository.backups().await.map_err(text)?.readable;
+        let backups =
+            if is_due || gap.is_some() { repository.backups().await.map_err(text)?.readable } else { Vec::new() };
         // What was written after a gap can only be restored from a backup that was made after it.
         let is_behind_gap = gap.is_some_and(|gap| backups.iter().all(|backup| backup.at.lsn < gap.until));
-        let is_cut_off = !backups.is_empty() && !backups.iter().any(|backup| backup.lies_on(&view.cluster.history));
-        if !is_due && !is_behind_gap && !is_cut_off {
+        if !is_due && !is_behind_gap {
             self.checked_on = view.primary_of;
-            return Ok(());
+            self.repair(repository).await?;
+            return Schedule::check_matches(&settings.backup_schedule).map_err(|why| format!("backup_schedule: {why}"));
         }
+
         let Some(view) = self.view_of_primary().await else { return Ok(()) };
-        let started = Utc::now();
-        let created = self.create(&view, started, backups.last().map(|backup| backup.node.as_str())).await;
+        let created = match backup_sources(&view, backups.last().map(|backup| &backup.node)).first() {
+            Some(source) => self.create(source).await,
+            None => Err("no node with data is reachable".to_owned()),
+        };
         created.map_err(|why| format!("the scheduled backup has failed: {why}"))?;
-        self.state.send_replace(BackupState { newest: Some(started), failures: 0 });
         self.remove_old().await.map_err(|why| format!("old backups cannot be removed: {why}"))
     }
 
@@ -201,7 +251,9 @@ impl Scheduler {
         if settings.backup_schedule.is_empty() || settings.archive_url.is_empty() {
             return Ok(());
         }
-        let repository = Repository::open(&settings.archive_url, view.cluster.system_id).map_err(text)?;
+        let repository = view.repository().map_err(text)?;
+        // A verification may have ended during the backup.
+        repository.note_doubts(&view.cluster.backup_doubts).await.map_err(text)?;
         let keep = usize::try_from(settings.backup_keep).ok().filter(|keep| *keep > 0);
         let expired =
             expire_along(&repository, &archives(&view), &view.cluster.history, ExpiryRule { keep, older_than: None })
@@ -211,10 +263,9 @@ impl Scheduler {
         expired.unreadable.first().map_or(Ok(()), |why| Err(format!("no files and no WAL were removed, because {why}")))
     }
 
-    /// `started` becomes the id. It comes from this node, whose clock also decides when the next backup is due.
-    async fn create(&self, view: &NodeView, started: DateTime<Utc>, previous: Option<&str>) -> Result<(), String> {
-        let status = v1::StatusResponse { members: member_statuses(view), ..v1::StatusResponse::default() };
-        let source = status.backup_source(previous).ok_or("no node with data is reachable")?;
+    async fn create(&self, source: &v1::MemberStatus) -> Result<(), String> {
+        // It becomes the id, and comes from this node, whose clock also decides when the next backup is due.
+        let started = Utc::now();
         tracing::info!(node = source.name, "starting a scheduled base backup");
         let dialer = self.dialer.to_member(source.node_id.parse().map_err(text)?, &source.name.parse().map_err(text)?);
         let channel = MemberChannel::new(&dialer, &source.peer_address, &Tuning::PEER).map_err(text)?;
@@ -226,11 +277,23 @@ impl Scheduler {
         let mut events = begun.map_err(silent)?.map_err(failed)?.into_inner();
         while let Some(message) = timeout(SILENCE_MAX, events.message()).await.map_err(silent)?.map_err(failed)? {
             if let Some(v1::create_backup_response::Event::Finished(_)) = message.event {
+                self.state.send_replace(BackupState { newest: Some(started), failures: 0 });
                 return Ok(());
             }
         }
         Err(format!("{} ended the backup without a result", source.name))
     }
+}
+
+/// The best one first. `previous` has made the last backup.
+fn backup_sources(view: &NodeView, previous: Option<&NodeName>) -> Vec<v1::MemberStatus> {
+    let status = v1::StatusResponse { members: member_statuses(view), ..v1::StatusResponse::default() };
+    status.backup_sources(previous.map(NodeName::as_str)).into_iter().cloned().collect()
+}
+
+/// It does not keep the engine open, so a repository may hang meanwhile.
+fn wal_source(upstream: &Upstream) -> Option<WalSource> {
+    upstream.data_source().map(|source| WalSource::of(&source.engine, source.wal_dir))
 }
 
 fn is_failing(view: &NodeView) -> bool {
@@ -244,8 +307,7 @@ fn begun_archive(view: &NodeView) -> Result<Option<Repository>, RepositoryError>
 }
 
 pub fn own_archive(view: &NodeView) -> Option<ArchivePlace> {
-    let cluster = &view.cluster;
-    ArchivePlace::of(&cluster.settings, cluster.system_id, &cluster.members.get(&view.me)?.name)
+    view.archive_place(&view.cluster.members.get(&view.me)?.name)
 }
 
 /// Returns an error if the archive of this node has begun, but is not in its repository. Then the directory is probably not
@@ -257,15 +319,20 @@ pub async fn check_archive(view: &NodeView) -> Result<(), RepositoryError> {
     }
 }
 
-/// Like [`check_archive`], but also returns an error if the backups or the archive belong to another history.
+/// Like [`check_archive`], but also returns an error if the backups or the archive belong to another history. Stores the timeline
+/// history again if only that is lost.
 pub async fn check_repository(
     view: &NodeView,
     upstream: &Upstream,
     backups: &Repository,
 ) -> Result<(), RepositoryError> {
-    check_archive(view).await?;
-    // The engine must not stay open while the repository hangs.
-    let wal = upstream.data_source().map(|source| WalSource::of(&source.engine, source.wal_dir));
+    let has_lost_history = match check_archive(view).await {
+        // The directory below a missing mount has no backups.
+        Err(RepositoryError::NoArchive { .. }) if !backups.manifest_names().await?.is_empty() => true,
+        checked => checked.map(|()| false)?,
+    };
+
+    let wal = wal_source(upstream);
     let history = &view.cluster.history;
     let archive = own_archive(view).and_then(|place| place.repository()).transpose()?;
     for repository in [backups].into_iter().chain(archive.iter().filter(|archive| archive.url() != backups.url())) {
@@ -276,7 +343,11 @@ pub async fn check_repository(
         let own_history = wal.own_history(history, view.primary_of == Some(view.cluster.timeline()));
         own_history.check(repository, &mut Checked::default()).await?;
     }
-    Ok(())
+
+    match archive.filter(|_| has_lost_history) {
+        Some(archive) => archive.put_histories(history).await,
+        None => Ok(()),
+    }
 }
 
 fn text(error: impl std::fmt::Display) -> String {
@@ -284,134 +355,4 @@ fn text(error: impl std::fmt::Display) -> String {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::collections::BTreeSet;
-
-    use tokio::sync::mpsc;
-    use understudy_backup::repository::BackupManifest;
-    use understudy_engine::{Engine, EngineConfig, SystemClock};
-    use understudy_member::mesh::confirmer::Claim;
-    use understudy_member::mesh::{Answer, Outgoing};
-    use understudy_rules::state::ClusterState;
-    use understudy_store::MemoryStore;
-    use understudy_types::{Lsn, NodeId, Position, SegmentSize, SystemId, TimelineId};
-    use understudy_wal::RealFiles;
-
-    use super::*;
-
-    const ME: NodeId = NodeId::new(1);
-    const SYSTEM: SystemId = SystemId::new(7);
-
-    /// A primary, and a repository with two old backups.
-    struct Fixture {
-        dir: tempfile::TempDir,
-        repository: Repository,
-        views: watch::Sender<Arc<NodeView>>,
-        scheduler: Scheduler,
-        _answers: mpsc::Sender<Answer>,
-    }
-
-    impl Fixture {
-        async fn new() -> Self {
-            let dir = tempfile::tempdir().unwrap();
-            let repository = Repository::open(&format!("file://{}", dir.path().display()), SYSTEM).unwrap();
-            for id in ["20200101T000000Z", "20200102T000000Z"] {
-                repository.put_manifest(&manifest(id)).await.unwrap();
-            }
-            let views = watch::Sender::new(Arc::new(NodeView::starting(ME)));
-            let (answers, received) = mpsc::channel(1);
-            let (outgoing, fresh) = (watch::Sender::new(Outgoing::default()), watch::Sender::new(None));
-            let clock = Arc::new(SystemClock);
-            let scheduler = Scheduler {
-                views: views.subscribe(),
-                confirmer: Confirmer::spawn(ME, outgoing, received, fresh, clock, CancellationToken::new()),
-                dialer: Dialer::default(),
-                upstream: Arc::default(),
-                problems: TaskProblems::default(),
-                checked_on: None,
-                state: watch::Sender::default(),
-                next_at: Instant::now(),
-                pause: RETRY_PAUSES[0],
-            };
-            let fixture = Self { dir, repository, views, scheduler, _answers: answers };
-            fixture.set_schedule("0 0 * * *");
-            fixture
-        }
-
-        fn set_schedule(&self, schedule: &str) {
-            let settings = Settings {
-                archive_url: self.repository.url().to_owned(),
-                backup_schedule: schedule.to_owned(),
-                backup_keep: 1,
-                ..Settings::default()
-            };
-            let cluster = Arc::new(ClusterState { system_id: SYSTEM, settings, ..ClusterState::default() });
-            let primary_of = Some(TimelineId::FIRST);
-            self.views.send_replace(Arc::new(NodeView { cluster, primary_of, ..NodeView::starting(ME) }));
-        }
-
-        /// From now on, this node is confirmed as the primary: it is the only voter.
-        async fn confirm(&self) {
-            let config = EngineConfig::new(self.dir.path().join("data"), SYSTEM);
-            let (store, clock) = (Arc::new(MemoryStore::new()), Arc::new(SystemClock));
-            let engine = Engine::open(config, Arc::new(RealFiles), store, clock).unwrap();
-            let claim = Claim { timeline: TimelineId::FIRST, voters: BTreeSet::from([ME]), engine };
-            self.scheduler.confirmer.claim(Some(claim)).await;
-        }
-
-        async fn check(&mut self) -> Result<(), String> {
-            let view = self.views.get();
-            self.scheduler.check(&view).await
-        }
-
-        /// The number of backups after old ones were removed.
-        async fn left(&self) -> usize {
-            self.scheduler.remove_old().await.unwrap();
-            self.repository.backups().await.unwrap().readable.len()
-        }
-    }
-
-    fn manifest(id: &str) -> BackupManifest {
-        BackupManifest {
-            format_version: BackupManifest::FORMAT_VERSION,
-            id: id.to_owned(),
-            label: String::new(),
-            access_revision: None,
-            system_id: SYSTEM,
-            segment_size: SegmentSize::MIN,
-            node: "a".parse().unwrap(),
-            started_us: 0,
-            finished_us: 0,
-            at: Position::new(TimelineId::FIRST, Lsn::new(1 << 20)),
-            last_commit_us: 0,
-            history: Vec::new(),
-            settings: Settings::default(),
-            files: Vec::new(),
-            wal_prefix: None,
-        }
-    }
-
-    #[tokio::test]
-    async fn only_a_confirmed_primary_with_a_schedule_removes_old_backups() {
-        let fixture = Fixture::new().await;
-        assert_eq!(fixture.left().await, 2);
-        fixture.confirm().await;
-        fixture.set_schedule("");
-        assert_eq!(fixture.left().await, 2);
-        fixture.set_schedule("0 0 * * *");
-        assert_eq!(fixture.left().await, 1);
-    }
-
-    #[tokio::test]
-    async fn only_a_confirmed_primary_makes_backups_even_if_another_one_is_damaged() {
-        let mut fixture = Fixture::new().await;
-        let damaged = fixture.dir.path().join(SYSTEM.to_string()).join("backups/20200102T000000Z.json");
-        std::fs::write(damaged, "{").unwrap();
-        assert_eq!(fixture.check().await, Ok(()));
-        fixture.confirm().await;
-        assert_eq!(
-            fixture.check().await,
-            Err("the scheduled backup has failed: no node with data is reachable".to_owned())
-        );
-    }
-}
+mod tests;

@@ -12,7 +12,7 @@ use understudy_types::WatchExt;
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Longer than the parts of an upload take on the slowest link.
 const STALL_MIN: Duration = Duration::from_secs(90);
-/// A checkpoint shows no progress while it computes the digests of the whole store.
+/// A checkpoint shows no progress while it computes the digests of the whole store, nor a check while it reads a large file.
 const CHECKPOINT_STALL_MIN: Duration = Duration::from_secs(1_800);
 
 /// Clears the problem when the backup continues or ends.
@@ -39,7 +39,11 @@ pub(super) async fn report_stall<T>(
             return done;
         }
         let (state, phase) = (Some((progress.get(), answers())), progress.get().phase);
-        let limit = if phase == Phase::Checkpoint { CHECKPOINT_STALL_MIN } else { STALL_MIN };
+        let limit = if matches!(phase, Phase::Checkpoint | Phase::CheckingRepository) {
+            CHECKPOINT_STALL_MIN
+        } else {
+            STALL_MIN
+        };
         if state != last || throttle.is_limiting() {
             (last, changed_at) = (state, Instant::now());
             drop(reported.take());

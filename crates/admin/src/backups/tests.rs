@@ -4,7 +4,7 @@ use understudy_api::v1;
 use understudy_engine::{Action, EngineConfig, Write};
 use understudy_rules::access::Caller;
 use understudy_rules::settings::Settings;
-use understudy_rules::state::{ClusterState, HistoryEntry, Tags};
+use understudy_rules::state::{ClusterState, HistoryEntry, Member, Tags};
 use understudy_store::{RocksConfig, RocksStore};
 use understudy_types::{DurabilityLevel, Incarnation, NodeId, SystemId, TimelineId, TimelineSwitch};
 use understudy_wal::{Op, RealFiles};
@@ -61,6 +61,7 @@ async fn service(dir: &std::path::Path) -> (Backups, watch::Sender<DiskSpace>, w
         space: space.subscribe(),
         slots: SenderSlots::new(|| 1),
         problems: TaskProblems::default(),
+        facts: watch::Sender::default(),
         upload_bytes: 0,
         last_start: Arc::default(),
         drain: CancellationToken::new(),

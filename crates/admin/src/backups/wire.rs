@@ -32,6 +32,7 @@ pub fn refusal(error: &BackupError) -> RpcError {
         BackupError::Malformed { .. } | BackupError::Sender(_) | BackupError::Disappeared { .. } => Reason::Internal,
         BackupError::Checkpoint(_)
         | BackupError::Repository(_)
+        | BackupError::DamagedWal { .. }
         | BackupError::OffHistory { .. }
         | BackupError::NotMember
         | BackupError::ClientGone
@@ -92,6 +93,7 @@ pub fn backup_info(manifest: &BackupManifest) -> v1::BackupInfo {
         end_time: Some(timestamp_from_micros(manifest.finished_us)),
         files: manifest.contents().count() as u64,
         bytes: manifest.contents().map(|file| file.size).sum(),
+        problem: manifest.doubt().unwrap_or_default(),
     }
 }
 

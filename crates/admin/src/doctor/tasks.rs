@@ -31,6 +31,7 @@ pub(super) fn of(node: &v1::StatusResponse, preferred: &v1::StatusResponse) -> V
                 "find out which cluster the clients use; see \"There are two clusters\" in docs/operate/troubleshooting.md"
                     .to_owned()
             }
+            "archive_key" => format!("correct this, or {name} cannot archive as the primary; see docs/operate/encryption.md"),
             "backup" => format!("check the disk of {name} and the place to which the backup goes"),
             _ => "correct this; the primary checks the repository every minute".to_owned(),
         };

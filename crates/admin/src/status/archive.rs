@@ -21,6 +21,7 @@ pub fn archive_status(view: &NodeView) -> Option<v1::ArchiveStatus> {
     });
     Some(v1::ArchiveStatus {
         place: if view.cluster.settings.archive_url.is_empty() { without_credentials(place) } else { place.clone() },
+        encrypted: view.cluster.settings.archive_encryption && !view.cluster.settings.archive_url.is_empty(),
         reached_lsn: archiver.progress.map_or(0, |progress| progress.reached.lsn.get()),
         waiting_bytes: waiting.unwrap_or_default(),
         error: archiver.error.clone().unwrap_or_default(),

@@ -104,6 +104,8 @@ impl Undo {
             audit::outcome(&self.caller, "the start of an undo", details, &Ok(()));
         }
         summary.source = values.source().to_owned();
+        summary.warning =
+            values.doubt().map(|doubt| format!("{doubt}; nothing else has the old values")).unwrap_or_default();
         self.announce(summary).await?;
 
         let mut done = 0;

@@ -67,7 +67,7 @@ impl Log {
         let view = self.node.view.get();
         let url = &view.cluster.settings.archive_url;
         if self.repository.is_none() && self.is_admin && !url.is_empty() {
-            let repository = Repository::open(url, view.cluster.system_id).map_err(failed)?;
+            let repository = view.repository().map_err(failed)?;
             check_repository(&view, &self.node.upstream, &repository).await.map_err(failed)?;
             self.repository = Some(repository);
         }

@@ -38,6 +38,8 @@ pub(super) struct Rebuilt {
     source: String,
     /// Why the store lacks the keys from before its WAL; `None` if it has all.
     incomplete: Option<String>,
+    /// Why its backup may have wrong values.
+    doubt: Option<String>,
 }
 
 /// The selected commits lie from `first` to `last`, and their keys begin with `prefix`.
@@ -71,6 +73,13 @@ impl OldValues {
         }
     }
 
+    pub fn doubt(&self) -> Option<&str> {
+        match self {
+            Self::History(_) => None,
+            Self::Rebuilt(rebuilt) => rebuilt.doubt.as_deref(),
+        }
+    }
+
     pub fn may_lack_keys(&self) -> bool {
         matches!(self, Self::Rebuilt(rebuilt) if rebuilt.incomplete.is_some())
     }
@@ -101,10 +110,20 @@ impl Rebuilt {
         let history = log.engine.wal().history();
         let mut backups = repository.backups().await.map_err(failed)?.readable;
         backups.retain(|backup| backup.at.lsn < wanted.first && history.position(backup.at) == backup.at.lsn);
+        let state = log.node.view.with(|view| Arc::clone(&view.cluster));
+        backups.iter_mut().for_each(|backup| backup.doubted |= backup.is_among(&state.backup_doubts));
         backups.sort_by_key(|backup| backup.at.lsn);
 
+        // An undo would write the wrong value of one member to all of them. Of its backups, the oldest is the least likely to have it.
+        let (doubted, trusted): (Vec<_>, Vec<_>) = backups.iter().rev().partition(|backup| backup.doubted);
         let mut why = None;
-        for backup in backups.iter().rev().take(BACKUPS_TRIED_MAX) {
+        for backup in trusted.into_iter().take(BACKUPS_TRIED_MAX).chain(doubted.last().copied()) {
+            if backup.doubted
+                && let Ok(rebuilt) = Self::from_wal(log, wanted, String::new()).await
+                && rebuilt.incomplete.is_none()
+            {
+                return Ok(rebuilt);
+            }
             match Self::from_backup(log, wanted, &repository, backup).await {
                 Ok(rebuilt) => return Ok(rebuilt),
                 Err(error) => why = why.or(Some(format!("backup {} cannot be used: {}", backup.id, error.message))),
@@ -131,7 +150,10 @@ impl Rebuilt {
             repository.get_object(file.digest, &dir.path().join(&file.name)).await.map_err(failed)?;
             done += file.size;
         }
-        Self::replay(log, wanted, dir, backup.at.lsn, format!("backup {}", backup.id)).await
+
+        let mut rebuilt = Self::replay(log, wanted, dir, backup.at.lsn, format!("backup {}", backup.id)).await?;
+        rebuilt.doubt = backup.doubt();
+        Ok(rebuilt)
     }
 
     async fn from_wal(log: &mut Log, wanted: &Wanted, why: String) -> Result<Self, RpcError> {
@@ -161,7 +183,7 @@ impl Rebuilt {
         let files = run_blocking(move || RocksStore::open(&config).map(|store| (Box::new(store), dir)))
             .await
             .map_err(failed)?;
-        let mut rebuilt = Self { files: Some(files), source, incomplete: None };
+        let mut rebuilt = Self { files: Some(files), source, incomplete: None, doubt: None };
 
         let mut cursor = Cursor::new(from, wanted.last);
         while let Some(records) = log.next(&mut cursor).await? {

@@ -14,7 +14,7 @@ use understudy_rules::members::verification::{self, Verification};
 use understudy_rules::settings::format_ms;
 use understudy_rules::state::ClusterState;
 use understudy_rules::state::command::Command;
-use understudy_types::{Feature, Generation, NodeId, Position, WatchExt, millis, unix_ms};
+use understudy_types::{Feature, Generation, Lsn, NodeId, Position, WatchExt, millis, unix_ms};
 
 use super::comparison::{Comparison, DifferingRange, Group};
 use super::replica::MemberReplica;
@@ -62,6 +62,7 @@ pub(super) struct Run {
     node: Arc<NodeHandles>,
     options: Options,
     held: HeldPosition,
+    began_at: Lsn,
     comparison: Comparison<MemberReplica>,
     /// The members whose delay is too long for the wait, with that delay. They are compared only if they have the position already.
     delays_ms: BTreeMap<NodeId, u64>,
@@ -88,7 +89,7 @@ impl Run {
         let own = replicas.remove_entry(&view.me).ok_or_else(|| view.refusal(OPERATION))?;
         let comparison = Comparison::new(own, replicas);
         let first_state = Arc::clone(&view.cluster);
-        Ok(Self { node: Arc::clone(node), options, held, comparison, delays_ms, first_state })
+        Ok(Self { node: Arc::clone(node), options, began_at: held.at.lsn, held, comparison, delays_ms, first_state })
     }
 
     /// Fails when this node stops, or is no longer the primary.
@@ -146,6 +147,7 @@ impl Run {
         Verification {
             time_ms: unix_ms(),
             position: self.held.at,
+            began_at: self.began_at,
             compared: self.comparison.compared(),
             missed: self.comparison.skipped.keys().copied().filter(|node| !self.delays_ms.contains_key(node)).collect(),
             differing: self.comparison.differences.pairs.clone(),

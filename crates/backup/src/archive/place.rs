@@ -11,7 +11,7 @@ use understudy_wal::{RealFiles, replace_file};
 
 use super::segment::Segment;
 use crate::own_history::{Checked, OwnHistory};
-use crate::repository::{Put, Repository, RepositoryError, history_file_name, history_text, latest_of};
+use crate::repository::{Encryption, Put, Repository, RepositoryError, history_file_name, history_text, latest_of};
 use crate::seed::digest::{Algorithm, Hasher};
 use crate::shell;
 
@@ -37,19 +37,21 @@ enum Kind {
         /// The node for which the archive has a directory of its own.
         node: Option<NodeName>,
         system_id: SystemId,
+        encryption: Encryption,
     },
     Command(String),
 }
 
 impl ArchivePlace {
     /// `None` if WAL is not archived.
-    pub fn of(settings: &Settings, system_id: SystemId, node: &NodeName) -> Option<Self> {
+    pub fn of(settings: &Settings, system_id: SystemId, node: &NodeName, key_file: Option<&Path>) -> Option<Self> {
         let kind = match (settings.archive_url.as_str(), settings.archive_command.as_str()) {
             ("", "") => return None,
             ("", command) => Kind::Command(command.to_owned()),
             (url, _) => {
                 let node = (settings.archive_mode == ArchiveMode::Always).then(|| node.clone());
-                Kind::Repository { url: url.to_owned(), node, system_id }
+                let encryption = Encryption::of_cluster(settings, key_file);
+                Kind::Repository { url: url.to_owned(), node, system_id, encryption }
             }
         };
         let place = Self { kind, id: 0 };
@@ -76,25 +78,28 @@ impl ArchivePlace {
 
     /// `None` if WAL is archived by a command.
     pub fn repository(&self) -> Option<Result<Repository, RepositoryError>> {
-        match &self.kind {
-            Kind::Repository { url, node, system_id } => Some(open_repository(url, node.as_ref(), *system_id)),
-            Kind::Command(_) => None,
-        }
+        let Kind::Repository { url, node, system_id, encryption } = &self.kind else { return None };
+        Some(open_repository(url, node.as_ref(), *system_id, encryption))
     }
 
     pub(super) fn open(&self) -> Result<Archive, String> {
         match &self.kind {
             Kind::Command(command) => Ok(Archive::Command(command.clone())),
-            Kind::Repository { url, node, system_id } => {
-                let repository = open_repository(url, node.as_ref(), *system_id);
+            Kind::Repository { url, node, system_id, encryption } => {
+                let repository = open_repository(url, node.as_ref(), *system_id, encryption);
                 repository.map(Archive::Repository).map_err(|error| error.to_string())
             }
         }
     }
 }
 
-fn open_repository(url: &str, node: Option<&NodeName>, system_id: SystemId) -> Result<Repository, RepositoryError> {
-    let repository = Repository::open(url, system_id)?;
+fn open_repository(
+    url: &str,
+    node: Option<&NodeName>,
+    system_id: SystemId,
+    encryption: &Encryption,
+) -> Result<Repository, RepositoryError> {
+    let repository = Repository::open(url, system_id, encryption.clone())?;
     Ok(match node {
         Some(node) => repository.below(node.as_str()),
         None => repository,

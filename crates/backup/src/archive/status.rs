@@ -21,6 +21,8 @@ pub struct ArchiveStatus {
     pub last_archived: String,
     /// Unix time in milliseconds; 0 if nothing was archived.
     pub last_archived_ms: i64,
+    /// The time of the last record that this process has archived to the present place, as Unix time; 0 if there is none.
+    pub last_record_us: i64,
     pub failed: u64,
     /// Why the last attempt failed, or that the current one hangs; `None` if it succeeded.
     pub error: Option<String>,

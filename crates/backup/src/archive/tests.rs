@@ -46,7 +46,7 @@ fn promotions() -> Vec<HistoryEntry> {
 }
 
 fn place(settings: &Settings) -> ArchivePlace {
-    ArchivePlace::of(settings, SYSTEM, &"a".parse().expect("a name")).expect("archiving")
+    ArchivePlace::of(settings, SYSTEM, &"a".parse().expect("a name"), None).expect("archiving")
 }
 
 fn with_url(url: &str) -> Settings {

@@ -20,6 +20,8 @@ const HOLD_INTERVAL: Duration = Duration::from_secs(HOLD_TIME.as_secs() / 4);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Phase {
+    /// Reads a share of what earlier backups have stored.
+    CheckingRepository,
     #[default]
     Checkpoint,
     /// Files that an expiry may be removing must not be relied on.
@@ -31,6 +33,7 @@ pub enum Phase {
 impl Phase {
     pub const fn as_str(self) -> &'static str {
         match self {
+            Self::CheckingRepository => "checking the repository",
             Self::Checkpoint => "creating a checkpoint",
             Self::WaitingForExpiry => "waiting for the end of an expiry",
             Self::Storing => "storing files",
@@ -62,7 +65,7 @@ pub async fn store_backup(
     repository.hold(&prepared.manifest).await?;
     progress.send_modify(|progress| progress.phase = Phase::WaitingForExpiry);
     repository.wait_for_expiries().await?;
-    let stored = digests(repository).await?;
+    let stored = repository.usable_objects().await?;
     progress.send_replace(Progress { phase: Phase::Storing, ..sizes(&prepared, &stored) });
     let mut uploads = JoinSet::new();
     for (digest, (path, size)) in prepared.contents() {
@@ -105,10 +108,6 @@ fn note_stored(
     Ok(())
 }
 
-async fn digests(repository: &Repository) -> Result<BTreeSet<Digest>, RepositoryError> {
-    Ok(repository.objects().await?.into_iter().map(|object| object.digest).collect())
-}
-
 /// The total size of the backup, and of the files in it that are in `stored`.
 pub(super) fn sizes(prepared: &Prepared, stored: &BTreeSet<Digest>) -> Progress {
     let mut progress = Progress::default();
@@ -135,10 +134,10 @@ async fn publish(repository: &Repository, prepared: &Prepared) -> Result<BackupM
     }
 }
 
-/// Finds out whether anything disappeared before the manifest was there to keep it. Then the manifest is removed.
+/// Finds out whether anything disappeared or was found damaged before the manifest was there to keep it. Then the manifest is removed.
 pub async fn check_contents(repository: &Repository, manifest: &BackupManifest) -> Result<(), BackupError> {
     repository.wait_for_expiries().await?;
-    let stored = digests(repository).await?;
+    let stored = repository.usable_objects().await?;
     let missing = manifest.contents().filter(|file| !stored.contains(&file.digest)).count();
     if missing == 0 {
         return Ok(());

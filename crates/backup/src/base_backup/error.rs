@@ -13,6 +13,8 @@ pub enum BackupError {
     Checkpoint(#[from] CheckpointError),
     #[error(transparent)]
     Repository(#[from] RepositoryError),
+    #[error("{} is damaged: {reason}; back up another node, or run \"understudy wal switch\" first", path.display())]
+    DamagedWal { path: PathBuf, reason: String },
     /// Only possible in mode `async`.
     #[error(
         "the data of this node ends at {at}, which is not on the timeline history of the cluster: back up another node"
@@ -22,8 +24,8 @@ pub enum BackupError {
     Io { action: &'static str, path: PathBuf, source: io::Error },
     /// Somebody removed files of the repository, or this process was suspended for a day.
     #[error(
-        "{missing} files of the backup disappeared from {url} before it was complete, so it was removed: \
-         make another backup"
+        "{missing} files of the backup disappeared from {url}, or were found damaged, before it was complete, so it was \
+         removed: make another backup"
     )]
     Disappeared { missing: usize, url: String },
     #[error(

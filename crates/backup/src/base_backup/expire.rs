@@ -14,6 +14,7 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use understudy_engine::{Clock, SystemClock};
 use understudy_rules::state::HistoryEntry;
+use understudy_types::{Lsn, TimelineId};
 
 use super::error::BackupError;
 use super::segments::{ArchivedSegment, archived_segments};
@@ -24,7 +25,7 @@ use crate::seed::manifest::Digest;
 /// The maximum number of files that are removed at the same time.
 const REMOVALS_MAX: usize = 8;
 
-/// Which backups are removed: those that meet all conditions, except for the newest one.
+/// Which backups are removed: those that meet all conditions, except for the newest one and the last one that is whole.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ExpiryRule {
     /// Not among this many newest ones.
@@ -45,12 +46,8 @@ impl ExpiryRule {
             return Vec::new();
         }
         let kept = self.keep.unwrap_or(1).max(1);
-        // A clock may have been wrong, but the position always grows along a history. Backups with commits that a failover
-        // took back come last, so that they never take the place of another one.
         let mut newest_first: Vec<&BackupManifest> = backups.iter().collect();
-        newest_first.sort_by_cached_key(|backup| {
-            Reverse((backup.lies_on(history), backup.at.timeline, backup.at.lsn, backup.started_us))
-        });
+        newest_first.sort_by_cached_key(|backup| Reverse(recency(backup, history)));
         let age =
             |backup: &BackupManifest| Duration::from_micros(u64::try_from(now_us - backup.started_us).unwrap_or(0));
         let is_old = |backup: &&BackupManifest| self.older_than.is_none_or(|limit| age(backup) > limit);
@@ -100,7 +97,11 @@ pub async fn expire_along(
     let history = history.unwrap_or_default();
     repository.check_one_history(history, &backups).await?;
     let mut expired = Expired::default();
+    let best = best_of(&backups, history, &repository.usable_objects().await?);
     for backup in rule.expired(&backups, history, SystemClock.now_us()) {
+        if Some(&backup.id) == best {
+            continue;
+        }
         repository.hold(backup).await?;
         repository.remove_manifest(&backup.id).await?;
         expired.backups.push(backup.id.clone());
@@ -127,6 +128,22 @@ pub async fn expire_along(
             return Err(BackupError::SlowRepository { url: repository.url().to_owned() });
         }
     }
+}
+
+/// The id of the newest backup that has all its files, if possible one that is in no doubt.
+fn best_of<'a>(
+    backups: &'a [BackupManifest],
+    history: &[HistoryEntry],
+    usable: &BTreeSet<Digest>,
+) -> Option<&'a String> {
+    let whole = backups.iter().filter(|backup| backup.contents().all(|file| usable.contains(&file.digest)));
+    whole.max_by_key(|backup| (!backup.doubted, recency(backup, history))).map(|backup| &backup.id)
+}
+
+/// A clock may have been wrong, but the position always grows along a history. Backups with commits that a failover took back
+/// count as the oldest, so that they never take the place of another one.
+fn recency<'a>(backup: &'a BackupManifest, history: &[HistoryEntry]) -> (bool, TimelineId, Lsn, i64, &'a str) {
+    (backup.lies_on(history), backup.at.timeline, backup.at.lsn, backup.started_us, &backup.id)
 }
 
 /// What may be garbage.
@@ -168,11 +185,11 @@ async fn sweep(
     let needed = backups.iter().chain(&holds);
     let first = needed.map(|backup| backup.segment_size.segment_of(backup.at.lsn)).min();
     candidates.segments.retain(|(_, segment)| first.is_some_and(|first| segment.number < first));
-    while let Some((archive, ArchivedSegment { timeline, name, .. })) = candidates.segments.last() {
+    while let Some((archive, ArchivedSegment { timeline, stored, .. })) = candidates.segments.last() {
         if announcement.is_over() {
             return Ok(false);
         }
-        archive.remove_segment(*timeline, name).await?;
+        archive.remove_segment(*timeline, &stored.name).await?;
         candidates.segments.pop();
         expired.segments += 1;
     }

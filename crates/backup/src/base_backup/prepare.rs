@@ -10,10 +10,12 @@ use tokio_util::sync::CancellationToken;
 use understudy_rules::access::Access;
 use understudy_rules::settings::Settings;
 use understudy_rules::state::HistoryEntry;
-use understudy_types::{ClusterVersion, Lsn, NodeName, Position, TimelineHistory};
+use understudy_types::{ClusterVersion, Generation, Lsn, NodeName, Position, TimelineHistory};
 use understudy_wal::Decoder;
+use understudy_wal::segment::{SegmentHeader, parse_segment_file_name};
 
 use super::error::BackupError;
+use crate::archive::{BadSegment, check_records};
 use crate::checkpoint::{Checkpoint, Checkpoints, DataSource, drop_in_background};
 use crate::repository::{BackupManifest, without_key};
 use crate::seed::digest::{Algorithm, hash_file};
@@ -31,6 +33,9 @@ pub struct BackupDetails {
     /// From the cluster state.
     pub history: Vec<HistoryEntry>,
     pub version: ClusterVersion,
+    pub generation: Generation,
+    /// The data of this node is in doubt.
+    pub doubted: bool,
     pub settings: Settings,
     pub access: Arc<Access>,
 }
@@ -85,6 +90,8 @@ impl Prepared {
             history,
             settings: details.settings,
             access_revision: details.access.enabled.then_some(details.access.revision),
+            generation: details.generation,
+            doubted: details.doubted,
             files: std::mem::take(&mut checkpoint.manifest.files),
             wal_prefix,
         };
@@ -153,6 +160,16 @@ fn copy_wal_prefix(
     if copied.map_err(failed)? < size {
         return Err(failed(io::ErrorKind::UnexpectedEof.into()));
     }
+
+    let wal = source.engine.wal();
+    let (timeline, number) =
+        parse_segment_file_name(&name.to_string_lossy(), wal.segment_size()).expect("the name of a segment");
+    let header =
+        SegmentHeader { system_id: wal.system_id(), timeline, segment: number, segment_size: wal.segment_size() };
+    let content = std::fs::read(&copy).map_err(failed)?.into();
+    let damaged = |error: BadSegment| BackupError::DamagedWal { path: segment.clone(), reason: error.to_string() };
+    check_records(&header, &wal.history(), &content, size).map_err(damaged)?;
+
     let digest = hash_file(&copy, Algorithm::Sha256, cancel).map_err(failed)?.finish();
     Ok(Some(FileEntry { name: name.to_string_lossy().into_owned(), size, digest }))
 }

@@ -3,13 +3,13 @@
 use understudy_types::{SegmentNo, SegmentSize, TimelineId};
 use understudy_wal::segment::parse_segment_file_name;
 
-use crate::repository::{Repository, RepositoryError};
+use crate::repository::{Repository, RepositoryError, StoredSegment};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct ArchivedSegment {
     pub timeline: TimelineId,
     pub number: SegmentNo,
-    pub name: String,
+    pub stored: StoredSegment,
 }
 
 /// All archived segments in ascending order, timeline by timeline.
@@ -19,9 +19,9 @@ pub(super) async fn archived_segments(
 ) -> Result<Vec<ArchivedSegment>, RepositoryError> {
     let mut found = Vec::new();
     for timeline in repository.timelines().await? {
-        for name in repository.segments(timeline, None).await? {
-            if let Some((_, number)) = parse_segment_file_name(&name, size) {
-                found.push(ArchivedSegment { timeline, number, name });
+        for stored in repository.stored_segments(timeline, None).await? {
+            if let Some((_, number)) = parse_segment_file_name(&stored.name, size) {
+                found.push(ArchivedSegment { timeline, number, stored });
             }
         }
     }

@@ -23,6 +23,8 @@ use crate::repository::{BackupManifest, Repository};
 use crate::seed::digest::{Algorithm, Hasher};
 use crate::seed::manifest::{Digest, FileEntry};
 
+mod checks;
+
 const SYSTEM: SystemId = SystemId::new(0xabc);
 const KEEP_ONE: ExpiryRule = ExpiryRule { keep: Some(1), older_than: None };
 
@@ -55,6 +57,8 @@ fn prepared(dir: &Path, number: u32, contents: &[&str]) -> Prepared {
     let manifest = BackupManifest {
         access_revision: None,
         format_version: BackupManifest::FORMAT_VERSION,
+        generation: Default::default(),
+        doubted: false,
         id: super::prepare::backup_id(started_us),
         label: String::new(),
         system_id: SYSTEM,
@@ -81,7 +85,8 @@ async fn a_fetched_backup_names_its_users_and_has_them_unless_they_are_withheld(
     let access = Access { revision: 3, enabled: true, ..Access::default() };
     for is_withheld in [false, true] {
         let dir = tempfile::tempdir().unwrap();
-        let repository = Repository::open(&format!("file://{}", dir.path().display()), SYSTEM).unwrap();
+        let repository =
+            Repository::open(&format!("file://{}", dir.path().display()), SYSTEM, Default::default()).unwrap();
         let mut prepared = prepared(dir.path(), 1, &["a"]);
         (prepared.access, prepared.manifest.access_revision) = (access.clone(), Some(3));
         if is_withheld {
@@ -107,7 +112,7 @@ impl Fixture {
         let dir = tempfile::tempdir().unwrap();
         std::fs::create_dir(dir.path().join("repository")).unwrap();
         let url = format!("file://{}", dir.path().join("repository").display());
-        let repository = Repository::open(&url, SYSTEM).unwrap();
+        let repository = Repository::open(&url, SYSTEM, Default::default()).unwrap();
         Self { dir, repository }
     }
 
@@ -155,7 +160,8 @@ impl Fixture {
     async fn verify_archives(&self, archives: &[(Repository, Lsn)], id: Option<&str>) -> (Verified, Vec<String>) {
         let (problems, mut found) = mpsc::channel(100);
         let progress = watch::Sender::new(Progress::default());
-        let verified = verify(&self.repository, archives, id, &progress, &problems, |problem| problem).await.unwrap();
+        let (verified, _) =
+            verify(&self.repository, archives, id, &progress, &problems, |problem| problem).await.unwrap();
         drop(problems);
         let mut texts = Vec::new();
         while let Some(problem) = found.recv().await {
@@ -362,7 +368,7 @@ async fn a_verification_names_everything_that_is_damaged_or_missing() {
     assert_eq!((verified.backups, verified.files, verified.problems), (1, 1, 1), "{problems:?}");
     let (progress, problems) = (watch::Sender::default(), mpsc::channel(1).0);
     let unknown = verify(&fixture.repository, &[], Some("x"), &progress, &problems, |problem| problem).await;
-    assert!(unknown.unwrap_err().to_string().contains("there is no backup x"));
+    assert!(unknown.err().unwrap().to_string().contains("there is no backup x"));
 }
 
 #[tokio::test]

@@ -41,8 +41,12 @@ impl Repository {
 
     async fn read_access(&self, revision: u64) -> Result<Option<Access>, RepositoryError> {
         let path = self.access_path(revision);
-        let Some(stored) = self.store.read(&path).await? else { return Ok(None) };
         let damaged = |reason| RepositoryError::DamagedAccess { object: self.store.url_of(&path), reason };
+        let stored = match self.store.read(&path).await {
+            Err(RepositoryError::Damaged { reason, .. }) => return Err(damaged(reason)),
+            read => read?,
+        };
+        let Some(stored) = stored else { return Ok(None) };
         let Stored { access, .. } = unseal(&stored, FORMAT_VERSION).map_err(damaged)?;
         if access.revision != revision {
             return Err(damaged(format!("it has revision {}", access.revision)));

@@ -7,12 +7,14 @@ use understudy_types::ParseRepositoryUrlError;
 
 use super::lineage::ClusterSummary;
 
-use super::Conflict;
+use super::{Conflict, KeyError};
 
 #[derive(Debug, thiserror::Error)]
 pub enum RepositoryError {
     #[error(transparent)]
     Url(#[from] ParseRepositoryUrlError),
+    #[error(transparent)]
+    Key(#[from] KeyError),
     #[error("{url} contains no backups of any cluster; check the URL")]
     NoCluster { url: String },
     #[error("{url} contains several clusters; choose one with --system-id: {}", clusters(.found))]
@@ -76,6 +78,17 @@ fn clusters(found: &[ClusterSummary]) -> String {
 }
 
 impl RepositoryError {
+    /// Tells a request that failed, which proves nothing, from content that cannot be decoded.
+    pub(super) fn of_read(object: &str, error: &io::Error) -> Self {
+        let (object, reason) = (object.to_owned(), error.to_string());
+        let from_store = error.get_ref().is_some_and(|cause| cause.is::<object_store::Error>());
+        if from_store || error.raw_os_error().is_some() || error.kind() == io::ErrorKind::TimedOut {
+            Self::Store { action: "read", object, reason }
+        } else {
+            Self::Damaged { object, reason }
+        }
+    }
+
     /// For `map_err`: adds the operation and the path to an IO error of a local file.
     pub(super) fn io(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
         let path = path.to_owned();

@@ -3,11 +3,13 @@
 //! Each promotion names the random incarnation of the process that it promoted. Two histories are therefore the same only if
 //! their entries are equal; equal timeline numbers and switch positions prove nothing. [`crate::own_history`] has the whole picture.
 
+use bytes::Bytes;
 use chrono::{SecondsFormat, Utc};
 use serde::{Deserialize, Serialize};
 use understudy_rules::state::{HistoryEntry, timeline_history};
 use understudy_types::{NodeName, TimelineId};
 
+use super::manifest::digest_of;
 use super::{BackupManifest, Put, Repository, RepositoryError};
 
 /// Why the content of a repository does not belong to the history of a server.
@@ -40,6 +42,8 @@ struct Note {
 }
 
 const NOTE: &str = "conflict.json";
+const SEAL: &str = ",\n    \"sha256\": \"";
+const END: &str = "\n  }\n]";
 
 pub(crate) fn history_file_name(timeline: TimelineId) -> String {
     format!("{:08X}.history", timeline.get())
@@ -48,6 +52,26 @@ pub(crate) fn history_file_name(timeline: TimelineId) -> String {
 /// The content of the file.
 pub fn history_text(history: &[HistoryEntry]) -> Vec<u8> {
     serde_json::to_vec_pretty(history).expect("a history can be written as JSON")
+}
+
+/// Like [`history_text`], with the SHA-256 of all text before it in the last entry. Without it, a changed bit would look like
+/// another history. Earlier releases ignore the field, and do not write it.
+fn sealed_text(history: &[HistoryEntry]) -> Bytes {
+    let text = serde_json::to_string_pretty(history).expect("a history can be written as JSON");
+    let text = text.strip_suffix(END).expect("a history has a timeline");
+    format!("{text}{SEAL}{}\"{END}", digest_of(text)).into()
+}
+
+/// The error says what is wrong with `stored`.
+fn decode(stored: &[u8]) -> Result<Vec<HistoryEntry>, String> {
+    let text = std::str::from_utf8(stored).map_err(|error| error.to_string())?;
+    let history = serde_json::from_str(text).map_err(|error| error.to_string())?;
+    match text.rsplit_once(SEAL) {
+        Some((content, seal)) if !seal.starts_with(&digest_of(content).to_string()) => {
+            Err("its SHA-256 does not match".to_owned())
+        }
+        Some(_) | None => Ok(history),
+    }
 }
 
 pub(crate) fn latest_of(history: &[HistoryEntry]) -> TimelineId {
@@ -71,8 +95,19 @@ impl Repository {
     /// Stores the history up to and including its last timeline. There must be one.
     pub async fn put_history(&self, history: &[HistoryEntry]) -> Result<Put, RepositoryError> {
         let timeline = history.last().expect("a history has a timeline").switch.timeline;
-        let decode = |stored: &[u8]| serde_json::from_slice(stored).map_err(|error| error.to_string());
-        self.put(&self.history_path(timeline), history_text(history).into(), history.to_vec(), decode).await
+        self.put(&self.history_path(timeline), sealed_text(history), history.to_vec(), decode).await
+    }
+
+    /// Stores the latest history again if it is damaged or missing. The repository must be known to hold no other one.
+    pub async fn mend_history(&self, history: &[HistoryEntry]) -> Result<(), RepositoryError> {
+        self.put_histories(history).await?;
+        match self.history(Some(latest_of(history))).await {
+            Err(error @ RepositoryError::Damaged { .. }) => {
+                tracing::warn!(%error, "storing the timeline history again");
+                self.store.replace(&self.history_path(latest_of(history)), sealed_text(history)).await
+            }
+            read => read.map(drop),
+        }
     }
 
     /// Continues the stored history with `history`, one timeline after the other. Of two servers that try this with different
@@ -125,8 +160,7 @@ impl Repository {
         let path = self.history_path(timeline.ok_or_else(none)?);
         let object = self.store.url_of(&path);
         let Some(stored) = self.store.read(&path).await? else { return Err(RepositoryError::Missing { object }) };
-        let damaged = |error: serde_json::Error| RepositoryError::Damaged { object, reason: error.to_string() };
-        serde_json::from_slice(&stored).map_err(damaged)
+        decode(&stored).map_err(|reason| RepositoryError::Damaged { object, reason })
     }
 
     /// Returns an error if there is no timeline history of the cluster. Every archive begins with one, so without it this is
@@ -159,7 +193,11 @@ impl Repository {
 
     /// Returns [`RepositoryError::Disputed`] if a server has noted a conflict.
     pub async fn check_undisputed(&self) -> Result<(), RepositoryError> {
-        let Some(stored) = self.store.read(&self.path(NOTE)).await? else { return Ok(()) };
+        let stored = match self.store.read(&self.path(NOTE)).await {
+            Ok(None) => return Ok(()),
+            Err(RepositoryError::Damaged { .. }) => Bytes::new(),
+            read => read?.unwrap_or_default(),
+        };
         let note = serde_json::from_slice::<Note>(&stored).ok().filter(|note| !note.time.contains(char::is_control));
         let by = note.map_or_else(|| "a server".to_owned(), |note| format!("at {}, server {}", note.time, note.node));
         Err(RepositoryError::Disputed { url: self.url().to_owned(), by, note: self.store.url_of(&self.path(NOTE)) })
@@ -180,13 +218,15 @@ impl Repository {
     }
 
     /// The file names of the manifests. Cheaper than [`Repository::backups`], because it reads none.
-    pub(crate) async fn manifest_names(&self) -> Result<Vec<String>, RepositoryError> {
+    pub async fn manifest_names(&self) -> Result<Vec<String>, RepositoryError> {
         Ok(self.store.names_in(&self.path("backups")).await?.1)
     }
 
     /// `None` if the manifest is damaged or gone.
     pub(crate) async fn manifest_named(&self, name: &str) -> Result<Option<BackupManifest>, RepositoryError> {
-        let stored = self.store.read(&self.path(&format!("backups/{name}"))).await?;
-        Ok(stored.and_then(|stored| BackupManifest::decode(&stored).ok()))
+        match self.read_manifest(&self.path(&format!("backups/{name}"))).await {
+            Err(RepositoryError::Damaged { .. }) => Ok(None),
+            read => read,
+        }
     }
 }

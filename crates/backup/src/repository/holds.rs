@@ -93,7 +93,9 @@ impl Repository {
         for listed in self.store.list_each(&self.path("holds")).await? {
             match listed {
                 Ok(listed) if announcement.is_expired(listed.modified_us) => holds.expired.push(listed.name),
-                Ok(listed) => holds.active.add(self.read_manifest(&self.path(&format!("holds/{}", listed.name))).await),
+                Ok(listed) => {
+                    holds.active.add(self.read_manifest(&self.path(&format!("holds/{}", listed.name))).await)?
+                }
                 Err(error) => holds.active.unreadable.push(error),
             }
         }

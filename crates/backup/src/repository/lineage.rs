@@ -92,11 +92,11 @@ impl Repository {
         }
     }
 
-    /// All clusters in the repository at `url`.
-    pub async fn summaries(url: &str) -> Result<Vec<ClusterSummary>, RepositoryError> {
+    /// All clusters in the repository.
+    pub async fn summaries(&self) -> Result<Vec<ClusterSummary>, RepositoryError> {
         let mut summaries = Vec::new();
-        for system_id in Self::clusters(url).await? {
-            let repository = Self::open(url, system_id)?;
+        for system_id in Self::clusters(self.url()).await? {
+            let repository = self.of_other(system_id);
             let history = repository.any_history().await;
             let newest_backup = repository.newest_backup(DateTime::<Utc>::MAX_UTC).await.unwrap_or_default();
             summaries.push(ClusterSummary { system_id, newest_backup, parent: Parent::of(&history) });

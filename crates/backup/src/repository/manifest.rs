@@ -5,9 +5,10 @@
 use chrono::{DateTime, NaiveDateTime, Utc};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use understudy_rules::members::sources::BackupDoubts;
 use understudy_rules::settings::Settings;
 use understudy_rules::state::HistoryEntry;
-use understudy_types::{ClusterVersion, Feature, NodeName, Position, SegmentSize, SystemId};
+use understudy_types::{ClusterVersion, Feature, Generation, NodeName, Position, SegmentSize, SystemId};
 
 use super::error::RepositoryError;
 use super::{Put, Repository};
@@ -43,6 +44,12 @@ pub struct BackupManifest {
     /// The revision of the users, if access control was on. The users themselves are not part of a backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub access_revision: Option<u64>,
+    /// Of the cluster state when the backup began; zero if an earlier release has made it.
+    #[serde(default)]
+    pub generation: Generation,
+    /// Its member may have had wrong data. [`Repository::backups`] also sets this if a later verification has found so.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub doubted: bool,
     /// The files of the store.
     pub files: Vec<FileEntry>,
     /// The beginning of the WAL segment that contains `at`, up to `at`. `None` if `at` is the start of a segment.
@@ -62,6 +69,17 @@ impl BackupManifest {
     /// All files that the backup needs.
     pub fn contents(&self) -> impl Iterator<Item = &FileEntry> {
         self.files.iter().chain(&self.wal_prefix)
+    }
+
+    pub fn is_among(&self, doubts: &BackupDoubts) -> bool {
+        doubts.cover(&self.node, self.at.lsn, self.generation)
+    }
+
+    /// `None` if the backup is in no doubt.
+    pub fn doubt(&self) -> Option<String> {
+        let Self { id, node, .. } = self;
+        self.doubted
+            .then(|| format!("backup {id} may have wrong data, because the data of its member {node} was in doubt"))
     }
 
     /// Whether the cluster had `repository` as its `archive_url`.
@@ -117,11 +135,14 @@ impl<T> Default for Listing<T> {
 }
 
 impl<T> Listing<T> {
-    pub(super) fn add(&mut self, read: Result<Option<T>, RepositoryError>) {
+    /// An error about the key is none of this item, and is returned.
+    pub(super) fn add(&mut self, read: Result<Option<T>, RepositoryError>) -> Result<(), RepositoryError> {
         match read {
             Ok(item) => self.readable.extend(item),
+            Err(error @ RepositoryError::Key(_)) => return Err(error),
             Err(error) => self.unreadable.push(error),
         }
+        Ok(())
     }
 }
 
@@ -131,7 +152,7 @@ struct Format {
     format_version: u32,
 }
 
-fn digest_of(text: &str) -> Digest {
+pub(super) fn digest_of(text: &str) -> Digest {
     let mut hasher = Hasher::new(Algorithm::Sha256);
     hasher.update(text.as_bytes());
     hasher.finish()
@@ -149,15 +170,20 @@ impl Repository {
 
     /// All backups, the oldest first. Returns an error only if they cannot be listed.
     pub async fn backups(&self) -> Result<Listing<BackupManifest>, RepositoryError> {
-        let mut backups = Listing::default();
+        let mut backups = Listing::<BackupManifest>::default();
         for listed in self.store.list_each(&self.path("backups")).await? {
             match listed {
                 Ok(listed) if listed.name.ends_with(".json") => {
-                    backups.add(self.read_manifest(&self.path(&format!("backups/{}", listed.name))).await);
+                    backups.add(self.read_manifest(&self.path(&format!("backups/{}", listed.name))).await)?;
                 }
                 Ok(_) => {}
                 Err(error) => backups.unreadable.push(error),
             }
+        }
+
+        let doubted = self.notes().await?.doubted;
+        for backup in &mut backups.readable {
+            backup.doubted |= doubted.contains(&backup.id);
         }
         Ok(backups)
     }

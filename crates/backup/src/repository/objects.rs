@@ -1,8 +1,9 @@
 //! The files of base backups: `objects/ab/ab12...zst`, named by the SHA-256 of their uncompressed content.
 //!
-//! Objects of the same name have the same content, so an upload that finds the name taken has nothing to do. A file is
-//! read once: while it is compressed, its digest is computed, and the object gets its name only if the digest matches.
+//! Objects of the same name have the same content, so an upload that finds the name taken has nothing to do, unless the object
+//! is known to be damaged. A file is read once: while it is compressed, its digest is computed, and the object gets its name only if the digest matches.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::path::Path;
@@ -17,7 +18,7 @@ use tokio_stream::{Elapsed, Stream, StreamExt};
 
 use super::compression::encoder;
 use super::error::RepositoryError;
-use super::store::Listed;
+use super::store::{Cipher, Listed};
 use super::{Put, Repository};
 use crate::seed::digest::{Algorithm, Hasher};
 use crate::seed::manifest::Digest;
@@ -49,6 +50,10 @@ impl Repository {
         self.store.files_max
     }
 
+    pub(crate) fn object_url(&self, digest: Digest) -> String {
+        self.store.url_of(&self.object_path(digest))
+    }
+
     fn object_path(&self, digest: Digest) -> String {
         let name = digest.to_string();
         self.path(&format!("objects/{}/{name}.zst", &name[..2]))
@@ -57,17 +62,20 @@ impl Repository {
     /// Stores `file`, whose SHA-256 is `digest`, unless the repository has it already.
     pub async fn put_object(&self, digest: Digest, file: &Path) -> Result<Put, RepositoryError> {
         let path = self.object_path(digest);
-        if self.store.exists(&path).await? {
+        let is_damaged = self.is_noted_damaged(&digest.to_string()).await?;
+        if !is_damaged && self.store.exists(&path).await? {
             return Ok(Put::Identical);
         }
+
+        let cipher = self.store.cipher_for_writes().await?;
         let size = file.metadata().map_err(RepositoryError::io("read", file))?.len();
         let part_bytes = PART_BYTES.max(usize::try_from(size / PARTS_MAX).unwrap_or(PART_BYTES));
         let (parts, received) = mpsc::channel(1);
         let source = file.to_owned();
         let reading = tokio::task::spawn_blocking(move || {
-            compress_file(&source, part_bytes, &parts).map_err(RepositoryError::io("read", &source))
+            compress_file(&source, &cipher, part_bytes, &parts).map_err(RepositoryError::io("read", &source))
         });
-        let uploading = self.upload_parts(&path, received, async {
+        let uploading = self.upload_parts(&path, is_damaged, received, async {
             match reading.await {
                 Ok(Ok(read)) if read == digest => Ok(()),
                 Ok(Ok(_)) => Err(RepositoryError::Io {
@@ -79,20 +87,29 @@ impl Repository {
                 Err(error) => Err(RepositoryError::io("read", file)(error.into())),
             }
         });
-        uploading.await
+        let put = uploading.await?;
+
+        if is_damaged {
+            self.forget_damage(&digest.to_string()).await?;
+        }
+        Ok(put)
     }
 
     /// Uploads the parts, and names the object after `verified` has succeeded.
     async fn upload_parts(
         &self,
         path: &str,
+        replaces: bool,
         mut parts: mpsc::Receiver<Bytes>,
         verified: impl Future<Output = Result<(), RepositoryError>>,
     ) -> Result<Put, RepositoryError> {
         let first = parts.recv().await.unwrap_or_default();
         let Some(second) = parts.recv().await else {
             verified.await?;
-            let is_new = self.store.create(path, first).await?;
+            if replaces {
+                return self.store.replace_raw(path, first).await.map(|()| Put::Created);
+            }
+            let is_new = self.store.create_raw(path, first).await?;
             return Ok(if is_new { Put::Created } else { Put::Identical });
         };
         let mut upload = self.store.upload(path).await?;
@@ -110,12 +127,11 @@ impl Repository {
         Ok(Put::Created)
     }
 
-    /// Starts to read an object. Also returns its URL.
-    async fn open_object(&self, digest: Digest) -> Result<(Box<dyn Read + Send>, String), RepositoryError> {
+    async fn open_object(&self, digest: Digest) -> Result<Download, RepositoryError> {
         let path = self.object_path(digest);
         let object = self.store.url_of(&path);
         let missing = || RepositoryError::Missing { object: object.clone() };
-        let found = self.store.get(&path).await?.ok_or_else(missing)?;
+        let found = self.store.get_raw(&path).await?.ok_or_else(missing)?;
         let source: Box<dyn Read + Send> = match found.payload {
             GetResultPayload::File(file, _) => Box::new(file),
             GetResultPayload::Stream(chunks) => Box::new(ChunkReader {
@@ -124,18 +140,18 @@ impl Repository {
                 runtime: Handle::current(),
             }),
         };
-        Ok((source, object))
+        Ok(Download { source, cipher: self.store.cipher().await?, object, digest })
     }
 
     /// Writes the content to the file `to` and syncs it, but not its directory. After an error there is no such file.
     pub async fn get_object(&self, digest: Digest, to: &Path) -> Result<(), RepositoryError> {
-        let (source, object) = self.open_object(digest).await?;
+        let download = self.open_object(digest).await?;
         let target = to.to_owned();
         run_blocking(move || {
             let mut file = File::create(&target).map_err(RepositoryError::io("create", &target))?;
             let write = |bytes: &[u8]| file.write_all(bytes).map_err(RepositoryError::io("write", &target));
-            let written = decompress(source, digest, object, write)
-                .and_then(|()| file.sync_all().map_err(RepositoryError::io("sync", &target)));
+            let written =
+                download.unpack(write).and_then(|()| file.sync_all().map_err(RepositoryError::io("sync", &target)));
             if written.is_err()
                 && let Err(error) = std::fs::remove_file(&target)
             {
@@ -148,8 +164,8 @@ impl Repository {
 
     /// Reads the object and compares its content with its digest.
     pub async fn check_object(&self, digest: Digest) -> Result<(), RepositoryError> {
-        let (source, object) = self.open_object(digest).await?;
-        run_blocking(move || decompress(source, digest, object, |_| Ok(()))).await
+        let download = self.open_object(digest).await?;
+        run_blocking(move || download.unpack(|_| Ok(()))).await
     }
 
     pub async fn has_object(&self, digest: Digest) -> Result<bool, RepositoryError> {
@@ -162,6 +178,13 @@ impl Repository {
             Some(StoredObject { digest: name.strip_suffix(".zst")?.parse().ok()?, size, modified_us })
         };
         Ok(listed.into_iter().filter_map(stored).collect())
+    }
+
+    /// The objects that a backup may rely on: all but those that are known to be damaged.
+    pub async fn usable_objects(&self) -> Result<BTreeSet<Digest>, RepositoryError> {
+        let damaged = self.notes().await?.damaged;
+        let digests = self.objects().await?.into_iter().map(|object| object.digest);
+        Ok(digests.filter(|digest| !damaged.contains(&digest.to_string())).collect())
     }
 
     pub async fn remove_object(&self, digest: Digest) -> Result<(), RepositoryError> {
@@ -217,10 +240,10 @@ impl Write for Parts<'_> {
     }
 }
 
-fn compress_file(path: &Path, part_bytes: usize, parts: &mpsc::Sender<Bytes>) -> io::Result<Digest> {
+fn compress_file(path: &Path, cipher: &Cipher, part_bytes: usize, parts: &mpsc::Sender<Bytes>) -> io::Result<Digest> {
     let mut file = File::open(path)?;
     let mut hasher = Hasher::new(Algorithm::Sha256);
-    let mut encoder = encoder(Parts { collected: Vec::new(), part_bytes, parts })?;
+    let mut encoder = encoder(cipher.writer(Parts { collected: Vec::new(), part_bytes, parts })?)?;
     let mut buffer = vec![0; READ_BYTES];
     loop {
         match file.read(&mut buffer)? {
@@ -231,42 +254,43 @@ fn compress_file(path: &Path, part_bytes: usize, parts: &mpsc::Sender<Bytes>) ->
             }
         }
     }
-    let mut rest = encoder.finish()?;
+    let mut rest = encoder.finish()?.finish()?;
     if !rest.collected.is_empty() {
         rest.send(Vec::new())?;
     }
     Ok(hasher.finish())
 }
 
-/// Passes the content to `write`. Returns an error if it does not match `digest`.
-fn decompress(
-    source: impl Read,
-    digest: Digest,
+/// An object that is being read.
+struct Download {
+    source: Box<dyn Read + Send>,
+    cipher: Cipher,
+    /// Its URL.
     object: String,
-    mut write: impl FnMut(&[u8]) -> Result<(), RepositoryError>,
-) -> Result<(), RepositoryError> {
-    let read_failed = |error: io::Error| {
-        let (object, reason) = (object.clone(), error.to_string());
-        let from_store = error.get_ref().is_some_and(|cause| cause.is::<object_store::Error>());
-        if from_store || error.raw_os_error().is_some() || error.kind() == io::ErrorKind::TimedOut {
-            RepositoryError::Store { action: "read", object, reason }
-        } else {
-            RepositoryError::Damaged { object, reason }
-        }
-    };
-    let mut decoder = zstd::stream::read::Decoder::new(source).map_err(read_failed)?;
-    let mut hasher = Hasher::new(Algorithm::Sha256);
-    let mut buffer = vec![0; READ_BYTES];
-    loop {
-        match decoder.read(&mut buffer).map_err(read_failed)? {
-            0 => break,
-            count => {
-                hasher.update(&buffer[..count]);
-                write(&buffer[..count])?;
+    digest: Digest,
+}
+
+impl Download {
+    /// Passes the content to `write`. Returns an error if it does not match the digest. Blocks on IO.
+    fn unpack(self, mut write: impl FnMut(&[u8]) -> Result<(), RepositoryError>) -> Result<(), RepositoryError> {
+        let Self { source, cipher, object, digest } = self;
+        let failed = |error: io::Error| RepositoryError::of_read(&object, &error);
+        let mut decoder = zstd::stream::read::Decoder::new(cipher.reader(source, &object)?).map_err(failed)?;
+
+        let mut hasher = Hasher::new(Algorithm::Sha256);
+        let mut buffer = vec![0; READ_BYTES];
+        loop {
+            match decoder.read(&mut buffer).map_err(failed)? {
+                0 => break,
+                count => {
+                    hasher.update(&buffer[..count]);
+                    write(&buffer[..count])?;
+                }
             }
         }
+
+        let found = hasher.finish();
+        let reason = format!("the SHA-256 of its content is {found}");
+        if found == digest { Ok(()) } else { Err(RepositoryError::Damaged { object, reason }) }
     }
-    let found = hasher.finish();
-    let reason = format!("the SHA-256 of its content is {found}");
-    if found == digest { Ok(()) } else { Err(RepositoryError::Damaged { object, reason }) }
 }

@@ -1,6 +1,6 @@
 //! The object store of a repository: names objects by their path below the URL, and limits how long a request takes.
 //!
-//! Objects are only created, never replaced. In a directory, an object is written to a temporary file, synced, linked
+//! Every object passes [`cipher`] on its way in and out; only the methods named `raw` leave that out. In a directory, an object is written to a temporary file, synced, linked
 //! to its name, and then the directory is synced, so that it is complete and durable once [`Store::create`] returns. The
 //! directory of a `file://` URL must exist: otherwise a missing mount would silently fill the disk below it.
 //!
@@ -19,18 +19,26 @@ use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::{GetResult, ObjectStore, ObjectStoreExt, PutMode, PutOptions};
 use tokio::sync::{OnceCell, Semaphore};
-use tokio_stream::StreamExt;
-use understudy_types::{Cloud, RepositoryUrl};
+use understudy_types::{Cloud, RepositoryUrl, run_blocking};
 
+pub(super) use self::cipher::Cipher;
 use self::explain::{explain, is_missing_object};
+pub use self::key_file::PublicKey;
+use self::keys::Keys;
+pub use self::keys::{Encryption, KeyError, decrypt_file};
+pub(super) use self::list::Listed;
 use self::pace::{Window, slowest_transfer};
 pub use self::upload::wait_for_uploads;
 use super::error::RepositoryError;
 
 mod azure;
+mod cipher;
 mod directory;
 mod explain;
 mod google;
+mod key_file;
+mod keys;
+mod list;
 mod pace;
 mod s3;
 mod upload;
@@ -45,20 +53,6 @@ const CONFLICT_PAUSES: [Duration; 3] = [Duration::from_millis(100), Duration::fr
 const PROBE: &str = "conditional-write-test";
 /// The maximum number of requests to a directory that run at the same time, including those that hang.
 const DIRECTORY_REQUESTS_MAX: usize = 16;
-
-/// The number of objects that are listed within [`REQUEST_TIMEOUT`], as many as S3 puts into one response.
-const LISTED_PER_REQUEST_MAX: usize = 1000;
-
-/// An object in a list.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Listed {
-    /// The last part of its path.
-    pub name: String,
-    /// As stored, in bytes.
-    pub size: u64,
-    /// Unix time in microseconds.
-    pub modified_us: i64,
-}
 
 /// The directory of a `file://` URL.
 #[derive(Debug, Clone)]
@@ -98,6 +92,7 @@ pub(super) struct Store {
     directory: Option<Directory>,
     /// Set once a bucket has passed [`Store::probe`]; `None` if the store needs no test.
     probed: Option<Arc<OnceCell<()>>>,
+    keys: Arc<Keys>,
     window: Arc<Window>,
     /// How many files of a backup are stored at the same time.
     pub files_max: usize,
@@ -137,6 +132,7 @@ impl Store {
         let (window, answers) = Default::default();
         Self {
             url: url.into(),
+            keys: Keys::plain(url, root.clone()),
             root,
             inner,
             directory: None,
@@ -241,6 +237,30 @@ impl Store {
 
     /// Returns false if the object exists already; it is durable then, too, but its content may be different.
     pub async fn create(&self, path: &str, bytes: Bytes) -> Result<bool, RepositoryError> {
+        self.create_raw(path, self.encrypt(bytes).await?).await
+    }
+
+    /// Only for an object that is known to be damaged. Readers see the old content or the new one.
+    pub async fn replace(&self, path: &str, bytes: Bytes) -> Result<(), RepositoryError> {
+        self.replace_raw(path, self.encrypt(bytes).await?).await
+    }
+
+    async fn encrypt(&self, bytes: Bytes) -> Result<Bytes, RepositoryError> {
+        let cipher = self.cipher_for_writes().await?;
+        Ok(if self.is_encrypted() { run_blocking(move || cipher.encrypt(bytes)).await } else { bytes })
+    }
+
+    pub async fn replace_raw(&self, path: &str, bytes: Bytes) -> Result<(), RepositoryError> {
+        let (inner, location, directory) = (Arc::clone(&self.inner), self.path(path), self.directory.clone());
+        let size = bytes.len() as u64;
+        let replace = async move {
+            let target = Target::open(directory, location).await?;
+            inner.put(&target.location, bytes.into()).await.map(drop)
+        };
+        self.run("write", path, size, replace).await
+    }
+
+    pub async fn create_raw(&self, path: &str, bytes: Bytes) -> Result<bool, RepositoryError> {
         if let Some(probed) = &self.probed {
             probed.get_or_try_init(|| self.probe()).await?;
         }
@@ -309,12 +329,20 @@ impl Store {
 
     /// Returns `None` if the object does not exist.
     pub async fn read(&self, path: &str) -> Result<Option<Bytes>, RepositoryError> {
-        let Some(found) = self.get(path).await? else { return Ok(None) };
+        let Some(stored) = self.read_raw(path).await? else { return Ok(None) };
+        let cipher = self.cipher().await?;
+        let object = self.url_of(path);
+        let decrypt = move || cipher.decrypt(stored, &object);
+        if self.is_encrypted() { run_blocking(decrypt).await } else { decrypt() }.map(Some)
+    }
+
+    async fn read_raw(&self, path: &str) -> Result<Option<Bytes>, RepositoryError> {
+        let Some(found) = self.get_raw(path).await? else { return Ok(None) };
         self.run("read", path, found.meta.size, found.bytes()).await.map(Some)
     }
 
     /// Starts to read an object. Returns `None` if it does not exist.
-    pub async fn get(&self, path: &str) -> Result<Option<GetResult>, RepositoryError> {
+    pub async fn get_raw(&self, path: &str) -> Result<Option<GetResult>, RepositoryError> {
         let (inner, location) = (Arc::clone(&self.inner), self.path(path));
         let get = async move { inner.get(&location).await };
         unless_missing(self.run("read", path, 0, get).await)
@@ -328,56 +356,15 @@ impl Store {
 
     /// Has no effect if the object does not exist.
     pub async fn remove(&self, path: &str) -> Result<(), RepositoryError> {
+        // A node without the key changes nothing.
+        self.cipher().await?;
+        self.remove_raw(path).await
+    }
+
+    async fn remove_raw(&self, path: &str) -> Result<(), RepositoryError> {
         let (inner, location) = (Arc::clone(&self.inner), self.path(path));
         let remove = async move { inner.delete(&location).await };
         unless_missing(self.run("remove", path, 0, remove).await).map(|_| ())
-    }
-
-    /// All objects below `dir`, in ascending order of their names. With `after`, only those with a greater name.
-    pub async fn list(&self, dir: &str, after: Option<&str>) -> Result<Vec<Listed>, RepositoryError> {
-        let prefix = self.path(dir);
-        let mut objects = match after {
-            Some(name) => self.inner.list_with_offset(Some(&prefix), &prefix.clone().join(name)),
-            None => self.inner.list(Some(&prefix)),
-        };
-        let mut found = Vec::new();
-        loop {
-            let next = async move {
-                let mut page = Vec::new();
-                while let Some(object) = objects.next().await {
-                    page.push(object?);
-                    if page.len() == LISTED_PER_REQUEST_MAX {
-                        return Ok((page, Some(objects)));
-                    }
-                }
-                Ok((page, None))
-            };
-            let Some((page, rest)) = unless_missing(self.run("list", dir, 0, next).await)? else { break };
-            found.extend(page.into_iter().map(|object| Listed {
-                name: object.location.filename().unwrap_or_default().to_owned(),
-                size: object.size,
-                modified_us: object.last_modified.timestamp_micros(),
-            }));
-            let Some(rest) = rest else { break };
-            objects = rest;
-        }
-        found.sort_by(|one, other| one.name.cmp(&other.name));
-        Ok(found)
-    }
-
-    /// The names of the directories and of the objects directly in `dir`, in ascending order.
-    pub async fn names_in(&self, dir: &str) -> Result<(Vec<String>, Vec<String>), RepositoryError> {
-        let (inner, prefix) = (Arc::clone(&self.inner), self.path(dir));
-        let list = async move { inner.list_with_delimiter(Some(&prefix)).await };
-        let Some(found) = unless_missing(self.run("list", dir, 0, list).await)? else {
-            return Ok(Default::default());
-        };
-        let name = |path: &Path| path.filename().map(str::to_owned);
-        let mut dirs: Vec<String> = found.common_prefixes.iter().filter_map(name).collect();
-        let mut objects: Vec<String> = found.objects.iter().filter_map(|object| name(&object.location)).collect();
-        dirs.sort();
-        objects.sort();
-        Ok((dirs, objects))
     }
 }
 

@@ -84,7 +84,7 @@ async fn search(
         if system_id == followed.system_id || descends_from(history, system_id) {
             continue;
         }
-        let other = Repository { system_id, ..followed.clone() };
+        let other = followed.of_other(system_id);
         let theirs = other.any_history().await;
         if descends_from(&theirs, followed.system_id) || is_younger_relative(&theirs, history) {
             latest = latest.max(Some((last_stored_us(&other).await?, system_id)));
@@ -150,7 +150,7 @@ mod tests {
             reason = restored_reason("file:///a", system_id, "0/100");
         }
 
-        let repository = Repository::open(&format!("file://{}", dir.display()), system_id).unwrap();
+        let repository = Repository::open(&format!("file://{}", dir.display()), system_id, Default::default()).unwrap();
         repository.put_history(&history).await.unwrap();
         let file = File::open(dir.join(repository.path("wal")).join(history_file_name(parent))).unwrap();
         file.set_modified(SystemTime::UNIX_EPOCH + Duration::from_secs(60 * minute)).unwrap();

@@ -12,6 +12,7 @@ use crate::seed::manifest::{Digest, FileEntry};
 
 mod azure;
 mod cloud_variables;
+mod encryption;
 mod google;
 mod s3;
 mod s3_faults;
@@ -23,7 +24,8 @@ const T1: TimelineId = TimelineId::FIRST;
 /// A repository in a new directory.
 fn in_directory() -> (tempfile::TempDir, Repository) {
     let dir = tempfile::tempdir().expect("a directory");
-    let repository = Repository::open(&format!("file://{}", dir.path().display()), SYSTEM).expect("a valid URL");
+    let repository =
+        Repository::open(&format!("file://{}", dir.path().display()), SYSTEM, Default::default()).expect("a valid URL");
     (dir, repository)
 }
 
@@ -52,6 +54,8 @@ fn manifest(id: &str) -> BackupManifest {
     BackupManifest {
         access_revision: None,
         format_version: BackupManifest::FORMAT_VERSION,
+        generation: Default::default(),
+        doubted: false,
         id: id.to_owned(),
         label: "a \"label\",\n  \"sha256\": \"".to_owned(),
         system_id: SYSTEM,
@@ -155,7 +159,11 @@ async fn a_directory_is_a_repository() {
     let files = tempfile::tempdir().expect("a directory");
     behaves(&repository, files.path()).await;
     let url = format!("file://{}/", dir.path().display());
-    Repository::open(&url, SystemId::new(1)).expect("valid").put_history(&[promotion(1)]).await.expect("stored");
+    Repository::open(&url, SystemId::new(1), Default::default())
+        .expect("valid")
+        .put_history(&[promotion(1)])
+        .await
+        .expect("stored");
     assert_eq!(Repository::clusters(&url).await.expect("listed"), [SystemId::new(1), SYSTEM]);
 }
 
@@ -184,7 +192,8 @@ async fn a_directory_may_have_an_unusual_name() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("ä b#1%20?");
     std::fs::create_dir(&path).expect("created");
-    let repository = Repository::open(&format!("file://{}", path.display()), SYSTEM).expect("a valid URL");
+    let repository =
+        Repository::open(&format!("file://{}", path.display()), SYSTEM, Default::default()).expect("a valid URL");
     repository.put_segment(T1, "000000010000000000000001", Bytes::from_static(b"x")).await.expect("stored");
     let expected = path.join("0000000000000abc/wal/00000001/000000010000000000000001.zst");
     assert!(expected.is_file());
@@ -195,7 +204,8 @@ async fn a_directory_may_have_an_unusual_name() {
 async fn a_directory_that_disappears_during_a_write_is_not_created_again() {
     let dir = tempfile::tempdir().expect("a directory");
     let (path, aside) = (dir.path().join("mounted"), dir.path().join("aside"));
-    let repository = Repository::open(&format!("file://{}", path.display()), SYSTEM).expect("a valid URL");
+    let repository =
+        Repository::open(&format!("file://{}", path.display()), SYSTEM, Default::default()).expect("a valid URL");
     for round in 0..300 {
         std::fs::create_dir(&path).expect("created");
         let stored = tokio::spawn({
@@ -219,7 +229,8 @@ async fn a_directory_that_disappears_during_a_write_is_not_created_again() {
 async fn a_directory_that_is_missing_or_read_only_is_named() {
     let dir = tempfile::tempdir().expect("a directory");
     let missing = dir.path().join("not-mounted");
-    let repository = Repository::open(&format!("file://{}", missing.display()), SYSTEM).expect("a valid URL");
+    let repository =
+        Repository::open(&format!("file://{}", missing.display()), SYSTEM, Default::default()).expect("a valid URL");
     let segment = |repository: Repository| async move {
         let stored = repository.put_segment(T1, "000000010000000000000001", Bytes::from_static(b"x")).await;
         stored.expect_err("not stored").to_string()
@@ -232,7 +243,7 @@ async fn a_directory_that_is_missing_or_read_only_is_named() {
     std::fs::write(&missing, b"").expect("written");
     let refused = segment(repository).await;
     assert!(refused.contains("is not a directory"), "{refused}");
-    let proc = Repository::open("file:///proc/self", SYSTEM).expect("a valid URL");
+    let proc = Repository::open("file:///proc/self", SYSTEM, Default::default()).expect("a valid URL");
     let refused = segment(proc).await;
     assert!(refused.starts_with("cannot write file:///proc/self/") && refused.len() < 200, "{refused}");
 }
@@ -299,4 +310,21 @@ async fn a_store_that_is_away_or_does_not_answer_is_an_error() {
     assert!(silent.contains("00000001.history: no answer within 1ms"), "{silent}");
     let silent = repository.objects().await.expect_err("no answer").to_string();
     assert!(silent.contains("no answer within 1ms"), "{silent}");
+}
+
+#[tokio::test]
+async fn a_flipped_bit_never_makes_another_history() {
+    let (dir, repository) = in_directory();
+    let history = [promotion(1)];
+    repository.put_history(&history).await.unwrap();
+    let path = dir.path().join(format!("{SYSTEM}/wal/00000001.history"));
+    let whole = std::fs::read(&path).unwrap();
+    assert_eq!(serde_json::from_slice::<Vec<HistoryEntry>>(&whole).unwrap(), history, "as earlier releases read it");
+
+    for at in 0..whole.len() {
+        std::fs::write(&path, [&whole[..at], &[whole[at] ^ 1], &whole[at + 1..]].concat()).unwrap();
+        repository.check_history(&history).await.unwrap();
+    }
+    repository.mend_history(&history).await.unwrap();
+    assert_eq!(std::fs::read(&path).unwrap(), whole);
 }

@@ -131,6 +131,16 @@ impl Archive {
         Ok(Stretch { from, segments, missing: has_later.then(|| self.name(&self.history, number)) })
     }
 
+    /// Ends `stretch` with the first segment that a check has found damaged, and returns its name.
+    pub async fn end_at_known_damage(&self, stretch: &mut Stretch) -> Result<Option<String>, RepositoryError> {
+        let damaged = self.repository.notes().await?.damaged;
+        let Some(index) = stretch.segments.iter().position(|segment| damaged.contains(&segment.name)) else {
+            return Ok(None);
+        };
+        stretch.segments.truncate(index + 1);
+        Ok(Some(stretch.segments[index].name.clone()))
+    }
+
     /// The names of the archived segments that may be needed.
     async fn stored_names(&self, from: Lsn) -> Result<BTreeSet<String>, RepositoryError> {
         let first = self.segment_size.segment_of(from);

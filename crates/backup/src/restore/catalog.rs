@@ -108,6 +108,7 @@ impl<'a> Catalog<'a> {
         let ArchivedHistory { history, mut unusable_wal } =
             ArchivedHistory::read(&archive, latest_of(&newest.history)).await?;
         let history = if history.len() > newest.history.len() { history } else { newest.history.clone() };
+        repository.check_unfinished_dir()?;
         let copied = repository.clone();
         let received = run_blocking(move || ReceivedWal::find(&copied)).await.unwrap_or_else(|error| {
             unusable_wal = Some(format!("the WAL in received/ cannot be read: {}", with_causes(&error)));

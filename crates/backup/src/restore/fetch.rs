@@ -1,6 +1,5 @@
 //! Fetches a backup, or an earlier one if that is damaged.
 
-use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::future::ready;
 use std::io;
@@ -11,7 +10,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures::{StreamExt, stream};
 use tokio::sync::watch;
+use understudy_store::check_files;
 use understudy_types::run_blocking;
+use understudy_types::text::with_causes;
 use understudy_wal::files::{Files, RealFiles};
 use understudy_wal::{WalConfig, seeded};
 
@@ -54,14 +55,18 @@ pub(super) async fn fetch_any(
     }
 }
 
-/// Changes the plan to an earlier backup as long as files of its backup are missing in the repository.
+/// Changes the plan to an earlier backup as long as files of its backup are missing in the repository, or known to be damaged.
 pub(super) async fn find_whole(plan: &mut Plan, request: &Request) -> Result<(), RestoreError> {
-    let stored: BTreeSet<_> = plan.repository.objects().await?.into_iter().map(|object| object.digest).collect();
+    let stored = plan.repository.usable_objects().await?;
     let mut skipped = Skipped::default();
     loop {
         let Some(file) = plan.backup.contents().find(|file| !stored.contains(&file.digest)) else { return Ok(()) };
         let object = format!("the object {} in {}", file.digest, plan.repository.url());
-        skipped.replace(plan, request, RepositoryError::Missing { object }).await?;
+        let damage = match plan.repository.has_object(file.digest).await? {
+            true => RepositoryError::Damaged { object, reason: "a check has found so".to_owned() },
+            false => RepositoryError::Missing { object },
+        };
+        skipped.replace(plan, request, damage).await?;
     }
 }
 
@@ -84,7 +89,9 @@ impl Skipped {
         self.ids.push(id.clone());
         let mut other = match plan(&damaged.repository, request, None, &self.ids).await {
             Ok(other) if other.archive.locate(other.backup.at.lsn).await?.reaches(at.lsn) => other,
-            Err(error @ RestoreError::Repository(RepositoryError::Store { .. })) => return Err(error),
+            Err(error @ RestoreError::Repository(RepositoryError::Store { .. } | RepositoryError::Key(_))) => {
+                return Err(error);
+            }
             Ok(_) | Err(_) => return Err(RestoreError::DamagedBackup { id, damage }),
         };
         self.warnings
@@ -128,6 +135,15 @@ async fn fetch(plan: &Plan, data_dir: &Path, progress: &watch::Sender<Progress>)
     };
     fetching.fold(Ok(()), note).await?;
     RealFiles.sync_dir(&store).map_err(RestoreError::io("sync", &store))?;
+
+    // A digest also vouches for a file that was damaged before an earlier release backed it up.
+    match run_blocking(move || check_files(&store, || false)).await {
+        Err(error) if error.is_damage() => {
+            let object = format!("the store in backup {}", backup.id);
+            return Err(RepositoryError::Damaged { object, reason: with_causes(&error) }.into());
+        }
+        checked => checked?,
+    }
 
     let config = WalConfig::new(data_dir.join("wal"), backup.system_id, backup.segment_size);
     let (history, at) = (Arc::clone(&plan.archive.history), backup.at);

@@ -111,6 +111,7 @@ impl Restored {
     pub(super) fn new(cluster: NewCluster, plan: Plan, is_continued: bool, absent: &Absent) -> Self {
         let wal_end = wal_end(&plan, cluster.end.lsn, absent);
         let Plan { backup, archive, limit, mut warnings, .. } = plan;
+        warnings.extend(backup.doubt().filter(|_| !is_continued));
         let end = cluster.end.lsn;
         let unreached =
             archive.history.switches().last().filter(|switch| limit == Limit::NONE && switch.switch_lsn > end);

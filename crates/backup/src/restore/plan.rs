@@ -40,7 +40,13 @@ impl Plan {
         let elsewhere =
             catalog.archived_elsewhere().filter(|_| limit == Limit::NONE && request.restore_command.is_none());
         let elsewhere = elsewhere.map(|place| format!("later commits may exist, because the cluster archived {place}"));
-        let warnings = unreadable.chain(unusable).chain(elsewhere).collect();
+        let may_have_unfinished = catalog.repository.is_encrypted()
+            && request.unfinished_dir.is_none()
+            && limit == Limit::NONE
+            && !backup.is_archived_in(catalog.repository);
+        let unfinished = may_have_unfinished
+            .then(|| "if \"wal receive\" writes here, its last commits need --unfinished-dir".to_owned());
+        let warnings = unreadable.chain(unusable).chain(elsewhere).chain(unfinished).collect();
         let (repository, archive) = (catalog.repository.clone(), catalog.archive(&history)?);
         let access = users::newest(&repository).await?;
         Ok(Self { repository, backup: backup.clone(), archive, history, limit, access, warnings })
@@ -75,7 +81,7 @@ pub(super) async fn plan(
     let backup = match target {
         Target::Backup(id) => catalog.backup(id)?,
         Target::End | Target::Time(_) | Target::Lsn(_) | Target::Name(_) | Target::RequestId(_) => {
-            catalog.newest_before(limit, target, &history)?
+            catalog.best_before(limit, target, &history, &mut warnings).await?
         }
     };
     if request.timeline == FollowedTimeline::Current && backup.history.len() < history.len() {
@@ -114,7 +120,7 @@ fn continued(
 /// The plan of a standby, which begins with the newest backup and follows the latest timeline.
 pub(super) async fn plan_standby(repository: &Repository, request: &Request) -> Result<Plan, RestoreError> {
     let catalog = Catalog::read(repository, None, &[]).await?;
-    let backup = catalog.newest_before(Limit::NONE, &request.target, &catalog.history)?;
+    let backup = catalog.best_before(Limit::NONE, &request.target, &catalog.history, &mut Vec::new()).await?;
     Plan::new(&catalog, request, backup, catalog.history.clone(), Limit::NONE).await
 }
 

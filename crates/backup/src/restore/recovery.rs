@@ -29,7 +29,7 @@ use super::replay::{apply_all, catch_up, continuation};
 use super::{Progress, Request, describe, users};
 use crate::new_cluster::{self, NewCluster};
 use crate::repository::successor::{Successor, SuccessorSearch};
-use crate::repository::{Conflict, Repository, RepositoryError, latest_of};
+use crate::repository::{Conflict, Encryption, Repository, RepositoryError, latest_of};
 
 /// How often the manifests are read, to learn of users that the repository lacks.
 const MANIFESTS_INTERVAL: Duration = Duration::from_secs(60);
@@ -39,6 +39,8 @@ const MANIFESTS_INTERVAL: Duration = Duration::from_secs(60);
 pub struct Recovery {
     data_dir: PathBuf,
     journal: Journal,
+    /// `None` if the repository is plain.
+    key_file: Option<PathBuf>,
     /// See [`ArchivedHistory::unusable_wal`].
     unusable_wal: Option<String>,
     manifests_read_at: Option<Instant>,
@@ -52,6 +54,7 @@ impl Recovery {
         Self {
             data_dir: data_dir.to_owned(),
             journal,
+            key_file: None,
             unusable_wal: None,
             manifests_read_at: None,
             command: None,
@@ -67,12 +70,23 @@ impl Recovery {
     }
 
     /// Begins a standby in `data_dir`, which must be empty and locked.
-    pub async fn begin_standby(url: &str, system_id: Option<SystemId>, data_dir: &Path) -> Result<Self, RestoreError> {
-        let request = Request { system_id, ..Request::everything(url.to_owned()) };
-        let repository = Repository::of_cluster(url, system_id).await?;
+    pub async fn begin_standby(
+        url: &str,
+        system_id: Option<SystemId>,
+        key_file: Option<&Path>,
+        data_dir: &Path,
+    ) -> Result<Self, RestoreError> {
+        let request =
+            Request { system_id, key_file: key_file.map(Path::to_owned), ..Request::everything(url.to_owned()) };
+        let repository = request.repository(system_id).await?;
         let plan = plan_standby(&repository, &request).await?;
         let journal = begin(data_dir, &request, &plan, Stage::Following, &[])?;
-        Ok(Self::new(data_dir, journal))
+        Ok(Self { key_file: request.key_file, ..Self::new(data_dir, journal) })
+    }
+
+    /// The directory does not remember the key file, so each start must name it.
+    pub fn use_key_file(&mut self, key_file: Option<&Path>) {
+        self.key_file = key_file.map(Path::to_owned);
     }
 
     /// From now on, the data follows the archive at `url`.
@@ -192,14 +206,15 @@ impl Recovery {
         let request = Request { restore_command, ..self.journal.request.clone() };
         let mut plan = resume(&self.repository()?, &request, &self.journal).await?;
         fetch_any(&mut plan, &mut self.journal, &request, &self.data_dir, progress).await?;
-        for warning in plan.warnings {
+        for warning in plan.warnings.into_iter().chain(plan.backup.doubt()) {
             tracing::warn!(warning, "the repository needs attention");
         }
         Ok(())
     }
 
     fn repository(&self) -> Result<Repository, RepositoryError> {
-        Repository::open(self.url(), self.journal.data.old_system_id)
+        let encryption = Encryption::with_key_file(self.key_file.as_deref());
+        Repository::open(self.url(), self.journal.data.old_system_id, encryption)
     }
 
     /// Reads from the archive which timelines the old cluster has opened. Must precede [`Recovery::replay`], and the new

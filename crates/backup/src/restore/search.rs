@@ -43,8 +43,32 @@ impl Catalog<'_> {
         Ok(Limit::at_lsn(self.find_record(&wanted, target, history, warnings).await?, *exclusive))
     }
 
+    /// Like [`Self::newest_before`], but prefers an earlier backup to one that is in doubt, if the WAL between them is whole.
+    pub async fn best_before(
+        &self,
+        limit: Limit,
+        target: &Target,
+        history: &[HistoryEntry],
+        warnings: &mut Vec<String>,
+    ) -> Result<&BackupManifest, RestoreError> {
+        let newest = self.newest_before(limit, target, history)?;
+        let Some(doubt) = newest.doubt() else { return Ok(newest) };
+        // If all are in doubt, the oldest one is the most likely to be from before the fault.
+        let backups = self.backups_on(history)?;
+        let trusted = backups.iter().rfind(|it| !it.doubted && it.at.lsn <= newest.at.lsn).or(backups.first());
+        let Some(trusted) = trusted.copied().filter(|trusted| trusted.id != newest.id) else { return Ok(newest) };
+
+        let archive = self.archive(history)?;
+        let mut between = archive.locate(trusted.at.lsn).await?.until(newest.at.lsn, archive.segment_size);
+        if !between.reaches(newest.at.lsn) || archive.end_at_known_damage(&mut between).await?.is_some() {
+            return Ok(newest);
+        }
+        warnings.push(format!("{doubt}; the earlier backup {} and its WAL take its place", trusted.id));
+        Ok(trusted)
+    }
+
     /// The newest backup on `history` that a restore up to `limit` can begin with.
-    pub fn newest_before(
+    fn newest_before(
         &self,
         limit: Limit,
         target: &Target,

@@ -16,6 +16,8 @@ use crate::repository::{BackupManifest, Listing, Repository};
 
 /// The search for restore points ends when it has found this many.
 const RESTORE_POINTS_MAX: usize = 1_000;
+/// Without time for a search, only these are downloaded: the last segment of a span, and one more if that is damaged.
+const SEGMENTS_FOR_THE_END: usize = 2;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Survey {
@@ -60,7 +62,7 @@ pub async fn survey(
     let (archive, began) = (catalog.archive(&catalog.history)?, Instant::now());
     for backup in catalog.backups_on(&catalog.history)? {
         if survey.spans.last().is_none_or(|span| span.until.lsn < backup.at.lsn) {
-            survey.add_span(&archive, backup, || began.elapsed() >= search_time).await?;
+            survey.add_span(&archive, backup, search_time.saturating_sub(began.elapsed())).await?;
         }
     }
     if let Some(last) = survey.spans.last_mut().filter(|last| last.problem.is_none()) {
@@ -74,12 +76,20 @@ impl Survey {
         &mut self,
         archive: &Archive,
         backup: &BackupManifest,
-        is_late: impl Fn() -> bool,
+        search_time: Duration,
     ) -> Result<(), RestoreError> {
-        let Stretch { from, mut segments, missing } = archive.locate(backup.at.lsn).await?;
-        let mut problem = missing.map(|segment| format!("WAL segment {segment} is missing"));
+        let began = Instant::now();
+        let mut stretch = archive.locate(backup.at.lsn).await?;
+        let damaged = archive.end_at_known_damage(&mut stretch).await?;
+        let Stretch { from, mut segments, missing } = stretch;
+        let missing = missing.map(|segment| format!("WAL segment {segment} is missing"));
+        let mut problem = damaged.map(|segment| format!("WAL segment {segment} is damaged")).or(missing);
+
         let (mut unread, mut until, mut points) = (segments.len(), None, Vec::new());
         segments.reverse();
+        if search_time.is_zero() {
+            segments.truncate(SEGMENTS_FOR_THE_END);
+        }
         let mut newest_first = std::pin::pin!(archive.scan(Stretch { from, segments, missing: None }, Lsn::MAX, point));
         while let Some(Scanned { found, last, damage }) = newest_first.next().await.transpose()? {
             unread -= 1;
@@ -89,7 +99,7 @@ impl Survey {
             }
             until = until.or(last);
             points.extend(found.into_iter().rev());
-            if until.is_some() && (is_late() || points.len() >= RESTORE_POINTS_MAX) {
+            if until.is_some() && (began.elapsed() >= search_time || points.len() >= RESTORE_POINTS_MAX) {
                 break;
             }
         }

@@ -53,14 +53,14 @@ pub(super) async fn warnings(repository: &Repository, access: &Access) -> Result
     if Repository::clusters(url).await?.len() < 2 {
         return Ok(warnings);
     }
-    let (mut others, mut parents) = (Repository::summaries(url).await?, vec![repository.system_id()]);
+    let (mut others, mut parents) = (repository.summaries().await?, vec![repository.system_id()]);
     while let Some(parent) = parents.pop() {
         let children: Vec<_> =
             others.extract_if(.., |other| other.parent.is_some_and(|it| it.system_id == parent)).collect();
         for child in children.into_iter().map(|child| child.system_id) {
             parents.push(child);
             // What is wrong with another cluster must not prevent the restore.
-            if !matches!(Repository::open(url, child)?.access(access.revision.saturating_add(1)).await, Ok(None)) {
+            if !matches!(repository.of_other(child).access(access.revision.saturating_add(1)).await, Ok(None)) {
                 warnings.push(format!(
                     "cluster {child} descends from this one and has changed its users since; those changes are not restored, \
                      so check \"understudy user list\""

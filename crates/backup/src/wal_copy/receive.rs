@@ -29,9 +29,10 @@ struct Log {
 }
 
 impl WalReceiver {
-    /// Opens the copy in `repository`, which must be a directory.
+    /// Opens the copy in `repository`, which must be a plain directory, or have another one for the unfinished segment.
     pub async fn open(repository: Repository) -> Result<Self, WalCopyError> {
-        let dir = repository.received_dir().expect("a repository in a directory");
+        let dir = repository.received_dir().expect("a directory for the unfinished segment");
+        repository.check_key().await?;
         run_blocking(move || {
             let lock = lock(dir.parent().expect("the directory of the cluster"))?;
             let log = open_log(&dir, repository.system_id())?;

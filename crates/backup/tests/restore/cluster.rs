@@ -91,7 +91,7 @@ impl Cluster {
         let clock = TestClock::new(SystemClock);
         clock.set_now_us(1_000_000);
         let engine = open(dir.path(), SYSTEM, clock.clone());
-        let repository = Repository::open(&url_of(repository_dir.path()), SYSTEM).unwrap();
+        let repository = Repository::open(&url_of(repository_dir.path()), SYSTEM, Default::default()).unwrap();
         let mut cluster = Self {
             access_revision: None,
             _hold: engine.hold_wal("a test", SIZE.log_start()),
@@ -301,6 +301,8 @@ impl Cluster {
         };
         let manifest = BackupManifest {
             format_version: BackupManifest::FORMAT_VERSION,
+            generation: Default::default(),
+            doubted: false,
             id: id.clone(),
             label: String::new(),
             system_id: SYSTEM,

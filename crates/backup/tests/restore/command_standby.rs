@@ -27,7 +27,7 @@ async fn standby(dir: &Path) -> (Cluster, Recovery, Engine, PathBuf) {
     cluster.make_safe().await;
     cluster.archive().await;
     cluster.move_wal().await;
-    let mut recovery = Recovery::begin_standby(&cluster.url(), None, dir).await.unwrap();
+    let mut recovery = Recovery::begin_standby(&cluster.url(), None, None, dir).await.unwrap();
     recovery.fetch(&watch::Sender::default()).await.unwrap();
     let archive = cluster.moved_wal();
     (cluster, recovery, open_data(dir).await, archive)

@@ -6,6 +6,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use understudy_backup::restore::survey::{Survey, survey};
 use understudy_backup::restore::{Request, RestoreError, Restored, Target, Then, dry_run, restore};
+use understudy_backup::seed::digest::{Algorithm, hash_file};
 use understudy_types::TimelineId;
 
 use crate::cluster::{Cluster, content_of};
@@ -77,6 +78,47 @@ async fn an_earlier_backup_takes_the_place_of_a_damaged_one() {
     fs::write(cluster.stored(&format!("backups/{}.json", new.id)), "").unwrap();
     let restored = check(&cluster, Target::End).await.unwrap();
     assert!(restored.cluster.end.lsn == cluster.archived && warns(&restored, "it is empty"), "{restored:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_table_that_was_damaged_before_its_backup_is_found() {
+    let cluster = cluster().await;
+    let [old, mut new] = cluster.backups.clone().try_into().unwrap();
+    let table =
+        new.files.iter_mut().filter(|file| file.name.ends_with(".sst")).max_by_key(|file| file.name.clone()).unwrap();
+
+    let path = cluster.stored("table");
+    cluster.repository.get_object(table.digest, &path).await.unwrap();
+    let mut bytes = fs::read(&path).unwrap();
+    bytes[5] ^= 1;
+    fs::write(&path, bytes).unwrap();
+    table.digest = hash_file(&path, Algorithm::Sha256, &Default::default()).unwrap().finish();
+    cluster.repository.put_object(table.digest, &path).await.unwrap();
+    cluster.repository.remove_manifest(&new.id).await.unwrap();
+    cluster.repository.put_manifest(&new).await.unwrap();
+
+    let restored = check(&cluster, Target::End).await.unwrap();
+    assert_eq!(restored.backup.as_ref().unwrap().0, old.id);
+    assert!(warns(&restored, &format!("the store in backup {} is damaged", new.id)), "{restored:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_in_doubt_is_used_only_if_no_other_leads_there() {
+    let cluster = cluster().await;
+    let [old, new] = &cluster.backups[..] else { panic!("two backups") };
+    fs::create_dir(cluster.stored("checks")).unwrap();
+    fs::write(cluster.stored(&format!("checks/{}.doubted", new.id)), "").unwrap();
+    let used = async |target| {
+        let restored = check(&cluster, target).await.unwrap();
+        assert!(warns(&restored, &format!("backup {} may have wrong data", new.id)), "{restored:?}");
+        restored.backup.unwrap().0
+    };
+
+    assert_eq!(used(Target::End).await, old.id);
+    assert_eq!(used(Target::Backup(new.id.clone())).await, new.id);
+    let first = &cluster.repository.segments(TimelineId::FIRST, None).await.unwrap()[0];
+    cluster.repository.remove_segment(TimelineId::FIRST, first).await.unwrap();
+    assert_eq!(used(Target::End).await, new.id);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -78,11 +78,11 @@ async fn a_standby_follows_the_archive_through_failovers_until_it_is_promoted() 
     let mut cluster = Cluster::start().await;
     let (directory, progress) = (tempfile::tempdir().unwrap(), watch::Sender::new(Progress::default()));
     let dir = directory.path();
-    let error = Recovery::begin_standby(&cluster.url(), None, dir).await.unwrap_err().to_string();
+    let error = Recovery::begin_standby(&cluster.url(), None, None, dir).await.unwrap_err().to_string();
     assert!(error.contains("create one with: understudy backup create"), "{error}");
     commit(&mut cluster, 3).await;
     cluster.back_up().await;
-    let mut recovery = Recovery::begin_standby(&cluster.url(), None, dir).await.unwrap();
+    let mut recovery = Recovery::begin_standby(&cluster.url(), None, None, dir).await.unwrap();
     recovery.fetch(&progress).await.unwrap();
 
     let mut engine = open_data(dir).await;
@@ -126,7 +126,7 @@ async fn a_standby_says_why_it_cannot_follow() {
     commit(&mut cluster, 3).await;
     cluster.back_up().await;
     let dir = tempfile::tempdir().unwrap();
-    let mut recovery = Recovery::begin_standby(&cluster.url(), None, dir.path()).await.unwrap();
+    let mut recovery = Recovery::begin_standby(&cluster.url(), None, None, dir.path()).await.unwrap();
     recovery.fetch(&watch::Sender::new(Progress::default())).await.unwrap();
     let engine = open_data(dir.path()).await;
     commit(&mut cluster, 12).await;
@@ -169,7 +169,7 @@ async fn a_standby_says_what_to_do_if_its_backup_expires_before_it_is_fetched() 
     commit(&mut cluster, 1).await;
     let first = cluster.back_up().await;
     let dir = tempfile::tempdir().unwrap();
-    let mut recovery = Recovery::begin_standby(&cluster.url(), None, dir.path()).await.unwrap();
+    let mut recovery = Recovery::begin_standby(&cluster.url(), None, None, dir.path()).await.unwrap();
     cluster.back_up().await;
     cluster.repository.remove_manifest(&first).await.unwrap();
     let error = recovery.fetch(&watch::Sender::new(Progress::default())).await.unwrap_err().to_string();

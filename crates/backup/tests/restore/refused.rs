@@ -90,7 +90,7 @@ async fn another_cluster_or_an_empty_repository_is_refused() {
         "contains no backup of cluster 0000000000000009; choose another cluster with --system-id: 0000000000000abc";
     assert!(foreign.ends_with(hint), "{foreign}");
 
-    let other = Repository::open(&cluster.url(), SystemId::new(9)).unwrap();
+    let other = Repository::open(&cluster.url(), SystemId::new(9), Default::default()).unwrap();
     other.put_history(&cluster.history).await.unwrap();
     let two = refused(&everything(&cluster)).await;
     let hint = "choose one with --system-id: 0000000000000009 (no backup), 0000000000000abc (newest backup 2026-01-01T00:00:00Z)";

@@ -47,14 +47,15 @@ async fn all_readers_of_newer_wal_say_that_they_are_too_old() {
     let refused = restore(&Request::everything(cluster.url()), Then::Promote, restored.path(), &progress).await;
     assert_eq!(refused.unwrap_err().to_string(), expected);
 
-    let mut recovery = Recovery::begin_standby(&cluster.url(), None, standby.path()).await.unwrap();
+    let mut recovery = Recovery::begin_standby(&cluster.url(), None, None, standby.path()).await.unwrap();
     recovery.fetch(&progress).await.unwrap();
     let dir = standby.path().to_owned();
     let engine = tokio::task::spawn_blocking(move || open(&dir, SYSTEM, Arc::new(SystemClock))).await.unwrap();
     assert_eq!(recovery.replay(&engine).await.unwrap_err().to_string(), expected);
     assert!(engine.visible().get().lsn <= start);
 
-    let mut receiver = WalReceiver::open(Repository::open(&url_of(copy.path()), SYSTEM).unwrap()).await.unwrap();
+    let mut receiver =
+        WalReceiver::open(Repository::open(&url_of(copy.path()), SYSTEM, Default::default()).unwrap()).await.unwrap();
     receiver.begin(begin(cluster.engine.wal(), None, Lsn::INVALID, &cluster.history).await.unwrap()).await.unwrap();
     assert_eq!(receiver.receive(SIZE.log_start(), segment).await.unwrap_err().to_string(), expected);
 }

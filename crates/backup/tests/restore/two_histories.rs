@@ -56,7 +56,7 @@ async fn a_backup_is_never_continued_with_the_wal_of_another_history() {
     run(Request { target: Target::Backup(own.id.clone()), ..Request::everything(cluster.url()) }).await.unwrap();
 
     let dir = tempfile::tempdir().unwrap();
-    let mut standby = Recovery::begin_standby(&cluster.url(), None, dir.path()).await.unwrap();
+    let mut standby = Recovery::begin_standby(&cluster.url(), None, None, dir.path()).await.unwrap();
     let error = standby.update_history(&cluster.engine).await.unwrap_err().to_string();
     assert!(error.contains("holds another history than the data"), "{error}");
 }

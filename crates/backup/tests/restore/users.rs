@@ -55,7 +55,7 @@ async fn run(cluster: &Cluster, then: Then, dir: &Path) -> Result<Restored, Rest
 
 async fn problems(cluster: &Cluster) -> u64 {
     let (messages, archives) = (mpsc::channel(1).0, [(cluster.repository.clone(), Lsn::INVALID)]);
-    verify(&cluster.repository, &archives, None, &watch::Sender::default(), &messages, drop).await.unwrap().problems
+    verify(&cluster.repository, &archives, None, &watch::Sender::default(), &messages, drop).await.unwrap().0.problems
 }
 
 fn mode(path: &Path) -> u32 {
@@ -88,7 +88,7 @@ async fn a_restore_to_an_earlier_moment_gets_the_newest_users_and_no_key() {
     // The new cluster removes ann, and the old one is restored again.
     let NewCluster { system_id, mut history, reason, .. } = restored.cluster;
     history[0].reason = reason;
-    let child = Repository::open(&cluster.url(), system_id).unwrap();
+    let child = Repository::open(&cluster.url(), system_id, Default::default()).unwrap();
     child.put_history(&history).await.unwrap();
     child.put_access(&access(11, &["eve"])).await.unwrap();
     let again = run(&cluster, Then::Promote, &parent.path().join("again")).await.unwrap();
@@ -149,7 +149,7 @@ async fn a_paused_restore_follows_the_users_and_keeps_who_has_regained_access() 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_standby_is_locked_when_a_later_backup_had_users_that_the_repository_lacks() {
     let (mut cluster, dir) = (cluster(None).await, tempfile::tempdir().unwrap());
-    let mut recovery = Recovery::begin_standby(&cluster.url(), Some(SYSTEM), dir.path()).await.unwrap();
+    let mut recovery = Recovery::begin_standby(&cluster.url(), Some(SYSTEM), None, dir.path()).await.unwrap();
     recovery.update_access().await.unwrap();
     assert!(recovery.access().is_unused());
     for (revision, name) in [(2, "bob"), (3, "ann")] {

@@ -11,8 +11,9 @@ use understudy_admin::doctor::UNREADABLE_ADVICE;
 use understudy_api::convert::duration_message;
 use understudy_api::v1;
 use understudy_api::v1::{create_backup_response, verify_backups_response};
+use understudy_backup::repository::{Encryption, Repository};
 use understudy_client::Client;
-use understudy_types::Position;
+use understudy_types::{Position, SystemId};
 
 use self::args::{BackupCommand, CreateBackupArgs};
 pub use self::fetch::url_of;
@@ -20,7 +21,10 @@ use self::list::list_text;
 use self::progress::BackupProgress;
 use crate::args::Output;
 use crate::exit::Exit;
-use crate::output::{bytes_text, counted, one_line, print, print_json, print_note, value_or_dash};
+use crate::output::{bytes_text, counted, one_line, print, print_json, print_note, report, value_or_dash};
+
+/// How much a command reads to find damage in a repository, where a cluster has `backup_check_size`.
+const CHECK_BYTES: u64 = 1 << 30;
 
 pub async fn run(
     command: BackupCommand,
@@ -67,6 +71,19 @@ pub async fn run(
             }
             Ok(if expired.unreadable.is_empty() { Exit::Done } else { Exit::Failed })
         }
+        BackupCommand::Rekey { from, archive_key_file, recipient } => {
+            // All clusters in a repository share its key.
+            let encryption = Encryption::with_key_file(Some(&archive_key_file));
+            Repository::open(&from, SystemId::default(), encryption)?.rewrap_key(&recipient).await?;
+
+            let others = if recipient.is_empty() { "" } else { " and those of --recipient" };
+            let text = format!(
+                "only the keys in {}{others} open {} now\n",
+                one_line(&archive_key_file.to_string_lossy()),
+                one_line(&from)
+            );
+            report(output, &text, &serde_json::json!({ "url": from }))
+        }
     }
 }
 
@@ -77,6 +94,10 @@ async fn create(client: &Client, output: Output, args: CreateBackupArgs) -> anyh
         None => create_in_repository(client, &args, &progress).await?,
     };
     progress.finish();
+    if !backup.problem.is_empty() {
+        print_note(format!("warning: {}; no other member could make it", backup.problem));
+    }
+
     let text = created_text(&backup, &progress);
     match output {
         // The archive goes to standard output.
@@ -151,9 +172,8 @@ fn summary_text(summary: &v1::VerifySummary) -> String {
         0 => format!("no problems: {read}\n"),
         _ => format!(
             "problems: {problems}; {read}\n\
-             if the cluster still has its data, move the damaged files of backups away, and make a new backup, which stores \
-             them again; keep damaged WAL, whose beginning may be usable; missing WAL cannot be \
-             replaced: moments between the backup before it and the new one cannot be restored\n"
+             a cluster that can write here stores again what it still has, or makes a new backup; \
+             \"understudy backup list\" shows what can be restored\n"
         ),
     }
 }

@@ -9,9 +9,9 @@ use understudy_server::survivor::{ArchiveGain, Preview, Recovered, Survivor};
 use understudy_types::SystemId;
 
 use crate::args::Output;
-use crate::backup::RevisionArgs;
 use crate::backup::carried::{CarriedOver, Life};
 use crate::backup::restore::text::{access_note, access_word, archive_command_note, archive_note, shell_word};
+use crate::backup::{KeyFileArgs, RevisionArgs};
 use crate::exit::Exit;
 use crate::output::{one_line, print, print_json};
 
@@ -26,6 +26,8 @@ pub struct RecoverArgs {
     /// The new cluster neither archives nor makes backups; for a copy of a disk whose cluster still runs
     #[arg(long)]
     pub no_archive: bool,
+    #[command(flatten)]
+    pub key: KeyFileArgs,
     #[command(flatten)]
     pub revisions: RevisionArgs,
 }
@@ -88,6 +90,7 @@ fn restore_command(survivor: &Survivor, system_id: SystemId) -> Option<String> {
     let source = match (settings.archive_url.as_str(), settings.archive_command.as_str()) {
         ("", "") => return None,
         ("", _) => "URL_OF_THE_BACKUPS --restore-command COMMAND".to_owned(),
+        (url, _) if settings.archive_encryption => format!("{} --archive-key-file FILE", shell_word(url)),
         (url, _) => shell_word(url),
     };
     Some(format!("understudy restore --from {source} --system-id {system_id} --data-dir DIR"))
@@ -100,7 +103,14 @@ pub async fn run(output: Output, args: RecoverArgs) -> anyhow::Result<Exit> {
         path.join("identity").exists(),
         "{dir} has no data of a member of a cluster: it is another directory, or was recovered already and its server can be started"
     );
-    let survivor = tokio::task::spawn_blocking(move || Survivor::open(&path)).await??;
+    let key_file = args.key.archive_key_file.clone();
+    let survivor = tokio::task::spawn_blocking(move || Survivor::open(&path, key_file)).await??;
+    let settings = survivor.settings();
+    anyhow::ensure!(
+        !settings.archive_encryption || settings.archive_url.is_empty() || args.key.archive_key_file.is_some(),
+        "the repository is encrypted, and may have commits that this node lacks: give --archive-key-file; if the key is lost, give a new one"
+    );
+
     let system_id = survivor.identity().system_id;
     let facts = Facts {
         name: survivor.identity().name.to_string(),

@@ -100,6 +100,8 @@ impl RestoreArgs {
             archive_of: self.archive_of.clone(),
             restore_command: self.restore_command.clone(),
             absent_codes: self.absent_exit_codes.clone(),
+            key_file: self.key.archive_key_file.clone(),
+            unfinished_dir: self.unfinished_dir.clone(),
             no_archive: self.no_archive,
             bump_revision: self.revisions.bump_revision,
         }

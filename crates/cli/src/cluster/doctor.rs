@@ -7,21 +7,27 @@ use understudy_api::v1::{self, Finding};
 use understudy_client::{Client, ClientError, preferred_status};
 use understudy_types::unix_ms;
 
+use super::status::restore_line;
 use crate::args::Output;
 use crate::exit::Exit;
 use crate::output::{one_line, print, print_json};
 
 pub async fn run(client: &Client, output: Output) -> anyhow::Result<Exit> {
-    let findings = findings(client).await?;
+    let (findings, status) = findings(client).await?;
+    let restore = status.repository_health().map(|health| {
+        // A finding already has the problem.
+        let span = v1::RepositoryHealth { failing: false, problems: 0, ..health.clone() };
+        format!("\na restore is {}\n", one_line(&restore_line(&span)))
+    });
     match output {
         Output::Json => print_json(&findings)?,
-        Output::Table => print(&text(&findings))?,
+        Output::Table => print(&(text(&findings) + &restore.unwrap_or_default()))?,
     }
     Ok(if findings.iter().any(|finding| finding.failing) { Exit::Negative } else { Exit::Done })
 }
 
 /// The findings of a server, unless it could examine fewer nodes than this machine can.
-async fn findings(client: &Client) -> anyhow::Result<Vec<Finding>> {
+async fn findings(client: &Client) -> anyhow::Result<(Vec<Finding>, v1::StatusResponse)> {
     let of_nodes = async {
         let answers = client.try_status().await?;
         anyhow::Ok((preferred_status(&answers)?.clone(), answers))
@@ -37,11 +43,12 @@ async fn findings(client: &Client) -> anyhow::Result<Vec<Finding>> {
     if let Some(answer) =
         of_server.filter(|answer| nodes.iter().all(|node| answer.examined.contains(&node.answered_by)))
     {
-        return Ok(answer.findings);
+        return Ok((answer.findings, status));
     }
     let explanation = async { client.explain().await.ok().map(|why| why.summary) };
     let backups = async { client.list_backups().await.map_err(|error| error.to_string()) };
-    Ok(examine(&status, &nodes, explanation, backups, unix_ms()).await.findings)
+    let findings = examine(&status, &nodes, explanation, backups, unix_ms()).await.findings;
+    Ok((findings, status))
 }
 
 /// `findings` begin with the failures.

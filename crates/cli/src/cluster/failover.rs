@@ -33,6 +33,10 @@ pub async fn run(client: &Client, output: Output, args: FailoverArgs) -> anyhow:
         outcome => (outcome?, false),
     };
 
+    if let Ok(status) = client.preferred_status().await {
+        super::verify::warn_if_doubted(&status, &done.to);
+    }
+
     let text = format!("{} is the primary now, on timeline {}\n", done.to, done.timeline);
     if !is_loss_accepted {
         return report(output, &text, &done);

@@ -18,6 +18,7 @@ use understudy_api::{convert, v1};
 use understudy_client::{Client, NodeAnswer, preferred_status};
 use understudy_types::Position;
 
+pub use self::archive::restore_line;
 use self::archive::{archive_line, archiver_line, backup_lines};
 use self::args::StatusArgs;
 use self::members::{binaries, members};
@@ -281,6 +282,7 @@ fn header(status: &v1::StatusResponse) -> String {
     }
     lines.extend(status.archive.as_ref().map(|archive| ("archive", archive_line(archive, !status.primary.is_empty()))));
     lines.extend(status.archive.as_ref().and_then(archiver_line).map(|line| ("archiver", line)));
+    lines.extend(status.repository_health().map(|health| ("restore", restore_line(health))));
     lines.extend(backup_lines(status).map(|line| ("backup", line)));
     lines.extend(super::verify::status_lines(status));
     // The archive line may already show the problem of the repository.

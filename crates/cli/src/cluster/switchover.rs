@@ -45,6 +45,8 @@ pub async fn run(client: &Client, output: Output, args: SwitchoverArgs) -> anyho
         done.from,
         done.timeline
     );
+    super::verify::warn_if_doubted(&status, &done.to);
+
     match output {
         Output::Table => print(&format!(
             "{} is the primary now, on timeline {}; {} is a standby; commits were paused for {}\n",

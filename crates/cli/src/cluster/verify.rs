@@ -10,7 +10,7 @@ use understudy_client::Client;
 
 use crate::args::{Output, Span};
 use crate::exit::Exit;
-use crate::output::{Grid, counted, duration_text, insert_bytes, one_line, position_text, report};
+use crate::output::{Grid, counted, duration_text, insert_bytes, one_line, position_text, print_note, report};
 
 /// JSON has the whole keys.
 const KEY_CHARS_MAX: usize = 80;
@@ -35,6 +35,17 @@ pub struct ReseedArgs {
     /// End the seed; the member continues with its old data, unless the copy is complete
     #[arg(long, conflicts_with = "from")]
     cancel: bool,
+}
+
+/// The members whose data is in doubt.
+pub fn doubted(status: &v1::StatusResponse) -> impl Iterator<Item = &str> {
+    status.members.iter().filter(|member| member.trust() == v1::DataTrust::Doubted).map(|member| member.name.as_str())
+}
+
+pub fn warn_if_doubted(status: &v1::StatusResponse, primary: &str) {
+    if doubted(status).any(|name| name == primary) {
+        print_note(format!("warning: the data of the new primary {primary} is in doubt; see understudy verify"));
+    }
 }
 
 pub async fn run(client: &Client, output: Output, args: VerifyArgs) -> anyhow::Result<Exit> {

@@ -20,10 +20,11 @@ use understudy_types::{Position, SystemId};
 
 use self::args::DumpArgs;
 use crate::args::{Moment, RangeArgs, ReadArgs, ReadFrom};
+use crate::cluster::verify::doubted;
 use crate::data::dump::format::{Expiring, FORMAT, Header, Record, Trailer};
 use crate::data::kv::range_of;
 use crate::exit::Exit;
-use crate::output::print_bytes;
+use crate::output::{print_bytes, print_note};
 
 /// The size of the parts that are written, in bytes; a record may exceed it.
 const PART_BYTES: usize = 1 << 20;
@@ -37,7 +38,14 @@ pub async fn run(client: Client, args: DumpArgs) -> anyhow::Result<Exit> {
         read = ReadArgs { at: Some(Moment::Position(first.position())), token: None, ..read };
     }
     let scan = client.scan(range.read(read.options())).await?;
-    write(scan).await.context("the dump is incomplete")?;
+    let (written, status) = tokio::join!(write(scan), client.preferred_status());
+    written.context("the dump is incomplete")?;
+
+    for name in status.iter().flat_map(doubted) {
+        print_note(format!(
+            "warning: the data of {name} is in doubt; it was read only if no other node answered, or if you chose it"
+        ));
+    }
     Ok(Exit::Done)
 }
 

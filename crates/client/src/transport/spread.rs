@@ -1,6 +1,7 @@
 //! Distributes reads that standbys may answer, too.
 //!
-//! Nodes take turns. The status of the cluster tells which nodes stream; it is refreshed in the background at most once
+//! Nodes take turns, but one whose data is unreadable or in doubt comes last.
+//! The status of the cluster tells which nodes stream; it is refreshed in the background at most once
 //! per [`ROSTER_AGE_MAX`] while such reads are made. A node that fails, refuses, or does not answer within the attempt
 //! timeout is avoided for [`AVOID_TIME`], and the next node is asked, until the deadline of the read. If all nodes are
 //! being avoided, they are asked anyway. An attempt without an answer is never cancelled, because a large value may take
@@ -51,6 +52,7 @@ struct Reader {
     /// The advertised address.
     advertised: String,
     is_primary: bool,
+    trust: v1::DataTrust,
 }
 
 /// The nodes that answer reads, as one node reported them.
@@ -76,6 +78,7 @@ impl Roster {
             name: member.name.clone(),
             advertised: member.address.clone(),
             is_primary: member.role() == MemberRole::Primary,
+            trust: member.trust(),
         };
         status.members.iter().filter(answers).map(reader).collect()
     }
@@ -245,8 +248,14 @@ impl Spread {
             ReadPreference::Primary => reader.is_primary,
             ReadPreference::Any | ReadPreference::Endpoints => true,
         });
+        let mut readers: Vec<Reader> = rotated(first, turn).into_iter().chain(rotated(last, turn)).collect();
+        readers.sort_by_key(|reader| {
+            let is_asked_for = reader.is_primary && preference == ReadPreference::Primary;
+            (!is_asked_for, reader.trust)
+        });
+
         let (mut order, mut unreached) = (Vec::new(), Vec::new());
-        for reader in rotated(first, turn).into_iter().chain(rotated(last, turn)) {
+        for reader in readers {
             match locator.reached(&reader.name) {
                 Some(address) => order.push(address),
                 None => unreached.push(reader.advertised),

@@ -18,11 +18,11 @@ use understudy_rules::retention::archive::{
 };
 use understudy_rules::settings::ArchiveMode;
 use understudy_rules::state::{ClusterState, HistoryEntry};
-use understudy_types::{Lsn, NodeId, NodeName, TimelineHistory, TimelineId, WatchExt, millis};
+use understudy_types::{Lsn, NodeId, TimelineHistory, TimelineId, WatchExt, millis};
 
 use super::Agent;
 use super::seeding::WAL_HOLD_TIMEOUT;
-use crate::node::{Ending, NodeHandles};
+use crate::node::{Ending, NodeConfig, NodeHandles};
 
 /// The archiver of this node, and what it was told last.
 pub(super) struct Archiving {
@@ -69,8 +69,8 @@ impl Archiving {
     }
 
     /// Called with every cluster state.
-    pub fn learn(&mut self, cluster: &ClusterState, me: &NodeName) {
-        self.place = ArchivePlace::of(&cluster.settings, cluster.system_id, me);
+    pub fn learn(&mut self, cluster: &ClusterState, config: &NodeConfig) {
+        self.place = config.archive_place(cluster);
         if *self.history != cluster.history {
             self.history = Arc::new(cluster.history.clone());
             self.timelines = cluster.timeline_history();

@@ -65,7 +65,7 @@ impl Agent {
         self.cluster = Arc::new(new.clone());
         let removed = new.former_members.keys().copied().collect();
         self.node.mesh.removed.send_if_modified(|known| std::mem::replace(known, removed) != *known);
-        self.archiving.learn(&self.cluster, &self.node.config.name);
+        self.archiving.learn(&self.cluster, &self.node.config);
         // In this order: a new voter counts as having granted what the settings allow, and so does one that was a voter
         // before this process started.
         self.settings.apply(&self.node, &self.cluster, self.storage.engine());

@@ -15,12 +15,10 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
-use understudy_backup::archive::ArchivePlace;
 use understudy_backup::repository::{Repository, RepositoryError};
 use understudy_backup::restore::catch_up;
 use understudy_backup::seed::swap;
 use understudy_engine::Engine;
-use understudy_raft::Applied;
 use understudy_replication::{ReceiverStatus, ReceiverTiming, StreamConfig, follow};
 use understudy_rules::health::observation::StreamState;
 use understudy_types::text::with_causes;
@@ -109,9 +107,7 @@ impl WalSources {
 
     /// `None` if WAL is not archived, or only by a command.
     fn repository(&self) -> Option<Result<Repository, RepositoryError>> {
-        let name = &self.node.config.name;
-        let place = |applied: &Arc<Applied>| ArchivePlace::of(&applied.state.settings, applied.state.system_id, name);
-        self.node.control.state().with(place)?.repository()
+        self.node.control.state().with(|applied| self.node.config.archive_place(&applied.state))?.repository()
     }
 
     /// Returns whether the archive had WAL after that of this node.

@@ -258,6 +258,7 @@ impl Agent {
             health: Arc::clone(&self.health),
             blocked: self.leader.as_ref().and_then(|leader| leader.blocked.clone()),
             archive: self.archiving.status(),
+            archive_key_file: self.node.config.archive_key_file.clone(),
             waiting_for: self.orders.removed.clone(),
             recovery: None,
             has_lost_users: false,

@@ -27,6 +27,7 @@ use understudy_engine::{Engine, Hold};
 use understudy_rules::health::assess::Assessment;
 use understudy_rules::health::observation::{SeedProgress, StreamState};
 use understudy_rules::members::seeding::{SeedAttempts, SeedStep, has_healthy_source};
+use understudy_rules::members::sources::{Trust, trust};
 use understudy_rules::reads::reading::is_consistent;
 use understudy_rules::settings::format_ms;
 use understudy_rules::state::ClusterState;
@@ -273,6 +274,9 @@ impl Repair {
                 return;
             }
         };
+        if trust(cluster, nodes, source) == Trust::Doubted {
+            tracing::warn!(source = %cluster.name_of(source), "seeding from a member whose data is in doubt");
+        }
         let Some(member) = cluster.members.get(&source) else { return };
         seeding.is_lack_logged = false;
         let (status_tx, status) = watch::channel(SeedingStatus::default());

@@ -197,16 +197,18 @@ impl RecoveryTask {
     }
 
     async fn fetch(&mut self, progress: &watch::Sender<Progress>) -> Result<Recovery, RestoreError> {
+        let key_file = self.node.config.archive_key_file.as_deref();
         if let Some(StandbyOf { url, system_id, .. }) = &self.node.config.standby_of {
             match &mut self.recovery {
                 Some(recovery) => recovery.follow(url, *system_id).await?,
                 None => {
                     let data_dir = &self.node.config.data_dir;
-                    self.recovery = Some(Recovery::begin_standby(url, *system_id, data_dir).await?);
+                    self.recovery = Some(Recovery::begin_standby(url, *system_id, key_file, data_dir).await?);
                 }
             }
         }
         let recovery = self.recovery.as_mut().expect("without data, the configuration names an archive");
+        recovery.use_key_file(key_file);
         if let Some(StandbyOf { restore_command: Some(command), absent_codes, .. }) = &self.node.config.standby_of {
             recovery.take_wal_from(CommandArchive::new(command, absent_codes, &self.node.config.data_dir));
         }

@@ -7,7 +7,7 @@
 mod archive;
 
 use std::ops::ControlFlow;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use understudy_backup::new_cluster::{self, NewCluster};
@@ -37,6 +37,8 @@ use crate::node::complete_replacements;
 pub struct Survivor {
     dir: DataDir,
     state: ClusterState,
+    /// Opens the repository if that is encrypted.
+    key_file: Option<PathBuf>,
     /// The WAL may lack something that the node acknowledged.
     is_damaged: bool,
     /// What was found damaged while the node ran.
@@ -61,7 +63,7 @@ pub struct Recovered {
 
 impl Survivor {
     /// Changes nothing. Blocks on IO.
-    pub fn open(data_dir: &Path) -> Result<Self, NodeError> {
+    pub fn open(data_dir: &Path, key_file: Option<PathBuf>) -> Result<Self, NodeError> {
         let dir = DataDir::open_existing(data_dir)?;
         let revert = Revert::read(data_dir, dir.identity().node_id)?;
         if revert.as_ref().is_some_and(|revert| revert.has_lost_raft) {
@@ -83,7 +85,7 @@ impl Survivor {
         };
         let is_damaged = is_damaged || revert.is_some();
         let damage = damage::found(&RealFiles, data_dir)?.or_else(|| marked_damage(&data_dir.join("store")));
-        Ok(Self { dir, state, is_damaged, damage })
+        Ok(Self { dir, state, key_file, is_damaged, damage })
     }
 
     pub fn identity(&self) -> &Identity {
@@ -111,7 +113,7 @@ impl Survivor {
 
     /// Changes nothing.
     pub async fn preview(&self) -> Preview {
-        let archive = OldArchive::open(&self.state).await;
+        let archive = OldArchive::open(&self.state, self.key_file.as_deref()).await;
         let (dir, history) = (self.dir.path().to_owned(), archive.timelines());
         let last = run_blocking(move || last_record(&dir, &history)).await;
         let gain = match last {
@@ -136,7 +138,7 @@ impl Survivor {
         if me.is_some_and(|member| member.witness) {
             return Err(NodeError::CannotJoin { why: "a witness holds no data: recover another node".to_owned() });
         }
-        let archive = OldArchive::open(&self.state).await;
+        let archive = OldArchive::open(&self.state, self.key_file.as_deref()).await;
         let newer = archive.access.clone().map_err(NodeError::Failed)?;
         let access = newer.unwrap_or_else(|| without_key(&self.state.access));
         let (path, promotions, name) = (data_dir.clone(), archive.history.clone(), identity.name.clone());

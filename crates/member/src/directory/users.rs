@@ -3,9 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use understudy_backup::archive::ArchivePlace;
 use understudy_backup::own_history::{Checked, OwnHistory};
-use understudy_backup::repository::{Repository, RepositoryError};
+use understudy_backup::repository::{Encryption, Repository, RepositoryError};
 use understudy_backup::restore::users;
 use understudy_raft::Control;
 use understudy_rules::access::{Access, Secret};
@@ -53,7 +52,8 @@ pub(crate) async fn at_start(
         (Some(new), ..) => new.access.clone(),
         (None, Some(recovery), _) => recovery.access(),
         (None, None, Some(StandbyOf { url, system_id, .. })) => {
-            let reading = async { users::newest(&Repository::of_cluster(url, *system_id).await?).await };
+            let encryption = Encryption::with_key_file(config.archive_key_file.as_deref());
+            let reading = async { users::newest(&Repository::of_cluster(url, *system_id, encryption).await?).await };
             // Without the archive the server gets no data either, and its task reports the error.
             tokio::time::timeout(FIRST_READ_MAX, reading).await.ok().and_then(Result::ok).unwrap_or_default()
         }
@@ -132,12 +132,13 @@ pub(crate) async fn keep_stored(node: Arc<NodeHandles>) {
 }
 
 async fn store(node: &NodeHandles, state: &ClusterState) -> Result<(), RepositoryError> {
-    let archive = ArchivePlace::of(&state.settings, state.system_id, &node.config.name);
+    let archive = node.config.archive_place(state);
     let archive = archive.filter(|_| !state.access.is_unused()).and_then(|place| place.repository());
     let (Some(archive), Some(segment_size)) = (archive.transpose()?, state.segment_size) else { return Ok(()) };
     // Neither the directory below a missing mount nor the repository of a cluster of which this one is a clone gets the users.
     archive.check_archive().await?;
     let own = OwnHistory { history: &state.history, wal: None, segment_size, is_primary: false };
     own.check(&archive, &mut Checked::default()).await?;
-    Repository::open(&state.settings.archive_url, state.system_id)?.put_access(&state.access).await
+    let key_file = node.config.archive_key_file.as_deref();
+    Repository::of_settings(&state.settings, state.system_id, key_file)?.put_access(&state.access).await
 }

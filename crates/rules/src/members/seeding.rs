@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use understudy_types::{NodeId, Position};
 
-use crate::health::assess::{Assessment, Handicap, Health};
+use super::sources::{Trust, trust};
+use crate::health::assess::{Assessment, Health};
 use crate::health::observation::{NodeRole, StreamState};
 use crate::state::{ClusterState, Member};
 
@@ -52,7 +53,7 @@ impl SeedDelay {
 
 /// Whether a member whose data is in no doubt could seed `node` now.
 pub fn has_healthy_source(state: &ClusterState, nodes: &Assessment, node: NodeId) -> bool {
-    sources(state, nodes, node).any(|(id, health)| !health.has(Handicap::Unreadable) && !state.doubts_data_of(id))
+    sources(state, nodes, node).any(|(id, _)| trust(state, nodes, id) == Trust::Sound)
 }
 
 fn sources<'a>(
@@ -104,10 +105,8 @@ impl SeedAttempts {
         if now_ms < self.retry_at_ms {
             return SeedStep::Wait;
         }
-        let is_unreadable = |node| nodes.of(node).is_some_and(|health| health.has(Handicap::Unreadable));
         let ranked = sources(state, nodes, nodes.me).map(|(node, health)| {
-            let doubts = (state.doubts_data_of(node), is_unreadable(node));
-            (doubts, self.rounds(node), health.report.role == NodeRole::Primary, node)
+            (trust(state, nodes, node), self.rounds(node), health.report.role == NodeRole::Primary, node)
         });
         let Some((_, _, is_primary, source)) = ranked.min() else { return SeedStep::NoSource };
         let may_appear = |(node, member): (&NodeId, &Member)| {

@@ -6,8 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use understudy_types::{NodeId, Position};
+use understudy_types::{Lsn, NodeId, Position};
 
+use super::sources;
 use crate::state::{ClusterState, majority};
 
 /// A comparison that has missed a member is repeated after this time at the latest.
@@ -18,6 +19,9 @@ pub struct Verification {
     /// When the comparison ended, as Unix time.
     pub time_ms: i64,
     pub position: Position,
+    /// A long comparison moves on to newer positions. Invalid if an earlier release has made it.
+    #[serde(default)]
+    pub began_at: Lsn,
     /// The members of which all keys were compared.
     pub compared: BTreeSet<NodeId>,
     /// The members that should have been compared, too.
@@ -35,7 +39,10 @@ pub fn record(state: &ClusterState, result: &Verification) -> ClusterState {
     let is_open = |(one, other): &(NodeId, NodeId)| !result.compared.contains(one) || !result.compared.contains(other);
     let mut recorded = result.clone();
     recorded.differing.extend(differing_members(state).filter(is_open));
-    ClusterState { verification: Some(recorded), ..state.clone() }
+
+    let mut next = ClusterState { verification: Some(recorded), ..state.clone() };
+    sources::note_verification(&mut next, result);
+    next
 }
 
 fn differing_members(state: &ClusterState) -> impl Iterator<Item = (NodeId, NodeId)> {
@@ -105,18 +112,11 @@ impl Verdict {
     }
 }
 
-impl ClusterState {
-    /// Whether a majority has other data than `node`, or an operator wants its data replaced.
-    pub fn doubts_data_of(&self, node: NodeId) -> bool {
-        let is_outvoted = |verdict: Verdict| !verdict.majority.is_empty() && verdict.suspects.contains(&node);
-        self.reseed_of(node).is_some() || Verdict::of(self).is_some_and(is_outvoted)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::failover::election::fixture::{Scenario, id, ids, new_cluster};
+    use crate::failover::election::{Criterion, NotWinner};
 
     fn found(state: &ClusterState, compared: &[u64], pairs: &[(u64, u64)]) -> ClusterState {
         let differing = pairs.iter().map(|(one, other)| pair(id(*one), id(*other))).collect();
@@ -136,7 +136,7 @@ mod tests {
     #[test]
     fn a_difference_stays_until_the_member_is_compared_again_or_removed() {
         let mut state = found(&new_cluster(3), &[1, 2, 3], &[(1, 3), (2, 3)]);
-        assert!(found(&state, &[1, 2], &[]).doubts_data_of(id(3)));
+        assert_eq!(Verdict::of(&found(&state, &[1, 2], &[])).unwrap().suspects, ids(&[3]));
         assert_eq!(Verdict::of(&found(&state, &[1, 2, 3], &[])), None);
 
         state.members.remove(&id(3));
@@ -148,7 +148,7 @@ mod tests {
         for (outvoted, other) in [(2, 3), (3, 2)] {
             let mut cluster = Scenario::new(3).list(&[2, 3], 1).sealed(2, 500).sealed(3, 500);
             cluster.state = found(&cluster.state, &[], &[(1, outvoted), (other, outvoted)]);
-            assert!(cluster.rejected(outvoted).is_some());
+            assert_eq!(cluster.rejected(outvoted), Some(NotWinner::Outranked { by: Criterion::Doubted }));
             assert!(cluster.rejected(other).is_none());
         }
     }

@@ -65,7 +65,7 @@ const fn standby_row(name: &'static str, kind: Kind, doc: &'static str) -> Setti
 }
 
 /// All settings, in display order.
-pub const SETTINGS: [Setting; 39] = [
+pub const SETTINGS: [Setting; 41] = [
     row(
         "synchronous_standby_names",
         Kind::StandbyNames,
@@ -335,6 +335,15 @@ pub const SETTINGS: [Setting; 39] = [
         "With archive_url or archive_command: on archives WAL once for the cluster; always archives it on every node, \
          with archive_url in a directory with the name of the node",
     ),
+    Setting {
+        feature: Some(Feature::Encryption),
+        ..archive_row(
+            "archive_encryption",
+            switch!(archive_encryption),
+            "Whether the repository of archive_url is encrypted; that needs a new repository, and archive_key_file on every server \
+             with data",
+        )
+    },
     archive_row(
         "archive_timeout",
         Kind::Time(number!(archive_timeout_ms, SECOND_MS, DAY_MS, Some("never"))),
@@ -357,6 +366,14 @@ pub const SETTINGS: [Setting; 39] = [
         Kind::Count(number!(backup_keep, 1, 10_000, Some("all"))),
         "After a scheduled backup, all but this many of the newest backups are removed",
     ),
+    Setting {
+        feature: Some(Feature::BackupChecks),
+        ..archive_row(
+            "backup_check_size",
+            Kind::Size(number!(backup_check_size_bytes, 0, TIB)),
+            "How much of the repository is read to find damage, before each backup and every verify_interval",
+        )
+    },
     Setting {
         feature: Some(Feature::Verification),
         ..row(

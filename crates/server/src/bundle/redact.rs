@@ -144,7 +144,7 @@ impl Redactor {
         let shown = if value == default_value || lists(PLAIN_UNITS, unit) || lists(PLAIN_SETTINGS, name) {
             value.clone()
         } else {
-            let scheme = ["s3://", "file://"].into_iter().find(|scheme| value.starts_with(scheme));
+            let scheme = ["s3://", "az://", "gs://", "file://"].into_iter().find(|scheme| value.starts_with(scheme));
             format!("{}{GAP}", scheme.unwrap_or_default())
         };
         json!({

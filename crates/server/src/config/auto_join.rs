@@ -42,6 +42,7 @@ impl ServerConfig {
         let target = self.restore_to_time.map(Target::Time).or(self.restore_to_name.clone().map(Target::Name));
         let request = Request {
             system_id: self.system_id,
+            key_file: self.archive_key_file.clone(),
             target: target.unwrap_or(Target::End),
             no_archive: self.origins.contains_key("archive_url") && self.settings.archive_url.is_empty(),
             ..Request::everything(url.to_string())

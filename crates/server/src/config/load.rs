@@ -28,6 +28,7 @@ const PATHS: &[&str] = &[
     "standby_of",
     "restore_from",
     "archive_url",
+    "archive_key_file",
     "tls_cert",
     "tls_key",
     "tls_ca",

@@ -263,7 +263,7 @@ server_settings! {
 
     /// With auto_join: the repository from which a new cluster gets its data; one node restores, and the others join; ignored once
     /// the cluster exists
-    restore_from: Option<RepositoryUrl> = "", Text, "a directory, file:///DIRECTORY or s3://BUCKET/PREFIX",
+    restore_from: Option<RepositoryUrl> = "", Text, "a directory, file:///DIRECTORY or s3://BUCKET/PREFIX, also with az:// or gs://",
         |text| optional(text, |text| repository(text, &mut Vec::new()).map_err(Some)),
         |url| url.as_ref().map_or_else(String::new, ToString::to_string);
 
@@ -279,9 +279,14 @@ server_settings! {
 
     /// The repository of another cluster: this node follows its archive and answers reads, until it is promoted; ignored
     /// after that
-    standby_of: Option<RepositoryUrl> = "", Text, "a directory, file:///DIRECTORY or s3://BUCKET/PREFIX",
+    standby_of: Option<RepositoryUrl> = "", Text, "a directory, file:///DIRECTORY or s3://BUCKET/PREFIX, also with az:// or gs://",
         |text| optional(text, |text| repository(text, &mut Vec::new()).map_err(Some)),
         |url| url.as_ref().map_or_else(String::new, ToString::to_string);
+
+    /// The key of an encrypted repository: for archive_url with archive_encryption, and always for standby_of and restore_from; it is
+    /// read again when it is needed
+    archive_key_file: Option<PathBuf> = "", Text, "a file that age-keygen has written",
+        file, print_file;
 
     /// The cluster that standby_of follows or restore_from restores, if the repository has several
     system_id: Option<SystemId> = "", Text, "16 hexadecimal digits, for example 0123456789abcdef",

@@ -30,6 +30,8 @@ fn backup(id: &str, history: &[HistoryEntry], lsn: Lsn) -> BackupManifest {
     BackupManifest {
         access_revision: None,
         format_version: BackupManifest::FORMAT_VERSION,
+        generation: Default::default(),
+        doubted: false,
         id: id.to_owned(),
         label: String::new(),
         system_id: SYSTEM,

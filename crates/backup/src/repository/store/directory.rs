@@ -35,6 +35,8 @@ impl Store {
     /// Like [`Store::create`], but only the owner can read the file, and enter the directory that it is in.
     pub async fn create_private(&self, path: &str, bytes: Bytes) -> Result<(), RepositoryError> {
         let Some(root) = self.directory() else { return self.create(path, bytes).await.map(drop) };
+        // The directory would count as an object beside which no key is created.
+        self.cipher_for_writes().await?;
         let file = root.join(path);
         let dir = file.parent().unwrap_or(&root).to_owned();
         let prepare =

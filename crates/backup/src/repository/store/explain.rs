@@ -18,6 +18,12 @@ pub(super) fn is_missing_object(error: &object_store::Error) -> bool {
     matches!(error, object_store::Error::NotFound { source, .. } if !mentions(&source.to_string(), &NO_BUCKET))
 }
 
+pub(super) fn is_denied(error: &object_store::Error) -> bool {
+    let of_directory = causes(error).find_map(|cause| cause.downcast_ref::<io::Error>());
+    of_directory.is_some_and(|cause| cause.kind() == io::ErrorKind::PermissionDenied)
+        || mentions(&with_causes(error), &DENIED)
+}
+
 /// Explains an error in one line. For a request to a cloud, it adds advice for what operators usually get wrong.
 pub(super) fn explain(error: &object_store::Error, cloud: Option<Cloud>) -> String {
     let text = without_credentials(&with_causes(error));

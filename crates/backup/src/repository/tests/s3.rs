@@ -17,7 +17,7 @@ pub fn open(
     variables: impl IntoIterator<Item = (impl ToString, impl ToString)>,
 ) -> Result<Repository, RepositoryError> {
     let environment = variables.into_iter().map(|(name, value)| (name.to_string(), value.to_string()));
-    Ok(Repository { store: Store::open(url, environment)?, system_id: SYSTEM })
+    Ok(Repository { store: Store::open(url, environment)?, system_id: SYSTEM, unfinished_dir: None })
 }
 
 /// The errors of a write, a read, a list and a removal, each of which must fail.

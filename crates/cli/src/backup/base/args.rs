@@ -4,9 +4,11 @@ use std::path::PathBuf;
 
 use clap::builder::{StringValueParser, TypedValueParser};
 use clap::{Args, Subcommand};
+use understudy_backup::repository::PublicKey;
 use understudy_types::SystemId;
 
 use crate::args::{Span, parse_size, repository_url};
+use crate::backup::KeyFileArgs;
 
 #[derive(Debug, Subcommand)]
 pub enum BackupCommand {
@@ -27,7 +29,7 @@ pub enum BackupCommand {
         #[command(flatten)]
         repository: RepositoryArgs,
     },
-    /// Remove old backups, and the files and the archived WAL that only they need. The newest backup always stays
+    /// Remove old backups, and the files and the archived WAL that only they need. The newest backup stays, and the last whole one
     #[command(group(clap::ArgGroup::new("which").required(true)))]
     Expire {
         /// Keep this many of the newest backups
@@ -39,9 +41,22 @@ pub enum BackupCommand {
         #[command(flatten)]
         repository: RepositoryArgs,
     },
+    /// Choose the keys that open an encrypted repository; all others no longer do. No backup is rewritten
+    Rekey {
+        /// The repository, for example /mnt/backups or s3://bucket/prefix
+        #[arg(long, value_name = "URL", value_parser = StringValueParser::new().map(repository_url))]
+        from: String,
+        /// All keys in this file open the repository afterwards, and one of them must do so now
+        #[arg(long, value_name = "FILE")]
+        archive_key_file: PathBuf,
+        /// The public half of a further key, such as one that is kept offline; may be repeated
+        #[arg(long, value_name = "PUBLIC_KEY")]
+        recipient: Vec<PublicKey>,
+    },
 }
 
 #[derive(Debug, Args)]
+#[command(mut_arg("archive_key_file", |arg| arg.requires("to")))]
 pub struct CreateBackupArgs {
     /// A note for people
     #[arg(long, default_value = "", hide_default_value = true)]
@@ -53,9 +68,12 @@ pub struct CreateBackupArgs {
     /// the cluster
     #[arg(long, value_name = "DIR")]
     pub to: Option<PathBuf>,
+    #[command(flatten)]
+    pub key: KeyFileArgs,
 }
 
 #[derive(Debug, Args)]
+#[command(mut_arg("archive_key_file", |arg| arg.requires("from")))]
 pub struct RepositoryArgs {
     /// Read this repository without a server, for example /mnt/backups or s3://bucket/prefix [default: the cluster's]
     #[arg(long, value_name = "URL", value_parser = StringValueParser::new().map(repository_url))]
@@ -63,4 +81,6 @@ pub struct RepositoryArgs {
     /// The cluster, if the repository of --from has several
     #[arg(long, value_name = "ID", requires = "from")]
     pub system_id: Option<SystemId>,
+    #[command(flatten)]
+    pub key: KeyFileArgs,
 }

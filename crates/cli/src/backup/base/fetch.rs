@@ -13,12 +13,15 @@ use understudy_api::v1;
 use understudy_api::v1::fetch_backup_response::Event;
 use understudy_backup::base_backup::BackupError;
 use understudy_backup::base_backup::create::check_contents;
+use understudy_backup::base_backup::inventory::check_before_backup;
 use understudy_backup::base_backup::transfer::{Piece, receive_backup};
+use understudy_backup::private;
 use understudy_backup::repository::Repository;
 use understudy_backup::seed::manifest::Digest;
 use understudy_client::{BackupStream, Client};
-use understudy_types::SystemId;
+use understudy_types::{Lsn, SystemId};
 
+use super::CHECK_BYTES;
 use super::args::CreateBackupArgs;
 use super::progress::BackupProgress;
 use crate::exit::UsageError;
@@ -79,12 +82,20 @@ async fn to_directory(
     for entry in fs::read_dir(&spool)? {
         fs::remove_file(entry?.path())?;
     }
-    let repository = Repository::open(&url_of(dir)?, system_id)?;
+
+    let repository = Repository::open(&url_of(dir)?, system_id, args.key.encryption())?;
+    repository.check_key().await?;
+    let archives = [(repository.clone(), Lsn::INVALID)];
+    check_before_backup(&repository, &archives, CHECK_BYTES).await?;
+
+    // Files wait without encryption, so they must not do that beside the encrypted ones.
+    let private = repository.is_encrypted().then(private_dir).transpose()?;
+    let waiting = private.as_ref().map_or(spool.as_path(), tempfile::TempDir::path);
     // A damaged backup does not prevent a new one.
     let previous = repository.backups().await?.readable.pop().map(|backup| backup.node.to_string());
-    let present = repository.objects().await?.into_iter().map(|object| object.digest).collect();
+    let present = repository.usable_objects().await?.into_iter().collect();
     let events = client.fetch_backup(request(args, present), previous.as_deref()).await?;
-    let manifest = receive_backup(&repository, &spool, STORES_MAX, pieces(events, progress), || Ok(())).await?;
+    let manifest = receive_backup(&repository, waiting, STORES_MAX, pieces(events, progress), || Ok(())).await?;
     check_contents(&repository, &manifest).await?;
     fs::remove_dir(&spool)?;
     Ok(backup_info(&manifest))
@@ -97,17 +108,25 @@ async fn to_archive(
     system_id: SystemId,
     progress: &BackupProgress,
 ) -> anyhow::Result<v1::BackupInfo> {
-    let temporary = tempfile::tempdir().context("cannot create a temporary directory; set TMPDIR to another place")?;
+    let temporary = private_dir()?;
     let (spool, staging) = (temporary.path().join(SPOOL), temporary.path().join("staging"));
     fs::create_dir(&spool)?;
     fs::create_dir(&staging)?;
-    let repository = Repository::open(&url_of(&staging)?, system_id)?;
+    let repository = Repository::open(&url_of(&staging)?, system_id, args.key.encryption())?;
+    repository.create_portable_key().await?;
+
     let mut archive = tar::Builder::new(io::stdout());
     let events = client.fetch_backup(request(args, Vec::new()), None).await?;
     let stored = || move_files(&staging, Path::new(""), &mut archive);
     let manifest = receive_backup(&repository, &spool, 1, pieces(events, progress), stored).await?;
     archive.into_inner()?.flush()?;
     Ok(backup_info(&manifest))
+}
+
+fn private_dir() -> anyhow::Result<tempfile::TempDir> {
+    let dir = tempfile::tempdir().context("cannot create a temporary directory; set TMPDIR to another place")?;
+    private::restrict(dir.path())?;
+    Ok(dir)
 }
 
 /// Appends all files below `root` to the archive, and removes them.

@@ -38,7 +38,11 @@ fn backups_text(list: &v1::ListBackupsResponse) -> String {
             or_dash(&backup.label),
         ]);
     }
-    grid.render()
+
+    let flawed = list.backups.iter().filter(|backup| !backup.problem.is_empty());
+    let problems: String =
+        flawed.map(|it| format!("do not rely on {}: {}\n", one_line(&it.id), one_line(&it.problem))).collect();
+    grid.render() + &problems
 }
 
 fn spans_text(restorable: &v1::Restorable) -> String {

@@ -7,7 +7,7 @@ use understudy_admin::backups::{backup_progress, expired_backups, expiry_rule};
 use understudy_api::v1;
 use understudy_backup::base_backup::create::Progress;
 use understudy_backup::base_backup::verify::Verified;
-use understudy_backup::base_backup::{expire, verify};
+use understudy_backup::base_backup::{expire, inventory, verify};
 use understudy_backup::repository::Repository;
 use understudy_types::{Lsn, WatchExt};
 
@@ -27,7 +27,7 @@ impl RepositoryArgs {
             let ids = if ids.is_empty() { "none".to_owned() } else { ids.join(", ") };
             anyhow::ensure!(known.contains(&wanted), "{url} has nothing of cluster {wanted}; its clusters are: {ids}");
         }
-        Ok(Some(Repository::of_cluster(url, self.system_id).await?))
+        Ok(Some(Repository::of_cluster(url, self.system_id, self.key.encryption()).await?))
     }
 }
 
@@ -44,7 +44,7 @@ pub async fn verify(repository: &Repository, id: &str, bar: &BackupProgress) -> 
             biased;
             Some(Ok(problem)) = found.recv() => bar.report(&problem),
             done = &mut verifying => {
-                let Verified { backups, files, segments, problems } = done?;
+                let (Verified { backups, files, segments, problems }, _) = done?;
                 while let Ok(Ok(problem)) = found.try_recv() {
                     bar.report(&problem);
                 }
@@ -59,5 +59,6 @@ pub async fn expire(
     repository: &Repository,
     request: v1::ExpireBackupsRequest,
 ) -> anyhow::Result<v1::ExpireBackupsResponse> {
+    inventory::check_before_expiry(repository, super::CHECK_BYTES).await?;
     Ok(expired_backups(expire::expire(repository, std::slice::from_ref(repository), expiry_rule(request)).await?))
 }

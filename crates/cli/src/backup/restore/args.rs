@@ -8,8 +8,8 @@ use understudy_backup::restore::{EXIT_CODE_MAX, FollowedTimeline, Then};
 use understudy_types::{NodeName, Position, RequestId, RestorePointName, SystemId};
 
 use crate::args::{parse_position, parse_request_id, parse_time_us, repository_url};
-use crate::backup::RevisionArgs;
 use crate::backup::restore::{parse_then, parse_timeline};
+use crate::backup::{KeyFileArgs, RevisionArgs};
 
 #[derive(Debug, Args)]
 #[command(group(clap::ArgGroup::new("target")))]
@@ -20,6 +20,11 @@ pub struct RestoreArgs {
     /// The cluster, if the repository has several
     #[arg(long, value_name = "ID")]
     pub system_id: Option<SystemId>,
+    #[command(flatten)]
+    pub key: KeyFileArgs,
+    /// Also restore the newest commits, which wal receive keeps in this directory
+    #[arg(long, value_name = "DIR")]
+    pub unfinished_dir: Option<PathBuf>,
     /// The directory for the restored data: empty, or with the same restore or a paused one, which then continues
     #[arg(long, value_name = "DIR", required_unless_present = "dry_run")]
     pub data_dir: Option<PathBuf>,

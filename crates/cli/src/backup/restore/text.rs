@@ -109,20 +109,22 @@ pub(super) fn dry_run_summary(restored: &Restored) -> String {
 }
 
 pub(super) fn summary(restored: &Restored, then: Then, data_dir: &Path) -> String {
-    let NewCluster { system_id, old_archive_command, .. } = &restored.cluster;
+    let NewCluster { system_id, old_archive_command, settings, .. } = &restored.cluster;
     let (note, archiving) = (archive_command_note(old_archive_command), archiving(&restored.cluster));
     let data_dir = shell_word(&data_dir.to_string_lossy());
+    let needs_key = settings.archive_encryption && (then == Then::Pause || !settings.archive_url.is_empty());
+    let key = if needs_key { " --archive-key-file FILE" } else { "" };
     reach("restored", restored)
         + &match then {
             Then::Promote => format!(
                 "the data now belongs to a new cluster, {system_id}\n{archiving}\n\
-                 start its first node:\n  understudy server --name a --data-dir {data_dir}\n\
-                 add other nodes, each with an empty directory:\n  understudy server --name b --data-dir ./b --listen HOST:PORT --peer-listen HOST:PORT --join ADDRESS\n\
+                 start its first node:\n  understudy server --name a --data-dir {data_dir}{key}\n\
+                 add other nodes, each with an empty directory:\n  understudy server --name b --data-dir ./b --listen HOST:PORT --peer-listen HOST:PORT --join ADDRESS{key}\n\
                  where ADDRESS is the --peer-listen address of the first node\n{note}"
             ),
             Then::Pause => format!(
                 "the data belongs to no cluster yet; after a promotion, {archiving}\n\
-                 look at it:\n  understudy server --name a --data-dir {data_dir} --listen 127.0.0.1:7405 --peer-listen 127.0.0.1:7505\n  \
+                 look at it:\n  understudy server --name a --data-dir {data_dir} --listen 127.0.0.1:7405 --peer-listen 127.0.0.1:7505{key}\n  \
                  understudy scan --eventual --endpoints 127.0.0.1:7405\n\
                  make it a new cluster:\n  understudy promote --endpoints 127.0.0.1:7405\n\
                  or stop the server, and restore up to a later target into the same directory\n"

@@ -7,6 +7,7 @@ use clap::{Args, Subcommand, ValueEnum};
 use understudy_types::{Lsn, ReplicationName, RequestId};
 
 use crate::args::{KeyArgs, parse_lsn, parse_request_id, parse_time};
+use crate::backup::KeyFileArgs;
 
 #[derive(Debug, Subcommand)]
 pub enum WalCommand {
@@ -16,14 +17,23 @@ pub enum WalCommand {
     Switch,
     /// Copy the WAL into a directory while it is written, until this command is interrupted
     #[command(after_help = RECEIVE_HELP)]
-    Receive {
-        /// The directory, usually that of backup create --to; created if it does not exist
-        #[arg(long, value_name = "DIR")]
-        to: PathBuf,
-        /// A physical slot, with which the cluster keeps the WAL that the directory lacks
-        #[arg(long, value_name = "NAME")]
-        slot: Option<ReplicationName>,
-    },
+    Receive(WalReceiveArgs),
+}
+
+#[derive(Debug, Args)]
+#[command(mut_arg("archive_key_file", |arg| arg.requires("unfinished_dir")))]
+pub struct WalReceiveArgs {
+    /// The directory, usually that of backup create --to; created if it does not exist
+    #[arg(long, value_name = "DIR")]
+    pub to: PathBuf,
+    /// A physical slot, with which the cluster keeps the WAL that the directory lacks
+    #[arg(long, value_name = "NAME")]
+    pub slot: Option<ReplicationName>,
+    #[command(flatten)]
+    pub key: KeyFileArgs,
+    /// With a key: a private directory outside of --to for the newest segment, which cannot be encrypted while it grows
+    #[arg(long, value_name = "DIR", requires = "archive_key_file")]
+    pub unfinished_dir: Option<PathBuf>,
 }
 
 #[derive(Debug, Args)]
@@ -32,6 +42,8 @@ pub struct WalDumpArgs {
     /// Data directories, WAL directories, or single segment files, also compressed ones from a backup repository
     #[arg(required = true, value_name = "PATH")]
     pub paths: Vec<PathBuf>,
+    #[command(flatten)]
+    pub key: KeyFileArgs,
     /// Only records at this position or later
     #[arg(long, value_name = "LSN", value_parser = parse_lsn)]
     pub from: Option<Lsn>,

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, bail};
 use bytes::Bytes;
+use understudy_backup::repository::decrypt_file;
 use understudy_types::{Lsn, RequestId, SegmentSize};
 use understudy_wal::{DecodeError, DecodedRecord, OfflineLog, OfflineSegment, Op, ReadOnlyFiles, Record};
 
@@ -21,6 +22,8 @@ use crate::output::print_note;
 
 /// The first bytes of a file that is compressed with zstd.
 const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
+/// Compression and encryption add far less than a hundredth.
+const STORED_BYTES_MAX: u64 = SegmentSize::MAX.get() / 100 * 101;
 
 pub fn dump(output: Output, args: WalDumpArgs) -> anyhow::Result<Exit> {
     let filter = Filter {
@@ -37,7 +40,7 @@ pub fn dump(output: Output, args: WalDumpArgs) -> anyhow::Result<Exit> {
         let read = if path.is_dir() {
             dump_directory(path, &filter, &mut printer)
         } else {
-            dump_file(path, &filter, &mut printer)
+            dump_file(path, args.key.archive_key_file.as_deref(), &filter, &mut printer)
         };
         // What was read before the error is still printed.
         printer.flush()?;
@@ -120,7 +123,7 @@ fn dump_diverged(dir: &Path, filter: &Filter, printer: &mut Printer) -> anyhow::
         bail!("{} contains no WAL; give a data directory or segment files", dir.display());
     }
     files.sort();
-    files.iter().try_for_each(|file| dump_file(file, filter, printer))
+    files.iter().try_for_each(|file| dump_file(file, None, filter, printer))
 }
 
 fn is_diverged(file: &Path) -> bool {
@@ -144,9 +147,9 @@ fn note_torn_tail(path: &Path, at: Lsn, found: &str) {
     ));
 }
 
-fn dump_file(path: &Path, filter: &Filter, printer: &mut Printer) -> anyhow::Result<()> {
+fn dump_file(path: &Path, key_file: Option<&Path>, filter: &Filter, printer: &mut Printer) -> anyhow::Result<()> {
     let shown = path.display();
-    let content = read_segment(path).with_context(|| format!("cannot read {shown}"))?;
+    let content = read_segment(path, key_file).with_context(|| format!("cannot read {shown}"))?;
     let mut segment = if is_diverged(path) {
         open_diverged(path, content)?
     } else {
@@ -179,18 +182,17 @@ fn open_diverged(path: &Path, content: Bytes) -> anyhow::Result<OfflineSegment> 
     segment.with_context(|| format!("{} can only be read in wal/diverged of its data directory", path.display()))
 }
 
-/// The content of a segment file, which may be compressed.
-fn read_segment(path: &Path) -> std::io::Result<Bytes> {
-    let mut file = std::fs::File::open(path)?;
-    let mut content = Vec::new();
-    file.by_ref().take(ZSTD_MAGIC.len() as u64).read_to_end(&mut content)?;
-    if content == ZSTD_MAGIC {
-        let compressed = std::io::Cursor::new(content).chain(file);
-        content = Vec::new();
-        zstd::Decoder::new(compressed)?.take(SegmentSize::MAX.get()).read_to_end(&mut content)?;
-    } else {
-        file.take(SegmentSize::MAX.get()).read_to_end(&mut content)?;
+/// The content of a segment file, which may be compressed and encrypted.
+fn read_segment(path: &Path, key_file: Option<&Path>) -> anyhow::Result<Bytes> {
+    let mut stored = Vec::new();
+    std::fs::File::open(path)?.take(STORED_BYTES_MAX).read_to_end(&mut stored)?;
+    let stored = decrypt_file(path, stored.into(), key_file)?;
+    if !stored.starts_with(&ZSTD_MAGIC) {
+        return Ok(stored);
     }
+
+    let mut content = Vec::new();
+    zstd::Decoder::new(&stored[..])?.take(SegmentSize::MAX.get()).read_to_end(&mut content)?;
     Ok(content.into())
 }
 

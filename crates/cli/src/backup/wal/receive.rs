@@ -11,15 +11,17 @@ use anyhow::Context;
 use tokio::sync::watch;
 use understudy_api::v1;
 use understudy_api::v1::receive_wal_response::Event;
+use understudy_backup::private;
 use understudy_backup::repository::Repository;
 use understudy_backup::wal_copy::{Beginning, WalReceiver};
 use understudy_client::{Client, ClientError};
-use understudy_types::{Lsn, Position, ReplicationName, SegmentSize, WatchExt};
+use understudy_types::{Lsn, Position, SegmentSize, WatchExt};
 
 use self::slot::HeldSlot;
+use super::args::WalReceiveArgs;
 use crate::backup::base::url_of;
 use crate::data::load::signals;
-use crate::exit::Exit;
+use crate::exit::{Exit, UsageError};
 use crate::output::print_note;
 
 /// The pause after a node went away.
@@ -28,14 +30,20 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const NEXT_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Runs until a signal arrives.
-pub async fn receive(client: &Client, to: &Path, slot: Option<&ReplicationName>) -> anyhow::Result<Exit> {
+pub async fn receive(client: &Client, args: WalReceiveArgs) -> anyhow::Result<Exit> {
+    let WalReceiveArgs { to, slot, key, unfinished_dir } = &args;
     let system_id = client.system_id().await?;
     let mut slot = match slot {
         Some(name) => Some(HeldSlot::take(client, name, system_id).await?),
         None => None,
     };
     fs::create_dir_all(to).with_context(|| format!("cannot create {}", to.display()))?;
-    let receiver = WalReceiver::open(Repository::open(&url_of(to)?, system_id)?).await?;
+    if let Some(dir) = unfinished_dir {
+        prepare_unfinished_dir(dir, to)?;
+    }
+    let repository = Repository::open(&url_of(to)?, system_id, key.encryption())?;
+    let receiver = WalReceiver::open(repository.with_unfinished_dir(unfinished_dir.as_deref())).await?;
+
     let (needed, flushed) = (slot.as_ref().map_or(Lsn::INVALID, HeldSlot::confirmed), watch::Sender::new(None));
     let mut copier = Copier { client, receiver, needed, flushed: &flushed, failed: None, printed: String::new() };
     let mut signals = signals()?;
@@ -55,6 +63,15 @@ pub async fn receive(client: &Client, to: &Path, slot: Option<&ReplicationName>)
     }
     print_note(end.map_or_else(|| "the copy is empty".to_owned(), |end| format!("the copy ends at {end}")));
     Ok(Exit::Done)
+}
+
+fn prepare_unfinished_dir(dir: &Path, to: &Path) -> anyhow::Result<()> {
+    fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
+    if dir.canonicalize()?.starts_with(to.canonicalize()?) {
+        let why = "--unfinished-dir holds WAL that is not encrypted, so it must be outside of --to";
+        return Err(UsageError(why.to_owned()).into());
+    }
+    private::restrict(dir).with_context(|| format!("cannot make {} private", dir.display()))
 }
 
 struct Copier<'a> {

@@ -1,8 +1,9 @@
 //! The lines of `understudy status` about the archive and about running backups.
 
+use understudy_api::convert::timestamp_from_millis;
 use understudy_api::v1;
 
-use crate::output::{bytes_text, lsn_text, value_or_dash};
+use crate::output::{bytes_text, counted, lsn_text, value_or_dash};
 
 pub(super) fn archive_line(archive: &v1::ArchiveStatus, has_primary: bool) -> String {
     let reached = match archive.reached_lsn {
@@ -10,13 +11,35 @@ pub(super) fn archive_line(archive: &v1::ArchiveStatus, has_primary: bool) -> St
         0 => "its end is not known without a primary".to_owned(),
         lsn => format!("up to {}, {} not archived yet", lsn_text(lsn), bytes_text(archive.waiting_bytes)),
     };
-    let mut line = format!("{}, {reached}", archive.place);
+    let encrypted = if archive.encrypted { " (encrypted)" } else { "" };
+    let mut line = format!("{}{encrypted}, {reached}", archive.place);
     if archive.gap_until_lsn > 0 {
         let (from, until) = (lsn_text(archive.gap_from_lsn), lsn_text(archive.gap_until_lsn));
         line += &format!("; WAL from {from} to {until} is missing, make a new base backup");
     }
     if !archive.error.is_empty() {
         line += &format!("; failing: {}", archive.error);
+    }
+    line
+}
+
+/// From when to when a restore is possible, and when that was checked.
+pub fn restore_line(health: &v1::RepositoryHealth) -> String {
+    let mut line = match health.restorable_from.zip(health.restorable_until) {
+        Some((from, until)) => format!("possible from {from} to {until}"),
+        None if health.failing && health.problems == 0 => "not known to be possible".to_owned(),
+        None => "not possible, because there is no whole base backup".to_owned(),
+    };
+    line.extend(
+        health
+            .check_time
+            .map(|checked| format!("; checked at {}", timestamp_from_millis(checked.seconds.saturating_mul(1_000)))),
+    );
+
+    if health.failing {
+        line += &format!("; failing: {}", health.problem);
+    } else if health.problems > 0 {
+        line += &format!("; {}: see understudy backup list", counted(health.problems, "problem"));
     }
     line
 }

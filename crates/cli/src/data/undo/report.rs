@@ -97,6 +97,9 @@ impl Report {
             print(&text)?;
         }
 
+        if !plan.warning.is_empty() {
+            print_note(format!("warning: {}", plan.warning));
+        }
         if plan.rest_of_series > 0 {
             let rest = counted(plan.rest_of_series, "later commit");
             print_note(format!("warning: the same command has made {rest}; `undo POSITION --series` selects them all"));

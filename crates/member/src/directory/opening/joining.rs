@@ -11,7 +11,7 @@ use understudy_types::{SegmentSize, SystemId, WatchExt};
 use super::DataOpener;
 use crate::agent::tags;
 use crate::directory::identity::random_u64;
-use crate::directory::{amnesia, regain, users};
+use crate::directory::{amnesia, archive_key, regain, users};
 use crate::error::NodeError;
 use crate::mesh::bootstrap::{Founder, Founding, runs_at};
 use crate::mesh::{bootstrap, join, strangers};
@@ -52,6 +52,9 @@ impl DataOpener {
         tokio::spawn(regain::serve(Arc::clone(node)));
         if !config.witness {
             tokio::spawn(users::keep_stored(Arc::clone(node)));
+            tokio::spawn(
+                node.stop_serving.clone().run_until_cancelled_owned(archive_key::keep_checked(Arc::clone(node))),
+            );
         }
         node.voter_state.send_modify(|voter_state| voter_state.system_id = system_id);
         node.set_waiting_for(None);

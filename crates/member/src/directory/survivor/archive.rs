@@ -1,5 +1,6 @@
 //! The archive of the old cluster, which may have commits that the survivor lacks.
 
+use std::path::Path;
 use std::sync::Arc;
 
 use tokio_util::sync::CancellationToken;
@@ -41,7 +42,7 @@ pub(super) struct OldArchive {
 }
 
 impl OldArchive {
-    pub async fn open(state: &ClusterState) -> Self {
+    pub async fn open(state: &ClusterState, key_file: Option<&Path>) -> Self {
         let mut old = Self {
             archives: Vec::new(),
             history: state.history.clone(),
@@ -51,7 +52,7 @@ impl OldArchive {
             users_unchecked: !state.access.is_unused(),
         };
         if !state.settings.archive_url.is_empty() {
-            if let Err(error) = old.read(state).await {
+            if let Err(error) = old.read(state, key_file).await {
                 old.problem = Some(error.to_string());
             }
         } else if !state.settings.archive_command.is_empty() {
@@ -61,8 +62,8 @@ impl OldArchive {
         old
     }
 
-    async fn read(&mut self, state: &ClusterState) -> Result<(), RepositoryError> {
-        let repository = Repository::open(&state.settings.archive_url, state.system_id)?;
+    async fn read(&mut self, state: &ClusterState, key_file: Option<&Path>) -> Result<(), RepositoryError> {
+        let repository = Repository::of_settings(&state.settings, state.system_id, key_file)?;
         let newer = repository.access(state.access.revision + 1).await;
         let has_read_users = newer.is_ok();
         self.access = match newer {
@@ -78,8 +79,9 @@ impl OldArchive {
         };
         repository.check_undisputed().await?;
         let with_data = state.members.values().filter(|member| !member.witness);
-        let mut places: Vec<_> =
-            with_data.filter_map(|member| ArchivePlace::of(&state.settings, state.system_id, &member.name)).collect();
+        let mut places: Vec<_> = with_data
+            .filter_map(|member| ArchivePlace::of(&state.settings, state.system_id, &member.name, key_file))
+            .collect();
         places.dedup();
         for archive in places.iter().filter_map(ArchivePlace::repository) {
             let archive = archive?;
@@ -167,11 +169,11 @@ mod tests {
     #[tokio::test]
     async fn users_are_unchecked_without_a_repository_that_has_the_archive() {
         let (dir, mut state) = (tempfile::tempdir().unwrap(), ClusterState::default());
-        assert!(!OldArchive::open(&state).await.users_unchecked, "a cluster without users");
+        assert!(!OldArchive::open(&state, None).await.users_unchecked, "a cluster without users");
         state.access = Arc::new(Access { revision: 1, ..Access::default() });
         for url in [String::new(), format!("file://{}", dir.path().display())] {
             state.settings.archive_url = url;
-            assert!(OldArchive::open(&state).await.users_unchecked, "{}", state.settings.archive_url);
+            assert!(OldArchive::open(&state, None).await.users_unchecked, "{}", state.settings.archive_url);
         }
     }
 }

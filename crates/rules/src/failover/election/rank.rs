@@ -12,6 +12,7 @@ use super::blocked::{Blocked, Unmet};
 use super::qualify::Qualified;
 use crate::health::assess::{Assessment, Handicap};
 use crate::health::observation::NodeReport;
+use crate::members::sources::{Trust, trust};
 use crate::state::{ClusterState, Member, majority};
 
 /// The winner, and why each other member did not win.
@@ -78,6 +79,8 @@ pub enum Criterion {
     /// Prefers nodes with disk space for writes. Unlike other handicaps this comes after the fetch, because the node with the
     /// full disk may be the only one that has all WAL.
     DiskFull,
+    /// Prefers nodes whose data is in no doubt, unless the other one was asked for.
+    Doubted,
     /// Prefers nodes that have little WAL to apply before they can open the timeline.
     MuchToApply,
     /// In a switchover, prefers the requested node, then the old primary.
@@ -106,7 +109,9 @@ const APPLY_BYTES_NEGLIGIBLE: u64 = 1 << 20;
 struct Candidate {
     handicap: Option<Reverse<Handicap>>,
     could_not_fetch: bool,
-    /// A full disk, or a lighter handicap.
+    is_disk_full: bool,
+    is_doubted: bool,
+    /// One that is lighter than a full disk.
     light_handicap: Option<Reverse<Handicap>>,
     much_to_apply: bool,
     requested: u8,
@@ -133,18 +138,20 @@ pub fn rank(
         match candidate(state, reports, qualified, nodes, *node, member) {
             Ok((position, report, source)) => {
                 let handicaps = || nodes.of(*node).into_iter().flat_map(|health| health.handicaps.iter().copied());
-                // A node that is being removed or has doubtful data, or a last primary with a delay, wins only if there is no other.
-                let is_last_resort =
-                    state.leaving == Some(*node) || state.doubts_data_of(*node) || !member.is_eligible();
+                // A node that is being removed, or a last primary with a delay, wins only if there is no other.
+                let is_last_resort = state.leaving == Some(*node) || !member.is_eligible();
+                let is_requested = state.election.as_ref().is_some_and(|election| election.preferred == Some(*node));
                 // Whoever asks for a delayed standby expects that it has much to apply.
                 let behind = qualified.safe_lsn.saturating_since(report.wal.apply_lsn);
                 let to_apply = if state.is_delayed(*node) { 0 } else { behind };
                 let candidate = Candidate {
                     handicap: handicaps().find(|handicap| *handicap < Handicap::DiskFull).map(Reverse),
                     could_not_fetch: source.is_some() && report.health.could_not_fetch == Some(state.fence()),
+                    is_disk_full: handicaps().any(|handicap| handicap == Handicap::DiskFull),
                     light_handicap: handicaps()
-                        .find(|handicap| handicap.hinders() && *handicap >= Handicap::DiskFull)
+                        .find(|handicap| handicap.hinders() && *handicap > Handicap::DiskFull)
                         .map(Reverse),
+                    is_doubted: trust(state, nodes, *node) == Trust::Doubted && !is_requested,
                     much_to_apply: to_apply > APPLY_BYTES_MAX,
                     requested: place_by_request(state, *node),
                     priority: Reverse(if is_last_resort { 0 } else { member.tags.failover_priority }),
@@ -235,9 +242,11 @@ fn criterion(best: &Candidate, other: &Candidate) -> Criterion {
     }
     match () {
         () if best.could_not_fetch != other.could_not_fetch => Criterion::CouldNotFetch,
+        () if best.is_disk_full != other.is_disk_full => Criterion::DiskFull,
+        () if best.is_doubted != other.is_doubted => Criterion::Doubted,
         () if best.light_handicap != other.light_handicap => match other.light_handicap {
-            Some(Reverse(Handicap::DiskFull)) | None => Criterion::DiskFull,
-            Some(Reverse(lighter)) => Criterion::Handicap(lighter),
+            Some(Reverse(handicap)) => Criterion::Handicap(handicap),
+            None => unreachable!("a candidate without a handicap is not outranked for one"),
         },
         () if best.much_to_apply != other.much_to_apply => Criterion::MuchToApply,
         () if best.requested != other.requested => Criterion::Requested,
@@ -283,6 +292,7 @@ impl fmt::Display for Criterion {
             Self::Handicap(handicap) => handicap.summary(),
             Self::CouldNotFetch => "it could not fetch its missing WAL",
             Self::DiskFull => Handicap::DiskFull.summary(),
+            Self::Doubted => "its data is in doubt",
             Self::MuchToApply => "it has much more WAL to apply",
             Self::Requested => "a switchover to the winner was requested",
             Self::Priority => "the winner has a higher failover_priority",

@@ -12,6 +12,7 @@ use crate::failover::tolerance::standbys_for_lag;
 use crate::health::assess::{Assessment, Handicap, Health};
 use crate::health::observation::StreamState;
 use crate::health::slow_disk::faster_standbys;
+use crate::members::sources::{Trust, trust};
 use crate::state::ClusterState;
 use crate::sync::StandbyNames;
 use crate::sync::async_lag::{LagLimit, surviving_rule};
@@ -42,7 +43,7 @@ pub(super) fn relief(state: &ClusterState, nodes: &Assessment, fault: Handicap) 
 
     able.into_iter()
         .filter(|node| state.members.get(node).is_some_and(|member| member.is_eligible()))
-        .filter(|node| !state.doubts_data_of(*node) && state.leaving != Some(*node))
+        .filter(|node| trust(state, nodes, *node) == Trust::Sound && state.leaving != Some(*node))
         .filter(|node| successor(state, &nodes.reports(), Some(*node), false, nodes).is_ok())
         .max_by_key(|node| (state.members[node].tags.failover_priority, nodes.raft_leader != Some(*node)))
 }

@@ -13,7 +13,7 @@ use super::rejection::{StillCounted, SyncListExclusion};
 use super::{Command, Origin, Outcome, Rejection};
 use crate::access::ChangeError;
 use crate::members::reseed::{self, Reseed};
-use crate::members::verification;
+use crate::members::{self, verification};
 use crate::settings;
 use crate::state::event::{self, EVENTS_MAX, Event};
 use crate::state::{ClusterState, Election, HistoryEntry, Member, Settings, SyncList, timeline_history};
@@ -186,7 +186,9 @@ fn next_state(state: &ClusterState, command: &Command) -> Result<ClusterState, R
             check_no_election(state)?;
             member(state, *node)?;
             let order = Reseed { ordered_at: *generation, node: *node, sources: sources.clone() };
-            Ok(ClusterState { reseed: Some(order), ..state.clone() })
+            let mut next = ClusterState { reseed: Some(order), ..state.clone() };
+            members::sources::note_reseed(&mut next, *node);
+            Ok(next)
         }
         Command::CancelReseed { generation } => {
             check_generation(state, *generation)?;

@@ -1,0 +1,134 @@
+use std::collections::BTreeSet;
+
+use tokio::sync::mpsc;
+use understudy_backup::repository::{BackupManifest, Encryption};
+use understudy_engine::{Engine, EngineConfig, SystemClock};
+use understudy_member::mesh::confirmer::Claim;
+use understudy_member::mesh::{Answer, Outgoing};
+use understudy_rules::state::ClusterState;
+use understudy_store::MemoryStore;
+use understudy_types::{Lsn, NodeId, Position, SegmentSize, SystemId, TimelineId};
+use understudy_wal::RealFiles;
+
+use super::*;
+
+const ME: NodeId = NodeId::new(1);
+const SYSTEM: SystemId = SystemId::new(7);
+
+/// A primary, and a repository with two old backups.
+struct Fixture {
+    dir: tempfile::TempDir,
+    repository: Repository,
+    views: watch::Sender<Arc<NodeView>>,
+    scheduler: Scheduler,
+    _answers: mpsc::Sender<Answer>,
+}
+
+impl Fixture {
+    async fn new() -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let repository =
+            Repository::open(&format!("file://{}", dir.path().display()), SYSTEM, Encryption::Off).unwrap();
+        for id in ["20200101T000000Z", "20200102T000000Z"] {
+            repository.put_manifest(&manifest(id)).await.unwrap();
+        }
+        let views = watch::Sender::new(Arc::new(NodeView::starting(ME)));
+        let (answers, received) = mpsc::channel(1);
+        let (outgoing, fresh) = (watch::Sender::new(Outgoing::default()), watch::Sender::new(None));
+        let clock = Arc::new(SystemClock);
+        let scheduler = Scheduler {
+            views: views.subscribe(),
+            confirmer: Confirmer::spawn(ME, outgoing, received, fresh, clock, CancellationToken::new()),
+            dialer: Dialer::default(),
+            upstream: Arc::default(),
+            problems: TaskProblems::default(),
+            keeper: Keeper::new(watch::Sender::default()),
+            repair: (Instant::now(), RETRY_PAUSES[0]),
+            checked_on: None,
+            state: watch::Sender::default(),
+            next_at: Instant::now(),
+            pause: RETRY_PAUSES[0],
+        };
+        let fixture = Self { dir, repository, views, scheduler, _answers: answers };
+        fixture.set_schedule("0 0 * * *");
+        fixture
+    }
+
+    fn set_schedule(&self, schedule: &str) {
+        let settings = Settings {
+            archive_url: self.repository.url().to_owned(),
+            backup_schedule: schedule.to_owned(),
+            backup_keep: 1,
+            ..Settings::default()
+        };
+        let cluster = Arc::new(ClusterState { system_id: SYSTEM, settings, ..ClusterState::default() });
+        let primary_of = Some(TimelineId::FIRST);
+        self.views.send_replace(Arc::new(NodeView { cluster, primary_of, ..NodeView::starting(ME) }));
+    }
+
+    /// From now on, this node is confirmed as the primary: it is the only voter.
+    async fn confirm(&self) {
+        let config = EngineConfig::new(self.dir.path().join("data"), SYSTEM);
+        let (store, clock) = (Arc::new(MemoryStore::new()), Arc::new(SystemClock));
+        let engine = Engine::open(config, Arc::new(RealFiles), store, clock).unwrap();
+        let claim = Claim { timeline: TimelineId::FIRST, voters: BTreeSet::from([ME]), engine };
+        self.scheduler.confirmer.claim(Some(claim)).await;
+    }
+
+    async fn check(&mut self) -> Result<(), String> {
+        let view = self.views.get();
+        self.scheduler.check(&view).await
+    }
+
+    /// The number of backups after old ones were removed.
+    async fn left(&self) -> usize {
+        self.scheduler.remove_old().await.unwrap();
+        self.repository.backups().await.unwrap().readable.len()
+    }
+}
+
+fn manifest(id: &str) -> BackupManifest {
+    BackupManifest {
+        format_version: BackupManifest::FORMAT_VERSION,
+        id: id.to_owned(),
+        label: String::new(),
+        access_revision: None,
+        system_id: SYSTEM,
+        segment_size: SegmentSize::MIN,
+        node: "a".parse().unwrap(),
+        started_us: 0,
+        finished_us: 0,
+        at: Position::new(TimelineId::FIRST, Lsn::new(1 << 20)),
+        last_commit_us: 0,
+        history: Vec::new(),
+        settings: Settings::default(),
+        generation: Default::default(),
+        doubted: false,
+        files: Vec::new(),
+        wal_prefix: None,
+    }
+}
+
+#[tokio::test]
+async fn only_a_confirmed_primary_with_a_schedule_removes_old_backups() {
+    let fixture = Fixture::new().await;
+    assert_eq!(fixture.left().await, 2);
+    fixture.confirm().await;
+    fixture.set_schedule("");
+    assert_eq!(fixture.left().await, 2);
+    fixture.set_schedule("0 0 * * *");
+    assert_eq!(fixture.left().await, 1);
+}
+
+#[tokio::test]
+async fn only_a_confirmed_primary_makes_backups_even_if_another_one_is_damaged() {
+    let mut fixture = Fixture::new().await;
+    let damaged = fixture.dir.path().join(SYSTEM.to_string()).join("backups/20200102T000000Z.json");
+    std::fs::write(damaged, "{").unwrap();
+    assert_eq!(fixture.check().await, Ok(()));
+    fixture.confirm().await;
+    assert_eq!(
+        fixture.check().await,
+        Err("the scheduled backup has failed: no node with data is reachable".to_owned())
+    );
+}
