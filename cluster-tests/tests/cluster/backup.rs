@@ -2,10 +2,12 @@
 
 pub mod archive;
 mod azure;
-mod backups;
+pub mod backups;
 mod carried;
+mod checks;
 mod command_standby;
 mod dump;
+mod encryption;
 mod new_life;
 pub mod receive;
 pub mod recovery;

@@ -35,6 +35,17 @@ impl Archive {
         Ok(archive)
     }
 
+    /// Like [`Self::begin`], with encryption. The servers need a key file.
+    pub async fn begin_encrypted(cluster: &Cluster) -> Result<Archive> {
+        let client = cluster.client(&cluster.wait_settled().await?, ANSWER_TIMEOUT);
+        client.set_settings(&[("archive_encryption", "on")]).await?;
+        Self::begin(cluster).await
+    }
+
+    pub fn dir(&self) -> &std::path::Path {
+        &self.dir
+    }
+
     pub fn url(&self) -> String {
         format!("file://{}", self.dir.display())
     }

@@ -173,6 +173,23 @@ async fn the_examples_for_subscriptions_work() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs age, zstd"]
+async fn the_examples_for_encryption_work() -> Result<()> {
+    for name in ["age", "zstd"] {
+        cluster_tests::requires::program(name, "--version")?;
+    }
+    let folder = tempfile::tempdir()?;
+    let examples = blocks(&page("operate/encryption")?, None).concat();
+    let lines = format!(
+        "export UNDERSTUDY_DISK_RESERVE=16MiB UNDERSTUDY_ENDPOINTS=127.0.0.1:7401\nmkdir repository\n{examples}"
+    );
+    let lines = lines.replace("/mnt/encrypted", &folder.path().join("repository").display().to_string());
+
+    let output = run_lines(&with_free_ports(&lines)?, folder.path(), Vec::new()).await?;
+    check_printed(&output, &["no problems", "restored", "only the keys in", "no problems", "\"format_version\""])
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_way_back_to_the_first_site_works() -> Result<()> {
     const LOSE_FIRST_SITE: &str = "export UNDERSTUDY_DISK_RESERVE=16MiB UNDERSTUDY_ENDPOINTS=127.0.0.1:7401\n\
         mkdir repository\n\

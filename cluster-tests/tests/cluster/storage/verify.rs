@@ -9,15 +9,18 @@ use cluster_tests::cluster::{Cluster, Options, WAIT_MAX};
 use cluster_tests::process::server_binary;
 use cluster_tests::verify;
 use cluster_tests::view::View;
+use cluster_tests::wait::eventually;
 use serde_json::{Value, json};
 use tokio::process::Command;
 use understudy_api::v1;
 use understudy_api::v1::verification_client::VerificationClient;
 use understudy_net::Dialer;
 use understudy_store::{KeyRange, PageLimit, RocksConfig, RocksStore, Scan, ScanEntry, Space, Store};
-use understudy_types::{Position, SystemId};
+use understudy_types::{Lsn, Position, SystemId};
 use understudy_wal::{CommitRecord, DecodedRecord, Op, Record};
 
+use crate::backup::archive::Archive;
+use crate::backup::recovery::understudy;
 use crate::membership::members::{at, refused_at};
 use crate::steps;
 
@@ -132,6 +135,72 @@ async fn a_changed_value_is_reported_until_its_member_is_seeded_again() -> Resul
     let kept = RocksStore::open(&RocksConfig::new(cluster.data_dir(&victim).join("damaged/store"), system_id))?;
     ensure!(kept.get(b"k2", kept.applied().lsn)?.context("the old value")?.value == "wrong");
     drop(kept);
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_data_of_an_outvoted_member_reaches_no_dump_no_restore_and_no_undo() -> Result<()> {
+    let mut cluster = Cluster::start(&Options::default()).await?;
+    let archive = Archive::begin(&cluster).await?;
+    at(&cluster, &["put", "price", "right"]).await?;
+    let backup = async |cluster: &Cluster| -> Result<Value> {
+        Ok(serde_json::from_str(&at(cluster, &["backup", "create", "-o", "json"]).await?)?)
+    };
+    let victim = backup(&cluster).await?["node"].as_str().context("a node")?.to_owned();
+    at(&cluster, &["put", "other", "1"]).await?;
+    exits_with(0, &cluster, &["verify"]).await?;
+
+    let system_id: SystemId = cluster.client(&victim, WAIT_MAX).status().await?.system_id.parse()?;
+    cluster.stop_node(&victim).await?;
+    tamper(cluster.data_dir(&victim), system_id, "price")?;
+    cluster.start_node(&victim)?;
+    cluster.wait_settled().await?;
+    let wrong = backup(&cluster).await?;
+    ensure!(wrong["node"] == victim.as_str(), "{wrong}");
+    let deleted: Value = serde_json::from_str(&at(&cluster, &["delete", "other", "-o", "json"]).await?)?;
+    exits_with(3, &cluster, &["verify"]).await?;
+
+    // The cluster marks the second backup, and replaces it.
+    eventually("a backup of another member", async || {
+        let list: Value = serde_json::from_str(&at(&cluster, &["backup", "list", "-o", "json"]).await?)?;
+        let backups = list["backups"].as_array().context("backups")?;
+        let marks: Vec<bool> = backups.iter().map(|backup| backup["problem"] != "").collect();
+        ensure!(marks == [false, true, false] && backups[2]["node"] != victim.as_str(), "{list}");
+        Ok(())
+    })
+    .await?;
+    refused_at(&cluster, &["backup", "verify"], "may have wrong data").await?;
+    for _ in 0..4 {
+        ensure!(!at(&cluster, &["dump"]).await?.contains("wrong"));
+    }
+
+    archive.wait_complete(&cluster).await?;
+    let dir = cluster.dir().join("copy").display().to_string();
+    let moment = &Lsn::new(deleted["position"]["lsn"].as_u64().context("a position")?).to_string();
+    understudy(&[
+        "restore",
+        "--from",
+        &archive.url(),
+        "--data-dir",
+        &dir,
+        "--no-archive",
+        "--to-lsn",
+        moment,
+        "--exclusive",
+    ])
+    .await?;
+    ensure!(understudy(&["dump", "--data-dir", &dir]).await?.contains("right"));
+
+    at(&cluster, &["config", "set", "history_retention=1s"]).await?;
+    let first_backup = eventually("an undo from the first backup", async || {
+        at(&cluster, &["put", "busy", "1"]).await?;
+        let preview = at(&cluster, &["undo", moment, "-o", "json"]).await?;
+        let plan: Value = serde_json::from_str(preview.lines().last().context("a summary")?)?;
+        let source = plan["source"].as_str().and_then(|source| source.strip_prefix("backup "));
+        ensure!(source.is_some_and(|id| wrong["id"] != id), "{plan}");
+        Ok(())
+    });
+    first_backup.await?;
     cluster.finish().await
 }
 

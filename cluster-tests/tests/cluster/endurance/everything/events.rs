@@ -150,8 +150,8 @@ impl<'a, 'site> Stage<'a, 'site> {
         let mut next = self.here.successor()?;
         let url = self.here.archive_url();
         let dir = next.cluster.data_dir(FIRST).display().to_string();
-        understudy(&["restore", "--from", &url, "--system-id", &system_id, "--to-name", "good", "--data-dir", &dir])
-            .await?;
+        let source = ["--from", &url, "--system-id", &system_id, "--archive-key-file", &self.here.key_file()];
+        understudy(&[&["restore", "--to-name", "good", "--data-dir", &dir], &source[..]].concat()).await?;
         next.cluster.start_node(FIRST)?;
         self.move_to(next, &slot, "discard").await
     }

@@ -1,4 +1,4 @@
-//! One life of a cluster: three nodes on small disks, with TLS, users, etcd ports and an archive.
+//! One life of a cluster: three nodes on small disks, with TLS, users, etcd ports and an encrypted archive.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -24,8 +24,7 @@ const DELAYED: &str = "n3";
 
 const DISK_BYTES: u64 = 400 << 20;
 const RESERVE_BYTES: u64 = 64 << 20;
-const SETTINGS: &str =
-    "archive_timeout=5s history_retention=5s wal_keep_size=8MiB max_wal_size=16MiB max_slot_wal_keep_size=64MiB";
+const SETTINGS: &str = "archive_encryption=on archive_timeout=5s history_retention=5s wal_keep_size=8MiB max_wal_size=16MiB max_slot_wal_keep_size=64MiB";
 
 pub struct Site<'a> {
     pub name: &'static str,
@@ -50,6 +49,10 @@ impl<'a> Site<'a> {
         let mut cluster = Cluster::prepare(&options.etcd()?.node(DELAYED, &["--recovery-min-apply-delay", "1s"]))?;
         cluster.set_dialer(certificates.dialer(Some("admin"))?);
 
+        if !Path::new(&key_file(root)).exists() {
+            understudy_testkit::key_file::create(Path::new(&key_file(root)))?;
+        }
+
         let mut disks = Vec::new();
         for node in cluster.names() {
             let disk = SmallDisk::for_test(cluster.data_dir(&node), DISK_BYTES)?;
@@ -60,6 +63,7 @@ impl<'a> Site<'a> {
             }
             let launch = cluster.launch_mut(&node);
             launch.set_flag("--tls-cert", &certificates.node_file(&node).to_string_lossy());
+            launch.set_flag("--archive-key-file", &key_file(root));
             launch.set_flag("--tls-ca", &certificates.ca_file().to_string_lossy());
         }
 
@@ -161,6 +165,10 @@ impl<'a> Site<'a> {
         format!("file://{}", self.root.join(self.name).display())
     }
 
+    pub fn key_file(&self) -> String {
+        key_file(self.root)
+    }
+
     pub async fn system_id(&self) -> Result<String> {
         Ok(self.cluster.client(FIRST, WAIT_MAX).status().await?.system_id)
     }
@@ -190,6 +198,10 @@ impl<'a> Site<'a> {
     pub async fn finish(self) -> Result<()> {
         self.cluster.finish().await
     }
+}
+
+fn key_file(root: &Path) -> String {
+    root.join("archive-key.txt").display().to_string()
 }
 
 fn tls_flags(certificates: &Certificates, flag: &str, user: &str) -> Result<String> {
