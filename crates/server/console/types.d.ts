@@ -47,6 +47,15 @@ interface MemberStatus {
   apply_delay_ms: number | null;
   seed: Progress | null;
   backups: (Progress & { phase: string })[];
+  repository: RepositoryHealth | null;
+}
+
+interface RepositoryHealth {
+  restorable_from: Time;
+  restorable_until: Time;
+  check_time: Time;
+  problem: string;
+  failing: boolean;
 }
 
 interface StatusResponse {
@@ -67,7 +76,7 @@ interface StatusResponse {
   tolerates_for_writes: number;
   tolerates_for_data: number;
   access_enabled: boolean;
-  archive: { place: string; waiting_bytes: number; error: string } | null;
+  archive: { place: string; waiting_bytes: number; error: string; encrypted: boolean } | null;
   recovery: { url: string; paused: boolean; problem: string } | null;
   task_problems: { task: string; problem: string }[];
 }

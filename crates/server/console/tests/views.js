@@ -150,6 +150,7 @@ async function reports(page) {
   await goTo(page, "Backups");
   await sees(page, panel("Backups"), HOSTILE);
   await sees(page, ".span", /\d\d:\d\d:\d\d/);
+  await sees(page, panel("What can be restored"), "A restore is possible from", "not encrypted");
   await inspect(page, "backups");
   await goTo(page, "Settings");
   await page.getByLabel("Filter").fill("sync");

@@ -35,6 +35,22 @@ function spans(restorable) {
   });
 }
 
+/**
+ * What the primary has found in the repository.
+ * @param {StatusResponse} status
+ */
+function health(status) {
+  const found = status.members.find((member) => member.name === status.primary)?.repository;
+  if (!found) return null;
+
+  const { restorable_from, restorable_until, check_time, problem, failing } = found;
+  const span = restorable_from
+    ? `A restore is possible from ${time(restorable_from)} to ${time(restorable_until)}.`
+    : "No restore is possible, because there is no whole backup.";
+  const checked = check_time ? `was checked at ${time(check_time)}` : "has not been checked yet";
+  return [note("plain", `${span} The repository ${checked}.`), problem && note(failing ? "bad" : "warn", problem)];
+}
+
 /** @param {StatusResponse} status */
 function notes(status) {
   const last = lastBackup();
@@ -65,12 +81,14 @@ export const backups = {
         "What can be restored",
         aside,
         spans(restorable),
+        health(status),
         archive?.error && note("bad", `The archive fails: ${archive.error}`),
         h(
           "p.dim",
           {},
           "Repository ",
           code(url),
+          archive && (archive.encrypted ? " · encrypted" : " · not encrypted"),
           archive && ` · ${bytes(archive.waiting_bytes)} of WAL are not archived yet`,
         ),
       ),
