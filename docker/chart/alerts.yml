@@ -88,6 +88,23 @@ groups:
         for: 1h
         labels: {severity: ticket}
         annotations: {summary: "There is no recent base backup", what_to_do: "understudy backup create"}
+      - alert: UnderstudyRepositoryFailing
+        expr: max(understudy_repository_failing) == 1
+        # The primary repairs most faults within minutes.
+        for: 1h
+        labels: {severity: page}
+        annotations: {summary: "The latest commits may not be restorable from the repository", what_to_do: "Correct the problem that understudy status names, then: understudy backup create"}
+      - alert: UnderstudyRepositoryNotChecked
+        # Without verify_interval, only a backup causes a check, so the age is measured from the newest backup.
+        expr: max(understudy_backup_time_seconds) - max(understudy_repository_check_time_seconds) > 7 * 86400
+        for: 1h
+        labels: {severity: ticket}
+        annotations: {summary: "Backups are made, but the repository has not been checked for a week", what_to_do: "understudy doctor; set verify_interval for checks between backups"}
+      - alert: UnderstudyArchiveKeyUnusable
+        expr: understudy_task_failing{task="archive_key"} == 1
+        for: 5m
+        labels: {severity: ticket}
+        annotations: {summary: "{{ $labels.instance }} cannot open the encrypted repository, so it cannot archive as the primary", what_to_do: "Put the right key into its archive_key_file: docs/operate/encryption.md"}
       - alert: UnderstudyCertificateExpires
         expr: understudy_tls_expiry_time_seconds - time() < 14 * 86400
         labels: {severity: ticket}
