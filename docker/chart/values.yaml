@@ -83,6 +83,11 @@ restore:
   toTime: ""
   toName: ""
 
+# Encrypts the repository of backup.url, which must be new or already encrypted. With a key, that of restore.url must be encrypted too.
+encryption:
+  # A Secret whose `key.txt` is a file that age-keygen has written. Keep a copy elsewhere: without it, nothing can be restored.
+  secret: ""
+
 # For backups and a restore.
 s3:
   # A Secret with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. Empty: the credentials of the service account or the machine.

@@ -69,6 +69,8 @@ def test_the_chart_has_the_version_of_the_workspace():
         ("auth.users.Shop.roles={admin}", "Shop"),
         ("backup.url=/mnt/backups", "/backup/url"),
         ("backup.schedule=nightly", "/backup/schedule"),
+        ("encryption.secret=My_Key", "/encryption/secret"),
+        ("encryption.secret=key,serverSettings.archive_key_file=/key", "remove it from serverSettings"),
         ("s3.endpoint=minio:9000", "/s3/endpoint"),
         ("restore.toName=before", "needs restore.url"),
         ("monitoring.alerts=true", "monitoring.serviceMonitor=true"),
@@ -86,6 +88,7 @@ def test_only_server_settings_restart_the_pods():
     plain = server()
     assert server("replicas=5,backup.url=s3://b,restore.url=s3://b,clusterSettings.sync_mode=required") == plain
     assert server("replicas=2,witness.enabled=true,auth.users.shop.roles={readwrite}", MONITORING) == plain
+    assert server("encryption=null") == plain
     assert server("serverSettings.log_format=json") != plain
 
 
@@ -129,6 +132,7 @@ def prepare(values):
 def test_an_upgrade_checks_the_settings_first():
     valid = {"serverSettings": {"log_format": "json"}, "clusterSettings": {"sync_mode": "required"}}
     assert "no errors" in prepare(valid | {"backup": {"url": "s3://bucket/db"}})
+    assert "no errors" in prepare({"backup": {"url": "s3://bucket/db"}, "encryption": {"secret": "key"}})
 
     for wrong in [{"serverSettings": {"log_fromat": "json"}}, {"clusterSettings": {"sync_mode": "always"}}]:
         with pytest.raises(CommandError, match=r"log_fromat|sync_mode"):
@@ -174,6 +178,23 @@ def test_only_servers_get_a_key_and_every_mounted_secret_has_a_source():
         assert {secret["name"] for secret in secrets} <= (known | {"users"}) - {"db-ca"}
         has_key = any(item["key"] == "tls.key" for secret in secrets for item in secret["items"])
         assert has_key == name.startswith("StatefulSet")
+
+
+def test_a_key_encrypts_the_repository_from_the_creation():
+    objects = render(EVERYTHING, "encryption.secret=key")
+    server_settings, cluster_settings = objects["ConfigMap/db"]["data"]["understudy.toml"].split("[cluster]")
+    assert 'archive_key_file = "/etc/understudy/archive/key.txt"' in server_settings
+    assert 'archive_encryption = "on"' in cluster_settings
+    assert "archive_encryption=on" in pods(objects)["Job/db-configure"]["spec"]["containers"][0]["args"]
+
+    key = {"secret": {"name": "key", "items": [{"key": "key.txt", "path": "archive/key.txt"}]}}
+    for name, pod in pods(objects).items():
+        assert (key in pod["spec"]["volumes"][-1]["projected"]["sources"]) == name.startswith("StatefulSet")
+
+
+def test_a_copy_of_an_encrypted_repository_may_make_plain_backups():
+    objects = render(EVERYTHING, "encryption.secret=key,clusterSettings.archive_encryption=off")
+    assert 'archive_encryption = "off"' in objects["ConfigMap/db"]["data"]["understudy.toml"]
 
 
 def test_no_rollback_writes_a_password():

@@ -27,6 +27,14 @@ tls_ca: /etc/understudy/users/ca.crt
 initial_admin: admin
 initial_admin_password_file: /etc/understudy/passwords/admin
 {{- end }}
+{{- if include "understudy.encryptionSecret" . }}
+archive_key_file: /etc/understudy/archive/key.txt
+{{- end }}
+{{- end }}
+
+{{/* `helm upgrade --reuse-values` from an older chart has no `encryption`. */}}
+{{- define "understudy.encryptionSecret" -}}
+{{ (.Values.encryption).secret | default "" }}
 {{- end }}
 
 {{- define "understudy.clusterSettings" -}}
@@ -39,6 +47,9 @@ initial_admin_password_file: /etc/understudy/passwords/admin
 {{- if .url }}
 {{- $settings = merge $settings (dict "archive_url" .url "backup_schedule" .schedule "backup_keep" (toJson .keep)) }}
 {{- end }}
+{{- end }}
+{{- if include "understudy.encryptionSecret" . }}
+{{- $settings = merge $settings (dict "archive_encryption" "on") }}
 {{- end }}
 {{- toYaml $settings }}
 {{- end }}

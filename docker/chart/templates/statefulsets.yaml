@@ -133,6 +133,11 @@ spec:
                   name: {{ . }}
                   items: [{key: ca.crt, path: users/ca.crt}]
               {{- end }}
+              {{- with include "understudy.encryptionSecret" . }}
+              - secret:
+                  name: {{ quote . }}
+                  items: [{key: key.txt, path: archive/key.txt}]
+              {{- end }}
   volumeClaimTemplates:
     - apiVersion: v1
       kind: PersistentVolumeClaim
