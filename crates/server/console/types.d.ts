@@ -54,6 +54,7 @@ interface RepositoryHealth {
   restorable_from: Time;
   restorable_until: Time;
   check_time: Time;
+  problems: number;
   problem: string;
   failing: boolean;
 }

@@ -7,18 +7,14 @@ use understudy_api::v1::{self, Finding};
 use understudy_client::{Client, ClientError, preferred_status};
 use understudy_types::unix_ms;
 
-use super::status::restore_line;
+use super::status::restorable_text;
 use crate::args::Output;
 use crate::exit::Exit;
 use crate::output::{one_line, print, print_json};
 
 pub async fn run(client: &Client, output: Output) -> anyhow::Result<Exit> {
     let (findings, status) = findings(client).await?;
-    let restore = status.repository_health().map(|health| {
-        // A finding already has the problem.
-        let span = v1::RepositoryHealth { failing: false, problems: 0, ..health.clone() };
-        format!("\na restore is {}\n", one_line(&restore_line(&span)))
-    });
+    let restore = status.repository_health().map(|health| format!("\na restore is {}\n", restorable_text(health)));
     match output {
         Output::Json => print_json(&findings)?,
         Output::Table => print(&(text(&findings) + &restore.unwrap_or_default()))?,

@@ -18,8 +18,8 @@ use understudy_api::{convert, v1};
 use understudy_client::{Client, NodeAnswer, preferred_status};
 use understudy_types::Position;
 
-pub use self::archive::restore_line;
-use self::archive::{archive_line, archiver_line, backup_lines};
+pub use self::archive::restorable_text;
+use self::archive::{archive_line, archiver_line, backup_lines, restore_line};
 use self::args::StatusArgs;
 use self::members::{binaries, members};
 use crate::args::Output;

@@ -24,7 +24,7 @@ pub(super) fn archive_line(archive: &v1::ArchiveStatus, has_primary: bool) -> St
 }
 
 /// From when to when a restore is possible, and when that was checked.
-pub fn restore_line(health: &v1::RepositoryHealth) -> String {
+pub fn restorable_text(health: &v1::RepositoryHealth) -> String {
     let mut line = match health.restorable_from.zip(health.restorable_until) {
         Some((from, until)) => format!("possible from {from} to {until}"),
         None if health.failing && health.problems == 0 => "not known to be possible".to_owned(),
@@ -35,7 +35,11 @@ pub fn restore_line(health: &v1::RepositoryHealth) -> String {
             .check_time
             .map(|checked| format!("; checked at {}", timestamp_from_millis(checked.seconds.saturating_mul(1_000)))),
     );
+    line
+}
 
+pub(super) fn restore_line(health: &v1::RepositoryHealth) -> String {
+    let mut line = restorable_text(health);
     if health.failing {
         line += &format!("; failing: {}", health.problem);
     } else if health.problems > 0 {

@@ -43,10 +43,14 @@ function health(status) {
   const found = status.members.find((member) => member.name === status.primary)?.repository;
   if (!found) return null;
 
-  const { restorable_from, restorable_until, check_time, problem, failing } = found;
+  const { restorable_from, restorable_until, check_time, problem, problems, failing } = found;
+  const isUnknown = failing && problems === 0;
+  const none = isUnknown
+    ? "It is not known whether a restore is possible."
+    : "No restore is possible, because there is no whole backup.";
   const span = restorable_from
     ? `A restore is possible from ${time(restorable_from)} to ${time(restorable_until)}.`
-    : "No restore is possible, because there is no whole backup.";
+    : none;
   const checked = check_time ? `was checked at ${time(check_time)}` : "has not been checked yet";
   return [note("plain", `${span} The repository ${checked}.`), problem && note(failing ? "bad" : "warn", problem)];
 }
