@@ -105,7 +105,7 @@ impl Undo {
         }
         summary.source = values.source().to_owned();
         summary.warning =
-            values.doubt().map(|doubt| format!("{doubt}; nothing else has the old values")).unwrap_or_default();
+            values.doubt().map(|doubt| format!("{doubt}; no better backup could be used")).unwrap_or_default();
         self.announce(summary).await?;
 
         let mut done = 0;

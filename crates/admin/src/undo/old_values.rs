@@ -115,9 +115,14 @@ impl Rebuilt {
         backups.sort_by_key(|backup| backup.at.lsn);
 
         // An undo would write the wrong value of one member to all of them. Of its backups, the oldest is the least likely to have it.
-        let (doubted, trusted): (Vec<_>, Vec<_>) = backups.iter().rev().partition(|backup| backup.doubted);
+        let (doubted, mut trusted): (Vec<_>, Vec<_>) = backups.iter().partition(|backup| backup.doubted);
+        let usable = repository.usable_objects().await.map_err(failed)?;
+        trusted.sort_by_key(|backup| backup.files.iter().all(|file| usable.contains(&file.digest)));
+        let tried =
+            trusted.into_iter().rev().take(BACKUPS_TRIED_MAX).chain(doubted.into_iter().take(BACKUPS_TRIED_MAX));
+
         let mut why = None;
-        for backup in trusted.into_iter().take(BACKUPS_TRIED_MAX).chain(doubted.last().copied()) {
+        for backup in tried.collect::<Vec<_>>() {
             if backup.doubted
                 && let Ok(rebuilt) = Self::from_wal(log, wanted, String::new()).await
                 && rebuilt.incomplete.is_none()

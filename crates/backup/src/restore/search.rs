@@ -53,10 +53,7 @@ impl Catalog<'_> {
     ) -> Result<&BackupManifest, RestoreError> {
         let newest = self.newest_before(limit, target, history)?;
         let Some(doubt) = newest.doubt() else { return Ok(newest) };
-        // If all are in doubt, the oldest one is the most likely to be from before the fault.
-        let backups = self.backups_on(history)?;
-        let trusted = backups.iter().rfind(|it| !it.doubted && it.at.lsn <= newest.at.lsn).or(backups.first());
-        let Some(trusted) = trusted.copied().filter(|trusted| trusted.id != newest.id) else { return Ok(newest) };
+        let Some(trusted) = self.substitute_for(newest, history)? else { return Ok(newest) };
 
         let archive = self.archive(history)?;
         let mut between = archive.locate(trusted.at.lsn).await?.until(newest.at.lsn, archive.segment_size);
@@ -65,6 +62,17 @@ impl Catalog<'_> {
         }
         warnings.push(format!("{doubt}; the earlier backup {} and its WAL take its place", trusted.id));
         Ok(trusted)
+    }
+
+    /// The earlier backup to prefer if `backup` is in doubt. If all are, the oldest one is the most likely to be from before the fault.
+    fn substitute_for(
+        &self,
+        backup: &BackupManifest,
+        history: &[HistoryEntry],
+    ) -> Result<Option<&BackupManifest>, RestoreError> {
+        let backups = self.backups_on(history)?;
+        let trusted = backups.iter().rfind(|it| !it.doubted && it.at.lsn <= backup.at.lsn).or(backups.first());
+        Ok(trusted.copied().filter(|trusted| backup.doubted && trusted.id != backup.id))
     }
 
     /// The newest backup on `history` that a restore up to `limit` can begin with.
@@ -107,7 +115,9 @@ impl Catalog<'_> {
                 if request.timeline == FollowedTimeline::Current {
                     history.clone_from(&backup.history);
                 }
-                std::iter::once(backup.at.lsn..limit.lsn).collect()
+                let from_substitute =
+                    self.substitute_for(backup, &history)?.map(|earlier| earlier.at.lsn..backup.at.lsn);
+                from_substitute.into_iter().chain(std::iter::once(backup.at.lsn..limit.lsn)).collect()
             }
         };
         Ok((parts, self.archive(&history)?))

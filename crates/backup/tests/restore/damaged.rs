@@ -122,6 +122,20 @@ async fn a_backup_in_doubt_is_used_only_if_no_other_leads_there() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_restore_command_fetches_the_wal_that_avoids_a_backup_in_doubt() {
+    let cluster = cluster().await;
+    let [old, new] = &cluster.backups[..] else { panic!("two backups") };
+    fs::create_dir(cluster.stored("checks")).unwrap();
+    fs::write(cluster.stored(&format!("checks/{}.doubted", new.id)), "").unwrap();
+
+    let request = Request { restore_command: Some(cluster.move_wal().await), ..Request::everything(cluster.url()) };
+    let dir = tempfile::tempdir().unwrap();
+    let restored = restore(&request, Then::Promote, dir.path(), &watch::Sender::default()).await.unwrap();
+    assert_eq!(restored.backup.unwrap().0, old.id);
+    assert_eq!(restored.cluster.end.lsn, cluster.archived);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn wal_without_its_timeline_history_is_not_left_out_in_silence() {
     let mut cluster = cluster().await;
     let end = cluster.archived;
