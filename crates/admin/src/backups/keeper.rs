@@ -17,6 +17,7 @@ use understudy_backup::restore::survey::{Span, survey};
 use understudy_engine::{Clock, SystemClock};
 use understudy_member::facts;
 use understudy_member::view::NodeView;
+use understudy_rules::retention::archive::WalRange;
 use understudy_rules::settings::{ArchiveMode, Settings};
 use understudy_rules::state::ClusterState;
 use understudy_types::text::cut;
@@ -60,6 +61,7 @@ pub(super) struct News {
     doubts: Option<Generation>,
     timeline: TimelineId,
     mode: ArchiveMode,
+    gap: Option<WalRange>,
 }
 
 impl News {
@@ -71,6 +73,7 @@ impl News {
             doubts: state.backup_doubts.revision(),
             timeline: state.timeline(),
             mode: state.settings.archive_mode,
+            gap: view.archive.as_ref().and_then(|(_, archiver)| archiver.progress?.gap),
         }
     }
 }

@@ -247,6 +247,11 @@ impl Inventory {
             return Ok(());
         };
         let unread = self.retry().await?;
+
+        // A new record makes the primary look again, so an object that stays unreadable must not cause one.
+        if self.last_check.as_ref().is_some_and(|check| check.unread.keys().eq(unread.keys())) {
+            return Ok(());
+        }
         self.record(time_us, unread).await
     }
 
