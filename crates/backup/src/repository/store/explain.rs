@@ -18,10 +18,11 @@ pub(super) fn is_missing_object(error: &object_store::Error) -> bool {
     matches!(error, object_store::Error::NotFound { source, .. } if !mentions(&source.to_string(), &NO_BUCKET))
 }
 
+/// Whether the credentials lack a permission. A token service that fails does not count.
 pub(super) fn is_denied(error: &object_store::Error) -> bool {
     let of_directory = causes(error).find_map(|cause| cause.downcast_ref::<io::Error>());
     of_directory.is_some_and(|cause| cause.kind() == io::ErrorKind::PermissionDenied)
-        || mentions(&with_causes(error), &DENIED)
+        || with_causes(error).contains("code: 403")
 }
 
 /// Explains an error in one line. For a request to a cloud, it adds advice for what operators usually get wrong.
