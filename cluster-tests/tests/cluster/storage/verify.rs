@@ -192,15 +192,16 @@ async fn the_data_of_an_outvoted_member_reaches_no_dump_no_restore_and_no_undo()
     ensure!(understudy(&["dump", "--data-dir", &dir]).await?.contains("right"));
 
     at(&cluster, &["config", "set", "history_retention=1s"]).await?;
-    let first_backup = eventually("an undo from the first backup", async || {
+    // An undo holds the history, so only a read can wait for its end.
+    eventually("the history to end", async || {
         at(&cluster, &["put", "busy", "1"]).await?;
-        let preview = at(&cluster, &["undo", moment, "-o", "json"]).await?;
-        let plan: Value = serde_json::from_str(preview.lines().last().context("a summary")?)?;
-        let source = plan["source"].as_str().and_then(|source| source.strip_prefix("backup "));
-        ensure!(source.is_some_and(|id| wrong["id"] != id), "{plan}");
-        Ok(())
-    });
-    first_backup.await?;
+        refused_at(&cluster, &["get", "price", "--at", moment], "").await
+    })
+    .await?;
+    let preview = at(&cluster, &["undo", moment, "-o", "json"]).await?;
+    let plan: Value = serde_json::from_str(preview.lines().last().context("a summary")?)?;
+    let source = plan["source"].as_str().and_then(|source| source.strip_prefix("backup "));
+    ensure!(source.is_some_and(|id| wrong["id"] != id), "{plan}");
     cluster.finish().await
 }
 
