@@ -10,6 +10,7 @@ mod write;
 
 use clap::{Args, ValueEnum};
 use understudy_client::Options;
+use understudy_types::SystemId;
 
 pub use self::keys::{KEY_FLAGS, KeyArgs, KeySetArgs, RangeArgs};
 pub use self::moment::{Moment, parse_moment};
@@ -43,6 +44,9 @@ pub struct Global {
     /// this option
     #[arg(long, global = true, value_name = "DURATION")]
     pub timeout: Option<Span>,
+    /// Do nothing unless the cluster has this id, which status shows; printed commands carry it
+    #[arg(long, global = true, value_name = "ID")]
+    pub expect_cluster: Option<SystemId>,
     #[command(flatten)]
     pub security: SecurityArgs,
 }

@@ -1,5 +1,6 @@
 //! Makes a client from the global flags and the environment.
 
+pub mod expected;
 pub mod password;
 
 use std::ffi::OsString;
@@ -33,7 +34,13 @@ pub struct Connection {
 pub async fn client(global: &Global) -> anyhow::Result<Client> {
     let connection = Connection::of(global)?;
     let security = connection.with_user(connection.transport())?;
-    Ok(Client::connect_with(global.endpoints.clone(), global.options(), security).await?)
+    client_with(global, security).await
+}
+
+pub async fn client_with(global: &Global, security: Security) -> anyhow::Result<Client> {
+    let client = Client::connect_with(global.endpoints.clone(), global.options(), security).await?;
+    expected::check_nodes(&client, global).await?;
+    Ok(client)
 }
 
 impl Connection {

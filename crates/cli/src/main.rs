@@ -89,6 +89,8 @@ fn error_text(error: &anyhow::Error) -> String {
 }
 
 async fn run(cli: Cli, timeout: &Timeout) -> anyhow::Result<Exit> {
+    connect::expected::refuse_if_unchecked(&cli)?;
+
     let output = cli.global.output;
     let deadline = cli.global.options().deadline;
     let connect = || timeout.connect(&cli.global);
@@ -115,7 +117,7 @@ async fn run(cli: Cli, timeout: &Timeout) -> anyhow::Result<Exit> {
         Command::Why => events::why(&connect().await?, output).await,
         Command::Doctor => doctor::run(&connect().await?, output).await,
         Command::Verify(args) => verify::run(&connect().await?, output, args).await,
-        Command::Recover(args) => recover::run(output, args).await,
+        Command::Recover(args) => recover::run(output, args, cli.global.expect_cluster).await,
         Command::Switchover(args) => switchover::run(&connect().await?, output, args).await,
         Command::Failover(args) => failover::run(&connect().await?, output, args).await,
         Command::Pause => failover::set_automatic(&connect().await?, output, false).await,

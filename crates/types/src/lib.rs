@@ -7,6 +7,7 @@
 pub mod address;
 mod blocking;
 mod clock;
+mod command;
 pub mod file_fault;
 mod global_id;
 mod id;
@@ -30,6 +31,7 @@ mod watch;
 
 pub use blocking::run_blocking;
 pub use clock::Clock;
+pub use command::command_for;
 pub use global_id::{GlobalId, GlobalIdError};
 pub use id::{Generation, Incarnation, LeaseId, NodeId, ParseIdError, RequestId, SubscriptionId, SystemId};
 pub use level::{DurabilityLevel, ParseLevelError, ParseModeError, SyncMode};

@@ -12,6 +12,7 @@ use crate::args::Output;
 use crate::backup::carried::{CarriedOver, Life};
 use crate::backup::restore::text::{access_note, access_word, archive_command_note, archive_note, shell_word};
 use crate::backup::{KeyFileArgs, RevisionArgs};
+use crate::connect::expected;
 use crate::exit::Exit;
 use crate::output::{one_line, print, print_json};
 
@@ -96,7 +97,7 @@ fn restore_command(survivor: &Survivor, system_id: SystemId) -> Option<String> {
     Some(format!("understudy restore --from {source} --system-id {system_id} --data-dir DIR"))
 }
 
-pub async fn run(output: Output, args: RecoverArgs) -> anyhow::Result<Exit> {
+pub async fn run(output: Output, args: RecoverArgs, expected: Option<SystemId>) -> anyhow::Result<Exit> {
     let dir = one_line(&args.data_dir.to_string_lossy());
     let path = args.data_dir.clone();
     anyhow::ensure!(
@@ -105,6 +106,7 @@ pub async fn run(output: Output, args: RecoverArgs) -> anyhow::Result<Exit> {
     );
     let key_file = args.key.archive_key_file.clone();
     let survivor = tokio::task::spawn_blocking(move || Survivor::open(&path, key_file)).await??;
+    expected::check(expected, survivor.identity().system_id, &dir, "--data-dir")?;
     let settings = survivor.settings();
     anyhow::ensure!(
         !settings.archive_encryption || settings.archive_url.is_empty() || args.key.archive_key_file.is_some(),

@@ -63,6 +63,9 @@ fn overview(access: &v1::ShowAccessResponse) -> String {
 pub async fn login(global: &Global) -> anyhow::Result<Exit> {
     let connection = Connection::of(global)?;
     let (user, password) = connection.login()?;
+    if global.expect_cluster.is_some() {
+        connect::client_with(global, connection.transport().password(user, password.as_str())).await?;
+    }
     let client = Client::connect_with(global.endpoints.clone(), global.options(), connection.transport()).await?;
     let answer = client.login(user, &password).await?;
     report(global.output, &format!("{}\n", answer.token), &answer)
@@ -86,6 +89,10 @@ pub async fn who_am_i(client: &Client, output: Output) -> anyhow::Result<Exit> {
 }
 
 pub async fn ping(global: &Global, settled: bool) -> anyhow::Result<Exit> {
+    if global.expect_cluster.is_some() {
+        // Only a user learns the id of the cluster.
+        connect::client(global).await?;
+    }
     let security = Connection::of(global)?.transport();
     let client = Client::connect_with(global.endpoints.clone(), global.options(), security).await?;
     let answers = if settled { client.ping_settled().await } else { client.ping().await };
