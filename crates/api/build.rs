@@ -22,6 +22,7 @@ const PUBLIC: &[&str] = &[
     "understudy/v1/subscription.proto",
     "understudy/v1/cluster.proto",
     "understudy/v1/members.proto",
+    "understudy/v1/sites.proto",
     "understudy/v1/backup.proto",
 ];
 /// The protocols between nodes.

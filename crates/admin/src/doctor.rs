@@ -53,6 +53,7 @@ pub async fn examine(
     if let Some(problem) = not_working(status) {
         let advice = match () {
             () if status.recovery.is_some() => Some("check the archive, and see the log of the server".to_owned()),
+            () if !status.fenced.is_empty() => Some("see docs/operate/sites.md".to_owned()),
             () if cluster::has_primary(status) => None,
             () => explanation.await,
         };

@@ -9,6 +9,7 @@
 //! | [`doctor`] | what is failing or could be safer |
 //! | `members`, `settings` | changes of the members and of the settings |
 //! | `switchover`, `schedule`, `promote` | changes of the primary |
+//! | `sites` | demotes the cluster, and lifts fences |
 //! | `markers` | restore points and switches of the WAL segment |
 //! | [`verify`] | compares the data of the members, and seeds one of them again |
 //! | `stop` | the order to stop this server |
@@ -33,6 +34,7 @@ mod permit;
 mod promote;
 mod schedule;
 mod settings;
+mod sites;
 pub mod status;
 mod stop;
 pub mod subscriptions;

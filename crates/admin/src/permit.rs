@@ -55,11 +55,10 @@ impl Door {
         self.applied.with(|applied| applied.state.members.contains_key(&me))
     }
 
-    /// A server can be stopped even if it does not know the users of its cluster, as while it waits to join.
-    pub fn admit_stop(&self, caller: &Caller) -> Result<Permit, RpcError> {
-        const OPERATION: &str = "a stop";
-        self.view.get().authorize_by_last_known(caller, OPERATION, Need::Admin)?;
-        self.permit(caller, OPERATION, Need::Admin)
+    /// For what must work on a node that does not know the users of its cluster, as while it waits to join, or was replaced.
+    pub fn admit_by_last_known(&self, caller: &Caller, operation: &'static str) -> Result<Permit, RpcError> {
+        self.view.get().authorize_by_last_known(caller, operation, Need::Admin)?;
+        self.permit(caller, operation, Need::Admin)
     }
 
     fn permit(&self, caller: &Caller, operation: &'static str, need: Need<'static>) -> Result<Permit, RpcError> {

@@ -2,6 +2,7 @@
 
 use understudy_api::error::RpcError;
 use understudy_api::{convert, v1};
+use understudy_backup::restore::recovery::{Promotion, Takeover};
 use understudy_member::directory::recovery::Promoted;
 use understudy_rules::access::{Caller, Need};
 use understudy_types::RevisionBump;
@@ -11,7 +12,7 @@ use crate::Admin;
 
 impl Admin {
     pub async fn promote(&self, caller: &Caller, request: v1::PromoteRequest) -> Result<v1::PromoteResponse, RpcError> {
-        let v1::PromoteRequest { allow_data_loss, bump_revision } = request;
+        let v1::PromoteRequest { allow_data_loss, bump_revision, replace, no_archive } = request;
         let bump = (bump_revision != 0).then(|| RevisionBump::try_from(bump_revision)).transpose();
         let bump = bump.map_err(|error| RpcError::invalid_argument(error.to_string()))?;
 
@@ -20,8 +21,12 @@ impl Admin {
         let known = async { views.wait_for(|view| view.recovery.is_none() || view.knows_users()).await.is_ok() };
         self.node.stop_serving.run_until_cancelled(known).await;
         let permit = self.door.admit(caller, "a promotion", Need::Admin)?;
-        let outcome = self.node.promoter.promote(allow_data_loss, bump).await;
-        let Promoted { cluster, problem } = permit.audited(format!("allow_data_loss {allow_data_loss}"), outcome)?;
+        let promotion = Promotion { accepts_loss: allow_data_loss, replaces: replace, no_archive, bump };
+        let outcome = self.node.promoter.promote(promotion).await;
+        let details = format!("allow_data_loss {allow_data_loss}, replace {replace}, no_archive {no_archive}");
+        let Promoted { takeover, problem } = permit.audited(details, outcome)?;
+
+        let Takeover { cluster, is_complete, warnings } = takeover;
         Ok(v1::PromoteResponse {
             system_id: cluster.system_id.to_string(),
             old_system_id: cluster.old_system_id.to_string(),
@@ -30,6 +35,8 @@ impl Admin {
             problem: problem.unwrap_or_default(),
             old_archive_command: without_credentials(&cluster.old_archive_command),
             bump_revision: RevisionBump::recorded_in(&cluster.reason).map_or(0, RevisionBump::get),
+            complete: is_complete,
+            warnings,
         })
     }
 }

@@ -14,6 +14,7 @@ mod waiting;
 use understudy_api::error::RpcError;
 use understudy_api::{convert, v1};
 use understudy_member::facts;
+use understudy_member::fate::ending::deciding_url;
 use understudy_member::node::NodeHandles;
 use understudy_member::view::{NodeSeen, NodeView};
 use understudy_rules::access::{Caller, Need};
@@ -224,7 +225,9 @@ fn member_status(view: &NodeView, id: NodeId, member: &Member, primary_end: Lsn)
 }
 
 /// All reasons that [`not_writable`] returns.
-pub const NOT_WRITABLE: [&str; 9] = [
+pub const NOT_WRITABLE: [&str; 11] = [
+    "demoted",
+    "replaced",
     "no_majority",
     "no_primary",
     "primary_unheard",
@@ -239,6 +242,9 @@ pub const NOT_WRITABLE: [&str; 9] = [
 /// Why the primary would not accept a write now, as far as this node knows: one of [`NOT_WRITABLE`], and a text for
 /// users. `None` if it would accept it.
 pub fn not_writable(view: &NodeView, confirmed_here: bool) -> Option<(&'static str, String)> {
+    if let Some(fence) = &view.fence {
+        return Some((fence.lasting().unwrap_or("no_primary"), fence.describe(view.cluster.system_id)));
+    }
     let found = obstacle(view, confirmed_here)?;
     // Without a majority, these are only consequences.
     let may_follow = matches!(found.0, "no_primary" | "primary_unheard" | "opening" | "unconfirmed");
@@ -330,6 +336,12 @@ fn status(view: &NodeView, configured_name: &NodeName, confirmed_here: bool) -> 
         cluster_version: cluster.version.get(),
         newest_version: ClusterVersion::NEWEST.get(),
         recovery: recovery_status(view),
+        fenced: fenced(view),
+        demotion: cluster.demotion.map(|demotion| v1::DemotionStatus {
+            number: demotion.number,
+            end: demotion.end.map(Into::into),
+            repository: deciding_url(&cluster.settings).unwrap_or_default().to_owned(),
+        }),
         scheduled: scheduled(cluster),
         verification: verify::status(cluster),
         reseed: cluster.reseed.as_ref().map_or_else(String::new, |order| order.describe(cluster)),
@@ -340,6 +352,12 @@ fn status(view: &NodeView, configured_name: &NodeName, confirmed_here: bool) -> 
         time: Some(convert::timestamp_from_millis(unix_ms())),
         flush_time: view.engine.as_ref().map(|engine| convert::duration_message(engine.wal().sync_time())),
     }
+}
+
+/// Empty unless the cluster is demoted or replaced.
+pub(crate) fn fenced(view: &NodeView) -> String {
+    let fence = view.fence.as_ref().filter(|_| view.is_fenced());
+    fence.map_or_else(String::new, |fence| fence.describe(view.cluster.system_id))
 }
 
 fn scheduled(cluster: &ClusterState) -> String {
@@ -359,6 +377,7 @@ pub fn recovery_status(view: &NodeView) -> Option<v1::RecoveryStatus> {
         position: applied.map(Into::into),
         last_commit_time: last_time_us.map(convert::timestamp_from_micros),
         problem: state.problem.clone().unwrap_or_default(),
+        last_seen_time: state.last_seen_ms.map(convert::timestamp_from_millis),
     })
 }
 

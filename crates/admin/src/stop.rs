@@ -23,7 +23,7 @@ use crate::switchover::missing_majority;
 
 impl Admin {
     pub async fn stop(&self, caller: &Caller, request: v1::StopRequest) -> Result<v1::StopResponse, RpcError> {
-        let permit = self.door.admit_stop(caller)?;
+        let permit = self.door.admit_by_last_known(caller, "a stop")?;
         let v1::StopRequest { restart, force, .. } = request;
         let mode = match request.mode() {
             v1::StopMode::Smart => StopMode::Smart,
@@ -41,7 +41,14 @@ impl Admin {
             order(&self.node, &permit, StopOrder { mode, restart }, force).await
         };
         permit.audited(format!("mode {mode:?}, restart {restart}, force {force}"), ordering.await)?;
-        Ok(v1::StopResponse { name: self.node.config.name.to_string() })
+
+        // In mode smart, the server first waits for this very answer.
+        let mut unarchived = self.node.unarchived_at_stop.subscribe();
+        if mode == StopMode::Fast && !restart && self.node.view.with(|view| view.archive.is_some()) {
+            self.node.stop.run_until_cancelled(async { drop(unarchived.wait_for(Option::is_some).await) }).await;
+        }
+        let unarchived_bytes = unarchived.get().unwrap_or_default();
+        Ok(v1::StopResponse { name: self.node.config.name.to_string(), unarchived_bytes })
     }
 
     /// Fails if the server could not start with its configuration file as it is now.

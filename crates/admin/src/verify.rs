@@ -28,6 +28,7 @@ use understudy_rules::members::verification::Verdict;
 use understudy_rules::state::ClusterState;
 use understudy_types::WatchExt;
 
+pub(crate) use self::run::wait_until_shown;
 use self::run::{Options, Run};
 use crate::permit::Door;
 

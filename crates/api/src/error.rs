@@ -27,6 +27,9 @@ pub const DOMAIN: &str = "understudy";
 /// The descriptors of the status details, for gRPC reflection. Without them, grpcurl cannot show the reason.
 pub const DETAILS_DESCRIPTOR_SET: &[u8] = tonic_types::pb::FILE_DESCRIPTOR_SET;
 
+/// The metadata of a refusal by a cluster that is `demoted` or `replaced`.
+pub const FENCED: &str = "fenced";
+
 /// The maximum length of a key in an error, in characters: status details must fit into HTTP/2 headers.
 const KEY_CHARS_MAX: usize = 256;
 /// Ends the message of [`Reason::CommitOutcomeUnknown`]. The client removes it, because it adds advice of its own.

@@ -23,6 +23,7 @@ use std::sync::Arc;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use understudy_rules::access::Access;
+use understudy_rules::fate::{Predecessor, Standing};
 use understudy_rules::settings::Settings;
 use understudy_rules::state::{HistoryEntry, timeline_history};
 use understudy_store::{RocksConfig, RocksStore, StoreError};
@@ -32,6 +33,7 @@ use understudy_wal::segment::parse_segment_file_name;
 use understudy_wal::{WalConfig, WalError, placement, seeded, small_file};
 
 use crate::private;
+use crate::repository::fate::{self, READ_INTERVAL};
 
 const READY: &str = "restored";
 const BEGUN: &str = "restored.new";
@@ -62,6 +64,9 @@ pub struct NewCluster {
     /// The newest users of the old cluster, without its key for tokens.
     #[serde(default, skip_serializing_if = "Access::is_unused")]
     pub access: Access,
+    /// `None` if the old cluster is not concerned, as after an ordinary restore.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub predecessor: Option<Predecessor>,
 }
 
 impl NewCluster {
@@ -71,6 +76,36 @@ impl NewCluster {
             bump.record_in(&mut self.reason);
         }
         self
+    }
+
+    /// `original` is the `archive_url` of the old cluster, and `source` the repository from which the data comes.
+    pub fn succeeding(self, standing: Option<Standing>, original: &str, source: &str) -> Self {
+        let mut repositories = if original.is_empty() { vec![] } else { vec![original.to_owned(), source.to_owned()] };
+        repositories.dedup();
+
+        let is_encrypted = self.settings.archive_encryption;
+        let predecessor = Predecessor { system_id: self.old_system_id, standing, repositories, is_encrypted };
+        Self { predecessor: Some(predecessor), ..self }
+    }
+
+    /// Tells the old cluster of this one, and returns a warning that says whether that stops it.
+    pub async fn announce(&self, key_file: Option<&Path>) -> Option<String> {
+        let predecessor = self.predecessor.as_ref()?;
+        let standing = predecessor.standing?;
+        let old = self.old_system_id;
+        let may_run = format!("the old cluster {old} may still run and accept writes, so make sure that it is stopped");
+
+        Some(match fate::announce(predecessor, self.system_id, key_file).await {
+            Ok(()) if predecessor.repositories.is_empty() => {
+                format!("{may_run}; without archive_url, it cannot be told")
+            }
+            Ok(()) if standing.fences() => format!(
+                "if the old cluster {old} still runs, it accepts writes until it reads its repository, which it tries every \
+                 {READ_INTERVAL:?} (from version 0.3.0 on)"
+            ),
+            Ok(()) => format!("{may_run}; its doctor names the new cluster"),
+            Err(error) => format!("{may_run}; the new cluster keeps trying to tell it: {error}"),
+        })
     }
 }
 
@@ -172,7 +207,7 @@ pub fn complete(data_dir: &Path) -> Result<(), NewClusterError> {
 
 /// Removes what a node was and has promised as a member of the old cluster.
 fn forget_member(data_dir: &Path) -> Result<(), NewClusterError> {
-    for name in ["identity", "promises", "raft", "damage-found", "peers"] {
+    for name in ["identity", "promises", "raft", "damage-found", "peers", "successors"] {
         let path = data_dir.join(name);
         let removed = if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };
         match removed {

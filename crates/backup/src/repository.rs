@@ -11,6 +11,7 @@
 //!   received/                                   the newest part of a copy of the WAL, see [`crate::wal_copy`]
 //!   conflict.json                               a server with another history was here, see [`crate::own_history`]
 //!   checks/                                     what is known to be damaged or in doubt, see [`checks`]
+//!   fate/                                       whether the cluster runs, has ended or was replaced, see [`fate`]
 //!   holds/, expiring/                           coordinate backups and expiries, see [`holds`]
 //! ```
 //!
@@ -26,6 +27,7 @@ mod compression;
 mod error;
 #[cfg(test)]
 pub(crate) mod fakes;
+pub mod fate;
 mod history;
 pub mod holds;
 pub mod lineage;

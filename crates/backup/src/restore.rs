@@ -29,6 +29,7 @@ mod replay;
 mod scan;
 mod search;
 mod segment;
+pub mod source;
 pub mod survey;
 mod target;
 pub mod users;
@@ -42,6 +43,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use understudy_engine::{Engine, EngineConfig, RetentionSettings, SystemClock};
 use understudy_rules::access::Change;
+use understudy_rules::fate::Standing;
 use understudy_store::{RocksConfig, RocksStore};
 use understudy_types::{Lsn, NodeName, Position, RevisionBump, SegmentSize, SystemId, TimelineId, run_blocking};
 use understudy_wal::files::RealFiles;
@@ -61,6 +63,7 @@ pub use self::replay::catch_up;
 use self::replay::replay;
 pub use self::scan::archived_after;
 pub use self::segment::ArchivedSegment;
+use self::source::Source;
 pub use self::target::{Target, time_text};
 use crate::new_cluster::{self, NewCluster};
 use crate::repository::{Encryption, Repository, RepositoryError};
@@ -115,6 +118,9 @@ pub struct Request {
     /// The new cluster does not archive and makes no backups.
     #[serde(default)]
     pub no_archive: bool,
+    /// The new cluster fences the old one.
+    #[serde(skip)]
+    pub replaces: bool,
     /// `None` if the revisions of the new cluster come from the clock.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bump_revision: Option<RevisionBump>,
@@ -135,17 +141,25 @@ impl Request {
             key_file: None,
             unfinished_dir: None,
             no_archive: false,
+            replaces: false,
             bump_revision: None,
         }
     }
 
     /// What the journal keeps.
     fn stored(&self) -> Self {
-        Self { restore_command: None, absent_codes: Vec::new(), key_file: None, unfinished_dir: None, ..self.clone() }
+        Self {
+            restore_command: None,
+            absent_codes: Vec::new(),
+            key_file: None,
+            unfinished_dir: None,
+            replaces: false,
+            ..self.clone()
+        }
     }
 
     /// Without `system_id`, the repository must contain only one cluster.
-    async fn repository(&self, system_id: Option<SystemId>) -> Result<Repository, RepositoryError> {
+    pub async fn repository(&self, system_id: Option<SystemId>) -> Result<Repository, RepositoryError> {
         let repository =
             Repository::of_cluster(&self.url, system_id, Encryption::with_key_file(self.key_file.as_deref())).await?;
         Ok(repository.with_unfinished_dir(self.unfinished_dir.as_deref()))
@@ -201,6 +215,9 @@ impl Start {
         let no_archive = request.no_archive || begun.as_ref().is_some_and(|(_, journal)| journal.request.no_archive);
         let bump_revision = request.bump_revision.or_else(|| begun.as_ref()?.1.request.bump_revision);
         let request = Request { no_archive, bump_revision, ..request.clone() };
+        if no_archive && request.replaces {
+            return Err(RestoreError::CopyReplaces);
+        }
         let found = begun.as_ref().map(|(path, journal)| (*path, journal.data.old_system_id));
         let repository = request.repository(request.system_id.or(found.map(|(_, id)| id))).await?;
         if let Some((path, found)) = found.filter(|(_, id)| *id != repository.system_id()) {
@@ -293,15 +310,22 @@ pub async fn restore(
     let known = known.chain(paused.as_ref().map(|paused| paused.access.clone()));
     restored.access = known.max_by_key(|access| (access.revision, !users::is_locked(access))).unwrap_or_default();
     plan.warnings.extend(users::warnings(&plan.repository, &restored.access).await?);
+    let source = Source::read(&plan.repository).await.unwrap_or_default();
+    plan.warnings.extend(source.later_commits(plan.repository.url()));
     journal.data = restored.clone();
     restored.access = journal.access();
     match then {
         Then::Pause => write_journal(data_dir, &Journal { stage: Stage::Paused, ..journal })?,
         Then::Promote => {
             progress.send_replace(Progress { phase: Phase::Finishing, ..Progress::default() });
+            if request.replaces {
+                let original = source.original(&restored.settings);
+                restored = restored.succeeding(Some(Standing::Replaces), &original, plan.repository.url());
+            }
             let (dir, created) = (data_dir.to_owned(), restored.clone());
             run_blocking(move || new_cluster::create(&dir, &created)).await?;
             remove_journal(data_dir)?;
+            plan.warnings.extend(restored.announce(request.key_file.as_deref()).await);
         }
     }
     Ok(Restored { leftovers: Some(leftovers), ..Restored::new(restored, plan, paused.is_some(), &absent) })
@@ -318,6 +342,8 @@ pub async fn dry_run(request: &Request, data_dir: Option<&Path>) -> Result<Resto
         find_whole(&mut plan, &start.request).await?;
     }
     plan.warnings.extend(users::warnings(&plan.repository, &plan.access).await?);
+    let source = Source::read(&plan.repository).await.unwrap_or_default();
+    plan.warnings.extend(source.later_commits(plan.repository.url()));
     let Plan { archive, backup, limit, .. } = &plan;
     let last = archive.last_record(backup, archive.locate(backup.at.lsn).await?, limit.lsn).await?;
     let timeline = archive.history.timeline_at(Lsn::new(last.lsn.get().saturating_sub(1))).unwrap_or_default();

@@ -2,6 +2,7 @@
 
 pub mod base;
 pub mod carried;
+pub mod demote;
 pub mod promote;
 pub mod recover;
 pub mod restore;

@@ -8,11 +8,12 @@ use std::path::PathBuf;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::Shell;
-use understudy_types::RestorePointName;
+use understudy_types::{RestorePointName, SystemId};
 
 use crate::args::{Global, accept_spellings};
-use crate::backup::RevisionArgs;
 use crate::backup::base::args::BackupCommand;
+use crate::backup::demote::DemoteArgs;
+use crate::backup::promote::PromoteArgs;
 use crate::backup::recover::RecoverArgs;
 use crate::backup::restore::args::RestoreArgs;
 use crate::backup::wal::args::WalCommand;
@@ -141,12 +142,13 @@ pub enum Command {
     /// Restore a cluster from its backups and archived WAL, up to any moment
     Restore(RestoreArgs),
     /// Make a cluster of a server that follows an archive (server --standby-of) or shows a paused restore
-    Promote {
-        /// Go on although the archive cannot be replayed to its end; the new cluster lacks the later commits
-        #[arg(long)]
-        allow_data_loss: bool,
-        #[command(flatten)]
-        revisions: RevisionArgs,
+    Promote(PromoteArgs),
+    /// Make the whole cluster refuse writes and archive the rest, so that the promotion of its standby loses nothing
+    Demote(DemoteArgs),
+    /// Let this cluster go on although another one was made from its data: lifts the fence, or ends the report of a drill
+    Unfence {
+        /// The system id of the other cluster, which status and doctor name
+        successor: SystemId,
     },
     /// Show, change or check settings
     Config(ConfigArgs),

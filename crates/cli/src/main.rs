@@ -28,7 +28,7 @@ use understudy_telemetry::{handle, log};
 
 use crate::args::ReadArgs;
 use crate::backup::wal::args::WalCommand;
-use crate::backup::{promote, recover, restore, restore_point, wal};
+use crate::backup::{demote, promote, recover, restore, restore_point, wal};
 use crate::cluster::{config, doctor, events, failover, history, members, restart, status, switchover, verify};
 use crate::command_line::{Cli, Command};
 use crate::data::import::ImportCommand;
@@ -104,9 +104,9 @@ async fn run(cli: Cli, timeout: &Timeout) -> anyhow::Result<Exit> {
         Command::Status(args) => status::run(&connect().await?, output, deadline, args).await,
         Command::Backup(command) => backup::base::run(command, output, connect).await,
         Command::Restore(args) => restore::run(output, args).await,
-        Command::Promote { allow_data_loss, revisions } => {
-            promote::run(&connect().await?, output, deadline, allow_data_loss, revisions.bump_revision).await
-        }
+        Command::Promote(args) => promote::run(&connect().await?, output, deadline, args).await,
+        Command::Demote(args) => demote::run(&connect().await?, output, args).await,
+        Command::Unfence { successor } => demote::unfence(&connect().await?, output, successor).await,
         Command::Config(args) => config::run(args.command, output, connect).await,
         Command::History => history::run(&connect().await?, output).await,
         Command::Members(command) => members::run(&connect().await?, output, command).await,

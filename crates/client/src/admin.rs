@@ -7,6 +7,7 @@ mod diagnostics;
 pub(crate) mod preferred;
 pub(crate) mod restart;
 mod revisions;
+mod sites;
 mod subscriptions;
 pub(crate) mod undo;
 mod usage;

@@ -6,6 +6,7 @@ use std::time::Duration;
 use understudy_api::error::RpcError;
 use understudy_engine::Engine;
 use understudy_member::mesh::freshness::boot_ms;
+use understudy_rules::fate::Fence;
 use understudy_rules::reads::reading::is_consistent;
 use understudy_types::WatchExt;
 
@@ -39,6 +40,10 @@ impl Condition {
             return refuse(&format!("its data, up to {visible}, is not on the history of the cluster"));
         }
         let view = self.parts.view.get();
+        // The stream would stay silent while the keys change in the other cluster.
+        if matches!(view.fence, Some(Fence::Replaced(_))) {
+            return view.check_fence(self.operation);
+        }
         if !self.parts.hot_standby && view.primary_of.is_none() {
             return refuse("it has become a warm standby (hot_standby = false)");
         }

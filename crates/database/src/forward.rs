@@ -225,6 +225,7 @@ impl Database {
             let began = Instant::now();
             match &route {
                 Route::Off => break Some(refusal()),
+                Route::None if self.view().is_fenced() => break self.view().check_fence(OPERATION).err(),
                 Route::None => {}
                 Route::Here(timeline) => record(attempt(Target::Here, open).await, *timeline, parts),
                 Route::Primary(primary) => {

@@ -179,6 +179,10 @@ impl Reads {
         found.ok_or_else(|| self.refuse(operation))
     }
 
+    fn check_fence(&self, operation: &str) -> Result<(), RpcError> {
+        self.parts.view.with(|view| view.check_fence(operation))
+    }
+
     /// The error for an operation that needs the primary, which this node is not.
     pub fn refuse(&self, operation: &str) -> RpcError {
         self.parts.view.get().refusal(operation)
@@ -242,6 +246,9 @@ impl Reads {
 
         let _stage = stage(Stage::Position);
         let linearizable = matches!(consistency, Consistency::Linearizable { .. });
+        if linearizable || consistency.max_staleness_ms().is_some() {
+            self.check_fence(operation)?;
+        }
         let mut asks_primary = false;
         if linearizable {
             if let Err(refusal) = self.primary(operation) {
@@ -283,6 +290,7 @@ impl Reads {
         // Read this before the confirmation begins. It includes everything that was acknowledged before the read
         // arrived.
         let position = engine.visible().get();
+        self.check_fence(operation)?;
         self.confirm(operation, timeline, deadline).await?;
         Ok((engine, position))
     }

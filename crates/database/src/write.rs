@@ -143,6 +143,7 @@ impl Database {
         let mut list = ListAdmission { caller, view: &view, primary, grouping, granted: None };
         if grouping == Grouping::Batch {
             list.granted = self.guard.admit_batch(&view, caller, requests)?;
+            view.check_fence(COMMIT)?;
             primary.ok_or_else(|| view.refusal(COMMIT))?;
         }
 
@@ -181,6 +182,7 @@ impl Database {
             two_phase::check_preparable(txn)?;
         }
 
+        view.check_fence(operation_of(action))?;
         let (engine, timeline) = primary.ok_or_else(|| view.refusal(operation_of(action)))?;
         if !matches!(action, Action::Commit(_)) {
             self.check_version(operation_of(action), Feature::Transactions)?;

@@ -199,6 +199,14 @@ impl Engine {
         self.shared().users_allowed.store(true, Ordering::Relaxed);
     }
 
+    /// A fenced primary refuses all writes as if it were none, and lets nothing expire. It still writes markers, and no commit
+    /// follows a marker that was queued after this call (INV-REPLACED).
+    pub fn set_fenced(&self, is_fenced: bool) {
+        if self.shared().fenced.swap(is_fenced, Ordering::SeqCst) != is_fenced {
+            self.shared().locks_released.send_replace(());
+        }
+    }
+
     /// Changes when a request that has met a lock may get another answer: a prepared transaction was finished, or the
     /// role has changed.
     pub fn locks_released(&self) -> watch::Receiver<()> {

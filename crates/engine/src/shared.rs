@@ -87,6 +87,8 @@ pub(crate) struct Shared {
     pub metadata_allowed: AtomicBool,
     /// See [`crate::Engine::allow_users`].
     pub users_allowed: AtomicBool,
+    /// See [`crate::Engine::set_fenced`].
+    pub fenced: AtomicBool,
     pub stats: Mutex<TxnStats>,
     /// See [`crate::Engine::locks_released`].
     pub locks_released: watch::Sender<()>,
@@ -141,6 +143,7 @@ impl Shared {
             stopping: watch::Sender::new(false),
             metadata_allowed: AtomicBool::new(false),
             users_allowed: AtomicBool::new(false),
+            fenced: AtomicBool::new(false),
             stats: Mutex::default(),
             locks_released: watch::Sender::new(()),
             observer: OnceLock::new(),
@@ -157,6 +160,10 @@ impl Shared {
 
     pub(crate) fn observer(&self) -> Option<&dyn Observer> {
         self.observer.get().map(|observer| &**observer)
+    }
+
+    pub(crate) fn is_fenced(&self) -> bool {
+        self.fenced.load(Ordering::SeqCst)
     }
 
     pub(crate) fn allows_users(&self) -> bool {

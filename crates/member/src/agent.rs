@@ -44,6 +44,7 @@ use understudy_engine::Engine;
 use understudy_raft::Leadership;
 use understudy_rules::failover::plan::is_fit_to_lead;
 use understudy_rules::failover::reconcile::reconcile;
+use understudy_rules::fate::Fence;
 use understudy_rules::health::assess::Assessment;
 use understudy_rules::health::observation::FetchOrder;
 use understudy_rules::health::silence::{CHECK_MS, SilenceWatch, is_idle};
@@ -100,6 +101,8 @@ struct Orders {
     fetch: Option<FetchOrder>,
     /// Set when another node reports that this node is no longer a member: the reason.
     removed: Option<String>,
+    /// As of the last step.
+    fence: Option<Fence>,
 }
 
 pub struct Agent {
@@ -146,7 +149,7 @@ impl Agent {
             tasks: Tasks::new(),
             cluster: Arc::new(node.control.state().get().state.clone()),
             leader: leadership.is_leader.then(Leader::new),
-            orders: Orders { leadership, phase_since: Instant::now(), fetch: None, removed: None },
+            orders: Orders { leadership, phase_since: Instant::now(), fetch: None, removed: None, fence: None },
             table: Table::new(),
             progress: Progress::default(),
             silence: SilenceWatch::default(),
@@ -233,6 +236,9 @@ impl Agent {
     }
 
     async fn step(&mut self) {
+        // In this order, because the first read of the repository ends its fence after it has found a successor.
+        let own_fence = self.node.mesh.fate.own_fence.get();
+        self.orders.fence = Fence::of(&self.cluster, &self.node.mesh.fate.successors()).or(own_fence);
         if !self.storage.takes_part() {
             // Without data a node plans no elections. A new cluster has nothing to plan yet.
             self.node.control.set_fit_to_lead(self.node.is_new && !self.publisher.has_published());
@@ -247,6 +253,8 @@ impl Agent {
         self.progress.check(engine, self.orders.leadership.last_applied, &self.health, self.table.now_ms());
         if let Some(engine) = engine {
             engine.set_space(self.node.space.get());
+            // Before this step opens a timeline.
+            engine.set_fenced(self.orders.fence.is_some());
             // Before this step lets the engine receive WAL.
             engine.set_apply_delay(self.apply_delay());
             if let Some(shown) = self.storage.shown() {

@@ -43,8 +43,10 @@ use tokio::time::Instant;
 use understudy_rules::health::observation::{FetchOrder, NodeReport};
 use understudy_rules::health::silence::BEAT_MS;
 use understudy_rules::reads::read_lease::Grants;
+use understudy_rules::state::ClusterState;
 use understudy_types::{Incarnation, NodeId, SystemId, TimelineId};
 
+use crate::fate::KnownFate;
 use crate::machine::Machine;
 use crate::mesh::admission::Gate;
 use crate::mesh::freshness::{Confirmed, Heard, boot_ms};
@@ -58,6 +60,8 @@ pub use service::{Identify, MeshService};
 pub const BEAT_INTERVAL: Duration = Duration::from_millis(BEAT_MS);
 /// Part of the answer to a node that is not a member any more. Released servers look for this text, so it must not change.
 pub const REMOVED: &str = "was removed from the cluster, or replaced";
+/// The header of that answer which names the cluster of the answering node, if it was recovered from that of the sender.
+const SUCCESSOR_HEADER: &str = "understudy-successor";
 /// Mesh events that wait for the agent.
 pub const EVENTS_MAX: usize = 1024;
 
@@ -149,6 +153,23 @@ pub struct Me {
     pub incarnation: Incarnation,
 }
 
+/// The nodes that were removed or replaced, also by `recover`.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Removed {
+    nodes: BTreeSet<NodeId>,
+    /// The cluster that says so.
+    cluster: SystemId,
+    /// That cluster was made with `--no-archive`, so the members of its original go on.
+    is_copy: bool,
+}
+
+impl Removed {
+    pub(crate) fn of(state: &ClusterState) -> Self {
+        let is_copy = state.predecessor.as_ref().is_some_and(|predecessor| predecessor.standing.is_none());
+        Self { nodes: state.former_members.keys().copied().collect(), cluster: state.system_id, is_copy }
+    }
+}
+
 /// What the streams share with each other, the agent and the confirmer.
 #[derive(Clone)]
 pub struct MeshHandles {
@@ -157,8 +178,9 @@ pub struct MeshHandles {
     pub gate: Arc<Gate>,
     pub outgoing: watch::Receiver<Outgoing>,
     pub voter_state: watch::Sender<VoterState>,
-    /// Removed and replaced nodes. Written by the agent.
-    pub removed: watch::Sender<BTreeSet<NodeId>>,
+    /// Written by the agent.
+    pub removed: watch::Sender<Removed>,
+    pub fate: Arc<KnownFate>,
     /// Received by the agent.
     pub events: mpsc::Sender<MeshEvent>,
     /// Received by the confirmer.

@@ -41,6 +41,7 @@ use crate::directory::seed_wait::SeedWait;
 use crate::directory::{reseed, users, vanish};
 pub use crate::error::NodeError;
 use crate::exposure::Exposure;
+use crate::fate::KnownFate;
 use crate::mesh::admission::{self, Gate, Sources, Verdict};
 use crate::mesh::bootstrap::InitialCluster;
 use crate::mesh::confirmer::Confirmer;
@@ -180,6 +181,10 @@ impl Node {
         let seed_wait = SeedWait::open(Arc::clone(&machine.files), data_dir.path()).await;
         let path = data_dir.path().to_owned();
         let reseeded = run_blocking(move || reseed::last_done(&path)).await?;
+        let files = Arc::clone(&machine.files);
+        let path = data_dir.path().to_owned();
+        let fate = run_blocking(move || KnownFate::open(&*files, &path, known_system_id)).await;
+        let fate = fate.map_err(|error| NodeError::Failed(format!("cannot read the file successors: {error}")))?;
         let promised = promises.get();
         let voter_state = watch::Sender::new(VoterState {
             system_id: known_system_id,
@@ -207,6 +212,7 @@ impl Node {
             heard: Arc::default(),
             answered: Arc::default(),
             strangers: Default::default(),
+            fate: Arc::new(fate),
             address: config.address.as_str().into(),
             observer: Some(Arc::clone(&observer)),
         };
@@ -250,6 +256,7 @@ impl Node {
             observer,
             promoter,
             stop_order: watch::Sender::new(None),
+            unarchived_at_stop: watch::Sender::new(None),
             checking_stop: RwLock::new(()),
             switching_over: Mutex::new(()),
             failure: watch::Sender::new(None),

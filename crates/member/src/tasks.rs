@@ -23,10 +23,16 @@ pub enum Task {
     Identity,
     /// Checks that the key file opens the encrypted repository.
     ArchiveKey,
+    /// Reports a cluster that was promoted from the data of this one, without replacing it.
+    Successor,
+    /// The primary of a demoted cluster archives the rest, and records the end.
+    Demotion,
+    /// On a standby of an archive: whether the commits of the followed cluster arrive.
+    Source,
 }
 
 impl Task {
-    pub const ALL: [Self; 8] = [
+    pub const ALL: [Self; 11] = [
         Self::Backup,
         Self::Repository,
         Self::Hook,
@@ -35,6 +41,9 @@ impl Task {
         Self::ArchiveCleanup,
         Self::Identity,
         Self::ArchiveKey,
+        Self::Successor,
+        Self::Demotion,
+        Self::Source,
     ];
 
     pub const fn as_str(self) -> &'static str {
@@ -47,6 +56,9 @@ impl Task {
             Self::ArchiveCleanup => "archive_cleanup",
             Self::Identity => "identity",
             Self::ArchiveKey => "archive_key",
+            Self::Successor => "successor",
+            Self::Demotion => "demotion",
+            Self::Source => "source",
         }
     }
 }
@@ -64,6 +76,13 @@ impl TaskProblems {
                 problems.insert(task, problem);
             }
         });
+    }
+
+    pub fn update(&self, task: Task, problem: Option<String>) {
+        match problem {
+            Some(problem) => self.set(task, problem),
+            None => self.clear(task),
+        }
     }
 
     pub fn clear(&self, task: Task) {

@@ -7,17 +7,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
-use understudy_api::error::{Reason, RpcError};
+use understudy_api::error::{FENCED, Reason, RpcError};
 use understudy_backup::archive::{ArchivePlace, ArchiveStatus};
 use understudy_backup::repository::{Repository, RepositoryError};
 use understudy_engine::Engine;
 use understudy_raft::Leadership;
 use understudy_rules::access::{self, Caller, Credentials, Denied, Name, Need, User};
+use understudy_rules::fate::Fence;
 use understudy_rules::health::assess::Assessment;
 use understudy_rules::health::observation::NodeReport;
 use understudy_rules::health::settled;
 use understudy_rules::state::ClusterState;
-use understudy_types::{DurabilityLevel, NodeId, NodeName, Position, TimelineId, WatchReceiverExt};
+use understudy_types::{DurabilityLevel, Lsn, NodeId, NodeName, Position, TimelineId, WatchExt, WatchReceiverExt};
 
 use crate::audit;
 
@@ -52,6 +53,8 @@ pub struct NodeView {
     pub has_lost_users: bool,
     /// What this node showed before its restart, as long as it shows less.
     pub shown_before: Option<Position>,
+    /// The engine is fenced before this is set.
+    pub fence: Option<Fence>,
 }
 
 /// A node that shows restored data; see [`crate::directory::recovery`].
@@ -65,6 +68,8 @@ pub struct RecoveryState {
     pub has_restore_command: bool,
     /// Why the archive cannot be read or replayed now.
     pub problem: Option<String>,
+    /// The Unix time of the followed cluster's last sign of life.
+    pub last_seen_ms: Option<i64>,
 }
 
 impl fmt::Display for RecoveryState {
@@ -144,6 +149,7 @@ impl NodeView {
             recovery: None,
             has_lost_users: false,
             shown_before: None,
+            fence: None,
         }
     }
 
@@ -163,8 +169,8 @@ impl NodeView {
         self.authorize_by_last_known(caller, operation, need)
     }
 
-    /// Goes by the users that this node has, even if the cluster may have others. Only for stopping the process, which must be
-    /// possible for a node that waits to join.
+    /// Goes by the users that this node has, even if the cluster may have others. Only for stopping the process and for lifting
+    /// a fence, which must be possible on a node that is no member.
     pub fn authorize_by_last_known(
         &self,
         caller: &Caller,
@@ -293,10 +299,41 @@ impl NodeView {
         self.cluster.access.default_durability(caller).unwrap_or(self.cluster.settings.default_durability)
     }
 
+    /// Every write, and every read that promises recent data, makes this check (INV-REPLACED).
+    pub fn check_fence(&self, operation: &str) -> Result<(), RpcError> {
+        let Some(fence) = &self.fence else { return Ok(()) };
+        let why = fence.describe(self.cluster.system_id);
+        Err(match fence.lasting() {
+            Some(word) => RpcError::new(Reason::NoPrimary, format!("{operation} is refused: {why}")).with(FENCED, word),
+            None => RpcError::not_ready(operation, &why),
+        })
+    }
+
+    /// Whether the cluster is demoted or replaced.
+    pub fn is_fenced(&self) -> bool {
+        self.fence.as_ref().and_then(Fence::lasting).is_some()
+    }
+
+    /// The end of the archive, as far as this node knows.
+    pub fn archived(&self) -> Option<Lsn> {
+        Some(self.archive.as_ref()?.1.progress?.reached.lsn)
+    }
+
+    /// An archive that reaches this position has all commits that are safe on this node.
+    pub fn to_archive(&self) -> Option<Lsn> {
+        let engine = self.engine.as_ref()?;
+        let has_all = self.archived().filter(|reached| engine.is_only_housekeeping_from(*reached));
+        Some(has_all.unwrap_or_else(|| engine.safe().get()))
+    }
+
     /// The error for `operation`, which needs the primary, while this node is not the primary.
     pub fn refusal(&self, operation: &str) -> RpcError {
         if let Some(recovery) = &self.recovery {
             return RpcError::new(Reason::NoPrimary, format!("{operation} needs the primary of a cluster: {recovery}"));
+        }
+        if let Some(fenced) = self.check_fence(operation).err().filter(|_| !self.is_member || self.primary_of.is_some())
+        {
+            return fenced;
         }
         // A node that does not take part in the cluster may know a primary of the past.
         match self.primary().filter(|_| self.waiting_for.is_none()) {

@@ -8,6 +8,7 @@
 //! | [`state`] | how a committed Raft command changes the cluster state, and what the log of decisions says |
 //! | [`health`] | which nodes run, and what is wrong with them |
 //! | [`failover`] | when an election begins, which node wins it, and how each node reaches its role |
+//! | [`fate`] | whether the cluster may still accept writes, after a demotion or beside its successor |
 //! | [`members`] | which members vote, which process counts as a member, and where a standby gets its data |
 //! | [`sync`] | which commits may be acknowledged, and how the sync-standby list changes |
 //! | [`reads`] | whether a node may answer a read |
@@ -18,6 +19,7 @@
 
 pub mod access;
 pub mod failover;
+pub mod fate;
 pub mod health;
 pub mod members;
 pub mod reads;

@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::access::{self, Access};
+use crate::fate::{Demotion, Predecessor};
 use crate::members::reseed::Reseed;
 use crate::members::sources::BackupDoubts;
 use crate::members::verification::Verification;
@@ -79,6 +80,10 @@ pub struct ClusterState {
     pub reseed: Option<Reseed>,
     #[serde(default, skip_serializing_if = "BackupDoubts::is_empty")]
     pub backup_doubts: BackupDoubts,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub demotion: Option<Demotion>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub predecessor: Option<Predecessor>,
     /// The last decisions, oldest first. Only displayed.
     #[serde(default)]
     pub events: VecDeque<Event>,

@@ -229,6 +229,8 @@ fn client_services(
     let admin = Admin::new(Arc::clone(node), database, workers, Arc::new(RunningConfig(config)));
     let cluster = cluster::ClusterService { admin, backups: backup.0.clone(), view: node.view.subscribe() };
     let cluster = Arc::new(cluster);
+    let sites =
+        v1::sites_server::SitesServer::from_arc(Arc::clone(&cluster)).max_decoding_message_size(SMALL_BYTES_MAX);
     let members = v1::members_server::MembersServer::from_arc(Arc::clone(&cluster))
         .max_decoding_message_size(OPERATOR_REQUEST_BYTES_MAX);
     let cluster =
@@ -243,6 +245,7 @@ fn client_services(
     applications
         .add_service(open_calls::OpenCalls::new(open, others))
         .add_service(Budgeted::new(verify::for_clients(node), &operators, OPERATOR_REQUEST_BYTES_MAX))
+        .add_service(Budgeted::new(sites, &operators, SMALL_BYTES_MAX))
         .add_service(Budgeted::new(members, &operators, OPERATOR_REQUEST_BYTES_MAX))
         .add_service(Budgeted::new(cluster, &operators, OPERATOR_REQUEST_BYTES_MAX))
         .add_service(Budgeted::new(backup, &operators, BACKUP_REQUEST_BYTES_MAX))

@@ -20,6 +20,9 @@ const HOOK_FORBIDDEN: &str = "on_role_change is not run, because allow_shell_com
 fn role(view: &NodeView) -> Option<&'static str> {
     view.cluster.members.get(&view.me).filter(|member| !member.witness)?;
     match view.open_primary()? {
+        // A hook that moves an address must not take it from the cluster that has taken over.
+        _ if view.is_fenced() => Some("standby"),
+        _ if view.fence.is_some() => None,
         id if id == view.me => Some("primary"),
         _ => Some("standby"),
     }

@@ -1,4 +1,4 @@
-//! Runs a worker for each subscription, and the sweeper, while this node is the primary.
+//! Runs a worker for each subscription, and the sweeper, while this node is the primary and is not fenced.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -19,7 +19,10 @@ pub async fn run(subscriber: Arc<Subscriber>) {
     loop {
         let primary = {
             let view = views.get_and_update();
-            view.engine.clone().zip(view.primary_of).filter(|(engine, _)| !engine.shutdown_requested().get())
+            view.engine
+                .clone()
+                .zip(view.primary_of)
+                .filter(|(engine, _)| !engine.shutdown_requested().get() && view.fence.is_none())
         };
         let Some((engine, timeline)) = primary else {
             tokio::select! {
@@ -32,7 +35,7 @@ pub async fn run(subscriber: Arc<Subscriber>) {
             biased;
             () = stop.cancelled() => {}
             _ = shutdown.wait_for(|is_requested| *is_requested) => {}
-            _ = views.wait_for(|view| view.primary_of != Some(timeline)) => {}
+            _ = views.wait_for(|view| view.primary_of != Some(timeline) || view.fence.is_some()) => {}
             never = supervise(&subscriber, &engine) => match never {},
             never = sweeper::run(&subscriber, &engine) => match never {},
         }

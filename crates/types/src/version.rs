@@ -89,6 +89,8 @@ pub enum Feature {
     Encryption,
     /// The setting for the checks of the repository, and the record of the backups that a verification has put in doubt.
     BackupChecks,
+    /// Demotions, and the notes in the repository that tell the fate of a cluster.
+    Fate,
 }
 
 /// Some member may not be able to read a new format yet.
@@ -166,7 +168,8 @@ impl Feature {
             | Self::SlowDiskFailover
             | Self::OtherClouds
             | Self::Encryption
-            | Self::BackupChecks => ClusterVersion(10),
+            | Self::BackupChecks
+            | Self::Fate => ClusterVersion(10),
         }
     }
 }
@@ -213,6 +216,7 @@ impl fmt::Display for Feature {
             Self::OtherClouds => "a repository in Azure or Google Cloud Storage",
             Self::Encryption => "archive_encryption",
             Self::BackupChecks => "backup_check_size",
+            Self::Fate => "a demotion",
             Self::InitialAdmin => "initial_admin",
             Self::ColonsInNames => "a name with a colon",
             Self::EtcdSettings => "a setting or alarm of the etcd port",

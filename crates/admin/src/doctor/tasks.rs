@@ -32,6 +32,11 @@ pub(super) fn of(node: &v1::StatusResponse, preferred: &v1::StatusResponse) -> V
                     .to_owned()
             }
             "archive_key" => format!("correct this, or {name} cannot archive as the primary; see docs/operate/encryption.md"),
+            // Every member reports the same.
+            "successor" if *name != preferred.answered_by && preferred.task_problems.iter().any(|it| it.task == *task) => continue,
+            "successor" => "find out which cluster the clients use, and stop the other; see docs/operate/sites.md".to_owned(),
+            "source" => "run understudy doctor on the followed cluster; see docs/operate/sites.md".to_owned(),
+            "demotion" => format!("correct this; {name} keeps trying"),
             "backup" => format!("check the disk of {name} and the place to which the backup goes"),
             _ => "correct this; the primary checks the repository every minute".to_owned(),
         };

@@ -7,18 +7,16 @@ use understudy_member::directory::disk::format_mib;
 use understudy_member::tasks::{Task, TaskProblems};
 use understudy_member::view::{NodeSeen, NodeView};
 use understudy_rules::retention::archive::ArchiveProgress;
+use understudy_types::Lsn;
 use understudy_types::text::without_credentials;
-use understudy_types::{Lsn, WatchExt};
 
 /// `None` if WAL is not archived. The counts and the error are those of this node.
 pub fn archive_status(view: &NodeView) -> Option<v1::ArchiveStatus> {
     let time = |unix_ms: i64| (unix_ms != 0).then(|| timestamp_from_millis(unix_ms));
     let (place, archiver) = view.archive.as_ref()?;
     let gap = archiver.progress.and_then(|progress| progress.gap);
-    let waiting = view.engine.as_ref().map(|engine| {
-        let is_idle = archiver.progress.is_some_and(|progress| engine.is_only_housekeeping_from(progress.reached.lsn));
-        if is_idle { 0 } else { waiting_bytes(archiver.progress, engine.wal().first(), engine.safe().get()) }
-    });
+    let first = view.engine.as_ref().map(|engine| engine.wal().first());
+    let waiting = first.zip(view.to_archive()).map(|(first, end)| waiting_bytes(archiver.progress, first, end));
     Some(v1::ArchiveStatus {
         place: if view.cluster.settings.archive_url.is_empty() { without_credentials(place) } else { place.clone() },
         encrypted: view.cluster.settings.archive_encryption && !view.cluster.settings.archive_url.is_empty(),

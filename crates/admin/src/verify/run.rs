@@ -219,7 +219,7 @@ fn range_message(state: &ClusterState, range: &DifferingRange) -> v1::DifferingR
 }
 
 /// Another node leads Raft, so this one applies a command a moment after its proposal has returned.
-pub(super) async fn wait_until_shown(node: &NodeHandles, generation: Generation, until: Instant) {
+pub(crate) async fn wait_until_shown(node: &NodeHandles, generation: Generation, until: Instant) {
     let mut views = node.view.subscribe();
     drop(timeout_at(until, views.wait_for(|view| view.cluster.generation >= generation)).await);
 }

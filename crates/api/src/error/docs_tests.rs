@@ -15,7 +15,10 @@ const END: &str = "<!-- end errors -->";
 fn explanation(reason: Reason) -> (&'static str, &'static str) {
     match reason {
         Reason::NotPrimary => ("Another node is the primary.", "at `primary_address`"),
-        Reason::NoPrimary => ("This node knows no primary, for example during an election.", "after a pause"),
+        Reason::NoPrimary => (
+            "This node knows no primary, for example during an election. With the metadata `fenced`, the cluster is [`demoted` or `replaced`](../operate/sites.md#a-fenced-cluster).",
+            "after a pause",
+        ),
         Reason::NotReady => ("The node is starting or stopping, or has no data to answer from.", "at another node"),
         Reason::NotConfirmed => ("No majority of voters confirmed the primary in time.", "after finding the primary"),
         Reason::PreconditionFailed => ("A precondition does not hold.", "read again, and make a new commit"),

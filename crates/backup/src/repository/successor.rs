@@ -67,7 +67,10 @@ impl SuccessorSearch {
             return Ok(());
         }
 
-        self.found = search(followed, history, &self.clusters).await?;
+        let known = followed.fate().await?.successors;
+        let mut candidates = self.clusters.clone();
+        candidates.retain(|cluster| !known.is_dismissed(*cluster));
+        self.found = search(followed, history, &candidates).await?;
         // The pauses begin short, because the directory of a new cluster may appear before its history.
         self.due_at = self.changed_at.map(|at| Instant::now() + at.elapsed().min(SEARCH_INTERVAL_MAX));
         Ok(())
@@ -94,6 +97,23 @@ async fn search(
     let Some((stored_us, system_id)) = latest else { return Ok(None) };
     let outlived_us = last_stored_us(followed).await?.saturating_sub(stored_us);
     Ok((outlived_us < OUTLIVED_US).then_some(Successor { system_id, has_taken_over: outlived_us <= 0 }))
+}
+
+impl Repository {
+    /// Another cluster in this repository that was made from the data of this one, also over several steps.
+    pub async fn descendant(&self) -> Result<Option<SystemId>, RepositoryError> {
+        for system_id in Self::clusters(self.url()).await? {
+            let other = self.of_other(system_id);
+            // A history that cannot be read looks like that of a stranger.
+            if let Err(error @ (RepositoryError::Store { .. } | RepositoryError::Key(_))) = other.history(None).await {
+                return Err(error);
+            }
+            if descends_from(&other.any_history().await, self.system_id) {
+                return Ok(Some(system_id));
+            }
+        }
+        Ok(None)
+    }
 }
 
 fn descends_from(history: &[HistoryEntry], ancestor: SystemId) -> bool {

@@ -47,6 +47,9 @@ pub(super) struct Journal {
     /// What `understudy access regain` has changed here. It applies on top of the users in `data`, which follow the repository.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub regained: Vec<Change>,
+    /// The id with which a promotion has begun. Another attempt recognizes by it what the first has stored in the repository.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub promoted_as: Option<SystemId>,
 }
 
 /// Whether `data_dir` contains restored data that does not belong to a new cluster yet.
@@ -124,6 +127,7 @@ impl Journal {
             old_archive_command: backup.settings.archive_command.clone(),
             reason: String::new(),
             access: plan.access.clone(),
+            predecessor: None,
         };
         let (timeline, limit) = (plan.archive.history.latest(), plan.limit);
         Ok(Self {
@@ -134,6 +138,7 @@ impl Journal {
             stage,
             data,
             regained: regained.to_vec(),
+            promoted_as: None,
         })
     }
 

@@ -8,6 +8,9 @@
 //! The data keeps the system id of the old cluster until it is promoted, because every archived segment contains it. The
 //! node has no contact to that cluster.
 
+mod takeover;
+
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -19,14 +22,15 @@ use understudy_rules::access::{Access, Change};
 use understudy_rules::state::{HistoryEntry, timeline_history};
 use understudy_types::{SystemId, TimelineHistory, TimelineId, run_blocking};
 
+pub use self::takeover::{Obstacle, Promotion, Takeover};
 use super::catalog::ArchivedHistory;
 use super::command_archive::{CommandArchive, Replayed};
 use super::error::RestoreError;
 use super::fetch::fetch_any;
 use super::journal::{Journal, Stage, begin, is_fetched, read_journal, remove_journal, write_journal};
 use super::plan::{plan_standby, resume};
-use super::replay::{apply_all, catch_up, continuation};
-use super::{Progress, Request, describe, users};
+use super::replay::{catch_up, continuation};
+use super::{Progress, Request, users};
 use crate::new_cluster::{self, NewCluster};
 use crate::repository::successor::{Successor, SuccessorSearch};
 use crate::repository::{Conflict, Encryption, Repository, RepositoryError, latest_of};
@@ -44,6 +48,8 @@ pub struct Recovery {
     /// See [`ArchivedHistory::unusable_wal`].
     unusable_wal: Option<String>,
     manifests_read_at: Option<Instant>,
+    /// The manifests from which the settings were last chosen.
+    manifest_names: BTreeSet<String>,
     /// `None` if the WAL is in the repository.
     command: Option<CommandArchive>,
     successors: SuccessorSearch,
@@ -57,6 +63,7 @@ impl Recovery {
             key_file: None,
             unusable_wal: None,
             manifests_read_at: None,
+            manifest_names: BTreeSet::new(),
             command: None,
             successors: SuccessorSearch::default(),
         }
@@ -186,6 +193,28 @@ impl Recovery {
         write_journal(&self.data_dir, &self.journal).and(outcome)
     }
 
+    /// Takes the settings of the newest backup. They are stored here, because the repository may be gone at the promotion.
+    pub async fn update_settings(&mut self) -> Result<(), RestoreError> {
+        let repository = self.repository()?;
+        let names = BTreeSet::from_iter(repository.manifest_names().await?);
+        if names == self.manifest_names {
+            return Ok(());
+        }
+
+        let backups = repository.backups().await?;
+        let data = &mut self.journal.data;
+        let of_history = backups.readable.iter().filter(|it| Conflict::between(&it.history, &data.history).is_none());
+        if let Some(newest) = of_history.max_by_key(|backup| (backup.at.timeline, backup.at.lsn)) {
+            data.settings = new_cluster::settings(&newest.settings, false);
+            data.old_archive_command.clone_from(&newest.settings.archive_command);
+            write_journal(&self.data_dir, &self.journal)?;
+        }
+        if backups.unreadable.iter().all(|error| matches!(error, RepositoryError::Damaged { .. })) {
+            self.manifest_names = names;
+        }
+        Ok(())
+    }
+
     /// Applies a [`Change::Regain`] to this copy alone. It outlasts later changes in the repository, and the promotion.
     pub fn regain(&mut self, change: Change) -> Result<(), RestoreError> {
         let user = |change: &Change| if let Change::Regain { name, .. } = change { Some(name.clone()) } else { None };
@@ -212,7 +241,7 @@ impl Recovery {
         Ok(())
     }
 
-    fn repository(&self) -> Result<Repository, RepositoryError> {
+    pub fn repository(&self) -> Result<Repository, RepositoryError> {
         let encryption = Encryption::with_key_file(self.key_file.as_deref());
         Repository::open(self.url(), self.journal.data.old_system_id, encryption)
     }
@@ -274,13 +303,7 @@ impl Recovery {
         self.unusable_wal.clone().map_or(Ok(replayed), |why| Err(RestoreError::Unfollowable { why }))
     }
 
-    /// Applies all WAL that `engine` has, and returns the cluster that its data becomes.
-    pub async fn finish(&self, engine: &Engine) -> Result<NewCluster, RestoreError> {
-        apply_all(engine).await?;
-        describe(&self.journal, engine)
-    }
-
-    /// Makes the data that of `new`, which [`Recovery::finish`] has returned. The engine must be closed.
+    /// Makes the data that of `new`, which [`Recovery::take_over`] has returned. The engine must be closed.
     pub async fn promote(self, new: &NewCluster) -> Result<(), RestoreError> {
         let new = new.clone();
         run_blocking(move || {

@@ -8,6 +8,7 @@ use understudy_client::Client;
 use understudy_types::{Position, RevisionBump};
 
 use crate::args::Output;
+use crate::backup::RevisionArgs;
 use crate::backup::carried::{CarriedOver, Life};
 use crate::backup::restore::text::{archive_command_note, archive_note};
 use crate::exit::Exit;
@@ -16,22 +17,35 @@ use crate::output::{print, print_json, print_note, value_or_dash};
 /// The pause between two requests for the status.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// Waits at most `timeout` until the new cluster accepts writes.
-pub async fn run(
-    client: &Client,
-    output: Output,
-    timeout: Duration,
+#[derive(Debug, clap::Args)]
+pub struct PromoteArgs {
+    /// Go on although the archive cannot be replayed to its end; the new cluster lacks the later commits
+    #[arg(long)]
     allow_data_loss: bool,
-    bump: Option<RevisionBump>,
-) -> anyhow::Result<Exit> {
+    /// Fence the old cluster: it refuses writes as soon as it reads of the new one in its repository
+    #[arg(long)]
+    replace: bool,
+    /// For a drill: the new cluster does not archive and makes no backups, and nothing is written to the repository
+    #[arg(long, conflicts_with = "replace")]
+    no_archive: bool,
+    #[command(flatten)]
+    revisions: RevisionArgs,
+}
+
+/// Waits at most `timeout` until the new cluster accepts writes.
+pub async fn run(client: &Client, output: Output, timeout: Duration, args: PromoteArgs) -> anyhow::Result<Exit> {
+    let PromoteArgs { allow_data_loss, replace, no_archive, revisions: RevisionArgs { bump_revision: bump } } = args;
     let before = client.status().await.into_iter().find_map(|node| node.answer.ok()).unwrap_or_default();
     let bump_revision = bump.map_or(0, RevisionBump::get);
-    let promoted = client.promote_with(v1::PromoteRequest { allow_data_loss, bump_revision }).await?;
+    let promoted =
+        client.promote_with(v1::PromoteRequest { allow_data_loss, bump_revision, replace, no_archive }).await?;
     if bump.is_some() && promoted.bump_revision != bump_revision {
         print_note("warning: --bump-revision had no effect: the server is older, or another promotion came first");
     }
-    for task in before.task_problems.iter().filter(|task| !promoted.problem.contains(&task.problem)) {
-        print_note(format!("warning: {}", task.problem));
+    // The promotion has looked at the source again.
+    let tasks = before.task_problems.iter().filter(|task| task.task != "source").map(|task| &task.problem);
+    for warning in tasks.filter(|problem| !promoted.problem.contains(*problem)).chain(&promoted.warnings) {
+        print_note(format!("warning: {warning}"));
     }
 
     let until = Instant::now() + timeout;
@@ -76,6 +90,8 @@ fn text(
         text += &format!(
             "the archive may contain later commits or users, because a part of it could not be used: {problem}\n"
         );
+    } else if promoted.complete {
+        text += "nothing is lost: the old cluster was demoted before that position, and stays out\n";
     } else if let Some(before) = before {
         text += match before.paused {
             true => "the WAL ends there because the restore has paused there\n",
@@ -93,7 +109,9 @@ fn text(
     text += &archive_note(status.archive.as_ref().map_or("", |archive| &archive.place), old_system_id);
     text += &archive_command_note(old_archive_command);
     let address = status.members.first().map_or("ADDRESS", |member| member.peer_address.as_str());
+    let key =
+        if status.archive.as_ref().is_some_and(|archive| archive.encrypted) { " --archive-key-file FILE" } else { "" };
     text + &format!(
-        "\nadd other nodes, each with an empty directory:\n  understudy server --name b --data-dir ./b --join {address}\n"
+        "\nadd other nodes, each with an empty directory:\n  understudy server --name b --data-dir ./b --join {address}{key}\n"
     )
 }

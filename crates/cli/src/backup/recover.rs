@@ -14,7 +14,7 @@ use crate::backup::restore::text::{access_note, access_word, archive_command_not
 use crate::backup::{KeyFileArgs, RevisionArgs};
 use crate::connect::expected;
 use crate::exit::Exit;
-use crate::output::{one_line, print, print_json};
+use crate::output::{one_line, print, print_json, print_note};
 
 #[derive(Debug, Args)]
 pub struct RecoverArgs {
@@ -106,6 +106,9 @@ pub async fn run(output: Output, args: RecoverArgs, expected: Option<SystemId>) 
     );
     let key_file = args.key.archive_key_file.clone();
     let survivor = tokio::task::spawn_blocking(move || Survivor::open(&path, key_file)).await??;
+    if let Some(word) = survivor.fence().and_then(|fence| fence.lasting()) {
+        print_note(format!("warning: its cluster is {word}, so another one may have later commits, and accept writes"));
+    }
     expected::check(expected, survivor.identity().system_id, &dir, "--data-dir")?;
     let settings = survivor.settings();
     anyhow::ensure!(

@@ -43,6 +43,9 @@ struct RestoredJson {
 }
 
 pub async fn run(output: Output, args: RestoreArgs) -> anyhow::Result<Exit> {
+    let is_early = args.replace && args.then == Then::Pause;
+    anyhow::ensure!(!is_early, "a paused restore replaces no cluster; give --replace to the later promote instead");
+
     let (progress, seen) = watch::channel(Progress::default());
     let showing = tokio::spawn(show(seen));
     let written_dir = args.data_dir.as_deref().filter(|_| !args.dry_run);
@@ -103,6 +106,7 @@ impl RestoreArgs {
             key_file: self.key.archive_key_file.clone(),
             unfinished_dir: self.unfinished_dir.clone(),
             no_archive: self.no_archive,
+            replaces: self.replace,
             bump_revision: self.revisions.bump_revision,
         }
     }

@@ -3,12 +3,15 @@
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
+use tokio::time::timeout;
 use understudy_api::v1;
 use understudy_client::{Client, Restarted, Stopped};
 
 use crate::args::Output;
 use crate::exit::Exit;
-use crate::output::{millis_text, print, print_json};
+use crate::output::{bytes_text, millis_text, print, print_json, print_note};
+
+const SWITCH_MAX: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Args)]
 pub struct StopArgs {
@@ -50,15 +53,37 @@ pub async fn stop(client: &Client, output: Output, deadline: Duration, args: Sto
         StopMode::Fast => v1::StopMode::Fast,
         StopMode::Immediate => v1::StopMode::Immediate,
     };
-    let (field, text) = match client.stop_and_wait(&args.name, mode, args.force, deadline).await? {
+    if args.force && args.mode != StopMode::Immediate {
+        timeout(SWITCH_MAX, end_segment_while_possible(client)).await.ok();
+    }
+
+    let (stopped, answer) = client.stop_with_answer(&args.name, mode, args.force, deadline).await?;
+    if answer.unarchived_bytes > 0 {
+        print_note(format!(
+            "warning: {} of WAL are not archived, so a restore or a standby of the archive may lack the last commits; to archive \
+             them, start the cluster again",
+            bytes_text(answer.unarchived_bytes)
+        ));
+    }
+    let (field, text) = match stopped {
         Stopped::Ended => ("stopped", "has stopped"),
         Stopped::Draining => ("stopping", "takes no new requests, and stops when the open ones have ended"),
     };
     match output {
         Output::Table => print(&format!("{} {text}\n", args.name))?,
-        Output::Json => print_json(&serde_json::json!({ field: args.name }))?,
+        Output::Json => {
+            print_json(&serde_json::json!({ field: args.name, "unarchived_bytes": answer.unarchived_bytes }))?
+        }
     }
     Ok(Exit::Done)
+}
+
+/// A forced stop may cost the majority, without which the primary cannot complete its last segment for the archive.
+async fn end_segment_while_possible(client: &Client) {
+    let Ok(status) = client.preferred_status().await else { return };
+    if status.writable && status.members.len() > 1 && status.archive.is_some_and(|archive| archive.waiting_bytes > 0) {
+        client.switch_segment().await.ok();
+    }
 }
 
 /// Restarts one server, or all of them. `timeout` is the time for each server.

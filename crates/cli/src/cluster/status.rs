@@ -229,6 +229,7 @@ fn recovery_header(status: &v1::StatusResponse, recovery: &v1::RecoveryStatus) -
     };
     let wal = if recovery.has_restore_command { ", with WAL from restore_command" } else { "" };
     let mut lines = vec![("server", format!("{}, {way} {}{wal}", status.answered_by, recovery.url)), ("data", data)];
+    lines.extend(recovery.last_seen_time.map(|time| ("source", format!("last seen at {time}"))));
     if !recovery.problem.is_empty() {
         lines.push(("failing", recovery.problem.clone()));
     }
@@ -250,6 +251,10 @@ fn header(status: &v1::StatusResponse) -> String {
     let writable =
         if status.writable { "yes".to_owned() } else { format!("no: {}", or_dash(&status.not_writable_reason)) };
     let mut lines = vec![("cluster", cluster), ("primary", primary), ("writable", writable)];
+    lines.extend(status.demotion.as_ref().map(|demotion| match demotion.end {
+        Some(end) => ("demoted", format!("all commits are archived, up to {}", Position::from(end))),
+        None => ("demoted", "the last commits are not archived yet".to_owned()),
+    }));
     lines.extend(binaries(&status.members).map(|line| ("binary", line)));
     lines.extend(version_line(status).map(|line| ("version", line)));
     lines.extend(totals_line(status).map(|line| ("size", line)));

@@ -2,13 +2,14 @@
 
 use clap::Command;
 
-const GROUPS: [(&str, &[&str]); 9] = [
+const GROUPS: [(&str, &[&str]); 10] = [
     ("Read and write", &["get", "put", "delete", "scan", "incr", "txn", "watch"]),
     ("Coordinate", &["lease", "lock", "prepare", "prepared"]),
     ("Run servers", &["server", "demo", "config", "members", "restart", "stop"]),
     ("Inspect", &["status", "doctor", "usage", "activity", "verify", "replication", "sync", "ping", "debug"]),
     ("Fail over", &["switchover", "failover", "pause", "resume", "why", "events", "history"]),
-    ("Undo and restore", &["changes", "undo", "backup", "restore-point", "restore", "promote", "recover", "wal"]),
+    ("Undo and restore", &["changes", "undo", "backup", "restore-point", "restore", "recover", "wal"]),
+    ("Change the site", &["demote", "promote", "unfence"]),
     ("Move data", &["dump", "load", "import", "subscription", "slot"]),
     ("Secure", &["cert", "user", "role", "access", "login", "whoami"]),
     ("Other", &["version", "completion", "man"]),

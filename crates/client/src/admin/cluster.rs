@@ -11,7 +11,7 @@ use tonic::Status;
 use understudy_api::v1;
 use understudy_api::v1::cancel_waiting_request::Which;
 use understudy_api::v1::cluster_client::ClusterClient;
-use understudy_types::{Position, RequestId, RestorePointName};
+use understudy_types::{Feature, Position, RequestId, RestorePointName};
 
 use crate::client::{Client, NodeAnswer};
 use crate::error::ClientError;
@@ -104,7 +104,7 @@ impl Client {
     /// # Errors
     /// [`ClientError::Invalid`] when the server is a member of a cluster, or unless there is exactly one endpoint.
     pub async fn promote(&self, allow_data_loss: bool) -> Result<v1::PromoteResponse, ClientError> {
-        self.promote_with(v1::PromoteRequest { allow_data_loss, bump_revision: 0 }).await
+        self.promote_with(v1::PromoteRequest { allow_data_loss, ..Default::default() }).await
     }
 
     /// [`Self::promote`] with all options of the request.
@@ -123,6 +123,14 @@ impl Client {
             && self.try_status().await?.iter().all(|node| node.answer.is_err())
         {
             sleep(PAUSE).await;
+        }
+        if request.replace || request.no_archive {
+            let is_old = |status: v1::StatusResponse| status.newest_version < Feature::Fate.since().get();
+            if self.try_status().await?.into_iter().flat_map(|node| node.answer).any(is_old) {
+                return Err(ClientError::invalid(
+                    "this server would ignore --replace and --no-archive; upgrade it first",
+                ));
+            }
         }
         let promoted = self.nodes().cluster(address)?.promote(request).await;
         promoted.map(tonic::Response::into_inner).map_err(|status| {

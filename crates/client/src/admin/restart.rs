@@ -107,8 +107,23 @@ impl Client {
         force: bool,
         timeout: Duration,
     ) -> Result<Stopped, RestartError> {
+        Ok(self.stop_with_answer(name, mode, force, timeout).await?.0)
+    }
+
+    /// [`Self::stop_and_wait`] with the answer of the server, which tells what it could not archive.
+    ///
+    /// # Errors
+    /// Those of [`Self::stop_and_wait`].
+    pub async fn stop_with_answer(
+        &self,
+        name: &str,
+        mode: v1::StopMode,
+        force: bool,
+        timeout: Duration,
+    ) -> Result<(Stopped, v1::StopResponse), RestartError> {
         let (began, is_smart) = (Instant::now(), mode == v1::StopMode::Smart);
-        let address = self.stop(name, v1::StopRequest { mode: mode.into(), restart: false, force }).await?;
+        let (address, answer) =
+            self.order_stop(name, v1::StopRequest { mode: mode.into(), restart: false, force }).await?;
         // A node that was busy for a moment answers the second time. In mode smart, its port is closed first.
         while self.answers_at(name, &address).await
             || self.answers_at(name, &address).await
@@ -120,7 +135,7 @@ impl Client {
             sleep(PAUSE).await;
         }
         let is_certain = !is_smart || self.status().await.iter().any(|node| node.answer.is_ok());
-        Ok(if is_certain { Stopped::Ended } else { Stopped::Draining })
+        Ok((if is_certain { Stopped::Ended } else { Stopped::Draining }, answer))
     }
 
     /// Restarts the server with this name, and waits until the new process does the work of the old one: for `timeout`, by default
@@ -206,7 +221,12 @@ fn is_back(name: &str, before: &v1::StatusResponse, now: &v1::StatusResponse) ->
     let listed = |status: &v1::StatusResponse| status.sync.as_ref().map_or(0, |sync| sync.members.len());
     // The member returns to the sync list unless another node has its place.
     let is_awaited = new.sync_state() == v1::SyncState::Potential && listed(now) < listed(before);
-    not_working(now).is_none() && new.incarnation != old.incarnation && is_healthy(new) && !is_awaited
+    outage(now).is_none() && new.incarnation != old.incarnation && is_healthy(new) && !is_awaited
+}
+
+/// A fenced cluster accepts no writes, however healthy its members are.
+fn outage(status: &v1::StatusResponse) -> Option<String> {
+    not_working(status).filter(|_| status.fenced.is_empty() || status.primary.is_empty())
 }
 
 fn check_healthy(status: &v1::StatusResponse) -> Result<(), RestartError> {
@@ -217,7 +237,7 @@ fn check_healthy(status: &v1::StatusResponse) -> Result<(), RestartError> {
             describe(member)
         ))
     };
-    not_working(status).or_else(of_member).map_or(Ok(()), |why| Err(RestartError::Unhealthy { why }))
+    outage(status).or_else(of_member).map_or(Ok(()), |why| Err(RestartError::Unhealthy { why }))
 }
 
 /// All members in the order of a rolling restart.

@@ -175,11 +175,19 @@ impl Client {
     /// # Errors
     /// [`ClientError::Invalid`] when no such server answers, or when it refuses.
     pub async fn stop(&self, name: &str, request: v1::StopRequest) -> Result<String, ClientError> {
+        Ok(self.order_stop(name, request).await?.0)
+    }
+
+    pub(crate) async fn order_stop(
+        &self,
+        name: &str,
+        request: v1::StopRequest,
+    ) -> Result<(String, v1::StopResponse), ClientError> {
         let address =
             address_of(&self.try_status().await?, name).map_err(|message| ClientError::Invalid { message })?;
-        let ask = async |mut node: ClusterClient| node.stop(request).await.map(drop);
-        self.first_answer([address.clone()], ask).await?;
-        Ok(address)
+        let ask = async |mut node: ClusterClient| node.stop(request).await.map(tonic::Response::into_inner);
+        let answer = self.first_answer([address.clone()], ask).await?;
+        Ok((address, answer))
     }
 
     /// The latest timeline that any node knows.

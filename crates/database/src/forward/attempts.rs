@@ -5,7 +5,7 @@
 //! timeline has looked up the request id and then judged the request: the earlier attempt is not on its history, and
 //! can never get there. On the same timeline, the earlier attempt may still be on its way.
 
-use understudy_api::error::{RETRY_ADVICE, Reason, RpcError, UnknownWhy};
+use understudy_api::error::{FENCED, RETRY_ADVICE, Reason, RpcError, UnknownWhy};
 use understudy_types::{Lsn, RequestId, TimelineId};
 
 use super::no_answer;
@@ -61,7 +61,7 @@ impl Attempts {
 
     /// Records an attempt at the primary of `timeline`. Returns the error for the client, or `None` for another attempt.
     pub fn failed(&mut self, error: RpcError, timeline: TimelineId) -> Option<RpcError> {
-        if error.has_newer_reason() {
+        if error.has_newer_reason() || error.get(FENCED).is_some() {
             return Some(if self.unknown_on.is_some() { self.unknown(UnknownWhy::StepDown) } else { error });
         }
 

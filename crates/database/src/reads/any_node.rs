@@ -33,6 +33,7 @@ impl Reads {
 
     /// The position is visible on this node.
     pub(crate) async fn latest_on_any_node(&self, operation: &str, deadline: Instant) -> Result<Position, RpcError> {
+        self.check_fence(operation)?;
         if self.parts.view.with(|view| view.primary_of.is_some() || !view.can_forward()) {
             return self.latest_on_primary(operation, Includes::Events, deadline).await;
         }

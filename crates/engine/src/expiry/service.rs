@@ -100,9 +100,10 @@ impl Engine {
     /// Tells a primary that a majority has just confirmed it. From the first call on a timeline, leases, TTLs and history
     /// age only while further calls come about ten times a second.
     pub fn note_confirmation(&self) {
-        if let Some(session) = self.shared().session()
-            && !session.queue.is_paused()
-        {
+        let Some(session) = self.shared().session() else { return };
+        if self.shared().is_fenced() {
+            session.timers.service.state.lock().clock.await_proof();
+        } else if !session.queue.is_paused() {
             session.timers.service.note_confirmation(self.wal().end().lsn, self.shared().visible_now().lsn);
         }
     }

@@ -160,6 +160,7 @@ impl Sequencer {
     /// The time until expiry has work. It pauses with the commits, because a switchover waits for the end of the WAL.
     fn expiry_wait(&self) -> Duration {
         match self.decider.expiry_wait() {
+            Some(_) if self.shared.is_fenced() => IDLE_WAIT,
             Some(_) if self.expiry_failed_at.is_some_and(|at| self.shared.clock.monotonic() < at + EIO_PAUSE) => {
                 EIO_PAUSE
             }
@@ -205,6 +206,7 @@ impl Sequencer {
     /// Encodes an entry, unless it is refused or unnecessary.
     fn decide(&mut self, entry: Entry, snapshot: &mut dyn Snapshot) -> Result<Answer, EngineFailure> {
         Ok(match entry {
+            Entry::Write { .. } if self.shared.is_fenced() => Err(CommitError::NotPrimary),
             Entry::Write { write, digest, .. } => {
                 let verdict = match self.decider.decide(snapshot, &write, digest, self.time_us) {
                     Err(error) if self.shared.note_read_error(&error) => return Ok(Err(CommitError::Unreadable)),

@@ -9,7 +9,7 @@ use understudy_rules::state::ClusterState;
 use super::Agent;
 use super::lead::Leader;
 use crate::mesh::freshness::boot_ms;
-use crate::mesh::{Link, MeshEvent, REMOVED};
+use crate::mesh::{Link, MeshEvent, REMOVED, Removed};
 
 impl Agent {
     /// Returns whether the event asks for a step at once.
@@ -32,9 +32,10 @@ impl Agent {
             let node = self.cluster.name_of(*from);
             tracing::warn!(%node, gap_ms, "a suspected primary was only late, so the adaptive timeout is raised");
         }
-        let is_urgent = self.table.handle(event);
+        let mut is_urgent = self.table.handle(event);
         let mut is_ordered = false;
         if let MeshEvent::Report { from, report, fetch_order, .. } = event {
+            is_urgent |= self.node.mesh.fate.learn(report.successors.all());
             if let Some(primary) = self.role.primary() {
                 primary.sync.heard(*from, report);
             }
@@ -63,7 +64,7 @@ impl Agent {
         let was_voter = self.cluster.voters().contains(&self.node.me.node_id);
         let voters_changed = new.voters_generation != self.cluster.voters_generation;
         self.cluster = Arc::new(new.clone());
-        let removed = new.former_members.keys().copied().collect();
+        let removed = Removed::of(new);
         self.node.mesh.removed.send_if_modified(|known| std::mem::replace(known, removed) != *known);
         self.archiving.learn(&self.cluster, &self.node.config);
         // In this order: a new voter counts as having granted what the settings allow, and so does one that was a voter

@@ -215,6 +215,7 @@ impl Agent {
             is_relayed: self.role.standby().is_some_and(|standby| standby.relay.is_some()),
             seed: self.repair.progress(),
             facts: crate::facts::own(&self.node, &self.cluster, engine, receiver),
+            successors: self.node.mesh.fate.successors(),
         }
     }
 
@@ -228,8 +229,13 @@ impl Agent {
         self.publisher.log_handicaps(&self.cluster, &self.health);
     }
 
+    fn why_removed(&self) -> Option<String> {
+        let fence = self.orders.fence.as_ref().filter(|fence| fence.ends_membership());
+        fence.map(|fence| fence.describe(self.cluster.system_id)).or_else(|| self.orders.removed.clone())
+    }
+
     fn is_member(&self) -> bool {
-        self.orders.removed.is_none() && self.cluster.members.contains_key(&self.node.me.node_id)
+        self.why_removed().is_none() && self.cluster.members.contains_key(&self.node.me.node_id)
     }
 
     /// Keeps the users in the view current while the data is not open, and the rest of the view is not published.
@@ -252,14 +258,15 @@ impl Agent {
             is_member: self.is_member(),
             leadership: self.orders.leadership.clone(),
             // A removed node answers no reads, because its data stays as it is.
-            engine: engine.cloned().filter(|_| self.orders.removed.is_none()),
+            engine: engine.cloned().filter(|_| self.why_removed().is_none()),
             primary_of: self.role.primary().map(|primary| primary.timeline),
             nodes,
             health: Arc::clone(&self.health),
             blocked: self.leader.as_ref().and_then(|leader| leader.blocked.clone()),
             archive: self.archiving.status(),
             archive_key_file: self.node.config.archive_key_file.clone(),
-            waiting_for: self.orders.removed.clone(),
+            waiting_for: self.why_removed(),
+            fence: self.orders.fence.clone().filter(|fence| fence.lasting().is_some() || self.role.primary().is_some()),
             recovery: None,
             has_lost_users: false,
             shown_before: self.storage.shown().and_then(|shown| shown.lacking()),

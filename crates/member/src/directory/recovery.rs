@@ -18,14 +18,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::Instant;
 use understudy_api::error::RpcError;
 use understudy_backup::new_cluster::NewCluster;
 use understudy_backup::repository::RepositoryError;
-use understudy_backup::restore::recovery::Recovery;
+use understudy_backup::restore::recovery::{Obstacle, Promotion, Recovery, Takeover};
 use understudy_backup::restore::{CommandArchive, Progress, Replayed, RestoreError};
 use understudy_engine::Engine;
 use understudy_types::text::with_causes;
-use understudy_types::{RevisionBump, SystemId, WatchExt, WatchReceiverExt, run_blocking};
+use understudy_types::{SystemId, WatchExt, WatchReceiverExt, run_blocking};
 
 use self::cleanup::clean_up;
 use crate::agent::close;
@@ -39,6 +40,9 @@ use crate::node::{Ended, NodeHandles};
 
 /// How often to look for new WAL in the archive.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// How long a promotion waits for the end of a demoted cluster, and how often it looks.
+const END_WAIT_MAX: Duration = Duration::from_secs(20);
+const END_INTERVAL: Duration = Duration::from_millis(500);
 /// Requests for a promotion that wait for the first one.
 const PROMOTIONS_MAX: usize = 16;
 
@@ -58,7 +62,7 @@ pub struct StandbyOf {
 
 #[derive(Debug, Clone)]
 pub struct Promoted {
-    pub cluster: NewCluster,
+    pub takeover: Takeover,
     /// Why the archive could not be replayed to its end; `None` if it was.
     pub problem: Option<String>,
 }
@@ -66,12 +70,16 @@ pub struct Promoted {
 /// An operator waits for the promotion.
 #[derive(Debug)]
 pub(crate) struct Request {
-    accepts_loss: bool,
-    bump: Option<RevisionBump>,
+    promotion: Promotion,
+    since: Instant,
     answer: oneshot::Sender<Result<Promoted, RpcError>>,
 }
 
 impl Request {
+    fn refuse(self, why: &str) {
+        self.answer(Err(RpcError::refused("the promotion", why)));
+    }
+
     fn answer(self, outcome: Result<Promoted, RpcError>) {
         if self.answer.send(outcome).is_err() {
             tracing::debug!("a client did not wait for the promotion");
@@ -91,9 +99,9 @@ impl Promoter {
 
     /// Returns when the data belongs to the new cluster. The server then starts again, as its first member. A promotion
     /// continues if the caller stops waiting. Without `accepts_loss`, the archive must be replayed to its end.
-    pub async fn promote(&self, accepts_loss: bool, bump: Option<RevisionBump>) -> Result<Promoted, RpcError> {
+    pub async fn promote(&self, promotion: Promotion) -> Result<Promoted, RpcError> {
         let (answer, promoted) = oneshot::channel();
-        if self.0.send(Request { accepts_loss, bump, answer }).await.is_err() {
+        if self.0.send(Request { promotion, since: Instant::now(), answer }).await.is_err() {
             return Err(RpcError::invalid_argument(
                 "this server is a member of a cluster, which elects its primary by itself; promote is for servers that \
                  follow an archive or show a paused restore",
@@ -136,14 +144,7 @@ impl RecoveryTask {
         engine.advance_safe(engine.wal().end().lsn);
         self.node.publish_history(&recovery);
         self.node.change_view(|view| (view.engine, view.waiting_for) = (Some(engine.clone()), None));
-        let requested = stop.run_until_cancelled(self.replay_until_promoted(&mut recovery, &engine)).await;
-        let promotion = match requested {
-            Some((request, problem)) => {
-                let cluster = recovery.finish(&engine).await.map_err(failed)?.bumped(request.bump);
-                Some((request, Promoted { cluster, problem }))
-            }
-            None => None,
-        };
+        let promotion = stop.run_until_cancelled(self.follow(&mut recovery, &engine)).await;
         self.node.change_view(|view| {
             (view.engine, view.waiting_for) = (None, Some("this server is stopping or starting again".to_owned()));
         });
@@ -154,9 +155,9 @@ impl RecoveryTask {
         }
         close(engine, store_in_use).await?;
         let Some((request, promoted)) = promotion else { return Ok(Ended::Stopped) };
-        recovery.promote(&promoted.cluster).await.map_err(failed)?;
-        let NewCluster { system_id, old_system_id, end, .. } = &promoted.cluster;
-        tracing::info!(%system_id, %old_system_id, %end, "the data belongs to a new cluster");
+        recovery.promote(&promoted.takeover.cluster).await.map_err(failed)?;
+        let NewCluster { system_id, old_system_id, end, .. } = &promoted.takeover.cluster;
+        tracing::info!(%system_id, %old_system_id, %end, complete = promoted.takeover.is_complete, "the data belongs to a new cluster");
         self.requests.close();
         let others = std::iter::from_fn(|| self.requests.try_recv().ok());
         for request in std::iter::once(request).chain(others) {
@@ -220,68 +221,24 @@ impl RecoveryTask {
         Ok(recovery.clone())
     }
 
-    /// Returns the request for the promotion, and why the archive could not be replayed to its end.
-    async fn replay_until_promoted(&mut self, recovery: &mut Recovery, engine: &Engine) -> (Request, Option<String>) {
-        let (node, requests) = (&self.node, &mut self.requests);
-        let replaying = async {
-            let mut requested: Option<Request> = None;
+    /// Returns when a promotion is settled with the old cluster.
+    async fn follow(&mut self, recovery: &mut Recovery, engine: &Engine) -> (Request, Promoted) {
+        let node = Arc::clone(&self.node);
+        let followed = recovery.repository().ok().filter(|_| !recovery.is_paused());
+        let promoting = async {
             let mut inbox = Inbox::new(&node.config.data_dir);
+            let mut waiting = None;
             loop {
-                if let Some((request, _)) = inbox.take().await {
-                    let outcome = recovery.regain(request.change()).map_err(|error| with_causes(&error));
-                    node.publish_users(recovery, true);
-                    inbox.end(&request, outcome).await;
-                }
-                if requested.is_some() {
-                    recovery.forget_checks();
-                }
-                // The users come first, so that no commit is shown to somebody who was revoked before it. An operator who goes on
-                // without them still gets the commits.
-                let of_users = node.update_users(recovery).await.err();
-                let replays = of_users.is_none() || requested.as_ref().is_some_and(|request| request.accepts_loss);
-                let replayed = if replays { node.catch_up(recovery, engine).await } else { Ok(Replayed::All) };
-                let has_more = replayed == Ok(Replayed::Part);
-                let problem = of_users.into_iter().chain(replayed.err()).reduce(|users, wal| format!("{users}; {wal}"));
-                node.show_problem(problem.clone());
-                if has_more {
-                    // The replay may never catch up, so no request waits for that.
-                    while let Some(request) = requested.take().or_else(|| requests.try_recv().ok()) {
-                        let behind = format!("this server is still replaying the archive, at {}", engine.wal().end());
-                        if request.accepts_loss {
-                            return (request, Some(problem.map(|users| users + "; ").unwrap_or_default() + &behind));
-                        }
-                        let why = format!("{behind}; try again later, or add --allow-data-loss to skip the rest");
-                        request.answer(Err(RpcError::refused("the promotion", &why)));
+                let (request, problem) =
+                    self.replay_until_requested(recovery, engine, &mut inbox, waiting.take()).await;
+                let may_wait = request.since.elapsed() < END_WAIT_MAX;
+                match recovery.take_over(engine, request.promotion, may_wait).await {
+                    Ok(takeover) => return (request, Promoted { takeover, problem }),
+                    Err(Obstacle::NotYet(_)) if may_wait => {
+                        tokio::time::sleep(END_INTERVAL).await;
+                        waiting = Some(request).filter(|request| !request.answer.is_closed());
                     }
-                    continue;
-                }
-                let successor = recovery.successor().await;
-                node.show_successor(successor);
-                let successor = successor.filter(|successor| successor.has_taken_over);
-                if let Some(successor) = successor
-                    && let Some(request) = requested.take_if(|request| !request.accepts_loss)
-                {
-                    let why = format!("{successor}; to go on without them, add --allow-data-loss");
-                    request.answer(Err(RpcError::refused("the promotion", &why)));
-                }
-                // What was archived before the request is replayed.
-                if let Some(request) = requested.take() {
-                    let Some(problem) = problem.as_ref().filter(|_| !request.accepts_loss) else {
-                        let problems = problem.into_iter().chain(successor.map(|successor| successor.to_string()));
-                        return (request, problems.reduce(|replay, successor| format!("{replay}; {successor}")));
-                    };
-                    let loss =
-                        if replays { "without them" } else { "with older users and the commits that can be read" };
-                    let why = format!(
-                        "the archive may have commits after {}, but cannot be replayed: {problem}; correct this, or add \
-                         --allow-data-loss to go on {loss}",
-                        engine.wal().end()
-                    );
-                    request.answer(Err(RpcError::refused("the promotion", &why)));
-                }
-                tokio::select! {
-                    Some(request) = requests.recv() => requested = Some(request),
-                    () = tokio::time::sleep(CHECK_INTERVAL) => {}
+                    Err(obstacle) => request.refuse(&with_causes(&obstacle)),
                 }
             }
         };
@@ -291,11 +248,83 @@ impl RecoveryTask {
                 tokio::time::sleep(BEAT_INTERVAL).await;
             }
         };
+
         let cleanup_command = node.config.standby_of.as_ref().and_then(|archive| archive.cleanup_command.as_deref());
         tokio::select! {
-            requested = replaying => requested,
+            promoted = promoting => promoted,
             never = clean_up(cleanup_command, engine, &node.problems) => match never {},
+            never = node.publish_source(followed, engine) => match never {},
             () = publishing => unreachable!("it never ends"),
+        }
+    }
+
+    /// Returns a request for the promotion, and why the archive could not be replayed to its end.
+    async fn replay_until_requested(
+        &mut self,
+        recovery: &mut Recovery,
+        engine: &Engine,
+        inbox: &mut Inbox,
+        mut requested: Option<Request>,
+    ) -> (Request, Option<String>) {
+        let node = &self.node;
+        let requests = &mut self.requests;
+        loop {
+            if let Some((request, _)) = inbox.take().await {
+                let outcome = recovery.regain(request.change()).map_err(|error| with_causes(&error));
+                node.publish_users(recovery, true);
+                inbox.end(&request, outcome).await;
+            }
+            if requested.is_some() {
+                recovery.forget_checks();
+            }
+            // The users come first, so that no commit is shown to somebody who was revoked before it. An operator who goes on
+            // without them still gets the commits.
+            let of_users = node.update_users(recovery).await.err();
+            let replays =
+                of_users.is_none() || requested.as_ref().is_some_and(|request| request.promotion.accepts_loss);
+            let replayed = if replays { node.catch_up(recovery, engine).await } else { Ok(Replayed::All) };
+            let has_more = replayed == Ok(Replayed::Part);
+            let problem = of_users.into_iter().chain(replayed.err()).reduce(|users, wal| format!("{users}; {wal}"));
+            node.show_problem(problem.clone());
+            if has_more {
+                // The replay may never catch up, so no request waits for that.
+                while let Some(request) = requested.take().or_else(|| requests.try_recv().ok()) {
+                    let behind = format!("this server is still replaying the archive, at {}", engine.wal().end());
+                    if request.promotion.accepts_loss {
+                        return (request, Some(problem.map(|users| users + "; ").unwrap_or_default() + &behind));
+                    }
+                    let why = format!("{behind}; try again later, or add --allow-data-loss to skip the rest");
+                    request.refuse(&why);
+                }
+                continue;
+            }
+            let successor = recovery.successor().await;
+            node.show_successor(successor);
+            let successor = successor.filter(|successor| successor.has_taken_over);
+            if let Some(successor) = successor
+                && let Some(request) = requested.take_if(|request| !request.promotion.accepts_loss)
+            {
+                let why = format!("{successor}; to go on without them, add --allow-data-loss");
+                request.refuse(&why);
+            }
+            // What was archived before the request is replayed.
+            if let Some(request) = requested.take() {
+                let Some(problem) = problem.as_ref().filter(|_| !request.promotion.accepts_loss) else {
+                    let problems = problem.into_iter().chain(successor.map(|successor| successor.to_string()));
+                    return (request, problems.reduce(|replay, successor| format!("{replay}; {successor}")));
+                };
+                let loss = if replays { "without them" } else { "with older users and the commits that can be read" };
+                let why = format!(
+                    "the archive may have commits after {}, but cannot be replayed: {problem}; correct this, or add \
+                         --allow-data-loss to go on {loss}",
+                    engine.wal().end()
+                );
+                request.refuse(&why);
+            }
+            tokio::select! {
+                                Some(request) = requests.recv() => requested = Some(request),
+                                () = tokio::time::sleep(CHECK_INTERVAL) => {}
+            }
         }
     }
 }
@@ -321,6 +350,9 @@ impl NodeHandles {
         let replaying = async {
             recovery.update_history(engine).await?;
             self.publish_history(recovery);
+            if let Err(error) = recovery.update_settings().await {
+                tracing::warn!(%error, "cannot take the settings of the newest backup");
+            }
             recovery.replay(engine).await
         };
         replaying.await.map_err(|error: RestoreError| with_causes(&error))

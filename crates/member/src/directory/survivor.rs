@@ -17,6 +17,7 @@ use understudy_backup::restore::{Leftovers, Reachable};
 use understudy_backup::seed::swap;
 use understudy_engine::{Engine, EngineConfig, RejoinError, SystemClock};
 use understudy_raft::{check_log, read_state};
+use understudy_rules::fate::{Fence, Standing};
 use understudy_rules::settings::Settings;
 use understudy_rules::state::{ClusterState, HistoryEntry, timeline_history};
 use understudy_store::{RocksConfig, RocksStore, check_replayable, marked_damage};
@@ -30,6 +31,7 @@ use crate::directory::damage;
 use crate::directory::identity::{DataDir, DataDirError, Identity, SALVAGE, random_u64};
 use crate::directory::promises::PromiseFile;
 use crate::error::NodeError;
+use crate::fate::KnownFate;
 use crate::mesh::admission::Revert;
 use crate::node::complete_replacements;
 
@@ -126,6 +128,12 @@ impl Survivor {
         Preview { last, gain: ArchiveGain { users_unchecked: archive.users_unchecked, ..gain } }
     }
 
+    /// Why the old cluster refused writes. Blocks on IO.
+    pub fn fence(&self) -> Option<Fence> {
+        let known = KnownFate::open(&RealFiles, self.dir.path(), self.state.system_id).unwrap_or_default();
+        Fence::of(&self.state, &known.successors())
+    }
+
     /// What was found damaged in its data, some of which may be unreadable.
     pub fn damage(&self) -> Option<&str> {
         self.damage.as_deref()
@@ -183,8 +191,11 @@ impl Survivor {
             reason: recovered_reason(name, old),
             former_members,
             access,
+            predecessor: None,
         };
-        let new = new.bumped(bump);
+        // The repository only reports it, because this may be a drill on a copy of the disk.
+        let url = &self.state.settings.archive_url;
+        let new = new.bumped(bump).succeeding((!no_archive).then_some(Standing::Promoted), url, url);
         let (path, described) = (data_dir, new.clone());
         let leftovers = run_blocking(move || {
             engine.stop().map_err(|error| NodeError::Failed(error.to_string()))?;

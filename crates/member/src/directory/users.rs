@@ -131,7 +131,7 @@ pub(crate) async fn keep_stored(node: Arc<NodeHandles>) {
     node.stop_serving.run_until_cancelled(keeping).await;
 }
 
-async fn store(node: &NodeHandles, state: &ClusterState) -> Result<(), RepositoryError> {
+pub(crate) async fn store(node: &NodeHandles, state: &ClusterState) -> Result<(), RepositoryError> {
     let archive = node.config.archive_place(state);
     let archive = archive.filter(|_| !state.access.is_unused()).and_then(|place| place.repository());
     let (Some(archive), Some(segment_size)) = (archive.transpose()?, state.segment_size) else { return Ok(()) };

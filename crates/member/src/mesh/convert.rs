@@ -40,6 +40,10 @@ pub fn report_to_wire(report: &NodeReport) -> internal::NodeReport {
             internal::SeedProgress { source: source.map(NodeId::get), bytes_total, bytes_done, bytes_reused }
         }),
         facts: report.facts.clone().into(),
+        successors: match report.successors.all().next() {
+            Some(_) => serde_json::to_vec(&report.successors).expect("plain data").into(),
+            None => Default::default(),
+        },
     }
 }
 
@@ -82,6 +86,7 @@ pub fn report_from_wire(beat: &internal::Beat, report: internal::NodeReport) -> 
             SeedProgress { source: source.map(NodeId::new), bytes_total, bytes_done, bytes_reused }
         }),
         facts: report.facts.into(),
+        successors: serde_json::from_slice(&report.successors).unwrap_or_default(),
     })
 }
 

@@ -13,11 +13,12 @@ use understudy_api::internal::mesh_client::MeshClient;
 use understudy_api::internal::mesh_message::Kind;
 use understudy_net::dial::describe;
 use understudy_net::{DialError, Tuning};
-use understudy_types::{NodeId, WatchReceiverExt};
+use understudy_rules::fate::{Standing, Successor};
+use understudy_types::{NodeId, SystemId, WatchReceiverExt};
 
 use super::exchange::{Exchange, MESSAGES_QUEUED_MAX};
 use super::strangers::{ADDRESS_HEADER, SENDER_HEADER};
-use super::{Link, MeshEvent, MeshHandles};
+use super::{Link, MeshEvent, MeshHandles, SUCCESSOR_HEADER};
 
 /// The pause after the first failed attempt. It is short because a process that ends still accepts connections for a
 /// moment, and only a refused connection shows that it has ended.
@@ -54,7 +55,7 @@ impl Dialer {
             let link = match self.connect().await {
                 Ok(channel) => match self.exchange_beats(channel).await {
                     Ok(()) => Link::Down { why: "the stream ended".to_owned() },
-                    Err(status) => Link::Down { why: describe(&status) },
+                    Err(status) => Link::Down { why: self.take_refusal(&status) },
                 },
                 Err(link) => link,
             };
@@ -73,6 +74,16 @@ impl Dialer {
                 pause = (pause * 2).min(RETRY_MAX);
             }
         }
+    }
+
+    /// Notes a cluster that has replaced this one, and returns why the stream has ended.
+    fn take_refusal(&self, status: &tonic::Status) -> String {
+        let successor = status.metadata().get(SUCCESSOR_HEADER).and_then(|id| id.to_str().ok()?.parse().ok());
+        let Some(system_id) = successor.map(SystemId::new) else { return describe(status) };
+
+        let source = format!("the server at {}", self.address);
+        self.handles.fate.learn([&Successor { system_id, standing: Standing::Recovered, source }]);
+        format!("its server belongs to the recovered cluster {system_id}")
     }
 
     /// Reports the state of the stream to the agent if it has changed. Returns false if the agent has ended.

@@ -18,7 +18,7 @@ use understudy_types::{NodeId, SystemId, WatchExt, WatchReceiverExt};
 
 use super::exchange::{Exchange, MESSAGES_QUEUED_MAX};
 use super::strangers::{ADDRESS_HEADER, SENDER_HEADER};
-use super::{MeshEvent, MeshHandles, REMOVED};
+use super::{MeshEvent, MeshHandles, REMOVED, Removed, SUCCESSOR_HEADER};
 
 /// A stream is closed if its first beat, which identifies the peer, does not arrive within this time.
 const FIRST_BEAT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -39,13 +39,26 @@ impl MeshService {
     }
 }
 
-fn check(handles: &MeshHandles, name: &str, beat: &Beat) -> Result<(), Status> {
-    let (voter_state, me, from) = (handles.voter_state.get(), handles.me.node_id, NodeId::new(beat.node_id));
-    if handles.removed.with(|removed| removed.contains(&from)) {
-        return Err(Status::failed_precondition(format!(
-            "node {from} {REMOVED}: stop it, and use it again only with a new data directory; {KEEP_OLD_DIRECTORY}"
-        )));
+fn check_not_removed(removed: &Removed, beat: &Beat) -> Result<(), Status> {
+    let from = NodeId::new(beat.node_id);
+    let is_of_predecessor = ![0, removed.cluster.get()].contains(&beat.system_id);
+    if !removed.nodes.contains(&from) || (is_of_predecessor && removed.is_copy) {
+        return Ok(());
     }
+
+    let mut refusal = Status::failed_precondition(format!(
+        "node {from} {REMOVED}: stop it, and use it again only with a new data directory; {KEEP_OLD_DIRECTORY}"
+    ));
+    if is_of_predecessor {
+        refusal.metadata_mut().insert(SUCCESSOR_HEADER, removed.cluster.get().into());
+    }
+    Err(refusal)
+}
+
+fn check(handles: &MeshHandles, name: &str, beat: &Beat) -> Result<(), Status> {
+    let voter_state = handles.voter_state.get();
+    let me = handles.me.node_id;
+    handles.removed.with(|removed| check_not_removed(removed, beat))?;
     if beat.target_node_id != me.get() {
         // A node that belongs to a cluster has lost nothing, and must not be replaced.
         if voter_state.system_id != SystemId::default() {
@@ -258,8 +271,21 @@ mod tests {
         assert!(check(&handles, "c", &foreign).is_err());
         let unbound = Beat { system_id: 0, ..beat(2, 4) };
         assert!(check(&handles, "c", &unbound).is_ok(), "a new node belongs to no cluster yet");
-        handles.removed.send_replace([NodeId::new(2)].into());
+        handles.removed.send_replace(Removed { nodes: [NodeId::new(2)].into(), ..Removed::default() });
         assert!(check(&handles, "c", &beat(2, 4)).expect_err("refused").message().contains(REMOVED));
+    }
+
+    #[test]
+    fn only_a_recovered_cluster_that_is_no_copy_fences_the_sender() {
+        let fences = |cluster, is_copy| {
+            let removed = Removed { nodes: [NodeId::new(2)].into(), cluster: SystemId::new(cluster), is_copy };
+            let refusal = check_not_removed(&removed, &Beat { system_id: 5, ..beat(2, 4) }).err();
+            refusal.map(|refusal| refusal.metadata().contains_key(SUCCESSOR_HEADER))
+        };
+        assert_eq!(fences(6, false), Some(true));
+        assert_eq!(fences(6, true), None);
+        assert_eq!(fences(5, false), Some(false));
+        assert_eq!(fences(5, true), Some(false), "a copy removes its own members");
     }
 
     #[test]

@@ -51,6 +51,8 @@ pub struct NodeHandles {
     pub promoter: Promoter,
     /// Set when the server begins to stop.
     pub stop_order: watch::Sender<Option<StopOrder>>,
+    /// Set when the stopping server has archived what it can: the bytes of WAL that are left.
+    pub unarchived_at_stop: watch::Sender<Option<u64>>,
     /// Locked for writing until an order to stop is accepted or refused. Meanwhile this node tells others that it stops.
     pub checking_stop: RwLock<()>,
     /// Locked during a switchover.

@@ -17,6 +17,7 @@ const OPERATORS_SERVICES: &[&str] = &[
     "/understudy.v1.Cluster/",
     "/understudy.v1.Diagnostics/",
     "/understudy.v1.Members/",
+    "/understudy.v1.Sites/",
     "/understudy.v1.Backup/",
     "/understudy.v1.Verification/",
     "/grpc.health.v1.Health/",

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use understudy_types::{ClusterVersion, Generation, Incarnation, Lsn, NodeId, Position, TimelineId};
 
+use crate::fate::Successors;
 use crate::resources::disk::DiskSpace;
 use crate::retention::archive::ArchiveReport;
 use crate::sync::async_lag::RecentPadding;
@@ -88,6 +89,7 @@ pub struct NodeReport {
     pub seed: Option<SeedProgress>,
     /// Encoded values that the node reports for display. No rule reads them.
     pub facts: Vec<u8>,
+    pub successors: Successors,
 }
 
 impl NodeReport {

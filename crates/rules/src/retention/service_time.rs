@@ -35,6 +35,11 @@ impl ServiceClock {
         outage
     }
 
+    /// Notes that no client is served, which matters only before the first proof.
+    pub fn await_proof(&mut self) {
+        self.proved_at.get_or_insert(Duration::ZERO);
+    }
+
     fn present_outage(&self, now: Duration) -> Duration {
         self.proved_at.map_or(Duration::ZERO, |at| now.saturating_sub(at + PROOF_LASTS))
     }

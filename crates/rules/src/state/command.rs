@@ -33,7 +33,7 @@
 //! | RecordOutage | once for each timeline |
 //! | RecordVerification | to the generation that it was planned against |
 //! | Reseed | for a member, while no election is in progress |
-//! | CancelReseed | to the generation that it was planned against |
+//! | CancelReseed, SetDemotion | to the generation that it was planned against |
 //! | ChangeAccess | to the revision of the users that it was planned against, if an admin remains |
 //! | At | like the command in it |
 //! | RaiseVersion | to a higher version |
@@ -59,6 +59,7 @@ pub use self::apply::apply;
 pub(crate) use self::apply::still_counted;
 pub use self::rejection::{Rejection, StillCounted};
 use crate::access::{Access, Change, Secret};
+use crate::fate::{Demotion, Predecessor};
 use crate::members::verification::Verification;
 use crate::settings::for_log;
 use crate::state::{HistoryEntry, Member, ScheduledSwitchover, Settings, SyncList, Tags};
@@ -208,6 +209,8 @@ pub enum Command {
     Reseed { generation: Generation, node: NodeId, sources: BTreeSet<NodeId> },
     /// An operator ends that order.
     CancelReseed { generation: Generation },
+    /// An operator demotes the cluster or takes that back, or the primary adds the end to a demotion.
+    SetDemotion { generation: Generation, demotion: Option<Demotion> },
     /// An operator changes settings. The primary then adapts the sync list through SetSync.
     Configure {
         generation: Generation,
@@ -247,6 +250,8 @@ pub struct Origin {
     /// The users of the earlier cluster, with a new key for tokens.
     #[serde(default, skip_serializing_if = "Access::is_unused")]
     pub access: Access,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub predecessor: Option<Predecessor>,
 }
 
 impl Command {

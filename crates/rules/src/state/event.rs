@@ -88,6 +88,12 @@ pub fn describe(before: &ClusterState, after: &ClusterState, command: &Command) 
         Command::CancelReseed { .. } => {
             format!("an operator has cancelled the seed of {}", name(&before.reseed.as_ref()?.node))
         }
+        Command::SetDemotion { demotion, .. } => match demotion.map(|demotion| demotion.end) {
+            _ if before.demotion == *demotion => return None,
+            None => "an operator has taken the demotion back".to_owned(),
+            Some(None) => "an operator has demoted the cluster".to_owned(),
+            Some(Some(end)) => format!("the demoted cluster has archived all commits, up to {end}"),
+        },
         Command::ClearDamage { node, .. } => format!("the data of {} is whole again", name(node)),
         Command::RaiseVersion { version, .. } => format!("the cluster version is {version}"),
         Command::Bootstrap { .. }

@@ -155,3 +155,21 @@ impl v1::members_server::Members for ClusterService {
         Ok(Response::new(self.admin.admit_member(&caller(&request)?, request.into_inner()).await?))
     }
 }
+
+#[understudy_macros::grpc_service]
+impl v1::sites_server::Sites for ClusterService {
+    async fn demote(&self, request: Request<v1::DemoteRequest>) -> Result<Response<v1::DemoteResponse>, Status> {
+        Ok(Response::new(self.admin.demote(&caller(&request)?).await?))
+    }
+
+    async fn cancel_demotion(
+        &self,
+        request: Request<v1::CancelDemotionRequest>,
+    ) -> Result<Response<v1::CancelDemotionResponse>, Status> {
+        Ok(Response::new(self.admin.cancel_demotion(&caller(&request)?, request.into_inner().force).await?))
+    }
+
+    async fn unfence(&self, request: Request<v1::UnfenceRequest>) -> Result<Response<v1::UnfenceResponse>, Status> {
+        Ok(Response::new(self.admin.unfence(&caller(&request)?, &request.into_inner().successor).await?))
+    }
+}

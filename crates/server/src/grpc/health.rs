@@ -20,7 +20,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 const PROCESS: &str = "";
 /// Serving while this node answers eventual reads, unless it is a delayed standby.
 const KV_READ: &str = "kv.read";
-/// Serving while this node is a confirmed primary. Forwarding does not change it.
+/// Serving while this node is a confirmed primary, and is not fenced. Forwarding does not change it.
 const KV_WRITE: &str = "kv.write";
 /// Serving while standbys can stream from this node.
 const REPLICATION: &str = "replication";
@@ -39,7 +39,7 @@ impl Health {
         let (reporter, service) = tonic_health::server::health_reporter();
         let health = Self { reporter };
         health.set(PROCESS, true).await;
-        health.set_roles(false, false).await;
+        health.set_roles(false, false, false).await;
         health.set(SETTLED, false).await;
         (health, service)
     }
@@ -57,14 +57,15 @@ impl Health {
         hot_standby: bool,
         stop: CancellationToken,
     ) {
-        let mut reported = (false, false);
+        let mut reported = (false, false, false);
         let mut was_settled = false;
         loop {
             let now = view.get_and_update();
             let reads = now.engine.is_some() && (hot_standby || now.primary_of.is_some()) && !now.is_delayed();
-            let role = (reads, now.primary_of.is_some() && confirmer.is_confirmed());
+            let is_primary = now.primary_of.is_some() && confirmer.is_confirmed();
+            let role = (reads, is_primary && now.fence.is_none(), is_primary);
             if role != reported {
-                self.set_roles(role.0, role.1).await;
+                self.set_roles(role.0, role.1, role.2).await;
                 reported = role;
             }
             let is_settled = now.not_settled().is_none();
@@ -80,16 +81,15 @@ impl Health {
         }
     }
 
-    /// `readable`: this node answers eventual reads. `writable`: this node is a confirmed primary.
-    async fn set_roles(&self, readable: bool, writable: bool) {
+    async fn set_roles(&self, readable: bool, writable: bool, is_primary: bool) {
         self.set(KV_READ, readable).await;
         self.set(KV_WRITE, writable).await;
-        self.set(REPLICATION, writable).await;
+        self.set(REPLICATION, is_primary).await;
     }
 
     /// Reports that the process is stopping, and ends the calls that watch it.
     pub async fn stopping(&self) {
-        self.set_roles(false, false).await;
+        self.set_roles(false, false, false).await;
         self.set(SETTLED, false).await;
         self.set(PROCESS, false).await;
         let mut reporter = self.reporter.clone();

@@ -66,6 +66,9 @@ pub struct RestoreArgs {
     /// temporary copies
     #[arg(long)]
     pub no_archive: bool,
+    /// Fence the old cluster: it refuses writes as soon as it reads of the new one in its repository
+    #[arg(long, conflicts_with = "no_archive")]
+    pub replace: bool,
     #[command(flatten)]
     pub revisions: RevisionArgs,
     /// Show which backup would be used and where the restore would end, but write nothing

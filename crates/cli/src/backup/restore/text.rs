@@ -142,6 +142,7 @@ mod tests {
     fn restored() -> Restored {
         let cluster = NewCluster {
             former_members: Default::default(),
+            predecessor: None,
             system_id: SystemId::new(8),
             old_system_id: SystemId::new(7),
             segment_size: SegmentSize::MIN,

@@ -644,7 +644,7 @@ impl cluster_server::Cluster for Node {
 
     async fn stop(&self, _: Request<v1::StopRequest>) -> Result<Response<v1::StopResponse>, Status> {
         let name = self.world().await.names[self.me].0.clone();
-        Ok(Response::new(v1::StopResponse { name }))
+        Ok(Response::new(v1::StopResponse { name, ..Default::default() }))
     }
 
     async fn add_member(&self, _: Request<v1::AddMemberRequest>) -> Result<Response<v1::AddMemberResponse>, Status> {

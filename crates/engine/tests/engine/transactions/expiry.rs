@@ -236,3 +236,17 @@ async fn a_full_queue_takes_a_keep_alive() {
     assert!(matches!(commit(&engine, local(vec![put("b", "")])).await, Err(CommitError::QueueFull { .. })));
     engine.execute(asked(None, Action::KeepAlive(LEASE)), deadline()).await.unwrap();
 }
+
+#[tokio::test]
+async fn a_fenced_primary_refuses_keep_alives_and_its_time_does_not_count() {
+    let rig = leased(3_000, 1).await;
+    rig.engine.set_fenced(true);
+    rig.engine.note_confirmation();
+    rig.move_clock_ms(60_000);
+    rig.engine.note_confirmation();
+    assert_eq!(rig.execute(None, Action::KeepAlive(LEASE)).await.unwrap_err(), CommitError::NotPrimary);
+
+    rig.engine.set_fenced(false);
+    rig.engine.note_confirmation();
+    assert_eq!(rig.engine.lease(LEASE, b"", rig.visible()).unwrap().unwrap().0.remaining, Duration::from_secs(3));
+}

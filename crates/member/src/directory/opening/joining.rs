@@ -48,6 +48,7 @@ impl DataOpener {
         tokio::spawn(keeping);
         tokio::spawn(node.stop.clone().run_until_cancelled_owned(strangers::report(Arc::clone(node))));
         tokio::spawn(node.stop_serving.clone().run_until_cancelled_owned(amnesia::keep_peers(Arc::clone(node))));
+        crate::fate::spawn(node, system_id);
         users::warn_if_still_open(node);
         tokio::spawn(regain::serve(Arc::clone(node)));
         if !config.witness {
@@ -107,8 +108,9 @@ impl DataOpener {
     fn founding(&self) -> Result<Founding, NodeError> {
         let initial_users = users::initial(&self.node.config, &self.data_dir)?;
         Ok(match self.data_dir.new_cluster().cloned() {
-            Some(NewCluster { system_id, settings, history, reason, former_members, access, .. }) => {
-                let origin = Origin { history, reason, former_members, access: users::with_new_key(access)? };
+            Some(NewCluster { system_id, settings, history, reason, former_members, access, predecessor, .. }) => {
+                let origin =
+                    Origin { history, reason, former_members, access: users::with_new_key(access)?, predecessor };
                 Founding { system_id, settings, origin: Some(Box::new(origin)), initial_users }
             }
             None => {

@@ -1,17 +1,21 @@
 //! Fills the [`NodeView`] of a node that belongs to no cluster, as the agent does on a member.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::sync::Arc;
 
+use understudy_backup::repository::Repository;
 use understudy_backup::repository::successor::Successor;
 use understudy_backup::restore::recovery::Recovery;
+use understudy_backup::restore::source::{Source, SourceWatch};
 use understudy_engine::Engine;
 use understudy_rules::health::assess::Assessment;
 use understudy_rules::health::observation::{HealthReport, NodeReport, WalReport};
 use understudy_rules::settings::Settings;
 use understudy_rules::state::{ClusterState, Member};
-use understudy_types::{ClusterVersion, WatchExt, millis};
+use understudy_types::{ClusterVersion, WatchExt, millis, unix_ms};
 
+use super::CHECK_INTERVAL;
 use crate::directory::users::new_token_key;
 use crate::node::NodeHandles;
 use crate::tasks::Task;
@@ -46,9 +50,24 @@ impl NodeHandles {
     }
 
     pub(super) fn show_successor(&self, successor: Option<Successor>) {
-        match successor {
-            Some(successor) => self.problems.set(Task::Identity, successor.to_string()),
-            None => self.problems.clear(Task::Identity),
+        self.problems.update(Task::Identity, successor.map(|successor| successor.to_string()));
+    }
+
+    /// Shows what becomes of the followed cluster, also during a long replay. The replay reports a repository that is away.
+    pub(super) async fn publish_source(&self, followed: Option<Repository>, engine: &Engine) -> Infallible {
+        let Some(followed) = followed else { return std::future::pending().await };
+        let mut watch = SourceWatch::default();
+        loop {
+            if let Ok(source) = Source::read(&followed).await {
+                let problem = watch.problem(&source, followed.url(), engine.wal().end().lsn, unix_ms());
+                self.problems.update(Task::Source, problem);
+                self.change_view(|view| {
+                    if let Some(state) = &mut view.recovery {
+                        state.last_seen_ms = source.seen.map(|seen| seen.time_ms);
+                    }
+                });
+            }
+            tokio::time::sleep(CHECK_INTERVAL).await;
         }
     }
 

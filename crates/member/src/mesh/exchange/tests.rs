@@ -35,6 +35,7 @@ pub fn handles(voter_state: VoterState) -> (MeshHandles, Received) {
         heard: std::sync::Arc::default(),
         answered: std::sync::Arc::default(),
         strangers: Default::default(),
+        fate: Default::default(),
         address: "a:1".into(),
         observer: None,
     };

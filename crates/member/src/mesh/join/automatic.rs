@@ -15,15 +15,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use tokio::time::sleep;
+use understudy_backup::repository::{Encryption, Repository, RepositoryError};
 use understudy_backup::restore::Request;
 use understudy_rules::settings::{Settings, apply_changes};
-use understudy_types::{WatchExt, run_blocking};
+use understudy_types::{SystemId, WatchExt, run_blocking};
 
 use super::{RETRY_INTERVAL, Refusal, ask_all, describe_added};
 use crate::directory::{former, staging};
 use crate::error::NodeError;
 use crate::mesh::bootstrap::Founder;
-use crate::node::NodeHandles;
+use crate::node::{NodeConfig, NodeHandles};
 
 const RESTORE_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -44,6 +45,20 @@ pub struct InitialRestore {
 }
 
 impl InitialRestore {
+    /// A cluster that these very settings may have created before, and that has archived to another repository since.
+    async fn descendant(&self, config: &NodeConfig) -> Result<Option<SystemId>, RepositoryError> {
+        let given = &config.settings;
+        if given.archive_url.is_empty() {
+            return Ok(None);
+        }
+
+        let source = self.request.repository(self.request.system_id).await?;
+        let may_be_encrypted = given.archive_encryption || !self.given_settings.contains_key("archive_encryption");
+        let encryption = Encryption::with_key_file(config.archive_key_file.as_deref().filter(|_| may_be_encrypted));
+        let own = Repository::open(&given.archive_url, source.system_id(), encryption)?;
+        if own.url() == source.url() { Ok(None) } else { own.descendant().await }
+    }
+
     /// The settings of the new cluster: the given ones override the `restored` ones.
     pub(crate) fn settings(&self, restored: &Settings) -> Result<Settings, NodeError> {
         apply_changes(restored, &self.given_settings).map_err(|errors| {
@@ -65,7 +80,7 @@ pub(crate) async fn run(node: &NodeHandles, is_restored: bool) -> Result<(), Nod
         let mut founder = Founder::new(node, is_restored);
         match node.config.restore() {
             Some(restore) if !is_restored => {
-                if restore_in_turn(node, &mut founder, &restore.request).await {
+                if restore_in_turn(node, &mut founder, restore).await {
                     tracing::info!("restored the data, so this server starts again to create the cluster");
                     return Ok(run_blocking(move || staging::commit(&data_dir)).await?);
                 }
@@ -85,10 +100,21 @@ pub(crate) async fn run(node: &NodeHandles, is_restored: bool) -> Result<(), Nod
 }
 
 /// Returns whether the data is restored, and this node must create the cluster with it.
-async fn restore_in_turn(node: &NodeHandles, founder: &mut Founder<'_>, request: &Request) -> bool {
+async fn restore_in_turn(node: &NodeHandles, founder: &mut Founder<'_>, restore: &InitialRestore) -> bool {
+    let request = &restore.request;
     while founder.wait_for_turn().await.is_some() {
         node.report_waiting_to_join(format!("this node restores the data of the new cluster from {}", request.url));
-        match staging::restore(&node.config.data_dir, request).await {
+        let restoring = async {
+            if let Some(newer) = restore.descendant(&node.config).await.map_err(|error| error.to_string())? {
+                let url = &node.config.settings.archive_url;
+                return Err(format!(
+                    "archive_url has cluster {newer}, which was made from this data and has later commits; to restore that \
+                     one, set restore_from to {url}, with its system id; to begin again, choose another archive_url"
+                ));
+            }
+            staging::restore(&node.config.data_dir, request).await.map_err(|error| error.to_string())
+        };
+        match restoring.await {
             // A member of an existing cluster may have called meanwhile.
             Ok(()) => return founder.wait_for_turn().await.is_some(),
             Err(error) => {

@@ -194,9 +194,20 @@ fn next_state(state: &ClusterState, command: &Command) -> Result<ClusterState, R
             check_generation(state, *generation)?;
             Ok(ClusterState { reseed: None, ..state.clone() })
         }
+        Command::SetDemotion { generation, demotion } => {
+            check_generation(state, *generation)?;
+            Ok(ClusterState { demotion: *demotion, ..state.clone() })
+        }
         Command::Configure { generation, changes } => {
             check_generation(state, *generation)?;
-            configure(state, changes)
+            let next = configure(state, changes)?;
+            // A demotion is decided in the repository in which it began.
+            let place =
+                |it: &Settings| (it.archive_url.clone(), it.archive_mode, it.archive_encryption, it.is_archiving());
+            if state.demotion.is_some() && place(&state.settings) != place(&next.settings) {
+                return Err(Rejection::Demoted);
+            }
+            Ok(next)
         }
         Command::RaiseVersion { generation, version } => {
             check_generation(state, *generation)?;
@@ -279,6 +290,7 @@ fn continue_from(next: ClusterState, origin: &Origin) -> Result<ClusterState, Re
     Ok(ClusterState {
         history: origin.history.clone(),
         former_members: origin.former_members.clone(),
+        predecessor: origin.predecessor.clone(),
         election: Some(Election { timeline, reason: origin.reason.clone(), preferred: None, loss_accepted: false }),
         sync: SyncList { mode: SyncMode::Preferred, members: next.members.keys().copied().collect(), acks: 1 },
         ..next

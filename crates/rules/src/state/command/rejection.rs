@@ -17,6 +17,8 @@ pub enum Rejection {
     Access(ChangeError),
     #[error("the cluster is not bootstrapped yet")]
     NotBootstrapped,
+    #[error("the archive of a demoted cluster cannot move; first take the demotion back with demote --cancel")]
+    Demoted,
     #[error("cannot bootstrap: {why}")]
     BadBootstrap { why: String },
     #[error("planned against generation {planned}, but the cluster state is at generation {present}; plan again")]

@@ -46,6 +46,7 @@ impl Command {
                 command.check_version(present)?;
                 (present, vec![Feature::Operation])
             }
+            Self::SetDemotion { .. } => (present, vec![Feature::Fate]),
             Self::AdmitName { .. } => (present, vec![Feature::AdmitName]),
             Self::AddMember { witness: false, .. } => (present, vec![Feature::AddMember]),
             Self::RecordVerification { .. } | Self::Reseed { .. } | Self::CancelReseed { .. } => {

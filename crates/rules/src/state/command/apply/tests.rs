@@ -136,6 +136,7 @@ fn bootstrap_with_data(members: &[u64], history: Vec<HistoryEntry>) -> Command {
         history,
         reason: "restored from a backup".to_owned(),
         former_members,
+        predecessor: None,
         access: Default::default(),
     }));
     command

@@ -1,0 +1,202 @@
+//! An operator demotes the cluster, takes that back, or lifts a fence (INV-REPLACED). The primary does the rest of a demotion: see
+//! [`understudy_member::fate::ending`].
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{Instant, timeout};
+use understudy_api::error::{Reason, RpcError};
+use understudy_api::v1;
+use understudy_backup::repository::fate::Outcome;
+use understudy_backup::repository::{Repository, RepositoryError};
+use understudy_member::fate;
+use understudy_member::fate::ending::deciding_repository;
+use understudy_rules::access::Caller;
+use understudy_rules::fate::{Demotion, Fence, Standing, Successor};
+use understudy_rules::state::ClusterState;
+use understudy_rules::state::command::Command;
+use understudy_types::text::shown;
+use understudy_types::{Feature, SystemId, WatchExt, command_for, unix_ms};
+
+use crate::Admin;
+use crate::members::propose;
+use crate::permit::Permit;
+use crate::switchover::require_majority;
+use crate::verify::wait_until_shown;
+
+const DEMOTE: &str = "a demotion";
+const CANCEL: &str = "taking the demotion back";
+const UNFENCE: &str = "lifting a fence";
+const CHANGE_MAX: Duration = Duration::from_secs(15);
+/// How long an answer waits until the running members know of a dismissal.
+const SPREAD_MAX: Duration = Duration::from_secs(2);
+
+impl Admin {
+    pub async fn demote(&self, caller: &Caller) -> Result<v1::DemoteResponse, RpcError> {
+        let permit = self.door.admit_change(caller, DEMOTE).await?;
+        let demotion = permit.audited("", self.set_demotion(&permit, Wanted::Demoted).await)?;
+        Ok(v1::DemoteResponse { number: demotion.map_or(0, |demotion| demotion.number) })
+    }
+
+    pub async fn cancel_demotion(&self, caller: &Caller, force: bool) -> Result<v1::CancelDemotionResponse, RpcError> {
+        let permit = self.door.admit_change(caller, CANCEL).await?;
+        permit.audited(format!("force {force}"), self.set_demotion(&permit, Wanted::Writable { force }).await)?;
+        Ok(v1::CancelDemotionResponse {})
+    }
+
+    pub async fn unfence(&self, caller: &Caller, successor: &str) -> Result<v1::UnfenceResponse, RpcError> {
+        let permit = self.door.admit_by_last_known(caller, UNFENCE)?;
+        let malformed =
+            |_| RpcError::invalid_argument(format!("{} is no system id; give 16 hexadecimal digits", shown(successor)));
+        let successor = successor.parse().map_err(malformed)?;
+        let before = permit.audited(successor, self.dismiss(successor).await)?;
+
+        if before.fences() && self.node.view.with(|view| view.fence == Some(Fence::Demoted)) {
+            let outcome = self.set_demotion(&permit, Wanted::Writable { force: false }).await;
+            let stays = |why| format!("cluster {successor} is dismissed, but this one stays demoted: {why}");
+            outcome.map_err(|why| RpcError::new(Reason::Refused, stays(why)))?;
+        }
+        Ok(v1::UnfenceResponse { fenced: crate::status::fenced(&self.node.view.get()) })
+    }
+
+    /// Returns the standing that the successor had.
+    async fn dismiss(&self, system_id: SystemId) -> Result<Standing, RpcError> {
+        let known = &self.node.mesh.fate;
+        let before = match known.successors().standing_of(system_id) {
+            None => self.is_in_repository(system_id).await.then_some(Standing::Promoted),
+            known => known,
+        };
+        let Some(before) = before else {
+            return Err(RpcError::invalid_argument(format!(
+                "this cluster knows no successor {system_id}; give the id of the other cluster that understudy doctor names"
+            )));
+        };
+        known.learn([&Successor { system_id, standing: Standing::Dismissed, source: String::new() }]);
+        let unsaved = |error| RpcError::not_ready(UNFENCE, &format!("it cannot store that: {error}"));
+        fate::store(&self.node).await.map_err(unsaved)?;
+
+        let mut views = self.node.view.subscribe();
+        let spread = views.wait_for(|view| {
+            let mut running = view.health.all_running();
+            running.all(|(_, health)| health.report.successors.is_dismissed(system_id))
+        });
+        drop(timeout(SPREAD_MAX, spread).await);
+        Ok(before)
+    }
+
+    /// An ordinary restore leaves no note, but standbys find its archive.
+    async fn is_in_repository(&self, other: SystemId) -> bool {
+        let state = self.node.view.with(|view| view.recovery.is_none().then(|| Arc::clone(&view.cluster)));
+        let Some(state) = state.filter(|state| state.system_id != other) else { return false };
+        Repository::clusters(&state.settings.archive_url).await.is_ok_and(|clusters| clusters.contains(&other))
+    }
+
+    /// Raft is asked even if nothing seems to change, because this node may be behind.
+    async fn set_demotion(&self, permit: &Permit, wanted: Wanted) -> Result<Option<Demotion>, RpcError> {
+        let operation = if wanted == Wanted::Demoted { DEMOTE } else { CANCEL };
+        if self.node.view.with(|view| view.recovery.is_some() || view.is_witness()) {
+            return Err(RpcError::not_ready(operation, "it is a witness, or a member of no cluster"));
+        }
+        require_majority(self.node.view.subscribe(), operation).await?;
+
+        let until = Instant::now() + CHANGE_MAX;
+        loop {
+            let applied = self.node.control.state().get();
+            let state = &applied.state;
+            permit.check(state)?;
+            state.version.check(Feature::Fate).map_err(|error| RpcError::refused(operation, &error.to_string()))?;
+
+            let planned = match wanted {
+                Wanted::Demoted => self.plan_demotion(state).await.map(Some),
+                Wanted::Writable { force } => self.win_back(state, force).await.map(|()| None),
+            };
+            let demotion = planned.map_err(|why| RpcError::refused(operation, &why))?;
+
+            let command = Command::SetDemotion { generation: state.generation, demotion };
+            if let Some(generation) = propose(&self.node, operation, command, until).await? {
+                wait_until_shown(&self.node, generation, until).await;
+                return Ok(demotion);
+            }
+        }
+    }
+
+    /// Writes are not stopped for a repository that is away.
+    async fn plan_demotion(&self, state: &ClusterState) -> Result<Demotion, String> {
+        if !state.settings.is_archiving() {
+            return Err("the cluster has no archive that a standby could follow; set archive_url".to_owned());
+        }
+        let new = |last: u64| Demotion { number: state.generation.get().max(last.saturating_add(1)), end: None };
+        let Some(repository) = deciding_repository(&self.node, state).map_err(|error| error.to_string())? else {
+            return Ok(state.demotion.unwrap_or(new(0)));
+        };
+
+        let reading = async {
+            repository.check_archive().await?;
+            if let Some(present) = state.demotion {
+                // A command that took it back may have been interrupted.
+                let is_void = match repository.outcome_of(present.number).await? {
+                    Some(Outcome::Cancelled { .. }) => true,
+                    Some(Outcome::Promoted(other)) => self.node.mesh.fate.successors().is_dismissed(other),
+                    None => false,
+                };
+                if !is_void {
+                    return Ok(present);
+                }
+            }
+            Ok(new(repository.fate().await?.demotion.unwrap_or_default()))
+        };
+        repository.impatiently(reading).await.map_err(|error| error.to_string())
+    }
+
+    /// Competes with the promotion of a standby.
+    async fn win_back(&self, state: &ClusterState, force: bool) -> Result<(), String> {
+        let known = &self.node.mesh.fate;
+        if let Some(demotion) = state.demotion
+            && let Err(error) = self.compete(state, demotion).await
+            && !force
+        {
+            return Err(format!("{error}; if you are sure that no standby was or will be promoted, add --force"));
+        }
+
+        let successors = known.successors();
+        let rival = if state.demotion.is_some() { successors.undismissed().next() } else { successors.replacement() };
+        rival.map_or(Ok(()), |Successor { system_id, .. }| {
+            Err(format!(
+                "cluster {system_id} was made from this one; if it is stopped permanently, or was a drill, run: {}",
+                command_for(state.system_id, format!("unfence {system_id}"))
+            ))
+        })
+    }
+
+    /// Afterwards, either the demotion is void, or this node knows of a successor that is not dismissed.
+    async fn compete(&self, state: &ClusterState, demotion: Demotion) -> Result<(), RepositoryError> {
+        let Some(repository) = deciding_repository(&self.node, state)? else { return Ok(()) };
+        let known = &self.node.mesh.fate;
+        let competing = async {
+            known.learn(repository.fate().await?.successors.all());
+            if known.successors().undismissed().next().is_some() {
+                return Ok(());
+            }
+
+            let outcome = repository.decide(demotion.number, Outcome::Cancelled { time_ms: unix_ms() }).await?;
+            if let Outcome::Promoted(winner) = outcome {
+                match known.successors().standing_of(winner) {
+                    // Before the next commit, because an interrupted promotion would still believe that it has won.
+                    Some(Standing::Dismissed) => repository.note_successor(winner, Standing::Dismissed).await?,
+                    Some(_) | None => _ = known.learn([&repository.successor(winner, Standing::Replaces)]),
+                }
+            }
+            Ok(())
+        };
+        repository.impatiently(competing).await
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Wanted {
+    Demoted,
+    /// With `force`, also if the repository cannot be used.
+    Writable {
+        force: bool,
+    },
+}

@@ -1,0 +1,301 @@
+//! What has become of a cluster, for all who use its repository (INV-REPLACED).
+//!
+//! ```text
+//! fate/41.seen              the last sign of life of the primary, or where the archive has moved
+//! fate/17.demoted           demotion 17 has begun
+//! fate/17.ended             its last position, which is archived
+//! fate/17.outcome           a standby was promoted, or the demotion was taken back: whoever creates this object decides
+//! fate/SYSTEM_ID.STANDING   that cluster was made from this one
+//! ```
+//!
+//! Of the last kind only the name counts, so one listing tells a primary whether it is fenced, and no damage hides that.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::time::Duration;
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use understudy_rules::fate::{Predecessor, Standing, Successor, Successors};
+use understudy_rules::settings::Settings;
+use understudy_types::{Lsn, Position, SystemId};
+
+use super::manifest::{seal, unseal};
+use super::{Encryption, Repository, RepositoryError};
+
+/// How often a primary reads the fate of its cluster.
+pub const READ_INTERVAL: Duration = Duration::from_secs(5);
+/// How often a primary stores a sign of life.
+pub const SEEN_INTERVAL: Duration = Duration::from_secs(60);
+/// How long an operator waits for a repository that may have been lost with its site.
+const PATIENCE: Duration = Duration::from_secs(10);
+
+const FORMAT_VERSION: u32 = 1;
+const SEEN: &str = "seen";
+const DEMOTED: &str = "demoted";
+const ENDED: &str = "ended";
+const OUTCOME: &str = "outcome";
+
+/// What the names of the notes say.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Fate {
+    pub successors: Successors,
+    /// The number of the last demotion.
+    pub demotion: Option<u64>,
+    decided: Option<u64>,
+    seen: BTreeSet<u64>,
+}
+
+impl Fate {
+    /// The last demotion, unless it has an outcome.
+    pub fn open_demotion(&self) -> Option<u64> {
+        self.demotion.filter(|_| self.decided < self.demotion)
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Seen {
+    /// Unix time, by the clock of the primary.
+    pub time_ms: i64,
+    /// A standby that has this position has all commits of that time.
+    pub written: Lsn,
+    pub archive_timeout_ms: u64,
+    /// Where the cluster archives; empty if it has no repository any more.
+    pub archive_url: String,
+    /// The cluster has left the repository in which it stored this note.
+    pub has_moved: bool,
+}
+
+impl Seen {
+    /// Why the repository at `url` gets no further commits. A copy of it at the new place has this note, too.
+    pub fn departure_from(&self, url: &str) -> Option<String> {
+        match self.archive_url.as_str() {
+            new if !self.has_moved || new == url => None,
+            "" => Some(format!("the cluster has stopped archiving to {url}, so its later commits are not there")),
+            new => Some(format!("the cluster has moved its archive to {new}, so its later commits are only there")),
+        }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Ended {
+    pub end: Position,
+    pub settings: Settings,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Outcome {
+    Promoted(SystemId),
+    Cancelled { time_ms: i64 },
+}
+
+#[derive(Serialize, Deserialize)]
+struct Stored<T> {
+    format_version: u32,
+    note: T,
+}
+
+impl Repository {
+    pub async fn fate(&self) -> Result<Fate, RepositoryError> {
+        let mut fate = Fate::default();
+        for object in self.store.list(&self.path("fate"), None).await? {
+            let Some((subject, kind)) = object.name.split_once('.') else { continue };
+            let number = subject.parse::<u64>().ok();
+            match kind {
+                SEEN => fate.seen.extend(number),
+                DEMOTED | ENDED => fate.demotion = fate.demotion.max(number),
+                OUTCOME => fate.decided = fate.decided.max(number),
+                _ => {
+                    let standing = Standing::ALL.into_iter().find(|standing| standing.as_str() == kind);
+                    if let (Some(standing), Ok(system_id)) = (standing, subject.parse()) {
+                        fate.successors.learn(&self.successor(system_id, standing));
+                    }
+                }
+            }
+        }
+        fate.demotion = fate.demotion.max(fate.decided);
+        Ok(fate)
+    }
+
+    /// A successor of which this repository tells.
+    pub fn successor(&self, system_id: SystemId, standing: Standing) -> Successor {
+        Successor { system_id, standing, source: format!("the repository {}", self.url()) }
+    }
+
+    pub async fn note_successor(&self, system_id: SystemId, standing: Standing) -> Result<(), RepositoryError> {
+        self.create_note(system_id, standing.as_str(), ()).await
+    }
+
+    /// `None` also if a newer sign of life has replaced the listed one.
+    pub async fn last_seen(&self, fate: &Fate) -> Result<Option<Seen>, RepositoryError> {
+        let Some(number) = fate.seen.last() else { return Ok(None) };
+        self.read_note(*number, SEEN).await
+    }
+
+    /// Keeps the previous sign of life for those who have just listed it. The removal comes first, so that a repository which
+    /// refuses removals does not grow.
+    pub async fn note_seen(&self, seen: &Seen) -> Result<(), RepositoryError> {
+        let mut older = self.fate().await?.seen;
+        let next = older.pop_last().map_or(1, |last| last.saturating_add(1));
+        for number in older {
+            self.store.remove(&self.fate_path(number, SEEN)).await?;
+        }
+        self.create_note(next, SEEN, seen).await
+    }
+
+    /// A cluster moves its archive only while it is not demoted, so an open demotion was taken back by force.
+    pub async fn note_move(&self, moved: &Seen) -> Result<(), RepositoryError> {
+        if let Some(demotion) = self.fate().await?.open_demotion() {
+            self.decide(demotion, Outcome::Cancelled { time_ms: moved.time_ms }).await?;
+        }
+        self.note_seen(moved).await
+    }
+
+    pub async fn note_demotion(&self, demotion: u64) -> Result<(), RepositoryError> {
+        self.create_note(demotion, DEMOTED, ()).await
+    }
+
+    pub async fn end_of(&self, demotion: u64) -> Result<Option<Ended>, RepositoryError> {
+        self.read_note(demotion, ENDED).await
+    }
+
+    /// Returns the end that counts. An earlier primary may have recorded one, and no commit lies between the two.
+    pub async fn note_end(&self, demotion: u64, ended: Ended) -> Result<Ended, RepositoryError> {
+        self.first_note(demotion, ENDED, ended).await
+    }
+
+    pub async fn outcome_of(&self, demotion: u64) -> Result<Option<Outcome>, RepositoryError> {
+        self.read_note(demotion, OUTCOME).await
+    }
+
+    /// Returns `wanted`, unless the demotion has been decided before.
+    pub async fn decide(&self, demotion: u64, wanted: Outcome) -> Result<Outcome, RepositoryError> {
+        self.first_note(demotion, OUTCOME, wanted).await
+    }
+
+    /// Limits requests for which an operator waits.
+    pub async fn impatiently<T>(
+        &self,
+        requests: impl Future<Output = Result<T, RepositoryError>>,
+    ) -> Result<T, RepositoryError> {
+        tokio::time::timeout(PATIENCE, requests).await.unwrap_or_else(|_| {
+            let reason = format!("no answer within {PATIENCE:?}");
+            Err(RepositoryError::Store { action: "use", object: self.url().to_owned(), reason })
+        })
+    }
+
+    fn fate_path(&self, subject: impl std::fmt::Display, kind: &str) -> String {
+        self.path(&format!("fate/{subject}.{kind}"))
+    }
+
+    async fn create_note(
+        &self,
+        subject: impl std::fmt::Display,
+        kind: &str,
+        note: impl Serialize,
+    ) -> Result<(), RepositoryError> {
+        // Nobody would read a note below a missing mount, and it would bring back a cluster that was deleted.
+        let (dirs, _) = self.store.names_in(&self.system_id.to_string()).await?;
+        if dirs.is_empty() {
+            return Err(RepositoryError::Missing { object: self.store.url_of(&self.system_id.to_string()) });
+        }
+
+        let text = seal(&Stored { format_version: FORMAT_VERSION, note });
+        self.store.create(&self.fate_path(subject, kind), text.into()).await.map(drop)
+    }
+
+    async fn read_note<T: DeserializeOwned>(&self, number: u64, kind: &str) -> Result<Option<T>, RepositoryError> {
+        let path = self.fate_path(number, kind);
+        let Some(stored) = self.store.read(&path).await? else { return Ok(None) };
+        let damaged = |reason| RepositoryError::Damaged { object: self.store.url_of(&path), reason };
+        unseal(&stored, FORMAT_VERSION).map(|Stored { note, .. }| Some(note)).map_err(damaged)
+    }
+
+    async fn first_note<T>(&self, number: u64, kind: &str, note: T) -> Result<T, RepositoryError>
+    where
+        T: Serialize + DeserializeOwned,
+    {
+        self.create_note(number, kind, note).await?;
+        let missing = || RepositoryError::Missing { object: self.store.url_of(&self.fate_path(number, kind)) };
+        self.read_note(number, kind).await?.ok_or_else(missing)
+    }
+}
+
+/// Tells `predecessor` and its standbys of the cluster `successor`. The error concerns the repository of the predecessor itself.
+pub async fn announce(
+    predecessor: &Predecessor,
+    successor: SystemId,
+    key_file: Option<&Path>,
+) -> Result<(), RepositoryError> {
+    let Some(standing) = predecessor.standing else { return Ok(()) };
+    let mut outcome = Ok(());
+    for url in predecessor.repositories.iter().rev() {
+        let encryption = Encryption::with_key_file(key_file.filter(|_| predecessor.is_encrypted));
+        let repository = Repository::open(url, predecessor.system_id, encryption)?;
+        outcome = repository.impatiently(repository.note_successor(successor, standing)).await;
+    }
+    outcome
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use object_store::memory::InMemory;
+
+    use super::*;
+
+    const CANCELLED: Outcome = Outcome::Cancelled { time_ms: 5 };
+
+    async fn repository() -> Repository {
+        let repository = Repository::in_store(Arc::new(InMemory::new()), SystemId::new(1));
+        repository.store.create(&repository.path("wal/00000001.history"), "[]".into()).await.unwrap();
+        repository
+    }
+
+    #[tokio::test]
+    async fn the_first_outcome_of_each_demotion_stays() {
+        let repository = repository().await;
+        let promoted = Outcome::Promoted(SystemId::new(2));
+
+        for (number, first, second) in [(9, CANCELLED, promoted), (10, promoted, CANCELLED)] {
+            repository.note_demotion(number).await.unwrap();
+            assert_eq!(repository.fate().await.unwrap().open_demotion(), Some(number));
+            assert_eq!(repository.decide(number, first).await.unwrap(), first);
+            assert_eq!(repository.decide(number, second).await.unwrap(), first);
+            assert_eq!(repository.fate().await.unwrap().open_demotion(), None);
+        }
+    }
+
+    #[tokio::test]
+    async fn damage_neither_hides_a_fence_nor_decides_a_demotion() {
+        let repository = repository().await;
+        for path in [repository.fate_path(SystemId::new(2), "replaces"), repository.fate_path(3, OUTCOME)] {
+            repository.store.create(&path, "rotten".into()).await.unwrap();
+        }
+
+        assert_eq!(repository.fate().await.unwrap().successors.replacement().unwrap().system_id, SystemId::new(2));
+        assert!(matches!(repository.decide(3, CANCELLED).await, Err(RepositoryError::Damaged { .. })));
+    }
+
+    #[tokio::test]
+    async fn nothing_is_decided_in_a_place_that_lacks_the_cluster() {
+        let elsewhere = repository().await.of_other(SystemId::new(7));
+        assert!(matches!(elsewhere.decide(3, CANCELLED).await, Err(RepositoryError::Missing { .. })));
+    }
+
+    #[tokio::test]
+    async fn signs_of_life_do_not_pile_up() {
+        let repository = repository().await;
+        for time_ms in 1..=12 {
+            let archive_url = String::new();
+            let seen = Seen { time_ms, written: Lsn::INVALID, archive_timeout_ms: 0, archive_url, has_moved: false };
+            repository.note_seen(&seen).await.unwrap();
+        }
+
+        let fate = repository.fate().await.unwrap();
+        assert_eq!(fate.seen.len(), 2);
+        assert_eq!(repository.last_seen(&fate).await.unwrap().unwrap().time_ms, 12);
+    }
+}

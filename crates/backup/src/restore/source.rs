@@ -1,0 +1,130 @@
+//! What the fate of a cluster means for those who take its data from the repository.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+use understudy_rules::settings::Settings;
+use understudy_types::{Lsn, millis};
+
+use super::time_text;
+use crate::repository::fate::{Fate, SEEN_INTERVAL, Seen};
+use crate::repository::{Repository, RepositoryError};
+
+/// A cluster without a sign of life for this long counts as gone.
+const SILENCE_MAX: Duration = SEEN_INTERVAL.saturating_mul(5);
+/// How long after `archive_timeout` a standby may still lack a commit.
+const DELAY_MAX: Duration = Duration::from_secs(120);
+
+#[derive(Debug, Clone, Default)]
+pub struct Source {
+    pub fate: Fate,
+    /// `None` before cluster version 10.
+    pub seen: Option<Seen>,
+}
+
+impl Source {
+    pub async fn read(repository: &Repository) -> Result<Self, RepositoryError> {
+        let reading = async {
+            let fate = repository.fate().await?;
+            let seen = match repository.last_seen(&fate).await {
+                Err(RepositoryError::Damaged { .. }) => None,
+                read => read?,
+            };
+            Ok(Self { fate, seen })
+        };
+        repository.impatiently(reading).await
+    }
+
+    /// The URL of the repository that the cluster itself uses; empty if it has none. `settings` are those of a backup.
+    pub(super) fn original(&self, settings: &Settings) -> String {
+        self.seen.as_ref().map_or(&settings.archive_url, |seen| &seen.archive_url).clone()
+    }
+
+    /// Where the commits are that the repository at `url` will never get.
+    pub(super) fn later_commits(&self, url: &str) -> Option<String> {
+        let replaced = self.fate.successors.replacement().map(|successor| {
+            format!(
+                "cluster {0} has replaced this one; to get its commits, use a new --data-dir and --system-id {0}",
+                successor.system_id
+            )
+        });
+        replaced.or_else(|| self.seen.as_ref()?.departure_from(url))
+    }
+}
+
+/// Tells when a standby falls behind, or can get nothing more.
+#[derive(Debug, Default)]
+pub struct SourceWatch {
+    /// The oldest sign of life whose commits the standby lacks, and when the standby read it.
+    awaited: Option<(Seen, Instant)>,
+}
+
+impl SourceWatch {
+    /// The standby follows the repository at `url`, and has its WAL up to `end`. `now_ms` is Unix time.
+    pub fn problem(&mut self, source: &Source, url: &str, end: Lsn, now_ms: i64) -> Option<String> {
+        if let Some(elsewhere) = source.later_commits(url) {
+            return Some(format!("this standby can get nothing more: {elsewhere}"));
+        }
+
+        let seen = source.seen.as_ref()?;
+        let time = |seen: &Seen| time_text(seen.time_ms.saturating_mul(1_000));
+        // A failover in mode `async` may have taken the awaited commits back.
+        self.awaited.take_if(|(awaited, _)| awaited.written.min(seen.written) <= end);
+        if seen.written > end && seen.archive_timeout_ms > 0 {
+            let (awaited, since) = self.awaited.get_or_insert_with(|| (seen.clone(), Instant::now()));
+            if since.elapsed() > DELAY_MAX.saturating_add(Duration::from_millis(seen.archive_timeout_ms)) {
+                return Some(format!("this standby is behind: it lacks commits from before {}", time(awaited)));
+            }
+        }
+
+        if source.fate.open_demotion().is_some() {
+            return Some("the followed cluster is demoted, and waits for the promotion of a standby".to_owned());
+        }
+        let is_silent = now_ms > seen.time_ms.saturating_add_unsigned(millis(SILENCE_MAX));
+        is_silent
+            .then(|| format!("the followed cluster was last seen at {}: it is down, or cannot archive", time(seen)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const URL: &str = "s3://first";
+
+    fn seen(written: u64) -> Seen {
+        let archive_url = URL.to_owned();
+        Seen { time_ms: 0, written: Lsn::new(written), archive_timeout_ms: 60_000, archive_url, has_moved: false }
+    }
+
+    fn source(seen: Seen) -> Source {
+        Source { seen: Some(seen), ..Source::default() }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_standby_that_stays_behind_is_reported() {
+        let mut following = SourceWatch::default();
+        let mut stuck = SourceWatch::default();
+        for minute in 1..10 {
+            let source = source(seen(minute * 100));
+            assert_eq!(following.problem(&source, URL, Lsn::new(minute * 100 - 50), 0), None);
+            assert_eq!(stuck.problem(&source, URL, Lsn::new(50), 0).is_some(), minute > 4, "minute {minute}");
+            tokio::time::advance(SEEN_INTERVAL).await;
+        }
+    }
+
+    #[test]
+    fn silence_is_reported_only_of_a_cluster_that_gives_signs_of_life() {
+        let problem = |source: &Source, now_ms| SourceWatch::default().problem(source, URL, Lsn::new(1), now_ms);
+        assert_eq!(problem(&source(seen(1)), 300_000), None);
+        assert!(problem(&source(seen(1)), 300_001).unwrap().contains("last seen at 1970"));
+        assert_eq!(problem(&Source::default(), i64::MAX), None);
+    }
+
+    #[test]
+    fn a_move_concerns_only_the_old_place() {
+        let moved = source(Seen { archive_url: "s3://second".to_owned(), has_moved: true, ..seen(1) });
+        assert!(moved.later_commits(URL).unwrap().contains("s3://second"));
+        assert_eq!(moved.later_commits("s3://second"), None);
+    }
+}

@@ -1,0 +1,89 @@
+//! Ends and resumes the writes of a whole cluster, when it moves to another site.
+
+use tokio::time::{Instant, sleep};
+use tonic::{Code, Response, Status};
+use understudy_api::error::RpcError;
+use understudy_api::v1;
+use understudy_api::v1::sites_client::SitesClient;
+use understudy_types::SystemId;
+
+use crate::admin::cluster::PAUSE;
+use crate::admin::preferred::{StatusError, preferred_status};
+use crate::client::Client;
+use crate::error::ClientError;
+use crate::transport::link::Link;
+
+impl Client {
+    /// Makes the cluster refuse writes, and waits until it has archived all commits. The call may be repeated.
+    ///
+    /// # Errors
+    /// [`ClientError::Invalid`] when the cluster refuses. After [`ClientError::Unavailable`], the cluster may be demoted, and
+    /// then goes on archiving.
+    pub async fn demote(&self) -> Result<v1::DemotionStatus, ClientError> {
+        let deadline = Instant::now() + self.options().deadline;
+        let begun = self.ask_sites(|mut node| async move { node.demote(v1::DemoteRequest {}).await }).await?;
+        loop {
+            let answers = self.try_status().await?;
+            let statuses = || answers.iter().filter_map(|node| node.answer.as_ref().ok());
+            let mut demotions = statuses().filter_map(|status| status.demotion.as_ref());
+            if let Some(ended) = demotions.find(|demotion| demotion.number == begun.number && demotion.end.is_some()) {
+                return Ok(ended.clone());
+            }
+
+            if Instant::now() >= deadline {
+                let tasks = statuses().flat_map(|status| &status.task_problems).filter(|it| it.task == "demotion");
+                let archivers = statuses().filter_map(|status| Some(&status.archive.as_ref()?.error));
+                let problem = tasks.map(|task| &task.problem).chain(archivers).find(|problem| !problem.is_empty());
+                let problem = problem.map_or("see understudy status", String::as_str);
+                let why = format!("the demotion has begun, but not all commits are archived yet: {problem}");
+                return Err(ClientError::Unavailable { why });
+            }
+            sleep(PAUSE).await;
+        }
+    }
+
+    /// Takes a demotion back. With `force`, it goes on if the repository cannot tell whether a standby was promoted.
+    ///
+    /// # Errors
+    /// [`ClientError::Invalid`] when a standby was promoted.
+    pub async fn cancel_demotion(&self, force: bool) -> Result<(), ClientError> {
+        let request = v1::CancelDemotionRequest { force };
+        self.ask_sites(|mut node| async move { node.cancel_demotion(request).await }).await.map(drop)
+    }
+
+    /// Lets the cluster go on although `successor` was made from its data. This needs no majority.
+    ///
+    /// # Errors
+    /// [`ClientError::Invalid`] when the cluster knows no such successor.
+    pub async fn unfence(&self, successor: SystemId) -> Result<v1::UnfenceResponse, ClientError> {
+        let request = &v1::UnfenceRequest { successor: successor.to_string() };
+        self.ask_sites(|mut node| async move { node.unfence(request.clone()).await }).await
+    }
+
+    /// Other calls pass over a fenced cluster. These must not guess which of two is meant.
+    async fn ask_sites<T, F>(&self, ask: impl Fn(SitesClient<Link>) -> F) -> Result<T, ClientError>
+    where
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
+        let mut answers = self.try_status().await?;
+        answers.iter_mut().flat_map(|node| &mut node.answer).for_each(|status| status.fenced.clear());
+        if let Err(several @ StatusError::SeveralClusters { .. }) = preferred_status(&answers) {
+            return Err(ClientError::Invalid { message: several.to_string() });
+        }
+
+        let is_member = |status: &v1::StatusResponse| status.recovery.is_none();
+        answers.sort_by_key(|node| !node.answer.as_ref().is_ok_and(is_member));
+        let ask = &ask;
+        self.first_answer_of(
+            answers.into_iter().map(|node| node.address).collect(),
+            |nodes, address| Ok(SitesClient::new(nodes.link(address)?)),
+            |node| async move {
+                ask(node).await.map(Response::into_inner).map_err(|status| match status.code() == Code::Unimplemented {
+                    true => RpcError::refused("this", "the server is older than version 0.3.0; upgrade it").into(),
+                    false => status,
+                })
+            },
+        )
+        .await
+    }
+}

@@ -1,0 +1,153 @@
+//! What this node knows of the clusters that were made from its own (INV-REPLACED).
+//!
+//! It learns of them from the repository, from the beats of other members, and from a recovered server that refuses its beats.
+//! The file `successors` keeps that over a restart, and the agent makes a [`Fence`] of it.
+
+pub mod ending;
+mod repository;
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use tokio::sync::{Mutex, watch};
+use understudy_rules::fate::{Fence, Standing, Successor, Successors};
+use understudy_types::{SystemId, WatchExt, WatchReceiverExt, command_for, run_blocking};
+use understudy_wal::files::Files;
+use understudy_wal::small_file::{self, Found};
+
+use crate::node::NodeHandles;
+use crate::tasks::Task;
+
+const FILE: &str = "successors";
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+
+#[derive(Serialize, Deserialize)]
+struct Stored {
+    /// A directory may come to belong to another cluster, which inherits nothing.
+    system_id: SystemId,
+    successors: Successors,
+}
+
+#[derive(Debug, Default)]
+pub struct KnownFate {
+    successors: watch::Sender<Successors>,
+    /// The content of the file, locked while it is written.
+    stored: Mutex<Successors>,
+    /// A fence of this process alone, which is not [lasting](Fence::lasting).
+    pub(crate) own_fence: watch::Sender<Option<Fence>>,
+}
+
+impl KnownFate {
+    /// Blocks on IO.
+    pub(crate) fn open(files: &dyn Files, data_dir: &Path, system_id: SystemId) -> io::Result<Self> {
+        let successors = match small_file::read::<Stored>(files, &data_dir.join(FILE))? {
+            Found::Intact(stored) if stored.system_id == system_id => stored.successors,
+            Found::Intact(_) | Found::Missing => Successors::default(),
+            Found::Damaged(why) => {
+                tracing::warn!(
+                    why,
+                    "the file {FILE} is damaged, so only the members and the repository can tell of a fence"
+                );
+                Successors::default()
+            }
+        };
+        Ok(Self {
+            stored: Mutex::new(successors.clone()),
+            successors: watch::Sender::new(successors),
+            ..Self::default()
+        })
+    }
+
+    pub fn successors(&self) -> Successors {
+        self.successors.get()
+    }
+
+    /// Returns whether any of them is news.
+    pub fn learn<'a>(&self, successors: impl IntoIterator<Item = &'a Successor>) -> bool {
+        let mut has_news = false;
+        for successor in successors {
+            has_news |= self.successors.send_if_modified(|known| known.learn(successor));
+        }
+        has_news
+    }
+}
+
+/// Returns when what the node knows is on disk.
+pub async fn store(node: &NodeHandles) -> io::Result<()> {
+    let mut on_disk = node.mesh.fate.stored.lock().await;
+    let successors = node.mesh.fate.successors();
+    if *on_disk == successors {
+        return Ok(());
+    }
+
+    let stored = Stored { system_id: node.control.state().get().state.system_id, successors: successors.clone() };
+    let files = Arc::clone(&node.machine.files);
+    let path = node.config.data_dir.join(FILE);
+    run_blocking(move || small_file::write(&*files, &path, &stored)).await?;
+    *on_disk = successors;
+    Ok(())
+}
+
+/// Starts the tasks of a member, before its data is open.
+pub(crate) fn spawn(node: &Arc<NodeHandles>, system_id: SystemId) {
+    tokio::spawn(node.stop_serving.clone().run_until_cancelled_owned(keep_stored(Arc::clone(node), system_id)));
+    if !node.config.witness {
+        repository::spawn(node);
+    }
+}
+
+async fn keep_stored(node: Arc<NodeHandles>, cluster: SystemId) {
+    let mut known = node.mesh.fate.successors.subscribe();
+    loop {
+        let successors = known.get_and_update();
+        let stored = store(&node).await;
+        if let Some(Successor { system_id, source, .. }) = successors.replacement() {
+            tracing::error!(by = %system_id, source, "this cluster was replaced, and refuses writes");
+        }
+
+        let promoted = successors.all().filter(|successor| successor.standing == Standing::Promoted);
+        let problems = promoted.map(|Successor { system_id, source, .. }| {
+            format!(
+                "cluster {system_id} was made from the data of this one, according to {source}, so both may accept writes; if \
+                 that was a drill, run: {}",
+                command_for(cluster, format!("unfence {system_id}"))
+            )
+        });
+        node.problems.update(Task::Successor, problems.reduce(|all, next| format!("{all}; {next}")));
+
+        match stored {
+            Ok(()) => known.changed().await.expect("the node has the sender"),
+            Err(error) => {
+                tracing::warn!(%error, "cannot write the file {FILE}; trying again");
+                tokio::time::sleep(RETRY_INTERVAL).await;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use understudy_wal::RealFiles;
+
+    use super::*;
+
+    #[test]
+    fn only_the_same_cluster_finds_its_fence_again() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut successors = Successors::default();
+        successors.learn(&Successor {
+            system_id: SystemId::new(2),
+            standing: Standing::Recovered,
+            source: "c".to_owned(),
+        });
+        let stored = Stored { system_id: SystemId::new(1), successors };
+        small_file::write(&RealFiles, &dir.path().join(FILE), &stored).unwrap();
+
+        let found = |id| KnownFate::open(&RealFiles, dir.path(), SystemId::new(id)).unwrap().successors();
+        assert_eq!(found(1), stored.successors);
+        assert_eq!(found(3), Successors::default());
+    }
+}

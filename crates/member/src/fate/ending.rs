@@ -1,0 +1,150 @@
+//! A primary archives its last commits: after a demotion, and when it stops without a successor.
+
+use std::error::Error;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep, timeout};
+use understudy_backup::repository::fate::Ended;
+use understudy_backup::repository::{Repository, RepositoryError};
+use understudy_rules::fate::{Demotion, Fence};
+use understudy_rules::settings::{ArchiveMode, Settings};
+use understudy_rules::state::command::Command;
+use understudy_rules::state::{ClusterState, majority};
+use understudy_types::{Position, WatchExt};
+
+use crate::directory::users;
+use crate::node::NodeHandles;
+use crate::tasks::Task;
+use crate::view::NodeView;
+
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// How long a stop waits for the archive. Docker kills a container 10 seconds after its signal.
+const STOP_MAX: Duration = Duration::from_secs(5);
+
+type Failure = Box<dyn Error + Send + Sync>;
+
+/// The URL at which demotions are decided; `None` if no standby can follow a repository of this cluster.
+pub fn deciding_url(settings: &Settings) -> Option<&str> {
+    (!settings.archive_url.is_empty() && settings.archive_mode == ArchiveMode::On).then_some(&settings.archive_url)
+}
+
+pub fn deciding_repository(node: &NodeHandles, state: &ClusterState) -> Result<Option<Repository>, RepositoryError> {
+    let open = |_| Repository::of_settings(&state.settings, state.system_id, node.config.archive_key_file.as_deref());
+    deciding_url(&state.settings).map(open).transpose()
+}
+
+/// Each step may be repeated, so the next primary simply begins again. Runs until it is dropped.
+pub(super) async fn complete_demotions(node: Arc<NodeHandles>) {
+    let due = |view: &NodeView| view.cluster.demotion.filter(|demotion| demotion.end.is_none()).zip(view.primary_of);
+    loop {
+        let present = node.view.with(|view| due(view));
+        let completing = async {
+            let Some((demotion, _)) = present else { return std::future::pending().await };
+            loop {
+                if let Err(error) = complete(&node, demotion).await {
+                    node.problems.set(Task::Demotion, format!("the demotion cannot be completed: {error}"));
+                }
+                sleep(RETRY_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            () = completing => {}
+            () = until(&node, |view| due(view) != present) => node.problems.clear(Task::Demotion),
+        }
+    }
+}
+
+async fn complete(node: &NodeHandles, demotion: Demotion) -> Result<(), Failure> {
+    let state = node.view.with(|view| Arc::clone(&view.cluster));
+    let repository = deciding_repository(node, &state)?;
+    if let Some(repository) = &repository {
+        repository.note_demotion(demotion.number).await?;
+        users::store(node, &state).await?;
+    }
+
+    let mut end = end_segment(node).await?;
+    until(node, |view| view.archived() >= Some(end.lsn)).await;
+    if let Some(repository) = &repository {
+        let ended = Ended { end, settings: state.settings.clone() };
+        // Another attempt would fill another segment.
+        end = loop {
+            match repository.note_end(demotion.number, ended.clone()).await {
+                Ok(first) => break first.end,
+                Err(error) => node.problems.set(Task::Demotion, format!("the end cannot be recorded: {error}")),
+            }
+            sleep(RETRY_INTERVAL).await;
+        };
+    }
+
+    let applied = node.control.state().get();
+    if applied.state.demotion == Some(demotion) {
+        let demotion = Some(Demotion { end: Some(end), ..demotion });
+        node.control.propose(Command::SetDemotion { generation: applied.state.generation, demotion }).await?;
+    }
+    Ok(())
+}
+
+/// The view must show a fence. Returns a position after the last commit, in a complete segment.
+async fn end_segment(node: &NodeHandles) -> Result<Position, Failure> {
+    let engine = node.view.with(|view| view.engine.clone()).ok_or("the data is not open")?;
+    let deadline = Instant::now() + node.view.with(|view| view.commit_deadline());
+    engine.mark_time(deadline).await?;
+
+    let end = engine.visible().get();
+    engine.switch_segment(deadline).await?;
+    Ok(end)
+}
+
+/// Returns how many bytes of WAL stay unarchived because this server stops. That is zero unless it is the last primary.
+pub async fn archive_before_stop(node: &NodeHandles) -> u64 {
+    if !node.view.with(|view| must_archive(view)) {
+        return 0;
+    }
+
+    node.mesh.fate.own_fence.send_replace(Some(Fence::Stopping));
+    let archiving = async {
+        until(node, |view| view.fence.is_some() || view.primary_of.is_none()).await;
+        let Some(engine) = node.view.with(|view| view.engine.clone()) else { return };
+        let has_commits = node.view.with(|view| left(view)) > 0;
+        let has_majority = node.view.with(|view| {
+            let voters = view.cluster.voters();
+            voters.iter().filter(|voter| view.health.runs(**voter)).count() >= majority(voters.len())
+        });
+        if has_commits
+            && has_majority
+            && let Err(error) = end_segment(node).await
+        {
+            tracing::info!(%error, "cannot end the last wal segment");
+        }
+
+        let size = engine.wal().segment_size();
+        let complete = size.start_of(size.segment_of(engine.safe().get()));
+        until(node, |view| view.archived() >= Some(complete) || left(view) == 0).await;
+    };
+    timeout(STOP_MAX, archiving).await.ok();
+
+    let bytes = node.view.with(|view| left(view));
+    if bytes > 0 {
+        tracing::warn!(bytes, "stopping although the last wal is not archived");
+    }
+    bytes
+}
+
+fn must_archive(view: &NodeView) -> bool {
+    let has_ended = view.cluster.demotion.is_some_and(|demotion| demotion.end.is_some());
+    view.archive.is_some() && !has_ended && view.cluster.primary().is_some_and(|primary| primary.node == view.me)
+}
+
+/// The unarchived bytes of the last primary. Commits at level `local` are acknowledged before they are safe.
+fn left(view: &NodeView) -> u64 {
+    let Some((engine, safe)) = view.engine.as_ref().zip(view.to_archive()).filter(|_| must_archive(view)) else {
+        return 0;
+    };
+    let from = view.archived().unwrap_or_else(|| engine.wal().first());
+    safe.saturating_since(from) + engine.wal().end().lsn.saturating_since(engine.safe().get())
+}
+
+async fn until(node: &NodeHandles, condition: impl Fn(&NodeView) -> bool) {
+    drop(node.view.subscribe().wait_for(|view| condition(view)).await);
+}
