@@ -38,8 +38,9 @@ pub fn files(dir: &Path) -> Result<Vec<(PathBuf, u64)>> {
         let entry = entry?;
         if entry.file_type()?.is_dir() {
             found.extend(files(&entry.path())?);
-        } else {
-            found.push((entry.path(), entry.metadata()?.len()));
+        } else if let Ok(metadata) = entry.metadata() {
+            // A running primary replaces its notes.
+            found.push((entry.path(), metadata.len()));
         }
     }
     found.sort();

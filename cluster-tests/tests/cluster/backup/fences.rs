@@ -1,0 +1,244 @@
+//! A cluster that is demoted or replaced stays out, and a drill stops nobody (INV-REPLACED).
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use cluster_tests::cluster::{Cluster, Options, WAIT_MAX};
+use cluster_tests::etcd::post;
+use cluster_tests::node_client::{put_request, random_request_id, refusal};
+use cluster_tests::view::View;
+use serde_json::{Value, json};
+use understudy_api::v1::Consistency;
+
+use super::archive::Archive;
+use super::recovery::{elsewhere, understudy};
+use crate::membership::members::{at, recover, refused_at};
+use crate::steps;
+
+/// Nothing is archived unless a test has that done.
+async fn with_backup(options: &Options) -> Result<(Cluster, Archive)> {
+    let cluster = Cluster::start(options).await?;
+    let archive = Archive::begin(&cluster).await?;
+    at(&cluster, &["put", "first", "value"]).await?;
+    archive.wait_complete(&cluster).await?;
+    at(&cluster, &["config", "set", "archive_timeout=1h"]).await?;
+    at(&cluster, &["backup", "create"]).await?;
+    Ok((cluster, archive))
+}
+
+fn one_node() -> Options {
+    Options { names: vec!["n1".to_owned()], ..Options::default() }
+}
+
+async fn standby_of(url: &str) -> Result<Cluster> {
+    let mut standby = elsewhere(&["--standby-of", url])?;
+    standby.start_node("s")?;
+    standby.wait_for("s to follow", WAIT_MAX, |view| view.answer("s")?.recovery.as_ref()?.position).await?;
+    Ok(standby)
+}
+
+async fn promote(standby: &Cluster, flags: &[&str]) -> Result<Value> {
+    let said = understudy(&[&["promote", "--endpoints", standby.address("s"), "-o", "json"], flags].concat()).await?;
+    Ok(serde_json::from_str(&said)?)
+}
+
+async fn check_not_promoted(standby: &Cluster, why: &str) -> Result<()> {
+    let outcome = promote(standby, &[]).await;
+    ensure!(outcome.as_ref().is_err_and(|error| error.to_string().contains(why)), "{outcome:?}");
+    Ok(())
+}
+
+fn id_of(new: &Value) -> Result<&str> {
+    new["system_id"].as_str().context("a system id")
+}
+
+async fn wait_for_problem(cluster: &Cluster, node: &str, text: &str) -> Result<()> {
+    let has_it =
+        |view: &View| view.answer(node)?.task_problems.iter().any(|task| task.problem.contains(text)).then_some(());
+    cluster.wait_for(text, WAIT_MAX, has_it).await
+}
+
+async fn check_fenced(cluster: &Cluster, node: &str, word: &str) -> Result<()> {
+    cluster.wait_for(word, WAIT_MAX, |view| view.answer(node)?.fenced.contains(word).then_some(())).await?;
+
+    let client = cluster.client(node, WAIT_MAX);
+    let put = || put_request(random_request_id(), b"late", b"value");
+    for answer in [
+        client.commit(put()).await.map(drop),
+        client.commit_batch(vec![put()]).await.map(drop),
+        client.txn(steps::request(steps::then([steps::increment("late", 1)]))).await.map(drop),
+        client.grant_lease(steps::grant(Duration::from_secs(5))).await.map(drop),
+        client.keep_alive(1).await.map(drop),
+        client.get(b"first", Consistency::Linearizable).await.map(drop),
+    ] {
+        let error = answer.as_ref().err().and_then(refusal);
+        ensure!(error.is_some_and(|error| error.get("fenced") == Some(word)), "{node}: {answer:?}");
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_demotion_holds_through_every_api_and_a_restart_until_it_is_taken_back() -> Result<()> {
+    let (mut cluster, archive) = with_backup(&Options::default().forwarding().etcd()?).await?;
+    let standby = standby_of(&archive.url()).await?;
+    at(&cluster, &["demote"]).await?;
+    refused_at(&cluster, &["config", "set", "archive_url=file:///elsewhere"], "demoted").await?;
+
+    cluster.kill9_all()?;
+    cluster.start_all()?;
+    at(&cluster, &["wal", "switch", "--timeout", "60s"]).await?;
+    for name in cluster.names() {
+        check_fenced(&cluster, &name, "demoted").await?;
+        let put = post(cluster.etcd_address(&name), "/v3/kv/put", &json!({ "key": "bGF0ZQ==" })).await;
+        ensure!(format!("{put:?}").contains("no leader"), "{put:?}");
+    }
+    ensure!(at(&cluster, &["get", "first", "--eventual"]).await?.contains("value"));
+
+    archive.take_away()?;
+    refused_at(&cluster, &["demote", "--cancel"], "--force").await?;
+    archive.bring_back()?;
+    at(&cluster, &["demote", "--cancel"]).await?;
+    at(&cluster, &["put", "late", "value", "--if-absent"]).await?;
+    check_not_promoted(&standby, "taken back").await?;
+
+    at(&cluster, &["config", "set", "backup_keep=90"]).await?;
+    at(&cluster, &["demote"]).await?;
+    let new = promote(&standby, &[]).await?;
+    ensure!(new["complete"] == true, "{new}");
+    at(&standby, &["get", "late"]).await?;
+    ensure!(at(&standby, &["config", "get", "backup_keep"]).await?.trim() == "90");
+    standby.finish().await?;
+
+    refused_at(&cluster, &["demote", "--cancel"], id_of(&new)?).await?;
+    at(&cluster, &["unfence", id_of(&new)?]).await?;
+    at(&cluster, &["put", "again", "value"]).await?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_standby_that_cannot_reach_the_original_repository_promises_nothing() -> Result<()> {
+    let (cluster, archive) = with_backup(&one_node()).await?;
+    at(&cluster, &["demote"]).await?;
+    let mirror = cluster.dir().join("mirror");
+    std::fs::rename(archive.dir(), &mirror)?;
+
+    let standby = standby_of(&format!("file://{}", mirror.display())).await?;
+    let new = promote(&standby, &[]).await?;
+    ensure!(new["complete"] == false, "{new}");
+    ensure!(new["warnings"].to_string().contains("can still be taken back"), "{new}");
+    standby.finish().await?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_drill_is_only_reported_and_a_replacement_fences_the_site_that_returns() -> Result<()> {
+    let (mut cluster, archive) = with_backup(&one_node()).await?;
+    let url = archive.url();
+    let (drill, careless, standby) = tokio::try_join!(standby_of(&url), standby_of(&url), standby_of(&url))?;
+    at(&cluster, &["config", "set", "backup_keep=90"]).await?;
+    at(&cluster, &["put", "second", "value"]).await?;
+    at(&cluster, &["backup", "create"]).await?;
+
+    let copy = promote(&drill, &["--no-archive"]).await?;
+    ensure!(at(&drill, &["config", "get", "backup_keep"]).await?.trim() == "90");
+    drill.finish().await?;
+    let forgotten = promote(&careless, &[]).await?;
+    careless.finish().await?;
+    wait_for_problem(&cluster, "n1", id_of(&forgotten)?).await?;
+    at(&cluster, &["put", "third", "value"]).await?;
+    refused_at(&cluster, &["unfence", id_of(&copy)?], "knows no successor").await?;
+    at(&cluster, &["unfence", id_of(&forgotten)?]).await?;
+    cluster.wait_for("no problem", WAIT_MAX, |view| view.answer("n1")?.task_problems.is_empty().then_some(())).await?;
+
+    // The repository is lost with the site, and returns with it.
+    cluster.kill9("n1")?;
+    archive.take_away()?;
+    let new = promote(&standby, &["--replace", "--allow-data-loss"]).await?;
+    archive.bring_back()?;
+    cluster.start_node("n1")?;
+    check_fenced(&cluster, "n1", "replaced").await?;
+    standby.finish().await?;
+
+    cluster.wait_for_log("n1", "this cluster was replaced").await?;
+    cluster.kill9("n1")?;
+    archive.take_away()?;
+    cluster.start_node("n1")?;
+    check_fenced(&cluster, "n1", "replaced").await?;
+    at(&cluster, &["unfence", id_of(&new)?]).await?;
+    at(&cluster, &["put", "again", "value"]).await?;
+    archive.bring_back()?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn members_remember_a_recovery_and_pass_it_on_until_one_of_them_lifts_the_fence() -> Result<()> {
+    let mut cluster = Cluster::start(&Options::default()).await?;
+    at(&cluster, &["put", "first", "value"]).await?;
+    cluster.kill9_all()?;
+    recover(&mut cluster, "n3").await?;
+    let new = cluster.client("n3", WAIT_MAX).status().await?.system_id;
+
+    cluster.start_node("n1")?;
+    cluster.wait_for_log("n1", "this cluster was replaced").await?;
+    cluster.kill9("n1")?;
+    cluster.kill9("n3")?;
+    cluster.start_node("n1")?;
+    cluster.start_node("n2")?;
+    check_fenced(&cluster, "n1", "replaced").await?;
+    check_fenced(&cluster, "n2", "replaced").await?;
+
+    cluster.kill9("n1")?;
+    at(&cluster, &["unfence", &new]).await?;
+    cluster.start_node("n1")?;
+    at(&cluster, &["put", "again", "value", "--timeout", "60s"]).await?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stop_archives_the_rest_or_says_what_is_left_and_a_restore_can_fence() -> Result<()> {
+    let (mut cluster, archive) = with_backup(&one_node()).await?;
+    at(&cluster, &["put", "kept", "value"]).await?;
+    archive.take_away()?;
+    let stopped: Value = serde_json::from_str(&at(&cluster, &["stop", "n1", "-o", "json"]).await?)?;
+    ensure!(stopped["unarchived_bytes"].as_u64() > Some(0), "{stopped}");
+    cluster.wait_exit("n1").await?;
+
+    archive.bring_back()?;
+    cluster.start_node("n1")?;
+    at(&cluster, &["put", "last", "value", "--timeout", "60s"]).await?;
+    cluster.stop_node("n1").await?;
+    let dir = cluster.dir().join("restored").display().to_string();
+    understudy(&["restore", "--from", &archive.url(), "--data-dir", &dir, "--replace"]).await?;
+    ensure!(understudy(&["dump", "--data-dir", &dir]).await?.contains("\"last\""));
+
+    cluster.start_node("n1")?;
+    let never_writable = |view: &View| view.answer("n1").filter(|it| it.writable || !it.fenced.is_empty()).cloned();
+    ensure!(!cluster.wait_for("n1 to decide", WAIT_MAX, never_writable).await?.writable);
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nobody_takes_old_data_for_the_newest_after_the_archive_has_moved() -> Result<()> {
+    let (cluster, archive) = with_backup(&one_node()).await?;
+    let standby = standby_of(&archive.url()).await?;
+    let other = cluster.dir().join("other");
+    std::fs::create_dir(&other)?;
+    let other = format!("file://{}", other.display());
+    at(&cluster, &["config", "set", &format!("archive_url={other}")]).await?;
+    wait_for_problem(&standby, "s", &other).await?;
+    check_not_promoted(&standby, &other).await?;
+    standby.finish().await?;
+
+    let mut new = elsewhere(&["--auto-join", "--restore-from", &archive.url(), "--archive-url", &other])?;
+    let members = format!("s={}", new.peer_address("s"));
+    new.launch_mut("s").set_flag("--initial-cluster", &members);
+    new.start_node("s")?;
+    let has_archived = |view: &View| (view.primary()?.archive.as_ref()?.reached_lsn > 0).then_some(());
+    new.wait_for("s to archive", WAIT_MAX, has_archived).await?;
+    new.kill9("s")?;
+    new.empty("s")?;
+    new.start_node("s")?;
+    new.wait_for_log("s", "which was made from this data").await?;
+    new.finish().await?;
+    cluster.finish().await
+}
