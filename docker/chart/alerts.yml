@@ -105,6 +105,15 @@ groups:
         for: 5m
         labels: {severity: ticket}
         annotations: {summary: "{{ $labels.instance }} cannot open the encrypted repository, so it cannot archive as the primary", what_to_do: "Put the right key into its archive_key_file: docs/operate/encryption.md"}
+      - alert: UnderstudyTwoClusters
+        expr: max(understudy_task_failing{task="successor"}) == 1
+        labels: {severity: page}
+        annotations: {summary: "A cluster was promoted from the data of this one, so both may accept writes", what_to_do: "understudy doctor; docs/operate/sites.md"}
+      - alert: UnderstudyArchiveStandbyBehind
+        expr: understudy_task_failing{task="source"} == 1 or understudy_recovery_failing == 1 or (understudy_task_failing{task="identity"} == 1 and ignoring(task) understudy_recovery_failing)
+        for: 5m
+        labels: {severity: ticket}
+        annotations: {summary: "{{ $labels.instance }} follows an archive, but is behind or can get nothing more", what_to_do: "understudy doctor on that server; docs/operate/sites.md"}
       - alert: UnderstudyCertificateExpires
         expr: understudy_tls_expiry_time_seconds - time() < 14 * 86400
         labels: {severity: ticket}
