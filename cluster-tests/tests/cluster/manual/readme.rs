@@ -190,23 +190,25 @@ async fn the_examples_for_encryption_work() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_way_back_to_the_first_site_works() -> Result<()> {
-    const LOSE_FIRST_SITE: &str = "export UNDERSTUDY_DISK_RESERVE=16MiB UNDERSTUDY_ENDPOINTS=127.0.0.1:7401\n\
+async fn the_examples_for_several_sites_work() -> Result<()> {
+    const FIRST_SITE: &str = "export UNDERSTUDY_DISK_RESERVE=16MiB UNDERSTUDY_ENDPOINTS=127.0.0.1:7401\n\
         mkdir repository\n\
         understudy server --name a --data-dir a --listen 127.0.0.1:7401 --peer-listen 127.0.0.1:7501 --wal-segment-size 1MiB \
         --initial-cluster a=127.0.0.1:7501 --archive-url file:///mnt/backups &\n\
-        understudy put site first --timeout 60s; understudy backup create; understudy stop a --force\n\
-        understudy server --name s --data-dir s --listen 127.0.0.1:7404 --peer-listen 127.0.0.1:7504 \
-        --standby-of file:///mnt/backups &\n\
-        understudy promote --endpoints 127.0.0.1:7404 --timeout 60s\n";
-    let steps = blocks(&page("operate/failback")?, None).concat();
-    let steps = steps.replace("understudy wal switch", "understudy put site second\nunderstudy wal switch");
+        understudy put moves 0 --timeout 60s\n";
+    let steps = blocks(&page("operate/sites")?, None).concat();
+    let steps = steps.replace("understudy demote\n", "understudy incr moves\nunderstudy demote\n");
+    let steps = steps.replace(
+        "understudy unfence",
+        "until understudy status | grep -q replaced; do sleep 0.1; done\nunderstudy unfence",
+    );
     let folder = tempfile::tempdir()?;
     let repository = folder.path().join("repository").display().to_string();
-    let lines = format!("{LOSE_FIRST_SITE}{steps}understudy get site\n").replace("/mnt/backups", &repository);
+    let lines = format!("{FIRST_SITE}{steps}understudy get moves\n").replace("/mnt/backups", &repository);
 
     let output = run_lines(&with_free_ports(&lines)?, folder.path(), Vec::new()).await?;
-    ensure!(output.trim_end().ends_with("second"), "{output}");
+    check_printed(&output, &["nothing is lost", "nothing is lost", "does not archive", "is not fenced"])?;
+    ensure!(output.trim_end().ends_with("\n2"), "{output}");
     Ok(())
 }
 
