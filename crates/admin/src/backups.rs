@@ -32,7 +32,7 @@ use understudy_net::slots::{SenderSlot, SenderSlots};
 use understudy_rules::members::sources::doubts_new_backup;
 use understudy_rules::resources::disk::DiskSpace;
 use understudy_types::text::cut;
-use understudy_types::{Lsn, WatchExt};
+use understudy_types::{Lsn, WatchExt, command_for};
 
 pub use self::calls::Stream;
 pub use self::list::backup_list;
@@ -109,10 +109,11 @@ impl Backups {
         let mut views = self.door.view.clone();
         let is_set = views.wait_for(|view| !view.cluster.settings.archive_url.is_empty());
         if timeout(SETTING_DELAY_MAX, is_set).await.is_err() {
-            return Err(RpcError::invalid_argument(
-                "there is no repository for backups: set one with \"understudy config set archive_url=s3://BUCKET/PREFIX\" \
-                 or archive_url=file:///DIRECTORY, or store the backup at the client with --to",
-            ));
+            let set = command_for(self.door.view.get().cluster.system_id, "config set archive_url=s3://BUCKET/PREFIX");
+            return Err(RpcError::invalid_argument(format!(
+                "there is no repository for backups: set one with \"{set}\" or archive_url=file:///DIRECTORY, or store the \
+                 backup at the client with --to"
+            )));
         }
         let repository =
             self.door.view.get().repository().map_err(|error| RpcError::invalid_argument(error.to_string()))?;

@@ -15,6 +15,7 @@ use understudy_api::convert;
 use understudy_api::status::not_working;
 use understudy_api::v1::{self, Finding};
 use understudy_member::tasks::Task;
+use understudy_types::command_for;
 
 pub use self::gather::own_status;
 pub(crate) use self::security::warnings as security_warnings;
@@ -70,11 +71,11 @@ pub async fn examine(
     findings.extend(security::of(status, now_ms));
     findings.extend(nodes.iter().copied().filter_map(of_disk));
     findings.extend(of_clocks(nodes));
-    findings.extend(nodes.iter().find_map(|node| of_prepared(node.prepared.as_ref()?)));
+    findings.extend(nodes.iter().find_map(|node| of_prepared(&status.system_id, node.prepared.as_ref()?)));
     findings.extend(nodes.iter().flat_map(|node| tasks::of(node, status)));
     if status.archive.as_ref().is_some_and(tasks::has_backups) {
         let backups = backups.await;
-        findings.extend(of_backups(backups.as_ref().map(|list| list.backups.as_slice()), now_ms));
+        findings.extend(of_backups(&status.system_id, backups.as_ref().map(|list| list.backups.as_slice()), now_ms));
         let unreadable = backups.map(|list| list.unreadable).unwrap_or_default();
         // The primary reports a repository that it cannot examine as a task, too.
         let has_task =
@@ -107,15 +108,18 @@ fn of_verification(status: &v1::StatusResponse) -> Option<Finding> {
     Some(failure(problem, format!("understudy verify names the keys; {advice}")))
 }
 
-fn of_prepared(prepared: &v1::PreparedStatus) -> Option<Finding> {
+fn of_prepared(cluster: &str, prepared: &v1::PreparedStatus) -> Option<Finding> {
     let minutes = convert::duration(prepared.oldest_age?)?.as_secs() / 60;
     let id = convert::escape(prepared.oldest_global_id.as_bytes(), usize::MAX);
     let others = if prepared.count > 1 { format!(" (the oldest of {})", prepared.count) } else { String::new() };
     (minutes >= PREPARED_MINUTES_MAX).then(|| {
         failure(
             format!("the prepared transaction \"{id}\"{others} has locked its keys for {minutes} min"),
-            "find out what its coordinator has decided, and run: understudy prepared commit ID, or understudy prepared \
-             rollback ID",
+            format!(
+                "find out what its coordinator has decided, and run: {}, or {}",
+                command_for(cluster, "prepared commit ID"),
+                command_for(cluster, "prepared rollback ID")
+            ),
         )
     })
 }
@@ -145,8 +149,8 @@ fn of_repository(health: &v1::RepositoryHealth) -> Option<Finding> {
     (health.problems > 0).then(|| risk(format!("some earlier moments cannot be restored safely: {problem}"), advice))
 }
 
-fn of_backups(backups: Result<&[v1::BackupInfo], &String>, now_ms: i64) -> Option<Finding> {
-    let create = "run: understudy backup create; for regular backups, set backup_schedule";
+fn of_backups(cluster: &str, backups: Result<&[v1::BackupInfo], &String>, now_ms: i64) -> Option<Finding> {
+    let create = format!("run: {}; for regular backups, set backup_schedule", command_for(cluster, "backup create"));
     let backups = match backups {
         Ok(backups) => backups,
         Err(why) => return Some(failure(format!("the backups cannot be listed: {why}"), "check archive_url")),

@@ -6,7 +6,7 @@ use understudy_member::view::NodeView;
 use understudy_rules::access::{Caller, Need};
 use understudy_rules::failover::election::{NoSuccessor, NotWinner, after_failure};
 use understudy_rules::state::ClusterState;
-use understudy_types::WatchExt;
+use understudy_types::{WatchExt, command_for};
 
 use crate::Admin;
 use crate::switchover::{LOST_FOR_GOOD, missing_majority};
@@ -60,9 +60,14 @@ pub(crate) fn explain(view: &NodeView) -> v1::ExplainResponse {
             };
             let last_resort = match &refused {
                 NoSuccessor::Blocked(blocked) if blocked.safe_override && !runs => {
-                    "; start the missing nodes if you can; to go on without its last commits: understudy failover --allow-data-loss"
+                    format!(
+                        "; start the missing nodes if you can; to go on without its last commits: {}",
+                        command_for(view.cluster.system_id, "failover --allow-data-loss")
+                    )
                 }
-                NoSuccessor::Blocked(_) | NoSuccessor::TooFewVoters { .. } | NoSuccessor::Rejected { .. } => "",
+                NoSuccessor::Blocked(_) | NoSuccessor::TooFewVoters { .. } | NoSuccessor::Rejected { .. } => {
+                    String::new()
+                }
             };
             summary(format!("{name} {state} take over from it now: {refused}{blocked}{last_resort}"))
         }
@@ -82,8 +87,9 @@ pub(crate) fn explain(view: &NodeView) -> v1::ExplainResponse {
             let text = match view.cluster.settings.automatic_failover {
                 true => format!("{name} is the primary; if it failed now, {next} would take over{blocked}"),
                 false => format!(
-                    "{name} is the primary; if it failed now, {next} would take over only after `understudy failover`, because \
-                     automatic failover is off{blocked}"
+                    "{name} is the primary; if it failed now, {next} would take over only after `{}`, because \
+                     automatic failover is off{blocked}",
+                    command_for(view.cluster.system_id, "failover")
                 ),
             };
             v1::ExplainResponse { summary: text, candidates: std::iter::once(winner.clone()).chain(others).collect() }

@@ -81,8 +81,10 @@ impl Subscriptions {
         let progress = self.database.progress(&Caller::Server, subscription.id).await?;
         live.tally = self.database.tally(&Caller::Server, subscription.id).await?;
         let keys = subscription.keys.iter().filter(|_| shows_keys).map(wire::range).collect();
-        Ok(progress
-            .map(|progress| v1::Subscription { keys, ..wire::subscription(name, subscription, &progress, &live) }))
+        Ok(progress.map(|progress| v1::Subscription {
+            keys,
+            ..wire::subscription(self.subscriber.system_id(), name, subscription, &progress, &live)
+        }))
     }
 
     fn primary(&self, operation: &str) -> Result<Engine, RpcError> {

@@ -234,6 +234,8 @@ pub enum Command {
 #[cfg(test)]
 mod docs_tests;
 #[cfg(test)]
+mod printed_tests;
+#[cfg(test)]
 mod released_tests;
 #[cfg(test)]
 mod tests;

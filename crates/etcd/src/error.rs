@@ -105,7 +105,7 @@ pub fn translate_for_range_deletion(error: RpcError) -> Status {
     if error.reason != Reason::LimitExceeded || is_about_request {
         return translate(error);
     }
-    with_advice(error, "delete smaller ranges, or run `understudy delete --prefix`, which uses several commits")
+    with_advice(error, "delete smaller ranges, or use Understudy's `delete --prefix`, which uses several commits")
 }
 
 /// Replaces the advice for native clients, with which a message ends.
@@ -181,7 +181,7 @@ mod tests {
         let refusal =
             |limit: usize| translate_for_range_deletion(RpcError::limit_exceeded("it", limit + 1, limit, "x"));
         for limit in [TXN_KEYS_MAX, TXN_PAGES_MAX, TXN_RESULT_BYTES_MAX, COMMIT_OPERATIONS_MAX] {
-            let advice = format!("{limit}; delete smaller ranges, or run `understudy delete --prefix`");
+            let advice = format!("{limit}; delete smaller ranges, or use Understudy's `delete --prefix`");
             assert!(refusal(limit).message().contains(&advice), "{limit}");
         }
         assert!(EtcdError::RequestTooLarge.is(&refusal(VALUE_BYTES_MAX)));

@@ -152,5 +152,6 @@ fn send(writer: SnapshotWriter, header: ResponseHeader, permit: OwnedSemaphorePe
 }
 
 fn failed(error: io::Error) -> Status {
-    RpcError::internal(format!("cannot make {OPERATION}: {error}; try again, or run `understudy backup create`")).into()
+    RpcError::internal(format!("cannot make {OPERATION}: {error}; try again, or use Understudy's `backup create`"))
+        .into()
 }

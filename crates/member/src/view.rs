@@ -1,7 +1,6 @@
 //! The state of the node and the cluster that the agent publishes for the services.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +17,9 @@ use understudy_rules::health::assess::Assessment;
 use understudy_rules::health::observation::NodeReport;
 use understudy_rules::health::settled;
 use understudy_rules::state::ClusterState;
-use understudy_types::{DurabilityLevel, Lsn, NodeId, NodeName, Position, TimelineId, WatchExt, WatchReceiverExt};
+use understudy_types::{
+    DurabilityLevel, Lsn, NodeId, NodeName, Position, SystemId, TimelineId, WatchExt, WatchReceiverExt, command_for,
+};
 
 use crate::audit;
 
@@ -72,13 +73,14 @@ pub struct RecoveryState {
     pub last_seen_ms: Option<i64>,
 }
 
-impl fmt::Display for RecoveryState {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+impl RecoveryState {
+    /// `cluster` is the one whose data the node has.
+    pub fn describe(&self, cluster: SystemId) -> String {
         let what = if self.is_paused { "shows a paused restore from" } else { "follows the archive" };
-        write!(
-            f,
-            "this server {what} {}: to read the data, add --eventual; to make it a cluster that accepts writes, run: understudy promote",
-            self.url
+        format!(
+            "this server {what} {}: to read the data, add --eventual; to make it a cluster that accepts writes, run: {}",
+            self.url,
+            command_for(cluster, "promote")
         )
     }
 }
@@ -256,7 +258,7 @@ impl NodeView {
 
     /// Why the others cannot rely on this node; see [`settled`].
     pub fn not_settled(&self) -> Option<String> {
-        let apart = self.not_open().or_else(|| self.recovery.as_ref().map(ToString::to_string));
+        let apart = self.not_open().or_else(|| self.recovery.as_ref().map(|it| it.describe(self.cluster.system_id)));
         apart.or_else(|| settled::check(&self.cluster, &self.health).err())
     }
 
@@ -329,6 +331,7 @@ impl NodeView {
     /// The error for `operation`, which needs the primary, while this node is not the primary.
     pub fn refusal(&self, operation: &str) -> RpcError {
         if let Some(recovery) = &self.recovery {
+            let recovery = recovery.describe(self.cluster.system_id);
             return RpcError::new(Reason::NoPrimary, format!("{operation} needs the primary of a cluster: {recovery}"));
         }
         if let Some(fenced) = self.check_fence(operation).err().filter(|_| !self.is_member || self.primary_of.is_some())
@@ -349,7 +352,7 @@ impl NodeView {
             return waiting_for.clone();
         }
         if let Some(recovery) = &self.recovery {
-            return recovery.to_string();
+            return recovery.describe(self.cluster.system_id);
         }
         match &self.cluster.election {
             Some(election) => {

@@ -14,7 +14,7 @@
 use std::collections::BTreeMap;
 
 use understudy_types::limits::MEMBERS_MAX;
-use understudy_types::{NodeId, NodeName, SystemId};
+use understudy_types::{NodeId, NodeName, SystemId, command_for};
 
 /// The answer of a node to `Mesh.Identify`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -157,9 +157,10 @@ fn find_member_in_use(
     } else {
         format!(
             "no new cluster is created, because {name} belongs to cluster {}; if this node was a member and lost its data \
-             directory, restore the directory, or run: understudy members replace {me} (with --peer-address, if its address \
+             directory, restore the directory, or run: {} (with --peer-address, if its address \
              is a new one); this node then joins by itself",
-            used.system_id
+            used.system_id,
+            command_for(used.system_id, format!("members replace {me}"))
         )
     })
 }
@@ -170,8 +171,9 @@ fn find_called_member(answers: &BTreeMap<NodeName, Option<IdentifyAnswer>>) -> O
         answers.values().flatten().find(|answer| answer.called_by != SystemId::default())?;
     Some(format!(
         "no new cluster is created, because cluster {called_by} has a member at the address of {name}; if {name} lost its data \
-         directory, restore the directory, or run: understudy members replace {name} --endpoints (any other node); for a new \
-         cluster, stop the servers of the old one, and restart {name}"
+         directory, restore the directory, or run: {} --endpoints (any other node); for a new \
+         cluster, stop the servers of the old one, and restart {name}",
+        command_for(called_by, format!("members replace {name}"))
     ))
 }
 

@@ -47,7 +47,7 @@ impl RaftService {
         }
         Err(Status::failed_precondition(format!(
             "node {source} sent a message for node {target}, but node {me} runs at {}; if node {target} lost its data \
-             directory, run: understudy members replace NAME, with the name of node {me}",
+             directory, run `understudy members replace` with the name of node {me}",
             self.core.address,
         )))
     }

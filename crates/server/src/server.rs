@@ -24,7 +24,7 @@ use understudy_rules::settings::for_log;
 use understudy_rules::state::Tags;
 use understudy_telemetry::collect::{Collector, CollectorParts};
 use understudy_telemetry::{FilterError, Telemetry};
-use understudy_types::{SystemId, WatchExt, run_blocking};
+use understudy_types::{SystemId, WatchExt, command_for, run_blocking};
 
 use crate::config::{ConfigError, ListenAddress, ServerConfig, flag, misspelt_variables};
 use crate::exit;
@@ -339,8 +339,9 @@ async fn warn_about_ignored_settings(config: ServerConfig, control: understudy_r
     for (name, given, current) in config.ignored_cluster_settings(&applied.state.settings) {
         let origin = config.origin_of(name);
         let (given, current) = (for_log(name, &given), for_log(name, &current));
+        let set = command_for(applied.state.system_id, format!("config set {name}=..."));
         tracing::warn!(name, given, %origin, current, "ignored a cluster setting, because the cluster already exists; \
-            to change it, run \"understudy config set {name}=...\"");
+            to change it, run \"{set}\"");
     }
 }
 

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use understudy_api::v1;
 use understudy_client::Client;
 use understudy_engine::{Cursor, FirstCopy, Progress, Subscription, Tally};
-use understudy_types::{Position, ReplicationName, WatchExt};
+use understudy_types::{Position, ReplicationName, SystemId, WatchExt};
 
 use crate::trouble::Backoff;
 use crate::wire;
@@ -28,6 +28,8 @@ impl std::fmt::Debug for Workers {
 
 /// A change of the subscription replaces its worker.
 pub struct Worker {
+    /// The subscriber.
+    pub cluster: SystemId,
     pub name: ReplicationName,
     pub subscription: Subscription,
     pub live: watch::Sender<Live>,
@@ -66,7 +68,9 @@ impl Workers {
     pub fn report(&self) -> Vec<v1::Subscription> {
         let describe = |worker: &Arc<Worker>| {
             let Worker { name, subscription, live, .. } = &**worker;
-            live.with(|live| Some(wire::subscription(name, subscription, live.progress.as_ref()?, live)))
+            live.with(|live| {
+                Some(wire::subscription(worker.cluster, name, subscription, live.progress.as_ref()?, live))
+            })
         };
         self.0.get().values().filter_map(describe).collect()
     }

@@ -71,6 +71,7 @@ async fn supervise(subscriber: &Arc<Subscriber>, engine: &Engine) -> Infallible 
             running.entry(name.clone()).or_insert_with(|| {
                 is_changed = true;
                 let worker = Arc::new(Worker {
+                    cluster: subscriber.system_id(),
                     name: name.clone(),
                     subscription: subscription.clone(),
                     live: watch::Sender::new(subscriber.workers.live(name, subscription)),

@@ -5,7 +5,7 @@ use understudy_engine::{
     Conflict, ConflictWrite, Connection, KeyChange, Progress, Receipt, Subscription, SubscriptionState as State,
 };
 use understudy_store::{KeyRange, KeySet};
-use understudy_types::{ReplicationName, SystemId};
+use understudy_types::{ReplicationName, SystemId, command_for};
 use understudy_wal::{KeyMeta, Stamp};
 
 use crate::live::{Live, is_copied, later};
@@ -16,7 +16,7 @@ const RESTORED: &str = "it belongs to the cluster from whose data this one was r
                         what the restore has undone, if the source has that";
 
 /// Why a subscription has stopped, and what to do; `None` if it has not stopped.
-pub fn stop_reason(name: &ReplicationName, state: &State) -> Option<String> {
+pub fn stop_reason(cluster: SystemId, name: &ReplicationName, state: &State) -> Option<String> {
     let cause = match state {
         State::Enabled | State::Paused => return None,
         State::Stopped(stored) => {
@@ -24,11 +24,12 @@ pub fn stop_reason(name: &ReplicationName, state: &State) -> Option<String> {
         }
         State::Restored => RESTORED,
     };
-    Some(format!("{cause}; to copy again, run `understudy subscription resync {name}`"))
+    Some(format!("{cause}; to copy again, run `{}`", command_for(cluster, format!("subscription resync {name}"))))
 }
 
 /// Leaves the keys empty.
 pub fn subscription(
+    cluster: SystemId,
     name: &ReplicationName,
     subscription: &Subscription,
     progress: &Progress,
@@ -49,7 +50,7 @@ pub fn subscription(
     v1::Subscription {
         name: name.to_string(),
         state: state.into(),
-        reason: stop_reason(name, &subscription.state).unwrap_or_else(|| reason.to_owned()),
+        reason: stop_reason(cluster, name, &subscription.state).unwrap_or_else(|| reason.to_owned()),
         source: Some(source),
         source_system_id: subscription.source.to_string(),
         slot: subscription.slot.to_string(),
@@ -115,8 +116,11 @@ mod tests {
     #[test]
     fn a_reason_that_an_earlier_release_has_stored_gets_the_safe_advice() {
         for stored in ["gap".to_owned(), format!("gap; {UNSAFE_ADVICE}"), format!("gap, or {UNSAFE_ADVICE}")] {
-            let shown = stop_reason(&"s".parse().unwrap(), &State::Stopped(stored)).unwrap();
-            assert_eq!(shown, "gap; to copy again, run `understudy subscription resync s`");
+            let shown = stop_reason(SystemId::new(7), &"s".parse().unwrap(), &State::Stopped(stored)).unwrap();
+            assert_eq!(
+                shown,
+                "gap; to copy again, run `understudy subscription resync s --expect-cluster 0000000000000007`"
+            );
         }
     }
 }

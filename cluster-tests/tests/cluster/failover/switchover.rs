@@ -142,7 +142,7 @@ async fn why_names_the_next_primary_only_if_the_others_could_elect_it() -> Resul
     };
     explained(&cluster, " would take over\n").await?;
     at(&cluster, &["pause"]).await?;
-    explained(&cluster, "would take over only after `understudy failover`").await?;
+    explained(&cluster, "would take over only after `understudy failover --expect-cluster").await?;
     at(&cluster, &["resume"]).await?;
     cluster.kill9(&standby)?;
     explained(&cluster, "too few voters would be left").await?;

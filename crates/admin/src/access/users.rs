@@ -167,8 +167,8 @@ impl Users {
 
     /// Returns the revision that has the change.
     async fn propose(&self, author: Author<'_>, permit: &Permit, change: &Change) -> Result<u64, RpcError> {
-        if let Some(recovery) = self.node.view.with(|view| view.recovery.clone()) {
-            return Err(RpcError::refused(CHANGE, &recovery.to_string()));
+        if let Some(why) = self.node.view.with(|view| Some(view.recovery.as_ref()?.describe(view.cluster.system_id))) {
+            return Err(RpcError::refused(CHANGE, &why));
         }
         let token_key = new_token_key().map_err(|error| RpcError::internal(error.to_string()))?;
         let deadline = Instant::now() + PROPOSAL_TIMEOUT;

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use understudy_api::status::{describe, is_healthy};
 use understudy_api::v1::{self, Finding};
+use understudy_types::command_for;
 use understudy_types::text::bytes_text;
 
 use super::{failure, risk};
@@ -93,7 +94,10 @@ pub(super) fn of_nodes(status: &v1::StatusResponse) -> Vec<Finding> {
         if member.newest_version != 0 && member.newest_version < status.newest_version {
             findings.push(failure(
                 format!("the program of {name} is older than that of {}", status.answered_by),
-                "install the new one there, and run: understudy restart NAME",
+                format!(
+                    "install the new one there, and run: {}",
+                    command_for(&status.system_id, format!("restart {name}"))
+                ),
             ));
         }
     }
@@ -118,8 +122,8 @@ fn of_health(status: &v1::StatusResponse, member: &v1::MemberStatus) -> Vec<Find
     // Without a majority, nothing can be replaced, and the others may be the last ones with data.
     let advice = if is_unreachable && status.writable {
         format!(
-            "start it; if its data is lost for good, start its server with an empty directory, and run: \
-             understudy members replace {name}"
+            "start it; if its data is lost for good, start its server with an empty directory, and run: {}",
+            command_for(&status.system_id, format!("members replace {name}"))
         )
     } else {
         "see its log".to_owned()
@@ -145,7 +149,10 @@ pub(super) fn of_settings(status: &v1::StatusResponse) -> Vec<Finding> {
     if status.async_lag.is_none() && status.sync.as_ref().is_some_and(|sync| sync.mode() == v1::SyncMode::Async) {
         findings.push(risk(
             "sync_mode is async, so a failover may lose acknowledged commits",
-            "if that matters, set max_async_lag, or run: understudy config set sync_mode=preferred",
+            format!(
+                "if that matters, set max_async_lag, or run: {}",
+                command_for(&status.system_id, "config set sync_mode=preferred")
+            ),
         ));
     }
     let voters = status.members.iter().filter(|member| member.voter).count();
@@ -154,7 +161,10 @@ pub(super) fn of_settings(status: &v1::StatusResponse) -> Vec<Finding> {
             .push(risk("the failure of one more node could stop writes", "see understudy why and understudy status"));
     }
     if status.failover_off {
-        findings.push(failure("automatic failover is off", "after the maintenance, run: understudy resume"));
+        findings.push(failure(
+            "automatic failover is off",
+            format!("after the maintenance, run: {}", command_for(&status.system_id, "resume")),
+        ));
     }
     match &status.archive {
         None => findings.push(risk(

@@ -37,9 +37,10 @@ struct Answer {
 impl Answer {
     fn of(node: &NodeHandles, database: &Database, workers: &Workers) -> Self {
         let view = node.view.get();
+        let cluster = view.cluster.system_id;
         let mut findings: Vec<_> =
-            slot_reports(&view, database.slot_consumers()).iter().filter_map(slots::of).collect();
-        findings.extend(workers.report().iter().flat_map(subscriptions::of));
+            slot_reports(&view, database.slot_consumers()).iter().filter_map(|slot| slots::of(cluster, slot)).collect();
+        findings.extend(workers.report().iter().flat_map(|it| subscriptions::of(cluster, it)));
         Self { status: whole_status(node), explanation: explain(&view).summary, findings }
     }
 }

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use understudy_api::convert;
 use understudy_api::status::missing_protection;
 use understudy_api::v1::{self, Finding};
+use understudy_types::command_for;
 
 use super::{DAY_SECONDS, failure, risk};
 
@@ -23,7 +24,10 @@ pub(super) fn of(status: &v1::StatusResponse, now_ms: i64) -> Vec<Finding> {
         let next = if mode == v1::TlsMode::Allow { "prefer, and after that require," } else { "require" };
         risk(
             format!("tls_mode is {mode} on {}, so connections without TLS are accepted", names.join(", ")),
-            format!("set tls_mode to {next} on every node, with: understudy restart --rolling"),
+            format!(
+                "set tls_mode to {next} on every node, with: {}",
+                command_for(&status.system_id, "restart --rolling")
+            ),
         )
     }));
     let insists =
@@ -38,7 +42,7 @@ pub(super) fn of(status: &v1::StatusResponse, now_ms: i64) -> Vec<Finding> {
     if status.access_enabled && status.lenient_rights && status.recovery.is_none() {
         findings.push(risk(
             "strict rights are off: leases and prepared transactions outlast grants, and the role replication skips host rules",
-            "check your programs against \"Strict rights\" in docs/operate/security.md, and run: understudy access strict",
+            format!("check your programs against \"Strict rights\" in docs/operate/security.md, and run: {}", command_for(&status.system_id, "access strict")),
         ));
     }
     findings.extend(of_certificates(status, now_ms));
@@ -158,7 +162,7 @@ mod tests {
         status.access_enabled = true;
         let finding = of(&status, 0).remove(0);
         assert!(!finding.failing);
-        assert!(finding.advice.ends_with("understudy access strict"));
+        assert!(finding.advice.contains("understudy access strict --expect-cluster"));
     }
 
     fn valid(from_day: i64, until_day: i64) -> v1::CertificateValidity {

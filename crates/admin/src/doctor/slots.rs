@@ -7,6 +7,7 @@ use understudy_database::slots::{SlotReport, Usage};
 use understudy_engine::Lost;
 use understudy_rules::retention::WalStatus;
 use understudy_types::text::bytes_text;
+use understudy_types::{SystemId, command_for};
 
 use super::{failure, risk};
 
@@ -14,12 +15,13 @@ use super::{failure, risk};
 const IDLE_MAX: Duration = Duration::from_secs(600);
 const IDLE_RETAINED_BYTES_MAX: u64 = 64 << 20;
 
-pub(super) fn of(SlotReport { name, slot, status, usage }: &SlotReport) -> Option<Finding> {
-    let drop = format!("understudy slot drop {name}");
+pub(super) fn of(own: SystemId, SlotReport { name, slot, status, usage }: &SlotReport) -> Option<Finding> {
+    let drop = command_for(own, format!("slot drop {name}"));
     // A resync needs the slot: it keeps the tombstones, and shows that a restored cluster descends from the source.
     let resync = slot.subscriber.map(|cluster| {
+        let resync = command_for(cluster, "subscription resync NAME");
         format!(
-            "run `understudy subscription resync` on cluster {cluster}; deleted keys may take disk space until then, so \
+            "run `{resync}` on the subscriber; deleted keys may take disk space until then, so \
              if it is not to follow this one, run: {drop}"
         )
     });
@@ -71,7 +73,7 @@ mod tests {
             },
             usage: Usage::Idle(Duration::from_secs(60 * idle_minutes)),
         };
-        of(&report).map(|finding| (finding.failing, finding.problem))
+        of(SystemId::new(7), &report).map(|finding| (finding.failing, finding.problem))
     }
 
     #[test]

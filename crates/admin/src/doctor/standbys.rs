@@ -1,6 +1,7 @@
 //! Findings about what slow or absent standbys cost the primary: commits that are held back, and history that is kept.
 
 use understudy_api::v1::{self, Finding};
+use understudy_types::command_for;
 use understudy_types::text::bytes_text;
 
 use super::{failure, risk};
@@ -15,14 +16,14 @@ pub(super) fn of(status: &v1::StatusResponse) -> Vec<Finding> {
         )
     };
     let holds = status.members.iter().filter(holds_while_away).map(of_hold);
-    holds.chain(status.async_lag.iter().flat_map(of_async_lag)).collect()
+    holds.chain(status.async_lag.iter().flat_map(|lag| of_async_lag(&status.system_id, lag))).collect()
 }
 
-fn of_async_lag(lag: &v1::AsyncLagStatus) -> Vec<Finding> {
+fn of_async_lag(cluster: &str, lag: &v1::AsyncLagStatus) -> Vec<Finding> {
     let limit = &lag.limit;
     let mut findings = vec![risk(
         format!("sync_mode is async, so a failover may lose acknowledged commits, up to max_async_lag ({limit})"),
-        "if that is too much, lower it, or run: understudy config set sync_mode=preferred",
+        format!("if that is too much, lower it, or run: {}", command_for(cluster, "config set sync_mode=preferred")),
     )];
     if lag.exceeds_max_lag_on_failover {
         findings.push(risk(

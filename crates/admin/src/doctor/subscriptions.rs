@@ -1,16 +1,20 @@
 //! Findings about subscriptions, which only the primary reports.
 
 use understudy_api::v1::{self, Finding, SubscriptionState};
+use understudy_types::{SystemId, command_for};
 
 use super::{failure, risk};
 
-pub(super) fn of(subscription: &v1::Subscription) -> impl Iterator<Item = Finding> {
+pub(super) fn of(cluster: SystemId, subscription: &v1::Subscription) -> impl Iterator<Item = Finding> {
     let v1::Subscription { name, reason, conflicts, stale_changes, .. } = subscription;
+    let resync = command_for(cluster, format!("subscription resync {name}"));
+    let resume = command_for(cluster, format!("subscription resume {name}"));
+
     let state = match subscription.state() {
         SubscriptionState::Stopped => Some(failure(
             format!("subscription {name} has stopped: {reason}"),
             format!(
-                "run: understudy subscription resync {name}; or, once the cause is gone: understudy subscription resume {name}; \
+                "run: {resync}; or, once the cause is gone: {resume}; \
                  until then, the tombstones of its keys stay on disk"
             ),
         )),
@@ -20,7 +24,7 @@ pub(super) fn of(subscription: &v1::Subscription) -> impl Iterator<Item = Findin
         )),
         SubscriptionState::Paused => Some(risk(
             format!("subscription {name} is paused, so the source keeps WAL for it"),
-            format!("run: understudy subscription resume {name}"),
+            format!("run: {resume}"),
         )),
         SubscriptionState::Unspecified | SubscriptionState::Copying | SubscriptionState::Streaming => None,
     };
@@ -36,7 +40,7 @@ pub(super) fn of(subscription: &v1::Subscription) -> impl Iterator<Item = Findin
     let stale = (*stale_changes > 0).then(|| {
         failure(
             format!("subscription {name} has stale copies, and has dropped {stale_changes} of the source's changes"),
-            format!("run: understudy subscription resync {name}"),
+            format!("run: {resync}"),
         )
     });
     state.into_iter().chain(stale).chain(conflicts)
@@ -49,7 +53,7 @@ mod tests {
     #[test]
     fn only_a_subscription_that_cannot_continue_is_failing() {
         let failing = |state: SubscriptionState, conflicts| -> Vec<bool> {
-            of(&v1::Subscription { state: state.into(), conflicts, ..Default::default() })
+            of(SystemId::new(7), &v1::Subscription { state: state.into(), conflicts, ..Default::default() })
                 .map(|it| it.failing)
                 .collect()
         };

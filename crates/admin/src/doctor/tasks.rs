@@ -1,7 +1,7 @@
 //! Findings about the background tasks of a node: its archiver, backups and hook.
 
 use understudy_api::v1::{self, Finding};
-use understudy_types::RepositoryUrl;
+use understudy_types::{RepositoryUrl, command_for};
 
 use super::failure;
 
@@ -23,7 +23,10 @@ pub(super) fn of(node: &v1::StatusResponse, preferred: &v1::StatusResponse) -> V
         let advice = match task.as_str() {
             "users" => format!("correct this; {name} tries again every few seconds"),
             "shell_commands" => format!("remove the command, or start {name} with --allow-shell-commands=true"),
-            "hook" => format!("correct the command, then run it again with: understudy restart {name}"),
+            "hook" => {
+                let restart = command_for(&node.system_id, format!("restart {name}"));
+                format!("correct the command, then run it again with: {restart}")
+            }
             "archive_cleanup" => {
                 format!("correct the command before the archive is full; {name} runs it again every few seconds")
             }

@@ -113,9 +113,9 @@ fn old_or_missing_backups_are_reported() {
         end_time: Some(convert::timestamp_from_millis((100 - days) * DAY_SECONDS * 1_000)),
         ..v1::BackupInfo::default()
     };
-    assert!(of_backups(Ok(&[]), now_ms).is_some());
-    assert_eq!(of_backups(Ok(&[backup(9), backup(6)]), now_ms), None);
-    assert_eq!(of_backups(Ok(&[backup(9)]), now_ms).expect("old").problem, "the newest base backup is 9 days old");
+    assert!(of_backups("", Ok(&[]), now_ms).is_some());
+    assert_eq!(of_backups("", Ok(&[backup(9), backup(6)]), now_ms), None);
+    assert_eq!(of_backups("", Ok(&[backup(9)]), now_ms).expect("old").problem, "the newest base backup is 9 days old");
 }
 
 #[test]

@@ -114,7 +114,7 @@ impl Subscriptions {
 
 async fn reach_with(worker: &Worker, goal: Goal) -> Result<Position, RpcError> {
     let Worker { name, subscription, .. } = worker;
-    let stopped = wire::stop_reason(name, &subscription.state);
+    let stopped = wire::stop_reason(worker.cluster, name, &subscription.state);
     let mut lives = worker.live.subscribe();
     if let Goal::AsOf(_) = goal {
         worker.ask.notify_one();

@@ -13,7 +13,7 @@ pub enum BackupError {
     Checkpoint(#[from] CheckpointError),
     #[error(transparent)]
     Repository(#[from] RepositoryError),
-    #[error("{} is damaged: {reason}; back up another node, or run \"understudy wal switch\" first", path.display())]
+    #[error("{} is damaged: {reason}; back up another node, or use \"wal switch\" first", path.display())]
     DamagedWal { path: PathBuf, reason: String },
     /// Only possible in mode `async`.
     #[error(
@@ -35,7 +35,7 @@ pub enum BackupError {
     SlowRepository { url: String },
     #[error("there is no backup {id} in {url}: \"understudy backup list\" shows all")]
     Unknown { id: String, url: String },
-    #[error("there is no backup in {url}: make one with \"understudy backup create\"")]
+    #[error("there is no backup in {url}: make one with \"backup create\"")]
     NoBackups { url: String },
     #[error("this node is not a member of the cluster yet: back up another node")]
     NotMember,

@@ -41,7 +41,7 @@ pub enum RepositoryError {
     Different { object: String },
     #[error(
         "{url} holds another history of this cluster: {conflict}. A server was reverted to a snapshot or cloned. If this one \
-         is a clone, stop it; otherwise choose a new place for archive_url or --to, and run \"understudy backup create\""
+         is a clone, stop it; otherwise choose a new place for archive_url or --to, and use \"backup create\""
     )]
     OtherHistory { url: String, conflict: Conflict },
     #[error(

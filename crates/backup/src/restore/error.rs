@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use understudy_engine::{BeginTimelineError, EngineFailure, OpenError, ReadError, ReceiveError, StopError};
 use understudy_store::StoreError;
 use understudy_types::text::{KEEP_OLD_DIRECTORY, with_causes};
-use understudy_types::{Lsn, NodeName, RestorePointName, SystemId, TimelineId};
+use understudy_types::{Lsn, NodeName, RestorePointName, SystemId, TimelineId, command_for};
 use understudy_wal::{TooNew, WalError};
 
 use super::target::{Target, time_text};
@@ -40,7 +40,7 @@ pub enum Late {
     NotArchived,
 }
 
-const SWITCH_ADVICE: &str = "if the cluster still runs and its WAL comes here, run \"understudy wal switch\", and try again in \
+const SWITCH_ADVICE: &str = "if the cluster still runs and its WAL comes here, use \"wal switch\" there, and try again in \
                              a few seconds";
 
 impl std::fmt::Display for Reachable {
@@ -55,7 +55,7 @@ pub enum RestoreError {
     CopyReplaces,
     #[error(transparent)]
     Repository(#[from] RepositoryError),
-    #[error("{url} contains no backup of cluster {system_id}; {}", other_clusters(.others))]
+    #[error("{url} contains no backup of cluster {system_id}; {}", other_clusters(*.system_id, .others))]
     NoBackup {
         url: String,
         system_id: SystemId,
@@ -161,7 +161,7 @@ pub enum RestoreError {
     #[error("{} contains data of cluster {found}, not of {}; choose another directory", path.display(), ids(.wanted))]
     OtherCluster { path: PathBuf, found: SystemId, wanted: Vec<SystemId> },
     #[error(
-        "{} contains a standby that follows an archive; start its server and run \"understudy promote\", or choose an empty \
+        "{} contains a standby that follows an archive; start its server and use \"promote\" there, or choose an empty \
          directory", path.display()
     )]
     Standby { path: PathBuf },
@@ -230,9 +230,9 @@ impl RestoreError {
     }
 }
 
-fn other_clusters(others: &[SystemId]) -> String {
+fn other_clusters(cluster: SystemId, others: &[SystemId]) -> String {
     match others {
-        [] => "create one with: understudy backup create".to_owned(),
+        [] => format!("create one with: {}", command_for(cluster, "backup create")),
         _ => format!("choose another cluster with --system-id: {}", ids(others)),
     }
 }

@@ -81,7 +81,7 @@ async fn another_cluster_or_an_empty_repository_is_refused() {
     cluster.commit("key", Some("value".to_owned()), None).await;
     let none = refused(&everything(&cluster)).await;
     assert!(
-        none.ends_with("contains no backup of cluster 0000000000000abc; create one with: understudy backup create"),
+        none.contains("contains no backup of cluster 0000000000000abc; create one with: understudy backup create"),
         "{none}"
     );
     cluster.back_up().await;

@@ -7,6 +7,7 @@ use chrono::{DateTime, Utc};
 use serde::Serialize;
 use understudy_backup::restore::{Leftovers, time_text};
 use understudy_client::Client;
+use understudy_types::{SystemId, command_for};
 
 use crate::backup::restore::text::shell_word;
 use crate::output::{JsonPosition, counted, one_line, print_note};
@@ -31,6 +32,9 @@ pub enum Life {
 /// The lists are `None` if the data was not read.
 #[derive(Debug, Serialize)]
 pub struct CarriedOver {
+    /// The cluster in which the advice applies; zero if it has no id yet.
+    #[serde(skip)]
+    cluster: SystemId,
     prepared: Option<Vec<PreparedJson>>,
     slots: Option<Vec<String>>,
     subscriptions: Option<Vec<String>>,
@@ -47,10 +51,16 @@ struct PreparedJson {
 }
 
 impl CarriedOver {
-    pub const UNKNOWN: Self =
-        Self { prepared: None, slots: None, subscriptions: None, leases: None, fencing_warning: FENCING_WARNING };
+    pub const UNKNOWN: Self = Self {
+        cluster: SystemId::new(0),
+        prepared: None,
+        slots: None,
+        subscriptions: None,
+        leases: None,
+        fencing_warning: FENCING_WARNING,
+    };
 
-    pub fn of(leftovers: &Leftovers) -> Self {
+    pub fn of(cluster: SystemId, leftovers: &Leftovers) -> Self {
         let prepared = leftovers.prepared.iter().map(|txn| PreparedJson {
             global_id: txn.id.to_string(),
             user: txn.user.clone(),
@@ -58,6 +68,7 @@ impl CarriedOver {
             time: time_text(txn.time_us),
         });
         Self {
+            cluster,
             prepared: Some(prepared.collect()),
             slots: Some(leftovers.slots.iter().map(ToString::to_string).collect()),
             subscriptions: Some(leftovers.subscriptions.iter().map(ToString::to_string).collect()),
@@ -77,7 +88,10 @@ impl CarriedOver {
             });
             let slots = client.list_slots().await?.slots;
             let subscriptions = client.list_subscriptions().await?.subscriptions;
+            // The id takes a while if a node is frozen.
+            let has_advice = prepared.len() + slots.len() + subscriptions.len() > 0;
             anyhow::Ok(Self {
+                cluster: if has_advice { client.system_id().await? } else { SystemId::default() },
                 prepared: Some(prepared.collect()),
                 slots: Some(slots.into_iter().map(|slot| slot.name).collect()),
                 subscriptions: Some(subscriptions.into_iter().map(|subscription| subscription.name).collect()),
@@ -128,21 +142,25 @@ impl CarriedOver {
     }
 
     pub fn text(&self, life: Life) -> String {
-        let mut text = prepared_note(self.prepared.as_deref().unwrap_or_default());
+        let drop = command_for(self.cluster, "slot drop NAME");
+        let resync = command_for(self.cluster, "subscription resync NAME");
+
+        let mut text = prepared_note(self.cluster, self.prepared.as_deref().unwrap_or_default());
         let (fate, of_slots, of_subscriptions) = match life {
             Life::NewCluster => (
                 "belong to the old cluster, and are inert in the new one",
-                "keep those whose subscriber will resync from here, and drop the others: understudy slot drop NAME",
-                "run in the new cluster: understudy subscription resync NAME, or drop NAME",
+                format!("keep those whose subscriber will resync from here, and drop the others: {drop}"),
+                format!("drop each one, or run in the new cluster: {resync}"),
             ),
             Life::AfterLoss | Life::Moved => (
                 "continue, unless their other side is ahead of this cluster now",
-                "check whether their consumers have seen a lost commit; a subscriber then stops, and needs a resync",
-                "for each one that stops, run: understudy subscription resync NAME",
+                "check whether their consumers have seen a lost commit; a subscriber then stops, and needs a resync"
+                    .to_owned(),
+                format!("for each one that stops, run: {resync}"),
             ),
         };
-        text += &names_note(&format!("these slots {fate}"), self.slots.as_deref(), of_slots);
-        text += &names_note(&format!("these subscriptions {fate}"), self.subscriptions.as_deref(), of_subscriptions);
+        text += &names_note(&format!("these slots {fate}"), self.slots.as_deref(), &of_slots);
+        text += &names_note(&format!("these subscriptions {fate}"), self.subscriptions.as_deref(), &of_subscriptions);
 
         if let Some(leases @ 1..) = self.leases {
             let leases = counted(leases as u64, "lease");
@@ -154,7 +172,7 @@ impl CarriedOver {
 }
 
 /// Empty without prepared transactions.
-fn prepared_note(prepared: &[PreparedJson]) -> String {
+fn prepared_note(cluster: SystemId, prepared: &[PreparedJson]) -> String {
     let mut lines = String::new();
     for txn in prepared {
         let user = if txn.user.is_empty() { String::new() } else { format!(" by {}", one_line(&txn.user)) };
@@ -165,7 +183,8 @@ fn prepared_note(prepared: &[PreparedJson]) -> String {
     }
     format!(
         "these transactions are prepared, and lock their keys:\n{lines}\
-         find out how each one has ended elsewhere, and run in this cluster: understudy prepared commit ID, or rollback ID\n"
+         find out how each one has ended elsewhere, and run in this cluster: {}, or the same with rollback\n",
+        command_for(cluster, "prepared commit ID")
     )
 }
 

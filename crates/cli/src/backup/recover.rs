@@ -6,7 +6,7 @@ use clap::Args;
 use serde_json::json;
 use understudy_api::convert::timestamp_from_micros;
 use understudy_server::survivor::{ArchiveGain, Preview, Recovered, Survivor};
-use understudy_types::SystemId;
+use understudy_types::{SystemId, command_for};
 
 use crate::args::Output;
 use crate::backup::carried::{CarriedOver, Life};
@@ -180,7 +180,8 @@ async fn recover(output: Output, survivor: Survivor, facts: &Facts, args: &Recov
         None => error.into(),
     })?;
     let Recovered { cluster: new, gain, leftovers } = recovered;
-    let carried = leftovers.map_or_else(|why| CarriedOver::unreadable(&why), |found| CarriedOver::of(&found));
+    let carried =
+        leftovers.map_or_else(|why| CarriedOver::unreadable(&why), |found| CarriedOver::of(new.system_id, &found));
 
     if let Output::Json = output {
         return print_json(&carried.json(json!({
@@ -190,6 +191,7 @@ async fn recover(output: Output, survivor: Survivor, facts: &Facts, args: &Recov
         })));
     }
     let next = others.first().map_or("NAME", String::as_str);
+    let add = command_for(new.system_id, "members add PEER_ADDRESS");
     let archived = if gain.until.is_some() { " and of the archive" } else { "" };
     Ok(print(&format!(
         "the data of {name}{archived} up to {} belongs to the new cluster {}; {}\n{}{}{}{}\n\
@@ -197,7 +199,7 @@ async fn recover(output: Output, survivor: Survivor, facts: &Facts, args: &Recov
          then add other nodes, each with an empty directory and its own addresses:\n  \
          understudy server --name {next} --data-dir DIR --listen ... --peer-listen ... --join ADDRESS\n\
          where ADDRESS is the --peer-listen address of {name}\n\
-         with TLS, a node with the name of a former member also needs: understudy members add PEER_ADDRESS\n{}",
+         with TLS, a node with the name of a former member also needs: {add}\n{}",
         new.end,
         new.system_id,
         facts.loss(&gain),

@@ -62,7 +62,8 @@ pub async fn run(output: Output, args: RestoreArgs) -> anyhow::Result<Exit> {
         (Output::Table, None) => print(&dry_run_summary(&restored))?,
         (Output::Json, _) => {
             let Restored { cluster, backup, wal_end, warnings, leftovers } = restored;
-            let carried = leftovers.as_ref().map_or(CarriedOver::UNKNOWN, CarriedOver::of);
+            let carried =
+                leftovers.as_ref().map_or(CarriedOver::UNKNOWN, |found| CarriedOver::of(cluster.system_id, found));
             print_json(&carried.json(RestoredJson {
                 access: access_word(&cluster),
                 from_system_id: cluster.old_system_id.to_string(),

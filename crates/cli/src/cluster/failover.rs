@@ -6,6 +6,7 @@ use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use understudy_api::v1;
 use understudy_client::{Client, ClientError};
+use understudy_types::command_for;
 
 use crate::args::Output;
 use crate::backup::carried::{CarriedOver, Life};
@@ -57,13 +58,17 @@ pub async fn set_automatic(client: &Client, output: Output, is_on: bool) -> anyh
     let settings = HashMap::from([("automatic_failover".to_owned(), value.to_owned())]);
     let done = client.set_settings(v1::SetSettingsRequest { settings, reset: Vec::new() }).await?;
     let text = match is_on {
-        true => "a failed primary is replaced by itself again\n",
+        true => "a failed primary is replaced by itself again\n".to_owned(),
         false => {
-            "automatic failover is off: if the primary fails, no other node takes over until: understudy resume, or understudy failover\n"
+            let cluster = client.system_id().await.unwrap_or_default();
+            let [resume, failover] = ["resume", "failover"].map(|words| command_for(cluster, words));
+            format!(
+                "automatic failover is off: if the primary fails, no other node takes over until: {resume}, or {failover}\n"
+            )
         }
     };
     match output {
-        Output::Table => print(text)?,
+        Output::Table => print(&text)?,
         Output::Json => print_json(&done)?,
     }
     Ok(Exit::Done)

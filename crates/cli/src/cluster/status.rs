@@ -16,7 +16,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 use understudy_api::status::{describe, is_healthy, not_working};
 use understudy_api::{convert, v1};
 use understudy_client::{Client, NodeAnswer, preferred_status};
-use understudy_types::Position;
+use understudy_types::{Position, command_for};
 
 pub use self::archive::restorable_text;
 use self::archive::{archive_line, archiver_line, backup_lines, restore_line};
@@ -259,7 +259,10 @@ fn header(status: &v1::StatusResponse) -> String {
     lines.extend(version_line(status).map(|line| ("version", line)));
     lines.extend(totals_line(status).map(|line| ("size", line)));
     if status.failover_off {
-        lines.push(("failover", "off: a failed primary is not replaced until: understudy resume".to_owned()));
+        lines.push((
+            "failover",
+            format!("off: a failed primary is not replaced until: {}", command_for(&status.system_id, "resume")),
+        ));
     }
     if !status.scheduled.is_empty() {
         lines.push(("scheduled", status.scheduled.clone()));

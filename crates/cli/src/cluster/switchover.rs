@@ -66,7 +66,7 @@ fn check_primary(status: &v1::StatusResponse) -> anyhow::Result<()> {
         |member: &v1::MemberStatus| member.name == status.primary && member.state() != v1::MemberState::Unreachable;
     anyhow::ensure!(
         status.members.iter().any(runs),
-        "no primary can hand over now: {}; see understudy why, and understudy failover",
+        "no primary can hand over now: {}; see understudy why, and the command failover",
         status.not_writable_reason
     );
     Ok(())

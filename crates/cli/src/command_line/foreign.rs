@@ -82,7 +82,7 @@ pub(super) const OTHERS: [(&[&str], &str); 11] = [
     (&["rewind", "pg_rewind"], "a former primary rejoins automatically"),
     (&["reload"], "a server reads its configuration again after SIGHUP"),
     (&["--force-new-cluster"], "understudy recover makes a new cluster of one surviving node"),
-    (&["--ignore-lease"], "a put in understudy txn can have keep-expiry"),
+    (&["--ignore-lease"], "a put in the command txn can have keep-expiry"),
     (&["--json"], "-o json prints JSON"),
     (
         &["--password", "-W"],

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use understudy_api::{convert, v1};
-use understudy_client::{Client, Reason};
-use understudy_types::ReplicationName;
+use understudy_client::{CallError, Client, Reason};
+use understudy_types::{ReplicationName, SystemId, command_for};
 
 use self::args::{SourceArgs, SubscriptionCommand};
 use crate::args::Global;
@@ -28,7 +28,10 @@ pub async fn run(client: &Client, global: &Global, command: SubscriptionCommand)
         SubscriptionCommand::Resync(args) => return resync::run(client, global, *args).await,
         SubscriptionCommand::List => {
             let all = client.list_subscriptions().await?.subscriptions;
-            (table(&all), all.iter().map(subscription_json).collect())
+            // The id takes a while if a node is frozen.
+            let has_advice = all.iter().any(|it| it.stale_changes > 0);
+            let cluster = if has_advice { client.system_id().await? } else { SystemId::default() };
+            (table(cluster, &all), all.iter().map(subscription_json).collect())
         }
         SubscriptionCommand::Wait { position, name } => {
             let request = v1::WaitForSubscriptionRequest { name: or_empty(name), position: position.map(Into::into) };
@@ -44,6 +47,13 @@ pub async fn run(client: &Client, global: &Global, command: SubscriptionCommand)
             changed("resumed", client.resume_subscription(request).await?)
         }
         SubscriptionCommand::Drop { name, keep_slot, if_exists } => {
+            // Afterwards, nothing tells which cluster has the slot.
+            let listed = match client.list_subscriptions().await {
+                Err(CallError::Refused(_)) => Vec::new(),
+                listed => listed?.subscriptions,
+            };
+            let source = listed.iter().find(|it| it.name == name.as_str()).map_or("", |it| &it.source_system_id);
+
             let request = v1::DropSubscriptionRequest { name: name.to_string(), keep_slot, ..Default::default() };
             let dropped = match client.drop_subscription(request).await {
                 Err(error) if if_exists && error.reason() == Some(Reason::UnknownSubscription) => {
@@ -53,7 +63,8 @@ pub async fn run(client: &Client, global: &Global, command: SubscriptionCommand)
             };
             let slot = Some(dropped.kept_slot).filter(|slot| !slot.is_empty());
             if let Some(slot) = &slot {
-                print_note(format!("note: the source may still keep WAL; there, run `understudy slot drop {slot}`"));
+                let drop = command_for(source, format!("slot drop {slot}"));
+                print_note(format!("note: the source may still keep WAL; there, run `{drop}`"));
             }
             (
                 format!("dropped subscription {name}; its keys stay\n"),
@@ -113,7 +124,7 @@ fn path_for_servers(path: &Path) -> Result<String, UsageError> {
     absolute.into_os_string().into_string().map_err(|_| refused("the path is not UTF-8; rename the file"))
 }
 
-fn table(subscriptions: &[v1::Subscription]) -> String {
+fn table(cluster: SystemId, subscriptions: &[v1::Subscription]) -> String {
     if subscriptions.is_empty() {
         return "no subscriptions\n".to_owned();
     }
@@ -143,7 +154,7 @@ fn table(subscriptions: &[v1::Subscription]) -> String {
             it.dropped_changes.to_string(),
             it.source.as_ref().map(|source| source.endpoints.join(",")).unwrap_or_default(),
         ]);
-        let remark = remark(it);
+        let remark = remark(cluster, it);
         if !remark.is_empty() {
             remarks += &format!("\n{}", one_line(&format!("{}: {remark}", it.name)));
         }
@@ -152,13 +163,14 @@ fn table(subscriptions: &[v1::Subscription]) -> String {
 }
 
 /// Empty if there is nothing to say.
-fn remark(it: &v1::Subscription) -> String {
+fn remark(cluster: SystemId, it: &v1::Subscription) -> String {
     if !it.reason.is_empty() {
         it.reason.clone()
     } else if it.state() == v1::SubscriptionState::Copying {
         copied_text(it)
     } else if it.stale_changes > 0 {
-        format!("it has copies that the source no longer has; run `understudy subscription resync {}`", it.name)
+        let resync = command_for(cluster, format!("subscription resync {}", it.name));
+        format!("it has copies that the source no longer has; run `{resync}`")
     } else if it.removed_keys > 0 || it.kept_keys > 0 {
         format!("its last resync {}", resync::outcome_text(it))
     } else {
@@ -197,7 +209,7 @@ mod tests {
     fn a_reason_from_the_source_stays_on_its_line() {
         let state = v1::SubscriptionState::Stopped.into();
         let stopped = v1::Subscription { name: "s".into(), state, reason: "a\nb\x1b".into(), ..Default::default() };
-        let table = table(&[stopped]);
+        let table = table(SystemId::new(7), &[stopped]);
         assert!(table.contains(" stopped ") && table.ends_with("\n\ns: a\\nb\\x1b\n"), "{table}");
     }
 }

@@ -7,6 +7,7 @@ pub mod user;
 use serde_json::{Value, json};
 use understudy_api::v1;
 use understudy_client::{Client, StatusError};
+use understudy_types::{SystemId, command_for};
 
 use self::args::AccessCommand;
 use crate::args::{Global, Output};
@@ -19,7 +20,8 @@ pub async fn run(global: &Global, command: AccessCommand) -> anyhow::Result<Exit
     let output = global.output;
     match command {
         AccessCommand::Show => {
-            let access = connect::client(global).await?.show_access().await?;
+            let client = connect::client(global).await?;
+            let access = client.show_access().await?;
             let roles: Vec<Value> = access.roles.iter().map(role::json).collect();
             let json = json!({
                 "enabled": access.enabled,
@@ -28,7 +30,9 @@ pub async fn run(global: &Global, command: AccessCommand) -> anyhow::Result<Exit
                 "roles": roles,
                 "host_rules": access.host_rules,
             });
-            report(output, &overview(&access), &json)
+            let has_advice = output == Output::Table && !(access.enabled && access.strict_rights);
+            let cluster = if has_advice { client.system_id().await? } else { SystemId::default() };
+            report(output, &overview(cluster, &access), &json)
         }
         AccessCommand::Enable => {
             let done = connect::client(global).await?.enable_access(true).await?;
@@ -51,9 +55,14 @@ pub async fn run(global: &Global, command: AccessCommand) -> anyhow::Result<Exit
     }
 }
 
-fn overview(access: &v1::ShowAccessResponse) -> String {
-    let state = if access.enabled { "on" } else { "off; `understudy access enable` turns it on" };
-    let strict = if access.strict_rights { "on" } else { "off; `understudy access strict` turns them on" };
+fn overview(cluster: SystemId, access: &v1::ShowAccessResponse) -> String {
+    let state =
+        if access.enabled { "on" } else { &format!("off; `{}` turns it on", command_for(cluster, "access enable")) };
+    let strict = if access.strict_rights {
+        "on"
+    } else {
+        &format!("off; `{}` turns them on", command_for(cluster, "access strict"))
+    };
     let rules: String = access.host_rules.iter().map(|rule| format!("{rule}\n")).collect();
     let (users, roles) = (user::table(&access.users), role::table(&access.roles));
     format!("access control is {state}\nstrict rights are {strict}\n\n{users}\n{roles}\nHOST RULES\n{rules}")

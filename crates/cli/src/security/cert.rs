@@ -11,6 +11,7 @@ use chrono::{DateTime, SecondsFormat, Utc};
 use serde_json::json;
 use understudy_net::cert::{Ca, CertError, Issued, Validity};
 use understudy_server::UserName;
+use understudy_types::command_for;
 use zeroize::Zeroizing;
 
 use self::args::{CertCommand, IssueArgs, NodeHosts, PlaceArgs};
@@ -153,11 +154,15 @@ fn for_users(names: &[UserName], args: &IssueArgs) -> anyhow::Result<Made> {
     let name = if let [name] = names { name.as_str() } else { "NAME" };
     let [ca, cert, key] = [CA_CERT.to_owned(), format!("user-{name}.crt"), format!("user-{name}.key")]
         .map(|file| for_shell(&dir.join(file)));
-    let (role, enable) = if name == "admin" { ("admin", "  understudy access enable\n") } else { ("ROLE", "") };
+
+    // Certificates belong to no cluster, so the reader fills in the id.
+    let role = if name == "admin" { "admin" } else { "ROLE" };
+    let add = command_for("", format!("user add {name} --role {role} --no-password"));
+    let enable = if name == "admin" { format!("  {}\n", command_for("", "access enable")) } else { String::new() };
     let advice = format!(
         "Commands connect as {name} after\n  export UNDERSTUDY_CLIENT_CA={ca} UNDERSTUDY_CLIENT_CERT={cert} \
-         UNDERSTUDY_CLIENT_KEY={key}\n\nNext, if the cluster does not have the user yet:\n  understudy user add {name} --role {role} \
-         --no-password\n{enable}"
+         UNDERSTUDY_CLIENT_KEY={key}\n\nNext, if the cluster does not have the user yet, with the ID that status shows:\n  \
+         {add}\n{enable}"
     );
     Ok(Made { written: files.write(Existing::of(args.place.force))?, valid_until: validity.until, advice })
 }

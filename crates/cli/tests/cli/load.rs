@@ -40,3 +40,16 @@ fn an_empty_input_succeeds_with_a_warning_and_a_foreign_one_fails() {
     assert_eq!((code, cluster.commit_count()), (Some(1), 0));
     assert!(error.starts_with("error: cannot load standard input: line 1 is \"id,\\x1b[2Jname\""), "{error}");
 }
+
+#[test]
+fn a_command_for_another_cluster_writes_nothing() {
+    let cluster = Cluster::start(1, Some(0));
+    let load = |id: &str| code_and_errors(run(&cluster, &["load", "-", "--expect-cluster", id], b"key,value\na,1\n"));
+
+    let (code, error) = load("00000000000fffff");
+    assert_eq!((code, cluster.commit_count()), (Some(1), 0));
+
+    let (_, found) = error.split_once("belongs to cluster ").expect(&error);
+    assert_eq!((load(&found[..16]).0, cluster.commit_count()), (Some(0), 1));
+    assert_eq!(run(&cluster, &["version", "--expect-cluster", &found[..16]], b"").status.code(), Some(2));
+}

@@ -120,10 +120,9 @@ pub(crate) fn refusal_error(refusal: &Refusal) -> RpcError {
             let message = format!("not created: {refusal}; drop one, or give one several prefixes");
             RpcError::new(Reason::LimitExceeded, message).with("limit", SUBSCRIPTIONS_MAX)
         }
-        Refusal::RestoredSubscription(name) => RpcError::new(
-            Reason::Refused,
-            format!("{refusal}; to follow its source, run `understudy subscription resync {name}`"),
-        ),
+        Refusal::RestoredSubscription(name) => {
+            RpcError::new(Reason::Refused, format!("{refusal}; to follow its source, use `subscription resync {name}`"))
+        }
         Refusal::HistoryGone(_) => RpcError::not_ready("an undo", &refusal.to_string()),
         Refusal::CursorMoved(_) => RpcError::new(Reason::Refused, refusal.to_string()),
     }

@@ -10,13 +10,13 @@ use understudy_rules::health::observation::FetchOrder;
 use understudy_rules::members::membership::{MembershipStep, next_step};
 use understudy_rules::state::ClusterState;
 use understudy_rules::state::command::{Command, Outcome};
-use understudy_types::{NodeId, millis, unix_ms};
+use understudy_types::{NodeId, command_for, millis, unix_ms};
 
 use super::done::Done;
 use super::tasks::{RETRY_INTERVAL, Tasks};
 
 const WITHOUT_DAMAGED_NODE: &str = "; if no other member can return, stop all nodes and run understudy recover on the damaged one \
-    to keep what it has, or give up its last commits with understudy failover --allow-data-loss";
+    to keep what it has, or give up its last commits with";
 
 /// The pause after a failed transfer of leadership. During a transfer Raft accepts no commands, so some time must
 /// remain for them.
@@ -55,17 +55,22 @@ impl Leader {
         }
         let planned = plan(cluster, nodes, millis(self.since.elapsed()), unix_ms());
         self.order = planned.fetch_order;
+        let command = |words| command_for(cluster.system_id, words);
         // A damaged node runs already, so "bring it back" is no way out.
         let way_out = match nodes.all_running().any(|(_, health)| health.report.health.damaged) {
-            true => WITHOUT_DAMAGED_NODE,
+            true => &format!("{WITHOUT_DAMAGED_NODE} {}", command("failover --allow-data-loss")),
             false => "",
         };
-        let blocked = planned.blocked.as_ref().map(|it| format!("{it}{}", if it.safe_override { way_out } else { "" })).or_else(|| {
-            let why = planned.suspended.as_ref()?;
-            Some(format!(
-                "{why}, but automatic failover is off: run understudy failover to promote another node, or understudy resume"
-            ))
-        });
+        let blocked =
+            planned.blocked.as_ref().map(|it| format!("{it}{}", if it.safe_override { way_out } else { "" })).or_else(
+                || {
+                    let why = planned.suspended.as_ref()?;
+                    let [failover, resume] = ["failover", "resume"].map(command);
+                    Some(format!(
+                        "{why}, but automatic failover is off: run {failover} to promote another node, or {resume}"
+                    ))
+                },
+            );
         if let Some(why) = blocked.as_ref().filter(|_| blocked != self.blocked) {
             tracing::warn!(timeline = %cluster.fence(), %why, "no node can be promoted yet");
         }

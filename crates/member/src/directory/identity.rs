@@ -60,7 +60,7 @@ pub enum DataDirError {
     Locked { path: PathBuf },
     #[error(
         "cannot read the identity file {path}: {why}; put back a copy of it, or start with a new, empty data directory and \
-         run understudy members replace; {KEEP_OLD_DIRECTORY}; if no other member has the data, {SALVAGE}"
+         run `understudy members replace`; {KEEP_OLD_DIRECTORY}; if no other member has the data, {SALVAGE}"
     )]
     IdentityLost { path: PathBuf, why: String },
     #[error("data directory {path} is not empty and has no identity file; choose an empty directory")]

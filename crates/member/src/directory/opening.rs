@@ -19,7 +19,7 @@ use understudy_rules::resources::memory::MemoryPlan;
 use understudy_rules::state::ClusterState;
 use understudy_store::{RocksConfig, RocksStore, check_replayable};
 use understudy_types::text::with_causes;
-use understudy_types::{SegmentSize, SystemId, WatchExt, WatchReceiverExt, run_blocking};
+use understudy_types::{SegmentSize, SystemId, WatchExt, WatchReceiverExt, command_for, run_blocking};
 use understudy_wal::files::EIO_PAUSE;
 
 use crate::directory::damage;
@@ -140,7 +140,8 @@ impl DataOpener {
             if is_alone && !is_reported {
                 let path = self.data_dir.path().to_owned();
                 let why = NodeError::Damaged { path, found: found.to_owned() };
-                let why = format!("{why}, or give up its last commits with: understudy failover --allow-data-loss");
+                let failover = command_for(states.get().state.system_id, "failover --allow-data-loss");
+                let why = format!("{why}, or give up its last commits with: {failover}");
                 tracing::error!(%why, "this node alone has everything that was acknowledged, and its data is damaged");
                 self.node.set_waiting_for(Some(why));
                 is_reported = true;

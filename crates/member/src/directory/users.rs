@@ -74,7 +74,7 @@ pub(crate) fn initial(config: &NodeConfig, dir: &DataDir) -> Result<Option<Box<A
 pub(crate) fn warn_if_still_open(node: &NodeHandles) {
     if node.config.initial_admin.is_some() && !node.control.state().get().state.access.enabled {
         tracing::warn!(
-            "ignored initial_admin, because the cluster already exists; access control is off until \"understudy access enable\""
+            "ignored initial_admin, because the cluster already exists; access control is off until \"access enable\""
         );
     }
 }

@@ -20,7 +20,9 @@ use understudy_rules::access::Access;
 use understudy_rules::state::command::{Command, Origin, Outcome};
 use understudy_rules::state::{Member, Settings, Tags};
 use understudy_types::address::is_loopback;
-use understudy_types::{ClusterVersion, Feature, NodeId, NodeName, SegmentSize, SystemId, WatchExt, WatchReceiverExt};
+use understudy_types::{
+    ClusterVersion, Feature, NodeId, NodeName, SegmentSize, SystemId, WatchExt, WatchReceiverExt, command_for,
+};
 
 use crate::node::NodeHandles;
 
@@ -337,7 +339,8 @@ async fn first_command(
 pub fn explain_not_a_member(name: &NodeName, node_id: NodeId, system_id: SystemId) -> String {
     format!(
         "node \"{name}\" ({node_id}) is not a member of cluster {system_id}: it was removed, or its data directory was \
-         replaced; to add it in place of the lost one, run: understudy members replace {name} --endpoints (any other node)"
+         replaced; to add it in place of the lost one, run: {} --endpoints (any other node)",
+        command_for(system_id, format!("members replace {name}"))
     )
 }
 

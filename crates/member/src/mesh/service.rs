@@ -14,7 +14,7 @@ use understudy_api::internal::{Beat, IdentifyRequest, IdentifyResponse, MeshMess
 use understudy_net::member_channel::wrong_node;
 use understudy_net::speaker::Speaker;
 use understudy_types::text::KEEP_OLD_DIRECTORY;
-use understudy_types::{NodeId, SystemId, WatchExt, WatchReceiverExt};
+use understudy_types::{NodeId, SystemId, WatchExt, WatchReceiverExt, command_for};
 
 use super::exchange::{Exchange, MESSAGES_QUEUED_MAX};
 use super::strangers::{ADDRESS_HEADER, SENDER_HEADER};
@@ -66,8 +66,9 @@ fn check(handles: &MeshHandles, name: &str, beat: &Beat) -> Result<(), Status> {
         }
         return Err(Status::failed_precondition(format!(
             "expected node {:016x} at this address, found node {me}: the data directory was lost or moved; if it was lost, \
-             run: understudy members replace {name}",
-            beat.target_node_id
+             run: {}",
+            beat.target_node_id,
+            command_for(SystemId::new(beat.system_id), format!("members replace {name}"))
         )));
     }
     let system_id = voter_state.system_id.get();
@@ -292,7 +293,7 @@ mod tests {
     fn an_empty_node_answers_a_beat_for_its_predecessor_with_the_command_that_replaces_it() {
         let (handles, _received) = handles(Default::default());
         let refusal = check(&handles, "c", &Beat { target_node_id: 7, ..beat(2, 4) }).expect_err("refused");
-        assert!(refusal.message().ends_with("understudy members replace c"), "the command is missing: {refusal}");
+        assert!(refusal.message().contains("understudy members replace c --"), "the command is missing: {refusal}");
     }
 
     #[tokio::test]

@@ -116,7 +116,7 @@ pub enum ChangeError {
     EmptyGrant,
     #[error("a cluster has at most {max} {what}; remove some")]
     TooMany { what: String, max: usize },
-    #[error("no user would have the role admin; first run `understudy user add NAME --role admin`")]
+    #[error("no user would have the role admin; first use `user add NAME --role admin`")]
     NoAdmin,
     #[error("this change would lock you out, so nothing was changed: {0}")]
     LockedOut(String),

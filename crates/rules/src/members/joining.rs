@@ -12,7 +12,7 @@
 //! this may be outdated. Safety therefore rests on the command, which Raft rejects for the primary, for a node on the sync list,
 //! and during another change of the voters.
 
-use understudy_types::{NodeId, NodeName};
+use understudy_types::{NodeId, NodeName, SystemId, command_for};
 
 use crate::failover::election::{Blocked, rehearse};
 use crate::health::assess::Assessment;
@@ -43,8 +43,8 @@ pub enum JoinMode {
 /// Why a node cannot join now.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Obstacle {
-    #[error("{name} was removed from the cluster; to let it join again, run: understudy members admit {name}")]
-    Removed { name: NodeName },
+    #[error("{name} was removed from the cluster; to let it join again, run: {}", command_for(.cluster, format_args!("members admit {}", .name)))]
+    Removed { name: NodeName, cluster: SystemId },
     #[error(
         "another node is the member {name} now; start this server with the data directory of that node, or stop it"
     )]
@@ -69,7 +69,7 @@ pub enum Obstacle {
 pub fn plan(state: &ClusterState, nodes: &Assessment, applicant: &Applicant) -> Result<Command, Obstacle> {
     let Applicant { node, name, address, witness, tags, mode } = applicant.clone();
     if mode != JoinMode::Manual && state.is_removed_name(&name) {
-        return Err(Obstacle::Removed { name });
+        return Err(Obstacle::Removed { name, cluster: state.system_id });
     }
 
     let generation = state.generation;
@@ -113,7 +113,7 @@ pub fn check_return(state: &ClusterState, name: &NodeName) -> Result<(), Obstacl
     if state.member_named(name).is_some() {
         Err(Obstacle::Superseded { name: name.clone() })
     } else if state.is_removed_name(name) {
-        Err(Obstacle::Removed { name: name.clone() })
+        Err(Obstacle::Removed { name: name.clone(), cluster: state.system_id })
     } else {
         Ok(())
     }

@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
-use understudy_types::{Generation, NodeId, SyncMode};
+use understudy_types::{Generation, NodeId, SyncMode, command_for};
 
 use super::verification::{Verdict, pair};
 use crate::health::assess::{Assessment, Health};
@@ -54,8 +54,8 @@ pub fn plan(
 ) -> Result<Plan, String> {
     let name = state.name_of(node);
     if let Some(order) = &state.reseed {
-        let seeded = state.name_of(order.node);
-        return Err(format!("{}; wait, or run: understudy members reseed {seeded} --cancel", order.describe(state)));
+        let cancel = command_for(state.system_id, format!("members reseed {} --cancel", state.name_of(order.node)));
+        return Err(format!("{}; wait, or run: {cancel}", order.describe(state)));
     }
     if state.members.get(&node).is_none_or(|member| member.witness) {
         return Err(format!("{name} is a witness, which has no data"));
@@ -77,13 +77,17 @@ pub fn plan(
         let eligible = sources.iter().copied().filter(|source| state.members[source].is_eligible());
         let best = eligible.max_by_key(|source| state.members[source].tags.failover_priority);
         successor = Some(best.ok_or_else(|| {
-            format!("{name} is the primary, and no source can take over; first run: understudy switchover")
+            format!(
+                "{name} is the primary, and no source can take over; first run: {}",
+                command_for(state.system_id, "switchover")
+            )
         })?);
     }
 
     if !commits_continue(state, nodes, node, successor.unwrap_or(primary)) {
         return Err(format!(
-            "commits would wait for {name}; start another standby, or run: understudy config set sync_mode=preferred"
+            "commits would wait for {name}; start another standby, or run: {}",
+            command_for(state.system_id, "config set sync_mode=preferred")
         ));
     }
     Ok(Plan { sources, successor })

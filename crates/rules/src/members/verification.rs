@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use understudy_types::{Lsn, NodeId, Position};
+use understudy_types::{Lsn, NodeId, Position, command_for};
 
 use super::sources;
 use crate::state::{ClusterState, majority};
@@ -102,12 +102,17 @@ impl Verdict {
         if let Some(order) = &state.reseed {
             return format!("wait while {}", order.describe(state));
         }
+
+        let reseed = |words: &str| command_for(state.system_id, format!("members reseed {words}"));
         if self.majority.is_empty() {
-            return "find out which member is right, and run for each other one: understudy members reseed NAME --from RIGHT".to_owned();
+            return format!(
+                "find out which member is right, and run for each other one: {}",
+                reseed("NAME --from RIGHT")
+            );
         }
 
         let names = state.names_of(&self.suspects);
-        let commands: Vec<String> = names.iter().map(|name| format!("understudy members reseed {name}")).collect();
+        let commands: Vec<String> = names.iter().map(|name| reseed(name)).collect();
         format!("if the majority is right, run: {}", commands.join("; after that seed: "))
     }
 }

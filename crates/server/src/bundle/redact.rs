@@ -64,6 +64,7 @@ impl Redactor {
         }
         names.extend(SETTINGS.iter().map(|setting| setting.name.to_owned()));
         names.extend(SERVER_SETTINGS.iter().map(|setting| setting.name.to_owned()));
+        names.extend(["understudy".to_owned(), "--expect-cluster".to_owned(), cluster.system_id.to_string()]);
         names.remove("");
         Self { phrases, names }
     }

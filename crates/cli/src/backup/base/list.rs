@@ -1,7 +1,7 @@
 //! The text of `understudy backup list`.
 
 use understudy_api::v1;
-use understudy_types::Position;
+use understudy_types::{Position, command_for};
 
 use super::{position_text, unreadable_text};
 use crate::output::{Grid, bytes_text, lsn_text, one_line, or_dash, value_or_dash};
@@ -20,10 +20,9 @@ pub fn list_text(list: &v1::ListBackupsResponse) -> String {
 
 fn backups_text(list: &v1::ListBackupsResponse) -> String {
     if list.backups.is_empty() {
-        return format!(
-            "no backups in {}; unless a scheduled one is running, run \"understudy backup create\"\n",
-            one_line(&list.url)
-        );
+        let cluster = list.restorable.as_ref().map_or("", |restorable| &restorable.system_id);
+        let create = command_for(cluster, "backup create");
+        return format!("no backups in {}; unless a scheduled one is running, run \"{create}\"\n", one_line(&list.url));
     }
     let mut grid = Grid::new(&["BACKUP", "NODE", "POSITION", "LAST COMMIT", ">SIZE", ">FILES", "END", "LABEL"]);
     for backup in &list.backups {

@@ -7,6 +7,7 @@ use serde::Serialize;
 use understudy_backup::new_cluster::NewCluster;
 use understudy_backup::restore::users::is_locked;
 use understudy_backup::restore::{Restored, Then, time_text};
+use understudy_types::{SystemId, command_for};
 
 use crate::backup::carried::{CarriedOver, Life};
 use crate::output::{bytes_text, one_line};
@@ -79,8 +80,8 @@ pub fn access_word(cluster: &NewCluster) -> AccessWord {
     }
 }
 
-/// How far the data reaches, and why. `verb` begins the text.
-fn reach(verb: &str, restored: &Restored) -> String {
+/// How far the data reaches, and why. `verb` begins the text, and `new_id` is zero unless the new cluster has its id.
+fn reach(verb: &str, restored: &Restored, new_id: SystemId) -> String {
     let Restored { cluster: NewCluster { old_system_id, end, last_time_us, .. }, backup, wal_end, warnings, .. } =
         restored;
     let mut text = format!("{verb} cluster {old_system_id} up to {end}, {}\n", time_text(*last_time_us));
@@ -89,7 +90,11 @@ fn reach(verb: &str, restored: &Restored) -> String {
     }
     text += &format!("the WAL ends there because {}\n", one_line(&wal_end.to_string()));
     text += &access_note(&restored.cluster, true);
-    text += &restored.leftovers.as_ref().map_or(CarriedOver::UNKNOWN, CarriedOver::of).text(Life::NewCluster);
+    text += &restored
+        .leftovers
+        .as_ref()
+        .map_or(CarriedOver::UNKNOWN, |found| CarriedOver::of(new_id, found))
+        .text(Life::NewCluster);
     text.extend(warnings.iter().map(|warning| format!("warning: {}\n", one_line(warning))));
     text
 }
@@ -102,7 +107,7 @@ fn archiving(cluster: &NewCluster) -> String {
 }
 
 pub(super) fn dry_run_summary(restored: &Restored) -> String {
-    let (reach, archiving) = (reach("would restore", restored), archiving(&restored.cluster));
+    let (reach, archiving) = (reach("would restore", restored, SystemId::default()), archiving(&restored.cluster));
     format!(
         "{reach}{archiving}nothing was written; the WAL was read, but only \"backup verify\" reads the files of the backup\n"
     )
@@ -114,7 +119,9 @@ pub(super) fn summary(restored: &Restored, then: Then, data_dir: &Path) -> Strin
     let data_dir = shell_word(&data_dir.to_string_lossy());
     let needs_key = settings.archive_encryption && (then == Then::Pause || !settings.archive_url.is_empty());
     let key = if needs_key { " --archive-key-file FILE" } else { "" };
-    reach("restored", restored)
+    let promote = command_for(restored.cluster.old_system_id, "promote --endpoints 127.0.0.1:7405");
+
+    reach("restored", restored, if then == Then::Promote { *system_id } else { SystemId::default() })
         + &match then {
             Then::Promote => format!(
                 "the data now belongs to a new cluster, {system_id}\n{archiving}\n\
@@ -126,7 +133,7 @@ pub(super) fn summary(restored: &Restored, then: Then, data_dir: &Path) -> Strin
                 "the data belongs to no cluster yet; after a promotion, {archiving}\n\
                  look at it:\n  understudy server --name a --data-dir {data_dir} --listen 127.0.0.1:7405 --peer-listen 127.0.0.1:7505{key}\n  \
                  understudy scan --eventual --endpoints 127.0.0.1:7405\n\
-                 make it a new cluster:\n  understudy promote --endpoints 127.0.0.1:7405\n\
+                 make it a new cluster:\n  {promote}\n\
                  or stop the server, and restore up to a later target into the same directory\n"
             ),
         }
@@ -176,10 +183,10 @@ mod tests {
         let expected = "\
 these slots belong to the old cluster, and are inert in the new one:
   copy
-keep those whose subscriber will resync from here, and drop the others: understudy slot drop NAME
+keep those whose subscriber will resync from here, and drop the others: understudy slot drop NAME --expect-cluster 0000000000000008
 these subscriptions belong to the old cluster, and are inert in the new one:
   eu
-run in the new cluster: understudy subscription resync NAME, or drop NAME
+drop each one, or run in the new cluster: understudy subscription resync NAME --expect-cluster 0000000000000008
 ";
         let text = summary(&restored, Then::Promote, Path::new("d"));
         assert!(text.contains(expected), "{text}");

@@ -31,7 +31,7 @@ pub async fn run(client: &Client, output: Output, command: UserCommand) -> anyho
             );
             let password = new_password(&name, password)?.as_str().to_owned();
             let what = match roles.is_empty() {
-                true => format!("added user {name}, who has no role yet; see understudy user grant"),
+                true => format!("added user {name}, who has no role yet; see `understudy user grant`"),
                 false => format!("added user {name} with {}", listed(&roles)),
             };
             match client.add_user(v1::AddUserRequest { name: name.clone(), password, roles, limits: None }).await {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use understudy_backup::new_cluster::NewCluster;
 use understudy_rules::state::ClusterState;
 use understudy_rules::state::command::Origin;
-use understudy_types::{SegmentSize, SystemId, WatchExt};
+use understudy_types::{SegmentSize, SystemId, WatchExt, command_for};
 
 use super::DataOpener;
 use crate::agent::tags;
@@ -141,9 +141,10 @@ impl DataOpener {
         let known = states.get().state.address_of(me).unwrap_or_default();
         if known != config.address {
             let (name, given) = (&config.name, &config.address);
+            let set_address = command_for(states.get().state.system_id, format!("members set-address {name} {given}"));
             let why = format!(
-                "the cluster knows {name} at {known}, but this server advertises {given}: if the node has moved, run: understudy \
-                 members set-address {name} {given}; if this data directory is a copy, stop the server, and make it a \
+                "the cluster knows {name} at {known}, but this server advertises {given}: if the node has moved, run: \
+                 {set_address}; if this data directory is a copy, stop the server, and make it a \
                  cluster of its own with: understudy recover --no-archive"
             );
             tracing::error!(%why, "waiting for the new address");

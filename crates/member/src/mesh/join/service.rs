@@ -13,7 +13,7 @@ use understudy_rules::members::joining::{self, Applicant, JoinMode, Obstacle};
 use understudy_rules::state::ClusterState;
 use understudy_rules::state::command::{Command, Outcome, Rejection};
 use understudy_types::text::{KEEP_OLD_DIRECTORY, shown};
-use understudy_types::{ClusterVersion, Feature, NodeId, NodeName, WatchExt, WatchReceiverExt};
+use understudy_types::{ClusterVersion, Feature, NodeId, NodeName, WatchExt, WatchReceiverExt, command_for};
 
 use crate::exposure::OpenPeerPort;
 use crate::mesh::bootstrap::{identify, tags_of};
@@ -149,9 +149,9 @@ fn check_certified(state: &ClusterState, certified: &MemberNames, name: &str, ad
     }
     if state.former_members.values().any(|former| former.matches(name) && state.is_removed_name(former)) {
         return Err(Status::failed_precondition(format!(
-            "{name} was a member before, so an admin must add it: understudy members add {}, or: understudy members \
-             admit {name}",
-            shown(address)
+            "{name} was a member before, so an admin must add it: {}, or: {}",
+            command_for(state.system_id, format!("members add {}", shown(address))),
+            command_for(state.system_id, format!("members admit {name}"))
         )));
     }
     Ok(())

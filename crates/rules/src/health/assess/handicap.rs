@@ -223,7 +223,7 @@ impl Handicap {
                 "no healthy member can repair it now: start the missing ones; if all are damaged, load a new cluster from \
                  understudy dump, which takes each key from a member that can read it, or use understudy restore"
             }
-            Self::SlowDisk => "check the disk; if the node stays the primary, run: understudy switchover",
+            Self::SlowDisk => "check the disk; if the node stays the primary, make a switchover",
             Self::FailedToOpen => "see its log",
             Self::DiskHangs => "check the disk",
             Self::ApplierStalled => "check its disk and its log; if this lasts, restart the server",

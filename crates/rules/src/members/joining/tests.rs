@@ -96,7 +96,10 @@ fn a_removed_name_joins_once_after_each_admission() {
     let name = empty(4).name;
     cluster.state.former_members.insert(id(4), name.clone());
     assert_waits(&cluster, &empty(4), "members admit n4");
-    assert_eq!(check_return(&cluster.state, &name), Err(Obstacle::Removed { name: name.clone() }));
+    assert_eq!(
+        check_return(&cluster.state, &name),
+        Err(Obstacle::Removed { name: name.clone(), cluster: cluster.state.system_id })
+    );
     join(&mut cluster.clone(), &Applicant { mode: JoinMode::Manual, ..empty(4) });
 
     for number in [4, 4, 1, 9] {

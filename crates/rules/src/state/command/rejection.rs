@@ -91,7 +91,7 @@ pub enum Rejection {
     Joining { name: NodeName },
     #[error("{name} is being removed; wait until this has ended")]
     Leaving { name: String },
-    #[error("{name} is the primary, so it cannot be removed; first run: understudy switchover")]
+    #[error("{name} is the primary, so it cannot be removed; first make a switchover")]
     PrimaryCannotLeave { name: NodeName },
     #[error(
         "with sync_mode = required, commits need {acks} standbys, so {name} cannot be removed; add another node first"
@@ -102,8 +102,8 @@ pub enum Rejection {
     #[error("{address} is the address of {name}")]
     AddressTaken { name: NodeName, address: String },
     #[error(
-        "{name} is already a member, at {address}; choose another name and address, or if its data is lost, run: understudy \
-         members replace {name} (with --peer-address, if its address has changed)"
+        "{name} is already a member, at {address}; choose another name and address, or if its data is lost, use \
+         `members replace {name}` (with --peer-address, if its address has changed)"
     )]
     MemberExists { name: NodeName, address: String },
     #[error("the cluster has {} members, which is the limit", limits::MEMBERS_MAX)]

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use understudy_api::v1;
 use understudy_client::{CallError, Client, Consumer};
-use understudy_types::{Lsn, Position, ReplicationName, SystemId, WatchExt};
+use understudy_types::{Lsn, Position, ReplicationName, SystemId, WatchExt, command_for};
 
 use crate::exit::UsageError;
 use crate::output::print_note;
@@ -28,7 +28,8 @@ impl HeldSlot {
         let consumer = client.consume(request).await?;
         if consumer.start().kind() != v1::SlotKind::Physical {
             let message = format!(
-                "slot {name} is logical, and wal receive needs a physical one: understudy slot create NAME --physical"
+                "slot {name} is logical, and wal receive needs a physical one: {}",
+                command_for(system_id, "slot create NAME --physical")
             );
             return Err(UsageError(message).into());
         }
