@@ -46,7 +46,7 @@ impl From<Status> for NoAnswer {
 impl fmt::Display for NoAnswer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Unreachable(why) => write!(f, "cannot be reached: {why}"),
+            Self::Unreachable(why) => write!(f, "is unreachable: {why}"),
             Self::TimedOut(limit) => write!(f, "does not answer within {limit:?}"),
             Self::TooOld => f.write_str("runs an older version without this call; upgrade it"),
             Self::Failed(status) => write!(f, "answers with an error: {}", status.message()),
@@ -78,7 +78,17 @@ where
             Err(error) => Err(NoAnswer::Unreachable(error.to_string())),
         }
     };
-    timeout(limit, asking).await.unwrap_or(Err(NoAnswer::TimedOut(limit)))
+    let answer = timeout(limit, asking).await.unwrap_or(Err(NoAnswer::TimedOut(limit)));
+
+    // All reports agree with `status`, also about a frozen process, or another node at the member's address.
+    answer.map_err(|why| {
+        let runs = id == node.me.node_id || node.view.with(|view| view.health.runs(id));
+        if runs || matches!(why, NoAnswer::Unreachable(_)) {
+            why
+        } else {
+            NoAnswer::Unreachable(format!("its address {why}"))
+        }
+    })
 }
 
 /// Asks all members except this node at the same time, witnesses included.

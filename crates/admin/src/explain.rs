@@ -56,7 +56,7 @@ pub(crate) fn explain(view: &NodeView) -> v1::ExplainResponse {
             let state = if runs {
                 "is the primary, and nobody could"
             } else {
-                "was the primary and does not answer, and nobody can"
+                "was the primary and is unreachable, and nobody can"
             };
             let last_resort = match &refused {
                 NoSuccessor::Blocked(blocked) if blocked.safe_override && !runs => {

@@ -98,7 +98,7 @@ async fn a_changed_value_is_reported_until_its_member_is_seeded_again() -> Resul
     let system_id: SystemId = cluster.client(&primary, WAIT_MAX).status().await?.system_id.parse()?;
     cluster.stop_node(&victim).await?;
     ensure!(exits_with(1, &cluster, &["verify"]).await?.contains(&format!("not compared: {victim}")));
-    refused_at(&cluster, &["members", "reseed", &victim], "does not run").await?;
+    refused_at(&cluster, &["members", "reseed", &victim], "is unreachable").await?;
     tamper(cluster.data_dir(&victim), system_id, "k2")?;
     cluster.start_node(&victim)?;
 

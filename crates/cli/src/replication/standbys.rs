@@ -75,7 +75,7 @@ fn text(replication: &v1::ReplicationResponse, hidden: &[&str]) -> String {
         grid.row(vec![
             standby.name.clone(),
             standby.address.clone(),
-            if standby.connected { standby.state().to_string() } else { "not connected".to_owned() },
+            state_text(standby),
             lsn_text(standby.sent_lsn),
             lsn_text(standby.write_lsn),
             lsn_text(standby.flush_lsn),
@@ -104,6 +104,16 @@ fn text(replication: &v1::ReplicationResponse, hidden: &[&str]) -> String {
         out.push_str(&receivers_text(&replication.receivers, hidden));
     }
     out
+}
+
+pub fn state_text(standby: &v1::StandbyStatus) -> String {
+    if standby.unreachable {
+        v1::MemberState::Unreachable.to_string()
+    } else if standby.connected {
+        standby.state().to_string()
+    } else {
+        "not connected".to_owned()
+    }
 }
 
 fn receivers_text(receivers: &[v1::ReceiverStatus], hidden: &[&str]) -> String {
@@ -169,6 +179,7 @@ mod tests {
             ..v1::StandbyStatus::default()
         };
         let gone = v1::StandbyStatus {
+            unreachable: true,
             name: "c".to_owned(),
             address: "127.0.0.1:7402".to_owned(),
             sync_state: v1::SyncState::Potential.into(),
@@ -206,7 +217,7 @@ mod tests {
         let expected = "b 127.0.0.1:7401 streaming 0/020000A0 0/020000A0 0/020000A0 0/02000000 0 B, 0.3 ms 0 B, 1.2 ms \
                         160 B, 12 ms quorum 1 2000-02-29T12:34:56.789Z 2000-02-29T12:34:56.800Z 127.0.0.1:50123 0/01000040";
         assert_eq!(rows[2].join(" "), expected);
-        assert_eq!(rows[3].join(" "), "c 127.0.0.1:7402 not connected - - - - - - - potential 1 - - - -");
+        assert_eq!(rows[3].join(" "), "c 127.0.0.1:7402 unreachable - - - - - - - potential 1 - - - -");
         assert!(rows[4].join(" ").starts_with("c: its WAL may lack acknowledged commits"));
         assert_eq!(rows[7].join(" "), "d startup b 127.0.0.1:7501 0/01000040@3 0/02000000 40 ms -");
         assert_eq!(rows[8].join(" "), "d: the stream has ended");

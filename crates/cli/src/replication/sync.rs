@@ -9,7 +9,7 @@ use understudy_types::RequestId;
 use crate::args::{Output, parse_request_id};
 use crate::exit::Exit;
 use crate::output::{Grid, bytes_text, lsn_text, millis_text, or_dash, print, print_json, value_or_dash};
-use crate::replication::standbys::has_reported;
+use crate::replication::standbys::{has_reported, state_text};
 
 #[derive(Debug, Args)]
 pub struct SyncArgs {
@@ -89,7 +89,7 @@ fn list_text(replication: &v1::ReplicationResponse) -> String {
                 standby.name.clone(),
                 standby.sync_state().to_string(),
                 standby.sync_priority.to_string(),
-                if standby.connected { standby.state().to_string() } else { "not connected".to_owned() },
+                state_text(standby),
                 at(standby.write_lsn),
                 at(standby.flush_lsn),
                 at(standby.apply_lsn),

@@ -256,9 +256,7 @@ pub struct Origin {
 
 impl Command {
     fn hide_shell_commands(&mut self) {
-        if let Self::At { command, .. } = self {
-            command.hide_shell_commands();
-        } else if let Self::Bootstrap { settings, .. } = self {
+        if let Self::Bootstrap { settings, .. } = self {
             settings.archive_command = for_log("archive_command", &settings.archive_command).to_owned();
         } else if let Self::Configure { changes, .. } = self {
             changes.iter_mut().for_each(|(name, value)| *value = for_log(name, value).to_owned());
@@ -269,6 +267,11 @@ impl Command {
 /// For logs: like `Debug`, but without the shell commands in settings, which may contain passwords.
 impl fmt::Display for Command {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // A log line has its own time, and a debug bundle keeps only the first word.
+        if let Self::At { command, .. } = self {
+            return fmt::Display::fmt(command, f);
+        }
+
         let mut shown = self.clone();
         shown.hide_shell_commands();
         fmt::Debug::fmt(&shown, f)

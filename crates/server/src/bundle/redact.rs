@@ -187,6 +187,7 @@ fn is_position(word: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use understudy_rules::state::command::Command;
     use understudy_types::NodeId;
 
     use super::*;
@@ -221,6 +222,13 @@ mod tests {
         for text in [r#"Rejected { prefix: "shop/" }"#, r#"Rejected("shop/")"#, "Rejected([107, 101, 121])"] {
             assert_eq!(redactor().field("outcome", text), "Rejected [...]");
         }
+    }
+
+    #[test]
+    fn a_raft_command_keeps_its_own_name() {
+        let command = Box::new(Command::RaiseVersion { generation: Default::default(), version: Default::default() });
+        let shown = redactor().after_first_word(&Command::At { time_ms: 1, command }.to_string());
+        assert!(shown.starts_with("RaiseVersion "), "{shown}");
     }
 
     #[test]
