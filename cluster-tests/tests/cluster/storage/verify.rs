@@ -115,7 +115,9 @@ async fn a_changed_value_is_reported_until_its_member_is_seeded_again() -> Resul
     let repair = format!("understudy members reseed {victim}");
     ensure!(exits_with(0, &cluster, &["status"]).await?.contains(&format!("the data of {victim} differs")));
     ensure!(exits_with(3, &cluster, &["doctor"]).await?.contains(&repair));
-    ensure!(exits_with(3, &cluster, &["verify"]).await?.contains(&repair));
+    let printed = exits_with(3, &cluster, &["verify"]).await?;
+    ensure!(printed.contains(&repair), "{printed}");
+    ensure!(printed.contains(&format!("get k2 --eventual --endpoints {}", cluster.address(&victim))), "{printed}");
 
     let report: Value = serde_json::from_str(&exits_with(3, &cluster, &["verify", "-o", "json"]).await?)?;
     let ranges = report["ranges"].as_array().context("ranges")?.iter();

@@ -6,6 +6,7 @@ use understudy_types::SessionToken;
 
 use super::moment::{Moment, parse_moment};
 use super::values::{Span, parse_token};
+use crate::output::print_note;
 
 /// Options of reads.
 #[derive(Debug, Clone, Args)]
@@ -67,6 +68,15 @@ impl ReadArgs {
     /// Whether the read must see every acknowledged commit.
     pub fn is_linearizable(&self) -> bool {
         self.at.is_none() && self.level() == ReadLevel::Linearizable
+    }
+
+    pub fn warn_if_read_from_is_ignored(&self) {
+        if self.is_linearizable() && matches!(self.read_from, Some(ReadFrom::Endpoints | ReadFrom::PreferStandby)) {
+            print_note(
+                "warning: the primary answers a linearizable read, whatever --read-from says; to read what an endpoint has, \
+                 use --eventual instead",
+            );
+        }
     }
 
     pub fn options(&self) -> ReadOptions {

@@ -9,6 +9,7 @@ use understudy_api::{convert, v1};
 use understudy_client::Client;
 
 use crate::args::{Output, Span};
+use crate::backup::restore::text::shell_word;
 use crate::exit::Exit;
 use crate::output::{Grid, counted, duration_text, insert_bytes, one_line, position_text, print_note, report};
 
@@ -68,7 +69,14 @@ pub async fn run(client: &Client, output: Output, args: VerifyArgs) -> anyhow::R
     json["keys"] = keys.into();
     json["bytes"] = bytes.into();
     json["ranges"] = found.ranges.iter().map(range_json).collect();
-    report(output, &text(&found, &amount_text(keys, bytes)), &json)?;
+
+    let mut reads = String::new();
+    if let Some(range) = found.ranges.iter().find(|range| !range.system)
+        && let Ok(status) = client.preferred_status().await
+    {
+        reads = reads_text(range, &status);
+    }
+    report(output, &text(&found, &amount_text(keys, bytes), &reads), &json)?;
 
     Ok(match () {
         () if found.difference.is_some() => Exit::Negative,
@@ -98,12 +106,16 @@ fn agreement_text(compared: &[String]) -> String {
     }
 }
 
-fn text(found: &v1::VerifyReport, amount: &str) -> String {
+fn text(found: &v1::VerifyReport, amount: &str, reads: &str) -> String {
     let mut text = format!("{amount} at {}: ", position_text(found.position));
     if found.differing_keys == 0 {
         text += &format!("{}\n", agreement_text(&found.compared));
     } else {
-        text += &format!("the members differ in {}\n\n{}\n", counted(found.differing_keys, "key"), ranges_text(found));
+        text += &format!(
+            "the members differ in {}\n\n{}\n{reads}",
+            counted(found.differing_keys, "key"),
+            ranges_text(found)
+        );
     }
 
     for member in &found.skipped {
@@ -116,6 +128,22 @@ fn text(found: &v1::VerifyReport, amount: &str) -> String {
         text += &format!("{}\n  -> {}\n", one_line(&difference.problem), one_line(&difference.advice));
     }
     text
+}
+
+/// The commands that read the first key of `range` on each member.
+fn reads_text(range: &v1::DifferingRange, status: &v1::StatusResponse) -> String {
+    let key = match str::from_utf8(&range.first_key) {
+        Ok(key) if one_line(key) == key && !key.starts_with('-') => shell_word(key),
+        Ok(_) | Err(_) => format!("--hex-key {:x}", range.first_key),
+    };
+
+    let mut text = "to see which member is right, read a key on each one:\n".to_owned();
+    for v1::MemberStatus { name, address, .. } in &status.members {
+        if range.groups.iter().any(|group| group.members.contains(name)) {
+            text += &format!("  understudy get {key} --eventual --endpoints {}  # {name}\n", shell_word(address));
+        }
+    }
+    text + "\n"
 }
 
 fn ranges_text(found: &v1::VerifyReport) -> String {

@@ -39,6 +39,7 @@ const ROWS_MAX: usize = 500;
 
 /// Prints the bare value, or all details as JSON.
 pub async fn get(client: &Client, output: Output, args: GetArgs) -> anyhow::Result<Exit> {
+    args.read.warn_if_read_from_is_ignored();
     let key = key_of(args.key, args.keys)?;
     let (read, info) = client.read_with_info(key.clone(), args.read.options()).await?;
     match (output, &read.found) {
@@ -264,6 +265,7 @@ pub fn range_of(args: RangeArgs) -> Result<Scan, UsageError> {
 
 /// Lists keys as a table, or as one JSON object per line.
 pub async fn scan(client: &Client, output: Output, mut args: ScanArgs) -> anyhow::Result<Exit> {
+    args.read.warn_if_read_from_is_ignored();
     args.range.prefix = args.range.prefix.or(args.bare_prefix.take());
     if args.count {
         return count(client, output, args).await;
