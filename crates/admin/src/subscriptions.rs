@@ -81,8 +81,10 @@ impl Subscriptions {
         let progress = self.database.progress(&Caller::Server, subscription.id).await?;
         live.tally = self.database.tally(&Caller::Server, subscription.id).await?;
         let keys = subscription.keys.iter().filter(|_| shows_keys).map(wire::range).collect();
+        let differing_examples = if shows_keys { live.tally.differing_examples.clone() } else { Vec::new() };
         Ok(progress.map(|progress| v1::Subscription {
             keys,
+            differing_examples,
             ..wire::subscription(self.subscriber.system_id(), name, subscription, &progress, &live)
         }))
     }

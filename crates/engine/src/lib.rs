@@ -56,7 +56,7 @@ pub use error::{
 };
 pub use logical::catalog::Catalog;
 pub use logical::merge::{Conflict, ConflictWrite, KeyChange, Merge};
-pub use logical::resync::{LostWrites, Receipt, Resync};
+pub use logical::resync::{LostWrites, OwnWrites, Receipt, Resync};
 pub use logical::slots::{Lost, SLOT_STEP_BYTES, Slot, SlotAction};
 pub use logical::subscriptions::{
     Connection, Cursor, FirstCopy, Progress, Subscription, SubscriptionAction, SubscriptionState,

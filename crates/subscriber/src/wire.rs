@@ -27,7 +27,7 @@ pub fn stop_reason(cluster: SystemId, name: &ReplicationName, state: &State) -> 
     Some(format!("{cause}; to copy again, run `{}`", command_for(cluster, format!("subscription resync {name}"))))
 }
 
-/// Leaves the keys empty.
+/// Leaves the keys and the examples empty.
 pub fn subscription(
     cluster: SystemId,
     name: &ReplicationName,
@@ -70,6 +70,8 @@ pub fn subscription(
         stale_changes: live.tally.stale,
         removed_keys: live.tally.removed,
         kept_keys: live.tally.kept,
+        differing_keys: live.tally.differing,
+        differing_examples: Vec::new(),
     }
 }
 

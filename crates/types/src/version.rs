@@ -59,6 +59,8 @@ pub enum Feature {
     Slots,
     /// Subscriptions that copy their keys again, and count the changes that they drop.
     Resync,
+    /// A resync records the keys that still differ, and can overrule the subscriber's own writes.
+    SourceWins,
     /// The Raft command that lets a removed name join again.
     AdmitName,
     /// Delayed standbys, and the other settings that an older member would ignore.
@@ -165,6 +167,7 @@ impl Feature {
             | Self::AdmitName
             | Self::InitialAdmin => ClusterVersion(9),
             Self::SkippedTimelines
+            | Self::SourceWins
             | Self::SlowDiskFailover
             | Self::OtherClouds
             | Self::Encryption
@@ -206,6 +209,7 @@ impl fmt::Display for Feature {
             Self::Forwarding => "forwarding",
             Self::Slots => "a slot or subscription",
             Self::Resync => "a resync",
+            Self::SourceWins => "a resync in which the source wins",
             Self::AdmitName => "admitting a name",
             Self::CommitUsers => "the user of a commit",
             Self::StandbySettings => "this setting",

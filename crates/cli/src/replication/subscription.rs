@@ -8,7 +8,7 @@ mod resync;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 use understudy_api::{convert, v1};
 use understudy_client::{CallError, Client, Reason};
 use understudy_types::{ReplicationName, SystemId, command_for};
@@ -19,7 +19,8 @@ use crate::connect::user_name;
 use crate::data::kv::range::{ranges_cell, ranges_json};
 use crate::exit::{Exit, UsageError};
 use crate::output::{
-    Grid, bytes_text, duration_text, one_line, position_text, print_note, report, report_unchanged, value_or_dash,
+    Grid, bytes_text, duration_text, insert_bytes, one_line, position_text, print_note, report, report_unchanged,
+    value_or_dash,
 };
 
 pub async fn run(client: &Client, global: &Global, command: SubscriptionCommand) -> anyhow::Result<Exit> {
@@ -171,6 +172,8 @@ fn remark(cluster: SystemId, it: &v1::Subscription) -> String {
     } else if it.stale_changes > 0 {
         let resync = command_for(cluster, format!("subscription resync {}", it.name));
         format!("it has copies that the source no longer has; run `{resync}`")
+    } else if let Some(differing) = resync::differing_text(it) {
+        format!("its last resync {}; it {differing}", resync::outcome_text(it))
     } else if it.removed_keys > 0 || it.kept_keys > 0 {
         format!("its last resync {}", resync::outcome_text(it))
     } else {
@@ -186,7 +189,14 @@ fn copied_text(subscription: &v1::Subscription) -> String {
 }
 
 fn subscription_json(subscription: &v1::Subscription) -> Value {
+    let example = |key| {
+        let mut object = Map::new();
+        insert_bytes(&mut object, "key", key);
+        object
+    };
+
     let mut json = json!(subscription);
+    json["differing_examples"] = subscription.differing_examples.iter().map(example).collect();
     json["keys"] = ranges_json(&subscription.keys);
     json
 }

@@ -2,7 +2,8 @@
 //!
 //! The pages are merged like those of a first copy. That alone would keep what the source has undone, or has deleted and
 //! forgotten. So the source also prevails over a later version here, but only if it is known to have had that version
-//! (INV-REPAIR): the version came from the source, or the source has a [`Receipt`] for it. In doubt, the version stays.
+//! (INV-REPAIR): the version came from the source, or the source has a [`Receipt`] for it. In doubt, the version stays,
+//! unless an operator has chosen [`OwnWrites::Discard`].
 //!
 //! Such a removal is not a write of this cluster. It leaves no tombstone, and subscribers get it with a stamp that never
 //! wins, so they only count it.
@@ -29,6 +30,18 @@ pub struct Resync {
     pub began: Lsn,
     /// The source may have lost copied versions up to here, and they are to stay, also in later resyncs.
     pub kept_until: Lsn,
+    /// See [`OwnWrites::Discard`].
+    pub source_wins: bool,
+}
+
+/// What a resync does with versions that its source is not known to have had.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum OwnWrites {
+    /// The only choice without `Feature::SourceWins`.
+    Keep,
+    KeepAndReport,
+    /// Keys with a lease stay and are reported, because they may be locks that clients of this cluster hold.
+    Discard,
 }
 
 /// What a resync does with copied versions that the source no longer has.
@@ -59,6 +72,7 @@ pub(crate) struct Evidence {
     /// It came from the source.
     pub is_copy: bool,
     pub has_receipt: bool,
+    pub has_lease: bool,
 }
 
 impl Resync {
@@ -66,6 +80,8 @@ impl Resync {
     pub(crate) fn yields(self, evidence: &Evidence, source_has_key: bool) -> bool {
         if evidence.written > self.began {
             false
+        } else if self.source_wins && !evidence.has_lease {
+            true
         } else if evidence.is_copy {
             // A receipt proves nothing here, because a source is not sent its own writes.
             evidence.written > self.kept_until
@@ -131,6 +147,15 @@ mod tests {
     use understudy_types::TimelineId;
 
     use super::*;
+
+    #[test]
+    fn a_source_that_wins_spares_locks_and_later_writes() {
+        let resync = Resync { began: Lsn::new(5), kept_until: Lsn::INVALID, source_wins: true };
+        let own = |lsn, has_lease| Evidence { written: Lsn::new(lsn), is_copy: false, has_receipt: false, has_lease };
+        assert!(resync.yields(&own(5, false), false));
+        assert!(!resync.yields(&own(5, true), false));
+        assert!(!resync.yields(&own(6, false), false));
+    }
 
     #[test]
     fn a_receipt_covers_neither_other_keys_nor_an_lsn_that_was_used_again() {

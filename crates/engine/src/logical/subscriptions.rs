@@ -7,17 +7,18 @@ use understudy_types::limits::{CONFLICTS_MAX, SUBSCRIPTIONS_MAX};
 use understudy_types::{Lsn, Position, ReplicationName, SubscriptionId, SystemId};
 
 use crate::logical::catalog::Catalog;
-use crate::logical::resync::{LostWrites, Resync};
+use crate::logical::resync::{LostWrites, OwnWrites, Resync};
 use crate::logical::tally::Tally;
 use crate::tables::{self, SUBSCRIPTIONS, put_text, take_string};
 use crate::write::draft::{Draft, Halt};
 use crate::write::request::Refusal;
 
-/// A flag in the stored state.
+/// Flags in the stored state.
 const RESYNCED: u8 = 128;
+const SOURCE_WINS: u8 = 64;
 
-/// Stored as `cluster (8) | id (8) | source (8) | state: 0 enabled, 1 paused, 2 stopped, plus 128 after a resync (1) |
-/// the LSNs of that resync (16) | reason | slot | connection | ranges`.
+/// Stored as `cluster (8) | id (8) | source (8) | state: 0 enabled, 1 paused, 2 stopped, plus 128 after a resync, and 64
+/// if the source wins in it (1) | the LSNs of that resync (16) | reason | slot | connection | ranges`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Subscription {
     pub id: SubscriptionId,
@@ -100,6 +101,7 @@ pub enum SubscriptionAction {
         position: Position,
         /// `None` discards those that no earlier resync has kept.
         lost_writes: Option<LostWrites>,
+        own_writes: OwnWrites,
     },
     Drop {
         id: SubscriptionId,
@@ -115,8 +117,8 @@ impl Subscription {
             SubscriptionState::Paused | SubscriptionState::Restored => (1, ""),
             SubscriptionState::Stopped(reason) => (2, reason.as_str()),
         };
-        out.put_u8(state | self.resync.map_or(0, |_| RESYNCED));
-        if let Some(Resync { began, kept_until }) = self.resync {
+        out.put_u8(state | self.resync.map_or(0, |it| if it.source_wins { RESYNCED | SOURCE_WINS } else { RESYNCED }));
+        if let Some(Resync { began, kept_until, .. }) = self.resync {
             out.put_u64_le(began.get());
             out.put_u64_le(kept_until.get());
         }
@@ -137,9 +139,11 @@ impl Subscription {
         let owner = tables::take_system_id(&mut stored)?;
         let (id, source) = (SubscriptionId::new(stored.try_get_u64_le().ok()?), tables::take_system_id(&mut stored)?);
         let state = stored.try_get_u8().ok()?;
+        let source_wins = state & SOURCE_WINS != 0;
         let mut lsn = || stored.try_get_u64_le().ok().map(Lsn::new);
-        let resync = if state & RESYNCED == 0 { None } else { Some(Resync { began: lsn()?, kept_until: lsn()? }) };
-        let state = match (state & !RESYNCED, take_string(&mut stored)?) {
+        let resync =
+            if state & RESYNCED == 0 { None } else { Some(Resync { began: lsn()?, kept_until: lsn()?, source_wins }) };
+        let state = match (state & !(RESYNCED | SOURCE_WINS), take_string(&mut stored)?) {
             _ if owner != cluster => SubscriptionState::Restored,
             (0, _) => SubscriptionState::Enabled,
             (1, _) => SubscriptionState::Paused,
@@ -233,15 +237,15 @@ pub(crate) fn run(
             let connection = connection.clone().unwrap_or(present.connection);
             Some(Subscription { state: state.clone(), connection, ..present })
         }
-        SubscriptionAction::Resync { subscription, position, lost_writes } => {
+        SubscriptionAction::Resync { subscription, position, lost_writes, own_writes } => {
             let present = with_id(subscription.id)?;
-            let began = restart_copy(draft, present, *position)?.max(keys_changed);
+            let began = restart_copy(draft, present, *position, *own_writes)?.max(keys_changed);
             let kept_until = match lost_writes {
                 Some(LostWrites::Keep) => began,
                 Some(LostWrites::Discard) => Lsn::INVALID,
                 None => present.resync.map_or(Lsn::INVALID, |earlier| earlier.kept_until),
             };
-            let resync = Some(Resync { began, kept_until });
+            let resync = Some(Resync { began, kept_until, source_wins: *own_writes == OwnWrites::Discard });
             Some(Subscription { state: SubscriptionState::Enabled, resync, ..subscription.clone() })
         }
         &SubscriptionAction::Drop { id } => {
@@ -260,13 +264,20 @@ pub(crate) fn run(
 }
 
 /// Forgets the cursor and the counts of the earlier copy. Returns the end of its last step.
-fn restart_copy(draft: &mut Draft<'_>, present: &Subscription, position: Position) -> Result<Lsn, Halt> {
+fn restart_copy(
+    draft: &mut Draft<'_>,
+    present: &Subscription,
+    position: Position,
+    own_writes: OwnWrites,
+) -> Result<Lsn, Halt> {
     let progress = Progress::read_with_version(draft, present.id)?;
     let (progress, last_step) = progress.ok_or_else(|| Halt::malformed("the progress of a subscription"))?;
     let cursor = Cursor { position, copy: FirstCopy::From(Bytes::new()) };
     Progress { cursor, copied_keys: 0, ..progress }.write(draft, present.id);
 
-    let mut tally = Tally { stale: 0, removed: 0, kept: 0, ..Tally::read(draft, present.id)? };
+    let Tally { dropped, origins, .. } = Tally::read(draft, present.id)?;
+    let differing = (own_writes != OwnWrites::Keep).then_some(0);
+    let mut tally = Tally { dropped, origins, differing, ..Tally::default() };
     tally.note_origin(present.source, Lsn::INVALID);
     tally.write(draft, present.id);
     Ok(last_step)
@@ -304,7 +315,7 @@ mod tests {
         ];
         assert_eq!(stored, expected.concat());
 
-        let resync = Some(Resync { began: Lsn::new(8), kept_until: Lsn::new(9) });
+        let resync = Some(Resync { began: Lsn::new(8), kept_until: Lsn::new(9), source_wins: false });
         let resynced = Subscription { resync, ..subscription.clone() };
         let longer = resynced.encode(SystemId::new(1));
         assert_eq!(longer, [&stored[..24], b"\x82\x08\0\0\0\0\0\0\0\x09\0\0\0\0\0\0\0", &stored[25..]].concat());

@@ -88,6 +88,9 @@ async fn a_chain_follows_a_restored_source_one_resync_at_a_time_but_not_a_strang
 async fn both_ways_a_cluster_that_went_back_regains_its_writes() -> Result<()> {
     let (mut a, b) = tokio::try_join!(Site::start(&[]), Site::start(&[]))?;
     tokio::try_join!(a.subscribe(&b), b.subscribe(&a))?;
+    let overruling = v1::ResyncSubscriptionRequest { source_wins: true, ..request() };
+    expect_refusal(b.client.resync_subscription(overruling).await, Reason::Refused, "one direction")?;
+
     a.wait(Some(b.client.put("k/deleted", "1").await?.position), WAIT_MAX).await?;
     let backup = back_up(&a).await?;
 

@@ -9,9 +9,9 @@ use tokio::time::Instant;
 use understudy_api::error::{Reason, RpcError};
 use understudy_api::v1;
 use understudy_client::Client;
-use understudy_engine::{Catalog, Connection, LostWrites, Subscription, SubscriptionAction};
+use understudy_engine::{Catalog, Connection, LostWrites, OwnWrites, Subscription, SubscriptionAction};
 use understudy_rules::access::{Caller, Need};
-use understudy_store::KeyRange;
+use understudy_store::KeySet;
 use understudy_subscriber::{cause, source};
 use understudy_types::{Feature, SystemId, WatchExt};
 
@@ -37,12 +37,19 @@ impl Subscriptions {
             Ok(v1::LostWrites::Discard) => (Some(LostWrites::Discard), ", discarding lost writes"),
             Err(_) => return Err(RpcError::invalid_argument("lost_writes has an unknown value; use 0 to 2")),
         };
+        let source_wins = request.source_wins;
+        if source_wins && lost_writes == Some(LostWrites::Keep) {
+            return Err(RpcError::invalid_argument(
+                "the source cannot win while lost writes are kept; choose one of the two",
+            ));
+        }
+        let choice = if source_wins { ", discarding own and lost writes" } else { choice };
         let from = connection.as_ref().map(|it| format!(" from {}", it.endpoints.join(","))).unwrap_or_default();
 
         let service = Arc::clone(&self);
         let resyncing = async move {
             permit.check_now()?;
-            let begun = service.begin_resync(&change, connection, lost_writes).await;
+            let begun = service.begin_resync(&change, connection, lost_writes, source_wins).await;
             let answer = permit.audited(format!("{}{from}{choice}", change.name), begun)?;
             let subscription = service.changed(RESYNC, &change).await?.subscription;
             Ok(v1::ResyncSubscriptionResponse { subscription, ..answer })
@@ -50,10 +57,9 @@ impl Subscriptions {
         self.in_turn(RESYNC, deadline, resyncing).await
     }
 
-    /// An older member would pass on the removals of a resync as deletions.
-    fn check_resync_allowed(&self) -> Result<(), RpcError> {
+    fn check_allowed(&self, feature: Feature) -> Result<(), RpcError> {
         let version = self.node.view.with(|view| view.cluster.version);
-        version.check(Feature::Resync).map_err(|error| RpcError::not_ready(RESYNC, &error.to_string()))
+        version.check(feature).map_err(|error| RpcError::not_ready(RESYNC, &error.to_string()))
     }
 
     async fn begin_resync(
@@ -61,9 +67,17 @@ impl Subscriptions {
         change: &Change,
         connection: Option<Connection>,
         asked: Option<LostWrites>,
+        source_wins: bool,
     ) -> Result<v1::ResyncSubscriptionResponse, RpcError> {
         self.settle(change, None).await?;
-        self.check_resync_allowed()?;
+        // An older member would pass on the removals of a resync as deletions.
+        self.check_allowed(Feature::Resync)?;
+        let own_writes = match self.check_allowed(Feature::SourceWins) {
+            allowed if source_wins => allowed.map(|()| OwnWrites::Discard)?,
+            Ok(()) => OwnWrites::KeepAndReport,
+            Err(_) => OwnWrites::Keep,
+        };
+
         let present = self.named(RESYNC, &change.name)?;
         let catalog = self.primary(RESYNC)?.catalog().get();
         let refused = |why: String| change.refused(DONE, &why);
@@ -89,16 +103,22 @@ impl Subscriptions {
             source != present.source || self.has_lost_commits(change, &client, &subscription).await?;
         // Both ways, this cluster is no mere copy: the source gets its lost writes back from here.
         // Its slot here may have been dropped, or its backup may be older than its subscription.
-        let is_both_ways = listed.sources.contains(&self.subscriber.system_id().to_string())
-            || sends_to(&catalog, present.source, &present);
-        let lost_writes = asked.or((source_went_back && is_both_ways).then_some(LostWrites::Keep));
+        let is_subscriber = listed.sources.contains(&self.subscriber.system_id().to_string());
+        let is_both_ways = is_subscriber || sends_to(&catalog, present.source, &present);
+        let lost_writes = if source_wins {
+            check_mere_copy(&catalog, &present, source, is_subscriber).map_err(refused)?;
+            Some(LostWrites::Discard)
+        } else {
+            asked.or((source_went_back && is_both_ways).then_some(LostWrites::Keep))
+        };
 
         let creating = create_slot(&self.subscriber, &client, &subscription, is_left_over);
         let position = change.at_source(creating).await.map_err(|error| {
             let cause = cause(&error, &subscription.connection);
             refused(format!("cannot create slot {} on the source: {cause}", subscription.slot))
         })?;
-        let committed = self.commit(change, SubscriptionAction::Resync { subscription, position, lost_writes }).await?;
+        let committed =
+            self.commit(change, SubscriptionAction::Resync { subscription, position, lost_writes, own_writes }).await?;
         Ok(v1::ResyncSubscriptionResponse {
             subscription: None,
             source_went_back,
@@ -137,9 +157,35 @@ impl Subscriptions {
 
 /// Whether `cluster` has a slot here, lost or not, for any key of the subscription.
 fn sends_to(catalog: &Catalog, cluster: SystemId, subscription: &Subscription) -> bool {
-    let overlaps = |sent: &KeyRange| {
-        subscription.keys.iter().any(|range| range.contains(&sent.start) || sent.contains(&range.start))
-    };
     let slots = catalog.slots.values().filter(|slot| slot.subscriber == Some(cluster));
-    slots.filter_map(|slot| slot.keys.as_ref()).any(|keys| keys.iter().any(overlaps))
+    slots.filter_map(|slot| slot.keys.as_ref()).any(|keys| overlap(keys, &subscription.keys))
+}
+
+/// The source may win only where nobody else is meant to write. `is_subscriber`: it subscribes to some keys of this cluster.
+fn check_mere_copy(
+    catalog: &Catalog,
+    present: &Subscription,
+    source: SystemId,
+    is_subscriber: bool,
+) -> Result<(), String> {
+    // Only its slot tells which keys those are.
+    let has_slot = catalog.slots.values().any(|slot| slot.subscriber == Some(source));
+    if (is_subscriber && !has_slot) || [source, present.source].iter().any(|it| sends_to(catalog, *it, present)) {
+        return Err(
+            "--source-wins is for one direction, but the source also subscribes to this cluster; put the right \
+                    values instead"
+                .to_owned(),
+        );
+    }
+
+    match catalog.subscriptions.iter().find(|(_, it)| it.id != present.id && overlap(&it.keys, &present.keys)) {
+        Some((name, _)) => Err(format!(
+            "--source-wins would remove what subscription {name} has copied into the same range; put the right values instead"
+        )),
+        None => Ok(()),
+    }
+}
+
+fn overlap(these: &KeySet, those: &KeySet) -> bool {
+    these.iter().any(|one| those.iter().any(|other| one.contains(&other.start) || other.contains(&one.start)))
 }

@@ -102,8 +102,9 @@ pub struct CreateSubscriptionArgs {
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-The keys stay readable meanwhile. A resync removes only what the source has had and no longer has, and other
-clusters do not apply these removals. With --from, the given flags replace all addresses and credentials.
+The keys stay readable meanwhile. Without --source-wins, a resync removes only what the source has had and no
+longer has. Other clusters do not apply its removals. With --from, the given flags replace all addresses and
+credentials.
 
 Example:
   understudy subscription resync shop --wait")]
@@ -116,6 +117,9 @@ pub struct ResyncArgs {
     /// subscribes to this cluster, otherwise discard]
     #[arg(long, value_name = "WHAT")]
     pub lost_writes: Option<LostWrites>,
+    /// Also replace or remove what this cluster has written itself, except keys with a lease; only for one direction
+    #[arg(long)]
+    pub source_wins: bool,
     /// Show the progress of the copy, and return when it is complete, or after --timeout if that is given
     #[arg(long)]
     pub wait: bool,

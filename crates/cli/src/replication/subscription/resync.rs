@@ -1,8 +1,9 @@
 //! `understudy subscription resync`.
 
 use serde_json::json;
-use understudy_api::v1;
+use understudy_api::{convert, v1};
 use understudy_client::Client;
+use understudy_types::{ClusterVersion, Feature, command_for};
 
 use super::args::{LostWrites, ResyncArgs};
 use super::create::follow_copy;
@@ -11,15 +12,24 @@ use crate::args::{Global, Output};
 use crate::exit::Exit;
 use crate::output::{counted, one_line, position_text, print, print_note, report};
 
+/// JSON has the whole keys.
+const KEY_CHARS_MAX: usize = 60;
+
 pub(super) async fn run(client: &Client, global: &Global, args: ResyncArgs) -> anyhow::Result<Exit> {
-    let ResyncArgs { name, source, lost_writes, wait } = args;
+    let ResyncArgs { name, source, lost_writes, source_wins, wait } = args;
+    if source_wins {
+        // An older server would ignore the field.
+        ClusterVersion::new(client.preferred_status().await?.cluster_version).check(Feature::SourceWins)?;
+    }
+
     let source = (!source.from.is_empty()).then(|| source_of(source)).transpose()?;
     let lost_writes = match lost_writes {
         None => v1::LostWrites::Unspecified,
         Some(LostWrites::Keep) => v1::LostWrites::Keep,
         Some(LostWrites::Discard) => v1::LostWrites::Discard,
     };
-    let request = v1::ResyncSubscriptionRequest { name: name.to_string(), source, lost_writes: lost_writes.into() };
+    let request =
+        v1::ResyncSubscriptionRequest { name: name.to_string(), source, lost_writes: lost_writes.into(), source_wins };
     let answer = client.resync_subscription(request).await?;
     let mut subscription = answer.subscription.unwrap_or_default();
 
@@ -41,6 +51,22 @@ pub(super) async fn run(client: &Client, global: &Global, args: ResyncArgs) -> a
         subscription = follow_copy(client, &name, global.timeout.map(|timeout| timeout.0)).await?;
         text = format!("copied {}, {}\n", counted(subscription.copied_keys, "key"), outcome_text(&subscription));
     }
+    if subscription.differing_keys.is_none() {
+        print_note("note: later writes of this cluster stay; only an upgraded cluster reports those that differ");
+    } else if !wait {
+        print_note(
+            "note: after the copy, `understudy subscription list` names the keys that still differ from the source",
+        );
+    } else if let Some(differing) = differing_text(&subscription) {
+        print_note(format!("warning: the resync {differing}"));
+        if source_wins {
+            print_note("note: these keys have a lease here, or were written during the resync");
+        } else if let Ok(cluster) = client.system_id().await {
+            let command = command_for(cluster, format!("subscription resync {name} --source-wins --wait"));
+            print_note(format!("note: if only the source is meant to write these keys, run: {command}"));
+        }
+    }
+
     let mut json = subscription_json(&subscription);
     json["first_position"] = json!(answer.position);
     json["source_went_back"] = answer.source_went_back.into();
@@ -51,4 +77,18 @@ pub(super) async fn run(client: &Client, global: &Global, args: ResyncArgs) -> a
 pub(super) fn outcome_text(subscription: &v1::Subscription) -> String {
     let removed = counted(subscription.removed_keys, "key");
     format!("removed or set back {removed}, and kept {} that the source lacked", subscription.kept_keys)
+}
+
+/// `None` if no key is known to differ.
+pub(super) fn differing_text(subscription: &v1::Subscription) -> Option<String> {
+    let count = subscription.differing_keys.filter(|count| *count > 0)?;
+    let quoted = |key: &[u8]| format!("\"{}\"", convert::escape(key, KEY_CHARS_MAX));
+    let examples: Vec<String> = subscription.differing_examples.iter().map(|key| quoted(key)).collect();
+
+    let link = match examples.len() as u64 {
+        0 => "",
+        shown if shown < count => ", such as ",
+        _ => ": ",
+    };
+    Some(format!("left {} different from the source{link}{}", counted(count, "key"), examples.join(", ")))
 }

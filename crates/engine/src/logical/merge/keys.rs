@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use understudy_store::{Space, Values};
 use understudy_types::{Lsn, Position, SystemId};
-use understudy_wal::{KeyMeta, Stamp};
+use understudy_wal::{Expiry, KeyMeta, Stamp};
 
 use super::{ConflictWrite, KeyChange, Merge};
 use crate::logical::catalog::Catalog;
@@ -69,7 +69,7 @@ impl KeyMerger<'_, '_> {
             return Ok(None);
         }
         if change.is_absence() {
-            self.count_absence(ours)?;
+            self.count_absence(&change.key, ours)?;
             return Ok(None);
         }
 
@@ -101,6 +101,7 @@ impl KeyMerger<'_, '_> {
             written: ours.version.lsn,
             is_copy: self.is_copy(key, ours)?,
             has_receipt: self.step.receipts.iter().any(|receipt| receipt.covers(key, ours.version)),
+            has_lease: ours.meta.is_some_and(|meta| matches!(meta.expiry, Expiry::Lease(_))),
         };
         let is_equal = self.value(key)? == change.value;
         // A restored source sends the same write under its new id. With the old id, its next write would be a conflict.
@@ -139,12 +140,13 @@ impl KeyMerger<'_, '_> {
         others.filter(move |it| it.keys.contains(key)).map(|it| it.source)
     }
 
-    fn count_absence(&mut self, ours: Held) -> Result<(), Halt> {
+    fn count_absence(&mut self, key: &Bytes, ours: Held) -> Result<(), Halt> {
         if ours.meta.is_none() {
             return Ok(());
         }
         if self.resync().is_some() {
             self.tally()?.kept += 1;
+            self.tally()?.note_differing(key);
         } else {
             // A resync of the source has removed the key there.
             let tally = self.tally()?;
@@ -160,6 +162,10 @@ impl KeyMerger<'_, '_> {
         let is_copy = self.is_copy(&change.key, ours)?;
         if (is_replay && is_copy) || self.value(&change.key)? == change.value {
             return Ok(());
+        }
+
+        if self.resync().is_some() {
+            self.tally()?.note_differing(&change.key);
         }
 
         // The stamps from one source only rise, but another source may have been faster.

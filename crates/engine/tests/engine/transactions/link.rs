@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use understudy_engine::{
-    Action, Conflict, Connection, Cursor, FirstCopy, KeyChange, LostWrites, Merge, Progress, Slot, SlotAction,
-    Subscription, SubscriptionAction, SubscriptionState, Tally,
+    Action, Conflict, Connection, Cursor, FirstCopy, KeyChange, LostWrites, Merge, OwnWrites, Progress, Slot,
+    SlotAction, Subscription, SubscriptionAction, SubscriptionState, Tally,
 };
 use understudy_store::{KeyRange, KeySet};
 use understudy_types::{ReplicationName, SubscriptionId, SystemId, WatchExt};
@@ -50,6 +50,10 @@ impl<'a> Link<'a> {
 
     /// Begins a resync, which skips the commits that the link has not applied.
     pub async fn resync(&self, lost_writes: Option<LostWrites>) {
+        self.resync_with(lost_writes, OwnWrites::KeepAndReport).await;
+    }
+
+    pub async fn resync_with(&self, lost_writes: Option<LostWrites>, own_writes: OwnWrites) {
         let slot =
             Slot { keys: Some(self.keys.clone()), subscriber: Some(cluster_of(self.subscriber)), ..Slot::default() };
         let exists = self.source.engine.catalog().get().slots.contains_key(&self.name);
@@ -57,8 +61,13 @@ impl<'a> Link<'a> {
         let created = self.source.execute(None, Action::Slot(self.name.clone(), action.into())).await.unwrap();
 
         let subscription = Subscription { source: cluster_of(self.source), ..self.subscription() };
-        self.change(SubscriptionAction::Resync { subscription, position: created.committed.position, lost_writes })
-            .await;
+        self.change(SubscriptionAction::Resync {
+            subscription,
+            position: created.committed.position,
+            lost_writes,
+            own_writes,
+        })
+        .await;
     }
 
     pub fn tally(&self) -> Tally {

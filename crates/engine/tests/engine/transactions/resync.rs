@@ -2,7 +2,7 @@
 
 use std::slice::from_ref;
 
-use understudy_engine::{Action, LostWrites, Refusal, SlotAction, Step, SubscriptionAction};
+use understudy_engine::{Action, LostWrites, OwnWrites, Refusal, SlotAction, Step, SubscriptionAction};
 
 use super::link::{Link, settle};
 use super::rig::{Rig, refusal};
@@ -180,4 +180,32 @@ async fn a_resync_of_many_pages_keeps_the_common_keys_readable_and_can_begin_aga
     }
     assert!(contents(&b) == contents(&a));
     assert_eq!(link.tally().removed, 4_500);
+}
+
+#[tokio::test]
+async fn own_writes_are_reported_until_the_source_wins() {
+    let [a, b] = rigs();
+    let link = link(&a, &b).await;
+    put(&a, &["changed", "deleted", "equal"]).await;
+    settle(from_ref(&link)).await;
+    b.shift_wall_s(60);
+    put(&b, &["added", "equal"]).await;
+    write(&b, "changed", Some("stray")).await;
+    write(&b, "deleted", None).await;
+
+    resync(&link, None).await;
+    assert_eq!(link.tally().differing, Some(3));
+    assert_eq!(link.tally().differing_examples, ["added", "changed", "deleted"]);
+
+    link.resync_with(None, OwnWrites::Discard).await;
+    settle(from_ref(&link)).await;
+    assert_eq!(contents(&a), contents(&b));
+    assert_eq!((link.tally().removed, link.tally().differing), (3, Some(0)));
+
+    // No stamp of the discarded writes remains, although their clock was ahead.
+    for key in ["added", "changed", "deleted", "equal"] {
+        write(&a, key, Some("2")).await;
+    }
+    settle(from_ref(&link)).await;
+    assert_eq!(contents(&a), contents(&b));
 }

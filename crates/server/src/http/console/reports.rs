@@ -113,6 +113,7 @@ pub async fn subscriptions(Call { console, caller, .. }: Call) -> Answer {
     let mut list = console.shared.subscriptions.list(&caller).await?;
     for subscription in &mut list.subscriptions {
         subscription.keys.clear();
+        subscription.differing_examples.clear();
         // The rest of the source names a user and the files with its secrets.
         let endpoints = subscription.source.take().unwrap_or_default().endpoints;
         subscription.source = Some(v1::SubscriptionSource { endpoints, ..Default::default() });
