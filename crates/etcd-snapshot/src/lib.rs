@@ -36,5 +36,12 @@ fn damaged(what: &str) -> std::io::Error {
     std::io::Error::new(std::io::ErrorKind::InvalidData, message)
 }
 
+fn torn(what: &str) -> std::io::Error {
+    let message = format!(
+        "it was copied while etcd wrote it, or is damaged: {what}; use `etcdctl snapshot save`, or stop etcd before the copy"
+    );
+    std::io::Error::new(std::io::ErrorKind::InvalidData, message)
+}
+
 #[cfg(test)]
 mod tests;

@@ -1,4 +1,6 @@
 //! Reads the newest keys and the leases of a snapshot, or of a member's file `member/snap/db`, which has no hash.
+//!
+//! A copy of a file that etcd was writing has pages of different moments, each of them well-formed. Only its content shows that.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -13,7 +15,7 @@ use understudy_etcd_api::mvccpb::KeyValue;
 
 use crate::bolt::read::{Bolt, Entry, read_at};
 use crate::sort::{Merge, RUN_BYTES, Sorted, Sorter};
-use crate::{COMPACTION_KEYS, KEY_BUCKET, LEASE_BUCKET, META_BUCKET, StoredLease, TOMBSTONE, damaged};
+use crate::{COMPACTION_KEYS, KEY_BUCKET, LEASE_BUCKET, META_BUCKET, StoredLease, TOMBSTONE, damaged, torn};
 
 /// Every page size is a multiple of this, so the length of a file tells whether a hash follows.
 const SECTOR_BYTES: u64 = 512;
@@ -26,7 +28,8 @@ pub struct SnapshotReader {
     /// Without a hash, damage within a key or a value goes unnoticed.
     pub has_hash: bool,
     file: Arc<File>,
-    /// For each version of each key, its offset and length in the file; nothing for a deletion.
+    /// For each version of each key, its offset and length in the file, and 1 if the file must have an earlier version;
+    /// nothing for a deletion.
     versions: Sorted,
 }
 
@@ -41,20 +44,35 @@ impl SnapshotReader {
         }
         let bolt = Bolt::open(&file, file_bytes)?;
 
-        let mut revision = 1;
-        let mut versions = Sorter::new(scratch_dir, RUN_BYTES);
-        bolt.visit(KEY_BUCKET, |entry| {
-            revision = add_version(&mut versions, &entry)?;
+        // A new etcd is at revision 1.
+        let mut compacted = 1;
+        bolt.visit(META_BUCKET, |entry| {
+            if COMPACTION_KEYS.contains(&&entry.key[..]) {
+                compacted = parse_revision(&entry.value)?.0.main.max(compacted);
+            }
             Ok(())
         })?;
 
         // A compaction may have removed the last revisions.
-        bolt.visit(META_BUCKET, |entry| {
-            if COMPACTION_KEYS.contains(&&entry.key[..]) {
-                revision = parse_revision(&entry.value)?.0.max(revision);
+        let mut last = Revision { main: compacted, sub: 0 };
+        let mut versions = Sorter::new(scratch_dir, RUN_BYTES);
+        bolt.visit(KEY_BUCKET, |entry| {
+            let (revision, is_deletion) = parse_revision(&entry.key)?;
+            if revision.main > compacted {
+                if !has_hash && !entry.value.is_empty() && !revision.follows(last) {
+                    return Err(torn(&format!(
+                        "changes are missing between the revisions {} and {}",
+                        last.main, revision.main
+                    )));
+                }
+                last = revision;
             }
-            Ok(())
+            add_version(&mut versions, &entry, revision.main, is_deletion, compacted)
         })?;
+        let versions = versions.finish();
+        if !has_hash {
+            check_predecessors(&versions)?;
+        }
 
         let mut leases = BTreeMap::new();
         bolt.visit(LEASE_BUCKET, |entry| {
@@ -64,7 +82,7 @@ impl SnapshotReader {
             leases.insert(lease.id, lease.ttl_seconds);
             Ok(())
         })?;
-        Ok(Self { revision, leases, has_hash, file: Arc::new(file), versions: versions.finish() })
+        Ok(Self { revision: last.main, leases, has_hash, file: Arc::new(file), versions })
     }
 
     /// The keys with `prefix` that exist at [`Self::revision`], in ascending order.
@@ -102,34 +120,72 @@ fn check_hash(file: &File, file_bytes: u64) -> io::Result<()> {
     if hash.finish().as_ref() == &stored[..] { Ok(()) } else { Err(damaged("its SHA-256 is wrong")) }
 }
 
-/// Returns the revision of the entry.
-fn add_version(versions: &mut Sorter, entry: &Entry) -> io::Result<i64> {
-    let (revision, is_deletion) = parse_revision(&entry.key)?;
+/// A compaction keeps the newest version of each key, so the version that a later put has replaced is still there.
+fn check_predecessors(versions: &Sorted) -> io::Result<()> {
+    let mut versions = versions.merge()?;
+    let mut previous = Vec::new();
+    while let Some((key, location)) = versions.next_record()? {
+        if location.last() == Some(&1) && key != previous {
+            return Err(torn("the earlier version of a changed key is missing"));
+        }
+        previous = key;
+    }
+    Ok(())
+}
+
+fn add_version(
+    versions: &mut Sorter,
+    entry: &Entry,
+    revision: i64,
+    is_deletion: bool,
+    compacted: i64,
+) -> io::Result<()> {
     // An empty entry only raises the revision, as after etcdutl's --bump-revision.
     if entry.value.is_empty() {
-        return Ok(revision);
+        return Ok(());
     }
 
     let version = decode(entry.value.clone())?;
     if is_deletion {
         versions.push(&version.key, &[])?;
     } else if version.mod_revision == revision && !version.key.is_empty() {
-        versions.push(&version.key, [entry.offset, entry.value.len() as u64].map(u64::to_be_bytes).as_flattened())?;
+        let needs_predecessor = revision > compacted && version.version > 1;
+        let location = [entry.offset, entry.value.len() as u64, needs_predecessor.into()];
+        versions.push(&version.key, location.map(u64::to_be_bytes).as_flattened())?;
     } else {
         return Err(damaged("a key does not match its revision"));
     }
-    Ok(revision)
+    Ok(())
 }
 
 fn decode(stored: Bytes) -> io::Result<KeyValue> {
     KeyValue::decode(stored).map_err(|_| damaged("a key is malformed"))
 }
 
+#[derive(Clone, Copy)]
+struct Revision {
+    main: i64,
+    /// Counts the changes of one transaction.
+    sub: u64,
+}
+
+impl Revision {
+    /// etcd raises its revision only with a change, and keeps all changes above the compaction.
+    fn follows(self, last: Self) -> bool {
+        match self.sub.checked_sub(1) {
+            None => self.main - 1 == last.main,
+            Some(before) => (self.main, before) == (last.main, last.sub),
+        }
+    }
+}
+
 /// Also returns whether it marks a deletion.
-fn parse_revision(mut key: &[u8]) -> io::Result<(i64, bool)> {
+fn parse_revision(mut key: &[u8]) -> io::Result<(Revision, bool)> {
     let revision = key.try_get_i64().ok();
     match (revision, key.split_first_chunk::<9>()) {
-        (Some(revision @ 0..), Some(([b'_', ..], mark @ ([] | [TOMBSTONE])))) => Ok((revision, !mark.is_empty())),
+        (Some(main @ 0..), Some(([b'_', sub @ ..], mark @ ([] | [TOMBSTONE])))) => {
+            Ok((Revision { main, sub: u64::from_be_bytes(*sub) }, !mark.is_empty()))
+        }
         _ => Err(damaged("a revision is malformed")),
     }
 }

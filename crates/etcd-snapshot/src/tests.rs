@@ -1,10 +1,13 @@
 use std::io::{self, Write};
 
 use bytes::Bytes;
+use prost::Message;
 use understudy_etcd_api::mvccpb::KeyValue;
 use understudy_testkit::fuzz;
 
-use crate::{SnapshotReader, SnapshotWriter};
+use crate::bolt::write::Builder;
+use crate::writer::revision_key;
+use crate::{COMPACTION_KEYS, KEY_BUCKET, LEASE_BUCKET, META_BUCKET, SnapshotReader, SnapshotWriter};
 
 const REVISION: i64 = 1_000;
 const HASH_BYTES: usize = 32;
@@ -67,6 +70,42 @@ fn a_changed_or_truncated_snapshot_is_refused() {
         assert!(is_refused(&changed), "a bit at {at}");
         assert!(is_refused(&file[..at]), "the end at {at}");
     }
+}
+
+/// A file without a hash that is compacted at revision 5. A put has a revision, its number within that, a key and a version.
+fn member_file(puts: &[(i64, u64, &'static str, i64)]) -> Vec<u8> {
+    let mut pages = Vec::new();
+    let mut builder = Builder::new(|node: &[u8]| pages.write_all(node));
+    for &(mod_revision, number, key, version) in puts {
+        // Each put fills a leaf.
+        let put =
+            KeyValue { key: key.into(), mod_revision, version, value: vec![0; 9_000].into(), ..KeyValue::default() };
+        builder.put(revision_key(mod_revision, number), put.encode_to_vec()).unwrap();
+    }
+    builder.end_bucket(KEY_BUCKET).unwrap();
+    builder.end_bucket(LEASE_BUCKET).unwrap();
+    builder.put(COMPACTION_KEYS[1].to_vec(), revision_key(5, 0)).unwrap();
+    builder.end_bucket(META_BUCKET).unwrap();
+    [builder.finish().unwrap().first_pages(), pages].concat()
+}
+
+#[test]
+fn a_member_file_with_a_gap_in_its_history_is_refused() {
+    let puts = [(3, 4, "a", 7), (6, 0, "b", 1), (7, 0, "c", 1), (7, 1, "d", 1), (7, 2, "a", 8)];
+    assert_eq!(read(&member_file(&puts)).unwrap().0.revision, 7);
+
+    for lost in 0..puts.len() - 1 {
+        let error = read(&member_file(&[&puts[..lost], &puts[lost + 1..]].concat())).err().expect("a refusal");
+        assert!(error.to_string().contains("missing"), "{lost}: {error}");
+    }
+}
+
+#[test]
+fn a_page_of_another_moment_is_refused_below_the_compaction_too() {
+    let [old, new] = [2, 3].map(|revision| member_file(&[(revision, 0, "a", 1), (4, 0, "b", 1)]));
+    let after_first_leaf = 6 * 4_096;
+    let error = read(&[&new[..after_first_leaf], &old[after_first_leaf..]].concat()).err().expect("a refusal");
+    assert!(error.to_string().contains("does not belong to its branch"), "{error}");
 }
 
 /// Three bytes of the input overwrite one byte near the start of a page, in a file without a hash.

@@ -73,7 +73,7 @@ impl SnapshotWriter {
     }
 }
 
-fn revision_key(revision: i64, number: u64) -> Vec<u8> {
+pub(crate) fn revision_key(revision: i64, number: u64) -> Vec<u8> {
     [&revision.to_be_bytes()[..], b"_", &number.to_be_bytes()].concat()
 }
 

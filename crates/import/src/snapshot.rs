@@ -39,7 +39,9 @@ impl SnapshotImport {
         let range = Range::prefix(prefix.clone());
         let (file, keys) = run_blocking(move || check(&path, prefix)).await?;
         if !file.has_hash {
-            report(Progress::Note("the file has no hash, so only its structure was checked"));
+            report(Progress::Note(
+                "the file has no hash; its structure and history are consistent, but only a snapshot proves that nothing is missing",
+            ));
         }
 
         // This changes nothing. It fails now if the role, the version or the mode would fail the last step.

@@ -7,7 +7,7 @@ use std::os::unix::fs::FileExt;
 use bytes::{Buf, Bytes};
 
 use super::{BRANCH, BUCKET_BYTES, ELEMENT_BYTES, HEADER_BYTES, IS_BUCKET, LEAF, MAGIC, META_BYTES, VERSION, checksum};
-use crate::damaged;
+use crate::{damaged, torn};
 
 const DEPTH_MAX: usize = 16;
 const NODE_BYTES_MAX: u64 = 256 << 20;
@@ -91,11 +91,13 @@ struct Walk<'a, F> {
     /// Ends a walk in circles.
     pages_left: u64,
     last_key: Bytes,
+    /// The key of the branch that was just taken, with which its child begins.
+    promised_key: Option<Bytes>,
 }
 
 impl<'a, F: FnMut(Entry) -> io::Result<()>> Walk<'a, F> {
     fn new(bolt: &'a Bolt<'a>, visit: F) -> Self {
-        Self { bolt, visit, pages_left: bolt.meta.pages, last_key: Bytes::new() }
+        Self { bolt, visit, pages_left: bolt.meta.pages, last_key: Bytes::new(), promised_key: None }
     }
 
     fn page(&mut self, page: u64, depth: usize) -> io::Result<()> {
@@ -143,9 +145,13 @@ impl<'a, F: FnMut(Entry) -> io::Result<()>> Walk<'a, F> {
 
             let key = node.slice(key_start..key_end);
             if key <= self.last_key {
-                return Err(damaged("keys are out of order"));
+                return Err(torn("keys are out of order"));
+            }
+            if self.promised_key.take().is_some_and(|promised| promised != key) {
+                return Err(torn("a page does not belong to its branch"));
             }
             if kind == BRANCH {
+                self.promised_key = Some(key);
                 self.page(element.get_u64_le(), depth + 1)?;
             } else {
                 self.last_key = key.clone();
