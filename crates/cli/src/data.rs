@@ -1,6 +1,7 @@
 //! The commands that read, write and watch keys.
 
 pub mod dump;
+mod file;
 pub mod import;
 pub mod kv;
 pub mod lease;

@@ -1,8 +1,7 @@
 //! Imports a snapshot of etcd, or the database file of a stopped member.
 
-use std::fs::{File, TryLockError};
+use std::fs::File;
 use std::io;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -30,14 +29,14 @@ pub struct SnapshotImport {
 impl SnapshotImport {
     /// Like [`Import::begin`](crate::Import::begin). Reads the whole file, so that damage is found before the first write.
     pub async fn begin(
-        path: PathBuf,
+        file: File,
         client: Client,
         prefix: Bytes,
         replaces: bool,
         report: impl Fn(Progress) + Send + Sync + 'static,
     ) -> Result<Self, ImportError> {
         let range = Range::prefix(prefix.clone());
-        let (file, keys) = run_blocking(move || check(&path, prefix)).await?;
+        let (file, keys) = run_blocking(move || check(file, prefix)).await?;
         if !file.has_hash {
             report(Progress::Note(
                 "the file has no hash; its structure and history are consistent, but only a snapshot proves that nothing is missing",
@@ -114,16 +113,7 @@ impl SnapshotImport {
     }
 }
 
-fn open(path: &Path) -> io::Result<SnapshotReader> {
-    let file = File::open(path)?;
-    if !file.metadata()?.is_file() {
-        return Err(io::Error::other("it is no regular file; give a snapshot, or member/snap/db of a data directory"));
-    }
-    // Some file systems have no locks.
-    if matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)) {
-        return Err(io::Error::other("etcd is using the file; stop it, or import from its address"));
-    }
-
+fn open(file: File) -> io::Result<SnapshotReader> {
     let snapshot = SnapshotReader::open(file, std::env::temp_dir())?;
     if snapshot.revision > REVISION_MAX {
         return Err(io::Error::other("its revision is above 2^52, so it is probably damaged; use another copy"));
@@ -132,8 +122,8 @@ fn open(path: &Path) -> io::Result<SnapshotReader> {
 }
 
 /// Also returns the number of keys with `prefix`.
-fn check(path: &Path, prefix: Bytes) -> Result<(SnapshotReader, u64), ImportError> {
-    let file = open(path).map_err(ImportError::Snapshot)?;
+fn check(file: File, prefix: Bytes) -> Result<(SnapshotReader, u64), ImportError> {
+    let file = open(file).map_err(ImportError::Snapshot)?;
     let mut keys = file.keys(prefix).map_err(ImportError::Snapshot)?;
     let mut count = 0;
     while let Some(entry) = keys.next_entry().map_err(ImportError::Snapshot)? {

@@ -1,5 +1,7 @@
 //! `understudy import etcd`: its signals, its progress and its result.
 
+mod snapshot;
+
 use std::io::IsTerminal;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,6 +15,7 @@ use serde_json::json;
 use understudy_client::{ClientError, Position};
 use understudy_import::{Import, ImportError, Imported, Progress, SnapshotImport, SourceOptions};
 use understudy_net::tls::TlsFiles;
+use understudy_types::run_blocking;
 
 use crate::args::{Global, Output};
 use crate::connect::password::{self, Secret, Source};
@@ -43,7 +46,8 @@ pub struct ImportEtcdArgs {
     /// Addresses of etcd's members, host:port, comma separated; https:// before one means TLS
     #[arg(value_name = "ENDPOINTS", value_delimiter = ',', required_unless_present = "snapshot")]
     pub members: Vec<String>,
-    /// Read a snapshot of etcd 3.4 or 3.5, or the file member/snap/db of a stopped member, instead of a running etcd
+    /// Read a snapshot of etcd 3.4 or 3.5, or the file member/snap/db of a stopped member, instead of a running etcd; it may be
+    /// compressed by gzip, zstd or zip, and - is standard input
     #[arg(long, value_name = "FILE", conflicts_with_all = ["members", "from_user", "from_tls_ca", "from_tls_cert"])]
     pub snapshot: Option<PathBuf>,
     /// Import only the keys that begin with this, and their leases
@@ -87,7 +91,9 @@ pub async fn etcd(global: &Global, args: ImportEtcdArgs) -> anyhow::Result<Exit>
     let (imported, first) = if let Some(path) = &args.snapshot {
         print_note(format!("checking {}", path.display()));
         bar.enable_steady_tick(Duration::from_millis(200));
-        match SnapshotImport::begin(expanded(path), client, prefix, args.replace, report).await {
+        let path = expanded(path);
+        let file = run_blocking(move || snapshot::open(&path)).await.map_err(ImportError::Snapshot)?;
+        match SnapshotImport::begin(file, client, prefix, args.replace, report).await {
             Ok(import) => (run_snapshot(&import).await, import.first_commit()),
             Err(error) => return not_begun(error),
         }

@@ -2,7 +2,7 @@
 //!
 //! | module | what it does | where it runs |
 //! |---|---|---|
-//! | `unpack` | decompresses, and converts UTF-16 | reader thread |
+//! | `utf16` | converts UTF-16 | reader thread |
 //! | `input`, `lines` | buffer the text, and count its lines | reader thread |
 //! | `parser`, `foreign` | detect the format, or say why there is none | reader thread |
 //! | `json`, `csv`, `deb822` | parse the text into records, and check dumps | reader thread |
@@ -30,7 +30,7 @@ mod parser;
 mod progress;
 mod pump;
 mod source;
-mod unpack;
+mod utf16;
 mod write;
 
 use std::sync::Arc;

@@ -57,8 +57,8 @@ Formats:
 
 A JSON record with ttl_ms expires that many milliseconds after it is loaded.
 
-Use key_base64 or value_base64 for bytes that are not text. A file may be UTF-8 or UTF-16, and compressed by gzip or
-zstd. Dumps and compressed files are checked before anything is loaded, or at their end if they come through a pipe.
+Use key_base64 or value_base64 for bytes that are not text. A file may be UTF-8 or UTF-16, and compressed by gzip,
+zstd or zip. Dumps and compressed files are checked before anything is loaded, or at their end if they come through a pipe.
 
 Existing keys are overwritten, unless --if-absent is given; other keys stay as they are. After an interruption, load the
 same files again.

@@ -3,34 +3,8 @@
 use understudy_types::text::shown;
 
 use super::args::Format;
+use crate::data::file::kind::{self, CONVERT, FROM_POSTGRESQL, Next};
 use crate::data::load::{csv, deb822};
-
-const FROM_POSTGRESQL: &str = "export the table with psql: \\copy (select ... as key, ... as value) to FILE csv header";
-const FROM_ETCD: &str = "load the output of `etcdctl get '' --prefix -w json`";
-const FROM_SPREADSHEET: &str = "save the sheet as CSV";
-const CONVERT: &str = "convert it to CSV or JSON with `key` and `value`";
-
-/// The offset and the bytes by which a binary format is recognized, its name, and the advice.
-const SIGNATURES: [(usize, &[u8], &str, &str); 18] = [
-    (0, b"PK\x03\x04", "a spreadsheet (xlsx, ods) or a zip archive", "save the sheet as CSV, or unpack the archive"),
-    (0, b"\xd0\xcf\x11\xe0", "an Excel file (xls)", FROM_SPREADSHEET),
-    (0, b"\xfd7zXZ\0", "compressed by xz", "run `xz -dc FILE | understudy load -`"),
-    (0, b"BZh", "compressed by bzip2", "run `bzip2 -dc FILE | understudy load -`"),
-    (0, b"\x04\x22\x4d\x18", "compressed by lz4", "run `lz4 -dc FILE | understudy load -`"),
-    (0, b"\x1f\x8b", "compressed twice", "decompress it once"),
-    (0, b"\x28\xb5\x2f\xfd", "compressed twice", "decompress it once"),
-    (0, b"7z\xbc\xaf", "a 7z archive", "unpack it"),
-    (257, b"ustar", "a tar archive", "unpack it; a backup is restored by `understudy restore`"),
-    (0, b"PGDMP", "a PostgreSQL dump", FROM_POSTGRESQL),
-    (0, b"PGCOPY\n", "the binary output of PostgreSQL's COPY", FROM_POSTGRESQL),
-    (16, b"\xed\xda\x0c\xed", "an etcd snapshot", FROM_ETCD),
-    (0, b"SQLite format 3\0", "an SQLite database", "export the table with `sqlite3 -csv -header`"),
-    (0, b"REDIS0", "a Redis snapshot", CONVERT),
-    (0, b"PAR1", "a Parquet file", CONVERT),
-    (0, b"%PDF-", "a PDF document", CONVERT),
-    (0, b"\xff\xfe\0\0", "UTF-32", "convert it with `iconv -f utf-32 -t utf-8`"),
-    (0, b"\0\0\xfe\xff", "UTF-32", "convert it with `iconv -f utf-32 -t utf-8`"),
-];
 
 /// Whether a first line belongs to a binary file, or to a known text format that is not loaded.
 pub fn is_recognized(line: &[u8]) -> bool {
@@ -40,13 +14,11 @@ pub fn is_recognized(line: &[u8]) -> bool {
 
 /// `head` is the start of an input from `line` on, which is its first line that is neither blank nor a comment.
 pub fn cause(head: &[u8], line: u64, format: Format) -> String {
-    let has = |offset: usize, bytes: &[u8]| head.get(offset..).is_some_and(|rest| rest.starts_with(bytes));
-    if let Some((_, _, kind, advice)) = SIGNATURES.iter().find(|(offset, bytes, ..)| has(*offset, bytes)) {
+    if let Some((kind, Next::Unwrap(advice) | Next::Export(advice))) = kind::of(head) {
         return format!("it is {kind}; {advice}");
     }
     if head.contains(&0) {
-        return "it is binary data, not JSON or CSV; to store a file as one value, use `understudy put KEY --file`"
-            .into();
+        return "it is binary data, not JSON or CSV; to store a file as one value, use `put KEY --file`".into();
     }
     let text = String::from_utf8_lossy(head).replace("\r\n", "\n").replace('\r', "\n");
     let first = text.lines().next().unwrap_or_default();
@@ -122,7 +94,7 @@ mod tests {
         let tar = [b"t.csv".as_slice(), &[0; 252], b"ustar", &[0; 250], b"id,key,value\n1,a,b\n"].concat();
         let snapshot = [[0; 16].as_slice(), b"\xed\xda\x0c\xed\x02\0\0\0"].concat();
         for (bytes, hint) in [
-            (&b"PK\x03\x04\x14\0"[..], "save the sheet as CSV"),
+            (&b"\xd0\xcf\x11\xe0\0"[..], "save the sheet as CSV"),
             (b"\xfd7zXZ\0\0", "xz -dc"),
             (b"PGDMP\x01\x0e\0", "PostgreSQL dump"),
             (&snapshot, "etcd snapshot"),

@@ -3,8 +3,9 @@
 use std::io::{self, ErrorKind, Read};
 use std::sync::Arc;
 
+use crate::data::file::unpack;
 use crate::data::load::LoadError;
-use crate::data::load::unpack::unpack;
+use crate::data::load::utf16::to_utf8;
 
 /// The maximum size of the text of a record in bytes. A value of 4 MiB has 24 MiB if every byte is escaped as `\u00XX`.
 pub const RECORD_BYTES_MAX: usize = 32 << 20;
@@ -40,7 +41,7 @@ impl Input {
     pub fn open(raw: Box<dyn Read>, file: Arc<str>) -> Result<Self, LoadError> {
         let unpacked = unpack(raw).map_err(|error| read_error(&file, 1, error))?;
         let mut input = Self {
-            inner: unpacked.text,
+            inner: to_utf8(unpacked.content).map_err(|error| read_error(&file, 1, error))?,
             file,
             was_compressed: unpacked.was_compressed,
             buffer: Vec::new(),
@@ -235,7 +236,9 @@ fn line_ends(text: &[u8]) -> u64 {
 
 fn read_error(file: &str, line: u64, source: io::Error) -> LoadError {
     let file = file.to_owned();
-    if source.kind() == ErrorKind::InvalidData {
+    if source.kind() == ErrorKind::Unsupported {
+        LoadError::UnknownFormat { file, cause: source.to_string() }
+    } else if source.kind() == ErrorKind::InvalidData {
         LoadError::Malformed { file, line, what: source.to_string() }
     } else {
         LoadError::Io { what: "read", file, source }

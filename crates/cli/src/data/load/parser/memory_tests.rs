@@ -7,7 +7,7 @@ use understudy_testkit::heap::{Counting, peak_of};
 
 use super::tests::{gzip, parser, utf16, warnings, zstd};
 use super::*;
-use crate::data::load::unpack::unpack;
+use crate::data::file::unpack;
 
 #[global_allocator]
 static ALLOCATOR: Counting = Counting;
@@ -31,7 +31,7 @@ fn unpacked_bytes(input: &[u8]) -> usize {
     let mut text = Vec::new();
     if let Ok(unpacked) = unpack(Box::new(Cursor::new(input.to_vec()))) {
         // The text before any damage counts.
-        unpacked.text.take(TEXT_BYTES_MAX as u64).read_to_end(&mut text).ok();
+        unpacked.content.take(TEXT_BYTES_MAX as u64).read_to_end(&mut text).ok();
     }
     text.len()
 }
