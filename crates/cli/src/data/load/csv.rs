@@ -2,6 +2,7 @@
 
 mod psql;
 mod rows;
+pub mod title;
 
 use std::time::Duration;
 
@@ -23,12 +24,35 @@ pub const SEPARATORS: [u8; 3] = *b",;\t";
 pub fn dialect_of_header(line: &[u8], separators: &[u8]) -> Option<Dialect> {
     let line = String::from_utf8_lossy(line);
     separators.iter().find_map(|&separator| {
-        let cells: Vec<&str> = line.split(char::from(separator)).collect();
+        let cells = split(&line, separator);
+        // A line with a tab between its words is a row of TSV, whatever its cells contain.
+        if cells.iter().any(|cell| split(cell.trim(), b'\t').len() > 1) {
+            return None;
+        }
+
         let has = |name| cells.iter().any(|cell| is_base64_column(cell.trim().trim_matches('"'), name).is_some());
         let is_padded = cells[1..].iter().all(|cell| cell.is_empty() || cell.starts_with(' '));
         let style = if line.contains('"') { Style::Quoted } else { Style::Unknown };
         (has("key") && has("value")).then_some(Dialect { separator, is_padded, style })
     })
+}
+
+/// Splits at the separators that are not in quotes.
+fn split(line: &str, separator: u8) -> Vec<&str> {
+    let mut is_quoted = false;
+    let mut cell_has_quotes = None;
+    let ends_cell = |character: char| {
+        if character == char::from(separator) && !is_quoted {
+            cell_has_quotes = None;
+            return true;
+        }
+        // Only a cell that begins with a quote gives quotes a meaning.
+        if character != ' ' && *cell_has_quotes.get_or_insert(character == '"') {
+            is_quoted ^= character == '"';
+        }
+        false
+    };
+    line.split(ends_cell).collect()
 }
 
 /// The separator that a line such as `sep=;` announces.
@@ -80,6 +104,8 @@ pub struct Csv {
     rows: Rows,
     columns: Columns,
     has_header: bool,
+    /// `--format` was given, so what needs a guess is refused.
+    is_named: bool,
 }
 
 /// What a header says. A file that was appended has its own.
@@ -96,21 +122,26 @@ struct Columns {
 
 impl Csv {
     /// Reads the header, at which `input` stands.
-    pub fn new(input: &mut Input, dialect: Dialect) -> Result<Self, LoadError> {
+    pub fn new(input: &mut Input, dialect: Dialect, is_named: bool) -> Result<Self, LoadError> {
         let mut rows = Rows::new(dialect);
         let line = input.line();
         let header = rows.next(input)?.map(|row| row.cells).unwrap_or_default();
-        Ok(Self { rows, columns: Columns::new(input, &header, line, dialect.style)?, has_header: true })
+        Ok(Self { rows, columns: Columns::new(input, &header, line, dialect.style)?, has_header: true, is_named })
     }
 
     /// A table of psql with the key and the value as its only columns.
     pub fn without_header(input: &mut Input, style: Style) -> Self {
         input.warn(input.line(), "this row does not name the columns key and value, so it is loaded as a record");
 
-        let separator = if style == Style::PsqlText { b'\t' } else { b',' };
+        let separator = style.default_separator();
         let [key, value] = [0, 1].map(|index| Column { index, is_base64: false });
         let columns = Columns { cells: 2, width: 2, key, value, ttl: None };
-        Self { rows: Rows::new(Dialect { separator, is_padded: false, style }), columns, has_header: false }
+        Self {
+            rows: Rows::new(Dialect { separator, is_padded: false, style }),
+            columns,
+            has_header: false,
+            is_named: true,
+        }
     }
 
     /// Of the last record.
@@ -135,13 +166,31 @@ impl Csv {
                 let what = "without a header that names key and value, a row needs exactly two cells and the default separator";
                 return Err(input.malformed(line, what));
             }
+            if self.rows.dialect.style.is_psql() && cells.len() != self.columns.cells {
+                let what = format!(
+                    "the header has {} cells, but the row has {}; check --format",
+                    self.columns.cells,
+                    cells.len()
+                );
+                return Err(input.malformed(line, what));
+            }
+
             if ["key", "value"].iter().all(|name| Column::find(&cells, name).is_ok()) {
                 if begins_file {
                     self.columns = Columns::new(input, &cells, line, self.rows.dialect.style)?;
                     continue;
                 }
                 input.warn(line, "this row looks like a header, and is loaded as a record");
+            } else if begins_file && self.is_named {
+                let what = "the row begins with a byte order mark, but is no header; remove the mark, or put its cell in quotes";
+                return Err(input.malformed(line, what));
+            } else if begins_file {
+                input.warn(
+                    line,
+                    "a byte order mark at the start of a row is dropped; to keep it, put its cell in quotes",
+                );
             }
+
             let (key, value) = self.columns.record(&cells).map_err(|what| input.malformed(line, what))?;
             if !self.columns.key.is_base64 && key.trim_ascii() != key {
                 input.warn(line, "keys that begin or end with a space are loaded with it");

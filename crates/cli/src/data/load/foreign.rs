@@ -123,7 +123,7 @@ mod tests {
             ("```json\n{\"key\":\"a\",\"value\":\"b\"}\n```\n", "Markdown"),
             ("// exported\n[\n]\n", "the JSON begins in line 2"),
             ("# exported\n{\"key\":\"a\",\"value\":\"b\"}\n", "the JSON begins in line 2"),
-            ("\r\nColors\r\n\r\nkey;value\r\n", "the header is in line 4"),
+            ("\r\ncolor;red\r\n\r\nkey;value\r\n", "the header is in line 4"),
             ("sep=;\nkey,value\n", "sep="),
             ("color:1,red\ncolor:2,blue\n", "line 1 is \"color:1,red\"; a table needs a header"),
             ("id;name\n1;red\n", "names the columns key and value"),

@@ -13,7 +13,7 @@ pub const RECORD_BYTES_MAX: usize = 32 << 20;
 const READ_BYTES: usize = 256 << 10;
 /// Joined tables may each bring a warning about their columns.
 const WARNINGS_MAX: usize = 100;
-const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
+pub const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 
 pub struct Input {
     inner: Box<dyn Read>,

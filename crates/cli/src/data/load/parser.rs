@@ -1,6 +1,7 @@
 //! Finds out the format of an input from its first lines, and parses it.
 
 use super::args::Format;
+use crate::data::file::kind;
 use crate::data::load::csv::{self, Csv, Style};
 use crate::data::load::encoding::{Base64Parts, Encodings};
 use crate::data::load::input::{Input, RECORD_BYTES_MAX, is_line_end};
@@ -92,17 +93,23 @@ impl Parser {
 }
 
 fn detect(format: Format, input: &mut Input) -> Result<Syntax, LoadError> {
-    skip_blank_lines(input)?;
+    if matches!(format, Format::Psql | Format::PsqlCsv) {
+        // A key may consist of spaces.
+        input.skip_while(is_line_end)?;
+    } else {
+        skip_blank_lines(input)?;
+    }
+
     let syntax = match format {
         Format::Deb822 => Some(Syntax::Deb822(Lines::of(input)?)),
         Format::Auto | Format::Jsonl | Format::Consul if begins_json(input)? => Some(Syntax::Json(Json::new(format))),
         Format::Jsonl | Format::Consul => input.peek()?.is_none().then_some(Syntax::Empty),
-        Format::Csv => table(input)?,
+        Format::Csv => table(input, format)?,
         Format::Psql => psql_table(input, Style::PsqlText)?,
         Format::PsqlCsv => psql_table(input, Style::PsqlCsv)?,
         Format::Auto => {
             let lines = Lines::of(input)?;
-            if deb822::begins(lines, input)? { Some(Syntax::Deb822(lines)) } else { table(input)? }
+            if deb822::begins(lines, input)? { Some(Syntax::Deb822(lines)) } else { table(input, format)? }
         }
     };
     if let Some(syntax) = syntax {
@@ -143,12 +150,16 @@ fn psql_table(input: &mut Input, style: Style) -> Result<Option<Syntax>, LoadErr
         return Ok(Some(Syntax::Empty));
     }
     let line = first_line(input)?;
-    if line.contains(&0) || line == b"PGCOPY" || line == b"--" {
+    let is_binary = line.contains(&0) || (kind::of(line).is_some() && str::from_utf8(line).is_err());
+    if is_binary || line == b"PGCOPY" || line == b"--" {
         return Ok(None);
     }
 
-    let table = match csv::dialect_of_header(line, b"\t,;|") {
-        Some(dialect) => Csv::new(input, csv::Dialect { style, ..dialect })?,
+    // Without a header, every row has the default separator, and other separators are a part of its cells.
+    let default = [style.default_separator()];
+    let separators: &[u8] = if line.contains(&default[0]) { &default } else { b"\t,;|" };
+    let table = match csv::dialect_of_header(line, separators) {
+        Some(dialect) => Csv::new(input, csv::Dialect { style, is_padded: false, ..dialect }, true)?,
         None => Csv::without_header(input, style),
     };
     Ok(Some(Syntax::Csv(Box::new(table))))
@@ -160,8 +171,8 @@ fn first_line(input: &mut Input) -> Result<&[u8], LoadError> {
     Ok(&ahead[..end.unwrap_or(ahead.len().min(HEAD_BYTES_MAX))])
 }
 
-/// Skips what may stand above a header: comments, empty rows and `sep=`. `None` if no header follows.
-fn table(input: &mut Input) -> Result<Option<Syntax>, LoadError> {
+/// Skips what may stand above a header: a title, comments, empty rows and `sep=`. `None` if no header follows.
+fn table(input: &mut Input, format: Format) -> Result<Option<Syntax>, LoadError> {
     let mut separators = csv::SEPARATORS.to_vec();
     while input.peek()?.is_some() {
         let line = first_line(input)?;
@@ -177,13 +188,29 @@ fn table(input: &mut Input) -> Result<Option<Syntax>, LoadError> {
         match (csv::announced_separator(line), dialect) {
             (Some(separator), _) => separators = vec![separator],
             _ if is_empty || is_comment => {}
-            (None, Some(dialect)) => return Ok(Some(Syntax::Csv(Box::new(Csv::new(input, dialect)?)))),
+            (None, Some(dialect)) => {
+                return Ok(Some(Syntax::Csv(Box::new(Csv::new(input, dialect, format != Format::Auto)?))));
+            }
+            (None, None) if skip_title(input, &separators)? => continue,
             (None, None) => return Ok(None),
         }
         input.take_until(is_line_end, &mut Vec::new(), input.line())?;
         input.skip_while(is_line_end)?;
     }
     Ok(Some(Syntax::Empty))
+}
+
+/// Returns whether a header follows.
+fn skip_title(input: &mut Input, separators: &[u8]) -> Result<bool, LoadError> {
+    let first = input.line();
+    let head = input.ahead(HEAD_BYTES_MAX)?;
+    let Some(offset @ 1..) = csv::title::header_offset(&head[..head.len().min(HEAD_BYTES_MAX)], separators) else {
+        return Ok(false);
+    };
+
+    input.consume(offset);
+    input.warn(first, &format!("the title above the header in line {} is not loaded", input.line()));
+    Ok(true)
 }
 
 #[cfg(test)]

@@ -4,12 +4,23 @@ use csv::StringRecord;
 
 use crate::data::load::LoadError;
 use crate::data::load::encoding::byte_of;
-use crate::data::load::input::Input;
+use crate::data::load::input::{BYTE_ORDER_MARK, Input};
 
 const NULL: &[u8] = br"\N";
 /// `pg_dump` ends the rows with this line.
 pub const END: &[u8] = br"\.";
 pub const ADVICE: &str = r"if psql's \copy wrote this file as text, give --format psql";
+
+/// Notes the signs that a file was joined or cut after psql wrote it, as text or as CSV. `input` stands at the end of `row`.
+pub fn warn_of_edits(row: &[u8], input: &mut Input, line: u64) -> Result<(), LoadError> {
+    if row.starts_with(BYTE_ORDER_MARK) {
+        input.warn(line, "U+FEFF at the start of a row is loaded as data; if files were joined, load them one by one");
+    }
+    if input.peek()?.is_none() {
+        input.warn(line, "the last row lacks the line end that psql writes, so the file may be incomplete");
+    }
+    Ok(())
+}
 
 /// Decodes the cells of one line.
 pub fn cells(mut text: &[u8], separator: u8, input: &mut Input, line: u64) -> Result<StringRecord, LoadError> {

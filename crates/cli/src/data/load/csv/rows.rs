@@ -35,6 +35,10 @@ pub enum Style {
 }
 
 impl Style {
+    pub fn default_separator(self) -> u8 {
+        if self == Self::PsqlText { b'\t' } else { b',' }
+    }
+
     pub fn is_psql(self) -> bool {
         matches!(self, Self::PsqlText | Self::PsqlCsv)
     }
@@ -63,12 +67,18 @@ impl Rows {
     /// The next row that is not empty; `None` at the end.
     pub fn next(&mut self, input: &mut Input) -> Result<Option<Row>, LoadError> {
         while input.skip_while(is_line_end)?.is_some() {
-            let begins_file = input.skip_byte_order_mark()?;
+            let Dialect { separator, style, .. } = self.dialect;
+            let begins_file = !style.is_psql() && input.skip_byte_order_mark()?;
             let line = input.line();
             let text = self.row_text(input, line)?;
-            let Dialect { separator, style, .. } = self.dialect;
-            if text.iter().all(|byte| *byte == separator) || (style.is_psql() && text == psql::END) {
+            let is_no_row =
+                if style.is_psql() { text == psql::END } else { text.iter().all(|byte| *byte == separator) };
+            if is_no_row {
                 continue;
+            }
+
+            if style.is_psql() {
+                psql::warn_of_edits(&text, input, line)?;
             }
             if style == Style::PsqlText {
                 return Ok(Some(Row { line, cells: psql::cells(&text, separator, input, line)?, begins_file }));
@@ -99,13 +109,23 @@ impl Rows {
         }
 
         for _ in 0..CELLS_MAX {
+            let is_strict = style == Style::PsqlCsv;
+            let ends_cell = |byte| byte == separator || is_line_end(byte) || (is_strict && byte == b'"');
             let next = match input.skip_while(|byte| is_padded && byte == b' ')? {
-                Some(b'"') => quoted_cell(input, &mut text, line)?,
-                _ => input.take_until(|byte| byte == separator || is_line_end(byte), &mut text, line)?,
+                Some(b'"') => {
+                    quoted_cell(input, &mut text, line)?;
+                    input.skip_while(|byte| !is_strict && byte == b' ')?
+                }
+                _ => input.take_until(ends_cell, &mut text, line)?,
             };
             match next {
                 Some(byte) if byte == separator => input.take(&mut text),
                 Some(b'\n' | b'\r') | None => return Ok(text),
+                Some(b'"') if is_strict => {
+                    return Err(
+                        input.malformed(line, "psql writes no quote within a cell without quotes; check --format")
+                    );
+                }
                 Some(_) => {
                     let what = "text follows a closing quote; put the whole cell in quotes, and double those in it";
                     return Err(input.malformed(line, what));
@@ -120,8 +140,8 @@ pub fn too_many_cells(input: &Input, line: u64) -> LoadError {
     input.malformed(line, format!("the row has more than {CELLS_MAX} cells"))
 }
 
-/// Appends a cell that begins with a quote to `text`, and returns the byte after it.
-fn quoted_cell(input: &mut Input, text: &mut Vec<u8>, line: u64) -> Result<Option<u8>, LoadError> {
+/// Appends a cell that begins with a quote to `text`.
+fn quoted_cell(input: &mut Input, text: &mut Vec<u8>, line: u64) -> Result<(), LoadError> {
     while input.peek()? == Some(b'"') {
         input.take(text);
         if input.take_until(|byte| byte == b'"', text, line)?.is_none() {
@@ -129,5 +149,5 @@ fn quoted_cell(input: &mut Input, text: &mut Vec<u8>, line: u64) -> Result<Optio
         }
         input.take(text);
     }
-    input.skip_while(|byte| byte == b' ')
+    Ok(())
 }

@@ -61,6 +61,18 @@ fn an_ambiguous_row_is_refused_with_its_line() {
     assert!(refusal("key,value,Value\n").contains("several columns for the value"));
 }
 
+#[test]
+fn a_title_is_skipped_but_never_a_row() {
+    for title in ["Colors\n\n", "Colors,\n,\n", "Colors, by name\r\nDate: today\r\n", "\"a,b\",\"\"\n\n"] {
+        let text = format!("{title}key,value\na,1\n");
+        assert_eq!(pairs(&text), ["a=1"]);
+        assert_eq!(warnings(&text), ["input, line 1: the title above the header in line 3 is not loaded"]);
+    }
+    for text in ["b,2\nkey,value\n", "b, 2\nkey, value\n", "table: |\n  key,value\n", "columns\tid,key,value\n"] {
+        assert!(refusal(text).starts_with("cannot load"), "{text}");
+    }
+}
+
 proptest! {
     #[test]
     fn a_written_table_is_read_back(

@@ -24,7 +24,7 @@ fn the_text_format_of_psql_is_decoded_if_it_is_named_and_else_warned_about() {
         ("\"é\"", "\"é\"", "é"),
     ] {
         let table = format!("key\tvalue\nk\t{cell}\n");
-        for text in [&table, &format!("k\t{cell}\r\n"), &format!("value|id|key\n||\n{cell}|1\\|2|k")] {
+        for text in [&table, &format!("k\t{cell}\r\n"), &format!("value|id|key\n{cell}|1\\|2|k")] {
             assert_eq!(value(Format::Psql, None, text).unwrap(), decoded.as_bytes(), "{text}");
         }
         assert_eq!(pairs(&table), [format!("k={as_csv}")]);
@@ -39,6 +39,36 @@ fn the_text_format_of_psql_is_decoded_if_it_is_named_and_else_warned_about() {
 fn what_psql_does_not_write_is_refused() {
     for text in ["k\tv\\", "k\tC:\\Users", "1\tk\t\n", "k,v\n", "PGCOPY\n\0"] {
         value(Format::Psql, None, text).expect_err(text);
+    }
+}
+
+#[test]
+fn the_rows_of_psql_are_data() {
+    for (format, text, expected) in [
+        (Format::Psql, "k\tid,key,value\n", ("k", "id,key,value")),
+        (Format::Psql, " \t \n", (" ", " ")),
+        (Format::Psql, "key\tvalue\n\u{feff}k\tv\n", ("\u{feff}k", "v")),
+        (Format::PsqlCsv, "key,value\n\u{feff}k,v\n", ("\u{feff}k", "v")),
+        (Format::PsqlCsv, "k,\"id,key,value\"\n", ("k", "id,key,value")),
+        (Format::PsqlCsv, "k,id;key;value\n", ("k", "id;key;value")),
+        (Format::PsqlCsv, "key, value\nk, v\n", ("k", " v")),
+    ] {
+        let [record] = &parse(format, text.as_bytes()).0.expect(text)[..] else { panic!("{text}") };
+        assert_eq!((&record.key[..], &record.value[..]), (expected.0.as_bytes(), expected.1.as_bytes()));
+    }
+}
+
+#[test]
+fn the_rules_of_a_named_format_are_checked() {
+    for (format, text) in [
+        (Format::Psql, "key\tvalue\nk\tv\t\n"),
+        (Format::PsqlCsv, "key,value,ttl_ms\nk,v\n"),
+        (Format::PsqlCsv, "k,a\"b\n"),
+        (Format::PsqlCsv, "k,\"a\" \n"),
+        (Format::Csv, "key,value\n\u{feff}k,v\n"),
+        (Format::Jsonl, r#"{"key":"k","flags":0,"value":"5432"}"#),
+    ] {
+        value(format, None, text).expect_err(text);
     }
 }
 
