@@ -9,6 +9,7 @@ mod handicaps;
 mod prepared;
 mod primary;
 mod replication;
+mod sites;
 mod waiting;
 
 use understudy_api::error::RpcError;
@@ -18,6 +19,7 @@ use understudy_member::fate::ending::deciding_url;
 use understudy_member::node::NodeHandles;
 use understudy_member::view::{NodeSeen, NodeView};
 use understudy_rules::access::{Caller, Need};
+use understudy_rules::failover::sites::site_losses;
 use understudy_rules::failover::tolerance::tolerance;
 use understudy_rules::health::assess::{Handicap, Health, Liveness};
 use understudy_rules::health::observation::{NodeRole, StreamState};
@@ -67,6 +69,12 @@ pub(crate) fn whole_status(node: &NodeHandles) -> v1::StatusResponse {
         status.waiting_commits = waiting.total;
         status.oldest_waiting = waiting.oldest_waiting;
         status.waiting_for = waiting.commits.into_iter().next().map_or_else(String::new, |commit| commit.why);
+    }
+    if status.writable {
+        status.site_losses = site_losses(&view.cluster, &view.health)
+            .into_iter()
+            .map(|loss| sites::to_wire(loss, view.cluster.system_id))
+            .collect();
     }
     status.security_warnings = security_warnings(&status);
     status
@@ -349,6 +357,7 @@ fn status(view: &NodeView, configured_name: &NodeName, confirmed_here: bool) -> 
         // A failed primary would not be replaced.
         tolerates_for_writes: if cluster.settings.automatic_failover { count(tolerance.for_writes) } else { 0 },
         tolerates_for_data: count(tolerance.for_data),
+        site_losses: Vec::new(),
         time: Some(convert::timestamp_from_millis(unix_ms())),
         flush_time: view.engine.as_ref().map(|engine| convert::duration_message(engine.wal().sync_time())),
     }

@@ -278,6 +278,12 @@ impl ClusterState {
         self.members.get(&node).map_or("", |member| &member.tags.site)
     }
 
+    /// Whether `node` is known to run on the site of the last primary.
+    pub fn is_on_primary_site(&self, node: NodeId) -> bool {
+        let site = self.primary().map_or("", |primary| self.site_of(primary.node));
+        !site.is_empty() && site.eq_ignore_ascii_case(self.site_of(node))
+    }
+
     /// Whether `node` shows old data on purpose. The last primary does not, whatever its tags say.
     pub fn is_delayed(&self, node: NodeId) -> bool {
         let has_delay = self.members.get(&node).is_some_and(|member| member.tags.apply_delay_ms > 0);

@@ -38,6 +38,7 @@ pub use rule::{SyncRule, holds, safe_lsn};
 pub use standbys::{AckPosition, ConnectionId, Report};
 pub use status::{StandbySync, SyncState, SyncStatus, SyncWait};
 pub use waiting::{TooFewConnected, WaitsFor};
+pub(crate) use wanted::{Nominee, wanted_list};
 
 #[cfg(test)]
 mod manager_tests;

@@ -76,6 +76,7 @@ interface StatusResponse {
   scheduled: string;
   tolerates_for_writes: number;
   tolerates_for_data: number;
+  site_losses: { site: string; outcome: string; advice: string }[];
   access_enabled: boolean;
   archive: { place: string; waiting_bytes: number; error: string; encrypted: boolean } | null;
   recovery: { url: string; paused: boolean; problem: string } | null;

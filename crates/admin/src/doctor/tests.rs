@@ -78,6 +78,18 @@ fn each_problem_is_found_and_a_healthy_cluster_has_none() {
 }
 
 #[test]
+fn a_costly_loss_of_a_site_is_a_risk_and_no_failure() {
+    let loss = |site: &str, advice: &str| v1::SiteLoss {
+        site: site.to_owned(),
+        outcome: "writes stop".to_owned(),
+        advice: advice.to_owned(),
+        ..v1::SiteLoss::default()
+    };
+    let status = v1::StatusResponse { site_losses: vec![loss("east", "add a node"), loss("west", "")], ..healthy() };
+    assert_eq!(of_nodes(&status), [risk("without site east, writes stop", "add a node")]);
+}
+
+#[test]
 fn clocks_are_compared_with_each_other() {
     let at = |name: &str, ms: i64| v1::StatusResponse {
         answered_by: name.to_owned(),

@@ -276,6 +276,12 @@ fn header(status: &v1::StatusResponse) -> String {
     if status.writable {
         lines.push(("may fail", tolerance_line(status)));
     }
+    for loss in &status.site_losses {
+        lines.push(("site loss", format!("without {}, {}", loss.site, loss.outcome)));
+        if !loss.advice.is_empty() {
+            lines.push(("", format!("-> {}", loss.advice)));
+        }
+    }
     if let Some(sync) = &status.sync {
         lines.push(("sync", sync_line(sync)));
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use understudy_types::{NodeId, SyncMode};
+use understudy_types::{NodeId, SyncMode, TimelineId};
 
 use crate::failover::election::after_failure;
 use crate::health::assess::{Assessment, Health};
@@ -48,7 +48,21 @@ pub fn tolerance(state: &ClusterState, nodes: &Assessment) -> Tolerance {
     let to_spare = for_lag.map(|(able, needed)| able.saturating_sub(needed)).fold(to_spare, usize::min);
     let with_data = if state.sync.mode == SyncMode::Async { candidates } else { acks };
     let for_writes = votes.min(candidates).min(to_spare).min(with_data);
-    Tolerance { for_writes, for_data: acks.min(standbys.count()) }
+
+    // A majority that this node does not hear may have changed the sync list.
+    let is_list_current = voters.iter().filter(|node| nodes.runs(**node)).count() >= majority(voters.len());
+    let for_data = if is_list_current { acks.min(standbys.count()) } else { 0 };
+    Tolerance { for_writes, for_data }
+}
+
+/// Whether no commit can have been acknowledged without `node`, which has stopped with `state` and its seal of `sealed`.
+///
+/// The state may be stale. A standby may have left the sync list since, and a majority of other members may have replaced a primary.
+pub fn is_last_writer(state: &ClusterState, node: NodeId, sealed: TimelineId) -> bool {
+    let members = state.members.len();
+    let is_primary = state.primary().is_some_and(|primary| primary.node == node);
+    let needs_its_seal = majority(members) == members;
+    is_primary && (members == 1 || (needs_its_seal && sealed <= state.timeline()))
 }
 
 /// How many standbys of `primary` count for `max_async_lag` and work, and how many the limit needs; `None` if it needs none.
@@ -121,9 +135,22 @@ mod tests {
     fn a_majority_and_a_node_with_every_commit_must_remain() {
         assert_eq!(of(3, 1, &[1, 2, 3], |_| {}), (1, 1));
         assert_eq!(of(3, 1, &[1, 2], |_| {}), (0, 1), "the majority needs both");
+        assert_eq!(of(3, 1, &[3], |_| {}), (0, 0), "the others may have gone on without n3");
         assert_eq!(of(5, 1, &[1, 2, 3, 4, 5], |_| {}), (1, 1), "a commit may be on two nodes only");
         assert_eq!(of(5, 2, &[1, 2, 3, 4, 5], |_| {}), (2, 2));
         assert_eq!(of(1, 0, &[1], |_| {}), (0, 0));
+    }
+
+    #[test]
+    fn a_stopped_node_has_every_commit_only_if_the_others_could_not_go_on() {
+        let is_last = |members, node, sealed| {
+            is_last_writer(&Scenario::new(members).list(&[2], 1).state, NodeId::new(node), TimelineId::new(sealed))
+        };
+        assert!(is_last(1, 1, 2));
+        assert!(is_last(2, 1, 1));
+        assert!(!is_last(2, 1, 2), "n2 may have won the election");
+        assert!(!is_last(3, 1, 1), "n2 and n3 are a majority");
+        assert!(!is_last(3, 2, 1), "n2 may have left the sync list");
     }
 
     #[test]

@@ -75,7 +75,8 @@ pub fn plan(
     let mut successor = None;
     if primary == node {
         let eligible = sources.iter().copied().filter(|source| state.members[source].is_eligible());
-        let best = eligible.max_by_key(|source| state.members[source].tags.failover_priority);
+        let best = eligible
+            .max_by_key(|source| (state.members[source].tags.failover_priority, state.is_on_primary_site(*source)));
         successor = Some(best.ok_or_else(|| {
             format!(
                 "{name} is the primary, and no source can take over; first run: {}",

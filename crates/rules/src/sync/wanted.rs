@@ -23,7 +23,7 @@ use crate::state::SyncList;
 
 /// A standby that may be on the list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Nominee {
+pub(crate) struct Nominee {
     pub node: NodeId,
     /// The priority by the setting; 1 is the highest.
     pub priority: u32,
@@ -41,7 +41,7 @@ impl Nominee {
     }
 }
 
-pub(super) fn wanted_list(mode: SyncMode, names: &StandbyNames, mut nominees: Vec<Nominee>) -> SyncList {
+pub(crate) fn wanted_list(mode: SyncMode, names: &StandbyNames, mut nominees: Vec<Nominee>) -> SyncList {
     if mode == SyncMode::Async || names.is_empty() {
         return SyncList { mode, members: BTreeSet::new(), acks: 0 };
     }

@@ -83,6 +83,10 @@ function madeUp({ status, monitor, ...rest }, samplesAfter) {
     status: {
       ...status,
       ...tolerance,
+      site_losses: [
+        { site: "east", outcome: "acknowledged commits may be lost; writes go on", advice: HOSTILE },
+        { site: "west", outcome: "no commit is lost; writes go on", advice: "" },
+      ],
       timeline: 9,
       primary: "db-1",
       answered_by: "db-1",
@@ -116,6 +120,7 @@ await inBrowser(async (open) => {
   await sees(page, ".chips li", "db-42", "seeding 37 %");
   await sees(page, ".chips li", "db-23", "768 MiB", "catching up");
   await sees(page, ".sites .problem", HOSTILE);
+  await sees(page, panel("If a site were lost now"), "at risk", HOSTILE, "no commit is lost");
   await sees(page, panel("Who waits for whom"), "db-3 has not flushed it", "1.2 s");
   const picture = await page.locator(".topology").boundingBox();
   assert.ok(picture && picture.height < 900, "all members fit on one screen");

@@ -89,6 +89,8 @@ pub enum Criterion {
     Priority,
     /// Prefers nodes without the tag `upstream`, which get new WAL sooner.
     Cascading,
+    /// Prefers the site of the last primary, where the applications probably are.
+    Site,
     /// Prefers nodes that can open the timeline much sooner. A node that has just restarted streams while it still replays its WAL.
     LessToApply,
     /// Prefers nodes that are not the Raft leader, because the Raft leader should not be the primary.
@@ -117,6 +119,7 @@ struct Candidate {
     requested: u8,
     priority: Reverse<u32>,
     is_cascading: bool,
+    leaves_site: bool,
     /// The binary logarithm of the WAL to apply, so that small differences seldom count. `None` if it is negligible.
     apply_magnitude: Option<u32>,
     is_raft_leader: bool,
@@ -156,6 +159,7 @@ pub fn rank(
                     requested: place_by_request(state, *node),
                     priority: Reverse(if is_last_resort { 0 } else { member.tags.failover_priority }),
                     is_cascading: member.tags.upstream.is_some(),
+                    leaves_site: !state.is_on_primary_site(*node),
                     apply_magnitude: (to_apply / APPLY_BYTES_NEGLIGIBLE).checked_ilog2(),
                     is_raft_leader: nodes.raft_leader == Some(*node),
                     position: Reverse(position),
@@ -252,6 +256,7 @@ fn criterion(best: &Candidate, other: &Candidate) -> Criterion {
         () if best.requested != other.requested => Criterion::Requested,
         () if best.priority != other.priority => Criterion::Priority,
         () if best.is_cascading != other.is_cascading => Criterion::Cascading,
+        () if best.leaves_site != other.leaves_site => Criterion::Site,
         () if best.apply_magnitude != other.apply_magnitude => Criterion::LessToApply,
         () if best.is_raft_leader != other.is_raft_leader => Criterion::RaftLeader,
         () if best.position != other.position => Criterion::Position,
@@ -297,6 +302,7 @@ impl fmt::Display for Criterion {
             Self::Requested => "a switchover to the winner was requested",
             Self::Priority => "the winner has a higher failover_priority",
             Self::Cascading => "it is a cascading standby",
+            Self::Site => "the winner is on the site of the last primary",
             Self::LessToApply => "the winner has less WAL to apply",
             Self::RaftLeader => "it is the Raft leader, and the primary should be another node",
             Self::Position => "the winner has more WAL",

@@ -33,8 +33,8 @@ pub fn is_fit_to_lead(state: &ClusterState, nodes: &Assessment) -> bool {
 ///   all nodes.
 ///
 /// A new leader keeps leadership for at least `primary_timeout`. Of several nodes, the one that is least likely to be
-/// the next primary is chosen: a node that is not eligible, then the smallest failover_priority, then the largest node
-/// id.
+/// the next primary is chosen: a node that is not eligible, then the smallest failover_priority, then one on another
+/// site than the primary, then the largest node id.
 pub(super) fn better_leader(state: &ClusterState, nodes: &Assessment, leading_ms: u64) -> Option<NodeId> {
     let timeout_ms = state.settings.primary_timeout_ms;
     let (primary, mine) = (state.primary()?, &nodes.of(nodes.me)?.report);
@@ -87,7 +87,7 @@ fn successors(state: &ClusterState, nodes: &Assessment) -> Vec<NodeId> {
     let primary = state.primary().map(|primary| primary.node);
     able.sort_by_key(|node| {
         let rank = state.members.get(node).map(|member| (member.is_eligible(), member.tags.failover_priority));
-        (Some(*node) == primary, rank, Reverse(*node))
+        (Some(*node) == primary, rank, state.is_on_primary_site(*node), Reverse(*node))
     });
     able
 }

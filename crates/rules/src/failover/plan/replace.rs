@@ -45,7 +45,13 @@ pub(super) fn relief(state: &ClusterState, nodes: &Assessment, fault: Handicap) 
         .filter(|node| state.members.get(node).is_some_and(|member| member.is_eligible()))
         .filter(|node| trust(state, nodes, *node) == Trust::Sound && state.leaving != Some(*node))
         .filter(|node| successor(state, &nodes.reports(), Some(*node), false, nodes).is_ok())
-        .max_by_key(|node| (state.members[node].tags.failover_priority, nodes.raft_leader != Some(*node)))
+        .max_by_key(|node| {
+            (
+                state.members[node].tags.failover_priority,
+                state.is_on_primary_site(*node),
+                nodes.raft_leader != Some(*node),
+            )
+        })
 }
 
 /// The election does not wait for a slow seal, so it must not be one that can lose acknowledged commits.

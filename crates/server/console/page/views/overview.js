@@ -46,6 +46,19 @@ function successors({ summary, candidates }) {
   );
 }
 
+/** @param {StatusResponse} status */
+function siteLosses({ site_losses: losses }) {
+  const rows = losses.map(({ site, outcome, advice }) =>
+    h(
+      "li",
+      {},
+      h("b", {}, site),
+      advice ? h("div", {}, state("warn", "at risk"), h("p", {}, outcome), h("p.dim", {}, advice)) : dim(outcome),
+    ),
+  );
+  return rows.length > 0 && panel("If a site were lost now", null, h("ul.candidates", {}, rows));
+}
+
 /** @param {WaitingResponse | null} waiting */
 function waits(waiting) {
   const title = "Who waits for whom";
@@ -95,11 +108,18 @@ export const overview = {
   render(shown) {
     const { status, monitor } = shown;
     if (!monitor)
-      return [facts(shown), topology(status), nodes(status), empty("The charts and the events need the role monitor.")];
+      return [
+        facts(shown),
+        topology(status),
+        siteLosses(status),
+        nodes(status),
+        empty("The charts and the events need the role monitor."),
+      ];
     const events = panel("Latest events", h("a", { href: "#history" }, "All events"), eventTable(monitor.events));
     return [
       facts(shown),
       h(isLarge(status) ? "div.view" : "div.split", {}, topology(status), successors(monitor.explain)),
+      siteLosses(status),
       charts(),
       nodes(status),
       h("div.split", {}, events, waits(monitor.waiting)),

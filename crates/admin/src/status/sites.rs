@@ -1,0 +1,45 @@
+//! Puts the rehearsed loss of each site into words.
+
+use understudy_api::v1;
+use understudy_rules::failover::sites::{Cost, Outage, SiteLoss};
+use understudy_rules::failover::tolerance::Shortage;
+use understudy_types::{SystemId, command_for};
+
+pub(super) fn to_wire(SiteLoss { site, cost, settings, remaining }: SiteLoss, cluster: SystemId) -> v1::SiteLoss {
+    let commits = if cost.may_lose_commits { "acknowledged commits may be lost" } else { "no commit is lost" };
+    let outcome = match cost.outage {
+        Some(why) => format!("{commits}; writes stop: {why}"),
+        None => format!("{commits}; writes go on"),
+    };
+
+    let words: Vec<String> = settings.iter().map(|(name, value)| format!("{name}='{value}'")).collect();
+    let command = format!("run: {}", command_for(cluster, format!("config set {}", words.join(" "))));
+    let advice = match (beyond_settings(remaining), settings.is_empty()) {
+        (None, true) => String::new(),
+        (None, false) => command,
+        (Some(other), true) => other.to_owned(),
+        (Some(other), false) => format!("{other}; also {command}"),
+    };
+
+    v1::SiteLoss {
+        site,
+        writes_continue: cost.outage.is_none(),
+        may_lose_commits: cost.may_lose_commits,
+        outcome,
+        advice,
+        settings: settings.iter().map(|(name, value)| format!("{name}={value}")).collect(),
+    }
+}
+
+fn beyond_settings(cost: Cost) -> Option<&'static str> {
+    let standby =
+        "another site needs a healthy standby with the setting site, a failover_priority above 0, and without no_sync";
+    match cost.outage {
+        Some(Outage::Shortage(Shortage::Voters { .. })) => {
+            Some("start or add nodes or witnesses elsewhere, so that a majority of the voters runs outside each site")
+        }
+        Some(Outage::FailoverOff) => Some("after the maintenance, resume automatic failover"),
+        Some(Outage::Shortage(_) | Outage::NoSuccessor) => Some(standby),
+        None => cost.may_lose_commits.then_some(standby),
+    }
+}
