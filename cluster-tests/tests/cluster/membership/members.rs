@@ -306,13 +306,13 @@ async fn one_survivor_becomes_a_new_cluster() -> Result<()> {
     cluster.kill9(&survivor)?;
     let data_dir = cluster.data_dir(&survivor).display().to_string();
     let consequences = understudy(&["recover", "--data-dir", &data_dir]).await?;
-    ensure!(consequences.contains("has every acknowledged commit"), "{consequences}");
+    // Even the last primary cannot know that the others did not go on.
+    ensure!(consequences.contains("have are lost permanently"), "{consequences}");
     ensure!(consequences.contains(&format!("reaches up to {}, written at 20", Lsn::new(end))), "{consequences}");
     // The server had found a bad block, which is not part of what is read here.
     std::fs::write(cluster.data_dir(&survivor).join("damage-found"), "a bad block\n")?;
     let consequences = understudy(&["recover", "--data-dir", &data_dir]).await?;
     ensure!(consequences.contains("parts of it may be unreadable: a bad block"), "{consequences}");
-    ensure!(!consequences.contains("has every acknowledged commit"), "{consequences}");
     recover(&mut cluster, &survivor).await?;
     ensure!(understudy(&["--endpoints", &endpoint, "get", "kept"]).await?.trim() == "value", "the data is gone");
     let status = cluster.client(&survivor, Duration::from_secs(5)).status().await?;

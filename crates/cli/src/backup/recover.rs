@@ -50,7 +50,7 @@ impl Facts {
     fn loss(&self, gain: &ArchiveGain) -> String {
         let (name, others) = (&self.name, self.others.join(", "));
         match (&self.restore, &gain.problem) {
-            _ if self.is_complete(gain) => format!("{name} has every acknowledged commit, as far as it knows"),
+            _ if self.is_complete(gain) => format!("{name} has every acknowledged commit"),
             _ if others.is_empty() => format!("commits that are missing in the WAL of {name} are lost"),
             (None, _) => format!("commits that only {others} have are lost permanently"),
             (Some(_), None) => format!("commits that only {others} have, and that are not in the archive, are lost"),

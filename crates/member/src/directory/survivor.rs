@@ -17,6 +17,7 @@ use understudy_backup::restore::{Leftovers, Reachable};
 use understudy_backup::seed::swap;
 use understudy_engine::{Engine, EngineConfig, RejoinError, SystemClock};
 use understudy_raft::{check_log, read_state};
+use understudy_rules::failover::tolerance::is_last_writer;
 use understudy_rules::fate::{Fence, Standing};
 use understudy_rules::settings::Settings;
 use understudy_rules::state::{ClusterState, HistoryEntry, timeline_history};
@@ -43,6 +44,7 @@ pub struct Survivor {
     key_file: Option<PathBuf>,
     /// The WAL may lack something that the node acknowledged.
     is_damaged: bool,
+    sealed: TimelineId,
     /// What was found damaged while the node ran.
     damage: Option<String>,
 }
@@ -80,14 +82,17 @@ impl Survivor {
             let why = format!("{} was not a member of a cluster", data_dir.display());
             return Err(NodeError::CannotJoin { why });
         }
-        let is_damaged = match PromiseFile::open(Arc::new(RealFiles), data_dir, true) {
-            Ok(promises) => promises.get().damaged || (promises.get().has_log && !has_wal(data_dir)),
-            Err(DataDirError::PromisesLost { .. }) => true,
+        let (is_damaged, sealed) = match PromiseFile::open(Arc::new(RealFiles), data_dir, true) {
+            Ok(promises) => {
+                let promises = promises.get();
+                (promises.damaged || (promises.has_log && !has_wal(data_dir)), promises.sealed)
+            }
+            Err(DataDirError::PromisesLost { .. }) => (true, TimelineId::NONE),
             Err(error) => return Err(error.into()),
         };
         let is_damaged = is_damaged || revert.is_some();
         let damage = damage::found(&RealFiles, data_dir)?.or_else(|| marked_damage(&data_dir.join("store")));
-        Ok(Self { dir, state, key_file, is_damaged, damage })
+        Ok(Self { dir, state, key_file, is_damaged, sealed, damage })
     }
 
     pub fn identity(&self) -> &Identity {
@@ -105,12 +110,9 @@ impl Survivor {
         self.state.members.iter().filter(|(id, _)| **id != me).map(|(_, member)| member.name.to_string()).collect()
     }
 
-    /// Whether this node certainly has every acknowledged commit, as far as it knows the cluster state.
+    /// Whether this node certainly has every acknowledged commit.
     pub fn has_everything(&self) -> bool {
-        let (me, sync) = (self.identity().node_id, &self.state.sync);
-        let is_primary = self.state.primary().is_some_and(|primary| primary.node == me);
-        let all_acknowledge = usize::try_from(sync.acks).is_ok_and(|acks| acks >= sync.members.len());
-        !self.is_damaged && self.damage.is_none() && (is_primary || (sync.members.contains(&me) && all_acknowledge))
+        !self.is_damaged && self.damage.is_none() && is_last_writer(&self.state, self.identity().node_id, self.sealed)
     }
 
     /// Changes nothing.
