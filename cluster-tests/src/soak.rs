@@ -49,6 +49,7 @@ const ROUND_MAX: Duration = Duration::from_secs(300);
 const ROUND_MIN: Duration = Duration::from_secs(30);
 /// Longer than a failover, and short enough for the final checks to wait for it.
 const APPLY_DELAY: &str = "4s";
+const SITES: [&str; 3] = ["east", "west", "north"];
 
 #[derive(Debug, Clone, Parser)]
 #[command(
@@ -102,7 +103,7 @@ pub struct Plan {
 pub struct Report {
     pub faults: BTreeMap<Kind, u32>,
     pub failovers: u32,
-    /// Changes of the members, reverts, clones, pauses, and seeds during which a fault began.
+    /// Changes of the members, reverts, clones, pauses, losses of sites, and seeds during which a fault began.
     pub operations: BTreeMap<String, u32>,
     /// What the clients of [`crate::applications`] did, and the commits that a node forwarded.
     pub requests: BTreeMap<String, u64>,
@@ -161,7 +162,7 @@ impl fmt::Display for Report {
 
 impl Plan {
     /// The seed determines whether the round has three or five nodes, whether another one joins them, whether one is a witness,
-    /// a cascading or a delayed standby, and the settings.
+    /// a cascading or a delayed standby, the sites, and the settings.
     pub fn new(options: &Options, seed: u64) -> Plan {
         let nodes = options.nodes.unwrap_or(if seed.is_multiple_of(2) { 3 } else { 5 });
         let mut names: Vec<String> = (1..=nodes).map(|number| format!("n{number}")).collect();
@@ -193,6 +194,13 @@ impl Plan {
             let name = if nodes == 3 { "n3" } else { "n5" };
             servers = servers.node(name, &["--recovery-min-apply-delay", APPLY_DELAY]);
             settings += &format!(", {name} is delayed by {APPLY_DELAY}");
+        }
+        if nodes > 3 || (nodes == 3 && seed % 7 < 3) {
+            let per_site = if nodes > 3 || seed.is_multiple_of(7) { 2 } else { 1 };
+            for (index, name) in servers.names.clone().iter().enumerate() {
+                servers = servers.node(name, &["--site", SITES[index / per_site % SITES.len()]]);
+            }
+            settings += &format!(", sites of {per_site}");
         }
         if seed % 3 == 1 {
             servers = servers.adaptive_timeout();

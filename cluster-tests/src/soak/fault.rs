@@ -145,6 +145,16 @@ impl Fault {
         Fault { kind, nodes: hit.iter().map(|target| target.name.clone()).collect(), text, network, hung: Vec::new() }
     }
 
+    /// Hits all `nodes` of a site at once. After a cut, they still reach each other and the clients. `names` are all nodes.
+    pub fn of_site(kind: Kind, site: &str, nodes: Vec<String>, names: &[String]) -> Fault {
+        let rest: Vec<&str> = names.iter().filter(|name| !nodes.contains(name)).map(String::as_str).collect();
+        let cuts = nodes.iter().filter(|_| kind == Kind::Cut).map(|node| network::Fault::isolated(node, &rest));
+        let network = cuts.fold(network::Fault::none(), network::Fault::and);
+
+        let text = format!("lost site {site} with {} by a {}", nodes.join(" and "), kind.name());
+        Fault { kind, nodes, text, network, hung: Vec::new() }
+    }
+
     pub fn begin(&mut self, cluster: &mut Cluster, disks: &Disks) -> Result<()> {
         let mut nodes = self.nodes.iter();
         match self.kind {

@@ -3,6 +3,7 @@
 
 mod copies;
 mod members;
+mod sites;
 
 use std::collections::BTreeSet;
 use std::time::{Duration, UNIX_EPOCH};
@@ -64,6 +65,8 @@ pub struct Round<'a> {
     leaving: Option<String>,
     /// Automatic failover is off.
     is_paused: bool,
+    /// The status has said that writes go on during the active fault.
+    is_promised: bool,
     restarts: Restarts,
 }
 
@@ -88,6 +91,7 @@ impl<'a> Round<'a> {
             newcomer: None,
             leaving: None,
             is_paused: false,
+            is_promised: false,
             restarts: Restarts::default(),
         }
     }
@@ -105,6 +109,7 @@ impl<'a> Round<'a> {
             outcome = verifying => outcome,
             () = operating, if !is_idle => Ok(()),
         };
+        let outcome = if outcome.is_ok() { self.lose_a_site().await } else { outcome };
         self.report.failovers += self.scenario.workload.progress().timeline().get() - first.get();
         outcome?;
         verify::all_members(&self.scenario.cluster).await?;
@@ -203,7 +208,12 @@ impl<'a> Round<'a> {
             return Ok(());
         }
         let names = self.scenario.cluster.expected();
-        let mut fault = Fault::draw(&mut self.random, &self.plan.kinds, targets, &names);
+        let fault = Fault::draw(&mut self.random, &self.plan.kinds, targets, &names);
+        self.inject(fault, duration).await
+    }
+
+    /// Starts the fault, and checks for `duration` that clients can write.
+    async fn inject(&mut self, mut fault: Fault, duration: Duration) -> Result<()> {
         self.restart_ended()?;
         fault
             .begin(&mut self.scenario.cluster, self.disks)
@@ -300,7 +310,7 @@ impl<'a> Round<'a> {
         }
         // Asks all nodes for their status, so it is only done when the result matters.
         if gap > self.plan.bound.min(*self.longest()) {
-            if self.must_accept_writes().await {
+            if self.is_promised || self.must_accept_writes().await {
                 *self.longest() = gap.max(*self.longest());
                 if gap > self.plan.bound {
                     return self.fail_with_outage(gap).await;
