@@ -261,8 +261,9 @@ impl Reads {
             self.engine(operation)?;
         }
         if let Some(token) = consistency.token() {
-            let found = self.parts.view.get().cluster.system_id;
-            if token.system_id != found {
+            let view = self.parts.view.get();
+            let found = view.cluster.system_id;
+            if token.system_id != found && !view.has_inherited(token.system_id, token.position) {
                 return Err(RpcError::wrong_cluster(token.system_id, found));
             }
         }

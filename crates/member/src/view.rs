@@ -8,6 +8,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use understudy_api::error::{FENCED, Reason, RpcError};
 use understudy_backup::archive::{ArchivePlace, ArchiveStatus};
+use understudy_backup::repository::lineage::parent_in;
 use understudy_backup::repository::{Repository, RepositoryError};
 use understudy_engine::Engine;
 use understudy_raft::Leadership;
@@ -284,6 +285,13 @@ impl NodeView {
     /// Whether this node takes writes and linearizable reads even if it is not the primary.
     pub fn forwards(&self) -> bool {
         self.cluster.settings.forward_to_primary && self.can_forward()
+    }
+
+    /// Whether this cluster descends from `ancestor`, and has taken over its data at `position` or later.
+    pub fn has_inherited(&self, ancestor: SystemId, position: Position) -> bool {
+        let first_own = self.cluster.history.iter().find(|entry| parent_in(&entry.reason) == Some(ancestor));
+        first_own
+            .is_some_and(|entry| position.timeline <= entry.switch.parent && position.lsn <= entry.switch.switch_lsn)
     }
 
     /// Whether this node has a cluster to whose primary it could pass requests.

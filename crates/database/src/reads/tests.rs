@@ -7,9 +7,9 @@ use understudy_api::internal;
 use understudy_engine::{Action, Clock, EngineConfig, SystemClock, Write};
 use understudy_member::mesh::confirmer::Claim;
 use understudy_member::mesh::{Answer, Outgoing};
-use understudy_rules::state::ClusterState;
+use understudy_rules::state::{ClusterState, HistoryEntry};
 use understudy_store::{KeyRange, MemoryStore, PageLimit};
-use understudy_types::{DurabilityLevel, Lsn, NodeId, SegmentSize, SystemId, TimelineSwitch, WatchExt};
+use understudy_types::{DurabilityLevel, Incarnation, Lsn, NodeId, SegmentSize, SystemId, TimelineSwitch, WatchExt};
 use understudy_wal::Op;
 use understudy_wal::files::RealFiles;
 
@@ -272,6 +272,27 @@ async fn a_waiting_read_fails_when_its_position_is_abandoned() {
     }
     assert_eq!(reason(standby.point(&at(lost), SHORT).await), Reason::PositionAbandoned);
     assert_eq!(standby.point(&at(fork), SHORT).await, Ok(fork), "what came before the fork is still there");
+}
+
+#[tokio::test]
+async fn a_token_of_an_ancestor_counts_as_far_as_its_data_was_taken_over() {
+    let node = Node::standby();
+    let end = Lsn::new(1 << 30);
+    let promotion = HistoryEntry {
+        switch: TimelineSwitch { timeline: TimelineId::new(2), parent: TimelineId::FIRST, switch_lsn: end },
+        safe_lsn: end,
+        node: ME,
+        incarnation: Incarnation::new(1),
+        reason: "restored from file:///backups, cluster 0000000000000008".to_owned(),
+        time_ms: 0,
+    };
+    node.view.send_modify(|view| Arc::make_mut(&mut Arc::make_mut(view).cluster).history.push(promotion));
+
+    for (timeline, lsn, is_foreign) in [(1, end, false), (1, Lsn::MAX, true), (2, end, true)] {
+        let token = SessionToken::new(SystemId::new(8), Position::new(TimelineId::new(timeline), lsn));
+        let wanted = Consistency::Session { token: Some(token), max_staleness_ms: None };
+        assert_eq!(reason(node.point(&wanted, SHORT).await) == Reason::WrongCluster, is_foreign, "{token:?}");
+    }
 }
 
 #[tokio::test]
