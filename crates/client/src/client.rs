@@ -1,18 +1,17 @@
 //! [`Client`] and its calls.
 
 mod any_node;
+mod status;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt;
-use futures::future::join_all;
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, timeout};
-use tonic::{Request, Status};
+use tokio::time::Instant;
+use tonic::Request;
 use understudy_api::v1;
-use understudy_api::v1::cluster_client::ClusterClient;
 use understudy_types::{Position, SessionToken, limits};
 
 use crate::error::ClientError;
@@ -24,7 +23,6 @@ use crate::kv::session::Session;
 use crate::options::{EndpointError, Options, parse_endpoint};
 use crate::security::Security;
 use crate::transport::call::Attempt;
-use crate::transport::classify::{denial, describe};
 use crate::transport::link::Link;
 use crate::transport::locate::{self, Locator};
 use crate::transport::nodes::Nodes;
@@ -222,74 +220,6 @@ impl Client {
         Ok(CommitOutcome::from_wire(response, delivery.request_id))
     }
 
-    /// The status of the cluster as each known node reports it: the given endpoints, and the members that they report.
-    /// A member that has answered is not asked again at its advertised address, which may not be reachable from here.
-    pub async fn status(&self) -> Vec<NodeAnswer<v1::StatusResponse>> {
-        self.status_and_denial().await.0
-    }
-
-    /// Like [`Client::status`], for callers that would ask again while no node answers.
-    ///
-    /// # Errors
-    /// [`ClientError::Invalid`] when no node tells its status, and one refuses the credentials or the TLS settings.
-    pub async fn try_status(&self) -> Result<Vec<NodeAnswer<v1::StatusResponse>>, ClientError> {
-        match self.status_and_denial().await {
-            (answers, Some(denied)) if answers.iter().all(|node| node.answer.is_err()) => Err(denied),
-            (answers, _) => Ok(answers),
-        }
-    }
-
-    async fn status_and_denial(&self) -> (Vec<NodeAnswer<v1::StatusResponse>>, Option<ClientError>) {
-        let mut answers: Vec<NodeAnswer<v1::StatusResponse>> = Vec::new();
-        let mut denied = None;
-        loop {
-            let known = self.inner.locator.nodes.addresses();
-            let new = known.into_iter().filter(|address| !is_answered(&answers, address));
-            let round = join_all(new.map(|address| self.status_of(address))).await;
-            if round.is_empty() {
-                return (answers, denied);
-            }
-            for (address, answer) in round {
-                denied = denied.or_else(|| denial(&address, answer.as_ref().err()?).map(ClientError::refused));
-                answers.push(NodeAnswer { address, answer: answer.map_err(|status| describe(&status)) });
-            }
-        }
-    }
-
-    async fn status_of(&self, address: String) -> (String, Result<v1::StatusResponse, Status>) {
-        let nodes = &self.inner.locator.nodes;
-        let answer = self.ask_once(&address, |mut node| async move { node.status(v1::StatusRequest {}).await }).await;
-        if let Ok(status) = &answer {
-            nodes.note_status(&address, status);
-        }
-        (address, answer)
-    }
-
-    /// Every timeline of the cluster, as each of the given endpoints reports it.
-    pub async fn history(&self) -> Vec<NodeAnswer<v1::HistoryResponse>> {
-        let seeds = self.inner.locator.nodes.seeds().iter().cloned();
-        join_all(seeds.map(|address| async move {
-            let answer = self.ask_once(&address, |mut node| async move { node.history(v1::HistoryRequest {}).await });
-            let answer = answer.await.map_err(|status| describe(&status));
-            NodeAnswer { address, answer }
-        }))
-        .await
-    }
-
-    /// Asks one node, which has the attempt timeout to answer.
-    async fn ask_once<T, F: Future<Output = Result<tonic::Response<T>, Status>>>(
-        &self,
-        address: &str,
-        call: impl FnOnce(ClusterClient<Link>) -> F,
-    ) -> Result<T, Status> {
-        let malformed = |error: EndpointError| Status::invalid_argument(error.to_string());
-        self.nodes().link(address).map_err(malformed)?.prepare().await?;
-        let limit = self.inner.options.attempt_timeout;
-        let late = |_| Status::deadline_exceeded(format!("no answer within {limit:?}"));
-        let answer = timeout(limit, call(self.nodes().cluster(address).map_err(malformed)?)).await;
-        answer.map_err(late)?.map(tonic::Response::into_inner)
-    }
-
     pub(crate) fn options(&self) -> &Options {
         &self.inner.options
     }
@@ -351,18 +281,22 @@ impl Client {
             .await
     }
 
+    /// How often the client has moved to another cluster.
+    pub(crate) fn moves(&self) -> u64 {
+        self.inner.locator.moves()
+    }
+
+    /// Asks the nodes in the background. No error tells a stream that its cluster was fenced, and that another one goes on.
+    pub(crate) fn look_for_move(&self) {
+        if self.nodes().seeds().len() > 1 {
+            self.inner.spread.refresh_if_due(&self.inner.locator);
+        }
+    }
+
     /// Makes reads ask the node at `address` last, for a short time.
     pub(crate) fn avoid(&self, address: String) {
         self.inner.spread.avoid(address);
     }
-}
-
-/// Whether the node at `address` has answered, here or at another address.
-fn is_answered(answers: &[NodeAnswer<v1::StatusResponse>], address: &str) -> bool {
-    let said = || answers.iter().filter_map(|answer| answer.answer.as_ref().ok());
-    let at = said().flat_map(|status| &status.members).find(|member| member.address == address);
-    let has_answered = |member: &v1::MemberStatus| said().any(|status| status.answered_by == member.name);
-    answers.iter().any(|answer| answer.address == address) || at.is_some_and(has_answered)
 }
 
 pub(crate) fn with_timeout<T>(message: T, left: Duration) -> Request<T> {

@@ -7,6 +7,7 @@
 //! | `detour` | reaches a member through an endpoint if its own address does not work |
 //! | `pipeline` | lets frequent calls share one stream to their node |
 //! | `locate` | the background task that finds the primary |
+//! | `clusters` | passes over demoted and replaced clusters |
 //! | `probe` | tells a node that is down from one that works on a long call |
 //! | `reached` | the addresses at which members answer |
 //! | `route` | one call to the primary: attempts, races and backoff until the deadline |
@@ -17,6 +18,7 @@
 
 pub(crate) mod call;
 pub(crate) mod classify;
+pub(crate) mod clusters;
 mod detour;
 pub(crate) mod link;
 pub(crate) mod locate;

@@ -13,7 +13,7 @@ from ._results import Outcome, Position, outcome_of, position_of
 from ._transport.locator import Locator
 from ._transport.router import Router
 from ._transport.runtime import Runtime
-from .errors import InvalidArgument, OutcomeUnknown, PositionAbandoned
+from .errors import InvalidArgument, OutcomeUnknown, PositionAbandoned, WrongCluster
 from .v1 import kv_pb2 as kv
 
 _DURABILITIES = {
@@ -91,7 +91,7 @@ class Session:
     async def read(self, method: str, request: kv.GetRequest | kv.CountRequest, read: Read) -> Any:
         try:
             response = await self.router.call(method, request, read.timeout, read.needs_primary)
-        except PositionAbandoned:
+        except (PositionAbandoned, WrongCluster):
             self.forget(request.options.token)
             raise
         if response.token != self._token:
@@ -138,7 +138,7 @@ class Session:
                 self._token = token
 
     def forget(self, token: bytes) -> None:
-        """Begins a new session if `token`, whose position a failover has lost, is that of the present one."""
+        """Begins a new session if `token`, whose position a failover or a move has lost, is that of the present one."""
         with self._mutex:
             if token == self._token:
                 self._seen = Position(0, 0)

@@ -14,7 +14,7 @@ from ._results import Commit, Entry, Position, commit_of, entry_of, position_of
 from ._session import Read, Session
 from ._transport.router import Stream
 from ._transport.runtime import is_forked
-from .errors import InvalidArgument, PositionAbandoned, Refused, Unauthenticated, Unavailable
+from .errors import InvalidArgument, PositionAbandoned, Refused, Unauthenticated, Unavailable, WrongCluster
 from .v1 import kv_pb2 as kv
 from .v1 import slot_pb2
 
@@ -144,7 +144,7 @@ class Scan(Feed[Entry]):
         )
         try:
             return await cls(session, request, read.timeout, read.needs_primary)._open()
-        except PositionAbandoned:
+        except (PositionAbandoned, WrongCluster):
             session.forget(request.options.token)
             raise
 

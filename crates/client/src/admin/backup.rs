@@ -155,6 +155,11 @@ impl Client {
     ) -> Result<(String, T), ClientError> {
         let mut whys = Vec::new();
         for address in self.nodes().seeds() {
+            if let Some(why) = self.reason_to_pass_over(address).await {
+                whys.push(format!("{address}: {why}"));
+                continue;
+            }
+
             let node = self.nodes().backup(address)?;
             let answer = tokio::select! {
                 biased;

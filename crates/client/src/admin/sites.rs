@@ -23,7 +23,7 @@ impl Client {
         let deadline = Instant::now() + self.options().deadline;
         let begun = self.ask_sites(|mut node| async move { node.demote(v1::DemoteRequest {}).await }).await?;
         loop {
-            let answers = self.try_status().await?;
+            let answers = self.status_of_all_clusters().await?;
             let statuses = || answers.iter().filter_map(|node| node.answer.as_ref().ok());
             let mut demotions = statuses().filter_map(|status| status.demotion.as_ref());
             if let Some(ended) = demotions.find(|demotion| demotion.number == begun.number && demotion.end.is_some()) {
@@ -65,8 +65,7 @@ impl Client {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let mut answers = self.try_status().await?;
-        answers.iter_mut().flat_map(|node| &mut node.answer).for_each(|status| status.fenced.clear());
+        let mut answers = self.status_of_all_clusters().await?;
         if let Err(several @ StatusError::SeveralClusters { .. }) = preferred_status(&answers) {
             return Err(ClientError::Invalid { message: several.to_string() });
         }

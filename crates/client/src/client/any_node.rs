@@ -227,6 +227,11 @@ impl Client {
         loop {
             let (mut whys, mut denied, mut retry_after) = (Vec::new(), None, Duration::ZERO);
             for address in &addresses {
+                if let Ok(Some(why)) = timeout_at(deadline, self.reason_to_pass_over(address)).await {
+                    whys.push(format!("{address}: {why}"));
+                    continue;
+                }
+
                 let status = match timeout_at(deadline, ask(open(nodes, address)?)).await {
                     Ok(Ok(answer)) => return Ok(answer),
                     Ok(Err(status)) if is_refused(&status) => return Err(ClientError::invalid(status.message())),

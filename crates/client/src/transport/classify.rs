@@ -8,7 +8,7 @@ use std::error::Error;
 use std::time::Duration;
 
 use tonic::{Code, Status};
-use understudy_api::error::{RETRY_ADVICE, Reason, RpcError};
+use understudy_api::error::{FENCED, RETRY_ADVICE, Reason, RpcError};
 use understudy_net::tls::HandshakeError;
 use understudy_types::text::causes;
 use understudy_types::{Lsn, Position, TimelineId};
@@ -158,6 +158,11 @@ fn classify_transport(status: &Status) -> Failed {
         | Code::Unavailable
         | Code::DataLoss => failed(Next::Find, true),
     }
+}
+
+/// Whether a node has refused because its cluster is demoted or replaced.
+pub(crate) fn is_fenced(status: &Status) -> bool {
+    RpcError::from_status(status).is_some_and(|error| error.get(FENCED).is_some())
 }
 
 /// Whether a server has answered, even if only to say that it does not know the call.

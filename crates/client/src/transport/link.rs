@@ -1,6 +1,6 @@
 //! The connection to one node. It adds the credentials to every request.
 //!
-//! A request that is refused as `UNAUTHENTICATED` had no effect. It is sent once more after a new login, so no caller has to know
+//! A request that is refused as `UNAUTHENTICATED` had no effect. It is sent again after a new login, so no caller has to know
 //! about tokens.
 
 use std::sync::Arc;
@@ -206,8 +206,15 @@ impl Link {
                 if !is_unauthenticated(&response) {
                     return Ok(response);
                 }
+
                 let token = login.replace(token).await.map_err(NotSent)?;
-                self.send_with(token, request(head)).await
+                let response = self.send_with(token.clone(), request(head.clone())).await?;
+                if !is_unauthenticated(&response) {
+                    return Ok(response);
+                }
+
+                let own = login.own_token().await.map_err(NotSent)?;
+                if own == token { Ok(response) } else { self.send_with(own, request(head)).await }
             }
         }
     }

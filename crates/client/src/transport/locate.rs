@@ -16,9 +16,10 @@ mod search;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use futures::stream::{FuturesUnordered, StreamExt};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout, timeout_at};
 use understudy_api::error::RpcError;
 use understudy_api::v1;
 use understudy_types::WatchExt;
@@ -27,12 +28,15 @@ use self::patience::Patience;
 use self::search::no_primary_reason;
 pub(crate) use self::search::run;
 use crate::options::Options;
+use crate::transport::clusters::Clusters;
 use crate::transport::nodes::Nodes;
 use crate::transport::reached::Reached;
 
 /// For this time after the primary confirmed its role, no call triggers a new search. It is shorter while the client looks
 /// early, or it would miss a failover that comes just after it has connected.
 const ROLE_VALID: Duration = Duration::from_millis(500);
+/// After this time without an answer, a node counts as silent, or is asked again.
+const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The node that receives requests for the primary.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -68,22 +72,12 @@ pub(crate) struct Locator {
     search: Notify,
     /// Why no primary is known, for the error of a call.
     no_primary_reason: Mutex<String>,
-    cluster: Mutex<Cluster>,
+    clusters: Mutex<Clusters>,
     reached: Mutex<Reached>,
     /// When the current primary last confirmed its role.
     primary_confirmed: Mutex<Option<Instant>>,
     patience: Mutex<Patience>,
     wait_for_nodes: bool,
-}
-
-/// The cluster to which the nodes belong. A client works with one cluster only: a commit that went to another one would
-/// be missing there.
-#[derive(Debug, Default)]
-struct Cluster {
-    /// The system id that was reported first, and the address of that node.
-    first: Option<(String, String)>,
-    /// Set permanently when a node reports another system id.
-    conflict: Option<String>,
 }
 
 impl Locator {
@@ -94,7 +88,7 @@ impl Locator {
             view: watch::Sender::new(View::default()),
             search: Notify::new(),
             no_primary_reason,
-            cluster: Mutex::default(),
+            clusters: Mutex::default(),
             reached: Mutex::default(),
             primary_confirmed: Mutex::default(),
             patience: Mutex::default(),
@@ -142,7 +136,7 @@ impl Locator {
 
     /// Whether calls fail while no node can be reached.
     pub(crate) fn fails_if_unreachable(&self) -> bool {
-        let has_answered = self.cluster.lock().first.is_some();
+        let has_answered = !self.clusters.lock().is_empty();
         !self.wait_for_nodes && !has_answered
     }
 
@@ -188,37 +182,83 @@ impl Locator {
         });
     }
 
-    /// Set when the nodes belong to two clusters, after which every call fails.
-    pub(crate) fn conflict(&self) -> Option<String> {
-        self.cluster.lock().conflict.clone()
+    fn has_conflict(&self) -> bool {
+        self.clusters.lock().conflict().is_some()
     }
 
-    /// Records the cluster and the members that the node at `address` reports. Returns `false` if the nodes belong to
-    /// different clusters.
+    /// The error of a call if the nodes belong to two live clusters. They are asked again first, because one cluster may have been
+    /// fenced since its last answer.
+    pub(crate) async fn conflict(&self, deadline: Instant) -> Option<String> {
+        if !self.has_conflict() {
+            return None;
+        }
+
+        let mut answers: FuturesUnordered<_> =
+            self.nodes.addresses().into_iter().map(|address| self.fetch_status(address)).collect();
+        while self.has_conflict()
+            && let Ok(Some((address, status))) = timeout_at(deadline, answers.next()).await
+        {
+            if let Some(status) = status {
+                self.learn(&address, &status);
+            }
+        }
+        self.clusters.lock().conflict()
+    }
+
+    pub(crate) async fn fetch_status(&self, address: String) -> (String, Option<v1::StatusResponse>) {
+        let answer = async {
+            let mut client = self.nodes.cluster(&address).ok()?;
+            Some(timeout(STATUS_TIMEOUT, client.status(v1::StatusRequest {})).await.ok()?.ok()?.into_inner())
+        };
+        let answer = answer.await;
+        (address, answer)
+    }
+
+    /// See [`Clusters::moves`]. What was learnt before a move is about another cluster.
+    pub(crate) fn moves(&self) -> u64 {
+        self.clusters.lock().moves()
+    }
+
+    pub(crate) fn is_fenced(&self) -> bool {
+        self.clusters.lock().is_chosen_fenced()
+    }
+
+    pub(crate) fn passes_over(&self, address: &str) -> bool {
+        self.clusters.lock().passes_over(address)
+    }
+
+    pub(crate) fn note_fenced(&self, address: &str) {
+        drop(self.change_clusters(|clusters| clusters.note_fenced(address)));
+    }
+
+    /// Records the cluster and the members that the node at `address` reports. Returns `false` if its cluster is passed over, or
+    /// if there is a conflict.
     pub(crate) fn learn(&self, address: &str, status: &v1::StatusResponse) -> bool {
-        let mut cluster = self.cluster.lock();
-        if status.system_id.is_empty() {
-            return cluster.conflict.is_none();
-        }
-        let (first, other) =
-            cluster.first.get_or_insert_with(|| (status.system_id.clone(), address.to_owned())).clone();
-        if first != status.system_id {
-            let message = format!(
-                "the endpoints belong to different clusters: {other} to cluster {first}, {address} to cluster \
-                 {}; give endpoints of one cluster",
-                status.system_id
-            );
-            cluster.conflict.get_or_insert(message);
-            // Wakes the calls that wait for a primary, so that they fail.
-            self.view.send_modify(|view| *view = View::of(view.epoch + 1, None));
-        }
-        if cluster.conflict.is_some() {
+        let clusters = self.change_clusters(|clusters| clusters.note(address, status));
+        if clusters.conflict().is_some() || clusters.passes_over(address) {
             return false;
         }
-        self.nodes.note_status(address, status);
-        self.note_reached(address, status);
-        self.lock_patience().learn(status);
+
+        // A standby of the archive lists only itself, perhaps under the name of a member.
+        if !status.system_id.is_empty() && status.recovery.is_none() {
+            self.nodes.note_status(address, status);
+            self.note_reached(address, status);
+            self.lock_patience().learn(status);
+        }
         true
+    }
+
+    fn change_clusters(&self, change: impl FnOnce(&mut Clusters)) -> MutexGuard<'_, Clusters> {
+        let mut clusters = self.clusters.lock();
+        let before = (clusters.moves(), clusters.conflict());
+        change(&mut clusters);
+
+        if before != (clusters.moves(), clusters.conflict()) {
+            *self.reached.lock() = Reached::default();
+            // Wakes the calls that wait for a primary, so that they search again or fail.
+            self.view.send_modify(|view| *view = View::of(view.epoch + 1, None));
+        }
+        clusters
     }
 
     /// The timeline of the known primary; zero if there is none, or if it is only known from a redirect.

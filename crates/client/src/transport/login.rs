@@ -1,8 +1,11 @@
 //! Exchanges the password for a token, and renews the token.
 //!
-//! All nodes accept the same token, so a client has one [`Account`]. It logs in at whichever node a request is for, and needs no
+//! All members accept the same token, so a client has one [`Account`]. It logs in at whichever node a request is for, and needs no
 //! primary for that. Each node is first asked a cheap question, and those that answer take turns. Thus a dead node delays no
 //! other, and the password is checked once, however many tasks and nodes wait for the token.
+//!
+//! The endpoints may also lead to servers with another key for tokens: a standby of the archive, or another cluster. Each link
+//! therefore keeps the token that it uses, and logs in at its own node if a borrowed token is refused twice.
 //!
 //! A refused login does not fail a request: the request goes without a token, and the node decides. An application therefore
 //! works with credentials that the cluster does not need or know yet. A refusal is remembered for its node only, because that
@@ -63,6 +66,28 @@ struct Token {
     expires_at: Instant,
 }
 
+/// The token of one link.
+#[derive(Default)]
+struct Held {
+    token: Option<Token>,
+    /// The node of the link has issued the token.
+    is_own: bool,
+    /// No token is borrowed until the node of the link has issued one.
+    needs_own: bool,
+}
+
+impl Held {
+    /// Takes the token of the account if that is newer.
+    fn borrow_from(&mut self, account: &Account) {
+        let is_newer = |newest: &Token| self.token.as_ref().is_none_or(|held| held.received_at < newest.received_at);
+        if !self.needs_own
+            && let Some(newest) = account.valid_token().filter(is_newer)
+        {
+            *self = Self { token: Some(newest), ..Self::default() };
+        }
+    }
+}
+
 impl Account {
     pub(crate) fn new(user: String, password: Zeroizing<String>, options: &Options) -> Self {
         let (password, attempt_timeout) = (Mutex::new(password), options.attempt_timeout.max(ANSWER_TIME_MIN));
@@ -96,7 +121,7 @@ impl Account {
     }
 
     /// Gets a token that is newer than `began`.
-    async fn log_in(&self, mut node: AccessClient<Channel>, began: Instant) -> Outcome {
+    async fn log_in(&self, mut node: AccessClient<Channel>, held: &Mutex<Held>, began: Instant) -> Outcome {
         let is_needed = match within(self.attempt_timeout, node.who_am_i(v1::WhoAmIRequest {})).await {
             Ok(answer) => answer.enabled,
             // A certificate names the user, but a host rule demands the password.
@@ -104,12 +129,13 @@ impl Account {
             Err(status) => return Outcome::of(Err(status), false),
         };
         let _turn = timeout(TURN_WAIT, self.turn.lock()).await;
-        if self.valid_token().is_some_and(|token| token.received_at > began) {
+        if !held.lock().needs_own && self.valid_token().is_some_and(|token| token.received_at > began) {
+            held.lock().borrow_from(self);
             return Outcome::of(Ok(()), is_needed);
         }
         let end = Instant::now() + LOGIN_TIME;
         loop {
-            let result = self.buy_token(&mut node, end.saturating_duration_since(Instant::now())).await;
+            let result = self.buy_token(&mut node, held, end.saturating_duration_since(Instant::now())).await;
             let pause = result.as_ref().err().map_or(Duration::ZERO, |status| classify(status).retry_after);
             if !is_needed || pause.is_zero() || Instant::now() + pause >= end {
                 return Outcome::of(result, is_needed);
@@ -118,7 +144,12 @@ impl Account {
         }
     }
 
-    async fn buy_token(&self, node: &mut AccessClient<Channel>, limit: Duration) -> Result<(), Status> {
+    async fn buy_token(
+        &self,
+        node: &mut AccessClient<Channel>,
+        held: &Mutex<Held>,
+        limit: Duration,
+    ) -> Result<(), Status> {
         let request = v1::LoginRequest { user: self.user.clone(), password: self.password.lock().as_str().to_owned() };
         let sent_at = Instant::now();
         let answer = within(limit, node.login(request)).await?;
@@ -128,7 +159,9 @@ impl Account {
         };
         let (valid_for, received_at) = (valid_for.min(VALID_MAX), Instant::now());
         let (renew_at, expires_at) = (sent_at + valid_for * 2 / 3, sent_at + valid_for);
-        *self.token.lock() = Some(Token { header, received_at, renew_at, expires_at });
+        let token = Some(Token { header, received_at, renew_at, expires_at });
+        *held.lock() = Held { token: token.clone(), is_own: true, needs_own: false };
+        *self.token.lock() = token;
         Ok(())
     }
 }
@@ -160,17 +193,27 @@ type Attempt = Shared<BoxFuture<'static, Outcome>>;
 pub(crate) struct Login {
     account: Arc<Account>,
     channel: Channel,
+    held: Arc<Mutex<Held>>,
     last: Mutex<Option<Attempt>>,
 }
 
 impl Login {
     pub(crate) fn new(account: Arc<Account>, channel: Channel) -> Self {
-        Self { account, channel, last: Mutex::default() }
+        Self { account, channel, held: Arc::default(), last: Mutex::default() }
+    }
+
+    fn valid_token(&self) -> Option<Token> {
+        let now = Instant::now();
+        let mut held = self.held.lock();
+        if held.token.as_ref().is_none_or(|token| now >= token.renew_at) {
+            held.borrow_from(&self.account);
+        }
+        held.token.clone().filter(|token| now < token.expires_at)
     }
 
     /// The token that needs no wait for a login, if there is one.
     pub(crate) fn present_token(&self) -> Option<HeaderValue> {
-        let token = self.account.valid_token()?;
+        let token = self.valid_token()?;
         if Instant::now() >= token.renew_at {
             // The renewal runs in the background.
             drop(self.attempt(|last| last.result.is_err() && last.ended_at.elapsed() < REFUSAL_TIME));
@@ -186,17 +229,35 @@ impl Login {
         // After a refusal, only a request that the node refuses leads to another login.
         match self.attempt(|last| last.is_refused).await {
             Outcome { result: Err(status), is_refused: false, .. } => Err(status),
-            Outcome { .. } => Ok(self.account.valid_token().map(|token| token.header)),
+            Outcome { .. } => Ok(self.valid_token().map(|token| token.header)),
         }
     }
 
     /// Another token, after the node has refused a request with `refused`. Fails with the reason why there is none.
     pub(crate) async fn replace(&self, refused: Option<HeaderValue>) -> Result<Option<HeaderValue>, Status> {
-        let present = || self.account.valid_token().map(|token| token.header);
+        let present = || self.valid_token().map(|token| token.header);
+        if present() == refused {
+            self.held.lock().borrow_from(&self.account);
+        }
         if present().is_none_or(|token| Some(token) == refused) {
             self.attempt(|last| Instant::now() < last.stands_until).await.result?;
         }
         Ok(present())
+    }
+
+    /// A token that this node has issued, after it has refused the result of [`Self::replace`], too.
+    pub(crate) async fn own_token(&self) -> Result<Option<HeaderValue>, Status> {
+        loop {
+            {
+                let mut held = self.held.lock();
+                if held.is_own {
+                    return Ok(held.token.clone().map(|token| token.header));
+                }
+                held.needs_own = true;
+            }
+            // A login that is in progress may still borrow a token.
+            self.attempt(|last| Instant::now() < last.stands_until).await.result?;
+        }
     }
 
     /// The login that is in progress, or the last one if it `stands`, or else a new one.
@@ -209,7 +270,8 @@ impl Login {
         }
         let (account, node, began) =
             (Arc::clone(&self.account), AccessClient::new(self.channel.clone()), Instant::now());
-        let attempt = async move { account.log_in(node, began).await }.boxed().shared();
+        let held = Arc::clone(&self.held);
+        let attempt = async move { account.log_in(node, &held, began).await }.boxed().shared();
         // The login goes on when the request that needed it gives up.
         tokio::spawn(attempt.clone());
         last.insert(attempt).clone()

@@ -58,6 +58,8 @@ pub(crate) struct Nodes {
 #[derive(Default)]
 struct Inner {
     learnt: BTreeSet<String>,
+    /// The cluster to which `generation` belongs.
+    system_id: String,
     generation: u64,
     links: BTreeMap<String, Link>,
     watch_links: BTreeMap<String, WatchLinks>,
@@ -111,6 +113,13 @@ impl Nodes {
         if self.is_seed(address) {
             self.gateways.lock().note(address, status);
         }
+
+        let mut inner = self.inner.lock();
+        if status.generation > 0 && inner.system_id != status.system_id {
+            inner.system_id.clone_from(&status.system_id);
+            inner.generation = 0;
+        }
+        drop(inner);
         self.learn(status.generation, status.members.iter().map(|member| member.address.as_str()));
     }
 

@@ -17,7 +17,7 @@ use understudy_api::error::RpcError;
 use understudy_types::{Position, WatchReceiverExt};
 
 use crate::transport::call::Attempt;
-use crate::transport::classify::{Failed, Next, classify, timed_out};
+use crate::transport::classify::{Failed, Next, classify, is_fenced, timed_out};
 use crate::transport::link::Link;
 use crate::transport::locate::{Locator, Primary, View};
 
@@ -104,6 +104,11 @@ pub(crate) async fn route<T, F>(
 where
     F: Fn(Link, Duration) -> Attempt<T>,
 {
+    if locator.is_fenced() {
+        // A fenced primary still answers some calls, so no error may lead to its successor.
+        locator.doubt();
+    }
+
     let mut views = locator.subscribe();
     let mut attempts = FuturesUnordered::new();
     let mut targets: Vec<String> = Vec::new();
@@ -120,7 +125,7 @@ where
     let mut doubt_at = now + attempt_timeout;
     loop {
         let View { epoch, primary, unreachable, denied } = views.get_and_update();
-        if let Some(conflict) = locator.conflict() {
+        if let Some(conflict) = locator.conflict(deadline).await {
             let outstanding = targets.first().map(String::as_str);
             let rejected = Some(RpcError::invalid_argument(conflict));
             return Err(progress.failure(rejected, outstanding, || locator.no_primary_reason()));
@@ -160,6 +165,10 @@ where
                     Ok(value) => return Ok(value),
                     Err(status) => status,
                 };
+                if is_fenced(&status) {
+                    locator.note_fenced(&target.address);
+                }
+
                 let is_last = is_answer_to_deadline(target.sent_at, Instant::now(), deadline);
                 let mut failed = classify(&status);
                 if is_last && timed_out(&status) && let Some(last) = &progress.last {

@@ -39,8 +39,6 @@ const PAUSE: Duration = Duration::from_millis(50);
 const AVOID_TIME: Duration = Duration::from_secs(1);
 /// The age at which the list of nodes is refreshed.
 const ROSTER_AGE_MAX: Duration = Duration::from_secs(1);
-/// The timeout of a status request.
-const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a learnt address at which no node answered is not asked for its status again; its name may not resolve
 /// here. The given endpoints are always asked.
 const POLL_PAUSE: Duration = Duration::from_secs(5);
@@ -58,6 +56,8 @@ struct Reader {
 /// The nodes that answer reads, as one node reported them.
 #[derive(Debug, Clone, Default)]
 struct Roster {
+    /// See [`Locator::moves`].
+    moves: u64,
     /// `None` before the first refresh.
     asked_at: Option<Instant>,
     readers: Vec<Reader>,
@@ -68,6 +68,10 @@ struct Roster {
 }
 
 impl Roster {
+    fn is_known(&self, moves: u64) -> bool {
+        self.asked_at.is_some() && self.moves >= moves
+    }
+
     fn of(status: &v1::StatusResponse) -> Vec<Reader> {
         let answers = |member: &&v1::MemberStatus| match member.role() {
             MemberRole::Primary => member.state() == MemberState::Running,
@@ -87,6 +91,8 @@ impl Roster {
 /// The results of one refresh so far.
 #[derive(Debug, Default)]
 struct Survey {
+    /// See [`Locator::moves`].
+    moves: u64,
     asked: BTreeSet<String>,
     /// The addresses at which a node answered.
     answered: BTreeSet<String>,
@@ -109,7 +115,7 @@ impl Survey {
         self.answered.insert(address);
         self.names.insert(status.answered_by.to_ascii_lowercase());
         // The status of the primary is preferred: it knows best which nodes stream.
-        let rank = |status: &v1::StatusResponse| (status.timeline, is_from_primary(status));
+        let rank = |status: &v1::StatusResponse| (status.recovery.is_none(), status.timeline, is_from_primary(status));
         if self.best.as_ref().is_none_or(|best| rank(best) <= rank(&status)) {
             self.best = Some(status);
         }
@@ -176,12 +182,13 @@ impl Spread {
         let mut progress = Progress::new(wanted);
         let mut next_at = Instant::now();
         loop {
-            if let Some(conflict) = locator.conflict() {
-                return Err(ClientError::Invalid { message: conflict });
-            }
             if Instant::now() >= next_at {
                 if progress.left.is_empty() {
                     progress.begin_round(self.candidates(locator, options, preference).await);
+                    // The list may just have shown a second cluster.
+                    if let Some(conflict) = locator.conflict(deadline).await {
+                        return Err(ClientError::Invalid { message: conflict });
+                    }
                 }
                 if let Some(address) = progress.left.pop_front() {
                     let answer = send(&address, deadline.saturating_duration_since(Instant::now()))?;
@@ -236,13 +243,21 @@ impl Spread {
         preference: ReadPreference,
     ) -> Vec<String> {
         let turn = self.turn.fetch_add(1, Ordering::Relaxed);
-        if preference == ReadPreference::Endpoints {
-            return rotated(locator.nodes.seeds().to_vec(), turn);
+        let seeds = locator.nodes.seeds();
+        if preference == ReadPreference::Endpoints && seeds.len() == 1 {
+            return seeds.to_vec();
         }
+
         let Roster { readers, answered, delayed, .. } = self.roster(locator, options).await;
-        if readers.is_empty() {
-            return rotated(locator.nodes.addresses().into_iter().filter(|it| !delayed.contains(it)).collect(), turn);
+        let seeds: Vec<String> = seeds.iter().filter(|seed| !locator.passes_over(seed)).cloned().collect();
+        if preference == ReadPreference::Endpoints && !seeds.is_empty() {
+            return rotated(seeds, turn);
         }
+        if readers.is_empty() {
+            let is_usable = |address: &String| !delayed.contains(address) && !locator.passes_over(address);
+            return rotated(locator.nodes.addresses().into_iter().filter(is_usable).collect(), turn);
+        }
+
         let (first, last): (Vec<Reader>, Vec<Reader>) = readers.into_iter().partition(|reader| match preference {
             ReadPreference::PreferStandby => !reader.is_primary,
             ReadPreference::Primary => reader.is_primary,
@@ -261,7 +276,7 @@ impl Spread {
                 None => unreached.push(reader.advertised),
             }
         }
-        let seeds = locator.nodes.seeds().iter().filter(|seed| !answered.contains(*seed) && !delayed.contains(*seed));
+        let seeds = seeds.iter().filter(|seed| !answered.contains(*seed) && !delayed.contains(*seed));
         order.extend(seeds.cloned().chain(unreached));
         let mut seen = BTreeSet::new();
         order.retain(|address| seen.insert(address.clone()));
@@ -274,17 +289,27 @@ impl Spread {
 
     async fn roster(self: &Arc<Self>, locator: &Arc<Locator>, options: &Options) -> Roster {
         let mut roster = self.roster.subscribe();
-        let asked_at = roster.with(|roster| roster.asked_at);
-        if asked_at.is_none_or(|at| at.elapsed() >= ROSTER_AGE_MAX) && !self.refreshing.swap(true, Ordering::AcqRel) {
+        let moves = locator.moves();
+        self.refresh_if_due(locator);
+        if !roster.with(|roster| roster.is_known(moves)) {
+            // The first read in a cluster waits for the list, and continues without it if no node answers in time.
+            let known = timeout(options.attempt_timeout, roster.wait_for(|roster| roster.is_known(moves))).await;
+            tracing::trace!(known = known.is_ok(), "waited for the list of nodes that answer reads");
+        }
+
+        let roster = roster.get();
+        if roster.is_known(moves) { roster } else { Roster::default() }
+    }
+
+    pub(crate) fn refresh_if_due(self: &Arc<Self>, locator: &Arc<Locator>) {
+        let moves = locator.moves();
+        let is_fresh = self
+            .roster
+            .with(|roster| roster.is_known(moves) && roster.asked_at.is_some_and(|at| at.elapsed() < ROSTER_AGE_MAX));
+        if !is_fresh && !self.refreshing.swap(true, Ordering::AcqRel) {
             let (spread, locator) = (Arc::clone(self), Arc::clone(locator));
             tokio::spawn(async move { spread.refresh(&locator).await });
         }
-        if asked_at.is_none() {
-            // The first read waits for the list, and continues without it if no node answers in time.
-            let known = timeout(options.attempt_timeout, roster.wait_for(|roster| roster.asked_at.is_some())).await;
-            tracing::trace!(known = known.is_ok(), "waited for the list of nodes that answer reads");
-        }
-        roster.get()
     }
 
     /// Requests the status of all nodes, including those that are learnt from the answers, and uses the most reliable
@@ -295,22 +320,26 @@ impl Spread {
         let mut round = FuturesUnordered::new();
         let mut survey = Survey::default();
         loop {
+            let moves = locator.moves();
+            if survey.moves != moves {
+                survey = Survey { moves, ..Survey::default() };
+                round.clear();
+            }
+            let is_awaited = !self.roster.with(|roster| roster.is_known(moves));
+            if is_awaited && survey.is_conclusive(locator.nodes.seeds(), locator.timeline()) {
+                self.publish(&survey);
+            }
+
             for address in locator.nodes.addresses() {
                 if !self.is_poll_paused(locator, &address) && survey.asked.insert(address.clone()) {
-                    round.push(fetch_status(locator, address));
+                    round.push(locator.fetch_status(address));
                 }
             }
             let Some((address, answer)) = round.next().await else { break };
             match answer {
-                Some(status) => {
-                    locator.learn(&address, &status);
-                    survey.note(address, status);
-                }
+                Some(status) if locator.learn(&address, &status) => survey.note(address, status),
+                Some(_) => drop(survey.answered.insert(address)),
                 None => drop(survey.silent.insert(address)),
-            }
-            let has_none = self.roster.with(|roster| roster.asked_at.is_none());
-            if has_none && survey.is_conclusive(locator.nodes.seeds(), locator.timeline()) {
-                self.publish(&survey);
             }
         }
         self.pause_polls(survey.silent.iter().filter(|address| !locator.nodes.seeds().contains(address)));
@@ -320,6 +349,9 @@ impl Spread {
 
     fn publish(&self, survey: &Survey) {
         self.roster.send_modify(|roster| {
+            if roster.moves != survey.moves {
+                *roster = Roster { moves: survey.moves, ..Roster::default() };
+            }
             roster.asked_at = Some(Instant::now());
             roster.answered.clone_from(&survey.answered);
             if let Some(status) = &survey.best {
@@ -341,15 +373,6 @@ impl Spread {
         paused_polls.retain(|_, until| *until > now);
         paused_polls.extend(addresses.map(|address| (address.clone(), now + POLL_PAUSE)));
     }
-}
-
-async fn fetch_status(locator: &Locator, address: String) -> (String, Option<v1::StatusResponse>) {
-    let answer = async {
-        let mut client = locator.nodes.cluster(&address).ok()?;
-        Some(timeout(STATUS_TIMEOUT, client.status(v1::StatusRequest {})).await.ok()?.ok()?.into_inner())
-    };
-    let answer = answer.await;
-    (address, answer)
 }
 
 fn rotated<T>(mut items: Vec<T>, turn: usize) -> Vec<T> {

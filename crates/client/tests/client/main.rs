@@ -5,6 +5,7 @@ mod fake;
 mod reads;
 mod released;
 mod security;
+mod sites;
 mod slots;
 mod txn;
 mod watch;

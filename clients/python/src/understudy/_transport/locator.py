@@ -17,6 +17,7 @@ from dataclasses import dataclass
 
 from ..errors import Error, NotPrimary, Refused, Unavailable, UsageError, WrongCluster
 from ..v1.cluster_pb2 import MEMBER_STATE_DELAYED, StatusResponse
+from .clusters import Clusters
 from .node import Lane, Node
 from .runtime import Runtime
 from .security import Account
@@ -43,11 +44,16 @@ class _Report:
     error: Error | None = None
     asked_at: float = -math.inf
     answered_at: float = -math.inf
+    valid_at: float = -math.inf
+    """When the probe began that was answered last."""
     is_asked: bool = False
     refused_forwarding_at: float = -math.inf
 
     def is_silent(self, now: float) -> bool:
         return self.is_asked and now > self.asked_at + SILENCE
+
+    def follows_archive(self) -> bool:
+        return self.status is not None and self.status.HasField("recovery")
 
 
 @dataclass(eq=False, slots=True)
@@ -69,12 +75,23 @@ class Locator:
         # Nothing is awaited while this mutex is held.
         self._mutex = threading.Lock()
         self._reports = {address: _Report(Node(runtime, account, address)) for address in seeds}
+        self._clusters = Clusters()
+        self._conflict_at: float | None = None
         self._newest = StatusResponse()
         self._primary: _Report | None = None
         self._has_overview = False
         self._waits: set[Wait] = set()
         self._is_watching = False
         self._fatal: Error | None = None
+
+    @property
+    def system_id(self) -> str:
+        return self._clusters.chosen.system_id
+
+    def look_for_move(self) -> None:
+        """No error tells a stream that its cluster was fenced, and that another one goes on."""
+        if len(self._seeds) > 1:
+            self._ask(REFRESH_INTERVAL, only=self._primary)
 
     def check(self) -> None:
         self._runtime.check()
@@ -85,6 +102,11 @@ class Locator:
         """The node for a call that began at `began`. None means: ask again soon."""
         self.check()
         now = time.monotonic()
+        if conflict_at := self._conflict_at:
+            self._raise_conflict(max(began, conflict_at), now)
+            self._ask(SEARCH_INTERVAL)
+            return None
+
         primary = self._primary
         if primary and self._has_overview:
             # A former primary may forward calls, and then no error tells of the new one.
@@ -96,7 +118,9 @@ class Locator:
             self._raise_denial(began)
             self._has_overview |= self._has_heard_enough(now)
             others = (report for report in self._reports.values() if self._can_stand_in(report, needs_primary, now))
-            chosen = (self._primary or next(others, None)) if self._has_overview else None
+            chosen = None
+            if self._has_overview and not self._conflict_at:
+                chosen = self._primary or min(others, key=_Report.follows_archive, default=None)
         self._ask(REFRESH_INTERVAL if chosen else SEARCH_INTERVAL)
         return chosen.node if chosen else None
 
@@ -132,6 +156,10 @@ class Locator:
                 report.refused_forwarding_at = time.monotonic()
                 is_advertised = any(member.address == node.address for member in self._newest.members)
                 is_misdirected = not is_advertised or error.metadata.get("primary_address") == node.address
+            if "fenced" in error.metadata:
+                report.refused_forwarding_at = time.monotonic()
+                self._clusters.note_fenced(report.status.system_id if report.status else "")
+                self._follow_choice()
             report.status = None
             report.error = error
 
@@ -145,7 +173,7 @@ class Locator:
         with self._mutex:
             for address, report in self._reports.items():
                 if status := report.status:
-                    cause = status.not_writable_reason or f"the primary is at {status.primary_address}"
+                    cause = status.fenced or status.not_writable_reason or f"the primary is at {status.primary_address}"
                 else:
                     cause = str(report.error or "no answer").removeprefix(f"{address}: ")
                 causes.append(f"{address}: {cause}")
@@ -173,7 +201,9 @@ class Locator:
 
     def _has_heard_enough(self, now: float) -> bool:
         """The first call waits for the primary, and for the endpoints that may belong to another cluster."""
-        addresses = set(self._seeds) - {member.address for member in self._newest.members}
+        addresses = set(self._seeds)
+        if self._clusters.chosen.is_live():
+            addresses -= {member.address for member in self._newest.members}
         if self._primary is None:
             addresses.add(self._newest.primary_address)
         awaited = [report for address, report in self._reports.items() if address in addresses]
@@ -181,6 +211,8 @@ class Locator:
 
     def _can_stand_in(self, report: _Report, needs_primary: bool, now: float) -> bool:
         if report.status is None or report.is_silent(now):
+            return False
+        if needs_primary and report.follows_archive() and len(self._seeds) > 1:
             return False
         if needs_primary:
             return now > report.refused_forwarding_at + REFRESH_INTERVAL
@@ -218,6 +250,7 @@ class Locator:
         with self._mutex:
             report.is_asked = False
             report.answered_at = time.monotonic()
+            report.valid_at = report.asked_at
             report.error = error or self._check_cluster(report.node.address, status)
             report.status = None if report.error else status
             removed = self._learn(report)
@@ -228,13 +261,32 @@ class Locator:
     def _check_cluster(self, address: str, status: StatusResponse | None) -> Error | None:
         if not status or not status.system_id:
             return Unavailable("the node belongs to no cluster yet")
-        if self._newest.system_id in ("", status.system_id):
-            return None
 
-        message = f"{address} belongs to cluster {status.system_id}, not to {self._newest.system_id}"
-        if address in self._seeds:
-            self._fatal = WrongCluster(f"{message}; give endpoints of one cluster")
-        return Unavailable(message)
+        # A stranger may have taken the address of a member.
+        if address in self._seeds or status.system_id == self.system_id:
+            self._clusters.note(address, status)
+            self._follow_choice()
+        if status.system_id == self.system_id:
+            return None
+        return Unavailable(f"{address} belongs to cluster {status.system_id}, not to {self.system_id}")
+
+    def _follow_choice(self) -> None:
+        """Forgets what is known about another cluster than the chosen one."""
+        self._conflict_at = (self._conflict_at or time.monotonic()) if self._clusters.conflict else None
+        if self._newest.system_id in ("", self.system_id):
+            return
+
+        self._newest = StatusResponse()
+        self._primary = None
+        for report in self._reports.values():
+            report.status = None
+
+    def _raise_conflict(self, since: float, now: float) -> None:
+        """Waits for new answers, because one cluster may have been fenced since its last one."""
+        with self._mutex:
+            is_current = all(report.valid_at >= since or report.is_silent(now) for report in self._reports.values())
+            if is_current and self._clusters.conflict:
+                raise WrongCluster(f"{self._clusters.conflict}; give endpoints of one cluster")
 
     def _learn(self, report: _Report) -> list[Node]:
         """Updates the primary and the members. Returns the nodes that are no longer members."""
@@ -260,7 +312,7 @@ class Locator:
     def _is_primary(self, status: StatusResponse | None) -> bool:
         if status is None or status.timeline < self._newest.timeline or status.HasField("election"):
             return False
-        return status.primary.lower() == status.answered_by.lower()
+        return not status.fenced and status.primary.lower() == status.answered_by.lower()
 
     async def _watch(self) -> None:
         idle_ticks = 0

@@ -11,7 +11,7 @@ from ..errors import Error, NotReady, Refused, Unauthenticated, Unavailable
 from ..v1.access_pb2 import LoginRequest
 from .connection import Connection, Headers
 from .runtime import Runtime
-from .security import Account
+from .security import Account, Token
 from .wire import may_have_taken_effect
 
 T = TypeVar("T")
@@ -41,6 +41,8 @@ class Node:
         self._mutex = threading.Lock()
         self._lanes: dict[Lane, list[Connection]] = {}
         self._is_retired = False
+        # Members accept the same token, but a standby of the archive and another cluster have other keys.
+        self._token = account.token
         self._logging_in = threading.Lock()
         self._refusal: tuple[float, Refused] | None = None
 
@@ -49,22 +51,24 @@ class Node:
         connection = self._connection(lane)
         can_log_in = account.security.password is not None and self._is_private
         # After a refused login the node decides, because it may not need a user yet.
-        if can_log_in and not self._refusal and time.monotonic() >= account.renew_at:
-            await self._log_in(connection, account.renew_at, deadline)
+        if can_log_in and not self._refusal and time.monotonic() >= self._token.renew_at:
+            await self._log_in(connection, self._token, deadline, may_borrow=True)
 
-        renew_at = account.renew_at
-        try:
-            return await send(connection, self._headers())
-        except Unauthenticated as error:
-            if not self._is_private and (account.security.password or account.token):
-                message = f"no password or token goes to {self.address} without TLS; give a CA, or allow cleartext"
-                raise Unauthenticated(message, error.reason) from None
-            if not can_log_in:
-                raise
+        is_retry = False
+        while True:
+            token = self._token
+            try:
+                return await send(connection, self._headers(token))
+            except Unauthenticated as error:
+                if not self._is_private and (account.security.password or token.text):
+                    message = f"no password or token goes to {self.address} without TLS; give a CA, or allow cleartext"
+                    raise Unauthenticated(message, error.reason) from None
+                if not can_log_in or (is_retry and token.issuer == self.address):
+                    raise
 
-        if refusal := await self._log_in(connection, renew_at, deadline):
-            raise copy.copy(refusal)
-        return await send(connection, self._headers())
+            if refusal := await self._log_in(connection, token, deadline, may_borrow=not is_retry):
+                raise copy.copy(refusal)
+            is_retry = True
 
     async def disconnect(self, *, permanently: bool = False) -> None:
         with self._mutex:
@@ -95,14 +99,14 @@ class Node:
             self._lanes[lane] = [connection, *(other for other in self._lanes.get(lane, ()) if not other.is_closed)]
             return connection
 
-    def _headers(self) -> Headers:
+    def _headers(self, token: Token) -> Headers:
         account = self._account
-        if account.token and self._is_private:
-            return [("authorization", f"Bearer {account.token}")]
+        if token.text and self._is_private:
+            return [("authorization", f"Bearer {token.text}")]
         return [("understudy-user", account.security.user)] if account.security.user else []
 
-    async def _log_in(self, connection: Connection, renew_at: float, deadline: float) -> Refused | None:
-        """Replaces the token that is due at `renew_at`, unless another call does so first."""
+    async def _log_in(self, connection: Connection, old: Token, deadline: float, may_borrow: bool) -> Refused | None:
+        """Replaces `old`, unless another call does so first. A borrowed token comes from a login at another node."""
         while not self._logging_in.acquire(blocking=False):
             if connection.is_closed or time.monotonic() >= deadline:
                 raise Unavailable(f"{self.address} has not answered the login")
@@ -111,15 +115,18 @@ class Node:
         account = self._account
         now = time.monotonic()
         try:
-            if account.renew_at != renew_at:
+            if self._token is not old:
+                return None
+            if may_borrow and account.token is not old and now < account.token.renew_at:
+                self._token = account.token
                 return None
             if self._refusal and now < self._refusal[0]:
                 return self._refusal[1]
 
             request = LoginRequest(user=account.security.user, password=account.security.password)
             response = await connection.call("Access/Login", request.SerializeToString(), [], deadline)
-            account.token = response.token
-            account.renew_at = now + response.valid_for.ToMilliseconds() / 1000 * 2 / 3
+            renew_at = now + response.valid_for.ToMilliseconds() / 1000 * 2 / 3
+            self._token = account.token = Token(response.token, renew_at, self.address)
             self._refusal = None
             return None
         except Error as error:

@@ -45,13 +45,18 @@ class Stream:
         self._node = node
         self._connection = connection
         self._call = call
+        self._system_id = locator.system_id
 
     async def read(self, deadline: float) -> Any:
         """The next message; None at the end. Every exception ends the stream."""
         self._locator.check()
         wait = self._locator.begin(Wait(self._node, time.monotonic() + MESSAGE_TIME, deadline, self.cancel))
         try:
-            return await self._connection.read(self._call)
+            self._locator.look_for_move()
+            message = await self._connection.read(self._call)
+            if self._system_id != self._locator.system_id:
+                raise wire.NoAnswer(f"the cluster of {self._node.address} has a successor")
+            return message
         except BaseException:
             self.cancel()
             raise

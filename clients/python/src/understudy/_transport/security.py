@@ -59,14 +59,21 @@ class Security:
         )
 
 
+@dataclass(frozen=True, eq=False)
+class Token:
+    text: str | None = field(repr=False)
+    renew_at: float = 0.0
+    issuer: str = ""
+    """The address of the login."""
+
+
 class Account:
-    """What the connections of one client share. All nodes accept the same token."""
+    """What the connections of one client share, with the newest token that any of them has got."""
 
     def __init__(self, security: Security, is_https: bool) -> None:
         self.security = security
         self.tls = _tls(security) if is_https or security.ca or security.cert else None
-        self.token = security.token
-        self.renew_at = 0.0
+        self.token = Token(security.token)
 
     def may_send_secrets(self, address: str) -> bool:
         if self.tls or self.security.allow_cleartext_password:

@@ -41,6 +41,8 @@ pub(super) struct Follower {
 
 /// The stream from one node.
 struct Source {
+    /// See [`Client::moves`].
+    moves: u64,
     address: String,
     messages: Streaming<v1::WatchResponse>,
     /// Occupies a place on the connection.
@@ -79,7 +81,11 @@ impl Follower {
                 None => open(&self.client, &self.request, self.preference).await?.0,
             };
             let status = match timeout(self.silence, source.messages.message()).await {
+                Ok(_) if source.moves != self.client.moves() => continue,
                 Ok(Ok(Some(message))) => {
+                    if message.changes.is_empty() {
+                        self.client.look_for_move();
+                    }
                     (self.silence, self.pause, self.refusals) = (SILENCE_MIN, PAUSE_MIN, 0);
                     self.source = Some(source);
                     if message.changes.is_empty() && position(message.position) < self.position() {
@@ -122,10 +128,11 @@ async fn open(
     let send = |address: &str, left| {
         let (link, request) = (client.nodes().watch_link(address)?, with_timeout(request.clone(), left));
         let address = address.to_owned();
+        let moves = client.moves();
         let attempt = async move {
             let mut messages = kv(Link::clone(&link)).watch(request).await.map_err(explain_unknown_call)?.into_inner();
             let first = messages.message().await?.ok_or_else(ended)?;
-            Ok((Source { address, messages, _link: link }, first.position))
+            Ok((Source { moves, address, messages, _link: link }, first.position))
         };
         Ok(attempt.boxed())
     };

@@ -11,7 +11,7 @@ use understudy_api::error::RpcError;
 use understudy_api::v1;
 use understudy_types::WatchExt;
 
-use super::{Locator, Primary};
+use super::{Locator, Primary, STATUS_TIMEOUT};
 use crate::transport::classify::{denial, describe, is_unreachable};
 use crate::transport::link::Link;
 
@@ -20,8 +20,6 @@ const PAUSE_MIN: Duration = Duration::from_millis(5);
 /// The shortest pause while the known primary may only be slow.
 const PAUSE_IN_DOUBT_MIN: Duration = Duration::from_millis(15);
 const PAUSE_MAX: Duration = Duration::from_millis(50);
-/// After this time without an answer, a node is asked again.
-const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 /// After this time, a primary that does not accept writes is used, too: it may accept the commit at a lower level, and
 /// otherwise its refusal states the exact reason.
 const WRITABLE_WAIT: Duration = Duration::from_secs(1);
@@ -49,6 +47,8 @@ pub(crate) async fn run(locator: Arc<Locator>) {
 /// What the nodes have reported so far.
 #[derive(Debug, Default)]
 struct Reported {
+    /// The cluster to which `timeline` belongs.
+    system_id: String,
     /// The latest timeline that any node reported.
     timeline: u32,
     /// The addresses that are accounted for: they answered, were reported as members, or cannot be reached. No primary
@@ -92,7 +92,8 @@ impl LastAnswers {
 
     /// Only the primary knows why it accepts no writes, so its status replaces that of a node which follows it.
     fn best_informed<'a>(&'a self, status: &'a v1::StatusResponse) -> &'a v1::StatusResponse {
-        let primary = self.admitted.values().find(|other| other.answered_by.eq_ignore_ascii_case(&status.primary));
+        let mut members = self.admitted.values().filter(|other| other.system_id == status.system_id);
+        let primary = members.find(|other| other.answered_by.eq_ignore_ascii_case(&status.primary));
         primary.filter(|primary| !primary.writable && primary.generation >= status.generation).unwrap_or(status)
     }
 
@@ -152,7 +153,7 @@ async fn search(locator: &Arc<Locator>, reported: &mut Reported, pause_min: Dura
         }
         answered.insert(address);
         let found = locator.view.with(|view| view.primary.is_some());
-        if (found && answered.is_superset(&probed)) || locator.conflict().is_some() {
+        if (found && answered.is_superset(&probed)) || locator.has_conflict() {
             return;
         }
         if let Some(denied) = latest.decisive().filter(|_| !found && answered.is_superset(&locator.nodes.addresses())) {
@@ -170,13 +171,22 @@ fn on_status(
     status: &v1::StatusResponse,
     accepts_unwritable: bool,
 ) {
+    reported.seeds.insert(address.to_owned());
     if !locator.learn(address, status) {
         return;
     }
+    if !status.system_id.is_empty() && reported.system_id != status.system_id {
+        reported.system_id.clone_from(&status.system_id);
+        reported.timeline = 0;
+    }
+
     if status.recovery.is_some() {
         locator.note_recovering(status);
+        if locator.is_fenced() {
+            // The members know better why there is no primary.
+            return;
+        }
     }
-    reported.seeds.insert(address.to_owned());
     reported.seeds.extend(status.members.iter().map(|member| member.address.clone()));
     reported.timeline = reported.timeline.max(status.timeline);
     let is_itself = !status.primary.is_empty() && status.primary.eq_ignore_ascii_case(&status.answered_by);
@@ -208,6 +218,9 @@ pub(super) fn no_primary_reason(status: &v1::StatusResponse) -> String {
     let by = &status.answered_by;
     if status.recovery.is_some() {
         return status.not_writable_reason.clone();
+    }
+    if !status.fenced.is_empty() {
+        return status.fenced.clone();
     }
     match &status.election {
         Some(election) if election.blocked.is_empty() => {

@@ -1,6 +1,7 @@
-//! The watches of a fake cluster. A node sends progress only at the beginning.
+//! The watches of a fake cluster. A node sends progress only at the beginning, or if it is fenced then.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::stream::{self, BoxStream, StreamExt};
 use tonic::Status;
@@ -34,6 +35,15 @@ impl Node {
         }
         world.nodes[self.me].watches += 1;
         let start = request.after.unwrap_or(v1::Position { timeline: world.timeline, lsn: world.lsn });
+        if world.site.is_fenced {
+            let progress = v1::WatchResponse { position: Some(start), ..v1::WatchResponse::default() };
+            let paced = |progress| async move {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+                Ok(progress)
+            };
+            return Ok(stream::repeat(progress).then(paced).boxed());
+        }
+
         let (me, shared) = (self.me, Arc::clone(&self.world));
         let commits = stream::unfold((world.log.subscribe(), start.lsn), move |(mut log, after)| {
             let (prefix, shared) = (prefix.clone(), Arc::clone(&shared));

@@ -5,6 +5,7 @@
 
 mod changes;
 mod leases;
+pub mod sites;
 mod slots;
 pub mod users;
 
@@ -58,6 +59,7 @@ struct World {
     slot: slots::Slot,
     /// The nodes know nothing that came with cluster version 8.
     is_old: bool,
+    site: sites::Site,
 }
 
 #[derive(Default)]
@@ -346,7 +348,7 @@ impl Drop for Cluster {
 
 impl World {
     fn is_primary(&self, node: usize) -> bool {
-        self.primary == Some(node) || self.nodes[node].stale.is_some()
+        !self.site.is_fenced && (self.primary == Some(node) || self.nodes[node].stale.is_some())
     }
 
     /// The address that all nodes report for `node`.
@@ -355,6 +357,9 @@ impl World {
     }
 
     fn refusal(&self, operation: &str) -> RpcError {
+        if self.site.is_fenced {
+            return sites::refusal();
+        }
         match self.primary {
             Some(primary) => RpcError::not_primary(operation, &self.names[primary].0, &self.advertised(primary)),
             None => RpcError::no_primary(operation, "a primary for timeline 2 is being elected"),
@@ -671,7 +676,8 @@ impl cluster_server::Cluster for Node {
     }
 
     async fn events(&self, _: Request<v1::EventsRequest>) -> Result<Response<v1::EventsResponse>, Status> {
-        Ok(Response::new(v1::EventsResponse::default()))
+        let event = v1::Event { text: self.world().await.names[self.me].1.clone(), ..v1::Event::default() };
+        Ok(Response::new(v1::EventsResponse { events: vec![event] }))
     }
 
     async fn doctor(&self, _: Request<v1::DoctorRequest>) -> Result<Response<v1::DoctorResponse>, Status> {
@@ -746,12 +752,14 @@ impl cluster_server::Cluster for Node {
         };
         let foreign = world.nodes[self.me].foreign;
         Ok(Response::new(v1::StatusResponse {
-            system_id: if foreign { "00000000000000bb" } else { "00000000000000aa" }.to_owned(),
+            system_id: format!("{:016x}", if foreign { 0xbb } else { 0xaa + world.site.moves }),
+            fenced: if world.site.is_fenced { sites::DEMOTED } else { "" }.to_owned(),
+            recovery: world.site.is_standby.then(v1::RecoveryStatus::default),
             generation: u64::from(timeline),
             timeline,
             primary: name,
             primary_address: address,
-            writable: primary.is_some(),
+            writable: primary.is_some() && !world.site.is_fenced,
             members: world
                 .names
                 .iter()

@@ -73,7 +73,7 @@ macro_rules! access {
                 if state.behind == Some(self.me) || request.get_ref().password != state.password {
                     return Err(RpcError::new(Reason::Unauthenticated, "the password is wrong").into());
                 }
-                let token = format!("token-{}", state.logins);
+                let token = format!("token-{:p}-{}", self.state, state.logins);
                 state.tokens.push(token.clone());
                 Ok(Response::new(v1::LoginResponse { token, valid_for: Some(duration_message(state.valid_for)) }))
             }
