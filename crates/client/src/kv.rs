@@ -14,6 +14,7 @@ pub(crate) mod commit;
 pub(crate) mod keys;
 pub(crate) mod read;
 pub(crate) mod scan;
+pub(crate) mod series;
 pub(crate) mod session;
 pub(crate) mod transact;
 pub(crate) mod two_phase;

@@ -61,6 +61,7 @@ pub use kv::commit::{Commit, CommitOutcome};
 pub use kv::keys::{Item, KeyInfo, Keys};
 pub use kv::read::{Consistency, ReadOptions, ReadPreference};
 pub use kv::scan::{Entry, Scan, ScanStream};
+pub use kv::series::Series;
 pub use kv::session::Session;
 pub use kv::transact::{TransactOptions, Transacted, Transaction};
 pub use kv::two_phase::{Finish, Prepared};

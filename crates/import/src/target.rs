@@ -3,7 +3,7 @@
 use std::sync::OnceLock;
 
 use bytes::Bytes;
-use understudy_client::{Client, DurabilityLevel, Item, Position, Reason, Scan, Step, Txn};
+use understudy_client::{Client, DurabilityLevel, Item, Position, Reason, Scan, Series, Step};
 use understudy_etcd_api::mvccpb::KeyValue;
 use understudy_types::limits::check_commit;
 
@@ -51,11 +51,17 @@ pub(crate) struct Target {
     pub(crate) client: Client,
     pub(crate) leases: Leases,
     pub(crate) first_commit: OnceLock<Position>,
+    series: Series,
 }
 
 impl Target {
     pub(crate) fn new(client: Client, source: LeaseSource) -> Self {
-        Self { leases: Leases::new(client.clone(), source), client, first_commit: OnceLock::new() }
+        Self {
+            leases: Leases::new(client.clone(), source),
+            client,
+            first_commit: OnceLock::new(),
+            series: Series::default(),
+        }
     }
 
     pub(crate) async fn check_empty(&self, range: &Range) -> Result<(), ImportError> {
@@ -111,7 +117,7 @@ impl Target {
         }
         let leases: Vec<i64> = changes.iter().filter_map(Change::lease).collect();
         let send = || {
-            let txn = Txn::new().level(DurabilityLevel::On);
+            let txn = self.series.txn().level(DurabilityLevel::On);
             self.client.txn(changes.iter().fold(txn, |txn, change| txn.then(change.step())))
         };
         self.leases.grant(leases.iter().copied()).await?;

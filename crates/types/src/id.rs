@@ -128,6 +128,9 @@ impl fmt::Display for Generation {
 pub struct RequestId([u8; 16]);
 
 impl RequestId {
+    /// The ids of a deliberate series are at least this far apart. That tells them from ids that a program merely numbers.
+    pub const SERIES_STEP: u128 = 1 << 16;
+
     pub const fn new(bytes: [u8; 16]) -> Self {
         Self(bytes)
     }

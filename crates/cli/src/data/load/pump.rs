@@ -11,7 +11,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
-use understudy_client::{Client, ClientError};
+use understudy_client::{Client, ClientError, Series};
 
 use super::args::LoadArgs;
 use crate::data::load::LoadError;
@@ -49,7 +49,7 @@ impl Pump {
     pub fn new(client: Client, args: &LoadArgs, acks: Option<Acks>, progress: Progress) -> Self {
         Self {
             client,
-            mode: Mode { level: args.durability, if_absent: args.if_absent },
+            mode: Mode { level: args.durability, if_absent: args.if_absent, series: Series::default() },
             in_flight_max: usize::from(args.in_flight),
             acks,
             progress,
@@ -124,7 +124,7 @@ impl Pump {
         self.bytes += batch.bytes;
         self.records += batch.records.len() as u64;
         self.keys.extend(batch.records.iter().map(|record| record.key.clone()));
-        let (client, mode) = (self.client.clone(), self.mode);
+        let (client, mode) = (self.client.clone(), self.mode.clone());
         self.in_flight.spawn(async move {
             let results = mode.write(&client, &batch).await;
             Answered { batch, results, at_us: unix_us() }

@@ -1,16 +1,17 @@
 //! Writes one batch. Plain commits work with every server; only a batch with a TTL needs a transaction.
 
-use understudy_client::{Client, ClientError, Commit, CommitOutcome, Compare, Reason, Step, Txn, TxnOutcome};
+use understudy_client::{Client, ClientError, Commit, CommitOutcome, Compare, Reason, Series, Step, Txn, TxnOutcome};
 use understudy_types::{DurabilityLevel, NodeId, Position, RequestId};
 
 use crate::data::load::source::{Batch, Record};
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub struct Mode {
     /// `None` means the cluster's default.
     pub level: Option<DurabilityLevel>,
     /// Whether existing keys are skipped.
     pub if_absent: bool,
+    pub series: Series,
 }
 
 pub struct Written {
@@ -37,17 +38,17 @@ impl Mode {
         results.into_iter().map(of_commit).collect()
     }
 
-    fn new_commit(self) -> Commit {
-        self.level.map_or_else(Commit::new, |level| Commit::new().level(level))
+    fn new_commit(&self) -> Commit {
+        self.level.into_iter().fold(self.series.commit(), Commit::level)
     }
 
     /// An existing key must not prevent the other records, so each record is a commit.
-    fn commits_if_absent(self, records: &[Record]) -> Vec<Commit> {
+    fn commits_if_absent(&self, records: &[Record]) -> Vec<Commit> {
         records.iter().map(|record| put(self.new_commit(), record).if_absent(record.key.clone())).collect()
     }
 
-    fn txn(self, records: &[Record]) -> Txn {
-        let empty = self.level.map_or_else(Txn::new, |level| Txn::new().level(level));
+    fn txn(&self, records: &[Record]) -> Txn {
+        let empty = self.level.into_iter().fold(self.series.txn(), Txn::level);
         records.iter().fold(empty, |txn, Record { key, value, ttl }| {
             let txn = if self.if_absent { txn.when(Compare::absent(key.clone())) } else { txn };
             let put = Step::put(key.clone(), value.clone());
@@ -84,8 +85,10 @@ mod tests {
     #[test]
     fn each_record_that_must_be_absent_has_a_request_id_of_its_own() {
         let record = |key: &str| Record { key: key.to_owned().into(), value: "".into(), ttl: None };
-        let commits = Mode { level: None, if_absent: true }.commits_if_absent(&["a", "b", "c"].map(record));
+        let commits = Mode { level: None, if_absent: true, series: Series::default() }
+            .commits_if_absent(&["a", "b", "c"].map(record));
         let ids: HashSet<_> = commits.iter().map(Commit::id).collect();
         assert_eq!(ids.len(), 3);
+        assert!(ids.iter().all(|id| id.in_series_of(commits[0].id()) == *id));
     }
 }

@@ -12,7 +12,8 @@ use crate::client::Client;
 use crate::error::ClientError;
 use crate::kv::keys::{Keys, check_keys};
 use crate::kv::read::{ReadOptions, parse_token};
-use crate::transport::call::{Delivery, attempts, position};
+use crate::kv::series::Series;
+use crate::transport::call::{attempts, position};
 use crate::transport::nodes::kv;
 use crate::transport::pipeline::txn_at;
 
@@ -116,10 +117,9 @@ impl Client {
         mut progress: impl FnMut(Position),
     ) -> Result<Deleted, ClientError> {
         let mut count = 0;
-        let series = Delivery::new().request_id;
+        let series = Series::default();
         loop {
-            let mut txn = Txn::new().then(Step::delete_range(keys.clone()).limit(DELETE_KEYS_MAX));
-            txn.delivery.request_id = txn.delivery.request_id.in_series_of(series);
+            let txn = series.txn().then(Step::delete_range(keys.clone()).limit(DELETE_KEYS_MAX));
             let outcome = self.txn(txn).await?;
             let [StepResult::Delete { deleted, next, .. }] = &outcome.results[..] else {
                 return Err(without_results(&outcome));

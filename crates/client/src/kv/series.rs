@@ -1,0 +1,47 @@
+//! Commits that can be undone together.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use understudy_types::RequestId;
+
+use crate::kv::commit::Commit;
+use crate::kv::txn::Txn;
+use crate::transport::call::Delivery;
+
+/// Makes commits that [`Client::undo_changes`](crate::Client::undo_changes) finds from the first one, whatever others write in
+/// between. Clones belong to the same series.
+#[derive(Debug, Clone)]
+pub struct Series {
+    first_id: u128,
+    /// Random ids would collide in a long series, because only 6 of their bytes may differ.
+    count: Arc<AtomicU64>,
+}
+
+impl Default for Series {
+    fn default() -> Self {
+        let first = RequestId::new([0; 16]).in_series_of(Delivery::new().request_id);
+        Self { first_id: u128::from_be_bytes(*first.as_bytes()), count: Arc::default() }
+    }
+}
+
+impl Series {
+    /// An empty commit.
+    pub fn commit(&self) -> Commit {
+        let mut commit = Commit::new();
+        commit.delivery.request_id = self.next_id();
+        commit
+    }
+
+    /// An empty transaction.
+    pub fn txn(&self) -> Txn {
+        let mut txn = Txn::new();
+        txn.delivery.request_id = self.next_id();
+        txn
+    }
+
+    fn next_id(&self) -> RequestId {
+        let number = u128::from(self.count.fetch_add(1, Ordering::Relaxed));
+        RequestId::new(self.first_id.wrapping_add(number * RequestId::SERIES_STEP).to_be_bytes())
+    }
+}
