@@ -2,22 +2,30 @@
 //!
 //! | module | what it does |
 //! |---|---|
-//! | `log` | reads the WAL from the node or the archive, and finds times in it |
+//! | `log` | reads the WAL from the node or the archive |
+//! | `times` | finds times in it |
 //! | `selection` | decides which writes a request means |
 //! | `changes` | lists them |
-//! | `plan` | finds the keys that nobody has touched since |
+//! | `plan` | collects the writes to the selected keys |
+//! | `key_history` | decides from those how far a key goes back |
+//! | `whole` | finds the commits that can go back with all their keys |
 //! | `old_values` | reads their earlier state from the history, or from a temporary store |
 //! | `apply` | passes that state to the sequencer, which checks each key for the time since the plan |
+//! | `report` | sends the outcomes, with values and subscribers |
 //!
-//! An undo stores nothing about itself. Its commits are a series whose name follows from the selection, so the next call, on any
+//! An undo stores no progress. Its commits are a series whose name follows from the selection, so the next call, on any
 //! primary, finds in the WAL how far it has come.
 
 mod apply;
 mod changes;
+mod key_history;
 mod log;
 mod old_values;
 mod plan;
+mod report;
 mod selection;
+mod times;
+mod whole;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,12 +46,16 @@ use understudy_store::KeyRange;
 use understudy_types::{Position, WatchExt};
 
 use self::log::Log;
+use self::selection::keys_of;
+use self::times::{Extent, Located, locate};
 
 const UNDO: &str = "an undo";
 const LIST: &str = "the list of changes";
 const FIND: &str = "the search for a time";
 /// Each call may hold a plan, an archived segment and a temporary store.
 const CALLS_MAX: usize = 2;
+/// A message takes no further key once it has this size.
+const MESSAGE_BYTES: usize = 1 << 20;
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 /// A client that takes no message for this time loses its call.
 const STALL_MAX: Duration = Duration::from_secs(60);
@@ -89,13 +101,12 @@ impl Undos {
         caller: &Caller,
         request: v1::ListChangesRequest,
     ) -> Result<Messages<v1::ListChangesResponse>, RpcError> {
-        let selection = request.selection.unwrap_or_default();
-        let keys = KeyRange::prefix(selection.prefix.clone());
-        let point = self.point(caller, LIST, &[read(&keys)], &LATEST).await?;
+        let keys = request.selection.as_ref().map(keys_of).unwrap_or_default();
+        let point = self.point(caller, LIST, &[read(&keys)], &LATEST).await.map_err(|error| advise(error, &keys))?;
 
         let (call, log) = self.begin(caller, LIST, keys, point)?;
         let report = |progress| v1::ListChangesResponse { progress: Some(progress), ..Default::default() };
-        Ok(call.spawn(report, |outbox| Box::pin(changes::list(log, selection, outbox))))
+        Ok(call.spawn(report, |outbox| Box::pin(changes::list(log, request, outbox))))
     }
 
     pub async fn undo_changes(
@@ -104,9 +115,10 @@ impl Undos {
         request: v1::UndoChangesRequest,
     ) -> Result<Messages<v1::UndoChangesResponse>, RpcError> {
         let selection = request.selection.unwrap_or_default();
-        let keys = KeyRange::prefix(selection.prefix.clone());
+        let keys = keys_of(&selection);
         let write = KeyUse::Clear { start: &keys.start, end: keys.end.as_deref() };
-        let point = self.point(caller, UNDO, &[read(&keys), write], &LATEST).await?;
+        let point =
+            self.point(caller, UNDO, &[read(&keys), write], &LATEST).await.map_err(|error| advise(error, &keys))?;
         if point.engine.primary_timeline().is_none() {
             return Err(self.database.view().refusal(UNDO));
         }
@@ -115,7 +127,8 @@ impl Undos {
         let database = Arc::clone(&self.database);
         let report = |progress| v1::UndoChangesResponse { progress: Some(progress), ..Default::default() };
         Ok(call.spawn(report, |outbox| {
-            let undo = apply::Undo { database, caller: caller.clone(), is_dry_run: !request.apply, outbox };
+            let options = request.options.unwrap_or_default();
+            let undo = apply::Undo { database, caller: caller.clone(), options, is_dry_run: !request.apply, outbox };
             Box::pin(undo.run(log, selection))
         }))
     }
@@ -127,13 +140,22 @@ impl Undos {
 
         // A node that has a later record knows the answer, however far it is behind.
         let applied = self.point(caller, FIND, &[], &APPLIED).await?;
-        let end = applied.position;
-        let found = Log::new(&self.node, applied, self.is_admin(caller)).position_at(time_us).await?;
-        if found != end {
-            return Ok(found);
+        let mut log = Log::new(&self.node, applied, self.is_admin(caller));
+        let mut located = locate(&mut log, time_us, Extent::Nearby).await?;
+        if let Located::At { is_final: false, .. } = located {
+            log = Log::new(&self.node, self.point(caller, FIND, &[], &LATEST).await?, log.is_admin);
+            located = locate(&mut log, time_us, Extent::Nearby).await?;
         }
-        let latest = self.point(caller, FIND, &[], &LATEST).await?;
-        Log::new(&self.node, latest, self.is_admin(caller)).position_at(time_us).await
+        located.position(&log, time_us)
+    }
+
+    pub fn reach(&self) -> v1::UndoReach {
+        self.node.view.with(|view| v1::UndoReach {
+            cluster_version: view.cluster.version.get(),
+            history_retention_ms: view.cluster.settings.history_retention_ms,
+            wal_keep_size_bytes: view.cluster.settings.wal_keep_size_bytes,
+            system_id: view.cluster.system_id.to_string(),
+        })
     }
 
     async fn point(
@@ -232,6 +254,15 @@ impl<M> Outbox<M> {
 
 fn read(keys: &KeyRange) -> KeyUse<'_> {
     KeyUse::Scan { start: &keys.start, end: keys.end.as_deref() }
+}
+
+/// A user with grants for some keys needs a narrower selection, and no further grant.
+fn advise(mut error: RpcError, keys: &KeyRange) -> RpcError {
+    if error.reason == Reason::PermissionDenied && keys.as_single().is_none() {
+        let cause = error.message.rsplit_once("; ").map_or(error.message.as_str(), |(cause, _)| cause);
+        error.message = format!("{cause}; select only the user's own keys with --prefix, or ask an admin");
+    }
+    error
 }
 
 /// An error after which a client does not try again automatically.

@@ -19,7 +19,7 @@ mod command_archive;
 mod error;
 mod fetch;
 mod journal;
-mod moment;
+pub mod moment;
 mod one_history;
 mod outcome;
 mod plan;

@@ -132,7 +132,11 @@ impl Expirer {
         if is_tick {
             self.clock_stored_ms = now_ms;
         }
-        if draft.written().0 > 0 || (is_tick && has_space && self.next.is_some()) {
+        if draft.written().0 > 0 {
+            // Even a clock that has not moved is written, because it tells this commit from a client's deletion.
+            let clock_ms = draft.clock_ms()?.max(now_ms);
+            draft.set_system(tables::CLOCK_KEY, Some(Bytes::copy_from_slice(&clock_ms.to_le_bytes())));
+        } else if is_tick && has_space && self.next.is_some() {
             draft.store_clock(now_ms)?;
         }
         Ok(expired)

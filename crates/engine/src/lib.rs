@@ -66,6 +66,7 @@ pub use logical::{Part, SlotChanges, SlotCommit};
 pub use observe::{Finished, Mark, Observer, TraceContext, TxnStats};
 pub use read::changes::{Changes, ChangesError, CommitChanges};
 pub use read::digests::DigestPage;
+pub use read::writer::{Writer, lock_keys};
 pub use read::{ItemPage, Lease, LeaseKeys, PreparedTxn};
 pub use revisions::StoredRevisions;
 pub use roles::{Rejoined, Role};

@@ -3,6 +3,7 @@
 pub(crate) mod changes;
 pub(crate) mod digests;
 mod usage;
+pub(crate) mod writer;
 
 use std::ops::ControlFlow;
 use std::sync::Arc;

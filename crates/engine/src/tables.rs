@@ -17,6 +17,7 @@
 //! | 10 conflicts | subscription, number modulo `CONFLICTS_MAX` | see [`crate::Conflict`] |
 //! | 11 deletions | key | its [stamp](crate::logical::stamps): time (8), origin or 0 (8), seen (8) |
 //! | 12 revisions | 0 for the raise, 1 for the compaction | see [`crate::StoredRevisions`], 8 bytes |
+//! | 13 last undo | nothing | [`crate::OldState::before`] for each write of the same commit, 8 bytes each; read only from the WAL |
 
 use std::time::Duration;
 
@@ -38,12 +39,14 @@ const PROGRESS: u8 = 9;
 const CONFLICTS: u8 = 10;
 const DELETIONS: u8 = 11;
 pub(crate) const REVISIONS: u8 = 12;
+const LAST_UNDO: u8 = 13;
 
 const DUE_KEY: u8 = 0;
 const DUE_LEASE: u8 = 1;
 
 pub(crate) const CLOCK_KEY: Bytes = Bytes::from_static(&[CLOCK]);
 pub(crate) const SWEPT_KEY: Bytes = Bytes::from_static(&[SWEPT]);
+pub(crate) const LAST_UNDO_KEY: Bytes = Bytes::from_static(&[LAST_UNDO]);
 pub(crate) const RAISED_KEY: Bytes = Bytes::from_static(&[REVISIONS, 0]);
 pub(crate) const COMPACTED_KEY: Bytes = Bytes::from_static(&[REVISIONS, 1]);
 
@@ -102,7 +105,11 @@ pub(crate) fn attached_in(lease: LeaseId, keys: &KeyRange) -> KeyRange {
 }
 
 pub(crate) fn attached_key(entry: &Bytes) -> Option<Bytes> {
-    split(LEASE_KEYS, entry).map(|(_, key)| key)
+    attachment(entry).map(|(_, key)| key)
+}
+
+pub(crate) fn attachment(entry: &Bytes) -> Option<(LeaseId, Bytes)> {
+    split(LEASE_KEYS, entry).map(|(lease, key)| (LeaseId::new(lease), key))
 }
 
 /// The entry by which a key with this expiry is found.
@@ -173,6 +180,10 @@ pub(crate) fn progress_key(id: SubscriptionId) -> Bytes {
 
 pub(crate) fn tally_key(id: SubscriptionId) -> Bytes {
     key_of(PROGRESS, id.get(), &[&[1]])
+}
+
+pub(crate) fn subscription_of(progress: &Bytes) -> Option<SubscriptionId> {
+    split(PROGRESS, progress).map(|(id, _)| SubscriptionId::new(id))
 }
 
 pub(crate) fn is_progress(key: &[u8]) -> bool {

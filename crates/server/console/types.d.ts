@@ -262,6 +262,7 @@ interface CommitSummary {
   position: Position | null;
   time_us: number;
   user: string;
+  kind: string;
   puts: number;
   put_prefix: string;
   deletes: number;

@@ -46,6 +46,26 @@ pub fn is_contender(rest: &[u8], lease: Option<LeaseId>) -> bool {
     lease.is_some_and(|lease| named == Some(lease.get().cast_signed()))
 }
 
+/// Whether a key with this lease is in the queue of any name: it ends in the id of its own lease.
+pub fn is_lock_key(key: &[u8], lease: LeaseId) -> bool {
+    let Some(last) = last_part(key).and_then(|last| str::from_utf8(last).ok()) else { return false };
+    let signed = lease.get().cast_signed();
+
+    // Some libraries for etcd write the id in decimal.
+    u64::from_str_radix(last, 16) == Ok(lease.get())
+        || i64::from_str_radix(last, 16) == Ok(signed)
+        || last.parse() == Ok(signed)
+}
+
+/// For a key whose lease is not known, such as the copy on a subscriber.
+pub fn may_be_lock_key(key: &[u8]) -> bool {
+    last_part(key).is_some_and(|last| is_contender(last, None))
+}
+
+fn last_part(key: &[u8]) -> Option<&[u8]> {
+    key.iter().rposition(|byte| *byte == b'/').map(|slash| &key[slash + 1..])
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -68,6 +88,11 @@ mod tests {
             let lease = LeaseId::new(id.cast_unsigned());
             assert!(is_contender(&etcd_key(b"", id)[1..], Some(lease)), "{id}");
             assert!(is_contender(&key(b"", lease)[1..], None), "{id}");
+
+            for key in [key(b"a/b", lease), etcd_key(b"a", id), format!("a/{id}").into_bytes()] {
+                assert!(is_lock_key(&key, lease), "{id}");
+                assert!(!is_lock_key(&key, LeaseId::new(3)), "{id}");
+            }
         }
     }
 

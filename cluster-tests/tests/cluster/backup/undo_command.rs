@@ -9,6 +9,7 @@ use anyhow::{Context, Result, ensure};
 use cluster_tests::certificates::Certificates;
 use cluster_tests::cluster::{Cluster, Options};
 use cluster_tests::process::server_binary;
+use cluster_tests::requires::require;
 use cluster_tests::wait::eventually;
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, BufReader};
@@ -236,7 +237,73 @@ async fn an_undo_can_be_repeated_and_undone_and_needs_all_old_values() -> Result
     app.is_refused(line, "an admin").await?;
     admin.is_refused(line, "nothing was changed").await?;
     assert_eq!(count().await?, 0);
-    assert_eq!(admin.run(&line.replace("prices/", "prices/a")).await?["source"], "WAL");
+    let known = admin.run(&format!("{line} --skip-unknown")).await?;
+    assert_eq!(known["source"], "WAL");
+    assert_eq!(known["left_alone"], 1);
     assert_eq!(count().await?, 1_000);
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_undo_shows_what_it_leaves_and_takes_back_exactly_a_load() -> Result<()> {
+    let (cluster, admin, app) = start(&["n1"]).await?;
+    app.run("txn put prices/x 100 put prices/y 100").await?;
+    let transfer = app.client.commit(Commit::new().put("prices/x", "70").put("prices/y", "130")).await?.position;
+    let later = admin.client.put("prices/y", "131").await?.position;
+
+    app.is_refused(&format!("undo {transfer}"), "--prefix").await?;
+    let preview = understudy(&admin.words(&format!("undo {transfer} --values"))).await?;
+    let preview: Vec<Value> = preview.lines().map(serde_json::from_str).collect::<Result<_, _>>()?;
+    assert_eq!(preview[0]["present"]["value"], "70");
+    assert_eq!(preview[0]["old"]["value"], "100");
+    assert_eq!(preview[1]["changed_by"]["user"], "admin");
+    assert_eq!(preview[2]["partial"], true);
+
+    let whole = format!("undo {transfer} --whole-commits --apply");
+    assert_eq!(admin.run(&whole).await?["left_alone"], 2);
+    admin.run(&format!("undo {later} --apply")).await?;
+    assert_eq!(admin.run(&whole).await?["restored"], 2);
+    let newest = app.run("changes --key prices/y").await?;
+    assert_eq!(newest["kind"], "undo");
+    assert_eq!(newest["writes"][0]["old"]["value"], "130");
+
+    let file = cluster.dir().join("prices.csv");
+    std::fs::write(&file, "key,value\nprices/a,1\nprices/b,2\nprices/c,3\n")?;
+    let loaded = app.run(&format!("load --batch 1 {}", file.display())).await?;
+    app.run("put prices/d 4").await?;
+    assert_eq!(app.run(text(&loaded, "undo_command")?).await?["deleted"], 3);
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs faketime"]
+async fn a_clock_that_was_ahead_does_not_spoil_other_times() -> Result<()> {
+    let library = format!("/usr/lib/{}-linux-gnu/faketime/libfaketimeMT.so.1", std::env::consts::ARCH);
+    require("libfaketime", || std::fs::metadata(&library).map(drop).context("it is not installed"))?;
+    let (mut cluster, admin, _) = start(&["n1"]).await?;
+    let launch = cluster.launch_mut("n1");
+    let server = std::mem::replace(&mut launch.binary, "env".into()).display().to_string();
+    let preload = format!("LD_PRELOAD={library}");
+    launch.arguments.splice(0..0, [String::new(), preload, "FAKETIME_DONT_FAKE_MONOTONIC=1".into(), server]);
+
+    let put = async |value: &str| {
+        admin.client.put("k", value.to_owned()).await?;
+        anyhow::Ok(text(&admin.run("changes --key k").await?, "time")?.to_owned())
+    };
+    let early = put("early").await?;
+    for offset in ["+2h", "+0"] {
+        cluster.kill9("n1")?;
+        cluster.launch_mut("n1").arguments[0] = format!("FAKETIME={offset}");
+        cluster.start_node("n1")?;
+        cluster.wait_settled().await?;
+        put(offset).await?;
+    }
+    let late = put("late").await?;
+    put("last").await?;
+
+    assert_eq!(admin.run(&format!("get k --at {late}")).await?["value"], "late");
+    assert_eq!(admin.run(&format!("undo --since {late}")).await?["commits"], 2);
+    assert_eq!(admin.run(&format!("changes --until {late}")).await?["time"], late);
+    assert_eq!(admin.run(&format!("undo --since {early}")).await?["commits"], 5);
     cluster.finish().await
 }

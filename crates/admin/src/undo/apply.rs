@@ -3,7 +3,7 @@
 //! The plan covers the WAL up to the beginning of the call, and the sequencer everything after that. So no write to a key goes
 //! unnoticed, however long the undo takes.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{HashMap, VecDeque};
 use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,26 +18,35 @@ use understudy_database::write::{WriteRequest, Written, random_request_id};
 use understudy_engine::{Action, Engine, OldState, Revert, Reverted, removed_leases};
 use understudy_member::audit;
 use understudy_rules::access::Caller;
+use understudy_store::KeySet;
 use understudy_types::{LeaseId, Lsn, Position, RequestId, run_blocking};
-use understudy_wal::{DecodedRecord, Expiry, Record};
+use understudy_wal::{DecodedRecord, Expiry, Record, max_commit_bytes};
 
+use super::key_history::Fate;
 use super::log::{Cursor, Log};
 use super::old_values::{OldValues, Wanted, read_error};
-use super::plan::{Fate, Plan};
+use super::plan::{Order, Plan};
+use super::report::{Reporter, subscribers};
 use super::selection::Selection;
-use super::{Outbox, UNDO, refused};
+use super::times::Extent;
+use super::{Outbox, UNDO, refused, whole};
 
 const PLAN_BYTES_MAX: usize = 32 << 20;
 /// Other commits wait while the sequencer checks these keys.
 const COMMIT_KEYS_MAX: usize = 500;
-/// With its metadata, this fits into the smallest segment. A larger value gets a commit of its own.
+/// With its metadata, this fits into the smallest segment. A larger value or group gets a commit of its own.
 const COMMIT_BYTES_MAX: usize = 128 << 10;
+/// The size in the WAL of keys that must go back together, unless a segment is smaller.
+const GROUP_BYTES_MAX: u64 = 8 << 20;
+/// More than a key needs in a record beyond its value, and its own bytes in up to three indexes.
+const KEY_OVERHEAD_BYTES: usize = 128;
 const REUSED_LEASES_MAX: usize = 100_000;
 const RATE_LIMIT_PAUSE: Duration = Duration::from_millis(200);
 
 pub(super) struct Undo {
     pub database: Arc<Database>,
     pub caller: Caller,
+    pub options: v1::UndoOptions,
     pub is_dry_run: bool,
     pub outbox: Outbox<v1::UndoChangesResponse>,
 }
@@ -45,15 +54,18 @@ pub(super) struct Undo {
 /// One reading of the WAL, for a range of the selected keys.
 struct Pass {
     plan: Plan,
+    /// The keys that no batch has taken yet.
+    fates: VecDeque<Fate>,
+    group_bytes_max: u64,
     /// The present leases that have the id of an earlier one, and where that one ended.
     reused_leases: HashMap<LeaseId, Lsn>,
 }
 
-/// The keys of one commit and one message.
+/// The keys of one commit.
 #[derive(Default)]
 struct Batch {
-    /// `None` for those in `old`, about which the sequencer decides.
-    outcomes: BTreeMap<Bytes, Option<UndoOutcome>>,
+    fates: Vec<Fate>,
+    /// For the fates without an outcome.
     old: Vec<OldState>,
 }
 
@@ -61,7 +73,7 @@ impl Undo {
     pub async fn run(self, mut log: Log, asked: v1::CommitSelection) -> Result<(), RpcError> {
         let engine = log.engine.clone();
         let _since_plan = engine.hold_history(log.end.lsn);
-        let selection = Selection::resolve(&mut log, asked).await?;
+        let selection = Selection::resolve(&mut log, asked, Extent::UpToNow).await?;
         if let Some(missing) = selection.missing_wal {
             return Err(missing);
         }
@@ -75,15 +87,19 @@ impl Undo {
             pending().await
         };
         tokio::select! {
-            outcome = self.undo(&mut log, &selection) => outcome,
+            outcome = self.undo(&mut log, selection) => outcome,
             never = hold_wal_while_space_lasts => never,
         }
     }
 
-    async fn undo(&self, log: &mut Log, selection: &Selection) -> Result<(), RpcError> {
-        let mut pass = Pass::read(log, selection, Bytes::new()).await?;
+    async fn undo(&self, log: &mut Log, selection: Selection) -> Result<(), RpcError> {
+        let published = KeySet::new(subscribers(&log.engine).iter().flat_map(|(_, keys)| keys.iter()));
+        let order = Arc::new(Order { selection, options: self.options, published });
+        let mut pass = Pass::read(log, &order, Bytes::new()).await?;
         let mut summary = pass.plan.summary.clone();
-        let Some(series) = pass.plan.own_series else { return self.announce(summary).await };
+        let Some(series) = pass.plan.own_series() else {
+            return self.announce(v1::UndoPlan { user_warning: order.selection.user_warning(log), ..summary }).await;
+        };
 
         let lsn_of = |commit: &Option<v1::CommitSummary>| {
             commit.as_ref().and_then(|commit| commit.position).map_or(Lsn::INVALID, |at| Position::from(at).lsn)
@@ -91,12 +107,11 @@ impl Undo {
         let prefix = pass.plan.common_prefix.clone().unwrap_or_default();
         let wanted = Wanted { first: lsn_of(&summary.first), last: lsn_of(&summary.last), prefix };
         let values = OldValues::open(log, &wanted).await?;
-        if values.may_lack_keys() {
-            // Every old value is read once before anything changes.
-            while let Some((rest, _)) = pass.next_batch(log, &values).await? {
-                pass = rest;
-            }
-            pass = Pass::read(log, selection, Bytes::new()).await?;
+        if self.options.whole_commits {
+            pass = self.keep_refused_commits(log, pass, &values, series).await?;
+        } else if values.may_lack_keys() && !self.options.skip_unknown {
+            pass.read_all_values(log, &values).await?;
+            pass = Pass::read(log, &order, Bytes::new()).await?;
         }
 
         if !self.is_dry_run {
@@ -107,41 +122,92 @@ impl Undo {
         summary.warning =
             values.doubt().map(|doubt| format!("{doubt}; no better backup could be used")).unwrap_or_default();
         self.announce(summary).await?;
+        self.write_all(log, pass, &values, series).await
+    }
 
-        let mut done = 0;
-        while let Some((rest, batch)) = pass.next_batch(log, &values).await? {
-            pass = rest;
-            done += batch.outcomes.len() as u64;
-            self.outbox.send(self.decide(batch, log.end.lsn, series).await?).await?;
-            log.report(
-                if self.is_dry_run { "checking keys" } else { "undoing" },
-                done,
-                done + pass.plan.keys.len() as u64,
-            );
+    /// Tries each key alone first, so that a key that cannot go back stops only the commits that depend on it.
+    async fn keep_refused_commits(
+        &self,
+        log: &mut Log,
+        mut pass: Pass,
+        values: &Arc<OldValues>,
+        series: RequestId,
+    ) -> Result<Pass, RpcError> {
+        pass.fates.retain(|fate| fate.outcome.is_none());
+        pass.fates.iter_mut().enumerate().for_each(|(index, fate)| fate.group = index);
+
+        let mut refused = HashMap::new();
+        while pass.has_more() {
+            let mut batch;
+            (pass, batch) = pass.next_batch(log, values).await?;
+            self.decide(&mut batch, log.end.lsn, series, true).await?;
+            let outcomes = batch.fates.into_iter().filter_map(|fate| Some((fate.key, fate.outcome?)));
+            refused.extend(outcomes.filter(|(_, outcome)| is_left(*outcome)));
         }
-        Ok(())
+
+        let (fates, mut pass) = run_blocking(move || (whole::fates(&pass.plan, &refused), pass)).await;
+        pass.plan.keys.clear();
+        pass.fates = fates.clone().into();
+        Ok(Pass { fates: fates.into(), ..pass.read_all_values(log, values).await? })
+    }
+
+    async fn write_all(
+        &self,
+        log: &mut Log,
+        mut pass: Pass,
+        values: &Arc<OldValues>,
+        series: RequestId,
+    ) -> Result<(), RpcError> {
+        let shown = self.options.values.then(|| Arc::clone(values));
+        let reporter = Arc::new(Reporter { engine: log.engine.clone(), present: log.end.lsn, values: shown });
+        let phase = if self.is_dry_run { "checking keys" } else { "undoing" };
+
+        // Groups are not in the order of the keys, in which the client gets them.
+        let mut unsorted = Vec::new();
+        let mut done = 0;
+        while pass.has_more() {
+            let mut batch;
+            (pass, batch) = pass.next_batch(log, values).await?;
+            let position = self.decide(&mut batch, log.end.lsn, series, self.is_dry_run).await?;
+            done += batch.fates.len() as u64;
+            log.report(phase, done, done + pass.fates.len() as u64);
+
+            if self.options.whole_commits {
+                unsorted.extend(batch.fates);
+                self.outbox.send(v1::UndoChangesResponse { position, ..Default::default() }).await?;
+            } else {
+                reporter.send(&self.outbox, batch.fates, position).await?;
+            }
+        }
+
+        unsorted.sort_by(|one, other| one.key.cmp(&other.key));
+        reporter.send(&self.outbox, unsorted, None).await
     }
 
     async fn announce(&self, plan: v1::UndoPlan) -> Result<(), RpcError> {
         self.outbox.send(v1::UndoChangesResponse { plan: Some(plan), ..Default::default() }).await
     }
 
-    async fn decide(&self, batch: Batch, checked: Lsn, series: RequestId) -> Result<v1::UndoChangesResponse, RpcError> {
-        let mut response = v1::UndoChangesResponse::default();
-        let mut decided = Vec::new();
-        if !batch.old.is_empty() {
-            let written = self.write(Revert { checked, keys: batch.old, is_dry_run: self.is_dry_run }, series).await?;
-            let has_written = written.reverted.iter().any(|outcome| outcome.writes()) && !self.is_dry_run;
-            response.position = has_written.then(|| written.committed.position.into());
-            decided = written.reverted;
+    /// Gives all keys of the batch an outcome. Returns the position of the commit, if there is one.
+    async fn decide(
+        &self,
+        batch: &mut Batch,
+        checked: Lsn,
+        series: RequestId,
+        is_dry_run: bool,
+    ) -> Result<Option<v1::Position>, RpcError> {
+        if batch.old.is_empty() {
+            return Ok(None);
         }
+        let written = self.write(Revert { checked, keys: std::mem::take(&mut batch.old), is_dry_run }, series).await?;
 
-        let mut decided = decided.into_iter().map(outcome_of);
-        for (key, known) in batch.outcomes {
-            let outcome = known.or_else(|| decided.next()).ok_or_else(|| RpcError::internal("a key has no outcome"))?;
-            response.keys.push(v1::UndoKey { key, outcome: outcome.into() });
+        let undecided = batch.fates.iter_mut().filter(|fate| fate.outcome.is_none());
+        for (fate, reverted) in undecided.zip(&written.reverted) {
+            fate.outcome = Some(outcome_of(*reverted));
+            fate.effect_remains |= reverted.stays();
         }
-        Ok(response)
+        let has_written = written.reverted.iter().any(|outcome| outcome.writes()) && !is_dry_run;
+        Ok(has_written.then(|| written.committed.position.into()))
     }
 
     async fn write(&self, revert: Revert, series: RequestId) -> Result<Written, RpcError> {
@@ -159,11 +225,15 @@ impl Undo {
 }
 
 impl Pass {
-    async fn read(log: &mut Log, selection: &Selection, start: Bytes) -> Result<Self, RpcError> {
-        let mut pass =
-            Self { plan: Plan::new(selection.clone(), start, PLAN_BYTES_MAX), reused_leases: HashMap::new() };
+    async fn read(log: &mut Log, order: &Arc<Order>, start: Bytes) -> Result<Self, RpcError> {
+        let mut pass = Self {
+            plan: Plan::new(Arc::clone(order), start, PLAN_BYTES_MAX),
+            fates: VecDeque::new(),
+            group_bytes_max: max_commit_bytes(log.engine.wal().segment_size()).min(GROUP_BYTES_MAX),
+            reused_leases: HashMap::new(),
+        };
         let end = log.end.lsn;
-        let mut cursor = Cursor::new(selection.after, end);
+        let mut cursor = Cursor::new(order.selection.after, end);
         while let Some(records) = log.next(&mut cursor).await? {
             let engine = log.engine.clone();
             pass = run_blocking(move || {
@@ -171,14 +241,25 @@ impl Pass {
             })
             .await?;
         }
-        Ok(pass)
+
+        run_blocking(move || {
+            pass.fates = if pass.plan.order.options.whole_commits {
+                whole::fates(&pass.plan, &HashMap::new()).into()
+            } else {
+                pass.plan.take_fates().collect()
+            };
+            Ok(pass)
+        })
+        .await
     }
 
     /// Blocks on IO.
     fn note(&mut self, record: &DecodedRecord, engine: &Engine, end: Lsn) -> Result<(), RpcError> {
         let Record::Commit(commit) = &record.record else { return Ok(()) };
-        self.plan.selection.check_time(record)?;
         self.plan.note(record);
+        if self.plan.order.options.whole_commits && self.plan.overflows() {
+            return Err(too_much("the selection has too many writes"));
+        }
 
         for lease in removed_leases(commit) {
             if engine.lease(lease, &[], end).map_err(read_error)?.is_some() {
@@ -193,50 +274,101 @@ impl Pass {
         Ok(())
     }
 
-    /// Reads the WAL again when the keys of this pass are used up. `None` after the last key.
-    async fn next_batch(mut self, log: &mut Log, values: &Arc<OldValues>) -> Result<Option<(Self, Batch)>, RpcError> {
-        if self.plan.keys.is_empty() {
-            let Some(next) = self.plan.next.take() else { return Ok(None) };
-            self = Self::read(log, &self.plan.selection, next).await?;
+    fn has_more(&self) -> bool {
+        !self.fates.is_empty() || self.plan.next.is_some()
+    }
+
+    /// Meets every error of [`Self::next_batch`] before anything changes. It uses the keys up.
+    async fn read_all_values(mut self, log: &mut Log, values: &Arc<OldValues>) -> Result<Self, RpcError> {
+        while self.has_more() {
+            (self, _) = self.next_batch(log, values).await?;
+        }
+        Ok(self)
+    }
+
+    /// Reads the WAL again when the keys of this pass are used up.
+    async fn next_batch(mut self, log: &mut Log, values: &Arc<OldValues>) -> Result<(Self, Batch), RpcError> {
+        if self.fates.is_empty()
+            && let Some(next) = self.plan.next.take()
+        {
+            self.fates.shrink_to_fit();
+            self = Self::read(log, &self.plan.order, next).await?;
         }
         let values = Arc::clone(values);
-        run_blocking(move || self.take_batch(&values).map(|batch| Some((self, batch)))).await
+        run_blocking(move || self.take_batch(&values).map(|batch| (self, batch))).await
     }
 
     /// Blocks on IO.
     fn take_batch(&mut self, values: &OldValues) -> Result<Batch, RpcError> {
         let mut batch = Batch::default();
         let mut bytes = 0;
-        while batch.outcomes.len() < COMMIT_KEYS_MAX
-            && let Some((key, fate)) = self.plan.keys.first_key_value()
-        {
-            let mut old = OldState { key: key.clone(), value: None };
-            let outcome = match *fate {
-                Fate::Changed => Some(UndoOutcome::Changed),
-                Fate::Undone => Some(UndoOutcome::AlreadyDone),
-                Fate::RevertBefore(lsn) => {
-                    old.value = values.before(key, lsn)?;
-                    self.has_replaced_lease(&old, lsn).then_some(UndoOutcome::LeaseEnded)
-                }
-            };
-            bytes += old.bytes();
-            if bytes > COMMIT_BYTES_MAX && !batch.outcomes.is_empty() {
+        while !self.fates.is_empty() {
+            let group = self.first_group(values)?;
+            bytes += group.old.iter().map(OldState::bytes).sum::<usize>();
+            let is_full = bytes > COMMIT_BYTES_MAX || batch.fates.len() + group.fates.len() > COMMIT_KEYS_MAX;
+            if is_full && !batch.fates.is_empty() {
                 break;
             }
 
-            self.plan.keys.pop_first();
-            batch.outcomes.insert(old.key.clone(), outcome);
-            if outcome.is_none() {
-                batch.old.push(old);
-            }
+            self.fates.drain(..group.fates.len());
+            batch.fates.extend(group.fates);
+            batch.old.extend(group.old);
         }
         Ok(batch)
     }
 
-    fn has_replaced_lease(&self, old: &OldState, since: Lsn) -> bool {
-        let Some((_, Expiry::Lease(lease))) = &old.value else { return false };
-        self.reused_leases.get(lease).is_some_and(|ended| *ended >= since)
+    /// Blocks on IO.
+    fn first_group(&self, values: &OldValues) -> Result<Batch, RpcError> {
+        let mut fates = Vec::from_iter(self.fates.iter().take_while(|it| it.group == self.fates[0].group).cloned());
+        let mut old = Vec::new();
+        let mut record_bytes = 0;
+        for fate in fates.iter_mut().filter(|fate| fate.outcome.is_none()) {
+            let Some(state) = self.old_state(fate, values)? else { continue };
+            record_bytes += (state.bytes() + 3 * state.key.len() + KEY_OVERHEAD_BYTES) as u64;
+            if record_bytes > self.group_bytes_max && !old.is_empty() {
+                return Err(too_much("the keys that must go back together do not fit into one commit"));
+            }
+            old.push(state);
+        }
+
+        if old.len() < fates.len() {
+            old.clear();
+            let undecided = fates.iter_mut().filter(|fate| fate.outcome.is_none());
+            undecided.for_each(|fate| fate.leave(UndoOutcome::CommitKept));
+        }
+        Ok(Batch { fates, old })
     }
+
+    /// `None` if the key must stay, for the reason that `fate` then has. Blocks on IO.
+    fn old_state(&self, fate: &mut Fate, values: &OldValues) -> Result<Option<OldState>, RpcError> {
+        let value = match values.before(&fate.key, fate.before) {
+            Err(error) if error.reason == Reason::PositionTooOld && self.plan.order.options.skip_unknown => {
+                fate.leave(UndoOutcome::Unknown);
+                return Ok(None);
+            }
+            value => value?,
+        };
+
+        let old = OldState { key: fate.key.clone(), value, before: fate.before, group: fate.group };
+        if self.has_replaced_lease(&old) {
+            fate.leave(UndoOutcome::LeaseEnded);
+            return Ok(None);
+        }
+        Ok(Some(old))
+    }
+
+    fn has_replaced_lease(&self, old: &OldState) -> bool {
+        let Some((_, Expiry::Lease(lease))) = &old.value else { return false };
+        self.reused_leases.get(lease).is_some_and(|ended| *ended >= old.before)
+    }
+}
+
+fn too_much(what: &str) -> RpcError {
+    refused(format!("nothing was changed: for --whole-commits, {what}; undo shorter ranges, the newest first"))
+}
+
+fn is_left(outcome: UndoOutcome) -> bool {
+    !matches!(outcome, UndoOutcome::Restored | UndoOutcome::Deleted | UndoOutcome::Expired | UndoOutcome::AlreadyDone)
 }
 
 fn outcome_of(reverted: Reverted) -> UndoOutcome {
@@ -249,5 +381,6 @@ fn outcome_of(reverted: Reverted) -> UndoOutcome {
         Reverted::LeaseEnded => UndoOutcome::LeaseEnded,
         Reverted::ForeignLease => UndoOutcome::ForeignLease,
         Reverted::Locked => UndoOutcome::Locked,
+        Reverted::GroupStays => UndoOutcome::CommitKept,
     }
 }

@@ -6,19 +6,17 @@ use tokio::sync::watch;
 use understudy_api::error::{Reason, RpcError};
 use understudy_api::v1;
 use understudy_backup::repository::Repository;
-use understudy_backup::restore::{ArchivedSegment, time_text};
+use understudy_backup::restore::ArchivedSegment;
 use understudy_database::reads::ReadPoint;
-use understudy_engine::{ChangesError, Clock, Engine, SystemClock};
+use understudy_engine::{ChangesError, Engine};
 use understudy_member::node::NodeHandles;
-use understudy_types::{Lsn, Position, SegmentNo, TimelineId, WatchExt, run_blocking};
+use understudy_types::{Lsn, Position, TimelineId, WatchExt, run_blocking};
 use understudy_wal::DecodedRecord;
 
 use super::failed;
 use crate::backups::scheduler::{check_repository, own_archive};
 
-const READ_BYTES: usize = 1 << 20;
-/// A time that is at most this far in the future means now, because the clock of a client may be ahead.
-const CLOCK_ERROR_US_MAX: i64 = 60_000_000;
+pub(super) const READ_BYTES: usize = 1 << 20;
 
 pub(super) struct Log {
     pub node: Arc<NodeHandles>,
@@ -30,14 +28,6 @@ pub(super) struct Log {
     /// Set once it is known to hold the history of this cluster.
     repository: Option<Repository>,
     segment: Option<ArchivedSegment>,
-}
-
-/// Where a time lies in the WAL.
-pub(super) enum Located {
-    /// The last record up to that time.
-    At(Position),
-    /// Before the available WAL, which begins here.
-    Before(Lsn),
 }
 
 impl Log {
@@ -91,7 +81,7 @@ impl Log {
     }
 
     /// The records that end after `after`; `None` if that WAL is not available.
-    async fn read(&mut self, after: Lsn, bytes: usize) -> Result<Option<Vec<DecodedRecord>>, RpcError> {
+    pub async fn read(&mut self, after: Lsn, bytes: usize) -> Result<Option<Vec<DecodedRecord>>, RpcError> {
         let after = after.max(self.origin());
         let engine = self.engine.clone();
         match run_blocking(move || engine.records_after(after, bytes)).await {
@@ -144,57 +134,6 @@ impl Log {
             return Err(RpcError::invalid_argument(message));
         }
         Ok(position.lsn)
-    }
-
-    pub async fn position_at(&mut self, time_us: i64) -> Result<Position, RpcError> {
-        match self.locate(time_us).await? {
-            Located::At(position) => Ok(position),
-            Located::Before(first) if first == self.origin() => {
-                let message = format!("the cluster did not exist at {}; give a later time", time_text(time_us));
-                Err(RpcError::new(Reason::PositionTooOld, message))
-            }
-            Located::Before(_) => Err(self.gone(&format!("of {}", time_text(time_us)))),
-        }
-    }
-
-    /// A binary search over the first records of the segments, and then a scan of one segment.
-    pub async fn locate(&mut self, time_us: i64) -> Result<Located, RpcError> {
-        if time_us > SystemClock.now_us().saturating_add(CLOCK_ERROR_US_MAX) {
-            let message = format!("{} lies in the future; check its time zone, and the clocks", time_text(time_us));
-            return Err(RpcError::invalid_argument(message));
-        }
-
-        let size = self.engine.wal().segment_size();
-        let start_of = |number| size.start_of(SegmentNo::new(number));
-        // The segments up to `early` are missing or begin in time. Those from `late` on begin after the time.
-        let mut early = 0;
-        let mut late = size.segment_of(before(self.end.lsn)).get() + 1;
-        let mut found = None;
-        // The archive is not asked if the WAL of this node reaches back far enough.
-        let mut probe = size.segment_of(self.engine.wal().first()).get();
-        while early + 1 < late {
-            probe = probe.clamp(early + 1, late - 1);
-            match self.read(start_of(probe), 1).await?.unwrap_or_default().first() {
-                Some(first) if first.time_us > time_us => late = probe,
-                first => {
-                    early = probe;
-                    found = first.map(DecodedRecord::position);
-                }
-            }
-            probe = u64::midpoint(early, late);
-        }
-        let Some(mut found) = found else { return Ok(Located::Before(start_of(late))) };
-
-        let mut cursor = Cursor::new(found.lsn, start_of(late));
-        while let Some(records) = self.next(&mut cursor).await? {
-            for record in records {
-                if record.time_us > time_us {
-                    return Ok(Located::At(found));
-                }
-                found = record.position();
-            }
-        }
-        Ok(Located::At(found))
     }
 }
 

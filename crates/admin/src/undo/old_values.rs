@@ -9,6 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use understudy_api::convert::escape;
 use understudy_api::error::{Reason, RpcError};
+use understudy_api::v1;
 use understudy_backup::checkpoint::ScratchDir;
 use understudy_backup::repository::{BackupManifest, Repository};
 use understudy_backup::seed::manifest::is_plain;
@@ -18,13 +19,14 @@ use understudy_types::text::bytes_text;
 use understudy_types::{Lsn, WatchExt, run_blocking};
 use understudy_wal::{CommitRecord, DecodedRecord, Expiry, Record};
 
-use super::log::{Cursor, Located, Log, before};
-use super::{UNDO, failed, refused};
+use super::log::{Cursor, Log, before};
+use super::{UNDO, failed, refused, times};
 
 /// For the cache of a temporary store, and again for its memtables.
 const STORE_MEMORY_BYTES: usize = 16 << 20;
 /// An earlier backup replaces one that is damaged.
 const BACKUPS_TRIED_MAX: usize = 2;
+const SHOWN_BYTES_MAX: usize = 64 << 10;
 const KEY_CHARS_MAX: usize = 60;
 
 pub(super) enum OldValues {
@@ -84,7 +86,8 @@ impl OldValues {
         matches!(self, Self::Rebuilt(rebuilt) if rebuilt.incomplete.is_some())
     }
 
-    /// `None` if the key did not exist before the commit at `lsn`, which has written it. Blocks on IO.
+    /// `None` if the key did not exist before the commit at `lsn`, which has written it. Fails with
+    /// [`Reason::PositionTooOld`] if that is not known. Blocks on IO.
     pub fn before(&self, key: &[u8], lsn: Lsn) -> Result<Option<(Bytes, Expiry)>, RpcError> {
         match self {
             Self::History(engine) => {
@@ -93,6 +96,30 @@ impl OldValues {
             Self::Rebuilt(rebuilt) => rebuilt.before(key, lsn),
         }
     }
+
+    /// Like [`Self::before`], for people. `None` if the state is not known.
+    pub fn shown_before(&self, key: &[u8], lsn: Lsn) -> Result<Option<v1::ShownValue>, RpcError> {
+        match self.before(key, lsn) {
+            Ok(old) => Ok(Some(shown(old.as_ref().map(|(value, _)| value)))),
+            Err(error) if matches!(error.reason, Reason::PositionTooOld | Reason::NotReady) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+}
+
+/// `None` stands for an absent key. The result shares no memory with the value.
+pub(super) fn shown(value: Option<&Bytes>) -> v1::ShownValue {
+    value.map_or_else(Default::default, |value| v1::ShownValue {
+        exists: true,
+        value: Bytes::copy_from_slice(&value[..value.len().min(SHOWN_BYTES_MAX)]),
+        size: value.len() as u64,
+    })
+}
+
+/// At least the size that a key and its values have in a message.
+pub(super) fn shown_bytes(key: &[u8], values: [&Option<v1::ShownValue>; 2]) -> usize {
+    const OVERHEAD_BYTES: usize = 256;
+    OVERHEAD_BYTES + key.len() + values.into_iter().flatten().map(|shown| shown.value.len()).sum::<usize>()
 }
 
 /// A horizon that was already on its way when the history was held makes the client call again.
@@ -163,10 +190,7 @@ impl Rebuilt {
 
     async fn from_wal(log: &mut Log, wanted: &Wanted, why: String) -> Result<Self, RpcError> {
         // The WAL of the node may be enough while the repository is away.
-        let from = match log.locate(i64::MIN).await {
-            Ok(Located::Before(first)) => first,
-            Ok(Located::At(_)) | Err(_) => log.engine.wal().first(),
-        };
+        let from = times::oldest(log).await.unwrap_or_else(|_| log.engine.wal().first());
         let dir = scratch_dir(log).await?;
         let mut rebuilt = Self::replay(log, wanted, dir, from, "WAL".to_owned()).await?;
         rebuilt.incomplete = (from > log.origin()).then_some(why);
@@ -226,7 +250,8 @@ impl Rebuilt {
         }
         let key = escape(key, KEY_CHARS_MAX);
         let message = format!(
-            "nothing was changed: the old state of \"{key}\" is older than history_retention and the WAL, and {why}"
+            "nothing was changed: the old state of \"{key}\" is older than history_retention and the WAL, and {why}; \
+             --skip-unknown restores the keys whose old state is known"
         );
         Err(RpcError::new(Reason::PositionTooOld, message))
     }

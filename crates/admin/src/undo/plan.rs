@@ -1,41 +1,42 @@
-//! Decides from the WAL what becomes of each selected key. It does no IO.
-//!
-//! A key goes back to its state before the unbroken run of selected writes with which its history ends. With `S` for a selected
-//! write, and `o` for any other:
-//!
-//! ```text
-//! o S S      gets the state that o has left
-//! S o S      the same: o is later work, and stays
-//! S o        is left alone, even if o has written what S did
-//! ```
+//! Collects the history of each selected key from the WAL. It does no IO.
 //!
 //! A plan has only as many keys as fit into its memory. The next plan reads the same WAL for the keys that follow.
 
-use std::collections::BTreeMap;
+use std::cell::LazyCell;
+use std::collections::{BTreeMap, HashSet};
+use std::sync::Arc;
 
 use aws_lc_rs::digest::{SHA256, digest};
 use bytes::Bytes;
 use understudy_api::v1;
+use understudy_engine::{Writer, lock_keys};
+use understudy_store::KeySet;
+use understudy_types::lock_protocol::may_be_lock_key;
 use understudy_types::{Lsn, RequestId};
-use understudy_wal::{CommitRecord, DecodedRecord, Record};
+use understudy_wal::{CommitRecord, DecodedRecord, Op, Record};
 
-use super::selection::{Selection, is_in_series, keep_common};
+use super::key_history::{Fate, KeyHistory, Write};
+use super::selection::{Selection, heading, is_in_series, keep_common};
 
-/// What a key costs in the map beyond its bytes.
+/// What a key costs in the map beyond its bytes, and each of its writes on average.
 const ENTRY_BYTES: usize = 112;
+const WRITE_BYTES: usize = 96;
+/// So much of an undo's request ids depends only on where its selection begins.
+const SCOPE_BYTES: usize = 7;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Fate {
-    /// The key gets its state from before the commit at this LSN.
-    RevertBefore(Lsn),
-    Changed,
-    /// By an earlier call.
-    Undone,
+/// What an undo is asked to do.
+#[derive(Default)]
+pub(super) struct Order {
+    pub selection: Selection,
+    pub options: v1::UndoOptions,
+    /// The keys to which other clusters subscribe.
+    pub published: KeySet,
 }
 
+#[derive(Default)]
 pub(super) struct Plan {
-    pub selection: Selection,
-    pub keys: BTreeMap<Bytes, Fate>,
+    pub order: Arc<Order>,
+    pub keys: BTreeMap<Bytes, KeyHistory>,
     /// The keys before this one belong to earlier plans.
     start: Bytes,
     /// The first key that did not fit.
@@ -45,95 +46,169 @@ pub(super) struct Plan {
     /// This and the following fields describe the whole selection.
     pub summary: v1::UndoPlan,
     pub common_prefix: Option<Bytes>,
-    /// The series of the commits that undo the selection. `None` while nothing is selected.
-    pub own_series: Option<RequestId>,
+    /// Only for whole commits: those that also have keys that are not selected, and those of expiry.
+    pub cut: HashSet<Lsn>,
+    pub expiries: HashSet<Lsn>,
+    /// `None` while nothing is selected.
+    scope: Option<[u8; 16]>,
     first_request: Option<RequestId>,
 }
 
 impl Plan {
-    pub fn new(selection: Selection, start: Bytes, bytes_max: usize) -> Self {
-        Self {
-            selection,
-            keys: BTreeMap::new(),
-            start,
-            next: None,
-            bytes: 0,
-            bytes_max,
-            summary: v1::UndoPlan::default(),
-            common_prefix: None,
-            own_series: None,
-            first_request: None,
-        }
+    pub fn new(order: Arc<Order>, start: Bytes, bytes_max: usize) -> Self {
+        Self { order, start, bytes_max, ..Self::default() }
+    }
+
+    pub fn overflows(&self) -> bool {
+        self.next.is_some() || self.bytes > self.bytes_max
+    }
+
+    /// The series of the commits that undo the selection. It does not depend on how the bounds were given, so a call with
+    /// positions continues one with times. A wider undo from the same commit is another series.
+    pub fn own_series(&self) -> Option<RequestId> {
+        let v1::UndoOptions { include_locks, include_subscribed, whole_commits, .. } = self.order.options;
+        let extent = format!("{} {include_locks} {include_subscribed} {whole_commits}", self.summary.commits);
+        let mut id = hash(extent.as_bytes());
+        id[..SCOPE_BYTES].copy_from_slice(&self.scope?[..SCOPE_BYTES]);
+        Some(RequestId::new(id))
+    }
+
+    /// Takes the keys, each as a group of its own.
+    pub fn take_fates(&mut self) -> impl Iterator<Item = Fate> + use<> {
+        let keys = std::mem::take(&mut self.keys).into_iter().enumerate();
+        keys.map(|(index, (key, history))| history.fate(key, index, |_| false))
     }
 
     /// Must see every record from the beginning of the selection to the present, in order.
     pub fn note(&mut self, record: &DecodedRecord) {
-        let Record::Commit(commit) = &record.record else { return };
-        let is_own = is_in_series(commit, self.own_series);
-        if is_own {
-            self.summary.begun.get_or_insert(record.position().into());
-        } else if let Some(summary) = self.selection.summarize(record) {
-            return self.note_selected(record.end, commit, summary);
-        } else if record.end > self.selection.until
+        if let Record::Commit(commit) = &record.record
             && !commit.ops.is_empty()
-            && is_in_series(commit, self.first_request)
         {
-            self.summary.rest_of_series += 1;
-        }
-
-        for op in &commit.ops {
-            if let Some(fate) = self.keys.get_mut(op.key()) {
-                *fate = if is_own && *fate != Fate::Changed { Fate::Undone } else { Fate::Changed };
-            }
+            self.note_commit(record, commit, &Writer::of(commit));
         }
     }
 
-    fn note_selected(&mut self, lsn: Lsn, commit: &CommitRecord, summary: v1::CommitSummary) {
+    fn note_commit(&mut self, record: &DecodedRecord, commit: &CommitRecord, writer: &Writer) {
+        let order = Arc::clone(&self.order);
+        let Order { selection, options, published } = &*order;
+        let is_own =
+            commit.request_id.zip(self.scope).is_some_and(|(id, own)| id.as_bytes().starts_with(&own[..SCOPE_BYTES]));
+        if is_own && is_in_series(commit, self.own_series()) {
+            self.summary.begun.get_or_insert(record.position().into());
+        }
+        self.note_series(record.end, commit);
+
+        let summary = selection.summarize(record).filter(|_| !is_own);
+        let is_selected = summary.is_some();
+        if let Some(summary) = summary {
+            self.note_selected(record.end, commit, writer, summary);
+        }
+
+        let by = LazyCell::new(|| Arc::new(heading(record, commit, &selection.subscriptions)));
+        let locks = LazyCell::new(|| lock_keys(commit));
+        let is_copy = matches!(writer, Writer::Subscription(_));
+        for (index, op) in commit.ops.iter().enumerate().filter(|(_, op)| selection.keys.contains(op.key())) {
+            let key = op.key();
+            if is_selected {
+                self.add(op);
+            }
+            let Some(history) = self.keys.get_mut(key) else { continue };
+
+            let run_start = || history.run_start(|_| false);
+            let restored = match writer {
+                Writer::Undo(befores) => befores.get(index).copied(),
+                // Servers before 0.3.0 have not recorded it.
+                Writer::Client if is_own => run_start(),
+                Writer::Client | Writer::Expiry | Writer::Subscription(_) => None,
+            };
+            let write = match restored {
+                Some(before) if !is_selected => Write::Undo(before),
+                // For whole commits, a selected undo must count alike on all its keys.
+                Some(before) if !options.whole_commits && run_start() == Some(before) => Write::Undo(before),
+                None if !is_selected => Write::Other(Some(Arc::clone(&by))),
+                None if is_copy && !options.include_subscribed => Write::Subscribed(Arc::clone(&by)),
+                Some(_) | None => Write::Selected,
+            };
+
+            // A copy has no lease, but its deletion may travel back to the source and free the lock there.
+            let is_copied_lock =
+                is_copy && options.include_subscribed && published.contains(key) && may_be_lock_key(key);
+            history.is_lock |= is_selected && !options.include_locks && (is_copied_lock || locks.contains(key));
+            history.exists = matches!(op, Op::Put { .. });
+            history.is_leased = matches!(op, Op::Put { meta, .. } if meta.lease().is_some());
+
+            self.bytes -= bytes_of(key, history);
+            history.push(record.end, write, options.whole_commits);
+            self.bytes += bytes_of(key, history);
+            self.shrink();
+        }
+    }
+
+    fn note_series(&mut self, lsn: Lsn, commit: &CommitRecord) {
+        if let Some((id, first)) = commit.request_id.zip(self.first_request)
+            && is_in_series(commit, Some(first))
+        {
+            let [id, first] = [id, first].map(|id| u128::from_be_bytes(*id.as_bytes()));
+            self.summary.numbered_ids |= id.abs_diff(first) < RequestId::SERIES_STEP;
+            self.summary.rest_of_series += u64::from(lsn > self.order.selection.until);
+        }
+    }
+
+    fn note_selected(&mut self, lsn: Lsn, commit: &CommitRecord, writer: &Writer, summary: v1::CommitSummary) {
+        let Order { selection, options, .. } = &*self.order;
         if self.summary.commits == 0 {
             self.summary.first = Some(summary.clone());
             self.first_request = commit.request_id;
-            self.own_series = Some(series_of(&self.selection, lsn));
+            let head = format!("undo {lsn} {} ", selection.user);
+            self.scope = Some(hash(&[head.as_bytes(), &selection.keys.start[..]].concat()));
         }
+
+        // The keys that expire in one commit have nothing to do with each other.
+        let is_expiry = *writer == Writer::Expiry;
+        let is_cut = !is_expiry && summary.puts + summary.deletes < commit.ops.len() as u64;
+        if options.whole_commits && is_expiry {
+            self.expiries.insert(lsn);
+        }
+        if options.whole_commits && is_cut {
+            self.cut.insert(lsn);
+        }
+
+        self.summary.cut_commits += u64::from(is_cut);
         self.summary.commits += 1;
         self.summary.last = Some(summary);
-
-        for op in &commit.ops {
-            let key = op.key();
-            if !key.starts_with(&self.selection.prefix) {
-                continue;
-            }
-            keep_common(self.common_prefix.get_or_insert_with(|| Bytes::copy_from_slice(key)), key);
-            match self.keys.get_mut(key) {
-                Some(Fate::RevertBefore(_)) => {}
-                Some(fate) => *fate = Fate::RevertBefore(lsn),
-                None => self.add(key, lsn),
-            }
-        }
+        self.summary.begun = None;
     }
 
-    fn add(&mut self, key: &Bytes, lsn: Lsn) {
-        if *key < self.start || self.next.as_ref().is_some_and(|next| key >= next) {
+    fn add(&mut self, op: &Op) {
+        let key = op.key();
+        keep_common(self.common_prefix.get_or_insert_with(|| Bytes::copy_from_slice(key)), key);
+        if *key < self.start || self.next.as_ref().is_some_and(|next| key >= next) || self.keys.contains_key(key) {
             return;
         }
-        // A copy does not keep the WAL in memory.
-        self.keys.insert(Bytes::copy_from_slice(key), Fate::RevertBefore(lsn));
-        self.bytes += ENTRY_BYTES + key.len();
 
+        // A copy does not keep the WAL in memory.
+        let history = self.keys.entry(Bytes::copy_from_slice(key)).or_default();
+        history.was_created = matches!(op, Op::Put { meta, .. } if !meta.created.is_valid());
+        self.bytes += bytes_of(key, history);
+    }
+
+    fn shrink(&mut self) {
         while self.bytes > self.bytes_max
             && self.keys.len() > 1
-            && let Some((last, _)) = self.keys.pop_last()
+            && let Some((last, history)) = self.keys.pop_last()
         {
-            self.bytes -= ENTRY_BYTES + last.len();
+            self.bytes -= bytes_of(&last, &history);
             self.next = Some(last);
         }
     }
 }
 
-/// It does not depend on how the bounds were given, so a call with positions continues one with times.
-fn series_of(selection: &Selection, first: Lsn) -> RequestId {
-    let head = format!("undo {first} {} ", selection.user);
-    let hash = digest(&SHA256, &[head.as_bytes(), &selection.prefix[..]].concat());
-    RequestId::new(*hash.as_ref().first_chunk().expect("32 bytes"))
+fn bytes_of(key: &[u8], history: &KeyHistory) -> usize {
+    ENTRY_BYTES + key.len() + history.write_count() * WRITE_BYTES
+}
+
+fn hash(bytes: &[u8]) -> [u8; 16] {
+    *digest(&SHA256, bytes).as_ref().first_chunk().expect("32 bytes")
 }
 
 #[cfg(test)]

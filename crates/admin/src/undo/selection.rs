@@ -1,45 +1,60 @@
 //! Which writes a request means.
 
+use std::collections::HashMap;
+
 use bytes::Bytes;
 use understudy_api::error::RpcError;
 use understudy_api::v1;
 use understudy_api::v1::moment::At;
-use understudy_types::{Lsn, RequestId};
+use understudy_engine::{Engine, Writer};
+use understudy_store::KeyRange;
+use understudy_types::{Lsn, RequestId, SubscriptionId, WatchExt};
 use understudy_wal::{CommitRecord, DecodedRecord, Op, Record};
 
-use super::log::{Cursor, Located, Log, before};
-use super::refused;
+use super::log::{Cursor, Log, before};
+use super::times::{Extent, Located, locate};
+
+pub(super) type SubscriptionNames = HashMap<SubscriptionId, String>;
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct Selection {
     /// Exclusive.
     pub after: Lsn,
     pub until: Lsn,
-    /// The times from which the two LSNs were found.
-    pub since_us: Option<i64>,
-    pub until_us: Option<i64>,
-    pub prefix: Bytes,
+    pub keys: KeyRange,
     /// Empty for all users.
     pub user: String,
     /// Any request id of the series.
     pub series: Option<RequestId>,
-    /// Set if the WAL begins after `since_us`.
+    /// Set if the WAL begins after the time that was asked for.
     pub missing_wal: Option<RpcError>,
+    pub subscriptions: SubscriptionNames,
 }
 
 impl Selection {
-    pub async fn resolve(log: &mut Log, asked: v1::CommitSelection) -> Result<Self, RpcError> {
-        let mut selection = Self { until: log.end.lsn, prefix: asked.prefix, user: asked.user, ..Self::default() };
+    pub async fn resolve(log: &mut Log, asked: v1::CommitSelection, extent: Extent) -> Result<Self, RpcError> {
+        let mut selection = Self {
+            until: log.end.lsn,
+            keys: keys_of(&asked),
+            user: asked.user,
+            subscriptions: subscription_names(&log.engine),
+            ..Self::default()
+        };
         match asked.since.and_then(|moment| moment.at) {
             Some(At::Position(position)) => selection.after = before(log.check(position.into())?),
-            Some(At::TimeUs(time_us)) => selection.begin_at(log, time_us).await?,
+            Some(At::TimeUs(time_us)) => match locate(log, time_us.saturating_sub(1), extent).await? {
+                Located::At { position, .. } => selection.after = position.lsn,
+                Located::Before(first) => {
+                    selection.after = first;
+                    selection.missing_wal = (first > log.origin()).then(|| log.gone(&format!("before {first}")));
+                }
+            },
             None => return Err(RpcError::invalid_argument("the selection needs `since`: a position or a time")),
         }
         match asked.until.and_then(|moment| moment.at) {
             Some(At::Position(position)) => selection.until = log.check(position.into())?,
             Some(At::TimeUs(time_us)) => {
-                selection.until = log.position_at(time_us).await?.lsn;
-                selection.until_us = Some(time_us);
+                selection.until = locate(log, time_us, extent).await?.position(log, time_us)?.lsn;
             }
             None => {}
         }
@@ -62,37 +77,58 @@ impl Selection {
         Ok(selection)
     }
 
-    async fn begin_at(&mut self, log: &mut Log, time_us: i64) -> Result<(), RpcError> {
-        self.since_us = Some(time_us);
-        match log.locate(time_us.saturating_sub(1)).await? {
-            Located::At(position) => self.after = position.lsn,
-            Located::Before(first) => {
-                self.after = first;
-                self.missing_wal = (first > log.origin()).then(|| log.gone(&format!("before {first}")));
-            }
-        }
-        Ok(())
-    }
-
     /// `None` if a record after `after` has no selected write.
     pub fn summarize(&self, record: &DecodedRecord) -> Option<v1::CommitSummary> {
         let Record::Commit(commit) = &record.record else { return None };
         let is_selected = record.end <= self.until
             && (self.user.is_empty() || commit.user == self.user)
             && (self.series.is_none() || is_in_series(commit, self.series));
-        if is_selected { summarize(record, |key| key.starts_with(&self.prefix)) } else { None }
+        if is_selected { summarize(record, &self.subscriptions, |key| self.keys.contains(key)) } else { None }
     }
 
-    /// Fails if the time of a record after `after` contradicts its place.
-    pub fn check_time(&self, record: &DecodedRecord) -> Result<(), RpcError> {
-        let is_early = self.since_us.is_some_and(|since_us| record.time_us < since_us);
-        let is_misplaced =
-            self.until_us.is_some_and(|until_us| (record.time_us <= until_us) != (record.end <= self.until));
-        if is_early || is_misplaced {
-            let at = record.position();
-            return Err(refused(format!("a clock was wrong near {at}, so the times are ambiguous; give positions")));
+    /// For a selection without commits; empty if its user is not suspected. Only an admin learns which users exist.
+    pub fn user_warning(&self, log: &Log) -> String {
+        let user = &self.user;
+        let view = log.node.view.get();
+        let access = &view.cluster.access;
+        if user.is_empty() {
+            String::new()
+        } else if !access.enabled {
+            format!("no commit is by the user {user:?}: commits name no user while access control is off")
+        } else if !log.is_admin {
+            format!("none of these commits is by the user {user:?}; check the spelling")
+        } else if access.users.keys().any(|name| name.as_str() == user) {
+            String::new()
+        } else {
+            format!("there is no user {user:?}; `understudy user list` shows the names")
         }
-        Ok(())
+    }
+}
+
+pub(super) fn keys_of(asked: &v1::CommitSelection) -> KeyRange {
+    let start = asked.prefix.clone();
+    if asked.single_key { KeyRange::single(start) } else { KeyRange::prefix(start) }
+}
+
+pub(super) fn subscription_names(engine: &Engine) -> SubscriptionNames {
+    engine.catalog().get().subscriptions.iter().map(|(name, it)| (it.id, name.to_string())).collect()
+}
+
+/// A summary without the writes.
+pub(super) fn heading(record: &DecodedRecord, commit: &CommitRecord, names: &SubscriptionNames) -> v1::CommitSummary {
+    let (kind, subscription) = match Writer::of(commit) {
+        Writer::Client => (v1::CommitKind::Client, None),
+        Writer::Expiry => (v1::CommitKind::Expiry, None),
+        Writer::Subscription(id) => (v1::CommitKind::Subscription, names.get(&id).cloned()),
+        Writer::Undo(_) => (v1::CommitKind::Undo, None),
+    };
+    v1::CommitSummary {
+        position: Some(record.position().into()),
+        time_us: record.time_us,
+        user: String::from_utf8_lossy(&commit.user).into_owned(),
+        kind: kind.into(),
+        subscription: subscription.unwrap_or_default(),
+        ..Default::default()
     }
 }
 
@@ -101,9 +137,13 @@ pub(super) fn is_in_series(commit: &CommitRecord, series: Option<RequestId>) -> 
 }
 
 /// `None` unless the record writes a key that `includes` accepts. The summary shares no memory with the record.
-pub(super) fn summarize(record: &DecodedRecord, includes: impl Fn(&[u8]) -> bool) -> Option<v1::CommitSummary> {
+pub(super) fn summarize(
+    record: &DecodedRecord,
+    names: &SubscriptionNames,
+    includes: impl Fn(&[u8]) -> bool,
+) -> Option<v1::CommitSummary> {
     let Record::Commit(commit) = &record.record else { return None };
-    let mut summary = v1::CommitSummary::default();
+    let mut summary = heading(record, commit, names);
     for op in commit.ops.iter().filter(|op| includes(op.key())) {
         let (count, prefix) = match op {
             Op::Put { .. } => (&mut summary.puts, &mut summary.put_prefix),
@@ -116,12 +156,7 @@ pub(super) fn summarize(record: &DecodedRecord, includes: impl Fn(&[u8]) -> bool
         *count += 1;
     }
 
-    (summary.puts + summary.deletes > 0).then(|| v1::CommitSummary {
-        position: Some(record.position().into()),
-        time_us: record.time_us,
-        user: String::from_utf8_lossy(&commit.user).into_owned(),
-        ..summary
-    })
+    (summary.puts + summary.deletes > 0).then_some(summary)
 }
 
 /// Shortens `prefix` until `key` begins with it.

@@ -1,10 +1,10 @@
-//! Finds the place in the WAL that belongs to a moment.
+//! Finds the place in the WAL that belongs to a moment, for restores, undos, lists of changes and reads.
 //!
 //! Records carry the clock of their primary, which may have been wrong, so the first later record does not decide. Each
 //! record lies before the moment, after it, or has a time that says nothing:
 //!
 //! ```text
-//! b b b a a          the usual case: the restore ends after the last b
+//! b b b a a          the usual case: the moment lies after the last b
 //! b ? b a a          the same: a later record shows that the wrong time was before the moment, too
 //! b ? ? a a          refused: nothing shows which of these commits were made before the moment
 //! b a b a a          refused: the clock passed the moment twice
@@ -21,12 +21,12 @@ use understudy_wal::{DecodedRecord, Record};
 
 use super::error::{Reachable, RestoreError};
 
-/// How much the clock of the restore may differ from a correct one, in microseconds.
-const CLOCK_ERROR_US_MAX: i64 = 60_000_000;
+/// How much the clock of whoever searches may differ from a correct one, in microseconds.
+pub const CLOCK_ERROR_US_MAX: i64 = 60_000_000;
 
 /// What the search needs to know about a record.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Stamp {
+pub struct Stamp {
     at: Reachable,
     bytes: u64,
     kind: Kind,
@@ -88,7 +88,7 @@ impl Run {
 }
 
 #[derive(Debug)]
-pub(super) enum Found {
+pub enum Found {
     /// The last record before the moment.
     At(Reachable),
     /// Commits between these two records may have been made before the moment or after it.
@@ -100,7 +100,7 @@ pub(super) enum Found {
 }
 
 /// Takes the records in the order of the WAL.
-pub(super) struct MomentSearch {
+pub struct MomentSearch {
     moment_us: i64,
     plausible_us: RangeInclusive<i64>,
     run: Option<Run>,
@@ -151,6 +151,11 @@ impl MomentSearch {
         let last_before = times_us.iter().rposition(|time| *time <= self.moment_us).unwrap_or(0);
         let mut later = (last_before + 1..times_us.len()).filter(|index| self.plausible_us.contains(&times_us[*index]));
         first_after.saturating_sub(2)..later.nth(1).unwrap_or(times_us.len())
+    }
+
+    /// Whether a record with this time lies after the moment; `None` if the time is impossible.
+    pub fn is_after(&self, time_us: i64) -> Option<bool> {
+        self.plausible_us.contains(&time_us).then_some(time_us > self.moment_us)
     }
 
     pub fn add(&mut self, stamp: Stamp) {

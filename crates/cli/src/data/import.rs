@@ -21,6 +21,7 @@ use crate::args::{Global, Output};
 use crate::connect::password::{self, Secret, Source};
 use crate::connect::{self, Connection, expanded, user_name};
 use crate::data::load::signals;
+use crate::data::undo::advice::UndoAdvice;
 use crate::exit::{Exit, UsageError};
 use crate::output::{JsonPosition, counted, duration_text, print_note, report};
 
@@ -81,6 +82,7 @@ const INCOMPLETE: &str = "the import is incomplete, and continues when it is run
 
 pub async fn etcd(global: &Global, args: ImportEtcdArgs) -> anyhow::Result<Exit> {
     let client = connect::client(global).await?;
+    let advice = UndoAdvice::ask_in_background(&client);
     let style =
         ProgressStyle::with_template("{spinner}  {elapsed_precise}  {msg}").expect("the template is well-formed");
     let bar = ProgressBar::new_spinner().with_style(style).with_finish(ProgressFinish::AndClear);
@@ -105,10 +107,16 @@ pub async fn etcd(global: &Global, args: ImportEtcdArgs) -> anyhow::Result<Exit>
     };
 
     bar.finish_and_clear();
+    let mut undo_command = None;
     if let Some(first) = first {
         print_note(format!("note: the first commit that has changed keys is at {first}"));
+        if let Some(advice) = advice.await {
+            let command = advice.series_command(first, args.prefix.as_deref().unwrap_or_default().as_bytes());
+            advice.text(&command).lines().for_each(print_note);
+            undo_command = Some(command);
+        }
     }
-    print_result(global.output, first, imported.map_err(|error| anyhow!("{}; {INCOMPLETE}", why(error)))?)
+    print_result(global.output, first, undo_command, imported.map_err(|error| anyhow!("{}; {INCOMPLETE}", why(error)))?)
 }
 
 fn not_begun(error: ImportError) -> anyhow::Result<Exit> {
@@ -201,7 +209,12 @@ fn show(bar: &ProgressBar, step: Progress) {
     bar.tick();
 }
 
-fn print_result(output: Output, first: Option<Position>, imported: Imported) -> anyhow::Result<Exit> {
+fn print_result(
+    output: Output,
+    first: Option<Position>,
+    undo_command: Option<String>,
+    imported: Imported,
+) -> anyhow::Result<Exit> {
     let Imported { keys, leases, changes, repaired, source_revision, revision, is_source_written } = imported;
     let text = format!(
         "imported {} and {}: equal to etcd at its revision {source_revision}\n\
@@ -217,6 +230,7 @@ fn print_result(output: Output, first: Option<Position>, imported: Imported) -> 
         "source_revision": source_revision,
         "revision": revision,
         "first_position": first.map(JsonPosition::from),
+        "undo_command": undo_command,
         "source_still_written": is_source_written,
     });
     if repaired > 0 {

@@ -23,7 +23,7 @@ use self::item::{info_json, info_text};
 use self::outcome::{already_text, print_commit, reported, span_text};
 use crate::args::{KeyArgs, Output, RangeArgs};
 use crate::data::txn;
-use crate::data::undo::args::series_command;
+use crate::data::undo::advice::UndoAdvice;
 use crate::exit::{Exit, UsageError, repeatable};
 use crate::output::{
     Grid, JsonPosition, counted, insert_bytes, json_line, print, print_bytes, print_json, print_note, report,
@@ -188,6 +188,7 @@ async fn delete_prefix(client: &Client, output: Output, prefix: Bytes, may_delet
         return Err(UsageError("an empty prefix deletes all keys; if you mean that, add --yes".to_owned()).into());
     }
 
+    let advice = UndoAdvice::ask(client).await?;
     let mut first = None;
     // The position is printed at once, because whoever notices a mistake interrupts the command.
     let note_first = |position| {
@@ -196,15 +197,16 @@ async fn delete_prefix(client: &Client, output: Output, prefix: Bytes, may_delet
             print_note(format!("note: this takes several commits; the first one is at {position}"));
             print_note(format!(
                 "note: to undo them, also after an interruption: {}",
-                series_command(position, &prefix)
+                advice.series_command(position, &prefix)
             ));
+            print_note(format!("note: {}", advice.validity()));
         }
     };
     let deleted = client.delete_range_with_progress(Keys::prefix(prefix.clone()), note_first).await.map_err(repeatable);
     let deleted = deleted.context("the deletion has not finished, and may have deleted some keys")?;
 
     let first = first.unwrap_or(deleted.position);
-    let undo_command = (deleted.count > 0).then(|| series_command(first, &prefix));
+    let undo_command = (deleted.count > 0).then(|| advice.series_command(first, &prefix));
     match output {
         Output::Table => {
             print(&format!(
@@ -213,7 +215,7 @@ async fn delete_prefix(client: &Client, output: Output, prefix: Bytes, may_delet
                 span_text(first, deleted.position)
             ))?;
             if let Some(command) = undo_command {
-                print(&format!("to undo this: {command}\n"))?;
+                print(&advice.text(&command))?;
             }
         }
         Output::Json => print_json(&json!({

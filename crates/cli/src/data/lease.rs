@@ -80,6 +80,11 @@ pub async fn run(client: &Client, output: Output, command: LeaseCommand) -> anyh
                 "token": token,
             });
             show(format!("revoked {}\n", span_text(first.unwrap_or(revoked.position), revoked.position)), json)?;
+            if first.is_some_and(|first| first != revoked.position) {
+                print_note(
+                    "note: no undo brings back a lease or its keys; a restore to before the first position has them",
+                );
+            }
         }
         LeaseCommand::Show(lease) => {
             let (lease, keys) = client.show_lease(lease.id).await?;

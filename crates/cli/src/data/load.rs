@@ -46,6 +46,7 @@ use crate::data::load::acks::Acks;
 use crate::data::load::progress::Progress;
 use crate::data::load::pump::Pump;
 use crate::data::load::source::{Source, batches};
+use crate::data::undo::advice::UndoAdvice;
 use crate::exit::Exit;
 use crate::output::{print, print_json};
 
@@ -56,8 +57,12 @@ pub async fn run(client: Client, output: Output, args: LoadArgs) -> anyhow::Resu
     let bytes_read = Arc::new(AtomicU64::new(0));
     let progress = Progress::start(source.bytes_total(), Arc::clone(&bytes_read));
     let warn = progress.warner();
+    let advice = UndoAdvice::ask_in_background(&client);
     let pump = Pump::new(client, &args, acks, progress);
-    let (account, problem) = pump.run(batches(source, bytes_read, warn), signals()?).await;
+    let (mut account, problem) = pump.run(batches(source, bytes_read, warn), signals()?).await;
+    if account.commits > 0 {
+        account.advice = advice.await;
+    }
     match output {
         Output::Table => print(&account.table())?,
         Output::Json => print_json(&account.json(problem.as_ref()))?,

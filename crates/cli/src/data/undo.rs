@@ -1,8 +1,10 @@
 //! `understudy undo` and `understudy changes`.
 
+pub mod advice;
 pub mod args;
 pub mod changes;
 mod report;
+mod values;
 
 use std::time::Duration;
 
@@ -10,6 +12,7 @@ use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use understudy_api::v1;
 use understudy_client::{Client, ClientError, ReadOptions};
 
+use self::advice::UndoAdvice;
 use self::args::UndoArgs;
 use self::report::Report;
 use crate::args::{Moment, Output};
@@ -21,6 +24,7 @@ const FRUITLESS_CALLS_MAX: u32 = 5;
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 pub async fn run(client: &Client, output: Output, args: UndoArgs) -> anyhow::Result<Exit> {
+    let options = args.options();
     let mut selection = args.filter.selection(args.commit.map(Moment::Position).or(args.since))?;
     selection.series = args.series;
     if args.commit.is_some() && !args.series {
@@ -31,7 +35,17 @@ pub async fn run(client: &Client, output: Output, args: UndoArgs) -> anyhow::Res
         selection.until = Some(Moment::Position(now).into());
     }
 
-    let mut report = Report::new(output, selection, args.apply, args.all_keys);
+    let advice = UndoAdvice::ask(client).await?;
+    if selection.single_key || options.whole_commits || options.skip_unknown || options.values {
+        advice.require_options("--key, --values, --whole-commits and --skip-unknown")?;
+    }
+    if advice.is_server_old() {
+        print_note(
+            "warning: the primary is older than 0.3.0, so it also takes back locks and the writes of subscriptions",
+        );
+    }
+
+    let mut report = Report::new(output, advice, selection, options, args.apply, args.all_keys);
     if let Err(error) = complete(client, &mut report).await {
         return Err(match report.command().filter(|_| args.apply) {
             Some(command) => error.context(format!("the undo has not finished; `{command}` continues it")),

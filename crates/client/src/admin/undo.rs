@@ -44,7 +44,14 @@ impl Client {
         &self,
         selection: v1::CommitSelection,
     ) -> Result<UndoStream<v1::ListChangesResponse>, ClientError> {
-        let request = v1::ListChangesRequest { selection: Some(selection) };
+        self.list_changes_with(v1::ListChangesRequest { selection: Some(selection), values: false }).await
+    }
+
+    /// Like [`Client::list_changes`], and can ask for the values.
+    pub async fn list_changes_with(
+        &self,
+        request: v1::ListChangesRequest,
+    ) -> Result<UndoStream<v1::ListChangesResponse>, ClientError> {
         let send = attempts(request, |link, request| async move { UndoClient::new(link).list_changes(request).await });
         self.read_at_primary(send).await.map(UndoStream)
     }
@@ -57,6 +64,13 @@ impl Client {
     ) -> Result<UndoStream<v1::UndoChangesResponse>, ClientError> {
         let send = attempts(request, |link, request| async move { UndoClient::new(link).undo_changes(request).await });
         self.read_at_primary(send).await.map(UndoStream)
+    }
+
+    /// For how long commits can be undone. `None` if the primary is older than 0.3.0.
+    pub async fn undo_reach(&self) -> Result<Option<v1::UndoReach>, ClientError> {
+        let request = v1::FindPositionRequest::default();
+        let send = attempts(request, |link, request| async move { UndoClient::new(link).find_position(request).await });
+        Ok(self.read_at_primary(send).await?.reach)
     }
 
     /// The position that was current at a time, in microseconds since 1970; `None` stands for now. `options` only choose the nodes

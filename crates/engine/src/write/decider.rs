@@ -149,6 +149,13 @@ impl Decider {
         record.request_id = write.request_id;
         record.outcome = (write.request_id.is_some() && !is_verbatim).then_some(outcome);
 
+        // The largest value must fit again, so its undo looks like a client's write.
+        if let Action::Revert(_) = action
+            && record.encoded_bytes() > self.record_bytes_max()
+        {
+            record.system.retain(|op| *op.key() != tables::LAST_UNDO_KEY);
+        }
+
         // The limit of a commit's size is the same for all users, so the largest commits go without the name.
         if !write.author.user.is_empty() && !record.ops.is_empty() && self.shared.allows_users() {
             record.user = Bytes::copy_from_slice(write.author.user.as_bytes());

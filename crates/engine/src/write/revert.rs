@@ -4,7 +4,7 @@
 //! key has no later version at all, and a deletion is a version. The store keeps all of them above the GC horizon.
 
 use bytes::Bytes;
-use understudy_store::{Space, Store, Values};
+use understudy_store::{Space, Store, Values, VersionedValue};
 use understudy_types::{LeaseId, Lsn};
 use understudy_wal::{CommitRecord, Expiry, Op};
 
@@ -15,7 +15,7 @@ use crate::txn::locks::Locks;
 use crate::write::draft::{Draft, Halt};
 use crate::write::request::{Author, Refusal};
 
-/// Each key is decided alone, so one that must stay does not stop the others.
+/// A key that must stay stops only the keys of its group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Revert {
     /// A key that was written or deleted after this LSN stays as it is.
@@ -30,6 +30,10 @@ pub struct OldState {
     pub key: Bytes,
     /// `None` if the key did not exist.
     pub value: Option<(Bytes, Expiry)>,
+    /// The key had this state before the commit at this LSN. The WAL records it, so that a commit and its undo cancel out.
+    pub before: Lsn,
+    /// Neighbors with the same number go back together, or not at all.
+    pub group: usize,
 }
 
 /// What a [`Revert`] does to one key.
@@ -46,9 +50,15 @@ pub enum Reverted {
     LeaseEnded,
     ForeignLease,
     Locked,
+    /// Another key of its group must stay.
+    GroupStays,
 }
 
 impl Reverted {
+    pub fn stays(self) -> bool {
+        !self.writes() && !matches!(self, Self::AlreadyExpired | Self::AlreadyAbsent)
+    }
+
     pub fn writes(self) -> bool {
         matches!(self, Self::Restored | Self::Deleted | Self::Expired)
     }
@@ -74,6 +84,24 @@ impl OldState {
             },
         })
     }
+
+    fn write(
+        &self,
+        draft: &mut Draft<'_>,
+        outcome: Reverted,
+        present: Option<VersionedValue>,
+        now_ms: u64,
+    ) -> Result<(), Halt> {
+        if let (Reverted::Restored, Some((value, expiry))) = (outcome, &self.value) {
+            if let Expiry::At(_) = expiry {
+                draft.store_clock(now_ms)?;
+            }
+            draft.put(&self.key, present.as_ref(), value.clone(), *expiry);
+        } else {
+            draft.set(&self.key, present.map(|present| present.meta), None);
+        }
+        Ok(())
+    }
 }
 
 impl Revert {
@@ -90,32 +118,37 @@ impl Revert {
         now_ms: u64,
     ) -> Result<Vec<Reverted>, Halt> {
         let mut outcomes = Vec::with_capacity(self.keys.len());
-        for old in &self.keys {
-            let present = draft.get(Space::User, &old.key, Values::Omit)?;
-            let last_write = match &present {
-                Some(present) => present.version.lsn,
-                None => draft.last_write(&old.key)?,
-            };
-            let outcome = if last_write > self.checked {
-                Reverted::Changed
-            } else if locks.against_write(&old.key, draft).is_some() {
-                Reverted::Locked
-            } else {
-                old.decide(draft, present.is_some(), author, now_ms)?
-            };
-            outcomes.push(outcome);
-            if self.is_dry_run || !outcome.writes() {
-                continue;
+        let mut befores = Vec::new();
+        for group in self.keys.chunk_by(|one, next| one.group == next.group) {
+            let mut decided = Vec::with_capacity(group.len());
+            for old in group {
+                let present = draft.get(Space::User, &old.key, Values::Omit)?;
+                let last_write = match &present {
+                    Some(present) => present.version.lsn,
+                    None => draft.last_write(&old.key)?,
+                };
+                let outcome = if last_write > self.checked {
+                    Reverted::Changed
+                } else if locks.against_write(&old.key, draft).is_some() {
+                    Reverted::Locked
+                } else {
+                    old.decide(draft, present.is_some(), author, now_ms)?
+                };
+                decided.push((old, outcome, present));
             }
 
-            if let (Reverted::Restored, Some((value, expiry))) = (outcome, &old.value) {
-                if let Expiry::At(_) = expiry {
-                    draft.store_clock(now_ms)?;
+            let stays = decided.iter().any(|(_, outcome, _)| outcome.stays());
+            for (old, outcome, present) in decided {
+                let outcome = if stays && outcome.writes() { Reverted::GroupStays } else { outcome };
+                outcomes.push(outcome);
+                if outcome.writes() && !self.is_dry_run {
+                    old.write(draft, outcome, present, now_ms)?;
+                    befores.extend(old.before.get().to_le_bytes());
                 }
-                draft.put(&old.key, present.as_ref(), value.clone(), *expiry);
-            } else {
-                draft.set(&old.key, present.map(|present| present.meta), None);
             }
+        }
+        if !befores.is_empty() {
+            draft.set_system(tables::LAST_UNDO_KEY, Some(befores.into()));
         }
 
         // This comes after the reads, during which the store may have dropped deletions.

@@ -32,6 +32,6 @@ impl v1::undo_server::Undo for UndoService {
         request: Request<v1::FindPositionRequest>,
     ) -> Result<Response<v1::FindPositionResponse>, Status> {
         let position = self.0.find_position(&caller(&request)?, request.get_ref().time_us).await?;
-        Ok(Response::new(v1::FindPositionResponse { position: Some(position.into()) }))
+        Ok(Response::new(v1::FindPositionResponse { position: Some(position.into()), reach: Some(self.0.reach()) }))
     }
 }

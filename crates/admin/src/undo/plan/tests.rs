@@ -1,9 +1,14 @@
+use std::collections::HashMap;
+
 use proptest::collection::vec;
 use proptest::prelude::*;
-use understudy_types::TimelineId;
-use understudy_wal::Op;
+use understudy_api::v1::UndoOutcome;
+use understudy_store::KeyRange;
+use understudy_types::{LeaseId, SubscriptionId, TimelineId};
+use understudy_wal::{Expiry, KeyMeta};
 
 use super::*;
+use crate::undo::whole;
 
 /// The time of the commit is its LSN.
 fn commit(lsn: u64, user: &str, request_id: Option<RequestId>, keys: &[impl ToString]) -> DecodedRecord {
@@ -14,12 +19,112 @@ fn commit(lsn: u64, user: &str, request_id: Option<RequestId>, keys: &[impl ToSt
 }
 
 fn plan_of(selection: &Selection, records: &[DecodedRecord], start: Bytes, bytes_max: usize) -> Plan {
-    let mut plan = Plan::new(selection.clone(), start, bytes_max);
+    let mut plan = Plan::new(Arc::new(Order { selection: selection.clone(), ..Order::default() }), start, bytes_max);
     records.iter().for_each(|record| plan.note(record));
     plan
 }
 
+/// Selects the commits of the user `x`.
+fn plan_with(options: v1::UndoOptions, prefix: &'static str) -> Plan {
+    let keys = KeyRange::prefix(prefix.into());
+    let selection = Selection { until: Lsn::MAX, user: "x".into(), keys, ..Selection::default() };
+    Plan::new(Arc::new(Order { selection, options, published: KeySet::EMPTY }), Bytes::new(), usize::MAX)
+}
+
+/// Where the key goes back to, or why not.
+fn target(fate: &Fate) -> Result<Lsn, UndoOutcome> {
+    fate.outcome.map_or(Ok(fate.before), Err)
+}
+
+/// `writes` are those of one key, from LSN 1 on; capitals are selected. `c` is a client's deletion, `l` the put of a lock, `s` a
+/// write of a subscription, and `u2` an undo to before LSN 2.
+fn fate_after(writes: &str, options: v1::UndoOptions) -> String {
+    let mut plan = plan_with(options, "");
+    for (lsn, word) in (1..).zip(writes.split_whitespace()) {
+        let lower = word.to_lowercase();
+        let record = commit(lsn, if lower == word { "y" } else { "x" }, None, &["job/2a"]);
+        let Record::Commit(mut commit) = record.record.clone() else { unreachable!() };
+        if lower == "l" {
+            let meta = KeyMeta { expiry: Expiry::Lease(LeaseId::new(0x2A)), ..KeyMeta::default() };
+            commit.ops = vec![Op::Put { key: "job/2a".into(), value: Bytes::new(), meta }];
+        }
+        let writer = match lower.split_at(1) {
+            ("u", before) => Writer::Undo(vec![Lsn::new(before.parse().unwrap())]),
+            ("s", _) => Writer::Subscription(SubscriptionId::new(1)),
+            _ => Writer::Client,
+        };
+        plan.note_commit(&record, &commit, &writer);
+    }
+
+    let fate = plan.take_fates().next().unwrap();
+    let mut text = target(&fate).map_or_else(|why| format!("{why:?}"), |lsn| format!("before {}", lsn.get()));
+    text.extend(fate.changed_by.map(|commit| format!(" by {}", commit.time_us)));
+    text + if fate.effect_remains { ", remains" } else { "" }
+}
+
+#[test]
+fn a_write_and_its_undo_cancel_out() {
+    for (writes, expected) in [
+        ("C c u2", "before 1"),
+        ("C c u2 C", "before 1"),
+        ("C c c u3", "Changed by 2, remains"),
+        ("C c c u3 u2", "before 1"),
+        ("C c u2 u3", "Changed by 2, remains"),
+        ("C C u2", "before 1"),
+        ("c C u1", "AlreadyDone"),
+        ("C U1", "AlreadyDone"),
+        ("C u1 u2", "before 1"),
+        ("C u1 c", "Changed by 3"),
+        ("c U1", "before 2"),
+        ("C c C", "before 3, remains"),
+        ("C c C u3", "AlreadyDone, remains"),
+        (&("C c ".repeat(500) + "u1000"), "before 999, remains"),
+        (&("C c ".repeat(500) + "u5"), "Changed, remains"),
+    ] {
+        assert_eq!(fate_after(writes, v1::UndoOptions::default()), expected, "{writes}");
+    }
+}
+
+#[test]
+fn locks_and_the_writes_of_subscriptions_stay_unless_they_are_included() {
+    let all = v1::UndoOptions { include_locks: true, include_subscribed: true, ..Default::default() };
+    for (writes, expected) in [
+        ("L", "LockKey, remains"),
+        ("L C", "AlreadyDone"),
+        ("S", "Subscribed by 1, remains"),
+        ("C S", "Subscribed by 2, remains"),
+        ("S C", "before 2, remains"),
+    ] {
+        assert_eq!(fate_after(writes, v1::UndoOptions::default()), expected, "{writes}");
+        assert_eq!(fate_after(writes, all), "before 1", "{writes}");
+    }
+}
+
 proptest! {
+    #[test]
+    fn a_commit_goes_back_in_one_group_unless_something_stops_one_of_its_keys(
+        commits in vec(("x|x|x|y", vec("a[a-f]|a[g-l]|a[m-r]|[ab]", 1..3)), 0..15),
+    ) {
+        let mut plan = plan_with(v1::UndoOptions { whole_commits: true, ..Default::default() }, "a");
+        let numbered: Vec<_> = (1..).zip(&commits).collect();
+        numbered.iter().for_each(|(lsn, (user, keys))| plan.note(&commit(*lsn, user, None, keys)));
+        let fates = whole::fates(&plan, &HashMap::from([("aa".into(), UndoOutcome::Locked)]));
+
+        let mut stopped = vec!["aa", "b"];
+        for (lsn, (user, keys)) in numbered.into_iter().rev() {
+            let goes_back = |fate: &&Fate| target(fate).is_ok_and(|before| before.get() <= lsn);
+            let group_of = |key: &String| fates.iter().filter(goes_back).find(|it| it.key == *key).map(|it| it.group);
+            let groups: HashSet<_> = keys.iter().map(group_of).collect();
+            prop_assert_eq!(groups.len(), 1);
+
+            let stays = user != "x" || keys.iter().any(|key| stopped.contains(&key.as_str()));
+            prop_assert_eq!(groups.contains(&None), stays);
+            if stays {
+                stopped.extend(keys.iter().map(String::as_str));
+            }
+        }
+    }
+
     #[test]
     fn plans_of_any_size_agree_with_a_look_at_each_key(
         commits in vec(("[xy]", vec("[ab][a-d]{0,2}", 0..5)), 0..30),
@@ -33,18 +138,18 @@ proptest! {
             let selected: Vec<_> = writes.map(|(lsn, (user, _))| (*lsn <= until && user == "x").then_some(*lsn)).collect();
             if selected.iter().any(Option::is_some) {
                 let first = selected.into_iter().map_while(|lsn| lsn.map(Lsn::new)).last();
-                expected.insert(Bytes::from(key.clone()), first.map_or(Fate::Changed, Fate::RevertBefore));
+                expected.insert(Bytes::from(key.clone()), first.ok_or(UndoOutcome::Changed));
             }
         }
 
         let records: Vec<_> = numbered.iter().map(|(lsn, (user, keys))| commit(*lsn, user, None, keys)).collect();
-        let selection = Selection { until: Lsn::new(until), prefix: "a".into(), user: "x".into(), ..Selection::default() };
+        let selection = Selection { until: Lsn::new(until), keys: KeyRange::prefix("a".into()), user: "x".into(), ..Selection::default() };
         let mut found = Vec::new();
         let mut next = Some(Bytes::new());
         while let Some(start) = next {
-            let plan = plan_of(&selection, &records, start, bytes_max);
+            let mut plan = plan_of(&selection, &records, start, bytes_max);
             prop_assert!(plan.keys.len() <= 1.max(bytes_max / ENTRY_BYTES));
-            found.extend(plan.keys);
+            found.extend(plan.take_fates().map(|fate| (fate.key.clone(), target(&fate))));
             next = plan.next;
         }
         prop_assert_eq!(found, Vec::from_iter(expected));
@@ -54,12 +159,18 @@ proptest! {
 #[test]
 fn a_repeated_undo_does_not_select_its_own_commits() {
     let selection = Selection { until: Lsn::MAX, ..Selection::default() };
-    let own = RequestId::new([7; 16]).in_series_of(series_of(&selection, Lsn::new(1)));
-    let records = [commit(1, "", None, &["a", "b"]), commit(2, "", Some(own), &["a"])];
+    let mut plan = plan_of(&selection, &[commit(1, "", None, &["a", "b"])], Bytes::new(), usize::MAX);
+    let series = plan.own_series().unwrap();
+    let own = commit(2, "", Some(series), &["a"]);
+    plan.note(&own);
+    assert_eq!(plan.summary.begun, Some(own.position().into()));
+    let targets: Vec<_> = plan.take_fates().map(|fate| target(&fate)).collect();
+    assert_eq!(targets, [Err(UndoOutcome::AlreadyDone), Ok(Lsn::new(1))]);
 
-    let plan = plan_of(&selection, &records, Bytes::new(), usize::MAX);
-    assert_eq!(plan.summary.begun, Some(records[1].position().into()));
-    assert_eq!(Vec::from_iter(plan.keys.into_values()), [Fate::Undone, Fate::RevertBefore(Lsn::new(1))]);
+    // With a further commit, it is another undo.
+    plan.note(&commit(3, "", None, &["c"]));
+    assert_eq!(plan.summary.begun, None);
+    assert_ne!(series.in_series_of(plan.own_series().unwrap()), series);
 }
 
 #[test]
@@ -78,12 +189,11 @@ fn a_series_leaves_out_the_commits_between_its_own() {
 }
 
 #[test]
-fn a_clock_that_passes_a_bound_twice_is_noticed() {
-    let selection = Selection { until: Lsn::new(20), since_us: Some(10), until_us: Some(20), ..Selection::default() };
-    for (lsn, time_us, fits) in
-        [(15, 10, true), (20, 20, true), (21, 21, true), (15, 9, false), (15, 21, false), (21, 20, false)]
-    {
-        let record = DecodedRecord { time_us, ..commit(lsn, "", None, &["a"]) };
-        assert_eq!(selection.check_time(&record).is_ok(), fits, "{lsn} at {time_us}");
+fn numbered_request_ids_are_told_from_a_series() {
+    for (step, is_numbered) in [(1, true), (RequestId::SERIES_STEP, false)] {
+        let id = |number: u64| Some(RequestId::new((u128::from(number) * step).to_be_bytes()));
+        let records = [1, 2].map(|lsn| commit(lsn, "", id(lsn), &["a"]));
+        let single = Selection { until: Lsn::new(1), ..Selection::default() };
+        assert_eq!(plan_of(&single, &records, Bytes::new(), usize::MAX).summary.numbered_ids, is_numbered);
     }
 }

@@ -9,6 +9,7 @@ use understudy_types::Position;
 
 use crate::data::kv::outcome::span_text;
 use crate::data::load::LoadError;
+use crate::data::undo::advice::UndoAdvice;
 use crate::output::JsonPosition;
 
 /// The number of distinct keys that are remembered to detect duplicates. With more keys, the count of duplicates is a
@@ -42,6 +43,9 @@ pub struct Account {
     /// The first and the last acknowledged commit.
     span: Option<(Position, Position)>,
     keys: Keys,
+    /// What all keys begin with. A user with grants for some keys needs it for an undo.
+    prefix: Option<Vec<u8>>,
+    pub advice: Option<UndoAdvice>,
 }
 
 /// The keys so far, as keyed 128-bit hashes. With 2^22 keys, the probability of a collision is below 2^-84.
@@ -55,6 +59,9 @@ impl Account {
     /// Counts a record that was read.
     pub fn note_key(&mut self, key: &[u8]) {
         self.read += 1;
+        let prefix = self.prefix.get_or_insert_with(|| key.to_vec());
+        prefix.truncate(prefix.iter().zip(key).take_while(|(one, other)| one == other).count());
+
         let hash = (self.keys.hashers.0.hash_one(key), self.keys.hashers.1.hash_one(key));
         if self.keys.seen.contains(&hash) {
             self.duplicates += 1;
@@ -91,6 +98,10 @@ impl Account {
         if seconds > 0.0 { self.acknowledged as f64 / seconds } else { 0.0 }
     }
 
+    fn undo_command(&self) -> Option<String> {
+        Some(self.advice.as_ref()?.series_command(self.span?.0, self.prefix.as_ref()?))
+    }
+
     pub fn table(&self) -> String {
         let at_least = if self.is_lower_bound() { "at least " } else { "" };
         let rows = [
@@ -108,7 +119,8 @@ impl Account {
         ];
         let width = rows.iter().map(|(_, value)| value.len()).max().unwrap_or(0);
         let span = self.span.map(|(first, last)| format!("committed {}\n", span_text(first, last)));
-        rows.iter().map(|(name, value)| format!("{name:<28}{value:>width$}\n")).chain(span).collect()
+        let undo = self.advice.as_ref().zip(self.undo_command()).map(|(advice, command)| advice.text(&command));
+        rows.iter().map(|(name, value)| format!("{name:<28}{value:>width$}\n")).chain(span).chain(undo).collect()
     }
 
     pub fn json(&self, problem: Option<&LoadError>) -> impl Serialize + use<> {
@@ -125,6 +137,7 @@ impl Account {
             commits: self.commits,
             first_position: self.span.map(|(first, _)| first.into()),
             position: self.span.map(|(_, last)| last.into()),
+            undo_command: self.undo_command(),
             bytes: self.bytes,
             seconds: self.elapsed.as_secs_f64(),
             error: problem.map(ToString::to_string),
@@ -146,6 +159,7 @@ struct JsonAccount {
     commits: u64,
     first_position: Option<JsonPosition>,
     position: Option<JsonPosition>,
+    undo_command: Option<String>,
     bytes: u64,
     seconds: f64,
     error: Option<String>,

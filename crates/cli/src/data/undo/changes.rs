@@ -3,12 +3,14 @@
 use anyhow::Context;
 use serde_json::{Map, Value, json};
 use understudy_api::convert::escape;
-use understudy_api::v1;
+use understudy_api::v1::{self, CommitKind};
 use understudy_backup::restore::time_text;
 use understudy_client::Client;
 use understudy_types::Position;
 
+use super::advice::UndoAdvice;
 use super::args::ChangesArgs;
+use super::values::{value_json, value_text};
 use super::{progress_bar, show_progress};
 use crate::args::Output;
 use crate::data::kv::KEY_CHARS_MAX;
@@ -16,19 +18,25 @@ use crate::exit::Exit;
 use crate::output::{JsonPosition, counted, insert_bytes, json_line, or_dash, position_text, print, print_note};
 
 pub async fn run(client: &Client, output: Output, args: ChangesArgs) -> anyhow::Result<Exit> {
-    let mut messages = client.list_changes(args.filter.selection(Some(args.since))?).await?;
+    let selection = args.filter.selection(args.since)?;
+    let values = args.values || selection.single_key;
+    if values {
+        UndoAdvice::ask(client).await?.require_options("--key and --values")?;
+    }
+
+    let mut messages = client.list_changes_with(v1::ListChangesRequest { selection: Some(selection), values }).await?;
     let bar = progress_bar();
     let mut is_empty = true;
     while let Some(message) = messages.next().await.context("cannot list all changes")? {
         show_progress(&bar, message.progress.as_ref());
-        if !message.warning.is_empty() {
-            bar.suspend(|| print_note(format!("warning: {}", message.warning)));
+        for warning in [&message.warning, &message.user_warning].into_iter().filter(|text| !text.is_empty()) {
+            bar.suspend(|| print_note(format!("warning: {warning}")));
         }
 
         let mut text = String::new();
         for commit in message.commits.iter().filter(|commit| !args.deletes || commit.deletes > 0) {
             text += &match output {
-                Output::Table if is_empty => row("TIME", "POSITION", "USER", "CHANGES") + &commit_text(commit),
+                Output::Table if is_empty => row("TIME", "POSITION", "USER", "KIND", "CHANGES") + &commit_text(commit),
                 Output::Table => commit_text(commit),
                 Output::Json => json_line(&commit_json(commit))?,
             };
@@ -44,8 +52,8 @@ pub async fn run(client: &Client, output: Output, args: ChangesArgs) -> anyhow::
 }
 
 /// The widths are fixed, because the rows are printed as they arrive.
-fn row(time: &str, position: &str, user: &str, changes: &str) -> String {
-    format!("{time:<27}  {position:<13}  {user:<10}  {changes}\n")
+fn row(time: &str, position: &str, user: &str, kind: &str, changes: &str) -> String {
+    format!("{time:<27}  {position:<13}  {user:<10}  {kind:<8}  {changes}\n")
 }
 
 pub(super) fn commit_text(commit: &v1::CommitSummary) -> String {
@@ -58,17 +66,64 @@ pub(super) fn commit_text(commit: &v1::CommitSummary) -> String {
             changes.push(format!("{} \"{}\"{more}", counted(count, noun), escape(prefix, KEY_CHARS_MAX)));
         }
     }
-    row(&time_text(commit.time_us), &position_text(commit.position), &or_dash(&commit.user), &changes.join(", "))
+    let time = time_text(commit.time_us);
+    let position = position_text(commit.position);
+    let mut text = row(&time, &position, &or_dash(&commit.user), &kind_text(commit), &changes.join(", "));
+
+    for write in &commit.writes {
+        let [old, new] = [&write.old, &write.new].map(|value| value_text(value.as_ref()));
+        text += &format!("  \"{}\": {old} -> {new}\n", escape(&write.key, usize::MAX));
+    }
+    let unlisted = (commit.puts + commit.deletes).saturating_sub(commit.writes.len() as u64);
+    if unlisted > 0 && !commit.writes.is_empty() {
+        text += &format!("  and {unlisted} more; --prefix narrows the list\n");
+    }
+    text
 }
 
-pub(super) fn commit_json(commit: &v1::CommitSummary) -> Value {
+fn kind_text(commit: &v1::CommitSummary) -> String {
+    match commit.kind() {
+        CommitKind::Unspecified => "-".to_owned(),
+        CommitKind::Client => "client".to_owned(),
+        CommitKind::Expiry => "expiry".to_owned(),
+        CommitKind::Undo => "undo".to_owned(),
+        CommitKind::Subscription if commit.subscription.is_empty() => "subscription".to_owned(),
+        CommitKind::Subscription => format!("subscription {}", commit.subscription),
+    }
+}
+
+/// For example `client, user ada, at 0/01000210@1, 2026-12-17T07:15:09.441030Z`.
+pub(super) fn author_text(commit: &v1::CommitSummary) -> String {
+    let user = if commit.user.is_empty() { String::new() } else { format!(", user {}", commit.user) };
+    format!("{}{user}, at {}, {}", kind_text(commit), position_text(commit.position), time_text(commit.time_us))
+}
+
+pub(super) fn author_json(commit: &v1::CommitSummary) -> Map<String, Value> {
     let mut object = Map::new();
     object.insert("time".to_owned(), time_text(commit.time_us).into());
     object.insert("position".to_owned(), json!(commit.position.map(Position::from).map(JsonPosition::from)));
     object.insert("user".to_owned(), json!((!commit.user.is_empty()).then_some(&commit.user)));
+    object.insert("kind".to_owned(), json!(commit.kind()));
+    object.insert("subscription".to_owned(), json!((!commit.subscription.is_empty()).then_some(&commit.subscription)));
+    object
+}
+
+pub(super) fn commit_json(commit: &v1::CommitSummary) -> Value {
+    let mut object = author_json(commit);
     object.insert("puts".to_owned(), commit.puts.into());
     insert_bytes(&mut object, "put_prefix", &commit.put_prefix);
     object.insert("deletes".to_owned(), commit.deletes.into());
     insert_bytes(&mut object, "delete_prefix", &commit.delete_prefix);
+    if !commit.writes.is_empty() {
+        object.insert("writes".to_owned(), commit.writes.iter().map(write_json).collect());
+    }
+    object.into()
+}
+
+fn write_json(write: &v1::WrittenKey) -> Value {
+    let mut object = Map::new();
+    insert_bytes(&mut object, "key", &write.key);
+    object.insert("old".to_owned(), value_json(write.old.as_ref()));
+    object.insert("new".to_owned(), value_json(write.new.as_ref()));
     object.into()
 }

@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use serde_json::{Map, json};
+use serde_json::{Map, Value, json};
 use understudy_api::convert::escape;
 use understudy_api::v1::{self, UndoOutcome};
 use understudy_types::Position;
 
-use super::args::{selection_command, series_command};
-use super::changes::{commit_json, commit_text};
+use super::advice::UndoAdvice;
+use super::changes::{author_json, author_text, commit_json, commit_text};
+use super::values::{value_json, value_text};
 use crate::args::{Moment, Output};
 use crate::exit::Exit;
 use crate::output::{JsonPosition, counted, insert_bytes, json_line, print, print_note, report};
@@ -19,19 +20,47 @@ const EXAMPLES_MAX: u64 = 5;
 
 pub struct Report {
     output: Output,
+    advice: UndoAdvice,
     selection: v1::CommitSelection,
+    options: v1::UndoOptions,
     applies: bool,
     lists_all: bool,
     plan: Option<v1::UndoPlan>,
     last_key: Option<Bytes>,
     counts: BTreeMap<UndoOutcome, u64>,
+    /// The keys on which a selected write stays.
+    remaining: u64,
+    /// The keys of leases that the undo overwrites or deletes.
+    leased: u64,
+    onward: Vec<v1::OnwardSubscription>,
     /// The first commit of the undo.
     begun: Option<v1::Position>,
 }
 
 impl Report {
-    pub fn new(output: Output, selection: v1::CommitSelection, applies: bool, lists_all: bool) -> Self {
-        Self { output, selection, applies, lists_all, plan: None, last_key: None, counts: BTreeMap::new(), begun: None }
+    pub fn new(
+        output: Output,
+        advice: UndoAdvice,
+        selection: v1::CommitSelection,
+        options: v1::UndoOptions,
+        applies: bool,
+        lists_all: bool,
+    ) -> Self {
+        Self {
+            output,
+            advice,
+            selection,
+            options,
+            applies,
+            lists_all,
+            plan: None,
+            last_key: None,
+            counts: BTreeMap::new(),
+            remaining: 0,
+            leased: 0,
+            onward: Vec::new(),
+            begun: None,
+        }
     }
 
     /// Once the selected commits are known, it names them by their positions.
@@ -41,7 +70,7 @@ impl Report {
             selection.since = Some(Moment::Position(first).into());
             selection.until = Some(Moment::Position(last).into());
         }
-        v1::UndoChangesRequest { selection: Some(selection), apply: self.applies }
+        v1::UndoChangesRequest { selection: Some(selection), apply: self.applies, options: Some(self.options) }
     }
 
     fn bounds(&self) -> Option<(Position, Position)> {
@@ -51,7 +80,7 @@ impl Report {
 
     /// The command that applies or continues this undo; `None` while no commit is known to be selected.
     pub fn command(&self) -> Option<String> {
-        self.bounds().map(|(first, last)| selection_command(&self.selection, first, last))
+        self.bounds().map(|(first, last)| self.advice.command(&self.selection, self.options, first, last))
     }
 
     pub fn keys(&self) -> u64 {
@@ -60,12 +89,20 @@ impl Report {
 
     pub fn note(&mut self, message: v1::UndoChangesResponse) -> anyhow::Result<()> {
         if let Some(plan) = message.plan {
-            self.begun = plan.begun;
+            self.begun = self.begun.or(plan.begun);
+            if !plan.user_warning.is_empty() {
+                print_note(format!("warning: {}", plan.user_warning));
+            }
             if self.plan.replace(plan).is_none() {
                 self.print_plan()?;
             }
         }
         self.begun = self.begun.or(message.position);
+        for subscription in message.onward {
+            if !self.onward.contains(&subscription) {
+                self.onward.push(subscription);
+            }
+        }
 
         let mut text = String::new();
         for entry in message.keys {
@@ -77,8 +114,15 @@ impl Report {
             *count += 1;
 
             let is_routine = matches!(outcome, UndoOutcome::Restored | UndoOutcome::Deleted);
-            if self.lists_all || (outcome != UndoOutcome::AlreadyDone && (!is_routine || *count <= EXAMPLES_MAX)) {
-                text += &self.key_line(&entry.key, outcome)?;
+            self.remaining += u64::from(entry.effect_remains);
+            self.leased += u64::from(is_routine && entry.leased);
+
+            let is_listed = outcome != UndoOutcome::AlreadyDone && (!is_routine || *count <= EXAMPLES_MAX);
+            if self.lists_all || is_listed || entry.effect_remains {
+                text += &match self.output {
+                    Output::Table => key_text(&entry),
+                    Output::Json => json_line(&key_json(&entry))?,
+                };
             }
             self.last_key = Some(entry.key);
         }
@@ -100,9 +144,16 @@ impl Report {
         if !plan.warning.is_empty() {
             print_note(format!("warning: {}", plan.warning));
         }
-        if plan.rest_of_series > 0 {
+        if plan.numbered_ids && self.selection.series {
+            print_note(
+                "warning: the request ids of these commits look numbered, so --series may select unrelated commits",
+            );
+        } else if plan.rest_of_series > 0 && !plan.numbered_ids {
             let rest = counted(plan.rest_of_series, "later commit");
-            print_note(format!("warning: the same command has made {rest}; `undo POSITION --series` selects them all"));
+            print_note(format!(
+                "warning: this leaves out {rest} with a similar request id; if it was a delete --prefix, load, import or \
+                 undo, `undo POSITION --series` selects all of it"
+            ));
         }
         if self.applies && plan.commits > 1 {
             print_note(format!("note: if this is interrupted, continue with: {command}"));
@@ -110,26 +161,35 @@ impl Report {
         Ok(())
     }
 
-    fn key_line(&self, key: &Bytes, outcome: UndoOutcome) -> anyhow::Result<String> {
-        if let Output::Json = self.output {
-            let mut object = Map::new();
-            insert_bytes(&mut object, "key", key);
-            object.insert("outcome".to_owned(), json!(outcome));
-            return json_line(&object);
+    fn print_consequences(&self, has_writes: bool) {
+        let is_whole = self.options.whole_commits;
+        let cut = self.plan.as_ref().map_or(0, |plan| plan.cut_commits);
+        if self.remaining > 0 {
+            let keys = counted(self.remaining, "key");
+            print_note(format!("warning: the undo is partial: selected writes stay in effect on {keys}"));
+        }
+        if cut > 0 {
+            let commits = counted(cut, "commit");
+            print_note(format!("warning: the selected keys are only a part of {commits}; the other writes stay"));
+        }
+        if self.remaining + cut > 0 && has_writes && !is_whole {
+            print_note("note: this can split a transaction; --whole-commits takes back all keys of a commit or none");
         }
 
-        let (action, why) = match outcome {
-            UndoOutcome::Restored => ("restore", ""),
-            UndoOutcome::Deleted => ("delete", ""),
-            UndoOutcome::AlreadyDone => ("done", ""),
-            UndoOutcome::Expired => ("expire", ": the TTL of its old value has passed"),
-            UndoOutcome::Changed => ("leave", ": written or deleted since"),
-            UndoOutcome::LeaseEnded => ("leave", ": its lease has ended"),
-            UndoOutcome::ForeignLease => ("leave", ": its lease belongs to another user; an admin can undo it"),
-            UndoOutcome::Locked => ("leave", ": a prepared transaction locks it; repeat the undo after its end"),
-            UndoOutcome::Unspecified => ("leave", ": update this binary to see why"),
-        };
-        Ok(format!("  {action:<8}\"{}\"{why}\n", escape(key, usize::MAX)))
+        if self.leased > 0 {
+            let keys = counted(self.leased, "key");
+            print_note(format!("warning: the undo changes {keys} with a lease, on which a running program may rely"));
+        }
+        for v1::OnwardSubscription { name, cluster } in &self.onward {
+            print_note(format!("note: subscription {name} carries the writes of this undo to cluster {cluster}"));
+        }
+    }
+
+    /// The command that takes this undo back.
+    fn undo_command(&self, first: Position) -> String {
+        let selection = v1::CommitSelection { series: true, user: String::new(), ..self.selection.clone() };
+        let options = v1::UndoOptions { include_subscribed: false, skip_unknown: false, ..self.options };
+        self.advice.command(&selection, options, first, first)
     }
 
     pub fn finish(self) -> anyhow::Result<Exit> {
@@ -139,7 +199,8 @@ impl Report {
         let left = self.keys() - restored - deleted - expired - done;
         let begun = self.begun.map(Position::from);
         let apply_command = self.command().filter(|_| !self.applies);
-        let undo_command = begun.map(|first| series_command(first, &self.selection.prefix));
+        let undo_command = begun.map(|first| self.undo_command(first));
+        self.print_consequences(restored + deleted + expired > 0);
 
         let keys = counted(restored, "key");
         let mut text = if self.keys() == 0 {
@@ -153,7 +214,7 @@ impl Report {
         text.extend((done > 0).then(|| format!("; {done} already done")));
         text += &match (&apply_command, &undo_command) {
             (Some(command), _) => format!("\nnothing was changed; to do it: {command}\n"),
-            (None, Some(command)) => format!("\nto undo this: {command}\n"),
+            (None, Some(command)) => format!("\n{}", self.advice.text(command)),
             (None, None) => "\n".to_owned(),
         };
 
@@ -169,10 +230,52 @@ impl Report {
             "expired": expired,
             "already_done": done,
             "left_alone": left,
+            "partial": self.remaining + plan.cut_commits > 0,
+            "onward_subscriptions": self.onward,
             "first_position": begun.map(JsonPosition::from),
             "apply_command": apply_command,
             "undo_command": undo_command,
         });
         report(self.output, &text, &json)
     }
+}
+
+fn key_json(entry: &v1::UndoKey) -> Value {
+    let mut object = Map::new();
+    insert_bytes(&mut object, "key", &entry.key);
+    object.insert("outcome".to_owned(), json!(entry.outcome()));
+    object.insert("effect_remains".to_owned(), entry.effect_remains.into());
+    object.insert("changed_by".to_owned(), json!(entry.changed_by.as_ref().map(author_json)));
+    if entry.present.is_some() {
+        object.insert("present".to_owned(), value_json(entry.present.as_ref()));
+        object.insert("old".to_owned(), value_json(entry.old.as_ref()));
+    }
+    object.into()
+}
+
+fn key_text(entry: &v1::UndoKey) -> String {
+    let partly = if entry.effect_remains { ": an earlier selected write stays" } else { "" };
+    let (action, why) = match entry.outcome() {
+        UndoOutcome::Restored => ("restore", partly),
+        UndoOutcome::Deleted => ("delete", partly),
+        UndoOutcome::AlreadyDone => ("done", partly),
+        UndoOutcome::Expired => ("expire", ": the TTL of its old value has passed"),
+        UndoOutcome::Changed => ("leave", ": written or deleted since"),
+        UndoOutcome::LeaseEnded => ("leave", ": its lease has ended"),
+        UndoOutcome::ForeignLease => ("leave", ": its lease belongs to another user; an admin can undo it"),
+        UndoOutcome::Locked => ("leave", ": a prepared transaction locks it; repeat the undo after its end"),
+        UndoOutcome::LockKey => ("leave", ": it is the key of a lock or an election; see --include-locks"),
+        UndoOutcome::Subscribed => ("leave", ": a copy; undo it on the source, or see --include-subscribed"),
+        UndoOutcome::Unknown => ("leave", ": its old state is not known any more"),
+        UndoOutcome::CommitKept => ("leave", ": its commit cannot be taken back whole"),
+        UndoOutcome::Unspecified => ("leave", ": update this binary to see why"),
+    };
+
+    let mut text = format!("  {action:<8}\"{}\"{why}", escape(&entry.key, usize::MAX));
+    text.extend(entry.changed_by.iter().map(|commit| format!(" ({})", author_text(commit))));
+    if entry.present.is_some() {
+        let [present, old] = [&entry.present, &entry.old].map(|value| value_text(value.as_ref()));
+        text += &format!("\n          now {present}, before {old}");
+    }
+    text + "\n"
 }

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use understudy_engine::{Action, Author, OldState, Output, Refusal, Revert, Reverted, Step, Write};
+use understudy_engine::{Action, Author, OldState, Output, Refusal, Revert, Reverted, Step, Write, Writer, lock_keys};
 use understudy_types::{LeaseId, Lsn, WatchExt};
-use understudy_wal::{Expiry, Op, Record};
+use understudy_wal::{CommitRecord, Expiry, Op, Record};
 
 use super::rig::{Rig, asked, refusal, steps};
 use crate::common::deadline;
@@ -13,9 +13,25 @@ use crate::writes::Submit;
 
 /// An expiry stands for the value `old`, and `None` for an absent key.
 fn revert(checked: Lsn, is_dry_run: bool, keys: &[(&'static str, Option<Expiry>)]) -> Action {
-    let keys =
-        keys.iter().map(|&(key, expiry)| OldState { key: key.into(), value: expiry.map(|it| ("old".into(), it)) });
+    let keys = keys.iter().enumerate().map(|(group, &(key, expiry))| old_state(key, expiry, group));
     Action::Revert(Arc::new(Revert { checked, keys: keys.collect(), is_dry_run }))
+}
+
+fn old_state(key: &'static str, expiry: Option<Expiry>, group: usize) -> OldState {
+    OldState { key: key.into(), value: expiry.map(|it| ("old".into(), it)), before: Lsn::new(group as u64), group }
+}
+
+/// Those that have changed keys.
+fn commits_after(rig: &Rig, mut after: Lsn) -> Vec<CommitRecord> {
+    let mut commits = Vec::new();
+    while let Some(decoded) = rig.engine.records_after(after, 1).unwrap().into_iter().next() {
+        after = decoded.end;
+        if let Record::Commit(commit) = decoded.record {
+            commits.push(commit);
+        }
+    }
+    commits.retain(|commit| !commit.ops.is_empty());
+    commits
 }
 
 fn create_and_delete(key: &'static str) -> [Write; 2] {
@@ -113,4 +129,40 @@ async fn a_commit_names_its_user_once_the_cluster_allows_it() {
         assert!(matches!(&record, Record::Commit(commit) if commit.user == expected), "{record:?}");
         rig.engine.allow_users();
     }
+}
+
+#[tokio::test]
+async fn a_changed_key_stops_its_whole_group_and_no_other() {
+    let rig = Rig::new();
+    let checked = rig.visible();
+    rig.run(vec![Step::put("b", "1")]).await.unwrap();
+
+    let keys = [("a", 1), ("b", 1), ("c", 2)].map(|(key, group)| old_state(key, Some(Expiry::Never), group));
+    let action = Action::Revert(Arc::new(Revert { checked, keys: keys.into(), is_dry_run: false }));
+    let output = rig.execute(None, action).await.unwrap().output;
+    assert_eq!(output, Output::Reverted(vec![Reverted::GroupStays, Reverted::Changed, Reverted::Restored]));
+    assert_eq!(rig.get("a"), None);
+}
+
+#[tokio::test]
+async fn the_wal_shows_the_writer_and_the_locks_of_a_commit() {
+    let rig = Rig::new();
+    let lease = LeaseId::new(0x2A);
+    rig.execute(None, Action::Grant { lease, ttl: Duration::from_secs(600) }).await.unwrap();
+    let start = rig.visible();
+
+    let leased = Some(Expiry::Lease(lease));
+    let timed = Some(Expiry::At(200));
+    let keys = [("absent", None), ("job/2a", leased), ("job/2b", leased), ("deleted", timed), ("expired", timed)];
+    rig.execute(None, revert(start, false, &keys)).await.unwrap();
+    for key in ["job/2a", "deleted"] {
+        rig.execute(None, Action::commit(vec![Op::Delete { key: key.into() }])).await.unwrap();
+    }
+    rig.advance_ms(300).await;
+    rig.until_gone("expired").await;
+
+    let commits = commits_after(&rig, start);
+    let undo = Writer::Undo([1, 2, 3, 4].map(Lsn::new).into());
+    assert_eq!(Vec::from_iter(commits.iter().map(Writer::of)), [undo, Writer::Client, Writer::Client, Writer::Expiry]);
+    assert_eq!(Vec::from_iter(commits.iter().flat_map(lock_keys)), ["job/2a", "job/2a"]);
 }

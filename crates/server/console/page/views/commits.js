@@ -21,6 +21,7 @@ const commitTable = ({ commits }) =>
     ["User", (commit) => commit.user || dim("–")],
     ["Written", (commit) => touched(commit.puts, commit.put_prefix)],
     ["Deleted", (commit) => touched(commit.deletes, commit.delete_prefix)],
+    ["Kind", (commit) => commit.kind || dim("–")],
   ]);
 
 /** @type {View} */

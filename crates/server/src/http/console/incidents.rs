@@ -55,6 +55,7 @@ pub async fn changes(Call { console, caller, .. }: Call) -> Answer {
             "position": commit.position,
             "time_us": commit.time_us,
             "user": commit.user,
+            "kind": commit.kind(),
             "puts": commit.puts,
             "put_prefix": BASE64.encode(&commit.put_prefix),
             "deletes": commit.deletes,
