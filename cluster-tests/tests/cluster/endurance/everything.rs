@@ -7,6 +7,7 @@ mod clients;
 mod events;
 mod model;
 mod site;
+mod undos;
 
 use std::time::{Duration, Instant};
 

@@ -12,6 +12,7 @@ use super::all_is_well;
 use super::clients::{Application, under_load};
 use super::model::{Model, SHARED};
 use super::site::{FIRST, Site};
+use super::undos::undo_random_ranges;
 use crate::backup::recovery::understudy;
 
 const RESYNC: &str = "subscription resync shared --wait";
@@ -25,10 +26,11 @@ pub enum Event {
     FullDisks,
     Restore,
     Promote,
+    Undos,
 }
 
 impl Event {
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 8] = [
         Self::RollingRestart,
         Self::Crash,
         Self::Outage,
@@ -36,6 +38,7 @@ impl Event {
         Self::FullDisks,
         Self::Restore,
         Self::Promote,
+        Self::Undos,
     ];
 }
 
@@ -59,6 +62,7 @@ impl<'a, 'site> Stage<'a, 'site> {
             Event::FullDisks => under_load(both, self.fill_disks()).await,
             Event::Restore => self.restore(both).await,
             Event::Promote => self.promote(both).await,
+            Event::Undos => undo_random_ranges([self.here, self.there], self.random).await,
         }
     }
 
