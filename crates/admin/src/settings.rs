@@ -157,6 +157,9 @@ impl Admin {
                     return Ok(set_response(generation, &state, next, &changes, key_file).await);
                 }
                 Ok(Outcome::Rejected { reason: Rejection::BadSettings { errors } }) => return Err(refused(&errors)),
+                Ok(Outcome::Rejected { reason: reason @ Rejection::Demoted }) => {
+                    return Err(RpcError::refused(CHANGE, &reason.to_string()));
+                }
                 Ok(Outcome::Rejected { reason }) => reason.to_string(),
                 Err(error @ (ProposeError::Refused { .. } | ProposeError::NotAllowedYet(_))) => {
                     return Err(RpcError::not_ready(CHANGE, &error.to_string()));

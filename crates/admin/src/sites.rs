@@ -11,6 +11,7 @@ use understudy_backup::repository::fate::Outcome;
 use understudy_backup::repository::{Repository, RepositoryError};
 use understudy_member::fate;
 use understudy_member::fate::ending::deciding_repository;
+use understudy_member::mesh::strangers::is_self_or_ancestor;
 use understudy_rules::access::Caller;
 use understudy_rules::fate::{Demotion, Fence, Standing, Successor};
 use understudy_rules::state::ClusterState;
@@ -87,7 +88,7 @@ impl Admin {
     /// An ordinary restore leaves no note, but standbys find its archive.
     async fn is_in_repository(&self, other: SystemId) -> bool {
         let state = self.node.view.with(|view| view.recovery.is_none().then(|| Arc::clone(&view.cluster)));
-        let Some(state) = state.filter(|state| state.system_id != other) else { return false };
+        let Some(state) = state.filter(|state| !is_self_or_ancestor(state, other)) else { return false };
         Repository::clusters(&state.settings.archive_url).await.is_ok_and(|clusters| clusters.contains(&other))
     }
 
@@ -95,7 +96,10 @@ impl Admin {
     async fn set_demotion(&self, permit: &Permit, wanted: Wanted) -> Result<Option<Demotion>, RpcError> {
         let operation = if wanted == Wanted::Demoted { DEMOTE } else { CANCEL };
         if self.node.view.with(|view| view.recovery.is_some() || view.is_witness()) {
-            return Err(RpcError::not_ready(operation, "it is a witness, or a member of no cluster"));
+            return Err(RpcError::not_ready(
+                operation,
+                "it is a witness or a standby of an archive, and no member with data",
+            ));
         }
         require_majority(self.node.view.subscribe(), operation).await?;
 
@@ -122,6 +126,9 @@ impl Admin {
 
     /// Writes are not stopped for a repository that is away.
     async fn plan_demotion(&self, state: &ClusterState) -> Result<Demotion, String> {
+        if let Some(fence @ Fence::Replaced(_)) = Fence::of(state, &self.node.mesh.fate.successors()) {
+            return Err(fence.describe(state.system_id));
+        }
         if !state.settings.is_archiving() {
             return Err("the cluster has no archive that a standby could follow; set archive_url".to_owned());
         }
@@ -162,7 +169,7 @@ impl Admin {
         let rival = if state.demotion.is_some() { successors.undismissed().next() } else { successors.replacement() };
         rival.map_or(Ok(()), |Successor { system_id, .. }| {
             Err(format!(
-                "cluster {system_id} was made from this one; if it is stopped permanently, or was a drill, run: {}",
+                "cluster {system_id} continues the same data; if it is stopped permanently, or was a drill, run: {}",
                 command_for(state.system_id, format!("unfence {system_id}"))
             ))
         })

@@ -111,8 +111,8 @@ async fn keep_stored(node: Arc<NodeHandles>, cluster: SystemId) {
         let promoted = successors.all().filter(|successor| successor.standing == Standing::Promoted);
         let problems = promoted.map(|Successor { system_id, source, .. }| {
             format!(
-                "cluster {system_id} was made from the data of this one, according to {source}, so both may accept writes; if \
-                 that was a drill, run: {}",
+                "cluster {system_id} continues the same data, according to {source}, so both may accept writes; if \
+                 that one is a drill, or is stopped permanently, run: {}",
                 command_for(cluster, format!("unfence {system_id}"))
             )
         });

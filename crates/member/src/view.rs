@@ -391,8 +391,13 @@ mod tests {
     #[test]
     fn a_node_that_is_no_member_yet_only_tells_about_itself_and_stops() {
         let starting = NodeView::starting(NodeId::new(1));
-        let recovery =
-            Some(RecoveryState { url: String::new(), is_paused: true, has_restore_command: false, problem: None });
+        let recovery = Some(RecoveryState {
+            last_seen_ms: None,
+            url: String::new(),
+            is_paused: true,
+            has_restore_command: false,
+            problem: None,
+        });
         for view in [NodeView { recovery, is_member: true, ..starting.clone() }, starting] {
             for need in [Need::Keys(&[]), Need::Catalog, Need::Replication, Need::Admin] {
                 assert_eq!(reason(&view, stranger(), need), Some(Reason::NotReady), "{need:?}");

@@ -231,11 +231,31 @@ pub async fn announce(
     let Some(standing) = predecessor.standing else { return Ok(()) };
     let mut outcome = Ok(());
     for url in predecessor.repositories.iter().rev() {
-        let encryption = Encryption::with_key_file(key_file.filter(|_| predecessor.is_encrypted));
-        let repository = Repository::open(url, predecessor.system_id, encryption)?;
+        let repository = open(predecessor, url, key_file)?;
         outcome = repository.impatiently(repository.note_successor(successor, standing)).await;
     }
     outcome
+}
+
+/// The clusters that may be used in place of `own`: its predecessor, if that has dismissed it, and others that have replaced the
+/// predecessor, too. Only an operator knows which one counts, so they fence nobody.
+pub async fn rivals(
+    predecessor: &Predecessor,
+    own: SystemId,
+    key_file: Option<&Path>,
+) -> Result<Vec<Successor>, RepositoryError> {
+    let Some(url) = predecessor.repositories.first() else { return Ok(Vec::new()) };
+    let repository = open(predecessor, url, key_file)?;
+    let successors = repository.fate().await?.successors;
+
+    let siblings = successors.all().filter(|it| it.standing.fences() && it.system_id != own).map(|it| it.system_id);
+    let revived = successors.is_dismissed(own).then_some(predecessor.system_id);
+    Ok(siblings.chain(revived).map(|rival| repository.successor(rival, Standing::Promoted)).collect())
+}
+
+fn open(predecessor: &Predecessor, url: &str, key_file: Option<&Path>) -> Result<Repository, RepositoryError> {
+    let encryption = Encryption::with_key_file(key_file.filter(|_| predecessor.is_encrypted));
+    Repository::open(url, predecessor.system_id, encryption)
 }
 
 #[cfg(test)]
@@ -283,6 +303,27 @@ mod tests {
     async fn nothing_is_decided_in_a_place_that_lacks_the_cluster() {
         let elsewhere = repository().await.of_other(SystemId::new(7));
         assert!(matches!(elsewhere.decide(3, CANCELLED).await, Err(RepositoryError::Missing { .. })));
+    }
+
+    #[tokio::test]
+    async fn a_second_replacement_and_a_revived_predecessor_are_rivals_and_a_drill_is_none() {
+        let [old, own, drill, second] = [1, 2, 3, 4].map(SystemId::new);
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::create_dir_all(dir.path().join(format!("{old}/wal"))).unwrap();
+        let repositories = vec![format!("file://{}", dir.path().display())];
+        let mut predecessor = Predecessor { system_id: old, standing: None, repositories, is_encrypted: false };
+
+        for (cluster, standing, expected) in [
+            (own, Standing::Replaces, vec![]),
+            (drill, Standing::Promoted, vec![]),
+            (second, Standing::Replaces, vec![second]),
+            (own, Standing::Dismissed, vec![second, old]),
+        ] {
+            predecessor.standing = Some(standing);
+            announce(&predecessor, cluster, None).await.unwrap();
+            let found = rivals(&predecessor, own, None).await.unwrap();
+            assert_eq!(found.iter().map(|rival| rival.system_id).collect::<Vec<_>>(), expected);
+        }
     }
 
     #[tokio::test]

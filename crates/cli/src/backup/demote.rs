@@ -22,7 +22,7 @@ pub async fn run(client: &Client, output: Output, args: DemoteArgs) -> anyhow::R
     if args.cancel {
         client.cancel_demotion(args.force).await?;
         match output {
-            Output::Table => print("the cluster is not demoted\n")?,
+            Output::Table => print("no demotion is in force now\n")?,
             Output::Json => print_json(&serde_json::json!({ "demoted": false }))?,
         }
         return Ok(Exit::Done);

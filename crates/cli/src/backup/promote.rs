@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use understudy_api::v1;
 use understudy_client::Client;
-use understudy_types::{Position, RevisionBump};
+use understudy_types::{Position, RevisionBump, command_for};
 
 use crate::args::Output;
 use crate::backup::RevisionArgs;
@@ -107,6 +107,9 @@ fn text(
     };
     text += &carried.text(Life::NewCluster);
     text += &archive_note(status.archive.as_ref().map_or("", |archive| &archive.place), old_system_id);
+    if status.archive.is_some() {
+        text += &format!("it needs its own backup: {}\n", command_for(system_id, "backup create"));
+    }
     text += &archive_command_note(old_archive_command);
     let address = status.members.first().map_or("ADDRESS", |member| member.peer_address.as_str());
     let key =

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
-use understudy_backup::repository::fate::{Outcome, READ_INTERVAL, SEEN_INTERVAL, Seen, announce};
+use understudy_backup::repository::fate::{Outcome, READ_INTERVAL, SEEN_INTERVAL, Seen, announce, rivals};
 use understudy_backup::repository::{Repository, RepositoryError};
 use understudy_rules::fate::Fence;
 use understudy_rules::state::ClusterState;
@@ -26,7 +26,7 @@ pub(super) fn spawn(node: &Arc<NodeHandles>) {
         tokio::spawn(read_first(Arc::clone(node), repository));
     }
     tokio::spawn(stop().run_until_cancelled_owned(keep_current(Arc::clone(node))));
-    tokio::spawn(stop().run_until_cancelled_owned(tell_predecessor(Arc::clone(node))));
+    tokio::spawn(stop().run_until_cancelled_owned(watch_predecessor(Arc::clone(node))));
     tokio::spawn(stop().run_until_cancelled_owned(ending::complete_demotions(Arc::clone(node))));
 }
 
@@ -43,15 +43,21 @@ async fn read_first(node: Arc<NodeHandles>, repository: Repository) {
     node.mesh.fate.own_fence.send_modify(|fence| drop(fence.take_if(|fence| *fence == Fence::Starting)));
 }
 
-/// The repository may have been away with the old site when this cluster was made.
-async fn tell_predecessor(node: Arc<NodeHandles>) {
+/// Tells the predecessor of this cluster, whose repository may have been away with its site, and then looks for rivals there.
+async fn watch_predecessor(node: Arc<NodeHandles>) {
     let applied = node.control.state().get();
-    let Some(predecessor) = &applied.state.predecessor else { return };
+    let Some(predecessor) = applied.state.predecessor.as_ref().filter(|it| it.standing.is_some()) else { return };
+    let own = applied.state.system_id;
+    let key_file = node.config.archive_key_file.as_deref();
+
     let began = Instant::now();
-    while let Err(error) = announce(predecessor, applied.state.system_id, node.config.archive_key_file.as_deref()).await
-    {
+    while let Err(error) = announce(predecessor, own, key_file).await {
         tracing::debug!(%error, "cannot tell the old cluster of this one");
         sleep((began.elapsed() / 10).clamp(READ_INTERVAL, SEEN_INTERVAL)).await;
+    }
+    loop {
+        node.mesh.fate.learn(&rivals(predecessor, own, key_file).await.unwrap_or_default());
+        sleep(SEEN_INTERVAL).await;
     }
 }
 

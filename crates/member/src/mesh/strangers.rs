@@ -77,7 +77,7 @@ pub(crate) async fn report(node: Arc<NodeHandles>) {
     }
 }
 
-fn is_self_or_ancestor(state: &ClusterState, cluster: SystemId) -> bool {
+pub fn is_self_or_ancestor(state: &ClusterState, cluster: SystemId) -> bool {
     let pending = state.election.as_ref().map(|election| &election.reason);
     let mut reasons = state.history.iter().map(|entry| &entry.reason).chain(pending);
     cluster == state.system_id || reasons.any(|reason| parent_in(reason) == Some(cluster))

@@ -192,7 +192,7 @@ impl Attempt {
 
         match followed.impatiently(async { original?.decide(demotion, wanted).await }).await {
             Ok(winner) if winner != wanted => return Ok(Some(winner)),
-            Ok(_) => self.takeover.is_complete = missing.is_none(),
+            Ok(_) => self.takeover.is_complete = missing.is_none() && self.takeover.warnings.is_empty(),
             Err(error) => {
                 let unsure = "it is not certain that nothing is lost, because the demotion can still be taken back";
                 self.takeover.warnings.push(format!("{unsure}: {error}"));
