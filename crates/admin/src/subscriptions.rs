@@ -112,7 +112,8 @@ impl Subscriptions {
         match (catalog.subscriptions.first_key_value(), catalog.subscriptions.len()) {
             (Some((name, subscription)), 1) => Ok((name.clone(), subscription.clone())),
             (Some(_), count) => {
-                Err(RpcError::invalid_argument(format!("this cluster has {count} subscriptions; name one of them")))
+                let advice = "name one of them, as `understudy subscription list` shows them";
+                Err(RpcError::invalid_argument(format!("this cluster has {count} subscriptions; {advice}")))
             }
             (None, _) => {
                 let message = "this cluster has no subscription; send the request to the subscriber, not to the source";

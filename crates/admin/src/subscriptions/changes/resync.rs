@@ -103,10 +103,11 @@ impl Subscriptions {
             source != present.source || self.has_lost_commits(change, &client, &subscription).await?;
         // Both ways, this cluster is no mere copy: the source gets its lost writes back from here.
         // Its slot here may have been dropped, or its backup may be older than its subscription.
-        let is_subscriber = listed.sources.contains(&self.subscriber.system_id().to_string());
-        let is_both_ways = is_subscriber || sends_to(&catalog, present.source, &present);
+        let own = self.subscriber.system_id().to_string();
+        let ways_back = listed.sources.iter().filter(|it| **it == own).count();
+        let is_both_ways = ways_back > 0 || sends_to(&catalog, present.source, &present);
         let lost_writes = if source_wins {
-            check_mere_copy(&catalog, &present, source, is_subscriber).map_err(refused)?;
+            check_mere_copy(&catalog, &present, source, ways_back).map_err(refused)?;
             Some(LostWrites::Discard)
         } else {
             asked.or((source_went_back && is_both_ways).then_some(LostWrites::Keep))
@@ -161,19 +162,19 @@ fn sends_to(catalog: &Catalog, cluster: SystemId, subscription: &Subscription) -
     slots.filter_map(|slot| slot.keys.as_ref()).any(|keys| overlap(keys, &subscription.keys))
 }
 
-/// The source may win only where nobody else is meant to write. `is_subscriber`: it subscribes to some keys of this cluster.
+/// The source may win only where nobody else is meant to write. `ways_back` counts its subscriptions to this cluster.
 fn check_mere_copy(
     catalog: &Catalog,
     present: &Subscription,
     source: SystemId,
-    is_subscriber: bool,
+    ways_back: usize,
 ) -> Result<(), String> {
-    // Only its slot tells which keys those are.
-    let has_slot = catalog.slots.values().any(|slot| slot.subscriber == Some(source));
-    if (is_subscriber && !has_slot) || [source, present.source].iter().any(|it| sends_to(catalog, *it, present)) {
+    // Only their slots tell which keys they copy, and a slot may have been dropped.
+    let slots = catalog.slots.values().filter(|slot| slot.subscriber == Some(source)).count();
+    if slots < ways_back || [source, present.source].iter().any(|it| sends_to(catalog, *it, present)) {
         return Err(
             "--source-wins is for one direction, but the source also subscribes to this cluster; put the right \
-                    values instead"
+             values instead"
                 .to_owned(),
         );
     }

@@ -117,7 +117,8 @@ pub struct ResyncArgs {
     /// subscribes to this cluster, otherwise discard]
     #[arg(long, value_name = "WHAT")]
     pub lost_writes: Option<LostWrites>,
-    /// Also replace or remove what this cluster has written itself, except keys with a lease; only for one direction
+    /// Overwrite this cluster's own writes, and remove every key that the source lacks, also lost writes that were kept; spares
+    /// keys with a lease; only for one direction
     #[arg(long)]
     pub source_wins: bool,
     /// Show the progress of the copy, and return when it is complete, or after --timeout if that is given

@@ -61,10 +61,21 @@ pub(super) async fn run(client: &Client, global: &Global, args: ResyncArgs) -> a
         print_note(format!("warning: the resync {differing}"));
         if source_wins {
             print_note("note: these keys have a lease here, or were written during the resync");
-        } else if let Ok(cluster) = client.system_id().await {
-            let command = command_for(cluster, format!("subscription resync {name} --source-wins --wait"));
-            print_note(format!("note: if only the source is meant to write these keys, run: {command}"));
+        } else if !answer.keeps_lost_writes
+            && let Ok(advice) = advice(client, &subscription).await
+        {
+            print_note(format!("note: {advice}"));
         }
+    }
+    if wait
+        && subscription.removed_keys > 0
+        && let Ok(cluster) = client.system_id().await
+    {
+        let preview =
+            command_for(cluster, format!("undo --since {} --include-subscribed", position_text(answer.position)));
+        print_note(format!(
+            "note: to preview an undo of the resync and of all other commits since it began: {preview}"
+        ));
     }
 
     let mut json = subscription_json(&subscription);
@@ -72,6 +83,25 @@ pub(super) async fn run(client: &Client, global: &Global, args: ResyncArgs) -> a
     json["source_went_back"] = answer.source_went_back.into();
     json["keeps_lost_writes"] = answer.keeps_lost_writes.into();
     report(global.output, &text, &json)
+}
+
+/// What to do about keys that differ.
+async fn advice(client: &Client, subscription: &v1::Subscription) -> anyhow::Result<String> {
+    let listed = client.list_slots().await?;
+    if listed.slots.iter().any(|slot| slot.subscriber == subscription.source_system_id) {
+        return Ok(
+            "the source also subscribes to this cluster, and may have yet to copy these keys; if it does not copy \
+                   their range, see --source-wins"
+                .to_owned(),
+        );
+    }
+
+    let command =
+        command_for(&listed.system_id, format!("subscription resync {} --source-wins --wait", subscription.name));
+    Ok(format!(
+        "if only the source is meant to write here, this overwrites these keys, and removes all that the source lacks or \
+         has lost: {command}"
+    ))
 }
 
 pub(super) fn outcome_text(subscription: &v1::Subscription) -> String {
