@@ -35,7 +35,7 @@ groups:
         expr: max(understudy_failover_paused) == 1
         for: 1h
         labels: {severity: ticket}
-        annotations: {summary: "A failed primary would not be replaced", what_to_do: "After the maintenance: understudy resume"}
+        annotations: {summary: "A failed primary would not be replaced", what_to_do: "After the maintenance: understudy resume --expect-cluster ID"}
       - alert: UnderstudyCommitsWait
         expr: max(understudy_commits_waiting_oldest_seconds) > 5
         for: 30s
@@ -87,13 +87,13 @@ groups:
           or (max(understudy_archive_failing) unless max(understudy_backup_time_seconds) unless max(understudy_archive_by_command) == 1)
         for: 1h
         labels: {severity: ticket}
-        annotations: {summary: "There is no recent base backup", what_to_do: "understudy backup create"}
+        annotations: {summary: "There is no recent base backup", what_to_do: "understudy backup create --expect-cluster ID"}
       - alert: UnderstudyRepositoryFailing
         expr: max(understudy_repository_failing) == 1
         # The primary repairs most faults within minutes.
         for: 1h
         labels: {severity: page}
-        annotations: {summary: "The latest commits may not be restorable from the repository", what_to_do: "Correct the problem that understudy status names, then: understudy backup create"}
+        annotations: {summary: "The latest commits may not be restorable from the repository", what_to_do: "Correct the problem that understudy status names, then: understudy backup create --expect-cluster ID"}
       - alert: UnderstudyRepositoryNotChecked
         # Without verify_interval, only a backup causes a check, so the age is measured from the newest backup.
         expr: max(understudy_backup_time_seconds) - max(understudy_repository_check_time_seconds) > 7 * 86400

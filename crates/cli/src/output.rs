@@ -91,7 +91,9 @@ fn escape_lines(text: &str) -> String {
 
 /// Writes one line to standard error. A command goes on if that fails.
 pub fn print_note(note: impl Display) {
-    writeln!(io::stderr(), "{}", one_line(&note.to_string())).ok();
+    // A single write, so that no other output gets between a printed command and its line end.
+    let line = one_line(&note.to_string()) + "\n";
+    io::stderr().write_all(line.as_bytes()).ok();
 }
 
 /// Writes bytes to standard output. Exits successfully when the reader has closed the pipe, as `head` does.

@@ -7,7 +7,7 @@ use tokio::time::Instant;
 use understudy_api::error::{Reason, RpcError, UnknownWhy};
 use understudy_engine::{CommitError, Condition, Lost, Precondition, Refusal, UnknownReason};
 use understudy_types::limits::SUBSCRIPTIONS_MAX;
-use understudy_types::{Position, ReplicationName, TimelineId, WatchExt};
+use understudy_types::{Position, ReplicationName, TimelineId, WatchExt, command_for};
 
 use crate::Database;
 
@@ -51,6 +51,11 @@ impl Database {
             CommitError::NotPrimary => self.reads.refuse("a commit"),
             CommitError::PreconditionFailed { precondition: Precondition { key, condition }, found } => {
                 RpcError::precondition_failed(&key, &describe(&condition), &describe_found(found))
+            }
+            CommitError::Refused(ref refusal @ Refusal::RestoredSubscription(ref name)) => {
+                let resync =
+                    command_for(self.reads.view().get().cluster.system_id, format!("subscription resync {name}"));
+                RpcError::new(Reason::Refused, format!("{refusal}; to follow its source, run `{resync}`"))
             }
             CommitError::Refused(refusal) => refusal_error(&refusal),
             CommitError::RequestIdReused { request_id, position } => RpcError::request_id_reused(request_id, position),
@@ -120,11 +125,10 @@ pub(crate) fn refusal_error(refusal: &Refusal) -> RpcError {
             let message = format!("not created: {refusal}; drop one, or give one several prefixes");
             RpcError::new(Reason::LimitExceeded, message).with("limit", SUBSCRIPTIONS_MAX)
         }
-        Refusal::RestoredSubscription(name) => {
-            RpcError::new(Reason::Refused, format!("{refusal}; to follow its source, use `subscription resync {name}`"))
-        }
         Refusal::HistoryGone(_) => RpcError::not_ready("an undo", &refusal.to_string()),
-        Refusal::CursorMoved(_) => RpcError::new(Reason::Refused, refusal.to_string()),
+        Refusal::CursorMoved(_) | Refusal::RestoredSubscription(_) => {
+            RpcError::new(Reason::Refused, refusal.to_string())
+        }
     }
 }
 
