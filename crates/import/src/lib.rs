@@ -78,6 +78,8 @@ pub struct Imported {
     pub changes: u64,
     /// The keys that the comparison has found different, and has written again.
     pub repaired: u64,
+    /// The keys of the target that were deleted because etcd lacks them.
+    pub removed: u64,
     pub source_revision: i64,
     /// Understudy's revision at the end.
     pub revision: i64,
@@ -228,7 +230,16 @@ impl Import {
         };
         let revision = self.target.client.raise_revisions(self.source.header(&self.range).await?.revision).await?;
         let leases = self.target.leases.renew_all().await?;
-        Ok(Imported { keys, leases, changes: self.changes, repaired, source_revision, revision, is_source_written })
+        Ok(Imported {
+            keys,
+            leases,
+            changes: self.changes,
+            repaired,
+            removed: self.target.removed(),
+            source_revision,
+            revision,
+            is_source_written,
+        })
     }
 
     /// Returns the number of keys, and the revision of etcd at which both sides are equal.

@@ -82,6 +82,7 @@ impl SnapshotImport {
             leases,
             changes: 0,
             repaired,
+            removed: self.target.removed(),
             source_revision,
             revision,
             is_source_written: false,

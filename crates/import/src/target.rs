@@ -1,6 +1,7 @@
 //! Writes to Understudy. The client repeats each write over a failover, under one request id.
 
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use understudy_client::{Client, DurabilityLevel, Item, Position, Reason, Scan, Series, Step};
@@ -52,6 +53,7 @@ pub(crate) struct Target {
     pub(crate) leases: Leases,
     pub(crate) first_commit: OnceLock<Position>,
     series: Series,
+    removed: AtomicU64,
 }
 
 impl Target {
@@ -61,7 +63,12 @@ impl Target {
             client,
             first_commit: OnceLock::new(),
             series: Series::default(),
+            removed: AtomicU64::new(0),
         }
+    }
+
+    pub(crate) fn removed(&self) -> u64 {
+        self.removed.load(Ordering::Relaxed)
     }
 
     pub(crate) async fn check_empty(&self, range: &Range) -> Result<(), ImportError> {
@@ -84,7 +91,10 @@ impl Target {
                 Some(entry) if is_equal(&entry, &item) => self.leases.grant([entry.lease]).await?,
                 Some(entry) => changes.push(Change::Put(entry)),
                 // The copy keeps the key from holding the whole message in memory.
-                None => changes.push(Change::Delete(Bytes::copy_from_slice(&item.key))),
+                None => {
+                    changes.push(Change::Delete(Bytes::copy_from_slice(&item.key)));
+                    self.removed.fetch_add(1, Ordering::Relaxed);
+                }
             }
             if changes.len() >= COMMIT_CHANGES_MAX {
                 differences += changes.len() as u64;

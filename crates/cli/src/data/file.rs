@@ -69,13 +69,18 @@ impl<R: Read + 'static> Decompressed<R> {
 impl<R: Read> Read for Decompressed<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let tool = self.tool;
-        let tester = if tool == "zip" { "unzip" } else { tool };
+        // The tools accept more: padding after the end, and a window of gigabytes.
+        let advice = match tool {
+            "zip" => "test the file with `unzip -t`",
+            "zstd" => "pipe it through `zstd -dc --long=31` if it is intact; test the file with `zstd -t --long=31`",
+            _ => "pipe it through `gzip -dc` if it is intact; test the file with `gzip -t`",
+        };
         let damage = match self.damage.take() {
             Some(damage) => damage,
             None => match self.inner.read(buffer) {
                 Err(error) if error.kind() == ErrorKind::UnexpectedEof => format!("the {tool} data is incomplete"),
                 Err(error) if error.raw_os_error().is_none() => {
-                    format!("the {tool} data cannot be decompressed ({error}); test the file with `{tester} -t`")
+                    format!("the {tool} data cannot be decompressed ({error}); {advice}")
                 }
                 result => return result,
             },

@@ -215,7 +215,7 @@ fn print_result(
     undo_command: Option<String>,
     imported: Imported,
 ) -> anyhow::Result<Exit> {
-    let Imported { keys, leases, changes, repaired, source_revision, revision, is_source_written } = imported;
+    let Imported { keys, leases, changes, repaired, removed, source_revision, revision, is_source_written } = imported;
     let text = format!(
         "imported {} and {}: equal to etcd at its revision {source_revision}\n\
          the revisions of this cluster continue at {revision}\n",
@@ -227,12 +227,16 @@ fn print_result(
         "leases": leases,
         "changes": changes,
         "repaired": repaired,
+        "removed": removed,
         "source_revision": source_revision,
         "revision": revision,
         "first_position": first.map(JsonPosition::from),
         "undo_command": undo_command,
         "source_still_written": is_source_written,
     });
+    if removed > 0 {
+        print_note(format!("note: deleted {} that etcd lacks", counted(removed, "key")));
+    }
     if repaired > 0 {
         print_note(format!("note: the comparison has repaired {}", counted(repaired, "key")));
     }

@@ -59,8 +59,11 @@ impl<'a> Bolt<'a> {
         let first = Meta::read(file, 0)?;
         let second = Meta::read(file, first.page_bytes)?;
         let meta = std::cmp::max_by_key(first, second, |meta| meta.transaction);
-        if meta.pages > file_bytes / meta.page_bytes || !file_bytes.is_multiple_of(meta.page_bytes) {
+        if meta.pages > file_bytes / meta.page_bytes {
             return Err(damaged("it is truncated"));
+        }
+        if !file_bytes.is_multiple_of(meta.page_bytes) {
+            return Err(damaged("its end is cut off, or other output was appended to it"));
         }
         Ok(Self { file, meta })
     }

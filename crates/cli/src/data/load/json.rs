@@ -38,8 +38,6 @@ pub struct Json {
     dump: Option<Trailer>,
     /// `--format consul` was given.
     expects_consul: bool,
-    /// `--format jsonl` was given.
-    refuses_consul: bool,
     /// The last record came from a database whose format says which bytes it has.
     is_exact: bool,
     /// The last object was a record of Consul.
@@ -85,7 +83,7 @@ fn skip_space(input: &mut Input) -> Result<Option<u8>, LoadError> {
 
 impl Json {
     pub fn new(format: Format) -> Self {
-        Self { expects_consul: format == Format::Consul, refuses_consul: format == Format::Jsonl, ..Self::default() }
+        Self { expects_consul: format == Format::Consul, ..Self::default() }
     }
 
     /// Whether the format leaves open how the last record is encoded.
@@ -176,8 +174,6 @@ impl Json {
             // etcdctl prints only its header if it has found no keys.
             if object.opens_etcd_records || object.get("header").is_some_and(|header| header.contains("\"revision\"")) {
                 self.etcd_output(&object, input).map(|()| None)
-            } else if self.is_of_consul && self.refuses_consul {
-                Err("unknown field `flags`; for an export of Consul, give --format consul".to_owned())
             } else if self.is_of_consul {
                 self.is_exact = true;
                 self.consul_record(&object, input).map(|pair| Some((pair, None)))

@@ -66,7 +66,6 @@ fn the_rules_of_a_named_format_are_checked() {
         (Format::PsqlCsv, "k,a\"b\n"),
         (Format::PsqlCsv, "k,\"a\" \n"),
         (Format::Csv, "key,value\n\u{feff}k,v\n"),
-        (Format::Jsonl, r#"{"key":"k","flags":0,"value":"5432"}"#),
     ] {
         value(format, None, text).expect_err(text);
     }
