@@ -26,7 +26,7 @@ use super::key_history::Fate;
 use super::log::{Cursor, Log};
 use super::old_values::{OldValues, Wanted, read_error};
 use super::plan::{Order, Plan};
-use super::report::{Reporter, subscribers};
+use super::report::{Reporter, source_warning, subscribers};
 use super::selection::Selection;
 use super::times::Extent;
 use super::{Outbox, UNDO, refused, whole};
@@ -119,8 +119,9 @@ impl Undo {
             audit::outcome(&self.caller, "the start of an undo", details, &Ok(()));
         }
         summary.source = values.source().to_owned();
-        summary.warning =
-            values.doubt().map(|doubt| format!("{doubt}; no better backup could be used")).unwrap_or_default();
+        let doubt = values.doubt().map(|doubt| format!("{doubt}; no better backup could be used"));
+        let sources = source_warning(&log.engine, &pass.fates, pass.plan.next.as_deref());
+        summary.warning = Vec::from_iter(doubt.into_iter().chain(sources)).join("; ");
         self.announce(summary).await?;
         self.write_all(log, pass, &values, series).await
     }
@@ -349,6 +350,13 @@ impl Pass {
             value => value?,
         };
 
+        let is_copy = value.as_ref().is_some_and(|(_, meta)| meta.stamp.origin.is_some());
+        if is_copy && self.plan.order.takes_copy_for_lock(&fate.key) {
+            fate.leave(UndoOutcome::LockKey);
+            return Ok(None);
+        }
+
+        let value = value.map(|(value, meta)| (value, meta.expiry));
         let old = OldState { key: fate.key.clone(), value, before: fate.before, group: fate.group };
         if self.has_replaced_lease(&old) {
             fate.leave(UndoOutcome::LeaseEnded);
@@ -364,7 +372,9 @@ impl Pass {
 }
 
 fn too_much(what: &str) -> RpcError {
-    refused(format!("nothing was changed: for --whole-commits, {what}; undo shorter ranges, the newest first"))
+    refused(format!(
+        "nothing was changed: for --whole-commits, {what}; undo shorter ranges, the newest first, or leave the flag out"
+    ))
 }
 
 fn is_left(outcome: UndoOutcome) -> bool {

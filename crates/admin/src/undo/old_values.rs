@@ -17,7 +17,7 @@ use understudy_engine::{Engine, ReadError};
 use understudy_store::{RocksConfig, RocksStore, Store};
 use understudy_types::text::bytes_text;
 use understudy_types::{Lsn, WatchExt, run_blocking};
-use understudy_wal::{CommitRecord, DecodedRecord, Expiry, Record};
+use understudy_wal::{CommitRecord, DecodedRecord, KeyMeta, Record};
 
 use super::log::{Cursor, Log, before};
 use super::{UNDO, failed, refused, times};
@@ -57,7 +57,8 @@ impl OldValues {
             return Ok(Arc::new(Self::History(log.engine.clone())));
         }
         if !log.is_admin {
-            let message = "the old values are older than history_retention; an admin can get them from the repository";
+            let message =
+                "the old values are older than history_retention; an admin may get them from the WAL or a backup";
             return Err(RpcError::new(Reason::PositionTooOld, message));
         }
 
@@ -88,10 +89,10 @@ impl OldValues {
 
     /// `None` if the key did not exist before the commit at `lsn`, which has written it. Fails with
     /// [`Reason::PositionTooOld`] if that is not known. Blocks on IO.
-    pub fn before(&self, key: &[u8], lsn: Lsn) -> Result<Option<(Bytes, Expiry)>, RpcError> {
+    pub fn before(&self, key: &[u8], lsn: Lsn) -> Result<Option<(Bytes, KeyMeta)>, RpcError> {
         match self {
             Self::History(engine) => {
-                Ok(engine.get(key, before(lsn)).map_err(read_error)?.map(|old| (old.value, old.meta.expiry)))
+                Ok(engine.get(key, before(lsn)).map_err(read_error)?.map(|old| (old.value, old.meta)))
             }
             Self::Rebuilt(rebuilt) => rebuilt.before(key, lsn),
         }
@@ -237,10 +238,10 @@ impl Rebuilt {
         &self.files.as_ref().expect("it is not dropped").0
     }
 
-    fn before(&self, key: &[u8], lsn: Lsn) -> Result<Option<(Bytes, Expiry)>, RpcError> {
+    fn before(&self, key: &[u8], lsn: Lsn) -> Result<Option<(Bytes, KeyMeta)>, RpcError> {
         let store = self.store();
         if let Some(old) = store.get(key, before(lsn)).map_err(failed)? {
-            return Ok(Some((old.value, old.meta.expiry)));
+            return Ok(Some((old.value, old.meta)));
         }
         let Some(why) = &self.incomplete else { return Ok(None) };
 

@@ -33,6 +33,13 @@ pub(super) struct Order {
     pub published: KeySet,
 }
 
+impl Order {
+    /// A copy has no lease, but a write to it may travel back to the source. There it frees a lock, or makes one that never ends.
+    pub fn takes_copy_for_lock(&self, key: &[u8]) -> bool {
+        !self.options.include_locks && self.published.contains(key) && may_be_lock_key(key)
+    }
+}
+
 #[derive(Default)]
 pub(super) struct Plan {
     pub order: Arc<Order>,
@@ -67,7 +74,9 @@ impl Plan {
     /// positions continues one with times. A wider undo from the same commit is another series.
     pub fn own_series(&self) -> Option<RequestId> {
         let v1::UndoOptions { include_locks, include_subscribed, whole_commits, .. } = self.order.options;
-        let extent = format!("{} {include_locks} {include_subscribed} {whole_commits}", self.summary.commits);
+        let is_single = self.order.selection.keys.as_single().is_some();
+        let extent =
+            format!("{} {is_single} {include_locks} {include_subscribed} {whole_commits}", self.summary.commits);
         let mut id = hash(extent.as_bytes());
         id[..SCOPE_BYTES].copy_from_slice(&self.scope?[..SCOPE_BYTES]);
         Some(RequestId::new(id))
@@ -90,7 +99,7 @@ impl Plan {
 
     fn note_commit(&mut self, record: &DecodedRecord, commit: &CommitRecord, writer: &Writer) {
         let order = Arc::clone(&self.order);
-        let Order { selection, options, published } = &*order;
+        let Order { selection, options, .. } = &*order;
         let is_own =
             commit.request_id.zip(self.scope).is_some_and(|(id, own)| id.as_bytes().starts_with(&own[..SCOPE_BYTES]));
         if is_own && is_in_series(commit, self.own_series()) {
@@ -130,9 +139,7 @@ impl Plan {
                 Some(_) | None => Write::Selected,
             };
 
-            // A copy has no lease, but its deletion may travel back to the source and free the lock there.
-            let is_copied_lock =
-                is_copy && options.include_subscribed && published.contains(key) && may_be_lock_key(key);
+            let is_copied_lock = is_copy && options.include_subscribed && order.takes_copy_for_lock(key);
             history.is_lock |= is_selected && !options.include_locks && (is_copied_lock || locks.contains(key));
             history.exists = matches!(op, Op::Put { .. });
             history.is_leased = matches!(op, Op::Put { meta, .. } if meta.lease().is_some());

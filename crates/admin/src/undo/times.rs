@@ -14,7 +14,7 @@ use super::refused;
 /// The segments of the node, and the timelines, whose first records show roughly where a time lies.
 const SAMPLES_MAX: usize = 64;
 /// So much more of the node's WAL is searched on each side for a clock that has passed the time twice.
-const MARGIN_BYTES: u64 = 32 << 20;
+const MARGIN_BYTES: u64 = 8 << 20;
 
 /// How much WAL after a time is searched.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -48,7 +48,7 @@ use crate::data::load::pump::Pump;
 use crate::data::load::source::{Source, batches};
 use crate::data::undo::advice::UndoAdvice;
 use crate::exit::Exit;
-use crate::output::{print, print_json};
+use crate::output::{print, print_json, print_note};
 
 /// Loads the files and prints the summary. Fails if any record was not acknowledged.
 pub async fn run(client: Client, output: Output, args: LoadArgs) -> anyhow::Result<Exit> {
@@ -66,6 +66,11 @@ pub async fn run(client: Client, output: Output, args: LoadArgs) -> anyhow::Resu
     match output {
         Output::Table => print(&account.table())?,
         Output::Json => print_json(&account.json(problem.as_ref()))?,
+    }
+    if account.unknown > 0 {
+        print_note(
+            "warning: a commit with an unknown outcome may be the first; before an undo, check with `understudy changes`",
+        );
     }
     match problem {
         Some(problem) => Err(problem.into()),

@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use cluster_tests::wait::eventually;
 use serde_json::Value;
-use understudy_client::{Client, Commit, Position, Scan, Step, Txn};
+use understudy_client::{Client, Commit, Keys, Position, Scan, Step, Txn};
 use understudy_testkit::random::Random;
 
 use super::site::Site;
@@ -43,6 +43,14 @@ pub async fn undo_random_ranges(sites: [&Site<'_>; 2], random: &mut Random) -> R
         })
         .await?;
     }
+
+    // Without its lease, the restored copy of a lock would block the other site permanently.
+    let name = format!("{KEYS}copied-lock");
+    let _lock = one.client.lock(name.clone(), LOCK_TTL).await?;
+    other.site.run("subscription wait").await?;
+    let deleted = other.client.delete_range(Keys::prefix(name)).await?.position;
+    let printed = other.site.run(&format!("-o json undo {deleted} --apply")).await?;
+    ensure!(printed.contains("lock_key"), "{printed}");
 
     for site in sites {
         site.run("subscription wait").await?;

@@ -43,7 +43,7 @@ pub struct Account {
     /// The first and the last acknowledged commit.
     span: Option<(Position, Position)>,
     keys: Keys,
-    /// What all keys begin with. A user with grants for some keys needs it for an undo.
+    /// What all written keys begin with. A user with grants for some keys needs it for an undo.
     prefix: Option<Vec<u8>>,
     pub advice: Option<UndoAdvice>,
 }
@@ -59,15 +59,18 @@ impl Account {
     /// Counts a record that was read.
     pub fn note_key(&mut self, key: &[u8]) {
         self.read += 1;
-        let prefix = self.prefix.get_or_insert_with(|| key.to_vec());
-        prefix.truncate(prefix.iter().zip(key).take_while(|(one, other)| one == other).count());
-
         let hash = (self.keys.hashers.0.hash_one(key), self.keys.hashers.1.hash_one(key));
         if self.keys.seen.contains(&hash) {
             self.duplicates += 1;
         } else if !self.is_lower_bound() {
             self.keys.seen.insert(hash);
         }
+    }
+
+    /// For a record that is written, or may be.
+    pub fn note_written(&mut self, key: &[u8]) {
+        let prefix = self.prefix.get_or_insert_with(|| key.to_vec());
+        prefix.truncate(prefix.iter().zip(key).take_while(|(one, other)| one == other).count());
     }
 
     /// Counts an acknowledged commit. The answers arrive in any order.

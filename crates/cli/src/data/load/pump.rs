@@ -145,6 +145,10 @@ impl Pump {
     }
 
     fn settle_commit(&mut self, batch: &Batch, records: &[Record], result: Outcome, at_us: u64) {
+        if matches!(result, Ok(Some(_)) | Err(ClientError::Unknown { .. })) {
+            records.iter().for_each(|record| self.account.note_written(&record.key));
+        }
+
         let count = records.len() as u64;
         match result {
             Ok(Some(outcome)) => {

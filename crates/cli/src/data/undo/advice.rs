@@ -30,7 +30,7 @@ impl UndoAdvice {
     pub async fn ask(client: &Client) -> Result<Self, ClientError> {
         let began = Instant::now();
         let reach = match client.undo_reach().await {
-            // Servers before 0.2.0 lack the call.
+            // Servers before 0.2.0 lack the call. A refused login fails again below.
             Err(ClientError::Invalid { .. }) => None,
             reach => reach?,
         };
@@ -102,7 +102,10 @@ impl UndoAdvice {
     }
 
     pub fn validity(&self) -> String {
-        let Some(reach) = &self.reach else { return "that is sure to work within history_retention".to_owned() };
+        let Some(reach) = &self.reach else {
+            return "that needs servers of 0.2.0 or later, and is sure to work only within history_retention"
+                .to_owned();
+        };
         let retention = Duration::from_millis(reach.history_retention_ms);
         let time = duration_text(retention);
         if self.began.elapsed() >= retention {

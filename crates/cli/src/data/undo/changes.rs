@@ -53,7 +53,7 @@ pub async fn run(client: &Client, output: Output, args: ChangesArgs) -> anyhow::
 
 /// The widths are fixed, because the rows are printed as they arrive.
 fn row(time: &str, position: &str, user: &str, kind: &str, changes: &str) -> String {
-    format!("{time:<27}  {position:<13}  {user:<10}  {kind:<8}  {changes}\n")
+    format!("{time:<27}  {position:<13}  {user:<10}  {kind:<18}  {changes}\n")
 }
 
 pub(super) fn commit_text(commit: &v1::CommitSummary) -> String {

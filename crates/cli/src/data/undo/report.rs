@@ -172,13 +172,15 @@ impl Report {
             let commits = counted(cut, "commit");
             print_note(format!("warning: the selected keys are only a part of {commits}; the other writes stay"));
         }
-        if self.remaining + cut > 0 && has_writes && !is_whole {
+        if self.remaining + cut > 0 && has_writes && !is_whole && !self.advice.is_server_old() {
             print_note("note: this can split a transaction; --whole-commits takes back all keys of a commit or none");
         }
 
         if self.leased > 0 {
             let keys = counted(self.leased, "key");
-            print_note(format!("warning: the undo changes {keys} with a lease, on which a running program may rely"));
+            print_note(format!(
+                "warning: the undo overwrites or deletes {keys} with a lease, on which a running program may rely"
+            ));
         }
         for v1::OnwardSubscription { name, cluster } in &self.onward {
             print_note(format!("note: subscription {name} carries the writes of this undo to cluster {cluster}"));
@@ -192,15 +194,24 @@ impl Report {
         self.advice.command(&selection, options, first, first)
     }
 
-    pub fn finish(self) -> anyhow::Result<Exit> {
+    pub fn finish(mut self) -> anyhow::Result<Exit> {
         let outcomes = [UndoOutcome::Restored, UndoOutcome::Deleted, UndoOutcome::Expired, UndoOutcome::AlreadyDone];
         let [restored, deleted, expired, done] =
             outcomes.map(|outcome| self.counts.get(&outcome).copied().unwrap_or(0));
         let left = self.keys() - restored - deleted - expired - done;
+        let has_writes = restored + deleted + expired > 0;
+        if self.advice.is_server_old() {
+            // It does not say which writes stay.
+            self.remaining = left;
+        }
+
         let begun = self.begun.map(Position::from);
         let apply_command = self.command().filter(|_| !self.applies);
         let undo_command = begun.map(|first| self.undo_command(first));
-        self.print_consequences(restored + deleted + expired > 0);
+        self.print_consequences(has_writes);
+        if restored.max(deleted) > EXAMPLES_MAX && !self.lists_all && matches!(self.output, Output::Table) {
+            print("  and more; --all-keys lists all\n")?;
+        }
 
         let keys = counted(restored, "key");
         let mut text = if self.keys() == 0 {
@@ -213,6 +224,7 @@ impl Report {
         text.extend((expired > 0).then(|| format!("; {expired} expired")));
         text.extend((done > 0).then(|| format!("; {done} already done")));
         text += &match (&apply_command, &undo_command) {
+            (Some(_), _) if !has_writes => "\nnothing was changed, and --apply would change nothing\n".to_owned(),
             (Some(command), _) => format!("\nnothing was changed; to do it: {command}\n"),
             (None, Some(command)) => format!("\n{}", self.advice.text(command)),
             (None, None) => "\n".to_owned(),
@@ -260,12 +272,20 @@ fn key_text(entry: &v1::UndoKey) -> String {
         UndoOutcome::Deleted => ("delete", partly),
         UndoOutcome::AlreadyDone => ("done", partly),
         UndoOutcome::Expired => ("expire", ": the TTL of its old value has passed"),
-        UndoOutcome::Changed => ("leave", ": written or deleted since"),
+        UndoOutcome::Changed => match &entry.changed_by {
+            Some(commit) if commit.kind() == v1::CommitKind::Expiry => {
+                ("leave", ": expired since; --since with --key also selects the expiry")
+            }
+            Some(_) => ("leave", ": written or deleted since"),
+            None => ("leave", ": written or deleted since, perhaps during this undo; repeat it to see by whom"),
+        },
         UndoOutcome::LeaseEnded => ("leave", ": its lease has ended"),
         UndoOutcome::ForeignLease => ("leave", ": its lease belongs to another user; an admin can undo it"),
         UndoOutcome::Locked => ("leave", ": a prepared transaction locks it; repeat the undo after its end"),
         UndoOutcome::LockKey => ("leave", ": it is the key of a lock or an election; see --include-locks"),
-        UndoOutcome::Subscribed => ("leave", ": a copy; undo it on the source, or see --include-subscribed"),
+        UndoOutcome::Subscribed => {
+            ("leave", ": a copy; undo it on the source, or, as for a first copy or a resync, use --include-subscribed")
+        }
         UndoOutcome::Unknown => ("leave", ": its old state is not known any more"),
         UndoOutcome::CommitKept => ("leave", ": its commit cannot be taken back whole"),
         UndoOutcome::Unspecified => ("leave", ": update this binary to see why"),
