@@ -12,7 +12,7 @@ from google.rpc.status_pb2 import Status
 
 import understudy
 from understudy import Client, Position, Security, errors
-from understudy._transport import locator
+from understudy._transport import clusters, locator
 from understudy.v1 import access_pb2, cluster_pb2
 from understudy.v1 import kv_pb2 as kv
 
@@ -52,8 +52,9 @@ class FakeSite:
         self.status = cluster_pb2.StatusResponse(answered_by="a", members=[{"address": self.address}], **status)
         self.is_off = False
 
-    def promote(self, system_id):
-        self._become(system_id=system_id, primary="a", writable=True, generation=1)
+    def promote(self, system_id, is_copy=False, replaces=""):
+        succeeds = [] if is_copy else map(str, range(1, int(system_id)))
+        self._become(system_id=system_id, primary="a", writable=True, succeeds=succeeds, replaces=replaces)
 
     def follow(self, system_id):
         self._become(system_id=system_id, recovery={"url": "file:///backups"})
@@ -96,7 +97,7 @@ class FakeSite:
         while context.is_active():
             changes = [{"key": b"k"}] if self.status.system_id == "2" else []
             yield kv.WatchResponse(position={"timeline": 1, "lsn": 9}, changes=changes).SerializeToString()
-            time.sleep(0.02)
+            time.sleep(0.2)
 
 
 @pytest.fixture
@@ -180,3 +181,18 @@ def test_silence_is_no_fence_and_a_conflict_ends_with_one(first, second, db):
     first.is_off = False
     assert db.put("k", "v")
     assert second.writes == 1
+
+
+def test_a_drill_gets_no_writes_of_a_demoted_cluster(first, second, db):
+    first.demote()
+    second.promote("2", is_copy=True)
+    with pytest.raises(errors.WrongCluster):
+        db.put("k", "v")
+
+
+def test_a_lost_site_is_left_for_its_replacement(first, second, db, monkeypatch):
+    monkeypatch.setattr(clusters, "WRITABLE_VALID", 0)
+    assert db.put("k", "v")
+    first.is_off = True
+    second.promote("2", replaces="1")
+    assert db.put("k", "v")

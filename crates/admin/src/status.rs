@@ -73,7 +73,7 @@ pub(crate) fn whole_status(node: &NodeHandles) -> v1::StatusResponse {
     if status.writable {
         status.site_losses = site_losses(&view.cluster, &view.health)
             .into_iter()
-            .map(|loss| sites::to_wire(loss, view.cluster.system_id))
+            .map(|loss| sites::to_wire(loss, &view.cluster))
             .collect();
     }
     status.security_warnings = security_warnings(&status);
@@ -358,6 +358,8 @@ fn status(view: &NodeView, configured_name: &NodeName, confirmed_here: bool) -> 
         tolerates_for_writes: if cluster.settings.automatic_failover { count(tolerance.for_writes) } else { 0 },
         tolerates_for_data: count(tolerance.for_data),
         site_losses: Vec::new(),
+        succeeds: sites::succeeded(cluster),
+        replaces: sites::replaced(cluster),
         time: Some(convert::timestamp_from_millis(unix_ms())),
         flush_time: view.engine.as_ref().map(|engine| convert::duration_message(engine.wal().sync_time())),
     }

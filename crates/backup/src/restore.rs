@@ -321,6 +321,8 @@ pub async fn restore(
             if request.replaces {
                 let original = source.original(&restored.settings);
                 restored = restored.succeeding(Some(Standing::Replaces), &original, plan.repository.url());
+            } else if request.no_archive {
+                restored = restored.succeeding(None, "", "");
             }
             let (dir, created) = (data_dir.to_owned(), restored.clone());
             run_blocking(move || new_cluster::create(&dir, &created)).await?;

@@ -1,7 +1,7 @@
 //! [`Client`] and its calls.
 
 mod any_node;
-mod status;
+pub(crate) mod status;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,11 +1,14 @@
-//! Puts the rehearsed loss of each site into words.
+//! Puts the rehearsed loss of each site into words, and tells clients which clusters this one continues.
 
 use understudy_api::v1;
+use understudy_backup::repository::lineage::parent_in;
 use understudy_rules::failover::sites::{Cost, Outage, SiteLoss};
 use understudy_rules::failover::tolerance::Shortage;
-use understudy_types::{SystemId, command_for};
+use understudy_rules::fate::Standing;
+use understudy_rules::state::ClusterState;
+use understudy_types::{SyncMode, command_for};
 
-pub(super) fn to_wire(SiteLoss { site, cost, settings, remaining }: SiteLoss, cluster: SystemId) -> v1::SiteLoss {
+pub(super) fn to_wire(SiteLoss { site, cost, settings, remaining }: SiteLoss, cluster: &ClusterState) -> v1::SiteLoss {
     let commits = if cost.may_lose_commits { "acknowledged commits may be lost" } else { "no commit is lost" };
     let outcome = match cost.outage {
         Some(why) => format!("{commits}; writes stop: {why}"),
@@ -13,7 +16,13 @@ pub(super) fn to_wire(SiteLoss { site, cost, settings, remaining }: SiteLoss, cl
     };
 
     let words: Vec<String> = settings.iter().map(|(name, value)| format!("{name}='{value}'")).collect();
-    let command = format!("run: {}", command_for(cluster, format!("config set {}", words.join(" "))));
+    let mut command = format!("run: {}", command_for(cluster.system_id, format!("config set {}", words.join(" "))));
+    if cluster.settings.sync_mode == SyncMode::Required {
+        command.insert_str(
+            0,
+            "if commits may then have fewer copies, or copies on one site only while the others are away, ",
+        );
+    }
     let advice = match (beyond_settings(remaining), settings.is_empty()) {
         (None, true) => String::new(),
         (None, false) => command,
@@ -42,4 +51,20 @@ fn beyond_settings(cost: Cost) -> Option<&'static str> {
         Some(Outage::Shortage(_) | Outage::NoSuccessor) => Some(standby),
         None => cost.may_lose_commits.then_some(standby),
     }
+}
+
+pub(super) fn succeeded(cluster: &ClusterState) -> Vec<String> {
+    if cluster.predecessor.as_ref().is_some_and(|predecessor| predecessor.standing.is_none()) {
+        return Vec::new();
+    }
+
+    // The first own timeline may still be in its election.
+    let pending = cluster.election.as_ref().map(|election| &election.reason);
+    let reasons = cluster.history.iter().map(|entry| &entry.reason).chain(pending);
+    reasons.filter_map(|reason| parent_in(reason)).map(|parent| parent.to_string()).collect()
+}
+
+pub(super) fn replaced(cluster: &ClusterState) -> String {
+    let replaced = cluster.predecessor.as_ref().filter(|it| it.standing.is_some_and(Standing::fences));
+    replaced.map_or_else(String::new, |predecessor| predecessor.system_id.to_string())
 }

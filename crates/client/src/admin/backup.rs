@@ -11,6 +11,7 @@ use understudy_api::v1::backup_client::BackupClient;
 use understudy_types::{Position, SystemId};
 
 use crate::admin::cluster::PAUSE;
+use crate::client::status::Turns;
 use crate::client::{Client, NodeAnswer};
 use crate::error::ClientError;
 use crate::transport::classify::{denial, describe};
@@ -154,12 +155,9 @@ impl Client {
         ask: impl AsyncFn(BackupClient<Link>) -> Result<tonic::Response<T>, Status>,
     ) -> Result<(String, T), ClientError> {
         let mut whys = Vec::new();
-        for address in self.nodes().seeds() {
-            if let Some(why) = self.reason_to_pass_over(address).await {
-                whys.push(format!("{address}: {why}"));
-                continue;
-            }
-
+        let mut turns = Turns::new(self.nodes().seeds());
+        while let Some(address) = turns.next(self, &mut whys).await {
+            let address = &address;
             let node = self.nodes().backup(address)?;
             let answer = tokio::select! {
                 biased;

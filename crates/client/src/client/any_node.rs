@@ -9,6 +9,7 @@ use understudy_api::error::{Reason, RpcError};
 use understudy_api::status::{is_from_leader, knowledge};
 use understudy_api::v1;
 
+use super::status::Turns;
 use super::{Client, NodeAnswer};
 use crate::admin::cluster::PAUSE;
 use crate::error::ClientError;
@@ -226,11 +227,12 @@ impl Client {
         let mut why = format!("no answer within {:?}", options.deadline);
         loop {
             let (mut whys, mut denied, mut retry_after) = (Vec::new(), None, Duration::ZERO);
-            for address in &addresses {
-                if let Ok(Some(why)) = timeout_at(deadline, self.reason_to_pass_over(address)).await {
-                    whys.push(format!("{address}: {why}"));
-                    continue;
-                }
+            let mut turns = Turns::new(&addresses);
+            loop {
+                let Ok(next) = timeout_at(deadline, turns.next(self, &mut whys)).await else {
+                    return Err(ClientError::Unavailable { why });
+                };
+                let Some(address) = &next else { break };
 
                 let status = match timeout_at(deadline, ask(open(nodes, address)?)).await {
                     Ok(Ok(answer)) => return Ok(answer),

@@ -1,6 +1,6 @@
 //! Asks all nodes about their cluster.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 use futures::future::join_all;
 use tokio::time::timeout;
@@ -35,6 +35,31 @@ impl Census {
     }
 }
 
+/// The addresses to which a call for operators goes, one after the other.
+pub(crate) struct Turns {
+    unchecked: VecDeque<String>,
+    /// They come last, because they may belong to a fenced cluster.
+    without_status: VecDeque<String>,
+}
+
+impl Turns {
+    pub(crate) fn new(addresses: &[String]) -> Self {
+        Self { unchecked: addresses.to_vec().into(), without_status: VecDeque::new() }
+    }
+
+    /// Adds to `whys` what it passes over.
+    pub(crate) async fn next(&mut self, client: &Client, whys: &mut Vec<String>) -> Option<String> {
+        while let Some(address) = self.unchecked.pop_front() {
+            match client.reason_to_pass_over(&address).await {
+                Ok(None) => return Some(address),
+                Ok(Some(why)) => whys.push(format!("{address}: {why}")),
+                Err(_) => self.without_status.push_back(address),
+            }
+        }
+        self.without_status.pop_front()
+    }
+}
+
 impl Client {
     /// The status of the cluster as each known node reports it: the given endpoints, and the members that they report.
     /// A member that has answered is not asked again at its advertised address, which may not be reachable from here.
@@ -51,11 +76,13 @@ impl Client {
         Ok(self.census().await.admitted()?.answers)
     }
 
-    /// Like [`Client::try_status`], but passes over no cluster.
+    /// Like [`Client::try_status`], but passes over none of the given endpoints.
     pub(crate) async fn status_of_all_clusters(&self) -> Result<Vec<NodeAnswer<v1::StatusResponse>>, ClientError> {
         let Census { mut answers, mut passed_over, .. } = self.census().await.admitted()?;
         for node in &mut answers {
-            if let Some(status) = passed_over.remove(&node.address) {
+            if let Some(status) = passed_over.remove(&node.address)
+                && self.nodes().is_seed(&node.address)
+            {
                 node.answer = Ok(status);
             }
         }
@@ -66,14 +93,15 @@ impl Client {
         let mut census = Census::default();
         loop {
             let new = self.nodes().addresses().into_iter().filter(|address| !is_answered(&census.answers, address));
-            let round = join_all(new.map(|address| async move { (self.status_of(&address).await, address) })).await;
+            let mut round = join_all(new.map(|address| async move { (self.status_of(&address).await, address) })).await;
             if round.is_empty() {
                 return census;
             }
 
+            round.sort_by_key(|(_, address)| !self.nodes().is_seed(address));
             for (answer, address) in round {
                 match &answer {
-                    Ok(status) => census.clusters.note(&address, status),
+                    Ok(status) => census.clusters.note(&address, self.nodes().is_seed(&address), status),
                     Err(error) => {
                         census.denied = census.denied.or_else(|| denial(&address, error).map(ClientError::refused))
                     }
@@ -103,16 +131,18 @@ impl Client {
         Ok(status)
     }
 
-    /// Why a call for operators must not go to `address`: its cluster is not live, and the endpoints reach a better one.
-    pub(crate) async fn reason_to_pass_over(&self, address: &str) -> Option<String> {
-        if self.nodes().seeds().len() == 1 {
-            return None;
+    /// Why a call for operators must not go to `address`. Fails if the node does not tell its cluster.
+    async fn reason_to_pass_over(&self, address: &str) -> Result<Option<String>, Status> {
+        let knows_fence = self.inner.locator.is_fenced();
+        if self.nodes().seeds().len() == 1 && (self.nodes().is_seed(address) || !knows_fence) {
+            return Ok(None);
         }
-        let status = Box::pin(self.status_of(address)).await.ok()?;
-        if status.fenced.is_empty() && status.recovery.is_none() {
-            return None;
+
+        let status = Box::pin(self.status_of(address)).await?;
+        if !knows_fence && status.fenced.is_empty() && status.recovery.is_none() {
+            return Ok(None);
         }
-        Box::pin(self.census()).await.clusters.passes_over(address).then(|| why_passed_over(&status))
+        Ok(Box::pin(self.census()).await.clusters.passes_over(address).then(|| why_passed_over(&status)))
     }
 
     /// Every timeline of the cluster, as each of the given endpoints reports it.
@@ -121,7 +151,7 @@ impl Client {
         join_all(seeds.map(|address| async move {
             let answer = self.ask_once(&address, |mut node| async move { node.history(v1::HistoryRequest {}).await });
             let answer = match answer.await {
-                Ok(history) => self.reason_to_pass_over(&address).await.map_or(Ok(history), Err),
+                Ok(history) => self.reason_to_pass_over(&address).await.unwrap_or_default().map_or(Ok(history), Err),
                 Err(status) => Err(describe(&status)),
             };
             NodeAnswer { address, answer }

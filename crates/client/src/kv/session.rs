@@ -105,7 +105,7 @@ impl Session {
         self.tokens.lock().by_timeline.values().next_back().copied()
     }
 
-    /// Starts the session anew, which is necessary after [`ClientError::Abandoned`].
+    /// Starts the session anew, which is necessary after [`ClientError::Abandoned`], and if the next cluster refuses its token after a move.
     pub fn reset(&self) {
         self.tokens.lock().by_timeline.clear();
     }

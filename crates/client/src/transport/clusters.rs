@@ -1,16 +1,20 @@
 //! Chooses among the clusters that the endpoints lead to.
 //!
-//! A client works with one cluster, because a commit that went to another one would be missing there. It moves on only from a cluster
-//! that is not live: one that has said that it is fenced, or of which only a standby of the archive has answered. Silence is no reason,
-//! because the other cluster may be a drill. Two live clusters are a conflict until one of them is fenced.
+//! A client works with one cluster, because a commit that went to another one would be missing there. It passes over a cluster only if
+//! that is not live, and another one continues its data. A cluster is not live if it is fenced, or if only a standby of its archive has
+//! answered. Silence is no reason, because the other cluster may be a drill. Two clusters that remain are a conflict.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
+use tokio::time::Instant;
 use understudy_api::v1;
 
 /// Each move between sites makes a new cluster.
 const CLUSTERS_MAX: usize = 64;
 const ADDRESSES_MAX: usize = 4096;
+/// For this time, a primary that accepts writes outweighs the word of a successor, or of a member that is behind.
+const WRITABLE_VALID: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
 pub(crate) struct Clusters {
@@ -24,38 +28,57 @@ pub(crate) struct Clusters {
 #[derive(Debug, Default)]
 struct Cluster {
     system_id: String,
-    /// Where a member has answered first.
-    member: Option<String>,
-    timeline: u32,
+    /// Where it has answered first.
+    address: String,
+    has_members: bool,
+    succeeds: Vec<String>,
+    replaces: String,
     is_fenced: bool,
-    /// That of the status which has decided `is_fenced`.
+    /// The highest one of a status that has decided `is_fenced`.
     generation: u64,
+    /// When its primary last said that it accepts writes.
+    writable_at: Option<Instant>,
 }
 
 impl Cluster {
     fn is_live(&self) -> bool {
-        self.member.is_some() && !self.is_fenced
+        self.has_members && !self.is_fenced
     }
 
-    fn note(&mut self, address: &str, status: &v1::StatusResponse) {
-        self.timeline = self.timeline.max(status.timeline);
-        if status.recovery.is_some() {
-            return;
+    fn was_just_writable(&self) -> bool {
+        self.writable_at.is_some_and(|at| at.elapsed() < WRITABLE_VALID)
+    }
+
+    /// A live ancestor counts, too, because an operator may return to it.
+    fn yields_to(&self, other: &Self) -> bool {
+        let is_ancestor = self.succeeds.contains(&other.system_id);
+        !self.is_live() && (other.succeeds.contains(&self.system_id) || (is_ancestor && other.is_live()))
+    }
+
+    fn note(&mut self, status: &v1::StatusResponse) {
+        let is_member = status.recovery.is_none();
+        if is_member || !self.has_members {
+            self.has_members = is_member;
+            self.succeeds.clone_from(&status.succeeds);
+            self.replaces.clone_from(&status.replaces);
         }
-        self.member.get_or_insert_with(|| address.to_owned());
 
         // A member may not know of the fence yet, so only a primary that accepts writes shows that there is none.
-        let is_fenced = !status.fenced.is_empty();
-        let accepts_writes = status.writable && status.primary.eq_ignore_ascii_case(&status.answered_by);
-        if (is_fenced || accepts_writes) && status.generation >= self.generation {
-            self.is_fenced = is_fenced;
+        let is_current = status.generation >= self.generation;
+        if !status.fenced.is_empty() && (is_current || !self.was_just_writable()) {
+            self.is_fenced = true;
+            self.generation = self.generation.max(status.generation);
+        } else if is_current && status.writable && status.primary.eq_ignore_ascii_case(&status.answered_by) {
+            self.is_fenced = false;
             self.generation = status.generation;
+            self.writable_at = Some(Instant::now());
         }
     }
 }
 
 impl Clusters {
-    pub(crate) fn note(&mut self, address: &str, status: &v1::StatusResponse) {
+    /// `is_seed` is whether the caller gave the address. The list of members of a fenced cluster leads to no other cluster.
+    pub(crate) fn note(&mut self, address: &str, is_seed: bool, status: &v1::StatusResponse) {
         if status.system_id.is_empty() {
             return;
         }
@@ -64,13 +87,15 @@ impl Clusters {
         }
         self.by_address.insert(address.to_owned(), status.system_id.clone());
 
-        let index = self.index_at(address).unwrap_or_else(|| {
+        if self.index_at(address).is_none() && (is_seed || !self.is_chosen_fenced()) {
             self.known.truncate(CLUSTERS_MAX - 1);
-            self.known.push(Cluster { system_id: status.system_id.clone(), ..Cluster::default() });
-            self.known.len() - 1
-        });
-        self.known[index].note(address, status);
-        self.choose();
+            let system_id = status.system_id.clone();
+            self.known.push(Cluster { system_id, address: address.to_owned(), ..Cluster::default() });
+        }
+        if let Some(index) = self.index_at(address) {
+            self.known[index].note(status);
+            self.choose();
+        }
     }
 
     /// Records that the node at `address` has refused a call because of a fence.
@@ -83,14 +108,20 @@ impl Clusters {
         }
     }
 
-    /// Without a live cluster, the one with the latest timeline has the newest data.
     fn choose(&mut self) {
-        let live = self.known.iter().position(Cluster::is_live);
-        let latest = || (0..self.known.len()).rev().max_by_key(|index| self.known[*index].timeline);
-        if let Some(index @ 1..) = live.or_else(latest) {
+        let replaced: Vec<String> = self.known.iter().map(|cluster| cluster.replaces.clone()).collect();
+        for cluster in &mut self.known {
+            cluster.is_fenced |= replaced.contains(&cluster.system_id) && !cluster.was_just_writable();
+        }
+
+        if let Some(index @ 1..) = self.known.iter().position(|cluster| self.remains(cluster)) {
             self.known.swap(0, index);
             self.moves += 1;
         }
+    }
+
+    fn remains(&self, cluster: &Cluster) -> bool {
+        !self.known.iter().any(|other| cluster.yields_to(other))
     }
 
     fn index_at(&self, address: &str) -> Option<usize> {
@@ -111,17 +142,16 @@ impl Clusters {
         self.known.first().is_some_and(|cluster| cluster.is_fenced)
     }
 
-    /// Whether `address` leads to a cluster that is neither chosen nor live.
     pub(crate) fn passes_over(&self, address: &str) -> bool {
-        self.index_at(address).is_some_and(|index| index > 0 && !self.known[index].is_live())
+        self.by_address.contains_key(address)
+            && self.index_at(address).is_none_or(|index| !self.remains(&self.known[index]))
     }
 
-    /// The error of every call while two clusters are live.
+    /// The error of every call while two clusters remain.
     pub(crate) fn conflict(&self) -> Option<String> {
-        let mut live = self.known.iter().filter(|cluster| cluster.is_live());
-        let [one, other] = [live.next()?, live.next()?].map(|cluster| {
-            format!("{} to cluster {}", cluster.member.as_deref().unwrap_or_default(), cluster.system_id)
-        });
+        let mut remaining = self.known.iter().filter(|cluster| self.remains(cluster));
+        let [one, other] = [remaining.next()?, remaining.next()?]
+            .map(|cluster| format!("{} to cluster {}", cluster.address, cluster.system_id));
         Some(format!("the endpoints belong to different clusters: {one}, {other}; give endpoints of one cluster"))
     }
 }
@@ -134,32 +164,50 @@ mod tests {
         v1::StatusResponse { system_id: system_id.to_owned(), generation, writable: true, ..Default::default() }
     }
 
-    fn fenced(system_id: &str, generation: u64) -> v1::StatusResponse {
-        v1::StatusResponse { fenced: "demoted".to_owned(), writable: false, ..live(system_id, generation) }
+    fn fenced(generation: u64) -> v1::StatusResponse {
+        v1::StatusResponse { fenced: "demoted".to_owned(), writable: false, ..live("old", generation) }
     }
 
-    #[test]
-    fn a_member_that_is_behind_neither_lifts_a_fence_nor_brings_it_back() {
+    fn successor() -> v1::StatusResponse {
+        v1::StatusResponse { succeeds: vec!["old".to_owned()], ..live("new", 1) }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_member_that_is_behind_neither_lifts_a_fence_nor_brings_it_back() {
         let mut clusters = Clusters::default();
-        clusters.note("a", &fenced("old", 5));
-        clusters.note("b", &live("old", 4));
-        clusters.note("b", &v1::StatusResponse { writable: false, ..live("old", 5) });
+        clusters.note("a", true, &fenced(5));
+        clusters.note("b", true, &live("old", 4));
         assert!(clusters.is_chosen_fenced());
 
-        clusters.note("a", &live("old", 6));
-        clusters.note("b", &fenced("old", 5));
-        clusters.note("s", &live("drill", 1));
-        assert!(clusters.conflict().is_some());
-        assert_eq!(clusters.moves(), 0);
+        clusters.note("a", true, &live("old", 6));
+        clusters.note("b", true, &fenced(5));
+        assert!(!clusters.is_chosen_fenced());
     }
 
     #[test]
-    fn of_two_fenced_clusters_the_later_one_is_chosen() {
+    fn a_fenced_cluster_is_left_only_for_a_successor_at_a_given_endpoint() {
+        let after = |is_seed: bool, other: v1::StatusResponse| {
+            let mut clusters = Clusters::default();
+            clusters.note("a", true, &fenced(5));
+            clusters.note("s", is_seed, &other);
+            clusters
+        };
+        assert!(after(true, successor()).passes_over("a"));
+        assert!(after(false, successor()).passes_over("s"));
+        assert!(after(true, live("drill", 1)).conflict().is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_replaced_cluster_is_left_unless_it_still_accepts_writes() {
+        let replacement = v1::StatusResponse { replaces: "old".to_owned(), ..successor() };
         let mut clusters = Clusters::default();
-        clusters.note("a", &fenced("old", 5));
-        clusters.note("s", &v1::StatusResponse { timeline: 2, ..fenced("new", 1) });
-        clusters.note("a", &fenced("old", 5));
-        assert!(clusters.passes_over("a"));
+        clusters.note("a", true, &live("old", 5));
+        clusters.note("s", true, &replacement);
+        assert!(clusters.conflict().is_some());
+
+        tokio::time::advance(WRITABLE_VALID).await;
+        clusters.note("s", true, &replacement);
+        assert_eq!(clusters.conflict(), None);
         assert_eq!(clusters.moves(), 1);
     }
 }

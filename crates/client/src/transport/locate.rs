@@ -186,7 +186,7 @@ impl Locator {
         self.clusters.lock().conflict().is_some()
     }
 
-    /// The error of a call if the nodes belong to two live clusters. They are asked again first, because one cluster may have been
+    /// The error of a call if the nodes belong to two clusters. They are asked again first, because one cluster may have been
     /// fenced since its last answer.
     pub(crate) async fn conflict(&self, deadline: Instant) -> Option<String> {
         if !self.has_conflict() {
@@ -234,7 +234,7 @@ impl Locator {
     /// Records the cluster and the members that the node at `address` reports. Returns `false` if its cluster is passed over, or
     /// if there is a conflict.
     pub(crate) fn learn(&self, address: &str, status: &v1::StatusResponse) -> bool {
-        let clusters = self.change_clusters(|clusters| clusters.note(address, status));
+        let clusters = self.change_clusters(|clusters| clusters.note(address, self.nodes.is_seed(address), status));
         if clusters.conflict().is_some() || clusters.passes_over(address) {
             return false;
         }

@@ -210,7 +210,7 @@ impl Nodes {
         self.connector.open(address, purpose, detour)
     }
 
-    fn is_seed(&self, address: &str) -> bool {
+    pub(crate) fn is_seed(&self, address: &str) -> bool {
         self.seeds.iter().any(|seed| seed == address)
     }
 }

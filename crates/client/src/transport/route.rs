@@ -49,6 +49,7 @@ pub(crate) struct Failure {
 /// The node to which an attempt was sent.
 struct Target {
     epoch: u64,
+    moves: u64,
     name: String,
     address: String,
     sent_at: Instant,
@@ -111,7 +112,8 @@ where
 
     let mut views = locator.subscribe();
     let mut attempts = FuturesUnordered::new();
-    let mut targets: Vec<String> = Vec::new();
+    // Two clusters may use the same names, so each one has its number of moves.
+    let mut targets: Vec<(String, u64)> = Vec::new();
     let now = Instant::now();
     let mut progress = Progress {
         last: None,
@@ -126,29 +128,31 @@ where
     loop {
         let View { epoch, primary, unreachable, denied } = views.get_and_update();
         if let Some(conflict) = locator.conflict(deadline).await {
-            let outstanding = targets.first().map(String::as_str);
+            let outstanding = targets.first().map(|(name, _)| name.as_str());
             let rejected = Some(RpcError::invalid_argument(conflict));
             return Err(progress.failure(rejected, outstanding, || locator.no_primary_reason()));
         }
         if let Some((_, denied)) = denied.filter(|(at, _)| *at >= now) {
             progress.last = Some(denied.message.clone());
-            return Err(progress.failure(Some(denied), targets.first().map(String::as_str), String::new));
+            return Err(progress.failure(Some(denied), targets.first().map(|(name, _)| name.as_str()), String::new));
         }
         if let Some((_, why)) = unreachable.filter(|(at, _)| *at >= now) {
             return Err(progress.failure(None, None, || why));
         }
+        let moves = locator.moves();
+        let is_asked = |name: &str| targets.iter().any(|asked| asked.0 == name && asked.1 == moves);
         let paused = Instant::now() < progress.not_before;
         let is_too_late = Instant::now() >= progress.send_until;
         match primary {
             None => locator.lost(epoch),
-            Some(Primary { name, address, .. }) if !paused && !is_too_late && !targets.contains(&name) => {
+            Some(Primary { name, address, .. }) if !paused && !is_too_late && !is_asked(&name) => {
                 match locator.nodes.link(&address) {
                     Ok(link) => {
-                        targets.push(name.clone());
+                        targets.push((name.clone(), moves));
                         doubt_at = locator.doubt_at(Instant::now(), attempt_timeout);
                         progress.send_until = progress.send_until.min(Instant::now() + resend_time);
                         let answer = send(link, deadline.saturating_duration_since(Instant::now()));
-                        let target = Target { epoch, name, address, sent_at: Instant::now() };
+                        let target = Target { epoch, moves, name, address, sent_at: Instant::now() };
                         attempts.push(async move { (target, answer.await) });
                     }
                     Err(_) => locator.lost(epoch),
@@ -160,7 +164,7 @@ where
         tokio::select! {
             biased;
             Some((target, answer)) = attempts.next(), if !attempts.is_empty() => {
-                targets.retain(|name| *name != target.name);
+                targets.retain(|(name, moves)| *name != target.name || *moves != target.moves);
                 let status = match answer {
                     Ok(value) => return Ok(value),
                     Err(status) => status,
@@ -176,7 +180,7 @@ where
                 }
 
                 if let Some(rejected) = settle(locator, &mut progress, target, failed) {
-                    let outstanding = targets.first().map(String::as_str);
+                    let outstanding = targets.first().map(|(name, _)| name.as_str());
                     return Err(progress.failure(Some(rejected), outstanding, || locator.no_primary_reason()));
                 }
                 if is_last {
@@ -187,7 +191,7 @@ where
                 }
             }
             () = sleep_until(end) => {
-                let outstanding = targets.first().map(String::as_str);
+                let outstanding = targets.first().map(|(name, _)| name.as_str());
                 let mut failure = progress.failure(None, outstanding, || locator.no_primary_reason());
                 if !failure.maybe_applied {
                     let limit = deadline.duration_since(now);

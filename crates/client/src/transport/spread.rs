@@ -185,9 +185,14 @@ impl Spread {
             if Instant::now() >= next_at {
                 if progress.left.is_empty() {
                     progress.begin_round(self.candidates(locator, options, preference).await);
+                    let moves = locator.moves();
                     // The list may just have shown a second cluster.
                     if let Some(conflict) = locator.conflict(deadline).await {
                         return Err(ClientError::Invalid { message: conflict });
+                    }
+                    if moves != locator.moves() {
+                        progress.left.clear();
+                        continue;
                     }
                 }
                 if let Some(address) = progress.left.pop_front() {

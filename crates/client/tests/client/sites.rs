@@ -74,6 +74,7 @@ async fn every_first_call_passes_over_a_fenced_cluster_that_answers_sooner() {
     assert!(new().await.get_eventual("k").await.unwrap().found.is_some());
     assert!(new().await.read("k", ReadOptions::eventual()).await.unwrap().found.is_some());
     assert_eq!(new().await.events(1).await.unwrap()[0].text, second.address(0));
+    assert!(new().await.demote().await.unwrap_err().to_string().contains("different clusters"));
     assert_eq!(new().await.system_id().await.unwrap().to_string(), "00000000000000ab");
 }
 

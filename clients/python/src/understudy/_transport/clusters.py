@@ -1,41 +1,61 @@
 """Chooses among the clusters that the endpoints lead to.
 
-A client moves on only from a cluster that is not live: one that has said that it is fenced, or of which only a standby
-of the archive has answered. Silence is no reason, because the other cluster may be a drill. Two live clusters are a
-conflict until one of them is fenced.
+A client passes over a cluster only if that is not live, and another one continues its data. A cluster is not live if it
+is fenced, or if only a standby of its archive has answered. Silence is no reason, because the other cluster may be a
+drill. Two clusters that remain are a conflict.
 """
 
+import math
+import time
 from dataclasses import dataclass
 
 from ..v1.cluster_pb2 import StatusResponse
 
 CLUSTERS_MAX = 64
+WRITABLE_VALID = 2.0
+"""For this time, a primary that accepts writes outweighs the word of a successor, or of a member that is behind."""
 
 
 @dataclass(eq=False)
 class Cluster:
     system_id: str = ""
-    member: str = ""
-    """Where a member has answered first."""
-    timeline: int = -1
+    address: str = ""
+    """Where it has answered first."""
+    has_members: bool = False
+    succeeds: tuple[str, ...] = ()
+    replaces: str = ""
     is_fenced: bool = False
     generation: int = 0
-    """That of the status which has decided `is_fenced`."""
+    """The highest one of a status that has decided `is_fenced`."""
+    writable_at: float = -math.inf
 
     def is_live(self) -> bool:
-        return bool(self.member) and not self.is_fenced
+        return self.has_members and not self.is_fenced
 
-    def note(self, address: str, status: StatusResponse) -> None:
-        self.timeline = max(self.timeline, status.timeline)
-        if status.HasField("recovery"):
-            return
-        self.member = self.member or address
+    def was_just_writable(self) -> bool:
+        return time.monotonic() < self.writable_at + WRITABLE_VALID
+
+    def yields_to(self, other: "Cluster") -> bool:
+        """A live ancestor counts, too, because an operator may return to it."""
+        is_ancestor = other.system_id in self.succeeds
+        return not self.is_live() and (self.system_id in other.succeeds or (is_ancestor and other.is_live()))
+
+    def note(self, status: StatusResponse) -> None:
+        is_member = not status.HasField("recovery")
+        if is_member or not self.has_members:
+            self.has_members = is_member
+            self.succeeds = tuple(status.succeeds)
+            self.replaces = status.replaces
 
         # A member may not know of the fence yet, so only a primary that accepts writes shows that there is none.
-        accepts_writes = status.writable and status.primary.lower() == status.answered_by.lower()
-        if (status.fenced or accepts_writes) and status.generation >= self.generation:
-            self.is_fenced = bool(status.fenced)
+        is_current = status.generation >= self.generation
+        if status.fenced and (is_current or not self.was_just_writable()):
+            self.is_fenced = True
+            self.generation = max(self.generation, status.generation)
+        elif is_current and status.writable and status.primary.lower() == status.answered_by.lower():
+            self.is_fenced = False
             self.generation = status.generation
+            self.writable_at = time.monotonic()
 
 
 class Clusters:
@@ -47,7 +67,7 @@ class Clusters:
     def note(self, address: str, status: StatusResponse) -> None:
         if status.system_id not in self._known and len(self._known) == CLUSTERS_MAX:
             del self._known[next(known for known in self._known if known != self.chosen.system_id)]
-        self._known.setdefault(status.system_id, Cluster(status.system_id)).note(address, status)
+        self._known.setdefault(status.system_id, Cluster(status.system_id, address)).note(status)
         self._choose()
 
     def note_fenced(self, system_id: str) -> None:
@@ -57,13 +77,17 @@ class Clusters:
 
     def _choose(self) -> None:
         known = self._known.values()
-        if not self.chosen.is_live():
-            # Without a live cluster, the one with the latest timeline has the newest data.
-            self.chosen = max(self.chosen, *known, key=lambda cluster: (cluster.is_live(), cluster.timeline))
+        replaced = {cluster.replaces for cluster in known}
+        for cluster in known:
+            cluster.is_fenced |= cluster.system_id in replaced and not cluster.was_just_writable()
+
+        remaining = [cluster for cluster in known if not any(cluster.yields_to(other) for other in known)]
+        if remaining and self.chosen not in remaining:
+            self.chosen = remaining[0]
 
         conflicts = (
-            f"{other.member} belongs to cluster {other.system_id}, not to {self.chosen.system_id}"
-            for other in known
-            if other.is_live() and other is not self.chosen
+            f"{other.address} belongs to cluster {other.system_id}, not to {self.chosen.system_id}"
+            for other in remaining
+            if other is not self.chosen
         )
         self.conflict = next(conflicts, "")

@@ -25,6 +25,8 @@ ANSWER_TIME = 0.2
 """An answer is overdue shortly before the earliest failover that silence can cause."""
 MESSAGE_TIME = 1.3
 """A stream has a message about once a second."""
+DRAINED_WAIT = 0.1
+"""A stream has no backlog if a message takes this long."""
 PAUSE_MIN = 0.005
 SEARCH_PAUSE_MAX = 0.05
 BUSY_PAUSE_MAX = 0.5
@@ -46,16 +48,21 @@ class Stream:
         self._connection = connection
         self._call = call
         self._system_id = locator.system_id
+        self._is_over = False
 
     async def read(self, deadline: float) -> Any:
         """The next message; None at the end. Every exception ends the stream."""
         self._locator.check()
         wait = self._locator.begin(Wait(self._node, time.monotonic() + MESSAGE_TIME, deadline, self.cancel))
         try:
-            self._locator.look_for_move()
-            message = await self._connection.read(self._call)
-            if self._system_id != self._locator.system_id:
+            if self._is_over:
                 raise wire.NoAnswer(f"the cluster of {self._node.address} has a successor")
+            self._locator.look_for_move()
+
+            drained_at = time.monotonic() + DRAINED_WAIT
+            message = await self._connection.read(self._call)
+            # The next cluster has no earlier changes, so the backlog of this one comes first.
+            self._is_over = self._system_id != self._locator.system_id and time.monotonic() >= drained_at
             return message
         except BaseException:
             self.cancel()

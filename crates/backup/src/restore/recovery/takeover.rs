@@ -64,7 +64,7 @@ impl Recovery {
         cluster.settings = new_cluster::settings(&cluster.settings, is_copy);
         let takeover = Takeover { cluster, is_complete: false, warnings: Vec::new() };
         if is_copy {
-            return Ok(takeover);
+            return Ok(Takeover { cluster: takeover.cluster.succeeding(None, "", ""), ..takeover });
         }
 
         let followed = self.repository().map_err(RestoreError::from)?;

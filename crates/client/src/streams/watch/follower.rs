@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tonic::{Status, Streaming};
 use understudy_api::v1;
 use understudy_types::Position;
@@ -22,6 +22,8 @@ use crate::transport::spread::Wanted;
 const SILENCE_MIN: Duration = Duration::from_secs(4);
 /// The time doubles up to this while nodes stay silent, because a large message may take long on a slow connection.
 const SILENCE_MAX: Duration = Duration::from_secs(128);
+/// A stream has no backlog if a message takes this long.
+const DRAINED_WAIT: Duration = Duration::from_millis(100);
 /// The pause before a watch continues. It doubles while streams end before their second message.
 const PAUSE_MIN: Duration = Duration::from_millis(10);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
@@ -80,14 +82,16 @@ impl Follower {
                 Some(source) => source,
                 None => open(&self.client, &self.request, self.preference).await?.0,
             };
+            let asked_at = Instant::now();
             let status = match timeout(self.silence, source.messages.message()).await {
-                Ok(_) if source.moves != self.client.moves() => continue,
                 Ok(Ok(Some(message))) => {
                     if message.changes.is_empty() {
                         self.client.look_for_move();
                     }
                     (self.silence, self.pause, self.refusals) = (SILENCE_MIN, PAUSE_MIN, 0);
-                    self.source = Some(source);
+                    // The next cluster has no earlier changes, so the backlog of this one comes first.
+                    let is_over = asked_at.elapsed() >= DRAINED_WAIT && source.moves != self.client.moves();
+                    self.source = (!is_over).then_some(source);
                     if message.changes.is_empty() && position(message.position) < self.position() {
                         // The node has not reached the position of the watch yet.
                         continue;

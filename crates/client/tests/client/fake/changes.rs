@@ -38,7 +38,7 @@ impl Node {
         if world.site.is_fenced {
             let progress = v1::WatchResponse { position: Some(start), ..v1::WatchResponse::default() };
             let paced = |progress| async move {
-                tokio::time::sleep(Duration::from_millis(20)).await;
+                tokio::time::sleep(Duration::from_millis(200)).await;
                 Ok(progress)
             };
             return Ok(stream::repeat(progress).then(paced).boxed());

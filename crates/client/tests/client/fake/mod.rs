@@ -754,6 +754,7 @@ impl cluster_server::Cluster for Node {
         Ok(Response::new(v1::StatusResponse {
             system_id: format!("{:016x}", if foreign { 0xbb } else { 0xaa + world.site.moves }),
             fenced: if world.site.is_fenced { sites::DEMOTED } else { "" }.to_owned(),
+            succeeds: (0..world.site.moves).map(|moves| format!("{:016x}", 0xaa + moves)).collect(),
             recovery: world.site.is_standby.then(v1::RecoveryStatus::default),
             generation: u64::from(timeline),
             timeline,
