@@ -20,6 +20,8 @@ use crate::{COMPACTION_KEYS, KEY_BUCKET, LEASE_BUCKET, META_BUCKET, StoredLease,
 /// Every page size is a multiple of this, so the length of a file tells whether a hash follows.
 const SECTOR_BYTES: u64 = 512;
 const HASH_CHUNK_BYTES: usize = 1 << 20;
+/// A tree with no more entries may be a single page.
+const SMALL_TREE_ENTRIES_MAX: u64 = 128;
 
 pub struct SnapshotReader {
     pub revision: i64,
@@ -55,6 +57,8 @@ impl SnapshotReader {
 
         // A compaction may have removed the last revisions.
         let mut last = Revision { main: compacted, sub: 0 };
+        let mut entries = 0;
+        let mut newest_key = Bytes::new();
         let mut versions = Sorter::new(scratch_dir, RUN_BYTES);
         bolt.visit(KEY_BUCKET, |entry| {
             let (revision, is_deletion) = parse_revision(&entry.key)?;
@@ -67,11 +71,16 @@ impl SnapshotReader {
                 }
                 last = revision;
             }
+            entries += 1;
+            newest_key = entry.key.clone();
             add_version(&mut versions, &entry, revision.main, is_deletion, compacted)
         })?;
         let versions = versions.finish();
         if !has_hash {
             check_predecessors(&versions)?;
+            if last.main == compacted || entries <= SMALL_TREE_ENTRIES_MAX {
+                check_nothing_newer(&bolt, &newest_key, compacted)?;
+            }
         }
 
         let mut leases = BTreeMap::new();
@@ -118,6 +127,26 @@ fn check_hash(file: &File, file_bytes: u64) -> io::Result<()> {
     }
     let stored = read_at(file, file_bytes, SHA256_OUTPUT_LEN)?;
     if hash.finish().as_ref() == &stored[..] { Ok(()) } else { Err(damaged("its SHA-256 is wrong")) }
+}
+
+/// If the top page of the tree was used again, what remains may have no gap, but the later changes are still in the file. A crash
+/// within a commit also leaves such pages, so this is only for a tree that has too little history to prove itself.
+fn check_nothing_newer(bolt: &Bolt<'_>, newest_key: &Bytes, compacted: i64) -> io::Result<()> {
+    let is_kept = |(revision, is_deletion): (Revision, bool)| {
+        revision.main > compacted || (revision.main == compacted && !is_deletion)
+    };
+
+    // The last change of a revision decides, because it may have deleted what an earlier one has put.
+    let mut newest = newest_key.clone();
+    bolt.visit_all_leaves(|entry| {
+        if entry.key > newest && entry.key.starts_with(&[0]) && parse_revision(&entry.key).is_ok() {
+            newest = entry.key;
+        }
+    })?;
+    if newest != *newest_key && parse_revision(&newest).is_ok_and(is_kept) {
+        return Err(torn("its newest changes are missing from its tree"));
+    }
+    Ok(())
 }
 
 /// A compaction keeps the newest version of each key, so the version that a later put has replaced is still there.

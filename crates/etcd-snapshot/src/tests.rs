@@ -108,6 +108,16 @@ fn a_page_of_another_moment_is_refused_below_the_compaction_too() {
     assert!(error.to_string().contains("does not belong to its branch"), "{error}");
 }
 
+#[test]
+fn a_top_page_that_has_become_an_old_leaf_is_refused() {
+    let mut file = member_file(&[(2, 0, "a", 1), (6, 0, "b", 1)]);
+    // The bucket has its top in page 9, and its first leaf in page 3.
+    let bucket = file.windows(4).rposition(|bytes| bytes == b"key\x09").unwrap();
+    file[bucket + 3] = 3;
+    let error = read(&file).err().expect("a refusal");
+    assert!(error.to_string().contains("missing from its tree"), "{error}");
+}
+
 /// Three bytes of the input overwrite one byte near the start of a page, in a file without a hash.
 #[test]
 fn fuzz_etcd_snapshot() {

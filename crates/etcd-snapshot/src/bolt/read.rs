@@ -68,6 +68,28 @@ impl<'a> Bolt<'a> {
         Ok(Self { file, meta })
     }
 
+    /// Visits the entries of all well-formed leaves, also of those that belong to no tree.
+    pub fn visit_all_leaves(&self, mut visit: impl FnMut(Entry)) -> io::Result<()> {
+        let mut walk = Walk::new(self, |entry| {
+            visit(entry);
+            Ok(())
+        });
+        // Free nodes may overlap.
+        walk.pages_left *= 4;
+
+        for page in 0..self.meta.pages {
+            walk.last_key.clear();
+            walk.promised_key = None;
+            // At this depth, no branch is followed.
+            if let Err(error) = walk.page(page, DEPTH_MAX)
+                && error.kind() != io::ErrorKind::InvalidData
+            {
+                return Err(error);
+            }
+        }
+        Ok(())
+    }
+
     /// Visits the entries of a bucket in the order of their keys.
     pub fn visit(&self, name: &[u8], visit: impl FnMut(Entry) -> io::Result<()>) -> io::Result<()> {
         let mut found = None;
