@@ -147,6 +147,8 @@ impl Admin {
                     None => false,
                 };
                 if !is_void {
+                    // A damaged end must not be reported as recorded.
+                    repository.end_of(present.number).await?;
                     return Ok(present);
                 }
             }

@@ -37,7 +37,9 @@ pub struct Takeover {
 #[derive(Debug, thiserror::Error)]
 pub enum Obstacle {
     /// The end of a demoted cluster has not arrived, or cannot be read.
-    #[error("{0}; try again later, or add --allow-data-loss to go on without its last commits")]
+    #[error(
+        "{0}; try again later, or cancel the demotion and repeat it, or add --allow-data-loss to go on without its last commits"
+    )]
     NotYet(String),
     #[error("{0}; to go on nevertheless, add --allow-data-loss")]
     Outdated(String),
