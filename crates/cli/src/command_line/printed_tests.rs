@@ -43,7 +43,8 @@ fn changing_command(root: &Command, mut text: &str) -> Option<String> {
     let path = path.join(" ");
     let is_harmless = HARMLESS.split(", ").any(|it| it == path) || HARMLESS_SUBCOMMANDS.contains(&command.get_name());
     let is_name = text.starts_with(['`', '\\']) && command.get_arguments().any(Arg::is_required_set);
-    (!is_harmless && !is_name && !command.is_subcommand_required_set()).then_some(path)
+    let is_help = text.starts_with(" --help");
+    (!is_harmless && !is_name && !is_help && !command.is_subcommand_required_set()).then_some(path)
 }
 
 fn spelled_out(root: &Command, examples: &str, source: &str) -> Vec<String> {
