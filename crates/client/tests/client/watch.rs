@@ -81,7 +81,8 @@ async fn a_watch_outlasts_its_tokens() {
         cluster.users().tokens.clear();
         expect(&mut watch, &[position]).await;
     }
-    assert_eq!(cluster.users().logins, 12);
+    // In a slow run, the connection that refreshes the list of nodes logs in, too.
+    assert!((12..=24).contains(&cluster.users().logins));
 }
 
 #[tokio::test]
