@@ -226,11 +226,13 @@ async fn an_undo_can_be_repeated_and_undone_and_needs_all_old_values() -> Result
     forget(&cluster, &admin).await?;
     admin.is_refused(text(&deleted, "undo_command")?, "no repository").await?;
     admin.run("config set wal_keep_size=256MiB").await?;
-    let filled = app.put_all((0..1_000).map(|number| (format!("prices/a{number}"), "1".to_owned())).collect()).await?;
+    app.put_all((0..1_000).map(|number| (format!("prices/a{number}"), "1".to_owned())).collect()).await?;
     let deleted = app.run("delete --prefix prices/").await?;
     let line = text(&deleted, "undo_command")?;
+    let after = admin.client.put("tick", "").await?.position;
     eventually("the history to end", async || {
-        app.is_refused(&format!("get prices/z --at {filled}"), "history_retention").await
+        admin.client.put("tick", "").await?;
+        app.is_refused(&format!("get prices/z --at {after}"), "history_retention").await
     })
     .await?;
 
