@@ -73,7 +73,13 @@ impl Admin {
             )));
         };
         known.learn([&Successor { system_id, standing: Standing::Dismissed, source: String::new() }]);
-        let unsaved = |error| RpcError::not_ready(UNFENCE, &format!("it cannot store that: {error}"));
+        let unsaved = |error| {
+            let why = format!(
+                "it cannot store that: {error}; cluster {system_id} already counts as dismissed, so writes may resume, \
+                 but a restart may bring the fence back"
+            );
+            RpcError::not_ready(UNFENCE, &why)
+        };
         fate::store(&self.node).await.map_err(unsaved)?;
 
         let mut views = self.node.view.subscribe();
