@@ -28,7 +28,7 @@ impl std::fmt::Debug for Workers {
 
 /// A change of the subscription replaces its worker.
 pub struct Worker {
-    /// The subscriber.
+    /// The cluster that subscribes, not the one that publishes.
     pub cluster: SystemId,
     pub name: ReplicationName,
     pub subscription: Subscription,

@@ -56,7 +56,7 @@ struct Reader {
 /// The nodes that answer reads, as one node reported them.
 #[derive(Debug, Clone, Default)]
 struct Roster {
-    /// See [`Locator::moves`].
+    /// How often the client had moved to another cluster when this was made.
     moves: u64,
     /// `None` before the first refresh.
     asked_at: Option<Instant>,
@@ -91,7 +91,7 @@ impl Roster {
 /// The results of one refresh so far.
 #[derive(Debug, Default)]
 struct Survey {
-    /// See [`Locator::moves`].
+    /// How often the client had moved to another cluster when this was made.
     moves: u64,
     asked: BTreeSet<String>,
     /// The addresses at which a node answered.

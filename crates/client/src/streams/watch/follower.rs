@@ -43,7 +43,7 @@ pub(super) struct Follower {
 
 /// The stream from one node.
 struct Source {
-    /// See [`Client::moves`].
+    /// How often the client had moved to another cluster when this was made.
     moves: u64,
     address: String,
     messages: Streaming<v1::WatchResponse>,

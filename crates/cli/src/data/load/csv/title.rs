@@ -3,7 +3,7 @@
 use super::{SEPARATORS, dialect_of_header, split};
 use crate::data::load::foreign;
 
-/// Without the empty ones.
+/// How many lines may stand above the header. Empty lines do not count.
 const TITLE_LINES_MAX: usize = 10;
 
 /// The offset of the header in `head`; `None` unless all lines above it are a title.
