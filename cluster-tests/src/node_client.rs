@@ -80,7 +80,7 @@ impl NodeClient {
     pub async fn set_settings(&self, settings: &[(&str, &str)]) -> Result<v1::SetSettingsResponse, Status> {
         let mut cluster = self.cluster.clone();
         let settings = settings.iter().map(|(name, text)| ((*name).to_owned(), (*text).to_owned())).collect();
-        let request = v1::SetSettingsRequest { settings, reset: Vec::new() };
+        let request = v1::SetSettingsRequest { settings, ..Default::default() };
         self.bounded(request, async |request| cluster.set_settings(request).await).await
     }
 

@@ -4,7 +4,9 @@
 //! to Raft, where it is checked again. Applying a change twice has the same effect as once. Therefore a change is
 //! simply proposed again if its outcome is unknown, or if the cluster state has changed in the meantime.
 
-use std::collections::BTreeMap;
+mod managed;
+
+use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -83,7 +85,9 @@ impl Admin {
         let shows_commands = self.shows_commands(caller);
         settings.iter_mut().for_each(|setting| hide_secrets(setting, shows_commands));
         let answered_by = own_name(state, self.node.me.node_id, &self.node.config.name);
-        Ok(v1::ShowSettingsResponse { settings, answered_by, generation: state.generation.get() })
+        let shows_managed = self.door.shows_commands(caller) && name.is_empty();
+        let managed = if shows_managed { state.managed.clone().into_iter().collect() } else { HashMap::new() };
+        Ok(v1::ShowSettingsResponse { settings, answered_by, generation: state.generation.get(), managed })
     }
 
     /// Changes settings of the cluster.
@@ -93,6 +97,10 @@ impl Admin {
         request: v1::SetSettingsRequest,
     ) -> Result<v1::SetSettingsResponse, RpcError> {
         let permit = self.door.admit_change(caller, CHANGE).await?;
+        if !request.managed.is_empty() {
+            return permit.audited("what a file has set", self.set_managed(&permit, request).await);
+        }
+
         let changes = changes(request, &self.server.names())?;
         // An unknown name may be a misplaced password.
         let known = changes.keys().filter_map(|name| Some(Setting::find(name).ok()?.name));
@@ -202,7 +210,7 @@ impl Admin {
 
 /// The new value of each setting. Settings to reset get their defaults.
 fn changes(request: v1::SetSettingsRequest, server_names: &[&str]) -> Result<BTreeMap<String, String>, RpcError> {
-    let v1::SetSettingsRequest { settings, reset } = request;
+    let v1::SetSettingsRequest { settings, reset, .. } = request;
     if settings.is_empty() && reset.is_empty() {
         return Err(RpcError::invalid_argument(
             "the request has no settings; give settings to change, or names to reset",
@@ -397,7 +405,8 @@ mod tests {
     #[test]
     fn a_forbidden_command_cannot_be_set_in_any_spelling_but_can_be_removed() {
         let check = |name: &str, text: &str| {
-            let request = v1::SetSettingsRequest { settings: [(name.into(), text.into())].into(), reset: Vec::new() };
+            let request =
+                v1::SetSettingsRequest { settings: [(name.into(), text.into())].into(), ..Default::default() };
             check_no_command(&changes(request, &[]).unwrap()).map_err(|error| error.reason)
         };
         assert_eq!(check("Archive-Command", "cp %p /mnt/%f"), Err(Reason::Refused));

@@ -84,6 +84,9 @@ pub struct ClusterState {
     pub demotion: Option<Demotion>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub predecessor: Option<Predecessor>,
+    /// What the files of `understudy apply` have set, by table of the file. Only that command reads the texts.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub managed: BTreeMap<String, String>,
     /// The last decisions, oldest first. Only displayed.
     #[serde(default)]
     pub events: VecDeque<Event>,

@@ -93,6 +93,8 @@ pub enum Feature {
     BackupChecks,
     /// Demotions, and the notes in the repository that tell the fate of a cluster.
     Fate,
+    /// The record of what the files of `understudy apply` have set.
+    Managed,
 }
 
 /// Some member may not be able to read a new format yet.
@@ -172,6 +174,7 @@ impl Feature {
             | Self::OtherClouds
             | Self::Encryption
             | Self::BackupChecks
+            | Self::Managed
             | Self::Fate => ClusterVersion(10),
         }
     }
@@ -221,6 +224,7 @@ impl fmt::Display for Feature {
             Self::Encryption => "archive_encryption",
             Self::BackupChecks => "backup_check_size",
             Self::Fate => "a demotion",
+            Self::Managed => "remembering what a file has set",
             Self::InitialAdmin => "initial_admin",
             Self::ColonsInNames => "a name with a colon",
             Self::EtcdSettings => "a setting or alarm of the etcd port",

@@ -173,7 +173,7 @@ async fn a_stream_ends_with_its_token_and_the_client_opens_another() -> Result<(
     revoked.expect_end(Reason::Unauthenticated).await?;
 
     let setting =
-        v1::SetSettingsRequest { settings: [("token_lifetime".into(), "3s".into())].into(), reset: Vec::new() };
+        v1::SetSettingsRequest { settings: [("token_lifetime".into(), "3s".into())].into(), ..Default::default() };
     admin.set_settings(setting).await?;
     let app = connect(Security::new().password("app", "the password")).await?;
     app.get("k").await?;

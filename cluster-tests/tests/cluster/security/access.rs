@@ -241,7 +241,7 @@ fn other_calls() -> Vec<Row> {
         row("Cluster/Replication", MONITOR, ()),
         row("Cluster/Waiting", MONITOR, ()),
         row("Cluster/ShowSettings", MONITOR, ()),
-        row("Cluster/SetSettings", ADMIN, v1::SetSettingsRequest { settings: setting, reset: Vec::new() }),
+        row("Cluster/SetSettings", ADMIN, v1::SetSettingsRequest { settings: setting, ..Default::default() }),
         row("Cluster/CancelWaiting", ADMIN, cancel),
         row("Cluster/Switchover", ADMIN, named("absent")),
         row("Cluster/ScheduleSwitchover", ADMIN, ()),

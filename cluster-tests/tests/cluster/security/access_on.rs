@@ -66,7 +66,7 @@ async fn an_application_loses_no_write_while_the_cluster_gets_users() -> Result<
     ensure!(stranger.get("key/0").await.is_err());
 
     let command = [("archive_command".to_owned(), "true".to_owned())].into();
-    let refusal = admin.set_settings(v1::SetSettingsRequest { settings: command, reset: Vec::new() }).await;
+    let refusal = admin.set_settings(v1::SetSettingsRequest { settings: command, ..Default::default() }).await;
     ensure!(refusal.as_ref().is_err_and(|error| error.to_string().contains("allow_shell_commands")), "{refusal:?}");
 
     admin.login("app", PASSWORD).await?;

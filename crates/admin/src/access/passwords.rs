@@ -120,6 +120,14 @@ impl Passwords {
         run(self.hashing_turn().await, move || hash_password(&password)).await?
     }
 
+    /// Like [`Self::verify`], for callers that are authorized already. A wrong password delays no login.
+    pub async fn matches(&self, hash: Option<Secret>, password: Zeroizing<String>) -> Result<bool, RpcError> {
+        if password.len() > PASSWORD_BYTES_MAX {
+            return Ok(false);
+        }
+        run(self.hashing_turn().await, move || is_password_of(&password, hash.as_ref())).await
+    }
+
     /// Whether `password` belongs to `hash`, which is `None` if there is no such user or password.
     pub async fn verify(
         &self,

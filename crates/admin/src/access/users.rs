@@ -79,6 +79,28 @@ impl Users {
         Ok(access)
     }
 
+    /// Lets an admin leave a password alone that is right, because setting it would end the user's tokens.
+    /// `None` while access control is off, because anybody could then guess passwords without the delays of a login.
+    pub async fn has_password(
+        &self,
+        caller: &Caller,
+        name: &str,
+        password: Zeroizing<String>,
+    ) -> Result<Option<bool>, RpcError> {
+        let access = self.show(caller)?;
+        if !access.enabled {
+            return Ok(None);
+        }
+
+        let permit = self.door.admit(caller, "the comparison of a password", Need::Admin)?;
+        let name = parse_name(name)?;
+        let stored = access.users.get(&name).and_then(|user| user.password.clone());
+
+        let matches = self.logins.passwords.matches(stored.map(|stored| stored.hash), password).await;
+        permit.check_now()?;
+        permit.audited(&name, matches).map(Some)
+    }
+
     /// Turns access control on for a caller who will come back as the user `name`. etcd's clients cannot log in earlier.
     pub async fn enable_for(&self, caller: &Caller, name: &Name, user: &User) -> Result<Vec<String>, RpcError> {
         let permit = self.door.admit_change(caller, CHANGE).await?;

@@ -69,11 +69,11 @@ pub async fn run(
                     return Err(ClientError::Invalid { message: format!("{name} is given twice; give it once") }.into());
                 }
             }
-            let request = v1::SetSettingsRequest { settings, reset: Vec::new() };
+            let request = v1::SetSettingsRequest { settings, ..Default::default() };
             set(&connect().await?, output, request).await
         }
         ConfigCommand::Reset { names } => {
-            let request = v1::SetSettingsRequest { settings: std::collections::HashMap::new(), reset: names };
+            let request = v1::SetSettingsRequest { reset: names, ..Default::default() };
             set(&connect().await?, output, request).await
         }
         ConfigCommand::Check { file } => check(output, &file),
@@ -126,7 +126,7 @@ fn check(output: Output, file: &Path) -> anyhow::Result<Exit> {
 }
 
 /// Makes an empty value visible.
-fn quoted(value: &str) -> String {
+pub fn quoted(value: &str) -> String {
     if value.is_empty() { "\"\"".to_owned() } else { value.to_owned() }
 }
 
@@ -214,8 +214,12 @@ mod tests {
         rule.problem = "no standby can acknowledge commits".to_owned();
         let mut level = setting("log_level", "info", v1::SettingScope::Server);
         level.pending_restart = true;
-        let response =
-            v1::ShowSettingsResponse { settings: vec![rule, level], answered_by: "n1".to_owned(), generation: 7 };
+        let response = v1::ShowSettingsResponse {
+            settings: vec![rule, level],
+            answered_by: "n1".to_owned(),
+            generation: 7,
+            ..Default::default()
+        };
         assert_eq!(
             settings_text(&response),
             "settings of the cluster, generation 7:\n\

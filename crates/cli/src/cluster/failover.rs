@@ -56,7 +56,7 @@ fn possible_loss(refusal: &str) -> &str {
 pub async fn set_automatic(client: &Client, output: Output, is_on: bool) -> anyhow::Result<Exit> {
     let value = if is_on { "on" } else { "off" };
     let settings = HashMap::from([("automatic_failover".to_owned(), value.to_owned())]);
-    let done = client.set_settings(v1::SetSettingsRequest { settings, reset: Vec::new() }).await?;
+    let done = client.set_settings(v1::SetSettingsRequest { settings, ..Default::default() }).await?;
     let text = match is_on {
         true => "a failed primary is replaced by itself again\n".to_owned(),
         false => {

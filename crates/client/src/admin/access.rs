@@ -99,8 +99,32 @@ impl Client {
 
     /// All users, roles and host rules.
     pub async fn show_access(&self) -> Result<v1::ShowAccessResponse, ClientError> {
-        let request = v1::ShowAccessRequest {};
+        let request = v1::ShowAccessRequest::default();
         self.ask_access(false, request, |mut node, request| async move { node.show_access(request).await }).await
+    }
+
+    /// Like [`Self::show_access`], as the node at an address of [`Client::status`] knows them.
+    pub async fn show_access_at(&self, address: &str) -> Result<v1::ShowAccessResponse, ClientError> {
+        let request = v1::ShowAccessRequest::default();
+        self.ask_access_at(vec![address.to_owned()], false, request, |mut node, request| async move {
+            node.show_access(request).await
+        })
+        .await
+    }
+
+    /// Whether the user has this password at that node; `None` if access control is off, or the server is too old. Needs the role `admin`.
+    pub async fn has_password_at(
+        &self,
+        address: &str,
+        user: &str,
+        password: &str,
+    ) -> Result<Option<bool>, ClientError> {
+        let compare = Some(v1::LoginRequest { user: user.to_owned(), password: password.to_owned() });
+        let request = v1::ShowAccessRequest { compare };
+        let answer = self.ask_access_at(vec![address.to_owned()], true, request, |mut node, request| async move {
+            node.show_access(request).await
+        });
+        Ok(answer.await?.password_matches)
     }
 
     /// Turns access control on or off. This client must prove to be a user with the role `admin`, also to turn it on.
@@ -190,6 +214,16 @@ impl Client {
         request: R,
         call: impl Fn(AccessClient<Link>, R) -> F,
     ) -> Result<T, ClientError> {
+        self.ask_access_at(self.nodes().seeds().to_vec(), has_password, request, call).await
+    }
+
+    async fn ask_access_at<R: Clone, T, F: Future<Output = Result<Response<T>, Status>>>(
+        &self,
+        addresses: Vec<String>,
+        has_password: bool,
+        request: R,
+        call: impl Fn(AccessClient<Link>, R) -> F,
+    ) -> Result<T, ClientError> {
         let open = |nodes: &Nodes, address: &str| {
             if has_password {
                 nodes.credentials().check_private(address).map_err(|status| ClientError::invalid(status.message()))?;
@@ -197,7 +231,7 @@ impl Client {
             Ok(nodes.access(address)?)
         };
         let ask = |node| call(node, request.clone()).map(|answer| answer.map(Response::into_inner).map_err(explain));
-        self.first_answer_of(self.nodes().seeds().to_vec(), open, ask).await
+        self.first_answer_of(addresses, open, ask).await
     }
 }
 

@@ -30,6 +30,17 @@ impl Client {
         self.first_answer(self.nodes().seeds().iter().cloned(), ask).await
     }
 
+    /// All settings, as the node at an address of [`Client::status`] knows them.
+    ///
+    /// # Errors
+    /// [`ClientError::Unavailable`] when that node does not answer.
+    pub async fn show_settings_at(&self, address: &str) -> Result<v1::ShowSettingsResponse, ClientError> {
+        let ask = async |mut node: ClusterClient| {
+            Ok(node.show_settings(v1::ShowSettingsRequest::default()).await?.into_inner())
+        };
+        self.first_answer([address.to_owned()], ask).await
+    }
+
     /// Changes settings of the cluster, all of them or none. A repeated change has no further effect, so the endpoints
     /// are tried one after the other.
     ///

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use futures::future::join_all;
 use tokio::time::timeout;
 use tonic::Status;
+use understudy_api::error::RpcError;
 use understudy_api::v1;
 use understudy_api::v1::cluster_client::ClusterClient;
 
@@ -22,6 +23,8 @@ struct Census {
     /// By address: the statuses for which `answers` has an error instead.
     passed_over: BTreeMap<String, v1::StatusResponse>,
     denied: Option<ClientError>,
+    /// Like `denied`, but never a failed TLS handshake.
+    user_denied: Option<ClientError>,
     /// Knows no earlier answers, so that an operator sees whichever cluster runs now.
     clusters: Clusters,
 }
@@ -76,6 +79,12 @@ impl Client {
         Ok(self.census().await.admitted()?.answers)
     }
 
+    /// Like [`Client::status`], with the error of a node that refuses the user. A failed TLS handshake is no such refusal.
+    pub async fn status_and_refusal(&self) -> (Vec<NodeAnswer<v1::StatusResponse>>, Option<ClientError>) {
+        let census = self.census().await;
+        (census.answers, census.user_denied)
+    }
+
     /// Like [`Client::try_status`], but passes over none of the given endpoints.
     pub(crate) async fn status_of_all_clusters(&self) -> Result<Vec<NodeAnswer<v1::StatusResponse>>, ClientError> {
         let Census { mut answers, mut passed_over, .. } = self.census().await.admitted()?;
@@ -103,7 +112,11 @@ impl Client {
                 match &answer {
                     Ok(status) => census.clusters.note(&address, self.nodes().is_seed(&address), status),
                     Err(error) => {
-                        census.denied = census.denied.or_else(|| denial(&address, error).map(ClientError::refused))
+                        let denied = denial(&address, error).map(ClientError::refused);
+                        if RpcError::from_status(error).is_some() {
+                            census.user_denied = census.user_denied.or_else(|| denied.clone());
+                        }
+                        census.denied = census.denied.or(denied);
                     }
                 }
                 census.answers.push(NodeAnswer { address, answer: answer.map_err(|status| describe(&status)) });

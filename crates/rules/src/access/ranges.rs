@@ -53,7 +53,7 @@ impl Ranges {
         self.0[..after].last().filter(|range| range.ends_after(key))
     }
 
-    pub(super) fn add(&mut self, added: &Range) {
+    pub fn add(&mut self, added: &Range) {
         self.remove(added);
         let at = self.0.partition_point(|range| range.start < added.start);
         self.0.insert(at, added.clone());
@@ -66,7 +66,7 @@ impl Ranges {
         });
     }
 
-    pub(super) fn remove(&mut self, removed: &Range) {
+    pub fn remove(&mut self, removed: &Range) {
         let mut kept = Vec::with_capacity(self.0.len() + 1);
         for range in self.0.drain(..) {
             if !range.ends_after(&removed.start) || !removed.ends_after(&range.start) {

@@ -33,7 +33,7 @@
 //! | RecordOutage | once for each timeline |
 //! | RecordVerification | to the generation that it was planned against |
 //! | Reseed | for a member, while no election is in progress |
-//! | CancelReseed, SetDemotion | to the generation that it was planned against |
+//! | CancelReseed, SetDemotion, SetManaged | to the generation that it was planned against |
 //! | ChangeAccess | to the revision of the users that it was planned against, if an admin remains |
 //! | At | like the command in it |
 //! | RaiseVersion | to a higher version |
@@ -217,6 +217,8 @@ pub enum Command {
         /// By setting name; the values are parsed by [`crate::settings::Setting::set`].
         changes: BTreeMap<String, String>,
     },
+    /// Changes entries of [`crate::state::ClusterState::managed`]. An empty text removes its entry.
+    SetManaged { generation: Generation, entries: BTreeMap<String, String> },
     /// An admin changes users, roles or host rules.
     ChangeAccess {
         /// The [`Access::revision`] against which the author was checked.

@@ -100,6 +100,7 @@ pub fn describe(before: &ClusterState, after: &ClusterState, command: &Command) 
         | Command::FinishJoin { .. }
         | Command::FinishRemoval { .. }
         | Command::RecordOutage { .. }
+        | Command::SetManaged { .. }
         | Command::At { .. } => return None,
     };
     Some(text)

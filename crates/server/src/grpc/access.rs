@@ -78,6 +78,7 @@ fn access_to_wire(access: &Access) -> v1::ShowAccessResponse {
     v1::ShowAccessResponse {
         enabled: access.enabled,
         strict_rights: access.strict,
+        password_matches: None,
         users: users.collect(),
         roles: built_in.into_iter().chain(own).collect(),
         host_rules: access.effective_host_rules().iter().map(ToString::to_string).collect(),
@@ -121,7 +122,13 @@ impl v1::access_server::Access for AccessService {
         &self,
         request: Request<v1::ShowAccessRequest>,
     ) -> Result<Response<v1::ShowAccessResponse>, Status> {
-        let access = self.users.show(&caller(&request)?)?;
+        let caller = caller(&request)?;
+        if let Some(v1::LoginRequest { user, password }) = request.into_inner().compare {
+            let password_matches = self.users.has_password(&caller, &user, Zeroizing::new(password)).await?;
+            return Ok(Response::new(v1::ShowAccessResponse { password_matches, ..Default::default() }));
+        }
+
+        let access = self.users.show(&caller)?;
         Ok(Response::new(access_to_wire(&access)))
     }
 

@@ -198,6 +198,13 @@ fn next_state(state: &ClusterState, command: &Command) -> Result<ClusterState, R
             check_generation(state, *generation)?;
             Ok(ClusterState { demotion: *demotion, ..state.clone() })
         }
+        Command::SetManaged { generation, entries } => {
+            check_generation(state, *generation)?;
+            let mut next = state.clone();
+            next.managed.extend(entries.clone());
+            next.managed.retain(|_, text| !text.is_empty());
+            Ok(next)
+        }
         Command::Configure { generation, changes } => {
             check_generation(state, *generation)?;
             let next = configure(state, changes)?;

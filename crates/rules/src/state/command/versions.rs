@@ -47,6 +47,7 @@ impl Command {
                 (present, vec![Feature::Operation])
             }
             Self::SetDemotion { .. } => (present, vec![Feature::Fate]),
+            Self::SetManaged { .. } => (present, vec![Feature::Managed]),
             Self::AdmitName { .. } => (present, vec![Feature::AdmitName]),
             Self::AddMember { witness: false, .. } => (present, vec![Feature::AddMember]),
             Self::RecordVerification { .. } | Self::Reseed { .. } | Self::CancelReseed { .. } => {

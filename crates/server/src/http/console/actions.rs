@@ -47,7 +47,9 @@ pub struct Set {
 pub async fn set(Call { console, caller, arguments, .. }: Call<Set>) -> Answer {
     console.check_may_change()?;
     let Set { settings, reset } = arguments;
-    answer(&console.admin.set_settings(&caller, v1::SetSettingsRequest { settings, reset }).await?)
+    answer(
+        &console.admin.set_settings(&caller, v1::SetSettingsRequest { settings, reset, ..Default::default() }).await?,
+    )
 }
 
 #[derive(Default, Deserialize)]
