@@ -1,5 +1,6 @@
 //! What operators configure and observe.
 
+mod apply;
 mod console;
 mod diagnostics;
 pub mod doctor;

@@ -1,6 +1,7 @@
 //! The commands that show and change the cluster.
 
 pub mod activity;
+pub mod apply;
 pub mod config;
 pub mod debug;
 pub mod doctor;

@@ -18,6 +18,7 @@ use crate::backup::recover::RecoverArgs;
 use crate::backup::restore::args::RestoreArgs;
 use crate::backup::wal::args::WalCommand;
 use crate::cluster::activity::ActivityArgs;
+use crate::cluster::apply::ApplyArgs;
 use crate::cluster::config::ConfigArgs;
 use crate::cluster::debug::DebugCommand;
 use crate::cluster::failover::FailoverArgs;
@@ -68,7 +69,8 @@ impl Cli {
 const EXIT_CODES: &str = "\
 Exit codes: 0 success, 1 failure, 2 invalid arguments or settings, 3 the key, lease, slot or subscription does not
 exist, a name or slot is in use, a precondition or compare failed, the present data does not allow the write, the
-cluster accepts no writes (status), or something is failing (doctor), 4 the outcome of a commit is unknown.
+cluster accepts no writes (status), something is failing (doctor) or differs (apply --dry-run), 4 the
+outcome of a commit is unknown.
 
 Examples:
   understudy server --name a --data-dir ./a --initial-cluster a=127.0.0.1:7500
@@ -152,6 +154,8 @@ pub enum Command {
     },
     /// Show, change or check settings
     Config(ConfigArgs),
+    /// Give the cluster the settings, members, users, roles and host rules of a file
+    Apply(ApplyArgs),
     /// Print the records of a write-ahead log from its files, or end its current segment
     #[command(subcommand)]
     Wal(WalCommand),

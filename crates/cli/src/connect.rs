@@ -24,8 +24,8 @@ const NODE_CA: &str = "UNDERSTUDY_TLS_CA";
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Connection {
     ca: Option<PathBuf>,
-    certificate: Option<(PathBuf, PathBuf)>,
-    user: Option<String>,
+    pub certificate: Option<(PathBuf, PathBuf)>,
+    pub user: Option<String>,
     password: Option<Source>,
     has_token: bool,
     pub allows_cleartext: bool,
@@ -102,7 +102,7 @@ impl Connection {
         if self.allows_cleartext { security.allow_cleartext_password() } else { security }
     }
 
-    fn with_user(&self, security: Security) -> anyhow::Result<Security> {
+    pub fn with_user(&self, security: Security) -> anyhow::Result<Security> {
         if self.has_token {
             return Ok(security.token(Source::Variable(variable::TOKEN).read()?.as_str()));
         }

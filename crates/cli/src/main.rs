@@ -108,6 +108,7 @@ async fn run(cli: Cli, timeout: &Timeout) -> anyhow::Result<Exit> {
         Command::Demote(args) => demote::run(&connect().await?, output, args).await,
         Command::Unfence { successor } => demote::unfence(&connect().await?, output, successor).await,
         Command::Config(args) => config::run(args.command, output, connect).await,
+        Command::Apply(args) => cluster::apply::run(&cli.global, args).await,
         Command::History => history::run(&connect().await?, output).await,
         Command::Members(command) => members::run(&connect().await?, output, command).await,
         Command::Events { limit } => events::events(&connect().await?, output, limit).await,

@@ -31,6 +31,7 @@ impl Scope {
             Command::Put(_)
             | Command::Delete(_)
             | Command::Incr(_)
+            | Command::Apply(_)
             | Command::Undo(_)
             | Command::Txn(_)
             | Command::Prepare(_)

@@ -118,6 +118,13 @@ async fn the_examples_for_daily_tasks_work() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_examples_for_apply_work() -> Result<()> {
+    let output = run_on_cluster(&blocks(&page("operate/apply")?, None).concat()).await?;
+    ensure!(output.ends_with("turn access control on\nno changes\n"), "{output}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_examples_for_usage_work() -> Result<()> {
     let output = run_on_cluster(&blocks(&page("operate/usage")?, None).concat()).await?;
     ensure!(output.contains("shop/users/ "), "{output}");

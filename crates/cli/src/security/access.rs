@@ -123,11 +123,15 @@ pub async fn ping(global: &Global, settled: bool) -> anyhow::Result<Exit> {
 }
 
 fn changed(output: Output, what: &str, done: &v1::AccessChanged) -> anyhow::Result<Exit> {
+    warn_of_pending_members(done);
+    report(output, &format!("{what}\n"), done)
+}
+
+pub fn warn_of_pending_members(done: &v1::AccessChanged) {
     if !done.pending_members.is_empty() {
         let members = done.pending_members.join(", ");
         print_note(format!(
             "warning: the earlier rules apply at these members until they are in contact again: {members}"
         ));
     }
-    report(output, &format!("{what}\n"), done)
 }

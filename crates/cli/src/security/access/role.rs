@@ -107,7 +107,7 @@ fn keys(grant: &v1::Grant) -> String {
     }
 }
 
-fn text(grant: &v1::Grant) -> String {
+pub fn text(grant: &v1::Grant) -> String {
     format!("{} {}", rights(grant), keys(grant))
 }
 

@@ -1,0 +1,137 @@
+//! `understudy apply` against real servers. Its unit tests cover bad files, and a kill after each step.
+
+use std::fs;
+use std::io::{BufRead, BufReader};
+use std::process::{Command, Stdio};
+
+use anyhow::{Context, Result, ensure};
+use cluster_tests::cluster::{Cluster, Options, WAIT_MAX};
+use cluster_tests::process::server_binary;
+use cluster_tests::requires::tool;
+use cluster_tests::view::View;
+use understudy_types::ClusterVersion;
+
+const UNCHANGED: &str = "no changes";
+
+fn command(cluster: &Cluster, words: &str) -> Result<Command> {
+    let mut command = Command::new(server_binary()?);
+    command.args(words.split(' ')).args(["--endpoints", &cluster.endpoints().join(",")]).current_dir(cluster.dir());
+    Ok(command)
+}
+
+fn expect(cluster: &Cluster, words: &str, code: i32, text: &str) -> Result<()> {
+    let output = command(cluster, words)?.output()?;
+    let printed = String::from_utf8([output.stdout, output.stderr].concat())?;
+    ensure!(output.status.code() == Some(code), "{words}: {}: {printed}", output.status);
+    ensure!(printed.contains(text), "{words}: {printed}");
+    Ok(())
+}
+
+fn write(cluster: &Cluster, name: &str, text: &str) -> Result<()> {
+    Ok(fs::write(cluster.dir().join(name), text)?)
+}
+
+fn one_node() -> Options {
+    Options { names: vec!["n1".to_owned()], ..Options::default() }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_setting_that_stops_writes_is_rolled_back_after_an_outage() -> Result<()> {
+    let mut cluster = Cluster::start(&one_node()).await?;
+    write(&cluster, "bad", "cluster.sync_mode = 'required'\nusers.app.roles = ['none']")?;
+    expect(&cluster, "apply bad", 2, "no role none")?;
+
+    write(&cluster, "new", "cluster.sync_mode = 'required'")?;
+    expect(&cluster, "apply new --expect-cluster 0000000000000001", 1, "nothing was done")?;
+    expect(&cluster, "apply new --dry-run", 3, "from preferred to required")?;
+    expect(&cluster, "apply new", 0, "from preferred to required")?;
+    expect(&cluster, "apply new --dry-run", 0, UNCHANGED)?;
+    expect(&cluster, "config set backup_keep=42", 0, "42")?;
+    cluster.wait_for("writes to stop", WAIT_MAX, |view: &View| (!view.answer("n1")?.writable).then_some(())).await?;
+
+    cluster.kill9("n1")?;
+    write(&cluster, "old", "[cluster]")?;
+    expect(&cluster, "apply old", 1, "no node answers")?;
+    expect(&cluster, "apply old --prepare", 0, "nothing is prepared")?;
+
+    cluster.start_node("n1")?;
+    expect(&cluster, "apply old --timeout 1min", 0, "from required to preferred")?;
+    expect(&cluster, "put key value", 0, "committed")?;
+    expect(&cluster, "config get backup_keep", 0, "42")?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_open_cluster_gets_users_and_loses_a_member_although_a_run_is_killed() -> Result<()> {
+    const FILE: &str = "
+        members = { names = ['n1', 'n2'], remove = ['n#'] }
+        access = { enabled = true, host_rules = ['hostssl +admin all cert-password', 'hostssl app 192.0.2.0/24 password'] }
+        roles.shop.grants = [{ prefix = 'shop/', read = true }]
+        users.admin = { roles = ['admin'], password_file = 'wanted' }
+        users.app = { roles = ['shop'], password_file = 'wanted' }";
+    let (mut cluster, certificates) = Cluster::start_with_tls(&Options::default()).await?;
+    fs::copy(certificates.ca_file(), cluster.dir().join("ca"))?;
+    for (name, text) in [("file", FILE), ("given", "first"), ("wanted", "first")] {
+        write(&cluster, name, text)?;
+    }
+    let anonymous = "apply file --tls-ca ca --timeout 1min";
+    let as_admin = &format!("{anonymous} --user admin --password-file given");
+    expect(&cluster, anonymous, 1, "lock you out")?;
+
+    let mut killed = command(&cluster, as_admin)?.stdout(Stdio::piped()).spawn()?;
+    let first = BufReader::new(killed.stdout.as_mut().context("no pipe")?).lines().next().transpose()?;
+    killed.kill()?;
+    killed.wait()?;
+    ensure!(first.as_deref() == Some("add role shop"), "{first:?}");
+
+    let mut concurrent = command(&cluster, as_admin)?.stdout(Stdio::null()).spawn()?;
+    let outcome = expect(&cluster, as_admin, 0, "");
+    ensure!(concurrent.wait()?.success());
+    outcome?;
+    cluster.exclude("n3");
+    // The host rules allow no login of app from here, so only the server can compare its password.
+    expect(&cluster, as_admin, 0, UNCHANGED)?;
+    expect(&cluster, anonymous, 1, "refused")?;
+
+    write(&cluster, "wanted", "second")?;
+    expect(&cluster, as_admin, 0, "set the password of user app")?;
+    expect(&cluster, as_admin, 0, UNCHANGED)?;
+
+    write(&cluster, "given", "second")?;
+    write(&cluster, "file", "members = { names = ['n3'], wait = false }")?;
+    expect(&cluster, as_admin, 0, "admit member n3")?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs last release"]
+async fn the_last_release_takes_a_file_and_remembers_it_after_its_upgrade() -> Result<()> {
+    const FILE: &str = "
+        cluster.backup_keep = 3
+        access.enabled = true
+        users.admin = { roles = ['admin'], password_file = 'password' }
+        rollout.settings_file = 'installed'";
+    let binary = Some(tool("the last release", "UNDERSTUDY_LAST_RELEASE")?);
+    let (mut cluster, certificates) = Cluster::start_with_tls(&Options { binary, ..one_node() }).await?;
+    fs::copy(certificates.ca_file(), cluster.dir().join("ca"))?;
+    for (name, text) in [("file", FILE), ("password", "first"), ("installed", "sync_mode backup_keep")] {
+        write(&cluster, name, text)?;
+    }
+    expect(&cluster, "config set sync_mode=async --tls-ca ca", 0, "async")?;
+
+    let apply = "apply file --tls-ca ca --timeout 1min --user admin --password-file password";
+    expect(&cluster, &format!("{apply} --prepare"), 0, "from async to preferred")?;
+    expect(&cluster, apply, 0, "from 7 to 3")?;
+    expect(&cluster, apply, 0, UNCHANGED)?;
+
+    cluster.stop_node("n1").await?;
+    cluster.launch_mut("n1").binary = server_binary()?;
+    cluster.start_node("n1")?;
+    let is_raised = |view: &View| (view.answer("n1")?.cluster_version == ClusterVersion::NEWEST.get()).then_some(());
+    cluster.wait_for("the new cluster version", WAIT_MAX, is_raised).await?;
+    expect(&cluster, apply, 0, UNCHANGED)?;
+
+    write(&cluster, "file", "[cluster]")?;
+    expect(&cluster, apply, 0, "from 3 to 7")?;
+    cluster.finish().await
+}

@@ -1,0 +1,99 @@
+//! One call that changes the cluster, and how it is printed.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use anyhow::bail;
+use understudy_api::v1;
+use understudy_rules::access::{Change, Grant, Name};
+use understudy_rules::settings::{for_log, is_shell_command};
+use understudy_rules::state::command::Command;
+use understudy_types::text::without_credentials;
+use understudy_types::{ClusterVersion, Generation};
+
+use crate::cluster::apply::NotYet;
+use crate::cluster::apply::members::runs;
+use crate::cluster::config::quoted;
+use crate::security::access::role;
+
+#[derive(Debug, PartialEq)]
+pub enum Step {
+    /// Changes entries of [`super::Found::managed`].
+    Remember(BTreeMap<String, String>),
+    Configure {
+        before: BTreeMap<String, String>,
+        after: BTreeMap<String, String>,
+    },
+    /// Its passwords are plain text, which the server hashes.
+    Access(Change),
+    Admit(String),
+    Remove(String),
+}
+
+impl Step {
+    /// Finds the refusals that end with a rolling restart.
+    pub fn check_ready(&self, status: &v1::StatusResponse) -> anyhow::Result<()> {
+        if let Self::Configure { after, .. } = self {
+            let command = Command::Configure { generation: Generation::default(), changes: after.clone() };
+            command
+                .check_version(ClusterVersion::new(status.cluster_version))
+                .map_err(|error| NotYet(error.to_string()))?;
+        }
+        if *self == Self::Access(Change::Enable(true))
+            && let Some(down) = status.members.iter().find(|member| !runs(member))
+        {
+            bail!(NotYet(format!("all members must run to turn access control on; start or remove {}", down.name)));
+        }
+        Ok(())
+    }
+
+    pub fn lines(&self) -> Vec<String> {
+        match self {
+            Self::Remember(_) => Vec::new(),
+            Self::Configure { before, after } => after
+                .iter()
+                // Only the server can tell whether the credentials in a command differ.
+                .filter(|(name, value)| !is_shell_command(name) || without_credentials(value) != before[*name])
+                .map(|(name, value)| setting_line(name, &before[name], value))
+                .collect(),
+            Self::Access(change) => access_lines(change),
+            Self::Admit(name) => vec![format!("admit member {name}")],
+            Self::Remove(name) => vec![format!("remove member {name}")],
+        }
+    }
+}
+
+pub fn setting_line(name: &str, before: &str, after: &str) -> String {
+    format!("change {name} from {} to {}", quoted(for_log(name, before)), quoted(for_log(name, after)))
+}
+
+fn access_lines(change: &Change) -> Vec<String> {
+    match change {
+        Change::AddRole { name, grants } => [vec![format!("add role {name}")], grant_lines(name, grants, &[])].concat(),
+        Change::ChangeRole { name, grant, revoke } => grant_lines(name, grant, revoke),
+        Change::RemoveRole { name } => vec![format!("remove role {name}")],
+        Change::AddUser { name, roles, .. } => {
+            [vec![format!("add user {name}")], role_lines(name, roles, &BTreeSet::new())].concat()
+        }
+        Change::ChangeUser { name, add_roles, remove_roles, .. } => role_lines(name, add_roles, remove_roles),
+        Change::SetPassword { name, .. } => vec![format!("set the password of user {name}")],
+        Change::RemoveUser { name } => vec![format!("remove user {name}")],
+        Change::SetHostRules { .. } => vec!["replace the host rules".to_owned()],
+        Change::Enable(true) => vec!["turn access control on".to_owned()],
+        Change::Enable(false) | Change::Strict(_) | Change::Regain { .. } => unreachable!("no file asks for it"),
+    }
+}
+
+fn role_lines(user: &Name, granted: &BTreeSet<Name>, revoked: &BTreeSet<Name>) -> Vec<String> {
+    let granted = granted.iter().map(|role| format!("grant role {role} to user {user}"));
+    granted.chain(revoked.iter().map(|role| format!("revoke role {role} from user {user}"))).collect()
+}
+
+fn grant_lines(name: &Name, granted: &[Grant], revoked: &[Grant]) -> Vec<String> {
+    let line = |grant: &Grant| format!("let role {name} {}", role::text(&to_wire(grant)));
+    granted.iter().map(line).chain(revoked.iter().map(|grant| format!("no longer {}", line(grant)))).collect()
+}
+
+pub fn to_wire(grant: &Grant) -> v1::Grant {
+    let Grant { range, read, write } = grant.clone();
+    v1::Grant { start: range.start.into(), end: range.end.unwrap_or_default().into(), read, write }
+}

@@ -1,0 +1,153 @@
+//! Runs plans on the state machine of the servers.
+
+use std::net::Ipv4Addr;
+
+use understudy_rules::access::Secret;
+use understudy_rules::state::ClusterState;
+use understudy_rules::state::command::{Command, Outcome, apply};
+use understudy_types::SystemId;
+
+use super::*;
+
+const FIRST: &str = "
+    cluster = { sync_mode = 'async', backup_keep = 3, commit_deadline = '60000ms' }
+    roles.shop.grants = [{ prefix = 'a', read = true, write = true }]
+    roles.old = {}
+    users = { root.roles = ['admin'], app.roles = ['shop', 'monitor'], old = {} }";
+const SECOND: &str = "
+    cluster = { backup_keep = 4, commit_deadline = '1min', max_wal_senders = 5 }
+    roles.shop.grants = [{ prefix = 'a', read = true }, { key = 'k', write = true }]
+    users = { root.roles = ['admin'], app.roles = ['shop', 'readonly'] }
+    [access]
+    enabled = true
+    host_rules = ['host  all,+admin  127.0.0.1/8  password']
+    remove_users = ['old']
+    remove_roles = ['old']";
+
+fn file(text: &str) -> File {
+    let mut file = File::parse(text).unwrap();
+    file.users.values_mut().for_each(|user| user.password = Some(Secret::new("password".to_owned())));
+    file
+}
+
+fn found(state: &ClusterState) -> Found {
+    let anonymous = Credentials::anonymous(Ipv4Addr::LOCALHOST.into(), false);
+    Found {
+        settings: state.settings.clone(),
+        access: Access::clone(&state.access),
+        right_passwords: state.access.users.keys().cloned().collect(),
+        managed: Some(state.managed.clone()),
+        caller: Some(Credentials { claimed: "root".parse().ok(), ..anonymous }),
+    }
+}
+
+fn steps(state: &ClusterState, text: &str) -> Vec<Step> {
+    plan(&file(text), &found(state)).unwrap()
+}
+
+fn lines(steps: &[Step]) -> Vec<String> {
+    steps.iter().flat_map(Step::lines).collect()
+}
+
+fn after(state: &ClusterState, steps: &[Step]) -> ClusterState {
+    let mut state = state.clone();
+    for step in steps {
+        let generation = state.generation;
+        let command = match step {
+            Step::Remember(entries) => Command::SetManaged { generation, entries: entries.clone() },
+            Step::Configure { after, .. } => Command::Configure { generation, changes: after.clone() },
+            Step::Access(change) => Command::ChangeAccess {
+                revision: state.access.revision,
+                change: change.clone(),
+                author: String::new(),
+                token_key: Secret::new(String::new()),
+            },
+            Step::Admit(_) | Step::Remove(_) => panic!("a plan has no members"),
+        };
+        assert!(matches!(apply(&mut state, &command), Outcome::Applied { .. }), "{step:?}");
+    }
+    state
+}
+
+fn applied(state: &ClusterState, text: &str) -> ClusterState {
+    after(state, &steps(state, text))
+}
+
+fn first() -> ClusterState {
+    let new = ClusterState { system_id: SystemId::new(1), settings: Settings::of_new_cluster(), ..Default::default() };
+    applied(&new, FIRST)
+}
+
+#[test]
+fn a_file_takes_away_what_files_have_given_and_leaves_what_an_operator_has_added() {
+    let by_hand = file(
+        "cluster.primary_timeout = '2s'
+         roles.shop.grants = [{ prefix = 'b', write = true }]
+         users = { app.roles = ['replication'], ann = {} }",
+    );
+    let state = after(&first(), &plan(&by_hand, &Found { managed: None, ..found(&first()) }).unwrap());
+    assert_eq!(
+        lines(&steps(&state, SECOND)),
+        [
+            "change backup_keep from 3 to 4",
+            "change max_wal_senders from 10 to 5",
+            "change sync_mode from async to preferred",
+            "let role shop write the key \"k\"",
+            "no longer let role shop write the keys with the prefix \"a\"",
+            "grant role readonly to user app",
+            "replace the host rules",
+            "revoke role monitor from user app",
+            "remove user old",
+            "remove role old",
+            "turn access control on",
+        ]
+    );
+}
+
+#[test]
+fn the_same_file_or_a_part_of_it_needs_no_step() {
+    assert_eq!(steps(&first(), FIRST), []);
+    assert_eq!(steps(&first(), "users.root.roles = ['admin']\naccess.host_rules = []"), []);
+    assert_eq!(steps(&applied(&first(), SECOND), SECOND), []);
+}
+
+#[test]
+fn a_run_that_is_killed_after_any_step_can_be_finished_or_rolled_back() {
+    let start = first();
+    let all = steps(&start, SECOND);
+    for done in 0..=all.len() {
+        let killed = after(&start, &all[..done]);
+        assert_eq!(applied(&killed, SECOND), after(&start, &all), "after {done} steps");
+
+        let back = applied(&killed, FIRST);
+        assert_eq!(back.settings, start.settings);
+        assert_eq!(back.access.roles, start.access.roles);
+        assert_eq!(back.access.users["app"], start.access.users["app"]);
+        assert_eq!(back.managed, start.managed);
+    }
+}
+
+#[test]
+fn a_list_of_settings_counts_only_while_the_cluster_remembers_none() {
+    let file = File { adopted: ["Sync-Mode".to_owned()].into(), ..file("cluster.backup_keep = 9") };
+    let prepared = |managed| lines(&prepare(&file, &Found { managed, ..found(&first()) }).unwrap());
+    assert_eq!(prepared(None), ["change sync_mode from async to preferred"]);
+    assert_eq!(prepared(Some(BTreeMap::new())), prepared(None));
+    assert!(prepared(Some([("cluster".to_owned(), "[]".to_owned())].into())).is_empty());
+}
+
+#[test]
+fn a_file_that_the_cluster_would_refuse_has_no_plan() {
+    let found = found(&applied(&first(), SECOND));
+    for (text, hint) in [
+        ("access.enabled = false", "never turns it off"),
+        ("users.app.roles = ['shpo']", "no role shpo"),
+        ("users.root.roles = []", "role admin"),
+        ("users.ann.roles = ['admin']\naccess.remove_users = ['root']", "lock you out"),
+        ("access.host_rules = ['hostssl all all cert']", "lock you out"),
+        ("cluster = { archive_url = '/a', archive_command = 'cp %p /b/%f' }", "cannot both be set"),
+    ] {
+        let error = plan(&file(text), &found).unwrap_err().to_string();
+        assert!(error.contains(hint), "{text}: {error}");
+    }
+}

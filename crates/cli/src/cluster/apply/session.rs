@@ -1,0 +1,225 @@
+//! The calls with which `apply` reads and changes a cluster.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use anyhow::{Context, bail, ensure};
+use understudy_api::status::knowledge;
+use understudy_api::v1;
+use understudy_client::{Client, ClientError, Options, Security, preferred_status};
+use understudy_rules::access::{Access, Change, Credentials, Grant, Name, Password, Secret, User, parse_host_rules};
+use understudy_rules::settings::{Setting, Settings};
+use understudy_rules::state::majority;
+use understudy_types::{ClusterVersion, Feature};
+
+use super::NotYet;
+use super::file::{File, role_with};
+use super::members::runs;
+use super::plan::{Found, Step, setting_line, to_wire};
+use crate::args::Global;
+use crate::connect::{Connection, expected};
+use crate::output::print_note;
+use crate::security::access::warn_of_pending_members;
+
+/// Enough for the removal of a primary. `--timeout` limits only the attempts, because each one needs a fresh plan.
+const CALL_TIMEOUT: Duration = Duration::from_secs(60);
+
+pub struct Session<'a> {
+    global: &'a Global,
+    connection: Connection,
+    client: Client,
+}
+
+impl<'a> Session<'a> {
+    pub async fn open(global: &'a Global) -> anyhow::Result<Self> {
+        let connection = Connection::of(global)?;
+        let client = connect(global, connection.with_user(connection.transport())?).await?;
+        Ok(Self { global, connection, client })
+    }
+
+    /// Goes on with the password that the file has for the caller, if the cluster accepts it.
+    pub async fn try_password_of(&mut self, file: &File) -> anyhow::Result<()> {
+        if let Some(name) = self.connection.user.as_deref()
+            && let Some(password) = file.users.get(name).and_then(|user| user.password.as_ref())
+            && self.client.login(name, password.expose()).await.is_ok()
+        {
+            self.client = connect(self.global, self.connection.transport().password(name, password.expose())).await?;
+        }
+        Ok(())
+    }
+
+    /// The address and the status of the node that knows most, among those that reach a majority.
+    pub async fn find_majority(&self) -> anyhow::Result<(String, v1::StatusResponse)> {
+        let (answers, refusal) = self.client.status_and_refusal().await;
+        let answered = answers.iter().filter_map(|node| Some((&node.address, node.answer.as_ref().ok()?)));
+        let best = answered.filter(|(_, status)| has_majority(status)).max_by_key(|(_, status)| knowledge(status));
+        if let (None, Some(refusal)) = (best, refusal) {
+            return Err(refusal.into());
+        }
+
+        let preferred = preferred_status(&answers)?;
+        let Some((address, status)) = best else {
+            let v1::StatusResponse { answered_by, not_writable_reason, .. } = preferred;
+            let separator = if not_writable_reason.is_empty() { "" } else { ": " };
+            bail!(NotYet(format!("{answered_by} reaches no majority{separator}{not_writable_reason}")));
+        };
+        expected::check(self.global.expect_cluster, status.system_id.parse()?, address, "--endpoints")?;
+        Ok((address.clone(), status.clone()))
+    }
+
+    pub async fn read(&self, address: &str, status: &v1::StatusResponse, file: &File) -> anyhow::Result<Found> {
+        let access = access_of(self.client.show_access_at(address).await?)?;
+        let shown = self.client.show_settings_at(address).await?;
+        // A load balancer may have chosen another node.
+        ensure!(shown.generation >= status.generation, NotYet(format!("{} is behind the others", shown.answered_by)));
+
+        let mut settings = Settings::default();
+        for row in shown.settings.iter().filter(|row| row.scope() == v1::SettingScope::Cluster) {
+            if let Ok(setting) = Setting::find(&row.name) {
+                setting
+                    .set(&mut settings, &row.value)
+                    .context("cannot read the settings; use the binary of the servers")?;
+            }
+        }
+
+        let remembers = ClusterVersion::new(status.cluster_version).check(Feature::Managed).is_ok();
+        Ok(Found {
+            settings,
+            right_passwords: self.right_passwords(address, &access, file).await?,
+            access,
+            managed: remembers.then(|| shown.managed.into_iter().collect()),
+            caller: self.caller().await?,
+        })
+    }
+
+    async fn right_passwords(&self, address: &str, access: &Access, file: &File) -> anyhow::Result<BTreeSet<Name>> {
+        let mut right = BTreeSet::new();
+        for (name, user) in &file.users {
+            let Some(password) = user.password.as_ref().map(Secret::expose) else { continue };
+            // For a new user, this finds out in time that the connection must not carry a password.
+            let is_right = match self.client.has_password_at(address, name.as_str(), password).await? {
+                Some(is_right) => is_right,
+                None if !access.users.contains_key(name) => false,
+                None => match self.client.login(name.as_str(), password).await {
+                    Ok(_) => true,
+                    Err(ClientError::Invalid { .. }) => false,
+                    Err(error) => return Err(error.into()),
+                },
+            };
+            if is_right {
+                right.insert(name.clone());
+            }
+        }
+        Ok(right)
+    }
+
+    async fn caller(&self) -> anyhow::Result<Option<Credentials>> {
+        let me = self.client.who_am_i().await?;
+        let name: Option<Name> = me.user.parse().ok().or_else(|| self.connection.user.as_ref()?.parse().ok());
+        let has_certificate = self.connection.certificate.is_some();
+        if name.is_none() && has_certificate {
+            return Ok(None);
+        }
+
+        let certified = name.clone().filter(|_| has_certificate);
+        Ok(Some(Credentials { certified, claimed: name, ..Credentials::anonymous(me.address.parse()?, me.tls) }))
+    }
+
+    /// Returns a line for each change.
+    pub async fn carry_out(&self, step: &Step) -> anyhow::Result<Vec<String>> {
+        let lines = step.lines();
+        let failed = || format!("cannot {}", lines.first().map_or("change the cluster", String::as_str));
+        match step {
+            Step::Remember(entries) => {
+                let request =
+                    v1::SetSettingsRequest { managed: entries.clone().into_iter().collect(), ..Default::default() };
+                self.client.set_settings(request).await?;
+            }
+            Step::Configure { after, .. } => {
+                let request =
+                    v1::SetSettingsRequest { settings: after.clone().into_iter().collect(), ..Default::default() };
+                let done = self.client.set_settings(request).await?;
+                if !done.warning.is_empty() {
+                    print_note(format!("warning: {}", done.warning));
+                }
+                if lines.len() < after.len() {
+                    return Ok(done.changes.iter().map(|it| setting_line(&it.name, &it.before, &it.after)).collect());
+                }
+            }
+            Step::Access(change) => warn_of_pending_members(&self.change_access(change).await.with_context(failed)?),
+            Step::Admit(name) => self.client.admit_member(name).await.with_context(failed)?,
+            Step::Remove(name) => {
+                self.client.remove_member(name).await.with_context(failed)?;
+            }
+        }
+        Ok(lines)
+    }
+
+    async fn change_access(&self, change: &Change) -> Result<v1::AccessChanged, ClientError> {
+        let client = &self.client;
+        let names = |names: &BTreeSet<Name>| names.iter().map(ToString::to_string).collect();
+        let wire = |grants: &[Grant]| grants.iter().map(to_wire).collect();
+        match change {
+            Change::AddRole { name, grants } => {
+                client.add_role(v1::AddRoleRequest { name: name.to_string(), grants: wire(grants) }).await
+            }
+            Change::ChangeRole { name, grant, revoke } => {
+                let request =
+                    v1::ChangeRoleRequest { name: name.to_string(), grant: wire(grant), revoke: wire(revoke) };
+                client.change_role(request).await
+            }
+            Change::RemoveRole { name } => client.remove_role(name.as_str()).await,
+            Change::AddUser { name, password, roles, .. } => {
+                let password = password.as_ref().map_or("", Secret::expose).to_owned();
+                let request =
+                    v1::AddUserRequest { name: name.to_string(), password, roles: names(roles), limits: None };
+                client.add_user(request).await
+            }
+            Change::ChangeUser { name, add_roles, remove_roles, .. } => {
+                let request = v1::ChangeUserRequest {
+                    name: name.to_string(),
+                    add_roles: names(add_roles),
+                    remove_roles: names(remove_roles),
+                    ..Default::default()
+                };
+                client.change_user(request).await
+            }
+            Change::SetPassword { name, password } => {
+                client.set_password(name.as_str(), password.as_ref().map_or("", Secret::expose)).await
+            }
+            Change::RemoveUser { name } => client.remove_user(name.as_str()).await,
+            Change::SetHostRules { rules } => {
+                client.set_host_rules(&rules.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n")).await
+            }
+            Change::Enable(true) => client.enable_access(true).await,
+            Change::Enable(false) | Change::Strict(_) | Change::Regain { .. } => unreachable!("no file asks for it"),
+        }
+    }
+}
+
+async fn connect(global: &Global, security: Security) -> anyhow::Result<Client> {
+    let options = Options { deadline: CALL_TIMEOUT, wait_for_nodes: false, ..global.options() };
+    Ok(Client::connect_with(global.endpoints.clone(), options, security).await?)
+}
+
+fn has_majority(status: &v1::StatusResponse) -> bool {
+    let voters = || status.members.iter().filter(|member| member.voter);
+    !status.system_id.is_empty()
+        && status.raft.as_ref().is_some_and(|raft| !raft.leader.is_empty())
+        && voters().filter(|voter| runs(voter)).count() >= majority(voters().count())
+}
+
+fn access_of(shown: v1::ShowAccessResponse) -> anyhow::Result<Access> {
+    let host_rules = parse_host_rules(&shown.host_rules.join("\n"))?;
+    let mut access = Access { enabled: shown.enabled, strict: shown.strict_rights, host_rules, ..Access::default() };
+    for role in shown.roles.iter().filter(|role| !role.built_in) {
+        access.roles.insert(role.name.parse()?, role_with(&role.grants));
+    }
+
+    for user in shown.users {
+        let roles = user.roles.iter().map(|role| role.parse()).collect::<Result<_, _>>()?;
+        let password = user.has_password.then(|| Password { hash: Secret::new(String::new()), epoch: 0 });
+        access.users.insert(user.name.parse()?, User { password, roles, ..User::default() });
+    }
+    Ok(access)
+}
