@@ -23,6 +23,8 @@ use crate::security::access::warn_of_pending_members;
 
 /// Enough for the removal of a primary. `--timeout` limits only the attempts, because each one needs a fresh plan.
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// A busy machine must not look like an outage, in which `--prepare` checks nothing.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub struct Session<'a> {
     global: &'a Global,
@@ -198,7 +200,8 @@ impl<'a> Session<'a> {
 }
 
 async fn connect(global: &Global, security: Security) -> anyhow::Result<Client> {
-    let options = Options { deadline: CALL_TIMEOUT, wait_for_nodes: false, ..global.options() };
+    let attempt_timeout = ANSWER_TIMEOUT.min(global.options().deadline);
+    let options = Options { deadline: CALL_TIMEOUT, attempt_timeout, wait_for_nodes: false, ..global.options() };
     Ok(Client::connect_with(global.endpoints.clone(), options, security).await?)
 }
 
