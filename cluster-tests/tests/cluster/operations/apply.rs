@@ -76,7 +76,7 @@ async fn an_open_cluster_gets_users_and_loses_a_member_although_a_run_is_killed(
     }
     let anonymous = "apply file --tls-ca ca --timeout 1min";
     let as_admin = &format!("{anonymous} --user admin --password-file given");
-    expect(&cluster, anonymous, 1, "lock you out")?;
+    expect(&cluster, anonymous, 2, "lock you out")?;
 
     let mut killed = command(&cluster, as_admin)?.stdout(Stdio::piped()).spawn()?;
     let first = BufReader::new(killed.stdout.as_mut().context("no pipe")?).lines().next().transpose()?;
@@ -99,7 +99,7 @@ async fn an_open_cluster_gets_users_and_loses_a_member_although_a_run_is_killed(
 
     write(&cluster, "given", "second")?;
     write(&cluster, "file", "members = { names = ['n3'], wait = false }")?;
-    expect(&cluster, as_admin, 0, "admit member n3")?;
+    expect(&cluster, as_admin, 0, "n3 may join")?;
     cluster.finish().await
 }
 

@@ -24,6 +24,7 @@ use anyhow::ensure;
 use clap::Args;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
+use understudy_api::v1;
 use understudy_client::{ClientError, StatusError};
 
 use self::file::File;
@@ -58,43 +59,54 @@ struct NotYet(String);
 
 pub async fn run(global: &Global, args: ApplyArgs) -> anyhow::Result<Exit> {
     let mut changes = Changes { output: global.output, lines: Vec::new() };
-    match apply(global, &args, &mut changes).await {
-        Err(error) if args.best_effort => print_note(format!("warning: {error:#}")),
-        outcome => outcome?,
-    }
+    let outcome = apply(global, &args, &mut changes).await;
 
     let differs = !changes.lines.is_empty();
-    let text = if differs { "" } else { "no changes\n" };
+    let text = if differs || !matches!(outcome, Ok(Outcome::Compared)) { "" } else { "no changes\n" };
     report(global.output, text, &json!({ "changed": differs, "changes": changes.lines }))?;
+
+    match outcome {
+        Err(error) if args.best_effort => print_note(format!("warning: {error:#}")),
+        Err(error) => return Err(error),
+        Ok(_) => {}
+    }
     Ok(if differs && args.dry_run { Exit::Negative } else { Exit::Done })
 }
 
-async fn apply(global: &Global, args: &ApplyArgs, changes: &mut Changes) -> anyhow::Result<()> {
+enum Outcome {
+    Compared,
+    /// `--prepare` has found no cluster.
+    Skipped,
+}
+
+async fn apply(global: &Global, args: &ApplyArgs, changes: &mut Changes) -> anyhow::Result<Outcome> {
     let file = File::read(&args.file, args.prepare)
         .map_err(|error| UsageError(format!("cannot apply {}: {error:#}", args.file.display())))?;
     if args.prepare {
         file.rollout.check_files()?;
         if !file.rollout.is_installed()? {
-            return Ok(());
+            return Ok(Outcome::Skipped);
         }
     }
 
+    let skip = |why| file.rollout.skip(&file.members, &why).map(|()| Outcome::Skipped);
     let session = match Session::open(global).await {
         // The rollout may bring the CA or the password that is missing.
-        Err(error) if args.prepare && !error.is::<UsageError>() => return file.rollout.skip(&file.members, &error),
+        Err(error) if args.prepare && !error.is::<UsageError>() => return skip(error),
         session => session?,
     };
     let deadline = Instant::now() + global.options().deadline;
-    let mut run = Run { global, args, file: &file, session, changes, deadline };
+    let mut run = Run { global, args, file: &file, session, changes, deadline, removable: None };
     if args.prepare {
         match run.repeat(Phase::Reach).await {
-            Err(error) if may_pass(&error) => return file.rollout.skip(&file.members, &error),
+            Err(error) if may_pass(&error) => return skip(error),
             reached => reached?,
         }
     }
 
     run.repeat(Phase::Configure).await?;
-    run.repeat(Phase::Members).await
+    run.repeat(Phase::Members).await?;
+    Ok(Outcome::Compared)
 }
 
 /// The changes that were made, or that a dry run would make.
@@ -133,6 +145,8 @@ struct Run<'a> {
     session: Session<'a>,
     changes: &'a mut Changes,
     deadline: Instant,
+    /// The surplus members in the first status. One that joins while this run waits may belong to a newer file.
+    removable: Option<Vec<String>>,
 }
 
 impl Run<'_> {
@@ -165,23 +179,10 @@ impl Run<'_> {
     async fn attempt(&mut self, phase: Phase) -> anyhow::Result<()> {
         let (address, status) = self.session.find_majority().await?;
         let members = &self.file.members;
+        let removable = self.removable.get_or_insert_with(|| members.surplus(&status));
         let steps = match phase {
             Phase::Reach => Vec::new(),
-            Phase::Configure => {
-                members.check_some_remain(&status)?;
-                if self.args.prepare {
-                    self.file.rollout.check_restarts(members, &status)?;
-                }
-
-                let found = self.session.read(&address, &status, self.file).await?;
-                let mut steps =
-                    if self.args.prepare { plan::prepare(self.file, &found)? } else { plan::plan(self.file, &found)? };
-                steps.extend(members.absent(&status).into_iter().map(Step::Admit));
-                if !self.args.dry_run {
-                    steps.iter().try_for_each(|step| step.check_ready(&status))?;
-                }
-                steps
-            }
+            Phase::Configure => self.plan(&address, &status).await?,
             Phase::Members => {
                 let absent = members.absent(&status).join(", ");
                 let waits = members.wait && !self.args.prepare && !self.args.dry_run;
@@ -191,15 +192,50 @@ impl Run<'_> {
                         "these members have not joined: {absent}; start their servers with --join or --auto-join"
                     ))
                 );
-                members.surplus(&status).into_iter().map(Step::Remove).collect()
+                members.surplus(&status).into_iter().filter(|name| removable.contains(name)).map(Step::Remove).collect()
             }
         };
 
         for step in steps {
             let lines = if self.args.dry_run { step.lines() } else { self.session.carry_out(&step).await? };
-            self.changes.add(lines)?;
+            if let Step::Admit(name) = &step
+                && !members.wait
+                && !self.args.dry_run
+            {
+                // The servers do not tell whether the name needed an admission, and a second run must report no change.
+                print_note(format!("{name} may join, and is not a member yet"));
+            } else {
+                self.changes.add(lines)?;
+            }
         }
         Ok(())
+    }
+
+    /// All steps but the removals, with all checks.
+    async fn plan(&self, address: &str, status: &v1::StatusResponse) -> anyhow::Result<Vec<Step>> {
+        let Self { file, args, .. } = *self;
+        let found = self.session.read(address, status, file).await?;
+        // The users of an old file must not keep a rollback from changing the members.
+        if !args.best_effort {
+            plan::check_access(file, &found.access)?;
+        }
+
+        let mut steps = if args.prepare { plan::prepare(file, &found, status)? } else { plan::plan(file, &found)? };
+        let absent = file.members.absent(status);
+        let newcomers = if file.members.wait && !args.prepare { absent.len() } else { 0 };
+        file.members.check_removals(status, &plan::settings_after(&found, &steps)?, newcomers)?;
+        steps.extend(absent.into_iter().map(Step::Admit));
+
+        if args.prepare {
+            file.rollout.check_restarts(&file.members, status)?;
+        }
+        if !args.dry_run {
+            steps.iter().try_for_each(|step| step.check_ready(status))?;
+        }
+        if found.managed.is_none() && !args.prepare {
+            print_note("warning: until all servers are updated, what you drop from the file may stay in the cluster");
+        }
+        Ok(steps)
     }
 }
 

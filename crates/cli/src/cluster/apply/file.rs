@@ -32,7 +32,8 @@ pub struct File {
     pub adopted: BTreeSet<String>,
     pub members: Members,
     pub access: AccessTable,
-    pub roles: BTreeMap<Name, Role>,
+    /// `None` leaves the grants alone.
+    pub roles: BTreeMap<Name, Option<Role>>,
     pub users: BTreeMap<Name, UserTable>,
     pub rollout: Rollout,
 }
@@ -49,7 +50,7 @@ pub struct AccessTable {
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields, expecting = "a table")]
 pub struct UserTable {
-    pub roles: BTreeSet<Name>,
+    pub roles: Option<BTreeSet<Name>>,
     password_file: Option<PathBuf>,
     #[serde(skip)]
     pub password: Option<Secret>,
@@ -58,7 +59,7 @@ pub struct UserTable {
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields, expecting = "a table")]
 struct RoleTable {
-    grants: Vec<GrantTable>,
+    grants: Option<Vec<GrantTable>>,
 }
 
 #[derive(Default, Deserialize)]
@@ -114,6 +115,10 @@ impl File {
         Ok(file)
     }
 
+    pub fn granted_roles(&self) -> impl Iterator<Item = &Name> {
+        self.users.values().filter_map(|user| user.roles.as_ref()).flatten()
+    }
+
     fn check_access(&self) -> anyhow::Result<()> {
         let AccessTable { host_rules, remove_users, remove_roles, .. } = &self.access;
         let rules = host_rules.as_ref().map_or(0, Vec::len);
@@ -128,7 +133,7 @@ impl File {
         for name in self.users.keys() {
             ensure!(!remove_users.contains(name), "user {name} is both wanted and in remove_users; choose one");
         }
-        for name in self.roles.keys().chain(self.users.values().flat_map(|user| &user.roles)) {
+        for name in self.roles.keys().chain(self.granted_roles()) {
             ensure!(!remove_roles.contains(name), "role {name} is both wanted and in remove_roles; choose one");
         }
         Ok(())
@@ -176,9 +181,9 @@ fn settings(table: Table) -> anyhow::Result<BTreeMap<String, String>> {
     Ok(all)
 }
 
-fn role(table: Value) -> anyhow::Result<Role> {
-    let RoleTable { grants } = serde_json::from_value(table)?;
-    Ok(role_with(&grants.into_iter().map(grant).collect::<anyhow::Result<Vec<_>>>()?))
+fn role(table: Value) -> anyhow::Result<Option<Role>> {
+    let RoleTable { grants: Some(grants) } = serde_json::from_value(table)? else { return Ok(None) };
+    Ok(Some(role_with(&grants.into_iter().map(grant).collect::<anyhow::Result<Vec<_>>>()?)))
 }
 
 fn grant(table: GrantTable) -> anyhow::Result<v1::Grant> {

@@ -5,7 +5,13 @@ use std::collections::BTreeSet;
 use anyhow::ensure;
 use serde::Deserialize;
 use understudy_api::v1;
-use understudy_types::NodeName;
+use understudy_rules::settings::Settings;
+use understudy_rules::state::majority;
+use understudy_rules::sync::StandbyNames;
+use understudy_types::{NodeName, SyncMode};
+
+use super::NotYet;
+use crate::exit::UsageError;
 
 #[derive(Deserialize)]
 #[serde(default, deny_unknown_fields, expecting = "a table")]
@@ -38,10 +44,40 @@ impl Members {
         Ok(())
     }
 
-    pub fn check_some_remain(&self, status: &v1::StatusResponse) -> anyhow::Result<()> {
-        let remains =
-            |member: &v1::MemberStatus| member.role() != v1::MemberRole::Witness && !self.removes(&member.name);
-        ensure!(status.members.iter().any(remains), "the file would remove every member with data; check its names");
+    /// Finds the usual refusals of the last removal before the first one. `newcomers` join before the removals.
+    pub fn check_removals(
+        &self,
+        status: &v1::StatusResponse,
+        settings: &Settings,
+        newcomers: usize,
+    ) -> anyhow::Result<()> {
+        let staying = || status.members.iter().filter(|member| !self.removes(&member.name));
+        if staying().count() == status.members.len() {
+            return Ok(());
+        }
+
+        let with_data = || staying().filter(|member| member.role() != v1::MemberRole::Witness);
+        ensure!(
+            with_data().next().is_some(),
+            UsageError("the file would remove every member with data; let the new members join first".to_owned())
+        );
+
+        let standbys = (with_data().filter(|member| !member.no_sync).count() + newcomers).saturating_sub(1);
+        let acks = StandbyNames::parse(&settings.synchronous_standby_names)?.wanted_acks();
+        ensure!(
+            settings.sync_mode != SyncMode::Required || standbys >= usize::try_from(acks)?,
+            UsageError(
+                "too few standbys would remain for sync_mode = required; change it, or keep more members".to_owned()
+            )
+        );
+
+        let voters = || staying().filter(|member| member.voter);
+        let down: Vec<&str> = voters().filter(|voter| !runs(voter)).map(|voter| voter.name.as_str()).collect();
+        let count = voters().count() + newcomers;
+        ensure!(
+            down.is_empty() || count - down.len() >= majority(count),
+            NotYet(format!("the members that remain would have no majority; bring back {} first", down.join(", ")))
+        );
         Ok(())
     }
 
@@ -94,6 +130,22 @@ pub mod tests {
         let found = v1::StatusResponse { primary: "db-1".to_owned(), ..status("db-0 db-1 db-2 db-30! db-far-1 x") };
         assert_eq!(members.surplus(&found), ["db-30", "db-2", "db-1"]);
         assert_eq!(members.absent(&found), ["db-9"]);
-        assert!(members.check_some_remain(&status("db-1 db-2")).is_err());
+    }
+
+    #[test]
+    fn removals_begin_only_if_the_last_one_can_succeed() {
+        let members = File::parse("members.remove = ['x', 'y']").unwrap().members;
+        for (names, sync_mode, newcomers, is_allowed) in [
+            ("x y", SyncMode::Preferred, 1, false),
+            ("a x y!", SyncMode::Preferred, 0, true),
+            ("a x y", SyncMode::Required, 0, false),
+            ("a x y", SyncMode::Required, 1, true),
+            ("a b! x", SyncMode::Preferred, 0, false),
+            ("a b! x", SyncMode::Preferred, 1, true),
+        ] {
+            let checked =
+                members.check_removals(&status(names), &Settings { sync_mode, ..Settings::default() }, newcomers);
+            assert_eq!(checked.is_ok(), is_allowed, "{names}, {newcomers}: {checked:?}");
+        }
     }
 }

@@ -12,9 +12,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::Context;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use understudy_api::v1;
 use understudy_rules::access::{Access, Credentials, Name};
-use understudy_rules::settings::Settings;
+use understudy_rules::settings::{Settings, apply_changes};
+use understudy_types::ClusterVersion;
 
+pub use self::access::check_access;
 pub use self::step::{Step, setting_line, to_wire};
 use super::file::File;
 
@@ -36,27 +39,37 @@ pub struct Found {
 pub fn plan(file: &File, found: &Found) -> anyhow::Result<Vec<Step>> {
     let mut record = Record::of(found);
     let mut steps = Vec::from_iter(settings::plan(file, found, &mut record)?);
-    steps.extend(access::plan(file, found, &mut record)?.into_iter().map(Step::Access));
-
-    if let Some(stored) = &found.managed {
-        let Record { mut during, mut after, .. } = record;
-        let differs = |old: Option<&String>, new: &str| old.map_or("", String::as_str) != new;
-        after.retain(|table, text| differs(during.get(table).or(stored.get(table)), text));
-        during.retain(|table, text| differs(stored.get(table), text));
-        if !during.is_empty() {
-            steps.insert(0, Step::Remember(during));
-        }
-        if !after.is_empty() {
-            steps.push(Step::Remember(after));
-        }
-    }
-    Ok(steps)
+    steps.extend(access::plan(file, found, &mut record)?);
+    Ok(record.around(steps))
 }
 
-/// Only resets settings, because new values may need the new servers. The resets cannot wait: old servers keep no record.
-pub fn prepare(file: &File, found: &Found) -> anyhow::Result<Vec<Step>> {
-    let step = settings::plan(file, found, &mut Record::of(found))?;
-    Ok(Vec::from_iter(step.and_then(|step| settings::only_resets(step, file, found))))
+/// The resets cannot wait for the end of a rollout, because old servers keep no record. New values do wait, unless writes or a
+/// removal may depend on them.
+pub fn prepare(file: &File, found: &Found, status: &v1::StatusResponse) -> anyhow::Result<Vec<Step>> {
+    let mut record = Record::of(found);
+    let step = settings::plan(file, found, &mut record)?;
+    let (Some(Step::Configure { before, after }), Some(wanted)) = (step, &file.settings) else { return Ok(Vec::new()) };
+
+    let is_urgent = !status.writable || !file.members.surplus(status).is_empty();
+    let version = ClusterVersion::new(status.cluster_version);
+    let mut early = after.clone();
+    early.retain(|name, _| !wanted.contains_key(name) || (is_urgent && !settings::may_need_new_servers(name, version)));
+    if early.is_empty() {
+        return Ok(Vec::new());
+    }
+
+    // Some values are valid only together.
+    let after = if apply_changes(&found.settings, &early).is_ok() { early } else { after };
+    Ok(record.around(vec![Step::Configure { before, after }]))
+}
+
+pub fn settings_after(found: &Found, steps: &[Step]) -> anyhow::Result<Settings> {
+    for step in steps {
+        if let Step::Configure { after, .. } = step {
+            return settings::changed(&found.settings, after);
+        }
+    }
+    Ok(found.settings.clone())
 }
 
 /// What files have set: as the cluster has stored it, while the steps run, and after them.
@@ -82,6 +95,22 @@ impl<'a> Record<'a> {
         self.during.insert(table.to_owned(), serde_json::to_string(during)?);
         self.after.insert(table.to_owned(), serde_json::to_string(after)?);
         Ok(())
+    }
+
+    /// Adds the steps that store the entries that differ.
+    fn around(self, mut steps: Vec<Step>) -> Vec<Step> {
+        let Self { stored: Some(stored), mut during, mut after } = self else { return steps };
+        let differs = |old: Option<&String>, new: &str| old.map_or("", String::as_str) != new;
+        after.retain(|table, text| differs(during.get(table).or(stored.get(table)), text));
+        during.retain(|table, text| differs(stored.get(table), text));
+
+        if !during.is_empty() {
+            steps.insert(0, Step::Remember(during));
+        }
+        if !after.is_empty() {
+            steps.push(Step::Remember(after));
+        }
+        steps
     }
 
     fn forget(&mut self, table: String) {

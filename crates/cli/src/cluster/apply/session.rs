@@ -149,6 +149,10 @@ impl<'a> Session<'a> {
                 }
             }
             Step::Access(change) => warn_of_pending_members(&self.change_access(change).await.with_context(failed)?),
+            Step::HostRules { after, .. } => {
+                let rules: Vec<String> = after.iter().map(ToString::to_string).collect();
+                warn_of_pending_members(&self.client.set_host_rules(&rules.join("\n")).await?);
+            }
             Step::Admit(name) => self.client.admit_member(name).await.with_context(failed)?,
             Step::Remove(name) => {
                 self.client.remove_member(name).await.with_context(failed)?;
@@ -190,11 +194,10 @@ impl<'a> Session<'a> {
                 client.set_password(name.as_str(), password.as_ref().map_or("", Secret::expose)).await
             }
             Change::RemoveUser { name } => client.remove_user(name.as_str()).await,
-            Change::SetHostRules { rules } => {
-                client.set_host_rules(&rules.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n")).await
-            }
             Change::Enable(true) => client.enable_access(true).await,
-            Change::Enable(false) | Change::Strict(_) | Change::Regain { .. } => unreachable!("no file asks for it"),
+            Change::Enable(false) | Change::Strict(_) | Change::Regain { .. } | Change::SetHostRules { .. } => {
+                unreachable!("no plan has such a step")
+            }
         }
     }
 }

@@ -2,21 +2,34 @@
 
 use std::collections::BTreeSet;
 
-use anyhow::{anyhow, ensure};
+use anyhow::ensure;
 use understudy_rules::access::{
-    Access, Caller, Change, Credentials, Grant, Login, Name, Need, RateLimits, Role, check, default_host_rules,
+    Access, BuiltIn, Caller, Change, Credentials, Grant, Login, Name, Need, RateLimits, Role, check, default_host_rules,
 };
 
-use super::{File, Found, Record};
+use super::{File, Found, Record, Step};
 use crate::exit::UsageError;
 
-pub(super) fn plan(file: &File, found: &Found, record: &mut Record<'_>) -> anyhow::Result<Vec<Change>> {
-    let present = &found.access;
+/// The checks that need no passwords, so that they can run before a rollout.
+pub fn check_access(file: &File, present: &Access) -> anyhow::Result<()> {
     ensure!(
         !present.enabled || file.access.enabled != Some(false),
-        "access control is on, and a file never turns it off; set enabled = true, or use the command `access disable`"
+        UsageError(
+            "access control is on, and a file never turns it off; enable it, or use `access disable`".to_owned()
+        )
     );
 
+    for role in file.granted_roles() {
+        let exists = BuiltIn::named(role.as_str()).is_some()
+            || file.roles.contains_key(role)
+            || present.roles.contains_key(role);
+        ensure!(exists, UsageError(format!("there is no role {role}, neither in the file nor in the cluster")));
+    }
+    Ok(())
+}
+
+pub(super) fn plan(file: &File, found: &Found, record: &mut Record<'_>) -> anyhow::Result<Vec<Step>> {
+    let present = &found.access;
     let mut changes = roles(file, present, record)?;
     let (granted, revoked) = users(file, found, record)?;
     changes.extend(granted);
@@ -39,7 +52,15 @@ pub(super) fn plan(file: &File, found: &Found, record: &mut Record<'_>) -> anyho
             next.changed(change).map_err(|error| UsageError(format!("the file does not fit the cluster: {error}")))?;
         found.caller.as_ref().map_or(Ok(()), |caller| check_caller_remains(&next, caller))?;
     }
-    Ok(changes)
+
+    let step = |change| {
+        if let Change::SetHostRules { rules } = change {
+            Step::HostRules { before: present.effective_host_rules().to_vec(), after: rules }
+        } else {
+            Step::Access(change)
+        }
+    };
+    Ok(changes.into_iter().map(step).collect())
 }
 
 fn roles(file: &File, present: &Access, record: &mut Record<'_>) -> anyhow::Result<Vec<Change>> {
@@ -47,12 +68,16 @@ fn roles(file: &File, present: &Access, record: &mut Record<'_>) -> anyhow::Resu
     for (name, wanted) in &file.roles {
         let table = format!("roles.{name}");
         let earlier: Role = record.get(&table)?.unwrap_or_default();
-        record.set(&table, &union(&earlier, wanted), wanted)?;
+        if let Some(wanted) = wanted {
+            record.set(&table, &union(&earlier, wanted), wanted)?;
+        }
 
         let Some(role) = present.roles.get(name) else {
-            changes.push(Change::AddRole { name: name.clone(), grants: grants(wanted) });
+            changes
+                .push(Change::AddRole { name: name.clone(), grants: wanted.as_ref().map(grants).unwrap_or_default() });
             continue;
         };
+        let Some(wanted) = wanted else { continue };
         let next = union(&without(role, &earlier), wanted);
         if next != *role {
             let grant = grants(&without(&next, role));
@@ -70,11 +95,13 @@ fn users(file: &File, found: &Found, record: &mut Record<'_>) -> anyhow::Result<
     for (name, wanted) in &file.users {
         let table = format!("users.{name}");
         let earlier: BTreeSet<Name> = record.get(&table)?.unwrap_or_default();
-        record.set(&table, &(&earlier | &wanted.roles), &wanted.roles)?;
+        if let Some(roles) = &wanted.roles {
+            record.set(&table, &(&earlier | roles), roles)?;
+        }
 
         let password = wanted.password.clone();
         let Some(user) = found.access.users.get(name) else {
-            let roles = wanted.roles.clone();
+            let roles = wanted.roles.clone().unwrap_or_default();
             granted.push(Change::AddUser { name: name.clone(), password, roles, limits: RateLimits::default() });
             continue;
         };
@@ -82,8 +109,9 @@ fn users(file: &File, found: &Found, record: &mut Record<'_>) -> anyhow::Result<
             granted.push(Change::SetPassword { name: name.clone(), password });
         }
 
-        let dropped = &earlier - &wanted.roles;
-        granted.extend(change_roles(name, &wanted.roles - &user.roles, BTreeSet::new()));
+        let Some(roles) = &wanted.roles else { continue };
+        let dropped = &earlier - roles;
+        granted.extend(change_roles(name, roles - &user.roles, BTreeSet::new()));
         revoked.extend(change_roles(name, BTreeSet::new(), &dropped & &user.roles));
     }
     Ok((granted, revoked))
@@ -124,7 +152,8 @@ fn check_caller_remains(next: &Access, caller: &Credentials) -> anyhow::Result<(
         Some(Ok(Login { user: name.clone(), password_epoch: password.epoch }))
     });
     check(next, &Caller::Client(Credentials { login, ..caller.clone() }), Need::Admin).map(drop).map_err(|denied| {
-        anyhow!("the file would lock you out; apply it as a user who is an admin afterwards: {denied}")
+        UsageError(format!("the file would lock you out; apply it as a user who is an admin afterwards: {denied}"))
+            .into()
     })
 }
 

@@ -2,7 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use understudy_rules::settings::{Setting, apply_changes, canonical_changes};
+use understudy_rules::settings::{Setting, Settings, apply_changes, canonical_changes};
+use understudy_types::ClusterVersion;
 
 use super::{File, Found, Record, Step};
 use crate::exit::UsageError;
@@ -18,10 +19,7 @@ pub(super) fn plan(file: &File, found: &Found, record: &mut Record<'_>) -> anyho
     let earlier = earlier.iter().filter_map(|name| Setting::find(name).ok());
     let mut values: BTreeMap<_, _> = earlier.map(|setting| (setting.name.to_owned(), setting.default())).collect();
     values.extend(wanted.clone());
-    let next = apply_changes(&found.settings, &values).map_err(|errors| {
-        let errors: Vec<String> = errors.iter().map(ToString::to_string).collect();
-        UsageError(format!("the settings do not fit together: {}", errors.join("; ")))
-    })?;
+    let next = changed(&found.settings, &values)?;
 
     let before = canonical_changes(&found.settings, &values);
     let mut after = canonical_changes(&next, &values);
@@ -29,12 +27,15 @@ pub(super) fn plan(file: &File, found: &Found, record: &mut Record<'_>) -> anyho
     Ok((!after.is_empty()).then_some(Step::Configure { before, after }))
 }
 
-/// Leaves the step whole if its resets are valid only together with its new values.
-pub(super) fn only_resets(step: Step, file: &File, found: &Found) -> Option<Step> {
-    let (Step::Configure { before, after }, Some(wanted)) = (step, &file.settings) else { return None };
-    let mut resets = after.clone();
-    resets.retain(|name, _| !wanted.contains_key(name));
+pub(super) fn changed(settings: &Settings, values: &BTreeMap<String, String>) -> anyhow::Result<Settings> {
+    apply_changes(settings, values).map_err(|errors| {
+        let errors: Vec<String> = errors.iter().map(ToString::to_string).collect();
+        UsageError(format!("the settings do not fit together: {}", errors.join("; "))).into()
+    })
+}
 
-    let after = if apply_changes(&found.settings, &resets).is_ok() { resets } else { after };
-    (!after.is_empty()).then_some(Step::Configure { before, after })
+/// The archive may need a key or credentials that only the new servers have.
+pub(super) fn may_need_new_servers(name: &str, version: ClusterVersion) -> bool {
+    let feature = Setting::find(name).ok().and_then(|setting| setting.feature);
+    name.starts_with("archive_") || feature.is_some_and(|feature| version.check(feature).is_err())
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::bail;
 use understudy_api::v1;
-use understudy_rules::access::{Change, Grant, Name};
+use understudy_rules::access::{Change, Grant, HostRule, Name, default_host_rules};
 use understudy_rules::settings::{for_log, is_shell_command};
 use understudy_rules::state::command::Command;
 use understudy_types::text::without_credentials;
@@ -25,6 +25,11 @@ pub enum Step {
     },
     /// Its passwords are plain text, which the server hashes.
     Access(Change),
+    /// An empty `after` means the default rules.
+    HostRules {
+        before: Vec<HostRule>,
+        after: Vec<HostRule>,
+    },
     Admit(String),
     Remove(String),
 }
@@ -56,6 +61,7 @@ impl Step {
                 .map(|(name, value)| setting_line(name, &before[name], value))
                 .collect(),
             Self::Access(change) => access_lines(change),
+            Self::HostRules { before, after } => host_rule_lines(before, after),
             Self::Admit(name) => vec![format!("admit member {name}")],
             Self::Remove(name) => vec![format!("remove member {name}")],
         }
@@ -77,10 +83,19 @@ fn access_lines(change: &Change) -> Vec<String> {
         Change::ChangeUser { name, add_roles, remove_roles, .. } => role_lines(name, add_roles, remove_roles),
         Change::SetPassword { name, .. } => vec![format!("set the password of user {name}")],
         Change::RemoveUser { name } => vec![format!("remove user {name}")],
-        Change::SetHostRules { .. } => vec!["replace the host rules".to_owned()],
         Change::Enable(true) => vec!["turn access control on".to_owned()],
-        Change::Enable(false) | Change::Strict(_) | Change::Regain { .. } => unreachable!("no file asks for it"),
+        Change::Enable(false) | Change::Strict(_) | Change::Regain { .. } | Change::SetHostRules { .. } => {
+            unreachable!("no plan has such a step")
+        }
     }
+}
+
+fn host_rule_lines(before: &[HostRule], after: &[HostRule]) -> Vec<String> {
+    let after = if after.is_empty() { default_host_rules() } else { after };
+    let added = after.iter().filter(|rule| !before.contains(rule)).map(|rule| format!("add host rule {rule}"));
+    let removed = before.iter().filter(|rule| !after.contains(rule)).map(|rule| format!("remove host rule {rule}"));
+    let lines: Vec<String> = added.chain(removed).collect();
+    if lines.is_empty() { vec!["reorder the host rules".to_owned()] } else { lines }
 }
 
 fn role_lines(user: &Name, granted: &BTreeSet<Name>, revoked: &BTreeSet<Name>) -> Vec<String> {

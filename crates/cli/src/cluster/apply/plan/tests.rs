@@ -2,12 +2,13 @@
 
 use std::net::Ipv4Addr;
 
-use understudy_rules::access::Secret;
+use understudy_rules::access::{Change, Secret};
 use understudy_rules::state::ClusterState;
 use understudy_rules::state::command::{Command, Outcome, apply};
 use understudy_types::SystemId;
 
 use super::*;
+use crate::cluster::apply::members::tests::status;
 
 const FIRST: &str = "
     cluster = { sync_mode = 'async', backup_keep = 3, commit_deadline = '60000ms' }
@@ -20,7 +21,7 @@ const SECOND: &str = "
     users = { root.roles = ['admin'], app.roles = ['shop', 'readonly'] }
     [access]
     enabled = true
-    host_rules = ['host  all,+admin  127.0.0.1/8  password']
+    host_rules = ['host  all,+admin  127.0.0.0/8  password']
     remove_users = ['old']
     remove_roles = ['old']";
 
@@ -53,15 +54,17 @@ fn after(state: &ClusterState, steps: &[Step]) -> ClusterState {
     let mut state = state.clone();
     for step in steps {
         let generation = state.generation;
+        let change_access = |change| Command::ChangeAccess {
+            revision: state.access.revision,
+            change,
+            author: String::new(),
+            token_key: Secret::new(String::new()),
+        };
         let command = match step {
             Step::Remember(entries) => Command::SetManaged { generation, entries: entries.clone() },
             Step::Configure { after, .. } => Command::Configure { generation, changes: after.clone() },
-            Step::Access(change) => Command::ChangeAccess {
-                revision: state.access.revision,
-                change: change.clone(),
-                author: String::new(),
-                token_key: Secret::new(String::new()),
-            },
+            Step::Access(change) => change_access(change.clone()),
+            Step::HostRules { after, .. } => change_access(Change::SetHostRules { rules: after.clone() }),
             Step::Admit(_) | Step::Remove(_) => panic!("a plan has no members"),
         };
         assert!(matches!(apply(&mut state, &command), Outcome::Applied { .. }), "{step:?}");
@@ -95,7 +98,10 @@ fn a_file_takes_away_what_files_have_given_and_leaves_what_an_operator_has_added
             "let role shop write the key \"k\"",
             "no longer let role shop write the keys with the prefix \"a\"",
             "grant role readonly to user app",
-            "replace the host rules",
+            "add host rule host all,+admin 127.0.0.0/8 password",
+            "remove host rule hostssl all,+admin,+replication all cert-password",
+            "remove host rule host all,+admin,+replication 127.0.0.0/8 password",
+            "remove host rule host all,+admin,+replication ::1/128 password",
             "revoke role monitor from user app",
             "remove user old",
             "remove role old",
@@ -107,6 +113,7 @@ fn a_file_takes_away_what_files_have_given_and_leaves_what_an_operator_has_added
 #[test]
 fn the_same_file_or_a_part_of_it_needs_no_step() {
     assert_eq!(steps(&first(), FIRST), []);
+    assert_eq!(steps(&first(), "[users.app]\n[roles.shop]"), []);
     assert_eq!(steps(&first(), "users.root.roles = ['admin']\naccess.host_rules = []"), []);
     assert_eq!(steps(&applied(&first(), SECOND), SECOND), []);
 }
@@ -130,10 +137,25 @@ fn a_run_that_is_killed_after_any_step_can_be_finished_or_rolled_back() {
 #[test]
 fn a_list_of_settings_counts_only_while_the_cluster_remembers_none() {
     let file = File { adopted: ["Sync-Mode".to_owned()].into(), ..file("cluster.backup_keep = 9") };
-    let prepared = |managed| lines(&prepare(&file, &Found { managed, ..found(&first()) }).unwrap());
+    let status = v1::StatusResponse { writable: true, ..status("a") };
+    let prepared = |managed| lines(&prepare(&file, &Found { managed, ..found(&first()) }, &status).unwrap());
     assert_eq!(prepared(None), ["change sync_mode from async to preferred"]);
     assert_eq!(prepared(Some(BTreeMap::new())), prepared(None));
     assert!(prepared(Some([("cluster".to_owned(), "[]".to_owned())].into())).is_empty());
+}
+
+#[test]
+fn new_values_precede_a_rollout_only_for_writes_or_a_removal() {
+    let file = file(
+        "cluster = { sync_mode = 'preferred', archive_url = '/a', backup_check_size = '2GiB' }\nmembers.remove = ['b']",
+    );
+    let prepared = |writable, members| {
+        let status = v1::StatusResponse { writable, cluster_version: 9, ..status(members) };
+        lines(&prepare(&file, &Found { managed: None, ..found(&first()) }, &status).unwrap())
+    };
+    assert!(prepared(true, "a").is_empty());
+    assert_eq!(prepared(false, "a"), ["change sync_mode from async to preferred"]);
+    assert_eq!(prepared(true, "a b"), prepared(false, "a"));
 }
 
 #[test]
@@ -147,7 +169,8 @@ fn a_file_that_the_cluster_would_refuse_has_no_plan() {
         ("access.host_rules = ['hostssl all all cert']", "lock you out"),
         ("cluster = { archive_url = '/a', archive_command = 'cp %p /b/%f' }", "cannot both be set"),
     ] {
-        let error = plan(&file(text), &found).unwrap_err().to_string();
+        let file = file(text);
+        let error = check_access(&file, &found.access).and_then(|()| plan(&file, &found)).unwrap_err().to_string();
         assert!(error.contains(hint), "{text}: {error}");
     }
 }
