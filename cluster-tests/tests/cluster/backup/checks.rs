@@ -105,18 +105,20 @@ async fn the_scheduled_check_mends_the_repository_without_an_operator() -> Resul
     }
     at(&cluster, &["config", "set", "verify_interval=1s"]).await?;
     cluster.wait_for_log(&cluster.wait_settled().await?, "stored a wal segment again").await?;
-    eventually("a second backup", async || {
+    let has_scheduled_backup = async || {
         ensure!(at(&cluster, &["backup", "list"]).await?.contains("scheduled"));
         Ok(())
-    })
-    .await?;
+    };
+    eventually("a second backup", has_scheduled_backup).await?;
     let mended = wait_for_health(&cluster, "the end of the failure", |health| !health.failing).await?;
     wait_for_health(&cluster, "the next check", |health| !health.failing && health.check_time != mended.check_time)
         .await?;
 
     Harm::Deleted.inflict(&newest(archive.dir(), "/backups/")?, 0)?;
     cluster.wait_for_log(&cluster.wait_settled().await?, "has disappeared from").await?;
-    wait_for_health(&cluster, "a third backup", |health| !health.failing).await?;
+    // The status follows the log by up to a beat, so its health may still be that from before the loss.
+    eventually("a third backup", has_scheduled_backup).await?;
+    wait_for_health(&cluster, "the end of the second failure", |health| !health.failing).await?;
 
     archive.take_away()?;
     wait_for_health(&cluster, "the span to be withdrawn", |health| health.failing && health.restorable_from.is_none())
